@@ -50,3 +50,20 @@ pub fn wall_ms() -> u64 {
         .duration_since(std::time::UNIX_EPOCH)
         .map_or(0, |since| since.as_millis() as u64)
 }
+
+/// Looks again after each pause until `look` has a result, for what nobody announces. `look` is told whether `limit` is over, and
+/// then has to end it.
+pub fn wait_for<T>(limit: Duration, pause: Duration, mut look: impl FnMut(bool) -> Option<T>) -> T {
+    let deadline = Deadline::after(limit);
+    loop {
+        match look(deadline.passed()) {
+            Some(found) => return found,
+            None => std::thread::park_timeout(pause),
+        }
+    }
+}
+
+/// Whether something comes true within `limit`.
+pub fn comes_true(limit: Duration, pause: Duration, mut holds: impl FnMut() -> bool) -> bool {
+    wait_for(limit, pause, |is_late| Some(holds()).filter(|holds| *holds || is_late))
+}

@@ -2,8 +2,9 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::units::{ByteSize, disk_size};
+use crate::units::{ByteSize, Lifetime, disk_size};
 use meta::admin::{Keys, clones, images, some_of};
+use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
 use placement::layers::{self, Layers, Snapshot, Trashed, key_of};
 use placement::{Image, Pool, key};
 use schemars::JsonSchema;
@@ -202,6 +203,17 @@ impl Period {
             .iter()
             .map(|(&period_s, &keep)| Self { period_s, keep, at_s: options.at_s })
             .collect()
+    }
+
+    /// The numbers to keep by the length of their period, from those of hours, days, weeks and months, and of one more.
+    pub fn to_keep(
+        usual: [Option<u32>; 4],
+        every: Option<Lifetime>,
+        keep: Option<u32>,
+    ) -> BTreeMap<u64, u32> {
+        let all =
+            [HOUR_S, DAY_S, WEEK_S, MONTH_S].into_iter().zip(usual).chain(every.map(|every| (every.0, keep)));
+        all.filter_map(|(seconds, keep)| Some((seconds, keep?))).collect()
     }
 
     /// For a person.

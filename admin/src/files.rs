@@ -110,12 +110,10 @@ impl std::fmt::Display for State {
     }
 }
 
-/// A file system with all that the metadata says of it. Programs rely on these fields: none is ever left out.
+/// Where a volume of either kind is, and who leads it.
 #[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
-pub struct ShownFs {
-    /// Without `fs/`.
-    pub name: String,
+pub struct Status {
     /// The number of its image.
     pub id: ImageId,
     /// Its pool.
@@ -126,6 +124,33 @@ pub struct ShownFs {
     pub leader: Option<String>,
     /// Why it gets none, and what to do.
     pub unserved_because: Option<String>,
+}
+
+/// What a volume of either kind has like any image.
+#[derive(Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct OfImage {
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// Its schedule.
+    pub schedule: Vec<Period>,
+    /// Hidden ones count.
+    pub snapshot_count: u32,
+    /// Of a clone.
+    pub parent: Option<ShownParent>,
+}
+
+/// A file system with all that the metadata says of it. Programs rely on these fields: none is ever left out.
+#[derive(Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct ShownFs {
+    /// Without `fs/`.
+    pub name: String,
+    /// How it is.
+    #[serde(flatten)]
+    pub status: Status,
     /// What its files took a few seconds ago. Only a leader knows.
     pub used_bytes: Option<u64>,
     /// How many there were.
@@ -138,16 +163,9 @@ pub struct ShownFs {
     pub exports: Vec<Export>,
     /// How they do it, if it is exported and some address is known.
     pub mount: Option<MountLines>,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-    /// Its labels.
-    pub labels: BTreeMap<String, String>,
-    /// Its schedule.
-    pub schedule: Vec<Period>,
-    /// Hidden ones count.
-    pub snapshot_count: u32,
-    /// Of a clone.
-    pub parent: Option<ShownParent>,
+    /// What it has like any image.
+    #[serde(flatten)]
+    pub of_image: OfImage,
 }
 
 fn read_one<T>(cluster: &mut Cluster, image: ImageId, show: fn(ShownImage, &View) -> T) -> Result<T, Error> {
@@ -190,24 +208,18 @@ impl ShownFs {
             _ => State::Unserved,
         };
         let why = meta::problems::why_unled(view, image.id).filter(|_| state == State::Unserved);
+        let unserved_because = why.map(|(why, advice)| format!("{why}; {advice}"));
+        let host = leader.map(|leader| leader.host.clone());
         Self {
             name: name.to_owned(),
-            id: image.id,
-            pool_name,
-            state,
-            leader: leader.map(|leader| leader.host.clone()),
-            unserved_because: why.map(|(why, advice)| format!("{why}; {advice}")),
+            status: Status { id: image.id, pool_name, state, leader: host, unserved_because },
             used_bytes: leader.map(|leader| leader.used_bytes),
             files: leader.map(|leader| leader.files),
             quota_bytes,
             quota_files,
             mount: MountLines::new(&view.files, name).filter(|_| !exports.is_empty()),
             exports,
-            created_ms: image.created_ms,
-            labels,
-            schedule,
-            snapshot_count,
-            parent,
+            of_image: OfImage { created_ms: image.created_ms, labels, schedule, snapshot_count, parent },
         }
     }
 }
@@ -231,6 +243,11 @@ impl Cluster {
         self.check_right(Edit::Nothing { image: image.id }).map(|()| image)
     }
 
+    /// `NAME[@SNAPSHOT]` of a volume that exists, as images are named.
+    pub fn volume_spec(&mut self, kind: Kind, spec: &str) -> Result<String, Error> {
+        self.volume(kind, spec.split('@').next().unwrap_or(spec)).map(|_| volume_name(kind, spec))
+    }
+
     /// The image of a file system, by `name` or `fs/name`.
     pub fn file_system(&mut self, name: &str) -> Result<Image, Error> {
         self.volume(Kind::FileSystem, name)
@@ -247,11 +264,6 @@ impl Cluster {
             ImageState::Trashed => Ok(kind_of(&self.keys(&images::reads_options(image.id))?, image)?),
             _ => Ok(Kind::of(&image.name)),
         }
-    }
-
-    /// Whether that is a file system.
-    pub fn is_file_system(&mut self, image: &Image) -> Result<bool, Error> {
-        Ok(self.kind_of(image)? == Some(Kind::FileSystem))
     }
 
     pub(crate) fn change_file_system(

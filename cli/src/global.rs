@@ -98,6 +98,11 @@ impl Global {
         })
     }
 
+    /// Says on standard error what only a person needs: programs have it in the JSON.
+    pub fn remark(&self, lines: impl IntoIterator<Item = impl AsRef<str>>) {
+        lines.into_iter().filter(|_| !self.json).for_each(|line| output::aside(line.as_ref()));
+    }
+
     /// Confirms what was done: a sentence, or `{"done": sentence}`.
     pub fn done(&self, sentence: &str) -> Result<(), Error> {
         self.either(&serde_json::json!({ "done": sentence }), sentence)

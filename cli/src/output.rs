@@ -82,24 +82,14 @@ impl Table {
             self.rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max().unwrap_or(0)
         };
         let widths: Vec<usize> = (0..self.right.len()).map(width).collect();
-        let lines: Vec<String> = self
-            .rows
-            .iter()
-            .map(|row| {
-                let cells: Vec<String> = row
-                    .iter()
-                    .zip(&widths)
-                    .zip(&self.right)
-                    .map(
-                        |((cell, &width), &right)| {
-                            if right { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
-                        },
-                    )
-                    .collect();
-                cells.join("  ").trim_end().to_string()
-            })
-            .collect();
-        lines.join("\n")
+        let padded = |((cell, &width), &right): ((&String, &usize), &bool)| {
+            if right { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+        };
+        let line = |row: &Vec<String>| {
+            let cells = Vec::from_iter(row.iter().zip(&widths).zip(&self.right).map(padded));
+            cells.join("  ").trim_end().to_string()
+        };
+        Vec::from_iter(self.rows.iter().map(line)).join("\n")
     }
 }
 
@@ -128,6 +118,11 @@ impl<'a, T> Columns<'a, T> {
 /// A cell that may be empty.
 pub fn or_dash(value: Option<impl Display>) -> String {
     value.map_or("-".into(), |value| value.to_string())
+}
+
+/// A cell whose value may be unknown.
+pub fn or_unknown(value: Option<impl Display>) -> String {
+    value.map_or("?".into(), |value| value.to_string())
 }
 
 /// A cell that is true or false.

@@ -645,6 +645,12 @@ fn text_of(lines: &[&str]) -> String {
     lines.iter().map(|line| line.trim()).collect::<Vec<_>>().join(" ")
 }
 
+/// The tables of the file, each with what is said of it and its keys.
+const TABLES: [(&str, &[&str], &[KeyDoc]); 2] = [
+    ("cluster", ClusterSection::ABOUT, ClusterSection::KEYS),
+    ("node", NodeSection::ABOUT, NodeSection::KEYS),
+];
+
 /// `docs/config.md`.
 pub fn reference() -> String {
     let mut out = String::from(
@@ -657,10 +663,7 @@ pub fn reference() -> String {
          `drystone node --new-config` prints a file to start from, and `drystone node --config FILE --check` tries one.\n\n\
          Other commands find the cluster in `/etc/drystone/node.toml`, or in the file that `DRYSTONE_CONFIG` names.\n",
     );
-    for (table, about, keys) in [
-        ("cluster", ClusterSection::ABOUT, ClusterSection::KEYS),
-        ("node", NodeSection::ABOUT, NodeSection::KEYS),
-    ] {
+    for (table, about, keys) in TABLES {
         let _ = write!(out, "\n## `[{table}]`\n\n{}\n", text_of(about));
         for key in keys {
             let _ = write!(
@@ -680,10 +683,7 @@ pub fn reference() -> String {
 /// A file to start from: one node that is also the only voter, everything else as comments.
 pub fn starter(cluster: ClusterId, ip: IpAddr) -> String {
     let mut out = String::from("# Drystone node. The keys are explained in docs/config.md.\n");
-    for (table, about, keys) in [
-        ("cluster", ClusterSection::ABOUT, ClusterSection::KEYS),
-        ("node", NodeSection::ABOUT, NodeSection::KEYS),
-    ] {
+    for (table, about, keys) in TABLES {
         let _ = write!(out, "\n# {}\n[{table}]\n", text_of(about));
         for key in keys {
             let set = match (table, key.key) {

@@ -4,6 +4,8 @@
 //! touched. Superblocks are read and written through a second, ordinary file handle.
 
 pub(crate) mod class;
+pub mod info;
+pub mod offline;
 pub mod pairs;
 
 use crate::Error;
@@ -121,7 +123,7 @@ fn signatures(
 }
 
 /// Known signatures beside what Drystone itself keeps on a prepared disk.
-pub fn beside(disk: &Disk<'_>, own: &DiskSuper) -> std::io::Result<Vec<Signature>> {
+fn beside(disk: &Disk<'_>, own: &DiskSuper) -> std::io::Result<Vec<Signature>> {
     let is_own = |at: u64| {
         let within = |start: u64, len: u64| (start..start.saturating_add(len)).contains(&at);
         DiskSuper::offsets().iter().any(|start| within(*start, BLOCK_BYTES as u64))

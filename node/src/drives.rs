@@ -51,7 +51,7 @@ impl NewFile {
     }
 
     /// Makes that file.
-    pub fn make(&self, path: &Path) -> Result<(), Error> {
+    fn make(&self, path: &Path) -> Result<(), Error> {
         let Some(bytes) = self.missing(path) else { return Ok(()) };
         let file = OpenOptions::new().write(true).create_new(true).open(path);
         let made = file.and_then(|file| {
@@ -82,6 +82,19 @@ pub struct NewDisk {
 }
 
 impl NewDisk {
+    /// Prepares it for a cluster, as no node's yet. Unless `slices` says otherwise, a prepared disk is right with those that it has.
+    pub fn prepare(self, cluster: ClusterId) -> Result<Prepared, Error> {
+        self.file.make(&self.disk)?;
+        let slices = self.slices.or_else(|| Some(self.kept()?.slices.len() as u32));
+        let new = Self { slices, ..self };
+        pairs::prepare(&new.disk, new.fast.as_ref(), cluster, new.slices(), new.existing())
+    }
+
+    /// Its superblock, if it has one and is not prepared again.
+    fn kept(&self) -> Option<DiskSuper> {
+        disks::size_of(&self.disk).filter(|_| !self.overwrite).and_then(|_| disks::peek(&self.disk).ok())
+    }
+
     fn slices(&self) -> usize {
         disks::slices_for(self.slices, self.file.bytes(&self.disk), self.is_hard_disk())
     }
@@ -96,7 +109,7 @@ impl NewDisk {
 
     /// The SSD behind which it was prepared, unless it is prepared again.
     fn own_ssd(&self) -> Option<DiskUuid> {
-        (!self.overwrite).then(|| Some(disks::peek(&self.disk).ok()?.fast?.ssd))?
+        Some(self.kept()?.fast?.ssd)
     }
 
     /// Refuses what preparing it at `path` would refuse, and writes nothing. The shares of the disks `freed` count as free.
@@ -140,6 +153,20 @@ impl NewDisk {
         }
         Ok(self.fast.as_ref().map(|fast| pairs::effect(fast, Some(cluster), self.overwrite)))
     }
+}
+
+/// The cluster that disks are prepared for: that of this configuration, or else of this host's.
+pub fn cluster_of(config: Option<&Path>) -> Result<ClusterId, Error> {
+    let path = config::find(config).ok_or_else(|| {
+        let usual = config::default_path();
+        let why = format!("for which cluster? Give --cluster-id or --config, or write {}", usual.display());
+        Error::refused("prepare a disk", why)
+    })?;
+    let missing = || config::ConfigError::Missing {
+        key: "cluster.id",
+        meaning: format!("look into {}", path.display()),
+    };
+    Ok(ConfigFile::read(&path)?.cluster.id.ok_or_else(missing)?)
 }
 
 /// Gives a disk to a node, by default that of the configuration.
@@ -352,8 +379,7 @@ fn known_disk(
     node: NodeId,
 ) -> Result<Option<DiskSuper>, Error> {
     let is_known = |found: &DiskSuper| args.fast.is_none() || found.belongs.is_some() && found.fast.is_some();
-    let kept = (!args.overwrite).then(|| disks::peek(path).ok()).flatten();
-    let Some(found) = kept.filter(is_known) else { return Ok(None) };
+    let Some(found) = args.kept().filter(is_known) else { return Ok(None) };
     disks::check_owner(path, &found, id, node)?;
     if let Some((asked, own)) = args.fast.as_ref().zip(found.fast.as_ref()) {
         pairs::check_named(path, own, &asked.ssd)?;

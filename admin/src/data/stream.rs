@@ -2,13 +2,14 @@
 //!
 //! | | |
 //! |---|---|
-//! | export | `source` holds one instant, `changes` finds the blocks, `send` reads them, `format` has the bytes |
+//! | export | `source` holds one instant, `changes` finds the blocks, `send` reads them, `format` has the bytes. `diff` only lists the blocks |
 //! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole |
 //! | `image send` | `replicate` decides what to send and `keep` what to prune. `remote` asks the `receiver` over a `line` |
 
 mod background;
 pub mod changes;
 mod claim;
+pub mod diff;
 pub mod format;
 pub mod keep;
 mod line;

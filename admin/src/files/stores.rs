@@ -1,9 +1,9 @@
 //! Stores as administration sees them, and where their clients reach them.
 
-use super::{ShownFs, State, read_all, read_one};
+use super::{OfImage, ShownFs, State, Status, read_all, read_one};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::family::{Period, ShownImage, ShownParent};
+use crate::family::ShownImage;
 use meta::admin::{last_word, some_of};
 use meta::problems::why_unanswered;
 use meta::view::{FileMap, View};
@@ -11,7 +11,6 @@ use placement::Image;
 use placement::files::{KEEP_DELETED_S, Kind, S3Service};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use wire::ImageId;
 
@@ -21,16 +20,9 @@ use wire::ImageId;
 pub struct ShownStore {
     /// Without `s3/`.
     pub name: String,
-    /// The number of its image.
-    pub id: ImageId,
-    /// Its pool.
-    pub pool_name: String,
-    /// See there.
-    pub state: State,
-    /// The host of its leader.
-    pub leader: Option<String>,
-    /// Why it gets none, and what to do.
-    pub unserved_because: Option<String>,
+    /// How it is.
+    #[serde(flatten)]
+    pub status: Status,
     /// Without one no service answers for it.
     pub port: Option<u16>,
     /// Its host names.
@@ -51,16 +43,9 @@ pub struct ShownStore {
     pub quota_objects: Option<u64>,
     /// How long the data of a deleted object stays for downloads.
     pub keep_deleted_s: u64,
-    /// Milliseconds since 1970.
-    pub created_ms: u64,
-    /// Its labels.
-    pub labels: BTreeMap<String, String>,
-    /// Its schedule.
-    pub schedule: Vec<Period>,
-    /// Hidden ones count.
-    pub snapshot_count: u32,
-    /// Of a clone.
-    pub parent: Option<ShownParent>,
+    /// What it has like any image.
+    #[serde(flatten)]
+    pub of_image: OfImage,
     /// Some service is about to lead it, or to listen for it.
     #[serde(skip)]
     pub(crate) is_awaited: bool,
@@ -104,27 +89,23 @@ impl ShownStore {
 
     fn new(about: ShownImage, view: &View) -> Self {
         let it = ShownFs::new(about, view);
-        let options = view.layers.options.get(&it.id).map(|options| options.fs.clone()).unwrap_or_default();
+        let Status { id, state, ref leader, ref unserved_because, .. } = it.status;
+        let options = view.layers.options.get(&id).map(|options| options.fs.clone()).unwrap_or_default();
         let (endpoint, endpoints) = options
             .port
-            .map(|port| endpoints(&view.files, it.id, port, options.domains.first()))
+            .map(|port| endpoints(&view.files, id, port, options.domains.first()))
             .unwrap_or_default();
-        let is_wanted = matches!(it.state, State::Served | State::Unserved) && it.unserved_because.is_none();
+        let is_wanted = matches!(state, State::Served | State::Unserved) && unserved_because.is_none();
         let offered = options.port.filter(|_| is_wanted);
-        let why = offered.and_then(|_| why_unanswered(view, it.id, &last_word(&it.name)));
+        let why = offered.and_then(|_| why_unanswered(view, id, &last_word(&it.name)));
         // A failure may still be that of the port before.
         let is_of_port = |why: &String| offered.is_some_and(|port| why.contains(&format!(":{port}:")));
-        let has_tried =
-            |s3: &S3Service| s3.failures.get(&it.id).map_or(s3.stores.contains(&it.id), is_of_port);
+        let has_tried = |s3: &S3Service| s3.failures.get(&id).map_or(s3.stores.contains(&id), is_of_port);
         Self {
-            is_awaited: is_wanted && it.leader.is_none()
+            is_awaited: is_wanted && leader.is_none()
                 || offered.is_some() && !view.files.gateways().all(|(_, s3)| has_tried(s3)),
             name: it.name,
-            id: it.id,
-            pool_name: it.pool_name,
-            state: it.state,
-            leader: it.leader,
-            unserved_because: it.unserved_because,
+            status: it.status,
             port: options.port,
             domains: options.domains,
             endpoint,
@@ -135,19 +116,15 @@ impl ShownStore {
             quota_bytes: it.quota_bytes,
             quota_objects: it.quota_files,
             keep_deleted_s: options.keep_deleted_s.unwrap_or(KEEP_DELETED_S),
-            created_ms: it.created_ms,
-            labels: it.labels,
-            schedule: it.schedule,
-            snapshot_count: it.snapshot_count,
-            parent: it.parent,
+            of_image: it.of_image,
         }
     }
 
     /// What keeps clients from it, and what to do.
     pub fn obstacle(&self) -> Option<String> {
         let (name, word) = (&self.name, last_word(&self.name));
-        match (self.port, self.unserved_because.as_ref().or(self.unanswered_because.as_ref())) {
-            _ if self.state == State::Stopped => {
+        match (self.port, self.status.unserved_because.as_ref().or(self.unanswered_because.as_ref())) {
+            _ if self.status.state == State::Stopped => {
                 Some(format!("store {name} is stopped: see `drystone s3 start {word}`"))
             }
             (None, _) => {

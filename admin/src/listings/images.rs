@@ -7,12 +7,13 @@ use crate::family::{Family, ShownImage, ShownSnapshot};
 use crate::units::Seconds;
 use crate::usage::ImageSpace;
 use crate::users::{self, Asked, Users};
+use meta::admin::last_word;
 use placement::files::Kind;
 use placement::layers::{self, Snapshot};
 use placement::{ImageState, ImageUser};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// How long the space of one image is counted, unless the caller says it.
@@ -39,6 +40,28 @@ impl ListedImage {
             users: users.of(about.image.id).cloned().collect(),
             nodes_not_asked: users.silent.clone(),
             about,
+        }
+    }
+
+    /// What is to be done about an import or a removal that nobody continues with.
+    pub fn advice(&self) -> Option<String> {
+        let name = &self.about.image.name;
+        if !self.users.is_empty() || self.nodes_not_asked.iter().any(Silent::may_hide_users) {
+            return None;
+        }
+        let rm = format!("`drystone image rm {}`", last_word(name));
+        match self.about.image.state() {
+            ImageState::Ready | ImageState::Trashed => None,
+            ImageState::Damaged => Some(format!("{name} is damaged: see `drystone status`")),
+            ImageState::Importing if self.about.receiving => Some(format!(
+                "the import of {name} was cut off: import the stream again, or undo it with `drystone image import --abort {}`",
+                last_word(name)
+            )),
+            ImageState::Importing => Some(format!(
+                "the import of {name} was cut off: {rm} removes what it left, `drystone image import --again` does \
+                 that and imports it again"
+            )),
+            ImageState::Removing => Some(format!("the removal of {name} was cut off: {rm} finishes it")),
         }
     }
 }
@@ -169,6 +192,14 @@ pub fn snapshots(cluster: &mut Cluster, image: Option<&str>) -> Result<Vec<Shown
     };
     let family = Family::read(cluster)?;
     Ok(all.iter().map(|snapshot| family.show(snapshot)).collect())
+}
+
+/// The clones of an image or a snapshot; with `descendants` theirs, too.
+pub fn children(cluster: &mut Cluster, name: &str, descendants: bool) -> Result<Vec<ShownImage>, Error> {
+    let (image, snapshot) = cluster.resolve(name)?;
+    let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
+    let children = BTreeSet::from_iter(Family::read(cluster)?.children(image.id, layer, descendants));
+    Ok(ShownImage::all(cluster)?.into_iter().filter(|about| children.contains(&about.image.id)).collect())
 }
 
 /// An image with all that descends from it.

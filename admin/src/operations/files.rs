@@ -1,6 +1,6 @@
 //! File systems are made, limited, stopped and exported. All else is done to their images, as to those of disks.
 
-use super::{Applied, Next, Operation, Outcome, Planned, done};
+use super::{Applied, Next, Operation, Outcome, Planned, done, require};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -23,8 +23,9 @@ fn shown(
     text: impl FnOnce(&ShownFs) -> String,
 ) -> Result<Outcome<ShownFs>, Error> {
     let shown = ShownFs::one(cluster, image)?;
-    let notes =
-        Vec::from_iter(shown.unserved_because.iter().map(|why| format!("it cannot be mounted yet: {why}")));
+    let notes = Vec::from_iter(
+        shown.status.unserved_because.iter().map(|why| format!("it cannot be mounted yet: {why}")),
+    );
     Ok(Outcome { text: text(&shown), reply: shown, notes })
 }
 
@@ -47,6 +48,18 @@ pub(super) fn pool_for(
 pub(super) fn over_quota(used_and_limits: [(Option<u64>, Option<u64>); 2]) -> Option<String> {
     let is_over = used_and_limits.iter().any(|(used, limit)| limit.is_some() && used > limit);
     is_over.then(|| "it has more than that, and takes nothing new".to_owned())
+}
+
+/// A limit as operations take it: `None`, which is no limit, becomes 0.
+pub fn limit(most: Option<u64>) -> Result<u64, Error> {
+    require(most != Some(0), "set a limit of 0", "give at least 1, or none for no limit")?;
+    Ok(most.unwrap_or(0))
+}
+
+/// Asks before a volume is stopped.
+pub(super) fn plan_stop<R>(image: Image, effect: &str) -> Next<Image, R> {
+    let plan = Plan::new(format!("stop {}", called(&image.name)), effect.to_owned());
+    Next::Ask(image, plan)
 }
 
 /// Stops a volume, and says who else keeps it open.
@@ -83,6 +96,13 @@ pub struct Create {
     pub labels: Vec<(String, String)>,
 }
 
+impl Create {
+    pub(super) fn edit(&self, pool: String) -> Edit {
+        let (name, labels) = (image_name(&self.name), self.labels.clone());
+        Edit::CreateFileSystem { pool, name, labels, bytes: self.quota_bytes, files: self.quota_files }
+    }
+}
+
 impl Operation for Create {
     type Subject = String;
 
@@ -91,11 +111,8 @@ impl Operation for Create {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
-        let (name, labels) = (image_name(&self.name), self.labels.clone());
-        let create =
-            Edit::CreateFileSystem { pool, name, labels, bytes: self.quota_bytes, files: self.quota_files };
-        let Image { id, .. } = cluster.edit("the list of images", create)?;
-        shown(cluster, id, |new| format!("file system {} created in pool {}", new.name, new.pool_name))
+        let Image { id, .. } = cluster.edit("the list of images", self.edit(pool))?;
+        shown(cluster, id, |new| format!("file system {} created in pool {}", new.name, new.status.pool_name))
     }
 }
 
@@ -144,9 +161,7 @@ impl Operation for Stop {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let image = cluster.file_system_to_change(&self.name)?;
-        let effect = "programs that use it wait until it is started again".to_owned();
-        let plan = Plan::new(format!("stop {}", called(&image.name)), effect);
-        Ok(Next::Ask(image, plan))
+        Ok(plan_stop(image, "programs that use it wait until it is started again"))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {

@@ -16,7 +16,7 @@ use crate::units::ByteSize;
 use meta::admin::change::{change_settings, reads_settings};
 use meta::admin::clones::NewClone;
 use meta::admin::edit::Edit;
-use meta::admin::files::{FsChange, Port};
+use meta::admin::files::FsChange;
 use meta::admin::{AdminError, reads_want_scrub, some_of, want_scrub};
 use meta::date::date;
 use placement::files::{FsOptions, Kind};
@@ -246,18 +246,24 @@ fn changed(cluster: &mut Cluster, kind: Kind, name: &str, change: FsChange) -> R
     cluster.foresee(Edit::FileSystem { image, change })
 }
 
+fn creating(
+    cluster: &mut Cluster,
+    name: &str,
+    pool: Option<&String>,
+    edit: impl Fn(String) -> Edit,
+) -> Result<Plan, Error> {
+    let pool = pool_for(cluster, name, pool)?;
+    check(cluster, edit(pool.clone()))?;
+    said(format!("create {} in pool {pool}", called(name)), "it takes space only for what is written to it")
+}
+
 fn of_volumes(request: &Request, cluster: &mut Cluster) -> Result<Plan, Error> {
-    const THIN: &str = "it takes space only for what is written to it";
     match request {
-        Request::CreateFileSystem(files::Create { name, pool, quota_bytes, quota_files, labels }) => {
-            let (name, labels) = (image_name(name), labels.clone());
-            let pool = pool_for(cluster, &name, pool.as_ref())?;
-            let what = format!("create {} in pool {pool}", called(&name));
-            check(
-                cluster,
-                Edit::CreateFileSystem { pool, name, labels, bytes: *quota_bytes, files: *quota_files },
-            )?;
-            said(what, THIN)
+        Request::CreateFileSystem(it) => {
+            creating(cluster, &image_name(&it.name), it.pool.as_ref(), |pool| it.edit(pool))
+        }
+        Request::CreateStore(it) => {
+            creating(cluster, &volume_name(Kind::Store, &it.name), it.pool.as_ref(), |pool| it.edit(pool))
         }
         Request::LimitFileSystem(files::Limit { name, quota_bytes, quota_files }) => {
             let then = changed(
@@ -283,15 +289,6 @@ fn of_volumes(request: &Request, cluster: &mut Cluster) -> Result<Plan, Error> {
         }
         Request::StartStore(stores::Start { name }) => {
             said(format!("start store {name}"), "a service leads it")
-        }
-        Request::CreateStore(stores::Create { name, pool, settings, labels }) => {
-            let (name, labels) = (volume_name(Kind::Store, name), labels.clone());
-            let pool = pool_for(cluster, &name, pool.as_ref())?;
-            let what = format!("create {} in pool {pool}", called(&name));
-            let quota = FsChange::Quota { bytes: settings.quota_bytes, files: settings.quota_objects };
-            let changes = Box::new([quota, settings.change(settings.port.or(Some(Port::FirstFree)))]);
-            check(cluster, Edit::CreateStore { pool, name, labels, changes })?;
-            said(what, THIN)
         }
         Request::ChangeStore(stores::Change { name, settings }) => {
             let then = changed(cluster, Kind::Store, name, settings.change(settings.port))?;

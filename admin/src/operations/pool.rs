@@ -14,7 +14,7 @@ use meta::admin::{self, PoolSpec, last_word};
 use meta::space::PoolSpace;
 use placement::access::KEYS;
 use placement::layout::{self, Spread};
-use placement::{FailureDomain, PlacementError, Pool};
+use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use wire::access::KeyRole;
@@ -22,6 +22,8 @@ use wire::shard::Code;
 
 /// Longest time between two scrubs, in hours: ten years.
 pub const SCRUB_HOURS_MAX: u64 = 10 * 365 * 24;
+/// Copies of a new pool, unless the request says it.
+const USUAL_COPIES: u8 = 3;
 
 /// A pool with what it survives.
 #[derive(Serialize, JsonSchema)]
@@ -79,6 +81,29 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
 /// Makes a pool.
 #[derive(Debug)]
 pub struct Create(pub PoolSpec, pub SpreadChange);
+
+impl Create {
+    /// One that differs from the usual pool as asked. `code` is `N+K`.
+    pub fn new(
+        name: &str,
+        asked: PoolChange,
+        code: Option<&str>,
+        pg_count: Option<u32>,
+    ) -> Result<Self, Error> {
+        let usual = PoolSpec::new(name, asked.copies.unwrap_or(USUAL_COPIES));
+        let scrub = ScrubPlan {
+            light_secs: asked.light_scrub_secs.unwrap_or(usual.scrub.light_secs),
+            deep_secs: asked.deep_scrub_secs.unwrap_or(usual.scrub.deep_secs),
+        };
+        let code = code.map(parse_code).transpose()?;
+        Ok(Self(PoolSpec { min_copies: asked.min_copies, code, pg_count, scrub, ..usual }, asked.spread))
+    }
+}
+
+/// Reads `N+K`.
+pub fn parse_code(text: &str) -> Result<Code, Error> {
+    Ok(codes::parse(text).map_err(admin::AdminError::from)?)
+}
 
 impl Operation for Create {
     type Subject = ();

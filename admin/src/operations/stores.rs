@@ -1,12 +1,11 @@
 //! Stores are made, given ports and limits, and stopped. All else is done to their images, or by their leaders.
 
-use super::files::{over_quota, plan_start, pool_for, stop};
+use super::files::{over_quota, plan_start, plan_stop, pool_for, stop};
 use super::{Applied, Next, Operation, Outcome, Planned};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::files::{ShownStore, called, volume_name};
-use crate::plan::Plan;
 use meta::admin::edit::Edit;
 use meta::admin::files::{FsChange, Port};
 use placement::Image;
@@ -27,6 +26,15 @@ fn offered(cluster: &mut Cluster, image: ImageId, done: &str) -> Result<Outcome<
     let text = format!("store {} {done}", now.name);
     let text = now.endpoint.as_ref().map_or(text.clone(), |endpoint| format!("{text}\nendpoint: {endpoint}"));
     Ok(Outcome { text, notes: Vec::from_iter(now.obstacle()), reply: now })
+}
+
+/// Reads a number, `auto` or `none`.
+pub fn parse_port(text: &str) -> Result<Port, &'static str> {
+    match text {
+        "auto" => Ok(Port::FirstFree),
+        "none" => Ok(Port::None),
+        number => number.parse().map(Port::Number).map_err(|_| "give a number from 1 to 65535, auto or none"),
+    }
 }
 
 /// What can be set for a store. `None` leaves a thing as it is.
@@ -64,6 +72,18 @@ pub struct Create {
     pub labels: Vec<(String, String)>,
 }
 
+impl Create {
+    pub(super) fn edit(&self, pool: String) -> Edit {
+        let Settings { port, quota_bytes: bytes, quota_objects: files, .. } = self.settings;
+        let changes = Box::new([
+            FsChange::Quota { bytes, files },
+            self.settings.change(port.or(Some(Port::FirstFree))),
+        ]);
+        let (name, labels) = (volume_name(Kind::Store, &self.name), self.labels.clone());
+        Edit::CreateStore { pool, name, labels, changes }
+    }
+}
+
 impl Operation for Create {
     type Subject = String;
 
@@ -72,14 +92,7 @@ impl Operation for Create {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
-        let Settings { port, quota_bytes: bytes, quota_objects: files, .. } = self.settings;
-        let changes = Box::new([
-            FsChange::Quota { bytes, files },
-            self.settings.change(port.or(Some(Port::FirstFree))),
-        ]);
-        let (name, labels) = (volume_name(Kind::Store, &self.name), self.labels.clone());
-        let image: Image = cluster
-            .edit("the list of images", Edit::CreateStore { pool: pool.clone(), name, labels, changes })?;
+        let image: Image = cluster.edit("the list of images", self.edit(pool.clone()))?;
         let mut outcome = offered(cluster, image.id, &format!("created in pool {pool}"))?;
         if outcome.notes.is_empty() {
             let store = meta::admin::quoted(&outcome.reply.name);
@@ -133,9 +146,7 @@ impl Operation for Stop {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let image = cluster.volume_to_change(Kind::Store, &self.name)?;
-        let effect = "until it is started again, requests wait for up to 30 s, and then get 503".to_owned();
-        let plan = Plan::new(format!("stop {}", called(&image.name)), effect);
-        Ok(Next::Ask(image, plan))
+        Ok(plan_stop(image, "until it is started again, requests wait for up to 30 s, and then get 503"))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {

@@ -10,18 +10,14 @@ use admin::operations::{
     Name, Outcome, disk, node, pool, raw, repair, require, scrub, settings, split, voters,
 };
 use admin::units::typed::Typed;
+use meta::admin::AdminError;
 use meta::admin::change::PoolChange;
 use meta::admin::layout::{DiskChange, parse_weight};
 use meta::admin::spread::{self, SpreadChange};
-use meta::admin::{AdminError, PoolSpec, codes};
-use placement::ScrubPlan;
 use placement::layout::Level;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use wire::{NodeId, PgId};
-
-/// Copies of a new pool, unless the request says it.
-const COPIES: u8 = 3;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -253,14 +249,15 @@ fn seconds(hours: Option<u64>) -> Result<Option<u64>, Error> {
 
 fn create_pool(it: CreatePool) -> Result<pool::Create, Error> {
     require(it.copies.is_none() || it.ec.is_none(), "create the pool", "give copies or ec, not both")?;
-    let usual = PoolSpec::new(&it.name, it.copies.unwrap_or(COPIES));
-    let scrub = ScrubPlan {
-        light_secs: seconds(it.light_scrub)?.unwrap_or(usual.scrub.light_secs),
-        deep_secs: seconds(it.deep_scrub)?.unwrap_or(usual.scrub.deep_secs),
+    let asked = PoolChange {
+        name: None,
+        copies: it.copies,
+        min_copies: it.min_copies,
+        spread: spread(it.failure_domain.or(Some(Domain::Host)), it.per_domain, it.class, it.primary_class),
+        light_scrub_secs: seconds(it.light_scrub)?,
+        deep_scrub_secs: seconds(it.deep_scrub)?,
     };
-    let code = it.ec.as_deref().map(codes::parse).transpose().map_err(AdminError::from)?;
-    let spread = spread(it.failure_domain.or(Some(Domain::Host)), it.per_domain, it.class, it.primary_class);
-    Ok(pool::Create(PoolSpec { min_copies: it.min_copies, code, pg_count: it.pgs, scrub, ..usual }, spread))
+    pool::Create::new(&it.name, asked, it.ec.as_deref(), it.pgs)
 }
 
 fn change_pool(it: ChangePool) -> Result<pool::Change, Error> {

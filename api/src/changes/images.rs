@@ -9,12 +9,12 @@ use admin::data::stream::remote;
 use admin::data::stream::replicate::Report;
 use admin::data::transfer::DEFAULT_DEPTH;
 use admin::error::doing;
+use admin::family::Period;
 use admin::operations::snapshot::Which;
 use admin::operations::{
     Name, Need, Removal, clone, export, image, import, require, resize, send, snapshot, trash,
 };
 use admin::units::{ByteSize, Lifetime, Seconds, TimeOfDay};
-use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -183,16 +183,14 @@ struct RemoveEntry {
     entry: String,
 }
 
-/// The numbers to keep by the length of their period, from those of hours, days, weeks and months, and of one more.
+/// See [`Period::to_keep`].
 fn periods(
     usual: [Option<u32>; 4],
     every: Option<Lifetime>,
     keep: Option<u32>,
 ) -> Result<BTreeMap<u64, u32>, Error> {
     require(every.is_none() || keep.is_some(), "use that period", "every needs keep")?;
-    let all =
-        [HOUR_S, DAY_S, WEEK_S, MONTH_S].into_iter().zip(usual).chain(every.map(|every| (every.0, keep)));
-    Ok(all.filter_map(|(seconds, keep)| Some((seconds, keep?))).collect())
+    Ok(Period::to_keep(usual, every, keep))
 }
 
 fn schedule(it: Schedule) -> Result<snapshot::Schedule, Error> {

@@ -14,7 +14,6 @@ use manage::check::{Check, Checked, CheckedStore};
 use manage::grants::{self, Grant};
 use manage::quota::{self, Whose};
 use manage::{access_keys, buckets, locks};
-use meta::admin::files::Port;
 use placement::files::{Export, Kind, Network};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -211,16 +210,12 @@ struct Disallow {
 
 /// Two limits as operations take them, with 0 for `none`.
 fn limits(bytes: Option<Typed>, count: Option<Typed>) -> Result<(Option<u64>, Option<u64>), Error> {
-    let limit = |given: Option<Typed>, read: fn(&str) -> Result<u64, String>| match given
-        .as_ref()
-        .map(|text| text.0.as_str())
-    {
-        None => Ok(None),
-        Some("none") => Ok(Some(0)),
-        Some(text) => match read(text) {
-            Ok(0) => Err(Error::refused("set a limit of 0", "give at least 1, or none for no limit")),
-            read => read.map(Some).map_err(|why| Error::refused("set that limit", why)),
-        },
+    let limit = |given: Option<Typed>, read: fn(&str) -> Result<u64, String>| {
+        let most = |text: Typed| {
+            let most = (text.0 != "none").then(|| read(&text.0)).transpose();
+            files::limit(most.map_err(|why| Error::refused("set that limit", why))?)
+        };
+        given.map(most).transpose()
     };
     let size = |text: &str| text.parse::<ByteSize>().map(|size| size.0).map_err(|why| why.to_string());
     Ok((
@@ -235,14 +230,7 @@ fn some_limits(bytes: Option<Typed>, count: Option<Typed>) -> Result<(Option<u64
 }
 
 fn settings(it: ChangeStore) -> Result<stores::Settings, Error> {
-    let port = |text: Typed| match text.0.as_str() {
-        "auto" => Ok(Port::FirstFree),
-        "none" => Ok(Port::None),
-        number => number
-            .parse()
-            .map(Port::Number)
-            .map_err(|_| Error::refused("use that port", "give a number from 1 to 65535, auto or none")),
-    };
+    let port = |text: Typed| stores::parse_port(&text.0).map_err(|why| Error::refused("use that port", why));
     let mut settings = stores::Settings::default();
     (settings.quota_bytes, settings.quota_objects) = limits(it.quota, it.max_objects)?;
     (settings.port, settings.keep_deleted_s) =

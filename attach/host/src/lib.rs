@@ -1,7 +1,8 @@
 //! The services of a host that uses images.
 //!
 //! `service` serves them by NBD, with `tls` by choice, and by vhost-user. `map` makes block devices of them, of which `device` knows
-//! what the kernel shows and `record` the names and links. Nothing here prints, asks or catches signals.
+//! what the kernel shows and `record` the names and links. `snippets` says how programs are told of an image; `usage` and `reconnect`
+//! ask a service that runs. Nothing here prints, asks or catches signals.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
@@ -10,8 +11,11 @@ pub mod error;
 pub mod map;
 mod own_image;
 mod process;
+pub mod reconnect;
 pub mod record;
 pub mod service;
+pub mod snippets;
 mod tls;
+pub mod usage;
 
 pub use error::Error;

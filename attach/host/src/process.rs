@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::own_image::is_over;
-use admin::deadline::Deadline;
+use admin::deadline::comes_true;
 pub use admin::system::process::become_io_flusher;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
@@ -20,12 +20,8 @@ pub fn replace(pid: Pid) -> Result<(), Error> {
             Ok(()) | Err(Errno::SRCH) => {}
             Err(error) => return Err(Error::io(format!("tell {what}"), error.into())),
         }
-        let deadline = Deadline::after(END_LIMIT);
-        while !deadline.passed() {
-            if is_over(pid) {
-                return Ok(());
-            }
-            std::thread::park_timeout(LOOK);
+        if comes_true(END_LIMIT, LOOK, || is_over(pid)) {
+            return Ok(());
         }
     }
     Err(Error::Admin(admin::Error::TimedOut { what, seconds: 2 * END_LIMIT.as_secs() }))

@@ -2,7 +2,6 @@
 //! what they do with it, and `admit` prepares a live migration.
 
 mod admit;
-mod pinned;
 mod reconnect;
 mod show;
 mod top;

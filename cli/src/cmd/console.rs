@@ -1,7 +1,6 @@
 //! `drystone console`: a link to the page.
 
 use super::Global;
-use crate::output;
 use admin::Error;
 use std::net::SocketAddr;
 
@@ -21,9 +20,7 @@ pub struct ConsoleArgs {
 pub fn run(global: &Global, args: &ConsoleArgs) -> Result<(), Error> {
     let link = api::console::link(&mut global.connect()?, args.api)?;
     global.either(&link, &link.url)?;
-    if !global.json {
-        output::aside(&format!("it logs in once, within {}", admin::units::Seconds(link.expires_s)));
-        link.why_not.iter().for_each(|why| output::aside(&format!("the page changes nothing: {why}")));
-    }
+    global.remark([format!("it logs in once, within {}", admin::units::Seconds(link.expires_s))]);
+    global.remark(link.why_not.iter().map(|why| format!("the page changes nothing: {why}")));
     Ok(())
 }

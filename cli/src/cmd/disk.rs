@@ -2,28 +2,20 @@
 
 use super::Global;
 use super::disk_change::{self, AcceptArgs, AddArgs, ReplaceArgs, RetireArgs};
-use super::disk_fast::{FastArgs, SsdView};
+use super::disk_fast::FastArgs;
 use super::disk_note::{self, NoteArgs};
 use super::disk_rescue::{self, RescueArgs};
-use crate::cmd::disk_check;
-use crate::output::{self, Table};
-use admin::disk_status;
+use super::{disk_check, disk_info};
+use crate::output;
 use admin::operations::repair::AcceptDisk;
-use admin::system::signatures::{Signature, listed};
 use admin::units::ByteSize;
-use admin::words::shell_word;
 use clap::{Args, Subcommand};
 use node::Error;
-use node::config::{self, ConfigFile};
-use node::disks::pairs::{self, Pairing, Search};
-use node::disks::{self, Existing, Prepared};
-use node::drives::{NewDisk, NewFile};
-use node::error::DiskProblem;
-use reactor::backend::{Device, DiskFile};
-use serde::Serialize;
-use std::path::{Path, PathBuf};
-use store::DiskSuper;
-use wire::{ClusterId, DiskUuid, NodeId, SliceId};
+use node::disks::Prepared;
+use node::disks::info::DiskView;
+use node::drives::{self, NewDisk, NewFile};
+use std::path::PathBuf;
+use wire::ClusterId;
 
 /// What to do with disks.
 #[derive(Subcommand, Debug)]
@@ -177,7 +169,7 @@ pub struct CheckArgs {
 pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
     match command {
         DiskCommand::Prepare(args) => prepare(global, &args),
-        DiskCommand::Info { disks } => info(global, &disks),
+        DiskCommand::Info { disks } => disk_info::run(global, &disks),
         DiskCommand::Check(args) => disk_check::run(global, &args),
         DiskCommand::Rescue(args) => disk_rescue::run(global, &args),
         DiskCommand::Ls => disk_change::list(global),
@@ -185,20 +177,9 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
         DiskCommand::Retire { old, for_replacement } => {
             disk_change::retire(global, old, None, for_replacement)
         }
-        DiskCommand::Replace(ReplaceArgs { old, new, slices, file, fast, overwrite, config }) => {
-            disk_change::retire(
-                global,
-                old,
-                Some(NewDisk {
-                    disk: new,
-                    slices,
-                    file: file.into(),
-                    fast: fast.options(),
-                    overwrite,
-                    config,
-                }),
-                true,
-            )
+        DiskCommand::Replace(ReplaceArgs { old, new: disk, slices, file, fast, overwrite, config }) => {
+            let new = NewDisk { disk, slices, file: file.into(), fast: fast.options(), overwrite, config };
+            disk_change::retire(global, old, Some(new), true)
         }
         DiskCommand::Accept(AcceptArgs { disk, node, consent }) => {
             Ok(global.asking(consent).perform(&mut global.connect()?, AcceptDisk { disk, node })?)
@@ -208,190 +189,20 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
     }
 }
 
-#[derive(Serialize)]
-struct DiskView<'a> {
-    path: &'a Path,
-    disk: DiskUuid,
-    cluster: ClusterId,
-    node: Option<NodeId>,
-    size_bytes: u64,
-    /// What it has gained since it was prepared.
-    unused_bytes: u64,
-    slices: Vec<SliceView>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    fast: Option<FastView>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    changed: Option<bool>,
-    /// What the kernel says of a block device.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    device: Option<DeviceView>,
-    /// What others have left beside the slices.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    leftovers: Vec<Signature>,
-}
-
-/// The SSD in front of a disk.
-#[derive(Serialize)]
-struct FastView {
-    ssd: DiskUuid,
-    /// Where it is, if it was found.
-    path: Option<PathBuf>,
-    offset: u64,
-    size_bytes: u64,
-}
-
-#[derive(Serialize)]
-struct DeviceView {
-    logical_block_bytes: u32,
-    physical_block_bytes: u32,
-    atomic_write_bytes: u32,
-    volatile_cache: bool,
-    fua: bool,
-    discard_max_bytes: u64,
-    discard_granularity_bytes: u32,
-    polls: bool,
-}
-
-impl From<Device> for DeviceView {
-    fn from(device: Device) -> Self {
-        Self {
-            logical_block_bytes: device.logical_block_bytes,
-            physical_block_bytes: device.physical_block_bytes,
-            atomic_write_bytes: device.atomic_write_bytes,
-            volatile_cache: device.volatile_cache,
-            fua: device.fua,
-            discard_max_bytes: device.discard_max_bytes,
-            discard_granularity_bytes: device.discard_granularity_bytes,
-            polls: device.polls,
-        }
-    }
-}
-
-impl DeviceView {
-    /// For a person.
-    fn sentence(&self) -> String {
-        let cache = match (self.volatile_cache, self.fua) {
-            (false, _) => "writes are durable when they complete",
-            (true, true) => "volatile cache, durable writes one by one (FUA)",
-            (true, false) => "volatile cache, durable writes by flushing",
-        };
-        let atomic = match self.atomic_write_bytes {
-            0 => "nothing said of atomic writes".to_owned(),
-            bytes => format!("atomic writes up to {}", ByteSize(u64::from(bytes))),
-        };
-        let discard = if self.discard_max_bytes > 0 { "discards" } else { "does not discard" };
-        let polls = if self.polls { "has poll queues" } else { "no poll queues" };
-        let (logical, physical) = (self.logical_block_bytes, self.physical_block_bytes);
-        format!("sectors of {logical} bytes ({physical} physical); {cache}; {atomic}; {discard}; {polls}")
-    }
-}
-
-#[derive(Serialize)]
-struct SliceView {
-    slice: SliceId,
-    offset: u64,
-    size_bytes: u64,
-}
-
-impl<'a> DiskView<'a> {
-    fn of(path: &'a Path, superblock: &DiskSuper, changed: Option<bool>) -> Self {
-        let slices = superblock.slices.iter();
-        Self {
-            path,
-            disk: superblock.disk,
-            cluster: superblock.cluster,
-            node: superblock.node,
-            size_bytes: superblock.disk_bytes,
-            unused_bytes: disk_status::unused_bytes(superblock.disk_bytes, disks::size_of(path).unwrap_or(0)),
-            slices: slices
-                .map(|entry| SliceView { slice: entry.slice, offset: entry.offset, size_bytes: entry.len })
-                .collect(),
-            fast: superblock.fast.as_ref().map(|fast| FastView {
-                ssd: fast.ssd,
-                path: pairs::find(path, fast, &[], Search::Everywhere).ok(),
-                offset: fast.share.offset,
-                size_bytes: fast.share.len,
-            }),
-            changed,
-            device: None,
-            leftovers: Vec::new(),
-        }
-    }
-
-    fn text(&self) -> String {
-        let Self { path, disk, cluster, node, unused_bytes, .. } = *self;
-        let (owner, size) =
-            (node.map_or("none yet".to_string(), |node| node.to_string()), ByteSize(self.size_bytes));
-        let mut lines = vec![format!(
-            "{}\n  disk     {disk}\n  cluster  {cluster}\n  node     {owner}\n  size     {size}",
-            path.display()
-        )];
-        lines.extend(
-            (unused_bytes > 0)
-                .then(|| format!("  note     it {}", disk_status::grown(unused_bytes, path, node))),
-        );
-        lines.extend(self.fast.iter().map(|FastView { ssd, path, size_bytes, .. }| {
-            let place =
-                path.as_ref().map_or("which is missing".into(), |path| format!("at {}", path.display()));
-            format!("  fast     {} of SSD {ssd}, {place}", ByteSize(*size_bytes))
-        }));
-        lines.extend(self.device.iter().map(|device| format!("  device   {}", device.sentence())));
-        if !self.leftovers.is_empty() {
-            let (left, word) = (listed(&self.leftovers), shell_word(path));
-            lines.push(format!(
-                "  warning  left of an earlier use, and others may take the disk for theirs: {left}\n           \
-                 with its node stopped: drystone disk check --repair {word}"
-));
-        }
-        let table = Table::of(&self.slices)
-            .with("  SLICE", |one| format!("  {}", one.slice))
-            .with(">OFFSET", |one| one.offset)
-            .with(">SIZE", |one| ByteSize(one.size_bytes));
-        format!("{}\n{}", lines.join("\n"), table.text())
-    }
-}
-
-/// The cluster that disks are prepared for.
-fn cluster_of(args: &PrepareArgs) -> Result<ClusterId, Error> {
-    if let Some(id) = args.cluster_id {
-        return Ok(id);
-    }
-    let path = config::find(args.config.as_deref()).ok_or_else(|| {
-        Error::refused(
-            "prepare a disk",
-            format!(
-                "for which cluster? Give --cluster-id or --config, or write {}",
-                config::default_path().display()
-            ),
-        )
-    })?;
-    ConfigFile::read(&path)?.cluster.id.ok_or_else(|| {
-        config::ConfigError::Missing { key: "cluster.id", meaning: format!("look into {}", path.display()) }
-            .into()
-    })
-}
-
 fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
-    let cluster = cluster_of(args)?;
-    let existing = if args.force { Existing::Overwrite } else { Existing::Keep };
-    let (mut done, fast) = (Vec::new(), args.fast.clone().options());
+    let (cluster, mut done) =
+        (args.cluster_id.map_or_else(|| drives::cluster_of(args.config.as_deref()), Ok)?, Vec::new());
     for path in &args.disks {
-        NewFile::from(args.file).make(path)?;
-        // Without the flag a prepared disk is right with the slices that it has.
-        let bytes = disks::size_of(path);
-        let has = || {
-            bytes
-                .filter(|_| !args.force)
-                .and_then(|_| disks::peek(path).ok())
-                .map(|found| found.slices.len() as u32)
+        let (file, fast) = (args.file.into(), args.fast.clone().options());
+        let new = NewDisk {
+            disk: path.clone(),
+            slices: args.slices,
+            file,
+            fast,
+            overwrite: args.force,
+            config: None,
         };
-        let is_hard_disk = disks::is_hard_disk(path, fast.is_some());
-        let slices = disks::slices_for(args.slices.or_else(has), bytes.unwrap_or(0), is_hard_disk);
-        let prepared = match &fast {
-            Some(fast) => Pairing::new(path, fast, (cluster, None), slices, existing)?.prepare()?,
-            None => disks::prepare(path, cluster, None, slices, existing)?,
-        };
-        let (superblock, fresh) = match prepared {
+        let (superblock, fresh) = match new.prepare(cluster)? {
             Prepared::Fresh(superblock) => (superblock, true),
             Prepared::Already(superblock) => (superblock, false),
         };
@@ -409,32 +220,4 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
         output::json(&done)?;
     }
     Ok(())
-}
-
-fn info(global: &Global, paths: &[PathBuf]) -> Result<(), Error> {
-    #[derive(Serialize)]
-    #[serde(untagged)]
-    enum View<'a> {
-        Disk(Box<DiskView<'a>>),
-        Ssd(SsdView<'a>),
-    }
-    let mut found = Vec::new();
-    for path in paths {
-        let device = DiskFile::device_at(path)?.map(DeviceView::from);
-        found.push(match disks::peek(path) {
-            Err(Error::Disk { problem: DiskProblem::IsSsd(table), .. }) => {
-                View::Ssd(SsdView::of(path, &table))
-            }
-            superblock => {
-                let superblock = superblock?;
-                let leftovers = disks::leftovers(path, &superblock)?;
-                View::Disk(DiskView { device, leftovers, ..DiskView::of(path, &superblock, None) }.into())
-            }
-        });
-    }
-    let text = |view: &View<'_>| match view {
-        View::Disk(disk) => disk.text(),
-        View::Ssd(ssd) => ssd.text(),
-    };
-    Ok(global.either(&found, &found.iter().map(text).collect::<Vec<_>>().join("\n"))?)
 }

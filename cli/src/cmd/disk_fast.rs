@@ -1,13 +1,9 @@
-//! `--fast`: the SSD in front of new disks, and what `disk info` says of one.
+//! `--fast`: the SSD in front of new disks.
 
-use crate::output::Table;
 use admin::units::ByteSize;
 use clap::Args;
 use node::disks::pairs::FastOptions;
-use serde::Serialize;
-use std::path::{Path, PathBuf};
-use store::{Share, SsdSuper};
-use wire::{ClusterId, DiskUuid};
+use std::path::PathBuf;
 
 /// The SSD in front of a new disk.
 #[derive(Args, Clone, Debug)]
@@ -27,53 +23,5 @@ impl FastArgs {
     /// What was asked for, if anything.
     pub fn options(self) -> Option<FastOptions> {
         Some(FastOptions { ssd: self.fast?, size: self.fast_size, shards: self.fast_shards.unwrap_or(1) })
-    }
-}
-
-/// A disk's share of an SSD.
-#[derive(Serialize)]
-pub struct ShareView {
-    disk: DiskUuid,
-    offset: u64,
-    size_bytes: u64,
-}
-
-/// An SSD that has shares.
-#[derive(Serialize)]
-pub struct SsdView<'a> {
-    path: &'a Path,
-    ssd: DiskUuid,
-    cluster: ClusterId,
-    size_bytes: u64,
-    free_bytes: u64,
-    shares: Vec<ShareView>,
-}
-
-impl<'a> SsdView<'a> {
-    /// Of the SSD at `path`.
-    pub fn of(path: &'a Path, table: &SsdSuper) -> Self {
-        let share = |&Share { disk, offset, len }: &Share| ShareView { disk, offset, size_bytes: len };
-        Self {
-            path,
-            ssd: table.ssd,
-            cluster: table.cluster,
-            size_bytes: table.ssd_bytes,
-            free_bytes: table.gaps().map(|(_, len)| len).sum(),
-            shares: table.shares.iter().map(share).collect(),
-        }
-    }
-
-    /// For a person.
-    pub fn text(&self) -> String {
-        let Self { path, ssd, cluster, .. } = *self;
-        let (path, size, free) = (path.display(), ByteSize(self.size_bytes), ByteSize(self.free_bytes));
-        let table = Table::of(&self.shares)
-            .with("  SHARE OF DISK", |one| format!("  {}", one.disk))
-            .with(">OFFSET", |one| one.offset)
-            .with(">SIZE", |one| ByteSize(one.size_bytes));
-        format!(
-            "{path}\n  ssd      {ssd}\n  cluster  {cluster}\n  size     {size}\n  free     {free}\n{}",
-            table.text()
-        )
     }
 }

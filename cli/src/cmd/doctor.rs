@@ -1,15 +1,15 @@
 //! `drystone doctor`: is this host set up for Drystone and RDMA?
 
 use super::Global;
-use crate::output::{self, Table};
+use crate::output::Table;
 use admin::units::ByteSize;
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
 use node::Error;
-use node::config::{self, ConfigFile, DEFAULT_BUFFER_BYTES, NodeSection};
-use node::doctor::{self, Finding, Host, Verdict};
+use node::config::DEFAULT_BUFFER_BYTES;
+use node::doctor::{self, Finding, Verdict};
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// What the node on this host will be like.
 #[derive(Args, Debug)]
@@ -40,32 +40,14 @@ struct Report<'a> {
 
 /// Runs the command.
 pub fn run(global: &Global, args: &DoctorArgs) -> Result<(), Error> {
-    let node = node(args.config.as_deref())?;
-    let buffers =
-        node.buffer_bytes.filter(|_| args.buffer_bytes == DEFAULT_BUFFER_BYTES).unwrap_or(args.buffer_bytes);
-    let host = doctor::host(args.cores.or(node.cores), buffers.0, node.disks.unwrap_or_default());
-    let mut findings = doctor::examine(&Host { memory: node.memory.map(|size| size.0), ..host });
-    findings.extend(config::find(args.config.as_deref()).iter().flat_map(|path| doctor::configuration(path)));
+    let findings = doctor::this_host(args.config.as_deref(), args.cores, args.buffer_bytes)?;
     let problems = doctor::problems(&findings);
-    match global.json {
-        true => output::json(&Report { problems, findings: &findings })?,
-        false => print(&findings)?,
-    }
+    global.either(&Report { problems, findings: &findings }, &text(&findings))?;
     if problems > 0 { Err(Error::Unfit { problems }) } else { Ok(()) }
 }
 
-/// The node's configuration, as far as it can be found.
-fn node(config: Option<&Path>) -> Result<NodeSection, Error> {
-    let file = match config {
-        Some(path) => ConfigFile::read(path)?,
-        // Whoever asks may not be allowed to read it, and much can be said without.
-        None => ConfigFile::read(&config::default_path()).unwrap_or_default(),
-    };
-    Ok(file.node)
-}
-
 /// One line for each finding, and below those that are not as they should be why it matters and what to do.
-fn print(findings: &[Finding]) -> Result<(), Error> {
+fn text(findings: &[Finding]) -> String {
     let verdict = |finding: &Finding| match finding.verdict {
         Verdict::Ok => "ok",
         Verdict::Note => "note",
@@ -76,14 +58,12 @@ fn print(findings: &[Finding]) -> Result<(), Error> {
         .with("CHECK", |one| one.check)
         .with("FOUND", |one| &one.found)
         .text();
+    let mut lines = Vec::new();
     // The first line is the headings.
     for (line, finding) in text.lines().skip(1).zip(findings) {
-        output::line(line)?;
-        for (what, text) in [("why", finding.why), ("fix", finding.fix.as_deref())] {
-            if let Some(text) = text {
-                output::line(&format!("           {what}: {text}"))?;
-            }
-        }
+        lines.push(line.to_owned());
+        lines.extend(finding.why.map(|why| format!("           why: {why}")));
+        lines.extend(finding.fix.iter().map(|fix| format!("           fix: {fix}")));
     }
-    Ok(())
+    lines.join("\n")
 }

@@ -7,12 +7,13 @@ mod show;
 use super::Global;
 use super::image::NewLabels;
 use super::snap::{ScheduleArgs, SnapCommand};
-use super::volume::Volumes;
+use super::volume::{RenameArgs, StartArgs, StopArgs, Volumes};
 use crate::consent::Consent;
 use admin::Error;
 use admin::operations::files;
 use admin::units::ByteSize;
 use clap::Subcommand;
+use manage::check::Check;
 use placement::files::{Export, Kind, Network};
 use std::str::FromStr;
 
@@ -69,12 +70,7 @@ pub enum FsCommand {
     },
     /// Give a file system another name; mounts continue, and new ones need that name
     #[command(visible_alias = "mv")]
-    Rename {
-        /// Its name
-        name: String,
-        /// Its new name
-        new_name: String,
-    },
+    Rename(RenameArgs),
     /// Remove a file system with its snapshots
     #[command(visible_aliases = ["remove", "destroy"])]
     #[command(
@@ -91,21 +87,9 @@ pub enum FsCommand {
         consent: Consent,
     },
     /// Have all services close a file system, as for a rollback; its clients wait
-    Stop {
-        /// Its name
-        name: String,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Stop(StopArgs),
     /// Serve a file system that was stopped, or that has come as a copy
-    Start {
-        /// Its name
-        name: String,
-        /// Do not ask before a copy is started
-        #[arg(short, long)]
-        yes: bool,
-    },
+    Start(StartArgs),
     /// Let hosts mount a file system by NFS, and print the command that does it
     Export(ExportArgs),
     /// List who may mount file systems by NFS
@@ -198,10 +182,7 @@ impl Limits {
 
 /// A limit as operations take it: 0 for `none`.
 pub(super) fn limit<T>(given: Option<OrNone<T>>, number: fn(T) -> u64) -> Result<Option<u64>, Error> {
-    match given.map(|given| given.0.map(number)) {
-        Some(Some(0)) => Err(Error::refused("set a limit of 0", "give at least 1, or none for no limit")),
-        limit => Ok(limit.map(|limit| limit.unwrap_or(0))),
-    }
+    given.map(|given| files::limit(given.0.map(number))).transpose()
 }
 
 /// New exports.
@@ -268,10 +249,12 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
             let (quota_bytes, quota_files) = limits.given()?;
             global.perform(cluster, files::Limit { name, quota_bytes, quota_files })
         }
-        FsCommand::Rename { name, new_name } => volumes.rename(&name, &new_name),
+        FsCommand::Rename(args) => volumes.rename(&args),
         FsCommand::Rm { name, force, consent } => volumes.remove(&name, force, consent),
-        FsCommand::Stop { name, consent } => global.asking(consent).perform(cluster, files::Stop { name }),
-        FsCommand::Start { name, yes } => {
+        FsCommand::Stop(StopArgs { name, consent }) => {
+            global.asking(consent).perform(cluster, files::Stop { name })
+        }
+        FsCommand::Start(StartArgs { name, yes }) => {
             global.asking(Consent { yes, dry_run: false }).perform(cluster, files::Start { name })
         }
         FsCommand::Export(args) => global.perform(cluster, args.into_request()),
@@ -286,7 +269,9 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         }
         FsCommand::Quota(command) => inside::quota(global, cluster, command),
         FsCommand::Locks(args) => inside::locks(global, cluster, &args),
-        FsCommand::Check(args) => inside::check(volumes, args),
+        FsCommand::Check(inside::CheckArgs { name, free, consent }) => {
+            volumes.check(&Check { name, free }, consent)
+        }
         FsCommand::Address { address: None, .. } => show::address(global, cluster),
         FsCommand::Address { address: Some(OrNone(address)), consent } => {
             global.asking(consent).perform(cluster, files::SetAddress { address })

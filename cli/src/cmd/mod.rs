@@ -8,6 +8,7 @@ pub mod disk;
 pub mod disk_change;
 mod disk_check;
 mod disk_fast;
+mod disk_info;
 pub mod disk_note;
 pub mod disk_rescue;
 pub mod doctor;

@@ -1,7 +1,7 @@
 //! The flags that say how many snapshots of which periods are kept.
 
+use admin::family::Period;
 use admin::units::Lifetime;
-use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
 use std::collections::BTreeMap;
 
 /// See the module. Other flags can conflict with all of them as the group `periods`.
@@ -31,9 +31,6 @@ pub struct PeriodArgs {
 impl PeriodArgs {
     /// The periods that were named, as `meta::date::Period::seconds`, each with its number to keep.
     pub fn named(&self) -> BTreeMap<u64, u32> {
-        let fixed =
-            [(HOUR_S, self.hourly), (DAY_S, self.daily), (WEEK_S, self.weekly), (MONTH_S, self.monthly)];
-        let all = fixed.into_iter().chain(self.every.map(|every| (every.0, self.keep)));
-        all.filter_map(|(seconds, keep)| Some((seconds, keep?))).collect()
+        Period::to_keep([self.hourly, self.daily, self.weekly, self.monthly], self.every, self.keep)
     }
 }

@@ -8,15 +8,11 @@ use admin::cluster::Cluster;
 use admin::operations::pool::{self, Change, Create, Remove, interval};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
+use meta::admin::COPIES_MAX;
 use meta::admin::change::PoolChange;
 use meta::admin::spread::{self, SpreadChange};
-use meta::admin::{COPIES_MAX, PoolSpec, codes};
-use placement::ScrubPlan;
 use placement::layout::Level;
-use wire::shard::Code;
 
-/// Copies of a new pool.
-const USUAL_COPIES: u8 = 3;
 /// Highest minimum: all shards of the widest code.
 const MINIMUM_MAX: i64 = placement::COPIES_MAX as i64;
 /// Longest time between two scrubs: ten years.
@@ -196,10 +192,6 @@ pub fn run(global: &Global, command: PoolCommand) -> Result<(), Error> {
     }
 }
 
-fn code(text: &str) -> Result<Code, Error> {
-    Ok(codes::parse(text).map_err(meta::admin::AdminError::from)?)
-}
-
 fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(), Error> {
     if let (None, Some(word)) = (&args.ec, args.rest.first()) {
         return Err(Error::refused(
@@ -210,31 +202,14 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
         ));
     }
     let typed = args.ec.as_ref().map(|first| [std::slice::from_ref(first), &args.rest].concat().join(" "));
-    let (asked, usual) = (args.settings.change(None), ScrubPlan::default());
-    global.asking(args.consent).perform(
-        cluster,
-        Create(
-            PoolSpec {
-                name: args.name.clone(),
-                copies: asked.copies.unwrap_or(USUAL_COPIES),
-                min_copies: asked.min_copies,
-                code: typed.as_deref().map(code).transpose()?,
-                pg_count: args.pgs,
-                failure_domain: Default::default(),
-                scrub: ScrubPlan {
-                    light_secs: asked.light_scrub_secs.unwrap_or(usual.light_secs),
-                    deep_secs: asked.deep_scrub_secs.unwrap_or(usual.deep_secs),
-                },
-            },
-            asked.spread,
-        ),
-    )
+    let create = Create::new(&args.name, args.settings.change(None), typed.as_deref(), args.pgs)?;
+    global.asking(args.consent).perform(cluster, create)
 }
 
 fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Error> {
     let changes = &args.changes;
     let change = changes.settings.change(changes.name.clone());
-    let code = changes.ec.as_deref().map(code).transpose()?;
+    let code = changes.ec.as_deref().map(pool::parse_code).transpose()?;
     if let Some(pgs) = changes.pgs {
         if change != PoolChange::default() || code.is_some() {
             return Err(Error::refused(

@@ -7,7 +7,7 @@ use super::Global;
 use super::fs::{OrNone, limit};
 use super::image::NewLabels;
 use super::snap::{ScheduleArgs, SnapCommand};
-use super::volume::Volumes;
+use super::volume::{RenameArgs, StartArgs, StopArgs, Volumes};
 use crate::consent::Consent;
 use admin::Error;
 use admin::operations::stores;
@@ -84,12 +84,7 @@ It writes statements into the bucket's policy, and leaves the others there alone
     Disallow(inside::GrantArgs),
     /// Give a store another name. Its endpoint stays; a gateway whose key names the old one stops answering for it
     #[command(visible_alias = "mv")]
-    Rename {
-        /// Its name
-        name: String,
-        /// Its new name
-        new_name: String,
-    },
+    Rename(RenameArgs),
     /// Remove a store with all its buckets, keys and snapshots; object lock does not hold against this
     #[command(visible_aliases = ["remove", "destroy"])]
     #[command(
@@ -106,21 +101,9 @@ It writes statements into the bucket's policy, and leaves the others there alone
         consent: Consent,
     },
     /// Have all services close a store, as for a rollback; requests wait for up to 30 s, and then get 503
-    Stop {
-        /// Its name
-        name: String,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Stop(StopArgs),
     /// Serve a store that was stopped, or that has come as a copy
-    Start {
-        /// Its name
-        name: String,
-        /// Do not ask before a copy is started
-        #[arg(short, long)]
-        yes: bool,
-    },
+    Start(StartArgs),
     /// Take, list and remove snapshots of stores; roll back to one
     #[command(subcommand, visible_alias = "snapshot")]
     #[command(
@@ -161,14 +144,6 @@ It writes statements into the bucket's policy, and leaves the others there alone
     },
 }
 
-fn port(text: &str) -> Result<Port, &'static str> {
-    match text {
-        "auto" => Ok(Port::FirstFree),
-        "none" => Ok(Port::None),
-        number => number.parse().map(Port::Number).map_err(|_| "give a number from 1 to 65535, auto or none"),
-    }
-}
-
 /// The limits of a store or a bucket.
 #[derive(Args, Debug)]
 pub struct Limits {
@@ -191,7 +166,7 @@ impl Limits {
 #[derive(Args, Debug)]
 pub struct SettingArgs {
     /// Where every service answers for it; auto, which a new store gets, is the first from 9000 that no store has
-    #[arg(long, value_name = "N|auto|none", value_parser = port)]
+    #[arg(long, value_name = "N|auto|none", value_parser = stores::parse_port)]
     port: Option<Port>,
     /// A host name of it, so that BUCKET.NAME means that bucket; may be repeated, and replaces all earlier ones
     #[arg(long, value_name = "NAME|none", value_delimiter = ',')]
@@ -234,10 +209,12 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
             global.asking(consent).perform(cluster, manage::grants::Allow { grant: grant.into(), read_only })
         }
         S3Command::Disallow(grant) => global.perform(cluster, manage::grants::Disallow(grant.into())),
-        S3Command::Rename { name, new_name } => volumes.rename(&name, &new_name),
+        S3Command::Rename(args) => volumes.rename(&args),
         S3Command::Rm { name, force, consent } => volumes.remove(&name, force, consent),
-        S3Command::Stop { name, consent } => global.asking(consent).perform(cluster, stores::Stop { name }),
-        S3Command::Start { name, yes } => {
+        S3Command::Stop(StopArgs { name, consent }) => {
+            global.asking(consent).perform(cluster, stores::Stop { name })
+        }
+        S3Command::Start(StartArgs { name, yes }) => {
             global.asking(Consent { yes, dry_run: false }).perform(cluster, stores::Start { name })
         }
         S3Command::Snap(command) => volumes.snapshots(command),

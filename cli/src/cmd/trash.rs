@@ -2,7 +2,7 @@
 
 use super::Global;
 use crate::consent::Consent;
-use crate::output::{Table, or_dash};
+use crate::output::{Table, or_dash, or_unknown};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::image::Remove;
@@ -85,7 +85,7 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
         .with("POOL", |entry| &entry.pool_name)
         .with(">SIZE", |entry| or_dash(entry.size()))
         .with(">SNAPSHOTS", |entry| entry.snapshot_count)
-        .with("SINCE", |entry| entry.trashed.as_ref().map_or("?".into(), |trashed| date(trashed.since_ms)))
+        .with("SINCE", |entry| or_unknown(entry.trashed.as_ref().map(|trashed| date(trashed.since_ms))))
         .with("EXPIRES", |entry| {
             expires_ms(entry)
                 .map_or("never".into(), |ms| date(expiry::trash_ends_ms(&keys, entry.image.id, ms)))

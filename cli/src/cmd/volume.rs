@@ -3,10 +3,11 @@
 use super::Global;
 use super::snap::{self, SnapCommand};
 use crate::consent::Consent;
+use crate::output::{Columns, Table, or_dash, or_unknown};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::family::ShownImage;
-use admin::files::{ShownFs, ShownStore, volume_name};
+use admin::family::{Period, ShownImage};
+use admin::files::{OfImage, ShownFs, ShownStore, Status, volume_name};
 use admin::operations::{Outcome, clone, image};
 use admin::units::ByteSize;
 use manage::check::{Check, CheckedStore};
@@ -20,13 +21,6 @@ pub(super) struct Volumes<'a> {
 }
 
 impl Volumes<'_> {
-    /// `NAME[@SNAPSHOT]` of one that exists, as images are named.
-    pub fn image_spec(&mut self, spec: &str) -> Result<String, Error> {
-        self.cluster
-            .volume(self.kind, spec.split('@').next().unwrap_or(spec))
-            .map(|_| volume_name(self.kind, spec))
-    }
-
     /// Prints the outcome of an operation on an image as that of a volume.
     fn report(self, outcome: Option<Outcome<ShownImage>>) -> Result<(), Error> {
         let Some(Outcome { reply, text, .. }) = outcome else { return Ok(()) };
@@ -35,21 +29,21 @@ impl Volumes<'_> {
         }
         let store = ShownStore::one(self.cluster, reply.image.id)?;
         self.global.either(&store, &text)?;
-        store.obstacle().iter().filter(|_| !self.global.json).for_each(|why| crate::output::aside(why));
+        self.global.remark(store.obstacle());
         Ok(())
     }
 
-    pub fn snapshots(mut self, mut command: SnapCommand) -> Result<(), Error> {
+    pub fn snapshots(self, mut command: SnapCommand) -> Result<(), Error> {
         if let SnapCommand::Ls { image: None } = command {
             return snap::list_of_volumes(self.global, self.cluster, self.kind);
         }
         for spec in command.specs() {
-            *spec = self.image_spec(spec)?;
+            *spec = self.cluster.volume_spec(self.kind, spec)?;
         }
         snap::perform(self.global, self.cluster, command)
     }
 
-    pub fn rename(self, name: &str, new_name: &str) -> Result<(), Error> {
+    pub fn rename(self, RenameArgs { name, new_name }: &RenameArgs) -> Result<(), Error> {
         let (name, new_name) = (self.cluster.volume(self.kind, name)?.name, volume_name(self.kind, new_name));
         let outcome = image::Rename { name, new_name, force: false }.run(self.cluster, self.global)?;
         self.report(outcome)
@@ -61,15 +55,15 @@ impl Volumes<'_> {
     }
 
     pub fn clone_to(
-        mut self,
+        self,
         snapshot: &str,
         new_name: &str,
         pool: Option<String>,
         labels: Vec<(String, String)>,
     ) -> Result<(), Error> {
         let to = clone::Destination { name: volume_name(self.kind, new_name), pool, size: None, labels };
-        let outcome =
-            clone::Create { snapshot: self.image_spec(snapshot)?, to }.run(self.cluster, self.global)?;
+        let snapshot = self.cluster.volume_spec(self.kind, snapshot)?;
+        let outcome = clone::Create { snapshot, to }.run(self.cluster, self.global)?;
         self.report(outcome)
     }
 
@@ -88,19 +82,79 @@ impl Volumes<'_> {
         lines.extend(found.problems.iter().map(|problem| format!("  - {}", admin::audit::harmless(problem))));
         let fate = if found.freed { "were freed" } else { "can be freed with --free" };
         lines.extend((found.leaked_bytes > 0).then(|| format!("{leaked} that no {thing} has {fate}")));
-        if self.kind == Kind::Store {
-            let shown = CheckedStore::from(&found);
-            self.global.either(&shown, &lines.join("\n"))?;
-        } else {
-            self.global.either(&found, &lines.join("\n"))?;
+        match self.kind {
+            Kind::Store => self.global.either(&CheckedStore::from(&found), &lines.join("\n"))?,
+            _ => self.global.either(&found, &lines.join("\n"))?,
         }
-        if found.problems.is_empty() {
-            return Ok(());
-        }
-        let why = format!(
-            "it has {} problem(s); check its snapshots, and clone the last good one",
-            found.problems.len()
-        );
-        Err(Error::Inside { what: format!("vouch for {} {name}", self.kind.noun()), why })
+        found.verdict(self.kind, name)
     }
+}
+
+/// A new name.
+#[derive(clap::Args, Debug)]
+pub struct RenameArgs {
+    /// Its name
+    name: String,
+    /// Its new name
+    new_name: String,
+}
+
+/// What is to be stopped.
+#[derive(clap::Args, Debug)]
+pub struct StopArgs {
+    /// Its name
+    pub(super) name: String,
+    #[command(flatten)]
+    pub(super) consent: Consent,
+}
+
+/// What is to be started.
+#[derive(clap::Args, Debug)]
+pub struct StartArgs {
+    /// Its name
+    pub(super) name: String,
+    /// Do not ask before a copy is started
+    #[arg(short, long)]
+    pub(super) yes: bool,
+}
+
+/// A volume's name, its status, the bytes that it uses, and its quota of them.
+type Row<'a> = (&'a str, &'a Status, Option<u64>, Option<u64>);
+
+/// The columns with which `fs ls` and `s3 ls` begin.
+pub(super) fn columns<T>(all: &[T], of: fn(&T) -> Row<'_>) -> Columns<'_, T> {
+    Table::of(all)
+        .with("NAME", |line| of(line).0)
+        .with("POOL", |line| &of(line).1.pool_name)
+        .with("STATE", |line| of(line).1.state)
+        .with("LEADER", |line| or_dash(of(line).1.leader.as_ref()))
+        .with(">USED", |line| or_unknown(of(line).2.map(ByteSize)))
+        .with(">QUOTA", |line| or_dash(of(line).3.map(ByteSize)))
+}
+
+/// The lines with which `fs info` and `s3 info` begin. `why` follows the state; `settings` and `used` are each kind's own.
+pub(super) fn info_lines(
+    (kind, name): (Kind, &str),
+    (status, image): (&Status, &OfImage),
+    why: &str,
+    settings: &[String],
+    used: Option<String>,
+) -> Vec<String> {
+    let mut lines = vec![
+        format!("name      {name}"),
+        format!("image     {} (number {})", kind.image_name(name), status.id),
+        format!("pool      {}", status.pool_name),
+        format!("state     {}{why}", status.state),
+        format!("created   {}", meta::date::date(image.created_ms)),
+    ];
+    lines.extend_from_slice(settings);
+    lines.push(format!("snapshots {}", image.snapshot_count));
+    lines.extend(used.map(|used| format!("used      {used}")));
+    lines.extend(status.leader.iter().map(|host| format!("leader    {host}")));
+    lines.extend(image.parent.iter().map(|parent| format!("parent    {parent}")));
+    lines.extend(
+        (!image.schedule.is_empty()).then(|| format!("schedule  {}", Period::in_words(&image.schedule))),
+    );
+    lines.extend(image.labels.iter().map(|(key, value)| format!("label     {key}={value}")));
+    lines
 }

@@ -98,7 +98,7 @@ impl Demo<'_> {
 
     fn leader(&mut self) -> Result<String, Error> {
         let image = self.cluster.file_system(NAME)?.id;
-        ShownFs::one(&mut self.cluster, image)?.leader.ok_or_else(|| failed("it has no leader"))
+        ShownFs::one(&mut self.cluster, image)?.status.leader.ok_or_else(|| failed("it has no leader"))
     }
 
     fn write_file(&self, gateway: &Gateway, root: Handle, number: u32, word: &str) -> Result<(), Error> {

@@ -95,7 +95,7 @@ impl Demo<'_> {
         let mut gateways: Vec<(&str, SocketAddr, Child)> =
             GATEWAYS.into_iter().map(start).collect::<Result<_, Error>>()?;
         let (image, watch) = (self.cluster.image(&format!("s3/{NAME}"))?.id, Stopwatch::start());
-        while ShownStore::one(&mut self.cluster, image)?.leader.is_none()
+        while ShownStore::one(&mut self.cluster, image)?.status.leader.is_none()
             || gateways.iter().any(|(_, at, _)| TcpStream::connect_timeout(at, REFRESH).is_err())
         {
             self.stop.check()?;
@@ -124,6 +124,7 @@ impl Demo<'_> {
         for number in 1..=OBJECTS {
             if number == OBJECTS / 2 {
                 let leader = ShownStore::one(&mut self.cluster, image)?
+                    .status
                     .leader
                     .ok_or_else(|| failed("it has no leader"))?;
                 gateways.retain(|(host, ..)| *host != leader);

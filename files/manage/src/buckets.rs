@@ -215,6 +215,14 @@ pub struct Change {
     pub owner: Option<String>,
 }
 
+impl Change {
+    /// Bytes and objects from now on.
+    fn limits(&self, old: &Quota) -> (Option<u64>, Option<u64>) {
+        let limit = |new: Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit > 0);
+        (limit(self.quota_bytes, old.bytes), limit(self.quota_objects, old.objects))
+    }
+}
+
 impl AtLeader for Change {
     const NAME: Name = Name::ChangeBucket;
     type Subject = (Store, Bucket);
@@ -228,9 +236,7 @@ impl AtLeader for Change {
     }
 
     fn foresee(&self, (_, bucket): &Self::Subject) -> Result<Option<Plan>, Error> {
-        let limit = |new: Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit > 0);
-        let (bytes, objects) =
-            (limit(self.quota_bytes, bucket.quota.bytes), limit(self.quota_objects, bucket.quota.objects));
+        let (bytes, objects) = self.limits(&bucket.quota);
         let (owner, quota) =
             (self.owner.as_ref().unwrap_or(&bucket.owner), limits_in_words(bytes, objects, "objects"));
         Ok(Some(Plan::new(
@@ -240,9 +246,7 @@ impl AtLeader for Change {
     }
 
     fn apply(&self, _: &dyn Context, (store, bucket): Self::Subject) -> Made<ShownBucket> {
-        let limit = |new: Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit > 0);
-        let (bytes, objects) =
-            (limit(self.quota_bytes, bucket.quota.bytes), limit(self.quota_objects, bucket.quota.objects));
+        let (bytes, objects) = self.limits(&bucket.quota);
         let quota =
             self.quota_bytes.or(self.quota_objects).map(|_| Setting::Quota(make!(Quota { bytes, objects })));
         for setting in quota.into_iter().chain(self.owner.clone().map(Setting::Owner)) {

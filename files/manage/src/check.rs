@@ -72,13 +72,17 @@ impl From<&Checked> for CheckedStore {
     }
 }
 
-impl Check {
-    /// Of a file system. `None` if the context does not agree to freeing.
-    pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Checked>, Error> {
-        self.run_on(Kind::FileSystem, cluster, context)
+impl Checked {
+    /// Problems of the volume `name` are an error.
+    pub fn verdict(&self, kind: Kind, name: &str) -> Result<(), Error> {
+        let count @ 1.. = self.problems.len() else { return Ok(()) };
+        let why = format!("it has {count} problem(s); check its snapshots, and clone the last good one");
+        Err(Error::Inside { what: format!("vouch for {} {name}", kind.noun()), why })
     }
+}
 
-    /// The same of any kind.
+impl Check {
+    /// `None` if the context does not agree to freeing.
     pub fn run_on(
         &self,
         kind: Kind,

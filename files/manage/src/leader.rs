@@ -32,7 +32,7 @@ pub(crate) fn failed(what: &str, error: gateway::Error) -> Error {
 
 /// Refuses at once if a volume has no leader and is not about to get one. Returns what errors say cannot be done.
 pub(crate) fn check_led(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<String, Error> {
-    let (what, now) = (format!("{verb} {}", called(&image.name)), ShownFs::one(cluster, image.id)?);
+    let (what, now) = (format!("{verb} {}", called(&image.name)), ShownFs::one(cluster, image.id)?.status);
     let why = match now.state {
         State::Served | State::Unserved => now.unserved_because,
         State::Stopped => Some(format!("it is stopped; {} serves it again", start_command(&image.name))),

@@ -14,3 +14,22 @@ mod rotation;
 pub use control::restored::{Backup, BackupError};
 pub use disks::{offer, pack, read as read_disk, unpack, write as write_disk};
 pub use keeper::{Keeper, OpenedAt, kept_in, write_private};
+
+use admin::cluster::Cluster;
+use admin::context::Context;
+use admin::deadline::wall_ms;
+use control::MetaCopy;
+use placement::key;
+
+/// A backup of a cluster as it is now.
+pub fn take(cluster: &mut Cluster, context: &dyn Context) -> Result<Backup, admin::Error> {
+    // Any other key sees only a part.
+    admin::operations::Need::Administrator.check(cluster)?;
+    let (revision, items) = cluster.copy_of("/")?;
+    let missing = || admin::Error::not_found("key", key::CLUSTER);
+    let backup = Backup::of(&MetaCopy { revision, items }, wall_ms()).ok_or_else(missing)?;
+    if admin::access::lacks_keys(cluster)? {
+        context.note("WARNING: without a key, this backup lacks the clients' keys: run it as root on a node");
+    }
+    Ok(backup)
+}

@@ -7,7 +7,7 @@ use crate::Error;
 use crate::disks::{self, Existing, Prepared, open_as, problem};
 use crate::error::DiskProblem;
 use admin::cluster::Cluster;
-use admin::deadline::Deadline;
+use admin::deadline::wait_for;
 use admin::state::ClusterState;
 use admin::system::paths::{absolute, directory_of};
 use admin::system::random_u128;
@@ -30,7 +30,7 @@ use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId};
 const SIBLINGS_MAX: usize = 256;
 /// How long another command may have an SSD's table, and a node may take to let go of a retired disk.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
-/// Pause between two looks at either.
+/// Pause between two tries to lock that table.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
 /// The SSDs that this process has locked, by the device and inode of their names.
@@ -209,9 +209,8 @@ pub(crate) fn retired(current: &ClusterState, ssd: &Path) -> Vec<DiskUuid> {
 }
 
 /// The same, once no process writes to their shares any more: the node says so of each slice, or nobody has the SSD.
-pub(crate) fn wait_for_retired(cluster: &mut Cluster, ssd: &Path) -> Result<Vec<DiskUuid>, Error> {
-    let deadline = Deadline::after(WAIT_LIMIT);
-    loop {
+pub(crate) fn wait_for_retired(cluster: &mut Cluster, ssd: &Path) -> Result<Vec<DiskUuid>, admin::Error> {
+    cluster.wait_until(WAIT_LIMIT, |cluster, is_late| {
         let current = ClusterState::read(cluster)?;
         let (disks, mut holder) = (retired(&current, ssd), None);
         for (record, _) in disks.iter().filter_map(|disk| current.view.disk(*disk)) {
@@ -228,13 +227,29 @@ pub(crate) fn wait_for_retired(cluster: &mut Cluster, ssd: &Path) -> Result<Vec<
                 holder = Some(record.node);
             }
         }
-        let Some(node) = holder else { return Ok(disks) };
-        if deadline.passed() {
-            let why =
-                format!("node {node} has not let go of it: restart that node, then use `drystone disk add`");
-            return Err(Error::refused("use the share of a retired disk again", why));
+        match holder {
+            Some(node) if is_late => {
+                let why = format!(
+                    "node {node} has not let go of it: restart that node, then use `drystone disk add`"
+                );
+                Err(admin::Error::refused("use the share of a retired disk again", why))
+            }
+            _ => Ok(holder.is_none().then_some(disks)),
         }
-        std::thread::park_timeout(LOOK_PAUSE);
+    })
+}
+
+/// Prepares a disk that is no node's yet, behind an SSD if one is given.
+pub(crate) fn prepare(
+    path: &Path,
+    fast: Option<&FastOptions>,
+    cluster: ClusterId,
+    slices: usize,
+    existing: Existing,
+) -> Result<Prepared, Error> {
+    match fast {
+        Some(fast) => Pairing::new(path, fast, (cluster, None), slices, existing)?.prepare(),
+        None => disks::prepare(path, cluster, None, slices, existing),
     }
 }
 
@@ -386,13 +401,9 @@ impl<'a> Pairing<'a> {
             write(&front, &DiskSuper::offsets().map(|at| (at, found.encode()))).map_err(of_ssd)?;
         }
         // This lock ends when the process closes any handle of the SSD: none is opened from here on.
-        let deadline = Deadline::after(WAIT_LIMIT);
-        while let Err(error) = fcntl_lock(&front, FlockOperation::NonBlockingLockExclusive) {
-            if deadline.passed() {
-                return Err(of_ssd(error.into()));
-            }
-            std::thread::park_timeout(LOOK_PAUSE);
-        }
+        let lock = || fcntl_lock(&front, FlockOperation::NonBlockingLockExclusive);
+        wait_for(WAIT_LIMIT, LOOK_PAUSE, |is_late| Some(lock()).filter(|locked| is_late || locked.is_ok()))
+            .map_err(|error| of_ssd(error.into()))?;
         let [first, second] = copies_of(&front).map_err(of_ssd)?;
         let mut table = SsdSuper::choose(&first, &second, found.ssd_bytes)
             .map_err(|error| problem(ssd, DiskProblem::Table(error)))?;

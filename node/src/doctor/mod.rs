@@ -14,10 +14,11 @@ mod rdma;
 #[cfg(test)]
 mod tree;
 
-use crate::config::{ConfigFile, host_allows_locking};
+use crate::config::{self, ConfigFile, DEFAULT_BUFFER_BYTES, host_allows_locking};
 use crate::systemd;
 use admin::Failure;
 use admin::system::kernel::text;
+use admin::units::ByteSize;
 use reactor::backend::allowed_cpus;
 use rustix::fs::{Access, access};
 use serde::Serialize;
@@ -150,8 +151,26 @@ pub fn examine(host: &Host) -> Vec<Finding> {
     findings
 }
 
+/// All findings of this host and its node. `cores`, and `buffers` unless that is the default, count before the configuration.
+pub fn this_host(
+    file: Option<&Path>,
+    cores: Option<u16>,
+    buffers: ByteSize,
+) -> Result<Vec<Finding>, crate::Error> {
+    let node = match file {
+        Some(path) => ConfigFile::read(path)?.node,
+        // Whoever asks may not be allowed to read it, and much can be said without.
+        None => ConfigFile::read(&config::default_path()).unwrap_or_default().node,
+    };
+    let buffers = node.buffer_bytes.filter(|_| buffers == DEFAULT_BUFFER_BYTES).unwrap_or(buffers);
+    let host = host(cores.or(node.cores), buffers.0, node.disks.unwrap_or_default());
+    let mut findings = examine(&Host { memory: node.memory.map(|size| size.0), ..host });
+    findings.extend(config::find(file).iter().flat_map(|path| configuration(path)));
+    Ok(findings)
+}
+
 /// Whether the node's configuration fits this host.
-pub fn configuration(path: &Path) -> Vec<Finding> {
+fn configuration(path: &Path) -> Vec<Finding> {
     const CHECK: &str = "configuration";
     let errors = match ConfigFile::load(path, ConfigFile::default()) {
         Ok(config) => crate::check::all(&config),

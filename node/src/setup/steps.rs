@@ -403,12 +403,7 @@ impl<'a> Setup<'a> {
         }
         let existing = existing(self.args);
         for (path, slices) in self.disks.iter().filter_map(|disk| Some((&disk.path, disk.prepare?))) {
-            match &self.args.fast {
-                Some(fast) => {
-                    Pairing::new(path, fast, (config.cluster, None), slices, existing)?.prepare()?
-                }
-                None => disks::prepare(path, config.cluster, None, slices, existing)?,
-            };
+            pairs::prepare(path, self.args.fast.as_ref(), config.cluster, slices, existing)?;
         }
         self.keep_secret()?;
         if let Some(keys) = founding {

@@ -6,7 +6,7 @@ use crate::Error;
 use crate::device::{self, Backend, Device, Driver, User};
 use crate::error::MapError;
 use crate::record::{Record, Store};
-use admin::deadline::Deadline;
+use admin::deadline::{comes_true, wait_for};
 use std::path::Path;
 use std::time::Duration;
 
@@ -88,15 +88,11 @@ fn find(store: &Store, wanted: &str) -> Result<Found, Error> {
 
 /// Who uses the device, but for programs that only have a look.
 fn users(device: Device) -> Vec<User> {
-    let deadline = Deadline::after(LOOKING_LIMIT);
-    loop {
+    wait_for(LOOKING_LIMIT, LOOK, |is_late| {
         let users = device::users(device);
         let may_end = !users.is_empty() && users.iter().all(|user| matches!(user, User::Process { .. }));
-        if !may_end || deadline.passed() {
-            return users;
-        }
-        std::thread::park_timeout(LOOK);
-    }
+        (!may_end || is_late).then_some(users)
+    })
 }
 
 /// Has the kernel give the device back, and waits until it has, or until only its users are waited for.
@@ -105,12 +101,7 @@ fn free(device: Device, backend: &Backend) -> Result<(), MapError> {
         Driver::Nbd => Kernel::open()?.disconnect(device)?,
         Driver::Ublk => local::ublk::Control::open()?.remove(device.number)?,
     }
-    let deadline = Deadline::after(FREE_LIMIT);
-    while device::backend_of(device).as_ref() == Some(backend) && !deadline.passed() {
-        if !device::users(device).is_empty() {
-            break;
-        }
-        std::thread::park_timeout(LOOK);
-    }
+    let is_free = || device::backend_of(device).as_ref() != Some(backend);
+    comes_true(FREE_LIMIT, LOOK, || is_free() || !device::users(device).is_empty());
     Ok(())
 }

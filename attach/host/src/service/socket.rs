@@ -1,7 +1,7 @@
 //! The service's unix socket: nobody else's is taken, and what a dead service left is replaced.
 
 use crate::Error;
-use admin::deadline::Deadline;
+use admin::deadline::wait_for;
 use admin::system::paths::{directory_of, open_directory_of};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, FlockOperation, Mode, flock, lstat};
@@ -97,13 +97,9 @@ impl Claimed {
         let failed = |source: io::Error| Error::io(what(), source);
         let refused = |why: &str| Error::refused(what(), why.to_owned());
         let _lock = lock_folder(path).map_err(failed)?;
-        let deadline = Deadline::after(CLOSING_LIMIT);
-        let mut found = look(path).map_err(failed)?;
-        while found == Found::Living && !deadline.passed() {
-            std::thread::park_timeout(LOOK);
-            found = look(path).map_err(failed)?;
-        }
-        match found {
+        let settled =
+            |is_late| Some(look(path)).filter(|found| is_late || !matches!(found, Ok(Found::Living)));
+        match wait_for(CLOSING_LIMIT, LOOK, settled).map_err(failed)? {
             Found::Nothing => {}
             Found::Stale => std::fs::remove_file(path).map_err(failed)?,
             Found::Living => {

@@ -2,14 +2,12 @@
 
 use super::{OrNone, limit};
 use crate::cmd::Global;
-use crate::cmd::volume::Volumes;
 use crate::consent::Consent;
 use crate::output::{Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::units::ByteSize;
 use clap::{ArgGroup, Args, Subcommand};
-use manage::check::Check;
 use manage::locks;
 use manage::quota::{self, Whose};
 use std::path::PathBuf;
@@ -119,14 +117,10 @@ pub(super) fn locks(global: &Global, cluster: &mut Cluster, args: &LocksArgs) ->
 pub struct CheckArgs {
     /// The file system, or one of its snapshots
     #[arg(value_name = "NAME[@SNAPSHOT]")]
-    name: String,
+    pub(super) name: String,
     /// Also free the space that no file has, as crashes can leave it
     #[arg(long)]
-    free: bool,
+    pub(super) free: bool,
     #[command(flatten)]
-    consent: Consent,
-}
-
-pub(super) fn check(volumes: Volumes<'_>, args: CheckArgs) -> Result<(), Error> {
-    volumes.check(&Check { name: args.name, free: args.free }, args.consent)
+    pub(super) consent: Consent,
 }

@@ -32,9 +32,7 @@ pub struct MountArgs {
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
     // Here, so that the error has its kind and its hint.
     let (mut cluster, spec) = (global.connect()?, &args.name);
-    crate::cmd::volume::Volumes { global, cluster: &mut cluster, kind: placement::files::Kind::FileSystem }
-        .image_spec(spec)
-        .and_then(|spec| cluster.resolve(&spec))?;
+    cluster.volume_spec(placement::files::Kind::FileSystem, spec).and_then(|spec| cluster.resolve(&spec))?;
     drop(cluster);
     if !args.foreground {
         // Flags may stand anywhere before a `--`.

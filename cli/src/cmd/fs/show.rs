@@ -1,15 +1,14 @@
 //! `drystone fs ls`, `info`, `exports` and `address`.
 
-use crate::cmd::Global;
-use crate::output::{self, Table, or_dash, yes_no};
+use crate::cmd::{Global, volume};
+use crate::output::{Table, or_dash, or_unknown, yes_no};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::Described;
-use admin::family::Period;
 use admin::files::{Services, ShownFs, export_flags, quota_in_words};
 use admin::units::ByteSize;
 use meta::admin::some_of;
-use placement::files::Export;
+use placement::files::{Export, Kind};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -20,42 +19,24 @@ fn networks(shown: &ShownFs) -> Option<String> {
 
 pub(super) fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let all = ShownFs::all(cluster)?;
-    let table = Table::of(&all)
-        .with("NAME", |line| &line.name)
-        .with("POOL", |line| &line.pool_name)
-        .with("STATE", |line| line.state)
-        .with("LEADER", |line| or_dash(line.leader.as_ref()))
-        .with(">USED", |line| line.used_bytes.map_or("?".into(), |bytes| ByteSize(bytes).to_string()))
-        .with(">QUOTA", |line| or_dash(line.quota_bytes.map(ByteSize)))
-        .with(">FILES", |line| line.files.map_or("?".into(), |files| files.to_string()))
+    let table = volume::columns(&all, |it| (&it.name, &it.status, it.used_bytes, it.quota_bytes))
+        .with(">FILES", |line| or_unknown(line.files))
         .with("EXPORTED TO", |line| or_dash(networks(line)));
     global.either(&all, &table.text())?;
-    let reasons = BTreeSet::from_iter(all.iter().filter_map(|line| line.unserved_because.as_ref()));
-    reasons.iter().filter(|_| !global.json).for_each(|why| output::aside(why));
+    global.remark(BTreeSet::from_iter(all.iter().filter_map(|line| line.status.unserved_because.as_ref())));
     Ok(())
 }
 
 pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), Error> {
     let info = admin::listings::file_system(cluster, name)?;
-    let (about, id) = (&info.about, info.about.id);
-    let why = about.unserved_because.as_ref().map_or_else(String::new, |why| format!(": {why}"));
-    let mut lines = vec![
-        format!("name      {}", about.name),
-        format!("image     fs/{} (number {id})", about.name),
-        format!("pool      {}", about.pool_name),
-        format!("state     {}{why}", about.state),
-        format!("created   {}", meta::date::date(about.created_ms)),
-        format!("quota     {}", quota_in_words(about.quota_bytes, about.quota_files)),
-        format!("snapshots {}", about.snapshot_count),
-    ];
-    let used = about.used_bytes.zip(about.files);
-    lines.extend(used.map(|(bytes, files)| format!("used      {} in {files} file(s)", ByteSize(bytes))));
-    lines.extend(about.leader.iter().map(|host| format!("leader    {host}")));
-    lines.extend(about.parent.iter().map(|parent| format!("parent    {parent}")));
-    lines.extend(
-        (!about.schedule.is_empty()).then(|| format!("schedule  {}", Period::in_words(&about.schedule))),
-    );
-    lines.extend(about.labels.iter().map(|(key, value)| format!("label     {key}={value}")));
+    let about @ ShownFs { name, status, of_image, .. } = &info.about;
+    let why = status.unserved_because.as_ref().map_or_else(String::new, |why| format!(": {why}"));
+    let quota = format!("quota     {}", quota_in_words(about.quota_bytes, about.quota_files));
+    let used = about
+        .used_bytes
+        .zip(about.files)
+        .map(|(bytes, files)| format!("{} in {files} file(s)", ByteSize(bytes)));
+    let mut lines = volume::info_lines((Kind::FileSystem, name), (status, of_image), &why, &[quota], used);
     lines.extend(
         about.exports.iter().map(|it| format!("export    {} ({})", it.to, export_flags(it).join(", "))),
     );

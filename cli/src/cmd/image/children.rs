@@ -4,8 +4,6 @@ use crate::cmd::Global;
 use crate::output::{Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::family::{Family, ShownImage};
-use std::collections::BTreeSet;
 
 /// Whose clones.
 #[derive(clap::Args, Debug)]
@@ -19,11 +17,7 @@ pub struct ChildrenArgs {
 }
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ChildrenArgs) -> Result<(), Error> {
-    let (image, snapshot) = cluster.resolve(&args.name)?;
-    let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
-    let children = BTreeSet::from_iter(Family::read(cluster)?.children(image.id, layer, args.descendants));
-    let mut shown = ShownImage::all(cluster)?;
-    shown.retain(|about| children.contains(&about.image.id));
+    let shown = admin::listings::images::children(cluster, &args.name, args.descendants)?;
     let table = Table::of(&shown)
         .with("NAME", |child| &child.image.name)
         .with("POOL", |child| &child.pool_name)

@@ -1,7 +1,7 @@
 //! `drystone image ls` and `info`.
 
 use crate::cmd::Global;
-use crate::output::{self, Table, or_dash};
+use crate::output::{self, Table, or_dash, or_unknown};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::{Described, Silence, Silent};
@@ -11,9 +11,8 @@ use admin::operations::image::in_words;
 use admin::units::{ByteSize, Seconds, disk_size};
 use admin::usage::{self, ImageSpace};
 use admin::users;
-use meta::admin::{last_word, some_of};
+use meta::admin::some_of;
 use meta::date::date;
-use placement::ImageState;
 use std::collections::BTreeMap;
 use wire::ImageId;
 
@@ -60,32 +59,9 @@ fn users_in_short(shown: &ListedImage) -> String {
     }
 }
 
-/// What is to be done about an import or a removal that nobody continues with.
-fn advice(shown: &ListedImage) -> Option<String> {
-    let name = &shown.about.image.name;
-    if !shown.users.is_empty() || shown.nodes_not_asked.iter().any(Silent::may_hide_users) {
-        return None;
-    }
-    let rm = format!("`drystone image rm {}`", last_word(name));
-    match shown.about.image.state() {
-        ImageState::Ready | ImageState::Trashed => None,
-        ImageState::Damaged => Some(format!("{name} is damaged: see `drystone status`")),
-        ImageState::Importing if shown.about.receiving => Some(format!(
-            "the import of {name} was cut off: import the stream again, or undo it with `drystone image import --abort {}`",
-            last_word(name)
-        )),
-        ImageState::Importing => Some(format!(
-            "the import of {name} was cut off: {rm} removes what it left, `drystone image import --again` does \
-                 that and imports it again"
-        )),
-        ImageState::Removing => Some(format!("the removal of {name} was cut off: {rm} finishes it")),
-    }
-}
-
-fn asides(silent: &[Silent], shown: &[ListedImage]) {
+fn remarks(silent: &[Silent], shown: &[ListedImage]) -> Vec<String> {
     let unasked = silent.iter().filter(|silent| silent.may_hide_users() && silent.why != Silence::Skipped);
-    unasked.for_each(|silent| output::aside(&silent.to_string()));
-    shown.iter().filter_map(advice).for_each(|advice| output::aside(&advice));
+    unasked.map(Silent::to_string).chain(shown.iter().filter_map(ListedImage::advice)).collect()
 }
 
 pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> Result<(), Error> {
@@ -107,7 +83,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
         .with(">SIZE", |line| or_dash(line.about.size()))
         .with("OPEN BY", users_in_short)
         .with("STATE", |line| line.about.image.state())
-        .with(">USED", |line| used.get(&line.about.image.id).map_or("?".into(), ByteSize::to_string))
+        .with(">USED", |line| or_unknown(used.get(&line.about.image.id)))
         .with("PARENT", |line| or_dash(line.about.parent.as_ref()));
     output::line(&table.text())?;
     if let Some(Err(_)) = counted {
@@ -119,7 +95,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     if trashed > 0 {
         output::aside(&format!("{trashed} more in the trash: see `drystone trash ls`"));
     }
-    asides(&silent, &shown);
+    global.remark(remarks(&silent, &shown));
     Ok(())
 }
 
@@ -127,9 +103,7 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str, args: &As
     let limit = (!args.no_space).then(|| args.timeout.unwrap_or(images::INFO_LIMIT));
     let info = images::info(cluster, name, limit, args.no_users)?;
     global.either(&info, &text(&info, name))?;
-    if !global.json {
-        asides(&info.shown.nodes_not_asked, std::slice::from_ref(&info.shown));
-    }
+    global.remark(remarks(&info.shown.nodes_not_asked, std::slice::from_ref(&info.shown)));
     Ok(())
 }
 
@@ -163,8 +137,7 @@ fn text(info: &ImageInfo, name: &str) -> String {
         for CountedSnapshot { about, unique_bytes, frees_bytes, .. } in
             info.snapshot.iter().chain(&info.snapshots)
         {
-            let [unique, frees] = [unique_bytes, frees_bytes]
-                .map(|bytes| bytes.map_or("?".into(), |bytes| ByteSize(bytes).to_string()));
+            let [unique, frees] = [unique_bytes, frees_bytes].map(|bytes| or_unknown(bytes.map(ByteSize)));
             table.row([about.spec(), unique, frees, some_of(&about.clones), about.notes().join(", ")]);
         }
         lines.extend([String::new(), table.text()]);

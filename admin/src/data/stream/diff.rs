@@ -1,0 +1,29 @@
+//! What an incremental stream would hold, for people who only want to know where it lies.
+
+use super::changes::{Changes, Extent, Subject};
+use super::send::base_of;
+use crate::Error;
+use crate::cluster::{Cluster, layers};
+use crate::context::Stop;
+use client::OpenMode;
+
+/// What has changed from `IMAGE@SNAPSHOT` to `[IMAGE@]SNAPSHOT`, or else to the image as it is now.
+pub fn between(cluster: &mut Cluster, since: &str, until: Option<&str>) -> Result<Vec<Extent>, Error> {
+    let of = layers::split(since)?.0;
+    let until = &match until.unwrap_or(of) {
+        name if name == of => name.to_owned(),
+        name if name.starts_with('@') || !name.contains(['@', '/']) => {
+            format!("{of}@{}", name.trim_start_matches('@'))
+        }
+        spec => spec.to_owned(),
+    };
+    let (image, snapshot) = cluster.resolve(until)?;
+    let base = base_of(cluster, &image, since)?.lineage.layer;
+    // Open, so that it stays during the scan.
+    cluster.open(since, OpenMode::ReadOnly)?;
+    let (open, stop) = (cluster.open(until, OpenMode::ReadOnly)?, Stop::never());
+    let subject = Subject { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };
+    let changes =
+        Changes::find(cluster, subject, Some(base), &stop)?.with_inherited(cluster, subject, &stop)?;
+    Ok(Vec::from_iter(changes.extents(0..cluster.disk_bytes(open), meta::admin::IMAGE_BYTES_MAX)))
+}

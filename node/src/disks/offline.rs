@@ -1,0 +1,180 @@
+//! Disks that no node has open are read as a whole, together with their SSDs: to check them, and to rescue images.
+
+use super::pairs::{self, Search};
+use super::{beside, peek, problem};
+use crate::Error;
+use crate::error::DiskProblem;
+use admin::deadline::wait_for;
+use admin::system::signatures::{Disk, Signature};
+use reactor::backend::{DiskFile, DiskOpenError};
+use rustix::fs::OFlags;
+use serde_json::{Value, json};
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{ErrorKind, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use store::Joined;
+use store::check::{CheckOptions, CheckReport, Finding, Severity};
+
+/// A disk that is locked for so long is in use. The kernel holds the lock of a node that was killed for a moment longer.
+const LOCK_LIMIT: Duration = Duration::from_secs(2);
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
+
+/// A disk or an SSD as the store reads it.
+pub struct Device(File);
+
+impl store::ReadAt for Device {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        self.0.read_exact_at(buf, offset)
+    }
+}
+
+/// A disk's contents and size. It is open for reading only, and no node can open it meanwhile. Its SSD needs no lock: only who has the
+/// disk uses its share. Without it the disk counts as damaged.
+pub fn open_to_read(path: &Path, ssds: &[PathBuf]) -> Result<(Joined<Device>, u64), Error> {
+    let failed = |error: std::io::Error| match error.kind() {
+        ErrorKind::NotFound => DiskOpenError::Missing(path.into()).into(),
+        ErrorKind::WouldBlock | ErrorKind::ResourceBusy => DiskOpenError::InUse(path.into()).into(),
+        _ => problem(path, error),
+    };
+    let kind = std::fs::metadata(path).map_err(failed)?.file_type();
+    if !kind.is_file() && !kind.is_block_device() {
+        return Err(DiskOpenError::WrongKind(path.into()).into());
+    }
+    let flags = if kind.is_block_device() { OFlags::EXCL } else { OFlags::empty() };
+    let mut file =
+        OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path).map_err(failed)?;
+    let lock = |is_late| {
+        Some(file.try_lock_shared()).filter(|it| is_late || !matches!(it, Err(TryLockError::WouldBlock)))
+    };
+    wait_for(LOCK_LIMIT, LOCK_PAUSE, lock).map_err(|error| failed(error.into()))?;
+    let bytes = file.seek(SeekFrom::End(0)).map_err(failed)?;
+    let pair = peek(path).ok().and_then(|superblock| {
+        let ssd = pairs::find(path, superblock.fast.as_ref()?, ssds, Search::Everywhere).ok()?;
+        Some((OpenOptions::new().read(true).open(ssd).ok()?, superblock))
+    });
+    let device = match pair {
+        Some((ssd, superblock)) => Joined::new(Device(file), Device(ssd), superblock),
+        None => Joined::alone(Device(file)),
+    };
+    Ok((device, bytes))
+}
+
+/// What a check has found and done.
+pub struct Checked<'a> {
+    path: &'a Path,
+    /// The store's findings.
+    pub report: CheckReport,
+    /// How many of its repairs were made.
+    pub repaired: usize,
+    /// What others had left beside the slices.
+    pub leftovers: Vec<Signature>,
+    was_to_repair: bool,
+}
+
+/// Checks a disk; with `data` all checksums, too. `fast` is its SSD, where that is not found. With `repair` it repairs what is safe to
+/// repair, and erases leftovers.
+pub fn check<'a>(
+    path: &'a Path,
+    fast: &Option<PathBuf>,
+    data: bool,
+    repair: bool,
+) -> Result<Checked<'a>, Error> {
+    let problem = |error| problem(path, DiskProblem::Io(error));
+    // Held to the end: a node must not start on the disk meanwhile.
+    let lock = DiskFile::open(path)?;
+    let open = |path: &Path| OpenOptions::new().read(true).write(repair).open(path).map_err(problem);
+    let (file, disk) = (open(path)?, Device(open(path)?));
+    // Only who has a disk uses its share, so the SSD is not locked.
+    let device = match peek(path) {
+        Err(error @ Error::Disk { problem: DiskProblem::IsSsd(_), .. }) => return Err(error),
+        Ok(ref superblock @ store::DiskSuper { fast: Some(ref own), .. }) => {
+            fast.iter().try_for_each(|ssd| pairs::check_named(path, own, ssd))?;
+            let ssd = pairs::find(path, own, fast.as_slice(), Search::Everywhere)?;
+            Joined::new(disk, Device(open(&ssd)?), superblock.clone())
+        }
+        _ => Joined::alone(disk),
+    };
+    let report = store::check::check(
+        &device,
+        lock.info().size_bytes,
+        CheckOptions { cluster: None, verify_data: data },
+    );
+    let signatures = Disk::new(&file).map_err(problem)?;
+    let leftovers = report.disk.as_ref().map_or(Ok(Vec::new()), |disk| beside(&signatures, disk));
+    let leftovers = leftovers.map_err(problem)?;
+    let mut repaired = 0;
+    if repair {
+        signatures.forget(&leftovers).map_err(problem)?;
+        for write in &report.repairs {
+            let Some((Device(file), offset)) = device.locate(write.offset) else { continue };
+            file.write_all_at(&write.bytes, offset).and_then(|()| file.sync_all()).map_err(problem)?;
+            repaired += 1;
+        }
+        file.sync_all().map_err(problem)?;
+    }
+    Ok(Checked { path, report, repaired, leftovers, was_to_repair: repair })
+}
+
+/// How bad a finding is, in a word.
+pub fn severity(finding: &Finding) -> &'static str {
+    match finding.severity() {
+        Severity::Note => "note",
+        Severity::Repairable => "repairable",
+        Severity::Damage => "damage",
+    }
+}
+
+impl Checked<'_> {
+    /// Damage that is not repaired is an error.
+    pub fn verdict(&self) -> Result<(), Error> {
+        let bad = |finding: &&Finding| match finding.severity() {
+            Severity::Note => false,
+            Severity::Repairable => !self.was_to_repair,
+            Severity::Damage => true,
+        };
+        match self.report.findings.iter().filter(bad).count() {
+            0 => Ok(()),
+            findings => Err(Error::Damaged { path: self.path.into(), findings }),
+        }
+    }
+
+    /// For programs.
+    pub fn summary(&self) -> Value {
+        let Self { path, report, repaired, leftovers, .. } = self;
+        let slices: Vec<_> = report
+            .slices
+            .iter()
+            .map(|slice| {
+                json!({
+                    "slice": slice.slice,
+                    "objects": slice.objects,
+                    "tombstones": slice.tombstones,
+                    "data_blocks": slice.data_blocks,
+                    "pieces": slice.pieces,
+                    "pieces_per_mib": slice.pieces_per_mib(),
+                    "pages": slice.pages,
+                    "commits": slice.commits,
+                    "used_blocks": slice.used_blocks,
+                    "free_blocks": slice.free_blocks,
+                    "verified_blocks": slice.verified_blocks,
+                })
+            })
+            .collect();
+        let findings: Vec<_> = report
+            .findings
+            .iter()
+            .map(|finding| json!({ "severity": severity(finding), "finding": finding.to_string() }))
+            .collect();
+        json!({
+            "path": path,
+            "disk": report.disk.as_ref().map(|disk| disk.disk),
+            "cluster": report.disk.as_ref().map(|disk| disk.cluster),
+            "slices": slices,
+            "findings": findings,
+            "repaired": repaired,
+            "leftovers": leftovers,
+        })
+    }
+}
