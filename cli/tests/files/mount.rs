@@ -306,9 +306,9 @@ fn locks_hold_between_hosts_and_end_with_their_owner() {
     drop(open(a.at("file")));
     assert!(takes(&there, libc::F_WRLCK, 0, 0) && takes(&there, libc::F_UNLCK, 0, 0));
 
-    // Those of an open file end with that alone.
+    // Those of an open file end with that alone, and a moment after its close has returned: whoever comes next waits.
     let flock: fn(&File) = |file| rustix::fs::flock(file, FlockOperation::LockExclusive).unwrap();
-    for lock in [flock, |file| _ = range(file, libc::F_OFD_SETLK, libc::F_WRLCK, 0, 0).unwrap()] {
+    for lock in [flock, |file| _ = range(file, libc::F_OFD_SETLKW, libc::F_WRLCK, 0, 0).unwrap()] {
         let holder = open(a.at("file"));
         lock(&holder);
         drop(open(a.at("file")));
