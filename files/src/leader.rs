@@ -120,7 +120,9 @@ impl Leader {
             .run("UPDATE inodes SET atime = ?1, mtime = ?1, ctime = ?1 WHERE id = 1 AND ctime = 0", [now])?;
         if !state.bug(Bug::ForgetHotFiles) {
             // Their last overwrites may be missing from their times. Caches must not trust those.
-            let sql = "UPDATE inodes SET mtime = mtime + 1, ctime = max(?, ctime + 1000000) WHERE id IN hot";
+            // The new ctime is whole milliseconds from now, so it has this leader's microseconds (`State::time`).
+            let sql = "UPDATE inodes SET mtime = mtime + 1, ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
+                WHERE id IN hot";
             state.db.run(sql, [now])?;
         }
         state.db.run("DELETE FROM hot", [])?;

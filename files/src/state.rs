@@ -144,10 +144,12 @@ pub(crate) struct State {
 }
 
 impl State {
-    /// The time of a change. It differs from the last one, however coarse the clock.
+    /// The time of a change. It differs from the last one, however coarse the clock. The clock counts milliseconds, and the
+    /// microseconds are the hold's: so a leader whose clock is behind repeats no time that the last one gave and never committed.
     pub(crate) fn time(&mut self) -> Time {
-        let is_behind = (0..1_000_000_000).contains(&self.last_time.0.saturating_sub(self.now.wall.0));
-        self.last_time = if is_behind { Time(self.last_time.0.saturating_add(1)) } else { self.now.wall };
+        let wall = self.now.wall.0.saturating_sub((self.place.hold.0 % 1_000) as i64 * 1_000);
+        let is_behind = (0..1_000_000_000).contains(&self.last_time.0.saturating_sub(wall));
+        self.last_time = Time(if is_behind { self.last_time.0.saturating_add(1) } else { wall });
         self.last_time
     }
 
