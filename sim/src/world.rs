@@ -485,10 +485,8 @@ impl World {
         for _ in 0..CHANGE_TRIES {
             let request = match build(&self.keys()) {
                 Ok(request) => request,
-                // Its answer was lost, and the watch shows that it was done.
-                Err(admin::AdminError::Exists { .. } | admin::AdminError::NotFound { .. }) if in_doubt => {
-                    return Ok(());
-                }
+                // Its answer was lost, and the watch shows that it was done: the same plan was not refused before.
+                Err(_) if in_doubt => return Ok(()),
                 Err(error) => {
                     self.violations.push(format!("creating the {what}: {error}"));
                     return Err(Over);

@@ -263,6 +263,10 @@ impl Run<'_> {
     /// nobody could know that afterwards.
     fn put_all_back(&mut self, early: DiskCopy) -> Result<(), Over> {
         self.work(Command::ADDING)?;
+        // Members that were out of reach lack writes, which the early disk would then leave on too few.
+        if self.world.unclean().is_some() {
+            self.rest()?;
+        }
         let nodes = 0..self.world.cluster.nodes.len();
         let mut copies: Vec<DiskCopy> = nodes.clone().map(|node| self.copy_disk(node)).collect();
         let at = early.node;
