@@ -161,14 +161,19 @@ fn the_time_that_parsing_takes_does_not_cut_a_batch_short() {
 #[test]
 fn a_turn_gathers_what_is_ready_within_its_bounds() {
     for (completion_ns, events) in [(0, 1 + GATHER_CALLS), (GATHER_NS, 2)] {
-        let (mut core, _) = core(Script {
+        let (mut core, script) = core(Script {
             submissions: 1,
             endless: true,
             events_of_a_completion: 1,
             completion_ns,
             ..Script::default()
         });
-        assert_eq!((0..200).map(|_| core.turn(Duration::ZERO).unwrap()).max(), Some(events));
+        // Not the events that it handles: a turn that loses the processor leaves some to the next.
+        let gathered = |_| {
+            core.turn(Duration::ZERO).unwrap();
+            std::mem::take(&mut script.borrow_mut().seen).len()
+        };
+        assert_eq!((0..200).map(gathered).max(), Some(events));
     }
 }
 
