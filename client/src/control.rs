@@ -1,7 +1,7 @@
 //! The control connection: one at a time, to any node, for the map and for metadata requests.
 //!
-//! Addresses are tried in turn, starting at a random one. A subscription is replaced only after the
-//! snapshot of the last one is complete, so that parts of two snapshots never mix.
+//! Addresses are tried in turn, starting at a random one. A request is repeated until its deadline, unless it could be carried
+//! out twice.
 
 mod cluster_id_check;
 mod quorum_probe;
@@ -11,13 +11,12 @@ use crate::me::Me;
 use cluster_id_check::ClusterIdCheck;
 use placement::{Handle, Introduction, Program, key};
 use quorum_probe::QuorumProbe;
-use reactor::session::{Backoff, Link, Patience, Refusal, Stage, Wait};
+use reactor::session::{Backoff, Link, MetaClient, Patience, Refusal, Stage, Told, Wait};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono, frames};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
-use wire::subscription::{Assembled, Assembler, is_covered};
 use wire::{HeaderError, Revision, Status};
 
 /// The pause after every address was tried once. The longest is how long a cluster's return goes unnoticed.
@@ -43,23 +42,11 @@ fn shortest(mut prefixes: Vec<String>) -> Vec<String> {
     prefixes
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Subscription {
-    /// Nothing asked for on this connection.
-    None,
-    /// Asked for; the snapshot is not complete.
-    Pending,
-    /// Snapshot complete; changes flow.
-    Complete,
-}
-
 /// A metadata request in flight.
 struct Call {
     request: MetaRequest,
     deadline: Mono,
-    /// On the present connection.
-    sent: bool,
-    /// When it was sent there first; refusals are no answer.
+    /// When it was sent on the present connection first; refusals are no answer.
     asked: Option<Wait>,
     retry_at: Mono,
     last: Status,
@@ -93,14 +80,11 @@ pub(crate) struct Control {
     last_close: Option<CloseReason>,
     /// Prefixes wanted, sorted, none covering another.
     wanted: Vec<String>,
-    /// Prefixes of the subscription on this connection.
-    subscribed: Vec<String>,
-    subscription: Subscription,
+    meta: MetaClient,
     /// What nodes are told of this program and its images, if anything.
     introduction: Option<Introduction>,
     /// This connection has been told.
     introduced: bool,
-    assembler: Assembler,
     calls: BTreeMap<u64, Call>,
     next_ticket: u64,
     quorum_probe: QuorumProbe,
@@ -125,11 +109,9 @@ impl Control {
             at: None,
             last_close: None,
             wanted: Vec::new(),
-            subscribed: Vec::new(),
-            subscription: Subscription::None,
+            meta: MetaClient::default(),
             introduction: None,
             introduced: false,
-            assembler: Assembler::default(),
             calls: BTreeMap::new(),
             next_ticket: 1,
             quorum_probe: QuorumProbe::default(),
@@ -173,10 +155,11 @@ impl Control {
     pub(crate) fn closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<News> {
         self.last_close = Some(reason);
         self.note_refusal(reason);
-        self.subscription = Subscription::None;
         self.introduced = false;
-        self.subscribed.clear();
-        self.assembler.reset();
+        // A transaction that was sent and not answered may have been applied; all else is asked again.
+        let lost: Vec<u64> = self.changes_in_flight().collect();
+        self.meta.closed();
+        self.calls.values_mut().for_each(|call| call.asked = None);
         self.cursor = self.cursor.wrapping_add(1);
         let known = (self.addrs.len() + self.learned.len()).max(1) as u32;
         let failures = self.link.failures.saturating_add(1);
@@ -187,7 +170,7 @@ impl Control {
         if pause == 0 {
             self.connect(env);
         }
-        self.lost_calls()
+        lost.into_iter().filter_map(|ticket| self.end_call(ticket, Err(AdminError::OutcomeUnknown))).collect()
     }
 
     /// A node of another version says so before it closes; whoever ends otherwise takes an earlier refusal back.
@@ -208,19 +191,14 @@ impl Control {
         }
     }
 
-    /// A transaction that was sent and not answered may have been applied; all else is asked again.
-    fn lost_calls(&mut self) -> Vec<News> {
-        let mut lost = Vec::new();
-        for (ticket, call) in &mut self.calls {
-            call.asked = None;
-            if std::mem::take(&mut call.sent) && call.is_change() {
-                lost.push(*ticket);
-            }
-        }
-        lost.iter().filter_map(|ticket| self.end_call(*ticket, Err(AdminError::OutcomeUnknown))).collect()
+    /// The tickets of transactions whose outcome would be lost with the connection.
+    fn changes_in_flight(&self) -> impl Iterator<Item = u64> {
+        let tickets = self.meta.in_flight().map(|(ticket, _)| ticket);
+        tickets.filter(|ticket| self.calls.get(ticket).is_some_and(Call::is_change))
     }
 
     fn end_call(&mut self, ticket: u64, result: Result<MetaReply, AdminError>) -> Option<News> {
+        self.meta.cancel(ticket);
         self.calls.remove(&ticket).map(|_| News::Meta { ticket, result })
     }
 
@@ -267,8 +245,7 @@ impl Control {
 
     /// Replaces a connection that was made with another key, unless the outcome of a transaction would be lost with it.
     pub(crate) fn call_with(&mut self, env: &mut dyn Env, key: Option<Key>) {
-        if self.link.outdated(key).is_some() && !self.calls.values().any(|call| call.sent && call.is_change())
-        {
+        if self.link.outdated(key).is_some() && self.changes_in_flight().next().is_none() {
             self.link.close(env);
         }
     }
@@ -286,19 +263,9 @@ impl Control {
     /// Subscribes to what is wanted, unless that is the case or a snapshot is still coming.
     fn subscribe(&mut self, env: &mut dyn Env) {
         let Some(conn) = self.usable() else { return };
-        if !self.introduce(env, conn) {
-            return self.link.close(env);
+        if !self.introduce(env, conn) || !self.meta.subscribe(env, conn, &self.wanted) {
+            self.link.close(env);
         }
-        if self.subscription == Subscription::Pending || self.wanted == self.subscribed {
-            return;
-        }
-        let msg = ControlMsg::Subscribe { prefixes: self.wanted.clone() };
-        if frames::control(&msg).is_none_or(|frame| env.send(conn, frame).is_err()) {
-            return self.link.close(env);
-        }
-        self.subscribed = self.wanted.clone();
-        self.subscription = Subscription::Pending;
-        self.assembler.reset();
     }
 
     /// Says which program this is and which images it has open, if that is news; older nodes pass over it.
@@ -348,14 +315,13 @@ impl Control {
 
     /// Asks for a whole snapshot again, also of what is subscribed to already.
     pub(crate) fn renew(&mut self, env: &mut dyn Env) {
-        self.subscribed.clear();
+        self.meta.renew();
         self.subscribe(env);
     }
 
     /// Whether the map holds everything under these prefixes and follows it.
     pub(crate) fn covers(&self, prefixes: &[String]) -> bool {
-        self.subscription == Subscription::Complete
-            && prefixes.iter().all(|prefix| is_covered(prefix, &self.subscribed))
+        self.meta.covers(prefixes)
     }
 
     /// Starts a metadata request.
@@ -375,7 +341,7 @@ impl Control {
         }
         let now = env.now();
         let deadline = now.plus_ms(timeout_ms);
-        let call = Call { request, deadline, sent: false, asked: None, retry_at: now, last: Status::Unknown };
+        let call = Call { request, deadline, asked: None, retry_at: now, last: Status::Unknown };
         self.calls.insert(ticket, call);
         self.send_calls(env);
         Ok(ticket)
@@ -385,15 +351,12 @@ impl Control {
         let Some(conn) = self.usable() else { return };
         let now = env.now();
         for (ticket, call) in &mut self.calls {
-            if call.sent || call.retry_at > now {
+            if self.meta.waits_for(*ticket) || call.retry_at > now {
                 continue;
             }
-            let msg = ControlMsg::Meta { ticket: *ticket, request: call.request.clone() };
-            let Some(frame) = frames::control(&msg) else { continue };
-            if env.send(conn, frame).is_err() {
+            if !self.meta.ask(env, conn, *ticket, call.request.clone()) {
                 return;
             }
-            call.sent = true;
             call.asked.get_or_insert(Wait::new(now));
         }
     }
@@ -404,58 +367,24 @@ impl Control {
         if !self.is_up() {
             return None;
         }
-        let Some(msg) = frames::bytes_of(frame).and_then(|bytes| ControlMsg::decode(bytes).ok()) else {
-            self.link.close(env);
-            return None;
-        };
-        match msg {
-            ControlMsg::MetaReply { ticket, reply } => self.answered(env, ticket, reply),
-            ControlMsg::Snapshot { revision, items, more } => self.snapshot(env, revision, items, more),
-            ControlMsg::Changes { revision, changes } => {
-                // While a new snapshot is coming these still belong to the earlier subscription.
-                self.assembler.advance(revision);
-                Some(News::Changes { revision, changes })
+        let msg = frames::bytes_of(frame).and_then(|bytes| ControlMsg::decode(bytes).ok());
+        match msg.map_or(Told::Broken, |msg| self.meta.take(msg)) {
+            Told::Reply(ticket, reply) => return self.answered(env, ticket, reply),
+            Told::Changes(revision, changes) => return Some(News::Changes { revision, changes }),
+            Told::Snapshot(revision, items) => {
+                let prefixes = self.meta.prefixes().to_vec();
+                self.subscribe(env);
+                return Some(News::Snapshot { revision, prefixes, items });
             }
-            ControlMsg::Error { .. } => {
-                self.link.close(env);
-                None
-            }
-            ControlMsg::Meta { .. }
-            | ControlMsg::Subscribe { .. }
-            | ControlMsg::Raft { .. }
-            | ControlMsg::Refused { .. }
-            | ControlMsg::Stats { .. } => None,
-        }
-    }
-
-    fn snapshot(
-        &mut self,
-        env: &mut dyn Env,
-        revision: Revision,
-        items: Vec<KeyValue>,
-        more: bool,
-    ) -> Option<News> {
-        if self.subscription != Subscription::Pending {
-            return None;
-        }
-        let items = match self.assembler.add(revision, items, more) {
-            Assembled::Complete(items) => items,
-            Assembled::Partial => return None,
-            Assembled::TooLarge => {
-                self.link.close(env);
-                return None;
-            }
-            Assembled::Stale => {
+            Told::Stale => {
                 // Not the next address at once: it may be that none has caught up yet.
                 self.link.failures = (self.addrs.len() + self.learned.len()).saturating_sub(1) as u32;
                 self.link.close(env);
-                return None;
             }
-        };
-        self.subscription = Subscription::Complete;
-        let prefixes = self.subscribed.clone();
-        self.subscribe(env);
-        Some(News::Snapshot { revision, prefixes, items })
+            Told::Broken => self.link.close(env),
+            _ => {}
+        }
+        None
     }
 
     fn answered(&mut self, env: &mut dyn Env, ticket: u64, reply: MetaReply) -> Option<News> {
@@ -469,7 +398,6 @@ impl Control {
                 return self.end_call(ticket, Err(AdminError::OutcomeUnknown));
             }
             if status.is_retryable() {
-                call.sent = false;
                 call.last = status;
                 call.retry_at = env.now().plus_ms(META_RETRY_MS);
                 let at = call.retry_at;
@@ -528,11 +456,12 @@ impl Control {
         }
         self.send_calls(env);
         self.probe_quorum(env, waiting, late);
-        let due = |call: &Call| if call.sent { call.deadline } else { call.retry_at.max(now.plus_ms(1)) };
         // What waits for a connection is sent when it comes: only its deadline counts until then.
-        let up = self.is_up();
-        let due = |call: &Call| if up { due(call).min(call.deadline) } else { call.deadline };
-        if let Some(at) = self.calls.values().map(due).min() {
+        let due = |(ticket, call): (&u64, &Call)| match self.is_up() && !self.meta.waits_for(*ticket) {
+            true => call.retry_at.max(now.plus_ms(1)).min(call.deadline),
+            false => call.deadline,
+        };
+        if let Some(at) = self.calls.iter().map(due).min() {
             self.wake_by(at);
         }
         news
@@ -540,7 +469,7 @@ impl Control {
 
     fn expire_call(&mut self, ticket: u64) -> Option<News> {
         let call = self.calls.get(&ticket)?;
-        let error = if call.sent && call.is_change() {
+        let error = if self.meta.waits_for(ticket) && call.is_change() {
             AdminError::OutcomeUnknown
         } else if self.is_up() {
             AdminError::NoAnswer { last: call.last }

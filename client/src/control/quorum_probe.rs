@@ -56,7 +56,7 @@ impl Control {
         // Each has to be looked at, as each counts for itself whether it was spared.
         let unanswered = waits.fold(false, |any, wait| wait.is_over(now, patience_ms, late) | any);
         // What becomes of a transaction on its way would not be known.
-        if unanswered && !self.calls.values().any(|call| call.sent && call.is_change()) {
+        if unanswered && self.changes_in_flight().next().is_none() {
             self.quorum_probe.left += 1;
             self.link.close(env);
         }

@@ -93,7 +93,11 @@ impl Link {
 
     /// Whether messages can be sent.
     pub fn is_up(&self) -> bool {
-        self.session.ready().is_some()
+        self.ready().is_some()
+    }
+
+    fn ready(&self) -> Option<ConnId> {
+        self.session.ready()
     }
 
     /// Connects when it is time, and gives up on a peer that does not greet.

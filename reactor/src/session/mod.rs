@@ -4,6 +4,7 @@
 //! The side that connects has a `Link`, the side that listens a `Gate` and an `Accepted`. Each says who it is in a hello, which the
 //! other checks against its own `Identity`. A caller with a secret proves it first (`proof`). There is no other way for a link to be
 //! `Stage::Up`, or for an accepted connection to have a role. From then on the owner sends and receives by itself, and frames do not pass through here.
+//! Only on a connection to a control core it has a `MetaClient` for that.
 //!
 //! Owners decide whom to connect to, how long to wait, and what becomes of requests in flight when a connection ends.
 //! Like them, this layer knows the world only through `Env`.
@@ -13,6 +14,7 @@ mod cipher;
 mod gate;
 mod hello;
 mod link;
+mod metadata;
 mod proof;
 mod wait;
 
@@ -21,4 +23,5 @@ pub use cipher::{Cipher, Ciphers, MESSAGE_BYTES_MAX, TAG_BYTES};
 pub use gate::{Denials, Gate, Heard, WAITING_MAX};
 pub use hello::{Greeting, Identity, Refusal, hello_frame, parse_hello};
 pub use link::{Backoff, Link, Patience, Stage};
+pub use metadata::{MetaClient, Told};
 pub use wait::Wait;

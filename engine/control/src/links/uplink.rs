@@ -4,12 +4,11 @@
 use super::{Link, Linked};
 use crate::config::{LEASE_TTL_MS, RECONNECT_MIN_MS, Voter};
 use crate::me::Me;
-use reactor::session::Refusal;
+use reactor::session::{MetaClient, Refusal, Told};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
-use wire::subscription::{Assembled, Assembler};
 use wire::{ClusterId, GroupId, NodeId, Revision, Status};
 
 /// What an uplink has to tell.
@@ -42,9 +41,8 @@ pub struct UplinkEnd {
 #[derive(Debug)]
 struct Beside {
     link: Link,
+    meta: MetaClient,
     since: Mono,
-    /// Requests that it has and has not answered.
-    owed: BTreeSet<u64>,
 }
 
 /// Whether another voter may be given a request that one has.
@@ -67,15 +65,12 @@ pub struct Uplink {
     present: usize,
     at: usize,
     link: Link,
-    snapshot: Assembler,
-    watching: bool,
+    meta: MetaClient,
     /// When the voter last brought something of the snapshot, or was to begin.
     snapshot_at: Mono,
     waiting: VecDeque<(u64, MetaRequest, Mono)>,
-    /// Requests on their way.
+    /// Requests that were sent, and that no voter has answered.
     sent: BTreeMap<u64, Repeat>,
-    /// What the voter has not answered, and when it was sent.
-    owed: BTreeMap<u64, Mono>,
     /// Since when this voter is tried.
     tried: Option<Mono>,
     beside: Option<Beside>,
@@ -112,12 +107,10 @@ impl Uplink {
             present: 0,
             at,
             link: Link::new(*voters.get(at)?),
-            snapshot: Assembler::new(newest),
-            watching: false,
+            meta: MetaClient::new(newest),
             snapshot_at: Mono(0),
             waiting: VecDeque::new(),
             sent: BTreeMap::new(),
-            owed: BTreeMap::new(),
             tried: None,
             beside: None,
             out: Vec::new(),
@@ -204,17 +197,16 @@ impl Uplink {
                 self.out.push(UplinkOut::Reply(ticket, MetaReply::failed(Status::NotActive)));
             }
         }
-        // What is owed and on its way no more has been answered by another.
-        let outdone =
-            |(ticket, sent): (&u64, &Mono)| !self.sent.contains_key(ticket) && now > sent.plus_ms(OUTDONE_MS);
-        let hangs = |sent: &Mono| now > sent.plus_ms(UNANSWERED_MS);
-        if self.owed.values().any(hangs) || self.owed.iter().any(outdone) {
+        // What is in flight and in `sent` no more has been answered by another.
+        let patience_ms = |ticket| if self.sent.contains_key(&ticket) { UNANSWERED_MS } else { OUTDONE_MS };
+        if self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(patience_ms(ticket))) {
             self.link.drop_connection(env);
         }
-        let silent = !self.watching && now > self.snapshot_at.plus_ms(SNAPSHOT_MS);
+        let watching = self.meta.is_following();
+        let silent = !watching && now > self.snapshot_at.plus_ms(SNAPSHOT_MS);
         // It has brought what it knew. A moment between two requests is best: the outcome of one on its way
         // would be unknown.
-        let away = self.watching && self.follows_non_voter() && now > self.snapshot_at.plus_ms(NON_VOTER_MS);
+        let away = watching && self.follows_non_voter() && now > self.snapshot_at.plus_ms(NON_VOTER_MS);
         let idle = self.sent.is_empty() || now > self.snapshot_at.plus_ms(NON_VOTER_BUSY_MS);
         if self.link.is_up() && (silent || away && idle) {
             self.link.drop_connection(env);
@@ -225,8 +217,8 @@ impl Uplink {
     /// Whether the voter keeps this node waiting for what needs no disk. A transaction may take longer, and all voters
     /// would be as slow then.
     fn is_late(&self, now: Mono) -> bool {
-        let needs_disk = |ticket| matches!(self.sent.get(ticket), Some(Repeat::Never));
-        self.owed.iter().any(|(ticket, sent)| now > sent.plus_ms(LATE_MS) && !needs_disk(ticket))
+        let needs_disk = |ticket| matches!(self.sent.get(&ticket), Some(Repeat::Never));
+        self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(LATE_MS) && !needs_disk(ticket))
     }
 
     /// A node's lease must not end with the voter over which it renews it: hundreds of nodes may follow one. So what
@@ -249,7 +241,7 @@ impl Uplink {
         if let Some(voter) = self.another(after) {
             let mut link = Link::new(voter);
             link.on_tick(env);
-            self.beside = Some(Beside { link, since: now, owed: BTreeSet::new() });
+            self.beside = Some(Beside { link, meta: MetaClient::default(), since: now });
         }
     }
 
@@ -271,16 +263,13 @@ impl Uplink {
 
     /// Gives the other voter what may be done twice and is not answered.
     fn ask_beside(&mut self, env: &mut dyn Env) {
-        let Some(beside) = self.beside.as_mut().filter(|beside| beside.link.is_up()) else { return };
+        let Some(Beside { link, meta, .. }) = &mut self.beside else { return };
+        let Some(conn) = link.ready() else { return };
         for (ticket, request) in &self.sent {
             let Repeat::Harmless(request) = request else { continue };
-            if beside.owed.contains(ticket) {
-                continue;
-            }
-            if !beside.link.send(env, &ControlMsg::Meta { ticket: *ticket, request: request.clone() }) {
+            if !meta.waits_for(*ticket) && !meta.ask(env, conn, *ticket, request.clone()) {
                 return;
             }
-            beside.owed.insert(*ticket);
         }
     }
 
@@ -288,7 +277,7 @@ impl Uplink {
     pub fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
         if let Some(beside) = self.beside.as_mut().filter(|beside| beside.link.owns(conn)) {
             beside.link.closed(env, reason);
-            beside.owed.clear();
+            beside.meta.closed();
             return;
         }
         self.link.closed(env, reason);
@@ -300,7 +289,7 @@ impl Uplink {
             // Shorter than a tick, and each process has its own ticks: nodes do not come in step here.
             self.link.move_to(*voter, env.now().plus_ms(RECONNECT_MIN_MS));
         }
-        self.forget(env.now(), &BTreeSet::new());
+        self.forget(env.now(), &MetaClient::default());
     }
 
     /// From now on this node follows the voter that was asked beside the other.
@@ -310,20 +299,18 @@ impl Uplink {
         self.link = beside.link;
         let peer = self.link.peer();
         self.at = self.voters.iter().position(|voter| voter.node == peer).unwrap_or(self.at);
-        self.forget(env.now(), &beside.owed);
+        self.forget(env.now(), &beside.meta);
         self.begin(env);
     }
 
-    /// Another voter takes the place of the one before. It has these requests.
-    fn forget(&mut self, now: Mono, has: &BTreeSet<u64>) {
+    /// Another voter takes the place of the one before. It has the requests that `next` waits for.
+    fn forget(&mut self, now: Mono, next: &MetaClient) {
         self.tried = Some(now);
-        self.snapshot.reset();
-        self.watching = false;
-        self.owed.clear();
+        self.meta.closed();
         for (ticket, request) in std::mem::take(&mut self.sent) {
-            if has.contains(&ticket) {
+            if next.waits_for(ticket) {
                 self.sent.insert(ticket, request);
-                self.owed.insert(ticket, now);
+                self.meta.wait_for(ticket, now);
             } else {
                 self.out.push(UplinkOut::Reply(ticket, MetaReply::failed(Status::Unknown)));
             }
@@ -332,7 +319,9 @@ impl Uplink {
 
     fn begin(&mut self, env: &mut dyn Env) {
         self.snapshot_at = env.now();
-        self.link.send(env, &ControlMsg::Subscribe { prefixes: vec!["/".to_owned()] });
+        if let Some(conn) = self.link.ready() {
+            self.meta.subscribe(env, conn, &["/".to_owned()]);
+        }
         self.flush(env);
     }
 
@@ -342,8 +331,10 @@ impl Uplink {
             match beside.link.frame(env, me, frame) {
                 Linked::Up if !self.link.is_up() => self.change_over(env),
                 Linked::Up => self.ask_beside(env),
-                Linked::Message(ControlMsg::MetaReply { ticket, reply }) => {
-                    self.beside_answers(ticket, reply)
+                Linked::Message(msg) => {
+                    if let Told::Reply(ticket, reply) = beside.meta.take(msg) {
+                        self.beside_answers(ticket, reply);
+                    }
                 }
                 _ => {}
             }
@@ -364,9 +355,6 @@ impl Uplink {
     }
 
     fn beside_answers(&mut self, ticket: u64, reply: MetaReply) {
-        if !self.beside.as_mut().is_some_and(|beside| beside.owed.remove(&ticket)) {
-            return;
-        }
         if matches!(reply, MetaReply::Failed { .. }) {
             // The first one may do better.
             if let Some(request) = self.sent.get_mut(&ticket) {
@@ -378,35 +366,19 @@ impl Uplink {
     }
 
     fn on_message(&mut self, env: &mut dyn Env, msg: ControlMsg) {
-        match msg {
-            ControlMsg::MetaReply { ticket, reply } => {
-                self.owed.remove(&ticket);
-                if self.sent.remove(&ticket).is_some() {
-                    self.out.push(UplinkOut::Reply(ticket, reply));
-                }
+        match self.meta.take(msg) {
+            Told::Reply(ticket, reply) if self.sent.remove(&ticket).is_some() => {
+                self.out.push(UplinkOut::Reply(ticket, reply));
             }
-            ControlMsg::Snapshot { revision, items, more } => {
+            Told::Part => self.snapshot_at = env.now(),
+            Told::Snapshot(revision, items) => {
                 self.snapshot_at = env.now();
-                match self.snapshot.add(revision, items, more) {
-                    Assembled::Partial => {}
-                    Assembled::Complete(items) => {
-                        self.watching = true;
-                        self.out.push(UplinkOut::Snapshot(revision, items));
-                    }
-                    // Another voter, or this one when it has caught up.
-                    Assembled::Stale => self.link.drop_connection(env),
-                    Assembled::TooLarge => {
-                        tracing::warn!(voter = %self.link.peer(), "the snapshot of the metadata is too large");
-                        self.link.drop_connection(env);
-                    }
-                }
+                self.out.push(UplinkOut::Snapshot(revision, items));
             }
-            ControlMsg::Changes { revision, changes } if self.watching => {
-                self.snapshot.advance(revision);
-                self.out.push(UplinkOut::Changes(revision, changes));
-            }
-            ControlMsg::Error { .. } => {}
-            _ => self.link.drop_connection(env),
+            Told::Changes(revision, changes) => self.out.push(UplinkOut::Changes(revision, changes)),
+            // Another voter, or this one when it has caught up.
+            Told::Stale | Told::Broken => self.link.drop_connection(env),
+            _ => {}
         }
     }
 
@@ -421,14 +393,12 @@ impl Uplink {
     }
 
     fn flush(&mut self, env: &mut dyn Env) {
-        while self.link.is_up() {
+        while let Some(conn) = self.link.ready() {
             let Some((ticket, request, _)) = self.waiting.pop_front() else { break };
             let again =
                 if may_be_repeated(&request) { Repeat::Harmless(request.clone()) } else { Repeat::Never };
-            let msg = ControlMsg::Meta { ticket, request };
-            if self.link.send(env, &msg) {
+            if self.meta.ask(env, conn, ticket, request) {
                 self.sent.insert(ticket, again);
-                self.owed.insert(ticket, env.now());
             } else {
                 self.out.push(UplinkOut::Reply(ticket, MetaReply::failed(Status::Busy)));
             }

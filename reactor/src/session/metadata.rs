@@ -1,0 +1,257 @@
+//! The metadata client: requests and one subscription, on a connection to a control core. Programs use it, and so do nodes
+//! that do not vote. Its owner chooses whom to connect to, and which requests to send again.
+
+use crate::{ConnId, Env, Mono, frames};
+use std::collections::BTreeMap;
+use wire::Revision;
+use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
+use wire::subscription::is_covered;
+
+/// Most entries of a snapshot: a million keys is ten times the largest cluster in mind.
+const ITEMS_MAX: usize = 1 << 20;
+/// Most bytes of its keys and values: more than twice what the metadata store can hold.
+const BYTES_MAX: usize = 512 << 20;
+
+/// What a message comes to.
+#[derive(Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Told {
+    /// Nothing that was asked for.
+    Nothing,
+    /// The answer to the request with this ticket.
+    Reply(u64, MetaReply),
+    /// A part of the snapshot; more follow.
+    Part,
+    /// The whole snapshot.
+    Snapshot(Revision, Vec<KeyValue>),
+    /// The next changes. While a snapshot is coming they belong to the subscription before it.
+    Changes(Revision, Vec<Change>),
+    /// The snapshot is older than what was passed on already: its node may be cut off, or have just restarted. The connection
+    /// is to be closed.
+    Stale,
+    /// No node sends this. The connection is to be closed.
+    Broken,
+}
+
+/// What has come of a snapshot.
+#[derive(Debug, Default)]
+struct Parts {
+    items: Vec<KeyValue>,
+    /// Entries and bytes, also beyond the bounds.
+    count: usize,
+    bytes: usize,
+}
+
+/// See the module. It outlives its connections, so that it never goes back in time.
+#[derive(Debug, Default)]
+pub struct MetaClient {
+    /// Requests that this connection has not answered, and when they were sent.
+    owed: BTreeMap<u64, Mono>,
+    /// What is subscribed to on this connection.
+    prefixes: Vec<String>,
+    /// The snapshot of these, until it is complete.
+    coming: Option<Parts>,
+    /// This connection has brought a whole snapshot.
+    has_snapshot: bool,
+    /// The latest revision that was passed on.
+    newest: Revision,
+}
+
+impl MetaClient {
+    /// For an owner that has seen this revision.
+    pub fn new(newest: Revision) -> Self {
+        Self { newest, ..Self::default() }
+    }
+
+    /// The connection has ended, and with it the subscription and the wait for answers.
+    pub fn closed(&mut self) {
+        *self = Self::new(self.newest);
+    }
+
+    /// Sends a request. False when that is not possible now.
+    pub fn ask(&mut self, env: &mut dyn Env, conn: ConnId, ticket: u64, request: MetaRequest) -> bool {
+        let is_sent = send(env, conn, &ControlMsg::Meta { ticket, request });
+        if is_sent {
+            self.wait_for(ticket, env.now());
+        }
+        is_sent
+    }
+
+    /// Waits for the answer to a request that was sent on this connection.
+    pub fn wait_for(&mut self, ticket: u64, since: Mono) {
+        self.owed.insert(ticket, since);
+    }
+
+    /// Waits for it no more.
+    pub fn cancel(&mut self, ticket: u64) {
+        self.owed.remove(&ticket);
+    }
+
+    /// Whether this request is in flight.
+    pub fn waits_for(&self, ticket: u64) -> bool {
+        self.owed.contains_key(&ticket)
+    }
+
+    /// The requests in flight, and when they were sent.
+    pub fn in_flight(&self) -> impl Iterator<Item = (u64, Mono)> {
+        self.owed.iter().map(|(ticket, sent)| (*ticket, *sent))
+    }
+
+    /// Subscribes to these prefixes, unless that is the case. While a snapshot is coming it does nothing either, so that the
+    /// parts of two never mix: call it again after that one. False when the message could not be sent.
+    pub fn subscribe(&mut self, env: &mut dyn Env, conn: ConnId, prefixes: &[String]) -> bool {
+        if self.coming.is_some() || self.prefixes == prefixes {
+            return true;
+        }
+        let is_sent = send(env, conn, &ControlMsg::Subscribe { prefixes: prefixes.to_vec() });
+        if is_sent {
+            (self.prefixes, self.coming) = (prefixes.to_vec(), Some(Parts::default()));
+        }
+        is_sent
+    }
+
+    /// Makes the next `subscribe` ask for a snapshot, also of the same prefixes.
+    pub fn renew(&mut self) {
+        self.prefixes.clear();
+    }
+
+    /// What is subscribed to.
+    pub fn prefixes(&self) -> &[String] {
+        &self.prefixes
+    }
+
+    /// Whether everything under these prefixes was passed on, and its changes follow.
+    pub fn covers(&self, prefixes: &[String]) -> bool {
+        self.is_following() && prefixes.iter().all(|prefix| is_covered(prefix, &self.prefixes))
+    }
+
+    /// Whether the latest subscription has its snapshot.
+    pub fn is_following(&self) -> bool {
+        self.has_snapshot && self.coming.is_none()
+    }
+
+    /// Takes a message of the connection.
+    pub fn take(&mut self, msg: ControlMsg) -> Told {
+        match msg {
+            ControlMsg::MetaReply { ticket, reply } if self.owed.remove(&ticket).is_some() => {
+                Told::Reply(ticket, reply)
+            }
+            ControlMsg::Snapshot { revision, items, more } => self.add_part(revision, items, more),
+            ControlMsg::Changes { revision, changes } if self.has_snapshot => {
+                self.newest = self.newest.max(revision);
+                Told::Changes(revision, changes)
+            }
+            ControlMsg::Changes { .. } | ControlMsg::Error { .. } => Told::Broken,
+            _ => Told::Nothing,
+        }
+    }
+
+    fn add_part(&mut self, revision: Revision, items: Vec<KeyValue>, more: bool) -> Told {
+        let Some(parts) = &mut self.coming else { return Told::Nothing };
+        let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
+        parts.count = parts.count.saturating_add(items.len());
+        parts.bytes = parts.bytes.saturating_add(bytes);
+        if parts.count > ITEMS_MAX || parts.bytes > BYTES_MAX {
+            tracing::warn!("the snapshot of the metadata is too large");
+            return Told::Broken;
+        }
+        parts.items.extend(items);
+        if more {
+            return Told::Part;
+        }
+        if revision < self.newest {
+            return Told::Stale;
+        }
+        let items = std::mem::take(&mut parts.items);
+        (self.coming, self.has_snapshot, self.newest) = (None, true, revision);
+        Told::Snapshot(revision, items)
+    }
+}
+
+fn send(env: &mut dyn Env, conn: ConnId, msg: &ControlMsg) -> bool {
+    frames::control(msg).is_some_and(|frame| env.send(conn, frame).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use wire::Status;
+
+    fn item(key: &str) -> KeyValue {
+        KeyValue { key: key.into(), value: String::new(), mod_revision: Revision(1), lease: None }
+    }
+
+    fn part(client: &mut MetaClient, revision: u64, keys: &[&str], more: bool) -> Told {
+        let items = keys.iter().map(|key| item(key)).collect();
+        client.take(ControlMsg::Snapshot { revision: Revision(revision), items, more })
+    }
+
+    fn changes(client: &mut MetaClient, revision: u64) -> Told {
+        client.take(ControlMsg::Changes { revision: Revision(revision), changes: Vec::new() })
+    }
+
+    fn subscribe(client: &mut MetaClient) {
+        client.coming = Some(Parts::default());
+    }
+
+    #[test]
+    fn parts_become_one_snapshot_unless_it_is_older_than_what_was_seen() {
+        let client = &mut MetaClient::new(Revision(5));
+        subscribe(client);
+        assert_eq!(part(client, 4, &["/old"], false), Told::Stale);
+        client.closed();
+        subscribe(client);
+        assert_eq!(part(client, 6, &["/a"], true), Told::Part);
+        assert_eq!(
+            part(client, 6, &["/b"], false),
+            Told::Snapshot(Revision(6), vec![item("/a"), item("/b")])
+        );
+        subscribe(client);
+        assert_eq!(part(client, 6, &[], false), Told::Snapshot(Revision(6), Vec::new()));
+        assert_eq!(changes(client, 8), Told::Changes(Revision(8), Vec::new()));
+        client.closed();
+        subscribe(client);
+        assert_eq!(part(client, 7, &[], false), Told::Stale);
+    }
+
+    #[test]
+    fn a_snapshot_beyond_a_bound_never_completes() {
+        for (count, bytes) in [(ITEMS_MAX - 1, 0), (0, BYTES_MAX - 2)] {
+            let coming = Some(Parts { count, bytes, items: Vec::new() });
+            let client = &mut MetaClient { coming, ..MetaClient::default() };
+            assert_eq!(part(client, 1, &["/a"], true), Told::Part);
+            assert_eq!(part(client, 1, &["/b"], true), Told::Broken);
+            assert_eq!(part(client, 1, &[], false), Told::Broken);
+            client.closed();
+            subscribe(client);
+            assert_eq!(part(client, 1, &[], false), Told::Snapshot(Revision(1), Vec::new()));
+        }
+    }
+
+    #[test]
+    fn changes_count_only_after_a_snapshot_on_the_same_connection() {
+        let client = &mut MetaClient::default();
+        assert_eq!(part(client, 1, &["/unasked"], false), Told::Nothing);
+        subscribe(client);
+        assert_eq!(changes(client, 1), Told::Broken);
+        part(client, 1, &[], false);
+        subscribe(client);
+        assert!(!client.is_following());
+        assert_eq!(changes(client, 2), Told::Changes(Revision(2), Vec::new()));
+        client.closed();
+        assert_eq!(changes(client, 3), Told::Broken);
+    }
+
+    #[test]
+    fn a_request_is_answered_once_and_only_on_its_connection() {
+        let busy = || MetaReply::failed(Status::Busy);
+        let mut client = MetaClient::default();
+        (1..=3).for_each(|ticket| client.wait_for(ticket, Mono(0)));
+        client.cancel(2);
+        let mut answer = |ticket| client.take(ControlMsg::MetaReply { ticket, reply: busy() });
+        assert_eq!([answer(1), answer(1), answer(2)], [Told::Reply(1, busy()), Told::Nothing, Told::Nothing]);
+        assert!(client.waits_for(3));
+        client.closed();
+        assert_eq!(client.take(ControlMsg::MetaReply { ticket: 3, reply: busy() }), Told::Nothing);
+    }
+}
