@@ -16,7 +16,10 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
 /// The code of a file or of all files in a folder, without comments and tests.
 fn code(path: &Path) -> String {
     if path.is_dir() {
-        return entries(path).filter(|path| !path.ends_with("tests.rs")).map(|path| code(&path)).collect();
+        return entries(path)
+            .filter(|path| path.file_stem().unwrap() != "tests")
+            .map(|path| code(&path))
+            .collect();
     }
     let text = std::fs::read_to_string(path).unwrap();
     let shipped = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
@@ -59,21 +62,42 @@ fn cyclic(room: &str) -> Graph {
         let others = imports(&code(&path)).into_iter().filter(|other| *other != module);
         graph.entry(module.clone()).or_default().extend(others);
     }
-    assert!(graph.values().any(|others| !others.is_empty()), "no import of {room} was found");
     graph.clone().into_iter().filter(|(module, _)| reachable(&graph, module).contains(module)).collect()
+}
+
+/// The folders of the crates that ship.
+fn rooms() -> Vec<String> {
+    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let list = manifest.split("default-members = [").nth(1).unwrap().split(']').next().unwrap();
+    list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 #[test]
 fn no_import_cycle_runs_through_the_folders_of_a_crate() {
-    for room in ["cli", "api", "admin", "node", "attach/host", "demo", "meta"] {
-        let cyclic = cyclic(room);
-        assert!(cyclic.is_empty(), "in {room} these import each other: {cyclic:#?}");
+    assert!(!imports(&code(&root().join("admin/src"))).is_empty(), "no import was found");
+    let mut found = Vec::new();
+    for room in rooms() {
+        let mut cyclic = cyclic(&room);
+        // Elsewhere the methods of one state machine are spread over files, which may know each other.
+        if !["cli", "api", "admin", "node", "attach/host", "demo", "meta"].contains(&room.as_str()) {
+            cyclic.retain(|module, _| root().join(&room).join("src").join(module).is_dir());
+        }
+        found.extend((!cyclic.is_empty()).then_some((room, cyclic)));
     }
-    // The methods of one state machine are spread over files, which may know each other.
-    for room in ["engine", "engine/control", "client", "attach", "attach/local", "reactor", "net-rdma"] {
-        let mut cyclic = cyclic(room);
-        cyclic.retain(|module, _| root().join(room).join("src").join(module).is_dir());
-        assert!(cyclic.is_empty(), "in {room} these folders are in a cycle: {cyclic:#?}");
+    assert!(found.is_empty(), "these import each other: {found:#?}");
+}
+
+#[test]
+fn below_the_command_nothing_prints_prompts_or_catches_signals() {
+    let of_terminals = |room: &str| {
+        let code = code(&root().join(room).join("src"));
+        let signs = ["print!(", "println!(", "stdin()", "stdout()", "indicatif", "signal_hook"];
+        Vec::from_iter(signs.into_iter().filter(|sign| code.contains(sign)))
+    };
+    for room in rooms() {
+        let found = of_terminals(&room);
+        // The engine for fio has no caller that could print for it.
+        assert_eq!(!found.is_empty(), ["cli", "bench/fio"].contains(&room.as_str()), "{room} has {found:?}");
     }
 }
 
