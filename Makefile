@@ -110,7 +110,8 @@ licences:
 	sha256sum Cargo.lock deny.toml >deny.checked
 
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
-## million objects, and what `make counts` counts; after them the figures of block devices, from the guest.
+## million objects, the time to place 100,000 PGs, and what `make counts` counts; after them the figures of block devices,
+## from the guest.
 ## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph, MinIO and SeaweedFS. Both take
 ## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/performance.md has the method. bench-ceph and bench-s3 are the halves of bench-peers.
 .PHONY: bench bench-peers bench-ceph bench-s3 bench-programs
@@ -129,6 +130,7 @@ bench: bench-programs
 else
 bench: tools-test counts bench-programs
 	$(CARGO) test --release -q -p engine --lib -- --ignored --nocapture a_million
+	$(CARGO) test --release -q -p placement --test layout -- --ignored --nocapture
 	$(TARGET)/release/bench $(FLAGS)
 	$(MAKE) everything
 	$(BUILT)/guest run --filter figures --programs $(BUILT)/../release

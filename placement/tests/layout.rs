@@ -247,7 +247,7 @@ fn the_work_for_a_large_pool_grows_with_its_pgs_and_comes_in_short_steps() {
 }
 
 #[test]
-#[ignore = "measures time: run it on an optimised build"]
+#[ignore = "measures time: `make bench` runs it"]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it measures")]
 fn a_hundred_thousand_pgs_on_ten_thousand_slices() {
     let mut since = std::time::Instant::now();
