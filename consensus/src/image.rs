@@ -164,7 +164,7 @@ pub fn encode(machine: &Machine, parts: Parts) -> Vec<u8> {
 }
 
 /// Reads little-endian fields and refuses to run past the end.
-pub(crate) struct Reader<'a>(pub &'a [u8]);
+pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(crate) fn take(&mut self, len: usize) -> Option<&'a [u8]> {

@@ -17,8 +17,6 @@ mod check;
 pub mod codec;
 mod error;
 mod filling;
-#[cfg(feature = "fuzzing")]
-pub mod fuzz;
 mod group;
 mod guard;
 mod image;
@@ -50,3 +48,14 @@ pub use kv::{Item, Kv};
 pub use members::VOTERS_KEY;
 pub use node::{MetaConfig, MetaCounters, MetaNode, MetaOutput, MetaStatus, Standing};
 pub use waiting::Lack;
+
+/// The stored formats, for the fuzzer (`sim/decoders`) and its first inputs.
+pub mod internals {
+    pub use crate::blocks::{
+        Geometry, Hard, Head, LOG_PAYLOAD_BYTES, Record, Super, decode_log_block, encode_batch,
+    };
+    pub use crate::image::{Parts, Reader, decode as decode_image, encode as encode_image};
+    pub use crate::machine::Machine;
+    pub use crate::members::Members;
+    pub use crate::recover::{Found, recover};
+}

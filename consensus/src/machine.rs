@@ -117,7 +117,8 @@ pub struct Machine {
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) ephemeral: Ephemeral,
-    pub(crate) members: Members,
+    /// Who belongs to the group.
+    pub members: Members,
     /// The group is being founded: until a majority knows who votes, nobody is served. Ends with the entry that writes
     /// `VOTERS_KEY` for the first time.
     pub(crate) founding: bool,

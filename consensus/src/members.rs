@@ -228,7 +228,7 @@ impl Members {
     }
 
     /// Reads them back; only what is sound.
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
+    pub fn decode(r: &mut Reader<'_>) -> Option<Self> {
         let list = |r: &mut Reader<'_>| -> Option<Vec<NodeId>> {
             (0..r.u8()?).map(|_| r.u64().map(NodeId)).collect()
         };

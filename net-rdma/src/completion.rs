@@ -14,16 +14,16 @@ const TAKEN_AT_ONCE: usize = 64;
 
 /// A completion, in native form.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Done {
+pub struct Done {
     /// As given with the work request.
-    pub(crate) id: u64,
+    pub id: u64,
     /// `Ok` with bytes received and immediate data, or the status of a queue pair that has broken.
-    pub(crate) result: Result<(u32, u32), u32>,
+    pub result: Result<(u32, u32), u32>,
 }
 
 /// Which completions wake a core that sleeps.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum WokenBy {
+pub enum WokenBy {
     /// None.
     Nothing,
     /// Messages whose sender wants them to, and on most devices errors. What our own work requests come to does not
@@ -34,7 +34,7 @@ pub(crate) enum WokenBy {
 }
 
 /// A completion queue for all connections of a core.
-pub(crate) struct CompletionQueue {
+pub struct CompletionQueue {
     queue: NonNull<sys::ibv_cq>,
     channel: NonNull<sys::ibv_comp_channel>,
     /// What the channel will tell of.
@@ -43,7 +43,8 @@ pub(crate) struct CompletionQueue {
 }
 
 impl CompletionQueue {
-    pub(crate) fn new(device: &Rc<Device>, entries: u32) -> Result<Self, RdmaError> {
+    /// With room for this many completions.
+    pub fn new(device: &Rc<Device>, entries: u32) -> Result<Self, RdmaError> {
         let failed = |what| RdmaError::Make { what, error: io::Error::last_os_error() };
         let context = device.context().as_ptr();
         // SAFETY: an open context.
@@ -78,7 +79,7 @@ impl CompletionQueue {
     }
 
     /// Takes up to `TAKEN_AT_ONCE` completions. False when there were none. No system call.
-    pub(crate) fn take(&self, into: &mut Vec<Done>) -> bool {
+    pub fn take(&self, into: &mut Vec<Done>) -> bool {
         let mut taken = [const { MaybeUninit::<sys::ibv_wc>::uninit() }; TAKEN_AT_ONCE];
         // SAFETY: the array has room for this many; the library writes the first `count` of them.
         let count =
@@ -97,7 +98,7 @@ impl CompletionQueue {
 
     /// Has the channel tell of the next completion of this kind, unless it has been told already. What it was told
     /// before cannot be taken back: a core may be woken once too often.
-    pub(crate) fn arm(&self, by: WokenBy) {
+    pub fn arm(&self, by: WokenBy) {
         if self.armed.get() < by {
             self.armed.set(by);
             // SAFETY: an open queue. A failure would mean one that does not exist.
@@ -107,7 +108,7 @@ impl CompletionQueue {
 
     /// Sleeps until the channel, which is armed, tells of something; false when it has not in this many milliseconds. Not for
     /// a core that serves others.
-    pub(crate) fn sleep(&self, ms: i32) -> bool {
+    pub fn sleep(&self, ms: i32) -> bool {
         let mut poll = libc::pollfd { fd: self.fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: one descriptor, which is open.
         let told = unsafe { libc::poll(&raw mut poll, 1, ms) } != 0;
@@ -139,7 +140,7 @@ impl Drop for CompletionQueue {
 }
 
 /// A status in words.
-pub(crate) fn status_text(status: u32) -> String {
+pub fn status_text(status: u32) -> String {
     // SAFETY: the library returns a static string for every number.
     let text = unsafe { std::ffi::CStr::from_ptr(sys::ibv_wc_status_str(status)) };
     text.to_string_lossy().into_owned()

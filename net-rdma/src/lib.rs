@@ -45,11 +45,7 @@ mod entry;
 mod error;
 #[cfg(feature = "rdma")]
 mod events;
-#[cfg(feature = "fuzzing")]
-pub mod fuzz;
 mod gid;
-#[cfg(feature = "hostile")]
-pub mod hostile;
 #[cfg_attr(not(feature = "rdma"), allow(dead_code, reason = "driven by the verbs transport only"))]
 mod link;
 #[cfg(feature = "rdma")]
@@ -57,8 +53,6 @@ mod negotiate;
 mod offer;
 #[cfg_attr(not(feature = "rdma"), allow(dead_code, reason = "used by the verbs transport only"))]
 mod peers;
-#[cfg(feature = "hostile")]
-pub mod plain;
 #[cfg(feature = "rdma")]
 mod queue_pair;
 #[cfg(feature = "rdma")]
@@ -75,3 +69,17 @@ pub use gid::Gid;
 pub use offer::{OFFER_BYTES, Offer, OfferError};
 #[cfg(feature = "rdma")]
 pub use transport::{RDMA_CONNECTIONS_MAX, RdmaTransport};
+
+/// What lies beneath the transport, for the fuzzer (`sim/decoders`) and for peers that break the rules (`testbed/guest`).
+pub mod internals {
+    pub use crate::link::{
+        Batch, Descriptor, HEAD_BYTES, Kind, Link, Memory, PART_BYTES, RECEIVES, Receive, SENDS, Span,
+        Staging, Work,
+    };
+    #[cfg(feature = "rdma")]
+    pub use crate::{
+        completion::{CompletionQueue, Done, WokenBy, status_text},
+        device::Region,
+        queue_pair::{Owner, QueuePair, Request, Shared, meaning},
+    };
+}

@@ -27,28 +27,32 @@ const HOP_LIMIT: u8 = 64;
 const PIECES: usize = 2;
 
 /// What all queue pairs of a core share.
-pub(crate) struct Shared {
+pub struct Shared {
     // Dropped in this order.
-    pub(crate) staging: Staging,
-    pub(crate) completions: CompletionQueue,
-    pub(crate) region: Region,
-    pub(crate) device: Rc<Device>,
+    /// Buffers for copies.
+    pub staging: Staging,
+    /// Of all queue pairs.
+    pub completions: CompletionQueue,
+    /// The arena, registered.
+    pub region: Region,
+    /// Where they all are.
+    pub device: Rc<Device>,
     /// Connections that the completion queue and the arena have room for.
-    pub(crate) connections_max: usize,
+    pub connections_max: usize,
 }
 
 /// What a work request's number says beside the request: whose it is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Owner {
+pub struct Owner {
     /// Slot of the connection.
-    pub(crate) slot: u16,
+    pub slot: u16,
     /// Which of the connections that have had this slot.
-    pub(crate) generation: u16,
+    pub generation: u16,
 }
 
 /// What has completed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Request {
+pub enum Request {
     /// The receive in this slot.
     Receive(u16),
     /// The work request whose number ends in this.
@@ -66,7 +70,7 @@ fn id(owner: Owner, request: Request) -> u64 {
 }
 
 /// The inverse of what work requests are numbered by.
-pub(crate) fn meaning(id: u64) -> (Owner, Request) {
+pub fn meaning(id: u64) -> (Owner, Request) {
     let owner = Owner { slot: (id >> 48) as u16, generation: (id >> 32) as u16 };
     let low = id as u32;
     let request = if id & RECEIVE_BIT != 0 { Request::Receive(low as u16) } else { Request::Work(low) };
@@ -74,7 +78,7 @@ pub(crate) fn meaning(id: u64) -> (Owner, Request) {
 }
 
 /// A reliable connection.
-pub(crate) struct QueuePair {
+pub struct QueuePair {
     queue: NonNull<sys::ibv_qp>,
     windows: Vec<NonNull<sys::ibv_mw>>,
     owner: Owner,
@@ -95,7 +99,7 @@ fn failed(what: &'static str) -> RdmaError {
 impl QueuePair {
     /// A queue pair that takes receives and sends nothing yet. `psn` numbers its first packet: best one that no
     /// earlier queue pair has used lately.
-    pub(crate) fn new(shared: &Rc<Shared>, owner: Owner, psn: u32) -> Result<Self, RdmaError> {
+    pub fn new(shared: &Rc<Shared>, owner: Owner, psn: u32) -> Result<Self, RdmaError> {
         // SAFETY: the structure is plain data, for which zero bytes are a valid value.
         let mut attr: sys::ibv_qp_init_attr = unsafe { std::mem::zeroed() };
         attr.send_cq = shared.completions.as_ptr();
@@ -143,7 +147,7 @@ impl QueuePair {
     }
 
     /// What the peer has to know of it.
-    pub(crate) fn offer(&self) -> Offer {
+    pub fn offer(&self) -> Offer {
         let limits = self.shared.device.limits();
         // SAFETY: a live queue pair.
         let qpn = unsafe { self.queue.as_ref().qp_num };
@@ -169,7 +173,7 @@ impl QueuePair {
     }
 
     /// What connects it to the peer's. Receives should have been posted before.
-    pub(crate) fn to_connect(&self, peer: &Offer) -> Connect {
+    pub fn to_connect(&self, peer: &Offer) -> Connect {
         let device = &self.shared.device;
         let (limits, port, gid_index) = (device.limits(), device.port(), device.gid().0 as u8);
         let ack_timeout = device.ack_timeout();
@@ -178,7 +182,7 @@ impl QueuePair {
 
     /// Hands a batch to the device: one doorbell for its receives, one for its work. What the spans point to stays
     /// alive and untouched until the completions are back: the link that made the batch sees to it.
-    pub(crate) fn post(&mut self, batch: &Batch) -> Result<(), RdmaError> {
+    pub fn post(&mut self, batch: &Batch) -> Result<(), RdmaError> {
         self.post_receives(batch)?;
         self.post_work(batch)
     }
@@ -323,7 +327,7 @@ impl QueuePair {
 
 /// Connects a queue pair, on any thread: the kernel may take a second to find that nobody has the peer's address. The queue
 /// pair must outlive it.
-pub(crate) struct Connect {
+pub struct Connect {
     queue: NonNull<sys::ibv_qp>,
     psn: u32,
     limits: Limits,
@@ -338,7 +342,7 @@ unsafe impl Send for Connect {}
 
 impl Connect {
     /// Does it.
-    pub(crate) fn run(&self) -> Result<(), RdmaError> {
+    pub fn run(&self) -> Result<(), RdmaError> {
         let Self { queue, limits, peer, .. } = self;
         // SAFETY: the structure is plain data, for which zero bytes are a valid value.
         let mut attr: sys::ibv_qp_attr = unsafe { std::mem::zeroed() };

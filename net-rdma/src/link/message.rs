@@ -41,7 +41,7 @@ const _: () = assert!(DESCRIPTOR_AT + DESCRIPTOR_BYTES <= HEAD_BYTES);
 /// What a message is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// A frame, all of it.
     Frame = 1,
     /// A frame whose payload is to be fetched.
@@ -102,15 +102,15 @@ impl Immediate {
 
 /// Memory of the sender that the receiver may read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Descriptor {
+pub struct Descriptor {
     /// Address in the sender's address space.
-    pub(crate) addr: u64,
+    pub addr: u64,
     /// The window's remote key.
-    pub(crate) key: u32,
+    pub key: u32,
     /// Bytes.
-    pub(crate) len: u32,
+    pub len: u32,
     /// The window's number, for `Done`.
-    pub(crate) window: u16,
+    pub window: u16,
 }
 
 impl Descriptor {
@@ -126,7 +126,7 @@ impl Descriptor {
     }
 
     /// Reads it from a head; `None` when the head is too short.
-    pub(crate) fn decode(head: &[u8]) -> Option<Self> {
+    pub fn decode(head: &[u8]) -> Option<Self> {
         let bytes = head.get(DESCRIPTOR_AT..)?;
         let (addr, bytes) = bytes.split_first_chunk()?;
         let (key, bytes) = bytes.split_first_chunk()?;

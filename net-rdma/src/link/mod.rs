@@ -26,10 +26,10 @@ mod stall;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use message::CREDITS_MAX;
 use message::SMALL_PAYLOAD_BYTES;
-pub(crate) use message::{CREDITS_MAX, Descriptor, Kind};
-pub(crate) use message::{HEAD_BYTES, PART_BYTES};
-pub(crate) use staging::Staging;
+pub use message::{Descriptor, HEAD_BYTES, Kind, PART_BYTES};
+pub use staging::Staging;
 #[cfg_attr(not(feature = "rdma"), allow(unused_imports, reason = "driven by the verbs transport only"))]
 pub(crate) use stall::{Patience, SLOW_MS, STALL_CHECK_MS, Stall};
 
@@ -42,10 +42,10 @@ use wire::HeaderError;
 
 /// Receives that each side keeps posted: a queue depth of 64 for a client on one connection. Each takes a block of
 /// the arena and a head, some 270 KiB for a connection.
-pub(crate) const RECEIVES: u16 = 64;
+pub const RECEIVES: u16 = 64;
 /// Work requests that may be outstanding on one connection: as many messages as the peer has receives, a window
 /// to be opened for each of half of them, and fetches.
-pub(crate) const SENDS: u16 = 128;
+pub const SENDS: u16 = 128;
 /// Large payloads that may be on their way to the peer at once: 4 MiB of them, more than any link here has in flight.
 pub(crate) const WINDOWS: u16 = 32;
 
@@ -55,14 +55,17 @@ pub(crate) const BUFFERS_OF_A_CONNECTION: usize =
 
 /// A piece of memory of this side, for a work request. Whoever made the work request keeps it alive.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Span {
-    pub(crate) addr: u64,
-    pub(crate) len: u32,
+pub struct Span {
+    /// Where it begins.
+    pub addr: u64,
+    /// Bytes.
+    pub len: u32,
 }
 
 /// A work request for the send queue.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Work {
+#[allow(missing_docs, reason = "each variant says what its fields are")]
+pub enum Work {
     /// SEND with immediate data.
     Message { imm: u32, head: Option<Span>, payload: Option<Span> },
     /// Opens a window over `span` under `key`, to be read by the peer.
@@ -75,44 +78,52 @@ pub(crate) enum Work {
 
 /// A receive to be posted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Receive {
-    pub(crate) slot: u16,
-    pub(crate) head: Span,
-    pub(crate) payload: Span,
+pub struct Receive {
+    /// Which of the `RECEIVES`.
+    pub slot: u16,
+    /// Where a message's head lands.
+    pub head: Span,
+    /// Where the rest lands.
+    pub payload: Span,
 }
 
 /// What a link wants done, in this order: first the receives, then the work, numbered from `first_seq` on.
 #[derive(Default)]
-pub(crate) struct Batch {
-    pub(crate) receives: Vec<Receive>,
-    pub(crate) work: Vec<Work>,
-    pub(crate) first_seq: u64,
+pub struct Batch {
+    /// For the receive queue.
+    pub receives: Vec<Receive>,
+    /// For the send queue.
+    pub work: Vec<Work>,
+    /// The number of the first of `work`.
+    pub first_seq: u64,
 }
 
 /// The core's registered memory.
 #[derive(Clone, Copy)]
-pub(crate) struct Memory<'a> {
-    pub(crate) arena: &'a Arena,
-    pub(crate) staging: &'a Staging,
+pub struct Memory<'a> {
+    /// Its buffers.
+    pub arena: &'a Arena,
+    /// Those that it has set aside.
+    pub staging: &'a Staging,
 }
 
 /// Whether the link waits for buffers of the arena.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Buffers {
+pub enum Buffers {
     Enough,
     Short,
 }
 
 /// What the peer's message says beyond frames.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Signal {
+pub enum Signal {
     Probe,
     ProbeReply,
 }
 
 /// The peer does not keep to the protocol. The connection is closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-pub(crate) enum LinkError {
+pub enum LinkError {
     #[error("unknown message {0:#010x}")]
     Immediate(u32),
     #[error("message of {0} bytes, which its kind does not have")]
@@ -132,7 +143,7 @@ pub(crate) enum LinkError {
 }
 
 /// One end of a connection.
-pub(crate) struct Link {
+pub struct Link {
     outgoing: Outgoing,
     incoming: Incoming,
     /// Rises whenever the peer has given back what it owes, or its device has acknowledged something.
@@ -143,7 +154,7 @@ pub(crate) struct Link {
 
 impl Link {
     /// A link whose windows have these keys. It can send nothing before `grant`.
-    pub(crate) fn new(arena: &Arena, window_keys: &[u32]) -> Result<Self, NoBuffers> {
+    pub fn new(arena: &Arena, window_keys: &[u32]) -> Result<Self, NoBuffers> {
         Ok(Self {
             outgoing: Outgoing::new(arena, window_keys)?,
             incoming: Incoming::new(arena)?,
@@ -154,12 +165,12 @@ impl Link {
 
     /// The peer sends its frames here from now on. Before that no payload is fetched: anybody may offer RDMA
     /// and have us fill our buffers with what nobody may have yet.
-    pub(crate) fn peer_switched(&mut self) {
+    pub fn peer_switched(&mut self) {
         self.fetches = true;
     }
 
     /// The peer has this many receives.
-    pub(crate) fn grant(&mut self, receives: u16) {
+    pub fn grant(&mut self, receives: u16) {
         self.outgoing.grant(receives);
     }
 
@@ -169,7 +180,7 @@ impl Link {
     }
 
     /// Queues a frame.
-    pub(crate) fn push(&mut self, frame: Frame) -> Result<(), Full> {
+    pub fn push(&mut self, frame: Frame) -> Result<(), Full> {
         self.outgoing.push(frame)
     }
 
@@ -179,7 +190,7 @@ impl Link {
     }
 
     /// Turns what is queued into work, as far as credits, the send queue and buffers allow.
-    pub(crate) fn fill(&mut self, memory: Memory<'_>, batch: &mut Batch) -> Buffers {
+    pub fn fill(&mut self, memory: Memory<'_>, batch: &mut Batch) -> Buffers {
         batch.receives.clear();
         batch.work.clear();
         batch.first_seq = self.outgoing.next_seq();
@@ -193,7 +204,7 @@ impl Link {
     }
 
     /// A receive has completed with a message of `bytes`.
-    pub(crate) fn received(&mut self, slot: u16, bytes: u32, imm: u32) -> Result<Option<Signal>, LinkError> {
+    pub fn received(&mut self, slot: u16, bytes: u32, imm: u32) -> Result<Option<Signal>, LinkError> {
         // A message that gives nothing back is no progress: whoever sends one now and then would keep our memory.
         let gives = |message: message::Immediate| message.credits > 0 || message.kind == Kind::Done;
         self.progress += u64::from(message::Immediate::decode(imm).is_some_and(gives));
@@ -201,14 +212,14 @@ impl Link {
     }
 
     /// The work request whose number ends in the low bits `seq` has completed, and with it all before it.
-    pub(crate) fn completed(&mut self, seq: u32) {
+    pub fn completed(&mut self, seq: u32) {
         self.progress += 1;
         let incoming = &mut self.incoming;
         self.outgoing.completed(seq, |outgoing, read| incoming.fetched(outgoing, read));
     }
 
     /// Hands over the frames that are complete, in order.
-    pub(crate) fn deliver(&mut self, take: impl FnMut(Frame)) {
+    pub fn deliver(&mut self, take: impl FnMut(Frame)) {
         self.incoming.deliver(&self.outgoing, take);
     }
 

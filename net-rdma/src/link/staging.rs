@@ -16,7 +16,7 @@ const SET_ASIDE_MIN: usize = 2;
 const SET_ASIDE_MAX: usize = 16;
 
 /// What a core has set aside, in buffers of `PART_BYTES`.
-pub(crate) struct Staging {
+pub struct Staging {
     outgoing: Vec<IoBuf>,
     incoming: IoBuf,
     /// Memory of the host program's that the device reaches, too.
@@ -32,7 +32,8 @@ fn unused(buf: &IoBuf, len: usize) -> Option<IoBuf> {
 }
 
 impl Staging {
-    pub(crate) fn new(arena: &Arena) -> Result<Self, NoBuffers> {
+    /// Sets the buffers aside.
+    pub fn new(arena: &Arena) -> Result<Self, NoBuffers> {
         let count = arena.region().1 / SET_ASIDE_FRACTION / PART_BYTES;
         let count = count.clamp(SET_ASIDE_MIN, SET_ASIDE_MAX);
         let outgoing = (0..count).map(|_| arena.alloc(PART_BYTES)).collect::<Result<_, _>>()?;

@@ -54,7 +54,7 @@ impl Drop for Held {
 }
 
 /// What was lately derived from texts. The whole text is the key, so nothing here can be stale.
-pub(crate) struct Memo<V>(RefCell<BTreeMap<String, Rc<V>>>);
+pub struct Memo<V>(RefCell<BTreeMap<String, Rc<V>>>);
 
 impl<V> Default for Memo<V> {
     fn default() -> Self {
@@ -63,7 +63,7 @@ impl<V> Default for Memo<V> {
 }
 
 impl<V> Memo<V> {
-    pub fn get(&self, text: &str, derive: impl FnOnce(&str) -> V) -> Rc<V> {
+    pub(crate) fn get(&self, text: &str, derive: impl FnOnce(&str) -> V) -> Rc<V> {
         let mut known = self.0.borrow_mut();
         if let Some(value) = known.get(text) {
             return value.clone();

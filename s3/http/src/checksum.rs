@@ -12,11 +12,11 @@ use s3_protocol::{Algorithm, Checksum, Data, Extent, Part, make};
 
 /// An algorithm and its names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Kind {
-    pub algorithm: Algorithm,
-    pub name: &'static str,
-    pub header: &'static str,
-    pub element: &'static str,
+pub struct Kind {
+    pub(crate) algorithm: Algorithm,
+    pub(crate) name: &'static str,
+    pub(crate) header: &'static str,
+    pub(crate) element: &'static str,
 }
 
 const fn kind(algorithm: Algorithm, name: &'static str, header: &'static str, element: &'static str) -> Kind {
@@ -32,12 +32,12 @@ pub(crate) const KINDS: [Kind; 5] = [
 ];
 
 impl Kind {
-    pub fn of(checksum: &Checksum) -> Option<Self> {
+    pub(crate) fn of(checksum: &Checksum) -> Option<Self> {
         KINDS.into_iter().find(|kind| kind.algorithm == checksum.algorithm)
     }
 
     /// The one that this header names.
-    pub fn named(request: &Request, header: &str) -> Result<Option<Self>> {
+    pub(crate) fn named(request: &Request, header: &str) -> Result<Option<Self>> {
         let find = |name: &str| {
             let found = KINDS
                 .into_iter()
@@ -48,7 +48,7 @@ impl Kind {
     }
 
     /// The one whose value is among the headers, and that value.
-    pub fn given(request: &Request) -> Result<Option<(Self, &str)>> {
+    pub(crate) fn given(request: &Request) -> Result<Option<(Self, &str)>> {
         let mut given = KINDS.into_iter().filter_map(|kind| Some((kind, request.header(kind.header)?)));
         let first = given.next();
         Code::InvalidRequest.unless(given.next().is_none(), "there is more than one checksum")?;
@@ -56,7 +56,7 @@ impl Kind {
     }
 
     /// With its bytes.
-    pub fn crc(self) -> Option<(CrcAlgorithm, usize)> {
+    pub(crate) fn crc(self) -> Option<(CrcAlgorithm, usize)> {
         match self.algorithm {
             Algorithm::Crc32 => Some((CrcAlgorithm::Crc32IsoHdlc, 4)),
             Algorithm::Crc32c => Some((CrcAlgorithm::Crc32Iscsi, 4)),
@@ -66,7 +66,7 @@ impl Kind {
     }
 
     /// The checksum of an object from those of its parts. `None`: a part has none of this kind, or they cannot be combined.
-    pub fn combine(self, is_composite: bool, parts: &[&Part]) -> Option<Checksum> {
+    pub(crate) fn combine(self, is_composite: bool, parts: &[&Part]) -> Option<Checksum> {
         let own = |part: &Part| {
             part.checksum.clone().filter(|it| it.algorithm == self.algorithm).map(|it| it.value)
         };
@@ -121,12 +121,12 @@ impl Hasher {
 }
 
 /// Computes what is stored with data, and compares it with what the client has said.
-pub(crate) struct Digests {
+pub struct Digests {
     md5: Md5,
     hasher: Option<(Kind, Hasher)>,
     expected_md5: Option<Vec<u8>>,
     /// The checksum's text.
-    pub expected: Option<String>,
+    pub(crate) expected: Option<String>,
 }
 
 /// What [`Digests`] has found.
@@ -143,7 +143,7 @@ impl Sums {
 }
 
 impl Digests {
-    pub fn new(kind: Option<Kind>) -> Self {
+    pub(crate) fn new(kind: Option<Kind>) -> Self {
         Self {
             md5: Md5::new(),
             hasher: kind.map(|kind| (kind, Hasher::new(kind))),
@@ -153,7 +153,7 @@ impl Digests {
     }
 
     /// Expects only what `Content-MD5` says.
-    pub fn of_md5(request: &Request, kind: Option<Kind>) -> Result<Self> {
+    pub(crate) fn of_md5(request: &Request, kind: Option<Kind>) -> Result<Self> {
         let decode = |text| BASE64_STANDARD.decode(text).ok().filter(|md5| md5.len() == 16);
         let invalid = || Code::InvalidDigest.says("Content-MD5 is no MD5 in base64");
         let expected_md5 =
@@ -177,14 +177,14 @@ impl Digests {
         Ok(Self { expected: given.map(|it| it.1.to_owned()), ..Self::of_md5(request, kind)? })
     }
 
-    pub fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         self.md5.update(bytes);
         if let Some((_, hasher)) = &mut self.hasher {
             hasher.update(bytes);
         }
     }
 
-    pub fn finish(self) -> Result<Sums> {
+    pub(crate) fn finish(self) -> Result<Sums> {
         let md5: [u8; 16] = self.md5.finalize().into();
         Code::BadDigest
             .unless(self.expected_md5.is_none_or(|it| it == md5), "the data does not fit its Content-MD5")?;
@@ -217,14 +217,14 @@ impl Answer {
 }
 
 impl Xml {
-    pub fn checksum(&mut self, checksum: Option<&Checksum>, parts: u32) -> &mut Self {
+    pub(crate) fn checksum(&mut self, checksum: Option<&Checksum>, parts: u32) -> &mut Self {
         match checksum.and_then(Kind::of).zip(checksum) {
             Some((kind, checksum)) => self.put(kind.element, text(checksum, parts)),
             None => self,
         }
     }
 
-    pub fn checksum_kind(&mut self, checksum: Option<&Checksum>) -> &mut Self {
+    pub(crate) fn checksum_kind(&mut self, checksum: Option<&Checksum>) -> &mut Self {
         let name = checksum.and_then(Kind::of).map(|kind| kind.name);
         self.maybe("ChecksumAlgorithm", name).maybe("ChecksumType", checksum.map(type_of))
     }

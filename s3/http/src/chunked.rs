@@ -19,7 +19,7 @@ enum State {
 }
 
 /// Takes a body in pieces of any size. Data comes out before its signature is checked, and counts only after [`Self::finish`].
-pub(crate) struct Decoder {
+pub struct Decoder {
     state: State,
     line: Vec<u8>,
     /// With the digest of the chunk so far.
@@ -34,6 +34,7 @@ fn broken() -> Failure {
 }
 
 impl Decoder {
+    /// With a chain, every chunk has to be signed.
     pub fn new(chain: Option<Chain>) -> Self {
         let signing = chain.map(|chain| (chain, Context::new(&SHA256)));
         Self {

@@ -14,7 +14,7 @@ const METHOD: &str = "access-control-request-method";
 const HEADERS: &str = "access-control-request-headers";
 
 #[derive(Debug)]
-pub(crate) struct Rule {
+pub struct Rule {
     origins: Vec<String>,
     methods: Vec<String>,
     /// In lower case.
@@ -62,7 +62,8 @@ impl Rule {
     }
 }
 
-pub(crate) fn parse(node: &Node) -> Result<Vec<Rule>> {
+/// The rules of a `CORSConfiguration`.
+pub fn parse(node: &Node) -> Result<Vec<Rule>> {
     if !(1..=RULES_MAX).contains(&node.only(&["CORSRule*"])?.children.len()) {
         return Err(malformed("there have to be 1 to 100 rules"));
     }

@@ -26,14 +26,14 @@ pub(crate) async fn one(call: &Call) -> Result<Answer> {
         .maybe("x-amz-delete-marker", deleted.is_marker.then_some(true)))
 }
 
-pub(crate) struct Item {
+pub struct Item {
     key: String,
     version: Option<String>,
     condition: Condition,
 }
 
 /// The objects, and whether only errors are wanted in the answer.
-pub(crate) fn parse(node: Node) -> Result<(Vec<Item>, bool)> {
+pub fn parse(node: Node) -> Result<(Vec<Item>, bool)> {
     if !(1..=OBJECTS_MAX).contains(&node.only(&["Object*", "Quiet"])?.all("Object").count()) {
         return Err(malformed("there have to be 1 to 1,000 objects"));
     }

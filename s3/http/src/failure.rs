@@ -59,29 +59,29 @@ impl Code {
 
 /// Why a request is refused.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Failure {
-    pub code: Code,
-    pub message: Cow<'static, str>,
+pub struct Failure {
+    pub(crate) code: Code,
+    pub(crate) message: Cow<'static, str>,
     fields: Vec<(&'static str, String)>,
     headers: Vec<(&'static str, String)>,
 }
 
 impl Failure {
-    pub fn not_implemented(what: impl std::fmt::Display) -> Self {
+    pub(crate) fn not_implemented(what: impl std::fmt::Display) -> Self {
         Code::NotImplemented.says(format!("{what} is not implemented"))
     }
 
-    pub fn field(mut self, name: &'static str, value: impl ToString) -> Self {
+    pub(crate) fn field(mut self, name: &'static str, value: impl ToString) -> Self {
         self.fields.push((name, value.to_string()));
         self
     }
 
-    pub fn header(mut self, name: &'static str, value: impl ToString) -> Self {
+    pub(crate) fn header(mut self, name: &'static str, value: impl ToString) -> Self {
         self.headers.push((name, value.to_string()));
         self
     }
 
-    pub fn answer(self, request_id: &str) -> Answer {
+    pub(crate) fn answer(self, request_id: &str) -> Answer {
         let mut xml = Xml::without_namespace("Error");
         xml.put("Code", self.code.name());
         // Whatever a client has sent, it can parse its error.

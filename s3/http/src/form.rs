@@ -21,7 +21,7 @@ use std::ops::RangeInclusive;
 const SIGNING: [&str; 4] = ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature"];
 
 /// Checks the fields against the form's policy, and gives the sizes that it allows.
-pub(crate) fn check_policy(policy: &[u8], fields: &Fields, now_ms: u64) -> Result<RangeInclusive<u64>> {
+pub fn check_policy(policy: &[u8], fields: &Fields, now_ms: u64) -> Result<RangeInclusive<u64>> {
     let invalid = || {
         Code::InvalidPolicyDocument
             .says("the form's policy needs an expiration and conditions as S3 defines them")

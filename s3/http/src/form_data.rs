@@ -36,7 +36,7 @@ fn attribute<'a>(header: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Takes a body in pieces of any size: first [`Self::fields`] until they are whole, then [`Self::data`].
-pub(crate) struct Form {
+pub struct Form {
     delimiter: Vec<u8>,
     buffer: Vec<u8>,
     /// The file has ended.
@@ -44,6 +44,7 @@ pub(crate) struct Form {
 }
 
 impl Form {
+    /// Takes the boundary from `Content-Type`.
     pub fn new(content_type: &str) -> Result<Self> {
         let is_form = content_type.to_ascii_lowercase().starts_with("multipart/form-data");
         let boundary = attribute(content_type, "boundary")

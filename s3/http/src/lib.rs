@@ -21,8 +21,6 @@ mod endpoint;
 mod failure;
 mod form;
 mod form_data;
-#[cfg(feature = "fuzzing")]
-pub mod fuzzing;
 mod lifecycle;
 mod list;
 mod lock;
@@ -43,3 +41,20 @@ pub use connection::{Link, Site, Unwelcome, serve_connection};
 pub use counts::{Counts, Figures};
 pub use endpoint::Endpoint;
 pub use tls::{Tls, TlsError};
+
+/// The decoders of what strangers send, for the fuzzer (`sim/decoders`).
+pub mod internals {
+    pub use crate::form::check_policy as check_form_policy;
+    pub use crate::policy::{Policy, Question};
+    pub use crate::request::{Request, decode, encode_path, header};
+    pub use crate::route::{check_headers, route};
+    pub use crate::signature::{Chain, Claim, signing_key};
+    pub use crate::tags::{OBJECT_TAGS_MAX, of_header as tags_of_header, of_xml as tags_of_xml};
+    pub use crate::time::{http as http_time, parse_http, parse_iso};
+    pub use crate::xml::{Node, Xml};
+    pub use crate::{
+        bounds::Memo, checksum::Digests, chunked::Decoder, form_data::Form, payload::Payload, read::range,
+    };
+    pub use crate::{cors::parse as parse_cors, delete::parse as parse_delete};
+    pub use crate::{lifecycle::parse as parse_lifecycle, multipart::parse as parse_parts};
+}

@@ -84,7 +84,7 @@ fn rule(node: &Node) -> Result<(Rule, bool)> {
 }
 
 /// The rules that are enabled. Those without an id get one.
-pub(crate) fn parse(node: &mut Node) -> Result<Vec<Rule>> {
+pub fn parse(node: &mut Node) -> Result<Vec<Rule>> {
     if !(1..=RULES_MAX).contains(&node.only(&["Rule*"])?.children.len()) {
         return Err(malformed("there have to be 1 to 1,000 rules"));
     }

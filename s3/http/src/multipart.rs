@@ -114,13 +114,14 @@ pub(crate) async fn list_parts(call: &Call) -> Result<Answer> {
 }
 
 /// A part as the client names it.
-pub(crate) struct Named {
+pub struct Named {
     number: u32,
     md5: [u8; 16],
     checksum: Option<(Algorithm, String)>,
 }
 
-pub(crate) fn parse(node: Node) -> Result<Vec<Named>> {
+/// The parts that a `CompleteMultipartUpload` names.
+pub fn parse(node: Node) -> Result<Vec<Named>> {
     let named = |node: &Node| {
         let number = node.value("PartNumber")?.ok_or_else(|| malformed("a part has no PartNumber"))?;
         let md5 = u128::from_str_radix(node.needed("ETag")?.trim().trim_matches('"'), 16)

@@ -63,9 +63,9 @@ impl Inflow {
 }
 
 /// The data in a body. None of it counts before [`Self::finish`].
-pub(crate) struct Payload {
+pub struct Payload {
     /// As announced.
-    pub length: Option<u64>,
+    pub(crate) length: Option<u64>,
     received: u64,
     digests: Digests,
     /// With the expected one.
@@ -76,6 +76,7 @@ pub(crate) struct Payload {
 }
 
 impl Payload {
+    /// Finds the framing in the headers, and refuses those that contradict each other.
     pub fn new(request: &Request, chain: Option<Chain>, digests: Digests) -> Result<Self> {
         let number = |name| request.read(name, |text| text.parse::<u64>().ok());
         let (sent, decoded) = (number("content-length")?, number("x-amz-decoded-content-length")?);
@@ -112,7 +113,7 @@ impl Payload {
         Ok(Self { length, received: 0, digests, sha256, decoder, trailer })
     }
 
-    pub async fn next(&mut self, inflow: &mut Inflow) -> Result<Option<Bytes>> {
+    pub(crate) async fn next(&mut self, inflow: &mut Inflow) -> Result<Option<Bytes>> {
         let data = loop {
             if let Some((decoder, input)) = &mut self.decoder
                 && let Some(data) = decoder.next(input)?
@@ -135,7 +136,7 @@ impl Payload {
         Ok(Some(data))
     }
 
-    pub fn finish(mut self) -> Result<Sums> {
+    pub(crate) fn finish(mut self) -> Result<Sums> {
         let trailer = self.decoder.map(|(decoder, _)| decoder.finish()).transpose()?.flatten();
         Code::IncompleteBody
             .unless(self.length.is_none_or(|it| self.received == it), "the body is shorter than announced")?;

@@ -11,7 +11,7 @@ const ARN: &str = "arn:aws:s3:::";
 
 /// What a condition asks about.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Fact {
+pub enum Fact {
     SourceIp,
     SecureTransport,
     Time,
@@ -76,12 +76,14 @@ impl Fact {
 }
 
 /// May this user do this?
-pub(crate) struct Question<'a> {
+pub struct Question<'a> {
+    /// `None`: anonymous.
     pub user: Option<&'a str>,
     /// Without `s3:`.
     pub action: &'a str,
     /// `BUCKET` or `BUCKET/KEY`.
     pub resource: &'a str,
+    /// The request's values of what a condition asks about.
     pub facts: &'a dyn Fn(&Fact) -> Vec<String>,
 }
 
@@ -123,8 +125,9 @@ struct Statement {
     conditions: Vec<Condition>,
 }
 
+/// The statements of a bucket policy.
 #[derive(Debug)]
-pub(crate) struct Policy(Vec<Statement>);
+pub struct Policy(Vec<Statement>);
 
 /// `*` is any text, and `?` any character.
 pub(crate) fn is_like(pattern: &str, text: &str) -> bool {
@@ -388,6 +391,7 @@ impl Statement {
 }
 
 impl Policy {
+    /// Reads its JSON.
     pub fn parse(text: &str) -> Result<Self> {
         let value = serde_json::from_str(text)
             .map_err(|error| malformed(format_args!("the policy is no JSON: {error}")))?;
@@ -425,7 +429,7 @@ impl Policy {
     }
 
     /// Whether there is any object or version on which the user might be allowed this.
-    pub fn could_allow(&self, user: Option<&str>, action: &str) -> bool {
+    pub(crate) fn could_allow(&self, user: Option<&str>, action: &str) -> bool {
         let actions =
             [action.to_owned(), action.replace("Object", "ObjectVersion")].map(|it| it.to_ascii_lowercase());
         self.0.iter().any(|statement| {

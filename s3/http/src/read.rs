@@ -53,7 +53,7 @@ pub(crate) fn parse_range(text: &str) -> Option<(Option<u64>, Option<u64>)> {
 }
 
 /// `None`: all of it, as HTTP wants for a range that is invalid. Several ranges count as that, as with AWS.
-pub(crate) fn range(text: &str, size: u64) -> Result<Option<Range<u64>>> {
+pub fn range(text: &str, size: u64) -> Result<Option<Range<u64>>> {
     let range = match parse_range(text) {
         Some((Some(first), last)) if last.is_none_or(|last| first <= last) => {
             first..last.map_or(size, |last| last.saturating_add(1).min(size))

@@ -17,11 +17,13 @@ pub(crate) fn encode(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, RESERVED)
 }
 
-pub(crate) fn encode_path(text: &str) -> PercentEncode<'_> {
+/// Percent-encodes a path. Slashes stay.
+pub fn encode_path(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, RESERVED_IN_PATH)
 }
 
-pub(crate) fn decode(text: &str) -> Result<String> {
+/// Undoes percent-encoding.
+pub fn decode(text: &str) -> Result<String> {
     let decoded = percent_decode_str(text).decode_utf8();
     Ok(decoded.map_err(|_| Code::InvalidURI.says("keys and parameters have to be UTF-8"))?.into_owned())
 }
@@ -39,21 +41,23 @@ pub(crate) fn check_key(key: &str) -> Result<()> {
     Code::KeyTooLongError.unless(key.len() <= KEY_BYTES_MAX, "a key has at most 1,024 bytes")
 }
 
+/// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Request {
-    pub method: Method,
-    pub uri: Uri,
-    pub headers: HeaderMap,
-    pub query: Vec<(String, String)>,
+pub struct Request {
+    pub(crate) method: Method,
+    pub(crate) uri: Uri,
+    pub(crate) headers: HeaderMap,
+    pub(crate) query: Vec<(String, String)>,
     /// Empty: the request is about the store.
-    pub bucket: String,
+    pub(crate) bucket: String,
     /// Empty: it is about the bucket.
     pub key: String,
     /// The host's name says the bucket, and the path is all key.
-    pub is_host_style: bool,
+    pub(crate) is_host_style: bool,
 }
 
 impl Request {
+    /// Bucket, key and parameters are empty until [`Self::locate`].
     pub fn new(method: Method, uri: Uri, headers: HeaderMap) -> Self {
         Self { method, uri, headers, ..Self::default() }
     }
@@ -84,26 +88,26 @@ impl Request {
     }
 
     /// One that is no text is there all the same, and fits nothing.
-    pub fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| str::from_utf8(value.as_bytes()).unwrap_or("\u{fffd}"))
     }
 
     /// The header's value, if the header is there.
-    pub fn read<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
+    pub(crate) fn read<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
         let invalid = || Code::InvalidArgument.says(format!("the header {name} is invalid"));
         self.header(name).map(|text| read(text).ok_or_else(invalid)).transpose()
     }
 
-    pub fn flag(&self, name: &str) -> Result<bool> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool> {
         Ok(self.read(name, |text| text.to_ascii_lowercase().parse().ok())?.unwrap_or(false))
     }
 
-    pub fn parameter(&self, name: &str) -> Option<&str> {
+    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
         self.query.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
     }
 
     /// The parameter's value, if it is there and not empty.
-    pub fn parsed<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
+    pub(crate) fn parsed<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
         let invalid = |_| Code::InvalidArgument.says(format!("the parameter {name} is invalid"));
         self.parameter(name)
             .filter(|text| !text.is_empty())
@@ -112,7 +116,7 @@ impl Request {
     }
 
     /// The headers that presigning has moved into the query, by their names in lower case.
-    pub fn moved_headers(&self) -> impl Iterator<Item = (String, &str)> {
+    pub(crate) fn moved_headers(&self) -> impl Iterator<Item = (String, &str)> {
         self.query.iter().filter_map(|(name, value)| {
             let (prefix, rest) = name.split_at_checked("x-amz-".len())?;
             let is_header = prefix.eq_ignore_ascii_case("x-amz-")
@@ -134,7 +138,8 @@ impl Request {
     }
 }
 
-pub(crate) fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue)> {
+/// Refuses a name or a value that no header can have.
+pub fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue)> {
     let pair = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
     pair.ok_or_else(|| Code::InvalidArgument.says(format!("{name} cannot be a header with this value")))
 }

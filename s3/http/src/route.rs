@@ -13,7 +13,7 @@ enum Level {
 macro_rules! operations {
     ($($level:ident { $($name:ident: $method:ident $resource:literal $action:literal,)* })*) => {
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        pub(crate) enum Operation { $($($name,)*)* }
+        pub enum Operation { $($($name,)*)* }
 
         const ROUTES: &[(Level, &str, &str, Operation)] =
             &[$($((Level::$level, stringify!($method), $resource, Operation::$name),)*)*];
@@ -130,7 +130,7 @@ pub(crate) fn is_subresource(name: &str) -> bool {
 }
 
 /// The operation, and its subresource.
-pub(crate) fn route(request: &Request) -> Result<(Operation, &'static str)> {
+pub fn route(request: &Request) -> Result<(Operation, &'static str)> {
     let level = match (request.bucket.is_empty(), request.key.is_empty()) {
         (true, _) => Level::Store,
         (_, true) => Level::Bucket,
@@ -173,7 +173,7 @@ pub(crate) fn route(request: &Request) -> Result<(Operation, &'static str)> {
 }
 
 /// Refuses headers that would be ignored.
-pub(crate) fn check_headers(request: &Request, operation: Operation) -> Result<()> {
+pub fn check_headers(request: &Request, operation: Operation) -> Result<()> {
     use Operation::*;
     let is_reading = request.method.is_safe();
     for (name, value) in &request.headers {

@@ -46,7 +46,8 @@ pub(crate) fn sign_v2(secret: &str, text: &str) -> String {
         .encode(hmac::sign(&Key::new(HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes()), text.as_bytes()))
 }
 
-pub(crate) fn signing_key(secret: &str, scope: &str) -> Key {
+/// The key of version 4 for this day, region and service.
+pub fn signing_key(secret: &str, scope: &str) -> Key {
     let first = Key::new(HMAC_SHA256, ["AWS4", secret].concat().as_bytes());
     scope
         .split('/')
@@ -63,16 +64,16 @@ pub(crate) fn split_credential(credential: &str) -> Option<(&str, &str)> {
 
 /// What a request says about who has signed it.
 #[derive(Debug)]
-pub(crate) struct Claim<'a> {
-    pub access_key: &'a str,
+pub struct Claim<'a> {
+    pub(crate) access_key: &'a str,
     signature: &'a str,
     /// As it was signed.
     date: Cow<'a, str>,
     at_ms: u64,
     /// Of a presigned URL.
-    pub until_ms: Option<u64>,
+    pub(crate) until_ms: Option<u64>,
     /// The scope and the signed headers, which version 2 lacks.
-    pub v4: Option<(&'a str, &'a str)>,
+    pub(crate) v4: Option<(&'a str, &'a str)>,
 }
 
 impl<'a> Claim<'a> {
@@ -286,19 +287,21 @@ impl<'a> Claim<'a> {
 
 /// Each chunk's signature covers the one before.
 #[derive(Clone)]
-pub(crate) struct Chain {
+pub struct Chain {
+    /// The signing key.
     pub key: Rc<Key>,
     /// The date and the scope, in two lines.
     pub stamp: String,
+    /// The last signature.
     pub previous: String,
 }
 
 impl Chain {
-    pub fn chunk(&mut self, sha256: &[u8], signature: &str) -> Result<()> {
+    pub(crate) fn chunk(&mut self, sha256: &[u8], signature: &str) -> Result<()> {
         self.link("AWS4-HMAC-SHA256-PAYLOAD", &[EMPTY_SHA256, &hex(sha256)].join("\n"), signature)
     }
 
-    pub fn trailer(&mut self, lines: &str, signature: &str) -> Result<()> {
+    pub(crate) fn trailer(&mut self, lines: &str, signature: &str) -> Result<()> {
         self.link("AWS4-HMAC-SHA256-TRAILER", &hex(digest(&SHA256, lines.as_bytes()).as_ref()), signature)
     }
 

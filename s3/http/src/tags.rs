@@ -9,7 +9,8 @@ use crate::write::change;
 use crate::xml::{Node, Xml, is_forbidden, malformed};
 use s3_protocol::{Change, Tag};
 
-pub(crate) const OBJECT_TAGS_MAX: usize = 10;
+/// Tags that an object can have.
+pub const OBJECT_TAGS_MAX: usize = 10;
 const BUCKET_TAGS_MAX: usize = 50;
 const NAME_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
@@ -35,7 +36,8 @@ pub(crate) fn within(node: &Node, most: usize) -> Result<Vec<Tag>> {
     checked(node.all("Tag").map(tag).collect::<Result<_>>()?, most)
 }
 
-pub(crate) fn of_xml(node: Node, most: usize) -> Result<Vec<Tag>> {
+/// From a `Tagging` element.
+pub fn of_xml(node: Node, most: usize) -> Result<Vec<Tag>> {
     within(
         node.only(&["TagSet"])?
             .child("TagSet")
@@ -45,7 +47,8 @@ pub(crate) fn of_xml(node: Node, most: usize) -> Result<Vec<Tag>> {
     )
 }
 
-pub(crate) fn of_header(text: &str) -> Result<Vec<Tag>> {
+/// From `x-amz-tagging`.
+pub fn of_header(text: &str) -> Result<Vec<Tag>> {
     checked(pairs(text)?, OBJECT_TAGS_MAX)
 }
 

@@ -35,12 +35,12 @@ impl fmt::Display for Iso {
 }
 
 /// Shows as `Sun, 27 Dec 2026 04:18:12 GMT`.
-pub(crate) fn http(at_ms: u64) -> httpdate::HttpDate {
+pub fn http(at_ms: u64) -> httpdate::HttpDate {
     (UNIX_EPOCH + Duration::from_millis(at_ms.min(LAST_MS))).into()
 }
 
 /// Reads what [`http`] writes, and the same with a zone in digits.
-pub(crate) fn parse_http(text: &str) -> Option<u64> {
+pub fn parse_http(text: &str) -> Option<u64> {
     let zoned = ["+0000", "-0000", "UTC"].iter().find_map(|zone| text.strip_suffix(zone));
     let time = match zoned {
         Some(rest) => httpdate::parse_http_date(&format!("{rest}GMT")),
@@ -50,7 +50,7 @@ pub(crate) fn parse_http(text: &str) -> Option<u64> {
 }
 
 /// Reads ISO 8601 with a zone, with or without its separators. What is before 1970 counts as 0.
-pub(crate) fn parse_iso(text: &str) -> Option<u64> {
+pub fn parse_iso(text: &str) -> Option<u64> {
     fn digits(rest: &mut &str, after: &str, count: usize) -> Option<i64> {
         let (own, others) = rest.strip_prefix(after).unwrap_or(rest).split_at_checked(count)?;
         *rest = others;

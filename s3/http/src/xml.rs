@@ -16,7 +16,7 @@ pub(crate) fn is_forbidden(c: char) -> bool {
 }
 
 /// A document being written.
-pub(crate) struct Xml {
+pub struct Xml {
     text: String,
     root: &'static str,
 }
@@ -40,26 +40,27 @@ impl Write for Escaping<'_> {
 }
 
 impl Xml {
+    /// Opens the root element, in S3's namespace.
     pub fn new(root: &'static str) -> Self {
         let text = [DECLARATION, "<", root, " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">"].concat();
         Self { text, root }
     }
 
-    pub fn without_namespace(root: &'static str) -> Self {
+    pub(crate) fn without_namespace(root: &'static str) -> Self {
         Self { text: [DECLARATION, "<", root, ">"].concat(), root }
     }
 
     /// Markup as it is.
-    pub fn raw(&mut self, markup: &str) -> &mut Self {
+    pub(crate) fn raw(&mut self, markup: &str) -> &mut Self {
         self.text.push_str(markup);
         self
     }
 
-    pub fn nest(&mut self, name: &str, inner: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
+    pub(crate) fn nest(&mut self, name: &str, inner: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
         inner(self.raw("<").raw(name).raw(">")).raw("</").raw(name).raw(">")
     }
 
-    pub fn each<T>(
+    pub(crate) fn each<T>(
         &mut self,
         name: &str,
         items: impl IntoIterator<Item = T>,
@@ -68,32 +69,34 @@ impl Xml {
         items.into_iter().fold(self, |xml, item| xml.nest(name, |xml| inner(xml, item)))
     }
 
+    /// Text, escaped.
     pub fn content(&mut self, value: impl Display) -> &mut Self {
         // Writing to a string cannot fail.
         let _ = write!(Escaping(&mut self.text), "{value}");
         self
     }
 
-    pub fn put(&mut self, name: &str, value: impl Display) -> &mut Self {
+    pub(crate) fn put(&mut self, name: &str, value: impl Display) -> &mut Self {
         self.nest(name, |xml| xml.content(value))
     }
 
-    pub fn maybe(&mut self, name: &str, value: Option<impl Display>) -> &mut Self {
+    pub(crate) fn maybe(&mut self, name: &str, value: Option<impl Display>) -> &mut Self {
         self.each(name, value, |xml, value| xml.content(value))
     }
 
-    pub fn user(&mut self, name: &str, user: &str) -> &mut Self {
+    pub(crate) fn user(&mut self, name: &str, user: &str) -> &mut Self {
         self.nest(name, |xml| xml.put("ID", user).put("DisplayName", user))
     }
 
     /// All that is in an element.
-    pub fn copy(&mut self, node: &Node) -> &mut Self {
+    pub(crate) fn copy(&mut self, node: &Node) -> &mut Self {
         if node.children.is_empty() {
             return self.content(&node.text);
         }
         node.children.iter().fold(self, |xml, child| xml.nest(&child.name, |xml| xml.copy(child)))
     }
 
+    /// Closes the root element.
     pub fn end(mut self) -> String {
         let root = self.root;
         self.raw("</").raw(root).raw(">");
@@ -103,9 +106,11 @@ impl Xml {
 
 /// An element that was read, without its namespace and attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Node {
-    pub name: String,
+pub struct Node {
+    pub(crate) name: String,
+    /// Its own text, without that of its children.
     pub text: String,
+    /// In their order.
     pub children: Vec<Node>,
 }
 
@@ -114,7 +119,7 @@ pub(crate) fn malformed(why: impl Display) -> Failure {
 }
 
 impl Node {
-    pub fn leaf(name: &str, text: String) -> Self {
+    pub(crate) fn leaf(name: &str, text: String) -> Self {
         Self { name: name.to_owned(), text, children: Vec::new() }
     }
 
@@ -153,7 +158,7 @@ impl Node {
     }
 
     /// Refuses other children than these, and a second one of a name unless that ends in `*`.
-    pub fn only(&self, names: &[&str]) -> Result<&Self> {
+    pub(crate) fn only(&self, names: &[&str]) -> Result<&Self> {
         let is_known = |child: &&Self| names.iter().any(|name| name.trim_end_matches('*') == child.name);
         let unknown = self.children.iter().find(|child| !is_known(child));
         match unknown.or_else(|| names.iter().find_map(|name| self.all(name).nth(1))) {
@@ -162,11 +167,11 @@ impl Node {
         }
     }
 
-    pub fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Self> {
+    pub(crate) fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Self> {
         self.children.iter().filter(move |child| child.name == name)
     }
 
-    pub fn child(&self, name: &str) -> Option<&Self> {
+    pub(crate) fn child(&self, name: &str) -> Option<&Self> {
         self.all(name).next()
     }
 
@@ -174,22 +179,22 @@ impl Node {
         self.child(name).map(|child| child.text.as_str())
     }
 
-    pub fn needed(&self, name: &str) -> Result<&str> {
+    pub(crate) fn needed(&self, name: &str) -> Result<&str> {
         self.text(name).ok_or_else(|| malformed(format_args!("{} has no {name}", self.name)))
     }
 
     /// The child's value, if the child is there.
-    pub fn read<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
+    pub(crate) fn read<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
         let invalid = || malformed(format_args!("{name} is invalid"));
         self.text(name).map(|text| read(text.trim()).ok_or_else(invalid)).transpose()
     }
 
-    pub fn value<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
+    pub(crate) fn value<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
         self.read(name, |text| text.to_ascii_lowercase().parse().ok())
     }
 
     /// Whether the child says the first of two words, and not the second.
-    pub fn either(&self, name: &str, yes: &str, no: &str) -> Result<bool> {
+    pub(crate) fn either(&self, name: &str, yes: &str, no: &str) -> Result<bool> {
         let text = self.needed(name)?.trim();
         let invalid = || malformed(format_args!("{name} is neither {yes} nor {no}"));
         (text == yes || text == no).then_some(text == yes).ok_or_else(invalid)

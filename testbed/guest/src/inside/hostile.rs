@@ -1,6 +1,7 @@
 //! Peers with a real queue pair that break the rules, while a verified load runs beside them.
 
 use super::fabric::{BREAKS, Fabric};
+use super::hostile_peer::{Happened, HostilePeer};
 use super::keys;
 use super::load::Load;
 use super::offers::{self, UnknownPeer, encoded, hello};
@@ -9,7 +10,6 @@ use super::system::{LIMIT, wait_until};
 use super::{Context, say};
 use crate::error::{GuestError, demand};
 use net_rdma::Offer;
-use net_rdma::hostile::{Happened, HostilePeer};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::frame::{LINK_ABANDON, LINK_OFFER, LINK_SWITCH};

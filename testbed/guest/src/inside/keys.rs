@@ -4,11 +4,11 @@
 
 use super::cluster::{IMAGE, Nodes};
 use super::hostile::{Attack, DONE, FRAME, LARGE, rdma_error};
+use super::hostile_peer::{Happened, Lent};
 use super::offers::encoded;
 use super::pattern::{self, Found};
 use super::system::wait_until;
 use crate::error::{GuestError, demand};
-use net_rdma::hostile::{Happened, Lent};
 use placement::{Node, PgRecord, key, pg_of};
 use std::net::SocketAddr;
 use wire::{BlockCrcs, FrameKind, Header, OBJECT_BLOCKS, ObjectId, SessionId};

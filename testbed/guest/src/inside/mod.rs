@@ -2,7 +2,8 @@
 //!
 //! `system` has what every test needs of the machine, `drive` finds drives, `rdma` makes an RDMA device, `cluster`
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
-//! them. The tests themselves: `environment`, `disk`, `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`),
+//! them, `hostile_peer` and `plain_peer` queue pairs without a transport.
+//! The tests themselves: `environment`, `disk`, `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`),
 //! `hostile` (with `keys` and `offers`), `map`, `database` and `figures` (all three with `mapping`), `csi`, `nfs`, `power_cut`.
 
 mod cluster;
@@ -18,6 +19,8 @@ mod figures;
 #[cfg(feature = "rdma")]
 mod hostile;
 #[cfg(feature = "rdma")]
+mod hostile_peer;
+#[cfg(feature = "rdma")]
 mod keys;
 mod load;
 mod map;
@@ -29,6 +32,8 @@ mod offers;
 pub mod pattern;
 #[cfg(feature = "rdma")]
 mod plain;
+#[cfg(feature = "rdma")]
+mod plain_peer;
 mod polling;
 mod power_cut;
 pub mod rdma;

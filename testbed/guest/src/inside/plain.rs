@@ -2,10 +2,10 @@
 //! the floors that both transports stand on. Two threads, one on each processor, asleep until something comes.
 
 use super::compare::{Cost, Row};
+use super::plain_peer::{PlainPeer, Size};
 use super::{Context, say};
 use crate::error::GuestError;
 use admin::system::procfs;
-use net_rdma::plain::{PlainPeer, Size};
 use net_rdma::{Offer, RdmaError};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use std::io::{Read, Write};

@@ -1,11 +1,11 @@
 //! A peer that keeps to nothing, for tests of what others do then: a queue pair on which anything can be said, and which
 //! reads wherever it is told to.
 
-use crate::completion::{CompletionQueue, status_text};
-use crate::device::Region;
-use crate::link::{Batch, Descriptor, HEAD_BYTES, Kind, PART_BYTES, Receive, Span, Staging, Work};
-use crate::queue_pair::{Owner, QueuePair, Request, Shared, meaning};
-use crate::{Device, DeviceOptions, Offer, RdmaError};
+use net_rdma::internals::{
+    Batch, CompletionQueue, Descriptor, HEAD_BYTES, Kind, Owner, PART_BYTES, QueuePair, Receive, Region,
+    Request, Shared, Span, Staging, Work, meaning, status_text,
+};
+use net_rdma::{Device, DeviceOptions, Offer, RdmaError};
 use reactor::{Arena, IoBuf};
 use std::rc::Rc;
 use wire::{BLOCK_BYTES, BlockCrcs, Header};
@@ -48,17 +48,17 @@ pub struct Lent {
 /// A queue pair of its own.
 pub struct HostilePeer {
     // Dropped first: afterwards the device touches none of the memory.
-    pub(crate) pair: QueuePair,
-    pub(crate) batch: Batch,
+    pub(super) pair: QueuePair,
+    pub(super) batch: Batch,
     /// Sent from.
-    pub(crate) out: IoBuf,
+    pub(super) out: IoBuf,
     /// Read into.
     into: IoBuf,
     receives: Vec<IoBuf>,
     /// The number of the last work request that reads.
     reading: Option<u32>,
     lent: Option<Lent>,
-    pub(crate) shared: Rc<Shared>,
+    pub(super) shared: Rc<Shared>,
 }
 
 fn no_memory<E>(_: E) -> RdmaError {
@@ -88,7 +88,7 @@ impl HostilePeer {
     }
 
     /// Has the next batch post a receive again.
-    pub(crate) fn post_again(&mut self, slot: u16) {
+    pub(super) fn post_again(&mut self, slot: u16) {
         let buf = self.receives.get(usize::from(slot));
         self.batch.receives.extend(buf.map(|buf| receive(buf, slot)));
     }

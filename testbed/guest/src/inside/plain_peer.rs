@@ -1,10 +1,8 @@
 //! Messages as large as ours with nothing above the verbs: what a transport on this device cannot cost less than.
 
-use crate::completion::WokenBy;
-use crate::hostile::HostilePeer;
-use crate::link::{HEAD_BYTES, Span, Work};
-use crate::queue_pair::{Request, meaning};
-use crate::{Offer, RdmaError};
+use super::hostile_peer::HostilePeer;
+use net_rdma::internals::{Done, HEAD_BYTES, Request, Span, WokenBy, Work, meaning};
+use net_rdma::{Offer, RdmaError};
 use std::io;
 use wire::{BLOCK_BYTES, HEADER_BYTES};
 
@@ -37,7 +35,7 @@ impl Size {
 /// One end of an exchange of messages.
 pub struct PlainPeer {
     peer: HostilePeer,
-    done: Vec<crate::completion::Done>,
+    done: Vec<Done>,
 }
 
 impl PlainPeer {

@@ -1,6 +1,8 @@
 //! `fuzz_seeds DIRECTORY`: writes first inputs for the fuzz targets, a directory for each, made by the encoders
 //! that ship. Called by `sim/fuzz/run --corpus`, which then keeps those that reach something of their own.
 
+mod meta;
+
 use consensus::codec::{Body, Chunk, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, Verdict};
 use reactor::{DiskIndex, DiskInfo, Env, Event, IoBuf, Service, Token};
 use simenv::clock::{NodeClock, SEC, US};
@@ -94,7 +96,7 @@ fn frames() -> Seeds {
 
 /// What the metadata store reads from disks and of images: the first byte says which.
 fn meta() -> Seeds {
-    let [regions, images, members] = consensus::fuzz::seeds();
+    let [regions, images, members] = meta::seeds();
     let of = |first: u8, seeds: Seeds| seeds.into_iter().map(move |seed| [vec![first], seed].concat());
     of(0, regions.clone()).chain(of(1, regions)).chain(of(2, images)).chain(of(3, members)).collect()
 }
