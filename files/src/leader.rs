@@ -277,12 +277,7 @@ impl Leader {
             let stored = reply.child.map_or(0, |child| child.handle.inode.0) | made;
             self.replies.remember(&self.state.db, once.0, stored)?;
         }
-        let answer = match outcome {
-            Ok(reply) => Ok(reply),
-            Err(Fail::Refused(error)) => Err(error),
-            Err(Fail::Broken(error)) => return Err(error),
-        };
-        self.answers.push((asker, answer));
+        self.answers.push((asker, Fail::answer(outcome)?));
         Ok(())
     }
 

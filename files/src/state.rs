@@ -78,26 +78,7 @@ pub struct Limits {
     pub is_pool_full: bool,
 }
 
-/// Why an operation has not been done.
-pub(crate) enum Fail {
-    /// Its answer.
-    Refused(Error),
-    /// The leader cannot go on.
-    Broken(volume::Error),
-}
-
-impl From<Error> for Fail {
-    fn from(error: Error) -> Self {
-        Self::Refused(error)
-    }
-}
-
-impl From<volume::Error> for Fail {
-    fn from(error: volume::Error) -> Self {
-        Self::Broken(error)
-    }
-}
-
+pub(crate) type Fail = volume::Fail<Error>;
 pub(crate) type Outcome<T> = Result<T, Fail>;
 /// Of what refuses nothing.
 pub(crate) type Stored<T = ()> = Result<T, volume::Error>;

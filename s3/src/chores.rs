@@ -2,7 +2,7 @@
 
 use crate::Bug;
 use crate::rows::{Cursor, Item, Table};
-use crate::state::{Kept, STEP_ROWS, State, answer_of};
+use crate::state::{Fail, Kept, STEP_ROWS, State};
 use s3_protocol::*;
 use volume::params;
 
@@ -147,7 +147,7 @@ impl State {
             None => {
                 if self.expiry(item).is_some_and(|it| it.at_ms <= now_ms) {
                     // A lock may refuse.
-                    answer_of(self.delete(&item.name(), None, &Condition::default(), false))?.ok();
+                    Fail::answer(self.delete(&item.name(), None, &Condition::default(), false))?.ok();
                 }
                 false
             }

@@ -3,7 +3,7 @@
 //! Calls that change nothing get every other turn to themselves, so that they need not wait for the commit of others.
 
 use crate::buckets::Buckets;
-use crate::state::{KEEP_DELETED_MS_MAX, Kept, NEXT_NUMBER, Outcome, State, Terms, answer_of};
+use crate::state::{Fail, KEEP_DELETED_MS_MAX, Kept, NEXT_NUMBER, Outcome, State, Terms};
 use crate::uploads::Whole;
 use crate::{Bug, CONTENTS};
 use files::{Asker, Now, Place};
@@ -211,7 +211,7 @@ impl Leader {
                 self.answers.push((asker, Ok(self.state.reply_again(&op, stored)?)));
                 continue;
             }
-            let answer = answer_of(self.state.perform(&op))?;
+            let answer = Fail::answer(self.state.perform(&op))?;
             if let Some(stored) =
                 answer.as_ref().ok().filter(|_| changes).and_then(|reply| remembered(&op, reply))
             {

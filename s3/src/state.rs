@@ -30,26 +30,8 @@ pub struct Terms {
     pub bug: Option<Bug>,
 }
 
-/// Why an operation has not been done.
-pub(crate) enum Fail {
-    /// Its answer. It has written nothing: each operation checks everything first.
-    Refused(Error),
-    /// The leader cannot go on.
-    Broken(volume::Error),
-}
-
-impl From<Error> for Fail {
-    fn from(error: Error) -> Self {
-        Self::Refused(error)
-    }
-}
-
-impl From<volume::Error> for Fail {
-    fn from(error: volume::Error) -> Self {
-        Self::Broken(error)
-    }
-}
-
+/// An operation that is refused has written nothing: each checks everything first.
+pub(crate) type Fail = volume::Fail<Error>;
 pub(crate) type Outcome<T = ()> = Result<T, Fail>;
 /// Of what refuses nothing.
 pub(crate) type Kept<T = ()> = Result<T, volume::Error>;
@@ -57,15 +39,6 @@ pub(crate) type Kept<T = ()> = Result<T, volume::Error>;
 /// Refuses unless something holds.
 pub(crate) fn require(holds: bool, otherwise: Error) -> Result<(), Error> {
     if holds { Ok(()) } else { Err(otherwise) }
-}
-
-/// The answer, unless the leader cannot go on.
-pub(crate) fn answer_of<T>(outcome: Outcome<T>) -> Kept<Result<T, Error>> {
-    match outcome {
-        Ok(reply) => Ok(Ok(reply)),
-        Err(Fail::Refused(error)) => Ok(Err(error)),
-        Err(Fail::Broken(error)) => Err(error),
-    }
 }
 
 /// A caller's number as the database takes it. What is too large for it names no row.

@@ -23,6 +23,7 @@ use wire::{CoreId, NodeId, Revision, SessionId};
 /// Pause before the same value is written again, in milliseconds.
 const REPEAT_MS: u64 = 100;
 
+#[derive(Default)]
 pub(crate) struct Barrier {
     /// What each data core said last.
     cores: Vec<Seen>,
@@ -38,15 +39,7 @@ pub(crate) struct Barrier {
 
 impl Barrier {
     pub(crate) fn new(cores: u16) -> Self {
-        let (cores, none) = (vec![Seen::default(); cores.into()], Revision(0));
-        Self {
-            cores,
-            told: none,
-            settled: none,
-            own: Seen::default(),
-            written: (none, Mono(0)),
-            in_flight: false,
-        }
+        Self { cores: vec![Seen::default(); cores.into()], ..Self::default() }
     }
 
     /// The view has all of a revision: the data cores are told what it has brought.

@@ -358,7 +358,7 @@ impl ControlCore {
             CoreMsg::DiskDoomed { disk, why } => {
                 let own = self.config.disks.iter().filter(|own| own.uuid == disk);
                 own.flat_map(|own| &own.slices).for_each(|slice| self.stats.doom(slice.id, why));
-                self.registrar.set_failing(self.stats.failing());
+                self.registrar.news.failing = self.stats.failing();
             }
             CoreMsg::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),
             CoreMsg::SliceOpened { slice, result } => {
@@ -415,7 +415,7 @@ impl ControlCore {
                 }
                 self.marks.heard(slice, generation);
                 self.stats.slice(slice, stat);
-                self.registrar.set_failing(self.stats.failing());
+                self.registrar.news.failing = self.stats.failing();
                 self.look_for_full();
             }
             CoreMsg::Scrubbed(report) => self.scrubs.reported(from, report),
@@ -463,7 +463,7 @@ impl ControlCore {
     pub(crate) fn look_for_full(&mut self) {
         let before = self.view.live().get(&self.config.node).map(|live| live.full.as_slice());
         let percent = self.view.settings().full_percent;
-        self.registrar.set_full(self.stats.full(percent, before.unwrap_or(&[])));
+        self.registrar.news.full = self.stats.full(percent, before.unwrap_or(&[]));
     }
 }
 

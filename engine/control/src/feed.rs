@@ -8,6 +8,7 @@ use engine::msg::{ImageEnd, Member, PgUpdate};
 use placement::Settings;
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::discriminant;
 use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, SessionId, SliceId};
 
 /// One data core.
@@ -21,6 +22,7 @@ struct Core {
 }
 
 /// See the module.
+#[derive(Default)]
 pub struct Feed {
     node: NodeId,
     cores: Vec<Core>,
@@ -40,16 +42,7 @@ impl Feed {
     /// For this many cores.
     pub fn new(node: NodeId, cores: u16) -> Self {
         let cores = (0..cores).map(|_| Core::default()).collect();
-        Self {
-            node,
-            cores,
-            dirty: BTreeSet::new(),
-            open: false,
-            full: BTreeSet::new(),
-            images_below: ImageId(0),
-            images: BTreeMap::new(),
-            fence: Fence::default(),
-        }
+        Self { node, cores, ..Self::default() }
     }
 
     /// The node is registered: cores learn their session and then everything.
@@ -72,29 +65,19 @@ impl Feed {
 
     /// Authority until then. Replaces an earlier one that still waits.
     pub fn lease(&mut self, until: Mono) {
-        for core in &mut self.cores {
-            core.backlog.retain(|msg| !matches!(msg, CoreMsg::Lease { .. }));
-            core.backlog.push_back(CoreMsg::Lease { until });
-        }
+        self.replace(|| CoreMsg::Lease { until });
     }
 
     /// What holds for the whole cluster. Replaces an earlier one that still waits.
     pub fn settings(&mut self, settings: Settings) {
-        for core in &mut self.cores {
-            core.backlog.retain(|msg| !matches!(msg, CoreMsg::Settings(_)));
-            core.backlog.push_back(CoreMsg::Settings(settings));
-        }
+        self.replace(|| CoreMsg::Settings(settings));
     }
 
     /// The slices on which clients are to put nothing more.
     pub fn full(&mut self, slices: BTreeSet<SliceId>) {
-        if slices == self.full {
-            return;
-        }
-        self.full = slices;
-        for core in &mut self.cores {
-            core.backlog.retain(|msg| !matches!(msg, CoreMsg::Full { .. }));
-            core.backlog.push_back(CoreMsg::Full { slices: self.full.clone() });
+        if slices != self.full {
+            self.replace(|| CoreMsg::Full { slices: slices.clone() });
+            self.full = slices;
         }
     }
 
@@ -144,6 +127,15 @@ impl Feed {
     pub(crate) fn broadcast(&mut self, msg: impl Fn() -> CoreMsg) {
         for core in &mut self.cores {
             core.backlog.push_back(msg());
+        }
+    }
+
+    /// A message to all cores, in place of one of its kind that still waits.
+    fn replace(&mut self, msg: impl Fn() -> CoreMsg) {
+        for core in &mut self.cores {
+            let msg = msg();
+            core.backlog.retain(|waiting| discriminant(waiting) != discriminant(&msg));
+            core.backlog.push_back(msg);
         }
     }
 

@@ -85,7 +85,14 @@ pub(crate) enum Step {
     Left,
 }
 
+impl Default for Step {
+    fn default() -> Self {
+        Self::Waiting(Mono(0))
+    }
+}
+
 /// See the module.
+#[derive(Default)]
 pub struct Registrar {
     pub(crate) step: Step,
     pub(crate) session: SessionId,
@@ -112,7 +119,7 @@ pub struct Registrar {
     pub(crate) record: Option<Node>,
     pub(crate) generations: Generations,
     /// What `/live/N` is to say, apart from the session.
-    news: Live,
+    pub(crate) news: Live,
     /// What `/live/N` says.
     written: Option<Live>,
     news_in_flight: bool,
@@ -121,28 +128,7 @@ pub struct Registrar {
 impl Registrar {
     /// Before anything.
     pub fn new(session: SessionId) -> Self {
-        Self {
-            step: Step::Waiting(Mono(0)),
-            session,
-            process: session,
-            cluster_known: false,
-            group: None,
-            node: None,
-            live: None,
-            disks: Answers::new(),
-            heard: Revision(0),
-            old: OldCopies::default(),
-            traits: BTreeMap::new(),
-            refused: Vec::new(),
-            twin_since: None,
-            generations: Generations::new(),
-            renewals: 0,
-            next_renewal: Mono(0),
-            record: None,
-            news: Live::default(),
-            written: None,
-            news_in_flight: false,
-        }
+        Self { session, process: session, ..Self::default() }
     }
 
     /// The session in use.
@@ -166,40 +152,10 @@ impl Registrar {
         self.generations = generations;
     }
 
-    /// The slices that cannot serve.
-    pub fn set_failed(&mut self, failed: Vec<wire::SliceId>) {
-        self.news.failed = failed;
-    }
-
-    /// The slices that copies are to leave.
-    pub fn set_failing(&mut self, failing: Vec<wire::SliceId>) {
-        self.news.failing = failing;
-    }
-
-    /// The slices on which clients are to put nothing more.
-    pub fn set_full(&mut self, full: Vec<wire::SliceId>) {
-        self.news.full = full;
-    }
-
-    /// Why this node cannot vote, if so.
-    pub fn cannot_vote(&self) -> Option<&str> {
-        self.news.cannot_vote.as_deref()
-    }
-
-    /// See `cannot_vote`.
-    pub fn set_cannot_vote(&mut self, why: Option<String>) {
-        self.news.cannot_vote = why;
-    }
-
     /// By how many bytes a disk is larger than when it was prepared.
     pub fn set_grown(&mut self, disk: DiskUuid, unused_bytes: u64) {
         self.news.grown.insert(disk, unused_bytes);
         self.news.grown.retain(|_, bytes| *bytes > 0);
-    }
-
-    /// The process is about to stop: others are to take its PGs over.
-    pub fn set_leaving(&mut self) {
-        self.news.leaving = true;
     }
 
     /// Does what is due. `seen` is the view's revision, `live` the session under `/live/N` in it.
@@ -369,28 +325,20 @@ impl Registrar {
                 Vec::new()
             }
             (Ask::Group, MetaReply::Range { items, .. }) => {
-                let item = items.into_iter().find(|item| item.key == GROUP_KEY);
-                self.group = Some(item.and_then(|item| Group::parse(&item.value)));
+                self.group = Some(exactly(items, GROUP_KEY).0.and_then(|item| Group::parse(&item.value)));
                 self.on_asked(config, now)
             }
             (Ask::Node, MetaReply::Range { items, .. }) if self.step == Step::Asking => {
-                let item = items.into_iter().find(|item| item.key == key::node(config.node));
-                let revision = item.as_ref().map_or(Revision(0), |item| item.mod_revision);
-                self.node = Some((item, revision));
+                self.node = Some(exactly(items, &key::node(config.node)));
                 self.on_asked(config, now)
             }
             (Ask::Live, MetaReply::Range { items, .. }) if self.step == Step::Asking => {
-                let item = items.into_iter().find(|item| item.key == key::live(config.node));
-                let revision = item.as_ref().map_or(Revision(0), |item| item.mod_revision);
-                self.live = Some((item.and_then(|item| serde_json::from_str(&item.value).ok()), revision));
+                self.live = Some(parsed(items, &key::live(config.node)));
                 self.on_asked(config, now)
             }
             (Ask::Disk(disk), MetaReply::Range { items, revision, .. }) if self.step == Step::Asking => {
                 self.heard = self.heard.max(revision);
-                let item = items.into_iter().find(|item| item.key == key::disk(disk));
-                let revision = item.as_ref().map_or(Revision(0), |item| item.mod_revision);
-                let record = item.and_then(|item| serde_json::from_str(&item.value).ok());
-                self.disks.insert(disk, (record, revision));
+                self.disks.insert(disk, parsed(items, &key::disk(disk)));
                 if self.all_disks().all(|disk| self.disks.contains_key(&disk.uuid)) {
                     self.step = Step::Waiting(now);
                     return self.ask(config, now);
@@ -417,8 +365,7 @@ impl Registrar {
             }
             (Ask::Confirm(sent, session), MetaReply::Range { items, .. }) if session == self.session => {
                 self.renewals = self.renewals.saturating_sub(1);
-                let live = items.into_iter().find(|item| item.key == key::live(config.node));
-                let live = live.and_then(|item| serde_json::from_str::<Live>(&item.value).ok());
+                let (live, _) = parsed::<Live>(items, &key::live(config.node));
                 if live.is_some_and(|live| live.session == session) {
                     vec![Do::Authority(Self::until(config, sent, now))]
                 } else {
@@ -463,9 +410,7 @@ impl Registrar {
         wall: WallMs,
         items: Vec<KeyValue>,
     ) -> Vec<Do> {
-        let item = items.into_iter().find(|item| item.key == key::CLUSTER);
-        let stored: Option<Cluster> = item.and_then(|item| serde_json::from_str(&item.value).ok());
-        match stored {
+        match parsed::<Cluster>(items, key::CLUSTER).0 {
             Some(cluster) if cluster.id == config.cluster => {
                 self.cluster_known = true;
                 self.on_asked(config, now)
@@ -509,6 +454,19 @@ impl Registrar {
             Do::Revoked
         }
     }
+}
+
+/// A key among those that begin like it, and its revision: 0 if it is not there.
+fn exactly(items: Vec<KeyValue>, key: &str) -> (Option<KeyValue>, Revision) {
+    let item = items.into_iter().find(|item| item.key == key);
+    let revision = item.as_ref().map_or(Revision(0), |item| item.mod_revision);
+    (item, revision)
+}
+
+/// The same with its value, if that can be read.
+fn parsed<T: serde::de::DeserializeOwned>(items: Vec<KeyValue>, key: &str) -> (Option<T>, Revision) {
+    let (item, revision) = exactly(items, key);
+    (item.and_then(|item| serde_json::from_str(&item.value).ok()), revision)
 }
 
 /// How much of a lease its owner uses.

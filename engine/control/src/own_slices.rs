@@ -133,7 +133,7 @@ impl ControlCore {
             .iter()
             .filter_map(|(slice, result)| Some((*slice, result.as_ref().err()?.clone())))
             .collect();
-        self.registrar.set_failed(failed.iter().map(|(slice, _)| *slice).collect());
+        self.registrar.news.failed = failed.iter().map(|(slice, _)| *slice).collect();
         self.config.status.set(|status| status.failed_slices = failed);
     }
 

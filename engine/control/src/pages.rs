@@ -59,7 +59,7 @@ impl ControlCore {
         } else {
             metrics.leader.set(0);
         }
-        metrics.cannot_vote.set(i64::from(self.registrar.cannot_vote().is_some()));
+        metrics.cannot_vote.set(i64::from(self.registrar.news.cannot_vote.is_some()));
         metrics.revision.set(int(self.mirror.revision().0));
         metrics.meta_requests.set(int(self.tickets.len() as u64));
         metrics.lease.set(self.authority.since(now) as f64 / 1e9);

@@ -7,7 +7,7 @@
 use crate::admin::put;
 use crate::config::{PG_REQUEST_TXNS_MAX, PG_REQUESTS_MAX, PG_REQUESTS_PER_TXN};
 use crate::director::decide::{PgRequest, finish_hand_over, fulfil};
-use crate::director::put_record;
+use crate::director::{Plan, put_record};
 use crate::view::{PgEntry, View};
 use engine::msg::PgReport;
 use placement::trouble::{LostBlocks, lost_key};
@@ -20,15 +20,6 @@ use wire::{CoreId, Epoch, PgId, Revision, SessionId, SliceId};
 struct Member {
     epoch: Epoch,
     request: PgRequest,
-}
-
-/// A transaction to submit.
-#[derive(Clone, PartialEq, Debug)]
-pub struct PgRequestTxn {
-    /// For `on_reply`.
-    pub batch: u64,
-    /// The request.
-    pub request: MetaRequest,
 }
 
 /// See the module.
@@ -71,7 +62,7 @@ impl PgRequests {
     }
 
     /// It holds only while the PG's record does, so the next primary begins with all that this one has recorded.
-    fn plan_lost(&mut self, view: &View) -> Option<PgRequestTxn> {
+    fn plan_lost(&mut self, view: &View) -> Option<Plan> {
         while self.lost_batch.is_none() {
             let (pg, (epoch, lost)) = self.lost.pop_first()?;
             let Some(entry) = view.pgs().get(&pg).filter(|entry| entry.record.epoch == epoch) else {
@@ -85,7 +76,7 @@ impl PgRequests {
             self.next_batch += 1;
             self.lost_batch = Some(self.next_batch);
             let request = MetaRequest::Txn { compares, writes: vec![write] };
-            return Some(PgRequestTxn { batch: self.next_batch, request });
+            return Some(Plan { batch: self.next_batch, request });
         }
         None
     }
@@ -127,7 +118,7 @@ impl PgRequests {
     }
 
     /// The transactions that are due.
-    pub fn plan(&mut self, view: &View, own: SessionId) -> Vec<PgRequestTxn> {
+    pub fn plan(&mut self, view: &View, own: SessionId) -> Vec<Plan> {
         let mut txns = Vec::from_iter(self.plan_lost(view));
         while self.in_flight.len() < PG_REQUEST_TXNS_MAX {
             let (mut pgs, mut compares, mut writes) = (Vec::new(), Vec::new(), Vec::new());
@@ -150,10 +141,7 @@ impl PgRequests {
             compares.push(view.guard());
             self.next_batch += 1;
             self.in_flight.insert(self.next_batch, pgs);
-            txns.push(PgRequestTxn {
-                batch: self.next_batch,
-                request: MetaRequest::Txn { compares, writes },
-            });
+            txns.push(Plan { batch: self.next_batch, request: MetaRequest::Txn { compares, writes } });
         }
         txns
     }

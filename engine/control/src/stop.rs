@@ -53,7 +53,7 @@ impl ControlCore {
         }
         tracing::info!(node = %self.config.node, "stopping");
         self.config.status.set(|status| status.phase = Phase::Stopping);
-        self.registrar.set_leaving();
+        self.registrar.news.leaving = true;
         self.stop = Stop::HandingOver { until: env.now().plus_ms(STOP_HAND_OVER_MS) };
     }
 

@@ -245,13 +245,13 @@ impl ControlCore {
             None => self.roster().has(node).then(|| NO_REGION.to_owned()),
         };
         match &why {
-            _ if why.as_deref() == self.registrar.cannot_vote() => return,
+            _ if why.as_deref() == self.registrar.news.cannot_vote.as_deref() => return,
             Some(why) => {
                 tracing::error!(%node, why, "this node cannot vote: look at the file system of its data_dir")
             }
             None => tracing::warn!(%node, "this node's metadata region works again"),
         }
-        self.registrar.set_cannot_vote(why);
+        self.registrar.news.cannot_vote = why;
     }
 
     /// Changes the way to the store when this node has become a voter or is none any more. To be called when

@@ -181,6 +181,12 @@ impl Gateway {
         done.await
     }
 
+    /// As [`Files::write_from`], from a copy of the bytes.
+    pub async fn write(&self, who: &Who, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer {
+        let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| protocol::Error::Io)?;
+        self.write_either_way(who, at, offset, buf).await
+    }
+
     /// Carries a call to its leader as it is.
     pub(crate) async fn forward(&self, who: &Who, at: Handle, op: Op) -> Answer {
         let answer = {
@@ -208,11 +214,6 @@ impl Files for Gateway {
         len: u32,
     ) -> Result<(Attr, IoBuf), protocol::Error> {
         self.read_directly(who, at, offset, len.min(protocol::IO_BYTES_MAX as u32)).await
-    }
-
-    async fn write(&self, who: &Who, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer {
-        let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| protocol::Error::Io)?;
-        self.write_from(who, at, offset, buf).await
     }
 
     async fn write_from(&self, who: &Who, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer {

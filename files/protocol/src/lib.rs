@@ -97,19 +97,15 @@ impl FileSystem {
 /// wait. Calls reach the leader in the order in which they were first polled.
 #[allow(async_fn_in_trait, reason = "the futures never leave their thread")]
 pub trait Files {
-    /// Does an operation. For data there are the next three.
+    /// Does an operation. For data there are the next two.
     async fn call(&self, who: &Who, at: Handle, op: Op) -> Answer;
 
     /// Up to `len` bytes, at most [`IO_BYTES_MAX`]; fewer only at the end of the file.
     async fn read(&self, who: &Who, at: Handle, offset: u64, len: u32) -> Result<(Attr, IoBuf), Error>;
 
     /// Writes all the bytes durably, at most [`IO_BYTES_MAX`]. Without an offset they are appended.
-    async fn write(&self, who: &Who, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer;
-
-    /// The same from a buffer that it may keep, which spares large writes a copy.
-    async fn write_from(&self, who: &Who, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer {
-        self.write(who, at, offset, buf.as_slice()).await
-    }
+    /// It may keep the buffer, which spares large writes a copy.
+    async fn write_from(&self, who: &Who, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer;
 
     /// All that the caller's key may see; `None` until the cluster has answered.
     fn file_systems(&self) -> Option<Rc<[FileSystem]>>;

@@ -47,6 +47,39 @@ pub enum Error {
     Exhausted,
 }
 
+/// Why a leader has not done an operation. `E` is the error of its protocol.
+#[derive(Debug)]
+pub enum Fail<E> {
+    /// The operation's answer.
+    Refused(E),
+    /// The leader cannot go on.
+    Broken(Error),
+}
+
+impl<E> Fail<E> {
+    /// The answer, unless the leader cannot go on.
+    pub fn answer<T>(outcome: Result<T, Self>) -> Result<Result<T, E>, Error> {
+        match outcome {
+            Ok(reply) => Ok(Ok(reply)),
+            Err(Self::Refused(error)) => Ok(Err(error)),
+            Err(Self::Broken(error)) => Err(error),
+        }
+    }
+}
+
+// `Copy` tells a protocol's error from a volume's.
+impl<E: Copy> From<E> for Fail<E> {
+    fn from(error: E) -> Self {
+        Self::Refused(error)
+    }
+}
+
+impl<E> From<Error> for Fail<E> {
+    fn from(error: Error) -> Self {
+        Self::Broken(error)
+    }
+}
+
 /// What a volume holds.
 #[derive(Clone, Copy, Debug)]
 pub struct Contents {

@@ -22,14 +22,8 @@ pub(crate) const PUBLIC_BLOCK: &str = "publicAccessBlock";
 /// Whose signature was right, and of what kind it was.
 pub(crate) struct Signer {
     pub key: AccessKey,
-    kind: &'static str,
-    is_v4: bool,
-}
-
-impl From<(AccessKey, &'static str, bool)> for Signer {
-    fn from((key, kind, is_v4): (AccessKey, &'static str, bool)) -> Self {
-        Self { key, kind, is_v4 }
-    }
+    pub kind: &'static str,
+    pub is_v4: bool,
 }
 
 /// What an action is on: the request's own bucket or object, the source of a copy, or one of many to delete.

@@ -2,7 +2,7 @@
 
 use crate::answer::{Answer, Body};
 use crate::bounds::{Held, Memo};
-use crate::call::{Call, PUBLIC_BLOCK};
+use crate::call::{Call, PUBLIC_BLOCK, Signer};
 use crate::connection::{Link, Site, Unwelcome};
 use crate::failure::{Code, Result};
 use crate::payload::Inflow;
@@ -66,7 +66,22 @@ impl Endpoint {
         Ok(begun)
     }
 
-    async fn answer(self: Rc<Self>, request: hyper::Request<Incoming>, link: Rc<Link>) -> Response<Body> {
+    async fn health(&self) -> Result<Answer> {
+        if self.heard_at.get().is_none_or(|at| at.elapsed() > HEALTH_TIME) {
+            timeout(HEALTH_TIME, self.begin(Begin::default())).await.unwrap_or(Err(Error::Unavailable))?;
+        }
+        Ok(Answer::text("text/plain", "ok\n".into()))
+    }
+}
+
+impl Site for Endpoint {
+    type Body = Body;
+
+    fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
+    async fn respond(self: Rc<Self>, request: hyper::Request<Incoming>, link: Rc<Link>) -> Response<Body> {
         self.last_request.set(self.last_request.get().wrapping_add(1));
         let id = format!("{:016X}", self.last_request.get());
         let (head, body) = request.into_parts();
@@ -103,29 +118,6 @@ impl Endpoint {
         }
         call.endpoint.counts.answered(name, answer.status);
         answer.into_response(held)
-    }
-
-    async fn health(&self) -> Result<Answer> {
-        if self.heard_at.get().is_none_or(|at| at.elapsed() > HEALTH_TIME) {
-            timeout(HEALTH_TIME, self.begin(Begin::default())).await.unwrap_or(Err(Error::Unavailable))?;
-        }
-        Ok(Answer::text("text/plain", "ok\n".into()))
-    }
-}
-
-impl Site for Endpoint {
-    type Body = Body;
-
-    fn tls(&self) -> Option<&Tls> {
-        self.tls.as_ref()
-    }
-
-    fn respond(
-        self: Rc<Self>,
-        request: hyper::Request<Incoming>,
-        link: Rc<Link>,
-    ) -> impl Future<Output = Response<Body>> {
-        self.answer(request, link)
     }
 }
 
@@ -188,7 +180,7 @@ async fn authenticate(call: &mut Call, operation: Operation, resource: &str) -> 
         let key = call.begun.access_key.as_ref().ok_or(Error::NoSuchAccessKey)?;
         call.chain = claim.verify(request, &key.secret, call.begun.now_ms, &call.endpoint.signing_keys)?;
         let kind = if claim.until_ms.is_some() { "REST-QUERY-STRING" } else { "REST-HEADER" };
-        call.signer = call.begun.access_key.take().map(|key| (key, kind, claim.v4.is_some()).into());
+        call.signer = call.begun.access_key.take().map(|key| Signer { key, kind, is_v4: claim.v4.is_some() });
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Uploads from a browser's form, under a signed policy.
 
 use crate::answer::Answer;
-use crate::call::Call;
+use crate::call::{Call, Signer};
 use crate::checksum::Digests;
 use crate::details::{self, KEPT};
 use crate::failure::{Code, Failure, Result};
@@ -104,7 +104,7 @@ async fn authenticate(call: &mut Call, fields: &Fields) -> Result<RangeInclusive
     }
     let policy = BASE64_STANDARD.decode(policy.replace(['\r', '\n'], "")).unwrap_or_default();
     let sizes = check_policy(&policy, fields, begun.now_ms)?;
-    call.signer = Some((key, "POST", scope.is_some()).into());
+    call.signer = Some(Signer { key, kind: "POST", is_v4: scope.is_some() });
     Ok(sizes)
 }
 

@@ -86,7 +86,7 @@ impl Files for &World {
         Ok((self.call(who, at, Op::GetAttr).await?.attr, IoBuf::heap(len as usize).unwrap()))
     }
 
-    async fn write(&self, who: &Who, at: Handle, _: Option<u64>, _: &[u8]) -> Answer {
+    async fn write_from(&self, who: &Who, at: Handle, _: Option<u64>, _: IoBuf) -> Answer {
         self.call(who, at, Op::GetAttr).await
     }
 

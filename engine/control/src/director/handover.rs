@@ -51,7 +51,7 @@ pub enum Halfway {
 }
 
 /// See the module.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct HandOvers {
     /// PGs that would like another primary, and since when.
     wanted: BTreeMap<PgId, (Why, Mono)>,
@@ -69,14 +69,7 @@ pub struct HandOvers {
 impl HandOvers {
     /// Nothing wanted yet.
     pub fn new(now: Mono) -> Self {
-        Self {
-            wanted: BTreeMap::new(),
-            in_progress: BTreeMap::new(),
-            from: now,
-            pause_ms: *HAND_OVER_PAUSE_MS.start(),
-            succeeded: false,
-            quiet_since: now,
-        }
+        Self { from: now, pause_ms: *HAND_OVER_PAUSE_MS.start(), quiet_since: now, ..Self::default() }
     }
 
     /// A node has come or gone.

@@ -84,6 +84,7 @@ enum Batch {
     Split,
 }
 
+#[derive(Default)]
 struct Leading {
     settle_until: Mono,
     settled: bool,
@@ -153,37 +154,24 @@ impl Director {
 
     /// The local voter has become the leader.
     pub fn lead(&mut self, view: &View, now: Mono) {
-        self.leading = Some(Leading {
+        let mut leading = Leading {
             settle_until: now.plus_ms(SETTLE_MS),
-            settled: false,
             // Who is live is forgotten only with a majority of the voters.
             starting_until: (view.live().is_empty() && !view.pgs().is_empty())
                 .then(|| now.plus_ms(COMMON_START_MS)),
             paused_until: now,
-            lost: BTreeSet::new(),
             dirty: view.pgs().keys().copied().collect(),
-            restarted: BTreeSet::new(),
             dirty_pools: view.pools().keys().copied().collect(),
-            topology: Arc::new(Topology::default()),
             emptied: view.emptied(),
             out: view.out().clone(),
-            failed: BTreeMap::new(),
-            placing: None,
             retarget: view.pools().keys().copied().collect(),
-            targets: BTreeMap::new(),
-            problems: BTreeMap::new(),
-            hold_downs: HoldDowns::default(),
             hand_overs: HandOvers::new(now),
-            splits: split::Timing::default(),
-            in_flight: BTreeMap::new(),
-            busy: BTreeSet::new(),
-            unreachable: BTreeSet::new(),
-        });
-        if let Some(leading) = &mut self.leading {
-            view.live().keys().for_each(|node| leading.note_failed(view, *node));
-            leading.doubt_the_absent(view);
-            leading.topology = leading.placeable(view);
-        }
+            ..Leading::default()
+        };
+        view.live().keys().for_each(|node| leading.note_failed(view, *node));
+        leading.doubt_the_absent(view);
+        leading.topology = leading.placeable(view);
+        self.leading = Some(leading);
     }
 
     /// It leads no longer. Transactions on their way may still succeed.
