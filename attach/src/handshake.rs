@@ -108,8 +108,10 @@ enum Wish {
     Info { option: u32, wants_name: bool },
 }
 
+#[derive(Default)]
 enum State {
     /// The client's flags are to come.
+    #[default]
     Flags,
     /// An option's header is to come.
     Head,
@@ -126,14 +128,16 @@ enum State {
 }
 
 /// Where a connection is with TLS.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum Tls {
+    #[default]
     Absent,
     Required,
     Started,
 }
 
 /// One client's handshake.
+#[derive(Default)]
 pub struct Handshake {
     state: State,
     tls: Tls,
@@ -142,20 +146,6 @@ pub struct Handshake {
     structured: bool,
     selection: Option<Selection>,
     options: u32,
-}
-
-impl Default for Handshake {
-    fn default() -> Self {
-        Self {
-            state: State::Flags,
-            tls: Tls::Absent,
-            gathered: Vec::new(),
-            no_zeroes: false,
-            structured: false,
-            selection: None,
-            options: 0,
-        }
-    }
 }
 
 impl Handshake {

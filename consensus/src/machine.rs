@@ -61,20 +61,22 @@ pub struct Session {
 }
 
 /// Whether this replica knows the ephemeral keys.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Ephemeral {
     /// Exactly those of every other voter at the same index.
     Known,
     /// Lost by a restart, or received with a gap.
+    #[default]
     Lost,
 }
 
 /// What the watchers of this replica have been told.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 enum Told {
     /// Everything applied.
     All,
     /// Nothing yet.
+    #[default]
     Nothing,
     /// This state; what was applied since waits until the ephemeral part is known again.
     Until(Box<Kv>),
@@ -110,6 +112,7 @@ pub struct Applied {
 }
 
 /// The state machine.
+#[derive(Default)]
 pub struct Machine {
     pub(crate) kv: Kv,
     pub(crate) leases: BTreeMap<u64, u64>,
@@ -129,18 +132,7 @@ pub struct Machine {
 impl Machine {
     /// Before the first entry. Nothing is told until the ephemeral part is known.
     pub fn new(planted: Planted) -> Self {
-        Self {
-            kv: Kv::default(),
-            leases: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            index: 0,
-            term: 0,
-            ephemeral: Ephemeral::Lost,
-            members: Members::default(),
-            founding: false,
-            told: Told::Nothing,
-            planted,
-        }
+        Self { planted, ..Self::default() }
     }
 
     /// One whose watchers have been told this, by the replica before.

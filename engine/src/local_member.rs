@@ -7,7 +7,7 @@ use wire::shard::Shard;
 use wire::{Epoch, Header, ObjectId, SliceId, Version};
 
 /// What one of the core's slices does in a PG.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LocalMember {
     /// Index into the core's slices.
     pub(crate) at: usize,
@@ -32,20 +32,7 @@ pub(crate) struct LocalMember {
 
 impl LocalMember {
     pub(crate) fn new(at: usize, slice: SliceId) -> Self {
-        let dedup = DedupLog::default();
-        Self {
-            at,
-            slice,
-            activated: Epoch(0),
-            inflight: 0,
-            activating: None,
-            unheard_ticks: 0,
-            seal: Seal::default(),
-            unconfirmed: Unconfirmed::default(),
-            dedup,
-            shard: None,
-            tentative: Vec::new(),
-        }
+        Self { at, slice, ..Self::default() }
     }
 
     /// Nothing of the PG is in flight on the slice, and nobody waits for its answer.

@@ -250,8 +250,8 @@ pub fn cases() -> Vec<Case> {
         rare: rare(name),
         left_out: left_out(bug),
     };
-    for &bug in engine::planted::Bug::all() {
-        cases.push(cluster(bug.name(), Planted::Engine(bug)));
+    for &(bug, name) in engine::planted::Bug::ALL {
+        cases.push(cluster(name, Planted::Engine(bug)));
     }
     for (bug, name) in [
         (Control::DemoteBeforeLeaseExpiry, "control-demote-before-lease-expiry"),

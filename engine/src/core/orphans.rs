@@ -46,6 +46,7 @@ pub(crate) struct OrphanSweep {
     erasing: usize,
 }
 
+#[derive(Default)]
 struct Pass {
     /// The slice it has come to, and where in it.
     at: usize,
@@ -337,16 +338,7 @@ impl DataCore {
 
 impl Pass {
     fn over(at: usize) -> Self {
-        Self {
-            at,
-            cursor: ListCursor(0),
-            heard: BTreeMap::new(),
-            asked: None,
-            paused: Mono(0),
-            erased: 0,
-            left: false,
-            orphans: false,
-        }
+        Self { at, ..Self::default() }
     }
 }
 

@@ -56,6 +56,7 @@ pub(crate) struct State {
 }
 
 /// A good state of an object on its way to the primary.
+#[derive(Default)]
 pub(crate) struct Fetch {
     pub(crate) pg: Key,
     pub(crate) obj: Key,
@@ -89,19 +90,7 @@ impl Fetch {
         sources: Vec<Option<SliceId>>,
         holders: usize,
     ) -> Self {
-        Self {
-            pg,
-            obj,
-            object,
-            version,
-            sources,
-            holders,
-            asked: 0,
-            away: false,
-            is_recheck: false,
-            pieces: None,
-            rebuild: None,
-        }
+        Self { pg, obj, object, version, sources, holders, ..Self::default() }
     }
 
     /// The own copy is in the state that is wanted: only what is bad in it is to be written.

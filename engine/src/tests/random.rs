@@ -377,7 +377,9 @@ fn planted_bugs_are_noticed() {
     let elsewhere = [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed];
     let has_scenario =
         |bug: &Bug| ["layers-", "full-", "coded-", "split-"].iter().any(|kind| bug.name().starts_with(kind));
-    for bug in Bug::all().iter().filter(|bug| !elsewhere.contains(bug) && !has_scenario(bug)) {
+    for bug in
+        Bug::ALL.iter().map(|(bug, _)| bug).filter(|bug| !elsewhere.contains(bug) && !has_scenario(bug))
+    {
         let planted = Planted::with(*bug);
         let late = std::panic::catch_unwind(|| super::failover::late_sub_write(planted)).is_err()
             || std::panic::catch_unwind(|| super::failover::lost_sub_write(planted)).is_err()

@@ -62,8 +62,9 @@ const REMOVAL_RESTS_MAX: u32 = 30;
 /// The part of `checkpoint_need` that is there even with nothing to write.
 const NEED_AT_REST: u64 = 2;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Phase {
+    #[default]
     Idle,
     /// Waits until its commits are durable.
     WaitDurable,
@@ -75,6 +76,7 @@ enum Phase {
     Release,
 }
 
+#[derive(Default)]
 pub(crate) struct Checkpoint {
     phase: Phase,
     /// The last commit it contains, and where the next one is.
@@ -100,20 +102,7 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     pub(crate) fn new() -> Self {
-        Self {
-            phase: Phase::Idle,
-            commit: 0,
-            log: 0,
-            awaited: 0,
-            cursor: 0,
-            batch: Vec::with_capacity(BATCH),
-            writes: 0,
-            old: Vec::new(),
-            dirty: [Vec::new(), Vec::new()],
-            next_super: None,
-            log_released: 0,
-            unread: Unread::default(),
-        }
+        Self { batch: Vec::with_capacity(BATCH), ..Self::default() }
     }
 
     pub(crate) fn is_idle(&self) -> bool {

@@ -141,7 +141,7 @@ pub fn decode(block: &[u8]) -> Option<CommitHeader> {
 }
 
 /// Which commit a log walk expects next.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Expect {
     /// The slice.
     pub slice: SliceId,

@@ -138,7 +138,7 @@ impl Index {
         Self {
             slots: Places::new(),
             rows: Places::new(),
-            lists: Lists::new(),
+            lists: Lists::default(),
             listed: 0,
             shards: (0..shards).map(|_| HashTable::new()).collect(),
             wide: BTreeMap::new(),
@@ -363,7 +363,7 @@ impl Index {
             self.slots.give(slot);
         }
         if self.listed == 0 {
-            self.lists = Lists::new();
+            self.lists = Lists::default();
         }
         list.head == NIL
     }

@@ -67,11 +67,13 @@ fn class_of(len: u32) -> usize {
     len.max(1).next_power_of_two().trailing_zeros() as usize
 }
 
-impl<T: Element> Lists<T> {
-    pub(crate) fn new() -> Self {
+impl<T: Element> Default for Lists<T> {
+    fn default() -> Self {
         Self { entries: Seg::new(), free: [NIL; CLASSES] }
     }
+}
 
+impl<T: Element> Lists<T> {
     pub(crate) fn bytes(&self) -> usize {
         self.entries.bytes()
     }
@@ -175,7 +177,7 @@ mod tests {
 
     #[test]
     fn lists_that_grow_in_step_take_at_most_twice_their_memory() {
-        let mut lists = Lists::new();
+        let mut lists = Lists::default();
         let mut at = vec![NIL; 1000];
         for len in 0..OBJECT_BLOCKS as u32 {
             for list in &mut at {

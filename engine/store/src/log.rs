@@ -58,6 +58,7 @@ pub(crate) struct Commit {
 }
 
 /// The log's end in memory.
+#[derive(Default)]
 pub(crate) struct Log {
     /// Blocks held for the next commit and its data. Its first block is where the next commit goes.
     pub(crate) head: Run,
@@ -89,21 +90,10 @@ pub(crate) struct Log {
 impl Log {
     pub(crate) fn new() -> Self {
         Self {
-            head: Run::default(),
-            away: 0,
             next_number: 1,
-            durable: 0,
-            named: 0,
-            building: None,
             sealed: VecDeque::with_capacity(COMMITS_SEALED_MAX),
             in_flight: VecDeque::with_capacity(COMMITS_IN_FLIGHT_MAX),
-            pool: Vec::new(),
-            blocks: Vec::new(),
-            released: VecDeque::new(),
-            want_space: false,
-            last_data: 0,
-            want_rest: false,
-            eager: Vec::new(),
+            ..Self::default()
         }
     }
 

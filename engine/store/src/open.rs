@@ -56,6 +56,7 @@ fn is_pause(a: u32) -> bool {
 }
 
 /// The state of an opening.
+#[derive(Default)]
 pub(crate) struct Opening {
     pub(crate) expect: Expect,
     /// Where the next commit is expected.
@@ -90,27 +91,7 @@ impl SliceStore {
     pub(crate) fn start_opening(&mut self, env: &mut dyn Env) {
         let expect =
             Expect { slice: self.geometry.slice, number: 0, incarnation: 0, cut: 0, blocks: self.blocks };
-        self.opening = Some(Box::new(Opening {
-            expect,
-            at: 0,
-            window: None,
-            window_start: 0,
-            one_by_one: 0..0,
-            first_copy: None,
-            durable: 0,
-            pending: VecDeque::new(),
-            verify: VecDeque::new(),
-            twice: None,
-            level: 2,
-            cursor: 0,
-            outstanding: 0,
-            marked: 0,
-            report: OpenReport::default(),
-            next: 0,
-            last: 0,
-            last_change: 0,
-            superblocks: 0,
-        }));
+        self.opening = Some(Box::new(Opening { expect, level: 2, ..Opening::default() }));
         if self.pair.is_some() { self.read_count(env) } else { self.read_supers(env) }
     }
 

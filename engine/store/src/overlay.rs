@@ -112,7 +112,7 @@ impl Overlay {
         Self {
             tables: [const { HashTable::new() }; TABLES],
             heads: Seg::new(),
-            lists: Lists::new(),
+            lists: Lists::default(),
             entries: 0,
             pages: Vec::new(),
             page_count: 0,

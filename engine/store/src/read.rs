@@ -23,9 +23,10 @@ use crate::write::range_mask;
 const RETRIES_MAX: u8 = 64;
 
 /// What a read is at.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Step {
     /// Slot in the table is free.
+    #[default]
     Idle,
     /// Submitted since the last flush or change: see `start_fresh`.
     Fresh,
@@ -36,8 +37,9 @@ enum Step {
 }
 
 /// What a read is for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Kind {
+    #[default]
     Range,
     /// The written blocks of a mask, packed.
     Object,
@@ -47,6 +49,7 @@ enum Kind {
     Shard,
 }
 
+#[derive(Default)]
 struct Read {
     step: Step,
     ticket: u64,
@@ -69,26 +72,6 @@ struct Read {
 }
 
 impl Read {
-    /// A free place in the table.
-    fn idle() -> Self {
-        Self {
-            step: Step::Idle,
-            ticket: 0,
-            object: ObjectId::default(),
-            kind: Kind::Range,
-            mask: 0,
-            exactly: None,
-            found: Box::default(),
-            resolved: ResolvedAt::Start,
-            outstanding: 0,
-            retries: 0,
-            suspect: None,
-            failed: None,
-            data: None,
-            next: None,
-        }
-    }
-
     fn begin(&mut self, ticket: u64, object: ObjectId, mask: u32, kind: Kind) {
         self.step = Step::Fresh;
         (self.ticket, self.object, self.mask, self.kind) = (ticket, object, mask, kind);
@@ -147,6 +130,7 @@ impl Found {
 }
 
 /// Reads in progress.
+#[derive(Default)]
 pub(crate) struct Reads {
     table: Vec<Read>,
     free: Vec<u32>,
@@ -160,17 +144,6 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    pub(crate) fn new() -> Self {
-        Self {
-            table: Vec::new(),
-            free: Vec::new(),
-            parked: Parked::default(),
-            fresh: Vec::new(),
-            located: 0,
-            scratch: None,
-        }
-    }
-
     pub(crate) fn in_progress(&self) -> usize {
         self.table.len() - self.free.len()
     }
@@ -279,7 +252,7 @@ impl SliceStore {
         let id = match self.reads.free.pop() {
             Some(id) => id,
             None => {
-                self.reads.table.push(Read::idle());
+                self.reads.table.push(Read::default());
                 self.reads.table.len() as u32 - 1
             }
         };

@@ -272,9 +272,10 @@ pub struct ReadData {
 }
 
 /// When the blocks that a read returns were looked up.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ResolvedAt {
     /// When it began: no change submitted later is in its data.
+    #[default]
     Start,
     /// Later, because it had to wait or to start again: changes submitted meanwhile may be in its data.
     Later,
@@ -361,8 +362,6 @@ pub struct StoreStats {
     pub superseded_bytes: u64,
     /// Bytes free, the reserve included.
     pub free_bytes: u64,
-    /// Bytes a new object cannot have.
-    pub reserve_bytes: u64,
     /// Commits made durable.
     pub commits: u64,
     /// Mutations made durable.

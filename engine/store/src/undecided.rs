@@ -61,6 +61,7 @@ impl Tentative {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Undecided {
     states: HashTable<Tentative>,
     pub(crate) lists: Lists<Entry>,
@@ -84,22 +85,6 @@ pub(crate) struct Undecided {
 }
 
 impl Undecided {
-    pub(crate) fn new() -> Self {
-        Self {
-            states: HashTable::new(),
-            lists: Lists::new(),
-            layered: BTreeMap::new(),
-            settling: Vec::new(),
-            settled: 0,
-            is_urgent: false,
-            stable_blocks: 0,
-            settled_blocks: 0,
-            own_blocks: 0,
-            log_blocks: Vec::new(),
-            at_cut: BTreeMap::new(),
-        }
-    }
-
     #[inline]
     pub(crate) fn len(&self) -> usize {
         self.states.len()
@@ -131,7 +116,7 @@ impl Undecided {
     /// Gives its memory back if it is empty.
     pub(crate) fn shrink(&mut self) {
         if self.states.is_empty() {
-            (self.states, self.lists, self.settling) = (HashTable::new(), Lists::new(), Vec::new());
+            (self.states, self.lists, self.settling) = (HashTable::new(), Lists::default(), Vec::new());
         }
     }
 
