@@ -130,6 +130,15 @@ impl<T> Slab<T> {
             .filter_map(|(at, slot)| Some((Key::new(at as u32, slot.turn), slot.value.as_ref()?)))
     }
 
+    /// The keys of the wanted values, in the table's order: for work that changes the table on its way.
+    pub(crate) fn select(&self, wanted: impl Fn(&T) -> bool) -> Vec<Key> {
+        self.iter().filter(|(_, value)| wanted(value)).map(|(key, _)| key).collect()
+    }
+
+    pub(crate) fn keys(&self) -> Vec<Key> {
+        self.select(|_| true)
+    }
+
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (Key, &mut T)> {
         self.slots
             .iter_mut()

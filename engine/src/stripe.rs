@@ -6,7 +6,7 @@ use store::{ObjectData, Presence, ReadData, ResolvedAt, StoreError};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::layers::blocks;
 use wire::shard::{Code, Marks, Position, Shard, Stripe, WIDTH_MAX};
-use wire::{BLOCK_BYTES, BlockCrcs, ObjectId, Version, block_crc};
+use wire::{BLOCK_BYTES, BlockCrcs, ObjectId, block_crc};
 
 pub(crate) static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -217,11 +217,7 @@ impl Decoded {
     }
 
     fn presence(&self) -> Presence {
-        match self.stripe {
-            Stripe { version, marks: Some(_) } => Presence::Live(version),
-            Stripe { version, .. } if version == Version::default() => Presence::Absent,
-            Stripe { version, .. } => Presence::Tombstone(version),
-        }
+        store::Held { stripe: self.stripe, shard: None }.presence()
     }
 
     /// The wanted blocks that are no holes, with `LOST_BLOCK_CRC` for those that are lost or unfound.

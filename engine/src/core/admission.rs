@@ -246,9 +246,7 @@ impl DataCore {
 
     /// The same for all PGs: queues must not keep what nobody waits for any more.
     pub(crate) fn recheck_queues(&mut self, env: &mut dyn Env) {
-        let keys: Vec<Key> =
-            self.pgs.iter().filter(|(_, pg)| !pg.queue.is_empty()).map(|(key, _)| key).collect();
-        for key in keys {
+        for key in self.pgs.select(|pg| !pg.queue.is_empty()) {
             self.recheck_queue(env, key);
         }
     }
@@ -263,8 +261,7 @@ impl DataCore {
 
     /// Refuses everything that has not started, in all PGs: the node is stopping.
     pub(crate) fn refuse_queued(&mut self, env: &mut dyn Env) {
-        let keys: Vec<Key> = self.pgs.iter().map(|(key, _)| key).collect();
-        for key in keys {
+        for key in self.pgs.keys() {
             self.refuse_queue(env, key, Status::ShuttingDown);
         }
     }

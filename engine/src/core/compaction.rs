@@ -44,8 +44,7 @@ impl DataCore {
             Turn::Wait(_) => 0,
         };
         if parallel > 0 {
-            let jobs: Vec<Key> = self.shared.compactor.jobs.iter().map(|(job, _)| job).collect();
-            jobs.into_iter().for_each(|job| self.step_job(env, &mut pass, job));
+            self.shared.compactor.jobs.keys().into_iter().for_each(|job| self.step_job(env, &mut pass, job));
         }
         let goes_on = |core: &Self, pass: &Pass| {
             core.shared.compactor.jobs.len() < parallel && pass.at < core.shared.slices.len()

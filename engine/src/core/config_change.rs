@@ -127,8 +127,7 @@ impl DataCore {
     }
 
     pub(crate) fn reconsider_all(&mut self, env: &mut dyn Env) {
-        let keys: Vec<Key> = self.pgs.iter().map(|(key, _)| key).collect();
-        for key in keys {
+        for key in self.pgs.keys() {
             self.reconsider(env, key);
         }
     }

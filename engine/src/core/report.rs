@@ -7,7 +7,6 @@ use crate::op::Stage;
 use crate::pg_state::{PG_FLAGS, PG_STATES};
 use crate::primary::{Job, PgEvent};
 use crate::reach::SLICE_FAILED;
-use crate::slab::Key;
 use crate::slices::SliceLife;
 use reactor::{Env, Mono};
 
@@ -24,8 +23,7 @@ impl DataCore {
     /// Once in a while everything that waits for the control core is said again: a transaction may have
     /// lost a race.
     pub(crate) fn repeat_reports(&mut self, env: &mut dyn Env) {
-        let keys: Vec<Key> = self.pgs.iter().map(|(key, _)| key).collect();
-        for key in keys {
+        for key in self.pgs.keys() {
             let Some(pg) = self.pgs.get_mut(key).or_bug() else { continue };
             if pg.primary.is_some() {
                 self.step(env, key, PgEvent::Repeat);
@@ -79,11 +77,7 @@ impl DataCore {
             flagged.iter_mut().zip(flags).for_each(|(count, set)| *count += u64::from(set));
         }
         let metrics = &self.shared.metrics;
-        for ((state, _), count) in PG_STATES.iter().zip(states) {
-            if let Some(cell) = metrics.pg_state(*state) {
-                cell.set(count);
-            }
-        }
+        metrics.pg_states.iter().zip(states).for_each(|(cell, count)| cell.set(count));
         metrics.pg_flags.iter().zip(flagged).for_each(|(cell, count)| cell.set(count));
         metrics.pgs_followed.set(followed);
         metrics.missing.set(missing);

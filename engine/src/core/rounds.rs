@@ -1,7 +1,6 @@
 //! The core gives out the turns of the background. `crate::rounds` has the rules.
 
 use super::DataCore;
-use super::pg::Pg;
 use crate::config::{
     PIECE_OBJECTS, PURGE_PARALLEL, RECOVERY_PARALLEL, RECOVERY_PARALLEL_BUSY, SCAN_SLOTS_PER_STEP,
     SCAN_STEPS_PER_EVENT,
@@ -75,9 +74,7 @@ impl DataCore {
 
     /// A slice knows what it holds of each PG: those that have waited for that go on.
     fn tracked(&mut self, env: &mut dyn Env, at: usize) {
-        let on_slice = |pg: &Pg| pg.locals.iter().any(|local| local.at == at);
-        let keys: Vec<Key> = self.pgs.iter().filter(|(_, pg)| on_slice(pg)).map(|(key, _)| key).collect();
-        for key in keys {
+        for key in self.pgs.select(|pg| pg.locals.iter().any(|local| local.at == at)) {
             self.answer_activate(env, key, at);
             self.step(env, key, PgEvent::Settled);
         }

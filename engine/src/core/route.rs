@@ -43,8 +43,7 @@ impl DataCore {
 
     /// The PGs of the wanted primaries.
     pub(crate) fn primaries(&self, wanted: impl Fn(&Primary) -> bool) -> Vec<Key> {
-        let pgs = self.pgs.iter().filter(|(_, pg)| pg.primary.as_deref().is_some_and(&wanted));
-        pgs.map(|(key, _)| key).collect()
+        self.pgs.select(|pg| pg.primary.as_deref().is_some_and(&wanted))
     }
 
     pub(crate) fn step_all(

@@ -124,8 +124,7 @@ impl DataCore {
 
     /// The slice has failed.
     pub(crate) fn end_copy_reads(&mut self, env: &mut dyn Env, at: usize) {
-        let reads = self.shared.ops.iter().filter(|(_, op)| op.on_copy && op.at == at);
-        for key in reads.map(|(key, _)| key).collect::<Vec<Key>>() {
+        for key in self.shared.ops.select(|op| op.on_copy && op.at == at) {
             self.end_copy_read(env, key, None);
         }
     }

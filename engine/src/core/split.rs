@@ -91,13 +91,12 @@ impl DataCore {
         let compactor = &mut self.shared.compactor;
         if let Some(pass) = compactor.pass.as_mut().filter(|pass| pass.next.pool == pool) {
             (pass.pg_count, pass.left) = (to, true);
-            let jobs: Vec<Key> = compactor.jobs.iter().map(|(job, _)| job).collect();
-            jobs.into_iter().for_each(|job| drop(compactor.jobs.remove(job)));
+            compactor.jobs.keys().into_iter().for_each(|job| drop(compactor.jobs.remove(job)));
         }
     }
 
     fn pgs_in(&self, pool: PoolId) -> Vec<Key> {
-        self.pgs.iter().filter(|(_, pg)| pg.id.pool == pool).map(|(key, _)| key).collect()
+        self.pgs.select(|pg| pg.id.pool == pool)
     }
 
     /// Has the slices counted again that have finished all changes from before a split.

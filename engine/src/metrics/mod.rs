@@ -8,7 +8,6 @@ pub use export::families;
 
 use crate::pg_state::PG_FLAGS;
 use crate::pg_state::PG_STATES;
-use crate::pg_state::PgState;
 use reactor::Mono;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -361,9 +360,5 @@ impl CoreMetrics {
                 first
             }
         }
-    }
-
-    pub(crate) fn pg_state(&self, state: PgState) -> Option<&Cell64> {
-        self.pg_states.get(state as usize)
     }
 }

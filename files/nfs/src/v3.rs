@@ -279,25 +279,15 @@ async fn list<H: Host>(
     let usual = if with_attributes { 156 } else { 36 };
     let reply =
         guest.call(at, Op::List { cookie, most: ((bytes / usual) as u32).clamp(1, ENTRIES_MAX) }).await?;
-    let Body::Entries { entries, mut is_end } = reply.body else { return Err(Status::SERVERFAULT) };
+    let Body::Entries { entries, is_end } = reply.body else { return Err(Status::SERVERFAULT) };
     out.after(&reply.attr).u64(0);
     let dots = [(1, &b"."[..], &reply.attr), (2, b"..", reply.child.as_ref().unwrap_or(&reply.attr))];
     let names = entries.iter().map(|entry| (entry.cookie, entry.name.as_slice(), &entry.attr));
-    for (index, (cookie, name, attr)) in
-        dots.into_iter().filter(|dot| dot.0 > cookie).chain(names).enumerate()
-    {
-        let start = out.mark();
-        out.bool(true).u64(attr.handle.number()).bytes(name).u64(cookie);
+    let all = dots.into_iter().filter(|dot| dot.0 > cookie).chain(names);
+    out.listing(all, is_end, end, |out, (cookie, name, attr)| {
+        out.u64(attr.handle.number()).bytes(name).u64(cookie);
         if with_attributes {
             handle::write(out.after(attr).bool(true), attr.handle);
         }
-        if out.size() + 8 > end {
-            Status::TOOSMALL.when(index == 0)?;
-            out.rewind(start);
-            is_end = false;
-            break;
-        }
-    }
-    out.bool(false).bool(is_end);
-    Ok(())
+    })
 }

@@ -167,4 +167,26 @@ impl Writer {
         }
         all
     }
+
+    /// As many entries of a directory as fit before byte `end` of the reply, and whether the directory ends with them.
+    pub(crate) fn listing<T>(
+        &mut self,
+        entries: impl IntoIterator<Item = T>,
+        mut is_end: bool,
+        end: usize,
+        write: impl Fn(&mut Self, T),
+    ) -> Result<(), Status> {
+        for (index, entry) in entries.into_iter().enumerate() {
+            let start = self.mark();
+            write(self.bool(true), entry);
+            if self.size() + 8 > end {
+                Status::TOOSMALL.when(index == 0)?;
+                self.rewind(start);
+                is_end = false;
+                break;
+            }
+        }
+        self.bool(false).bool(is_end);
+        Ok(())
+    }
 }

@@ -1,9 +1,8 @@
 //! What an RDMA connection takes from a peer: offers and the frames that carry them, and messages with any immediate
 //! data, length, header and descriptor, between whatever else the connection does.
 //!
-//! A link runs over a device that does what it is asked.
-//! Its input is a row of steps, one byte each with what it needs behind it: messages with any immediate data, length and
-//! head in the next posted receive, completions, frames of our own, and deliveries.
+//! A link runs over a device that does what it is asked. Its input is a row of steps, one byte each followed by what it needs:
+//! messages with any immediate data, length and head in the next posted receive, completions, frames of our own, and deliveries.
 
 use net_rdma::Offer;
 use net_rdma::internals::{

@@ -46,7 +46,7 @@ fn head(text: &str) -> Option<()> {
     Payload::new(&request, None, Digests::of(&request, None).ok()?).ok().map(drop)
 }
 
-fn chunks(body: &[u8], step: usize, is_signed: bool) -> Option<(Vec<u8>, Option<(String, String)>)> {
+fn chunks(body: &[u8], step: usize, is_signed: bool) -> Option<impl PartialEq + std::fmt::Debug> {
     let chain = is_signed.then(|| Chain {
         key: signing_key("", "").into(),
         stamp: String::new(),

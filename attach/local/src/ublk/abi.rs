@@ -38,7 +38,7 @@ pub const NO_QUEUE: u16 = u16::MAX;
 
 /// What the driver knows of a device.
 #[repr(C)]
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Info {
     pub queues: u16,
     pub depth: u16,

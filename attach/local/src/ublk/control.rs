@@ -81,17 +81,11 @@ impl Control {
         let mut info = Info {
             queues: 1,
             depth: DEPTH,
-            state: 0,
-            pad0: 0,
             io_bytes: IO_BYTES,
             device: abi::ANY_DEVICE,
-            pid: 0,
-            pad1: 0,
             flags: abi::RECOVERY | abi::RECOVERY_REISSUE,
             mark,
-            uid: 0,
-            gid: 0,
-            reserved: [0; 2],
+            ..Info::default()
         };
         let payload = (&raw mut info as u64, size_of::<Info>() as u16);
         self.call(abi::ADD, abi::ANY_DEVICE, payload, 0).map_err(not_added)?;

@@ -4,8 +4,9 @@
 use super::ring::Ring;
 use super::{VhostError, failed};
 use crate::memory::Mapping;
+use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
-use std::os::fd::FromRawFd;
+
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 const HEAD_BYTES: u64 = 16;
@@ -38,13 +39,8 @@ pub struct Pending {
 impl Pending {
     /// New memory, as a file for QEMU, and its length.
     pub fn make(queues: u16, size: u16) -> Result<(File, u64), VhostError> {
-        // SAFETY: a plain call with a literal name; the result is checked before it is owned.
-        let fd = unsafe { libc::memfd_create(c"pending".as_ptr(), libc::MFD_CLOEXEC) };
-        if fd < 0 {
-            return Err(failed("make shared memory")(std::io::Error::last_os_error()));
-        }
-        // SAFETY: fresh, and nobody else's.
-        let file = unsafe { File::from_raw_fd(fd) };
+        let made = memfd_create(c"pending", MemfdFlags::CLOEXEC).map_err(std::io::Error::from);
+        let file = File::from(made.map_err(failed("make shared memory"))?);
         file.set_len(bytes(queues, size)).map_err(failed("make shared memory"))?;
         Ok((file, bytes(queues, size)))
     }

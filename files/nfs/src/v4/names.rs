@@ -116,7 +116,7 @@ impl<H: Host> Compound<'_, H> {
         Status::BAD_COOKIE.when(matches!(cookie, 1 | 2))?;
         Status::TOOSMALL.when(bytes < 16)?;
         let end = out.size() + bytes;
-        let (entries, mut is_end) = match self.place()?.file {
+        let (entries, is_end) = match self.place()?.file {
             Some(directory) => {
                 // An entry whose name has 12 bytes.
                 let mut usual = Writer::new();
@@ -138,19 +138,9 @@ impl<H: Host> Compound<'_, H> {
                 )
             }
         };
-        out.u64(0);
-        for (index, entry) in entries.iter().enumerate() {
-            let start = out.mark();
-            out.bool(true).u64(entry.cookie).bytes(&entry.name).attr4(wanted, &entry.attr, &space);
-            if out.size() + 8 > end {
-                Status::TOOSMALL.when(index == 0)?;
-                out.rewind(start);
-                is_end = false;
-                break;
-            }
-        }
-        out.bool(false).bool(is_end);
-        Ok(())
+        out.u64(0).listing(&entries, is_end, end, |out, entry| {
+            out.u64(entry.cookie).bytes(&entry.name).attr4(wanted, &entry.attr, &space);
+        })
     }
 
     pub(super) async fn create(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {

@@ -2,9 +2,9 @@
 //!
 //! `system` has what every test needs of the machine, `drive` finds drives, `rdma` makes an RDMA device, `cluster`
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
-//! them, `hostile_peer` and `plain_peer` queue pairs without a transport.
-//! The tests themselves: `environment`, `disk`, `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`),
-//! `hostile` (with `keys` and `offers`), `map`, `database` and `figures` (all three with `mapping`), `csi`, `nfs`, `power_cut`.
+//! them, `hostile_peer` and `plain_peer` queue pairs without a transport. The tests themselves: `environment`, `disk`,
+//! `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`), `hostile` (with `keys` and `offers`), `map`, `database`
+//! and `figures` (all three with `mapping`), `csi`, `nfs`, `power_cut`.
 
 mod cluster;
 mod compare;
