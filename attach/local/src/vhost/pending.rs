@@ -6,7 +6,6 @@ use super::{VhostError, failed};
 use crate::memory::Mapping;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
-
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 const HEAD_BYTES: u64 = 16;
