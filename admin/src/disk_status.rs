@@ -5,7 +5,7 @@ use crate::words::shell_word;
 use meta::admin::disks::DiskFailure;
 use meta::admin::layout::factor;
 use placement::layout::Layout;
-use placement::{Disk, Live, Node, NodeStats, SliceCondition, SliceStat};
+use placement::{Disk, Live, Node, NodeStats, SliceCondition, SliceStat, SsdFailure};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -63,39 +63,6 @@ pub struct DiskStatus {
     /// The SSD in front of it, if that is what is wrong.
     #[serde(skip)]
     pub blamed_ssd: Option<DiskUuid>,
-}
-
-/// What has happened to the SSD in front of a disk. Its node publishes only a sentence, as every release since 0.6.0 does: so the
-/// words that mark it are written and read here, and must stay.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SsdFailure {
-    /// The node has started without it.
-    Missing,
-    /// It is a file that has no name any more.
-    Deleted,
-    /// Neither copy of its table is left.
-    Wiped,
-    /// Anything else, such as the errors of reads and writes that a data core reports.
-    Other,
-}
-
-impl SsdFailure {
-    /// How the sentence begins.
-    pub const fn words(self) -> &'static str {
-        match self {
-            Self::Missing => "the SSD in front of it is missing",
-            Self::Deleted => "the SSD in front of it was deleted",
-            Self::Wiped => "the SSD in front of it has lost its table of shares",
-            Self::Other => "the SSD in front of it",
-        }
-    }
-
-    /// Reads a published reason; `None` if it is the disk itself that has failed.
-    fn parse(reason: &str) -> Option<Self> {
-        [Self::Missing, Self::Deleted, Self::Wiped, Self::Other]
-            .into_iter()
-            .find(|it| reason.contains(it.words()))
-    }
 }
 
 impl DiskStatus {
@@ -238,11 +205,9 @@ fn status(
     let reason = failed.first().map(|_| {
         let why = failed.iter().find_map(|slice| stat(*slice)?.state().failure());
         // A node that starts without a disk's SSD does not have the disk either, and has the cause among its problems.
-        let cause =
-            node.problems.iter().filter_map(|problem| problem.strip_prefix(&disk.path)?.strip_prefix(": "));
-        let mut cause = cause
-            .filter(|_| traits.behind.is_some() && why.map(DiskFailure::parse) == Some(DiskFailure::Missing));
-        cause.next().or(why).unwrap_or("the node has not said why yet").to_owned()
+        let is_missing = why.map(DiskFailure::parse) == Some(DiskFailure::Missing);
+        let cause = node.problem_of(disk).filter(|_| is_missing && traits.behind.is_some());
+        cause.or(why).unwrap_or("the node has not said why yet").to_owned()
     });
     let failing = known.iter().find_map(|stat| match stat.state() {
         SliceCondition::Failing(why) => Some(why.to_owned()),

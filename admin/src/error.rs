@@ -245,6 +245,9 @@ pub enum Error {
         /// What happened.
         why: String,
     },
+    /// The same of fio.
+    #[error("fio {0}")]
+    Fio(String),
     /// Something did not happen in time.
     #[error("gave up after {seconds} s waiting for {what}")]
     TimedOut {
@@ -411,7 +414,7 @@ impl Failure for Error {
             Self::Voters { problem, .. } => problem.hint()?.into(),
             Self::Changed { .. } => "look at it again and repeat the command if it still makes sense".into(),
             Self::Stream(problem) => problem.hint()?,
-            Self::Program { program, .. } if program.contains("fio") => {
+            Self::Fio(_) => {
                 "apt-get install fio (the engine fits the versions of Debian 12 and 13)".into()
             }
             _ => return None,

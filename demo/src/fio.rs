@@ -81,7 +81,7 @@ pub struct FioRun {
 }
 
 fn failed(why: impl Into<String>) -> Error {
-    Error::Program { program: "fio".into(), why: why.into() }
+    Error::Fio(why.into())
 }
 
 /// The version of the installed fio.

@@ -407,6 +407,16 @@ fn strange_character(text: &str, at: usize) -> Option<String> {
     })
 }
 
+/// Says what is wrong with the value at this place, if the text is TOML and the value's key takes an address.
+fn bad_address(text: &str, value: std::ops::Range<usize>) -> Option<String> {
+    let before =
+        text.get(..value.start)?.trim_end().strip_suffix('=')?.trim_end_matches([' ', '\t', '"', '\'']);
+    let key = before.rsplit(|c: char| !c.is_alphanumeric() && c != '_').next()?;
+    let is_address =
+        matches!(key, "control" | "data" | "http" | "address") && text.parse::<toml::Table>().is_ok();
+    socket_address(text.get(value).filter(|_| is_address)?.trim_matches(['"', '\''])).err()
+}
+
 impl ConfigFile {
     /// Reads a file.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
@@ -432,12 +442,9 @@ impl ConfigFile {
     /// Parses the text; the error is for a person.
     pub fn parse(text: &str) -> Result<Self, String> {
         toml::from_str(text).map_err(|error| {
-            let value = error
-                .span()
-                .and_then(|span| text.get(span))
-                .filter(|_| error.message().contains("socket address"));
-            let why = value.and_then(|value| socket_address(value.trim_matches(['"', '\''])).err());
-            let why = why.or_else(|| strange_character(text, error.span()?.start));
+            let why = error.span().and_then(|span| {
+                bad_address(text, span.clone()).or_else(|| strange_character(text, span.start))
+            });
             format!("{error}{}", why.unwrap_or_default()).trim_end().to_string()
         })
     }

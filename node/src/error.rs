@@ -1,9 +1,9 @@
 //! What can go wrong with a node's configuration, disks and files.
 
-use admin::disk_status::SsdFailure;
 use admin::system::signatures::{Signature, listed};
 use admin::words::shell_word;
 use admin::{Failure, Kind};
+use placement::SsdFailure;
 use std::path::PathBuf;
 use thiserror::Error;
 
@@ -373,5 +373,32 @@ impl DiskProblem {
             }
             Self::Table(_) | Self::Layout(_) | Self::Io(_) => return None,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use placement::{Disk, Node};
+    use wire::{DiskUuid, NodeId};
+
+    #[test]
+    fn the_cluster_reads_which_disk_lacks_its_ssd() {
+        let problem =
+            DiskProblem::NoSsd { ssd: DiskUuid(2), last: "/dev/nvme0n1".into(), instead: "gone".into() };
+        let node = Node {
+            id: NodeId(1),
+            host: "h".into(),
+            control: ([127, 0, 0, 1], 1).into(),
+            cores: Vec::new(),
+            http: None,
+            disks: Vec::new(),
+            version: String::new(),
+            problems: vec![Error::Disk { path: "/dev/sdab".into(), problem }.to_string()],
+        };
+        let of =
+            |path: &str| node.problem_of(&Disk { uuid: DiskUuid(1), path: path.into(), slices: Vec::new() });
+        assert_eq!(of("/dev/sdab").and_then(SsdFailure::parse), Some(SsdFailure::Missing));
+        assert_eq!(of("/dev/sda"), None);
     }
 }

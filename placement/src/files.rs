@@ -310,6 +310,37 @@ pub struct S3Service {
     pub failures: BTreeMap<ImageId, String>,
 }
 
+/// A value of [`S3Service::failures`]. Services of all releases publish it as text, so the words never change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ListenFailure<'a> {
+    /// Where it has tried.
+    pub address: SocketAddr,
+    /// What the system has said.
+    pub why: &'a str,
+}
+
+impl<'a> ListenFailure<'a> {
+    const START: &'static str = "cannot listen at ";
+
+    /// From its parts.
+    pub fn new(address: SocketAddr, why: &'a str) -> Self {
+        Self { address, why }
+    }
+
+    /// Reads what `Display` writes.
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (address, why) = text.strip_prefix(Self::START)?.split_once(": ")?;
+        Some(Self::new(address.parse().ok()?, why))
+    }
+}
+
+impl fmt::Display for ListenFailure<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}: {}", Self::START, self.address, self.why)
+    }
+}
+
 /// The whole record of a service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "serde_json::Value")]
@@ -352,6 +383,18 @@ mod tests {
         let text = serde_json::to_string(&new).unwrap();
         assert_eq!(serde_json::from_str::<Service>(&text).unwrap(), old.service);
         assert_eq!(serde_json::from_str::<ServiceRecord>(&text).unwrap(), new);
+    }
+
+    #[test]
+    fn failures_to_listen_keep_their_words() {
+        for address in ["0.0.0.0:9000", "[::]:9000", "[fd00::9001:1]:9000"] {
+            let (failure, text) = (
+                ListenFailure::new(address.parse().unwrap(), "in use: 98"),
+                format!("cannot listen at {address}: in use: 98"),
+            );
+            assert_eq!(ListenFailure::parse(&text), Some(failure));
+            assert_eq!(failure.to_string(), text);
+        }
     }
 
     #[test]

@@ -52,6 +52,6 @@ pub use memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
 pub use positions::{Aim, Positions};
 pub use rule::{COPIES_MAX, PG_COUNT_MAX, PlacementError, Rule};
 pub use scheme::Scheme;
-pub use state::{PgWord, SliceCondition};
+pub use state::{PgWord, SliceCondition, SsdFailure};
 pub use topology::{Spot, Topology};
 pub use users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};

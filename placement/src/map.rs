@@ -573,6 +573,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// Why it has started without a disk. Such a problem is published as `PATH: WHY`.
+    pub fn problem_of(&self, disk: &Disk) -> Option<&str> {
+        self.problems.iter().find_map(|problem| problem.strip_prefix(&disk.path)?.strip_prefix(": "))
+    }
+
     /// Whether its version knows snapshots and clones.
     pub fn knows_layers(&self) -> bool {
         self.is_at_least(0, 3)

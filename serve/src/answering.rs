@@ -6,14 +6,15 @@ use crate::{Settings, failed};
 use admin::Error;
 use futures_util::future::{Either, select};
 use gateway::{Hub, Setup};
-use placement::files::{FsOptions, S3Service};
+use placement::files::{FsOptions, ListenFailure, S3Service};
 use s3_gateway::{Gateway, Stores};
 use s3_http::{Counts, Endpoint, Tls};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -229,7 +230,8 @@ impl Answering {
             if let Some(number) = options.port.filter(|_| !is_open)
                 && let Err(error) = self.open(*image, number, &options.domains)
             {
-                let why = format!("cannot listen at {}: {error}", SocketAddr::new(self.ip, number));
+                let why =
+                    ListenFailure::new(SocketAddr::new(self.ip, number), &error.to_string()).to_string();
                 if said.get(image) != Some(&why) {
                     tracing::warn!("S3: {why}");
                 }

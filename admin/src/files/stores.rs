@@ -8,7 +8,7 @@ use meta::admin::{last_word, some_of};
 use meta::problems::why_unanswered;
 use meta::view::{FileMap, View};
 use placement::Image;
-use placement::files::{KEEP_DELETED_S, Kind, S3Service};
+use placement::files::{KEEP_DELETED_S, Kind, ListenFailure, S3Service};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::net::IpAddr;
@@ -99,7 +99,8 @@ impl ShownStore {
         let offered = options.port.filter(|_| is_wanted);
         let why = offered.and_then(|_| why_unanswered(view, id, &last_word(&it.name)));
         // A failure may still be that of the port before.
-        let is_of_port = |why: &String| offered.is_some_and(|port| why.contains(&format!(":{port}:")));
+        let is_of_port =
+            |why: &String| ListenFailure::parse(why).is_some_and(|it| Some(it.address.port()) == offered);
         let has_tried = |s3: &S3Service| s3.failures.get(&id).map_or(s3.stores.contains(&id), is_of_port);
         Self {
             is_awaited: is_wanted && leader.is_none()

@@ -11,7 +11,7 @@ use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 /// How the status of a node begins once it serves.
-pub const SERVING: &str = "serving";
+const SERVING: &str = "serving";
 /// More time that a start asks for, in microseconds: longer than a drive spins up and the kernel tries to read it.
 const EXTENSION_US: u64 = 120_000_000;
 /// A shorter wait is usual, and not logged.
@@ -52,10 +52,7 @@ impl Notifier {
 
     /// The node serves, without these disks.
     pub fn serves(&mut self, missing: &[String]) {
-        let status = match missing {
-            [] => SERVING.to_owned(),
-            _ => format!("{SERVING}; waiting for disks {}", missing.join(", ").replace('\n', " ")),
-        };
+        let status = serving(missing);
         if self.logged {
             tracing::warn!("the wait is over: {status}");
         }
@@ -64,6 +61,19 @@ impl Notifier {
         }
         *self = Self { said: status, ..Self::default() };
     }
+}
+
+/// The status of a node that serves without these disks. systemd keeps only text.
+fn serving(missing: &[String]) -> String {
+    match missing {
+        [] => SERVING.to_owned(),
+        _ => format!("{SERVING}; waiting for disks {}", missing.join(", ").replace('\n', " ")),
+    }
+}
+
+/// Whether the status of an active unit is such a one. Nodes of version 0.1.0 have no status.
+pub fn is_serving(status: &str) -> bool {
+    status.is_empty() || status.starts_with(SERVING)
 }
 
 /// Says that the node is stopping, when it is told to: it may have stopped before anybody looks at its phase.
@@ -98,4 +108,15 @@ pub fn tell(text: &str, files: &[BorrowedFd<'_>]) -> io::Result<()> {
         SendFlags::empty(),
     )?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_status_says_whether_the_node_serves() {
+        assert!(is_serving(&serving(&[])) && is_serving(&serving(&["/dev/sdb".into()])) && is_serving(""));
+        assert!(!is_serving("opening disks: 0 of 1 are open") && !is_serving("stopping"));
+    }
 }

@@ -5,12 +5,9 @@ use crate::disk_health::{Fault, NO_CHECKPOINTS, PROBES_MAX, Use, Verdict};
 use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::slices::SliceLife;
-use placement::PgRecord;
+use placement::{PgRecord, SsdFailure};
 use reactor::Env;
 use wire::SliceId;
-
-/// How the reason begins where a pair's SSD has failed.
-const OF_SSD: &str = "the SSD in front of it: ";
 
 /// For how many ticks a slice must have been able to read its object pages before copies may come back: a drive that
 /// reads now and then would have them moved back and forth.
@@ -177,7 +174,7 @@ impl DataCore {
         let (id, disk) = (slice.id, slice.disk());
         let of_ssd = matches!(fault, Fault::Disk | Fault::Hang)
             && slice.store.as_deref().is_some_and(|store| store.blames_ssd(fault == Fault::Hang));
-        let why = if of_ssd && !why.starts_with(OF_SSD) { format!("{OF_SSD}{why}") } else { why };
+        let why = if of_ssd { SsdFailure::blame(why) } else { why };
         tracing::error!(slice = %id, disk = disk.0, why, "slice has failed");
         slice.life = SliceLife::Failed(why.clone());
         slice.reopen.failed(fault);

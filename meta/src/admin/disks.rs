@@ -242,3 +242,21 @@ impl DiskFailure {
             .map_or(Self::Other, |(_, failure)| failure)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_of_disks_keep_their_words() {
+        assert_eq!(DiskFailure::parse(&DiskFailure::old_copy_text(DiskUuid(7))), DiskFailure::OldCopy);
+        for (published, failure) in [
+            ("disk 07 is an older copy of itself", DiskFailure::OldCopy),
+            ("disk 07 has been retired: prepare it again to reuse it", DiskFailure::Retired),
+            ("disk 07 (/dev/sdb) is not there, or not in node.disks: it was", DiskFailure::Missing),
+            ("read: errno 5", DiskFailure::Other),
+        ] {
+            assert_eq!(DiskFailure::parse(published), failure);
+        }
+    }
+}

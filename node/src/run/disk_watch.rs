@@ -4,9 +4,10 @@
 
 use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
-use admin::disk_status::{SsdFailure, unused_bytes};
+use admin::disk_status::unused_bytes;
 use admin::system::process::beside;
 use engine::CoreMsg;
+use placement::SsdFailure;
 use reactor::backend::{DiskFile, Poster};
 use std::sync::Arc;
 use std::time::Duration;

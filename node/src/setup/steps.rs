@@ -16,7 +16,7 @@ use admin::error::at;
 use admin::operations::layout::SetNodes;
 use admin::plan::Plan;
 use admin::state::ClusterState;
-use admin::system::notify::SERVING;
+use admin::system::notify::is_serving;
 use admin::system::paths::{absolute, directory_of};
 use admin::units::ByteSize;
 use admin::words::shell_word;
@@ -455,10 +455,7 @@ impl<'a> Setup<'a> {
         let at_first = restarts();
         loop {
             let status = systemd::property("StatusText").unwrap_or_default();
-            // Nodes of version 0.1.0 have no status.
-            if systemd::property("ActiveState").as_deref() == Some("active")
-                && (status.is_empty() || status.starts_with(SERVING))
-            {
+            if systemd::property("ActiveState").as_deref() == Some("active") && is_serving(&status) {
                 return Ok(());
             }
             if deadline.passed() || restarts() > at_first.map(|count| count + 1) {
