@@ -7,6 +7,7 @@ pub(crate) mod class;
 pub mod info;
 pub mod offline;
 pub mod pairs;
+pub mod rescue;
 
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};

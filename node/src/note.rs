@@ -1,11 +1,12 @@
 //! What a running node writes on its disks outside its loops. A process of its own does it, `drystone disk note`: one that
 //! waits for a drive that hangs cannot be ended, and as a thread it would keep the whole node with it.
 
-use crate::Error;
+use crate::{Error, disks};
 use admin::system::process::run_with_input;
 use std::path::Path;
 use std::process::Command;
-use store::{DiskLabel, DiskSuper};
+pub use store::DiskLabel;
+use store::DiskSuper;
 use wire::{ClusterId, DiskUuid, GroupId, NodeId};
 
 /// This program, also when a newer one has taken its place since it was started.
@@ -69,4 +70,9 @@ pub fn write(disk: &Path, note: Note<'_>) -> Result<(), Error> {
         }
     };
     Ok(run_with_input(command.arg("--").arg(disk), input).map(drop)?)
+}
+
+/// What that process does with a label.
+pub fn label(disk: &Path, label: &DiskLabel, owner: &Owner) -> Result<(), Error> {
+    if owner.owns(label.group, &disks::peek(disk)?) { disks::stamp(disk, label) } else { Ok(()) }
 }

@@ -5,7 +5,7 @@ use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::cluster::Cluster;
 use crate::cluster::names::new_image;
 use crate::context::{Bar, Context, Step, Stop};
-use crate::data::stream::format::{self, Reader, is_stream};
+use crate::data::stream::format::{self, Reader, Summary, is_stream};
 use crate::data::stream::receive::{self, Target};
 use crate::data::transfer::{self, Beyond, Moved, Pace, Polled, Source, read_full};
 use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
@@ -272,10 +272,20 @@ fn remove_failed(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
     }
 }
 
+/// Reads all of a stream and checks it, without a cluster.
+pub fn verify(context: &dyn Context, path: &Path) -> Result<Summary, Error> {
+    let stop = context.stop()?;
+    let mut source: Box<dyn Read> = match open_source(context, path, &stop)?.source {
+        Source::Stream(pipe) => pipe,
+        Source::Sparse(file) => Box::new(file),
+    };
+    format::verify(&mut source, &mut || stop.check())
+}
+
 /// What is imported.
-pub struct Opened {
+struct Opened {
     /// All of its bytes.
-    pub source: Source,
+    source: Source,
     /// Known for files and block devices.
     length: Option<u64>,
     /// How it begins.
@@ -295,7 +305,7 @@ fn check_raw(opened: &Opened, args: &Import, pool: &str) -> Result<(), Error> {
 }
 
 /// Opens a source, and looks at how it begins.
-pub fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened, Error> {
+fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened, Error> {
     if path.as_os_str() == "-" {
         let failed = |source| Error::io("read standard input", source);
         return open_stream(context.input().map_err(failed)?, None, stop);

@@ -1,16 +1,17 @@
 //! `drystone attach`: images for programs that speak NBD, until told to stop. `show` says how those are told of an image, `top`
 //! what they do with it, and `admit` prepares a live migration.
 
-mod admit;
-mod reconnect;
 mod show;
-mod top;
 
 use super::Global;
+use super::top::{Rounds, ms, with_rates};
+use crate::output::Table;
+use admin::operations::image::{ADMIT_MINUTES, Admit};
 use clap::{Args, Subcommand};
 use client::OpenMode;
 use host::Error;
 use host::service::{self, MACHINES, SOCKET, Settings};
+use host::usage::{Line, Meter};
 use show::ShowArgs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -64,20 +65,31 @@ pub enum AttachCommand {
     /// Print how a program is told of an image
     Show(ShowArgs),
     /// Show what is done with the images of this host, every second
-    Top(top::TopArgs),
+    Top(TopArgs),
     /// Let another host attach an image for a live migration: it has it with its first write
-    Admit(admit::AdmitArgs),
+    Admit(AdmitArgs),
     /// Make this host's NBD clients of a grown image connect again, so that they learn its size
-    Reconnect(reconnect::ReconnectArgs),
+    Reconnect(ReconnectArgs),
 }
 
 /// Runs the command.
 pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
     match &args.command {
         Some(AttachCommand::Show(args)) => Ok(show::run(global, args)?),
-        Some(AttachCommand::Top(args)) => Ok(top::run(global, args)?),
-        Some(AttachCommand::Admit(args)) => Ok(admit::run(global, args)?),
-        Some(AttachCommand::Reconnect(args)) => Ok(reconnect::run(global, args)?),
+        Some(AttachCommand::Top(TopArgs { rounds, socket })) => {
+            let mut meter = Meter::start(socket)?;
+            Ok(rounds.show(global, || meter.sample(), |lines| table(lines))?)
+        }
+        Some(AttachCommand::Admit(AdmitArgs { image, host, minutes })) => {
+            let (name, host) = (image.clone(), host.clone().unwrap_or_else(admin::system::host_name));
+            Ok(global.perform(&mut global.connect()?, Admit { name, host, minutes: *minutes })?)
+        }
+        Some(AttachCommand::Reconnect(ReconnectArgs { image, socket })) => {
+            host::reconnect::run(socket, image)?;
+            Ok(global.done(&format!(
+                "{image}: clients that have an older size reconnect with their next request"
+            ))?)
+        }
         None => {
             let AttachArgs { listen, metrics, replace, .. } = *args;
             let (socket, vhost_user) = (args.socket.clone(), args.vhost_user.clone());
@@ -93,5 +105,86 @@ pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
                 global,
             )
         }
+    }
+}
+
+/// Which image, and where it goes.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples, on the host to which the virtual machine goes:
+  drystone attach admit vm1
+or anywhere, for any host:
+  drystone attach admit vm1 --host node2
+
+Then migrate. The virtual machine at the destination has the image with its first write; from then on nothing is written from
+where it came from. If the migration fails before that, nothing has changed.")]
+pub struct AdmitArgs {
+    /// The image's name
+    pub image: String,
+    /// The destination's host name, as `hostname` prints it there [default: this host]
+    #[arg(long)]
+    pub host: Option<String>,
+    /// How long the migration may take to begin writing there
+    #[arg(long, value_name = "MINUTES", default_value_t = ADMIT_MINUTES.0, value_parser = clap::value_parser!(u64).range(1..=ADMIT_MINUTES.1))]
+    pub minutes: u64,
+}
+
+/// Which image, at which service.
+#[derive(Args, Debug)]
+#[command(after_help = "Example, on the virtual machine's host:
+  drystone image resize vm1 --size 20GiB
+  drystone attach reconnect vm1
+Then let the guest read from the disk, and tell QEMU the size with its command block_resize, or with `virsh blockresize`.
+
+Each NBD connection that was made before the image grew is closed at its next request. QEMU needs reconnect-delay, which
+`drystone attach show` sets: without it the guest gets an I/O error. Other images, mapped devices and vhost-user are left alone.")]
+pub struct ReconnectArgs {
+    /// The image's name
+    pub image: String,
+    /// The service's unix socket
+    #[arg(long, value_name = "PATH", default_value = SOCKET)]
+    pub socket: PathBuf,
+}
+
+/// How often, and of which service.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  drystone attach top
+  drystone --json attach top --rounds 1 | jq .
+
+P99 is the time within which 99 of 100 operations have ended. OLDEST is how long the oldest operation has been in flight.")]
+pub struct TopArgs {
+    /// How often.
+    #[command(flatten)]
+    pub rounds: Rounds,
+    /// The service's unix socket
+    #[arg(long, value_name = "PATH", default_value = SOCKET)]
+    pub socket: PathBuf,
+}
+
+fn table(lines: &[Line]) -> String {
+    if lines.is_empty() {
+        return "no image is in use".to_owned();
+    }
+    let table = Table::of(lines).with("IMAGE", |line| &line.image).with(">CONN", |line| line.connections);
+    with_rates(table, |line| &line.rates)
+        .with(">FAILED", |line| line.failures)
+        .with(">IN FLIGHT", |line| line.under_way)
+        .with(">OLDEST", |line| ms(line.oldest_ms))
+        .text()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_in_use_have_a_row_each() {
+        let mut rates = admin::rates::Rates::default();
+        rates.reads.p99_ms = Some(1.024);
+        let line =
+            Line { image: "vm1".into(), connections: 1, rates, failures: 0, under_way: 0, oldest_ms: 0.0 };
+        let text = table(&[line]);
+        assert!(text.contains("vm1") && text.contains("1.02ms"), "{text}");
+        assert_eq!(table(&[]), "no image is in use");
     }
 }

@@ -1,7 +1,7 @@
 //! `drystone cluster`: makes this host a node, and closes a cluster.
 
 use super::Global;
-use super::disk_fast::FastArgs;
+use super::disk::FastArgs;
 use super::layout::Place;
 use crate::consent::{Consent, is_person};
 use crate::output;

@@ -1,19 +1,20 @@
-//! `drystone disk`: disks before and beside a running node. (Those of a running cluster: `disk_change`.)
+//! `drystone disk`. `change` has the disks of a running cluster, and `offline` those that are looked at by themselves.
+
+mod change;
+mod offline;
 
 use super::Global;
-use super::disk_change::{self, AcceptArgs, AddArgs, ReplaceArgs, RetireArgs};
-use super::disk_fast::FastArgs;
-use super::disk_note::{self, NoteArgs};
-use super::disk_rescue::{self, RescueArgs};
-use super::{disk_check, disk_info};
 use crate::output;
 use admin::operations::repair::AcceptDisk;
 use admin::units::ByteSize;
+use change::{AcceptArgs, AddArgs, ReplaceArgs, RetireArgs};
 use clap::{Args, Subcommand};
 use node::Error;
 use node::disks::Prepared;
 use node::disks::info::DiskView;
+use node::disks::pairs::FastOptions;
 use node::drives::{self, NewDisk, NewFile};
+use offline::{CheckArgs, NoteArgs, RescueArgs};
 use std::path::PathBuf;
 use wire::ClusterId;
 
@@ -149,43 +150,25 @@ impl From<FileArgs> for NewFile {
     }
 }
 
-/// A check.
-#[derive(Args, Debug)]
-pub struct CheckArgs {
-    /// A block device or file
-    pub disk: PathBuf,
-    /// The SSD in front of it, where that is not found
-    #[arg(long, value_name = "SSD")]
-    pub fast: Option<PathBuf>,
-    /// Read all data too and verify its checksums
-    #[arg(long)]
-    pub data: bool,
-    /// Repair what is safe to repair: a damaged copy of a superblock from the good one
-    #[arg(long)]
-    pub repair: bool,
-}
-
 /// Runs the command.
 pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
     match command {
         DiskCommand::Prepare(args) => prepare(global, &args),
-        DiskCommand::Info { disks } => disk_info::run(global, &disks),
-        DiskCommand::Check(args) => disk_check::run(global, &args),
-        DiskCommand::Rescue(args) => disk_rescue::run(global, &args),
-        DiskCommand::Ls => disk_change::list(global),
-        DiskCommand::Add(args) => disk_change::add(global, args),
-        DiskCommand::Retire { old, for_replacement } => {
-            disk_change::retire(global, old, None, for_replacement)
-        }
+        DiskCommand::Info { disks } => offline::info(global, &disks),
+        DiskCommand::Check(args) => offline::check(global, &args),
+        DiskCommand::Rescue(args) => offline::rescue(global, &args),
+        DiskCommand::Ls => change::list(global),
+        DiskCommand::Add(args) => change::add(global, args),
+        DiskCommand::Retire { old, for_replacement } => change::retire(global, old, None, for_replacement),
         DiskCommand::Replace(ReplaceArgs { old, new: disk, slices, file, fast, overwrite, config }) => {
             let new = NewDisk { disk, slices, file: file.into(), fast: fast.options(), overwrite, config };
-            disk_change::retire(global, old, Some(new), true)
+            change::retire(global, old, Some(new), true)
         }
         DiskCommand::Accept(AcceptArgs { disk, node, consent }) => {
             Ok(global.asking(consent).perform(&mut global.connect()?, AcceptDisk { disk, node })?)
         }
         DiskCommand::Layout(command) => Ok(super::layout::run(global, command)?),
-        DiskCommand::Note(args) => disk_note::run(&args),
+        DiskCommand::Note(args) => offline::note(&args),
     }
 }
 
@@ -220,4 +203,25 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
         output::json(&done)?;
     }
     Ok(())
+}
+
+/// The SSD in front of a new disk.
+#[derive(Args, Clone, Debug)]
+pub struct FastArgs {
+    /// An SSD to put in front of each new disk, for its log, index and new writes. Several disks can share one
+    #[arg(long, value_name = "SSD")]
+    fast: Option<PathBuf>,
+    /// Each disk's share of that SSD [default: 0.3 % of the disk, and 8GiB for writes]
+    #[arg(long, value_name = "SIZE", requires = "fast")]
+    fast_size: Option<ByteSize>,
+    /// Make room in the share for the index of coded pools with this many data shards
+    #[arg(long, value_name = "N", requires = "fast", conflicts_with = "fast_size", value_parser = clap::value_parser!(u8).range(1..=15))]
+    fast_shards: Option<u8>,
+}
+
+impl FastArgs {
+    /// What was asked for, if anything.
+    pub fn options(self) -> Option<FastOptions> {
+        Some(FastOptions { ssd: self.fast?, size: self.fast_size, shards: self.fast_shards.unwrap_or(1) })
+    }
 }

@@ -1,7 +1,6 @@
 //! `drystone explain`: the state of the cluster in plain words, and what to do.
 
 use super::Global;
-use super::pg::PgArg;
 use admin::{Error, explain};
 use clap::Subcommand;
 
@@ -11,7 +10,8 @@ pub enum Subject {
     /// Why placement groups are not clean; or where one of them has its copies
     Pg {
         /// As POOL.INDEX, like 1.7
-        pg: Option<PgArg>,
+        #[arg(value_parser = admin::listings::parse_pg)]
+        pg: Option<wire::PgId>,
     },
     /// Where an image lives, whether all of it serves, and what is wrong with it
     Image {
@@ -37,7 +37,7 @@ pub enum Subject {
 /// Runs the command.
 pub fn run(global: &Global, subject: Subject) -> Result<(), Error> {
     let subject = match subject {
-        Subject::Pg { pg } => explain::Subject::Pg(pg.map(|pg| pg.0)),
+        Subject::Pg { pg } => explain::Subject::Pg(pg),
         Subject::Image { name } => explain::Subject::Image(name),
         Subject::Node { node } => explain::Subject::Node(node),
         Subject::Pool { name } => explain::Subject::Pool(name),

@@ -1,12 +1,7 @@
 //! `drystone image`: virtual disks.
 
-mod children;
-mod du;
-mod export;
-mod import;
-mod labels;
-mod send;
 mod show;
+mod transfer;
 
 use super::Global;
 use crate::consent::Consent;
@@ -15,13 +10,7 @@ use admin::operations::resize::{NewSize, Resize};
 use admin::operations::{clone, image};
 use admin::units::ByteSize;
 use clap::Subcommand;
-use export::ExportArgs;
-use import::ImportArgs;
-use labels::LabelArgs;
-pub(super) use labels::NewLabels;
-
-/// More would only fill the client's own bounds.
-const DEPTH_MAX: i64 = 256;
+use transfer::{ExportArgs, ImportArgs, SendArgs};
 
 /// What to do with images.
 #[derive(Subcommand, Debug)]
@@ -56,9 +45,9 @@ pub enum ImageCommand {
         ask: show::AskArgs,
     },
     /// List the space that all images take, with snapshots, the trash and removed parents; or show one image
-    Du(du::DuArgs),
+    Du(show::DuArgs),
     /// List the clones of an image or snapshot
-    Children(children::ChildrenArgs),
+    Children(show::ChildrenArgs),
     /// Make a new image from a snapshot, at once; it takes space only for what is written to it
     #[command(after_help = "Examples:
   drystone image clone debian@v1 vm2
@@ -198,7 +187,7 @@ only when all of it is there.")]
         source: std::path::PathBuf,
     },
     /// Keep a copy of an image on another cluster
-    Send(send::SendArgs),
+    Send(SendArgs),
     /// The other end of `image send`, which starts it
     Receive,
 }
@@ -227,14 +216,14 @@ impl Destination {
 /// Runs the command.
 pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
     match command {
-        ImageCommand::Verify { source } => return import::verify(global, &source),
-        ImageCommand::Receive => return send::receive(global),
+        ImageCommand::Verify { source } => return transfer::verify(global, &source),
+        ImageCommand::Receive => return transfer::receive(global),
         _ => {}
     }
     let cluster = &mut global.connect()?;
     match command {
         ImageCommand::Verify { .. } | ImageCommand::Receive => Ok(()),
-        ImageCommand::Send(args) => send::run(global, cluster, args),
+        ImageCommand::Send(args) => transfer::send(global, cluster, args),
         ImageCommand::Create { name, pool, size, labels } => {
             let (pool, name) = admin::cluster::names::new_image(&name, pool.as_deref())?;
             let pool = pool.ok_or_else(|| {
@@ -247,8 +236,8 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
         }
         ImageCommand::Ls(args) => show::list(global, cluster, &args),
         ImageCommand::Info { name, ask } => show::info(global, cluster, &name, &ask),
-        ImageCommand::Du(args) => du::run(global, cluster, &args),
-        ImageCommand::Children(args) => children::run(global, cluster, &args),
+        ImageCommand::Du(args) => show::du(global, cluster, &args),
+        ImageCommand::Children(args) => show::children(global, cluster, &args),
         ImageCommand::Clone { snapshot, to } => {
             global.perform(cluster, clone::Create { snapshot, to: to.into_request() })
         }
@@ -276,7 +265,36 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
         ImageCommand::Rm { name, force, consent } => {
             global.asking(consent).perform(cluster, image::Remove { name, force })
         }
-        ImageCommand::Import(args) => import::run(global, cluster, args),
-        ImageCommand::Export(args) => export::run(global, cluster, args),
+        ImageCommand::Import(args) => transfer::import(global, cluster, args),
+        ImageCommand::Export(args) => transfer::export(global, cluster, args),
     }
+}
+
+fn pair(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("write KEY=VALUE")
+}
+
+/// The labels of a new image.
+#[derive(clap::Args, Debug)]
+pub struct NewLabels {
+    /// Give it a label; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    pub(crate) label: Vec<(String, String)>,
+}
+
+/// A change of labels.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  drystone image label vm1 owner=anna tier=gold
+  drystone image label vm1 --remove tier
+  drystone image label vm1                         show them")]
+pub struct LabelArgs {
+    /// The image
+    name: String,
+    /// Labels to set
+    #[arg(value_name = "KEY=VALUE", value_parser = pair)]
+    set: Vec<(String, String)>,
+    /// Remove a label; may be repeated
+    #[arg(long, value_name = "KEY")]
+    remove: Vec<String>,
 }

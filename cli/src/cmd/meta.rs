@@ -1,9 +1,8 @@
 //! `drystone meta`: the metadata store, shown to a person.
 
+pub(super) mod local;
+
 use super::Global;
-use super::found::{self, Here};
-use super::meta_backup::{self, BackupArgs};
-use super::meta_restore::{self, RebuildArgs, RestoreArgs};
 use super::voters::{self, VotersCommand};
 use crate::consent::Consent;
 use crate::output;
@@ -13,8 +12,13 @@ use admin::cluster::Cluster;
 use admin::operations::raw::{Delete, Put};
 use admin::operations::repair::ConfirmRestore;
 use clap::Subcommand;
+use local::{Here, RebuildArgs, RestoreArgs};
+use meta::date::date;
+use node::backup::write_private;
 use serde::Serialize;
 use serde_json::Value;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 use wire::Revision;
 use wire::control::{Change, KeyValue};
 
@@ -155,11 +159,11 @@ pub struct ConfirmArgs {
 pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
     let connect = || global.connect();
     match command {
-        MetaCommand::Found(args) => found::run(global, &args)?,
-        MetaCommand::Backup(args) => meta_backup::run(global, &args)?,
-        MetaCommand::Restore(args) => meta_restore::restore(global, Some(&args.file), &args.on)?,
-        MetaCommand::Rebuild(on) => meta_restore::restore(global, None, &on)?,
-        MetaCommand::SetAside(on) => meta_restore::set_aside(global, &on)?,
+        MetaCommand::Found(args) => local::found(global, &args)?,
+        MetaCommand::Backup(args) => backup(global, &args)?,
+        MetaCommand::Restore(args) => local::restore(global, Some(&args.file), &args.on)?,
+        MetaCommand::Rebuild(on) => local::restore(global, None, &on)?,
+        MetaCommand::SetAside(on) => local::set_aside(global, &on)?,
         MetaCommand::Confirm(ConfirmArgs { without_missing, consent }) => {
             global.asking(consent).perform(&mut connect()?, ConfirmRestore { without_missing })?
         }
@@ -223,4 +227,26 @@ fn print_event(global: &Global, revision: Revision, changes: &[Change]) -> Resul
         })?;
     }
     Ok(())
+}
+
+/// Where to.
+#[derive(clap::Args, Debug)]
+pub struct BackupArgs {
+    /// The file, readable by its owner alone; `-` is standard output
+    pub file: PathBuf,
+}
+
+fn backup(global: &Global, args: &BackupArgs) -> Result<(), node::Error> {
+    let backup = node::backup::take(&mut global.connect()?, global)?;
+    let text = backup.encode();
+    if args.file == Path::new("-") {
+        let mut out = std::io::stdout().lock();
+        return out
+            .write_all(text.as_bytes())
+            .and_then(|()| out.flush())
+            .map_err(|source| node::Error::io("print to standard output", source));
+    }
+    write_private(&args.file, &text)?;
+    let (keys, revision, made) = (backup.keys.len(), backup.revision, date(backup.at_ms));
+    Ok(global.done(&format!("{}: {keys} keys, revision {revision}, {made}", args.file.display()))?)
 }

@@ -2,18 +2,10 @@
 
 pub mod attach;
 pub mod cluster;
-mod console;
 pub mod demo;
 pub mod disk;
-pub mod disk_change;
-mod disk_check;
-mod disk_fast;
-mod disk_info;
-pub mod disk_note;
-pub mod disk_rescue;
 pub mod doctor;
 pub mod explain;
-pub mod found;
 mod fs;
 pub mod image;
 pub mod key;
@@ -22,11 +14,8 @@ mod log;
 mod manual;
 pub mod map;
 pub mod meta;
-mod meta_backup;
-mod meta_restore;
 pub mod node;
 pub mod nodes;
-mod periods;
 pub mod pg;
 pub mod pool;
 mod s3;
@@ -34,7 +23,6 @@ mod serve;
 pub mod settings;
 pub mod snap;
 pub mod status;
-pub mod tasks;
 mod top;
 pub mod trash;
 mod volume;
@@ -130,7 +118,7 @@ pub enum Command {
     Serve(Box<serve::ServeArgs>),
     /// Print a link that logs in to the page of `drystone serve`, once
     #[command(alias = "dashboard")]
-    Console(console::ConsoleArgs),
+    Console(serve::ConsoleArgs),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one
     Attach(attach::AttachArgs),
     /// Make images block devices of this host, list those
@@ -220,7 +208,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Status(args) => status::run(&global, &args)?,
         Command::Top(args) => top::run(&global, &args)?,
         Command::Explain(subject) => explain::run(&global, subject)?,
-        Command::Tasks => tasks::run(&global)?,
+        Command::Tasks => status::tasks(&global)?,
         Command::Log(args) => log::run(&global, args)?,
         Command::Set(args) => settings::set(&global, &args)?,
         Command::Unset(args) => settings::unset(&global, &args)?,
@@ -232,7 +220,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Fs(command) => fs::run(&global, command)?,
         Command::S3(command) => s3::run(&global, command)?,
         Command::Serve(args) => serve::run(&global, *args)?,
-        Command::Console(args) => console::run(&global, &args)?,
+        Command::Console(args) => serve::console(&global, &args)?,
         Command::Attach(args) => attach::run(&global, &args)?,
         Command::Map(args) => map::run(&global, &args)?,
         Command::Unmap(args) => map::unmap(&global, &args)?,

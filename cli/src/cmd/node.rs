@@ -1,7 +1,7 @@
 //! `drystone node`: be a node of the cluster until told to stop. What else can be done with nodes is in `nodes`.
 
 use super::Global;
-use super::found::LocalNode;
+use super::meta::local::LocalNode;
 use super::nodes::{self, NodeCommand};
 use crate::output;
 use admin::units::ByteSize;

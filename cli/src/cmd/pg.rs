@@ -9,11 +9,7 @@ use admin::listings::{self, PgLine};
 use admin::operations::repair::AcceptPg;
 use admin::operations::scrub::{self, Repair, Scrub};
 use clap::{Args, Subcommand};
-
 use placement::PgRecord;
-
-use std::str::FromStr;
-
 use wire::PgId;
 
 /// What to do with placement groups.
@@ -53,7 +49,8 @@ pub enum PgCommand {
   drystone pg accept 2.7 --accept-data-loss")]
     Accept {
         /// As POOL.INDEX
-        pg: PgArg,
+        #[arg(value_parser = listings::parse_pg)]
+        pg: PgId,
         /// Although data is lost for good then
         #[arg(long)]
         accept_data_loss: bool,
@@ -67,8 +64,8 @@ pub enum PgCommand {
 #[derive(Args, Debug)]
 pub struct Which {
     /// Placement groups, as POOL.INDEX (`drystone pg ls` shows them)
-    #[arg(value_name = "PG", required_unless_present = "pool", conflicts_with = "pool")]
-    pub pgs: Vec<PgArg>,
+    #[arg(value_name = "PG", required_unless_present = "pool", conflicts_with = "pool", value_parser = listings::parse_pg)]
+    pub pgs: Vec<PgId>,
     /// All placement groups of this pool
     #[arg(long)]
     pub pool: Option<String>,
@@ -76,19 +73,7 @@ pub struct Which {
 
 impl From<Which> for scrub::Which {
     fn from(Which { pgs, pool }: Which) -> Self {
-        pool.map_or_else(|| Self::Named(pgs.iter().map(|pg| pg.0).collect()), Self::AllOf)
-    }
-}
-
-/// A placement group on the command line.
-#[derive(Clone, Copy, Debug)]
-pub struct PgArg(pub PgId);
-
-impl FromStr for PgArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        listings::parse_pg(text).map(Self)
+        pool.map_or(Self::Named(pgs), Self::AllOf)
     }
 }
 
@@ -111,7 +96,7 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
         }
         PgCommand::Repair { which } => global.perform(&mut cluster, Repair(which.into())),
         PgCommand::Accept { pg, accept_data_loss, consent } => {
-            global.asking(consent).perform(&mut cluster, AcceptPg { pg: pg.0, accept_data_loss })
+            global.asking(consent).perform(&mut cluster, AcceptPg { pg, accept_data_loss })
         }
     }
 }

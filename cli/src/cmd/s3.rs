@@ -1,15 +1,17 @@
 //! `drystone s3`: stores for S3's clients.
 
 mod inside;
-mod show;
 
 use super::Global;
 use super::fs::{OrNone, limit};
 use super::image::NewLabels;
 use super::snap::{ScheduleArgs, SnapCommand};
-use super::volume::{RenameArgs, StartArgs, StopArgs, Volumes};
+use super::volume::{self, RenameArgs, StartArgs, StopArgs, Volumes};
 use crate::consent::Consent;
+use crate::output::{or_dash, or_unknown};
 use admin::Error;
+use admin::cluster::Cluster;
+use admin::files::{ShownStore, limits_in_words};
 use admin::operations::stores;
 use admin::units::{ByteSize, Seconds};
 use clap::{ArgGroup, Args, Subcommand};
@@ -198,8 +200,8 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
             cluster,
             stores::Create { name, pool, settings: settings.given()?, labels: labels.label },
         ),
-        S3Command::Ls => show::list(global, cluster),
-        S3Command::Info { name } => show::info(global, cluster, name.as_deref()),
+        S3Command::Ls => list(global, cluster),
+        S3Command::Info { name } => info(global, cluster, name.as_deref()),
         S3Command::Set { name, settings } => {
             global.perform(cluster, stores::Change { name, settings: settings.given()? })
         }
@@ -227,4 +229,34 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
             volumes.check(&Check { name, free }, consent)
         }
     }
+}
+
+fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
+    let all = ShownStore::all(cluster)?;
+    let table = volume::columns(&all, |it| (&it.name, &it.status, it.used_bytes, it.quota_bytes))
+        .with(">OBJECTS", |line| or_unknown(line.objects))
+        .with(">PORT", |line| or_dash(line.port))
+        .with("ENDPOINT", |line| or_dash(line.endpoint.as_ref()));
+    global.either(&all, &table.text())?;
+    global.remark(all.iter().filter(|line| line.port.is_some()).filter_map(ShownStore::obstacle));
+    Ok(())
+}
+
+fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), Error> {
+    let name = cluster.store_name(name)?;
+    let id = cluster.volume(Kind::Store, &name)?.id;
+    let about @ ShownStore { name, status, of_image, .. } = &ShownStore::one(cluster, id)?;
+    let settings = [
+        format!("quota     {}", limits_in_words(about.quota_bytes, about.quota_objects, "objects")),
+        format!("deleted   data stays for {}", Seconds(about.keep_deleted_s)),
+    ];
+    let used = about.used_bytes.zip(about.objects);
+    let used = used.map(|(bytes, objects)| format!("{} in {objects} object(s)", ByteSize(bytes)));
+    let mut lines = volume::info_lines((Kind::Store, name), (status, of_image), "", &settings, used);
+    lines.push(format!("port      {}", or_dash(about.port)));
+    lines.extend(about.domains.iter().map(|domain| format!("domain    {domain}")));
+    lines.extend(about.endpoint.iter().map(|url| format!("endpoint  {url}")));
+    lines.extend(about.endpoints.iter().map(|url| format!("gateway   {url}")));
+    lines.extend(about.obstacle().map(|why| format!("\n{why}")));
+    global.either(about, &lines.join("\n"))
 }

@@ -1,17 +1,18 @@
 //! `drystone snap`: images as they were.
 
-mod diff;
-
-mod schedule;
 mod tree;
 
 use super::Global;
 use crate::consent::Consent;
+use crate::output::Table;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::operations::snapshot::{Create, Protect, Remove, Rename, RollBack, Which};
-use clap::Subcommand;
-pub(super) use schedule::ScheduleArgs;
+use admin::data::stream::diff;
+use admin::family::Period;
+use admin::operations::snapshot::{Create, Protect, Remove, Rename, RollBack, Schedule, Which};
+use admin::units::{Lifetime, TimeOfDay};
+use clap::{Args, Subcommand};
+use std::collections::BTreeMap;
 
 /// What to do with snapshots.
 #[derive(Subcommand, Debug)]
@@ -31,7 +32,7 @@ The images may be in use. A snapshot is what a power cut would have left at that
         snapshots: Vec<String>,
     },
     /// List the ranges that have changed since a snapshot
-    Diff(diff::DiffArgs),
+    Diff(DiffArgs),
     /// Show snapshots and their clones as a tree, hidden ones too
     #[command(visible_aliases = ["list", "tree"])]
     Ls {
@@ -142,7 +143,7 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), Error> {
 
 pub(super) fn perform(global: &Global, cluster: &mut Cluster, command: SnapCommand) -> Result<(), Error> {
     match command {
-        SnapCommand::Diff(args) => diff::run(global, cluster, &args),
+        SnapCommand::Diff(args) => diff(global, cluster, &args),
         SnapCommand::Create { snapshots } => global.perform(cluster, Create { snapshots }),
         SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref(), |_| true),
         SnapCommand::Rm { snapshots, force, consent } => {
@@ -161,6 +162,85 @@ pub(super) fn perform(global: &Global, cluster: &mut Cluster, command: SnapComma
         SnapCommand::Rollback { snapshot, force, consent } => {
             global.asking(consent).perform(cluster, RollBack { snapshot, force })
         }
-        SnapCommand::Schedule(args) => schedule::run(global, cluster, &args),
+        SnapCommand::Schedule(ScheduleArgs { image, periods, at, off }) => {
+            global.perform(cluster, Schedule { image, periods: periods.named(), at, off })
+        }
+    }
+}
+
+/// What is compared.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  drystone snap diff vm1@monday tuesday
+  drystone snap diff vm1@monday               up to now
+
+Offsets and lengths are bytes. A block that was written again with the same content counts as changed.")]
+pub struct DiffArgs {
+    /// The snapshot to compare with
+    #[arg(value_name = "IMAGE@SNAPSHOT")]
+    pub since: String,
+    /// Another snapshot of that image [default: the image as it is now]
+    #[arg(value_name = "[IMAGE@]SNAPSHOT")]
+    pub until: Option<String>,
+}
+
+fn diff(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Result<(), Error> {
+    let extents = diff::between(cluster, &args.since, args.until.as_deref())?;
+    let table = Table::of(&extents)
+        .with(">OFFSET", |extent| extent.offset)
+        .with(">LENGTH", |extent| extent.length)
+        .with("TYPE", |extent| if extent.data { "data" } else { "zero" });
+    global.either(&extents, &table.text())
+}
+
+/// A change of a schedule.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  drystone snap schedule vm1 --hourly 24 --daily 7 --monthly 12 --at 02:30
+  drystone snap schedule vm1 --every 15m --keep 8
+  drystone snap schedule vm1                            show it
+
+Periods that are not named stay as they are. 0 ends a period; its snapshots stay.")]
+pub struct ScheduleArgs {
+    /// The image
+    image: String,
+    #[command(flatten)]
+    periods: PeriodArgs,
+    /// The time of day, in UTC, from which all periods count [default: 00:00]
+    #[arg(long, value_name = "HH:MM")]
+    at: Option<TimeOfDay>,
+    /// End the schedule; its snapshots stay
+    #[arg(long, conflicts_with_all = ["periods", "at"])]
+    off: bool,
+}
+
+/// How many snapshots of which periods are kept. Other flags can conflict with all of them as the group `periods`.
+#[derive(clap::Args, Clone, Debug)]
+#[group(id = "periods")]
+pub struct PeriodArgs {
+    /// Keep this many hourly snapshots
+    #[arg(long, value_name = "N")]
+    pub hourly: Option<u32>,
+    /// Keep this many daily snapshots
+    #[arg(long, value_name = "N")]
+    pub daily: Option<u32>,
+    /// Keep this many weekly snapshots
+    #[arg(long, value_name = "N")]
+    pub weekly: Option<u32>,
+    /// Keep this many monthly snapshots
+    #[arg(long, value_name = "N")]
+    pub monthly: Option<u32>,
+    /// Another period, like 15m, 2w or 1y
+    #[arg(long, value_name = "TIME", requires = "keep")]
+    pub every: Option<Lifetime>,
+    /// Keep this many snapshots of that period
+    #[arg(long, value_name = "N", requires = "every")]
+    pub keep: Option<u32>,
+}
+
+impl PeriodArgs {
+    /// The periods that were named, as `meta::date::Period::seconds`, each with its number to keep.
+    pub fn named(&self) -> BTreeMap<u64, u32> {
+        Period::to_keep([self.hourly, self.daily, self.weekly, self.monthly], self.every, self.keep)
     }
 }

@@ -1,4 +1,5 @@
-//! `drystone status`: is the cluster well, and if not, what is wrong; over what its nodes are connected.
+//! `drystone status`: is the cluster well, and if not, what is wrong; over what its nodes are connected. `tasks`: what
+//! runs in the background.
 
 use super::Global;
 use crate::output::{self, Table, or_dash};
@@ -136,4 +137,14 @@ fn links_text(nodes: &[NodeLinks]) -> String {
         lines.extend(more.then(|| format!("node {node} ({host})  shows {} and may have more", links.len())));
     }
     lines.join("\n")
+}
+
+/// Runs `tasks`.
+pub fn tasks(global: &Global) -> Result<(), Error> {
+    let tasks = admin::tasks::list(&mut global.connect()?)?;
+    let table = Table::of(&tasks)
+        .with("TASK", |task| task.kind)
+        .with("OF", |task| &task.subject)
+        .with("STATE", |task| &task.state);
+    global.either(&tasks, &if tasks.is_empty() { "nothing is in progress".into() } else { table.text() })
 }

@@ -1,16 +1,15 @@
-//! `drystone image ls` and `info`.
+//! `drystone image ls`, `info`, `children` and `du`.
 
 use crate::cmd::Global;
 use crate::output::{self, Table, or_dash, or_unknown};
-use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::{Described, Silence, Silent};
 use admin::family::{Period, ShownImage};
 use admin::listings::images::{self, CountedSnapshot, Found, ImageInfo, ListedImage, Wanted};
 use admin::operations::image::in_words;
 use admin::units::{ByteSize, Seconds, disk_size};
-use admin::usage::{self, ImageSpace};
-use admin::users;
+use admin::usage::{self, ImageSpace, Used};
+use admin::{Error, users};
 use meta::admin::some_of;
 use meta::date::date;
 use std::collections::BTreeMap;
@@ -18,6 +17,8 @@ use wire::ImageId;
 
 /// How long the space is counted for a column of the list.
 const LIST_LIMIT: Seconds = Seconds(1);
+/// How long the nodes may take to count all images.
+const DU_LIMIT: Seconds = Seconds(300);
 
 /// Which images to list.
 #[derive(clap::Args, Debug)]
@@ -47,7 +48,7 @@ pub struct AskArgs {
     no_users: bool,
     /// Go without those figures after this time [default: 5s, or 5m for all images]
     #[arg(long, value_name = "TIME")]
-    pub(super) timeout: Option<Seconds>,
+    timeout: Option<Seconds>,
 }
 
 fn users_in_short(shown: &ListedImage) -> String {
@@ -143,4 +144,70 @@ fn text(info: &ImageInfo, name: &str) -> String {
         lines.extend([String::new(), table.text()]);
     }
     lines.join("\n")
+}
+
+/// Whose clones.
+#[derive(clap::Args, Debug)]
+pub struct ChildrenArgs {
+    /// The snapshot, or an image for all its snapshots
+    #[arg(value_name = "IMAGE[@SNAPSHOT]")]
+    name: String,
+    /// Also the clones of those clones
+    #[arg(short = 'r', long)]
+    descendants: bool,
+}
+
+pub(super) fn children(global: &Global, cluster: &mut Cluster, args: &ChildrenArgs) -> Result<(), Error> {
+    let shown = images::children(cluster, &args.name, args.descendants)?;
+    let table = Table::of(&shown)
+        .with("NAME", |child| &child.image.name)
+        .with("POOL", |child| &child.pool_name)
+        .with("STATE", |child| child.image.state())
+        .with("PARENT", |child| or_dash(child.parent.as_ref()));
+    global.either(&shown, &table.text())
+}
+
+/// Whose space.
+#[derive(clap::Args, Debug)]
+pub struct DuArgs {
+    /// Only this image or snapshot, as `drystone image info` shows it
+    #[arg(value_name = "IMAGE[@SNAPSHOT]")]
+    name: Option<String>,
+    /// Only the images in this pool
+    #[arg(short, long, conflicts_with = "name")]
+    pool: Option<String>,
+    #[command(flatten)]
+    ask: AskArgs,
+}
+
+pub(super) fn du(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Result<(), Error> {
+    let pools = match (&args.name, &args.pool) {
+        (Some(name), _) => return info(global, cluster, name, &args.ask),
+        (None, Some(pool)) => vec![cluster.pool(pool)?],
+        (None, None) => cluster.pools()?,
+    };
+    let all = usage::count(
+        cluster,
+        &pools.iter().map(|pool| pool.id).collect(),
+        args.ask.timeout.unwrap_or(DU_LIMIT),
+    )?;
+    let mut table =
+        Table::new(&["NAME", "POOL", ">SIZE", ">USED", ">IMAGE ALONE", ">ONE SNAPSHOT", ">SHARED", "NOTES"]);
+    let mut add = |name: &str, pool: &str, of: &[Used], note: Option<String>| {
+        let sum =
+            |bytes: fn(&Used) -> u64| ByteSize(of.iter().map(bytes).fold(0, u64::saturating_add)).to_string();
+        table.row([
+            name.to_owned(),
+            pool.to_owned(),
+            sum(|used| used.provisioned_bytes),
+            sum(|used| used.used_bytes),
+            sum(|used| used.head_bytes),
+            sum(|used| used.snapshot_bytes),
+            sum(|used| used.shared_bytes),
+            note.unwrap_or_default(),
+        ]);
+    };
+    all.iter().for_each(|used| add(&used.name, &used.pool_name, std::slice::from_ref(used), used.note()));
+    add("(total)", "", &all, None);
+    global.either(&all, &table.text())
 }

@@ -1,12 +1,13 @@
-//! `drystone meta found`: founds a cluster without the voters that are missing, because a person says so.
+//! `drystone meta found`, `restore`, `rebuild` and `set-aside`: a person decides what metadata a stopped node begins with, because
+//! some voters are missing, or all are lost.
 
 use super::Global;
 use crate::output;
 use admin::units::ByteSize;
 use clap::Args;
 use node::config::{ClusterSection, ConfigFile, NodeConfig, NodeSection, Voter};
-use node::{Error, found};
-use std::path::PathBuf;
+use node::{Error, found, restore};
+use std::path::{Path, PathBuf};
 use wire::{ClusterId, NodeId};
 
 /// Which node of this machine, as `drystone node` is told.
@@ -71,17 +72,17 @@ impl LocalNode {
 #[derive(Args, Debug)]
 pub struct Here {
     #[command(flatten)]
-    pub(super) node: LocalNode,
+    node: LocalNode,
     /// Do it; without this flag the command only says what it would do
     #[arg(long)]
-    pub(super) yes: bool,
+    yes: bool,
     /// The same as leaving --yes out
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
 }
 
 /// Runs `meta found`.
-pub fn run(global: &Global, args: &Here) -> Result<(), Error> {
+pub fn found(global: &Global, args: &Here) -> Result<(), Error> {
     let config = args.node.resolve()?;
 
     let would = found::plan(&config)?;
@@ -92,4 +93,53 @@ pub fn run(global: &Global, args: &Here) -> Result<(), Error> {
     }
     found::by_hand(&config)?;
     Ok(global.done(&format!("{would} Start it now."))?)
+}
+
+/// What a restore works on.
+#[derive(Args, Debug)]
+pub struct RestoreArgs {
+    /// What `drystone meta backup` wrote, or a node kept
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub on: RebuildArgs,
+}
+
+/// Where the metadata begins again.
+#[derive(Args, Debug)]
+pub struct RebuildArgs {
+    #[command(flatten)]
+    here: Here,
+    /// No host has the cluster's secret any more: make a new one, which every other host then needs
+    #[arg(long)]
+    new_secret: bool,
+}
+
+/// Runs `meta restore`, or without a file `meta rebuild`.
+pub fn restore(global: &Global, file: Option<&Path>, args: &RebuildArgs) -> Result<(), Error> {
+    let RebuildArgs { here: on, new_secret } = args;
+    let config = on.node.resolve()?;
+    let found = file.map_or_else(
+        || restore::from_disks(&config, *new_secret),
+        |file| restore::from_file(&config, file, *new_secret),
+    )?;
+    if !global.json {
+        output::line(&found.plan)?;
+    }
+    if !on.yes {
+        let why = "nothing was changed. If no other host has done it yet, repeat the command with --yes";
+        return Err(Error::refused("bring the metadata back", why));
+    }
+    Ok(global.done(&restore::apply(&config, found, global)?)?)
+}
+
+/// Runs `meta set-aside`.
+pub fn set_aside(global: &Global, on: &Here) -> Result<(), Error> {
+    let config = on.node.resolve()?;
+    if !on.yes {
+        let what = format!("set {} aside", config.data_dir.join("meta").display());
+        let why = "nothing was changed. The node then forgets the metadata that it has, and is filled by the voters that \
+                   are up; repeat with --yes";
+        return Err(Error::refused(what, why));
+    }
+    Ok(global.done(&restore::set_aside(&config)?)?)
 }

@@ -1,8 +1,6 @@
 //! `drystone disk ls`, `add`, `retire`, `replace`, `accept`: the disks of a running cluster.
 
-use super::Global;
-use super::disk::FileArgs;
-use super::disk_fast::FastArgs;
+use super::{FastArgs, FileArgs, Global};
 use crate::consent::Consent;
 use crate::output::{Table, or_dash};
 
