@@ -271,12 +271,7 @@ fn ask_node(contact: &Contact, node: &Node) -> Result<(Vec<Connected>, bool), Er
 
 /// A client in words.
 pub fn described(client: &Connected) -> String {
-    match &client.program {
-        Some(own) => {
-            format!("{} (process {} on {}, {})", own.program, own.pid, own.host, client.address.ip())
-        }
-        None => format!("a client at {}", client.address),
-    }
+    crate::error::client_in_words(client.program.as_ref(), client.address)
 }
 
 /// The first few of some clients.

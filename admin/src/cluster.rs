@@ -440,15 +440,7 @@ impl Cluster {
     /// Creates an image of zeroes.
     pub fn create_image(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
         let (pool, name) = (pool.to_owned(), name.to_owned());
-        self.edit("the list of images", Edit::Create { pool, name, size_bytes, labels: Vec::new() })
-    }
-
-    /// Creates an image that is to be filled; nobody else can open it before `finish_import`.
-    pub(crate) fn begin_import(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
-        self.edit(
-            "the list of images",
-            Edit::BeginImport { pool: pool.to_owned(), name: name.to_owned(), size_bytes },
-        )
+        self.edit(Edit::Create { pool, name, size_bytes, labels: Vec::new() })
     }
 
     /// Makes an image larger while it is being filled, and has the open one follow.
@@ -458,7 +450,7 @@ impl Cluster {
         open: &mut OpenImage,
         size_bytes: u64,
     ) -> Result<(), Error> {
-        self.edit::<Image>("the image", Edit::GrowImport { image: image.clone(), size_bytes })?;
+        self.edit::<Image>(Edit::GrowImport { image: image.clone(), size_bytes })?;
         let deadline = Deadline::after(FOLLOW_LIMIT);
         loop {
             match self.client.info(open.handle) {
@@ -474,15 +466,10 @@ impl Cluster {
         Err(Error::Changed { what: format!("image {}", image.name) })
     }
 
-    /// All data is there: the image gets its size, and everybody may open it.
-    pub(crate) fn finish_import(&mut self, image: &Image, size_bytes: u64) -> Result<Image, Error> {
-        self.edit("the image", Edit::FinishImport { image: image.clone(), size_bytes })
-    }
-
     /// Forgets an image with its snapshots; primaries erase what no clone needs.
     pub(crate) fn forget_image(&mut self, image: &Image) -> Result<(), Error> {
         let from_trash = image.state() == ImageState::Trashed;
-        match self.edit("the image", Edit::Remove { image: image.id, from_trash }) {
+        match self.edit(Edit::Remove { image: image.id, from_trash }) {
             // Somebody else has finished the same removal.
             Err(Error::Plan(admin::AdminError::NotFound { .. })) => Ok(()),
             result => result,

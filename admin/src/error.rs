@@ -5,6 +5,7 @@ mod kind;
 mod stream;
 mod voters;
 
+pub(crate) use in_use::client_in_words;
 pub use in_use::{Described, InUse, SERVICE_PROGRAM, Silence, Silent, is_service};
 pub use kind::Kind;
 pub use stream::StreamError;

@@ -126,30 +126,18 @@ impl Family {
 
     /// One that has none.
     pub fn show_alone(image: String, snapshot: &Snapshot) -> ShownSnapshot {
-        let Snapshot {
-            image: image_id,
-            name,
-            disk_bytes,
-            created_ms,
-            protected,
-            hidden,
-            period_s,
-            lineage,
-            ..
-        } = snapshot.clone();
-        let (id, size_bytes, clones) = (lineage.layer, snapshot.size_bytes(), Vec::new());
         ShownSnapshot {
             image,
-            image_id,
-            name,
-            id,
-            size_bytes,
-            disk_bytes,
-            created_ms,
-            protected,
-            hidden,
-            period_s,
-            clones,
+            image_id: snapshot.image,
+            name: snapshot.name.clone(),
+            id: snapshot.lineage.layer,
+            size_bytes: snapshot.size_bytes(),
+            disk_bytes: snapshot.disk_bytes,
+            created_ms: snapshot.created_ms,
+            protected: snapshot.protected,
+            hidden: snapshot.hidden,
+            period_s: snapshot.period_s,
+            clones: Vec::new(),
         }
     }
 

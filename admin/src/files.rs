@@ -271,7 +271,7 @@ impl Cluster {
         image: ImageId,
         change: FsChange,
     ) -> Result<FsOptions, Error> {
-        self.edit("its options", Edit::FileSystem { image, change })
+        self.edit(Edit::FileSystem { image, change })
     }
 }
 

@@ -40,7 +40,7 @@ pub const SERVE_PATIENCE: Duration = Duration::from_secs(3);
 pub struct Lately(BTreeMap<PgId, Deadline>);
 
 /// Whether somebody has to act.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
     /// Everything is served with all copies.
@@ -427,6 +427,24 @@ fn notes(current: &ClusterState, pools: &[PoolStatus]) -> Vec<String> {
     notes
 }
 
+/// Problems, each with how bad it is.
+#[derive(Default)]
+struct Findings(Vec<(Health, String)>);
+
+impl Findings {
+    fn add(&mut self, health: Health, problem: String) {
+        self.0.push((health, problem));
+    }
+
+    fn warn(&mut self, problem: String) {
+        self.add(Health::Warning, problem);
+    }
+
+    fn warn_of(&mut self, problems: impl IntoIterator<Item = String>) {
+        problems.into_iter().for_each(|problem| self.warn(problem));
+    }
+}
+
 fn judge(
     nodes: &[NodeStatus],
     disks: &[DiskStatus],
@@ -435,20 +453,11 @@ fn judge(
     current: &ClusterState,
     restored: Option<&Awaited>,
 ) -> (Health, Vec<String>) {
-    let mut problems = Vec::new();
-    let mut health = Health::Ok;
-    let mut found = |worse: Health, problem: String| {
-        health = match (health, worse) {
-            (Health::Error, _) | (_, Health::Error) => Health::Error,
-            (Health::Warning, _) | (_, Health::Warning) => Health::Warning,
-            _ => Health::Ok,
-        };
-        problems.push(problem);
-    };
+    let mut found = Findings::default();
     let damaged = of_images.iter().take(DAMAGED_FIRST_MAX).filter(|problem| problem.kind.is_damage()).count();
     let (first, last) = of_images.split_at(damaged);
     for problem in first {
-        found(Health::Error, problem.to_string());
+        found.add(Health::Error, problem.to_string());
     }
     for voter in current.roster.voters.iter().copied() {
         let (name, spare) = (current.node_name(voter), current.spare_voters());
@@ -458,36 +467,27 @@ fn judge(
             } else {
                 format!("{spare} more may fail")
             };
-            found(
-                Health::Warning,
-                format!("a metadata voter is missing, {name}: {risk}; {}", current.vote_fate(voter)),
-            );
+            found.warn(format!("a metadata voter is missing, {name}: {risk}; {}", current.vote_fate(voter)));
         } else if let Some(why) = current.cannot_vote(voter) {
             let way = "free space in the file system of its data_dir, or repair that";
-            found(
-                Health::Warning,
-                format!(
-                    "{name} serves its disks but cannot vote, {why}; {spare} more voter(s) may fail: {way}"
-                ),
-            );
+            found.warn(format!(
+                "{name} serves its disks but cannot vote, {why}; {spare} more voter(s) may fail: {way}"
+            ));
         } else if votes::is_dismissed(&current.view, voter) {
-            found(Health::Warning, format!("{name} is still a metadata voter; {}", current.vote_fate(voter)));
+            found.warn(format!("{name} is still a metadata voter; {}", current.vote_fate(voter)));
         }
     }
     for node in &current.roster.joining {
-        found(
-            Health::Warning,
-            format!("{} is to vote, and has not received the metadata yet", current.node_name(*node)),
-        );
+        found.warn(format!("{} is to vote, and has not received the metadata yet", current.node_name(*node)));
     }
     let dark = meta::domains::dark(&current.view);
-    dark.iter().for_each(|dark| found(Health::Warning, layout::dark_words(dark)));
+    found.warn_of(dark.iter().map(layout::dark_words));
     for node in nodes.iter().filter(|node| !node.up && !dark.iter().any(|dark| dark.nodes.contains(&node.id)))
     {
-        found(Health::Warning, format!("{} is down; {}", current.node_name(node.id), current.fate(node.id)));
+        found.warn(format!("{} is down; {}", current.node_name(node.id), current.fate(node.id)));
     }
     for node in nodes.iter().filter(|node| node.exceeds_its_memory()) {
-        found(Health::Warning, node.short_of_memory(current).unwrap_or_default());
+        found.warn(node.short_of_memory(current).unwrap_or_default());
     }
     for (node, drain) in current.view.drains() {
         let what = match drain.scope {
@@ -498,23 +498,15 @@ fn judge(
             .downtime_s
             .map(|seconds| format!(", for maintenance of up to {}", Seconds(seconds)))
             .unwrap_or_default();
-        found(Health::Warning, format!("{} is drained of {what}{planned}", current.node_name(*node)));
+        found.warn(format!("{} is drained of {what}{planned}", current.node_name(*node)));
     }
-    for problem in clocks::wrong(&current.nodes(), &current.reports.0) {
-        found(Health::Warning, problem);
-    }
-    if let Some(restored) = restored {
-        found(Health::Warning, restored.sentence());
-    }
+    found.warn_of(clocks::wrong(&current.nodes(), &current.reports.0));
+    found.warn_of(restored.map(Awaited::sentence));
     for (flag, _) in current.view.settings().flags().into_iter().filter(|(_, set)| *set) {
-        found(Health::Warning, format!("{flag} is set"));
+        found.warn(format!("{flag} is set"));
     }
-    for (health, problem) in fullness(current) {
-        found(health, problem);
-    }
-    for problem in disks.iter().filter_map(DiskStatus::problem) {
-        found(Health::Warning, problem);
-    }
+    found.0.extend(fullness(current));
+    found.warn_of(disks.iter().filter_map(DiskStatus::problem));
     for disk in disks.iter().filter(|disk| disk.weight == 0.0) {
         let state = match current.copies_on(disk.disk) {
             0 => format!(
@@ -525,14 +517,13 @@ fn judge(
                 "being drained, with {left} copies to go: `drystone explain pg` says what they wait for"
             ),
         };
-        found(Health::Warning, format!("{} is {state}", disk.name()));
+        found.warn(format!("{} is {state}", disk.name()));
     }
-    for problem in gone_back(current).into_iter().chain(crate::salvage::awaited(current)) {
-        found(Health::Warning, problem);
-    }
+    found.warn_of(gone_back(current));
+    found.warn_of(crate::salvage::awaited(current));
     for node in current.view.nodes().values() {
         for problem in &node.problems {
-            found(Health::Warning, format!("node {} ({}) has a problem: {problem}", node.id, node.host));
+            found.warn(format!("node {} ({}) has a problem: {problem}", node.id, node.host));
         }
     }
     let room = current.view.room();
@@ -542,11 +533,10 @@ fn judge(
             None => ("copies", "no copy is good"),
         };
         if pool.too_full > 0 {
-            let problem = format!(
+            found.warn(format!(
                 "pool {}: recovery of {} PG(s) waits for space on slices that are too full for it",
                 pool.name, pool.too_full
-            );
-            found(Health::Warning, problem);
+            ));
         }
         let is_unlisted = |(pg, record): &(PgId, &PgRecord)| {
             let lost = current.view.troubles().lost(*pg);
@@ -560,21 +550,20 @@ fn judge(
                 pool.name,
                 quoted(&pool.name)
             );
-            found(Health::Error, problem);
+            found.add(Health::Error, problem);
         }
         if pool.inconsistent > 0 {
-            let problem = format!(
+            found.warn(format!(
                 "pool {}: {} PG(s) have bad {copies} that are being repaired",
                 pool.name, pool.inconsistent
-            );
-            found(Health::Warning, problem);
+            ));
         }
         let Some(record) = current.view.pools().get(&pool.id).filter(|record| !record.removing) else {
             continue;
         };
         let PoolStatus { name, missing, .. } = pool;
         if let Some((text, _)) = meta::split::describe(&current.view, record) {
-            found(Health::Warning, format!("pool {name} {text}"));
+            found.warn(format!("pool {name} {text}"));
         }
         match (
             pool.pgs.saturating_sub(pool.active + pool.changing),
@@ -582,32 +571,29 @@ fn judge(
             pool.pgs.saturating_sub(pool.clean),
         ) {
             (0, 0, 0) => {}
-            (0, 0, left) => found(
-                Health::Warning,
-                format!(
-                    "pool {name}: {left} PG(s) are being moved or compared, {missing} object {copies} to go"
-                ),
-            ),
-            (0, left, _) => found(
-                Health::Warning,
-                format!("pool {name}: {left} PG(s) lack {copies}, {missing} object {copies} to recover"),
-            ),
-            (stopped, ..) => found(Health::Error, format!("pool {name}: {stopped} PG(s) do not serve")),
+            (0, 0, left) => found.warn(format!(
+                "pool {name}: {left} PG(s) are being moved or compared, {missing} object {copies} to go"
+            )),
+            (0, left, _) => found.warn(format!(
+                "pool {name}: {left} PG(s) lack {copies}, {missing} object {copies} to recover"
+            )),
+            (stopped, ..) => found.add(Health::Error, format!("pool {name}: {stopped} PG(s) do not serve")),
         }
         if let Err(why) = fits(&room, record) {
-            found(
-                Health::Warning,
-                format!(
+            found.warn(format!(
                     "pool {name} cannot be placed without the nodes and disks that are drained, out or failed: {why}"
                 ),
             );
-            current.shared_host().into_iter().for_each(|shared| found(Health::Warning, shared));
+            found.warn_of(current.shared_host());
         }
     }
-    shortages(current, pools, true).into_iter().for_each(|problem| found(Health::Warning, problem));
+    found.warn_of(shortages(current, pools, true));
     for problem in last {
-        found(if problem.kind.is_damage() { Health::Error } else { Health::Warning }, problem.to_string());
+        found
+            .add(if problem.kind.is_damage() { Health::Error } else { Health::Warning }, problem.to_string());
     }
+    let health = found.0.iter().map(|(health, _)| *health).max().unwrap_or(Health::Ok);
+    let mut problems = Vec::from_iter(found.0.into_iter().map(|(_, problem)| problem));
     let total = problems.len();
     if total > PROBLEMS_MAX {
         problems.truncate(PROBLEMS_MAX);

@@ -2,7 +2,6 @@
 
 use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
-use meta::admin::disks::slices_of;
 use placement::Node;
 use placement::layout::Level;
 use schemars::JsonSchema;
@@ -94,7 +93,6 @@ fn state(current: &ClusterState, nodes: &[&Node]) -> &'static str {
 }
 
 fn host(current: &ClusterState, disks: &[DiskStatus], node: &Node) -> Branch {
-    let view = &current.view;
     let leaves = disks.iter().filter(|disk| disk.node == node.id).map(|disk| Branch {
         kind: "disk",
         name: disk.path.clone(),
@@ -105,7 +103,7 @@ fn host(current: &ClusterState, disks: &[DiskStatus], node: &Node) -> Branch {
         behind: disk.behind,
         size_bytes: disk.size_bytes,
         used_bytes: disk.used_bytes,
-        pgs: slices_of(view, disk.disk).flat_map(|slice| view.pgs_of_slice(slice)).count(),
+        pgs: current.copies_on(disk.disk),
         state: disk.state(),
         children: Vec::new(),
     });

@@ -175,3 +175,12 @@ pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, limit: Seconds) ->
     }
     Ok(all)
 }
+
+/// The same of the pool with this name, or of all pools.
+pub fn count_in(cluster: &mut Cluster, pool: Option<&str>, limit: Seconds) -> Result<Vec<Used>, Error> {
+    let pools = match pool {
+        Some(name) => vec![cluster.pool(name)?],
+        None => cluster.pools()?,
+    };
+    count(cluster, &pools.iter().map(|pool| pool.id).collect(), limit)
+}

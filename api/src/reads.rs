@@ -217,13 +217,7 @@ fn of_images() -> Vec<Route> {
             "usage",
             "The space that images take.",
             (&["name", "used_bytes", "provisioned_bytes"], &["name", "was"]),
-            |cluster, InPool { pool }| {
-                let pools = match pool {
-                    Some(name) => vec![cluster.pool(&name)?],
-                    None => cluster.pools()?,
-                };
-                admin::usage::count(cluster, &pools.iter().map(|pool| pool.id).collect(), USAGE_LIMIT)
-            },
+            |cluster, InPool { pool }| admin::usage::count_in(cluster, pool.as_deref(), USAGE_LIMIT),
         )
         .costly(),
         Route::list(

@@ -344,10 +344,7 @@ fn every_operation_takes_the_right_key() {
         .unwrap();
     let arrival = Arrival { name: "s".into(), disk_bytes: 4096, ..Arrival::default() };
     admin
-        .edit::<Claimed>(
-            "the image",
-            Edit::CreateClaimed { pool: "p".into(), name: "vm-cut".into(), owner: 1, arrival },
-        )
+        .edit::<Claimed>(Edit::CreateClaimed { pool: "p".into(), name: "vm-cut".into(), owner: 1, arrival })
         .unwrap();
 
     let rights = Rights { images: vec!["vm*".into(), "fs/vm*".into(), "s3/vm*".into()], ..user_of("") };

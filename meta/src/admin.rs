@@ -28,6 +28,7 @@ pub mod split;
 pub mod spread;
 pub mod votes;
 
+pub(crate) use keys::with_ancestors;
 pub use keys::{Keys, Source, pgs_of_image, reads_map};
 
 use placement::files::is_volume;
@@ -629,7 +630,6 @@ pub fn resize_image(
         let (name, now) = (name.to_owned(), image.size_bytes);
         return Err(AdminError::Shrinks { name, now, wanted: size_bytes });
     }
-    let compares = vec![keys.unchanged(key::image(image.id))];
     if size_bytes > image.size_bytes && image.shrinking_from.is_some() {
         return Err(AdminError::Shrinking { name: image.name });
     }
@@ -638,8 +638,7 @@ pub fn resize_image(
     let kept = image.exact_bytes.filter(|_| size_bytes == image.size_bytes);
     let exact_bytes = if wanted > image.disk_bytes() { exact_bytes } else { kept };
     let image = Image { size_bytes, exact_bytes, shrinking_from, ..image };
-    let writes = vec![put(key::image(image.id), &image)?];
-    Ok((image, MetaRequest::Txn { compares, writes }))
+    keys.replacing(key::image(image.id), &image).map(|request| (image, request))
 }
 
 /// Says that nothing lies past the image's end. `image` and `revision` are its record as it was before the erasing began.
@@ -654,9 +653,7 @@ pub fn finish_shrink(image: &Image, revision: Revision) -> Result<MetaRequest, A
 /// Sets how much each client may do with an image.
 pub fn limit_image(keys: &Keys, name: &str, limits: Limits) -> Result<(Image, MetaRequest), AdminError> {
     let image = Image { limits, ..find_image(keys, name)? };
-    let compares = vec![keys.unchanged(key::image(image.id))];
-    let writes = vec![put(key::image(image.id), &image)?];
-    Ok((image, MetaRequest::Txn { compares, writes }))
+    keys.replacing(key::image(image.id), &image).map(|request| (image, request))
 }
 
 /// Removes an image's records. Primaries erase the objects that are left.

@@ -33,9 +33,7 @@ impl PoolSpace {
         let of = |pool: &Pool| {
             let stats = view.pgs_of_pool(pool.id).filter_map(|(pg, _)| reports.latest(*pg));
             let used_bytes = stats.map(|stat| stat.bytes.unwrap_or(stat.objects * object_bytes)).sum();
-            let slices = reports.0.values().flat_map(|stats| &stats.slices);
-            let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
-            let available_bytes = available(view, pool, slices).unwrap_or(0);
+            let available_bytes = available(view, pool, reports.slices()).unwrap_or(0);
             let provisioned_bytes = provisioned.get(&pool.id).copied().unwrap_or(0);
             Self {
                 capacity_bytes: used_bytes + available_bytes,

@@ -228,6 +228,17 @@ pub fn check_owner(path: &Path, found: &DiskSuper, cluster: ClusterId, node: Nod
     }
 }
 
+/// What a device holds whose superblock is refused, in words; `None` if it is blank. A failure to read it stays one.
+pub(crate) fn other_contents(refusal: Error) -> Result<Option<String>, Error> {
+    match refusal {
+        Error::Disk { problem: DiskProblem::Blank, .. } => Ok(None),
+        Error::Disk { problem, .. } if !matches!(problem, DiskProblem::Io(_)) => {
+            Ok(Some(problem.to_string()))
+        }
+        error => Err(error),
+    }
+}
+
 /// The size of a file or block device.
 pub fn size_of(path: &Path) -> Option<u64> {
     let file = rustix::fs::open(path, rustix::fs::OFlags::NONBLOCK, rustix::fs::Mode::empty());

@@ -7,6 +7,7 @@ use crate::{Error, found, own_secret};
 use admin::access::new_secret;
 use admin::context::Context;
 use admin::deadline::wall_ms;
+use admin::error::at;
 use admin::system::paths::open_directory_of;
 use control::restored::{LeftOut, RestoredState, newest_of, restore};
 use meta::date::date;
@@ -65,8 +66,7 @@ fn look(config: &NodeConfig) -> Result<Found, Error> {
 
 /// Reads a backup's file.
 fn read_file(path: &Path) -> Result<Backup, Error> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| Error::io(format!("read {}", path.display()), source))?;
+    let text = std::fs::read_to_string(path).map_err(at("read", path))?;
     Backup::decode(&text).map_err(|problem| Error::Backup { path: path.into(), problem })
 }
 

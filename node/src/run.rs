@@ -25,6 +25,7 @@ use crate::config::NodeConfig;
 use crate::{Error, check};
 use admin::context::Context;
 use admin::deadline::Deadline;
+use admin::error::at;
 use admin::scrape::Addresses;
 use admin::system::notify::{self, Notifier};
 use admin::system::paths::write_whole;
@@ -174,8 +175,7 @@ fn announce(
     };
     let text = serde_json::to_string(&addresses).map_err(admin::Error::from)?;
     if let Some(path) = port_file {
-        write_whole(path, text.as_bytes())
-            .map_err(|source| Error::io(format!("write {}", path.display()), source))?;
+        write_whole(path, text.as_bytes()).map_err(at("write", path))?;
     }
     Ok(context.announce(&format!("ready {text}"))?)
 }

@@ -163,18 +163,6 @@ impl Assigner {
     }
 }
 
-/// A well mixed number from three, the same on every machine.
-pub(crate) fn mix(seed: u64, a: u64, b: u64) -> u64 {
-    let mut hash = seed ^ 0x9e37_79b9_7f4a_7c15;
-    for word in [a, b] {
-        hash = hash.wrapping_add(word).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        hash ^= hash >> 31;
-    }
-    hash
-}
-
 /// A hand-over: from, to, which PG.
 pub(crate) type Step = (usize, usize, u32);
 

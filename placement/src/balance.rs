@@ -1,8 +1,9 @@
 //! An assignment in the making: who holds what, and the single moves that `assign` is made of.
 
-use crate::assign::{SEARCHED_MAX, Step, chain, mix};
+use crate::assign::{SEARCHED_MAX, Step, chain};
 use crate::fair::{DISK_TOLERANCE_PERCENT, Share, UNIT, shares};
 use crate::layout::Weight;
+use crate::map::mix;
 use crate::positions::Dealer;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};

@@ -857,13 +857,19 @@ pub const PG_STRIPE_OBJECTS: u64 = 32;
 
 /// The PG of an object: the same for all of its stack.
 pub fn pg_of(object: ObjectId, pg_count: u32) -> PgId {
-    let mut hash = object.image.base().0 ^ 0x9e37_79b9_7f4a_7c15;
-    for word in [object.index / PG_STRIPE_OBJECTS, u64::from(object.pool.0)] {
+    let hash = mix(object.image.base().0, object.index / PG_STRIPE_OBJECTS, u64::from(object.pool.0));
+    PgId { pool: object.pool, index: (hash % u64::from(pg_count.max(1))) as u32 }
+}
+
+/// A well mixed number from three, the same on every machine. Where objects lie depends on it, so it never changes.
+pub(crate) fn mix(seed: u64, a: u64, b: u64) -> u64 {
+    let mut hash = seed ^ 0x9e37_79b9_7f4a_7c15;
+    for word in [a, b] {
         // splitmix64's finalizer: published by Vigna as a good 64-bit mixer.
         hash = hash.wrapping_add(word).wrapping_add(0x9e37_79b9_7f4a_7c15);
         hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         hash ^= hash >> 31;
     }
-    PgId { pool: object.pool, index: (hash % u64::from(pg_count.max(1))) as u32 }
+    hash
 }

@@ -8,8 +8,9 @@
 //! The order after the first says who takes over, so it is shuffled per PG: the PGs of a
 //! lost slice get primaries all over the cluster.
 
-use crate::assign::{SEARCHED_MAX, Step, chain, mix};
+use crate::assign::{SEARCHED_MAX, Step, chain};
 use crate::fair::{Share, UNIT};
+use crate::map::mix;
 use crate::positions::Dealer;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};

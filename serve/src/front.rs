@@ -76,11 +76,9 @@ impl<L: Lead> Front<L> {
     /// Closes connections that never said hello.
     pub(crate) fn tick(&mut self, env: &mut dyn Env) {
         let overdue = self.peers.iter().filter(|(_, peer)| peer.accepted.is_overdue(env.now()));
-        overdue
-            .map(|(conn, _)| *conn)
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|conn| self.close(env, conn, false));
+        for conn in Vec::from_iter(overdue.map(|(conn, _)| *conn)) {
+            self.close(env, conn, false);
+        }
         if let Some((denial, from)) = std::mem::take(&mut self.gate.denials).last {
             tracing::warn!(%from, "a gateway of {} was refused: {denial}", self.admission.image);
         }
@@ -122,11 +120,9 @@ impl<L: Lead> Front<L> {
         let session = accepted.session();
         let older =
             self.peers.iter().filter(|(other, peer)| **other != conn && peer.accepted.session() == session);
-        older
-            .map(|(conn, _)| *conn)
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|conn| self.close(env, conn, false));
+        for conn in Vec::from_iter(older.map(|(conn, _)| *conn)) {
+            self.close(env, conn, false);
+        }
     }
 
     fn frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {

@@ -23,6 +23,18 @@ fn typed<T: DeserializeOwned>(result: Value) -> Result<T, Error> {
     serde_json::from_value(result).map_err(|error| AdminError::Unreadable(error.to_string()).into())
 }
 
+/// What an edit changes, for errors.
+fn changed_by(edit: &Edit) -> &'static str {
+    use Edit::*;
+    match edit {
+        Create { .. } | BeginImport { .. } | Clone { .. } | CreateClaimed { .. } => "the list of images",
+        CreateFileSystem { .. } | CreateStore { .. } => "the list of images",
+        RemoveSnapshot { .. } | RenameSnapshot { .. } | Protect { .. } | Prune { .. } => "the snapshot",
+        FileSystem { .. } => "its options",
+        _ => "the image",
+    }
+}
+
 fn is_lost(error: &Error) -> bool {
     matches!(error, Error::Admin { source: client::AdminError::OutcomeUnknown, .. })
 }
@@ -53,8 +65,9 @@ impl Cluster {
         Ok(role != KeyRole::User || pools.is_empty() && images.is_empty())
     }
 
-    /// Makes an edit, and returns the result that [`Edit`] names. `what` is what it changes, for errors.
-    pub fn edit<T: DeserializeOwned>(&mut self, what: &str, edit: Edit) -> Result<T, Error> {
+    /// Makes an edit, and returns the result that [`Edit`] names.
+    pub fn edit<T: DeserializeOwned>(&mut self, edit: Edit) -> Result<T, Error> {
+        let what = changed_by(&edit);
         typed(match self.is_restricted()? {
             true => self.retry(what, |cluster| cluster.edit_by_node(&edit))?,
             false => self.change(what, &edit.reads(), |keys| edit.plan(keys, wall_ms()))?,

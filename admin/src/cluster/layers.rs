@@ -87,7 +87,7 @@ impl Cluster {
     /// Takes snapshots with these names at one instant. No write that begins afterwards is in them.
     pub fn take_snapshots(&mut self, group: &[(ImageId, &str)]) -> Result<Vec<Snapshot>, Error> {
         let owned = group.iter().map(|&(image, name)| (image, name.to_owned())).collect();
-        let taken = self.edit("the image", Edit::Snapshots { group: owned });
+        let taken = self.edit(Edit::Snapshots { group: owned });
         if let Err(Error::Plan(AdminError::Exists { .. })) = taken {
             // The command that took it may have been cut off, and its caller takes this answer for success.
             for (image, name) in group {
@@ -102,15 +102,12 @@ impl Cluster {
 
     /// Removes a snapshot. It stays hidden while clones need it.
     pub fn remove_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
-        self.edit(
-            "the snapshot",
-            Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer },
-        )
+        self.edit(Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer })
     }
 
     /// Records how far a clone is flattened; 0 has the cluster begin. Whether it has no parent any more.
     pub fn flatten(&mut self, image: ImageId, done_bytes: u64) -> Result<bool, Error> {
-        self.edit("the image", Edit::Flatten { image, done_bytes })
+        self.edit(Edit::Flatten { image, done_bytes })
     }
 
     /// An image's labels and schedule.

@@ -31,7 +31,7 @@ pub fn finish(cluster: &mut Cluster, id: ImageId, pace: Pace<'_>) -> Result<(), 
             (open.size_bytes == image.size_bytes).then(|| erase(cluster, &image, open, former, pace));
         cluster.close(open);
         match erased {
-            Some(Ok(())) => cluster.edit::<()>("the image", Edit::FinishShrink { image: id, revision })?,
+            Some(Ok(())) => cluster.edit::<()>(Edit::FinishShrink { image: id, revision })?,
             // An ancestor has gone because the image was flattened.
             None | Some(Err(Error::Scan(IoError::NotFound))) => cluster.wait_for_change()?,
             Some(Err(error)) => {

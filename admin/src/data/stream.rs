@@ -20,8 +20,6 @@ pub mod replicate;
 pub mod send;
 pub mod source;
 
-use crate::Error;
-use crate::cluster::Cluster;
 use placement::layers::Snapshot;
 use wire::ClusterId;
 
@@ -34,9 +32,4 @@ fn identity(cluster: ClusterId, snapshot: &Snapshot) -> String {
 /// Whether two identities are those of snapshots of one image.
 fn is_of_one_image(one: &str, other: &str) -> bool {
     one.split(':').take(2).eq(other.split(':').take(2))
-}
-
-/// The time of day by a cluster's nodes, or by this host if that agrees with them.
-fn time_of(cluster: &mut Cluster) -> Result<u64, Error> {
-    Ok(cluster.clock()?.date_ms)
 }

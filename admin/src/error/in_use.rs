@@ -2,10 +2,11 @@
 
 use crate::deadline::wall_ms;
 use crate::units::rounded;
-use placement::ImageUser;
+use placement::{ImageUser, Program};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt;
+use std::net::SocketAddr;
 use wire::NodeId;
 
 /// Why a node did not say who has images open there.
@@ -61,24 +62,22 @@ pub fn is_service(user: &ImageUser) -> bool {
     user.program.as_ref().is_some_and(|said| said.program == SERVICE_PROGRAM)
 }
 
+/// A client, by what it has said of itself.
+pub(crate) fn client_in_words(program: Option<&Program>, address: SocketAddr) -> String {
+    match program {
+        Some(own) => format!("{} (process {} on {}, {})", own.program, own.pid, own.host, address.ip()),
+        None => format!("a client at {address}"),
+    }
+}
+
 /// A user in words.
 pub struct Described<'a>(pub &'a ImageUser);
 
 impl fmt::Display for Described<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = self.0;
-        match &user.program {
-            Some(program) => write!(
-                f,
-                "{} (process {} on {}, {})",
-                program.program,
-                program.pid,
-                program.host,
-                user.address.ip()
-            )?,
-            None => write!(f, "a client at {}", user.address)?,
-        }
-        write!(f, ", for {}", rounded(wall_ms().saturating_sub(user.since_ms) / 1000, "days"))
+        let since = rounded(wall_ms().saturating_sub(user.since_ms) / 1000, "days");
+        write!(f, "{}, for {since}", client_in_words(user.program.as_ref(), user.address))
     }
 }
 

@@ -1,9 +1,10 @@
 //! What the metadata cannot tell, asked of the nodes themselves: what one waits for, and whom one cannot reach.
 
-use super::ClusterStatus;
-use crate::links;
+use super::{ClusterStatus, Health};
+use crate::cluster::Cluster;
 use crate::scrape::{Answer, PageError, Reader};
 use crate::system::process::ask_each;
+use crate::{Error, links};
 use placement::Node;
 use reactor::backend::{LinkLoss, LinkState};
 use std::net::{SocketAddr, TcpStream};
@@ -68,7 +69,12 @@ pub fn unreachable(nodes: &[Node]) -> Vec<String> {
 }
 
 /// Adds further problems to the status of a cluster that is not well, and a note if a token is lacking to look for them.
-pub fn add_to(status: &mut ClusterStatus, nodes: &[Node], reader: &Reader) {
+pub fn add_to(status: &mut ClusterStatus, cluster: &mut Cluster) -> Result<(), Error> {
+    if status.health == Health::Ok {
+        return Ok(());
+    }
+    let reader = &Reader::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
+    let nodes = &cluster.list::<Node>(placement::key::NODES)?;
     let lack = OnceLock::new();
     let is_up = |node: &Node| status.nodes.iter().any(|known| known.id == node.id && known.up);
     let listening = links::listening(nodes);
@@ -118,6 +124,7 @@ pub fn add_to(status: &mut ClusterStatus, nodes: &[Node], reader: &Reader) {
     });
     status.problems.extend(problems);
     status.notes.extend(lack.into_inner());
+    Ok(())
 }
 
 #[cfg(test)]

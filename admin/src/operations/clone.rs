@@ -51,32 +51,26 @@ impl Destination {
         pool.map_or_else(|| Ok(cluster.pool_of(source)?.name), |pool| Ok(pool.to_owned()))
     }
 
-    pub(super) fn name(&self, cluster: &mut Cluster, source: ImageId) -> Result<&str, Error> {
+    fn name(&self, cluster: &mut Cluster, source: ImageId) -> Result<&str, Error> {
         let source = cluster.image_by_id(source)?;
         Ok(cluster.new_image_like(&source, &self.name, self.pool.as_deref())?.1)
     }
 
-    /// Makes the clone. That of a copy is flattened, and may take a temporary snapshot with it.
-    fn create(
+    /// The clone of a snapshot that it is, in this pool.
+    pub(super) fn of(
         &self,
         cluster: &mut Cluster,
-        pool: String,
         snapshot: &Snapshot,
-        flatten: bool,
-        remove_snapshot: bool,
-    ) -> Result<Image, Error> {
-        let size_bytes = self.size.map(|size| size.for_image().0);
-        let new = NewClone {
-            image: snapshot.image,
-            layer: snapshot.lineage.layer,
-            name: self.name(cluster, snapshot.image)?.to_owned(),
-            pool,
-            size_bytes,
-        };
-        cluster.edit(
-            "the list of images",
-            Edit::Clone { new, labels: self.labels.clone(), flatten, remove_snapshot },
-        )
+        pool: String,
+    ) -> Result<NewClone, Error> {
+        let (name, size_bytes) =
+            (self.name(cluster, snapshot.image)?.to_owned(), self.size.map(|size| size.for_image().0));
+        Ok(NewClone { image: snapshot.image, layer: snapshot.lineage.layer, name, pool, size_bytes })
+    }
+
+    /// What makes that clone. That of a copy is flattened, and may take a temporary snapshot with it.
+    pub(super) fn edit(&self, new: NewClone, flatten: bool, remove_snapshot: bool) -> Edit {
+        Edit::Clone { new, labels: self.labels.clone(), flatten, remove_snapshot }
     }
 }
 
@@ -99,7 +93,8 @@ impl Operation for Create {
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (snapshot, pool) = subject;
-        let image = self.to.create(cluster, pool, &snapshot, false, false)?;
+        let new = self.to.of(cluster, &snapshot, pool)?;
+        let image: Image = cluster.edit(self.to.edit(new, false, false))?;
         warn_of_fewer_copies(context, cluster, &image)?;
         let size = match is_volume(&image.name) {
             true => String::new(),
@@ -158,7 +153,8 @@ impl Operation for Duplicate {
             Some(snapshot) => snapshot,
             None => crate::data::stream::source::take_temporary(cluster, source.id, "copy")?,
         };
-        let created = to.create(cluster, pool, &snapshot, true, is_temporary);
+        let new = to.of(cluster, &snapshot, pool);
+        let created = new.and_then(|new| cluster.edit::<Image>(to.edit(new, true, is_temporary)));
         if created.is_err()
             && is_temporary
             && let Err(error) = cluster.remove_snapshot(&snapshot)
@@ -283,7 +279,7 @@ fn give_up(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
 fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
     let has_old_node = cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.is_at_least(0, 4));
     let mut was_asked = false;
-    while cluster.edit("the image", Edit::CancelFlatten { image })? {
+    while cluster.edit(Edit::CancelFlatten { image })? {
         was_asked = true;
         if !has_old_node {
             break;

@@ -111,7 +111,7 @@ impl Operation for Create {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
-        let Image { id, .. } = cluster.edit("the list of images", self.edit(pool))?;
+        let Image { id, .. } = cluster.edit(self.edit(pool))?;
         shown(cluster, id, |new| format!("file system {} created in pool {}", new.name, new.status.pool_name))
     }
 }

@@ -14,7 +14,6 @@ use crate::files::{called, export_flags, image_name, quota_in_words, volume_name
 use crate::plan::Plan;
 use crate::units::ByteSize;
 use meta::admin::change::{change_settings, reads_settings};
-use meta::admin::clones::NewClone;
 use meta::admin::edit::Edit;
 use meta::admin::files::FsChange;
 use meta::admin::{AdminError, reads_want_scrub, some_of, want_scrub};
@@ -69,14 +68,10 @@ fn check(cluster: &mut Cluster, edit: Edit) -> Result<(), Error> {
 /// The plan of a request that has passed its own checks without showing one.
 fn unasked(request: &Request, cluster: &mut Cluster) -> Result<Plan, Error> {
     match request {
-        Request::CreateImage(image::Create { name, pool, size, labels }) => {
-            let (size, labels) = (size.for_image(), labels.clone());
-            check(
-                cluster,
-                Edit::Create { pool: pool.clone(), name: name.clone(), size_bytes: size.0, labels },
-            )?;
+        Request::CreateImage(request @ image::Create { name, pool, size, .. }) => {
+            check(cluster, request.edit())?;
             said(
-                format!("create image {name} of {size} in pool {pool}"),
+                format!("create image {name} of {} in pool {pool}", size.for_image()),
                 "it reads as zeroes, and takes no space until it is written",
             )
         }
@@ -96,15 +91,8 @@ fn unasked(request: &Request, cluster: &mut Cluster) -> Result<Plan, Error> {
             let labels = Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}={value}")));
             said(format!("label {}", called(name)), format!("its labels from now on: {}", some_of(&labels)))
         }
-        Request::LimitImage(image::Limit { name, iops, bandwidth, burst }) => {
-            let (found, bytes_per_second) = (cluster.image(name)?, bandwidth.map(|bandwidth| bandwidth.0));
-            let edit = Edit::Limit {
-                image: found.id,
-                name: found.name,
-                iops: *iops,
-                bytes_per_second,
-                burst_s: *burst,
-            };
+        Request::LimitImage(request @ image::Limit { name, .. }) => {
+            let edit = request.edit(cluster.image(name)?);
             let limits = image::in_words(&cluster.foresee::<Image>(edit)?.limits);
             said(format!("limit image {name}"), format!("for each client from now on: {limits}"))
         }
@@ -207,14 +195,15 @@ fn unasked(request: &Request, cluster: &mut Cluster) -> Result<Plan, Error> {
     }
 }
 
-fn cloning(request: &clone::Create, cluster: &mut Cluster) -> Result<Plan, Error> {
-    let (clone::Create { snapshot: spec, to }, (source, snapshot)) =
-        (request, cluster.snapshot(&request.snapshot)?);
-    let (pool, name) = (to.pool(cluster, &source)?, to.name(cluster, source.id)?.to_owned());
-    let what = format!("clone {spec} to {} in pool {pool}", called(&name));
-    let size_bytes = to.size.map(|size| size.for_image().0);
-    let new = NewClone { image: source.id, layer: snapshot.lineage.layer, name, pool, size_bytes };
-    check(cluster, Edit::Clone { new, labels: to.labels.clone(), flatten: false, remove_snapshot: false })?;
+fn cloning(
+    clone::Create { snapshot: spec, to }: &clone::Create,
+    cluster: &mut Cluster,
+) -> Result<Plan, Error> {
+    let (source, snapshot) = cluster.snapshot(spec)?;
+    let pool = to.pool(cluster, &source)?;
+    let new = to.of(cluster, &snapshot, pool)?;
+    let what = format!("clone {spec} to {} in pool {}", called(&new.name), new.pool);
+    check(cluster, to.edit(new, false, false))?;
     said(what, "it is usable at once, and takes space only for what is written to it")
 }
 

@@ -52,6 +52,13 @@ pub struct Create {
     pub labels: Vec<(String, String)>,
 }
 
+impl Create {
+    pub(super) fn edit(&self) -> Edit {
+        let (pool, name, labels) = (self.pool.clone(), self.name.clone(), self.labels.clone());
+        Edit::Create { pool, name, size_bytes: self.size.for_image().0, labels }
+    }
+}
+
 impl Operation for Create {
     type Subject = ();
 
@@ -61,9 +68,7 @@ impl Operation for Create {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
         let (name, size) = (&self.name, self.size.for_image());
-        let (pool, labels) = (self.pool.clone(), self.labels.clone());
-        let create = Edit::Create { pool, name: name.clone(), size_bytes: size.0, labels };
-        let Image { id, .. } = cluster.edit("the list of images", create)?;
+        let Image { id, .. } = cluster.edit(self.edit())?;
         shown(cluster, id, format!("image {name} created: number {id}, {}", size.exact()))
     }
 }
@@ -96,7 +101,7 @@ impl Operation for Rename {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
         let (id, new_name) = (image.id, cluster.name_in_pool_of(&image, &self.new_name)?);
-        cluster.edit::<()>("the image", Edit::Rename { image: id, name: new_name.to_owned() })?;
+        cluster.edit::<()>(Edit::Rename { image: id, name: new_name.to_owned() })?;
         shown(cluster, id, format!("{} is now {}", called(&self.name), files::own_name(new_name)))
     }
 }
@@ -126,10 +131,11 @@ impl Operation for Label {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
         let options: ImageOptions = match self.set.is_empty() && self.remove.is_empty() {
             true => cluster.options(image.id)?,
-            false => cluster.edit(
-                "the image",
-                Edit::Label { image: image.id, set: self.set.clone(), remove: self.remove.clone() },
-            )?,
+            false => cluster.edit(Edit::Label {
+                image: image.id,
+                set: self.set.clone(),
+                remove: self.remove.clone(),
+            })?,
         };
         let lines: Vec<String> = options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         Ok(Outcome::new(options.labels, lines.join("\n")))
@@ -150,6 +156,13 @@ pub struct Limit {
     pub burst: Option<u32>,
 }
 
+impl Limit {
+    pub(super) fn edit(&self, Image { id: image, name, .. }: Image) -> Edit {
+        let bytes_per_second = self.bandwidth.map(|bandwidth| bandwidth.0);
+        Edit::Limit { image, name, iops: self.iops, bytes_per_second, burst_s: self.burst }
+    }
+}
+
 impl Operation for Limit {
     type Subject = Image;
 
@@ -166,14 +179,7 @@ impl Operation for Limit {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let limit = Edit::Limit {
-            image: image.id,
-            name: image.name,
-            iops: self.iops,
-            bytes_per_second: self.bandwidth.map(|bandwidth| bandwidth.0),
-            burst_s: self.burst,
-        };
-        let image: Image = cluster.edit("the image", limit)?;
+        let image: Image = cluster.edit(self.edit(image))?;
         done(format!("image {}: {}", self.name, in_words(&image.limits)))
     }
 }
@@ -231,7 +237,7 @@ impl Operation for Admit {
             until_ms: now.date_ms.saturating_add(lasts_ms),
             lasts_ms: now.counts_down.then_some(lasts_ms),
         };
-        cluster.edit::<()>("the image", Edit::Admit { image: image.id, successor })?;
+        cluster.edit::<()>(Edit::Admit { image: image.id, successor })?;
         done(match holder.map(|holder| holder.program.host) {
             Some(now) => {
                 format!("{}: host {host} has it with its first write there, and until then {now}", image.name)

@@ -204,9 +204,11 @@ fn import_disk(
     }
 }
 
-/// Creates the image. Where what was cut off has the name, the error says how to continue.
+/// Creates the image, which nobody else can open until it is filled. Where what was cut off has the name, the error says
+/// how to continue.
 fn begin(cluster: &mut Cluster, args: &Import, pool: &str, size_bytes: u64) -> Result<Image, Error> {
-    let exists = match cluster.begin_import(&args.name, pool, size_bytes) {
+    let begin = Edit::BeginImport { pool: pool.to_owned(), name: args.name.clone(), size_bytes };
+    let exists = match cluster.edit(begin) {
         Err(Error::Plan(exists @ meta::admin::AdminError::Exists { .. })) => exists,
         result => return result,
     };
@@ -230,7 +232,7 @@ fn fill(
     let moved = transfer::import(cluster, open, import, pace)?;
     // Nothing was written past the end of a pipe: the record alone becomes smaller.
     let size = ByteSize(moved.total_bytes.max(size.unwrap_or(1))).for_image().0;
-    cluster.finish_import(image, size)?;
+    cluster.edit::<Image>(Edit::FinishImport { image: image.clone(), size_bytes: size })?;
     Ok(moved)
 }
 

@@ -127,7 +127,7 @@ impl Operation for Resize {
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (image, size) = subject;
         finish_shrink(context, cluster, &image)?;
-        let resized: Image = cluster.edit("the image", self.edit(&image, size))?;
+        let resized: Image = cluster.edit(self.edit(&image, size))?;
         finish_shrink(context, cluster, &image)?;
         let disk_bytes = ByteSize(resized.disk_bytes());
         if disk_bytes.0 > image.disk_bytes() && context.has_reader() {

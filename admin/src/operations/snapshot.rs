@@ -165,8 +165,7 @@ impl Operation for Rename {
         let (image, snapshot) = subject;
         let (id, layer, name) =
             (image.id, snapshot.lineage.layer, cluster.snapshot_name_in(&image, &self.new_name)?);
-        let renamed =
-            cluster.edit("the snapshot", Edit::RenameSnapshot { image: id, layer, name: name.to_owned() })?;
+        let renamed = cluster.edit(Edit::RenameSnapshot { image: id, layer, name: name.to_owned() })?;
         let shown = Family::read(cluster)?.show(&renamed);
         let kept = if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
         let text = format!("snapshot {} is now {}{kept}", self.snapshot, shown.spec());
@@ -192,7 +191,7 @@ impl Operation for Protect {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, snapshot: Snapshot) -> Applied<Self> {
         let (image, layer, protected) = (snapshot.image, snapshot.lineage.layer, self.protected);
-        cluster.edit::<()>("the snapshot", Edit::Protect { image, layer, protected })?;
+        cluster.edit::<()>(Edit::Protect { image, layer, protected })?;
         let text = format!(
             "snapshot {} is {}",
             self.snapshot,
@@ -251,7 +250,7 @@ impl Operation for RollBack {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (Image { id, name, .. }, layer) = (subject.0, subject.1.lineage.layer);
-        cluster.edit::<()>("the image", Edit::RollBack { image: id, layer, force: self.force })?;
+        cluster.edit::<()>(Edit::RollBack { image: id, layer, force: self.force })?;
         cluster.settle(cluster.committed())?;
         shown(cluster, id, format!("{} rolled back to {}", called(&name), self.snapshot))
     }
@@ -291,9 +290,7 @@ impl Operation for Schedule {
         let (periods, at_s) = (Vec::from_iter(self.periods.clone()), self.at.map(|at| at.0));
         let options = match periods.is_empty() && at_s.is_none() && !self.off {
             true => cluster.options(image.id)?,
-            false => {
-                cluster.edit("the image", Edit::Schedule { image: image.id, periods, at_s, off: self.off })?
-            }
+            false => cluster.edit(Edit::Schedule { image: image.id, periods, at_s, off: self.off })?,
         };
         if self.at.is_some() && options.schedule.is_empty() {
             let why = "it has no schedule: add a period, like --daily 7";

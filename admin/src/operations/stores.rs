@@ -92,7 +92,7 @@ impl Operation for Create {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
-        let image: Image = cluster.edit("the list of images", self.edit(pool.clone()))?;
+        let image: Image = cluster.edit(self.edit(pool.clone()))?;
         let mut outcome = offered(cluster, image.id, &format!("created in pool {pool}"))?;
         if outcome.notes.is_empty() {
             let store = meta::admin::quoted(&outcome.reply.name);

@@ -61,9 +61,8 @@ impl Operation for Move {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
         let (name, id, (since_ms, expires_ms)) =
             (called(&self.name), image.id, self.expires.span(cluster.clock()?)?);
-        let trash = |cluster: &mut Cluster| {
-            cluster.edit::<()>("the image", Edit::Trash { image: id, since_ms, expires_ms })
-        };
+        let trash =
+            |cluster: &mut Cluster| cluster.edit::<()>(Edit::Trash { image: id, since_ms, expires_ms });
         files::without_services(cluster, &image, (&self.what(), self.force), trash)?;
         let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
         let text =
@@ -92,7 +91,7 @@ impl Operation for Restore {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, entry: ShownImage) -> Applied<Self> {
         let (id, name) = (entry.image.id, self.name.as_deref().unwrap_or(former_name(&entry)));
         let name = cluster.name_in_pool_of(&entry.image, name)?;
-        cluster.edit::<()>("the image", Edit::Restore { image: id, name: name.to_owned() })?;
+        cluster.edit::<()>(Edit::Restore { image: id, name: name.to_owned() })?;
         let mut outcome = shown(cluster, id, format!("{} restored", called(name)))?;
         if Kind::of(name) == Some(Kind::Store) {
             outcome.notes.extend(ShownStore::one(cluster, id)?.obstacle());

@@ -1,6 +1,7 @@
 //! Paths, and files that are replaced atomically.
 
 use crate::Error;
+use crate::error::at;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -30,7 +31,7 @@ pub fn open_directory_of(path: &Path) -> io::Result<File> {
 
 /// A path as the node's process understands it.
 pub fn absolute(path: &Path) -> Result<PathBuf, Error> {
-    std::path::absolute(path).map_err(|source| Error::io(format!("find {}", path.display()), source))
+    std::path::absolute(path).map_err(at("find", path))
 }
 
 /// A path with something appended to its last part.

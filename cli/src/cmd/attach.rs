@@ -3,9 +3,8 @@
 
 mod show;
 
-use super::Global;
 use super::top::{Rounds, ms, with_rates};
-use crate::output::Table;
+use super::{Global, Table};
 use admin::operations::image::{ADMIT_MINUTES, Admit};
 use clap::{Args, Subcommand};
 use client::OpenMode;

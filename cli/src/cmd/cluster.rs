@@ -1,10 +1,9 @@
 //! `drystone cluster`: makes this host a node, and closes a cluster.
 
-use super::Global;
 use super::disk::FastArgs;
 use super::layout::Place;
-use crate::consent::{Consent, is_person};
-use crate::output;
+use super::{Consent, Global, output};
+use crate::consent::is_person;
 use admin::operations::join::IssueToken;
 use admin::operations::secure::{ChangeSecret, Secure, SetPolicy};
 use admin::units::End;

@@ -1,7 +1,6 @@
 //! `drystone demo`: what Drystone does, shown on this machine in two minutes.
 
-use super::Global;
-use crate::output::{self, Table};
+use super::{Global, Table, output};
 use admin::Error;
 use admin::context::Context;
 use admin::units::ByteSize;

@@ -3,8 +3,7 @@
 mod change;
 mod offline;
 
-use super::Global;
-use crate::output;
+use super::{Global, output};
 use admin::operations::repair::AcceptDisk;
 use admin::units::ByteSize;
 use change::{AcceptArgs, AddArgs, ReplaceArgs, RetireArgs};

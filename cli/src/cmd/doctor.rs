@@ -1,7 +1,6 @@
 //! `drystone doctor`: is this host set up for Drystone and RDMA?
 
-use super::Global;
-use crate::output::Table;
+use super::{Global, Table};
 use admin::units::ByteSize;
 use clap::Args;
 use clap::builder::RangedU64ValueParser;

@@ -4,11 +4,10 @@ mod inside;
 mod mount;
 mod show;
 
-use super::Global;
 use super::image::NewLabels;
 use super::snap::{ScheduleArgs, SnapCommand};
 use super::volume::{RenameArgs, StartArgs, StopArgs, Volumes};
-use crate::consent::Consent;
+use super::{Consent, Global};
 use admin::Error;
 use admin::operations::files;
 use admin::units::ByteSize;

@@ -3,8 +3,7 @@
 mod show;
 mod transfer;
 
-use super::Global;
-use crate::consent::Consent;
+use super::{Consent, Global};
 use admin::Error;
 use admin::operations::resize::{NewSize, Resize};
 use admin::operations::{clone, image};

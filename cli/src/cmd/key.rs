@@ -1,8 +1,6 @@
 //! `drystone key`: the keys of clients.
 
-use super::Global;
-use crate::consent::Consent;
-use crate::output::{Table, or_dash};
+use super::{Consent, Global, Table, or_dash};
 use admin::Error;
 use admin::access::rights_in_words;
 use admin::operations::key::{self, Change, Create, Finish, Listed, Remove, Set};

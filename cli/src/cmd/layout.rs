@@ -1,8 +1,6 @@
 //! `drystone node set|tree` and `drystone disk set|drain|undrain`: racks, classes and weights.
 
-use super::Global;
-use crate::consent::Consent;
-use crate::output::{Table, or_dash};
+use super::{Consent, Global, Table, or_dash};
 use admin::Error;
 use admin::operations::layout::{SetDisks, SetNodes};
 use admin::state::ClusterState;

@@ -1,7 +1,6 @@
 //! `drystone log`: who did what, and when.
 
-use super::Global;
-use crate::output::{Table, or_dash};
+use super::{Global, Table, or_dash};
 use admin::Error;
 use admin::audit::{self, Filter, Line, Since};
 use meta::date::date;

@@ -1,8 +1,8 @@
 //! `drystone completion` and `man`: both are made from the definition of the command line.
 
-use super::{Cli, Global};
-use crate::output;
+use super::{Cli, Global, output};
 use admin::Error;
+use admin::error::at;
 use clap::CommandFactory;
 use std::path::Path;
 
@@ -15,6 +15,6 @@ pub(super) fn completion(shell: clap_complete::Shell) -> Result<(), Error> {
 pub(super) fn man(global: &Global, dir: &Path) -> Result<(), Error> {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
-        .map_err(|source| Error::io(format!("write man pages to {}", dir.display()), source))?;
+        .map_err(at("write man pages to", dir))?;
     global.done(&format!("man pages written to {}", dir.display()))
 }

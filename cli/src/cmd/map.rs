@@ -1,7 +1,6 @@
 //! `drystone map` and `unmap`: images as block devices of this host.
 
-use super::Global;
-use crate::output::{Table, or_dash, yes_no};
+use super::{Global, Table, or_dash, yes_no};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use host::Error;

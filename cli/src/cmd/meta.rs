@@ -1,24 +1,22 @@
 //! `drystone meta`: the metadata store, shown to a person.
 
-pub(super) mod local;
+pub(super) mod stopped;
 
-use super::Global;
 use super::voters::{self, VotersCommand};
-use crate::consent::Consent;
-use crate::output;
+use super::{Consent, Global, output};
 use admin::Error;
 use admin::access::hide_secrets;
 use admin::cluster::Cluster;
 use admin::operations::raw::{Delete, Put};
 use admin::operations::repair::ConfirmRestore;
 use clap::Subcommand;
-use local::{Here, RebuildArgs, RestoreArgs};
 use meta::date::date;
 use node::backup::write_private;
 use serde::Serialize;
 use serde_json::Value;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use stopped::{Here, RebuildArgs, RestoreArgs};
 use wire::Revision;
 use wire::control::{Change, KeyValue};
 
@@ -159,11 +157,11 @@ pub struct ConfirmArgs {
 pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
     let connect = || global.connect();
     match command {
-        MetaCommand::Found(args) => local::found(global, &args)?,
+        MetaCommand::Found(args) => stopped::found(global, &args)?,
         MetaCommand::Backup(args) => backup(global, &args)?,
-        MetaCommand::Restore(args) => local::restore(global, Some(&args.file), &args.on)?,
-        MetaCommand::Rebuild(on) => local::restore(global, None, &on)?,
-        MetaCommand::SetAside(on) => local::set_aside(global, &on)?,
+        MetaCommand::Restore(args) => stopped::restore(global, Some(&args.file), &args.on)?,
+        MetaCommand::Rebuild(on) => stopped::restore(global, None, &on)?,
+        MetaCommand::SetAside(on) => stopped::set_aside(global, &on)?,
         MetaCommand::Confirm(ConfirmArgs { without_missing, consent }) => {
             global.asking(consent).perform(&mut connect()?, ConfirmRestore { without_missing })?
         }

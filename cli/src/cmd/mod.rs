@@ -28,8 +28,11 @@ pub mod trash;
 mod volume;
 pub mod voters;
 
+// The commands take from here what they ask and print with.
+use crate::consent::Consent;
 use crate::error::Error;
 use crate::global::Global;
+use crate::output::{self, Columns, Table, or_dash, or_unknown, yes_no};
 use ::node::config::{self, ConfigFile};
 use clap::{Parser, Subcommand};
 use drystone::KeySource;

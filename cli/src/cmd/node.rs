@@ -1,9 +1,8 @@
 //! `drystone node`: be a node of the cluster until told to stop. What else can be done with nodes is in `nodes`.
 
-use super::Global;
-use super::meta::local::LocalNode;
+use super::meta::stopped::LocalNode;
 use super::nodes::{self, NodeCommand};
-use crate::output;
+use super::{Global, output};
 use admin::units::ByteSize;
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};

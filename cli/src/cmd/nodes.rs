@@ -1,9 +1,7 @@
 //! `drystone node ls|tree|set|drain|undrain|rm`: the nodes of a cluster, and taking one out of service gently.
 
-use super::Global;
 use super::layout::{self, Labels, WAIT_SECS, Which};
-use crate::consent::Consent;
-use crate::output::{Table, or_dash};
+use super::{Consent, Global, Table, or_dash};
 use admin::Error;
 use admin::operations::layout::{DrainDomain, UndrainDomain};
 use admin::operations::node;

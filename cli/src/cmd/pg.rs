@@ -1,8 +1,6 @@
 //! `drystone pg`: placement groups, and having their copies compared.
 
-use super::Global;
-use crate::consent::Consent;
-use crate::output::Table;
+use super::{Consent, Global, Table};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::listings::{self, PgLine};

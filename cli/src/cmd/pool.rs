@@ -1,8 +1,6 @@
 //! `drystone pool`: sets of images that share their copies or their erasure code, and their failure domain.
 
-use super::Global;
-use crate::consent::Consent;
-use crate::output::{Table, or_dash};
+use super::{Consent, Global, Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::pool::{self, Change, Create, Remove, interval};

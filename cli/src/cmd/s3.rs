@@ -2,13 +2,11 @@
 
 mod inside;
 
-use super::Global;
 use super::fs::{OrNone, limit};
 use super::image::NewLabels;
 use super::snap::{ScheduleArgs, SnapCommand};
 use super::volume::{self, RenameArgs, StartArgs, StopArgs, Volumes};
-use crate::consent::Consent;
-use crate::output::{or_dash, or_unknown};
+use super::{Consent, Global, or_dash, or_unknown};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::files::{ShownStore, limits_in_words};

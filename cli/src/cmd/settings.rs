@@ -1,9 +1,7 @@
 //! `drystone set` and `unset`: flags and thresholds of the whole cluster.
 
-use super::Global;
-use crate::output::Table;
+use super::{Global, Table};
 use admin::Error;
-
 use admin::operations::settings::{Set, default_of, values};
 use clap::{Args, ValueEnum};
 

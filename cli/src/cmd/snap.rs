@@ -2,9 +2,7 @@
 
 mod tree;
 
-use super::Global;
-use crate::consent::Consent;
-use crate::output::Table;
+use super::{Consent, Global, Table};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::data::stream::diff;

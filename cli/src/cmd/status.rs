@@ -1,8 +1,7 @@
 //! `drystone status`: is the cluster well, and if not, what is wrong; over what its nodes are connected. `tasks`: what
 //! runs in the background.
 
-use super::Global;
-use crate::output::{self, Table, or_dash};
+use super::{Global, Table, or_dash, output};
 use admin::Error;
 use admin::cluster::addresses;
 use admin::health::{ClusterStatus, Health, SERVE_PATIENCE, probes};
@@ -64,10 +63,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
         }
         status => status?,
     };
-    if status.health != Health::Ok {
-        let reader = admin::scrape::Reader::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
-        probes::add_to(&mut status, &cluster.list(placement::key::NODES)?, &reader);
-    }
+    probes::add_to(&mut status, &mut cluster)?;
     global.either(&status, &text(&status))
 }
 

@@ -1,7 +1,6 @@
 //! `drystone top`: what clients do with the cluster, again and again. `attach top` shares the loop and the columns.
 
-use crate::global::Global;
-use crate::output::{self, Columns, Table, or_dash};
+use super::{Columns, Global, Table, or_dash, output};
 use admin::Error;
 use admin::rates::{Meter, Order, Rates, Sample};
 use admin::units::ByteSize;

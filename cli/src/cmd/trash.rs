@@ -1,8 +1,6 @@
 //! `drystone trash`: removals that can be taken back.
 
-use super::Global;
-use crate::consent::Consent;
-use crate::output::{Table, or_dash, or_unknown};
+use super::{Consent, Global, Table, or_dash, or_unknown};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::image::Remove;

@@ -1,9 +1,7 @@
 //! What `fs` and `s3` have in common: their snapshots, clones and names are those of their images, and both are checked.
 
-use super::Global;
 use super::snap::{self, SnapCommand};
-use crate::consent::Consent;
-use crate::output::{Columns, Table, or_dash, or_unknown};
+use super::{Columns, Consent, Global, Table, or_dash, or_unknown};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::{Period, ShownImage};

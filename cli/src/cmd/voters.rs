@@ -1,8 +1,6 @@
 //! `drystone meta voters`: the nodes that keep the metadata, and changing which they are.
 
-use super::Global;
-use crate::consent::Consent;
-use crate::output::{Table, yes_no};
+use super::{Consent, Global, Table, yes_no};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::voters::{Cancel, Change, WAIT_SECS, list};

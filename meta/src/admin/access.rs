@@ -146,7 +146,7 @@ pub fn find_key(keys: &Keys, name: &str) -> Result<KeyRecord, AdminError> {
 
 /// The keys whose records can be read.
 fn records(keys: &Keys) -> impl Iterator<Item = KeyRecord> {
-    keys.items.keys().filter(|name| name.starts_with(KEYS)).filter_map(|name| keys.get(name).ok().flatten())
+    keys.names(KEYS).filter_map(|name| keys.get(name).ok().flatten())
 }
 
 /// The name of the key that has this secret.
@@ -187,9 +187,7 @@ pub(super) fn follow_pool(
 }
 
 fn store(keys: &Keys, record: KeyRecord) -> Result<(KeyRecord, MetaRequest), AdminError> {
-    let name = key_of(&record.name);
-    let writes = vec![put(name.clone(), &record)?];
-    Ok((record, MetaRequest::Txn { compares: vec![keys.unchanged(name)], writes }))
+    keys.replacing(key_of(&record.name), &record).map(|request| (record, request))
 }
 
 /// Makes a key. Those that are made at the same moment can pass [`KEYS_MAX`] together.
@@ -205,7 +203,7 @@ pub fn create_key(
     if keys.items.contains_key(&key_of(name)) {
         return Err(AdminError::Exists { kind: CLIENT_KEY, name: name.to_owned() });
     }
-    if keys.items.keys().filter(|name| name.starts_with(KEYS)).count() >= KEYS_MAX {
+    if keys.names(KEYS).count() >= KEYS_MAX {
         return Err(AccessRefusal::TooManyKeys.into());
     }
     store(keys, KeyRecord { name: name.to_owned(), rights: rights.clone(), secrets: vec![secret] })
@@ -299,10 +297,7 @@ pub fn ask_for_secret(keys: &Keys, without_missing: bool) -> Result<MetaRequest,
     if without_missing && !change.without_missing {
         (change.without_missing, change.again) = (true, true);
     }
-    Ok(MetaRequest::Txn {
-        compares: vec![keys.unchanged(SECRET_CHANGE.to_owned())],
-        writes: vec![put(SECRET_CHANGE.to_owned(), &change)?],
-    })
+    keys.replacing(SECRET_CHANGE.to_owned(), &change)
 }
 
 #[cfg(test)]

@@ -103,6 +103,5 @@ pub fn change_settings(
     if !in_order || nearfull_percent == 0 || full_percent > 100 {
         return Err(AdminError::Thresholds { nearfull_percent, backfillfull_percent, full_percent });
     }
-    let compares = vec![keys.unchanged(key::SETTINGS.to_owned())];
-    Ok((settings, MetaRequest::Txn { compares, writes: vec![put(key::SETTINGS.to_owned(), &settings)?] }))
+    Ok((settings, keys.replacing(key::SETTINGS.to_owned(), &settings)?))
 }

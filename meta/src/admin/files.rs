@@ -127,11 +127,6 @@ pub fn kind_of(keys: &Keys, image: &Image) -> Result<Option<Kind>, AdminError> {
     Ok(Kind::of(options_of(keys, image.id)?.trashed.as_ref().map_or(&image.name, |trashed| &trashed.name)))
 }
 
-/// Whether that is a file system.
-pub fn is_file_system(keys: &Keys, image: &Image) -> Result<bool, AdminError> {
-    Ok(kind_of(keys, image)? == Some(Kind::FileSystem))
-}
-
 /// Refuses a new volume that has another size than all, or that some node could not keep.
 pub(super) fn check_new(keys: &Keys, name: &str, size_bytes: u64) -> Result<(), AdminError> {
     if size_bytes != VOLUME_BYTES {

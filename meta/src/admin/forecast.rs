@@ -19,10 +19,16 @@ pub const FILL_BYTES_PER_SECOND: u64 = 100 << 20;
 pub struct Reports(pub BTreeMap<NodeId, NodeStats>);
 
 impl Reports {
+    /// What is reported of all slices.
+    pub fn slices(&self) -> impl Iterator<Item = (SliceId, &SliceStat)> {
+        let named = self.0.values().flat_map(|stats| &stats.slices);
+        named.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)))
+    }
+
     /// From `key::STATS`. A node that is primary of very many PGs reports in several pieces.
     pub fn of(keys: &Keys) -> Result<Self, AdminError> {
         let mut whole: BTreeMap<NodeId, NodeStats> = BTreeMap::new();
-        for name in keys.items.keys().filter(|name| name.starts_with(key::STATS)) {
+        for name in keys.names(key::STATS) {
             let node = name.split('+').next().and_then(key::parse_node);
             if let Some((node, mut piece)) = node.zip(keys.get::<NodeStats>(name)?) {
                 whole.entry(node).and_modify(|stats| stats.pgs.append(&mut piece.pgs)).or_insert(piece);

@@ -189,7 +189,7 @@ pub enum JoinError {
 
 /// Stores a token. Reads `key::JOIN_TOKENS`.
 pub fn issue(keys: &Keys, token: Token, grant: Grant) -> Result<MetaRequest, AdminError> {
-    let mut old: Vec<&String> = keys.items.keys().filter(|name| name.starts_with(key::JOIN_TOKENS)).collect();
+    let mut old: Vec<&String> = keys.names(key::JOIN_TOKENS).collect();
     old.sort_by_cached_key(|name| keys.get::<Grant>(name).ok().flatten().map(|grant| grant.expires_ms));
     let surplus = old.into_iter().rev().skip(TOKENS_MAX - 1).map(|name| Write::Delete { key: name.clone() });
     Ok(MetaRequest::Txn {
@@ -229,7 +229,7 @@ pub fn admit(
         return Err(JoinError::Expired.into());
     }
     let mut known: BTreeMap<NodeId, Identity> = BTreeMap::new();
-    for name in keys.items.keys().filter(|name| name.starts_with(key::JOINED)) {
+    for name in keys.names(key::JOINED) {
         known.extend(key::parse_node(name).zip(keys.get(name)?));
     }
     known.extend(

@@ -4,11 +4,13 @@
 //! copies in sync or gives an emptied node a new one. Against failures during the check, a retirement also compares its PGs'
 //! records. *Limits:* only the 900 with the fewest other copies; programs of older versions know no guard.
 
-use super::AdminError;
+use super::{AdminError, put};
 use crate::planted::{Bug, Planted};
 use crate::view::View;
-use placement::layout;
-use placement::{DiskRecord, Drain, Image, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Settings, key, pg_of};
+use placement::{
+    DiskRecord, Drain, Image, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Settings, key, layout, pg_of,
+};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
@@ -94,8 +96,15 @@ impl Keys {
 
     /// The values below a prefix.
     pub fn all<T: DeserializeOwned>(&self, prefix: &str) -> Result<Vec<T>, AdminError> {
-        let keys = self.items.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
-        keys.filter_map(|(key, _)| self.get(key).transpose()).collect()
+        self.names(prefix).filter_map(|key| self.get(key).transpose()).collect()
+    }
+
+    /// The keys below a prefix, in order.
+    pub(super) fn names<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a String> {
+        self.items
+            .range(prefix.to_owned()..)
+            .map(|(key, _)| key)
+            .take_while(move |key| key.starts_with(prefix))
     }
 
     /// The parsed map. A node passes over a damaged value; an administrator must not decide without it.
@@ -140,20 +149,9 @@ impl Keys {
         let pools: BTreeSet<_> = pgs.iter().map(|pg| pg.pool).collect();
         let pgs: BTreeSet<&PgId> = pgs.iter().collect();
         images.retain(|image| {
-            let parent_of = |image: &Image| {
-                let parent = view.layers().of(image.id)?.parent?;
-                Some(Image {
-                    id: parent.image,
-                    pool: parent.pool,
-                    size_bytes: parent.size_bytes,
-                    ..image.clone()
-                })
-            };
-            std::iter::successors(Some(image.clone()), parent_of)
-                .take(1 + placement::layers::ANCESTORS_MAX)
-                .any(|image| {
-                    pools.contains(&image.pool) && pgs_of_image(view, &image).any(|pg| pgs.contains(&pg))
-                })
+            with_ancestors(view, image.clone()).any(|image| {
+                pools.contains(&image.pool) && pgs_of_image(view, &image).any(|pg| pgs.contains(&pg))
+            })
         });
         Ok(images.into_iter().map(|image| image.name).collect())
     }
@@ -162,6 +160,11 @@ impl Keys {
     pub fn unchanged(&self, key: String) -> Compare {
         let revision = self.items.get(&key).map_or(Revision(0), |item| item.mod_revision);
         Compare::ModRevision { key, revision }
+    }
+
+    /// The transaction that gives one key a value, unless somebody else has written it.
+    pub(super) fn replacing(&self, key: String, value: &impl Serialize) -> Result<MetaRequest, AdminError> {
+        Ok(MetaRequest::Txn { compares: vec![self.unchanged(key.clone())], writes: vec![put(key, value)?] })
     }
 
     /// A transaction that takes redundancy away or needs room for it. Of two that are planned at once, one fails and is planned
@@ -184,4 +187,13 @@ pub fn pgs_of_image(view: &View, image: &Image) -> impl Iterator<Item = PgId> {
         stripes.map(move |index| pg_of(ObjectId { pool: image.pool, image: image.id, index }, pg_count));
     let mut seen = BTreeSet::new();
     pgs.filter(move |pg| seen.insert(*pg)).take(pg_count as usize)
+}
+
+/// An image, and then its ancestors with the sizes that it sees of them.
+pub(crate) fn with_ancestors(view: &View, image: Image) -> impl Iterator<Item = Image> {
+    let parent_of = |image: &Image| {
+        let parent = view.layers().of(image.id)?.parent?;
+        Some(Image { id: parent.image, pool: parent.pool, size_bytes: parent.size_bytes, ..image.clone() })
+    };
+    std::iter::successors(Some(image), parent_of).take(1 + placement::layers::ANCESTORS_MAX)
 }

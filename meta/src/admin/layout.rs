@@ -163,7 +163,7 @@ fn check_nesting(view: &View) -> Result<(), LayoutRefusal> {
 /// All nodes on the hosts that these numbers or names mean, also those that have joined and not started yet.
 pub fn nodes_named(keys: &Keys, view: &View, names: &[String]) -> Result<BTreeSet<NodeId>, AdminError> {
     let mut hosts: BTreeMap<NodeId, String> = BTreeMap::new();
-    for name in keys.items.keys().filter(|name| name.starts_with(key::JOINED)) {
+    for name in keys.names(key::JOINED) {
         hosts.extend(key::parse_node(name).zip(keys.get::<Identity>(name)?.map(|joined| joined.host)));
     }
     hosts.extend(view.nodes().values().map(|node| (node.id, node.host.clone())));

@@ -1,10 +1,10 @@
 //! Work on images that does not get done: schedules, and the jobs of the leader.
 
 use super::{ImageProblem, Kind};
-use crate::admin::{last_word, pgs_of_image, quoted, some_of};
+use crate::admin::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::date::date;
 use crate::view::View;
-use placement::layers::{ANCESTORS_MAX, SNAPSHOTS_MAX};
+use placement::layers::SNAPSHOTS_MAX;
 use placement::trouble::{Job, Stall};
 use placement::{Image, ImageState, PgRecord};
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,12 +105,8 @@ fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Op
         return Some(Wait::Restored);
     }
     let own = Image { size_bytes: image.shrinking_from.unwrap_or(image.size_bytes), ..image.clone() };
-    let parent_of = |image: &Image| {
-        let parent = view.layers().of(image.id)?.parent?;
-        Some(Image { id: parent.image, pool: parent.pool, size_bytes: parent.size_bytes, ..image.clone() })
-    };
-    let line = std::iter::successors(Some(own), parent_of).take(1 + ANCESTORS_MAX);
-    let in_troubled_pool = line.filter(|image| down.iter().any(|pg| pg.pool == image.pool));
+    let in_troubled_pool =
+        with_ancestors(view, own).filter(|image| down.iter().any(|pg| pg.pool == image.pool));
     let needed: BTreeSet<PgId> =
         in_troubled_pool.flat_map(|image| Vec::from_iter(pgs_of_image(view, &image))).collect();
     let awaited: Vec<PgId> = needed.intersection(down).copied().collect();

@@ -149,7 +149,7 @@ fn files(dir: &Path) -> Vec<(u64, PathBuf)> {
 
 /// Writes today's file, if there is none yet, and removes the oldest beyond the bound.
 fn keep_file(dir: &Path, backup: &Backup) -> Result<Option<PathBuf>, Error> {
-    let failed = |source| Error::io(format!("keep a copy in {}", dir.display()), source);
+    let failed = at("keep a copy in", dir);
     let known = files(dir);
     // A date in the future is that of a wrong clock.
     let recent = |made: u64| made <= backup.at_ms && backup.at_ms - made < EVERY_MS;

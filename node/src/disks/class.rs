@@ -2,11 +2,10 @@
 //! they lie on.
 
 use crate::disks::OwnDisk;
+use crate::mapper::Block;
 use control::ControlStatus;
 use placement::layout::DiskTraits;
-use rustix::fs::{major, minor};
 use std::fs;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 /// How the vendors or models of emulated and remote SCSI disks begin.
@@ -31,9 +30,7 @@ pub(crate) fn traits(path: &Path, behind: Option<wire::DiskUuid>) -> DiskTraits 
 
 /// `nvme`, `ssd` or `hdd`.
 pub fn suggest(path: &Path) -> &'static str {
-    let device = fs::metadata(path).ok().filter(|it| it.file_type().is_block_device()).map(|it| it.rdev());
-    let entry = device.map(|it| format!("/sys/dev/block/{}:{}", major(it), minor(it)));
-    entry.and_then(|entry| of_entry(Path::new(&entry), DEPTH_MAX)).unwrap_or("ssd")
+    Block::at(path).and_then(|block| of_entry(&block.0, DEPTH_MAX)).unwrap_or("ssd")
 }
 
 /// By a block device's directory in sysfs. A mapping is as slow as the slowest disk beneath it.

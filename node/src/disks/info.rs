@@ -24,7 +24,7 @@ pub enum View<'a> {
 impl<'a> View<'a> {
     /// Reads it, without its lock.
     pub fn read(path: &'a Path) -> Result<Self, Error> {
-        let device = DiskFile::device_at(path)?.map(DeviceView::from);
+        let device = DiskFile::device_at(path)?.map(DeviceView);
         let superblock = match disks::peek(path) {
             Err(Error::Disk { problem: DiskProblem::IsSsd(table), .. }) => {
                 return Ok(Self::Ssd(SsdView::of(path, &table)));
@@ -117,33 +117,22 @@ pub struct FastView {
     pub size_bytes: u64,
 }
 
-/// See [`Device`].
+/// What the kernel says of a block device.
 #[derive(Serialize)]
-#[allow(missing_docs, reason = "each is as there")]
-pub struct DeviceView {
-    pub logical_block_bytes: u32,
-    pub physical_block_bytes: u32,
-    pub atomic_write_bytes: u32,
-    pub volatile_cache: bool,
-    pub fua: bool,
-    pub discard_max_bytes: u64,
-    pub discard_granularity_bytes: u32,
-    pub polls: bool,
-}
+pub struct DeviceView(#[serde(with = "ShownFields")] pub Device);
 
-impl From<Device> for DeviceView {
-    fn from(device: Device) -> Self {
-        Self {
-            logical_block_bytes: device.logical_block_bytes,
-            physical_block_bytes: device.physical_block_bytes,
-            atomic_write_bytes: device.atomic_write_bytes,
-            volatile_cache: device.volatile_cache,
-            fua: device.fua,
-            discard_max_bytes: device.discard_max_bytes,
-            discard_granularity_bytes: device.discard_granularity_bytes,
-            polls: device.polls,
-        }
-    }
+/// Those of its fields that are shown.
+#[derive(Serialize)]
+#[serde(remote = "Device")]
+struct ShownFields {
+    logical_block_bytes: u32,
+    physical_block_bytes: u32,
+    atomic_write_bytes: u32,
+    volatile_cache: bool,
+    fua: bool,
+    discard_max_bytes: u64,
+    discard_granularity_bytes: u32,
+    polls: bool,
 }
 
 /// A disk's share of an SSD.

@@ -347,11 +347,7 @@ impl<'a> Pairing<'a> {
         let lock = disks::lock(ssd)?;
         let holds = match disks::read_super(&lock) {
             Ok(found) => Some(format!("it is Drystone disk {} of cluster {}", found.disk, found.cluster)),
-            Err(Error::Disk { problem: DiskProblem::Blank, .. }) => None,
-            Err(Error::Disk { problem, .. }) if !matches!(problem, DiskProblem::Io(_)) => {
-                Some(problem.to_string())
-            }
-            Err(error) => return Err(error),
+            Err(error) => disks::other_contents(error)?,
         };
         match holds.filter(|_| self.existing == Existing::Keep) {
             Some(holds) => Err(problem(ssd, DiskProblem::SsdOccupied(holds))),

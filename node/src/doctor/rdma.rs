@@ -160,7 +160,7 @@ fn modules(host: &Host) -> Finding {
             "modprobe rdma_ucm",
         );
     }
-    Finding::ok(CHECK, if has("rdma_ucm") { "ib_uverbs, rdma_ucm" } else { "ib_uverbs" })
+    Finding::ok(CHECK, "ib_uverbs, rdma_ucm")
 }
 
 fn verbs_files(host: &Host) -> Finding {

@@ -94,11 +94,9 @@ impl Room {
         let records: Vec<placement::PgRecord> = keys.all(&key::pgs_of(pool))?;
         let members: Vec<Vec<SliceId>> =
             records.iter().map(|record| Vec::from_iter(record.slices())).collect();
-        let stats = Reports::of(&keys)?.0.into_values().flat_map(|stats| stats.slices);
-        let all: BTreeMap<SliceId, (u64, u64)> = stats
-            .filter(|(_, stat)| stat.is_open() && stat.size_bytes > 0)
-            .filter_map(|(slice, stat)| Some((slice.parse().ok()?, (stat.used_bytes, stat.size_bytes))))
-            .collect();
+        let reports = Reports::of(&keys)?;
+        let open = reports.slices().filter(|(_, stat)| stat.is_open() && stat.size_bytes > 0);
+        let all = BTreeMap::from_iter(open.map(|(slice, stat)| (slice, (stat.used_bytes, stat.size_bytes))));
         // A placement group that is down may come back with any of its slices.
         let will_write = |record: &placement::PgRecord| match record.acting.is_empty() {
             true => Vec::from_iter(record.slices()),

@@ -99,11 +99,7 @@ impl Disk {
                 None => return Ok(disk(None, "prepared for this node already, and kept".to_owned())),
                 Some(why) => Some(format!("the disk {why}")),
             },
-            Err(Error::Disk { problem: DiskProblem::Blank, .. }) => None,
-            Err(Error::Disk { problem, .. }) if !matches!(problem, DiskProblem::Io(_)) => {
-                Some(problem.to_string())
-            }
-            Err(error) => return Err(error),
+            Err(error) => disks::other_contents(error)?,
         };
         let slices = disks::slices_for(args.slices, bytes, disks::is_hard_disk(path, args.fast.is_some()));
         disks::plan(path, disks::lock(path)?.info().size_bytes, config.cluster, None, slices)?;

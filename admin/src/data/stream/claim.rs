@@ -29,25 +29,21 @@ pub struct Claim {
 }
 
 impl Claim {
-    fn by(cluster: &mut Cluster, what: &str, edit: Edit) -> Result<Self, Error> {
-        cluster.edit(what, edit).map(|(image, record): Claimed| Self { image, record })
+    fn by(cluster: &mut Cluster, edit: Edit) -> Result<Self, Error> {
+        cluster.edit(edit).map(|(image, record): Claimed| Self { image, record })
     }
 
     /// Creates the image of a full stream.
     pub fn create(cluster: &mut Cluster, name: &str, pool: &str, header: &Header) -> Result<Self, Error> {
         let (pool, name, owner) = (pool.to_owned(), name.to_owned(), random_u128()? as u64);
-        Self::by(
-            cluster,
-            "the list of images",
-            Edit::CreateClaimed { pool, name, owner, arrival: arrival(header) },
-        )
+        Self::by(cluster, Edit::CreateClaimed { pool, name, owner, arrival: arrival(header) })
     }
 
     /// Claims an image that nobody has open, also from a command that was killed. Unless it is new, it is whole afterwards.
     pub fn take(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
         let take = Edit::Claim { image: image.id, name: image.name.clone(), owner: random_u128()? as u64 };
         check_importable(cluster, image)?;
-        let mut claim = Self::by(cluster, "the image", take)?;
+        let mut claim = Self::by(cluster, take)?;
         // Somebody may have opened it in between.
         if let Err(error) = check_importable(cluster, image) {
             return claim.release(cluster).and(Err(error));
@@ -66,11 +62,7 @@ impl Claim {
     fn step(&mut self, cluster: &mut Cluster, step: Step) -> Result<(), Error> {
         let (image, name, Receiving { owner, stage, .. }) =
             (self.image.id, self.image.name.clone(), &self.record);
-        *self = Self::by(
-            cluster,
-            "the image",
-            Edit::Receive { image, name, owner: *owner, stage: *stage, step },
-        )?;
+        *self = Self::by(cluster, Edit::Receive { image, name, owner: *owner, stage: *stage, step })?;
         Ok(())
     }
 
@@ -146,7 +138,7 @@ impl Claim {
     pub fn abandon(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
         let (image, name, owner) = (self.image.id, self.image.name.clone(), self.record.owner);
         match self.record.stage {
-            Stage::Filling => cluster.edit("the image", Edit::RemoveClaimed { image, name, owner }),
+            Stage::Filling => cluster.edit(Edit::RemoveClaimed { image, name, owner }),
             Stage::Parked(_) => self.step(cluster, Step::Discard),
             Stage::Whole | Stage::Changing(_) => Ok(()),
         }

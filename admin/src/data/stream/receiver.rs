@@ -4,9 +4,9 @@
 //! removed on its side, whatever the sender asks for.
 
 use super::format::{Point, Reader};
+use super::identity;
 use super::line::Line;
 use super::receive::{self, Sent, Target};
-use super::{identity, time_of};
 use crate::cluster::{Cluster, Contact};
 use crate::context::{Bar, Stop, Unattended};
 use crate::data::transfer::Pace;
@@ -165,7 +165,7 @@ impl Receiver<'_> {
     }
 
     fn inspect(&mut self) -> Result<State, Error> {
-        let now_ms = time_of(&mut self.cluster)?;
+        let now_ms = self.cluster.clock()?.date_ms;
         let Some(image) = receive::existing(&mut self.cluster, &self.hello.name)? else {
             return self.pool().map(|_| State { now_ms, ..State::default() });
         };
@@ -221,7 +221,7 @@ impl Receiver<'_> {
         let mut gone = Vec::new();
         for snapshot in users::unread(cluster, going)? {
             let prune = Edit::Prune { image, layer: snapshot.lineage.layer, source: source.clone() };
-            if cluster.edit("the snapshot", prune)? {
+            if cluster.edit(prune)? {
                 gone.push(snapshot.name);
             }
         }

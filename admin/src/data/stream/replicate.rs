@@ -6,12 +6,12 @@
 
 use super::background::Background;
 use super::format::Point;
+use super::identity;
 use super::keep::Keep;
 use super::receiver::{Backup, Hello, Request, State, VERSION};
 use super::remote::{Remote, Route};
 use super::send::Outgoing;
 use super::source::{Source, take_marked};
-use super::{identity, time_of};
 use crate::cluster::{Cluster, Contact};
 use crate::context::Unattended;
 use crate::data::transfer::Pace;
@@ -128,7 +128,7 @@ fn take_turn(contact: &Contact, image: ImageId, target: &str) -> Result<Backgrou
         let deadline = Deadline::after(TURN_LIMIT);
         loop {
             lease.renew()?;
-            if lease.0.edit("the image", take.clone())? {
+            if lease.0.edit(take.clone())? {
                 return Ok(lease);
             }
             if deadline.passed()
@@ -240,7 +240,7 @@ impl<'a> Run<'a> {
     /// Reads both sides.
     fn look(&mut self) -> Result<(), Error> {
         self.there = self.remote.ask(&Request::Inspect)?;
-        self.now_ms = time_of(self.cluster)?;
+        self.now_ms = self.cluster.clock()?.date_ms;
         let visible = self.cluster.snapshots(self.image.id)?.into_iter().filter(|snapshot| !snapshot.hidden);
         self.here = visible.map(|snapshot| (identity(self.own, &snapshot), snapshot)).collect();
         Ok(())

@@ -34,7 +34,7 @@ pub fn take_marked(
     created_ms: u64,
     purpose: Purpose,
 ) -> Result<Snapshot, Error> {
-    let taken = cluster.edit("the image", Edit::SnapshotFor { image, name, created_ms, purpose })?;
+    let taken = cluster.edit(Edit::SnapshotFor { image, name, created_ms, purpose })?;
     cluster.settle(cluster.committed()).map(|()| taken)
 }
 

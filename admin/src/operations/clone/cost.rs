@@ -30,9 +30,7 @@ pub(super) fn plan(
         masks => masks?.map(|masks| masks.into_values().map(bytes_of).sum::<u64>()),
     };
     let ClusterState { view, reports, .. } = &ClusterState::as_far_as_seen(cluster)?;
-    let slices = reports.0.values().flat_map(|stats| &stats.slices);
-    let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
-    let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, slices);
+    let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, reports.slices());
 
     let copied = match (copy_bytes, disk_size(source.size_bytes)) {
         (Some(bytes), _) => format!("about {} are copied", ByteSize(bytes)),

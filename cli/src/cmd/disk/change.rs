@@ -1,9 +1,7 @@
 //! `drystone disk ls`, `add`, `retire`, `replace`, `accept`: the disks of a running cluster.
 
-use super::{FastArgs, FileArgs, Global};
-use crate::consent::Consent;
-use crate::output::{Table, or_dash};
-
+use super::{FastArgs, FileArgs};
+use crate::cmd::{Consent, Global, Table, or_dash};
 use admin::health::ClusterStatus;
 use admin::operations::disk::Retire;
 use admin::units::{ByteSize, millis};

@@ -1,7 +1,6 @@
 //! `drystone disk info`, `check`, `rescue` and `note`: what is read or written on a disk itself, without a cluster.
 
-use super::Global;
-use crate::output::{Table, or_dash};
+use crate::cmd::{Global, Table, or_dash};
 use admin::disk_status;
 use admin::system::signatures::listed;
 use admin::units::{ByteSize, disk_size};
@@ -14,7 +13,6 @@ use node::disks::rescue;
 use node::note::{self, DiskLabel, Owner};
 use node::{Error, backup};
 use std::io::Read;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision};
 
@@ -58,7 +56,7 @@ fn disk_text(view: &DiskView<'_>) -> String {
     format!("{}\n{}", lines.join("\n"), table.text())
 }
 
-fn device_text(device: &DeviceView) -> String {
+fn device_text(DeviceView(device): &DeviceView) -> String {
     let cache = match (device.volatile_cache, device.fua) {
         (false, _) => "writes are durable when they complete",
         (true, true) => "volatile cache, durable writes one by one (FUA)",

@@ -1,9 +1,7 @@
 //! `drystone fs quota`, `locks` and `check`.
 
 use super::{OrNone, limit};
-use crate::cmd::Global;
-use crate::consent::Consent;
-use crate::output::{Table, or_dash};
+use crate::cmd::{Consent, Global, Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::units::ByteSize;

@@ -1,7 +1,6 @@
 //! `drystone fs ls`, `info`, `exports` and `address`.
 
-use crate::cmd::{Global, volume};
-use crate::output::{Table, or_dash, or_unknown, yes_no};
+use crate::cmd::{Global, Table, or_dash, or_unknown, volume, yes_no};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::Described;

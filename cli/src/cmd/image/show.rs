@@ -1,7 +1,6 @@
 //! `drystone image ls`, `info`, `children` and `du`.
 
-use crate::cmd::Global;
-use crate::output::{self, Table, or_dash, or_unknown};
+use crate::cmd::{Global, Table, or_dash, or_unknown, output};
 use admin::cluster::Cluster;
 use admin::error::{Described, Silence, Silent};
 use admin::family::{Period, ShownImage};
@@ -181,16 +180,10 @@ pub struct DuArgs {
 }
 
 pub(super) fn du(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Result<(), Error> {
-    let pools = match (&args.name, &args.pool) {
-        (Some(name), _) => return info(global, cluster, name, &args.ask),
-        (None, Some(pool)) => vec![cluster.pool(pool)?],
-        (None, None) => cluster.pools()?,
-    };
-    let all = usage::count(
-        cluster,
-        &pools.iter().map(|pool| pool.id).collect(),
-        args.ask.timeout.unwrap_or(DU_LIMIT),
-    )?;
+    if let Some(name) = &args.name {
+        return info(global, cluster, name, &args.ask);
+    }
+    let all = usage::count_in(cluster, args.pool.as_deref(), args.ask.timeout.unwrap_or(DU_LIMIT))?;
     let mut table =
         Table::new(&["NAME", "POOL", ">SIZE", ">USED", ">IMAGE ALONE", ">ONE SNAPSHOT", ">SHARED", "NOTES"]);
     let mut add = |name: &str, pool: &str, of: &[Used], note: Option<String>| {

@@ -1,8 +1,7 @@
 //! `drystone image import`, `verify`, `export`, `send` and `receive`: the contents of images come in and go out.
 
-use crate::cmd::Global;
 use crate::cmd::snap::PeriodArgs;
-use crate::output;
+use crate::cmd::{Global, output};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;

@@ -1,9 +1,7 @@
 //! `drystone s3 key`, `bucket` and `allow`.
 
 use super::Limits;
-use crate::cmd::Global;
-use crate::consent::Consent;
-use crate::output::{Table, or_dash, yes_no};
+use crate::cmd::{Consent, Global, Table, or_dash, yes_no};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;

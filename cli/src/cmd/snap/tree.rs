@@ -1,7 +1,6 @@
 //! `drystone snap ls`: everything that depends on an image, hidden or not.
 
-use crate::cmd::Global;
-use crate::output::{self, Table};
+use crate::cmd::{Global, Table, output};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::Family;

@@ -1,8 +1,7 @@
 //! `drystone meta found`, `restore`, `rebuild` and `set-aside`: a person decides what metadata a stopped node begins with, because
 //! some voters are missing, or all are lost.
 
-use super::Global;
-use crate::output;
+use crate::cmd::{Global, output};
 use admin::units::ByteSize;
 use clap::Args;
 use node::config::{ClusterSection, ConfigFile, NodeConfig, NodeSection, Voter};
