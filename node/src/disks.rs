@@ -7,6 +7,7 @@ pub(crate) mod class;
 pub mod info;
 pub mod offline;
 pub mod pairs;
+pub mod rescue;
 
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
@@ -224,6 +225,17 @@ pub fn check_owner(path: &Path, found: &DiskSuper, cluster: ClusterId, node: Nod
             Err(problem(path, DiskProblem::OtherNode { found: owner, ours: node }))
         }
         _ => Ok(()),
+    }
+}
+
+/// What a device holds whose superblock is refused, in words; `None` if it is blank. A failure to read it stays one.
+pub(crate) fn other_contents(refusal: Error) -> Result<Option<String>, Error> {
+    match refusal {
+        Error::Disk { problem: DiskProblem::Blank, .. } => Ok(None),
+        Error::Disk { problem, .. } if !matches!(problem, DiskProblem::Io(_)) => {
+            Ok(Some(problem.to_string()))
+        }
+        error => Err(error),
     }
 }
 

@@ -1,7 +1,7 @@
-//! `drystone status`: is the cluster well, and if not, what is wrong; over what its nodes are connected.
+//! `drystone status`: is the cluster well, and if not, what is wrong; over what its nodes are connected. `tasks`: what
+//! runs in the background.
 
-use super::Global;
-use crate::output::{self, Table, or_dash};
+use super::{Global, Table, or_dash, output};
 use admin::Error;
 use admin::cluster::addresses;
 use admin::health::{ClusterStatus, Health, SERVE_PATIENCE, probes};
@@ -63,10 +63,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
         }
         status => status?,
     };
-    if status.health != Health::Ok {
-        let reader = admin::scrape::Reader::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
-        probes::add_to(&mut status, &cluster.list(placement::key::NODES)?, &reader);
-    }
+    probes::add_to(&mut status, &mut cluster)?;
     global.either(&status, &text(&status))
 }
 
@@ -136,4 +133,14 @@ fn links_text(nodes: &[NodeLinks]) -> String {
         lines.extend(more.then(|| format!("node {node} ({host})  shows {} and may have more", links.len())));
     }
     lines.join("\n")
+}
+
+/// Runs `tasks`.
+pub fn tasks(global: &Global) -> Result<(), Error> {
+    let tasks = admin::tasks::list(&mut global.connect()?)?;
+    let table = Table::of(&tasks)
+        .with("TASK", |task| task.kind)
+        .with("OF", |task| &task.subject)
+        .with("STATE", |task| &task.state);
+    global.either(&tasks, &if tasks.is_empty() { "nothing is in progress".into() } else { table.text() })
 }
