@@ -429,9 +429,9 @@ fn notes(current: &ClusterState, pools: &[PoolStatus]) -> Vec<String> {
 
 /// Problems, each with how bad it is.
 #[derive(Default)]
-struct Findings(Vec<(Health, String)>);
+struct Problems(Vec<(Health, String)>);
 
-impl Findings {
+impl Problems {
     fn add(&mut self, health: Health, problem: String) {
         self.0.push((health, problem));
     }
@@ -453,7 +453,7 @@ fn judge(
     current: &ClusterState,
     restored: Option<&Awaited>,
 ) -> (Health, Vec<String>) {
-    let mut found = Findings::default();
+    let mut found = Problems::default();
     let damaged = of_images.iter().take(DAMAGED_FIRST_MAX).filter(|problem| problem.kind.is_damage()).count();
     let (first, last) = of_images.split_at(damaged);
     for problem in first {

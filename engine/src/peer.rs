@@ -4,6 +4,7 @@
 //! in flight is sent again once the member has confirmed the epoch (`activate`).
 
 use crate::config::*;
+use crate::invariant::OrBug;
 use crate::msg::Member;
 use crate::session::Conn;
 use crate::shared::Shared;
@@ -95,7 +96,7 @@ impl Shared {
     }
 
     fn connect_peer(&mut self, env: &mut dyn Env, at: usize) {
-        let Some(peer) = self.peers.get_mut(at) else { return };
+        let Some(peer) = self.peers.get_mut(at).or_bug() else { return };
         peer.incarnation += 1;
         let conn = peer.link.connect(env, peer.addr);
         peer.needed = true;
@@ -145,7 +146,7 @@ impl Shared {
 
     /// A peer's frame that answers nothing.
     pub(crate) fn unasked(&mut self, env: &mut dyn Env, at: usize, header: &Header) {
-        let Some(Peer { link, node, addr, .. }) = self.peers.get(at) else { return };
+        let Some(Peer { link, node, addr, .. }) = self.peers.get(at).or_bug() else { return };
         let Some(conn) = link.ready() else { return };
         if header.kind == FrameKind::Ping {
             return self.answer_status(env, conn, header, Status::Ok);

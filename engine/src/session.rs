@@ -6,6 +6,7 @@
 
 use crate::config::*;
 use crate::hash::Table;
+use crate::invariant::OrBug;
 use crate::metrics::OpClass;
 use crate::msg::CoreMsg;
 use crate::op::{OpKind, Stage, class_of};
@@ -238,7 +239,7 @@ impl Shared {
         let now = env.now();
         let Some(op) = self.ops.get_mut(key) else { return };
         let Some(client) = op.client.take() else { return };
-        let Some(kind) = FrameKind::from_u8(op.header.kind as u8 + 1) else { return };
+        let Some(kind) = FrameKind::from_u8(op.header.kind as u8 + 1).or_bug() else { return };
         let mut header = op.header.reply(kind, status);
         (header.version, header.object.image) = (op.version, header.object.image.base());
         let (crcs, payload) = match data {

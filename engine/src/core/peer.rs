@@ -2,6 +2,7 @@
 
 use super::DataCore;
 use crate::config::*;
+use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::primary::PgEvent;
 use reactor::session::{Backoff, Refusal, Stage};
@@ -11,7 +12,7 @@ const RECONNECT: Backoff = Backoff { min_ms: RECONNECT_MIN_MS, max_ms: RECONNECT
 
 impl DataCore {
     pub(crate) fn peer_frame(&mut self, env: &mut dyn Env, at: usize, from: ConnId, frame: Frame) {
-        let Some(peer) = self.shared.peers.get_mut(at) else { return };
+        let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
         match peer.link.stage() {
             Stage::Up(conn) if conn == from => {
                 peer.quiet_ticks = 0;
@@ -25,7 +26,7 @@ impl DataCore {
 
     fn peer_hello(&mut self, env: &mut dyn Env, at: usize, frame: &Frame) {
         let me = self.shared.identity();
-        let Some(peer) = self.shared.peers.get_mut(at) else { return };
+        let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
         match peer.link.answered(env, &me, Some(peer.node), frame) {
             // The control core says when secrets differ.
             None | Some(Err(Refusal::Malformed | Refusal::Denied(..))) => return,

@@ -2,6 +2,7 @@
 
 use super::DataCore;
 use crate::config::{PIECE_OBJECTS, SUB_OPS_MAX};
+use crate::invariant::OrBug;
 use crate::share::{Spindle, Turn, User};
 use crate::slab::Key;
 use crate::ticket;
@@ -41,7 +42,7 @@ impl DataCore {
     /// Lets the background begin a piece on each hard disk whose turn it is. What other primaries have asked for goes first.
     pub(crate) fn open_pieces(&mut self, env: &mut dyn Env) {
         for at in 0..self.shared.slices.len() {
-            let Some(slice) = self.shared.slices.get(at) else { continue };
+            let Some(slice) = self.shared.slices.get(at).or_bug() else { continue };
             let Some(turn) = slice.head.as_ref().map(|head| head.spindle.turn(env.now())) else { continue };
             let left = if let Turn::Wait(until) = turn {
                 self.shared.wake_at(env, until);
@@ -125,7 +126,7 @@ impl DataCore {
 
     /// A hard disk has ended an operation. Until the store says whose it was, its time is nobody's, unless it was the store's own.
     pub(crate) fn head_moved(&mut self, env: &dyn Env, at: usize) {
-        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let (Some(head), Some(store)) = (&mut slice.head, slice.store.as_deref()) else { return };
         head.ended(env.now(), store.device_use(env).1);
         if std::mem::replace(&mut head.own_work, store.own_work()) > head.own_work {
@@ -156,7 +157,7 @@ impl DataCore {
             (ticket::REPAIR_READ | ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => User::Background,
             _ => User::Unknown,
         };
-        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         if let Some(head) = &mut slice.head {
             slice.metrics.background_ns.add(head.bill(env.now(), user));
         }

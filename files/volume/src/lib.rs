@@ -49,6 +49,7 @@ pub enum Error {
 
 /// Why a leader has not done an operation. `E` is the error of its protocol.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum Fail<E> {
     /// The operation's answer.
     Refused(E),
