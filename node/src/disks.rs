@@ -7,7 +7,6 @@ pub(crate) mod class;
 pub mod info;
 pub mod offline;
 pub mod pairs;
-pub mod rescue;
 
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};

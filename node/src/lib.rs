@@ -2,7 +2,8 @@
 //!
 //! `run` puts a node together from reactor, transports, engine and control core. `config` is its configuration, `disks` and
 //! `backup` are its disks and its copies of the metadata, and `secrets` is its file of those. `setup` makes a host a node, `doctor` and `check` examine one, and
-//! `found` and `restore` give a stopped node its first metadata. Nothing here prints, asks or catches signals.
+//! `found` and `restore` give a stopped node its first metadata. `rescue` reads images from disks alone. Nothing here prints, asks or
+//! catches signals.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
@@ -16,6 +17,7 @@ pub mod error;
 pub mod found;
 mod mapper;
 pub mod note;
+pub mod rescue;
 pub mod restore;
 pub mod run;
 pub mod secrets;

@@ -7,6 +7,8 @@ use crate::error::DiskProblem;
 use crate::mapper::{is_drive_name, unclaimed_drives};
 use crate::{Error, disks};
 use admin::cluster::Cluster;
+use admin::context::Unattended;
+use admin::operations::disk::Add;
 use admin::system::process::beside;
 use placement::{Live, Node, key};
 use std::collections::BTreeMap;
@@ -102,7 +104,7 @@ fn take(path: &Path, node: NodeId, control: SocketAddr, search: Search) -> Resul
     let store::DiskSuper { disk, fast, .. } = disks::peek(path)?;
     fast.map(|fast| pairs::find(path, &fast, &[], search)).transpose()?;
     tracing::info!(path = %path.display(), %disk, "a disk that was missing at the start is there");
-    Ok(crate::drives::take_up(&mut Cluster::at(&[control])?, node, disk, path)?)
+    Ok(Add { node, disk, path: path.to_owned() }.run(&mut Cluster::at(&[control])?, &Unattended).map(drop)?)
 }
 
 /// Whether it is worth trying again: the disk is not there or not readable yet, or the metadata does not answer.

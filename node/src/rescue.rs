@@ -1,8 +1,8 @@
 //! Images are read straight from disks, without a cluster. The crate `rescue` does that; this gives it the disks and the records.
 
-use super::{offline, pairs};
 use crate::Error;
 use crate::backup::{Backup, read_disk};
+use crate::disks::{offline, pairs};
 use control::restored::newest_of;
 use placement::layers::{self, Layers, Snapshot};
 use placement::{Image, Pool, key};
