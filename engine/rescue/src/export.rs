@@ -16,6 +16,9 @@ use crate::{Disk, Error, Records};
 
 /// Ranges that are told apart. The last one takes in all further ones, and what lies between them.
 pub const RANGES_MAX: usize = 1 << 20;
+/// Up to this size an image's ranges without objects are told apart by their groups: 8 TiB, or as many ranges as that. In a larger one
+/// they all count as lost once a group may be missing, so that the work grows with the data and not with the size.
+const GROUPS_TOLD_BYTES_MAX: u64 = 2 * RANGES_MAX as u64 * PG_STRIPE_OBJECTS * OBJECT_BYTES as u64;
 
 /// What became of an image.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -62,8 +65,13 @@ impl<'a> Cursor<'a> {
         stack.chunk_by(|a, b| a.object == b.object).rev().map(|parts| choose(parts, self.missing)).collect()
     }
 
-    /// The first index from this one on at which it has something to say.
-    fn next(&self, found: &Found<'_>, from: u64, before: u64) -> Option<u64> {
+    /// Whether objects of it may be missing without a trace.
+    fn is_unsure(&self) -> bool {
+        self.may_lack_groups || self.generation.lineage.is_none()
+    }
+
+    /// The first index from this one on at which it has an object or, `by_groups`, may lack one.
+    fn next(&self, found: &Found<'_>, from: u64, before: u64, by_groups: bool) -> Option<u64> {
         let Generation { pool, image, ref lineage, objects } = *self.generation;
         let part = self.parts.get(self.parts.partition_point(|part| part.object.index < from));
         let next = part.map_or(u64::MAX, |part| part.object.index).min(before).min(objects);
@@ -72,7 +80,7 @@ impl<'a> Cursor<'a> {
         let stretches = std::iter::successors(Some(from), |index| {
             (index + 1).checked_next_multiple_of(PG_STRIPE_OBJECTS)
         });
-        let unknown = (self.may_lack_groups || lineage.is_none())
+        let unknown = (by_groups && self.is_unsure())
             .then(|| stretches.take_while(|index| *index < next).find(is_unknown))
             .flatten();
         unknown.or((next < objects).then_some(next))
@@ -80,19 +88,20 @@ impl<'a> Cursor<'a> {
 }
 
 impl Outcome {
-    fn lose(&mut self, index: u64, mask: u32) {
+    fn lose_blocks(&mut self, index: u64, mask: u32) {
         for (first, run) in runs(mask) {
-            let byte = |block: u32| {
-                (index * OBJECT_BYTES as u64 + u64::from(block) * BLOCK_BYTES as u64).min(self.size_bytes)
-            };
-            let (range, is_full) =
-                (byte(first)..byte(first + run.count_ones()), self.lost.len() == RANGES_MAX);
-            self.lost_bytes += range.end - range.start;
-            match self.lost.last_mut() {
-                _ if range.is_empty() => {}
-                Some(last) if last.end == range.start || is_full => last.end = range.end,
-                _ => self.lost.push(range),
-            }
+            let byte = |block: u32| index * OBJECT_BYTES as u64 + u64::from(block) * BLOCK_BYTES as u64;
+            self.lose(byte(first)..byte(first + run.count_ones()));
+        }
+    }
+
+    fn lose(&mut self, bytes: Range<u64>) {
+        let (range, is_full) = (bytes.start..bytes.end.min(self.size_bytes), self.lost.len() == RANGES_MAX);
+        self.lost_bytes += range.end.saturating_sub(range.start);
+        match self.lost.last_mut() {
+            _ if range.is_empty() => {}
+            Some(last) if last.end == range.start || is_full => last.end = range.end,
+            _ => self.lost.push(range),
         }
     }
 }
@@ -112,9 +121,18 @@ fn go_through(
     let mut cursors: Vec<Cursor<'_>> = view.generations.iter().map(cursor).collect();
     let mut outcome = Outcome { size_bytes: view.bytes, notes: view.notes.clone(), ..Outcome::default() };
     let (end, mut from, mut doubtful) = (view.bytes.div_ceil(OBJECT_BYTES as u64), 0, 0);
-    while let index = cursors.iter().fold(end, |best, cursor| cursor.next(found, from, best).unwrap_or(best))
-        && index < end
-    {
+    let by_groups = view.bytes <= GROUPS_TOLD_BYTES_MAX;
+    // Below this index whatever is skipped counts as lost.
+    let unsure = cursors.iter().filter(|cursor| !by_groups && cursor.is_unsure());
+    let unsure_end = unsure.map(|cursor| cursor.generation.objects).max().unwrap_or(0);
+    loop {
+        let index =
+            cursors.iter().fold(end, |best, it| it.next(found, from, best, by_groups).unwrap_or(best));
+        let [start, stop] = [from, index.min(unsure_end)].map(|at| at.saturating_mul(OBJECT_BYTES as u64));
+        outcome.lose(start..stop);
+        if index >= end {
+            break;
+        }
         let left =
             (view.bytes - index * OBJECT_BYTES as u64).min(OBJECT_BYTES as u64).div_ceil(BLOCK_BYTES as u64);
         let (mut wanted, mut lost) = (((1u64 << left) - 1) as u32, 0);
@@ -142,7 +160,7 @@ fn go_through(
                 lost |= std::mem::take(&mut wanted);
             }
         }
-        outcome.lose(index, lost);
+        outcome.lose_blocks(index, lost);
         from = index + 1;
     }
     if doubtful > 0 {

@@ -358,6 +358,27 @@ fn a_group_that_lay_on_missing_disks_is_lost_and_not_zeroes() {
 }
 
 #[test]
+fn a_vast_image_with_a_missing_group_is_gone_through_by_its_objects() {
+    let size = placement::files::VOLUME_BYTES;
+    let mut cluster = Cluster::new(2, 1, None);
+    cluster.add_image(1, "a", size);
+    let is_here = |index: &u64| placement::pg_of(object(1, *index), 2).index == 0;
+    let held = [0, size / OBJECT / 2].map(|from| (from + 1..).find(is_here).unwrap());
+    held.iter().for_each(|index| cluster.put_on(0..1, object(1, *index), Some(values(1, 0b110))));
+
+    let mut written = Vec::new();
+    let outcome = rescue::export(&cluster.given(0b01), &cluster.records, "a", |offset, bytes| {
+        written.push((offset, bytes.to_vec()));
+        Ok(())
+    });
+    let [first, second] = held.map(|index| index * OBJECT);
+    assert!(written == [first, second].map(|at| (at + B as u64, bytes_of(&values(1, 0b110)[1..3]))));
+    assert_eq!(outcome.unwrap().lost, [0..first, first + OBJECT..second, second + OBJECT..size]);
+    assert_eq!(cluster.list(0b01), [("a".into(), size, size - 2 * OBJECT)]);
+    assert_eq!(cluster.list(0b11), [("a".into(), size, 0)]);
+}
+
+#[test]
 fn what_a_damaged_page_held_comes_from_others_or_is_lost() {
     let mut cluster = Cluster::new(2, 2, None);
     let mut objects = [values(1, 0xff), values(2, 0xff)];

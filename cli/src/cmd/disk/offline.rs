@@ -174,6 +174,7 @@ fn list_rescuable(global: &Global, disks: &[PathBuf]) -> Result<(), Error> {
         .with(">SIZE", |image| or_dash(disk_size(image.size_bytes)))
         .with("STATE", |image| match image.lost_bytes {
             0 => "whole".into(),
+            _ if disk_size(image.size_bytes).is_none() => "may lack parts".into(),
             lost => format!("lacks {}", ByteSize(lost)),
         });
     let text = [vec![table.text()], noted(&notes)].concat().join("\n");
