@@ -106,7 +106,9 @@ fn copies_are_independent_and_skip_what_was_never_written() {
     cluster.run("image resize i --size 1P");
     cluster.write("i", 1 << 49, &pattern(3, BLOCK));
     cluster.run("image cp i vast");
-    cluster.refuses("image cp i small --size 4K", "invalid", "at least as large");
+    for rest in ["i small", "i small --dry-run", "i@s small --dry-run"] {
+        cluster.refuses(&format!("image cp {rest} --size 4K"), "invalid", "at least as large");
+    }
     wait_until("the copies' snapshots to go", || cluster.names("snap ls") == ["s"]);
     assert_eq!(cluster.data("snap rollback i@s")["size_bytes"], MIB);
     assert_eq!(cluster.data("image rm i")["hidden"], json!([]));

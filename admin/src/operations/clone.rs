@@ -14,6 +14,7 @@ use crate::units::ByteSize;
 use crate::{Error, users};
 use meta::admin::clones::{self, NewClone};
 use meta::admin::edit::Edit;
+use meta::admin::snapshots::LayerError;
 use meta::admin::{last_word, snapshots};
 use meta::problems::{Wait, wait_of};
 use placement::files::is_volume;
@@ -131,7 +132,11 @@ impl Operation for Duplicate {
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
         let (source, named) = cluster.resolve(&self.source)?;
         let (pool, name) = (self.to.pool(cluster, &source)?, self.to.name(cluster, source.id)?.to_owned());
-        // A wrong name or pool is refused before the source gets a snapshot.
+        // A wrong name, pool or size is refused before the source gets a snapshot.
+        let least = named.as_ref().map_or(source.disk_bytes(), |named| named.disk_bytes);
+        if self.to.size.is_some_and(|size| size.for_image().0 < least) {
+            return Err(Error::Plan(LayerError::SmallClone(least).into()));
+        }
         let (size_bytes, labels) = (source.size_bytes, Vec::new());
         let create = match is_volume(&name) {
             true => Edit::CreateFileSystem { pool: pool.clone(), name, labels, bytes: None, files: None },
