@@ -44,6 +44,8 @@ const SWAP_TRIES: u32 = 50;
 const SWAP_BACKOFF: Duration = Duration::from_millis(20);
 /// One sleep of the client while waiting; it wakes earlier when something comes.
 const TURN: Duration = Duration::from_millis(200);
+/// How often a watch makes a read: only a request fails when the key is refused.
+const WATCH_READ_PAUSE: Duration = Duration::from_secs(5);
 /// Longest wait for a change: also notices what changes without a key being written.
 const CHANGE_WAIT: Duration = Duration::from_millis(100);
 
@@ -326,19 +328,29 @@ impl Cluster {
         }
     }
 
-    /// Hands `news` the current values of a prefix and then every change, until it says `false`.
+    /// Hands `news` the current values of a prefix and then every change, until it says `false` or the cluster refuses the key.
     pub fn watch(
         &mut self,
         prefix: &str,
         mut news: impl FnMut(Revision, &[Change]) -> Result<bool, Error>,
     ) -> Result<(), Error> {
-        let ticket = self.client.watch(&[prefix]);
+        let (ticket, mut next_read) = (self.client.watch(&[prefix]), Deadline::after(WATCH_READ_PAUSE));
         loop {
-            if let AdminDone::Watch { ticket: of, revision, changes } = self.admin()?
-                && of == ticket
-                && !news(revision, &changes)?
-            {
-                return Ok(());
+            match self.next_admin() {
+                Some(AdminDone::Watch { ticket: of, revision, changes }) if of == ticket => {
+                    if !news(revision, &changes)? {
+                        return Ok(());
+                    }
+                }
+                Some(AdminDone::Meta { result: Err(source), .. }) if source.denial().is_some() => {
+                    return Err(Error::Admin { what: format!("watch {prefix}"), source });
+                }
+                Some(_) => {}
+                None if next_read.passed() => {
+                    next_read = Deadline::after(WATCH_READ_PAUSE);
+                    self.client.meta(MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 });
+                }
+                None => self.turn(TURN)?,
             }
         }
     }

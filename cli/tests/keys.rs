@@ -158,7 +158,7 @@ fn keys_are_made_changed_and_removed() {
         // One program follows the file, the other keeps the first secret.
         std::fs::copy(&file, &old).unwrap();
         std::fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).unwrap();
-        let (follower, lagger) = (client.stays("k"), client.stays("old"));
+        let (mut follower, lagger) = (client.stays("k"), client.stays("old"));
         for _ in 0..5 {
             host.ok(&format!("key change k --output {file}"));
         }
@@ -177,6 +177,7 @@ fn keys_are_made_changed_and_removed() {
         assert_says(&host.ok("key rm k --dry-run"), &follower.name());
         host.ok("key rm k");
         client.stays_out("k");
+        wait_until("the watch to fail", || follower.0.try_wait().unwrap().is_some_and(|end| !end.success()));
         assert_eq!(host.json("meta get /key-uses/k"), json!([]));
 
         // An administrator neither locks itself out by mistake, nor fails when it does so on purpose.
