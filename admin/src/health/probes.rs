@@ -80,7 +80,7 @@ pub fn add_to(status: &mut ClusterStatus, cluster: &mut Cluster) -> Result<(), E
     let listening = links::listening(nodes);
     let too_old = match status.pools.iter().any(|pool| pool.code.is_some()) {
         true => {
-            ". If it runs a release before 0.4.0, upgrade it: those are refused while there is an erasure-coded pool"
+            ". If it runs an older release, upgrade it: an erasure-coded pool keeps out those before 0.4.0, and racks, classes and weights those before 0.6.0"
         }
         false => "",
     };
