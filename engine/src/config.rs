@@ -93,6 +93,9 @@ pub const REJOIN_TICKS: u32 = 5;
 /// Looks that a primary gives a member that is up to join it before it gives the PG away: 500 ms. The director needs a few
 /// milliseconds, unless it holds the member out.
 pub const JOINER_TICKS: u32 = 5;
+/// Looks that a primary gives new connections before it gives the PG away: 200 ms. The old ones may only have stalled, and I/O
+/// still goes on within two seconds.
+pub const RECONNECT_TICKS: u32 = 2;
 /// Looks after which a connection that does not come about is tried again: 1 s. The kernel's next attempt for one whose
 /// first packets were lost would come later and later.
 pub const OPENING_TICKS: u32 = 10;

@@ -49,6 +49,9 @@ pub(crate) struct Peer {
     incarnation: u64,
     /// Looks since something came from it (`reach`).
     pub(crate) quiet_ticks: u32,
+    /// It was silent for too long, and has answered no ping since. A greeting proves too little: it also passes a path that
+    /// drops large packets.
+    pub(crate) out_of_reach: bool,
     /// Looks since the last attempt to connect.
     pub(crate) state_ticks: u32,
     /// Pings sent on this connection.
@@ -66,6 +69,7 @@ impl Shared {
                 peer.process = member.session.or(before);
                 if !peer.needed {
                     peer.quiet_ticks = peer.quiet_ticks.min(UNREACHABLE_TICKS - REJOIN_TICKS);
+                    peer.out_of_reach = false;
                     self.connect_peer(env, at);
                 } else if let Some(conn) = peer.link.ready()
                     && before.is_some()
@@ -86,6 +90,7 @@ impl Shared {
             needed: true,
             incarnation: 0,
             quiet_ticks: 0,
+            out_of_reach: false,
             state_ticks: 0,
             pings: 0,
             untold: Untold::default(),

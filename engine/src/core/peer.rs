@@ -15,7 +15,7 @@ impl DataCore {
         let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
         match peer.link.stage() {
             Stage::Up(conn) if conn == from => {
-                peer.quiet_ticks = 0;
+                self.hear_peer(env, at, frame.header.kind);
                 self.peer_reply(env, at, frame);
             }
             Stage::Greeting(conn) if conn == from => self.peer_hello(env, at, &frame),
@@ -35,6 +35,10 @@ impl DataCore {
             }
             Some(Ok(_)) => (peer.quiet_ticks, peer.link.failures) = (0, 0),
         }
+        if peer.out_of_reach {
+            self.ping_peer(env, at);
+        }
+
         self.shared.metrics.peers_up.add(1);
         self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerUp(at));
     }

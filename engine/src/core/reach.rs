@@ -4,7 +4,6 @@ use super::DataCore;
 use crate::config::*;
 use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
-use crate::peer::Peer;
 use crate::primary::PgEvent;
 use crate::shared::Life;
 use crate::slab::Key;
@@ -31,22 +30,23 @@ fn ping(before: u32) -> Frame {
 impl DataCore {
     /// Looks after the connections to peers; once per `REACH_TICK_MS`.
     pub(crate) fn watch_peers(&mut self, env: &mut dyn Env) {
-        let mut idle = Vec::new();
-        for (at, peer) in self.shared.peers.iter_mut().enumerate() {
-            if !peer.needed {
-                continue;
-            }
+        for peer in self.shared.peers.iter_mut().filter(|peer| peer.needed) {
             peer.quiet_ticks = peer.quiet_ticks.saturating_add(1);
             peer.state_ticks = peer.state_ticks.saturating_add(1);
+            peer.out_of_reach |= peer.quiet_ticks >= UNREACHABLE_TICKS;
+        }
+
+        let pings_all = self.shared.misses_a_peer();
+        for at in 0..self.shared.peers.len() {
+            let Some(peer) = self.shared.peers.get_mut(at).filter(|peer| peer.needed) else { continue };
             match peer.link.stage() {
                 // `Closed` follows and does the rest.
-                Stage::Up(conn) if peer.out_of_reach() => {
+                Stage::Up(conn) if peer.quiet_ticks >= UNREACHABLE_TICKS => {
                     tracing::warn!(node = %peer.node, addr = %peer.addr, "connection given up: the peer is silent");
                     env.close(conn, false);
                 }
-                Stage::Up(_) if peer.quiet_ticks.is_multiple_of(PING_TICKS) => {
-                    idle.push((at, ping(peer.pings)));
-                    peer.pings = peer.pings.wrapping_add(1);
+                Stage::Up(_) if pings_all || peer.quiet_ticks.is_multiple_of(PING_TICKS) => {
+                    self.ping_peer(env, at)
                 }
                 Stage::Connecting(_) | Stage::Greeting(_) if peer.state_ticks >= OPENING_TICKS => {
                     peer.link.close(env)
@@ -54,16 +54,35 @@ impl DataCore {
                 _ => {}
             }
         }
-        for (at, frame) in idle {
-            self.shared.send_peer(env, at, frame);
-        }
-        // Without a lease somebody else decides, and what is said now must not be believed later.
-        if self.shared.life == Life::Running
-            && self.shared.lease_holds(env)
-            && self.shared.peers.iter().any(Peer::out_of_reach)
-        {
+
+        if self.may_blame_a_peer(env) {
             self.step_all(env, |_| true, || PgEvent::PeerSilent);
         }
+    }
+
+    pub(super) fn ping_peer(&mut self, env: &mut dyn Env, at: usize) {
+        let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
+        let frame = ping(peer.pings);
+        peer.pings = peer.pings.wrapping_add(1);
+        self.shared.send_peer(env, at, frame);
+    }
+
+    /// Takes a frame as a sign of life.
+    pub(super) fn hear_peer(&mut self, env: &mut dyn Env, at: usize, kind: FrameKind) {
+        let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
+        let is_first_since_look = std::mem::take(&mut peer.quiet_ticks) > 0;
+
+        if peer.out_of_reach && kind == FrameKind::Pong {
+            peer.out_of_reach = false;
+            self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerBack);
+        } else if is_first_since_look && self.may_blame_a_peer(env) {
+            self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerHeard);
+        }
+    }
+
+    /// Without a lease somebody else decides, and what is said now must not be believed later.
+    fn may_blame_a_peer(&self, env: &dyn Env) -> bool {
+        self.shared.life == Life::Running && self.shared.lease_holds(env) && self.shared.misses_a_peer()
     }
 
     /// Ends this core's time as primary of a PG for good as far as its present epoch goes, and says so: others may take

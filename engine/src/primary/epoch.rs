@@ -63,7 +63,7 @@ impl Primary {
         let before = self.epoch;
         self.epoch = cx.update.record.epoch;
         self.superseded = false;
-        self.joiner_ticks = 0;
+        self.cut_off_ticks = 0;
         self.whole_ticks = 0;
         self.phase = Phase::Activating;
         self.own = OwnList::default();

@@ -60,6 +60,10 @@ pub(crate) enum PgEvent<'a> {
     PeerDown(usize),
     /// Some peer has been silent for too long.
     PeerSilent,
+    /// Meanwhile another one has been heard, for the first time since the last look.
+    PeerHeard,
+    /// A peer is within reach again.
+    PeerBack,
     /// Members that did not activate are asked again.
     RetryLinks,
     /// Once per tick: what waits for the control core is said again.
@@ -133,6 +137,8 @@ impl Primary {
             PgEvent::PeerUp(peer) => self.peer_up(cx, peer),
             PgEvent::PeerDown(peer) => self.peer_down(cx, peer),
             PgEvent::PeerSilent => self.go_on_without(cx),
+            PgEvent::PeerHeard => self.leave_out(cx),
+            PgEvent::PeerBack => self.cut_off_ticks = 0,
             PgEvent::RetryLinks => self.activate_members(cx),
             PgEvent::Repeat => self.repeat(cx),
             PgEvent::Tick => {

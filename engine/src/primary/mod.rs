@@ -129,8 +129,8 @@ pub(crate) struct Primary {
     pub(crate) superseded: bool,
     /// Ticks since then.
     superseded_ticks: u32,
-    /// Ticks in which others could serve without it, and one of them could as well join it.
-    joiner_ticks: u32,
+    /// Ticks in which others could serve without it, and it could not without them.
+    cut_off_ticks: u32,
     /// The other acting members; their order gives the bits of `Op::pending`.
     pub(crate) members: Vec<MemberState>,
     /// Objects of which a member has, or had, a newer state than the primary.

@@ -1,7 +1,7 @@
 //! What a primary does when connections to its members come, go or fall silent. `crate::reach` explains the rules.
 
 use super::{Context, Link, Primary};
-use crate::config::JOINER_TICKS;
+use crate::config::{JOINER_TICKS, RECONNECT_TICKS};
 use crate::msg::{CoreMsg, Member};
 
 /// What a primary does about members out of reach.
@@ -9,17 +9,14 @@ use crate::msg::{CoreMsg, Member};
 enum Remedy {
     /// Go on without them.
     LeaveOut,
-    /// Let others go on without this primary.
-    GiveAway,
-    /// The same, unless one that is up joins this primary first.
-    GiveAwaySoon,
+    /// Let others go on without this primary, unless a member comes back or joins within so many looks.
+    GiveAway { after_ticks: u32 },
     /// Nobody could serve: wait for the link.
     Wait,
 }
 
 impl Primary {
     pub(super) fn peer_up(&mut self, cx: &mut Context, peer: usize) {
-        self.joiner_ticks = 0;
         for index in 0..self.members.len() {
             if self.members.get(index).is_some_and(|member| member.peer == peer) {
                 self.send_activate(cx, index);
@@ -39,26 +36,38 @@ impl Primary {
     pub(super) fn go_on_without(&mut self, cx: &mut Context) {
         match self.remedy(cx) {
             Some(Remedy::LeaveOut) => self.leave_out(cx),
-            Some(Remedy::GiveAway) => cx.outcome.cut_off = true,
-            Some(Remedy::GiveAwaySoon) => {
-                self.joiner_ticks += 1;
-                cx.outcome.cut_off = self.joiner_ticks > JOINER_TICKS;
+            Some(Remedy::GiveAway { after_ticks }) => {
+                self.cut_off_ticks += 1;
+                cx.outcome.cut_off = self.cut_off_ticks > after_ticks;
             }
             Some(Remedy::Wait) | None => {}
         }
     }
 
+    /// The bits of the members whose peers pass a test.
+    fn members_at(&self, passes: impl Fn(usize) -> bool) -> u32 {
+        let members = self.members.iter().enumerate().filter(|(_, member)| passes(member.peer));
+        members.fold(0, |bits, (index, _)| bits | 1 << index)
+    }
+
+    fn could_serve_with(&self, cx: &Context, members: u32) -> bool {
+        let pool = &cx.update.pool;
+        let acting = self.count(cx, members) as usize;
+        let in_sync = self.count(cx, self.in_sync_of(members)) as usize;
+        acting >= usize::from(pool.min_copies.max(1)) && in_sync >= pool.scheme().needed()
+    }
+
     fn remedy(&self, cx: &Context) -> Option<Remedy> {
-        let reached = self.members.iter().enumerate().filter(|(_, member)| cx.shared.reaches(member.peer));
-        let reached = reached.fold(0, |bits, (index, _)| bits | 1 << index);
+        let reached = self.members_at(|peer| cx.shared.reaches(peer));
         if reached == self.all_members() {
             return None;
         }
-        let (scheme, minimum) = (cx.update.pool.scheme(), usize::from(cx.update.pool.min_copies.max(1)));
-        let in_sync = self.count(cx, self.in_sync_of(reached)) as usize;
-        if self.count(cx, reached) as usize >= minimum && in_sync >= scheme.needed() {
+        if self.could_serve_with(cx, reached) {
             return Some(Remedy::LeaveOut);
         }
+
+        let scheme = cx.update.pool.scheme();
+        let minimum = usize::from(cx.update.pool.min_copies.max(1));
         let record = &cx.update.record;
         let wanted = |member: &&Member| {
             let slice = member.slice;
@@ -77,11 +86,17 @@ impl Primary {
         let may_join = |m: &&Member| {
             !acts(&m) && cx.shared.peer_index.get(&m.addr).is_none_or(|at| cx.shared.reaches(*at))
         };
-        Some(if others.iter().any(may_join) { Remedy::GiveAwaySoon } else { Remedy::GiveAway })
+        let after_ticks = if others.iter().any(may_join) { JOINER_TICKS } else { RECONNECT_TICKS };
+        Some(Remedy::GiveAway { after_ticks })
     }
 
-    /// The control core is asked for an epoch without the members out of reach.
-    fn leave_out(&mut self, cx: &mut Context) {
+    /// The control core is asked for an epoch without the members out of reach, if enough others have just shown that they live.
+    pub(super) fn leave_out(&mut self, cx: &mut Context) {
+        let heard = self.members_at(|peer| cx.shared.has_just_heard(peer));
+        if !self.could_serve_with(cx, heard) {
+            return;
+        }
+
         for member in &mut self.members {
             if member.left_out || cx.shared.reaches(member.peer) {
                 continue;

@@ -1,6 +1,7 @@
 //! Members that are alive and cannot be reached: the link between two nodes is cut, in one direction or both.
 
 use super::cluster::*;
+use crate::planted::Planted;
 use crate::{CoreMsg, PgState};
 use wire::{Epoch, SliceId, Status};
 
@@ -231,4 +232,41 @@ fn a_primary_waits_where_nobody_could_serve_without_it() {
     repair(&c, 0, 2);
     assert_eq!(c.status(write), Status::Ok);
     assert!(c.equal(&[0, 1, 2]));
+}
+
+/// The requests of a 2+1 primary whose connection to node 1 stalls, while the host of node 2 vanishes this much later.
+fn requests_after_stall_and_death(later_ms: u64) -> Vec<(Epoch, SliceId, bool)> {
+    let (mut c, _) = Cluster::coded(2, 1, Planted::none());
+    c.world.borrow_mut().stall(1, 0);
+    c.pass(later_ms);
+    cut(&c, &[(0, 2), (2, 0)]);
+
+    c.wait("a request", |c| !pg_requests(c, 0).is_empty());
+    pg_requests(&c, 0)
+}
+
+#[test]
+fn a_live_member_is_not_dropped_in_favour_of_one_that_has_just_died() {
+    for later_ms in [600, 1_000, 1_350] {
+        assert_eq!(requests_after_stall_and_death(later_ms), [(Epoch(1), slice(2), false)], "{later_ms} ms");
+    }
+}
+
+#[test]
+fn a_primary_tries_new_connections_before_it_gives_the_pg_away() {
+    assert_eq!(requests_after_stall_and_death(0), [(Epoch(1), slice(2), false)]);
+}
+
+/// Each new connection begins well there, and the two members never fall silent at the same look.
+#[test]
+fn a_primary_whose_large_frames_are_lost_gives_the_pg_away() {
+    let (mut c, _) = Cluster::coded(2, 1, Planted::none());
+    for member in [1, 2] {
+        c.world.borrow_mut().black_holes.push((0, member));
+        c.world.borrow_mut().stall(0, member);
+        c.pass(700);
+    }
+
+    c.pass(1_500);
+    assert_eq!(pg_requests(&c, 0).last(), Some(&(Epoch(1), slice(0), true)));
 }

@@ -61,6 +61,8 @@ pub(super) struct World {
     held: BTreeMap<(usize, usize), Vec<(ConnId, Frame)>>,
     /// The same for single connections, by the sender's end.
     held_conns: BTreeMap<ConnId, Vec<Frame>>,
+    /// Directions in which a frame of a block or more never arrives, nor what follows it on its connection.
+    pub(super) black_holes: Vec<(usize, usize)>,
     pub(super) told: Vec<(usize, CoreMsg)>,
     /// Disk operations a node may have in flight.
     pub(super) disk_room: usize,
@@ -84,6 +86,7 @@ impl World {
             life: BTreeMap::new(),
             held: BTreeMap::new(),
             held_conns: BTreeMap::new(),
+            black_holes: Vec::new(),
             told: Vec::new(),
             disk_room: usize::MAX,
             sent: Vec::new(),
@@ -138,6 +141,9 @@ impl World {
             return;
         }
         self.sent.push((from, frame.header.kind));
+        if frame.header.payload_len as usize >= wire::BLOCK_BYTES && self.black_holes.contains(&(from, to)) {
+            self.held_conns.entry(conn).or_default();
+        }
         if let Some(held) = self.held_conns.get_mut(&conn) {
             held.push(frame);
             return;
@@ -148,6 +154,15 @@ impl World {
             return;
         }
         self.deliver(to, peer, frame);
+    }
+
+    /// The present connections carry nothing more in this direction. New ones work.
+    pub(super) fn stall(&mut self, from: usize, to: usize) {
+        for (conn, end) in &self.ends {
+            if end.node == from && self.ends.get(&end.peer).is_some_and(|other| other.node == to) {
+                self.held_conns.entry(*conn).or_default();
+            }
+        }
     }
 
     fn deliver(&mut self, to: usize, conn: ConnId, frame: Frame) {

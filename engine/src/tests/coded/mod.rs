@@ -33,7 +33,7 @@ fn subsets(nodes: &[usize], count: usize) -> Vec<Vec<usize>> {
 
 impl Cluster {
     /// A clean PG led by node 0, and a connection to that.
-    fn coded(data: u8, parity: u8, planted: Planted) -> (Self, ConnId) {
+    pub(super) fn coded(data: u8, parity: u8, planted: Planted) -> (Self, ConnId) {
         let mut c = Cluster::on_disks(u64::from(data + parity), planted, 32 << 20);
         (c.code, c.copies, c.min_copies) = (Some(Code::new(data, parity).unwrap()), data + parity, data);
         c.positions = (0..3).collect();
