@@ -52,7 +52,10 @@ fn date_of(reports: &mut [u64], nodes: usize, last_ms: Option<u64>, own_ms: u64)
     let middle = [reports.len().saturating_sub(1) / 2, reports.len() / 2].map(|at| reports.get(at).copied());
     let median = middle.into_iter().flatten().min_by_key(|ms| ms.abs_diff(near_ms)).unwrap_or(near_ms);
     let agreed_ms = last_ms.filter(|_| reports.len() == 1 && nodes > 1).unwrap_or(median);
-    [own_ms, near_ms].into_iter().find(|ms| agree(*ms, agreed_ms)).unwrap_or(agreed_ms)
+
+    // The last date is only counted on, so it would stay behind for good. It catches up with what most clocks have shown already.
+    let reached_ms = middle[0].unwrap_or(agreed_ms).min(agreed_ms);
+    [own_ms, near_ms.max(reached_ms)].into_iter().find(|ms| agree(*ms, agreed_ms)).unwrap_or(agreed_ms)
 }
 
 /// The cluster's time as a command sees it.
@@ -184,6 +187,23 @@ mod tests {
             }
             assert_eq!(date_of(&mut [NOW], 1, Some(wrong), wrong), NOW, "an only node has the last word");
         }
+    }
+
+    #[test]
+    fn a_date_that_fell_behind_catches_up_with_the_majority() {
+        // The leader's clock was a little behind for a moment, and has been far off since.
+        let behind = NOW - 59_000;
+        for wrong in [NOW - MONTH, NOW + MONTH] {
+            assert_eq!(date_of(&mut [wrong, NOW, NOW], 3, Some(behind), wrong), NOW);
+            assert_eq!(date_of(&mut [wrong, NOW, NOW, NOW], 4, Some(behind), wrong), NOW);
+        }
+    }
+
+    #[test]
+    fn one_of_two_clocks_does_not_pull_the_date_ahead() {
+        let ahead = NOW + 20_000;
+        assert_eq!(date_of(&mut [NOW - 50_000, ahead], 2, Some(NOW), NOW + MONTH), NOW);
+        assert_eq!(date_of(&mut [ahead], 2, Some(NOW), NOW + MONTH), NOW);
     }
 
     #[test]

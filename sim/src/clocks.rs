@@ -266,8 +266,10 @@ impl<'a> Clocks<'a> {
     /// is due at this date.
     fn expect_progress(&mut self, when: &str, date_ms: u64) -> Result<(), Over> {
         let newest = |this: &Self| this.newest.map_or(0, |(layer, _)| layer.0);
-        // The cluster takes the date of a leader whose clock is only a little behind, and counts on from there.
-        let stored = self.world.keys().get::<Time>(CLOCK).ok().flatten();
+        // The cluster takes the date of a leader while its clock is only a little behind. Afterwards it needs a majority of
+        // right clocks to catch up.
+        let may_lag = self.off_ms.unsigned_abs() <= OFF_MAX_MS || self.world.cluster.nodes.len() <= 2;
+        let stored = if may_lag { self.world.keys().get::<Time>(CLOCK).ok().flatten() } else { None };
         let behind_ms = stored.map_or(0, |time| self.true_ms().saturating_sub(time.date_ms).min(OFF_MAX_MS));
         let (end, before) = (self.now() + DUE_LIMIT_NS + behind_ms * MS, newest(self));
         loop {
