@@ -188,6 +188,28 @@ fn nobody_goes_out_under_noout_in_maintenance_or_with_half_of_the_hosts() {
 }
 
 #[test]
+fn pgs_that_aim_at_the_dead_one_of_two_hosts_serve_where_they_are_until_it_is_removed() {
+    let mut world = cluster(2, 1, 1);
+    world.drain(2, Some(DrainScope::Everything));
+    world.live_on(20_000);
+    assert_eq!(world.copies_of(2), 0);
+
+    // The host is gone already, and its lease has not ended yet.
+    assert!(world.applies(&nodes::undrain_node(&world.keys(), NodeId(2)).unwrap()));
+    world.direct(false);
+    world.expire(2);
+
+    assert!(world.out_after(&mut Reconciler::default(), 700).is_empty());
+    assert_eq!(nodes::out_waits(&world.view), Some(nodes::OutWaits::ManyDown));
+    assert_eq!(world.primaries_of(1), PGS as usize);
+    assert!(world.records().values().any(|entry| !entry.record.is_whole(1)));
+
+    assert!(world.applies(&nodes::remove_node(&world.keys(), NodeId(2)).unwrap()));
+    world.live_on(20_000);
+    assert!(world.records().values().all(|entry| entry.record.is_whole(1)));
+}
+
+#[test]
 fn votes_move_one_at_a_time_and_their_number_falls_only_for_lack_of_nodes() {
     let change = |nodes: u64, count: u64, drained: &[u64], dead: &[u64]| {
         let mut world = cluster(nodes, 1, 1);
