@@ -7,8 +7,9 @@ use sim::coded::Coded;
 use sim::corners::Focus;
 use sim::options::Flavour;
 use sim::planted::{self, Case, Hunt};
-use sim::run::{How, Job, Outcome, Scenario, catch_panic_places, describe, parse_seeds, run};
+use sim::run::{How, Job, Outcome, STEPS_MAX, Scenario, catch_panic_places, describe, parse_seeds, run};
 use sim::world::Faults;
+use simenv::steps::StepCounter;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
 use std::path::PathBuf;
@@ -174,50 +175,66 @@ fn workers(args: &Args) -> usize {
     args.jobs.unwrap_or(cores).max(1)
 }
 
-/// How much CPU time a seed may take. One takes seconds: this one goes round and round without virtual time passing.
-const SEED_LIMIT: Duration = Duration::from_secs(120);
+/// The CPU time after which a single step counts as an endless loop, which no count of steps can see. A step takes microseconds.
+const HANG_LIMIT: Duration = Duration::from_secs(120);
 
 /// Seeds that are drawn for a run that ends by the clock: more than a day's.
 const SEEDS_IN_TIME_MAX: u64 = 1_000_000;
 
-/// The CPU time of one thread from a moment on, for another thread to read. A busy machine does not make it longer.
-struct CpuWatch {
+/// Lets another thread see for how long this one has computed without taking a step.
+struct HangWatch {
     stat: PathBuf,
-    before: Duration,
+    counter: StepCounter,
+    /// The count at the last look.
+    steps: Option<u64>,
+    /// The thread's CPU time when that count was first seen.
+    since: Duration,
 }
 
-impl CpuWatch {
+impl HangWatch {
     fn of_this_thread() -> Self {
         let stat = std::fs::canonicalize("/proc/thread-self/stat").unwrap_or_default();
-        let whole = Self { stat, before: Duration::ZERO };
-        Self { before: whole.elapsed(), ..whole }
+        Self { stat, counter: StepCounter::of_this_thread(), steps: None, since: Duration::ZERO }
     }
 
-    fn elapsed(&self) -> Duration {
+    fn cpu_time(&self) -> Duration {
         let text = std::fs::read_to_string(&self.stat).unwrap_or_default();
         // The twelfth field after the name is the user time, in hundredths of a second.
         let ticks = text.rsplit(") ").next().and_then(|rest| rest.split(' ').nth(11)?.parse::<u64>().ok());
-        Duration::from_millis(10 * ticks.unwrap_or(0)).saturating_sub(self.before)
+        Duration::from_millis(10 * ticks.unwrap_or(0))
+    }
+
+    /// Returns the CPU time that the present step has taken at least.
+    fn look(&mut self) -> Duration {
+        let now = self.cpu_time();
+        let steps = Some(self.counter.get());
+        if steps != self.steps {
+            self.steps = steps;
+            self.since = now;
+        }
+
+        now.saturating_sub(self.since)
     }
 }
 
-/// Which seeds run, and since when.
+/// The seeds that are running.
 #[derive(Default)]
-struct Running(Mutex<BTreeMap<u64, (How, CpuWatch)>>);
+struct Running(Mutex<BTreeMap<u64, (How, HangWatch)>>);
 
 impl Running {
-    fn seeds(&self) -> MutexGuard<'_, BTreeMap<u64, (How, CpuWatch)>> {
+    fn seeds(&self) -> MutexGuard<'_, BTreeMap<u64, (How, HangWatch)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends the program when a seed takes too long; returns when `ended` says so.
+    /// Ends the program when a step never returns; returns when `ended` says so.
     fn watch(&self, ended: &Receiver<()>) {
         while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
-            let seeds = self.seeds();
-            let stuck = seeds.iter().find(|(_, (_, since))| since.elapsed() > SEED_LIMIT);
-            if let Some((&seed, &(how, _))) = stuck {
-                println!("FAILED seed {seed}: not done after {SEED_LIMIT:?}\n{}", describe(seed, how));
-                std::process::exit(1);
+            for (&seed, (how, watch)) in self.seeds().iter_mut() {
+                if watch.look() > HANG_LIMIT {
+                    let step = watch.counter.get();
+                    println!("FAILED seed {seed}: step {step} does not end\n{}", describe(seed, *how));
+                    std::process::exit(1);
+                }
             }
         }
     }
@@ -255,10 +272,11 @@ fn run_seeds(args: &Args, jobs: Vec<Job>) -> ExitCode {
     let trace = args.trace.then_some((args.trace_from * 1_000_000_000, args.trace_to * 1_000_000_000));
     let (twice, for_secs) = (args.twice, args.for_secs);
     let running = Running::default();
+    let mut longest_steps = 0;
     let mut survived = Faults::new();
     let work = |Job { seed, scenario, flavour, plain, coded, focus }: Job| {
         let how = How { scenario, trace, focus, flavour, plain, coded, ..How::default() };
-        running.seeds().insert(seed, (how, CpuWatch::of_this_thread()));
+        running.seeds().insert(seed, (how, HangWatch::of_this_thread()));
         let mut outcome = run(seed, how);
         if twice {
             let again = run(seed, how);
@@ -274,6 +292,7 @@ fn run_seeds(args: &Args, jobs: Vec<Job>) -> ExitCode {
     };
     let report = |outcome: Outcome| {
         ran += 1;
+        longest_steps = outcome.steps.max(longest_steps);
         virtual_ns += outcome.virtual_ns;
         operations += outcome.operations;
         for (name, count) in &outcome.faults {
@@ -311,6 +330,7 @@ fn run_seeds(args: &Args, jobs: Vec<Job>) -> ExitCode {
         ran as f64 * 60.0 / took,
         virtual_s / took
     );
+    println!("the longest seed took {longest_steps} of {STEPS_MAX} steps");
     let survived: Vec<String> = survived.iter().map(|(name, count)| format!("{count} {name}")).collect();
     println!("faults: {}", survived.join(", "));
     if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -386,16 +406,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_timed_by_the_work_of_its_own_thread() {
-        let (waiting, work, began) = (CpuWatch::of_this_thread(), Duration::from_millis(100), Instant::now());
+    fn only_a_threads_own_work_within_one_step_counts_as_a_hang() {
+        const WORK: Duration = Duration::from_millis(100);
+        const LOOKS_MAX: u32 = 10_000_000;
+
+        let mut waiting = HangWatch::of_this_thread();
+        waiting.look();
+
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let working = CpuWatch::of_this_thread();
-                while working.elapsed() < work {
-                    assert!(began.elapsed() < SEED_LIMIT, "the watch stands still");
-                }
+                let mut working = HangWatch::of_this_thread();
+                assert!((0..LOOKS_MAX).any(|_| working.look() >= WORK), "the watch stands still");
+
+                simenv::universe::Universe::new(1).step();
+                assert_eq!(working.look(), Duration::ZERO);
             });
         });
-        assert!(waiting.elapsed() < work);
+
+        assert!(waiting.look() < WORK);
     }
 }

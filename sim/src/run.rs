@@ -6,8 +6,13 @@ use crate::options::{Flavour, Options};
 use crate::world::Faults;
 use crate::{meta, solo, world};
 use simenv::rng::Stream;
+use simenv::steps::{self, StepCounter};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// The steps that a seed may take. Every wait has a limit in virtual time, so this one is for events that cause each other while
+/// hardly any time passes. `docs/simulator.md` has the measured margin.
+pub const STEPS_MAX: u64 = 50_000_000;
 
 /// Which world a seed builds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -155,6 +160,8 @@ pub struct Outcome {
     pub trace_hash: u64,
     /// Virtual time that passed.
     pub virtual_ns: u64,
+    /// Events taken from the queue.
+    pub steps: u64,
     /// Client operations, or mutations of the store.
     pub operations: u64,
     /// What happened, in a line.
@@ -218,6 +225,13 @@ pub fn describe(seed: u64, how: How) -> String {
 
 /// Runs a seed. A panic of the code under test is a violation like any other.
 pub fn run(seed: u64, how: How) -> Outcome {
+    run_within(seed, how, STEPS_MAX)
+}
+
+/// Runs a seed, which fails if it needs more than `steps_max` steps.
+pub fn run_within(seed: u64, how: How, steps_max: u64) -> Outcome {
+    steps::begin_run(steps_max);
+
     let scenario = how.scenario_of(seed);
     let mut outcome = Outcome {
         seed,
@@ -226,6 +240,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         violations: Vec::new(),
         trace_hash: 0,
         virtual_ns: 0,
+        steps: 0,
         operations: 0,
         summary: String::new(),
         faults: Faults::new(),
@@ -257,6 +272,8 @@ pub fn run(seed: u64, how: How) -> Outcome {
             (seen.violations, seen.trace_hash, seen.virtual_ns, seen.mutations, summary, seen.faults)
         }
     }));
+    outcome.steps = StepCounter::of_this_thread().get();
+
     match result {
         Ok((violations, trace_hash, virtual_ns, operations, summary, faults)) => {
             outcome.faults = faults;
@@ -351,8 +368,9 @@ impl fmt::Display for Outcome {
         writeln!(f, "  {}", self.summary)?;
         writeln!(
             f,
-            "  virtual time {} s, trace hash {:016x}",
+            "  virtual time {} s, {} steps, trace hash {:016x}",
             simenv::trace::stamp(self.virtual_ns),
+            self.steps,
             self.trace_hash
         )?;
         writeln!(f, "  {}", self.options.replace('\n', "\n  "))

@@ -1,6 +1,6 @@
 //! Whole runs. `.ci/run` replays the seeds of the past and hunts planted bugs with the program itself.
 
-use sim::run::{How, Outcome, Scenario, parse_seeds, run};
+use sim::run::{How, Outcome, Scenario, parse_seeds, run, run_within};
 
 fn run_in(seed: u64, scenario: Scenario) -> Outcome {
     run(seed, How { scenario: Some(scenario), ..How::default() })
@@ -16,6 +16,27 @@ fn a_seed_gives_the_same_run_twice_and_other_seeds_another() {
         assert_eq!(once.summary, again.summary);
         assert_ne!(once.trace_hash, other.trace_hash);
         assert!(once.operations > 0, "{once}");
+    }
+}
+
+#[test]
+fn a_seed_fails_at_exactly_its_limit_of_steps() {
+    let how = How { scenario: Some(Scenario::Store), ..How::default() };
+    let needed = run(11, how).steps;
+
+    let cut_off = run_within(11, how, needed - 1);
+    let expected = format!("not done after {} steps", needed - 1);
+    assert!(cut_off.violations.iter().any(|why| why.contains(&expected)), "{cut_off}");
+
+    let enough = run_within(11, how, needed);
+    assert!(enough.violations.is_empty(), "{enough}");
+}
+
+#[test]
+fn every_scenario_has_the_limit_of_steps() {
+    for scenario in Scenario::ALL {
+        let outcome = run_within(11, How { scenario: Some(scenario), ..How::default() }, 10);
+        assert!(outcome.violations.iter().any(|why| why.contains("not done after 10 steps")), "{outcome}");
     }
 }
 

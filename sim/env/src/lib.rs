@@ -12,6 +12,7 @@ pub mod disk;
 pub mod env;
 pub mod net;
 pub mod rng;
+pub mod steps;
 pub mod trace;
 pub mod universe;
 

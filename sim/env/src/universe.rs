@@ -299,6 +299,8 @@ impl Universe {
 
     /// Lets the next thing happen.
     pub fn step(&mut self) -> Step {
+        crate::steps::count_step();
+
         let Some(entry) = self.queue.pop() else { return Step::Empty };
         self.now = self.now.max(entry.at);
         crate::trace::set_log_time(self.now);
