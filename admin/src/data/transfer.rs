@@ -5,6 +5,7 @@ use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::{Bar, Step, Stop};
 use crate::deadline::Deadline;
+use crate::system::signatures::is_zero;
 use crate::units::ByteSize;
 use client::{IoDone, Op, SubmitError};
 use placement::Image;
@@ -479,12 +480,6 @@ pub(crate) fn data_runs(bytes: &[u8]) -> Vec<(usize, usize)> {
         }
     }
     runs
-}
-
-fn is_zero(block: &[u8]) -> bool {
-    // Eight bytes at a time: the compiler makes vector code of it.
-    let mut words = block.chunks_exact(8);
-    words.by_ref().all(|word| word == [0; 8]) && words.remainder().iter().all(|byte| *byte == 0)
 }
 
 #[cfg(test)]

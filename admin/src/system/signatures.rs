@@ -148,6 +148,11 @@ pub fn listed(found: &[Signature]) -> String {
     first.iter().map(Signature::to_string).collect::<Vec<_>>().join(", ")
 }
 
+/// Compares by `memcmp`, which is fast at any level of optimisation.
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+    bytes.chunks(BLOCK_BYTES).all(|block| [0; BLOCK_BYTES].starts_with(block))
+}
+
 /// An open block device or file, with its size to the byte.
 pub struct Disk<'a> {
     file: &'a File,
@@ -166,7 +171,7 @@ impl<'a> Disk<'a> {
     pub fn foreign(&self) -> io::Result<Vec<Signature>> {
         let mut found = self.known()?;
         if found.is_empty() {
-            for (at, bytes) in self.edges()? {
+            for (at, bytes) in self.edges()?.into_iter().filter(|(_, bytes)| !is_zero(bytes)) {
                 let data = bytes.iter().position(|byte| *byte != 0);
                 found.extend(data.map(|first| Signature { what: "unknown data", at: at + first as u64 }));
             }
@@ -180,7 +185,7 @@ impl<'a> Disk<'a> {
         for (at, bytes) in self.edges()? {
             // Zeroes are left alone: they may be holes in a file.
             for (nth, piece) in bytes.chunks(BLOCK_BYTES).enumerate() {
-                if piece.iter().any(|byte| *byte != 0) {
+                if !is_zero(piece) {
                     self.file.write_all_at(&vec![0; piece.len()], at + (nth * BLOCK_BYTES) as u64)?;
                 }
             }
