@@ -11,6 +11,8 @@ use std::process::Command;
 const ETC_APT: &str = "/etc/apt";
 /// Names the machine's release.
 const OS_RELEASE: &str = "/etc/os-release";
+/// How long the machine's own updates may hold dpkg's lock. The locks of lists and archives are ours alone.
+const LOCK_WAIT_SECONDS: u32 = 1800;
 
 /// apt with some suites of one mirror.
 pub struct Apt {
@@ -50,6 +52,7 @@ impl Apt {
     pub fn install(&self, suite: &str, packages: &[&str]) -> Result<(), GuestError> {
         let mut command = program::as_root("apt-get");
         self.options(&mut command)
+            .args(["-o", &format!("DPkg::Lock::Timeout={LOCK_WAIT_SECONDS}")])
             .args(["install", "-y", "-qq", "--no-install-recommends", "--no-remove", "-t", suite])
             .args(packages);
         program::run(&mut command).map(|_| ())
