@@ -3,12 +3,11 @@
 CARGO ?= cargo
 export CARGO_BUILD_JOBS ?= 2
 # One build of everything with all features: the tests, and the programs that `.ci/run` harms and simulates with.
-EVERYTHING := --workspace --all-targets --all-features
+WORKSPACE := --workspace --all-features
+EVERYTHING := $(WORKSPACE) --all-targets
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 BUILT := $(TARGET)/debug
 SHIPPED := --release --config .cargo/shipped.toml
-# The same tests. Without `--all-targets`, which would run examples, too.
-TESTS := --workspace --all-features --lib --bins --tests
 
 # Tests that fail on a machine without root, loop devices, FUSE or time namespaces. There they are skipped by name, and
 # the summary counts them. `SKIP=` skips none.
@@ -23,11 +22,12 @@ SKIP = $(addprefix --skip ,$(shell \
 # `cargo clippy` sets the same variables.
 LINTED := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
 
-## make demo [KEEP=1]: build, start three nodes here, run fio through a node's death, print a table.
-.PHONY: demo
-demo: tools-demo
+## make demo [KEEP=1] [PROGRAMS=DIR]: build, start three nodes here, run fio through a node's death, print a table.
+.PHONY: demo release
+release: tools-demo
 	$(CARGO) build --release -p cli -p drystone_fio
-	$(CARGO) run --release -q -p cli -- demo $(if $(KEEP),--keep)
+demo: tools-demo $(if $(PROGRAMS),,release)
+	$(or $(PROGRAMS),$(TARGET)/release)/drystone demo $(if $(KEEP),--keep)
 
 ## make package: target/drystone_VERSION_ARCH.deb, with RDMA. Built on Debian 12, it installs on 12 and 13.
 .PHONY: package
@@ -48,19 +48,33 @@ install-test: tools-package tools-hosts $(if $(PROGRAMS),,package)
 everything: tools-test tools-rdma
 	$(CARGO) build $(EVERYTHING)
 
-## make test: the unit and process tests (cargo-nextest when present). Two for each processor: many wait for processes and clocks.
+# run-tests TARGETS,FLAGS: by cargo-nextest when present. Several for each processor: most wait for processes and clocks.
+TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
+define run-tests
+	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
+		$(CARGO) nextest run $(WORKSPACE) $(1) --no-fail-fast --test-threads $(TEST_THREADS) -- $(SKIP) $(2); \
+	else \
+		$(CARGO) test $(WORKSPACE) $(1) --no-fail-fast -- --test-threads $(TEST_THREADS) $(SKIP) $(2); \
+	fi
+endef
+
+## make test [SUBJECT=s3]: the unit and process tests, or only those of one folder in testbed/system/tests/gate.
 .PHONY: test
+SUBJECTS := $(patsubst testbed/system/tests/gate/%/mod.rs,%,$(wildcard testbed/system/tests/gate/*/mod.rs))
+$(if $(filter test,$(MAKECMDGOALS)),$(if $(filter-out $(SUBJECTS),$(SUBJECT)),$(error there is no subject '$(SUBJECT)', only: $(SUBJECTS))))
 test: export PROPTEST_RNG_SEED ?= 1
 test: everything
-	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
-		$(CARGO) nextest run $(TESTS) --no-fail-fast --test-threads $$((2 * $$(nproc))) -- $(SKIP); \
-	else \
-		$(CARGO) test $(TESTS) -- $(SKIP); \
-	fi
+	$(call run-tests,$(if $(SUBJECT),--test gate,--lib --bins --tests),$(SUBJECT:%=%::))
+
+## make nightly-tests [FLAGS="sending:: --skip clock"]: the slow variants in testbed/system/tests/nightly.
+.PHONY: nightly-tests
+nightly-tests: everything
+	$(call run-tests,--test nightly,$(FLAGS))
 
 ## make check ROOM=engine/store: clippy and the tests of one folder's crate.
 .PHONY: check
 check: tools-test
+	$(if $(filter testbed/system%,$(ROOM)),$(error its tests need the whole build: make test SUBJECT=s3))
 	$(if $(ROOM),,$(error which? ROOM=engine/store, or another folder with a crate))
 	$(LINTED) $(CARGO) test --manifest-path $(ROOM)/Cargo.toml -- $(SKIP)
 
@@ -73,7 +87,7 @@ lint-scripts: tools-lint
 lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(EVERYTHING) -- -D warnings
-	$(CARGO) clippy --workspace --all-features --test nightly --test scale -- -D warnings
+	$(CARGO) clippy $(WORKSPACE) --test nightly --test scale --test counted -- -D warnings
 	$(CARGO) clippy --workspace --exclude sim --all-targets -- -D warnings
 
 ## make lint-platforms: ruff, mypy, perlcritic and shellcheck on the drivers for Proxmox VE, OpenNebula, OpenStack and libvirt.
@@ -87,7 +101,8 @@ platform-test: $(if $(PROGRAMS),,everything)
 	deploy/drivers/check $(if $(GUEST),guest,test) $(if $(FILTER),-k '$(FILTER)')
 
 ## make lint-page [FIX=1]: format, linter and types of the page and of its tests. The API's types come from api/openapi.json.
-## make page-test [FILTER=name] [QUICK=1] [PROGRAMS=DIR]: the page in Chromium, on a real cluster. QUICK leaves out what is nightly.
+## make page-test [FILTER=name] [QUICK=1 | MARKED=nightly] [PROGRAMS=DIR]: the page in Chromium, on a real cluster. QUICK leaves out
+## what is nightly.
 ## make picture [PROGRAMS=DIR]: writes docs/console.png. make page-shots: every view, to target/page-shots.
 .PHONY: lint-page page-test picture page-shots
 PAGE_TOOLS := $(abspath $(TARGET))/page-tools
@@ -96,7 +111,7 @@ lint-page: tools-lint-page
 	api/page/lint $(PAGE_TOOLS) $(if $(FIX),--fix)
 page-test picture page-shots: tools-page $(if $(PROGRAMS),,everything)
 page-test:
-	$(PAGE_PYTHON) -m pytest api/tests/browser $(if $(QUICK),-m 'not nightly') $(if $(FILTER),-k '$(FILTER)')
+	$(PAGE_PYTHON) -m pytest api/tests/browser -m '$(if $(QUICK),not nightly,$(MARKED))' $(if $(FILTER),-k '$(FILTER)')
 picture:
 	$(PAGE_PYTHON) api/tests/browser/pictures.py readme docs/console.png
 page-shots:
@@ -115,7 +130,7 @@ licences:
 ## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph, MinIO and SeaweedFS. Both take
 ## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/performance.md has the method. bench-ceph and bench-s3 are the halves of bench-peers.
 .PHONY: bench bench-peers bench-ceph bench-s3 bench-programs
-bench-programs: tools-demo
+bench-programs: tools-package
 	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) -p cli -p drystone_fio
 	$(CARGO) build --release -p bench
 bench-peers: bench-ceph bench-s3
@@ -139,40 +154,29 @@ endif
 ## make counts: instructions of a write and a read, allocations and system calls of nodes, device operations and memory of a
 ## large slice and an aged one; fails when they have grown.
 .PHONY: counts
-counts: tools-nightly
-	$(CARGO) test --release -p instructions -p cli --test limits --test counted -- --ignored --nocapture --test-threads=1
-	$(CARGO) test --release -p store --test it -- --include-ignored --nocapture --test-threads=1 memory:: order::
+# Together these ask for the features that `release` has, so nothing is compiled twice.
+COUNTED := -p instructions -p system -p store
+counts: tools-nightly release
+	$(CARGO) test --release $(COUNTED) --test limits --test counted -- --ignored --nocapture --test-threads=1
+	$(CARGO) test --release $(COUNTED) --test it -- --include-ignored --nocapture --test-threads=1 memory:: order::
+
+## make scale: the time of every route of the API, with 10,000 images and 100 nodes.
+.PHONY: scale
+scale: release
+	$(CARGO) test --release -p system --test scale -- --nocapture
 
 ## make sim [FRESH=300]: seeds of the past, 300 others, and the proof that the simulator sees; then fresh seeds for this
 ## many seconds.
 .PHONY: sim
 FRESH ?= 300
 sim: everything
-	$(BUILT)/sim --replay-file sim/seeds.txt
-	$(BUILT)/sim --twice --from 1 --seeds 25
-	$(BUILT)/sim --from 5000 --seeds 300
-	$(BUILT)/sim --over-tolerance --from 5000 --seeds 60
-	$(BUILT)/sim --scenario layers --from 5000 --seeds 40
-	$(BUILT)/sim --scenario full --from 5000 --seeds 6
-	$(BUILT)/sim --scenario clocks --from 5000 --seeds 12
-	$(BUILT)/sim --scenario ways-back --from 1 --seeds 8
-	$(BUILT)/sim --scenario keys --twice --from 1 --seeds 2
-	$(BUILT)/sim --scenario keys --from 5000 --seeds 20
-	$(BUILT)/sim --coded --twice --from 1 --seeds 2
-	$(BUILT)/sim --coded --from 5000 --seeds 20
-	$(BUILT)/sim --coded --over-tolerance --from 1 --seeds 6
-	$(BUILT)/sim --coded --scenario layers --from 1 --seeds 8
-	$(BUILT)/sim --coded=2+1 --scenario full --from 1 --seeds 2
-	$(BUILT)/sim --coded --scenario clocks --from 1 --seeds 2
-	$(BUILT)/sim --coded --scenario ways-back --from 1 --seeds 8
-	$(BUILT)/sim --scenario trips --from 1 --seeds 8
-	$(BUILT)/sim --planted --quick
+	sim/fixed-seeds $(BUILT)
 	$(BUILT)/sim --for $(FRESH)
 
-## make conformance: the environment conformance suite over the simulated environment, with many seeds.
+## make conformance [SEEDS=200]: the environment conformance suite over the simulated environment, with many seeds.
 .PHONY: conformance
 conformance: everything
-	CONFORMANCE_SEEDS=200 $(CARGO) test --workspace --all-features --test conformance -- $(SKIP)
+	CONFORMANCE_SEEDS=$(or $(SEEDS),200) $(CARGO) test $(WORKSPACE) --test conformance -- $(SKIP)
 
 ## make chaos [SHORT=1]: nodes are killed, paused, cut off and filled up while clients' every read is checked.
 .PHONY: chaos
@@ -183,13 +187,13 @@ chaos: tools-chaos everything
 .PHONY: failover
 failover: tools-chaos
 	$(CARGO) build --release -p cli -p drystone_fio -p chaos
-	$(CARGO) run --release -q -p chaos -- failover $(if $(TRIALS),--trials $(TRIALS))
+	$(TARGET)/release/chaos failover $(if $(TRIALS),--trials $(TRIALS))
 
 ## make background [ROUNDS=3]: what recovery and scrub cost clients.
 .PHONY: background
 background: tools-chaos
 	$(CARGO) build --release -p cli -p drystone_fio -p chaos
-	$(CARGO) run --release -q -p chaos -- background $(if $(ROUNDS),--rounds $(ROUNDS))
+	$(TARGET)/release/chaos background $(if $(ROUNDS),--rounds $(ROUNDS))
 
 ## make guest-test [FILTER=name]: boot a virtual machine with NVMe drives and RDMA, and run the tests in it.
 .PHONY: guest-test
@@ -201,87 +205,30 @@ guest-test: everything
 guest: everything
 	$(BUILT)/guest shell
 
-## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds coded layouts planted fuzz faults year chaos failover counts guest attach files s3 page upgrade install platforms kubernetes
-.PHONY: nightly $(NIGHTLY:%=nightly-%)
+## make nightly [PART=guest] [QUICK=1]: what takes too long for every change, or depends on the machine. QUICK runs each part in its
+## shortest form.
+.PHONY: nightly suites
 nightly:
-	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
-	$(MAKE) --keep-going $(or $(PART:%=nightly-%),$(NIGHTLY:%=nightly-%))
-nightly-seeds: conformance
-	$(BUILT)/sim --for 1800
-	$(BUILT)/sim --scenario clocks --seeds 300
-	$(BUILT)/sim --scenario keys --seeds 300
-	$(BUILT)/sim --over-tolerance --for 600
-	$(BUILT)/sim --scenario layers --for 600
-	$(BUILT)/sim --scenario full --for 300
-	$(BUILT)/sim --scenario ways-back --seeds 200
-	$(BUILT)/sim-files --from 1 --seeds 5000
-	$(BUILT)/sim-files --store --from 1 --seeds 5000
-nightly-coded: tools-chaos everything
-	$(BUILT)/sim --coded --for 900
-	$(BUILT)/sim --coded --scenario cluster --focus divergences --for 240
-	$(BUILT)/sim --coded --scenario cluster --focus positions --for 120
-	$(BUILT)/sim --coded --over-tolerance --for 240
-	$(BUILT)/sim --coded --scenario layers --for 300
-	$(BUILT)/sim --coded --scenario full --for 180
-	$(BUILT)/sim --coded --scenario ways-back --seeds 200
-	$(BUILT)/sim --coded --scenario year --seeds 100
-	$(BUILT)/sim --coded --scenario clocks --seeds 100
-	$(BUILT)/chaos run --short --ec 2+1
-	$(BUILT)/chaos run --short --ec 4+2
-nightly-layouts: everything
-	for scenario in racks splits spindles; do \
-		$(BUILT)/sim --scenario $$scenario --for 700 && $(BUILT)/sim --coded --scenario $$scenario --for 400 || exit; \
-	done
-nightly-planted: everything
-	$(BUILT)/sim --planted
-nightly-fuzz: tools-nightly
-	FUZZ_OPT_LEVEL=3 sim/fuzz/run 300
-.PHONY: suites
+	@.ci/nightly $(PART)
+nightly-%:
+	@.ci/nightly $*
 suites: tools-nightly
-	command -v pjdfstest && command -v fsx || $(CARGO) install pjdfstest fsx
-nightly-faults: tools-nightly everything suites
-	$(CARGO) test --workspace --all-features --test nightly -- $(SKIP) --skip s3_clients:: --skip api::
-nightly-year: everything
-	$(BUILT)/sim --scenario year --seeds 200
-	DRYSTONE_YEAR_SECONDS=3000 DRYSTONE_YEAR_SEED=$$(date +%s) $(CARGO) test --workspace --all-features --test nightly year::
-nightly-chaos: chaos
-	$(BUILT)/chaos prove
-nightly-failover: failover background
-nightly-counts: counts
-nightly-guest: guest-test
-	$(BUILT)/guest migrate
-	$(BUILT)/guest migrate --vhost-user
-nightly-attach: everything
-	$(BUILT)/guest run --filter postgres_endures_by_nbd
-	$(BUILT)/guest run --filter postgres_endures_by_ublk
-	$(BUILT)/guest debian
-nightly-files: everything suites
-	$(CARGO) test --workspace --all-features --test nightly -- --ignored --nocapture files::
-	$(BUILT)/guest run --filter nfs
-nightly-s3: tools-s3-clients everything
-	$(CARGO) test --workspace --all-features --test nightly s3_clients::
-nightly-page: tools-nightly-page page-test everything
-	PATH="$$PATH:$(PAGE_TOOLS)/schemathesis/bin" $(CARGO) test --workspace --all-features --test nightly api::
-	$(CARGO) test --release -p cli --test scale -- --nocapture
-nightly-upgrade: upgrade-test
-nightly-install: install-test
-nightly-platforms: platform-test
-nightly-kubernetes: kubernetes-test
+	command -v pjdfstest && command -v fsx || $(CARGO) install --debug pjdfstest fsx
 
 ## make upgrade-test [OLD_PROGRAMS=DIR] [OLD_PROGRAMS_0_5=DIR]: nodes and clients of 0.2.0 and 0.5.0 beside this build. Without DIR
-## they are built from the history.
+## they are built from the history, without their profiles: optimising would take longer than the tests.
 .PHONY: upgrade-test
 COMMIT_OF_0.2.0 := 875a3d2
 COMMIT_OF_0.5.0 := 664dfa4
 $(TARGET)/%/target/debug/drystone:
 	mkdir -p $(TARGET)/$* && git archive $(COMMIT_OF_$*) | tar -x -C $(TARGET)/$*
-	CARGO_PROFILE_DEV_DEBUG=false $(CARGO) build --locked -p cli -p drystone_fio --manifest-path $(TARGET)/$*/Cargo.toml --target-dir $(TARGET)/$*/target
+	sed -i '/^\[profile/,$$d' $(TARGET)/$*/Cargo.toml
+	CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 $(CARGO) build --locked -p cli -p drystone_fio --manifest-path $(TARGET)/$*/Cargo.toml --target-dir $(TARGET)/$*/target
 OLD_0_2 := $(or $(OLD_PROGRAMS),$(TARGET)/0.2.0/target/debug)
 OLD_0_5 := $(or $(OLD_PROGRAMS_0_5),$(TARGET)/0.5.0/target/debug)
 upgrade-test: everything $(OLD_0_2)/drystone $(OLD_0_5)/drystone
 	OLD_PROGRAMS=$(abspath $(OLD_0_2)) OLD_PROGRAMS_0_5=$(abspath $(OLD_0_5)) \
-		$(CARGO) test --workspace --all-features --test nightly -- --ignored snapshots:: old_layouts::
+		$(CARGO) test $(WORKSPACE) --test nightly -- --ignored snapshots:: old_layouts::
 
 ## make kubernetes-test [PARTS="lint csi host operator guest"] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
 .PHONY: kubernetes-test
@@ -297,8 +244,8 @@ header:
 ## make surface: add new commands, flags, JSON keys and metrics to cli/tests/released/surface.txt (docs/compatibility.md).
 .PHONY: surface
 surface: everything
-	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test --workspace --all-features --test it -- --test-threads=1 released::surface
-	DRYSTONE_BLESS=1 DRYSTONE_WRITE_SURFACE=1 $(CARGO) test --workspace --all-features --lib -- openapi::
+	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --test gate -- --test-threads=1 released::surface
+	DRYSTONE_BLESS=1 DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --lib -- openapi::
 
 TOOLS := $(addprefix tools-,demo test chaos nightly s3-clients s3-peers rdma page nightly-page lint-page lint package hosts)
 .PHONY: $(TOOLS)

@@ -12,7 +12,7 @@ use admin::scrape::{Addresses, Counters, scrape};
 use admin::system::paths::write_durably;
 use admin::system::process::{last_lines, run_to_end, wait_for_end, wait_readable};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::collections::VecDeque;
 use std::io::Read;
 use std::net::SocketAddr;
@@ -34,6 +34,17 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(10);
 const KILL_LIMIT: Duration = Duration::from_secs(30);
 /// Longest `ready` line.
 const READY_LINE_BYTES_MAX: usize = 64 << 10;
+
+/// Sends a signal to a child process. After SIGSTOP it waits until all threads have stopped: on a busy machine they go on answering
+/// for a while.
+pub fn send_signal(child: Pid, signal: Signal) -> std::io::Result<()> {
+    kill_process(child, signal)?;
+    if signal == Signal::STOP {
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        rustix::io::retry_on_intr(|| waitid(WaitId::Pid(child), options))?;
+    }
+    Ok(())
+}
 
 /// A cluster to be made of child processes.
 #[derive(Clone, Debug)]
@@ -323,7 +334,7 @@ impl Fleet {
     pub fn signal(&self, index: usize, signal: Signal) -> Result<(), Error> {
         let pid = self.pid(index).and_then(|pid| Pid::from_raw(pid as i32));
         let pid = pid.ok_or(Error::refused("signal a node", "it is not running"))?;
-        kill_process(pid, signal).map_err(|error| doing("signal a node")(error.into()))
+        send_signal(pid, signal).map_err(doing("signal a node"))
     }
 
     /// SIGTERM, and waits for a clean end; an unclean one is an error.

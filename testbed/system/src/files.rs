@@ -1,0 +1,5 @@
+//! File systems: a cluster with services, mounts, and a user who calls the leader directly.
+
+pub mod mounted;
+pub mod rig;
+pub mod user;

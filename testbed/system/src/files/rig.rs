@@ -1,0 +1,166 @@
+//! A cluster with a file system `home` in a pool `p`, and services.
+
+use crate::disk_rig::log_file;
+use crate::{LIMIT, TestCluster, wait_until};
+use admin::deadline::Deadline;
+use admin::system::process::wait_for_end;
+use demo::fleet::send_signal;
+use files_protocol::Handle;
+use gateway::{Gateway, Setup};
+use placement::files::{Leader, SERVICES, image_name, leader_key};
+use rustix::process::{Pid, Signal};
+use std::net::SocketAddr;
+use std::process::{Child, Command, Stdio};
+
+/// A `drystone serve`. Dropping it kills it.
+pub struct Service {
+    pub nfs: SocketAddr,
+    pub portmap: SocketAddr,
+    pub metrics: SocketAddr,
+    /// Further flags of its next start.
+    pub flags: Vec<String>,
+    /// Each start has a name of its own, so that the records of a dead one are not taken for its.
+    host: String,
+    child: Option<Child>,
+}
+
+impl Service {
+    fn kill(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill().and_then(|()| child.wait());
+        }
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+pub struct Rig {
+    pub services: Vec<Service>,
+    pub cluster: TestCluster,
+    /// The services' key, if the cluster is closed.
+    pub key_file: Option<std::path::PathBuf>,
+    starts: usize,
+}
+
+impl Rig {
+    pub fn start(services: usize) -> Self {
+        let cluster = TestCluster::start(3);
+        cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
+        cluster.wait_clean();
+        cluster.ok(&["fs", "create", "home", "--pool", "p"]);
+        Self::on(cluster, None, services)
+    }
+
+    /// On a cluster that has its file systems.
+    pub fn on(cluster: TestCluster, key_file: Option<std::path::PathBuf>, services: usize) -> Self {
+        let mut rig = Self::unstarted(cluster, key_file, services);
+        (0..services).for_each(|index| rig.start_service(index));
+        if services > 0 && rig.key_file.is_none() {
+            rig.leader("home");
+        }
+        rig
+    }
+
+    /// The same before any service runs.
+    pub fn unstarted(cluster: TestCluster, key_file: Option<std::path::PathBuf>, services: usize) -> Self {
+        let ports = demo::fleet::free_ports(3 * services).unwrap();
+        let service = |at: &[SocketAddr]| Service {
+            nfs: at[0],
+            portmap: at[1],
+            metrics: at[2],
+            flags: Vec::new(),
+            host: String::new(),
+            child: None,
+        };
+        Self { services: ports.chunks(3).map(service).collect(), cluster, key_file, starts: 0 }
+    }
+
+    pub fn start_service(&mut self, index: usize) {
+        self.starts += 1;
+        let service = &mut self.services[index];
+        service.host = format!("service{index}-{}", self.starts);
+        let mut command = self.cluster.command(&["serve", "--host", &service.host, "--api", "none"]);
+        for (flag, at) in
+            [("--nfs", service.nfs), ("--portmap", service.portmap), ("--metrics", service.metrics)]
+        {
+            command.args([flag, &at.to_string()]);
+        }
+        command.args(&service.flags);
+        command.envs(self.key_file.iter().map(|file| ("DRYSTONE_KEY_FILE", file))).env("RUST_LOG", "info");
+        let log = log_file(&self.cluster.dir.path().join(&service.host));
+        service.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
+        if self.key_file.is_none() {
+            let mut admin = self.cluster.admin();
+            let is_it = |it: &placement::files::Service| it.host == service.host;
+            wait_until("the service to run", || admin.list(SERVICES).unwrap().iter().any(is_it));
+        }
+    }
+
+    pub fn kill(&mut self, index: usize) {
+        self.services[index].kill();
+    }
+
+    pub fn signal(&self, index: usize, signal: Signal) {
+        send_signal(Pid::from_child(self.services[index].child.as_ref().unwrap()), signal).unwrap();
+    }
+
+    /// It must end in order.
+    pub fn stop(&mut self, index: usize) {
+        self.signal(index, Signal::TERM);
+        assert!(self.ends(index));
+    }
+
+    /// Waits for its end; whether that was without an error.
+    pub fn ends(&mut self, index: usize) -> bool {
+        let ended =
+            wait_for_end(self.services[index].child.as_mut().unwrap(), Deadline::after(LIMIT)).unwrap();
+        let ended = ended.expect("the service to end");
+        self.services[index].child = None;
+        ended.success()
+    }
+
+    /// Waits until a service that runs leads a file system.
+    pub fn leader(&self, name: &str) -> usize {
+        self.leader_of(&image_name(name))
+    }
+
+    /// The same for any volume, by the name of its image.
+    pub fn leader_of(&self, image: &str) -> usize {
+        let (mut admin, mut found) = (self.cluster.admin(), None);
+        let key = leader_key(admin.image(image).unwrap().id);
+        wait_until("a leader", || {
+            let leaders: Vec<Leader> = admin.list(&key).unwrap();
+            found = self
+                .services
+                .iter()
+                .position(|it| it.child.is_some() && leaders.iter().any(|leader| leader.host == it.host));
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// A gateway in this thread, and the root of `home`.
+    pub fn gateway(&self) -> (Gateway, Handle) {
+        let gateway = Gateway::start(&Setup::new(self.cluster.fleet.controls(), "test")).unwrap();
+        let root = gateway.block_on(LIMIT, gateway.open("home")).unwrap().unwrap();
+        (gateway, root)
+    }
+}
+
+impl Drop for Rig {
+    fn drop(&mut self) {
+        // Removing the cluster's directory would wait for ever in a mount that is left there.
+        let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        let dirs = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+        for dir in dirs.filter(|dir| std::path::Path::new(dir).starts_with(self.cluster.dir.path())) {
+            let _ = Command::new("umount").args(["--lazy", "--no-canonicalize", dir]).output();
+        }
+        for service in self.services.iter().filter(|_| std::thread::panicking()) {
+            eprintln!("{}", admin::system::process::last_lines(&self.cluster.dir.path().join(&service.host)));
+        }
+    }
+}

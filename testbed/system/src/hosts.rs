@@ -1,0 +1,191 @@
+//! Hosts as `drystone cluster` sets them up: a directory and an address each, with the default ports, in a network of their own.
+
+use crate::{binary, failure, said, temp_dir, wait_until};
+use node::config::ConfigFile;
+use serde_json::Value;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+/// Runs the calling test again in namespaces of its own, and there its body.
+pub fn isolated(body: impl FnOnce()) {
+    const INSIDE: &str = "DRYSTONE_TEST_ISOLATED";
+    if std::env::var_os(INSIDE).is_some() {
+        run("ip link set lo up");
+        return body();
+    }
+    let output = Command::new("unshare")
+        .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"))
+        .args(["--net", "--pid", "--fork", "--mount-proc", "--kill-child"])
+        .arg(std::env::current_exe().unwrap())
+        .args(["--include-ignored", "--nocapture", "--exact", std::thread::current().name().unwrap()])
+        .env(INSIDE, "1")
+        .output()
+        .unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(printed.contains(" 1 passed"), "{printed}{}", said(&output));
+    print!("{printed}");
+}
+
+/// Runs a program that must succeed; returns what it printed.
+pub fn run(line: &str) -> String {
+    let output = Command::new("env").args(line.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{line}: {}", said(&output));
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+#[track_caller]
+pub fn assert_says(text: &str, words: &str) {
+    assert!(text.contains(words), "{words:?} is not in:\n{text}");
+}
+
+/// Host N is called hN, has the address 127.0.0.N, and blank disks `a` and `b` in its directory.
+pub struct Host {
+    pub name: String,
+    pub address: String,
+    node: Option<Child>,
+    dir: tempfile::TempDir,
+}
+
+impl Host {
+    pub fn new(number: u8) -> Self {
+        let host = Self {
+            name: format!("h{number}"),
+            address: format!("127.0.0.{number}"),
+            node: None,
+            dir: temp_dir(),
+        };
+        host.blank("a", 512);
+        host.blank("b", 512);
+        host
+    }
+
+    /// A running cluster with one disk of this many MiB on each host, and its token.
+    pub fn cluster<const N: usize>(mebibytes: [u64; N]) -> ([Self; N], String) {
+        let mut token = String::new();
+        let hosts = std::array::from_fn(|at| {
+            let mut host = Self::new(at as u8 + 1);
+            host.blank("a", mebibytes[at]);
+            match at {
+                0 => token = host.create("--disk a"),
+                _ => drop(host.ok(&host.join(&token, "--disk a"))),
+            }
+            host.start();
+            host
+        });
+        wait_until("three voters", || N < 3 || hosts.iter().all(|host| host.voters() == [1, 2, 3]));
+        (hosts, token)
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub fn blank(&self, name: &str, mebibytes: u64) {
+        super::sparse_file(&self.path(name), mebibytes << 20);
+    }
+
+    pub fn text(&self, name: &str) -> String {
+        std::fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    /// Replaces text in its configuration.
+    pub fn edit(&self, from: &str, to: &str) {
+        assert_says(&self.text("node.toml"), from);
+        std::fs::write(self.path("node.toml"), self.text("node.toml").replace(from, to)).unwrap();
+    }
+
+    pub fn config(&self) -> ConfigFile {
+        ConfigFile::read(&self.path("node.toml")).unwrap()
+    }
+
+    pub fn voters(&self) -> Vec<u64> {
+        self.config().cluster.voters.unwrap().iter().map(|voter| voter.node.0).collect()
+    }
+
+    /// The line of `cluster create` or `cluster join` with this host's flags.
+    pub fn setup(&self, words: &str) -> String {
+        let small = "--set cores=1 --set cpus=[] --set meta_bytes='16M' --set buffer_bytes='16M'";
+        format!(
+            "cluster {words} --no-start --data-dir var --host {} --address {} {small}",
+            self.name, self.address
+        )
+    }
+
+    /// Creates a cluster; returns the token in the line that is printed.
+    pub fn create(&self, flags: &str) -> String {
+        let printed = self.ok(&self.setup(&format!("create {flags}")));
+        let (_, rest) =
+            printed.split_once(&format!("drystone cluster join {} --token ", self.address)).unwrap();
+        rest.split(' ').next().unwrap().to_owned()
+    }
+
+    pub fn join(&self, token: &str, flags: &str) -> String {
+        self.setup(&format!("join 127.0.0.1 --token {token} {flags}"))
+    }
+
+    pub fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(binary());
+        command.args(line.split_whitespace()).current_dir(self.dir.path()).stdin(Stdio::null());
+        command.env("DRYSTONE_CONFIG", self.path("node.toml")).env_remove("DRYSTONE_CLUSTER");
+        command
+    }
+
+    /// Standard output and error of a command that must succeed.
+    #[track_caller]
+    pub fn ok(&self, line: &str) -> String {
+        let output = self.command(line).output().unwrap();
+        assert!(output.status.success(), "{line}: {}", said(&output));
+        format!("{}{}", String::from_utf8_lossy(&output.stdout), said(&output))
+    }
+
+    #[track_caller]
+    pub fn json(&self, line: &str) -> Value {
+        serde_json::Deserializer::from_str(&self.ok(&format!("{line} --json")))
+            .into_iter()
+            .next()
+            .unwrap()
+            .unwrap()
+    }
+
+    #[track_caller]
+    pub fn refuses(&self, line: &str, words: &str) {
+        assert_says(&failure(self.command(line)), words);
+    }
+
+    pub fn wait_for_status(&self, words: &str) {
+        wait_until(words, || self.ok("status").contains(words));
+    }
+
+    pub fn wait_for_log(&self, words: &str) {
+        wait_until(words, || self.text("log").contains(words));
+    }
+
+    pub fn spawn(&mut self) {
+        self.blank("log", 0);
+        let log = || std::fs::OpenOptions::new().append(true).open(self.path("log")).unwrap();
+        self.node =
+            Some(self.command("node --config node.toml").stdout(log()).stderr(log()).spawn().unwrap());
+    }
+
+    pub fn start(&mut self) {
+        self.spawn();
+        self.wait_for_log("ready {");
+    }
+
+    /// Kills its node, and waits until the kernel has given the ports back.
+    pub fn kill(&mut self) {
+        let mut node = self.node.take().unwrap();
+        node.kill().and_then(|()| node.wait()).unwrap();
+        let is_free = |port| node::check::port(format!("{}:{port}", self.address).parse().unwrap()).is_ok();
+        wait_until("free ports", || [7700, 7710, 7780].into_iter().all(is_free));
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        let _ = self.node.take().map(|mut node| node.kill().and_then(|()| node.wait()));
+        if std::thread::panicking() {
+            eprintln!("log of {}:\n{}", self.name, self.text("log"));
+        }
+    }
+}

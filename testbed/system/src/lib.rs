@@ -1,0 +1,255 @@
+//! What the process tests share: clusters of real node processes, and the command run as a person would.
+//!
+//! Nothing here sleeps: every wait is for a condition, with a deadline after which the test fails.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
+#![allow(missing_docs, reason = "only this package's tests use it")]
+
+pub mod api;
+pub mod clients;
+pub mod disk_rig;
+pub mod files;
+pub mod fio;
+pub mod hints;
+pub mod hosts;
+pub mod nbd;
+pub mod put_back;
+pub mod restoring;
+pub mod s3;
+pub mod sending;
+pub mod trees;
+
+use admin::cluster::Cluster;
+use admin::deadline::Deadline;
+use admin::health::ClusterStatus;
+use admin::system::process::{run_to_end, wait_for_end};
+use demo::fleet::{Fleet, FleetPlan};
+use drystone::blocking;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+/// Deadline of everything that should take a moment; generous, because the machine may be busy.
+pub const LIMIT: Duration = Duration::from_secs(60);
+/// Bytes of a test node's disk.
+pub const DISK_BYTES: u64 = 1 << 30;
+
+/// The program under test, of the same build as this test: cargo puts tests into `deps`, and programs beside that folder.
+pub fn binary() -> PathBuf {
+    let test_program = std::env::current_exe().unwrap();
+    let path = test_program.parent().unwrap().with_file_name("drystone");
+    assert!(path.exists(), "{} is missing: `make test` builds it", path.display());
+    path
+}
+
+/// A cluster of processes with its directory. Dropping it kills what still runs and removes everything.
+pub struct TestCluster {
+    pub fleet: Fleet,
+    pub dir: tempfile::TempDir,
+}
+
+/// A directory in memory, so that tests measure nobody's disk.
+pub fn temp_dir() -> tempfile::TempDir {
+    let base = Path::new("/dev/shm");
+    let base = if base.is_dir() { base.to_path_buf() } else { std::env::temp_dir() };
+    tempfile::Builder::new().prefix("drystone-test-").tempdir_in(base).unwrap()
+}
+
+impl TestCluster {
+    /// Prepares nodes and starts none.
+    pub fn prepared(nodes: u64) -> Self {
+        Self::prepared_with(nodes, &[])
+    }
+
+    /// The same, of which only the first three vote.
+    pub fn with_three_voters(nodes: usize) -> Self {
+        let mut cluster = Self::prepared(3);
+        for control in demo::fleet::free_ports(nodes - 3).unwrap() {
+            let disk = cluster.fleet.next_dir().join("disk");
+            cluster.fleet.add(control, disk, false).unwrap();
+        }
+        cluster
+    }
+
+    /// The same, of nodes with further flags.
+    pub fn prepared_with(nodes: u64, flags: &[&str]) -> Self {
+        Self::prepared_as(binary(), nodes, flags)
+    }
+
+    /// The same, of a program that becomes the node's in its own way.
+    pub fn prepared_as(binary: PathBuf, nodes: u64, flags: &[&str]) -> Self {
+        let usual = ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"];
+        let dir = temp_dir();
+        let plan = FleetPlan {
+            binary,
+            dir: dir.path().to_path_buf(),
+            nodes,
+            disk_bytes: DISK_BYTES,
+            slices: 2,
+            flags: usual.iter().chain(flags).map(|flag| (*flag).to_owned()).collect(),
+            log: "info".into(),
+        };
+        Self { fleet: Fleet::prepare(plan).unwrap(), dir }
+    }
+
+    /// Prepares a disk of this cluster, made with its full size if it is not there.
+    pub fn prepare_disk(&self, path: &Path) {
+        let (path, id) = (path.to_str().unwrap(), self.fleet.cluster.to_string());
+        let bytes = DISK_BYTES.to_string();
+        self.ok(&["disk", "prepare", path, "--create", &bytes, "--slices", "2", "--cluster-id", &id]);
+    }
+
+    /// A pool `p` of three copies with an image `i`, all of it clean.
+    pub fn make_image(&self, image_bytes: u64) {
+        self.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
+        self.wait_clean();
+        self.ok(&["image", "create", "i", "--pool", "p", "--size", &image_bytes.to_string()]);
+    }
+
+    /// What a node's metrics page says.
+    pub fn metrics(&self, index: usize) -> String {
+        admin::scrape::scrape(self.fleet.nodes[index].addresses.as_ref().unwrap().http).unwrap()
+    }
+
+    /// Starts a cluster and waits until every node serves.
+    pub fn start(nodes: u64) -> Self {
+        let mut cluster = Self::prepared(nodes);
+        cluster.fleet.start_all().unwrap();
+        cluster
+    }
+
+    /// Starts a node and waits until it serves.
+    pub fn start_node(&mut self, index: usize) {
+        self.fleet.spawn(index).unwrap();
+        self.fleet.wait_ready(index).unwrap();
+    }
+
+    /// Imports bytes as an image of pool `p`.
+    pub fn import(&self, name: &str, bytes: &[u8]) {
+        let file = self.dir.path().join("import");
+        std::fs::write(&file, bytes).unwrap();
+        self.ok(&["image", "import", file.to_str().unwrap(), name, "--pool", "p"]);
+    }
+
+    /// All bytes of an image.
+    pub fn export(&self, name: &str) -> Vec<u8> {
+        let output = self.command(&["image", "export", name, "-"]).output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        output.stdout
+    }
+
+    /// A cluster with a pool `p` of as many copies as nodes, all of it clean, and an image `i`.
+    pub fn with_image(nodes: u64, image_bytes: u64) -> Self {
+        let cluster = Self::start(nodes);
+        cluster.ok(&["pool", "create", "p", "--copies", &nodes.to_string(), "--pgs", "8"]);
+        cluster.wait_clean();
+        cluster.ok(&["image", "create", "i", "--pool", "p", "--size", &image_bytes.to_string()]);
+        cluster
+    }
+
+    /// Administration in this process.
+    pub fn admin(&self) -> Cluster {
+        Cluster::at(&self.fleet.controls()).unwrap()
+    }
+
+    /// Makes an image smaller in its record, and erases nothing: as a command that is cut off.
+    pub fn begin_shrink(&self, name: &str, size_bytes: u64) {
+        let mut admin = self.admin();
+        let reads = [placement::key::image_name(name), placement::key::image(admin.image(name).unwrap().id)];
+        admin
+            .change("the image", &reads, |keys| meta::admin::resize_image(keys, name, size_bytes, true))
+            .unwrap();
+    }
+
+    /// Waits until every placement group has every copy.
+    pub fn wait_clean(&self) -> ClusterStatus {
+        let mut admin = self.admin();
+        ClusterStatus::wait_for(&mut admin, "a clean cluster", LIMIT, ClusterStatus::is_clean).unwrap()
+    }
+
+    /// A client with a thread of its own.
+    pub fn client(&self) -> blocking::Cluster {
+        blocking::Cluster::connect(&self.fleet.controls(), drystone::Options::default()).unwrap()
+    }
+
+    /// The command, against this cluster.
+    pub fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(binary());
+        command.args(args).env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdin(Stdio::null());
+        command
+    }
+
+    /// Runs the command and demands success; returns what it printed.
+    pub fn ok(&self, args: &[&str]) -> String {
+        let output = self.command(args).output().unwrap();
+        assert!(output.status.success(), "drystone {args:?}: {}", said(&output));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Runs the command and demands that it fails with exit code 1; returns what it said.
+    pub fn fails(&self, args: &[&str]) -> String {
+        failure(self.command(args))
+    }
+}
+
+/// Runs a command that must fail with exit code 1, without a panic; returns what it said.
+pub fn failure(mut command: Command) -> String {
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = child.unwrap();
+    if wait_for_end(&mut child, Deadline::after(LIMIT)).unwrap().is_none() {
+        child.kill().unwrap();
+        let output = child.wait_with_output().unwrap();
+        panic!("{command:?} did not end by itself: {}", said(&output));
+    }
+    let output = child.wait_with_output().unwrap();
+    let said = said(&output);
+    assert_eq!(output.status.code(), Some(1), "{command:?}: {said}");
+    assert!(said.lines().any(|line| line.starts_with("error: ")), "{said}");
+    assert!(!said.contains("panicked"), "{said}");
+    hints::check_failure(&command, &said);
+    said
+}
+
+/// Standard error of a finished program.
+pub fn said(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Waits until a condition holds. The longer that takes, the less often it is checked: most checks start a process.
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    const PAUSE_MIN: Duration = Duration::from_millis(5);
+    const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+    let deadline = Deadline::after(LIMIT);
+    while !holds() {
+        assert!(!deadline.passed(), "gave up waiting for {what}");
+        let waited = LIMIT - deadline.left();
+        std::thread::park_timeout((waited / 4).clamp(PAUSE_MIN, PAUSE_MAX));
+    }
+}
+
+/// Bytes that differ from block to block and from seed to seed.
+pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
+    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    let mut out = vec![0; bytes.next_multiple_of(8)];
+    for word in out.as_chunks_mut().0 {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        *word = state.to_le_bytes();
+    }
+    out.truncate(bytes);
+    out
+}
+
+/// Copies a file or a directory, holes as holes.
+pub fn sparse_copy(from: impl AsRef<Path>, to: impl AsRef<Path>) {
+    run_to_end(Command::new("cp").args(["-r", "--sparse=always"]).args([from.as_ref(), to.as_ref()]))
+        .unwrap();
+}
+
+/// Makes a file of zeroes, in place of any that is there.
+pub fn sparse_file(path: &Path, bytes: u64) {
+    let file = std::fs::OpenOptions::new().create(true).write(true).truncate(true).open(path);
+    file.unwrap().set_len(bytes).unwrap();
+}

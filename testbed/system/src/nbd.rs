@@ -1,0 +1,200 @@
+//! A running `drystone attach`, and its clients.
+
+use crate::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
+use admin::deadline::Deadline;
+use admin::system::process::wait_for_end;
+use attach::proto;
+use rustix::process::{Pid, Signal, kill_process};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use vhost_front::{Connection, Front, Signal as Told};
+
+/// The service as a process; killed when dropped.
+pub struct Attached {
+    pub dir: tempfile::TempDir,
+    pub socket: PathBuf,
+    pub child: Child,
+}
+
+/// Runs a program and demands success; returns what it printed.
+pub fn run(program: &str, args: &[&str]) -> String {
+    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
+    let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
+    assert!(output.status.success(), "{program} {args:?}: {}", said(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Starts the service and waits until it serves.
+pub fn spawn(cluster: &TestCluster, socket: &Path, flags: &[&str]) -> Child {
+    serving(cluster.command(&["attach", "--socket", socket.to_str().unwrap()]).args(flags))
+}
+
+pub fn serving(command: &mut Command) -> Child {
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    assert!(line.starts_with("serving images at"), "{line}");
+    child
+}
+
+impl Attached {
+    pub fn start(cluster: &TestCluster) -> Self {
+        let dir = temp_dir();
+        let socket = dir.path().join("nbd.sock");
+        let child = spawn(cluster, &socket, &[]);
+        Self { dir, socket, child }
+    }
+
+    /// As if on another host.
+    pub fn elsewhere(cluster: &TestCluster) -> Self {
+        let dir = temp_dir();
+        let socket = dir.path().join("nbd.sock");
+        let mut command = Command::new("unshare");
+        command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        command.args(["--uts", "sh", "-c", "hostname elsewhere && exec \"$0\" \"$@\""]).arg(binary());
+        command.args(["--cluster", &cluster.fleet.cluster_flag(), "attach", "--socket"]).arg(&socket);
+        Self { child: serving(&mut command), dir, socket }
+    }
+
+    /// With vhost-user, too.
+    pub fn for_machines(cluster: &TestCluster) -> Self {
+        let dir = temp_dir();
+        let socket = dir.path().join("nbd.sock");
+        let child = spawn(cluster, &socket, &[&format!("--vhost-user={}", dir.path().display())]);
+        Self { dir, socket, child }
+    }
+
+    /// Starts another service in its place, and says how this one has ended.
+    pub fn replace(&mut self, cluster: &TestCluster) -> ExitStatus {
+        let machines = format!("--vhost-user={}", self.dir.path().display());
+        let next = spawn(cluster, &self.socket, &["--replace", &machines]);
+        std::mem::replace(&mut self.child, next).wait().unwrap()
+    }
+
+    /// Connects a machine's disk to the image `i`.
+    pub fn plug(&self, front: &mut Front) -> Connection {
+        self.plug_into(front, "i")
+    }
+
+    /// The same for any image or snapshot.
+    pub fn plug_into(&self, front: &mut Front, name: &str) -> Connection {
+        let mut connection = None;
+        wait_until("the image's socket", || {
+            connection = front.connect(&self.dir.path().join(format!("{name}.sock"))).ok();
+            connection.is_some()
+        });
+        connection.unwrap()
+    }
+
+    /// The value of `drystone_attached_{series}`.
+    pub fn metric(&self, series: &str) -> Option<f64> {
+        let pages = UnixStream::connect(self.socket.with_extension("sock.http")).unwrap();
+        let (page, series) =
+            (admin::scrape::ask(pages, "x", "/metrics").unwrap(), format!("drystone_attached_{series} "));
+        page.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok())
+    }
+
+    /// The address of an image, as the command shows it.
+    pub fn uri(&self, name: &str) -> String {
+        let mut show = Command::new(binary());
+        show.args(["attach", "show", "--for", "nbd", "--socket"]).arg(&self.socket).arg("--").arg(name);
+        let output = show.env_remove("DRYSTONE_CLUSTER").output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
+    }
+
+    /// Ends it as systemd does; it must leave no socket behind.
+    pub fn end(&mut self) {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
+        let status = wait_for_end(&mut self.child, Deadline::after(LIMIT)).unwrap();
+        assert!(status.is_some_and(|status| status.success()), "{status:?}");
+        assert!(!self.socket.exists());
+    }
+}
+
+impl Drop for Attached {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Waits for the next answer to a machine.
+pub fn answer(front: &mut Front, connection: &Connection) -> (u16, Option<u64>) {
+    loop {
+        if let Some(answer) = front.answer() {
+            return answer;
+        }
+        assert_ne!(front.wait(connection).unwrap(), Told::Closed);
+    }
+}
+
+/// A client of few words, for what no program would do.
+pub struct Raw {
+    pub stream: UnixStream,
+    /// The image's size as it was told.
+    pub size_bytes: u64,
+}
+
+impl Raw {
+    pub fn connect(socket: &Path, image: &str) -> Self {
+        let mut stream = UnixStream::connect(socket).unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let mut greeting = [0; 18];
+        stream.read_exact(&mut greeting).unwrap();
+        let mut hello = (proto::FIXED_NEWSTYLE | proto::NO_ZEROES).to_be_bytes().to_vec();
+        hello.extend_from_slice(&proto::OPTION_MAGIC.to_be_bytes());
+        hello.extend_from_slice(&proto::option::EXPORT_NAME.to_be_bytes());
+        hello.extend_from_slice(&(image.len() as u32).to_be_bytes());
+        hello.extend_from_slice(image.as_bytes());
+        stream.write_all(&hello).unwrap();
+        let (mut size, mut flags) = ([0; 8], [0; 2]);
+        stream.read_exact(&mut size).unwrap();
+        stream.read_exact(&mut flags).unwrap();
+        Self { stream, size_bytes: u64::from_be_bytes(size) }
+    }
+
+    /// Sends a request; a write's data follows.
+    pub fn send(&mut self, command: u16, offset: u64, len: u32) -> std::io::Result<()> {
+        let mut bytes = proto::REQUEST_MAGIC.to_be_bytes().to_vec();
+        bytes.extend_from_slice(&[0, 0]);
+        bytes.extend_from_slice(&command.to_be_bytes());
+        bytes.extend_from_slice(&offset.to_be_bytes());
+        bytes.extend_from_slice(&offset.to_be_bytes());
+        bytes.extend_from_slice(&len.to_be_bytes());
+        self.stream.write_all(&bytes)
+    }
+
+    /// The next reply's error.
+    pub fn reply(&mut self) -> u32 {
+        let mut reply = [0; 16];
+        self.stream.read_exact(&mut reply).unwrap();
+        assert_eq!(reply[..4], proto::SIMPLE_REPLY_MAGIC.to_be_bytes());
+        u32::from_be_bytes(reply[4..8].try_into().unwrap())
+    }
+
+    /// Reads a range.
+    pub fn read(&mut self, offset: u64, len: u32) -> Result<Vec<u8>, u32> {
+        self.send(0, offset, len).unwrap();
+        match self.reply() {
+            0 => {
+                let mut data = vec![0; len as usize];
+                self.stream.read_exact(&mut data).unwrap();
+                Ok(data)
+            }
+            errno => Err(errno),
+        }
+    }
+
+    /// Writes a range.
+    pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), u32> {
+        self.send(1, offset, data.len() as u32).unwrap();
+        self.stream.write_all(data).unwrap();
+        match self.reply() {
+            0 => Ok(()),
+            errno => Err(errno),
+        }
+    }
+}

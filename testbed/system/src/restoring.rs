@@ -1,0 +1,158 @@
+//! Clusters that lose their metadata, and what was on them.
+
+use crate::{TestCluster, failure, pattern, said, wait_until};
+use drystone::OpenMode;
+use node::backup::{Backup, read_disk};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::process::Command;
+
+/// Images with the seed of their bytes and their size.
+pub type Contents = BTreeMap<String, (u64, usize)>;
+
+/// Makes an image and fills it.
+pub fn make(cluster: &TestCluster, contents: &mut Contents, name: &str, pool: &str, bytes: usize) {
+    cluster.ok(&["image", "create", name, "--pool", pool, "--size", &bytes.to_string()]);
+    fill(cluster, contents, name, bytes);
+}
+
+/// Writes an image again, all of it.
+pub fn fill(cluster: &TestCluster, contents: &mut Contents, name: &str, bytes: usize) {
+    let seed = contents.values().map(|(seed, _)| *seed).max().unwrap_or(0) + 1;
+    let image = cluster.client().open(name, OpenMode::ReadWrite).unwrap();
+    image.write_at(0, &pattern(seed, bytes)).unwrap();
+    contents.insert(name.to_owned(), (seed, bytes));
+}
+
+/// Every byte is what was written.
+pub fn compare(cluster: &TestCluster, contents: &Contents) {
+    let client = cluster.client();
+    for (name, (seed, bytes)) in contents {
+        let image = client.open(name, OpenMode::ReadOnly).unwrap();
+        let mut read = vec![0; *bytes];
+        image.read_at(0, &mut read).unwrap();
+        assert!(read == pattern(*seed, *bytes), "image {name} does not read as written");
+    }
+}
+
+/// What was in a node's directory is gone, but for the disk that the fleet keeps there.
+pub fn lose_metadata(cluster: &TestCluster, index: usize) {
+    let dir = &cluster.fleet.nodes[index].dir;
+    std::fs::remove_file(dir.join("meta")).unwrap();
+    // Not there yet when the node ran for a moment only.
+    let _ = std::fs::remove_dir_all(dir.join("backups"));
+}
+
+/// `drystone meta COMMAND…` for a node that is stopped.
+pub fn offline(cluster: &TestCluster, index: usize, command: &[&str]) -> Command {
+    let node = &cluster.fleet.nodes[index];
+    let mut all = cluster.command(&["meta"]);
+    all.args(command).args([
+        "--cluster-id",
+        &cluster.fleet.cluster.to_string(),
+        "--id",
+        &node.id.to_string(),
+    ]);
+    for voter in cluster.fleet.nodes.iter().filter(|node| node.voter) {
+        all.args(["--voter", &format!("{}@{}", voter.id, voter.control)]);
+    }
+    all.arg("--data-dir").arg(&node.dir).arg("--disk").arg(&node.disk).args(["--meta-bytes", "16MiB"]);
+    all
+}
+
+/// Runs such a command, first without `--yes`: then it says what it would do, and changes nothing.
+pub fn revive(cluster: &TestCluster, index: usize, command: &[&str]) -> String {
+    let region = cluster.fleet.nodes[index].dir.join("meta");
+    let before = region.exists().then(|| std::fs::read(&region).unwrap());
+    let refused = failure(offline(cluster, index, command));
+    assert!(refused.contains("nothing was changed") && refused.contains("--yes"), "{refused}");
+    assert!(region.exists().then(|| std::fs::read(&region).unwrap()) == before, "{command:?} without --yes");
+    let output = offline(cluster, index, &[command, &["--yes"]].concat()).output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", said(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Runs a command whose arguments have no spaces.
+pub fn run(cluster: &TestCluster, command: &str) -> String {
+    cluster.ok(&command.split(' ').collect::<Vec<_>>())
+}
+
+/// Writes into an image, and waits until the image is no longer in use.
+pub fn write(cluster: &TestCluster, name: &str, offset: usize, bytes: &[u8]) {
+    cluster.client().open(name, OpenMode::ReadWrite).unwrap().write_at(offset as u64, bytes).unwrap();
+    wait_until("the writer to be gone", || {
+        !cluster.ok(&["image", "info", name, "--no-space"]).contains("\nopen ")
+    });
+}
+
+/// Waits until every disk knows all pools, images and snapshots as they are.
+pub fn wait_for_catalogues(cluster: &TestCluster) {
+    wait_for_catalogues_of(cluster, 0..cluster.fleet.nodes.len());
+}
+
+/// Waits until the disks of these nodes know all pools, images and snapshots as they are.
+pub fn wait_for_catalogues_of(cluster: &TestCluster, nodes: Range<usize>) {
+    wait_until("the disks to know the present state", || {
+        let now = Backup::decode(&cluster.ok(&["meta", "backup", "-"])).unwrap().age().own.digest;
+        let knows = |backup: Backup| backup.age().own.digest == now;
+        cluster.fleet.nodes[nodes.clone()]
+            .iter()
+            .all(|node| read_disk(&node.disk).unwrap().is_some_and(knows))
+    });
+}
+
+/// Confirms restored metadata as soon as that is possible.
+pub fn confirm(cluster: &TestCluster) {
+    wait_until("`meta confirm` to succeed", || {
+        cluster.command(&["meta", "confirm"]).output().unwrap().status.success()
+    });
+}
+
+/// Three stopped nodes without metadata, and the bytes of all their images. The first has missed a rollback, a shrink, a clone, a
+/// rename, a removal, and an image's return from the trash.
+pub fn with_a_host_that_was_down() -> (TestCluster, BTreeMap<&'static str, Vec<u8>>) {
+    const MIB: usize = 1 << 20;
+    let mut cluster = TestCluster::start(3);
+    run(&cluster, "pool create p --copies 3 --pgs 4");
+    cluster.wait_clean();
+    for (seed, name) in (1..).zip(["a", "trashed", "shrunk", "removed"]) {
+        cluster.import(name, &pattern(seed, MIB));
+    }
+    run(&cluster, "snap create a@one");
+    write(&cluster, "a", 0, &pattern(5, MIB / 2));
+    run(&cluster, "snap create a@two");
+    run(&cluster, "trash move trashed");
+    wait_for_catalogues_of(&cluster, 0..3);
+    cluster.fleet.stop(0).unwrap();
+
+    for command in [
+        "trash restore trashed",
+        "snap rollback a@one",
+        "image clone a@one clone",
+        "image resize shrunk --size 256KiB --shrink",
+        "image rename shrunk small",
+        "image rm removed",
+    ] {
+        run(&cluster, command);
+    }
+    write(&cluster, "a", 3 * MIB / 4, &pattern(6, MIB / 4));
+    write(&cluster, "clone", 0, &pattern(7, MIB / 4));
+    let expected = ["a", "clone", "small", "trashed"].map(|name| (name, cluster.export(name))).into();
+    wait_for_catalogues_of(&cluster, 1..3);
+    for index in 1..3 {
+        cluster.fleet.stop(index).unwrap();
+    }
+    (0..3).for_each(|index| lose_metadata(&cluster, index));
+    (cluster, expected)
+}
+
+/// There are just these images, with just these bytes.
+pub fn assert_images(cluster: &TestCluster, expected: &BTreeMap<&str, Vec<u8>>) {
+    let listed: Vec<serde_json::Value> =
+        serde_json::from_str(&run(cluster, "image ls --all --json")).unwrap();
+    let names: BTreeSet<&str> = listed.iter().map(|image| image["name"].as_str().unwrap()).collect();
+    assert_eq!(names, expected.keys().copied().collect());
+    for (name, bytes) in expected {
+        assert!(cluster.export(name) == *bytes, "image {name} has other contents or another size");
+    }
+}

@@ -1,0 +1,5 @@
+//! S3 stores: a cluster with gateways, a client of our own, and a user with the usual programs.
+
+pub mod http_client;
+pub mod rig;
+pub mod user;

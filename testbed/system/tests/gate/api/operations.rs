@@ -1,0 +1,300 @@
+//! Every operation has a plan that changes nothing, a dry run that refuses what it would, and a command that does the same.
+
+use clap::Parser;
+use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::process::Command;
+use system::api::{ApiRig, Client, timeless};
+use system::hints::mistake_in;
+use system::{binary, pattern, said, wait_until};
+
+/// The status of each step, its route and its body. A step with `-` in front is only planned.
+const EVERYDAY: &str = r#"
+200 image/create {"name": "it's $x", "pool": "p", "size": "4M", "labels": {"<b>": "a b"}}
+409 image/create {"name": "it's $x", "pool": "p", "size": "4M"}
+404 image/create {"name": "a", "pool": "q", "size": 4096}
+400 image/create {"name": "a@b", "pool": "p", "size": 4096}
+200 image/rename {"name": "it's $x", "new_name": "--force"}
+200 image/resize {"name": "--force", "size": "+1M"}
+400 image/resize {"name": "--force", "size": "-1M"}
+200 image/resize {"name": "--force", "size": "-1M", "shrink": true}
+200 image/rename {"name": "--force", "new_name": "a"}
+200 image/label {"name": "a", "set": {"k": "v=w"}, "remove": ["<b>"]}
+200 image/set {"name": "a", "iops": 5000, "bandwidth": "1G", "burst": 2}
+400 image/set {"name": "a", "burst": 0}
+200 snap/create {"snapshots": ["a@one"]}
+409 snap/create {"snapshots": ["a@one"]}
+200 snap/protect {"snapshot": "a@one"}
+409 image/rm {"name": "a"}
+200 snap/unprotect {"snapshot": "a@one"}
+200 image/clone {"snapshot": "a@one", "name": "b", "size": "8M"}
+409 image/clone {"snapshot": "a@one", "name": "b"}
+409 image/rename {"name": "b", "new_name": "a"}
+200 snap/rollback {"snapshot": "a@one"}
+200 snap/rename {"snapshot": "a@one", "new_name": "two"}
+200 trash/move {"name": "b", "expires": "7d"}
+404 image/resize {"name": "b", "size": "9M"}
+200 trash/restore {"entry": "b", "name": "c"}
+200 trash/move {"name": "c"}
+200 trash/rm {"entry": "trash/2"}
+200 pool/create {"name": "q", "copies": 1, "pgs": 2, "deep_scrub": 0}
+400 pool/create {"name": "r", "copies": 0}
+400 pool/create {"name": "r", "copies": 1, "pgs": 0}
+400 pool/create {"name": "r", "copies": 1, "min_copies": 0}
+409 pool/rm {"name": "p"}
+200 settings/set {"name": "nearfull", "value": "80%"}
+400 settings/set {"name": "full", "value": "10%"}
+200 settings/unset {"name": "nearfull"}
+"#;
+
+const OTHERS: &str = r#"
+200 image/create {"name": "a", "pool": "p", "size": "1M"}
+200 snap/create {"snapshots": ["a@s"]}
+200 image/clone {"snapshot": "a@s", "name": "b"}
+200 image/cancel-flatten {"name": "b"}
+200 image/flatten {"name": "b"}
+200 image/copy {"source": "a@s", "name": "c", "no_wait": true}
+200 snap/schedule {"image": "b", "every": "1y", "keep": 2, "at": "02:30"}
+200 snap/schedule {"image": "b", "off": true}
+200 image/admit {"name": "a", "host": "h9"}
+400 image/abort-import {"name": "a"}
+-200 image/export {"name": "a"}
+200 snap/create {"snapshots": ["a@t"]}
+200 snap/rm {"snapshots": ["a@t"]}
+200 snap/purge {"image": "a"}
+200 trash/purge {"all": true}
+200 image/rm {"name": "a"}
+200 pool/set {"pool": "p", "light_scrub": 48, "min_copies": 1}
+-200 pool/split {"pool": "p", "pgs": 8}
+200 pg/scrub {"pgs": ["1.0"], "deep": true}
+404 pg/scrub {"pgs": ["9.0"]}
+200 pg/repair {"pgs": ["1.1"]}
+400 pg/accept {"pg": "1.0"}
+200 node/set {"nodes": [3], "rack": "r1"}
+-200 node/drain-domain {"level": "rack", "label": "r1", "downtime": "4h"}
+200 node/undrain-domain {"level": "rack", "label": "r1"}
+200 node/drain {"node": 3, "primaries_only": true, "wait": 18446744073709551615}
+200 node/undrain {"node": 3}
+400 node/rm {"node": 3}
+-200 disk/set {"disks": ["DISK"], "weight": 0.5}
+-200 disk/drain {"disks": ["DISK"]}
+200 disk/undrain {"disks": ["DISK"]}
+-200 disk/retire {"disk": "DISK", "force": true}
+400 disk/accept {"disk": "DISK"}
+-200 disk/add {"node": 1, "disk": "DISK", "path": "/srv/new disk"}
+200 meta/put {"key": "/notes/a", "value": "{\"a\": 1}", "if_revision": 0}
+409 meta/put {"key": "/notes/a", "value": "1", "if_revision": 0}
+200 meta/del {"key": "/notes/", "prefix": true}
+200 meta/confirm {}
+200 meta/voters-add {"nodes": [2, 3]}
+-200 meta/voters-rm {"nodes": [2, 3]}
+404 meta/voters-replace {"old": 3, "new": 9}
+400 meta/voters-cancel {}
+200 key/create {"name": "k", "pools": ["p"], "images": ["vm*"], "read_only": true}
+409 key/create {"name": "k"}
+200 key/change {"name": "k"}
+200 key/finish {"name": "k"}
+200 key/set {"name": "k", "role": "monitor"}
+200 key/rm {"name": "k"}
+200 cluster/token {"ttl": "2h", "uses": 1}
+400 cluster/admit {"host": "h9", "control": "127.0.0.1:1", "token": "none"}
+200 cluster/secure {}
+200 cluster/finish-secure {}
+-200 cluster/allow-keyless {}
+-200 cluster/encrypt {"encrypt": "on"}
+-200 cluster/new-secret {}
+200 fs/create {"name": "home", "quota": "1G"}
+409 fs/create {"name": "home"}
+200 fs/set {"name": "home", "quota": "none", "max_files": 100}
+200 fs/export {"name": "home", "to": ["127.0.0.0/24"], "read_only": true}
+200 fs/unexport {"name": "home", "all": true}
+200 fs/address {"address": "none"}
+200 fs/quota-set {"name": "home", "user": 1000, "bytes": "1M"}
+404 fs/break-locks {"name": "home", "client": "00"}
+200 fs/check {"name": "home"}
+200 fs/stop {"name": "home"}
+200 fs/start {"name": "home"}
+200 s3/create {"name": "main", "port": "none"}
+200 s3/set {"name": "main", "quota": "1G", "domains": ["s3.example"]}
+200 s3/key-create {"user": "anna"}
+200 s3/key-create {"user": "bob", "access_key": "OLD", "secret_key": "a long secret"}
+200 s3/bucket-create {"name": "photos", "owner": "anna"}
+409 s3/bucket-create {"name": "photos", "owner": "anna"}
+200 s3/bucket-set {"name": "photos", "max_objects": 5}
+200 s3/allow {"path": "photos/a b", "to": "bob"}
+200 s3/disallow {"path": "photos/a b", "to": "bob"}
+200 s3/bucket-rm {"name": "photos"}
+200 s3/key-rm {"key": "bob"}
+200 s3/check {"name": "main"}
+200 s3/stop {"name": "main"}
+200 s3/start {"name": "main"}
+"#;
+
+fn steps(text: &str) -> impl Iterator<Item = (i32, &str, Value)> {
+    text.trim().lines().map(|line| {
+        let [status, route, body] = Vec::from_iter(line.splitn(3, ' '))[..] else { panic!("{line}") };
+        (status.parse().unwrap(), route, body.parse().unwrap())
+    })
+}
+
+/// As a shell divides it.
+fn words(command: &str) -> Vec<String> {
+    let output = Command::new("sh").arg("-c").arg(format!(r"printf '%s\0' {command}")).output().unwrap();
+    String::from_utf8(output.stdout).unwrap().split_terminator('\0').map(str::to_owned).collect()
+}
+
+/// Plans a step, takes it, and returns its command and its result if it has them.
+fn take(api: &Client, (status, route, body): (i32, &str, Value)) -> Option<(String, Value)> {
+    let changes = || api.get("log?key=anna&limit=1").ok()["total"].clone();
+    let (before, planned) = (changes(), api.post(&format!("{route}?dry_run=true"), body.clone()));
+    let plan = planned.json();
+    assert_eq!(i32::from(planned.status), status.abs(), "{route} {body}: {plan}");
+    // A change that does nothing keeps the next read from getting a shared answer.
+    api.post("meta/confirm", json!({})).ok();
+    assert_eq!(changes(), before, "the dry run of {route} has changed something");
+    if let Some(command) = plan["command"].as_str() {
+        assert!(
+            plan["what"] != "" && plan["effects"].is_array() && !command.contains("long secret"),
+            "{plan}"
+        );
+        cli::cmd::Cli::try_parse_from(words(command)).unwrap_or_else(|why| panic!("{command}: {why}"));
+    }
+    let done = (status > 0).then(|| api.post(route, body.clone()))?;
+    let (result, kind) = (done.json(), &plan["error"]["kind"]);
+    assert_eq!(
+        (i32::from(done.status), &result["error"]["kind"]),
+        (status, kind),
+        "{route} {body}: {result}"
+    );
+    Some((plan["command"].as_str()?.to_owned(), result))
+}
+
+#[test]
+fn the_printed_command_does_the_same_to_another_cluster() {
+    let (rig, twin) = (ApiRig::closed(1), ApiRig::closed(1));
+    let api = rig.admin();
+    for (command, result) in steps(EVERYDAY).filter_map(|step| take(&api, step)) {
+        let output = twin.command("--json").args(&words(&command)[1..]).output().unwrap();
+        assert!(output.status.success(), "{command}: {}", said(&output));
+        assert_eq!(
+            timeless(&serde_json::from_slice(&output.stdout).unwrap()),
+            timeless(&result),
+            "{command}"
+        );
+    }
+    for line in ["image ls --all", "snap ls", "set"] {
+        assert_eq!(timeless(&rig.json(line)), timeless(&twin.json(line)), "{line}");
+    }
+}
+
+fn changes() -> Vec<(String, Value)> {
+    let document: Value = include_str!("../../../../../api/openapi.json").parse().unwrap();
+    let all = document["paths"]
+        .as_object()
+        .unwrap()
+        .iter()
+        .map(|(path, it)| (path.replace("/api/v1/", ""), it["post"].clone()));
+    all.filter(|(_, it)| it["parameters"].to_string().contains("dry_run")).collect()
+}
+
+#[test]
+fn every_operation_is_planned_and_carried_out() {
+    let stepped = BTreeSet::from_iter(steps(EVERYDAY).chain(steps(OTHERS)).map(|(_, route, _)| route));
+    let left = Vec::from_iter(
+        changes().into_iter().map(|(route, _)| route).filter(|route| !stepped.contains(route.as_str())),
+    );
+    assert_eq!(left, ["image/import", "image/send"], "these have tests of their own");
+    let rig = ApiRig::closed(3);
+    let api = rig.admin();
+    for step in steps(&OTHERS.replace("DISK", &api.listed("disks", "disk")[2])) {
+        take(&api, step);
+    }
+}
+
+#[test]
+fn every_field_has_its_flag() {
+    for (route, it) in changes() {
+        let body =
+            it["requestBody"]["content"]["application/json"]["schema"]["properties"].as_object().cloned();
+        let query = it["parameters"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter_map(|one| Some((one["name"].as_str()?.to_owned(), one["schema"].clone())));
+        let example = |(name, schema): (String, Value)| match schema["type"].to_string() {
+            kind if kind.contains("boolean") => (name, json!(true)),
+            _ => (name, json!("1")),
+        };
+        // One at a time, as some exclude each other.
+        for field in body.into_iter().flatten().chain(query).map(example).filter(|(name, _)| name != "level")
+        {
+            let fields = Map::from_iter(
+                [("level".to_owned(), json!("rack"))]
+                    .into_iter()
+                    .filter(|_| field.0 == "label")
+                    .chain([field.clone()]),
+            );
+            assert_eq!(mistake_in(&words(&api::command_of(&route, &fields).unwrap())[1..]), None, "{route}");
+        }
+    }
+}
+
+#[test]
+fn data_flows_through_bodies_and_a_cut_one_leaves_no_image() {
+    let rig = ApiRig::closed(1);
+    let (api, data) = (rig.admin(), pattern(1, 3 << 20));
+    let plan = api.send("POST", "image/import?name=a&pool=p&dry_run=true", &[], &[]).ok();
+    assert_eq!(plan["command"], "drystone image import - a --pool p");
+    assert_eq!(api.send("POST", "image/import?name=a&pool=p", &[], &data).ok()["total_bytes"], data.len());
+    api.send("POST", "image/import?name=a&pool=p&raw=true", &[], &data).refuses(409, "exists", "image");
+    let exported = api.post("image/export", json!({"name": "a"}));
+    assert!(exported.is_whole && exported.body == data);
+    api.post("image/export", json!({"name": "b"})).refuses(404, "not_found", "'b'");
+    api.post("snap/create", json!({"snapshots": ["a@s"]})).ok();
+    let stream = api.post("image/export", json!({"name": "a@s", "stream": true})).body;
+    api.send("POST", "image/import?name=b&pool=p", &[], &stream).ok();
+    assert!(api.post("image/export", json!({"name": "b@s"})).body == data);
+
+    let mut cut = api.begin("POST", "image/import?name=c&pool=p", &["Content-Length: 9000000"]);
+    cut.write_all(&data).unwrap();
+    wait_until("the import to begin", || api.listed("images?search=c", "state") == ["importing"]);
+    drop(cut);
+    wait_until("the import to end", || api.listed("tasks/own?search=import", "state") == ["cancelled"]);
+    assert_eq!(api.listed("images", "name"), ["a", "b"]);
+
+    // More than all buffers hold, so that it is still running when it is cancelled.
+    api.post("image/create", json!({"name": "large", "pool": "p", "size": "1T"})).ok();
+    let body = r#"{"name": "large"}"#;
+    let mut download = api.begin("POST", "image/export", &[&format!("Content-Length: {}", body.len())]);
+    download.write_all(body.as_bytes()).unwrap();
+    download.peek(&mut [0]).unwrap();
+    api.post(&format!("tasks/own/{}/cancel", api.listed("tasks/own?search=running", "id")[0]), json!({}))
+        .ok();
+    let download = system::api::Answer::read(download);
+    assert!(download.status == 200 && !download.is_whole);
+}
+
+#[test]
+fn only_an_administrator_has_the_service_send_an_image() {
+    let (rig, target) = (ApiRig::closed(1), ApiRig::closed(1));
+    let (api, user) = (rig.admin(), rig.with_key("user"));
+    user.post("image/create", json!({"name": "a", "pool": "p", "size": "1M"})).ok();
+    let to = target.cluster.fleet.cluster_flag();
+    let body = json!({"image": "a", "to": to, "to_key": target.ok("key create copies"), "as": "b"});
+    for route in ["image/send", "image/send?dry_run=true"] {
+        user.post(route, body.clone()).refuses(403, "denied", "administrator");
+    }
+    api.post("image/send", json!({"image": "a", "to": to, "via": binary()})).refuses(
+        400,
+        "invalid",
+        "unknown field `via`",
+    );
+    let plan = api.post("image/send?dry_run=true", body.clone()).ok();
+    assert_eq!(plan["command"], format!("drystone image send a --to-key-file FILE --as b --to {to}"));
+    assert_eq!(target.json("image ls"), json!([]));
+    assert_eq!(api.post("image/send", body).ok()["target"], "b");
+    assert_eq!(target.json("image ls")[0]["name"], "b");
+    // The target's refusal is not that of the caller's key.
+    api.post("image/send", json!({"image": "a", "to": to})).refuses(403, "denied", "key");
+}

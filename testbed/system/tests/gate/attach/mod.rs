@@ -1,0 +1,8 @@
+//! Images through `drystone attach`: NBD and vhost-user.
+
+mod coded;
+mod fencing;
+mod nbd;
+mod protocols;
+mod reconnecting;
+mod tls;

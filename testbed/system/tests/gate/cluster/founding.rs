@@ -1,0 +1,115 @@
+//! Who founds a metadata group, who joins one, and who waits.
+
+use demo::fleet::{Fleet, FleetPlan, free_ports};
+use std::path::PathBuf;
+use std::process::Command;
+use system::{TestCluster, failure, pattern, temp_dir, wait_until};
+
+const IMAGE_BYTES: usize = 4 << 20;
+
+/// What a node has said so far.
+fn log(cluster: &TestCluster, index: usize) -> String {
+    std::fs::read_to_string(cluster.fleet.nodes[index].dir.join("log")).unwrap()
+}
+
+fn region(cluster: &TestCluster, index: usize) -> PathBuf {
+    cluster.fleet.nodes[index].dir.join("meta")
+}
+
+fn import(cluster: &TestCluster, name: &str, seed: u64) -> Vec<u8> {
+    let content = pattern(seed, IMAGE_BYTES);
+    let file = cluster.dir.path().join(name);
+    std::fs::write(&file, &content).unwrap();
+    cluster.ok(&["image", "import", file.to_str().unwrap(), name, "--pool", "p"]);
+    content
+}
+
+fn export(cluster: &TestCluster, name: &str) -> Vec<u8> {
+    let output = cluster.command(&["image", "export", name, "-"]).output().unwrap();
+    assert!(output.status.success(), "{}", system::said(&output));
+    output.stdout
+}
+
+/// The directory of the only voter is empty: its file system was not mounted.
+#[test]
+fn an_empty_directory_over_disks_in_use_founds_nothing() {
+    let mut cluster = TestCluster::start(1);
+    cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "8"]);
+    let content = import(&cluster, "i", 1);
+    cluster.fleet.kill(0).unwrap();
+    let (meta, away) = (region(&cluster, 0), cluster.dir.path().join("away"));
+    std::fs::rename(&meta, &away).unwrap();
+
+    cluster.fleet.spawn(0).unwrap();
+    wait_until("words about the disks", || log(&cluster, 0).contains("belong to metadata that is not here"));
+    assert!(log(&cluster, 0).contains("drystone meta restore"), "{}", log(&cluster, 0));
+    let said = cluster.fails(&["pool", "create", "q", "--copies", "1", "--pgs", "8"]);
+    assert!(said.contains("no metadata"), "{said}");
+
+    // The right directory is back.
+    cluster.fleet.kill(0).unwrap();
+    std::fs::rename(&away, &meta).unwrap();
+    cluster.fleet.spawn(0).unwrap();
+    cluster.fleet.wait_ready(0).unwrap();
+    assert!(export(&cluster, "i") == content);
+}
+
+#[test]
+fn a_node_installed_anew_serves_again_under_its_old_number() {
+    let mut cluster = TestCluster::start(3);
+    cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
+    cluster.wait_clean();
+    let content = import(&cluster, "i", 2);
+    cluster.fleet.kill(1).unwrap();
+    std::fs::remove_file(region(&cluster, 1)).unwrap();
+    std::fs::remove_file(&cluster.fleet.nodes[1].disk).unwrap();
+    cluster.fleet.prepare_disk(1).unwrap();
+    cluster.fleet.spawn(1).unwrap();
+    cluster.fleet.wait_ready(1).unwrap();
+    cluster.wait_clean();
+    // It votes again: without it there is no majority.
+    cluster.fleet.kill(0).unwrap();
+    cluster.ok(&["meta", "put", "/notes/a", "1"]);
+    assert!(export(&cluster, "i") == content);
+}
+
+/// Two clusters, each founded alone, with one `cluster.id`.
+#[test]
+fn two_clusters_with_one_identity_are_told_apart_by_clients_and_disks() {
+    let dir = temp_dir();
+    let plan = |name: &str| FleetPlan {
+        binary: system::binary(),
+        dir: dir.path().join(name),
+        nodes: 0,
+        disk_bytes: system::DISK_BYTES,
+        slices: 2,
+        flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"].map(str::to_owned).to_vec(),
+        log: "info".into(),
+    };
+    let (mut one, mut other) = (Fleet::empty(plan("a")).unwrap(), Fleet::empty(plan("b")).unwrap());
+    other.cluster = one.cluster;
+    for fleet in [&mut one, &mut other] {
+        std::fs::create_dir_all(fleet.next_dir()).unwrap();
+        let disk = fleet.next_dir().join("disk");
+        fleet.add(free_ports(1).unwrap()[0], disk, true).unwrap();
+        fleet.start_all().unwrap();
+    }
+    let ask = |addresses: String| {
+        let mut command = Command::new(system::binary());
+        command.args(["image", "ls", "--cluster", &addresses]);
+        command
+    };
+    let (a, b) = (one.cluster_flag(), other.cluster_flag());
+    assert!(ask(a.clone()).status().unwrap().success() && ask(b.clone()).status().unwrap().success());
+    for addresses in [format!("{a},{b}"), format!("{b},{a}")] {
+        let said = failure(ask(addresses));
+        assert!(said.contains("founded apart") && said.contains(&a) && said.contains(&b), "{said}");
+    }
+    let disk = other.nodes[0].disk.clone();
+    let is_stamped = || node::disks::peek(&disk).unwrap().belongs.is_some();
+    wait_until("the disk to know its metadata", is_stamped);
+    other.kill(0).unwrap();
+    let mut add = Command::new(system::binary());
+    add.args(["disk", "add", "--node", "1", "--cluster", &a]).arg(&disk);
+    assert!(failure(add).contains("founded apart"));
+}

@@ -1,0 +1,13 @@
+//! Nodes: how they found a cluster, join it, vote, die and leave.
+
+mod bad_input;
+mod drain;
+mod founding;
+mod joining;
+mod known_failures;
+mod memlock;
+mod settings;
+mod single_node;
+mod stalls;
+mod three_nodes;
+mod voters;

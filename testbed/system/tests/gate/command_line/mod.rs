@@ -1,0 +1,7 @@
+//! The command itself: its messages and advice, the doctor and the demonstration.
+
+mod demo;
+mod doctor;
+mod habits;
+mod messages;
+mod operations;

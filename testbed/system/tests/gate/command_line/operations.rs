@@ -1,0 +1,82 @@
+//! The rules of operations hold for a caller that is not the command line.
+
+use admin::context::{Context, Unattended};
+use admin::operations::{Request, disk, image, pool, settings};
+use admin::{Error, Failure, Kind};
+use client::OpenMode;
+use meta::admin::change::PoolChange;
+use meta::admin::{AdminError, PoolSpec};
+use system::TestCluster;
+
+fn refusal(cluster: &TestCluster, request: impl Into<Request>) -> Error {
+    request.into().run(&mut cluster.admin(), &Unattended).err().expect("it was carried out")
+}
+
+/// One node, with the image `i` in a pool of one copy.
+fn with_image() -> TestCluster {
+    let cluster = TestCluster::start(1);
+    pool::Create(PoolSpec::new("p", 1), Default::default()).run(&mut cluster.admin(), &Unattended).unwrap();
+    cluster.wait_clean();
+    cluster.admin().create_image("i", "p", 1 << 20).unwrap();
+    cluster
+}
+
+#[test]
+fn limits_hold_in_the_transaction() {
+    let cluster = with_image();
+    let change = PoolChange { copies: Some(8), ..PoolChange::default() };
+    for error in [
+        refusal(&cluster, pool::Create(PoolSpec::new("q", 8), Default::default())),
+        refusal(&cluster, pool::Change { pool: "p".into(), change, code: None }),
+    ] {
+        assert!(matches!(error, Error::Plan(AdminError::TooManyCopies(8))), "{error}");
+    }
+    let error =
+        refusal(&cluster, settings::Set { name: "full".into(), value: settings::Value::Percent(101) });
+    assert!(matches!(error, Error::Plan(AdminError::Thresholds { .. })), "{error}");
+    assert_eq!(refusal(&cluster, pool::Remove { name: "p".into() }).kind(), Kind::InUse);
+}
+
+#[test]
+fn a_drain_does_not_wait_for_primaries_that_cannot_move() {
+    let cluster = TestCluster::start(3);
+    cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "12"]);
+    cluster.wait_clean();
+    let told = cluster.fails(&["node", "drain", "2", "--primaries-only", "--wait", "20", "--yes"]);
+    assert!(told.contains("have no copy on another node"), "{told}");
+}
+
+#[test]
+fn an_open_image_is_not_removed_and_a_dry_run_removes_nothing() {
+    struct DryRun;
+    impl Context for DryRun {
+        fn is_dry_run(&self) -> bool {
+            true
+        }
+    }
+    let cluster = with_image();
+    let mut user = cluster.admin();
+    user.open("i", OpenMode::ReadWrite).unwrap();
+    let remove = |force| image::Remove { name: "i".into(), force };
+    assert_eq!(refusal(&cluster, remove(false)).kind(), Kind::InUse);
+    assert!(remove(true).run(&mut cluster.admin(), &DryRun).unwrap().is_none());
+    assert_eq!(cluster.admin().images().unwrap().len(), 1);
+    assert!(remove(true).run(&mut cluster.admin(), &Unattended).unwrap().is_some());
+    assert!(cluster.admin().images().unwrap().is_empty());
+}
+
+#[test]
+fn the_last_copy_is_not_retired() {
+    let cluster = with_image();
+    let disk = cluster.wait_clean().disks[0].disk.to_string();
+    let retire = disk::Retire {
+        disk,
+        node: None,
+        force: true,
+        accept_data_loss: false,
+        for_replacement: false,
+        replaced_by: None,
+    };
+    let error = refusal(&cluster, retire);
+    assert!(matches!(error, Error::Plan(AdminError::LastCopy { .. })), "{error}");
+}

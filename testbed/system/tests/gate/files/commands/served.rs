@@ -1,0 +1,104 @@
+//! The commands for file systems, with a service.
+
+use super::{column, json, problems, refused, run};
+use files_protocol::{Body, ClientId, Create, Files, Handle, Kind, Lock, LockKind, Op, Reply, Who};
+use gateway::Gateway;
+use serde_json::Value;
+use system::files::rig::Rig;
+use system::{LIMIT, TestCluster, pattern, wait_until};
+
+fn call(gateway: &Gateway, who: &Who, at: Handle, op: Op) -> Reply {
+    gateway.block_on(LIMIT, gateway.call(who, at, op)).unwrap().unwrap()
+}
+
+fn make(gateway: &Gateway, who: &Who, dir: Handle, name: &str, kind: Kind) -> Handle {
+    call(gateway, who, dir, Op::Create(Create::new(name.as_bytes(), kind, 0o777))).child.unwrap().handle
+}
+
+/// A file of 8 KiB.
+fn file(gateway: &Gateway, who: &Who, dir: Handle, name: &str) -> Handle {
+    let file = make(gateway, who, dir, name, Kind::File);
+    gateway.block_on(LIMIT, gateway.write(who, file, Some(0), &pattern(1, 8192))).unwrap().unwrap();
+    file
+}
+
+fn wait_for(cluster: &TestCluster, field: &str, value: Value) {
+    wait_until(&format!("{field} to be {value}"), || json(cluster, "fs ls")[0][field] == value);
+}
+
+#[test]
+fn a_served_file_system_is_stopped_rolled_back_and_removed() {
+    let rig = Rig::start(1);
+    let cluster = &rig.cluster;
+    let (gateway, root) = rig.gateway();
+    file(&gateway, &Who::default(), root, "kept");
+    run(cluster, "fs snap create home@s");
+    file(&gateway, &Who::default(), root, "later");
+    wait_for(cluster, "used_bytes", json!(16384));
+    let said = run(cluster, "fs set home --quota 17K; fs export home --to 127.0.0.1");
+    assert!(
+        said.contains(&format!("retrans=5,port={} 127.0.0.1:/home /mnt", rig.services[0].nfs.port())),
+        "{said}"
+    );
+    assert_eq!(problems(cluster), ["fs_near_quota"]);
+    assert!(run(cluster, "status").contains("1 file system(s), 1 served; services on "));
+
+    run(cluster, "fs unexport home --all");
+    call(&gateway, &Who::default(), root, Op::GetAttr);
+    refused(cluster, "fs rm home", "in_use", &format!("process {}", std::process::id()));
+    drop(gateway);
+    assert_eq!(json(cluster, "fs info home")["state"], "served");
+    refused(cluster, "fs snap rollback home@s", "in_use", "drystone fs stop home");
+    assert_eq!(json(cluster, "fs stop home")["leader"], Value::Null);
+    refused(cluster, "fs quota ls home", "unreachable", "drystone fs start home");
+    run(cluster, "fs snap rollback home@s; fs start home");
+    wait_for(cluster, "used_bytes", json!(8192));
+
+    run(cluster, "trash move fs/home; trash restore fs/home");
+    wait_for(cluster, "state", json!("served"));
+    run(cluster, "fs rm home");
+    let log = run(cluster, "log");
+    assert!(!["wrote /", "deleted /", "took over"].iter().any(|noise| log.contains(noise)), "{log}");
+    assert!(!run(cluster, "meta backup -").contains("/services/"));
+}
+
+#[test]
+fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
+    let rig = Rig::start(1);
+    let (cluster, (gateway, root)) = (&rig.cluster, rig.gateway());
+    let user = &Who { uid: 1000, gid: 100, ..Who::default() };
+    let locked = file(&gateway, user, make(&gateway, user, root, "d", Kind::Directory), "f");
+
+    let set = json(cluster, "fs quota set home --tree /d --bytes 1M");
+    assert_eq!((&set["path"], &set["used_bytes"]), (&json!("/d"), &json!(8192)));
+    run(cluster, "fs quota set home --user 1000 --bytes 2M; fs quota set home --user 1000 --files 5");
+    run(cluster, "fs quota set home --group root --files 9; fs quota set home --tree d --bytes none");
+    let all = json(cluster, "fs quota ls home");
+    assert_eq!(column(&all, "kind"), ["user", "user", "group", "group"]);
+    assert_eq!(json!(column(&all, "quota_files")), json!([null, 5, 9, null]));
+    assert_eq!(all[1]["quota_bytes"], 2 << 20);
+    refused(cluster, "fs quota set home --tree /d/f --bytes 1M", "not_found", "no directory");
+    refused(cluster, "fs quota set home --user no-such-user --bytes 1M", "not_found", "no user");
+
+    let client = &Who { client: Some(ClientId(7)), ..user.clone() };
+    call(&gateway, client, root, Op::Join { verifier: 1, label: "a\u{1b}test".into() });
+    let lock = Lock { owner: b"o".to_vec(), pid: 4711, kind: LockKind::Write, first: 5, last: u64::MAX };
+    assert_eq!(call(&gateway, client, locked, Op::Lock { lock, reclaim: false }).body, Body::None);
+    let listed = run(cluster, "fs locks home --break 0000000000000007 --dry-run; fs locks home");
+    assert!(
+        ["/d/f", "write", "5-end", "4711", r"a\u{1b}test"].iter().all(|it| listed.contains(it)),
+        "{listed}"
+    );
+    run(cluster, "fs locks home --break 0000000000000007");
+    assert_eq!(json(cluster, "fs locks home"), json!([]));
+
+    let checked = json(cluster, "fs check home --free");
+    assert_eq!((&checked["used_bytes"], &checked["problems"]), (&json!(8192), &json!([])));
+    assert!(column(&json(cluster, "fs snap ls home"), "hidden").iter().all(|hidden| hidden == true));
+    let log = run(cluster, "log");
+    let entries = [
+        "set a quota in file system home (files 5, quota 2MiB, user 1000)",
+        "broke locks in file system home",
+    ];
+    assert!(entries.iter().all(|entry| log.contains(entry)), "{log}");
+}

@@ -1,0 +1,121 @@
+//! A C program that was written against a released build, compiled with that build's header and with today's, and linked with
+//! today's `libdrystone.so`.
+
+use super::MIB;
+use drystone::OpenMode;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use system::{TestCluster, pattern, temp_dir, wait_until};
+
+/// The directory of `libdrystone.so` that belongs to this test binary. Which of the two places cargo has renewed
+/// depends on what else it was told to build: an older one would be tested in vain.
+fn library_dir() -> PathBuf {
+    let exe = std::env::current_exe().unwrap();
+    let deps = exe.parent().unwrap();
+    let made =
+        |dir: &&Path| std::fs::metadata(dir.join("libdrystone.so")).and_then(|file| file.modified()).ok();
+    let newest =
+        [deps.parent().unwrap(), deps].into_iter().filter(|dir| made(dir).is_some()).max_by_key(made);
+    newest.unwrap_or_else(|| panic!("no libdrystone.so near {}", exe.display())).to_owned()
+}
+
+/// Folders with a `drystone.h`, from this crate's.
+const HEADER_OF_TODAY: &str = "../../client/native/include";
+const RELEASED: &str = "tests/gate/released/27a3a16";
+
+/// Compiles `smoke.c`; to be run with these arguments.
+fn smoke(dir: &Path, header: &str, args: &[&str]) -> Command {
+    compile(dir, &format!("{RELEASED}/smoke.c"), header, args)
+}
+
+/// The same for any source file, named from this crate's folder.
+fn compile(dir: &Path, file: &str, header: &str, args: &[&str]) -> Command {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let program = dir.join("program");
+    let library = library_dir();
+    // The loader looks for the SONAME, and cargo makes no file of that name.
+    std::os::unix::fs::symlink(library.join("libdrystone.so"), dir.join("libdrystone.so.1")).unwrap();
+    // In its own folder it would find the released header first.
+    let source = program.with_extension("c");
+    std::fs::copy(root.join(file), &source).unwrap();
+    let compiled = Command::new("cc")
+        .args(["-std=c11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-O1", "-pthread", "-o"])
+        .arg(&program)
+        .arg(&source)
+        .arg("-I")
+        .arg(root.join(header))
+        .arg("-L")
+        .arg(&library)
+        .arg("-ldrystone")
+        .output()
+        .expect("a C compiler");
+    assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+    let mut run = Command::new(&program);
+    // Only there: the program does not start if the library has another SONAME, or none.
+    run.env("LD_LIBRARY_PATH", dir).args(args);
+    run
+}
+
+#[test]
+fn a_c_program_opens_an_image_and_does_io() {
+    does_io(HEADER_OF_TODAY);
+}
+
+#[test]
+fn a_c_program_with_a_released_header_works_with_this_library() {
+    does_io(RELEASED);
+}
+
+#[test]
+fn the_c_example_writes_the_first_block() {
+    let dir = temp_dir();
+    let cluster = TestCluster::with_image(1, MIB);
+    let address = cluster.fleet.cluster_flag();
+    let args = [address.as_str(), "i"];
+    let mut example =
+        compile(dir.path(), "../../client/native/examples/first_block.c", HEADER_OF_TODAY, &args);
+    let ran = example.output().unwrap();
+    assert_eq!(ran.stdout, b"read CCCC\n", "{}", String::from_utf8_lossy(&ran.stderr));
+    assert!(cluster.export("i").starts_with(&[b'C'; 4096]));
+}
+
+fn does_io(header: &str) {
+    let dir = temp_dir();
+    let cluster = TestCluster::with_image(3, 8 * MIB);
+    cluster.ok(&["snap", "create", "i@empty"]);
+    let ran = smoke(dir.path(), header, &[&cluster.fleet.cluster_flag(), "i"]).output().unwrap();
+    let (out, err) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
+    assert!(ran.status.success() && out.trim() == "ok", "{out}{err}");
+}
+
+/// In an order in which none is ever above the next.
+fn set_thresholds(cluster: &TestCluster, percent: [(&str, &str); 3]) {
+    for (name, value) in percent {
+        cluster.ok(&["set", name, value]);
+    }
+}
+
+#[test]
+fn a_c_program_on_a_full_cluster_gets_an_error_or_waits_as_it_chose() {
+    const OBJECT: u64 = 128 << 10;
+    const WRITTEN: u64 = 128 * MIB;
+    let dir = temp_dir();
+    let cluster = TestCluster::with_image(3, 512 * MIB);
+    let image = cluster.client().open("i", OpenMode::ReadWrite).unwrap();
+    (0..WRITTEN / MIB).for_each(|nth| image.write_at(nth * MIB, &pattern(nth, MIB as usize)).unwrap());
+    // Every slice holds far more than that by now.
+    set_thresholds(&cluster, [("nearfull", "1%"), ("backfillfull", "2%"), ("full", "3%")]);
+    let mut fresh = WRITTEN / OBJECT;
+    wait_until("new data to be refused by every placement group", || {
+        fresh += 64;
+        (fresh - 64..fresh).all(|nth| image.write_at(nth * OBJECT, &pattern(nth, 4096)).is_err())
+    });
+    let mut run = smoke(dir.path(), HEADER_OF_TODAY, &[&cluster.fleet.cluster_flag(), "i", "full"]);
+    let mut running = run.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(running.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().as_deref(), Some("waiting"));
+    set_thresholds(&cluster, [("full", "95%"), ("backfillfull", "90%"), ("nearfull", "85%")]);
+    assert_eq!(lines.next().as_deref(), Some("ok"));
+    assert!(running.wait().unwrap().success());
+}

@@ -1,0 +1,8 @@
+//! Pools: codes, layouts, splits, and running out of space.
+
+mod capacity;
+mod coded;
+mod full;
+mod growing;
+mod layout;
+mod reserve;

@@ -1,0 +1,156 @@
+//! Background work leaves clients their room, says why it waits, and can be cancelled.
+
+use super::damage::{assert_has, await_health, await_problems, flip, read_block};
+use drystone::{IoError, OpenMode};
+use placement::{NodeStats, key};
+use serde_json::json;
+use std::io::{BufRead, BufReader, Read};
+use std::process::Stdio;
+use system::trees::{BLOCK, MIB, becomes};
+use system::{TestCluster, pattern, said, wait_until};
+
+/// Pool `p` with image `i`, which is written in full, and its snapshot `i@s`.
+fn with_snapshot(nodes: u64, data: &[u8]) -> TestCluster {
+    let cluster = TestCluster::with_image(nodes, data.len() as u64);
+    cluster.write("i", 0, data);
+    cluster.run("snap create i@s");
+    cluster
+}
+
+/// What a command that succeeds says on standard error.
+fn asides(cluster: &TestCluster, line: &str) -> String {
+    let output = cluster.command(&line.split(' ').collect::<Vec<_>>()).output().unwrap();
+    assert!(output.status.success(), "{line}: {}", said(&output));
+    said(&output)
+}
+
+#[test]
+fn several_flattens_stop_at_backfillfull_and_go_on_or_are_cancelled() {
+    let data = pattern(1, 32 * MIB);
+    let mut cluster = with_snapshot(1, &data);
+    for line in ["set nearfull 5%", "set backfillfull 6%", "set full 7%", "image create vm -p p -s 2M"] {
+        cluster.run(line);
+    }
+    // There is room for less than one of them.
+    let clones = ["a", "b", "c"];
+    clones.iter().for_each(|name| drop(cluster.run(&format!("image clone i@s {name}"))));
+    cluster.write("a", 0, &data[..MIB]);
+    // Flattening goes by the reports, which show what clients have written a second late.
+    wait_until("the reports to show all of it", || {
+        let stats = cluster.admin().list::<NodeStats>(key::STATS).unwrap();
+        let objects: u64 =
+            stats.iter().flat_map(|stats| stats.slices.values()).map(|slice| slice.objects).sum();
+        objects == (33 * MIB / wire::OBJECT_BYTES) as u64
+    });
+    assert_eq!(cluster.data("image flatten a --dry-run")["copy_bytes"], 31 * MIB);
+    assert_eq!(cluster.data("image copy a x --dry-run")["copy_bytes"], 32 * MIB);
+    assert!(!cluster.run("tasks").contains("flatten") && cluster.names("image ls").len() == 5);
+
+    clones.iter().for_each(|name| drop(cluster.data(&format!("image flatten {name}"))));
+    await_problems(&cluster, &clones.map(|name| ("flatten_stalled", name)));
+    assert_has(&cluster.run("tasks"), "waits: its pool is full up to backfillfull");
+    // A node that has just started has not said yet how full it is.
+    cluster.fleet.stop(0).unwrap();
+    cluster.start_node(0);
+    cluster.wait_clean();
+    cluster.refuses("image flatten a --wait", "full", "pool is full");
+    for slice in cluster.admin().list::<NodeStats>(key::STATS).unwrap()[0].slices.values() {
+        assert!(slice.used_bytes < slice.size_bytes * 6 / 100 + MIB as u64, "{slice:?}");
+    }
+    cluster.write("vm", 0, &pattern(2, 2 * MIB));
+    assert_has(&cluster.run("image flatten b --dry-run"), "WARNING: it does not fit");
+    cluster.refuses("image copy i x", "full", "it needs 32MiB");
+    assert_eq!((cluster.names("image ls").len(), cluster.names("snap ls")), (5, vec!["s".to_owned()]));
+
+    assert_has(&cluster.run("image flatten c --cancel"), "stays a clone");
+    assert_has(&cluster.run("image flatten c --cancel"), "is not being flattened");
+    ["full", "backfillfull", "nearfull"].iter().for_each(|name| drop(cluster.run(&format!("unset {name}"))));
+    becomes("the tasks", &json!([]), || cluster.data("tasks"));
+    await_health(&cluster, "ok");
+    for (name, ancestors) in clones.into_iter().zip([0, 0, 1]) {
+        assert_eq!(cluster.data(&format!("image info {name} --no-space"))["ancestors"], ancestors);
+        assert!(cluster.export(name) == data, "{name}");
+    }
+}
+
+#[test]
+fn a_lost_block_ends_the_wait_after_the_rest_is_flattened_and_never_reads_as_zeroes() {
+    let mut data = pattern(1, 8 * MIB);
+    let cluster = with_snapshot(1, &data);
+    cluster.run("image clone i@s c");
+    flip(&cluster.fleet.nodes[0].disk, &data[MIB..]);
+    cluster.refuses(
+        "image flatten c --wait",
+        "failed",
+        "lost blocks in 1 object(s), the first from byte 1048576",
+    );
+    await_problems(&cluster, &[("lost_blocks", "i"), ("flatten_stalled", "c")]);
+    assert_has(&cluster.run("tasks"), "waits: it inherits lost blocks");
+    assert_eq!(cluster.data("image info c")["space"]["inherited_bytes"], wire::OBJECT_BYTES);
+    assert_eq!(read_block(&cluster, "c", MIB), Err(IoError::Corrupt));
+
+    // What the advice says.
+    data[MIB..][..BLOCK].fill(7);
+    cluster.write("c", MIB, &data[MIB..][..BLOCK]);
+    becomes("the ancestors", &json!(0), || cluster.data("image info c --no-space")["ancestors"].take());
+    assert!(cluster.export("c") == data);
+    assert_eq!(await_problems(&cluster, &[("lost_blocks", "i")])[0]["clones"], json!([]));
+}
+
+#[test]
+fn a_copy_says_which_pgs_it_waits_for_and_is_removed_when_the_pool_fills() {
+    let mut cluster = with_snapshot(3, &pattern(1, 32 * MIB));
+    cluster.run("pool create q --copies 3 --min-copies 3 --pgs 2");
+    cluster.wait_clean();
+    cluster.run("image create small -p q -s 64M");
+    cluster.fleet.stop(2).unwrap();
+    cluster.begin_shrink("small", MIB as u64);
+    let mut copy =
+        cluster.command(&["image", "copy", "i", "x", "-p", "q"]).stderr(Stdio::piped()).spawn().unwrap();
+    let (mut errors, mut said) = (BufReader::new(copy.stderr.take().unwrap()), String::new());
+    await_problems(&cluster, &[("flatten_stalled", "x"), ("shrink_stalled", "small")]);
+    while !said.contains("waiting: placement group(s) 2.") {
+        assert!(errors.read_line(&mut said).unwrap() > 0, "{said}");
+    }
+
+    cluster.run("set nearfull 1%");
+    cluster.run("set backfillfull 1%");
+    cluster.start_node(2);
+    wait_until("the copy to end", || copy.try_wait().unwrap().is_some());
+    errors.read_to_string(&mut said).unwrap();
+    assert_eq!(copy.wait().unwrap().code(), Some(1));
+    assert_has(&said, "about 32MiB are copied");
+    assert_has(&said, "the copy was removed again");
+    assert_eq!(cluster.names("image ls"), ["i", "small"]);
+    becomes("the tasks", &json!([]), || cluster.data("tasks"));
+    becomes("the snapshots", &json!(["s"]), || json!(cluster.names("snap ls")));
+}
+
+#[test]
+fn sizes_change_by_a_difference_and_an_open_image_gets_a_note() {
+    let cluster = TestCluster::with_image(1, 4 * MIB as u64);
+    assert_eq!(asides(&cluster, "image resize i --size +1M"), "");
+    cluster.refuses("image resize i --size -2M", "invalid", "cuts data off");
+    cluster.refuses("image resize i --size -5M --shrink", "invalid", "nothing would be left");
+    assert_eq!(cluster.data("image resize i --size -2M --shrink")["disk_bytes"], 3 * MIB);
+    let client = cluster.client();
+    let _open = client.open("i", OpenMode::ReadWrite).unwrap();
+    wait_until("its user to be known", || cluster.data("image ls")[0]["users"] != json!([]));
+    assert_has(&asides(&cluster, "image resize p/i -s +1M"), "block_resize");
+}
+
+#[test]
+fn a_clone_is_told_of_a_weaker_parent_which_is_no_image_once_it_is_removed() {
+    let cluster = with_snapshot(3, &pattern(1, MIB));
+    cluster.run("pool create one --copies 1 --pgs 2");
+    cluster.wait_clean();
+    assert_eq!(asides(&cluster, "image clone i@s c --pool one"), "");
+    cluster.run("snap create c@s");
+    assert_has(&asides(&cluster, "image clone c@s p/d"), "stays in pool one, which keeps 1");
+    cluster.run("image rm c");
+    let status = cluster.data("status");
+    assert_eq!(
+        json!([status["pools"][0]["images"], status["pools"][1]["images"], status["images"]]),
+        json!([2, 0, 2])
+    );
+}

@@ -1,0 +1,9 @@
+//! Damage and the ways back: what guards data never loses it.
+
+mod accepting;
+mod background;
+mod damage;
+mod old_copies;
+mod rebuilding;
+mod rescue;
+mod restore;

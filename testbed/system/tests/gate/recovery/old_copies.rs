@@ -1,0 +1,17 @@
+//! Disks and machines that are put back to an earlier state.
+
+use system::TestCluster;
+use system::put_back::{IMAGE_BYTES, Part, back_up, cut_power, fill, others, put_back};
+
+#[test]
+fn one_machine_put_back_during_a_power_cut_brings_no_old_data() {
+    let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
+    fill(&cluster, 1);
+    let backup = back_up(&cluster, 0, Part::Both);
+    fill(&cluster, 2);
+    cut_power(&mut cluster);
+    put_back(&cluster, &backup);
+    cluster.fleet.start_all().unwrap();
+    cluster.wait_clean();
+    assert_eq!(others(&cluster, 2), 0);
+}

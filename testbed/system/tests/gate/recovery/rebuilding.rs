@@ -1,0 +1,94 @@
+//! `meta rebuild` and `meta restore` take the newest state, and report what is gone.
+
+use drystone::OpenMode;
+use system::restoring::*;
+use system::{TestCluster, pattern, wait_until};
+
+const MIB: usize = 1 << 20;
+
+#[test]
+fn a_rebuild_on_a_host_that_was_down_takes_what_the_others_know() {
+    let (mut cluster, expected) = with_a_host_that_was_down();
+    let said = revive(&cluster, 0, &["rebuild"]);
+    assert!(said.contains("removed") && !said.contains("clone"), "host 1 knows the old state: {said}");
+    cluster.fleet.start_all().unwrap();
+    cluster.wait_clean();
+    let status = cluster.ok(&["status"]);
+    assert!(!status.contains("disks of node 1") && !status.contains("WARNING"), "{status}");
+    confirm(&cluster);
+    assert_images(&cluster, &expected);
+    assert!(cluster.ok(&["trash", "ls", "--json"]).trim() == "[]");
+}
+
+#[test]
+fn what_was_erased_since_the_backup_is_damaged_until_it_is_removed() {
+    let mut cluster = TestCluster::with_image(1, MIB as u64);
+    cluster.import("a", &pattern(1, MIB));
+    cluster.import("gold", &pattern(2, MIB));
+    for command in [
+        "snap create a@mon",
+        "image clone a@mon lost",
+        "snap create gold@s",
+        "image clone gold@s kept --size 4MiB",
+    ] {
+        run(&cluster, command);
+    }
+    // A shrink leaves whiteouts past the clone's end.
+    write(&cluster, "kept", MIB, &pattern(3, 3 * MIB));
+    run(&cluster, "image resize kept --size 2MiB --shrink --force");
+    let kept = cluster.export("kept");
+    write(&cluster, "i", 0, &pattern(4, MIB));
+    let file = cluster.dir.path().join("meta.json");
+    cluster.ok(&["meta", "backup", file.to_str().unwrap()]);
+    for command in ["image rm lost", "image rm a", "image rm gold", "meta del /images/00000000000000000001"] {
+        run(&cluster, command);
+    }
+    wait_for_catalogues_of(&cluster, 0..1);
+    cluster.fleet.stop_all().unwrap();
+
+    let said = revive(&cluster, 0, &["restore", file.to_str().unwrap()]);
+    assert!(said.contains("damaged, and cannot be read: a, gold, lost ("), "{said}");
+    cluster.fleet.start_all().unwrap();
+    confirm(&cluster);
+    cluster.fleet.stop_all().unwrap();
+    cluster.fleet.start_all().unwrap();
+    cluster.wait_clean();
+
+    assert!(cluster.export("kept") == kept, "a clone of a removed parent is whole, and keeps its size");
+    assert!(cluster.export("i") == pattern(4, MIB), "an image whose record was deleted by hand is whole");
+    let status = cluster.ok(&["status"]);
+    for name in ["image a is damaged", "a@mon", "image gold is damaged", "image lost is damaged"] {
+        assert!(status.contains(name), "{name}: {status}");
+    }
+    assert!(!status.contains("health ok") && !status.contains("put it back"), "{status}");
+    assert!(cluster.metrics(0).contains(r#"drystone_image_problems{kind="unreadable"} 3"#));
+    for command in [
+        "image export a -",
+        "image export a@mon -",
+        "image export a@mon - --stream",
+        "image export lost -",
+        "image clone a@mon other",
+        "image resize a --size 8MiB",
+        "snap create a@tue",
+        "snap rollback a@mon",
+        "snap diff a@mon",
+    ] {
+        let said = cluster.fails(&command.split(' ').collect::<Vec<_>>());
+        assert!(said.contains("is damaged"), "{command}: {said}");
+    }
+    let client = cluster.client();
+    for mode in
+        [OpenMode::ReadOnly, OpenMode::ReadWrite, OpenMode::Import, OpenMode::Maintenance, OpenMode::Removal]
+    {
+        assert!(
+            client.open("a", mode).err().is_some_and(|error| error.to_string().contains("is damaged")),
+            "{mode:?}"
+        );
+    }
+
+    for name in ["a", "gold", "lost"] {
+        cluster.ok(&["image", "rm", name]);
+    }
+    wait_until("good health", || cluster.ok(&["status"]).contains("health ok"));
+    assert!(cluster.export("kept") == kept);
+}

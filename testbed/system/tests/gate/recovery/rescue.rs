@@ -1,0 +1,108 @@
+//! `disk rescue` on the disks of a cluster that was killed.
+
+use drystone::OpenMode;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::process::Output;
+use system::restoring::{lose_metadata, run, wait_for_catalogues_of};
+use system::{TestCluster, pattern};
+
+const MIB: usize = 1 << 20;
+
+fn said(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
+}
+
+/// `disk rescue` on some disks, without a cluster.
+fn rescue(cluster: &TestCluster, nodes: &[usize], args: &[&str]) -> Output {
+    let mut command = cluster.command(&["disk", "rescue"]);
+    command.env_remove("DRYSTONE_CLUSTER").current_dir(cluster.dir.path());
+    command.args(nodes.iter().map(|node| &cluster.fleet.nodes[*node].disk)).args(args).output().unwrap()
+}
+
+fn exported(cluster: &TestCluster, nodes: &[usize], image: &str) -> (Output, Vec<u8>) {
+    let (output, file) =
+        (rescue(cluster, nodes, &["--image", image, "--to", "out"]), cluster.dir.path().join("out"));
+    let bytes = std::fs::read(&file).unwrap_or_else(|_| panic!("{}", said(&output)));
+    assert!(std::fs::metadata(&file).unwrap().blocks() * 512 < 16 * MIB as u64, "the file is sparse");
+    std::fs::remove_file(file).unwrap();
+    (output, bytes)
+}
+
+#[test]
+fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
+    const ALL: [usize; 6] = [0, 1, 2, 3, 4, 5];
+    let mut cluster = TestCluster::prepared(6);
+    cluster.fleet.nodes[3..].iter_mut().for_each(|node| node.voter = false);
+    cluster.fleet.start_all().unwrap();
+    run(&cluster, "pool create p --ec 4+2 --pgs 4");
+    run(&cluster, "pool create r --copies 3 --pgs 4");
+    cluster.wait_clean();
+    run(&cluster, "image create a --pool p --size 32MiB");
+    let client = cluster.client();
+    let write = |name: &str, bytes: &mut Vec<u8>, writes: &[(usize, usize)]| {
+        let image = client.open(name, OpenMode::ReadWrite).unwrap();
+        for &(offset, len) in writes {
+            bytes[offset..offset + len].copy_from_slice(&pattern((offset + len) as u64, len));
+            image.write_at(offset as u64, &bytes[offset..offset + len]).unwrap();
+        }
+    };
+    let mut then = vec![0; 32 * MIB];
+    write("a", &mut then, &[(0, 5 * MIB), (9 * MIB + 512, 70_144), (32 * MIB - 4096, 4096)]);
+    run(&cluster, "snap create a@then");
+    run(&cluster, "image clone a@then b --pool r");
+    wait_for_catalogues_of(&cluster, 0..6);
+    let refused = rescue(&cluster, &ALL, &[]);
+    assert!(!refused.status.success() && said(&refused).contains("in use"), "{}", said(&refused));
+    let (mut a, mut b) = (then.clone(), then.clone());
+    write("b", &mut b, &[(MIB, 8192), (20 * MIB, MIB)]);
+    write("a", &mut a, &[(4096, 4096), (2 * MIB + 8192, MIB), (17 * MIB, 512), (12_288, 4096)]);
+    ALL.into_iter().for_each(|node| cluster.fleet.kill(node).unwrap());
+    ALL.into_iter()
+        .filter(|node| cluster.fleet.nodes[*node].voter)
+        .for_each(|node| lose_metadata(&cluster, node));
+
+    let changed = || cluster.fleet.nodes.iter().map(|node| node.disk.metadata().unwrap().modified().unwrap());
+    let before: Vec<_> = changed().collect();
+    for nodes in [&ALL[..], &[0, 2, 3, 5], &[1, 2, 4, 5]] {
+        let listed = said(&rescue(&cluster, nodes, &[]));
+        assert_eq!(
+            (listed.matches("whole").count(), listed.matches("missing").count()),
+            (3, 6 - nodes.len()),
+            "{listed}"
+        );
+        for (name, expected) in [("a", &a), ("a@then", &then), ("b", &b)] {
+            let (output, bytes) = exported(&cluster, nodes, name);
+            assert!(
+                output.status.success() && bytes == *expected,
+                "{name} from {nodes:?}: {}",
+                said(&output)
+            );
+        }
+    }
+
+    // Three of six: what is not right is named.
+    let (output, bytes) = exported(&cluster, &[0, 1, 2], "a");
+    let mut rest = a.clone();
+    for line in said(&output).lines().filter_map(|line| line.strip_prefix("lost: bytes ")) {
+        let (first, last) = line.split_once(" to ").unwrap();
+        rest[first.parse().unwrap()..=last.parse().unwrap()].fill(0);
+    }
+    assert!(output.status.code() == Some(1) && bytes == rest && rest != a, "{}", said(&output));
+    assert!(said(&rescue(&cluster, &[0, 1, 2], &[])).contains("lacks"));
+
+    let disk = cluster.fleet.nodes[0].disk.to_str().unwrap();
+    for (image, to, why) in [("a", disk, "exists"), ("nothing", "out", "no image or snapshot")] {
+        let refused = rescue(&cluster, &ALL, &["--image", image, "--to", to]);
+        assert!(!refused.status.success() && said(&refused).contains(why), "{}", said(&refused));
+    }
+    assert!(changed().eq(before) && !cluster.dir.path().join("out").exists());
+
+    let listed: serde_json::Value =
+        serde_json::from_slice(&rescue(&cluster, &ALL, &["--json"]).stdout).unwrap();
+    for node in &cluster.fleet.nodes {
+        let disk = std::fs::OpenOptions::new().write(true).open(&node.disk).unwrap();
+        store::CATALOG_OFFSETS.iter().for_each(|at| disk.write_all_at(&[0; 4096], *at).unwrap());
+    }
+    let (output, bytes) = exported(&cluster, &[0, 1, 4, 5], &listed["images"][0]["id"].to_string());
+    assert!(bytes == a && said(&output).contains("no disk has a catalogue"), "{}", said(&output));
+}

@@ -1,0 +1,31 @@
+//! Metadata from a backup, and from the disks.
+
+use system::TestCluster;
+use system::restoring::*;
+
+#[test]
+fn when_all_metadata_is_lost_the_disks_bring_it_back() {
+    let mut cluster = TestCluster::start(3);
+    cluster.ok(&["pool", "create", "three", "--copies", "3", "--pgs", "8"]);
+    cluster.ok(&["pool", "create", "two", "--copies", "2", "--pgs", "8"]);
+    cluster.wait_clean();
+    let mut contents = Contents::new();
+    make(&cluster, &mut contents, "a", "three", 2 << 20);
+    make(&cluster, &mut contents, "b", "two", 3 << 20);
+    wait_for_catalogues(&cluster);
+    cluster.fleet.stop_all().unwrap();
+    (0..3).for_each(|index| lose_metadata(&cluster, index));
+
+    let said = revive(&cluster, 0, &["rebuild"]);
+    assert!(said.contains("2 images: a, b") && said.contains("meta set-aside"), "{said}");
+    cluster.fleet.start_all().unwrap();
+    cluster.wait_clean();
+    compare(&cluster, &contents);
+
+    let caution = "nothing is erased until `drystone meta confirm`";
+    assert!(cluster.ok(&["status"]).contains(caution));
+    cluster.ok(&["meta", "confirm"]);
+    assert!(!cluster.ok(&["status"]).contains(caution));
+    make(&cluster, &mut contents, "c", "two", 1 << 20);
+    compare(&cluster, &contents);
+}

@@ -1,0 +1,70 @@
+//! What released builds stored opens, whole, in this one. Each folder beside this file is named after a build and holds
+//! the disks and metadata of its three nodes twice (`clean`: stopped, `crashed`: killed while an image was overwritten)
+//! and the checksum of every image. `opens.sh` starts the nodes with that build's flags. `files`, `stores` and `pairs` have folders of their own.
+//!
+//! Programs that were written against a released build go on working, too: `surface` lists what they may rely on, and a
+//! build's folder has such programs. Nothing in those folders is ever edited.
+
+mod files;
+mod pairs;
+#[path = "27a3a16/program.rs"]
+#[rustfmt::skip]
+mod program_of_27a3a16;
+mod stores;
+mod surface;
+mod volumes;
+
+use std::path::Path;
+use std::process::Command;
+use system::TestCluster;
+
+fn opens(build: &str, state: &str) {
+    opens_after(build, state, None);
+}
+
+fn opens_after(build: &str, state: &str, script: Option<&str>) {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gate/released");
+    // The metadata names its voters by the addresses they had: a network of their own has these free.
+    let output = Command::new("unshare")
+        .args(["--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child", "bash"])
+        .arg(tests.join("opens.sh"))
+        .args([system::binary().as_os_str(), tests.join(build).as_os_str(), state.as_ref()])
+        .args(script.map(|script| tests.join(script)))
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(said.lines().last(), Some("whole"), "{said}");
+}
+
+#[test]
+fn a_stopped_cluster_of_disk_format_1_opens_whole() {
+    opens("c745cbc", "clean");
+}
+
+#[test]
+fn a_killed_cluster_of_disk_format_1_opens_whole() {
+    opens("c745cbc", "crashed");
+}
+
+#[test]
+fn a_stopped_cluster_with_layers_opens_whole() {
+    opens("27a3a16", "clean");
+}
+
+#[test]
+fn a_killed_cluster_with_layers_opens_whole() {
+    opens("27a3a16", "crashed");
+}
+
+#[test]
+fn a_stored_cluster_is_closed_under_load_and_stays_whole() {
+    opens_after("27a3a16", "clean", Some("closes.sh"));
+}
+
+#[test]
+fn a_rust_program_with_exhaustive_matches_compiles_and_runs() {
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    cluster.ok(&["snap", "create", "i@empty"]);
+    program_of_27a3a16::main(&cluster.fleet.controls());
+}

@@ -1,0 +1,150 @@
+//! Three hosts on one switch, each with a network of its own, a node and a service. The test and its mounts are a fourth host there.
+
+use admin::deadline::Deadline;
+use admin::system::process::{last_lines, wait_for_end};
+use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::fs::File;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::process::{Child, Stdio};
+use system::files::mounted::Mounted;
+use system::hosts::{Host, run};
+use system::{LIMIT, wait_until};
+
+pub const SERVICE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50)), 2049);
+
+/// What this starts runs on that host.
+fn on<T: Send>(index: usize, work: impl FnOnce() -> T + Send) -> T {
+    let there = move || {
+        let network = File::options().read(true).open(format!("/run/netns/{index}")).unwrap();
+        move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(there).join().unwrap())
+}
+
+pub struct Network {
+    pub hosts: [Host; 3],
+    services: [Option<Child>; 3],
+}
+
+impl Network {
+    /// With the exported file system `home`. Only inside `isolated`.
+    pub fn start() -> Self {
+        run("mount -t tmpfs none /run");
+        run("ip link add switch address 02:00:00:00:00:fe up type bridge");
+        run("ip address add 192.0.2.254/24 dev switch");
+        let mut token = String::new();
+        let hosts = std::array::from_fn(|index| {
+            let mut host = Host::new(index as u8 + 1);
+            host.address = format!("192.0.2.{}", index + 1);
+            run(&format!("ip netns add {index}"));
+            run(&format!("ip link add port{index} up master switch type veth peer name eth0 netns {index}"));
+            for line in
+                ["link set lo up", "link set eth0 up", &format!("address add {}/24 dev eth0", host.address)]
+            {
+                run(&format!("ip -n {index} {line}"));
+            }
+            on(index, || {
+                match index {
+                    0 => token = host.create("--disk a"),
+                    _ => drop(host.ok(&host.setup(&format!("join 192.0.2.1 --token {token} --disk a")))),
+                }
+                host.start();
+            });
+            host
+        });
+        wait_until("three voters", || hosts.iter().all(|host| host.voters() == [1, 2, 3]));
+        for line in [
+            "pool create p --copies 3 --pgs 8",
+            "status --wait-clean 60",
+            "fs create home",
+            "fs address --yes 192.0.2.50/24",
+            "fs export home --to 192.0.2.0/24 --any-port --no-root-squash",
+        ] {
+            hosts[0].ok(line);
+        }
+        let mut network = Self { hosts, services: [None, None, None] };
+        (0..3).for_each(|index| network.start_service(index));
+        network.leader();
+        network
+    }
+
+    pub fn mount(&self) -> Mounted {
+        let host = &self.hosts[0];
+        Mounted::by(host.command(""), "home", host.path("mnt"), &[])
+    }
+
+    pub fn start_service(&mut self, index: usize) {
+        let host = &self.hosts[index];
+        let log = File::options().create(true).append(true).open(host.path("serve.log")).unwrap();
+        let mut command = host.command(&format!("serve -v --host {}", host.name));
+        command.stdout(Stdio::null()).stderr(log);
+        self.services[index] = Some(on(index, || command.spawn().unwrap()));
+        let listed = format!("{}:2049", host.address);
+        wait_until("the service", || host.ok("fs address --json").contains(&listed));
+    }
+
+    pub fn end_service(&mut self, index: usize, signal: Signal) {
+        let mut service = self.services[index].take().unwrap();
+        kill_process(Pid::from_child(&service), signal).unwrap();
+        let ended = wait_for_end(&mut service, Deadline::after(LIMIT)).unwrap().unwrap();
+        assert_eq!(ended.success(), signal == Signal::TERM);
+        // The kernel gives the ports of a killed process back a moment later.
+        let is_free = |port| node::check::port((Ipv4Addr::UNSPECIFIED, port).into()).is_ok();
+        on(index, || wait_until("free ports", || [111, SERVICE_ADDRESS.port()].into_iter().all(is_free)));
+    }
+
+    /// Waits until a service that runs leads.
+    pub fn leader(&self) -> usize {
+        self.wait_for_one("a leader", |index| {
+            self.hosts[index].json("fs ls")[0]["leader"] == *self.hosts[index].name
+        })
+    }
+
+    /// Waits until the host of a service that runs has the address.
+    pub fn holder(&self) -> usize {
+        self.wait_for_one("the address", |index| {
+            run(&format!("ip -n {index} address")).contains("192.0.2.50/")
+        })
+    }
+
+    fn wait_for_one(&self, what: &str, is_it: impl Fn(usize) -> bool) -> usize {
+        let mut found = None;
+        wait_until(what, || {
+            found = (0..3).find(|index| self.services[*index].is_some() && is_it(*index));
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    pub fn set_link(&self, index: usize, state: &str) {
+        run(&format!("ip link set port{index} {state}"));
+    }
+
+    /// As at a power cut, nobody is told that its connections have ended.
+    pub fn cut(&mut self, index: usize) {
+        self.set_link(index, "down");
+        self.end_service(index, Signal::KILL);
+        on(index, || self.hosts[index].kill());
+    }
+
+    pub fn boot(&mut self, index: usize) {
+        self.set_link(index, "up");
+        on(index, || self.hosts[index].start());
+        self.start_service(index);
+        self.hosts[index].ok("status --wait-clean 60");
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        for service in self.services.iter_mut().flatten() {
+            let _ = service.kill().and_then(|()| service.wait());
+        }
+        for host in self.hosts.iter().filter(|_| std::thread::panicking()) {
+            eprintln!("service of {}:\n{}", host.name, last_lines(&host.path("serve.log")));
+        }
+    }
+}

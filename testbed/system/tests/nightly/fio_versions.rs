@@ -1,0 +1,40 @@
+//! The same engine in the fio of Debian 13 and in this machine's.
+
+use std::process::Command;
+use system::{TestCluster, binary, said};
+
+const IMAGE_BYTES: usize = 8 << 20;
+const TRIXIE: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/fio-trixie");
+
+#[test]
+fn the_fio_of_debian_13_verifies_what_it_writes() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../bench/fio/debian-fio");
+    admin::system::process::run_to_end(Command::new(script).args(["trixie", TRIXIE])).unwrap();
+    let cluster = TestCluster::with_image(3, IMAGE_BYTES as u64);
+    let run = |fio: &str, args: &str, succeeds: bool| {
+        let engine = binary().with_file_name("libdrystone_fio.so");
+        let output = Command::new(fio)
+            .args(["--name=t", &format!("--ioengine=external:{}", engine.display())])
+            .args([&format!("--cluster={}", cluster.fleet.cluster_flag()), "--image=i", "--iodepth=8"])
+            .args(args.split(' '))
+            .current_dir(cluster.dir.path())
+            .output()
+            .unwrap();
+        let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), said(&output));
+        assert_eq!(output.status.success(), succeeds, "{fio} {args}: {text}");
+        text
+    };
+    let fio = &format!("{TRIXIE}/fio");
+    for how in ["--thread", "--thread=0"] {
+        let jobs = "--rw=randwrite --bsrange=4k-128k --numjobs=2 --size=4m --offset_increment=4m";
+        assert!(run(fio, &format!("{jobs} --verify=crc32c {how}"), true).contains("fio-3.39"));
+    }
+    let pattern = "--bs=64k --verify=pattern --verify_pattern=0x5a";
+    run(fio, &format!("--rw=write --fsync=8 {pattern}"), true);
+    assert!(cluster.export("i") == vec![0x5a; IMAGE_BYTES], "the size defaults to the image's");
+    run("fio", &format!("--rw=read {pattern}"), true);
+    run(fio, "--rw=trim --bs=64k", true);
+    assert!(cluster.export("i") == vec![0; IMAGE_BYTES], "what was trimmed reads as zeroes");
+    run(fio, &format!("--rw=read {pattern}"), false);
+    assert!(run(fio, "--rw=read --bs=1000", false).contains("Invalid argument"));
+}

@@ -1,0 +1,4 @@
+//! S3 stores under outside suites and slow misfortunes.
+
+mod http;
+mod suite;

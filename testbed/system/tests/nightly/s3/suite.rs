@@ -1,0 +1,52 @@
+//! ceph/s3-tests. `S3_TESTS` names a checkout of its commit 8f0ae7b, and `pytest` in the `PATH` has its requirements.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use system::s3::http_client::small_cluster;
+use system::s3::rig::S3Rig;
+
+/// A reason, and below it, indented, the tests that fail for it.
+const EXPECTED: &str = include_str!("suite-failures.txt");
+const MARKERS: &str = "conditional_write or not (fails_on_aws or bucket_logging or encryption or sse_s3 or bucket_encryption \
+    or lifecycle_expiration or lifecycle_transition or cloud_transition or cloud_restore or iam_account or iam_user)";
+/// Fewer mean that the suite has not run to its end.
+const PASSES_MIN: usize = 370;
+
+#[test]
+#[ignore = "needs a copy of ceph/s3-tests in S3_TESTS: docs/testing.md has the command"]
+fn the_suite_of_ceph_fails_only_where_it_is_known_to() {
+    let suite = std::env::var("S3_TESTS").expect("S3_TESTS names the suite");
+    let rig = S3Rig::on(small_cluster(), 1, false);
+    let (host, port, file) = (rig.address(0).ip(), rig.port, rig.cluster.dir.path().join("s3tests.conf"));
+    let mut conf = format!(
+        "[DEFAULT]\nhost = {host}\nport = {port}\nis_secure = False\n[fixtures]\nbucket prefix = t-{{random}}-\n"
+    );
+    for section in ["s3 main", "s3 alt", "s3 tenant", "iam", "iam root", "iam alt root"] {
+        let user = section.replace(' ', "-");
+        let key = rig.add_key(&user);
+        conf += &format!("[{section}]\naccess_key = {}\nsecret_key = {}\n", key.id, key.secret);
+        conf += &format!(
+            "user_id = {user}\ndisplay_name = {user}\nemail = {user}@example.com\ntenant = t\napi_name = default\n"
+        );
+    }
+    std::fs::write(&file, conf).unwrap();
+    let mut pytest = Command::new("pytest");
+    pytest.current_dir(suite).env("S3TEST_CONF", file).env("AWS_EC2_METADATA_DISABLED", "true");
+    pytest.args(["-q", "-rpfE", "--tb=line", "-p", "no:cacheprovider", "-m", MARKERS]);
+    let output = pytest
+        .args(["s3tests/functional/test_s3.py", "s3tests/functional/test_headers.py"])
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&output.stdout);
+    let named = |outcomes: &[&str]| {
+        let lines = said.lines().filter(|line| outcomes.iter().any(|outcome| line.starts_with(outcome)));
+        lines.filter_map(|line| line.split_once("::test_")?.1.split(' ').next()).collect::<BTreeSet<_>>()
+    };
+    let expected: BTreeSet<_> =
+        EXPECTED.lines().filter(|line| line.starts_with(' ')).flat_map(str::split_whitespace).collect();
+    let (passed, failed) = (named(&["PASSED "]), named(&["FAILED ", "ERROR "]));
+    let surprises: Vec<_> = failed.symmetric_difference(&expected).collect();
+    assert!(surprises.is_empty() && passed.len() >= PASSES_MIN, "{said}\nnot as expected: {surprises:?}");
+    println!("{} tests pass, and {} fail as expected", passed.len(), failed.len());
+    rig.cluster.ok(&["s3", "check", "main"]);
+}
