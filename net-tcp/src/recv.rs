@@ -72,6 +72,14 @@ pub(crate) enum Parsed {
     Offered(Header),
 }
 
+/// A peer that has yet to prove a secret may send only small payloads.
+fn check_unproven_size(payload: usize) -> Result<(), HeaderError> {
+    if payload > PROOF_PAYLOAD_BYTES_MAX {
+        return Err(HeaderError::Oversized { payload, max: PROOF_PAYLOAD_BYTES_MAX });
+    }
+    Ok(())
+}
+
 /// A connection's incoming side.
 pub(crate) struct Receiver {
     /// Offers of another transport are for whoever uses us, not for us to decline.
@@ -135,6 +143,11 @@ impl Receiver {
     pub(crate) fn is_amid_a_frame(&self) -> bool {
         let is_amid_a_record = self.records.as_ref().is_some_and(|records| records.start < records.end);
         self.partial.is_some() || self.start < self.end || is_amid_a_record
+    }
+
+    /// Applies the limit for unproven peers to a frame that has already begun.
+    pub(crate) fn check_partial(&self) -> Result<(), HeaderError> {
+        self.partial.as_ref().map_or(Ok(()), |partial| check_unproven_size(partial.payload.len()))
     }
 
     /// Lets go of what was expected. The buffer that is being filled stays until its receive has ended.
@@ -300,10 +313,8 @@ impl Receiver {
         }
         let (header, crcs) = Header::decode(bytes).map_err(Parsed::Refused)?;
         if self.unproven {
-            let (payload, max) = (lengths.payload, PROOF_PAYLOAD_BYTES_MAX);
-            if payload > max {
-                return Err(Parsed::Refused(HeaderError::Oversized { payload, max }));
-            }
+            let payload = lengths.payload;
+            check_unproven_size(payload).map_err(Parsed::Refused)?;
             if matches!(header.kind, FrameKind::Proof | FrameKind::ProofReply) && header.blocks == PROOF_HELLO
             {
                 let Some(payload) = bytes.get(head..head + payload) else { return Ok(false) };

@@ -503,7 +503,13 @@ impl Transport for TcpTransport {
             }
             // Frames that nobody has vouched for may be on their way to the service.
             Protection::Encrypted(_) => found.begin_close(io, CloseReason::Local),
-            Protection::Pending | Protection::Clear => {}
+            // A busy core reads from a connection before its service has seen `Event::Accepted`.
+            Protection::Pending => {
+                if let Err(error) = found.recv.check_partial() {
+                    found.refuse(io, error);
+                }
+            }
+            Protection::Clear => {}
         }
         if resumes {
             self.parse(io, Self::slot_of(conn));

@@ -3,12 +3,12 @@
 
 use net_tcp::TcpTransport;
 use reactor::backend::{CoreOptions, ForeignCore};
-use reactor::{ConnId, Env, Event, Frame, Framing, IoBuf, Service, Token};
+use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, IoBuf, Protection, Service, Token};
 use std::io::{ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::Duration;
-use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header};
+use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, HEADER_BYTES, Header, HeaderError};
 
 const LISTENER: Token = Token(7);
 /// More than any socket's buffer holds.
@@ -22,6 +22,8 @@ struct Keeper {
     kept: Vec<IoBuf>,
     /// A connection of frames.
     node: Option<ConnId>,
+    pings: usize,
+    closed: Option<CloseReason>,
 }
 
 impl Service for Keeper {
@@ -33,6 +35,8 @@ impl Service for Keeper {
             }
             Event::Bytes { bytes, .. } => self.kept.push(bytes),
             Event::Accepted { conn, .. } => self.node = Some(conn),
+            Event::Frame { frame, .. } if frame.header.kind == FrameKind::Ping => self.pings += 1,
+            Event::Closed { conn, reason } if Some(conn) == self.node => self.closed = Some(reason),
             other => panic!("{other:?}"),
         }
     }
@@ -128,4 +132,30 @@ fn frames_wait_one_turn_behind_raw_replies_and_never_two() {
             "the loop may sleep while frames wait"
         );
     }
+}
+
+#[test]
+fn a_large_frame_is_refused_even_if_it_began_before_a_proof_was_demanded() {
+    let (mut core, _client) = connected();
+    let mut node = connect(&mut core, Framing::Frames, Token(8));
+
+    // The ping shows when the header behind it has been read.
+    let mut bytes = Vec::new();
+    let mut crcs = BlockCrcs::default();
+    Header::new(FrameKind::Ping, 1).append_to(&crcs, &mut bytes);
+    crcs.push(0);
+    let write = Header { blocks: 1, payload_len: BLOCK_BYTES as u32, ..Header::new(FrameKind::Write, 2) };
+    write.append_to(&crcs, &mut bytes);
+    node.write_all(&bytes).unwrap();
+    while core.service().pings == 0 {
+        core.poll(Some(Duration::from_secs(1))).unwrap();
+    }
+
+    core.with(|keeper, env| env.protect(keeper.node.unwrap(), Protection::Pending));
+    drop(node);
+    while core.service().closed.is_none() {
+        core.poll(Some(Duration::from_secs(1))).unwrap();
+    }
+    let reason = core.service().closed;
+    assert!(matches!(reason, Some(CloseReason::Protocol(HeaderError::Oversized { .. }))), "{reason:?}");
 }
