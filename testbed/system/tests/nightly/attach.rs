@@ -429,6 +429,9 @@ fn a_limit_changes_under_a_client() {
     for (iops, seconds) in [("20", 1.8..2.5), ("0", 0.0..0.5)] {
         cluster.ok(&["image", "set", "i", "--iops", iops]);
         wait_until("40 reads to take their time", || {
+            // These use up the burst that the limit allows after a pause.
+            (0..20).for_each(|_| assert!(client.read(0, 512).is_ok()));
+
             let since = Stopwatch::start();
             (0..40).for_each(|_| assert!(client.read(0, 512).is_ok()));
             seconds.contains(&since.elapsed().as_secs_f64())

@@ -13,6 +13,7 @@ use system::{TestCluster, wait_until};
 const IMAGE_BYTES: u64 = 32 << 20;
 /// How long the process is stopped: far longer than a stall, far shorter than a lease.
 const PAUSE: Duration = Duration::from_millis(60);
+const STOPS_MAX: usize = 1000;
 
 fn rules() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/prometheus")
@@ -32,7 +33,7 @@ fn a_loop_that_is_held_up_counts_a_stall_and_how_long_it_was() {
     clients.more(100);
     let stalls = of_core(&cluster.metrics(0), "drystone_loop_stalls_total");
     // Only a stop in the middle of a batch holds one up, and not while the loop waits for something to do.
-    wait_until("a batch to be hit", || {
+    let was_hit = (0..STOPS_MAX).any(|_| {
         cluster.fleet.signal(0, Signal::STOP).unwrap();
         let deadline = Deadline::after(PAUSE);
         while !deadline.passed() {
@@ -45,6 +46,7 @@ fn a_loop_that_is_held_up_counts_a_stall_and_how_long_it_was() {
         let counted = of_core(&page, "drystone_loop_stalls_total");
         longest >= PAUSE.as_secs_f64() * 0.9 && counted > stalls
     });
+    assert!(was_hit, "no stop was counted as a stall");
     clients.finish();
 }
 
