@@ -27,6 +27,8 @@ const OUT_AFTER_S: u64 = 2;
 const TRIES: usize = 3;
 /// In which the cluster must have re-replicated everything.
 const RECOVERY_LIMIT_NS: u64 = 120 * SEC;
+/// A primary drops a member that is silent for longer.
+const SILENCE_MAX_NS: u64 = 1_500 * MS;
 /// For a request's answer, or its failure.
 const ANSWER_LIMIT_NS: u64 = 30 * SEC;
 /// Between two looks at the map.
@@ -328,8 +330,27 @@ impl Year<'_> {
         Ok(())
     }
 
-    /// Gives the pool the room that it needs, and waits until the cluster has done the rest by itself.
+    /// Demands that the cluster becomes whole. Members whose connections stall again and again are rightly held out, so on such
+    /// a network it must do so only once the stalls have ended.
     fn make_whole(&mut self) -> Result<(), Over> {
+        let mut lack = self.wait_until_whole()?;
+
+        let net = self.world.cluster.universe.net.options;
+        let drops_members =
+            net.rdma_ppm > 0 && net.credits_kept_ppm > 0 && net.credits_kept_ns > SILENCE_MAX_NS;
+        if lack.is_some() && drops_members {
+            self.note("pause of stalls", &lack);
+            self.world.cluster.universe.net.options.credits_kept_ppm = 0;
+            lack = self.wait_until_whole()?;
+            self.world.cluster.universe.net.options = net;
+        }
+
+        lack.map_or(Ok(()), |why| self.fail(format!("not re-replicated: {why}")))
+    }
+
+    /// Gives the pool the room that it needs, and waits until the cluster has done the rest by itself. Returns what it still lacks
+    /// after `RECOVERY_LIMIT_NS`.
+    fn wait_until_whole(&mut self) -> Result<Option<String>, Over> {
         let end = self.world.cluster.universe.now + RECOVERY_LIMIT_NS;
         let mut calm = 0;
         // A second without a finding: the watch may lag behind.
@@ -358,14 +379,12 @@ impl Year<'_> {
                 self.give(missed.into_iter().take(1).map(Command::Forget).collect())?;
             }
             match self.lack(&view, &roster, &hosts) {
-                Some(why) if self.world.cluster.universe.now > end => {
-                    return self.fail(format!("not re-replicated: {why}"));
-                }
+                Some(why) if self.world.cluster.universe.now > end => return Ok(Some(why)),
                 Some(_) => calm = 0,
                 None => calm += LOOK_NS,
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// What the cluster still lacks, by the hosts that really exist.
