@@ -179,7 +179,11 @@ impl Pair {
                 let receiver = stalled.receiver;
                 match failure {
                     Failure::KillSender(_) => stalled.sender.kill().unwrap(),
-                    _ => kill_process(receiver, Signal::KILL).unwrap(),
+                    _ => {
+                        kill_process(receiver, Signal::KILL).unwrap();
+                        // Until it has ended its pipe takes bytes, and the line would hang instead of breaking.
+                        wait_for_exit(receiver);
+                    }
                 }
                 let has_succeeded = stalled.release();
                 wait_for_exit(receiver);
