@@ -6,6 +6,7 @@ export CARGO_BUILD_JOBS ?= 2
 WORKSPACE := --workspace --all-features
 EVERYTHING := $(WORKSPACE) --all-targets
 TARGET := $(or $(CARGO_TARGET_DIR),target)
+$(if $(word 2,$(TARGET)),$(error make cannot use a CARGO_TARGET_DIR with a space in it))
 BUILT := $(TARGET)/debug
 SHIPPED := --release --config .cargo/shipped.toml
 
@@ -45,7 +46,8 @@ install-test: tools-package tools-hosts $(if $(PROGRAMS),,package)
 # Property tests draw the same cases each time: a change is not to fail for what it did not do. Others are drawn without
 # the seed: `PROPTEST_CASES=20000 cargo test -p placement`.
 .PHONY: everything
-everything: tools-test tools-rdma
+everything:
+	@deploy/install-tools test rdma
 	$(CARGO) build $(EVERYTHING)
 
 # run-tests TARGETS,FLAGS: by cargo-nextest when present. Several for each processor: most wait for processes and clocks.
@@ -209,7 +211,7 @@ guest: everything
 ## shortest form.
 .PHONY: nightly suites
 nightly:
-	@.ci/nightly $(PART)
+	@.ci/nightly $(PART) $(PARTS)
 nightly-%:
 	@.ci/nightly $*
 suites: tools-nightly

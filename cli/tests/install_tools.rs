@@ -100,6 +100,15 @@ fn another_failure_of_apt_ends_it_with_the_reason() {
 }
 
 #[test]
+fn a_source_that_is_gone_and_a_package_on_hold_do_no_harm() {
+    let machine = Machine::new();
+    machine.shell(r#"echo "deb [trusted=yes] file:$PWD/gone ./" >>etc/apt/sources.list; "$0" build"#);
+
+    machine.shell(r#"echo nasm hold | dpkg --root="$PWD" --log=/dev/null --set-selections"#);
+    assert_eq!(machine.shell(r#""$0" -n build"#), "");
+}
+
+#[test]
 fn without_root_it_prints_a_command_that_installs_what_is_missing() {
     let machine = Machine::new();
     let message = refusal(&mut machine.install_with_only("apt-get dpkg-query", USER));
