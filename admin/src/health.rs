@@ -633,11 +633,15 @@ fn fullness(current: &ClusterState) -> Vec<(Health, String)> {
         (backfillfull_percent, Health::Warning, "too full for recovery in the background"),
         (nearfull_percent, Health::Warning, "nearly full"),
     ];
+    // A full slice goes on refusing data until it is a percent below the threshold.
+    let refusing = current.view.full();
     let mut found: Vec<Vec<String>> = vec![Vec::new(); levels.len()];
     for stats in current.reports.0.values() {
         for (slice, stat) in &stats.slices {
-            let reached =
-                levels.iter().position(|level| Settings::reaches(stat.used_bytes, stat.size_bytes, level.0));
+            let refuses = slice.parse().is_ok_and(|slice: SliceId| refusing.contains(&slice));
+            let reached = levels
+                .iter()
+                .position(|level| refuses || Settings::reaches(stat.used_bytes, stat.size_bytes, level.0));
             if let Some(names) = reached.and_then(|level| found.get_mut(level)) {
                 let percent = u128::from(stat.used_bytes) * 100 / u128::from(stat.size_bytes.max(1));
                 let name = slice.parse().map_or_else(|_| slice.clone(), |slice| current.slice_name(slice));
@@ -761,6 +765,21 @@ mod tests {
             status(with(&keys, key::SETTINGS, &json!({"full_percent": 92})), &[]).health,
             Health::Error
         );
+    }
+
+    #[test]
+    fn a_slice_that_still_refuses_data_below_the_threshold_is_full() {
+        let slice = json!({"size_bytes": 1000, "used_bytes": 945, "objects": 0, "state": "open"});
+        let stats = json!({"pgs": {}, "slices": {"1": slice}});
+        let keys = with(&keys("active+clean", 3, 3, 3), key::stats(NodeId(1)), &stats);
+        let with_full = |full: &[SliceId]| {
+            let live = json!({"session": wire::SessionId(1), "full": full});
+            let status = status(with(&keys, key::live(NodeId(1)), &live), &[]);
+            (status.health, json!(status)["pools"][0]["available_bytes"].as_u64())
+        };
+
+        assert_eq!(with_full(&[]), (Health::Warning, Some(5)));
+        assert_eq!(with_full(&[SliceId(1)]), (Health::Error, Some(0)));
     }
 
     #[test]

@@ -63,6 +63,8 @@ pub fn available_below<'a>(
     pool: &Pool,
     slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
 ) -> Option<u64> {
+    // A full slice goes on refusing data until it is a percent below the threshold.
+    let refusing = view.full();
     let until_full = |(slice, stat): (SliceId, &SliceStat)| {
         let blocks = |pg: PgId| {
             let record = &view.pgs().get(&pg).filter(|_| pg.pool == pool.id)?.record;
@@ -71,7 +73,7 @@ pub fn available_below<'a>(
                 .contains(&slice)
                 .then(|| pool.scheme().blocks(record.positions.get(&slice).copied()))
         };
-        let limit = stat.size_bytes / 100 * u64::from(percent);
+        let limit = if refusing.contains(&slice) { 0 } else { stat.size_bytes / 100 * u64::from(percent) };
         let per_pg = limit
             .saturating_sub(stat.used_bytes)
             .saturating_mul(OBJECT_BLOCKS as u64)

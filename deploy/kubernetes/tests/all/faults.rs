@@ -95,8 +95,11 @@ fn a_missing_cluster_is_never_taken_for_a_missing_volume() {
 fn a_full_pool_takes_no_volume_until_one_is_deleted() {
     let rig = Rig::with_disks(3, 64 * MIB);
     let id = &rig.create(blank("v", 100 * MIB));
-    assert!(rig.io(id, "write 0 100M").unwrap_err().contains("No space"));
-    until(|| health(&rig, id).message == "pool ssd is full");
+    // A busy slice counts a few more blocks than it keeps, so the first refusal may leave a little room.
+    until(|| {
+        assert!(rig.io(id, "write 0 100M").unwrap_err().contains("No space"));
+        health(&rig, id).message == "pool ssd is full"
+    });
     assert_eq!(ok!(rig, GetCapacityRequest {}).maximum_volume_size, Some(0));
     refused!(rig, ResourceExhausted, CreateVolumeRequest { ..cloned("w", 0, id) });
     ok!(rig, DeleteVolumeRequest { volume_id: id });
