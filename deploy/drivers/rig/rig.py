@@ -296,6 +296,9 @@ def session_rig() -> Rig:
     sh(HERE.parents[1] / "package/drivers", "/")
     shutil.copy(HERE / "loop_map.py", "/usr/local/lib")
     sh("install", HERE / "drystone", HERE / "ssh", "/usr/bin")
+    # Another `drystone` earlier in the caller's PATH would hide that one.
+    folders = [each for each in os.get_exec_path() if each == "/usr/bin" or not Path(each, "drystone").exists()]
+    os.environ["PATH"] = os.pathsep.join(folders)
     for user in ("drystone", "oneadmin", "drystone-cinder", "libvirt-qemu"):
         sh("sh", "-c", 'id "$0" || useradd --system --user-group "$0"', user)
     return Rig()
