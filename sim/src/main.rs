@@ -349,11 +349,11 @@ fn run_planted(args: &Args) -> ExitCode {
     let hunt = Hunt { first_seed, seeds_max, catches: args.catches };
     let wanted = args.bug.clone().unwrap_or_default();
     let cases = planted::cases().into_iter().filter(|case| case.name.contains(&wanted));
-    let cases: Vec<Case> = cases.filter(|case| !(args.quick && case.rare)).collect();
+    let cases: Vec<Case> = cases.filter(|case| !(args.quick && case.is_nightly)).collect();
     let (mut cases, left_out): (Vec<Case>, Vec<Case>) =
         cases.into_iter().partition(|case| args.bug.is_some() || case.left_out.is_none());
     // The long hunts first, so that no core is left with one at the end.
-    cases.sort_by_key(|case| !case.rare);
+    cases.sort_by_key(|case| !case.is_nightly);
     let places: Vec<_> =
         cases.iter().map(|case| (Some(case.scenario), case.focus, case.coded.is_some())).collect();
     let (all, mut missed) = (cases.len(), Vec::new());

@@ -77,6 +77,21 @@ const RARE: [&str; 33] = [
     "consensus-watch-skips-on-snapshot",
 ];
 
+/// Bugs that take long to notice, although many seeds meet them. These few would be more than half of a quick hunt's time.
+const SLOW: [&str; 11] = [
+    "client-flushed-taken-for-failed",
+    "coded-two-in-flight",
+    "control-pick-stale-primary",
+    "control-racks-ignored",
+    "control-secret-not-awaited",
+    "control-ssd-ignored",
+    "engine-push-too-little",
+    "full-empty-objects-stay",
+    "layers-read-unsealed-copy",
+    "split-children-copied-early",
+    "split-dedup-stays-with-parent",
+];
+
 /// A deliberate bug with its name and the scenario that is meant to see it.
 #[derive(Clone, Debug)]
 pub struct Case {
@@ -90,8 +105,8 @@ pub struct Case {
     pub focus: Focus,
     /// Over which coded pool.
     pub coded: Option<Coded>,
-    /// Left to full hunts.
-    pub rare: bool,
+    /// Rare or slow, and so left to full hunts.
+    pub is_nightly: bool,
     /// Why it is hunted only when it is asked for by name.
     pub left_out: Option<&'static str>,
 }
@@ -216,7 +231,7 @@ fn left_out(bug: Planted) -> Option<&'static str> {
 pub fn cases() -> Vec<Case> {
     use {consensus::planted::Bug as Meta, control::planted::Bug as Control};
     let mut cases = Vec::new();
-    let rare = |name: &str| RARE.contains(&name);
+    let is_nightly = |name: &str| RARE.contains(&name) || SLOW.contains(&name);
     for &bug in store::Bug::all() {
         let scenario = Scenario::Store;
         cases.push(Case {
@@ -225,7 +240,7 @@ pub fn cases() -> Vec<Case> {
             scenario,
             focus: Focus::None,
             coded: None,
-            rare: rare(bug.name()),
+            is_nightly: is_nightly(bug.name()),
             left_out: left_out(Planted::Store(bug)),
         });
     }
@@ -247,7 +262,7 @@ pub fn cases() -> Vec<Case> {
         },
         focus: if name.starts_with(LAYERS) { focus_in_layers(bug) } else { focus_of(bug) },
         coded: None,
-        rare: rare(name),
+        is_nightly: is_nightly(name),
         left_out: left_out(bug),
     };
     for &(bug, name) in engine::planted::Bug::ALL {
@@ -396,9 +411,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rare_bug_is_one_that_is_hunted() {
+    fn every_rare_or_slow_bug_is_one_that_is_hunted() {
         let hunted: Vec<Case> = cases().into_iter().filter(|case| case.left_out.is_none()).collect();
-        for name in RARE {
+        for name in RARE.into_iter().chain(SLOW) {
             assert!(hunted.iter().any(|case| case.name == name), "{name}");
         }
     }

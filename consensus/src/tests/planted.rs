@@ -27,11 +27,13 @@ fn under_changes(bug: Bug) {
 }
 
 #[test]
+#[ignore = "takes many seeds: make nightly PART=planted"]
 fn changing_voters_in_one_step_is_noticed() {
     under_changes(Bug::MembersNotJoint);
 }
 
 #[test]
+#[ignore = "takes many seeds: make nightly PART=planted"]
 fn acknowledging_before_the_log_is_durable_is_noticed() {
     under_faults(Bug::AckBeforeLogDurable);
 }

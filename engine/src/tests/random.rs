@@ -368,6 +368,7 @@ fn decaying_blocks_show_nothing_old_in_random_schedules() {
 /// a change sent again, damage that a scrub is to repair, or a PG that comes back.
 #[cfg(feature = "planted")]
 #[test]
+#[ignore = "takes many seeds: make nightly PART=planted"]
 fn planted_bugs_are_noticed() {
     use crate::planted::Bug;
     std::panic::set_hook(Box::new(|_| {}));

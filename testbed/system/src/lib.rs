@@ -12,6 +12,7 @@ pub mod files;
 pub mod fio;
 pub mod hints;
 pub mod hosts;
+pub mod kept_demo;
 pub mod nbd;
 pub mod put_back;
 pub mod restoring;

@@ -2,26 +2,12 @@
 //! with all its figures is what `make demo` shows in every CI run.)
 
 use admin::deadline::Deadline;
-use admin::system::process::{wait_for_end, wait_readable};
+use admin::system::process::wait_for_end;
 use rustix::process::{Pid, Signal, kill_process};
-use std::io::{BufRead, BufReader, Read};
-use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::Duration;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+use system::kept_demo::{Kept, nothing_is_left, processes_about};
 use system::{LIMIT, binary, temp_dir, wait_until};
-
-/// The longest silence: fio writes and verifies its part of the image meanwhile, on a machine that may be busy.
-const STEP_LIMIT: Duration = Duration::from_secs(180);
-
-/// Command lines of running processes that mention a path.
-fn processes_about(path: &Path) -> Vec<String> {
-    let path = path.to_str().unwrap();
-    let lines = std::fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| {
-        let line = std::fs::read(entry.path().join("cmdline")).ok()?;
-        Some(String::from_utf8_lossy(&line).replace('\0', " "))
-    });
-    lines.filter(|line| line.contains(path)).collect()
-}
 
 /// Starts the demonstration, interrupts it when it prints `at`, and returns its last line.
 fn interrupted_at(at: &str, signal: Signal) -> String {
@@ -44,94 +30,6 @@ fn interrupted_at(at: &str, signal: Signal) -> String {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "files are left");
     }
     last
-}
-
-/// A demonstration that keeps its cluster, and what it has said so far.
-struct Kept {
-    demo: Child,
-    stdout: BufReader<ChildStdout>,
-    said: Vec<String>,
-}
-
-impl Kept {
-    fn start(dir: &Path) -> Self {
-        let mut demo = Command::new(binary())
-            .args(["demo", "--keep", "--seconds", "0", "--image-size", "320MiB", "--dir"])
-            .arg(dir)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let stdout = BufReader::new(demo.stdout.take().unwrap());
-        let mut this = Self { demo, stdout, said: Vec::new() };
-        this.until("Ctrl-C stops it");
-        this
-    }
-
-    /// Reads on until a line has these words.
-    fn until(&mut self, words: &str) -> String {
-        let deadline = Deadline::after(STEP_LIMIT);
-        loop {
-            if self.stdout.buffer().is_empty() {
-                wait_readable(self.stdout.get_ref(), deadline.left()).unwrap();
-            }
-            let mut line = String::new();
-            let is_over = deadline.passed() || self.stdout.read_line(&mut line).unwrap() == 0;
-            assert!(!is_over, "it never says '{words}': {:#?}", self.said);
-            self.said.push(line.trim_end().to_owned());
-            if line.contains(words) {
-                return line;
-            }
-        }
-    }
-
-    /// The commands that it tells people to type, as one script.
-    fn commands(&self) -> String {
-        let after = self.said.iter().skip_while(|line| !line.contains("in another terminal"));
-        let commands: Vec<&str> =
-            after.skip(1).filter(|line| line.starts_with("  ")).map(String::as_str).collect();
-        commands.join("\n")
-    }
-
-    fn interrupt(mut self) -> (Option<i32>, String) {
-        kill_process(Pid::from_raw(self.demo.id() as i32).unwrap(), Signal::INT).unwrap();
-        let last = self.stdout.by_ref().lines().map(Result::unwrap).last().unwrap_or_default();
-        let status = wait_for_end(&mut self.demo, Deadline::after(LIMIT)).unwrap().expect("it does not end");
-        (status.code(), last)
-    }
-}
-
-impl Drop for Kept {
-    fn drop(&mut self) {
-        let _ = self.demo.kill().and_then(|()| self.demo.wait());
-    }
-}
-
-fn nothing_is_left(dir: &Path) {
-    wait_until("all its processes to be gone", || processes_about(dir).is_empty());
-    assert_eq!(std::fs::read_dir(dir).unwrap().count(), 0, "files are left");
-}
-
-#[test]
-fn a_kept_cluster_is_used_as_printed_a_dead_node_is_told_and_ctrl_c_clears_it_away() {
-    let dir = temp_dir();
-    let mut kept = Kept::start(dir.path());
-    let commands = kept.commands();
-    assert!(commands.contains("drystone status") && commands.contains("fio "), "{commands}");
-    let shell = Command::new("sh").args(["-e", "-c", &commands]).current_dir(dir.path()).output().unwrap();
-    let said = String::from_utf8_lossy(&shell.stdout);
-    assert!(shell.status.success(), "{commands}\n{said}{}", String::from_utf8_lossy(&shell.stderr));
-    assert!(said.contains("disk1") && said.contains("err= 0"), "{said}");
-
-    let node = kept.said.iter().find(|line| line.starts_with("node 2: process ")).unwrap();
-    let pid: i32 = node.split([' ', ',']).nth(3).unwrap().parse().unwrap();
-    kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
-    let told = kept.until("has ended by itself");
-    assert!(told.contains("node 2") && told.contains("SIGKILL"), "{told}");
-    let (code, last) = kept.interrupt();
-    assert_eq!(code, Some(1), "{last}");
-    assert!(last.starts_with("demo: FAILED: node 2 cannot run: it has ended by itself"), "{last}");
-    nothing_is_left(dir.path());
 }
 
 #[test]
