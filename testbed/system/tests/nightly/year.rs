@@ -207,10 +207,15 @@ impl Year {
             let voters = status.voters.iter().filter(|node| exists(node)).count();
             let is_well = voters == status.voters.len() && status.nodes.len() == self.hosts.len();
             assert!(is_well || status.health != Health::Ok, "{status:?}");
+
+            // Nobody splits the pool here, so a grown cluster rightly advises that.
+            let has_faults = status.problems.iter().any(|line| !line.contains("pool set p --pgs"));
+            let health = if status.problems.is_empty() { Health::Ok } else { Health::Warning };
             status.is_clean()
                 && status.nodes.iter().all(|node| node.up == exists(&node.id))
                 && voters == status.voters.len().min(self.hosts.len())
-                && status.health == if is_well { Health::Ok } else { Health::Warning }
+                && has_faults != is_well
+                && status.health == health
         };
         if let Err(error) =
             ClusterStatus::wait_for(&mut self.cluster.admin(), "a whole cluster", LIMIT, is_whole)
