@@ -262,6 +262,8 @@ impl Rig {
         until(|| rig.net.drystone("status")["voters"] == json!(Vec::from_iter(1..=count)));
         rig.net.drystone(&format!("pool create ssd --pgs=4 --copies={count}"));
         rig.net.drystone("status --wait-clean=120");
+        // A new pool can be clean before any node has sent its first report of space.
+        until(|| rig.net.drystone("status")["pools"][0]["capacity_bytes"].as_u64().unwrap() > 0);
         rig.restart_driver();
         rig
     }
