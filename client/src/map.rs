@@ -1,12 +1,14 @@
 //! What the client knows of the cluster: pools, images, nodes, and for each PG of its pools the epoch and
 //! where the primary is reached. Compact, because a pool may have thousands of PGs.
 
+use crate::classes::Classes;
 use crate::near::Host;
 use crate::peer::Peers;
 use crate::slab::NIL;
 use crate::spread::Holders;
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
+use placement::layout::LAYOUT;
 use placement::{Hold, Image, Live, Node, PgRecord, Pool, key};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +38,7 @@ pub(crate) struct PgEntry {
 #[derive(Clone, Copy)]
 pub(crate) enum Reads {
     Primary,
-    /// A copy in sync on the client's host and its peer, unless the primary is there.
+    /// A copy in sync on the client's host and its peer, unless the primary is there or on a faster disk.
     Near(SliceId, u32),
     /// The data members of a coded pool.
     Shards(Code),
@@ -48,7 +50,7 @@ const NO_PG: PgEntry =
 /// What a change touched, so that only that is worked on.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Touched {
-    /// Nodes or their liveness: every PG has to be resolved again.
+    /// Nodes, their liveness or the layout: every PG has to be resolved again.
     pub nodes: bool,
     /// Images or pools: open images have to be looked at.
     pub images: bool,
@@ -61,6 +63,7 @@ pub(crate) struct ClusterMap {
     pub(crate) host: Option<Host>,
     /// The slices on that host that are in good health.
     near: BTreeSet<SliceId>,
+    classes: Classes,
     pools: BTreeMap<PoolId, Pool>,
     images: BTreeMap<ImageId, (Image, Revision)>,
     /// Who holds images, as far as they are open, and whether that client lives.
@@ -83,7 +86,7 @@ pub(crate) struct ClusterMap {
 }
 
 /// A value that cannot be parsed changes nothing: a newer cluster may write what this client does not know.
-fn set<K: Ord, T: DeserializeOwned, V>(
+pub(crate) fn set<K: Ord, T: DeserializeOwned, V>(
     map: &mut BTreeMap<K, V>,
     key: K,
     item: Option<&KeyValue>,
@@ -127,12 +130,18 @@ impl ClusterMap {
     }
 
     /// The one copy of a PG on the client's host, else the one that `choice` falls on; unless that is its primary or down.
+    /// Copies that are slower than the primary do not count.
     pub(crate) fn other_copy(&self, pg: PgId, choice: u64) -> Option<(SliceId, SocketAddr, NodeId)> {
-        let copies = self.copies.get(&pg)?;
-        let mut near = copies.iter().filter(|slice| self.near.contains(slice));
+        let primary = self.pg(pg).primary;
+        let is_fast =
+            |copy: &&SliceId| primary.is_none_or(|primary| self.classes.may_read(pg.pool, **copy, primary));
+        let copies = self.copies.get(&pg)?.iter().filter(is_fast);
+
+        let mut near = copies.clone().filter(|slice| self.near.contains(slice));
         let only = near.next().filter(|_| near.next().is_none());
-        let slice = *only.or(copies.get(choice.checked_rem(copies.len() as u64)? as usize))?;
-        let (addr, node) = self.slices.get(&slice).filter(|_| self.pg(pg).primary != Some(slice))?;
+        let chosen = || copies.clone().nth(choice.checked_rem(copies.clone().count() as u64)? as usize);
+        let slice = *only.or_else(chosen)?;
+        let (addr, node) = self.slices.get(&slice).filter(|_| primary != Some(slice))?;
         Some((slice, *addr, *node))
     }
 
@@ -163,6 +172,7 @@ impl ClusterMap {
     pub(crate) fn replace(&mut self, items: &[KeyValue]) -> Touched {
         self.nodes.clear();
         self.live.clear();
+        self.classes = Classes::default();
         self.pools.clear();
         self.images.clear();
         self.holds.clear();
@@ -190,7 +200,8 @@ impl ClusterMap {
         for change in changes {
             let (key, item) = key_and_item(change);
             self.take(key, item);
-            touched.nodes |= key.starts_with(key::NODES) || key.starts_with(key::LIVE);
+            touched.nodes |=
+                key.starts_with(key::NODES) || key.starts_with(key::LIVE) || key.starts_with(LAYOUT);
             touched.images |= [key::IMAGES, key::POOLS, key::HOLDS, layers::SNAPSHOTS]
                 .iter()
                 .any(|prefix| key.starts_with(prefix));
@@ -227,7 +238,7 @@ impl ClusterMap {
             }
             Some(Key::HolderAlive(image)) if item.is_some() => drop(self.alive.insert(image)),
             Some(Key::HolderAlive(image)) => drop(self.alive.remove(&image)),
-            _ => {}
+            _ => self.classes.take(key, item),
         }
     }
 
@@ -255,6 +266,7 @@ impl ClusterMap {
             self.slices.clear();
             self.near.clear();
             self.going.clear();
+            self.classes.locate(self.nodes.values());
             let here = self.host.as_ref().map(|host| host.among(self.nodes.values())).unwrap_or_default();
             for (node, live) in self.nodes.values().filter_map(|node| Some((node, self.live.get(&node.id)?)))
             {
@@ -309,9 +321,12 @@ impl ClusterMap {
             self.holders.insert(pg, holders);
             return;
         }
-        let is_far = entry.primary.is_some_and(|primary| !self.near.contains(&primary));
-        let near =
-            self.copies.get(&pg).into_iter().flatten().find(|slice| is_far && self.near.contains(slice));
+        let far_primary = entry.primary.filter(|primary| !self.near.contains(primary));
+        let is_better = |copy: &&SliceId| {
+            self.near.contains(copy)
+                && far_primary.is_some_and(|primary| self.classes.may_read(pg.pool, **copy, primary))
+        };
+        let near = self.copies.get(&pg).into_iter().flatten().find(is_better);
         entry.reads =
             near.and_then(|slice| Some(Reads::Near(*slice, peer_of(*slice)?))).unwrap_or(Reads::Primary);
     }

@@ -198,6 +198,7 @@ impl ClientCore {
                     key::pgs_of(image.pool),
                     key::NODES.to_owned(),
                     key::LIVE.to_owned(),
+                    placement::layout::LAYOUT.to_owned(),
                 ];
                 keys.extend(opening.snapshot.map(|layer| layers::snapshot_key(image.id, layer)));
                 opening.stage = Stage::Subscribed { id: image.id, keys, revision: item.mod_revision };

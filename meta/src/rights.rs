@@ -21,7 +21,8 @@ const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, acc
 const COMMON_KEYS: [&str; 7] =
     [key::CLUSTER, key::SETTINGS, CLOCK, LOSSES, restored::RESTORED, access::ACCESS, USERS];
 /// The same of prefixes.
-const COMMON_PREFIXES: [&str; 5] = [key::NODES, key::LIVE, layers::SEEN, files::SERVICES, files::ADDRESS];
+const COMMON_PREFIXES: [&str; 6] =
+    [key::NODES, key::LIVE, placement::layout::DISKS, layers::SEEN, files::SERVICES, files::ADDRESS];
 /// The prefixes after which an image's number stands.
 const OF_IMAGES: [&str; 12] = [
     key::IMAGES,

@@ -21,6 +21,8 @@ pub const NODES: &str = "/layout/nodes/";
 pub const DISKS: &str = "/layout/disks/";
 /// Prefix of [`Spread`] keys.
 pub const POOLS: &str = "/layout/pools/";
+/// The class of hard disks.
+pub const HARD_DISK_CLASS: &str = "hdd";
 /// The first release whose nodes know these keys.
 pub const RELEASE: (u32, u32) = (0, 6);
 

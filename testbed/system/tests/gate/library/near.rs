@@ -4,6 +4,7 @@ use admin::scrape::data_core_sum;
 use drystone::OpenMode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use system::nbd::{Attached, Raw, serving};
+use system::restoring::run;
 use system::{TestCluster, pattern, temp_dir, wait_until};
 
 const OBJECTS: u64 = 64;
@@ -66,5 +67,43 @@ fn the_service_reads_on_the_host_that_it_is_told() {
     wait_until("a member on that host answers", || {
         (0..16).for_each(|stripe| assert_eq!(disk.read(stripe << 22, 512), Ok(vec![0; 512])));
         data_core_sum(&cluster.metrics(2), "drystone_near_reads_total") > 0.0
+    });
+}
+
+#[test]
+fn neither_images_nor_snapshots_are_read_from_a_local_copy_of_a_slower_class() {
+    let mut cluster = TestCluster::prepared(3);
+    let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    cluster.fleet.nodes[0].host = machine.trim().to_owned();
+    cluster.fleet.start_all().unwrap();
+    let set_class = |index: usize, class: &str| {
+        let node = &cluster.fleet.nodes[index];
+        run(&cluster, &format!("disk set {}:{} --class {class}", node.host, node.disk.display()));
+    };
+    for (index, class) in ["hdd", "ssd", "hdd"].into_iter().enumerate() {
+        set_class(index, class);
+    }
+    run(&cluster, "pool create p --class ssd,hdd --primary-class ssd --pgs 8");
+    cluster.wait_clean();
+    run(&cluster, &format!("image create i --pool p --size {}", OBJECTS * APART));
+    run(&cluster, "snap create i@s");
+
+    let client = cluster.client();
+    let images = ["i", "i@s"].map(|name| client.open(name, OpenMode::ReadOnly).unwrap());
+    let read_all = || {
+        for image in &images {
+            (0..OBJECTS).for_each(|object| image.read_at(object * APART, &mut [0; 4096]).unwrap());
+        }
+    };
+    let count = |node, what| data_core_sum(&cluster.metrics(node), &format!("drystone_{what}_total")) as u64;
+    read_all();
+    for what in ["near_reads", "snapshot_copy_reads", "copy_reads_refused"] {
+        assert_eq!([count(0, what), count(2, what)], [0, 0], "{what}");
+    }
+
+    set_class(0, "ssd");
+    wait_until("the local copy answers once it is as fast", || {
+        read_all();
+        count(0, "near_reads") > 0 && count(0, "snapshot_copy_reads") > 0
     });
 }
