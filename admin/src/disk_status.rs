@@ -48,6 +48,8 @@ pub struct DiskStatus {
     pub reason: Option<String>,
     /// Why a slice that serves will soon take no more changes. What it has is being copied elsewhere.
     pub failing: Option<String>,
+    /// How far its node is with opening it, in percent, until it serves.
+    pub opening_percent: Option<u8>,
     /// Bytes its slices can hold.
     pub size_bytes: u64,
     /// Bytes in use.
@@ -66,9 +68,13 @@ pub struct DiskStatus {
 }
 
 impl DiskStatus {
-    /// What to do on its host when it has failed. `flags` go with the command.
+    /// What to do on its host when it does not serve. `flags` go with the command.
     pub fn remedy(&self, flags: &str) -> String {
         let Self { disk, path, host, .. } = self;
+        if self.opening_percent.is_some() && self.reason.is_none() {
+            return format!("wait until {path} on {host} is open: `drystone status` shows the progress");
+        }
+
         match self.blamed_ssd {
             Some(ssd) => format!(
                 "check SSD {ssd} on {host}. If it is lost, put in a blank one, restart the node, and there: `drystone disk replace {disk} {} \
@@ -84,6 +90,10 @@ impl DiskStatus {
 
     /// In one word, or with the reason.
     pub fn state(&self) -> String {
+        if let (None, Some(percent)) = (&self.reason, self.opening_percent) {
+            return format!("opening, {percent}%");
+        }
+
         match (&self.reason, self.slow_beside_us) {
             (Some(why), _) => format!("FAILED: {why}"),
             (None, _) if !self.up => "node down".to_owned(),
@@ -116,6 +126,9 @@ impl DiskStatus {
             let all = self.slices;
             let failed = self.slices_failed;
             return Some(format!("{name}: {failed} of {all} slices have failed: {why}"));
+        }
+        if let Some(percent) = self.opening_percent {
+            return Some(format!("{name} is being opened, {percent}% done: it serves as soon as it is open"));
         }
         if let Some(why) = &self.failing {
             return Some(format!(
@@ -183,6 +196,13 @@ pub fn disks(
     disks
 }
 
+/// The mean progress of a disk's slices.
+fn opening_percent(slices: &[&SliceStat]) -> u8 {
+    let percent =
+        |stat: &&SliceStat| if stat.is_open() { 100 } else { usize::from(stat.opening_percent.unwrap_or(0)) };
+    (slices.iter().map(percent).sum::<usize>() / slices.len().max(1)) as u8
+}
+
 fn status(
     node: &Node,
     disk: &Disk,
@@ -213,6 +233,8 @@ fn status(
         SliceCondition::Failing(why) => Some(why.to_owned()),
         _ => None,
     });
+    let is_opening =
+        live.is_some_and(|live| disk.slices.iter().any(|slice| live.opening.contains(&slice.id)));
     let of_ssd = reason.iter().chain(&failing).find_map(|why| SsdFailure::parse(why));
     DiskStatus {
         blamed_ssd: of_ssd.and(traits.behind),
@@ -228,6 +250,7 @@ fn status(
         slices_failed: failed.len(),
         reason,
         failing,
+        opening_percent: is_opening.then(|| opening_percent(&known)),
         size_bytes: disk.slices.iter().map(|slice| slice.size_bytes).sum(),
         used_bytes: known.iter().map(|stat| stat.used_bytes).sum(),
         unused_bytes: live.and_then(|live| live.grown.get(&disk.uuid)).copied().unwrap_or(0),

@@ -10,10 +10,10 @@ use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::{ByteSize, millis};
 use crate::{Error, layout, links};
 use meta::admin::disks::slices_of;
-use meta::admin::{last_word, pgs_of_image, some_of, votes};
+use meta::admin::{last_word, pgs_of_image, some_of, votes, with_ancestors};
 use meta::pg_count::Shortage;
 use meta::placing::fits;
-use meta::problems::{ImageProblem, Kind, why_unled};
+use meta::problems::{ClusterKind, ClusterProblem, ImageProblem, Kind, Scope, name_of, why_unled};
 use placement::files::is_volume;
 use placement::{Image, PgRecord, PgWord, Pool, Settings, Topology};
 use schemars::JsonSchema;
@@ -69,6 +69,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
             let wanted = pools.flat_map(|pool| (0..pool.pg_count).map(|index| PgId { pool: pool.id, index }));
             said.pgs(current, &wanted.chain(current.view.pgs().keys().copied()).collect());
             said.lost_in(current, current.view.pgs().keys());
+            said.cluster_problems(current, |problem| problem.kind == ClusterKind::ScrubOverdue);
         }
         Subject::Pg(Some(pg)) => said.pg(current, *pg)?,
         Subject::Image(name) => said.image(current, &cluster.image(name)?.name)?,
@@ -86,6 +87,9 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
         Subject::Full | Subject::FullAtOnce => {
             said.full(cluster, current, matches!(subject, Subject::FullAtOnce));
             said.problems(current, |problem| matches!(problem.kind, Kind::FsNearQuota | Kind::S3NearQuota));
+            said.cluster_problems(current, |problem| {
+                matches!(problem.kind, ClusterKind::MetadataFull | ClusterKind::SsdShareFull)
+            });
         }
     }
     Ok(said)
@@ -119,6 +123,14 @@ impl Explanation {
         }
     }
 
+    /// The same of pools, disks and the metadata.
+    fn cluster_problems(&mut self, current: &ClusterState, matters: impl Fn(&ClusterProblem) -> bool) {
+        for problem in current.cluster_problems().into_iter().filter(matters) {
+            self.say(problem.sentence);
+            self.advise(problem.advice);
+        }
+    }
+
     /// The images that have lost blocks in some of these placement groups.
     fn lost_in<'a>(&mut self, current: &ClusterState, pgs: impl Iterator<Item = &'a PgId>) {
         let objects = pgs.filter_map(|pg| current.view.troubles().lost(*pg)).flat_map(|lost| &lost.objects);
@@ -147,6 +159,12 @@ impl Explanation {
         let Some(node) = view.home(slice).map(|home| home.node).or(owner) else {
             return format!("slice {slice} is unknown");
         };
+        if view.is_opening(slice) {
+            self.advise(format!(
+                "wait until node {node} has opened its disks: `drystone status` shows the progress"
+            ));
+            return format!("a disk of {} is being opened", current.node_name(node));
+        }
         let disk = view.disks_of(node).find(|disk| slices_of(view, *disk).any(|own| own == slice));
         let flag = self.flag_for(disk.into_iter().flat_map(|disk| slices_of(view, disk)).chain([slice]));
         let is_pair = |disk: &_| view.layout.disks.get(disk).is_some_and(|traits| traits.behind.is_some());
@@ -386,8 +404,26 @@ impl Explanation {
                 self.say(format!("  {} has a complete {copy} of {count} of them", current.node_name(*node)));
             }
         }
-        self.pgs(current, &pgs);
+
+        let mut needed = pgs;
+        for ancestor in with_ancestors(&current.view, image.clone()).skip(1) {
+            let Some(pool) = current.view.pools().get(&ancestor.pool) else { continue };
+            let inherited = Vec::from_iter(pgs_of_image(&current.view, &ancestor));
+            self.say(format!(
+                "it inherits from {}, which has {}, in {} PG(s) of pool {}",
+                called(&name_of(&current.view, ancestor.id)),
+                pool.kept(),
+                inherited.len(),
+                pool.name
+            ));
+            needed.extend(inherited);
+        }
+
+        self.pgs(current, &needed);
         self.problems(current, |problem| problem.affects(image.id, name));
+        self.cluster_problems(current, |problem| {
+            needed.iter().any(|pg| problem.scope == Scope::Pool(pg.pool))
+        });
         if is_volume(name) {
             self.leader(current, image);
         }
@@ -418,6 +454,11 @@ impl Explanation {
             name.map_or(Ok(()), |name| Err(Error::not_found("pool", name)))?;
             self.say("there is no pool");
         }
+        self.cluster_problems(current, |problem| match problem.scope {
+            Scope::Pool(_) => name.is_none_or(|name| problem.subject == name),
+            Scope::Metadata => true,
+            Scope::Node(_) => false,
+        });
         let dark = meta::domains::dark(&current.view);
         dark.iter().for_each(|dark| self.advise(layout::dark_words(dark)));
         let is_dark = |node: &NodeId| dark.iter().any(|dark| dark.nodes.contains(node));
@@ -487,6 +528,9 @@ impl Explanation {
             true if up && !votes::is_dismissed(&current.view, node) => "it is a metadata voter".to_owned(),
             true => format!("it is a metadata voter; {}", current.vote_fate(node)),
         });
+        self.cluster_problems(current, |problem| {
+            problem.scope == Scope::Node(node) || problem.scope == Scope::Metadata && current.roster.has(node)
+        });
         if current.view.drains().contains_key(&node) {
             self.advise(format!("it is drained: `drystone node undrain {node}` puts it back into service"));
         }
@@ -521,11 +565,13 @@ impl Explanation {
             self.pgs(current, &stopped);
         }
         self.problems(current, |problem| {
-            matches!(problem.kind, Kind::FsUnserved | Kind::FsStopped | Kind::FsAddressUnheld)
+            problem.kind == Kind::ParentUnavailable
+                || matches!(problem.kind, Kind::FsUnserved | Kind::FsStopped | Kind::FsAddressUnheld)
                 || matches!(problem.kind, Kind::S3Unserved | Kind::S3Stopped | Kind::S3Unanswered)
         });
         let disks = current.disks();
         disks.iter().for_each(|disk| self.advise_on(disk));
+        self.cluster_problems(current, |problem| problem.kind == ClusterKind::SsdShareFull);
         let forecast = current.forecast();
         if forecast.copies > 0 {
             self.say(format!("recovery takes its share beside clients: {}", moves(&forecast)));

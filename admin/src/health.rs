@@ -17,7 +17,7 @@ use crate::units::{ByteSize, Seconds};
 use meta::admin::{quoted, some_of, votes};
 use meta::pg_count::Shortage;
 use meta::placing::fits;
-use meta::problems::ImageProblem;
+use meta::problems::{ClusterProblem, ImageProblem};
 use meta::space::PoolSpace;
 use placement::{DiskRecord, DrainScope, Memory, Node, PgRecord, PgWord, Pool, Settings};
 use schemars::JsonSchema;
@@ -172,6 +172,8 @@ pub struct ClusterStatus {
     pub image_problems: Vec<ImageProblem>,
     /// What is worth knowing, and no fault.
     pub notes: Vec<String>,
+    /// The problems and notes that concern pools, disks or the metadata and have a kind, with their parts apart.
+    pub cluster_problems: Vec<ClusterProblem>,
     /// Who is let in.
     pub access: AccessStatus,
     /// Its nodes.
@@ -301,9 +303,14 @@ impl ClusterStatus {
         // The few operations of an empty cluster say nothing of a disk's speed.
         disks.iter_mut().filter(|_| pgs.objects == 0).for_each(|disk| disk.slow_beside_us = None);
         let image_problems = current.problems();
-        let (health, problems) = judge(&nodes, &disks, &pools, &image_problems, current, restored);
+        let cluster_problems = current.cluster_problems();
+        let (health, problems) =
+            judge(&nodes, &disks, &pools, &image_problems, &cluster_problems, current, restored);
         let voters = current.roster.voters.clone();
         let mut notes = notes(current, &pools);
+        notes.extend(
+            cluster_problems.iter().filter(|problem| problem.kind.is_note()).map(ToString::to_string),
+        );
         notes.extend(
             nodes
                 .iter()
@@ -322,6 +329,7 @@ impl ClusterStatus {
             problems,
             image_problems,
             notes,
+            cluster_problems,
             access,
             nodes,
             voters,
@@ -405,16 +413,6 @@ fn notes(current: &ClusterState, pools: &[PoolStatus]) -> Vec<String> {
             each.join("; ")
         ));
     }
-    if let ([only], 2..) = (current.roster.voters.as_slice(), current.view.nodes().len()) {
-        let way = match current.view.voters_wanted() {
-            Some(_) => "with a third host, which needs no disk, three do",
-            None => "see `drystone meta voters add`",
-        };
-        notes.push(format!(
-            "only {} keeps the metadata, and nothing serves without it: {way}",
-            current.node_name(*only)
-        ));
-    }
     for PoolStatus { name, space, .. } in pools.iter().filter(|pool| pool.active == pool.pgs) {
         let (provisioned, fit) = (ByteSize(space.provisioned_bytes), ByteSize(space.capacity_bytes));
         if provisioned > fit {
@@ -450,6 +448,7 @@ fn judge(
     disks: &[DiskStatus],
     pools: &[PoolStatus],
     of_images: &[ImageProblem],
+    of_cluster: &[ClusterProblem],
     current: &ClusterState,
     restored: Option<&Awaited>,
 ) -> (Health, Vec<String>) {
@@ -587,6 +586,7 @@ fn judge(
             found.warn_of(current.shared_host());
         }
     }
+    found.warn_of(of_cluster.iter().filter(|problem| !problem.kind.is_note()).map(ToString::to_string));
     found.warn_of(shortages(current, pools, true));
     for problem in last {
         found

@@ -11,7 +11,7 @@ use meta::admin::{AdminError, Keys, reads_map, some_of};
 use meta::clock::Reading;
 use meta::pg::may_serve;
 use meta::placing::fits;
-use meta::problems::{self, ImageProblem};
+use meta::problems::{self, ClusterProblem, ImageProblem};
 use meta::view::View;
 use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
 use schemars::JsonSchema;
@@ -57,7 +57,13 @@ impl ClusterState {
     pub fn with_problems(cluster: &mut Cluster) -> Result<Self, Error> {
         Self::with(
             cluster,
-            [problems::reads(), crate::files::reads_serving(), meta::admin::access::reads_access()].concat(),
+            [
+                problems::reads(),
+                vec![key::SCRUBS.to_owned()],
+                crate::files::reads_serving(),
+                meta::admin::access::reads_access(),
+            ]
+            .concat(),
         )
     }
 
@@ -83,6 +89,11 @@ impl ClusterState {
     /// What is wrong with images. Needs `with_problems`.
     pub fn problems(&self) -> Vec<ImageProblem> {
         problems::list(&self.view, self.date_ms())
+    }
+
+    /// What endangers pools, disks or the metadata. Needs `with_problems`.
+    pub fn cluster_problems(&self) -> Vec<ClusterProblem> {
+        problems::of_cluster(&self.view, &self.roster, self.date_ms())
     }
 
     /// The cluster's date. It is 0 if it cannot be read, so that nothing is overdue.

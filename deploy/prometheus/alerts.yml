@@ -98,6 +98,55 @@ groups:
         annotations:
           summary: "Work on Drystone image {{ $labels.image }} stands still: {{ $labels.kind }}"
           description: "`drystone status` says what it waits for."
+      - alert: DrystoneParentUnavailable
+        expr: max by (image) (drystone_image_problem{kind="parent_unavailable"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Drystone clone {{ $labels.image }} cannot read what it inherits"
+          description: "A part of an ancestor in another pool does not serve. `drystone explain image` says what it waits for."
+      - alert: DrystoneVotersMissing
+        expr: max by (subject) (drystone_cluster_problem{kind="voters_missing"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The Drystone metadata has fewer voters than it is meant to have"
+          description: "`drystone status` names the nodes that could vote."
+      - alert: DrystoneScrubOverdue
+        expr: max by (subject) (drystone_cluster_problem{kind="scrub_overdue"})
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Deep scrubs of Drystone pool {{ $labels.subject }} are overdue"
+          description: "Decayed blocks stay unnoticed. `drystone status` says what to do."
+      - alert: DrystoneSsdShareFull
+        expr: max by (subject) (drystone_cluster_problem{kind="ssd_share_full"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The index of Drystone disk {{ $labels.subject }} has outgrown its share of the SSD"
+          description: "Its writes run at the hard disk's speed. `drystone status` says what to do."
+      - alert: DrystoneSingleVoter
+        expr: max by (subject) (drystone_cluster_problem{kind="single_voter"})
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "One of several Drystone nodes keeps the metadata"
+          description: "Nothing serves without it. Add voters, or silence this if it is intended."
+      - alert: DrystoneNoRedundancy
+        expr: max by (subject) (drystone_cluster_problem{kind="no_redundancy"})
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "Drystone pool {{ $labels.subject }} loses data with one disk or host"
+          description: "`drystone explain pool` says what to do. Silence this if it is intended."
+      - alert: DrystoneScrubDisabled
+        expr: max by (subject) (drystone_cluster_problem{kind="scrub_disabled"})
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "Drystone pool {{ $labels.subject }} has no deep scrubs"
+          description: "Decayed blocks stay unnoticed. Silence this if it is intended."
       - alert: DrystoneFileSystemUnserved
         expr: max by (image) (drystone_image_problem{kind="fs_unserved"})
         for: 1m

@@ -223,6 +223,80 @@ tests:
               summary: "Drystone keeps refusing callers: unknown_key"
               description: "A client lacks its key or a right, or somebody is trying to get in. The nodes' logs name the addresses."
       - {alertname: DrystoneCallersRefused, eval_time: 27m, exp_alerts: []}
+  # Problems of pools, disks and the metadata, and a clone that waits for its parent.
+  - interval: 1m
+    input_series:
+      - series: 'drystone_image_problem{instance="a", image="vm1", kind="parent_unavailable", health="warning"}'
+        values: '1x69 stale'
+      - series: 'drystone_cluster_problem{instance="a", subject="metadata", kind="voters_missing", health="warning"}'
+        values: '1x69 stale'
+      - series: 'drystone_cluster_problem{instance="a", subject="p", kind="scrub_overdue", health="warning"}'
+        values: '1x69 stale'
+      - series: 'drystone_cluster_problem{instance="a", subject="h1:/dev/sdb", kind="ssd_share_full", health="warning"}'
+        values: '1x69 stale'
+      - series: 'drystone_cluster_problem{instance="a", subject="metadata", kind="single_voter", health="ok"}'
+        values: '1x69 stale'
+      - series: 'drystone_cluster_problem{instance="a", subject="p", kind="no_redundancy", health="ok"}'
+        values: '1x69 stale'
+      - series: 'drystone_cluster_problem{instance="a", subject="p", kind="scrub_disabled", health="ok"}'
+        values: '1x69 stale'
+    alert_rule_test:
+      - alertname: DrystoneParentUnavailable
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: critical, image: "vm1"}
+            exp_annotations:
+              summary: "Drystone clone vm1 cannot read what it inherits"
+              description: "A part of an ancestor in another pool does not serve. `drystone explain image` says what it waits for."
+      - {alertname: DrystoneParentUnavailable, eval_time: 72m, exp_alerts: []}
+      - alertname: DrystoneVotersMissing
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: "metadata"}
+            exp_annotations:
+              summary: "The Drystone metadata has fewer voters than it is meant to have"
+              description: "`drystone status` names the nodes that could vote."
+      - {alertname: DrystoneVotersMissing, eval_time: 72m, exp_alerts: []}
+      - alertname: DrystoneScrubOverdue
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: "p"}
+            exp_annotations:
+              summary: "Deep scrubs of Drystone pool p are overdue"
+              description: "Decayed blocks stay unnoticed. `drystone status` says what to do."
+      - {alertname: DrystoneScrubOverdue, eval_time: 72m, exp_alerts: []}
+      - alertname: DrystoneSsdShareFull
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: "h1:/dev/sdb"}
+            exp_annotations:
+              summary: "The index of Drystone disk h1:/dev/sdb has outgrown its share of the SSD"
+              description: "Its writes run at the hard disk's speed. `drystone status` says what to do."
+      - {alertname: DrystoneSsdShareFull, eval_time: 72m, exp_alerts: []}
+      - alertname: DrystoneSingleVoter
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: info, subject: "metadata"}
+            exp_annotations:
+              summary: "One of several Drystone nodes keeps the metadata"
+              description: "Nothing serves without it. Add voters, or silence this if it is intended."
+      - {alertname: DrystoneSingleVoter, eval_time: 72m, exp_alerts: []}
+      - alertname: DrystoneNoRedundancy
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: info, subject: "p"}
+            exp_annotations:
+              summary: "Drystone pool p loses data with one disk or host"
+              description: "`drystone explain pool` says what to do. Silence this if it is intended."
+      - {alertname: DrystoneNoRedundancy, eval_time: 72m, exp_alerts: []}
+      - alertname: DrystoneScrubDisabled
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: info, subject: "p"}
+            exp_annotations:
+              summary: "Drystone pool p has no deep scrubs"
+              description: "Decayed blocks stay unnoticed. Silence this if it is intended."
+      - {alertname: DrystoneScrubDisabled, eval_time: 72m, exp_alerts: []}
   # Problems of file systems, which two nodes show; one of those goes away. The service address is one alert for all.
   - interval: 1m
     input_series:

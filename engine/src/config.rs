@@ -18,6 +18,40 @@ pub struct SliceConfig {
     pub geometry: SliceGeometry,
 }
 
+/// How fast scrubs read, in bytes per second.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ScrubRate {
+    /// As configured.
+    Fixed(u64),
+    /// Fast enough to read all that is stored within `SCRUB_PASS_S`, and no slower than this.
+    AtLeast(u64),
+}
+
+impl Default for ScrubRate {
+    fn default() -> Self {
+        Self::AtLeast(SCRUB_BYTES_PER_SECOND)
+    }
+}
+
+impl ScrubRate {
+    /// One core's part of a node's rate.
+    pub fn per_core(self, cores: u64) -> Self {
+        match self {
+            Self::Fixed(rate) => Self::Fixed(rate / cores.max(1)),
+            Self::AtLeast(rate) => Self::AtLeast(rate / cores.max(1)),
+        }
+    }
+
+    /// The rate where this much is stored. It is never 0.
+    pub fn bytes_per_second(self, stored_bytes: u64) -> u64 {
+        let rate = match self {
+            Self::Fixed(rate) => rate,
+            Self::AtLeast(rate) => rate.max(stored_bytes / SCRUB_PASS_S),
+        };
+        rate.max(1)
+    }
+}
+
 /// Everything a data core needs to know at start.
 #[derive(Clone)]
 pub struct DataCoreConfig {
@@ -36,7 +70,7 @@ pub struct DataCoreConfig {
     /// The node's memory. Without it each store has what `store` says.
     pub memory: Option<Arc<MemoryBudget>>,
     /// Bytes that scrubs on this core may read from its own slices per second; members read as much beside.
-    pub scrub_bytes_per_second: u64,
+    pub scrub_rate: ScrubRate,
     /// A disk that ends no operation for this long, in seconds, is given up.
     pub disk_timeout_s: u32,
     /// A disk that had nothing to do for this long, in seconds, is asked whether it is there; 0: never.
@@ -145,9 +179,12 @@ pub const RECOVERY_RETRY_MS: u64 = 1_000;
 pub const LOST_AFTER_MS: u64 = 60_000;
 /// Reads of lost blocks have them looked for no more often than this, in milliseconds.
 pub const LOST_LOOK_MS: u64 = 10_000;
-/// What scrubs on a node read per second when nothing is said: a full 4 TB disk in a day, and a small part of what
+/// What scrubs on a node read per second at least when nothing is said: a full 4 TB disk in a day, and a small part of what
 /// any SSD reads.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 48 << 20;
+/// Time in which the default rate reads all that a core stores, in seconds: half of the default week between deep scrubs, which
+/// leaves the other half to light scrubs and busy hours.
+pub const SCRUB_PASS_S: u64 = 84 * 3600;
 /// How long a disk may end nothing before it is given up when nothing is said, in seconds. Longer than any pause
 /// of a healthy drive; shorter than the half minute after which the kernel gives up, because until then the
 /// writes of its PGs wait.

@@ -57,9 +57,7 @@ mod tests;
 mod ticket;
 
 pub use crate::core::DataCore;
-pub use config::{
-    DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, SCRUB_BYTES_PER_SECOND, SliceConfig, TOMBSTONES_S,
-};
+pub use config::{DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, ScrubRate, SliceConfig, TOMBSTONES_S};
 pub use dedup::ORIGINS_PER_PG_MAX;
 pub use memory::MemoryBudget;
 pub use msg::CoreMsg;

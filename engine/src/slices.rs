@@ -161,6 +161,8 @@ impl SliceState {
             service_us: self.watch.service_us(),
             read_errors: self.watch.errors(),
             erasing: self.erasing,
+            opening_percent: self.store.as_deref().and_then(SliceStore::opening_percent),
+            ssd_share_full: self.store.as_deref().is_some_and(SliceStore::ssd_share_is_full),
             memory: Some(self.memory).filter(|memory| memory.budget_bytes > 0),
             state: match (&self.life, &self.kept_despite) {
                 (SliceLife::Opening, _) => SliceCondition::Opening.to_string(),
@@ -272,6 +274,12 @@ impl Shared {
                 self.tell(CoreMsg::SliceStat { slice, stat, generation });
             }
         }
+    }
+
+    /// What scrubs on this core may read per second.
+    pub(crate) fn scrub_bytes_per_second(&self) -> u64 {
+        let reports = self.slices.iter().filter_map(|slice| slice.reported.as_ref());
+        self.config.scrub_rate.bytes_per_second(reports.map(|(stat, _)| stat.used_bytes).sum())
     }
 
     /// What a slice of this core holds of a PG; `None` while that is not known.

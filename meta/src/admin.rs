@@ -28,8 +28,7 @@ pub mod split;
 pub mod spread;
 pub mod votes;
 
-pub(crate) use keys::with_ancestors;
-pub use keys::{Keys, Source, pgs_of_image, reads_map};
+pub use keys::{Keys, Source, pgs_of_image, reads_map, with_ancestors};
 
 use placement::files::is_volume;
 use placement::layers::{self, Layers};

@@ -1,12 +1,15 @@
 //! What is wrong with images: damage, overdue schedules, and work that stands still. `status`, `explain`, `tasks` and the metrics
 //! all show this one list. It follows from the metadata alone, so no restart makes an entry go away.
 //!
-//! A new kind is a variant of [`Kind`] and a function in `damage`, `files` or `work` that `list` calls.
+//! A new kind is a variant of [`Kind`] and a function in `damage`, `files` or `work` that `list` calls. `cluster` has the same for
+//! pools, disks and the metadata.
 
+mod cluster;
 mod damage;
 mod files;
 mod work;
 
+pub use cluster::{ClusterKind, ClusterProblem, METADATA_WARNING_PERCENT, Scope, of_cluster};
 pub use files::{why_unanswered, why_unled};
 pub use work::{Jobs, Wait, jobs, wait_of};
 
@@ -24,6 +27,8 @@ pub enum Kind {
     Unreadable,
     /// It or one of its snapshots has blocks of which no copy is good.
     LostBlocks,
+    /// It inherits from an image in another pool, of which a part does not serve.
+    ParentUnavailable,
     /// Its schedule takes no snapshots.
     ScheduleOverdue,
     /// Flattening waits.
@@ -57,6 +62,7 @@ impl Kind {
     pub const ALL: &[Self] = &[
         Self::Unreadable,
         Self::LostBlocks,
+        Self::ParentUnavailable,
         Self::ScheduleOverdue,
         Self::FlattenStalled,
         Self::ShrinkStalled,
@@ -77,6 +83,7 @@ impl Kind {
         match self {
             Self::Unreadable => "unreadable",
             Self::LostBlocks => "lost_blocks",
+            Self::ParentUnavailable => "parent_unavailable",
             Self::ScheduleOverdue => "schedule_overdue",
             Self::FlattenStalled => "flatten_stalled",
             Self::ShrinkStalled => "shrink_stalled",
@@ -93,9 +100,9 @@ impl Kind {
         }
     }
 
-    /// Whether data cannot be read. That is an error; the other kinds are warnings.
+    /// Whether data is damaged. That is an error; the other kinds are warnings.
     pub fn is_damage(self) -> bool {
-        self < Self::ScheduleOverdue
+        self < Self::ParentUnavailable
     }
 }
 
@@ -158,6 +165,7 @@ pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
     let mut all = damage::unreadable(view);
     all.extend(damage::damaged(view));
     all.extend(damage::lost_blocks(view));
+    all.extend(damage::unavailable_parents(view));
     all.extend(work::overdue_schedules(view, now_ms));
     all.extend(work::stalled(view));
     all.extend(files::all(view));
@@ -165,7 +173,8 @@ pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
     all
 }
 
-fn name_of(view: &View, image: ImageId) -> String {
+/// An image's name, or the last one that it had.
+pub fn name_of(view: &View, image: ImageId) -> String {
     let name = view.image_records().get(&image).map(|record| record.name.clone());
     name.or_else(|| view.layers().of(image)?.former_name.clone()).unwrap_or_else(|| format!("number {image}"))
 }

@@ -278,7 +278,9 @@ impl View {
 
     fn apply_live(&mut self, node: NodeId, item: Option<&KeyValue>) -> Touched {
         let before = self.live.remove(&node).map(|live| live.session);
-        if let Some(live) = item.and_then(parse) {
+        if let Some(mut live) = item.and_then(parse::<Live>) {
+            // Slices that are being opened count as failed only for older programs.
+            live.failed.retain(|slice| !live.opening.contains(slice));
             self.live.insert(node, live);
         }
         Touched::Live { node, before }
@@ -526,7 +528,7 @@ impl View {
         slices.flat_map(|slice| self.pgs_of_slice(slice)).collect()
     }
 
-    /// The process that serves a slice now: its node is up and stays, and has not given the slice up.
+    /// The process that serves a slice now: its node is up and stays, has opened the slice, and has not given it up.
     /// After a restore, see also `Holdings::holds_back`.
     pub fn up(&self, slice: SliceId) -> Option<SessionId> {
         let node = self.home(slice)?.node;
@@ -534,7 +536,14 @@ impl View {
             return None;
         }
         let live = self.live.get(&node)?;
-        (!live.leaving && !live.failed.contains(&slice)).then_some(live.session)
+        (!live.leaving && !live.failed.contains(&slice) && !live.opening.contains(&slice))
+            .then_some(live.session)
+    }
+
+    /// Whether a slice's node is up, and is still opening its disk.
+    pub fn is_opening(&self, slice: SliceId) -> bool {
+        let live = self.home(slice).and_then(|home| self.live.get(&home.node));
+        live.is_some_and(|live| live.opening.contains(&slice))
     }
 
     /// The slices on which clients are to put nothing more.

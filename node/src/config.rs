@@ -35,8 +35,6 @@ pub const DEFAULT_SPIN_US: u32 = 50;
 pub const BUFFER_BYTES_RANGE: std::ops::RangeInclusive<u64> = 8 << 20..=64 << 30;
 /// Smallest and largest metadata region.
 pub const META_BYTES_RANGE: std::ops::RangeInclusive<u64> = consensus::bounds::REGION_BYTES_MIN..=64 << 30;
-/// Reading of scrubs, per node and second.
-pub const DEFAULT_SCRUB_RATE: ByteSize = ByteSize(engine::SCRUB_BYTES_PER_SECOND);
 /// Slowest and fastest scrubs: slower ones would not get through a disk in its life.
 pub const SCRUB_RATE_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=64 << 30;
 /// Shortest and longest time until a hanging disk is given up, in seconds: it is looked at once per second, and
@@ -235,7 +233,7 @@ section! {
         /// Bytes that scrubs on this node may read from its own disks per second; the other copies' nodes read as
         /// much each. How often a pool is scrubbed is set with the pool.
         #[example = "\"100MiB\""]
-        #[default = "48MiB"]
+        #[default = "enough to read all that the node stores in three and a half days, and at least 48MiB"]
         scrub_rate: ByteSize,
         /// How data travels between this node, others and clients: `auto` takes RDMA where both ends reach each other
         /// by it and TCP otherwise, `rdma` does not start without a device, `tcp` is TCP only.
@@ -377,7 +375,7 @@ pub struct NodeConfig {
     /// Metadata region.
     pub meta_bytes: u64,
     /// Bytes per second for scrubs.
-    pub scrub_rate: u64,
+    pub scrub_rate: engine::ScrubRate,
     /// How data travels.
     pub transport: Choice,
     /// The RDMA device, if said.
@@ -499,7 +497,7 @@ impl ConfigFile {
             buffer_bytes: node.buffer_bytes.unwrap_or(DEFAULT_BUFFER_BYTES).0,
             memory: node.memory.map(|size| size.0),
             meta_bytes: node.meta_bytes.unwrap_or(DEFAULT_META_BYTES).0,
-            scrub_rate: node.scrub_rate.unwrap_or(DEFAULT_SCRUB_RATE).0,
+            scrub_rate: node.scrub_rate.map(|rate| engine::ScrubRate::Fixed(rate.0)).unwrap_or_default(),
             transport: match node.transport {
                 Some(name) => {
                     name.parse().map_err(|error: ChoiceError| bad("node.transport", format!("is {error}")))?
@@ -578,7 +576,9 @@ impl NodeConfig {
             return Err(bad("node.memory", format!("is {memory}, and a node needs at least {least}")));
         }
         in_range("node.meta_bytes", self.meta_bytes, META_BYTES_RANGE)?;
-        in_range("node.scrub_rate", self.scrub_rate, SCRUB_RATE_RANGE)?;
+        if let engine::ScrubRate::Fixed(rate) = self.scrub_rate {
+            in_range("node.scrub_rate", rate, SCRUB_RATE_RANGE)?;
+        }
         in_range("node.disk_timeout", u64::from(self.disk_timeout), DISK_TIMEOUT_RANGE)?;
         in_range("node.disk_probe", u64::from(self.disk_probe), DISK_PROBE_RANGE)?;
         if !self.meta_bytes.is_multiple_of(wire::BLOCK_BYTES as u64) {

@@ -31,7 +31,7 @@ use admin::system::notify::{self, Notifier};
 use admin::system::paths::write_whole;
 use assemble::Assembled;
 pub(crate) use assemble::{locked_besides_buffers, meta_file};
-use control::{Phase, StatusInner};
+use control::{Awaited, Phase, StatusInner};
 use engine::CoreMsg;
 use late::Opener;
 use reactor::backend::{LaunchError, Running};
@@ -118,9 +118,13 @@ pub fn run(
                 return Err(failed(format!("core {core} ended by itself")));
             }
             (Phase::Registered, None) if !ready => {
-                ready = true;
-                announce(config, &now, port_file, context)?;
                 missing::look_for(missing.drain(..), config.id, now.control.unwrap_or(config.control));
+
+                // Whoever restarts one node after the other must not go on while a disk is still being opened.
+                ready = !matches!(now.awaited, Some(Awaited::Slices { .. }));
+                if ready {
+                    announce(config, &now, port_file, context)?;
+                }
             }
             _ => {}
         }

@@ -603,6 +603,10 @@ pub struct Live {
     /// Slices of the node that cannot serve: not opened, or failed since. Their core has given them up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<SliceId>,
+    /// Slices whose disk is still being opened. They do not serve, and keep their copies. The stored value also lists them as
+    /// `failed`, so that older programs do not count on them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub opening: Vec<SliceId>,
     /// Slices of the node that may hold the only copy of something, and will soon be of no use: copies leave them first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<SliceId>,
@@ -618,6 +622,12 @@ pub struct Live {
     /// Disks that are larger than when they were prepared, and by how many bytes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub grown: BTreeMap<DiskUuid, u64>,
+    /// Slices whose index has outgrown their share of an SSD.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ssd_share_full: Vec<SliceId>,
+    /// How full this voter's metadata store is, once it is nearly full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata_percent: Option<u8>,
 }
 
 /// What a drained node gives away.
@@ -830,6 +840,12 @@ pub struct SliceStat {
     /// Its memory. Earlier nodes do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<crate::Memory>,
+    /// How much of its index has been read, while it is being opened.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opening_percent: Option<u8>,
+    /// Its index has outgrown its share of an SSD.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ssd_share_full: bool,
     /// `open`, `failing: …`, `failed: …`.
     pub state: String,
 }

@@ -19,7 +19,7 @@ use control::{
     Voter,
 };
 use engine::metrics::{CoreMetrics, SliceMetrics};
-use engine::{CoreMsg, DataCore, DataCoreConfig, SCRUB_BYTES_PER_SECOND, SliceConfig};
+use engine::{CoreMsg, DataCore, DataCoreConfig, ScrubRate, SliceConfig};
 use placement::{Disk, Slice};
 use reactor::{DiskIndex, DiskInfo, Service};
 use simenv::clock::{NodeClock, SEC};
@@ -355,7 +355,7 @@ impl Cluster {
                 },
                 memory: (self.options.memory_bytes > 0)
                     .then(|| engine::MemoryBudget::new(self.options.memory_bytes as u64).into()),
-                scrub_bytes_per_second: SCRUB_BYTES_PER_SECOND,
+                scrub_rate: ScrubRate::default(),
                 disk_timeout_s: engine::DISK_TIMEOUT_S,
                 disk_probe_s: engine::DISK_PROBE_S,
                 tombstones_s: self.options.tombstones_s(),

@@ -41,7 +41,7 @@ impl Notifier {
     pub fn waits(&mut self, status: String) {
         let is_due = self.log_at.get_or_insert_with(|| Deadline::after(LOG_AFTER)).passed();
         if is_due {
-            tracing::warn!("this node does not serve: {status}");
+            tracing::warn!("this node is not ready: {status}");
             (self.log_at, self.logged) = (Some(Deadline::after(LOG_AGAIN)), true);
         }
         if is_due || self.said != status {

@@ -40,6 +40,7 @@ export function diskState(disk) {
   const full = fullness(share(disk.used_bytes, disk.size_bytes));
   if (disk.reason) return { tone: "error", word: "failed" };
   if (!disk.up) return { tone: "error", word: "host down" };
+  if (typeof disk.opening_percent === "number") return { tone: "warning", word: `opening, ${disk.opening_percent}%` };
   if (disk.failing) return { tone: "warning", word: "failing" };
   if (full !== "idle") return { tone: full, word: full === "error" ? "full" : "nearly full" };
   if (disk.slow_beside_us) return { tone: "warning", word: "slow" };

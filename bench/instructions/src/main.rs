@@ -169,7 +169,7 @@ fn spawn(universe: &mut Universe, node: u64, lanes: &[Lane], told: &Told) -> Res
             metrics: Arc::new(CoreMetrics::new(&ids)),
             store: StoreOptions::default(),
             memory: None,
-            scrub_bytes_per_second: engine::SCRUB_BYTES_PER_SECOND,
+            scrub_rate: engine::ScrubRate::default(),
             disk_timeout_s: engine::DISK_TIMEOUT_S,
             disk_probe_s: engine::DISK_PROBE_S,
             tombstones_s: engine::TOMBSTONES_S,

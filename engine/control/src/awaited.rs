@@ -19,9 +19,14 @@ impl ControlCore {
         });
     }
 
-    /// `None` while the node is registered and its lease holds.
+    /// Whether the node is registered, and has no disk left to open.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.registrar.is_registered() && self.registrar.news.opening.is_empty()
+    }
+
+    /// `None` while the node is registered with all its disks, and its lease holds.
     pub(crate) fn awaited(&self, now: Mono) -> Option<Awaited> {
-        (!self.registrar.is_registered() || self.authority <= now).then(|| self.obstacle())
+        (!self.is_ready() || self.authority <= now).then(|| self.obstacle())
     }
 
     fn obstacle(&self) -> Awaited {
@@ -30,7 +35,7 @@ impl ControlCore {
         }
         let slices = || self.config.disks.iter().flat_map(|disk| &disk.slices);
         let (all, open) = (slices().count(), slices().filter(|s| self.opened.contains_key(&s.id)).count());
-        if open < all {
+        if open < all || self.registrar.is_registered() && !self.is_ready() {
             return Awaited::Slices { open, all };
         }
         if let Meta::Voter(node) = &self.meta

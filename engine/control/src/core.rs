@@ -15,6 +15,7 @@ use crate::me::Me;
 use crate::metrics::ControlMetrics;
 use crate::mirror::Mirror;
 use crate::new_disks::NewDisks;
+use crate::opening::OpeningDisks;
 use crate::orphans;
 use crate::own_group::OwnGroup;
 use crate::pg_requests::PgRequests;
@@ -79,6 +80,7 @@ pub struct ControlCore {
     pub(crate) registrar: Registrar,
     pub(crate) marks: Marks,
     pub(crate) new_disks: NewDisks,
+    pub(crate) opening: OpeningDisks,
     pub(crate) inventories: Inventories,
     pub(crate) copies: Copies,
     pub(crate) authority: Mono,
@@ -111,6 +113,7 @@ impl ControlCore {
             registrar: Registrar::new(session),
             marks: Marks::default(),
             new_disks: NewDisks::default(),
+            opening: OpeningDisks::default(),
             inventories: Inventories::default(),
             copies: Copies::default(),
             meta: Meta::None,
@@ -226,6 +229,7 @@ impl ControlCore {
         }
         self.prune_links(env);
         self.tell_fault();
+        self.defer_slow_disks(now);
         self.tell_awaited(now);
         self.director.on_tick(&self.view, now);
         self.server.on_tick(env);
@@ -237,6 +241,7 @@ impl ControlCore {
             self.pg_requests.retry();
             self.voters_due = true;
             self.say_waiting(now);
+            self.tell_metadata_use();
         }
     }
 
@@ -415,6 +420,7 @@ impl ControlCore {
                 }
                 self.marks.heard(slice, generation);
                 self.stats.slice(slice, stat);
+                self.registrar.news.ssd_share_full = self.stats.ssd_share_full();
                 self.registrar.news.failing = self.stats.failing();
                 self.look_for_full();
             }
@@ -474,6 +480,7 @@ impl Service for ControlCore {
         self.fresh = SessionId(env.random().max(1));
         self.next_ticket = 1;
         self.last_tick = env.now();
+        self.opening = OpeningDisks::new(env.now());
         env.set_timer(env.now().plus_ms(TICK_MS), TICK);
         match ControlMetrics::new(&self.config.registry, &self.config.version) {
             Ok(metrics) => self.metrics = Some(metrics),

@@ -62,6 +62,8 @@ pub enum Asker {
     Marks,
     /// A disk that the running node takes.
     NewDisk(DiskUuid),
+    /// The claim of a disk that has opened after the registration.
+    OpenedDisk,
     /// What a slice holds, or what follows from that, after metadata was restored.
     Inventory,
 }
@@ -405,6 +407,7 @@ impl ControlCore {
                 self.ask(env, Asker::Stats(session), request);
             }
             if self.stop == Stop::No {
+                self.admit_opened_disks(env);
                 self.plan_inventory(env);
                 self.plan_scrubs(env);
                 let own = &self.config.disks;
@@ -440,6 +443,7 @@ impl ControlCore {
                     tracing::info!(node = %self.config.node, %session, "registered");
                     self.feed.open(&self.view, session);
                     self.stats.restart();
+                    self.tell_awaited(env.now());
                     self.config.status.set(|status| {
                         status.phase = Phase::Registered;
                         status.session = Some(session);
@@ -490,6 +494,7 @@ impl ControlCore {
             Asker::SplitReport => self.reporter.in_flight = self.reporter.in_flight.saturating_sub(1),
             Asker::Marks => self.marks.on_reply(),
             Asker::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
+            Asker::OpenedDisk => self.opening.on_reply(now),
             Asker::Inventory => self.inventories.on_reply(now),
             Asker::Stats(session) => {
                 if session == self.registrar.session() {

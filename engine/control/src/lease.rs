@@ -13,7 +13,7 @@ use crate::claims::{Answers, Generations, OldCopies, Refusal};
 use crate::config::{ControlConfig, ControlError, DRIFT_MARGIN_PERCENT};
 use crate::planted::Bug;
 use consensus::{GROUP_KEY, Group};
-use placement::{Cluster, Live, Node, key};
+use placement::{Cluster, Disk, Live, Node, key};
 use reactor::{Mono, WallMs};
 use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
@@ -118,6 +118,10 @@ pub struct Registrar {
     /// The record to publish, once the data cores are ready.
     pub(crate) record: Option<Node>,
     pub(crate) generations: Generations,
+    /// The slices of the disks that were not open when `generations` were taken.
+    unopened: Vec<SliceId>,
+    /// The lease is left to run out.
+    is_lapsing: bool,
     /// What `/live/N` is to say, apart from the session.
     pub(crate) news: Live,
     /// What `/live/N` says.
@@ -146,10 +150,33 @@ impl Registrar {
         matches!(self.step, Step::Registered { .. })
     }
 
-    /// All data cores listen and all slices are open, or have failed.
-    pub fn ready(&mut self, record: Node, generations: Generations) {
+    /// All data cores listen, and all slices but the `unopened` ones are open or have failed.
+    pub fn ready(&mut self, record: Node, generations: Generations, unopened: Vec<SliceId>) {
         self.record = Some(record);
         self.generations = generations;
+        self.unopened = unopened;
+    }
+
+    /// Whether `generations` say how far a disk has come.
+    pub(crate) fn can_judge(&self, disk: &Disk) -> bool {
+        !disk.slices.iter().any(|slice| self.unopened.contains(&slice.id))
+    }
+
+    /// Whether the registration leaves it to `opening` to judge and claim a disk.
+    pub(crate) fn is_opening(&self, disk: &Disk) -> bool {
+        disk.slices.iter().any(|slice| self.news.opening.contains(&slice.id))
+    }
+
+    /// Lets a disk serve, as far as its slices have not failed.
+    pub(crate) fn end_opening(&mut self, disk: &Disk) {
+        self.news.opening.retain(|opening| disk.slices.iter().all(|slice| slice.id != *opening));
+    }
+
+    /// Has the node register again. The lease is not revoked: the data cores may serve until it has run out.
+    pub(crate) fn stop_renewing(&mut self) {
+        if !std::mem::replace(&mut self.is_lapsing, true) {
+            tracing::warn!("a disk is not what the cluster remembers: the node registers again");
+        }
     }
 
     /// By how many bytes a disk is larger than when it was prepared.
@@ -216,6 +243,8 @@ impl Registrar {
             let asked = |disk| Do::Submit(Ask::Disk(disk), range(key::disk(disk)));
             return unknown.into_iter().map(asked).collect();
         }
+        // A disk that opens from here on is not part of this registration: the checks below would have missed it.
+        self.news.opening.clone_from(&self.unopened);
         let old = self.old_slices(config);
         let traits_are_stale = self.traits.values().any(|(seen, _)| *seen < self.heard);
         if traits_are_stale || !old.is_empty() && !self.old.knows(&old, self.heard) {
@@ -259,6 +288,7 @@ impl Registrar {
         self.disks.clear();
         self.written = None;
         self.renewals = 0;
+        self.is_lapsing = false;
         self.step = Step::Waiting(now);
         vec![Do::Lost(self.session)]
     }
@@ -268,7 +298,7 @@ impl Registrar {
         if self.written.as_ref() != Some(&self.live_now()) && !self.news_in_flight {
             todo.extend(self.write_news(config));
         }
-        if now >= self.next_renewal && self.renewals < RENEWALS_MAX {
+        if now >= self.next_renewal && self.renewals < RENEWALS_MAX && !self.is_lapsing {
             self.renewals += 1;
             self.next_renewal = now.plus_ms(config.lease_renew_ms);
             let request = MetaRequest::LeaseKeep { lease: self.session.0, ttl_ms: config.lease_ttl_ms };
@@ -278,7 +308,10 @@ impl Registrar {
     }
 
     fn live_now(&self) -> Live {
-        Live { session: self.session, ..self.news.clone() }
+        let mut live = Live { session: self.session, ..self.news.clone() };
+        live.opening.retain(|slice| !live.failed.contains(slice));
+        live.failed.extend(&live.opening);
+        live
     }
 
     /// The value of `/live/N`, which counts as written from now on.

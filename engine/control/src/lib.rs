@@ -35,6 +35,7 @@ mod me;
 mod metrics;
 mod mirror;
 mod new_disks;
+mod opening;
 mod orphans;
 mod own_group;
 mod own_slices;

@@ -18,7 +18,7 @@ pub fn orphan_scope(
     let registered = view.live().get(&node).is_some_and(|live| live.session == process);
     let own = view.home(slice).is_some_and(|home| home.node == node);
     // Restored records may know less than the disks: nothing is an orphan until a person has confirmed them.
-    if !registered || !own || view.holdings().are_hints() {
+    if !registered || !own || view.is_opening(slice) || view.holdings().are_hints() {
         return OrphanScope::Unknown;
     }
     let Some(known) = view.pools().get(&pool) else {

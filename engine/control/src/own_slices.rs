@@ -101,6 +101,7 @@ impl ControlCore {
         }
         for disk in gone {
             tracing::info!(disk = %disk.uuid, path = disk.path, "a retired disk is forgotten");
+            self.registrar.end_opening(&disk);
             for slice in disk.slices {
                 self.new_disks.turned_away(slice.id);
                 self.opened.remove(&slice.id);
@@ -151,20 +152,28 @@ impl ControlCore {
             .collect();
         let mut disks = self.config.disks.clone();
         let mut slices = disks.iter_mut().flat_map(|disk| &mut disk.slices);
-        let all_open = slices.all(|slice| match self.opened.get(&slice.id) {
+        let all_known = slices.all(|slice| match self.opened.get(&slice.id) {
             Some(Ok(opened)) => {
                 slice.size_bytes = opened.size_bytes;
                 true
             }
             Some(Err(_)) => true,
-            None => false,
+            None => match self.size_while_opening(slice.id) {
+                Some(size_bytes) => {
+                    slice.size_bytes = size_bytes;
+                    true
+                }
+                None => false,
+            },
         });
-        if cores.len() == usize::from(self.config.data_cores) && all_open {
+        if cores.len() == usize::from(self.config.data_cores) && all_known {
             let (id, host, version) =
                 (self.config.node, self.config.host.clone(), self.config.version.clone());
             let (problems, http) = (self.problems_without(None), self.http_addr);
             let node = Node { id, host, control, cores, http, disks, version, problems };
-            self.registrar.ready(node, self.marks.generations().clone());
+            let unopened = self.config.disks.iter().filter(|disk| !self.has_opened(disk));
+            let unopened = unopened.flat_map(|disk| &disk.slices).map(|slice| slice.id).collect();
+            self.registrar.ready(node, self.marks.generations().clone(), unopened);
         }
     }
 }

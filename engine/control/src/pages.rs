@@ -32,8 +32,7 @@ impl ControlCore {
                 self.http.answer(env, conn, 404, TEXT, "`drystone attach` has this page, nodes have not\n");
             }
             Some(Wanted::Health) => {
-                let registered = self.registrar.is_registered();
-                let (code, text) = if registered { HEALTHY } else { UNREGISTERED };
+                let (code, text) = if self.is_ready() { HEALTHY } else { UNREGISTERED };
                 let awaited = self.awaited(env.now()).filter(|_| self.http.trusts(conn));
                 let awaited = awaited.map(|awaited| format!("{awaited}\n")).unwrap_or_default();
                 self.http.answer(env, conn, code, TEXT, &format!("{text}{awaited}"));
@@ -94,7 +93,9 @@ impl ControlCore {
         metrics.layout.set(&self.view, &self.stats);
         metrics.space.set(&self.view, &self.stats, &self.mirror);
         let time = Reading::of(&Keys::of(&self.mirror, &[CLOCK.to_owned()]), wall.0);
-        metrics.problems.set(&crate::problems::list(&self.view, time.map_or(0, |time| time.date_ms)));
+        let date_ms = time.map_or(0, |time| time.date_ms);
+        metrics.problems.set(&crate::problems::list(&self.view, date_ms));
+        metrics.problems.set_cluster(&crate::problems::of_cluster(&self.view, &self.roster(), date_ms));
         metrics.failed_slices.reset();
         for labels in self.failed_slices() {
             metrics.failed_slices.with_label_values(&labels).set(1);

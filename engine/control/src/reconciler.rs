@@ -150,7 +150,7 @@ impl Reconciler {
         let dead: BTreeSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
 
         let vote = match roster.joining.iter().any(|node| is_down_for(node, patience_s)) {
-            true => Some(MetaRequest::CancelVoters),
+            true => Some(votes::next_step_to_cancel(view, roster)),
             false => votes::next_step(view, roster, &dead).filter(|_| !self.planted.has(Bug::VoteForgotten)),
         };
         let is_alone = |node: &NodeId| {

@@ -39,7 +39,9 @@ impl Registrar {
             }
             let verdict = claims::judge(config.node, self.process, disk, &self.generations, known(disk));
             let accepted = known(disk).is_some_and(|record| record.may_be_old);
-            let serves = |refusal: &Refusal| refusal.is_old() && (accepted || self.old.may_leave(disk));
+            let serves = |refusal: &Refusal| {
+                refusal.is_old() && (self.is_opening(disk) || accepted || self.old.may_leave(disk))
+            };
             let refusal = verdict.err().filter(|refusal| !serves(refusal));
             refusal.map(|refusal| (disk.clone(), refusal))
         });
@@ -65,7 +67,7 @@ impl Registrar {
         let is_old = |disk: &&Disk| {
             let known = self.disks.get(&disk.uuid).and_then(|(record, _)| record.as_ref());
             let verdict = claims::judge(config.node, self.process, disk, &self.generations, known);
-            verdict.is_err_and(|refusal| refusal.is_old())
+            !self.is_opening(disk) && verdict.is_err_and(|refusal| refusal.is_old())
         };
         let own = self.record.iter().flat_map(|record| &record.disks);
         own.filter(is_old).flat_map(|disk| &disk.slices).map(|slice| slice.id).collect()
@@ -134,9 +136,11 @@ impl Registrar {
             let own = self.record.iter().flat_map(|record| &record.disks).find(|own| own.uuid == *disk);
             let serves = !refused.iter().any(|(other, _)| other.uuid == *disk);
             if let Some(own) = own.filter(|_| serves) {
-                let known = known.as_ref();
-                let new = claims::record(config.node, self.process, own, &self.generations, known);
-                writes.push(claims::put(*disk, &new)?);
+                if !self.is_opening(own) {
+                    let new =
+                        claims::record(config.node, self.process, own, &self.generations, known.as_ref());
+                    writes.push(claims::put(*disk, &new)?);
+                }
                 let (compare, write) = self.traits.get(disk).and_then(|(_, txn)| txn.clone()).unzip();
                 compares.extend(compare);
                 writes.extend(write);

@@ -97,7 +97,8 @@ impl SlowDisks {
         for (node, times) in &self.service_us {
             let failed = view.live().get(node).map_or(&[][..], |live| live.failed.as_slice());
             for disk in view.nodes().get(node).into_iter().flat_map(|node| &node.disks) {
-                let works = disk.slices.iter().all(|slice| !failed.contains(&slice.id));
+                let works =
+                    disk.slices.iter().all(|slice| !failed.contains(&slice.id) && !view.is_opening(slice.id));
                 let each = disk.slices.iter().filter_map(|slice| times.get(&slice.id).copied());
                 disks.extend(each.filter(|us| works && *us > 0).min().map(|us| (us, disk.uuid)));
             }

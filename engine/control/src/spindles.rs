@@ -5,12 +5,10 @@
 use crate::view::View;
 use engine::{CoreMsg, Spindle};
 use placement::Disk;
+use placement::layout::HARD_DISK_CLASS;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{CoreId, DiskUuid};
-
-/// The class of hard disks.
-const CLASS: &str = "hdd";
 
 /// The disks that the data cores take for hard disks.
 #[derive(Default)]
@@ -22,11 +20,16 @@ impl Spindles {
         self.0.retain(|known| own.iter().any(|disk| disk.uuid == *known));
         let mut news = Vec::new();
         for disk in own {
+            // A store gets its front before or after its opening, not in the middle.
+            if disk.slices.iter().any(|slice| view.is_opening(slice.id)) {
+                continue;
+            }
+
             let is_hard = view
                 .layout
                 .disks
                 .get(&disk.uuid)
-                .is_some_and(|traits| traits.class.as_deref() == Some(CLASS));
+                .is_some_and(|traits| traits.class.as_deref() == Some(HARD_DISK_CLASS));
             if if is_hard { self.0.insert(disk.uuid) } else { self.0.remove(&disk.uuid) } {
                 tracing::info!(disk = %disk.uuid, path = disk.path, is_hard, "the disk's class has changed how it is shared");
                 let spindle = is_hard.then(Arc::<Spindle>::default);

@@ -112,6 +112,14 @@ impl Stats {
         self.slices.iter().filter(|(_, stat)| stat.is_failing()).map(|(slice, _)| *slice).collect()
     }
 
+    /// The slices that serve with an index that has outgrown their share of an SSD.
+    pub fn ssd_share_full(&self) -> Vec<SliceId> {
+        self.slices()
+            .filter(|(_, stat)| stat.ssd_share_full && stat.is_open())
+            .map(|(slice, _)| slice)
+            .collect()
+    }
+
     /// The slices that have reached a threshold; one that had before has until it is a percent below.
     pub fn full(&self, percent: u8, before: &[SliceId]) -> Vec<SliceId> {
         let reached = |(slice, stat): (&SliceId, &SliceStat)| {

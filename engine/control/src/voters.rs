@@ -254,6 +254,21 @@ impl ControlCore {
         self.registrar.news.cannot_vote = why;
     }
 
+    /// Publishes how full this voter's store is, once it is nearly full.
+    pub(crate) fn tell_metadata_use(&mut self) {
+        let (used, most) = match &self.meta {
+            Meta::Voter(node) => node.status().key_bytes,
+            _ => (0, 0),
+        };
+        let percent = (used * 100 / most.max(1)).min(100) as u8;
+
+        // Every client hears of a change, so the figure does not follow a store that wavers by a percent.
+        let published = &mut self.registrar.news.metadata_percent;
+        if *published != Some(percent + 1) {
+            *published = (percent >= crate::problems::METADATA_WARNING_PERCENT).then_some(percent);
+        }
+    }
+
     /// Changes the way to the store when this node has become a voter or is none any more. To be called when
     /// everything has been heard.
     pub(crate) fn follow_voters(&mut self, env: &mut dyn Env) {

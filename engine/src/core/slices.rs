@@ -129,6 +129,9 @@ impl DataCore {
         };
         if is_back && result.is_ok() {
             self.slice_is_back(env, at);
+        } else if result.is_ok() && self.process.is_some() {
+            // The pass that followed the node's registration has skipped it.
+            self.look_for_orphans(env);
         }
         self.shared.tell(CoreMsg::SliceOpened { slice: id, result });
         self.reconsider_all(env);

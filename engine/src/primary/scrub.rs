@@ -331,7 +331,7 @@ impl Primary {
             cost += u64::from(read.count_ones()) * BLOCK_BYTES as u64;
         }
         cx.shared.spend(self.at, cx.env.now(), cost);
-        let pause_ns = cost.saturating_mul(1_000_000_000) / cx.shared.config.scrub_bytes_per_second.max(1);
+        let pause_ns = cost.saturating_mul(1_000_000_000) / cx.shared.scrub_bytes_per_second();
         cx.shared.rounds.scrub_at = cx.shared.rounds.scrub_at.max(cx.now()).plus_ns(pause_ns);
         let (known, _) = cx.shared.verified(self.at, self.shard, object, None, 0);
         if let Some(check) = cx.work.checks.get_mut(key) {

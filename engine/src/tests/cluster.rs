@@ -186,7 +186,7 @@ impl Cluster {
                 ..Default::default()
             },
             memory: None,
-            scrub_bytes_per_second: crate::config::SCRUB_BYTES_PER_SECOND,
+            scrub_rate: crate::ScrubRate::default(),
             disk_timeout_s: crate::config::DISK_TIMEOUT_S,
             disk_probe_s: crate::config::DISK_PROBE_S,
             tombstones_s: self.tombstones_s,

@@ -61,7 +61,7 @@ fn all_open_and_close(later: usize) {
         metrics: Arc::new(CoreMetrics::new(&[])),
         store: StoreOptions::default(),
         memory: None,
-        scrub_bytes_per_second: crate::config::SCRUB_BYTES_PER_SECOND,
+        scrub_rate: crate::ScrubRate::default(),
         disk_timeout_s: crate::config::DISK_TIMEOUT_S,
         disk_probe_s: crate::config::DISK_PROBE_S,
         tombstones_s: crate::config::TOMBSTONES_S,

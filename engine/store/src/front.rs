@@ -95,6 +95,11 @@ impl SliceStore {
         front.saturating_sub(self.table.len().into()).max(front / ROOM_SHARE)
     }
 
+    /// Whether the index leaves less than the reserve of the slice's share of an SSD, so that writes go to the hard disk.
+    pub fn ssd_share_is_full(&self) -> bool {
+        self.pair_front().is_some_and(|front| self.table.stored() > front - front / ROOM_SHARE)
+    }
+
     pub(crate) fn front_free(&self) -> u64 {
         let head = self.log.head;
         self.space.front_free() + if head.start < self.space.front() { head.len } else { 0 }

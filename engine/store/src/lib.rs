@@ -39,6 +39,7 @@ mod parked;
 mod placing;
 pub mod planted;
 mod prefetch;
+mod progress;
 mod read;
 mod replay;
 mod room;

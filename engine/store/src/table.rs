@@ -19,6 +19,7 @@ impl Packed {
 /// The page map, in memory.
 pub(crate) struct PageTable {
     pages: Seg<Packed>,
+    stored: u64,
     /// Level 0 and level 1 nodes.
     pub(crate) maps: Vec<BlockRef>,
     pub(crate) tops: Vec<BlockRef>,
@@ -27,11 +28,16 @@ pub(crate) struct PageTable {
 
 impl PageTable {
     pub(crate) fn new() -> Self {
-        Self { pages: Seg::new(), maps: Vec::new(), tops: Vec::new(), root: BlockRef::default() }
+        Self { pages: Seg::new(), stored: 0, maps: Vec::new(), tops: Vec::new(), root: BlockRef::default() }
     }
 
     pub(crate) fn len(&self) -> u32 {
         self.pages.len() as u32
+    }
+
+    /// Pages that have a block: empty ones have none.
+    pub(crate) fn stored(&self) -> u64 {
+        self.stored
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -60,6 +66,7 @@ impl PageTable {
 
     pub(crate) fn set(&mut self, page: u32, to: BlockRef) {
         if let Some(p) = self.pages.get_mut(page as usize) {
+            self.stored = self.stored + u64::from(to.addr != 0) - u64::from(p.get().addr != 0);
             *p = Packed::of(to);
         }
     }

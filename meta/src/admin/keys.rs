@@ -190,7 +190,7 @@ pub fn pgs_of_image(view: &View, image: &Image) -> impl Iterator<Item = PgId> {
 }
 
 /// An image, and then its ancestors with the sizes that it sees of them.
-pub(crate) fn with_ancestors(view: &View, image: Image) -> impl Iterator<Item = Image> {
+pub fn with_ancestors(view: &View, image: Image) -> impl Iterator<Item = Image> {
     let parent_of = |image: &Image| {
         let parent = view.layers().of(image.id)?.parent?;
         Some(Image { id: parent.image, pool: parent.pool, size_bytes: parent.size_bytes, ..image.clone() })

@@ -117,3 +117,18 @@ pub fn next_step(view: &View, roster: &Roster, dead: &BTreeSet<NodeId>) -> Optio
     };
     Some(MetaRequest::Txn { compares: Vec::new(), writes: vec![write] })
 }
+
+/// The next request towards cancelling a change that waits for a node which is down.
+///
+/// A group begins on one voter after a restore, and must not stay there because one of the others was late. So the number that it
+/// was to have is recorded first, and `next_change` takes it up when there are nodes for it.
+pub fn next_step_to_cancel(view: &View, roster: &Roster) -> MetaRequest {
+    let wanted = roster.voters.len() + roster.joining.len();
+    let grows_from_one = roster.voters.len() == 1 && roster.joining.len().is_multiple_of(2);
+    if !grows_from_one || view.voters_wanted() >= Some(wanted) {
+        return MetaRequest::CancelVoters;
+    }
+
+    let write = Write::Put { key: key::VOTERS_WANTED.to_owned(), value: wanted.to_string(), lease: None };
+    MetaRequest::Txn { compares: Vec::new(), writes: vec![write] }
+}

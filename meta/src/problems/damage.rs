@@ -1,14 +1,14 @@
 //! Data that cannot be read, and the images, snapshots and clones that it belongs to.
 
 use super::{ImageProblem, Kind};
-use crate::admin::{quoted, some_of};
+use crate::admin::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::view::View;
 use placement::layers::{Lineage, Snapshot};
 use placement::restored::Damage;
 use placement::trouble::LostObject;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::blocks;
-use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES};
+use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, PgId, PoolId};
 
 /// Images that nodes cannot serve for lack of a record.
 pub(super) fn unreadable(view: &View) -> Vec<ImageProblem> {
@@ -121,4 +121,41 @@ pub(super) fn damaged(view: &View) -> impl Iterator<Item = ImageProblem> {
         let what = format!("is damaged and cannot be read{also}: {damage}");
         Some(ImageProblem { snapshots, ..ImageProblem::new(view, Kind::Unreadable, image.id, &what, advice.to_owned()) })
     })
+}
+
+/// Clones that wait for another pool. That their own pool does not serve is said of the pool, and not of each image in it.
+pub(super) fn unavailable_parents(view: &View) -> Vec<ImageProblem> {
+    let down = super::work::down(view);
+    let troubled: BTreeSet<PoolId> = down.iter().map(|pg| pg.pool).collect();
+    if troubled.is_empty() {
+        return Vec::new();
+    }
+
+    // Thousands of clones may have one parent, whose placement groups are computed once.
+    let mut awaited: BTreeMap<(ImageId, u64), Vec<PgId>> = BTreeMap::new();
+    let mut problems = Vec::new();
+    for clone in view.image_records().values().filter(|image| !image.removing) {
+        let ancestors = with_ancestors(view, clone.clone());
+        for ancestor in ancestors.filter(|image| image.pool != clone.pool && troubled.contains(&image.pool)) {
+            let pgs = awaited
+                .entry((ancestor.id, ancestor.size_bytes))
+                .or_insert_with(|| pgs_of_image(view, &ancestor).filter(|pg| down.contains(pg)).collect());
+            if pgs.is_empty() {
+                continue;
+            }
+
+            let what = format!(
+                "inherits from image {}, whose placement group(s) {} do not serve: reads of what it inherits there wait",
+                super::name_of(view, ancestor.id),
+                some_of(pgs)
+            );
+            let advice = format!(
+                "`drystone explain pg` says what they wait for; afterwards `drystone image flatten {}` makes it independent",
+                last_word(&clone.name)
+            );
+            problems.push(ImageProblem::new(view, Kind::ParentUnavailable, clone.id, &what, advice));
+            break;
+        }
+    }
+    problems
 }

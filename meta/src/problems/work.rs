@@ -85,7 +85,7 @@ pub fn wait_of(view: &View, image: &Image, job: Job) -> Option<Wait> {
 }
 
 /// The placement groups that have no primary. A hand-over does not count, unless too few members are left to take over.
-fn down(view: &View) -> BTreeSet<PgId> {
+pub(super) fn down(view: &View) -> BTreeSet<PgId> {
     let is_down = |pg: &PgId, record: &PgRecord| {
         let min_copies = view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.min_copies));
         let scheme = view.scheme(pg.pool);

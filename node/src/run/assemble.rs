@@ -137,7 +137,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
             stats,
             ..CoreOptions::default()
         };
-        let scrub_rate = (config.scrub_rate / hands.len() as u64).max(1);
+        let scrub_rate = config.scrub_rate.per_core(hands.len() as u64);
         let service = data_config(config, core, hand.clone(), metrics, scrub_rate, &memory, keyring.clone());
         let network = network(config);
         plans.push(CorePlan {
@@ -229,7 +229,7 @@ fn data_config(
     core: CoreId,
     slices: Vec<SliceConfig>,
     metrics: Arc<CoreMetrics>,
-    scrub_bytes_per_second: u64,
+    scrub_rate: engine::ScrubRate,
     memory: &Memory,
     keyring: Arc<Keyring>,
 ) -> DataCoreConfig {
@@ -245,7 +245,7 @@ fn data_config(
             ..StoreOptions::default()
         },
         memory: Some(memory.budget.clone()),
-        scrub_bytes_per_second,
+        scrub_rate,
         disk_timeout_s: config.disk_timeout,
         disk_probe_s: config.disk_probe,
         tombstones_s: engine::TOMBSTONES_S,

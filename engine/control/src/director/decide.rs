@@ -215,7 +215,7 @@ impl Situation<'_> {
             let gone = |home: crate::view::Home| {
                 !self.view.live().contains_key(&home.node) && !self.lost.contains(&home.node)
             };
-            self.view.home(*slice).is_some_and(gone)
+            self.view.home(*slice).is_some_and(gone) || self.view.is_opening(*slice) && !self.serves(old)
         };
         if self.settling && old.acting.iter().chain(&old.in_sync).any(on_its_way) {
             return None;

@@ -6,6 +6,7 @@ mod founding;
 mod joining;
 mod known_failures;
 mod memlock;
+mod opening;
 mod settings;
 mod single_node;
 mod stalls;

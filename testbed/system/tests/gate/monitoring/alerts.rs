@@ -102,8 +102,9 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
         .filter(|w| w.starts_with("drystone_"))
         .map(|w| w.trim_end_matches("_bucket"))
         .collect();
-    // There only where a disk has failed, or an image has a problem.
+    // There only where a disk has failed, or something has a problem.
     assert!(wanted.remove("drystone_slice_failed") && wanted.remove("drystone_image_problem"));
+    assert!(wanted.remove("drystone_cluster_problem"));
     assert!(wanted.len() > 10, "{wanted:?}");
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
     cluster.ok(&["fs", "create", "home"]);

@@ -1,6 +1,7 @@
 //! What a cluster reports about itself.
 
 mod alerts;
+mod dangers;
 mod links;
 mod recount;
 mod slow_peers;
