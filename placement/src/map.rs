@@ -607,6 +607,9 @@ pub struct Live {
     /// `failed`, so that older programs do not count on them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opening: Vec<SliceId>,
+    /// The process tells `opening` from `failed`. Not all builds of 0.7.0 do, so its version does not say.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub knows_opening: bool,
     /// Slices of the node that may hold the only copy of something, and will soon be of no use: copies leave them first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<SliceId>,

@@ -8,7 +8,7 @@
 //! lets its lease run out, and registers again.
 //!
 //! *Limits:* the node waits for all disks while restored metadata is unconfirmed, as that goes by what all slices hold, and while
-//! another node is older than `RELEASE`, as its director would move their copies away.
+//! a node is up that does not know `opening`, as its director would move their copies away.
 
 use crate::claims;
 use crate::core::ControlCore;
@@ -21,8 +21,6 @@ use wire::control::{Compare, MetaRequest};
 
 /// How long a node waits for all its disks, in milliseconds: those that open at once join in one step.
 const PATIENCE_MS: u64 = 2_000;
-/// The first release that knows `Live::opening`.
-const RELEASE: (u32, u32) = (0, 7);
 
 /// When the node registers without some disks, and when it claims the next one.
 #[derive(Default)]
@@ -80,9 +78,9 @@ impl ControlCore {
             return;
         }
 
-        let mut others = self.view.nodes().values().filter(|node| node.id != self.config.node);
+        let mut others = self.view.live().iter().filter(|(node, _)| **node != self.config.node);
         self.opening.is_deferring =
-            !self.view.holdings().are_hints() && others.all(|node| node.is_at_least(RELEASE.0, RELEASE.1));
+            !self.view.holdings().are_hints() && others.all(|(_, live)| live.knows_opening);
         self.check_ready();
     }
 
