@@ -10,7 +10,7 @@ use crate::near::Host;
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::open::Opening;
 use crate::options::{OpenMode, Options};
-use crate::scan::{ImageScan, ScanResult};
+use crate::scan::{ImageScan, ScanResult, ScanWindow};
 use crate::usage::ImageUsage;
 use crate::watch::Watch;
 use placement::Program;
@@ -203,7 +203,21 @@ impl ClientCore {
         scan: ImageScan,
         user: u64,
     ) -> Result<Ticket, SubmitError> {
-        let ticket = self.io.scan(env.now(), image, scan, user)?;
+        let ticket = self.io.scan(env.now(), image, scan, None, user)?;
+        self.settle(env);
+        Ok(ticket)
+    }
+
+    /// As `survey`, for one window of a list of blocks. It never fails with `IoError::TOO_MANY_FINDINGS`.
+    pub fn survey_window(
+        &mut self,
+        env: &mut dyn Env,
+        image: ImageHandle,
+        scan: ImageScan,
+        window: ScanWindow,
+        user: u64,
+    ) -> Result<Ticket, SubmitError> {
+        let ticket = self.io.scan(env.now(), image, scan, Some(window), user)?;
         self.settle(env);
         Ok(ticket)
     }

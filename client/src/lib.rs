@@ -55,6 +55,6 @@ pub use options::{
 };
 pub use pin::Pin;
 pub use placement::Program;
-pub use scan::{ImageScan, ScanResult, Space};
+pub use scan::{ImageScan, ScanResult, ScanWindow, Space};
 pub use usage::{CLASSES, ImageUsage, Usage, Work, class_end_ns};
 pub use wire::layers::Question;

@@ -31,7 +31,25 @@ pub struct ImageScan {
 
 /// The answer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ScanResult(BTreeMap<u64, u64>);
+pub struct ScanResult {
+    found: BTreeMap<u64, u64>,
+    next_object: Option<u64>,
+}
+
+/// The part of a list of blocks that one scan returns. Primaries answer in no order, so each window costs a whole scan.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ScanWindow {
+    first_object: u64,
+    objects_max: usize,
+}
+
+impl ScanWindow {
+    /// The lowest objects from this index on: at most this many, and no more than a result has room for.
+    pub fn new(first_object: u64, objects_max: usize) -> Self {
+        Self { first_object, objects_max: objects_max.clamp(1, OBJECTS_MAX) }
+    }
+}
 
 /// The bytes that an image stores, copies not counted. Each is in exactly one field.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -66,14 +84,14 @@ impl ScanResult {
     /// Of `Question::Space`.
     pub fn space(&self) -> Space {
         let mut space = Space::default();
-        self.0.iter().for_each(|(key, blocks)| space.set(SpaceKey::decode(*key), *blocks));
+        self.found.iter().for_each(|(key, blocks)| space.set(SpaceKey::decode(*key), *blocks));
         space
     }
 
     /// Of `Question::Space` about the image number 0, which stands for all of a pool. Each has one sum for all its snapshots.
     pub fn spaces(&self) -> BTreeMap<ImageId, Space> {
         let mut spaces: BTreeMap<ImageId, Space> = BTreeMap::new();
-        for (key, blocks) in &self.0 {
+        for (key, blocks) in &self.found {
             let (image, key) = placement::layers::parse_space_key(*key);
             spaces.entry(image).or_default().set(key, *blocks);
         }
@@ -82,12 +100,31 @@ impl ScanResult {
 
     /// Of `Question::Blocks`, in order: an object's index, the mask of its blocks, and of those among them that hold data.
     pub fn blocks(&self) -> impl Iterator<Item = (u64, u32, u32)> + '_ {
-        self.0.iter().map(|(index, masks)| (*index, (masks >> 32) as u32, *masks as u32))
+        self.found.iter().map(|(index, masks)| (*index, (masks >> 32) as u32, *masks as u32))
+    }
+
+    /// The object at which the next [`ScanWindow`] begins, unless this one has reached the image's end.
+    pub fn next_object(&self) -> Option<u64> {
+        self.next_object
+    }
+
+    /// Invariant: every object from the window's first up to `next_object` that was ever added is kept.
+    fn add_within(&mut self, window: ScanWindow, pairs: impl IntoIterator<Item = (u64, u64)>) {
+        for (index, masks) in pairs {
+            if index < window.first_object || self.next_object.is_some_and(|next| index >= next) {
+                continue;
+            }
+
+            *self.found.entry(index).or_default() |= masks;
+            if self.found.len() > window.objects_max {
+                self.next_object = self.found.pop_last().map(|(index, _)| index);
+            }
+        }
     }
 
     fn add(&mut self, question: Question, pairs: impl IntoIterator<Item = (u64, u64)>) {
         for (key, value) in pairs {
-            let known = self.0.entry(key).or_default();
+            let known = self.found.entry(key).or_default();
             *known = if question == Question::Space { known.saturating_add(value) } else { *known | value };
         }
     }
@@ -96,6 +133,7 @@ impl ScanResult {
 /// A scan in flight.
 pub(crate) struct Scanning {
     question: Question,
+    window: Option<ScanWindow>,
     pub(crate) result: ScanResult,
     /// The PGs that are being asked, by index.
     lanes: BTreeMap<u32, Lane>,
@@ -146,6 +184,7 @@ impl Io {
         now: Mono,
         handle: ImageHandle,
         scan: ImageScan,
+        window: Option<ScanWindow>,
         user: u64,
     ) -> Result<Ticket, SubmitError> {
         let image = self.images.index_of(handle.0).ok_or(SubmitError::NotOpen)?;
@@ -165,6 +204,7 @@ impl Io {
             ticket,
             Scanning {
                 question,
+                window: window.filter(|_| question != Question::Space),
                 result: ScanResult::default(),
                 lanes: BTreeMap::new(),
                 left: Vec::new(),
@@ -196,8 +236,12 @@ impl Io {
         }
         let scan = self.scans.get_mut(&Ticket(self.ops.key(part.op)))?;
         let lane = scan.lanes.get_mut(&part.pg.index)?;
-        lane.result.add(scan.question, pairs);
-        if lane.result.0.len() + scan.result.0.len() > OBJECTS_MAX {
+        match scan.window {
+            // Masks may be added twice, so nothing has to be taken back when a lane begins again.
+            Some(window) => scan.result.add_within(window, pairs),
+            None => lane.result.add(scan.question, pairs),
+        }
+        if lane.result.found.len() + scan.result.found.len() > OBJECTS_MAX {
             return Some(Verdict::Failed(IoError::TOO_MANY_FINDINGS));
         }
         if frame.header.blocks == 1 {
@@ -205,7 +249,7 @@ impl Io {
             return Some(Verdict::Next);
         }
         let Lane { counts: (meant, answered), result, .. } = scan.lanes.remove(&part.pg.index)?;
-        scan.result.add(scan.question, result.0);
+        scan.result.add(scan.question, result.found);
         let children = (part.pg.index..answered).step_by(meant.max(1) as usize).skip(1);
         scan.left.extend(children.map(|child| (child, answered)).rev());
         let (op, object) = (part.op, part.object);

@@ -16,7 +16,7 @@ mod nonblocking;
 pub use client::{
     AdminDone, AdminError, AdminTicket, Counters, FencingToken, IMAGES_MAX, ImageHandle, ImageInfo,
     ImageScan, ImageUsage, IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options,
-    Question, ScanResult, Space, SubmitError, Ticket, Usage, Work,
+    Question, ScanResult, ScanWindow, Space, SubmitError, Ticket, Usage, Work,
 };
 // The names that these had in earlier releases.
 pub use client::{FencingToken as Tenure, ImageScan as Survey, ScanResult as Findings};

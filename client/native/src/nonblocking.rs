@@ -3,7 +3,7 @@
 use crate::KeySource;
 use client::{
     AdminDone, AdminTicket, ClientCore, Counters, FencingToken, Host, ImageHandle, ImageInfo, ImageScan,
-    ImageUsage, IoDone, IoError, Op, OpenMode, Options, Program, ScanResult, SubmitError, Ticket,
+    ImageUsage, IoDone, IoError, Op, OpenMode, Options, Program, ScanResult, ScanWindow, SubmitError, Ticket,
 };
 use net_rdma::{Choice, Plan};
 use net_tcp::TcpTransport;
@@ -205,6 +205,17 @@ impl Client {
         user: u64,
     ) -> Result<Ticket, SubmitError> {
         self.core.with(|client, env| client.survey(env, image, survey, user))
+    }
+
+    /// See `ClientCore::survey_window`.
+    pub fn survey_window(
+        &mut self,
+        image: ImageHandle,
+        scan: ImageScan,
+        window: ScanWindow,
+        user: u64,
+    ) -> Result<Ticket, SubmitError> {
+        self.core.with(|client, env| client.survey_window(env, image, scan, window, user))
     }
 
     /// See `ClientCore::findings`.
