@@ -167,6 +167,7 @@ fn words(deed: &Deed) -> String {
         "began_removal" => format!("began to remove {what}"),
         "began_import" => format!("began an import into {what}"),
         "undid_import" => format!("undid an import into {what}"),
+        "forgot_sends" => format!("forgot the failed backups of {what}"),
         "began_flatten" => format!("began to flatten {what}"),
         "cancelled_flatten" => format!("stopped flattening {what}"),
         "scheduled" => format!("scheduled snapshots of {what}"),

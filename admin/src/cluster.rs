@@ -18,7 +18,7 @@ use crate::Error;
 use crate::deadline::Deadline;
 use client::{
     AdminDone, AdminError, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Options, ScanResult,
-    SubmitError,
+    ScanWindow, SubmitError,
 };
 use drystone::{Client, Hosting, KeySource};
 use meta::admin::edit::Edit;
@@ -51,6 +51,9 @@ const CHANGE_WAIT: Duration = Duration::from_millis(100);
 
 /// How long a client's picture of an image may lag behind a change: longer than it takes to find another node.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(30);
+
+/// Objects in one window of a list of blocks: up to 2 TiB of an image, in about a GiB of memory.
+const WINDOW_OBJECTS: usize = 1 << 24;
 
 /// Parses an IP address.
 pub fn ip_address(text: &str) -> Result<IpAddr, String> {
@@ -118,6 +121,7 @@ impl Contact {
             source: None,
             cut: Arc::default(),
             tracking: None,
+            window_objects: WINDOW_OBJECTS,
         })
     }
 }
@@ -126,6 +130,8 @@ impl Contact {
 pub struct Cluster {
     /// For further clients of the same cluster.
     pub contact: Contact,
+    /// How many objects a transfer lists at a time. Fewer take less memory, and more scans.
+    pub window_objects: usize,
     client: Client,
     /// A watch on everything that a status is made of, once somebody waited for a change.
     watching: bool,
@@ -600,9 +606,14 @@ impl Cluster {
         &mut self,
         via: OpenImage,
         scan: ImageScan,
+        window: Option<ScanWindow>,
         gives_up: impl Fn() -> bool,
     ) -> Result<ScanResult, Error> {
-        let ticket = self.client.survey(via.handle, scan, 0).map_err(|error| match error {
+        let submitted = match window {
+            Some(window) => self.client.survey_window(via.handle, scan, window, 0),
+            None => self.client.survey(via.handle, scan, 0),
+        };
+        let ticket = submitted.map_err(|error| match error {
             SubmitError::ImageRemoved => Error::Scan(IoError::ImageRemoved),
             error => Error::Client(error.to_string()),
         })?;

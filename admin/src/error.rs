@@ -305,6 +305,11 @@ impl Error {
         Self::ImageIo { what, offset, why: cause.to_string(), cause: Some(cause) }
     }
 
+    /// Whether it is that of a block of which no copy could be read.
+    pub fn is_lost_block(&self) -> bool {
+        matches!(self, Self::ImageIo { cause: Some(client::IoError::Corrupt | client::IoError::Device), .. })
+    }
+
     /// An operation on an image was not accepted.
     pub fn not_submitted(what: &'static str, offset: u64, error: client::SubmitError) -> Self {
         let cause = (error == client::SubmitError::ImageRemoved).then_some(client::IoError::ImageRemoved);
@@ -463,14 +468,14 @@ fn image_hint(cause: client::IoError) -> Option<&'static str> {
     Some(match cause {
         IoError::NoSpace => "`drystone explain full` says what takes the space",
         IoError::Corrupt | IoError::Device => {
-            "no copy of this block could be read: `drystone status` names what is damaged, and the way out"
+            "no copy of this block could be read: `drystone status` names what is damaged, and the way out. \
+             `drystone image export … --skip-lost` saves the rest"
         }
         IoError::ImageRemoved | IoError::NotFound => {
             "`drystone snap ls` and `drystone image ls --all` show what is left"
         }
         IoError::FENCED => "another host has taken the image: `drystone image ls` says who has it open",
-        IoError::TOO_MANY_FINDINGS => "more than 4 TiB differ: export the image as a raw disk instead",
-        IoError::Invalid => return None,
+        IoError::Invalid | IoError::TOO_MANY_FINDINGS => return None,
         IoError::TimedOut | IoError::Refused(_) => {
             "`drystone status` says what does not serve; repeat the command when all does"
         }

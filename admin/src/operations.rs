@@ -6,6 +6,7 @@
 //! asked of the nodes.
 
 pub mod clone;
+mod cost;
 pub mod disk;
 pub mod export;
 pub mod files;
@@ -19,6 +20,7 @@ pub mod leader;
 pub mod node;
 pub mod pool;
 pub mod raw;
+pub mod relocate;
 pub mod repair;
 pub mod resize;
 pub mod scrub;
@@ -137,12 +139,15 @@ operations! {
     ResizeImage(resize::Resize) -> resize::Resized, User;
     CloneImage(clone::Create) -> ShownImage, User;
     CopyImage(clone::Duplicate) -> ShownImage, User;
+    MoveImage(relocate::MoveImage) -> ShownImage, User;
+    AbortMove(relocate::AbortMove) -> Done, User;
     Flatten(clone::Flatten) -> ShownImage, User;
     CancelFlatten(clone::CancelFlatten) -> ShownImage, User;
     Import(import::Import) -> Moved, User;
     AbortImport(import::Abort) -> Done, User;
     Export(export::Export) -> export::Exported, Reader;
     SendImage(send::SendImage) -> crate::data::stream::replicate::Report, Reader;
+    ForgetSends(send::ForgetSends) -> Done, User;
     CreateSnapshots(snapshot::Create) -> Vec<ShownSnapshot>, User;
     RemoveSnapshots(snapshot::Remove) -> Removal, Reader;
     RenameSnapshot(snapshot::Rename) -> ShownSnapshot, User;

@@ -145,6 +145,11 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
                 let state = state_of(&current, image, Job::Shrink, "what lies past the end is being erased");
                 add("shrink", subject, format!("from {}; {state}", ByteSize(former)));
             }
+            (ImageState::Importing, _) if cluster.options(image.id)?.staging.is_some() => {
+                let state =
+                    wait_of(view, image, Job::Import).map_or("if it was cut off,", |_| "it was cut off:");
+                add("move", subject, format!("{state} repeat the move, or undo it with --abort"))
+            }
             (ImageState::Importing, _) => {
                 let again = match cluster.options(image.id)?.receiving {
                     Some(_) => "repeat it, or undo it with --abort",

@@ -58,7 +58,7 @@ impl Counter {
 
     /// One scan.
     pub fn ask(&self, cluster: &mut Cluster, scan: ImageScan) -> Result<ScanResult, Error> {
-        match cluster.scan(self.via, scan, || self.deadline.passed()) {
+        match cluster.scan(self.via, scan, None, || self.deadline.passed()) {
             Err(Error::Scan(IoError::TimedOut)) => Err(unknown(format!("no answer within {}", self.limit))),
             answer => answer,
         }

@@ -155,11 +155,15 @@ pub fn check_unused(cluster: &mut Cluster, image: &Image, what: &str) -> Result<
 /// The same for an import, which has no `--force` and does not disturb those who read only snapshots.
 pub fn check_importable(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
     let what = format!("import into image {}", image.name);
-    let mut checked = check_users(cluster, image, &what, |user| user.access != Some(Access::Snapshots));
-    if let Err(Error::InUse { why, .. }) = &mut checked {
+    check_users(cluster, image, &what, |user| user.access != Some(Access::Snapshots)).map_err(without_force)
+}
+
+/// The same error of a command that has no `--force`.
+pub(crate) fn without_force(mut error: Error) -> Error {
+    if let Error::InUse { why, .. } = &mut error {
         why.may_force = false;
     }
-    checked
+    error
 }
 
 /// Who reads any of these snapshots, as far as the nodes that answer know.

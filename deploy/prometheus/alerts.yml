@@ -91,6 +91,13 @@ groups:
         annotations:
           summary: "The snapshot schedule of Drystone image {{ $labels.image }} is overdue"
           description: "It has missed two snapshots. `drystone status` says what is in the way."
+      - alert: DrystoneBackupFailing
+        expr: max by (image) (drystone_image_problem{kind="backup_failing"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backups of Drystone image {{ $labels.image }} keep failing"
+          description: "Two or more runs in a row have failed. `drystone status` names the target and the last error."
       - alert: DrystoneWorkStalled
         expr: max by (image, kind) (drystone_image_problem{kind=~".*_stalled"})
         for: 15m

@@ -174,6 +174,8 @@ tests:
         values: '1x29 stale'
       - series: 'drystone_image_problem{instance="b", image="vm2", kind="schedule_overdue", health="warning"}'
         values: '1x29 stale'
+      - series: 'drystone_image_problem{instance="b", image="vm2", kind="backup_failing", health="warning"}'
+        values: '1x29 stale'
       - series: 'drystone_image_problem{instance="b", image="vm3", kind="flatten_stalled", health="warning"}'
         values: '1x29 stale'
       - series: 'drystone_image_problem{instance="b", image="vm4", kind="shrink_stalled", health="warning"}'
@@ -193,6 +195,14 @@ tests:
             exp_annotations:
               summary: "The snapshot schedule of Drystone image vm2 is overdue"
               description: "It has missed two snapshots. `drystone status` says what is in the way."
+      - alertname: DrystoneBackupFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, image: vm2}
+            exp_annotations:
+              summary: "The backups of Drystone image vm2 keep failing"
+              description: "Two or more runs in a row have failed. `drystone status` names the target and the last error."
+      - {alertname: DrystoneBackupFailing, eval_time: 32m, exp_alerts: []}
       - {alertname: DrystoneWorkStalled, eval_time: 9m, exp_alerts: []}
       - alertname: DrystoneWorkStalled
         eval_time: 20m

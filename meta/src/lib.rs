@@ -21,6 +21,7 @@ pub mod rates;
 pub mod restored;
 pub mod rights;
 pub mod salvage;
+pub mod sends;
 pub mod space;
 pub mod survival;
 pub mod view;

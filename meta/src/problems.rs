@@ -1,9 +1,10 @@
 //! What is wrong with images: damage, overdue schedules, and work that stands still. `status`, `explain`, `tasks` and the metrics
 //! all show this one list. It follows from the metadata alone, so no restart makes an entry go away.
 //!
-//! A new kind is a variant of [`Kind`] and a function in `damage`, `files` or `work` that `list` calls. `cluster` has the same for
+//! A new kind is a variant of [`Kind`] and a function in `backups`, `damage`, `files` or `work` that `list` calls. `cluster` has the same for
 //! pools, disks and the metadata.
 
+mod backups;
 mod cluster;
 mod damage;
 mod files;
@@ -13,6 +14,7 @@ pub use cluster::{ClusterKind, ClusterProblem, METADATA_WARNING_PERCENT, Scope, 
 pub use files::{why_unanswered, why_unled};
 pub use work::{Jobs, Wait, jobs, wait_of};
 
+use crate::key::{SEND_HISTORY, SENDING};
 use crate::view::View;
 use placement::layers::{self, FLATTENING};
 use placement::trouble;
@@ -31,11 +33,13 @@ pub enum Kind {
     ParentUnavailable,
     /// Its schedule takes no snapshots.
     ScheduleOverdue,
+    /// Its last runs of `image send` to some target have failed.
+    BackupFailing,
     /// Flattening waits.
     FlattenStalled,
     /// What lies past its end is not being erased.
     ShrinkStalled,
-    /// Its import was cut off.
+    /// Its import was cut off, or the move that fills it.
     ImportStalled,
     /// Its removal was cut off.
     RemovalStalled,
@@ -64,6 +68,7 @@ impl Kind {
         Self::LostBlocks,
         Self::ParentUnavailable,
         Self::ScheduleOverdue,
+        Self::BackupFailing,
         Self::FlattenStalled,
         Self::ShrinkStalled,
         Self::ImportStalled,
@@ -85,6 +90,7 @@ impl Kind {
             Self::LostBlocks => "lost_blocks",
             Self::ParentUnavailable => "parent_unavailable",
             Self::ScheduleOverdue => "schedule_overdue",
+            Self::BackupFailing => "backup_failing",
             Self::FlattenStalled => "flatten_stalled",
             Self::ShrinkStalled => "shrink_stalled",
             Self::ImportStalled => "import_stalled",
@@ -155,9 +161,18 @@ impl std::fmt::Display for ImageProblem {
 
 /// What `list` needs to know beside `admin::reads_map`. For file systems it also needs the keys of `placement::files`.
 pub fn reads() -> Vec<String> {
-    [crate::clock::CLOCK, trouble::LOST, trouble::STALLED, FLATTENING, layers::OPTIONS, layers::SNAPSHOTS]
-        .map(str::to_owned)
-        .to_vec()
+    [
+        crate::clock::CLOCK,
+        trouble::LOST,
+        trouble::STALLED,
+        FLATTENING,
+        layers::OPTIONS,
+        layers::SNAPSHOTS,
+        SEND_HISTORY,
+        SENDING,
+    ]
+    .map(str::to_owned)
+    .to_vec()
 }
 
 /// All problems, the worst first. `now_ms` is the cluster's time.
@@ -167,6 +182,7 @@ pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
     all.extend(damage::lost_blocks(view));
     all.extend(damage::unavailable_parents(view));
     all.extend(work::overdue_schedules(view, now_ms));
+    all.extend(backups::failing(view));
     all.extend(work::stalled(view));
     all.extend(files::all(view));
     all.sort_by_key(|problem| (problem.kind, problem.image_id));

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::key::{CLOCK, LOSSES, NOTES, SENDING};
+use crate::key::{CLOCK, LOSSES, NOTES, SEND_HISTORY, SENDING};
 use crate::view::View;
 use placement::access::{self, MayOpen};
 use placement::key::{self, Key};
@@ -24,7 +24,7 @@ const COMMON_KEYS: [&str; 7] =
 const COMMON_PREFIXES: [&str; 6] =
     [key::NODES, key::LIVE, placement::layout::DISKS, layers::SEEN, files::SERVICES, files::ADDRESS];
 /// The prefixes after which an image's number stands.
-const OF_IMAGES: [&str; 12] = [
+const OF_IMAGES: [&str; 13] = [
     key::IMAGES,
     key::HOLDS,
     layers::LAYERS,
@@ -34,6 +34,7 @@ const OF_IMAGES: [&str; 12] = [
     layers::FLATTENING,
     trouble::STALLED,
     SENDING,
+    SEND_HISTORY,
     NOTES,
     // How long an image stays in the trash: see `control::expiry`.
     "/countdowns/image-options/",

@@ -221,9 +221,24 @@ pub struct ImageOptions {
     /// `image send` keeps it as a copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<CopyOf>,
+    /// It is the staging image of an `image move` that has not finished.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub staging: Option<Staging>,
+    /// The number that it had before its first `image move`. Its backups know it by that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original_id: Option<ImageId>,
     /// Of a file system.
     #[serde(default, skip_serializing_if = "crate::files::FsOptions::is_none")]
     pub fs: crate::files::FsOptions,
+}
+
+/// What the staging image of a move is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Staging {
+    /// The image whose place it will take.
+    pub source: ImageId,
+    /// How often the cluster had given data up when the move began.
+    pub losses: u64,
 }
 
 /// How `image send` left an image.

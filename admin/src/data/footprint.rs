@@ -22,6 +22,11 @@ pub fn bytes_of(mask: u32) -> u64 {
     u64::from(mask.count_ones()) * BLOCK_BYTES as u64
 }
 
+/// The bytes of all of them.
+pub fn sum_bytes(masks: Masks) -> u64 {
+    masks.into_values().map(bytes_of).sum()
+}
+
 /// Asks for an image's blocks. Each answer is `None` if they are too many to list.
 pub struct Scan<'a> {
     /// Nothing else may be in flight on it.
@@ -60,6 +65,16 @@ impl Scan<'_> {
         Ok(Some(masks))
     }
 
+    /// The bytes that an image and its snapshots store, and those that it inherits.
+    pub fn total_bytes(&mut self, image: &Image) -> Result<Option<u64>, Error> {
+        let mut budget = LISTED_BYTES_MAX;
+        let Some(inherited) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
+        let space =
+            self.ask(ImageScan { pool: image.pool, image: image.id, question: Question::Space })?.space();
+
+        Ok(Some(space.used_bytes() - space.garbage_bytes + sum_bytes(inherited)))
+    }
+
     fn inherited(&mut self, image: ImageId, budget: &mut u64) -> Result<Option<Masks>, Error> {
         let mut masks = Masks::new();
         // The oldest first: when an ancestor is flattened meanwhile, data moves to one that is yet to be asked.
@@ -94,7 +109,7 @@ impl Scan<'_> {
     fn ask(&mut self, scan: ImageScan) -> Result<ScanResult, Error> {
         let (deadline, watch, stop) = (self.patience.map(Deadline::after), Stopwatch::start(), self.stop);
         let gives_up = || stop.asked() || deadline.is_some_and(|deadline| deadline.passed());
-        let found = self.cluster.scan(self.via, scan, gives_up);
+        let found = self.cluster.scan(self.via, scan, None, gives_up);
         stop.check()?;
         let found = found?;
         self.cluster.pause(watch.elapsed() * self.rest_factor).map(|()| found)

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | export | `source` holds one instant, `changes` finds the blocks, `send` reads them, `format` has the bytes. `diff` only lists the blocks |
 //! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole |
-//! | `image send` | `replicate` decides what to send and `keep` what to prune. `remote` asks the `receiver` over a `line` |
+//! | `image send` | `replicate` decides what to send and `keep` what to prune. `remote` asks the `receiver` over a `line`. `verify` finds lost blocks there, and `turn` records the run |
+//! | `image move` | `relocate` streams each snapshot into a staging image, through a `pipe` |
 
 mod background;
 pub mod changes;
@@ -13,21 +14,18 @@ pub mod diff;
 pub mod format;
 pub mod keep;
 mod line;
+mod pipe;
 pub mod receive;
 pub mod receiver;
+pub mod relocate;
 pub mod remote;
 pub mod replicate;
 pub mod send;
 pub mod source;
+mod turn;
+mod verify;
 
-use placement::layers::Snapshot;
-use wire::ClusterId;
-
-/// What a snapshot shares with its copies in any cluster, and with nothing else. Restored metadata may reuse numbers, hence the time.
-fn identity(cluster: ClusterId, snapshot: &Snapshot) -> String {
-    let Snapshot { image, lineage, created_ms, origin, .. } = snapshot;
-    origin.clone().unwrap_or_else(|| format!("{cluster}:{image}:{}:{created_ms}", lineage.layer))
-}
+use meta::admin::backups::identity;
 
 /// Whether two identities are those of snapshots of one image.
 fn is_of_one_image(one: &str, other: &str) -> bool {

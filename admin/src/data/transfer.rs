@@ -1,6 +1,10 @@
 //! Bulk movement of image data: from a file or pipe into an image, out of an image into a file or pipe,
 //! and wiping. Many requests are kept in flight; zeroes are neither sent nor written.
 
+mod read;
+
+pub use read::{LostRange, OnLost};
+
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::{Bar, Step, Stop};
@@ -13,8 +17,6 @@ use reactor::IoBuf;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use schemars::JsonSchema;
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::time::Duration;
@@ -176,38 +178,6 @@ impl<'a> Pipeline<'a> {
         }
         Ok(())
     }
-
-    /// Reads ascending ranges of at most `CHUNK_BYTES`, given by offset and length, and writes each out in that order.
-    pub fn read_in_order(
-        &mut self,
-        ranges: impl Iterator<Item = (u64, u64)>,
-        mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
-    ) -> Result<(), Error> {
-        let Pace { depth, bar, .. } = self.pace;
-        // Reads complete in any order. Those in flight and those that wait for their turn are `depth` at most.
-        let window: RefCell<BTreeMap<u64, Option<IoBuf>>> = RefCell::default();
-        let mut place = |offset: u64, io: IoDone| {
-            let (mut window, mut free) = (window.borrow_mut(), None);
-            window.insert(offset, io.buf);
-            while let Some(first) = window.first_entry().filter(|first| first.get().is_some())
-                && let (offset, Some(buf)) = first.remove_entry()
-            {
-                write(offset, buf.as_slice()).map_err(write_failed)?;
-                bar.tell(Step::Position(offset + buf.len() as u64));
-                free = Some(buf);
-            }
-            Ok(free.filter(|buf| buf.len() == CHUNK_BYTES as usize))
-        };
-        for (offset, len) in ranges {
-            while window.borrow().len() >= depth {
-                self.reap(&mut place)?;
-            }
-            window.borrow_mut().insert(offset, None);
-            let buf = self.buffer(len)?;
-            self.submit(Op::Read { offset, buf }, offset, &mut place)?;
-        }
-        self.drain(&mut place)
-    }
 }
 
 /// The error of an output that cannot be written.
@@ -363,18 +333,25 @@ pub enum Sink {
 }
 
 /// Copies a whole image to a sink.
-pub fn export(cluster: &mut Cluster, image: OpenImage, sink: Sink, pace: Pace<'_>) -> Result<Moved, Error> {
-    Pipeline::new(cluster, image, "read the image", pace).run(|pipeline| export_through(pipeline, sink))
+pub fn export(
+    cluster: &mut Cluster,
+    image: OpenImage,
+    sink: Sink,
+    on_lost: &mut OnLost,
+    pace: Pace<'_>,
+) -> Result<Moved, Error> {
+    Pipeline::new(cluster, image, "read the image", pace)
+        .run(|pipeline| export_through(pipeline, sink, on_lost))
 }
 
-fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink) -> Result<Moved, Error> {
+fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink, on_lost: &mut OnLost) -> Result<Moved, Error> {
     let image = pipeline.image;
     let mut moved = Moved { total_bytes: image.size_bytes, data_bytes: 0 };
     let disk_bytes = pipeline.cluster.disk_bytes(image);
     let chunks = (0..image.size_bytes)
         .step_by(CHUNK_BYTES as usize)
         .map(|at| (at, CHUNK_BYTES.min(image.size_bytes - at)));
-    pipeline.read_in_order(chunks, |at, bytes| {
+    pipeline.read_in_order(chunks, on_lost, |at, bytes| {
         // The library and older clients can write to the rest of the last block: it is left out only if nobody has.
         let bytes = match bytes.split_at_checked(disk_bytes.saturating_sub(at) as usize) {
             Some((disk, padding)) if is_zero(padding) => disk,

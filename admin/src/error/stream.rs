@@ -78,6 +78,12 @@ pub enum StreamError {
     /// This process sends the same image to the same target.
     #[error("the image is being sent there already, by {0}")]
     Running(String),
+    /// This backup has lost blocks, and was not repaired.
+    #[error("backup {0:?} has lost blocks on the target, which this run could not repair")]
+    Damaged(String),
+    /// The move of this image cannot trust its staging image.
+    #[error("the cluster has lost data since the move of image {0} began, so its copy may be wrong")]
+    StagingDamaged(String),
     /// The other end is gone, or is no receiver.
     #[error("the line to the other end {0}")]
     Line(String),
@@ -121,6 +127,11 @@ impl StreamError {
                     quoted(&format!("{name}-copy"))
                 )
             }
+            Self::Damaged(_) => "see `drystone status` on the target. Sending a new snapshot makes a whole backup".into(),
+            Self::StagingDamaged(name) => format!(
+                "see `drystone status`. If the image is whole, run `drystone image move --abort {}`, and move it again",
+                meta::admin::last_word(name)
+            ),
             Self::Running(_) => "wait for that run to end".into(),
             Self::Line(_) => {
                 "repeat the command, which continues where it stopped. --via must reach drystone 0.4.0 or later"
@@ -141,6 +152,7 @@ impl StreamError {
             Self::SnapshotRemoved(_) => Kind::NotFound,
             Self::Disturbed(_) => Kind::InUse,
             Self::Running(_) => Kind::Busy,
+            Self::Damaged(_) | Self::StagingDamaged(_) => Kind::Failed,
             Self::Line(_) => Kind::Unreachable,
             Self::Target { kind, .. } => *kind,
             _ => Kind::Invalid,

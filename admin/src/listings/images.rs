@@ -54,7 +54,7 @@ impl ListedImage {
             ImageState::Ready | ImageState::Trashed => None,
             ImageState::Damaged => Some(format!("{name} is damaged: see `drystone status`")),
             ImageState::Importing if self.about.receiving => Some(format!(
-                "the import of {name} was cut off: import the stream again, or undo it with `drystone image import --abort {}`",
+                "the import of {name} was cut off: repeat the import, send or move, or undo it with `drystone image import --abort {}`",
                 last_word(name)
             )),
             ImageState::Importing => Some(format!(

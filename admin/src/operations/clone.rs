@@ -1,11 +1,10 @@
 //! Clones, flattening and copies. A copy is a clone that is flattened: it is consistent, usable at once, and finished by the
 //! cluster if its caller is cut off.
 
-mod cost;
-
-use super::{Applied, Next, Operation, Planned, shown};
+use super::{Applied, Next, Operation, Planned, cost, shown};
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
+use crate::data::footprint::sum_bytes;
 use crate::deadline::Deadline;
 use crate::family::Progress;
 use crate::files::called;
@@ -144,7 +143,9 @@ impl Operation for Duplicate {
         };
         let planned: Image = cluster.foresee(create)?;
         let (target, layer) = (cluster.pool_of(&planned)?, named.as_ref().map(|named| named.lineage.layer));
-        let plan = cost::plan(cluster, self.what(), &source, &target, |scan| scan.readable(&source, layer))?;
+        let plan = cost::plan(cluster, self.what(), &source, &target, |scan| {
+            Ok(scan.readable(&source, layer)?.map(sum_bytes))
+        })?;
         if let Some(why) = plan.cost.and_then(cost::lacks).filter(|_| self.wait && !context.is_dry_run()) {
             return Err(Error::NoRoom { what: plan.what, why });
         }
@@ -154,6 +155,7 @@ impl Operation for Duplicate {
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let ((source, named, pool), Self { source: spec, to, wait }) = (subject, self);
         let is_temporary = named.is_none();
+        let left_behind = if is_temporary { left_behind(cluster, &source)? } else { None };
         let snapshot = match named {
             Some(snapshot) => snapshot,
             None => crate::data::stream::source::take_temporary(cluster, source.id, "copy")?,
@@ -177,8 +179,31 @@ impl Operation for Duplicate {
             }
         }
         let rest = if *wait { "" } else { "; it is usable now, and its data follows: see `drystone tasks`" };
-        shown(cluster, image.id, format!("{} copied from {spec}{rest}", called(&image.name)))
+        let mut outcome =
+            shown(cluster, image.id, format!("{} copied from {spec}{rest}", called(&image.name)))?;
+        outcome.notes.extend(left_behind);
+        Ok(outcome)
     }
+}
+
+/// Says what a copy does not get of its source, for those who mean it to take the source's place.
+fn left_behind(cluster: &mut Cluster, source: &Image) -> Result<Option<String>, Error> {
+    let options = cluster.options(source.id)?;
+    let parts = [
+        ("snapshots", cluster.snapshots(source.id)?.iter().any(meta::admin::moves::is_copied)),
+        ("schedule", !options.schedule.is_empty()),
+        ("limits", source.limits != placement::Limits::default()),
+        ("labels", !options.labels.is_empty()),
+    ];
+    let names: Vec<&str> = parts.into_iter().filter_map(|(name, has)| has.then_some(name)).collect();
+    if names.is_empty() {
+        return Ok(None);
+    }
+
+    Ok(Some(format!(
+        "note: these were not copied: {}. To take all of an image to another pool, see `drystone image move --help`",
+        names.join(", ")
+    )))
 }
 
 /// Has the cluster make a clone independent of its parent.
@@ -206,7 +231,9 @@ impl Operation for Flatten {
         // Programs get no plan unless they ask for it.
         if context.is_dry_run() || is_clone && context.has_reader() {
             let (what, pool) = (format!("flatten image {}", self.name), cluster.pool_of(&image)?);
-            let plan = cost::plan(cluster, what, &image, &pool, |scan| scan.left_to_flatten(&image))?;
+            let plan = cost::plan(cluster, what, &image, &pool, |scan| {
+                Ok(scan.left_to_flatten(&image)?.map(sum_bytes))
+            })?;
             return Ok(Next::Ask(image, plan));
         }
         Ok(Next::Apply(image))

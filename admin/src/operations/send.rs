@@ -1,12 +1,17 @@
 //! An image's copy on another cluster is brought up to date.
 
-use super::{Applied, Next, Operation, Outcome, Planned};
+use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
 use crate::data::stream::replicate::{Report, Transfer, replicate};
 use crate::data::transfer::Pace;
+use crate::plan::Plan;
 use crate::units::ByteSize;
+use meta::admin::edit::Edit;
 use meta::admin::some_of;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use wire::ImageId;
 
 pub use crate::data::stream::replicate::Job as SendImage;
 
@@ -31,6 +36,29 @@ impl Operation for SendImage {
         report.warnings.iter().for_each(|warning| context.note(&format!("warning: {warning}")));
         let text = in_words(&report);
         Ok(Outcome::new(report, text))
+    }
+}
+
+/// Forgets the failed runs of `image send`, so that `status` stops warning of a target that is no longer used.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ForgetSends {
+    /// The image.
+    pub image: String,
+}
+
+impl Operation for ForgetSends {
+    type Subject = ImageId;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let image = cluster.image_to_change(&self.image)?;
+        let what = format!("forget the failed backups of image {}", self.image);
+        Ok(Next::Ask(image.id, Plan::with(what, ["no snapshot and no backup is removed"])))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: ImageId) -> Applied<Self> {
+        cluster.edit::<()>(Edit::ForgetSends { image })?;
+        done(format!("the failed backups of image {} are forgotten", self.image))
     }
 }
 

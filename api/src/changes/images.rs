@@ -12,7 +12,7 @@ use admin::error::doing;
 use admin::family::Period;
 use admin::operations::snapshot::Which;
 use admin::operations::{
-    Name, Need, Removal, clone, export, image, import, require, resize, send, snapshot, trash,
+    Name, Need, Removal, clone, export, image, import, relocate, require, resize, send, snapshot, trash,
 };
 use admin::units::{ByteSize, Lifetime, Seconds, TimeOfDay};
 use schemars::JsonSchema;
@@ -96,6 +96,9 @@ struct Export {
     since: Option<String>,
     /// The byte of the image at which a stream continues.
     resume: Option<u64>,
+    /// Answer zeroes for lost blocks. The task's result lists them.
+    #[serde(default)]
+    skip_lost: bool,
 }
 
 /// Brings an image's copy on another cluster up to date. It takes an administrator's key.
@@ -124,6 +127,9 @@ struct SendImage {
     keep: Option<u32>,
     /// Give up when no data has moved for this long: 15 minutes by default.
     timeout: Option<Seconds>,
+    /// Have the target read all of the new backup, and repair what it has lost.
+    #[serde(default)]
+    verify: bool,
 }
 
 /// Removes snapshots. One that has clones stays hidden.
@@ -222,6 +228,7 @@ fn send(it: SendImage, cluster: &mut Cluster, context: &dyn Context) -> Result<E
         pool: it.pool,
         keep,
         timeout,
+        verify: it.verify,
         dry_run: false,
         depth,
     };
@@ -257,6 +264,8 @@ pub(super) fn routes() -> Vec<Route> {
                 Ok(clone::Duplicate { source, to, wait: !no_wait })
             },
         ),
+        Route::plain::<relocate::MoveImage>("image/move", "image move <name>"),
+        Route::plain::<relocate::AbortMove>("image/abort-move", "image move --abort <name>"),
         Route::plain::<clone::Flatten>("image/flatten", "image flatten <name>"),
         Route::plain::<clone::CancelFlatten>("image/cancel-flatten", "image flatten --cancel <name>"),
         Route::change(
@@ -283,28 +292,34 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .flowing(Flow::In),
         Route::plain::<import::Abort>("image/abort-import", "image import name=--abort"),
-        Route::change("image/export", "image export <name> <->", |Export { name, stream, since, resume }| {
-            require(
-                resume.is_none() || stream || since.is_some(),
-                "resume an export",
-                "only a stream can be resumed",
-            )?;
-            Ok(export::Export {
-                name,
-                target: Some("-".into()),
-                stream,
-                since,
-                resume,
-                force: false,
-                depth: DEFAULT_DEPTH,
-            })
-        })
+        Route::change(
+            "image/export",
+            "image export <name> <->",
+            |Export { name, stream, since, resume, skip_lost }| {
+                require(
+                    resume.is_none() || stream || since.is_some(),
+                    "resume an export",
+                    "only a stream can be resumed",
+                )?;
+                Ok(export::Export {
+                    name,
+                    target: Some("-".into()),
+                    stream,
+                    since,
+                    resume,
+                    force: false,
+                    skip_lost,
+                    depth: DEFAULT_DEPTH,
+                })
+            },
+        )
         .flowing(Flow::Out),
         Route::composed::<_, Report>(
             "image/send",
             (Name::SendImage, "image send <image> to_key=--to-key-file:FILE"),
             send,
         ),
+        Route::plain::<send::ForgetSends>("image/forget-sends", "image send --forget <image>"),
         Route::plain::<snapshot::Create>("snap/create", "snap create <snapshots>"),
         Route::change("snap/rm", "snap rm <snapshots>", |RemoveSnapshots { snapshots, force }| {
             Ok(snapshot::Remove { which: Which::Named(snapshots), force })

@@ -6,7 +6,7 @@ mod transfer;
 use super::{Consent, Global};
 use admin::Error;
 use admin::operations::resize::{NewSize, Resize};
-use admin::operations::{clone, image};
+use admin::operations::{clone, image, relocate};
 use admin::units::ByteSize;
 use clap::Subcommand;
 use transfer::{ExportArgs, ImportArgs, SendArgs};
@@ -76,7 +76,7 @@ pub enum ImageCommand {
     /// Copy a snapshot, or an image as it is at this instant, to an independent image
     #[command(visible_alias = "cp")]
     Copy {
-        /// What to copy; its snapshots and labels are not copied
+        /// What to copy; its snapshots, schedule, limits and labels are not copied
         #[arg(value_name = "IMAGE[@SNAPSHOT]")]
         source: String,
         /// The copy
@@ -89,7 +89,27 @@ pub enum ImageCommand {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Give an image another name
+    /// Move an image to another pool, with its snapshots, schedule, limits and labels
+    #[command(after_help = "Examples:
+  drystone image move vm1 --pool cold
+  drystone image move vm1 --abort
+
+Refused while somebody has the image open. After an interruption the same command resumes.
+To give an image another name, use `drystone image rename`.")]
+    Move {
+        /// Its name
+        name: String,
+        /// Its new pool
+        #[arg(short, long, alias = "dest-pool", required_unless_present = "abort")]
+        pool: Option<String>,
+        /// Give up a move that was interrupted: the image stays in its pool
+        #[arg(long, conflicts_with = "pool")]
+        abort: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Give an image another name; `move` takes it to another pool
     #[command(visible_alias = "mv")]
     Rename {
         /// Its name
@@ -249,6 +269,12 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
         ImageCommand::Copy { source, to, no_wait, consent } => global
             .asking(consent)
             .perform(cluster, clone::Duplicate { source, to: to.into_request(), wait: !no_wait }),
+        ImageCommand::Move { name, pool: Some(pool), consent, .. } => {
+            global.asking(consent).perform(cluster, relocate::MoveImage { name, pool })
+        }
+        ImageCommand::Move { name, consent, .. } => {
+            global.asking(consent).perform(cluster, relocate::AbortMove { name })
+        }
         ImageCommand::Rename { name, new_name, force } => {
             global.perform(cluster, image::Rename { name, new_name, force })
         }

@@ -1,9 +1,41 @@
-//! The snapshots that imports and `image send` make room for, and remove.
+//! The snapshots that imports and `image send` recognise, make room for, verify and remove.
 
-use super::{AdminError, Draft, Keys, images, snapshots};
-use placement::layers::{self, Snapshot};
+use super::{AdminError, Draft, Keys, image_of, images, layers_of, snapshots};
+use placement::key;
+use placement::layers::{self, Snapshot, key_of};
+use placement::trouble::{self, LostBlocks};
+use std::collections::BTreeSet;
 use wire::control::MetaRequest;
-use wire::{ImageId, Layer};
+use wire::{ClusterId, ImageId, Layer};
+
+/// Objects in the result of `damaged_objects`, which has to fit into a node's reply.
+const DAMAGED_LISTED_MAX: usize = 4096;
+
+/// What a snapshot shares with its copies in any cluster, and with nothing else. Restored metadata may reuse numbers, hence the time.
+pub fn identity(cluster: ClusterId, snapshot: &Snapshot) -> String {
+    let Snapshot { image, lineage, created_ms, origin, .. } = snapshot;
+    origin.clone().unwrap_or_else(|| format!("{cluster}:{image}:{}:{created_ms}", lineage.layer))
+}
+
+/// What `damaged_objects` needs to know.
+pub fn reads_damaged(image: ImageId) -> Vec<String> {
+    vec![key::image(image), key_of(layers::LAYERS, image), trouble::LOST.to_owned()]
+}
+
+/// The indexes of an image's objects that are known to have lost blocks in some layer. `None`: the records do not list them all.
+pub fn damaged_objects(keys: &Keys, image: ImageId) -> Result<Option<BTreeSet<u64>>, AdminError> {
+    let is_clone = layers_of(keys, image)?.is_some_and(|record| record.parent.is_some());
+    if is_clone && keys.names(trouble::LOST).next().is_some() {
+        return Ok(None);
+    }
+
+    let records: Vec<LostBlocks> = keys.all(&trouble::lost_of(image_of(keys, image)?.pool))?;
+    let own = records.iter().flat_map(|record| &record.objects).filter(|object| object.image == image);
+    let indexes: BTreeSet<u64> = own.map(|object| object.index).collect();
+
+    let is_complete = indexes.len() <= DAMAGED_LISTED_MAX && records.iter().all(|record| !record.more);
+    Ok(is_complete.then_some(indexes))
+}
 
 /// Frees a name for an imported snapshot. One that the image's own schedule has taken becomes `NAME-local`, and an earlier backup by
 /// `image send` gets its number appended. Needs the name's key as a prefix, and the record that it leads to.

@@ -52,7 +52,7 @@ pub enum CodeRefusal {
     /// How a pool keeps its data is decided once.
     #[error(
         "pool {pool:?} keeps {kept}, and that cannot be changed. Create another pool, and move each image there with `drystone image \
-         copy IMAGE NEW --pool POOL`"
+         move IMAGE --pool POOL`"
     )]
     Fixed {
         /// The pool.

@@ -12,7 +12,9 @@ pub use serve::{Answer, Ask, Planned, Seal, answer};
 use super::clones::{self, NewClone};
 use super::files::{self, FsChange};
 use super::snapshots::{self, LayerError, NewSnapshot};
-use super::{AdminError, Draft, Keys, backups, generations, image_of, images, import, put};
+use super::{
+    AdminError, Draft, Keys, backups, generations, image_of, images, import, moves, put, send_history,
+};
 use claim::{Arrival, Step};
 use placement::files::{Kind, VOLUME_BYTES};
 use placement::layers::{Snapshot, Stage, key_of};
@@ -26,7 +28,17 @@ pub use crate::key::SENDING;
 
 /// Key of who sends an image to a target.
 pub fn sending_key(image: ImageId, target: &str) -> String {
-    format!("{}/{:08x}", key_of(SENDING, image), wire::block_crc(target.as_bytes()))
+    turn_key(image, target_checksum(target))
+}
+
+/// The same by the target's checksum.
+pub(crate) fn turn_key(image: ImageId, checksum: u32) -> String {
+    format!("{}/{checksum:08x}", key_of(SENDING, image))
+}
+
+/// What stands for a target in keys and records.
+pub fn target_checksum(target: &str) -> u32 {
+    wire::block_crc(target.as_bytes())
 }
 
 /// Names and values.
@@ -111,6 +123,16 @@ pub enum Edit {
     CancelFlatten { image: ImageId },
     /// A `bool`: the process with this lease is the one that sends the image to this target.
     TakeTurn { image: ImageId, target: String, process: String, lease: u64 },
+    /// A run of `image send` is recorded.
+    RecordSend { image: ImageId, route: u32, description: String, event: send_history::Event },
+    /// All such runs are forgotten.
+    ForgetSends { image: ImageId },
+    /// Changes nothing: see `backups::damaged_objects`. A restricted key may not see those records, which name other images, too.
+    FindDamage { image: ImageId },
+    /// The staging `Image` of a move, with this name.
+    BeginMove { image: ImageId, pool: String, name: String },
+    /// See `moves::finish`: a `bool`. The owners are those of the two claims.
+    FinishMove { image: ImageId, name: String, owner: u64, staging: ImageId, staging_owner: u64 },
     /// The image of a full stream, as `Claimed`.
     CreateClaimed { pool: String, name: String, owner: u64, arrival: Arrival },
     /// An image that exists, as `Claimed`.
@@ -168,6 +190,10 @@ impl Edit {
             Self::Clone { new, .. } => clones::reads_create(new),
             Self::Flatten { image, .. } | Self::CancelFlatten { image } => clones::reads_flatten(*image),
             Self::TakeTurn { image, target, .. } => vec![sending_key(*image, target)],
+            Self::RecordSend { image, .. } | Self::ForgetSends { image } => send_history::reads(*image),
+            Self::FindDamage { image } => backups::reads_damaged(*image),
+            Self::BeginMove { image, name, .. } => moves::reads_begin(*image, name),
+            Self::FinishMove { image, staging, .. } => moves::reads_finish(*image, *staging),
             Self::CreateClaimed { name, .. } => {
                 [super::reads_create_image(name), snapshots::reads_create(&[])].concat()
             }
@@ -284,6 +310,17 @@ impl Edit {
                 let (compares, value) =
                     (vec![keys.unchanged(key.clone())], Value::from(process.as_str()).to_string());
                 with((true, MetaRequest::Txn { compares, writes: vec![Write::Put { key, value, lease }] }))
+            }
+            Self::RecordSend { image, route, description, event } => {
+                plain(send_history::record(keys, *image, *route, description, event, now_ms)?)
+            }
+            Self::ForgetSends { image } => plain(send_history::forget(keys, *image)),
+            Self::FindDamage { image } => with((backups::damaged_objects(keys, *image)?, nothing())),
+            Self::BeginMove { image, pool, name } => with(moves::begin(keys, *image, pool, name)?),
+            Self::FinishMove { image, name, owner, staging, staging_owner } => {
+                claim::own(keys, *image, name, *owner)?;
+                claim::own(keys, *staging, name, *staging_owner)?;
+                with(moves::finish(keys, *image, *staging)?)
             }
             Self::CreateClaimed { pool, name, owner, arrival } => {
                 with(claim::create(keys, (pool, name), *owner, arrival, now_ms)?)

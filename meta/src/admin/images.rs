@@ -4,6 +4,7 @@ use super::files::{Port, check_same_kind, find_port, guard_ports, kind_of};
 use super::snapshots::{LayerError, check_nodes, check_unprotected};
 use super::{AdminError, Draft, Keys, finish_remove_image, image_of, layers_of, name_taken, ready};
 use crate::date::months;
+use crate::key::SEND_HISTORY;
 use placement::layers::{self, ImageOptions, Layers, SNAPSHOTS_MAX, Snapshot, Trashed, key_of};
 use placement::{Image, Node, key};
 use wire::ImageId;
@@ -110,16 +111,18 @@ pub fn restore(keys: &Keys, id: ImageId, name: &str) -> Result<MetaRequest, Admi
 
 /// What `trash` and `remove` need to know. The image comes first: its revision vouches for which snapshots are protected.
 pub fn reads_remove(image: ImageId) -> Vec<String> {
-    [key::IMAGES, layers::OPTIONS, layers::LAYERS, layers::SNAPSHOTS]
+    [key::IMAGES, layers::OPTIONS, layers::LAYERS, layers::SNAPSHOTS, SEND_HISTORY]
         .map(|prefix| key_of(prefix, image))
         .to_vec()
 }
 
 fn removable(keys: &Keys, id: ImageId) -> Result<Image, AdminError> {
     let image = image_of(keys, id)?;
+    // What protects the snapshots of a staging image is meant for the originals.
+    let is_staging = options_of(keys, id)?.staging.is_some();
     keys.all::<Snapshot>(&key_of(layers::SNAPSHOTS, id))?
         .iter()
-        .filter(|_| image.damaged.is_none())
+        .filter(|_| image.damaged.is_none() && !is_staging)
         .try_for_each(|snapshot| check_unprotected(&image, snapshot))?;
     Ok(image)
 }
@@ -140,10 +143,19 @@ pub fn trash(
 
 /// Removes an image with its snapshots. The cluster frees what no clone needs.
 pub fn remove(keys: &Keys, id: ImageId) -> Result<MetaRequest, AdminError> {
-    let (mut draft, image) = (Draft::new(keys), removable(keys, id)?);
+    remove_records(keys, removable(keys, id)?)
+}
+
+/// The same whether or not snapshots are protected.
+pub(super) fn remove_records(keys: &Keys, image: Image) -> Result<MetaRequest, AdminError> {
+    let id = image.id;
+    let mut draft = Draft::new(keys);
     draft.rely_on(key::image(id));
     draft.include(finish_remove_image(&image));
     [layers::OPTIONS, layers::FLATTENING].into_iter().for_each(|prefix| draft.delete(key_of(prefix, id)));
+    if keys.items.contains_key(&key_of(SEND_HISTORY, id)) {
+        draft.delete(key_of(SEND_HISTORY, id));
+    }
     if let Some(record) = layers_of(keys, id)? {
         let name = options_of(keys, id)?.trashed.map_or(image.name, |trashed| trashed.name);
         draft.put_layers(&Layers { former_name: Some(name), ..record })?;

@@ -20,7 +20,7 @@ use wire::{Epoch, NodeId, ObjectId, PgId, PoolId, Revision, SliceId};
 pub enum SplitRefusal {
     #[error(
         "pool {pool:?} has {has} placement groups, and their number can only rise. For fewer, create another pool, and move each \
-         image there with `drystone image copy IMAGE NEW --pool POOL`"
+         image there with `drystone image move IMAGE --pool POOL`"
     )]
     Fewer { pool: String, has: u32 },
     #[error(

@@ -3,7 +3,7 @@
 use super::Deed;
 use super::reading::Reading;
 use crate::admin::Source;
-use crate::key::NOTES;
+use crate::key::{NOTES, SEND_HISTORY, SENDING};
 use crate::note::Note;
 use placement::files::{self, Export, FsOptions};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, Stage, key_of};
@@ -14,10 +14,16 @@ use std::collections::BTreeSet;
 use wire::{ImageId, Layer};
 
 /// The keys that begin with an image's number.
-const OF_IMAGES: [&str; 7] =
-    [key::IMAGES, key::HOLDS, layers::LAYERS, layers::SNAPSHOTS, layers::OPTIONS, layers::FLATTENING, NOTES];
-/// The locks of `image send`.
-const SENDING: &str = "/sending/";
+const OF_IMAGES: [&str; 8] = [
+    key::IMAGES,
+    key::HOLDS,
+    layers::LAYERS,
+    layers::SNAPSHOTS,
+    layers::OPTIONS,
+    layers::FLATTENING,
+    NOTES,
+    SEND_HISTORY,
+];
 
 impl<S: Source> Reading<'_, S> {
     pub(super) fn images(&mut self) {
@@ -26,6 +32,9 @@ impl<S: Source> Reading<'_, S> {
             keys.filter_map(move |key| key.strip_prefix(prefix)?.split('/').next()?.parse().ok())
         };
         let images: BTreeSet<ImageId> = OF_IMAGES.into_iter().flat_map(numbers).collect();
+        for id in &images {
+            self.finished_move(*id);
+        }
         for id in images {
             let first = self.deeds.len();
             let written = self.put::<Image>(&key::image(id));
@@ -37,12 +46,49 @@ impl<S: Source> Reading<'_, S> {
             self.options(id);
             self.hold(id);
             self.notes(id);
+            self.send_history(id);
             if self.deeds.len() > first {
                 self.name_deeds(first, id, written.filter(|_| is_new));
             }
         }
         self.claim_each_below(STALLED);
         self.claim_each_below(SENDING);
+    }
+
+    /// A staging image that takes the place of its source. To its owner that is one image, which has moved.
+    fn finished_move(&mut self, id: ImageId) {
+        let Some(new) = self.put::<Image>(&key::image(id)) else { return };
+        let Some(old) = self.before::<Image>(&key::image(id)) else { return };
+        let staging = self.before::<ImageOptions>(&key_of(layers::OPTIONS, id)).and_then(|old| old.staging);
+        let Some(source) = staging.and_then(|staging| self.before::<Image>(&key::image(staging.source)))
+        else {
+            return;
+        };
+        if source.name != new.name || !self.deletes(&key::image(source.id)) {
+            return;
+        }
+
+        let pool = self.pool_name(new.pool);
+        let deed = Deed::new("moved", "image", &new.name)
+            .with("from", self.pool_name(source.pool))
+            .with("to", &pool);
+        self.deeds.push(Deed { pool: Some(pool), ..deed });
+
+        for image in [source, old] {
+            self.claim(&key::image_name(&image.name));
+            for prefix in OF_IMAGES.into_iter().chain([layers::SNAPSHOT_NAMES]) {
+                self.claim_below(&key_of(prefix, image.id));
+            }
+        }
+    }
+
+    /// Recording a run is routine. Forgetting runs takes a warning away.
+    fn send_history(&mut self, id: ImageId) {
+        let name = key_of(SEND_HISTORY, id);
+        if self.deletes(&name) {
+            self.did("forgot_sends", |deed| deed);
+        }
+        self.claim(&name);
     }
 
     /// Single keys are routine. To delete all of them is not.

@@ -128,6 +128,12 @@ pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
     let down = down(view);
     let of_job = |(image, job): (&Image, Job)| {
         let wait = wait_among(view, &down, image, job)?;
+        if job == Job::Import
+            && let Some(problem) = unfinished_move(view, image, &wait)
+        {
+            return Some(problem);
+        }
+
         let (kind, what, more) = match job {
             Job::Flatten => {
                 let cancel =
@@ -152,6 +158,24 @@ pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
         ImageProblem::new(view, Kind::RemovalStalled, image.id, what, advice.to_owned())
     };
     due(view).filter_map(of_job).chain(removing.map(of_removal)).collect()
+}
+
+/// The problem of a stalled import, if the image is the staging image of a move.
+fn unfinished_move(view: &View, staging: &Image, wait: &Wait) -> Option<ImageProblem> {
+    let source = view.layers().options.get(&staging.id)?.staging?.source;
+    let pool = quoted(&view.pools().get(&staging.pool)?.name);
+    let advice = match view.image_records().get(&source).map(|source| last_word(&source.name)) {
+        Some(name) => format!(
+            "`drystone image move --pool={pool} {name}` resumes it, and `drystone image move --abort {name}` gives it up"
+        ),
+        None => format!(
+            "its source was removed: `drystone image import --abort={}` frees the copy",
+            quoted(&staging.name)
+        ),
+    };
+
+    let what = format!("is the copy of an unfinished move: {wait}");
+    Some(ImageProblem::new(view, Kind::ImportStalled, staging.id, &what, advice))
 }
 
 /// What keeps an image from getting a snapshot, as far as the records show.

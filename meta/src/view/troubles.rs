@@ -1,18 +1,23 @@
-//! Lost blocks and background work: a part of the `View`.
+//! Lost blocks, background work and backups: a part of the `View`.
 
-use super::parse;
+use super::{parse, set};
+use crate::key::{SEND_HISTORY, SENDING};
+use crate::sends::Destination;
 use placement::layers::FLATTENING;
 use placement::trouble::{self, Job, LostBlocks, Stall};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
 use wire::{ImageId, PgId};
 
-/// The records of `placement::trouble` and the clones that are being flattened, parsed: a part of the `View`.
+/// The records of `placement::trouble`, the clones that are being flattened and the runs of `image send`, parsed: a part of the `View`.
 #[derive(Debug, Default)]
 pub struct Troubles {
     pub(crate) lost: BTreeMap<PgId, LostBlocks>,
     pub(crate) stalls: BTreeMap<(ImageId, Job), Stall>,
     pub(crate) flattening: BTreeSet<ImageId>,
+    pub(crate) sends: BTreeMap<ImageId, Vec<Destination>>,
+    /// The keys of the runs that have their turn.
+    pub(crate) turns: BTreeSet<String>,
 }
 
 impl Troubles {
@@ -29,6 +34,11 @@ impl Troubles {
         } else if let Some(image) = name.strip_prefix(FLATTENING).and_then(|number| number.parse().ok()) {
             self.flattening.remove(&image);
             self.flattening.extend(item.map(|_| image));
+        } else if let Some(image) = name.strip_prefix(SEND_HISTORY).and_then(|number| number.parse().ok()) {
+            set(&mut self.sends, image, item.and_then(parse));
+        } else if name.starts_with(SENDING) {
+            self.turns.remove(name);
+            self.turns.extend(item.map(|_| name.to_owned()));
         }
         None
     }

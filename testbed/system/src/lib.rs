@@ -7,12 +7,14 @@
 
 pub mod api;
 pub mod clients;
+pub mod damage;
 pub mod disk_rig;
 pub mod files;
 pub mod fio;
 pub mod hints;
 pub mod hosts;
 pub mod kept_demo;
+pub mod moving;
 pub mod nbd;
 pub mod put_back;
 pub mod restoring;

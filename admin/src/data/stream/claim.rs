@@ -83,14 +83,19 @@ impl Claim {
     }
 
     /// Waits until all nodes act on the image's last snapshot or rollback.
-    fn settle(&self, cluster: &mut Cluster) -> Result<(), Error> {
+    pub fn settle(&self, cluster: &mut Cluster) -> Result<(), Error> {
         let changed = cluster.get::<Layers>(&key_of(layers::LAYERS, self.image.id))?;
         changed.map_or(Ok(()), |(_, revision)| cluster.settle(revision))
     }
 
     /// Up to which byte of the image this stream has been received.
     pub fn reached(&self, header: &Header) -> u64 {
-        if self.record.stage != Stage::Whole && self.record.stream == header.key() {
+        self.reached_of(&header.key())
+    }
+
+    /// The same of the stream with this key.
+    pub fn reached_of(&self, key: &str) -> u64 {
+        if self.record.stage != Stage::Whole && self.record.stream == key {
             self.record.reached_bytes
         } else {
             0

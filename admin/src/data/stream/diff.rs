@@ -23,7 +23,20 @@ pub fn between(cluster: &mut Cluster, since: &str, until: Option<&str>) -> Resul
     cluster.open(since, OpenMode::ReadOnly)?;
     let (open, stop) = (cluster.open(until, OpenMode::ReadOnly)?, Stop::never());
     let subject = Subject { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };
-    let changes =
-        Changes::find(cluster, subject, Some(base), &stop)?.with_inherited(cluster, subject, &stop)?;
-    Ok(Vec::from_iter(changes.extents(0..cluster.disk_bytes(open), meta::admin::IMAGE_BYTES_MAX)))
+
+    let mut extents: Vec<Extent> = Vec::new();
+    let mut next = Some(0);
+    while let Some(from) = next {
+        let changes = Changes::with_inherited(cluster, subject, Some(base), from, &stop)?;
+        for extent in changes.extents(0..cluster.disk_bytes(open), meta::admin::IMAGE_BYTES_MAX) {
+            match extents.last_mut() {
+                Some(last) if last.offset + last.length == extent.offset && last.data == extent.data => {
+                    last.length += extent.length
+                }
+                _ => extents.push(extent),
+            }
+        }
+        next = changes.next;
+    }
+    Ok(extents)
 }

@@ -66,10 +66,20 @@ impl Header {
         self.disk_bytes.next_multiple_of(BLOCK_BYTES as u64)
     }
 
+    /// Whether it builds on its own snapshot, whose copy it repairs.
+    pub fn is_repair(&self) -> bool {
+        self.base.as_ref().is_some_and(|base| base.id == self.snapshot.id)
+    }
+
     /// What all transfers of this stream have in common.
     pub fn key(&self) -> String {
-        format!("{}..{}", self.base.as_ref().map_or("", |base| &base.id), self.snapshot.id)
+        key_of(self.base.as_ref().map(|base| base.id.as_str()), &self.snapshot.id)
     }
+}
+
+/// The `Header::key` of the stream between the snapshots with these identities.
+pub fn key_of(base: Option<&str>, snapshot: &str) -> String {
+    format!("{}..{snapshot}", base.unwrap_or_default())
 }
 
 /// Whole blocks of the snapshot.

@@ -88,6 +88,11 @@ impl Line {
         self.write_all(&[MARK, &serde_json::to_vec(message)?, b"\n"].concat())
     }
 
+    /// Tells the watchdogs of both ends that work goes on which sends nothing. The other end skips the empty line.
+    pub fn keep_alive(&mut self) -> io::Result<()> {
+        if self.signs.moved.load(Relaxed) { Ok(()) } else { self.write_all(b"\n") }
+    }
+
     /// The next message, or `None` when the other end has closed the line.
     pub fn hear<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Error> {
         let broken = |how: String| Error::from(StreamError::Line(how));

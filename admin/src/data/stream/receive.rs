@@ -96,6 +96,10 @@ pub fn resume_point(cluster: &mut Cluster, spec: &str) -> Result<u64, Error> {
 pub fn abort(cluster: &mut Cluster, name: &str) -> Result<(), Error> {
     let image = cluster.image(name)?;
     unfinished(cluster, name)?.ok_or_else(|| StreamError::NotReceiving(name.to_owned()))?;
+    if let Some(staging) = cluster.options(image.id)?.staging {
+        return super::relocate::abort(cluster, staging.source).map(drop);
+    }
+
     let mut claim = Claim::take(cluster, &image)?;
     claim.abandon(cluster)?;
     claim.release(cluster)
@@ -105,6 +109,7 @@ pub fn abort(cluster: &mut Cluster, name: &str) -> Result<(), Error> {
 fn claim(cluster: &mut Cluster, header: &Header, target: Target<'_>) -> Result<Claim, Error> {
     let mut pool = target.pool.map(str::to_owned);
     if let Some(image) = existing(cluster, target.name)? {
+        super::relocate::check_not_staging(cluster, &image, "import into")?;
         let mut claim = Claim::take(cluster, &image)?;
         let Receiving { stage, stream, .. } = &claim.record;
         let is_outdated = *stage == Stage::Filling
@@ -160,7 +165,8 @@ pub fn receive(
     applied
 }
 
-fn apply(
+/// Applies a stream to an image that is claimed and open.
+pub(super) fn apply(
     cluster: &mut Cluster,
     claim: &mut Claim,
     open: &mut OpenImage,
@@ -184,6 +190,7 @@ fn apply(
             cluster,
             Subject { image: &claim.image, snapshot: None, open: *open },
             None,
+            stale_from.max(claim.reached(header)),
             pace.stop,
         )?,
         false => Changes::default(),
@@ -219,7 +226,8 @@ fn check(
 ) -> Result<Start, Error> {
     let (image, own) = (&claim.image, cluster.id()?);
     let is_copy = |snapshot: &Snapshot| !snapshot.hidden && identity(own, snapshot) == header.snapshot.id;
-    if let Some(known) = cluster.snapshots(image.id)?.into_iter().find(is_copy) {
+    let is_repair = sent.is_some() && header.is_repair();
+    if !is_repair && let Some(known) = cluster.snapshots(image.id)?.into_iter().find(is_copy) {
         return Err(StreamError::Repeated(known.name).into());
     }
     let start = match claim.record.stage == Stage::Filling && claim.record.stream == header.key() {
@@ -254,41 +262,39 @@ pub(super) fn start(
     let find = |point: &Point| {
         let has_namesake = snapshots.iter().any(|snapshot| snapshot.name == point.name);
         let missing = if has_namesake { StreamError::Foreign } else { StreamError::NoBase };
+        // A repaired backup comes after the damaged one that it replaces.
         snapshots
             .iter()
-            .find(|snapshot| identity(own, snapshot) == point.id)
+            .rfind(|snapshot| identity(own, snapshot) == point.id)
             .ok_or_else(|| missing(point.name.clone()))
     };
-    let is_equal = |cluster: &mut Cluster, snapshot: &Snapshot| -> Result<bool, Error> {
-        let changes = Changes::find(
-            cluster,
-            Subject { image, snapshot: None, open },
-            Some(snapshot.lineage.layer),
-            stop,
-        )?;
-        Ok(image.disk_bytes() == snapshot.disk_bytes
-            && changes.extents(0..image.size_bytes, MAX_IO_BYTES).next().is_none())
-    };
+    let subject = Subject { image, snapshot: None, open };
     let diverged =
         |since: &Snapshot| StreamError::Diverged { image: image.name.clone(), snapshot: since.name.clone() };
     let base = base.map(find).transpose()?;
     if let Some(base) = base
-        && is_equal(cluster, base)?
+        && subject.is_equal_to(cluster, base, stop)?
     {
         return Ok(Start::default());
     }
+    let options = cluster.options(image.id)?;
+    let back_to = base.map(|base| base.lineage.layer);
+    // A staging image holds nothing but what its move has copied.
+    if options.staging.is_some() {
+        return Ok(Start { back_to, keep_as: None });
+    }
+
     // A source that was restored from a backup is another image, and has that backup in common with the copy.
     let is_related = |copy: &CopyOf| source.is_some_and(|source| copy.source == source || base.is_some());
-    let Some(copy) = cluster.options(image.id)?.copy_of.filter(is_related) else {
+    let Some(copy) = options.copy_of.filter(is_related) else {
         return Err(base.map_or_else(|| StreamError::Exists(image.name.clone()), diverged).into());
     };
-    let (head, back_to) =
-        (cluster.layers(image.id)?.unwrap_or_default().head, base.map(|base| base.lineage.layer));
+    let head = cluster.layers(image.id)?.unwrap_or_default().head;
     let last = snapshots.iter().find(|snapshot| snapshot.lineage.layer == copy.layer);
     let nearest =
         snapshots.iter().rfind(|snapshot| snapshot.origin.is_some() && head.has(snapshot.lineage.layer));
     for backup in last.into_iter().chain(nearest) {
-        if is_equal(cluster, backup)? {
+        if subject.is_equal_to(cluster, backup, stop)? {
             return Ok(Start { back_to, keep_as: None });
         }
     }
@@ -307,7 +313,7 @@ struct Applying<'a> {
     /// All before this byte of the image is submitted.
     reached: u64,
     due: Deadline,
-    /// What the image held before. From `stale_from` on, only what the stream writes may stay.
+    /// A window of what the image held before. From `stale_from` on, only what the stream writes may stay.
     stored: Changes,
     stale_from: u64,
 }
@@ -351,11 +357,27 @@ impl Applying<'_> {
 
     /// Erases the stale data between the last record and this byte.
     fn erase_until(&mut self, end: u64) -> Result<(), Error> {
-        let stale = self.stored.extents(self.reached.max(self.stale_from)..end, MAX_IO_BYTES);
-        for Extent { offset, length: len, .. } in stale.filter(|extent| extent.data) {
-            self.pipeline.submit(Op::WriteZeroes { offset, len }, offset, &mut |_, _| Ok(None))?;
+        let start = self.reached.max(self.stale_from);
+        loop {
+            let stale = self.stored.extents(start..end, MAX_IO_BYTES);
+            for Extent { offset, length: len, .. } in stale.filter(|extent| extent.data) {
+                self.pipeline.submit(Op::WriteZeroes { offset, len }, offset, &mut |_, _| Ok(None))?;
+            }
+            let Some(next) = self.stored.next.filter(|next| *next < end && start < end) else {
+                return Ok(());
+            };
+
+            // Records ascend, so all that a scan finds from `start` on was there before the stream.
+            self.pipeline.drain(&mut |_, _| Ok(None))?;
+            let subject = Subject { image: &self.claim.image, snapshot: None, open: self.pipeline.image };
+            self.stored = Changes::find(
+                self.pipeline.cluster,
+                subject,
+                None,
+                next.max(start),
+                self.pipeline.pace.stop,
+            )?;
         }
-        Ok(())
     }
 
     fn tick(&mut self) -> Result<(), Error> {

@@ -7,15 +7,17 @@ use super::format::{Point, Reader};
 use super::identity;
 use super::line::Line;
 use super::receive::{self, Sent, Target};
+use super::verify::{self, Scope};
 use crate::cluster::{Cluster, Contact};
 use crate::context::{Bar, Stop, Unattended};
-use crate::data::transfer::Pace;
+use crate::data::transfer::{LostRange, Pace};
 use crate::error::StreamError;
 use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
 use meta::admin::edit::Edit;
-use placement::ImageState;
-use placement::layers::{Receiving, Snapshot, Stage};
+use placement::layers::{self, Receiving, Snapshot, Stage, key_of};
+use placement::{Image, ImageState};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -53,6 +55,9 @@ pub(super) enum Request {
     Check { base: Option<Point> },
     /// To import the stream that follows.
     Receive { undated: bool },
+    /// For the lost ranges of the backup with this identity: those that the cluster knows of, and any among the blocks that it
+    /// does not share with the backups that are `going`. With `all`, every block is read.
+    Verify { id: String, going: BTreeSet<String>, all: bool },
     /// To give up an import that was cut off.
     Abort,
     /// To remove the backups with these identities. The answer has the names of those that are gone.
@@ -83,6 +88,12 @@ pub(super) struct State {
     pub snapshots: Vec<Backup>,
     /// An import that was cut off.
     pub unfinished: Option<Receiving>,
+    /// The target has given data up since then, so what has arrived of it cannot be trusted.
+    #[serde(default)]
+    pub is_unfinished_stale: bool,
+    /// The receiver knows `Request::Verify`, and takes streams that repair. Older ones do not.
+    #[serde(default)]
+    pub can_repair: bool,
 }
 
 /// A snapshot on the target.
@@ -133,6 +144,27 @@ fn session(contact: &Contact, line: &mut Line, stop: &Stop) -> Result<(), Error>
     }
 }
 
+/// The visible snapshots of an image.
+pub(super) struct Snapshots {
+    /// The last of each identity, the oldest first.
+    pub current: Vec<Snapshot>,
+    /// Damaged backups whose place a repaired one has taken.
+    pub superseded: Vec<Snapshot>,
+}
+
+impl Snapshots {
+    pub fn of(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
+        let own = cluster.id()?;
+        let newest_first = cluster.snapshots(image.id)?.into_iter().rev().filter(|snapshot| !snapshot.hidden);
+
+        let mut seen = BTreeSet::new();
+        let (mut current, superseded): (Vec<_>, _) =
+            newest_first.partition(|snapshot| seen.insert(identity(own, snapshot)));
+        current.reverse();
+        Ok(Self { current, superseded })
+    }
+}
+
 struct Receiver<'a> {
     cluster: Cluster,
     hello: Hello,
@@ -146,6 +178,7 @@ impl Receiver<'_> {
             Request::Inspect => json!(self.inspect()?),
             Request::Check { base } => json!(self.check(base.as_ref())?),
             Request::Receive { undated } => json!(self.receive(line, undated)?),
+            Request::Verify { id, going, all } => json!(self.verify(line, &id, &going, all)?),
             Request::Abort => json!(receive::abort(&mut self.cluster, &self.hello.name)?),
             Request::Prune { ids } => json!(self.prune(&ids)?),
         })
@@ -167,7 +200,7 @@ impl Receiver<'_> {
     fn inspect(&mut self) -> Result<State, Error> {
         let now_ms = self.cluster.clock()?.date_ms;
         let Some(image) = receive::existing(&mut self.cluster, &self.hello.name)? else {
-            return self.pool().map(|_| State { now_ms, ..State::default() });
+            return self.pool().map(|_| State { now_ms, can_repair: true, ..State::default() });
         };
         let (cluster, source) = (&mut self.cluster, &self.hello.source);
         let (own, unfinished) = (cluster.id()?, receive::unfinished(cluster, &image.name)?);
@@ -180,13 +213,47 @@ impl Receiver<'_> {
             may_go: snapshot.sent_from.as_ref() == Some(source) && !snapshot.protected,
             point: Point { id: identity(own, &snapshot), name: snapshot.name },
         };
-        let snapshots = cluster
-            .snapshots(image.id)?
-            .into_iter()
-            .filter(|snapshot| !snapshot.hidden)
-            .map(listed)
-            .collect();
-        Ok(State { now_ms, is_foreign: !is_copy && !is_new, needs_all, snapshots, unfinished })
+        let snapshots = Snapshots::of(cluster, &image)?.current.into_iter().map(listed).collect();
+
+        let mut revision_of =
+            |key: &str| cluster.get::<IgnoredAny>(key).map(|found| found.map(|(_, revision)| revision));
+        let is_unfinished_stale = unfinished.is_some()
+            && revision_of(meta::admin::disks::LOSSES)? > revision_of(&key_of(layers::OPTIONS, image.id))?;
+        Ok(State {
+            now_ms,
+            is_foreign: !is_copy && !is_new,
+            needs_all,
+            snapshots,
+            unfinished,
+            is_unfinished_stale,
+            can_repair: true,
+        })
+    }
+
+    fn verify(
+        &mut self,
+        line: &mut Line,
+        id: &str,
+        going: &BTreeSet<String>,
+        all: bool,
+    ) -> Result<Vec<LostRange>, Error> {
+        let cluster = &mut self.cluster;
+        let own = cluster.id()?;
+        let image = cluster.image(&self.hello.name)?;
+        let mut snapshots = Snapshots::of(cluster, &image)?.current;
+        let backup = snapshots.iter().find(|snapshot| identity(own, snapshot) == id).cloned();
+        let backup = backup.ok_or_else(|| Error::Changed { what: format!("image {}", image.name) })?;
+        snapshots.retain(|snapshot| going.contains(&identity(own, snapshot)));
+
+        let mut scopes = Scope::not_shared(&backup, &snapshots);
+        match verify::damaged_objects(cluster, &image)? {
+            Some(indexes) if !all => scopes.push(Scope::Objects(indexes)),
+            _ => scopes = vec![Scope::Since(None)],
+        }
+
+        let bar = Bar::hidden();
+        let pace = Pace { depth: self.hello.depth, ..Pace::new(&bar, self.stop) };
+        verify::lost_ranges(cluster, &image, &backup, &scopes, pace, &mut || line.keep_alive())
     }
 
     fn check(&mut self, base: Option<&Point>) -> Result<(), Error> {
@@ -210,17 +277,30 @@ impl Receiver<'_> {
         let sent = Some(Sent { source: &self.hello.source, undated, losses: self.losses });
         let target = Target { name: &self.hello.name, pool: pool.as_deref(), sent };
         let pace = Pace { depth: self.hello.depth, bar: &bar, stop, patience: None };
-        Ok(receive::receive(&Unattended, &mut self.cluster, &mut reader, target, pace)?.kept_as)
+        let received = receive::receive(&Unattended, &mut self.cluster, &mut reader, target, pace)?;
+
+        // After every stream: an earlier run may have been killed here, or have met a reader.
+        let image = self.cluster.image(&self.hello.name)?;
+        let superseded = Snapshots::of(&mut self.cluster, &image)?.superseded;
+        self.remove(superseded)?;
+        Ok(received.kept_as)
     }
 
     fn prune(&mut self, ids: &BTreeSet<String>) -> Result<Vec<String>, Error> {
-        let (cluster, source) = (&mut self.cluster, &self.hello.source);
-        let (own, image) = (cluster.id()?, cluster.image(&self.hello.name)?.id);
-        let mut going = cluster.snapshots(image)?;
+        let own = self.cluster.id()?;
+        let image = self.cluster.image(&self.hello.name)?;
+        let mut going = self.cluster.snapshots(image.id)?;
         going.retain(|snapshot| !snapshot.hidden && ids.contains(&identity(own, snapshot)));
+        self.remove(going)
+    }
+
+    /// Removes those of these backups that may go, and returns their names.
+    fn remove(&mut self, going: Vec<Snapshot>) -> Result<Vec<String>, Error> {
+        let cluster = &mut self.cluster;
         let mut gone = Vec::new();
         for snapshot in users::unread(cluster, going)? {
-            let prune = Edit::Prune { image, layer: snapshot.lineage.layer, source: source.clone() };
+            let source = self.hello.source.clone();
+            let prune = Edit::Prune { image: snapshot.image, layer: snapshot.lineage.layer, source };
             if cluster.edit(prune)? {
                 gone.push(snapshot.name);
             }

@@ -1,10 +1,12 @@
-//! One run of `image send`. It keeps no state of its own: each step follows from the snapshots of both sides, so a run
+//! One run of `image send`. It relies on no state of its own: each step follows from the snapshots of both sides, so a run
 //! continues from wherever the last one stopped.
 //!
 //! A run finishes a transfer that was cut off, takes a snapshot, and sends it against the newest one that both sides have.
 //! It prunes before and after, so a lower number to keep also helps a target that is full.
+//!
+//! Backups share blocks, so a new one inherits what the target has lost. A run therefore has its backup verified, and sends
+//! such blocks again. Invariant: nothing is pruned on the target unless its newest backup has just passed that check.
 
-use super::background::Background;
 use super::format::Point;
 use super::identity;
 use super::keep::Keep;
@@ -12,31 +14,27 @@ use super::receiver::{Backup, Hello, Request, State, VERSION};
 use super::remote::{Remote, Route};
 use super::send::Outgoing;
 use super::source::{Source, take_marked};
-use crate::cluster::{Cluster, Contact};
+use super::turn::Turn;
+use crate::cluster::Cluster;
 use crate::context::Unattended;
-use crate::data::transfer::Pace;
-use crate::deadline::Deadline;
+use crate::data::transfer::{LostRange, OnLost, Pace};
 use crate::error::StreamError;
+use crate::units::ByteSize;
 use crate::words::dated_name;
 use crate::{Error, users};
 use client::OpenMode;
 use meta::admin::AdminError;
-use meta::admin::edit::{Edit, Purpose, sending_key};
+use meta::admin::edit::Purpose;
 use placement::Image;
 use placement::layers::Snapshot;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use wire::control::MetaRequest;
-use wire::{ClusterId, ImageId};
+use wire::ClusterId;
 
 /// By how much the clocks of the two clusters may differ before a snapshot's time is not trusted, in milliseconds.
 const CLOCKS_APART_MAX_MS: u64 = 15 * 60_000;
-/// How long the turn of a killed command outlives it, in milliseconds.
-const LEASE_MS: u64 = 3_000;
-/// How long a run waits for another one: longer than that.
-const TURN_LIMIT: Duration = Duration::from_millis(2 * LEASE_MS);
 
 /// What a run is to do.
 #[derive(Clone, Debug)]
@@ -53,6 +51,8 @@ pub struct Job {
     pub keep: Keep,
     /// How long nothing may pass the line.
     pub timeout: Duration,
+    /// Have the target read all of the new backup.
+    pub verify: bool,
     /// Change nothing, and report what would be done.
     pub dry_run: bool,
     /// Requests in flight.
@@ -84,6 +84,8 @@ pub struct Report {
     pub dry_run: bool,
     /// In their order.
     pub transfers: Vec<Transfer>,
+    /// The ranges of the backup that the target had lost, and that were sent again.
+    pub repaired: Vec<LostRange>,
     /// Snapshots that were removed from the source.
     pub pruned_source: Vec<String>,
     /// Snapshots that were removed from the target.
@@ -99,47 +101,34 @@ pub(crate) fn replicate(cluster: &mut Cluster, job: &Job, pace: Pace<'_>) -> Res
         // What the key cannot read gets no snapshot.
         cluster.open_exactly(&image, OpenMode::ReadOnly).map(|open| cluster.close(open))?;
     }
-    let mut remote = Remote::start(&cluster.contact, &job.route, job.timeout, pace.stop)?;
-    let report = Run::begin(cluster, &mut remote, job, image, pace).and_then(|run| run.all(named));
-    report.map_err(|error| remote.fail(error))
-}
 
-/// Lets one run at a time send an image to a target. Only order depends on it: the target has a claim of its own.
-fn take_turn(contact: &Contact, image: ImageId, target: &str) -> Result<Background, Error> {
-    struct Lease(Cluster, u64);
-    impl Lease {
-        fn renew(&mut self) -> Result<(), Error> {
-            self.0.attempt(MetaRequest::LeaseKeep { lease: self.1, ttl_ms: LEASE_MS })
-        }
-    }
-    impl Drop for Lease {
-        fn drop(&mut self) {
-            let _ = self.0.attempt(MetaRequest::LeaseRevoke { lease: self.1 });
-        }
-    }
-    let (contact, pause) = (contact.clone(), Duration::from_millis(LEASE_MS / 10));
-    let (key, target) = (sending_key(image, target), target.to_owned());
-    let begin = move || {
-        let cluster = contact.connect()?;
-        let number = cluster.own_lease();
-        let process = format!("process {} on {}", std::process::id(), crate::system::host_name());
-        let (mut lease, take) =
-            (Lease(cluster, number), Edit::TakeTurn { image, target, process, lease: number });
-        let deadline = Deadline::after(TURN_LIMIT);
-        loop {
-            lease.renew()?;
-            if lease.0.edit(take.clone())? {
-                return Ok(lease);
-            }
-            if deadline.passed()
-                && let Some((other, _)) = lease.0.get(&key)?
-            {
-                return Err(StreamError::Running(other).into());
-            }
-            lease.0.pause(pause)?;
+    let target = job.name.as_ref().unwrap_or(&image.name).clone();
+    let mut turn = Turn::new(image.id, &job.route, &target);
+    let mut report = Report { image: image.name.clone(), target, dry_run: job.dry_run, ..Report::default() };
+    let mut session = || {
+        let mut remote = Remote::start(&cluster.contact, &job.route, job.timeout, pace.stop)?;
+        let run = Run::begin(cluster, &mut remote, job, image.clone(), pace, &mut report);
+        run.and_then(|run| run.all(&mut turn, named.clone())).map_err(|error| remote.fail(error))
+    };
+    // It ends, because each restart has removed the one snapshot that could be resumed.
+    let result = loop {
+        match session() {
+            Ok(Ending::Restart) => {}
+            ended => break ended,
         }
     };
-    Background::start("turn", pause, begin, |lease| drop(lease.renew()))
+
+    if !job.dry_run {
+        turn.end(cluster, result.as_ref().err());
+    }
+    result.map(|_| report)
+}
+
+/// How a session with a receiver has ended.
+enum Ending {
+    Done,
+    /// A stream was given up halfway, which ends its receiver. The run goes on with another.
+    Restart,
 }
 
 /// A stream to be sent.
@@ -163,7 +152,7 @@ struct Run<'a> {
     there: State,
     /// The time by the source's cluster when the target gave its own.
     now_ms: u64,
-    report: Report,
+    report: &'a mut Report,
 }
 
 impl<'a> Run<'a> {
@@ -173,12 +162,15 @@ impl<'a> Run<'a> {
         job: &'a Job,
         image: Image,
         pace: Pace<'a>,
+        report: &'a mut Report,
     ) -> Result<Self, Error> {
-        let (own, name) = (cluster.id()?, job.name.as_ref().unwrap_or(&image.name).clone());
+        let own = cluster.id()?;
+        let name = report.target.clone();
+        let original_id = cluster.options(image.id)?.original_id.unwrap_or(image.id);
         let other: String = remote.ask(&Hello {
             version: VERSION,
             name: name.clone(),
-            source: format!("{own}:{}:{}", image.id, image.created_ms),
+            source: format!("{own}:{original_id}:{}", image.created_ms),
             pool: job.pool.clone(),
             source_pool: cluster.pool_of(&image)?.name,
             losses: super::receiver::losses_of(cluster)?,
@@ -190,51 +182,151 @@ impl<'a> Run<'a> {
             return Err(Error::refused(format!("send image {name}"), why));
         }
         let target = format!("{other}:{name}");
-        let report =
-            Report { image: image.name.clone(), target: name, dry_run: job.dry_run, ..Report::default() };
         let (here, there) = Default::default();
         Ok(Self { cluster, remote, job, pace, image, own, target, here, there, now_ms: 0, report })
     }
 
-    fn all(mut self, named: Option<Snapshot>) -> Result<Report, Error> {
-        let _turn = (!self.job.dry_run)
-            .then(|| take_turn(&self.cluster.contact, self.image.id, &self.target))
-            .transpose()?;
+    fn all(mut self, turn: &mut Turn, named: Option<Snapshot>) -> Result<Ending, Error> {
+        if !self.job.dry_run {
+            turn.take(self.cluster, &self.target)?;
+        }
         self.look()?;
-        let base = self.bases().next().cloned();
-        if self.there.is_foreign && base.is_none() {
-            return Err(StreamError::Unrelated(self.report.target).into());
+        self.check_target()?;
+        if self.there.is_unfinished_stale {
+            self.abort_unfinished()?;
         }
-        if self.there.is_foreign {
-            let warning =
-                "the target's earlier snapshots were not sent from this image, so no run will prune them";
-            self.report.warnings.push(warning.into());
-        }
-        if self.there.needs_all {
-            let warning = "one of the clusters has given data up since the last run: everything is sent again, and earlier \
-                           backups may be wrong";
-            self.report.warnings.push(warning.into());
-        }
-        if self.job.dry_run {
-            let base = base.map(|base| self.point(&base));
-            self.remote.ask::<()>(&Request::Check { base })?;
-        }
+
         let cut = self.cut_off(named.as_ref());
-        self.prune(cut.as_ref())?;
+        self.prune_source(cut.as_ref())?;
+        self.prune_target_if_whole(cut.as_ref())?;
         if let Some(step) = cut {
-            self.resume(&step)?;
+            match self.transfer(&step) {
+                // A snapshot that cannot be read must not hold up the next: the image may have been repaired since.
+                Err(error) if error.is_lost_block() && named.is_none() => {
+                    self.cluster.remove_snapshot(&step.snapshot)?;
+                    self.warn(format!(
+                        "snapshot {} of an earlier run was given up: {error}",
+                        step.snapshot.name
+                    ));
+                    return Ok(Ending::Restart);
+                }
+                sent => sent?,
+            }
         }
+
         let snapshot = match named {
             Some(snapshot) => snapshot,
             None => self.take_snapshot()?,
         };
-        if !self.common().any(|common| common.key() == snapshot.key()) {
+        if self.common().any(|common| common.key() == snapshot.key()) {
+            self.abort_unfinished()?;
+        } else {
             let base = self.bases().next().cloned();
-            self.transfer(&Step { snapshot, base, from: 0 })?;
-        } else if self.there.unfinished.is_some() && !self.job.dry_run {
+            self.transfer(&Step { snapshot: snapshot.clone(), base, from: 0 })?;
+        }
+
+        self.finish(&snapshot).map(|()| Ending::Done)
+    }
+
+    fn warn(&mut self, warning: impl Into<String>) {
+        let warning = warning.into();
+        if !self.report.warnings.contains(&warning) {
+            self.report.warnings.push(warning);
+        }
+    }
+
+    /// Refuses a target that cannot take the backup, and warns of what is unusual about it.
+    fn check_target(&mut self) -> Result<(), Error> {
+        let base = self.bases().next().map(|base| self.point(base));
+        if self.there.is_foreign && base.is_none() {
+            return Err(StreamError::Unrelated(self.report.target.clone()).into());
+        }
+        if self.job.verify && !self.there.can_repair {
+            return Err(Error::refused("verify the backup", "the receiver is too old for that: update it"));
+        }
+
+        if self.there.is_foreign {
+            self.warn(
+                "the target's earlier snapshots were not sent from this image, so no run will prune them",
+            );
+        }
+        if self.there.needs_all {
+            self.warn(
+                "one of the clusters has given data up since the last run: everything is sent again, and earlier \
+                 backups may be wrong",
+            );
+        }
+        if !self.there.can_repair {
+            self.warn("the receiver is too old to look for lost blocks in the backups: update it");
+        }
+
+        if self.job.dry_run {
+            self.remote.ask::<()>(&Request::Check { base })?;
+        }
+        Ok(())
+    }
+
+    fn abort_unfinished(&mut self) -> Result<(), Error> {
+        if self.there.unfinished.take().is_some() && !self.job.dry_run {
             self.remote.ask::<()>(&Request::Abort)?;
         }
-        self.prune(None).map(|()| self.report)
+        Ok(())
+    }
+
+    /// Makes sure that the backup of this snapshot is whole, and prunes behind it.
+    fn finish(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
+        let backup = self.point(snapshot);
+        // A repair would make an older backup the newest, and would pass for the full stream that `needs_all` asks for.
+        let is_newest = self.newest().is_some_and(|newest| newest.id == backup.id);
+        let going = if is_newest { self.surplus(None) } else { Vec::new() };
+
+        let mut lost = self.verify(&backup, &going, self.job.verify)?;
+        if is_newest && !lost.is_empty() {
+            self.repair(snapshot, lost)?;
+            lost = self.verify(&backup, &going, false)?;
+        }
+        if !lost.is_empty() {
+            return Err(StreamError::Damaged(backup.name).into());
+        }
+
+        self.prune_source(None)?;
+        if is_newest { self.prune_target(going) } else { self.prune_target_if_whole(None) }
+    }
+
+    /// The last backup of this source, which no rule prunes, if it can be trusted.
+    fn newest(&self) -> Option<Point> {
+        if self.there.needs_all {
+            return None;
+        }
+        let is_ours = |backup: &&Backup| backup.may_go || self.here.contains_key(&backup.point.id);
+        self.there.snapshots.iter().rfind(is_ours).map(|backup| backup.point.clone())
+    }
+
+    /// See `Request::Verify`.
+    fn verify(&mut self, backup: &Point, going: &[Point], all: bool) -> Result<Vec<LostRange>, Error> {
+        if self.job.dry_run || !self.there.can_repair {
+            return Ok(Vec::new());
+        }
+        let going = going.iter().map(|point| point.id.clone()).collect();
+        self.remote.ask(&Request::Verify { id: backup.id.clone(), going, all })
+    }
+
+    /// Has the target replace its copy of a snapshot by one in which these ranges are written again.
+    fn repair(&mut self, snapshot: &Snapshot, lost: Vec<LostRange>) -> Result<(), Error> {
+        let undated = self.is_undated(snapshot);
+        let source = Source::of_snapshot(self.cluster, &self.image, snapshot, None)?;
+        let sent =
+            Outgoing::repair(self.cluster, &source, &lost).and_then(|stream| self.send(&stream, undated));
+        source.close(&Unattended, self.cluster, sent)?;
+
+        self.warn(format!(
+            "the target had lost {} of backup {}, which were sent again. Earlier backups may still lack them: see \
+             `drystone status` there",
+            ByteSize(lost.iter().map(|range| range.length).fold(0, u64::saturating_add)),
+            snapshot.name
+        ));
+        self.report.repaired = lost;
+        self.look()
     }
 
     /// Reads both sides.
@@ -272,7 +364,8 @@ impl<'a> Run<'a> {
     /// The rest of a transfer that was cut off, if it can still be sent.
     fn cut_off(&self, named: Option<&Snapshot>) -> Option<Step> {
         let record = self.there.unfinished.as_ref().filter(|record| record.reached_bytes > 0)?;
-        let (base, snapshot) = record.stream.split_once("..")?;
+        // A repair is not resumed: the target may have lost other ranges by now.
+        let (base, snapshot) = record.stream.split_once("..").filter(|(base, snapshot)| base != snapshot)?;
         let snapshot = self.here.get(snapshot).filter(|snapshot| match named {
             Some(named) => named.key() == snapshot.key(),
             None => self.is_own(snapshot) && !self.is_name_there(&snapshot.name),
@@ -282,15 +375,6 @@ impl<'a> Run<'a> {
             id => Some(self.bases().find(|common| identity(self.own, common) == id)?.clone()),
         };
         Some(Step { snapshot: snapshot.clone(), base, from: record.reached_bytes })
-    }
-
-    fn resume(&mut self, step: &Step) -> Result<(), Error> {
-        let sent = self.transfer(step);
-        // A snapshot that cannot be read must not hold up every later run.
-        if matches!(sent, Err(Error::ImageIo { .. })) && self.is_own(&step.snapshot) {
-            let _ = self.cluster.remove_snapshot(&step.snapshot);
-        }
-        sent
     }
 
     /// In a dry run, one that stands for the image itself.
@@ -327,25 +411,39 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Another host may have dated a snapshot that was taken by hand.
+    fn is_undated(&self, snapshot: &Snapshot) -> bool {
+        snapshot.undated || snapshot.created_ms > self.now_ms.min(self.there.now_ms) + CLOCKS_APART_MAX_MS
+    }
+
+    /// Returns the bytes of data in the stream.
+    fn send(&mut self, stream: &Outgoing<'_>, undated: bool) -> Result<u64, Error> {
+        if self.job.dry_run {
+            return Ok(stream.estimate(self.cluster, self.pace.stop)?.data_bytes);
+        }
+
+        let (moved, kept_as) = self
+            .remote
+            .import(undated, |line| stream.write(self.cluster, line, &mut OnLost::Fail, self.pace))?;
+        if let Some(name) = kept_as {
+            self.warn(format!(
+                "the last backup had been removed from the target: what the image held there is kept as snapshot {name}"
+            ));
+        }
+        Ok(moved.data_bytes)
+    }
+
     fn transfer(&mut self, Step { snapshot, base, from }: &Step) -> Result<(), Error> {
         let (point, base) = (self.point(snapshot), base.as_ref());
         let source = match self.job.dry_run && !self.here.contains_key(&point.id) {
             true => Source::unguarded(self.cluster, &self.image)?,
             false => Source::of_snapshot(self.cluster, &self.image, snapshot, base)?,
         };
-        // Another host may have dated a snapshot that was taken by hand.
-        let undated = snapshot.undated
-            || snapshot.created_ms > self.now_ms.min(self.there.now_ms) + CLOCKS_APART_MAX_MS;
-        let sent = Outgoing::find(self.cluster, &source, base, *from, self.pace.stop).and_then(|stream| {
-            if self.job.dry_run {
-                return Ok((stream.estimate().data_bytes, None));
-            }
-            self.remote.import(undated, |line| Ok(stream.write(self.cluster, line, self.pace)?.data_bytes))
-        });
-        let ((data_bytes, kept_as), _) = source.close(&Unattended, self.cluster, sent)?;
-        self.report.warnings.extend(kept_as.map(|name| {
-            format!("the last backup had been removed from the target: what the image held there is kept as snapshot {name}")
-        }));
+        let undated = self.is_undated(snapshot);
+        let sent = Outgoing::find(self.cluster, &source, base, *from, self.pace.stop)
+            .and_then(|stream| self.send(&stream, undated));
+        let (data_bytes, _) = source.close(&Unattended, self.cluster, sent)?;
+
         let base = base.map(|base| base.name.clone());
         self.report.transfers.push(Transfer {
             snapshot: snapshot.name.clone(),
@@ -356,6 +454,7 @@ impl<'a> Run<'a> {
         if !self.job.dry_run {
             return self.look();
         }
+        self.there.needs_all = false;
         self.here.insert(point.id.clone(), snapshot.clone());
         self.there.snapshots.push(Backup {
             point,
@@ -365,13 +464,17 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Removes what runs have made and nobody needs. What is being read is left to the next run.
-    fn prune(&mut self, next: Option<&Step>) -> Result<(), Error> {
+    /// The identities of the snapshots that this step or a later run builds on.
+    fn needed(&self, next: Option<&Step>) -> BTreeSet<String> {
         // The newest of its own, too: a base that was taken by hand may be removed by hand.
         let bases = self.common().take(1).chain(self.common().find(|common| self.is_own(common)));
         let needed = bases.chain(next.into_iter().flat_map(|step| step.base.iter().chain([&step.snapshot])));
-        let needed: BTreeSet<String> = needed.map(|snapshot| identity(self.own, snapshot)).collect();
+        needed.map(|snapshot| identity(self.own, snapshot)).collect()
+    }
 
+    /// Removes the snapshots that runs have taken and nobody needs. What is being read is left to the next run.
+    fn prune_source(&mut self, next: Option<&Step>) -> Result<(), Error> {
+        let needed = self.needed(next);
         let spare =
             self.here.iter().filter(|(id, own)| self.is_own(own) && !own.protected && !needed.contains(*id));
         let spare = spare.map(|(_, snapshot)| snapshot.clone()).collect();
@@ -383,11 +486,30 @@ impl<'a> Run<'a> {
             self.here.remove(&identity(self.own, &snapshot));
             self.report.pruned_source.push(snapshot.name);
         }
+        Ok(())
+    }
 
+    /// The backups that no rule keeps, and nothing builds on.
+    fn surplus(&self, next: Option<&Step>) -> Vec<Point> {
+        let needed = self.needed(next);
         let backups: Vec<&Backup> = self.there.snapshots.iter().filter(|backup| backup.may_go).collect();
         let times: Vec<Option<u64>> = backups.iter().map(|backup| backup.time_ms).collect();
         let surplus = self.job.keep.surplus(&times).into_iter().map(|at| &backups[at].point);
-        let surplus: Vec<&Point> = surplus.filter(|point| !needed.contains(&point.id)).collect();
+        surplus.filter(|point| !needed.contains(&point.id)).cloned().collect()
+    }
+
+    fn prune_target_if_whole(&mut self, next: Option<&Step>) -> Result<(), Error> {
+        let surplus = self.surplus(next);
+        if let Some(newest) = self.newest()
+            && !surplus.is_empty()
+            && self.verify(&newest, &surplus, false)?.is_empty()
+        {
+            self.prune_target(surplus)?;
+        }
+        Ok(())
+    }
+
+    fn prune_target(&mut self, surplus: Vec<Point>) -> Result<(), Error> {
         let gone: Vec<String> = match self.job.dry_run || surplus.is_empty() {
             true => surplus.iter().map(|point| point.name.clone()).collect(),
             false => self

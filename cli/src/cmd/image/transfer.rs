@@ -1,7 +1,7 @@
 //! `drystone image import`, `verify`, `export`, `send` and `receive`: the contents of images come in and go out.
 
 use crate::cmd::snap::PeriodArgs;
-use crate::cmd::{Global, output};
+use crate::cmd::{Consent, Global, output};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
@@ -12,7 +12,7 @@ use admin::data::stream::{receive, receiver};
 use admin::data::transfer::DEFAULT_DEPTH;
 use admin::operations::export::Export;
 use admin::operations::import::{self, Abort, Import};
-use admin::operations::send::SendImage;
+use admin::operations::send::{ForgetSends, SendImage};
 use admin::units::{ByteSize, Seconds};
 use clap::Args;
 use clap::builder::{ArgPredicate, Resettable};
@@ -119,6 +119,9 @@ pub struct ExportArgs {
     /// Overwrite a file that exists, or a block device
     #[arg(long)]
     pub force: bool,
+    /// Write zeroes for blocks of which no copy is good, and list them
+    #[arg(long, conflicts_with = "resume", alias = "salvage")]
+    pub skip_lost: bool,
     /// Say how large the output would be, and write nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -128,11 +131,20 @@ pub struct ExportArgs {
 }
 
 pub(super) fn export(global: &Global, cluster: &mut Cluster, args: ExportArgs) -> Result<(), Error> {
-    let ExportArgs { name, target, stream, since, resume, force, dry_run, depth } = args;
-    let export = Export { name, target: target.filter(|_| !dry_run), stream, since, resume, force, depth };
+    let ExportArgs { name, target, stream, since, resume, force, skip_lost, dry_run, depth } = args;
+    let export =
+        Export { name, target: target.filter(|_| !dry_run), stream, since, resume, force, skip_lost, depth };
     match &export.target {
         // Standard output belongs to the data.
-        Some(path) if path.as_os_str() == "-" => export.run(cluster, global).map(drop),
+        Some(path) if path.as_os_str() == "-" => {
+            if let Some(outcome) = export.run(cluster, global)?
+                && global.json
+                && skip_lost
+            {
+                output::aside(&serde_json::to_string(&outcome.reply)?);
+            }
+            Ok(())
+        }
         _ => global.perform(cluster, export),
     }
 }
@@ -173,6 +185,12 @@ pub struct SendArgs {
     /// Give up when no data has moved for this long
     #[arg(long, value_name = "TIME", default_value = "15m")]
     timeout: Seconds,
+    /// Have the target read all of the new backup, and repair what it has lost
+    #[arg(long)]
+    verify: bool,
+    /// Only forget the image's failed runs, so that `status` stops warning of a target that is no longer used
+    #[arg(long, group = "route")]
+    forget: bool,
     /// Say what would be sent and removed, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -182,7 +200,24 @@ pub struct SendArgs {
 }
 
 pub(super) fn send(global: &Global, cluster: &mut Cluster, args: SendArgs) -> Result<(), Error> {
-    let SendArgs { image: spec, to, to_key_file, via, name, pool, periods, timeout, dry_run, depth } = args;
+    let SendArgs {
+        image: spec,
+        to,
+        to_key_file,
+        via,
+        name,
+        pool,
+        periods,
+        timeout,
+        verify,
+        forget,
+        dry_run,
+        depth,
+    } = args;
+    if forget {
+        return global.asking(Consent { yes: true, dry_run }).perform(cluster, ForgetSends { image: spec });
+    }
+
     let keep = Keep {
         last: periods.keep.filter(|_| periods.every.is_none()).unwrap_or(0),
         periods: periods.named(),
@@ -191,7 +226,7 @@ pub(super) fn send(global: &Global, cluster: &mut Cluster, args: SendArgs) -> Re
         via.map_or(Route::To(to.unwrap_or_default(), to_key_file), Route::Via),
         Duration::from_secs(timeout.0),
     );
-    global.perform(cluster, SendImage { spec, route, name, pool, keep, timeout, dry_run, depth })
+    global.perform(cluster, SendImage { spec, route, name, pool, keep, timeout, verify, dry_run, depth })
 }
 
 /// `drystone image receive`.

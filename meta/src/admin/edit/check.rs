@@ -5,6 +5,7 @@ use super::{Edit, Purpose, SENDING};
 use crate::admin::files::check_image_name;
 use crate::admin::snapshots::{GROUP_MAX, LayerError};
 use crate::admin::{AdminError, Keys, Source};
+use crate::key::SEND_HISTORY;
 use crate::rights::{image_of_key, reads_ancestors};
 use crate::view::View;
 use placement::key;
@@ -19,7 +20,8 @@ pub(super) const READERS_SNAPSHOTS_MAX: usize = 64;
 /// Targets to which one image is being sent.
 const TURNS_MAX: usize = 64;
 /// All that a key may write of an image that it only reads.
-const READERS_KEYS: [&str; 4] = [layers::LAYERS, layers::SNAPSHOTS, layers::SNAPSHOT_NAMES, SENDING];
+const READERS_KEYS: [&str; 5] =
+    [layers::LAYERS, layers::SNAPSHOTS, layers::SNAPSHOT_NAMES, SENDING, SEND_HISTORY];
 
 fn denied<T>(what: impl Into<String>) -> Result<T, AdminError> {
     Err(AdminError::Denied(what.into()))
@@ -161,6 +163,21 @@ impl<'a, S: Source> Checker<'a, S> {
                     false => denied(format!("send an image to more than {TURNS_MAX} targets at once")),
                 }
             }
+            Edit::RecordSend { image, .. } => {
+                self.read = Some(*image);
+                self.needs_to_send(*image)
+            }
+            Edit::FindDamage { image } => self.needs(*image, Right::Read),
+            Edit::BeginMove { image, pool, name } => {
+                self.needs(*image, Right::Write)?;
+                self.needs_ancestors(*image)?;
+                self.needs_name(pool, self.names(*image)?.1)?;
+                self.needs_name(pool, name)
+            }
+            Edit::FinishMove { image, staging, .. } => {
+                self.needs(*image, Right::Write)?;
+                self.needs(*staging, Right::Write)
+            }
             Edit::GrowImport { image, .. } | Edit::FinishImport { image, .. } => {
                 self.needs(image.id, Right::Write)
             }
@@ -178,6 +195,7 @@ impl<'a, S: Source> Checker<'a, S> {
             | Edit::Protect { image, .. }
             | Edit::RollBack { image, .. }
             | Edit::Prune { image, .. }
+            | Edit::ForgetSends { image }
             | Edit::CancelFlatten { image }
             | Edit::Claim { image, .. }
             | Edit::Receive { image, .. }
@@ -197,7 +215,9 @@ impl<'a, S: Source> Checker<'a, S> {
             let image = match write {
                 Write::Put { .. } if key == key::NEXT_ID => continue,
                 Write::Put { value, .. } if key.starts_with(key::IMAGE_NAMES) => {
-                    value.parse().ok().filter(|new| self.view.image_at(key).is_none_or(|old| old == *new))
+                    // Taking a name changes the image that had it, too.
+                    touched.extend(self.view.image_at(key).map(|old| (old, Right::Write)));
+                    value.parse().ok()
                 }
                 Write::Delete { .. } if key.starts_with(key::IMAGE_NAMES) => self.view.image_at(key),
                 _ => image_of_key(key),

@@ -116,6 +116,8 @@ fn changes_of(image: ImageId) -> Vec<Edit> {
         Edit::Prune { image, layer, source: "there".into() },
         Edit::Flatten { image, done_bytes: 0 },
         Edit::CancelFlatten { image },
+        Edit::ForgetSends { image },
+        Edit::BeginMove { image, pool: "ssd".into(), name: "vm1-moving".into() },
         Edit::Claim { image, name: name(), owner: 7 },
         clone(image, layer, "vm2"),
     ]

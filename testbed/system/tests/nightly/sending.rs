@@ -4,6 +4,7 @@ use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
+use system::damage::spoil;
 use system::nbd::run;
 use system::sending::{Failure, MIB, Pair, resume_point, script, snapshots, write};
 use system::{TestCluster, binary, pattern, wait_until};
@@ -36,7 +37,7 @@ fn the_line_is_cut_at_any_byte() {
 
 #[test]
 fn any_answer_is_lost() {
-    heals_after(&[0, 1, 2, 3, 4].map(Failure::Answers));
+    heals_after(&[0, 1, 2, 3, 4, 5, 6].map(Failure::Answers));
 }
 
 #[test]
@@ -228,4 +229,19 @@ fn no_wrong_clock_makes_pruning_remove_a_good_backup() {
         assert!(pair.heal("--daily 1")["warnings"][0].as_str().unwrap().contains("counts for no period"));
     }
     assert_eq!(snapshots(&pair.there, "i").len(), 3);
+}
+
+#[test]
+fn the_next_run_succeeds_when_the_snapshot_that_was_cut_off_has_lost_a_block() {
+    let mut pair = Pair::new(4 * MIB);
+    // The first stream, and an incremental one.
+    for seed in [8, 9] {
+        let data = pattern(seed, 4 * MIB as usize);
+        pair.here.write("i", 0, &data);
+        assert!(!pair.fail(Failure::Cut(2 * MIB), ""));
+        spoil(&pair.here, &data[3 * MIB as usize..]);
+        pair.work(3 * MIB, 4096);
+
+        assert_eq!(pair.heal("")["warnings"].as_array().unwrap().len(), 1);
+    }
 }

@@ -42,6 +42,11 @@ const EVERYDAY: &str = r#"
 400 pool/create {"name": "r", "copies": 0}
 400 pool/create {"name": "r", "copies": 1, "pgs": 0}
 400 pool/create {"name": "r", "copies": 1, "min_copies": 0}
+404 image/move {"name": "a", "pool": "r"}
+200 image/move {"name": "a", "pool": "q"}
+200 image/move {"name": "a", "pool": "p"}
+200 image/abort-move {"name": "a"}
+200 image/forget-sends {"image": "a"}
 409 pool/rm {"name": "p"}
 200 settings/set {"name": "nearfull", "value": "80%"}
 400 settings/set {"name": "full", "value": "10%"}
@@ -248,8 +253,9 @@ fn data_flows_through_bodies_and_a_cut_one_leaves_no_image() {
     assert_eq!(plan["command"], "drystone image import - a --pool p");
     assert_eq!(api.send("POST", "image/import?name=a&pool=p", &[], &data).ok()["total_bytes"], data.len());
     api.send("POST", "image/import?name=a&pool=p&raw=true", &[], &data).refuses(409, "exists", "image");
-    let exported = api.post("image/export", json!({"name": "a"}));
+    let exported = api.post("image/export", json!({"name": "a", "skip_lost": true}));
     assert!(exported.is_whole && exported.body == data);
+    assert_eq!(api.get("tasks/own?search=export").ok()["items"][0]["result"]["lost"], json!([]));
     api.post("image/export", json!({"name": "b"})).refuses(404, "not_found", "'b'");
     api.post("snap/create", json!({"snapshots": ["a@s"]})).ok();
     let stream = api.post("image/export", json!({"name": "a@s", "stream": true})).body;

@@ -1,5 +1,6 @@
 //! An export is one instant, and a nightly copy heals itself.
 
+use crate::recovery::damage::{await_health, await_problems};
 use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
@@ -274,6 +275,44 @@ fn a_nightly_send_heals_after_cuts_kills_and_a_lost_base() {
 }
 
 #[test]
+fn the_source_shows_backups_that_keep_failing_until_one_succeeds() {
+    let mut pair = Pair::new(MIB);
+    // One route, on which the line is cut or the sender is killed as a file says.
+    let fate = pair.here.dir.path().join("fate");
+    let via = format!("SECRET=hush; sender=$PPID; . {} | {}", fate.display(), pair.login());
+    let night = |pair: &Pair, filter: &str| {
+        std::fs::write(&fate, filter).unwrap();
+        pair.command(["--via", &via], "").output().unwrap().status.success()
+    };
+    assert!(night(&pair, "cat"));
+    pair.work(0, MIB);
+    assert!(!night(&pair, "stdbuf -o0 head -c 9000"));
+    assert_eq!(pair.here.data("status")["image_problems"], json!([]));
+    assert!(!night(&pair, "stdbuf -o0 head -c 9000; kill -KILL $sender"));
+    await_problems(&pair.here, &[("backup_failing", "i")]);
+
+    pair.here.fleet.kill(0).unwrap();
+    pair.here.start_node(0);
+    await_problems(&pair.here, &[("backup_failing", "i")]);
+    await_health(&pair.here, "warning");
+    assert_says(&pair.here.run("explain image i"), "2 runs have failed since");
+    let sample = r#"drystone_image_problem{health="warning",image="i",kind="backup_failing"} 1"#;
+    wait_until("the metric", || pair.here.metrics(0).contains(sample));
+    assert!(!pair.here.run("meta get /").contains("hush"));
+    pair.heal("");
+    await_problems(&pair.here, &[]);
+
+    // A success says nothing of another target.
+    for _ in 0..2 {
+        failure(pair.command(["--via", "false"], ""));
+    }
+    pair.heal("");
+    await_problems(&pair.here, &[("backup_failing", "i")]);
+    pair.here.run("image send --forget i");
+    await_health(&pair.here, "ok");
+}
+
+#[test]
 fn a_send_destroys_neither_writes_nor_snapshots_that_are_not_its_own() {
     let mut pair = Pair::new(MIB);
     pair.work(0, MIB);
@@ -358,6 +397,9 @@ fn no_backup_builds_on_one_whose_disk_went_back_and_was_accepted() {
     restart(&mut pair.there, &|| copy(&disk, &old));
     pair.work(0, MIB);
     pair.heal("");
+    // What has arrived of another copy's first stream is not trusted either.
+    pair.work(2 * MIB, MIB);
+    assert!(!pair.fail(Failure::Cut(3 * MIB / 2), "--as cut"));
     restart(&mut pair.there, &|| copy(&old, &disk));
     let id = pair.there.data("disk ls")[0]["disk"].take();
     wait_until("the disk to be refused", || pair.there.ok(&["status"]).contains("disk accept"));
@@ -368,4 +410,7 @@ fn no_backup_builds_on_one_whose_disk_went_back_and_was_accepted() {
     assert!(pair.here.export("i") == pair.there.export("i"), "{report}");
     assert_says(report["warnings"][0].as_str().unwrap(), "earlier backups may be wrong");
     assert_ne!(pair.run("").unwrap()["transfers"][0]["base"], Value::Null);
+
+    pair.run("--as cut").unwrap();
+    assert!(pair.here.export("i") == pair.there.export("cut"));
 }

@@ -4,5 +4,8 @@ mod backup_tools;
 mod backups;
 mod expiry;
 mod in_use;
+mod lost_blocks;
+mod moves;
 mod snapshots;
 mod streams;
+mod windows;

@@ -72,7 +72,7 @@ fn a_pool_is_created_as_people_type_it_or_refused_with_what_would_work() {
         ("pool create q --ec 2+1 --min-copies 1", "from 2 to 3 shards"),
         ("pool set p --min-copies 4", "from 2 to 3 shards"),
         ("pool set p --copies 2", "keeps 2+1 shards, and that cannot be changed"),
-        ("pool set p --ec 2+2", "drystone image copy"),
+        ("pool set p --ec 2+2", "drystone image move"),
         ("pool set three --ec 2+1", "keeps 3 copies, and that cannot be changed"),
         ("node drain 1 --wait 5", "2+1 shards need 3 different hosts"),
     ] {

@@ -1,28 +1,12 @@
 //! Damage and stopped work stay in `status` until they are over.
 
 use drystone::{IoError, OpenMode};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::io::Write;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::process::Stdio;
+pub use system::damage::{await_problems, flip};
 use system::trees::{BLOCK, MIB, becomes};
 use system::{TestCluster, pattern, wait_until};
-
-/// Flips a bit wherever a disk's file has a block that is this but for that bit. Twice undoes it.
-pub fn flip(disk: &Path, contents: &[u8]) {
-    let file = std::fs::OpenOptions::new().read(true).write(true).open(disk).unwrap();
-    let (mut block, mut at, mut hits) = (vec![0; BLOCK], 0, 0);
-    while let Ok(data) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(at)) {
-        file.read_exact_at(&mut block, data).unwrap();
-        if block[1..] == contents[1..BLOCK] {
-            file.write_all_at(&[block[0] ^ 1], data).unwrap();
-            hits += 1;
-        }
-        at = data + BLOCK as u64;
-    }
-    assert!(hits > 0, "the block is not on {}", disk.display());
-}
 
 pub fn read_block(cluster: &TestCluster, spec: &str, at: usize) -> Result<Vec<u8>, IoError> {
     let (client, mut block) = (cluster.client(), vec![0; BLOCK]);
@@ -31,16 +15,6 @@ pub fn read_block(cluster: &TestCluster, spec: &str, at: usize) -> Result<Vec<u8
         Err(error) if error.to_string().contains(&IoError::Corrupt.to_string()) => Err(IoError::Corrupt),
         Err(error) => panic!("{spec}: {error}"),
     }
-}
-
-/// Waits until `status` lists just these kinds of problems of these images; returns the problems.
-pub fn await_problems(cluster: &TestCluster, wanted: &[(&str, &str)]) -> Value {
-    let mut all = Value::Null;
-    becomes("the problems", &json!(wanted), || {
-        all = cluster.data("status")["image_problems"].take();
-        all.as_array().unwrap().iter().map(|problem| json!([problem["kind"], problem["image"]])).collect()
-    });
-    all
 }
 
 pub fn await_health(cluster: &TestCluster, health: &str) {

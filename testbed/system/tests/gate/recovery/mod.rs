@@ -2,7 +2,7 @@
 
 mod accepting;
 mod background;
-mod damage;
+pub mod damage;
 mod old_copies;
 mod rebuilding;
 mod rescue;

@@ -127,6 +127,10 @@ const SCENE: &str = "
     pool create: coded --ec 2+1 --pgs 1
     pool set: coded --deep-scrub 24
     pool ls:
+    image create: m --pool q --size 1M
+    image move: m --pool p
+    image move --abort: m
+    image rm: m
     pool rm: coded
     pool rm: q --dry-run
     pool rm: q
@@ -160,6 +164,7 @@ const SCENE: &str = "
     image flatten: c --dry-run
     image verify: DIR/stream
     image send: a --to HERE --as copy --keep 1
+    image send --forget: a
     snap rename: i@s t --force
     explain image: c
     snap rm: b@s

@@ -164,6 +164,9 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         Name::CopyImage => {
             op::clone::Duplicate { source: text("vm"), to: to("vm-copied"), wait: true }.into()
         }
+        Name::MoveImage => op::relocate::MoveImage { name: text("vm"), pool: text("p") }.into(),
+        Name::AbortMove => op::relocate::AbortMove { name: text("vm") }.into(),
+        Name::ForgetSends => op::send::ForgetSends { image: text("vm") }.into(),
         Name::Flatten => op::clone::Flatten { name: text("vm-clone"), wait: true }.into(),
         Name::CancelFlatten => op::clone::CancelFlatten { name: text("vm-clone") }.into(),
         Name::Import => {
@@ -191,6 +194,7 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
                 stream: false,
                 since: None,
                 resume: None,
+                skip_lost: false,
                 force: true,
                 depth: 4,
             }
@@ -199,8 +203,18 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         Name::SendImage => {
             let (spec, route, name) = (text("vm"), Route::Via(via.into()), Some(text("vm-sent")));
             let (keep, timeout) = (Default::default(), Duration::from_secs(60));
-            op::send::SendImage { spec, route, name, pool: None, keep, timeout, dry_run: false, depth: 4 }
-                .into()
+            op::send::SendImage {
+                spec,
+                route,
+                name,
+                pool: None,
+                keep,
+                timeout,
+                verify: false,
+                dry_run: false,
+                depth: 4,
+            }
+            .into()
         }
         Name::CreateSnapshots => op::snapshot::Create { snapshots: vec![text("vm@new")] }.into(),
         Name::RemoveSnapshots => {
@@ -410,6 +424,35 @@ fn every_operation_takes_the_right_key() {
     for name in ["vm-clone", "vm-copied", "vm-sent"] {
         assert!(own.ok(&format!("image export {name} -")) == pattern(1, BYTES), "{name}");
     }
+}
+
+#[test]
+fn a_user_moves_its_image_within_its_pools_and_repairs_its_backup() {
+    let cluster = closed();
+    Holder::root(&cluster).ok("image set vm --iops 5000");
+    let own = Holder::new(&cluster, "own", user_of("vm*"));
+    own.fails("image move vm --pool q", "not_found");
+
+    let both = Holder::new(&cluster, "both", Rights { pools: Vec::new(), ..user_of("vm*") });
+
+    // A key with patterns does not see the records of lost blocks.
+    let send = || both.run(&["image", "send", "vm", "--as=vm-sent", "--via", &own.via()]).status.success();
+    let disk = &cluster.fleet.nodes[0].disk;
+    let file = std::fs::File::options().write(true).open(disk).unwrap();
+    let places = || system::damage::places_of(disk, &pattern(1, BYTES));
+    let before = places();
+    assert!(send());
+    for at in places().into_iter().filter(|at| !before.contains(at)) {
+        std::os::unix::fs::FileExt::write_all_at(&file, b"decayed", at).unwrap();
+    }
+    own.fails("image export vm-sent /dev/null", "failed");
+    let mut admin = Holder::root(&cluster).connect();
+    wait_until("the record", || !admin.range(placement::trouble::LOST).unwrap().is_empty());
+    assert!(send());
+    assert!(own.ok("image export vm-sent -") == pattern(1, BYTES));
+
+    assert_eq!(both.json("image move vm --pool q")["limits"]["iops"], 5000);
+    assert!(both.ok("image export vm@s -") == pattern(1, BYTES));
 }
 
 #[test]

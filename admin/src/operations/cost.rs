@@ -1,9 +1,9 @@
-//! What flattening or copying an image costs, said before it begins.
+//! What flattening, copying or moving an image costs, said before it begins.
 
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Stop;
-use crate::data::footprint::{Masks, Scan, bytes_of};
+use crate::data::footprint::Scan;
 use crate::plan::{Cost, Plan};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, disk_size};
@@ -15,19 +15,19 @@ use std::time::Duration;
 /// How long the nodes may take over one question. A plan does without the number rather than wait for a PG that is down.
 const COUNT_LIMIT: Duration = Duration::from_secs(3);
 
-/// The plan of copying into `pool` the blocks of `source` that `count` finds.
+/// The plan of copying into `pool` the bytes of `source` that `count` finds.
 pub(super) fn plan(
     cluster: &mut Cluster,
     what: String,
     source: &Image,
     pool: &Pool,
-    count: impl FnOnce(&mut Scan<'_>) -> Result<Option<Masks>, Error>,
+    count: impl FnOnce(&mut Scan<'_>) -> Result<Option<u64>, Error>,
 ) -> Result<Plan, Error> {
     let (via, stop) = (cluster.open_exactly(source, OpenMode::Maintenance)?, Stop::never());
     let counted = count(&mut Scan { cluster, via, patience: Some(COUNT_LIMIT), stop: &stop, rest_factor: 0 });
     let copy_bytes = match counted {
         Err(Error::Scan(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
-        masks => masks?.map(|masks| masks.into_values().map(bytes_of).sum::<u64>()),
+        bytes => bytes?,
     };
     let ClusterState { view, reports, .. } = &ClusterState::as_far_as_seen(cluster)?;
     let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, reports.slices());

@@ -1,0 +1,166 @@
+//! Many reads in flight, delivered in order. A read that meets a lost block can be split until only such blocks fail.
+
+use super::{CHUNK_BYTES, Pipeline, write_failed};
+use crate::Error;
+use crate::context::Step;
+use client::{Op, SubmitError};
+use reactor::IoBuf;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use wire::{BLOCK_BYTES, OBJECT_BYTES};
+
+/// Separate lost ranges that one transfer lists. As JSON they have to fit into a message of `image send`.
+const LOST_RANGES_MAX: usize = 1_000_000;
+
+/// Neighbouring blocks of which the cluster could read no copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct LostRange {
+    /// Bytes from the start of the image.
+    pub offset: u64,
+    /// Bytes.
+    pub length: u64,
+}
+
+/// What a transfer does about a lost block.
+pub enum OnLost {
+    /// It fails.
+    Fail,
+    /// It takes zeroes, and adds the block to this list.
+    Skip(Vec<LostRange>),
+}
+
+impl OnLost {
+    /// What was skipped.
+    pub fn into_ranges(self) -> Vec<LostRange> {
+        match self {
+            Self::Fail => Vec::new(),
+            Self::Skip(ranges) => ranges,
+        }
+    }
+
+    fn list_block(&mut self, offset: u64) -> Result<(), Error> {
+        let Self::Skip(ranges) = self else { return Ok(()) };
+        match ranges.last_mut() {
+            Some(last) if last.offset + last.length == offset => last.length += BLOCK_BYTES as u64,
+            _ => ranges.push(LostRange { offset, length: BLOCK_BYTES as u64 }),
+        }
+
+        if ranges.len() > LOST_RANGES_MAX {
+            return Err(Error::refused(
+                "list the lost ranges",
+                format!("there are more than {LOST_RANGES_MAX}"),
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// A range that has not been delivered.
+enum Slot {
+    /// This many bytes are still to be read.
+    Pending(u64),
+    Read(IoBuf),
+    LostBlock,
+}
+
+/// The ranges between the one that is delivered next and the last that was asked for, by offset.
+#[derive(Default)]
+struct Window {
+    slots: BTreeMap<u64, Slot>,
+    /// The lengths of the pending ones that are not in flight.
+    queued: BTreeMap<u64, u64>,
+}
+
+impl Window {
+    fn queue(&mut self, offset: u64, len: u64) {
+        self.slots.insert(offset, Slot::Pending(len));
+        self.queued.insert(offset, len);
+    }
+
+    /// Narrows a failed read down: first to the size of objects, then to blocks.
+    fn split(&mut self, offset: u64) {
+        let Some(Slot::Pending(len)) = self.slots.insert(offset, Slot::LostBlock) else { return };
+        let Some(step) = [OBJECT_BYTES, BLOCK_BYTES].into_iter().find(|step| (*step as u64) < len) else {
+            return;
+        };
+        for at in (0..len).step_by(step) {
+            self.queue(offset + at, (len - at).min(step as u64));
+        }
+    }
+
+    fn pop_finished(&mut self) -> Option<(u64, Slot)> {
+        let first = self.slots.first_entry().filter(|first| !matches!(first.get(), Slot::Pending(_)))?;
+        Some(first.remove_entry())
+    }
+}
+
+impl Pipeline<'_> {
+    /// Reads ascending ranges of whole blocks and at most `CHUNK_BYTES`, given by offset and length, and writes them out in that
+    /// order. One with lost blocks comes in pieces.
+    pub fn read_in_order(
+        &mut self,
+        ranges: impl Iterator<Item = (u64, u64)>,
+        on_lost: &mut OnLost,
+        mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
+    ) -> Result<(), Error> {
+        let mut ranges = ranges.fuse();
+        let mut window = Window::default();
+        loop {
+            self.pace.stop.check()?;
+            // Splitting adds no bytes, so the window never holds more than `depth` chunks.
+            for (offset, len) in ranges.by_ref().take(self.pace.depth.saturating_sub(window.slots.len())) {
+                window.queue(offset, len);
+            }
+            if window.slots.is_empty() {
+                return Ok(());
+            }
+
+            self.submit_reads(&mut window)?;
+            self.reap_read(&mut window, on_lost)?;
+
+            while let Some((offset, slot)) = window.pop_finished() {
+                let Slot::Read(buf) = slot else {
+                    on_lost.list_block(offset)?;
+                    write(offset, &[0; BLOCK_BYTES]).map_err(write_failed)?;
+                    continue;
+                };
+                write(offset, buf.as_slice()).map_err(write_failed)?;
+                self.pace.bar.tell(Step::Position(offset + buf.len() as u64));
+                if buf.len() == CHUNK_BYTES as usize {
+                    self.spare.push(buf);
+                }
+            }
+        }
+    }
+
+    /// Submits as many of the queued reads as the client takes.
+    fn submit_reads(&mut self, window: &mut Window) -> Result<(), Error> {
+        while let Some((&offset, &len)) = window.queued.first_key_value() {
+            let buf = self.buffer(len)?;
+            match self.cluster.submit(self.image, Op::Read { offset, buf }, offset) {
+                Ok(()) => self.in_flight += 1,
+                Err((SubmitError::Busy, _)) if self.in_flight > 0 => break,
+                Err((error, _)) => return Err(Error::not_submitted(self.what, offset, error)),
+            }
+            window.queued.remove(&offset);
+        }
+        Ok(())
+    }
+
+    fn reap_read(&mut self, window: &mut Window, on_lost: &OnLost) -> Result<(), Error> {
+        let io = self.next_io()?;
+        self.in_flight = self.in_flight.saturating_sub(1);
+
+        let offset = io.user;
+        match io.result.map_err(|cause| Error::image_io(self.what, offset, cause)) {
+            Ok(()) => {
+                let buf = io.buf.ok_or_else(|| self.failed(offset, "the read has returned no buffer"))?;
+                window.slots.insert(offset, Slot::Read(buf));
+            }
+            Err(error) if error.is_lost_block() && matches!(on_lost, OnLost::Skip(_)) => window.split(offset),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}

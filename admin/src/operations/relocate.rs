@@ -1,0 +1,187 @@
+//! An image moves to another pool with all that belongs to it.
+
+use super::{Applied, Next, Operation, Planned, cost, done, shown};
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::context::{Context, Step};
+use crate::data::stream::relocate;
+use crate::data::transfer::Pace;
+use crate::family::Family;
+use crate::files::called;
+use crate::plan::Plan;
+use meta::admin::codes::Protection;
+use meta::admin::edit::Edit;
+use meta::admin::{last_word, moves};
+use placement::{Image, Pool};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+/// Moves an image that nobody has open to another pool, with its snapshots, schedule, limits and labels.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MoveImage {
+    /// The image.
+    pub name: String,
+    /// Its new pool. A move there that was interrupted is resumed.
+    pub pool: String,
+}
+
+/// The images of a move.
+pub(super) struct Images {
+    source: Image,
+    /// What an earlier run has left.
+    staging: Option<Image>,
+}
+
+impl MoveImage {
+    fn what(&self) -> String {
+        format!("move {} to pool {}", called(&self.name), self.pool)
+    }
+
+    fn begin(&self, source: &Image) -> Edit {
+        Edit::BeginMove { image: source.id, pool: self.pool.clone(), name: moves::staging_name(source) }
+    }
+
+    fn describe(&self, cluster: &mut Cluster, images: &Images, pool: &Pool) -> Result<Plan, Error> {
+        let Images { source, staging } = images;
+        // By a client of its own: a count that is given up stays in flight, and must not be taken for a write of the move.
+        let mut plan = cost::plan(&mut cluster.contact.connect()?, self.what(), source, pool, |scan| {
+            let arrived = staging.as_ref().map_or(Ok(Some(0)), |staging| scan.total_bytes(staging))?;
+            Ok(scan.total_bytes(source)?.zip(arrived).map(|(all, arrived)| all.saturating_sub(arrived)))
+        })?;
+        plan.extend(["it keeps its name, snapshots, schedule, limits and labels, and gets a new number"]);
+        if staging.is_some() {
+            plan.extend(["the move that was interrupted is resumed"]);
+        }
+        if !cluster.ancestors(source.id)?.is_empty() {
+            plan.extend(["what it inherits is copied, too: it will no longer be a clone"]);
+        }
+
+        let former = cluster.pool_of(source)?;
+        let snapshots = cluster.snapshots(source.id)?;
+        if let parents @ 1.. = Family::read(cluster)?.staying(&snapshots).len() {
+            plan.extend([format!(
+                "{parents} of its snapshots also stay in pool {}, hidden, until their clones are flattened, moved or removed",
+                former.name
+            )]);
+        }
+        if Protection::of(pool).failures_survived < Protection::of(&former).failures_survived {
+            plan.warn(format!(
+                "pool {} keeps {}, and pool {} only {}",
+                former.name,
+                former.kept(),
+                pool.name,
+                pool.kept()
+            ));
+        }
+        Ok(plan)
+    }
+}
+
+impl Operation for MoveImage {
+    type Subject = Images;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        let source = cluster.image_to_change(&self.name)?;
+        let pool = cluster.pool(&self.pool)?;
+        let staging = relocate::staging_of(cluster, source.id)?;
+        match &staging {
+            Some(staging) if staging.pool != pool.id => {
+                let other = cluster.pool_of(staging)?.name;
+                let why = format!(
+                    "its move to pool {other} is unfinished: {} gives that up",
+                    abort_command(&source)
+                );
+                return Err(Error::refused(self.what(), why));
+            }
+            Some(_) => {}
+            None if source.pool == pool.id => {
+                let text = format!("{} is in pool {} already", called(&self.name), pool.name);
+                return shown(cluster, source.id, text).map(Next::Nothing);
+            }
+            None => drop(cluster.foresee::<Image>(self.begin(&source))?),
+        }
+
+        let images = Images { source, staging };
+        let plan = self.describe(cluster, &images, &pool)?;
+        if !context.is_dry_run()
+            && let Some(why) = plan.cost.and_then(cost::lacks)
+        {
+            return Err(Error::NoRoom { what: plan.what, why });
+        }
+        Ok(Next::Ask(images, plan))
+    }
+
+    fn check(&self, cluster: &mut Cluster, images: &Images) -> Result<(), Error> {
+        if let Some(staging) = &images.staging {
+            relocate::check_idle(cluster, staging, &self.what())?;
+        }
+        relocate::check_movable(cluster, &images.source)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, images: Images) -> Applied<Self> {
+        let stop = context.stop()?;
+        let source = images.source;
+        let staging = match images.staging {
+            Some(staging) => staging,
+            None => cluster.edit(self.begin(&source))?,
+        };
+
+        let bar = context.image_bar("moving", source.size_bytes);
+        let moved = relocate::run(cluster, source.id, &staging, Pace::new(&bar, &stop));
+        bar.tell(Step::End);
+        if moved.is_err() {
+            context.note(&format!(
+                "what was copied is kept: repeat the command to resume, or use {}",
+                abort_command(&source)
+            ));
+        }
+        moved?;
+
+        shown(cluster, staging.id, format!("{} moved to pool {}", called(&source.name), self.pool))
+    }
+}
+
+fn abort_command(image: &Image) -> String {
+    format!("`drystone image move --abort {}`", last_word(&image.name))
+}
+
+/// Gives up a move that was interrupted: the image stays in its pool, and what was copied is removed.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AbortMove {
+    /// The image.
+    pub name: String,
+}
+
+impl AbortMove {
+    fn what(&self) -> String {
+        format!("give up the move of {}", called(&self.name))
+    }
+}
+
+impl Operation for AbortMove {
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let image = cluster.image_to_change(&self.name)?;
+        Ok(Next::Ask(
+            image,
+            Plan::with(self.what(), ["it stays in its pool, and what was copied is removed"]),
+        ))
+    }
+
+    fn check(&self, cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
+        match relocate::staging_of(cluster, image.id)? {
+            Some(staging) => relocate::check_idle(cluster, &staging, &self.what()),
+            None => Ok(()),
+        }
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        done(match relocate::abort(cluster, image.id)? {
+            true => format!("the move of {} is given up", called(&self.name)),
+            false => format!("{} is not being moved", called(&self.name)),
+        })
+    }
+}

@@ -1,0 +1,25 @@
+//! The records below `key::SEND_HISTORY`, which `admin::send_history` writes and the `View` reads.
+
+use serde::{Deserialize, Serialize};
+
+/// The error of a run that has recorded no end.
+pub const KILLED: &str = "it was killed, or lost the cluster";
+
+/// The runs that take one route to one name.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Destination {
+    /// A checksum of the route and the name. A command that leads there may hold secrets, and is not stored.
+    pub route: u32,
+    /// The same for people.
+    pub description: String,
+    /// The `edit::target_checksum` of what the route last led to.
+    pub target: Option<u32>,
+    /// A run has started and not ended. It was killed unless it still has its turn.
+    pub started: bool,
+    /// The runs that have failed since the last success, without that one.
+    pub failures: u32,
+    /// Why the last of them did.
+    pub error: String,
+    /// When a run last succeeded, in milliseconds since 1970.
+    pub succeeded_ms: Option<u64>,
+}

@@ -1,0 +1,49 @@
+//! Blocks decay on a disk, and `status` says so.
+
+use crate::TestCluster;
+use crate::trees::{BLOCK, becomes};
+use serde_json::{Value, json};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// The offsets at which a disk's file has a block that is this but for its first byte.
+pub fn places_of(disk: &Path, contents: &[u8]) -> Vec<u64> {
+    let file = std::fs::File::open(disk).unwrap();
+    let mut block = vec![0; BLOCK];
+    let mut places = Vec::new();
+    let mut at = 0;
+    while let Ok(data) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(at)) {
+        file.read_exact_at(&mut block, data).unwrap();
+        if block[1..] == contents[1..BLOCK] {
+            places.push(data);
+        }
+        at = data + BLOCK as u64;
+    }
+    assert!(!places.is_empty(), "the block is not on {}", disk.display());
+    places
+}
+
+/// Flips a bit in each of them. Twice undoes it.
+pub fn flip(disk: &Path, contents: &[u8]) {
+    let file = std::fs::OpenOptions::new().read(true).write(true).open(disk).unwrap();
+    for at in places_of(disk, contents) {
+        let mut first = [0];
+        file.read_exact_at(&mut first, at).unwrap();
+        file.write_all_at(&[first[0] ^ 1], at).unwrap();
+    }
+}
+
+/// Spoils the only copy of the block that these bytes begin with.
+pub fn spoil(cluster: &TestCluster, contents: &[u8]) {
+    flip(&cluster.fleet.nodes[0].disk, contents);
+}
+
+/// Waits until `status` lists just these kinds of problems of these images; returns the problems.
+pub fn await_problems(cluster: &TestCluster, wanted: &[(&str, &str)]) -> Value {
+    let mut all = Value::Null;
+    becomes("the problems", &json!(wanted), || {
+        all = cluster.data("status")["image_problems"].take();
+        all.as_array().unwrap().iter().map(|problem| json!([problem["kind"], problem["image"]])).collect()
+    });
+    all
+}
