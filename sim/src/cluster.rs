@@ -79,7 +79,7 @@ pub struct Node {
     /// What is on them.
     pub layouts: Vec<DiskSuper>,
     pub(crate) ssd: Option<Ssd>,
-    meta_disk: DiskId,
+    pub(crate) meta_disk: DiskId,
     /// The voters that its configuration names.
     pub(crate) voters: Vec<NodeId>,
     /// Those that it heard of last.

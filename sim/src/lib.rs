@@ -32,6 +32,7 @@ pub mod solo;
 mod spindles;
 mod splits;
 mod survivors;
+pub mod sweep;
 mod trips;
 mod ways_back;
 pub mod workload;

@@ -2,6 +2,8 @@
 //! several seeds run beside each other.
 #![allow(clippy::disallowed_methods, reason = "measures itself, reads the seed file, one thread per job")]
 
+mod sweep_command;
+
 use clap::Parser;
 use sim::coded::Coded;
 use sim::corners::Focus;
@@ -32,12 +34,13 @@ use std::time::{Duration, Instant};
   sim --coded --seeds 300         the same over erasure-coded pools; --coded=4+2 for one code
   sim --seed 17 --trace           one seed, with every event on standard error
   sim --replay-file sim/seeds.txt the failures of the past
+  sim --sweep --sample 3          one bad block during one outage: three cases of each scene
   sim --planted                   proof that deliberate bugs are noticed
   sim --planted --quick           the same with those that a few seeds are enough for"
 )]
 struct Args {
     /// Run this one seed.
-    #[arg(long, value_name = "SEED", conflicts_with_all = ["seeds", "replay_file", "planted"])]
+    #[arg(long, value_name = "SEED", group = "traced", conflicts_with_all = ["seeds", "replay_file", "planted"])]
     seed: Option<u64>,
     /// Run this many fresh seeds.
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["replay_file", "planted"])]
@@ -67,6 +70,15 @@ struct Args {
     /// Only planted bugs whose name contains this.
     #[arg(long, value_name = "TEXT", requires = "planted")]
     bug: Option<String>,
+    /// Damage each block in use on one host in turn, during each ordinary outage.
+    #[arg(long, group = "traced", conflicts_with_all = ["seeds", "for_secs", "replay_file", "planted"])]
+    sweep: bool,
+    /// Only the cases of the sweep whose names begin like this; `*` stands for any part: `coded/*/out/*/data`.
+    #[arg(long, value_name = "PATTERN", requires = "sweep", default_value = "*")]
+    case: String,
+    /// Only this many cases of each scene of the sweep, drawn by the seed `--from`.
+    #[arg(long, value_name = "COUNT", requires = "sweep")]
+    sample: Option<usize>,
     /// Only this scenario; otherwise each seed draws its own.
     #[arg(long)]
     scenario: Option<Scenario>,
@@ -93,8 +105,8 @@ struct Args {
     /// Seeds run beside each other; as many as there are cores when absent.
     #[arg(long, value_name = "COUNT")]
     jobs: Option<usize>,
-    /// Print every event and log line to standard error.
-    #[arg(long, requires = "seed")]
+    /// Print every event and log line to standard error; of the sweep, only log lines.
+    #[arg(long, requires = "traced")]
     trace: bool,
     /// Print events from this virtual second on.
     #[arg(long, value_name = "SECOND", requires = "trace", default_value_t = 0)]
@@ -135,6 +147,9 @@ fn main() -> ExitCode {
     catch_panic_places();
     if args.trace {
         start_log();
+    }
+    if args.sweep {
+        return sweep_command::run(&args);
     }
     if args.planted {
         return run_planted(&args);

@@ -283,20 +283,16 @@ pub fn run_within(seed: u64, how: How, steps_max: u64) -> Outcome {
             outcome.virtual_ns = virtual_ns;
             outcome.operations = operations;
         }
-        Err(panic) => {
-            let text = panic
-                .downcast_ref::<String>()
-                .cloned()
-                .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
-                .unwrap_or_else(|| "(no text)".to_owned());
-            outcome.violations.push(format!(
-                "panic at {}: {text}{}",
-                simenv::trace::stamp(simenv::trace::log_time()),
-                take_panic_place()
-            ));
-        }
+        Err(panic) => outcome.violations.push(panic_text(&*panic)),
     }
     outcome
+}
+
+/// A panic as a violation.
+pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+    let owned = panic.downcast_ref::<String>().map(String::as_str);
+    let text = owned.or(panic.downcast_ref::<&str>().copied()).unwrap_or("(no text)");
+    format!("panic at {}: {text}{}", simenv::trace::stamp(simenv::trace::log_time()), take_panic_place())
 }
 
 /// A seed and how it is to run.

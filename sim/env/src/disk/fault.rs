@@ -22,6 +22,8 @@ pub enum Damage {
     BitRot,
     /// A 512-byte sector of the block reads as zeroes.
     ZeroedSector,
+    /// All of it does.
+    Zeroed,
 }
 
 /// Damage done by a write. The device reports success.
@@ -68,6 +70,7 @@ impl SimDisk {
         let Some(data) = self.visible.get(&block).and_then(|cell| cell.data.clone()) else { return false };
         let overlay = match damage {
             Damage::Unreadable => Overlay::Unreadable,
+            Damage::Zeroed => Overlay::Content(None),
             Damage::BitRot => {
                 let mut bytes = data.to_vec();
                 for _ in 0..self.rng.between(1, 5) {

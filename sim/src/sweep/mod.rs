@@ -1,0 +1,168 @@
+//! The sweep: each block in use on one host decays in turn, in each way, during each ordinary outage.
+//!
+//! Random seeds seldom meet one particular block during one particular outage, so these cases are listed. A `Scene` is a small aged
+//! cluster and an outage. It runs the same way up to the moment of the damage, so one run lists its blocks (`blocks`), and each
+//! `Case` then repeats that run (`script`) and is judged (`judge`).
+
+mod blocks;
+mod client;
+mod judge;
+mod script;
+
+pub use blocks::{Block, Role};
+pub use judge::Verdict;
+
+use crate::run::{Planted, STEPS_MAX, panic_text};
+use crate::world::Over;
+use script::Script;
+use simenv::disk::Damage;
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// The ways in which a block decays, with their names.
+const DAMAGES: [(Damage, &str); 3] =
+    [(Damage::BitRot, "bytes"), (Damage::Zeroed, "zeroes"), (Damage::Unreadable, "error")];
+/// The orders in which three hosts can boot.
+const BOOT_ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+
+/// How the pool stores its data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Layout {
+    /// Replicated, on flash.
+    Copies(u8),
+    /// Erasure-coded as 2+1.
+    Coded,
+    /// Three copies on hard disks with an SSD in front.
+    Pairs,
+}
+
+impl Layout {
+    const ALL: [Self; 5] = [Self::Copies(1), Self::Copies(2), Self::Copies(3), Self::Coded, Self::Pairs];
+
+    /// The members of a placement group.
+    fn width(self) -> u8 {
+        if let Self::Copies(copies) = self { copies } else { 3 }
+    }
+
+    /// The members that it can lose.
+    fn redundancy(self) -> u8 {
+        if self == Self::Coded { 1 } else { self.width() - 1 }
+    }
+}
+
+/// What another host does while the block decays. Clients write while it is away.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Absence {
+    /// It stays.
+    None,
+    /// It is stopped in order, and returns before its copies move.
+    Maintenance,
+    /// It dies, a spare host takes its copies, and then it returns.
+    Out,
+}
+
+/// A cluster and an outage.
+#[derive(Clone, Copy, Debug)]
+pub struct Scene {
+    layout: Layout,
+    /// The member whose host has the bad block. The first is the primary.
+    victim: usize,
+    absence: Absence,
+    /// After the damage all hosts lose power, and boot in this order.
+    boot_order: Option<[usize; 3]>,
+}
+
+impl Scene {
+    /// Every one.
+    pub fn all() -> Vec<Self> {
+        let mut outages = vec![(Absence::None, None), (Absence::Maintenance, None), (Absence::Out, None)];
+        for order in BOOT_ORDERS {
+            outages.push((Absence::None, Some(order)));
+            outages.push((Absence::Maintenance, Some(order)));
+        }
+
+        let mut scenes = Vec::new();
+        for layout in Layout::ALL {
+            // Replicas differ only in being the primary or not. Each shard is different.
+            let victims = if layout == Layout::Coded { layout.width() } else { layout.width().min(2) };
+            for victim in 0..usize::from(victims) {
+                for &(absence, boot_order) in &outages {
+                    scenes.push(Self { layout, victim, absence, boot_order });
+                }
+            }
+        }
+        scenes
+    }
+
+    /// Its cases, or what went wrong even before any damage.
+    pub fn cases(self, planted: Option<Planted>) -> Result<Vec<Case>, String> {
+        let blocks = self.play(planted, |script| Ok(script.blocks_in_use()))?;
+        let cases_of = |block| DAMAGES.map(|(damage, _)| Case { scene: self, block, damage });
+        Ok(blocks.into_iter().flat_map(cases_of).collect())
+    }
+
+    /// Runs up to the moment of the damage, and goes on with `rest`. A panic is a violation like any other.
+    fn play<T>(
+        self,
+        planted: Option<Planted>,
+        rest: impl FnOnce(&mut Script) -> Result<T, Over>,
+    ) -> Result<T, String> {
+        simenv::steps::begin_run(STEPS_MAX);
+        let ended = catch_unwind(AssertUnwindSafe(|| {
+            let mut script = Script::new(self, planted);
+            let result = script.before_damage().and_then(|()| rest(&mut script));
+            result.map_err(|Over| script.world.violations.join("; "))
+        }));
+        ended.unwrap_or_else(|panic| Err(panic_text(&*panic)))
+    }
+}
+
+impl fmt::Display for Scene {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.layout {
+            Layout::Copies(copies) => write!(f, "copies-{copies}")?,
+            Layout::Coded => write!(f, "coded")?,
+            Layout::Pairs => write!(f, "pairs")?,
+        }
+
+        let absence = match self.absence {
+            Absence::None => "all-up",
+            Absence::Maintenance => "maintenance",
+            Absence::Out => "out",
+        };
+        write!(f, "/member-{}/{absence}", self.victim)?;
+
+        match self.boot_order {
+            Some([first, second, third]) => write!(f, "/boot-{first}{second}{third}"),
+            None => write!(f, "/no-cut"),
+        }
+    }
+}
+
+/// One bad block in a scene.
+#[derive(Clone, Copy, Debug)]
+pub struct Case {
+    scene: Scene,
+    /// The block.
+    pub block: Block,
+    damage: Damage,
+}
+
+impl Case {
+    /// Runs it. The error is what the judge has against it.
+    pub fn run(self, planted: Option<Planted>) -> Result<Verdict, String> {
+        self.scene.play(planted, |script| {
+            script.spoil(self.block, self.damage);
+            script.after_damage()?;
+            script.judge(self)
+        })
+    }
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Block { role, disk, number } = self.block;
+        let damage = DAMAGES.iter().find(|(damage, _)| *damage == self.damage).map_or("", |(_, name)| name);
+        write!(f, "{}/{}/{disk}:{number}/{damage}", self.scene, role.name())
+    }
+}
