@@ -56,6 +56,9 @@ pub(crate) struct Bitmap {
     front_long_words: u64,
     /// Where the back goes on.
     back_cursor: u64,
+    /// The blocks of the front below this one are preferred for the index, and avoided by all else. 0 without such a zone.
+    pub(crate) index_end: u64,
+    index_cursor: u64,
 }
 
 impl Bitmap {
@@ -78,6 +81,8 @@ impl Bitmap {
             front_free: 0,
             front_long_words: 0,
             back_cursor: 0,
+            index_end: 0,
+            index_cursor: 0,
         };
         if let Some(last) = map.groups.last_mut() {
             *last = ((blocks - 1) % GROUP_BLOCKS + 1) as u16;
@@ -228,10 +233,23 @@ impl Bitmap {
         self.free - self.front_free
     }
 
+    /// Takes up to `want` blocks for pages or nodes: of the next hole in their zone, else as near to it as possible.
+    pub(crate) fn take_for_index(&mut self, want: u64) -> Option<Run> {
+        if self.index_end == 0 || self.front_free == 0 {
+            return self.take(want);
+        }
+
+        let start = self.best_in([self.index_cursor..self.index_end, 0..self.front], 1).start;
+        let run = Run { start, len: self.free_run(start, want.min(self.front - start)) };
+        self.index_cursor = run.start + run.len;
+        self.claim(run)
+    }
+
     fn take_front(&mut self, want: u64) -> Option<Run> {
-        let (from, end) = (self.cursor.min(self.front), self.front);
+        let (from, end) = (self.cursor.clamp(self.index_end, self.front), self.front);
+        let firsts = [from, self.index_end, 0];
         let long =
-            (self.front_long_words > 0).then(|| self.long_in(from..end).or_else(|| self.long_in(0..end)));
+            (self.front_long_words > 0).then(|| firsts.iter().find_map(|first| self.long_in(*first..end)));
         let run = match long.flatten() {
             Some(start) => Run { start, len: self.free_run(start, want.min(end - start)) },
             None if self.front_free == 0 => return None,

@@ -1,7 +1,7 @@
 //! Offline check of a disk: walks everything, says what it finds, and what may safely be repaired.
 //!
-//! Safe to repair are superblock copies only, because each has a twin; everything else is repaired from other replicas or shards,
-//! by the cluster.
+//! Safe to repair are superblock copies, which have twins, and commits that their successors carry. Everything else is repaired from
+//! other replicas or shards, by the cluster.
 
 use thiserror::Error;
 use wire::shard::{Marks, Shard};
@@ -119,6 +119,16 @@ pub enum Finding {
         /// How many.
         cut: usize,
     },
+    /// A commit block is bad, and its successor carries its records.
+    #[error("slice {slice}: commit {number} of the log (block {block}) is damaged; the next one has a copy")]
+    Commit {
+        /// The slice.
+        slice: SliceId,
+        /// Its number.
+        number: u64,
+        /// Where.
+        block: u64,
+    },
     /// The log ends before commits that are known to have been there: acknowledged changes are lost.
     #[error(
         "slice {slice}: log breaks off at commit {number} (block {block}), and there were commits up to {last}"
@@ -208,7 +218,9 @@ impl Finding {
     pub fn severity(&self) -> Severity {
         match self {
             Self::LogEnd { .. } => Severity::Note,
-            Self::TableCopy { .. } | Self::DiskCopy { .. } | Self::SliceCopy { .. } => Severity::Repairable,
+            Self::TableCopy { .. } | Self::DiskCopy { .. } | Self::SliceCopy { .. } | Self::Commit { .. } => {
+                Severity::Repairable
+            }
             _ => Severity::Damage,
         }
     }
@@ -371,7 +383,7 @@ fn check_slice(
     }
     for (copy, (bytes, offset)) in copies.iter().zip(offsets).enumerate() {
         let error = match SliceSuper::decode(bytes) {
-            Ok(same) if same == found => continue,
+            Ok(same) if found == (SliceSuper { anchor: found.anchor, ..same }) => continue,
             Ok(_) => None,
             Err(error) => Some(error),
         };
@@ -384,9 +396,7 @@ fn check_slice(
             what: format!("slice {}, superblock copy {copy}", entry.slice),
         });
     }
-    let (slice, mut findings) = walk(device, entry.offset, found, options, visit);
-    report.slices.push(slice);
-    report.findings.append(&mut findings);
+    walk(device, entry.offset, found, options, visit, report);
 }
 
 pub(crate) fn read(device: &dyn ReadAt, offset: u64, len: usize, findings: &mut Vec<Finding>) -> Vec<u8> {

@@ -25,7 +25,7 @@ use crate::page::{
 use crate::planted::Bug;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS, SliceSuper};
-use crate::types::{Presence, StoreError};
+use crate::types::{Presence, StoreError, StoreEvent};
 use crate::unread::Unread;
 
 /// Pages or nodes merged and written in one step: some 100 microseconds of work.
@@ -84,6 +84,8 @@ pub(crate) struct Checkpoint {
     log: u64,
     /// The last commit that it waits for: after its own come those that repeat the tentative records.
     awaited: u64,
+    /// Commits with records were made since the opening. An empty one must not raise the generation.
+    has_changes: bool,
     /// Next page or node to look at.
     cursor: u32,
     /// Pages that are merged next, or written, and whether their maps are pinned.
@@ -215,6 +217,7 @@ impl SliceStore {
     /// Starts a checkpoint when there is reason to.
     pub(crate) fn maybe_start_checkpoint(&mut self, env: &mut dyn Env) {
         if self.closes_without_checkpoint() {
+            self.anchoring.is_due = true;
             return self.name_last_commit();
         }
         if !self.checkpoint.is_idle() || self.active.is_empty() {
@@ -239,8 +242,10 @@ impl SliceStore {
         if !self.is_running() {
             return;
         }
+        self.reserve_index_zone();
         let c = &mut self.checkpoint;
         c.phase = Phase::WaitDurable;
+        c.has_changes = self.log.has_records;
         c.commit = self.log.next_number - 1;
         c.log = self.log.head.start;
         c.cursor = 0;
@@ -321,7 +326,7 @@ impl SliceStore {
         }
         let mut done = 0;
         while done < count {
-            let Run { start, len } = self.space.take((count - done) as u64)?;
+            let Run { start, len } = self.space.take_for_index((count - done) as u64)?;
             for (addr, (page, crc)) in (start..start + len).zip(merged.iter().skip(done)) {
                 self.move_page(*page, BlockRef { addr, crc: *crc });
             }
@@ -427,7 +432,7 @@ impl SliceStore {
                 self.move_node(0, node, BlockRef::default());
                 continue;
             }
-            let Some(run) = self.space.take(1) else { return self.fail(StoreError::NoSpace) };
+            let Some(run) = self.space.take_for_index(1) else { return self.fail(StoreError::NoSpace) };
             let Some(buf) = self.build_node(env, level, node, run.start) else {
                 return self.fail(StoreError::NoSpace);
             };
@@ -499,9 +504,8 @@ impl SliceStore {
         let root = self.table.root;
         // Pages that were never written stay out of the count: a checkpoint covers the pages it knows.
         let pages = if root.addr == 0 { 0 } else { self.table.len() };
-        let has_changed = self.checkpoint.commit > self.superblock.cut;
         let before = self.superblock.generation;
-        let generation = if has_changed { generation::advanced(before) } else { before };
+        let generation = if self.checkpoint.has_changes { generation::advanced(before) } else { before };
         self.checkpoint.next_super = Some(SliceSuper {
             number: self.superblock.number + 1,
             checkpoint: self.checkpoint.commit,
@@ -511,6 +515,7 @@ impl SliceStore {
             pages,
             generation,
             write_backs: self.write_backs(),
+            anchor: self.log.anchor,
             ..self.superblock
         });
         self.checkpoint.phase = Phase::SuperFirst;
@@ -534,6 +539,7 @@ impl SliceStore {
             self.set_next_super(SliceSuper {
                 number: self.superblock.number + 1,
                 features: self.superblock.features | features,
+                anchor: self.log.anchor,
                 ..self.superblock
             });
             self.checkpoint.phase = Phase::SuperFirst;
@@ -545,6 +551,26 @@ impl SliceStore {
     /// Writes one copy of the coming superblock; `second` = 1 for the copy written last.
     pub(crate) fn write_super(&mut self, env: &mut dyn Env, second: u64) {
         let Some(next) = self.checkpoint.next_super else { return };
+        if self.anchoring.in_flight.is_some() {
+            self.anchoring.holds_up_superblock = true;
+            return;
+        }
+
+        // The first copy written is the one that holds the older superblock when only one could be
+        // written last time.
+        self.write_super_copy(env, OpKind::Super, next, (next.number + second) % 2);
+    }
+
+    pub(crate) fn is_writing_superblock(&self) -> bool {
+        self.checkpoint.next_super.is_some() || self.anchoring.in_flight.is_some()
+    }
+
+    /// The last commit that the pages have, or are about to have.
+    pub(crate) fn last_checkpointed(&self) -> u64 {
+        self.superblock.checkpoint.max(self.checkpoint.commit)
+    }
+
+    pub(crate) fn write_super_copy(&mut self, env: &mut dyn Env, kind: OpKind, next: SliceSuper, copy: u64) {
         let Some(mut buf) = Self::buffer(env, BLOCK_BYTES) else {
             self.fail(StoreError::NoSpace);
             return;
@@ -554,11 +580,8 @@ impl SliceStore {
         }
         let mut bufs = self.take_vec();
         bufs.push(buf);
-        // The first copy written is the one that holds the older superblock when only one could be
-        // written last time.
-        let copy = (next.number + second) % 2;
         let op = DiskOp::Write { offset: self.byte_of(copy), bufs, durable: true };
-        self.submit(env, OpKind::Super, op);
+        self.submit(env, kind, op);
     }
 
     /// Takes a superblock to be written outside a checkpoint (on open).
@@ -591,6 +614,7 @@ impl SliceStore {
                 }
                 self.checkpoint.phase = Phase::Release;
                 self.release_named(self.checkpoint.commit);
+                self.events.extend(self.salvaged.take().map(|report| StoreEvent::Opened(Ok(report))));
             }
             _ => {}
         }

@@ -4,7 +4,7 @@
 //! the block of the next one, which is chosen before it is written. A commit counts when its block and every
 //! block of its data match their checksums, and all commits before it count. So nothing needs to be ordered
 //! on the device: whatever part of a batch a power cut leaves, the first commit that is not whole ends the
-//! log, and no commit after it was ever acknowledged.
+//! log, and no commit after it was ever acknowledged. `gap` tells that from a commit that has decayed.
 //!
 //! Data of a commit is verified on replay only when its number is above the highest `durable` named by any
 //! valid commit (or the checkpoint): older data may have been superseded and its blocks reused. The other
@@ -26,8 +26,12 @@
 //! | 50 | 2 | bytes of records |
 //! | 52 | 4 | zero |
 //! | 56 | 8 | of a pair: write-backs that the hard disk had counted; else zero |
-//! | 64 | 64 | zero |
-//! | 128 | | records, back to back |
+//! | 64 | 8 | the slice's log key; 0 if it does not carry its predecessor |
+//! | 72 | 8 | block of the predecessor |
+//! | 80 | 2 | its records |
+//! | 82 | 2 | their bytes |
+//! | 84 | 44 | zero |
+//! | 128 | | records, back to back; then a copy of the predecessor's |
 //!
 //! Record:
 //!
@@ -62,9 +66,17 @@ const RECORD_FIXED: usize = 48;
 const SHARD_PART: usize = 16;
 /// The longest record: 32 blocks in 32 runs.
 pub const RECORD_BYTES_MAX: usize = RECORD_FIXED + OBJECT_BLOCKS * (4 + 6);
+/// The bytes of a commit's own records: the other half is for those of its predecessor.
+pub(crate) const RECORDS_BYTES_MAX: usize = (BLOCK_BYTES - HEADER) / 2;
 /// A commit has room for at least this many of the longest shard records, each with the record that makes it stable.
 pub(crate) const SHARD_RECORDS_MIN: usize =
-    (BLOCK_BYTES - HEADER - RECORD_BYTES_MAX) / (2 * RECORD_FIXED + SHARD_PART + OBJECT_BLOCKS / 2 * (4 + 6));
+    RECORDS_BYTES_MAX / (2 * RECORD_FIXED + SHARD_PART + OBJECT_BLOCKS / 2 * (4 + 6));
+
+/// The most bytes that a record of this many blocks takes.
+#[inline]
+pub(crate) fn record_bytes_max(blocks: usize) -> usize {
+    RECORD_FIXED + SHARD_PART + blocks * (4 + 6)
+}
 
 /// What a commit block says of itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -100,12 +112,12 @@ pub fn seal(block: &mut [u8], header: &CommitHeader) {
 
 /// Makes a sealed block all zeroes again.
 pub(crate) fn blank(block: &mut [u8]) {
-    let end = HEADER + usize::from(get_u16(block, 50));
+    let end = HEADER + usize::from(get_u16(block, 50)) + usize::from(get_u16(block, 82));
     block.get_mut(..end).unwrap_or_default().fill(0);
 }
 
-/// As `seal`, for a block that is all zeroes but for its records.
-pub(crate) fn seal_blank(block: &mut [u8], header: &CommitHeader) {
+/// As `seal`, for a block that is all zeroes but for its records and what it carries.
+fn seal_blank(block: &mut [u8], header: &CommitHeader) {
     put_u32(block, 0, MAGIC);
     put_u64(block, 8, header.slice.0);
     put_u64(block, 16, header.number);
@@ -140,6 +152,67 @@ pub fn decode(block: &[u8]) -> Option<CommitHeader> {
     (HEADER + usize::from(header.used) <= BLOCK_BYTES && header.durable < header.number).then_some(header)
 }
 
+/// The log key of a valid commit block.
+pub(crate) fn log_key(block: &[u8]) -> u64 {
+    get_u64(block, 64)
+}
+
+/// A commit as its successor carries it.
+#[derive(Clone, Default)]
+pub(crate) struct Carried {
+    /// Where it lies.
+    pub(crate) block: u64,
+    records: u16,
+    bytes: Vec<u8>,
+}
+
+impl Carried {
+    /// Becomes the sealed commit at `block`.
+    #[inline]
+    pub(crate) fn set(&mut self, block: u64, commit: &[u8]) {
+        self.block = block;
+        self.records = get_u16(commit, 48);
+        self.bytes.clear();
+        self.bytes.extend_from_slice(part(commit, HEADER, get_u16(commit, 50).into()));
+    }
+
+    /// What a valid commit block carries.
+    pub(crate) fn in_successor(successor: &[u8]) -> Option<Self> {
+        let start = HEADER + usize::from(get_u16(successor, 50));
+        let bytes = successor.get(start..start + usize::from(get_u16(successor, 82)))?.to_vec();
+        (log_key(successor) != 0).then(|| Self {
+            block: get_u64(successor, 72),
+            records: get_u16(successor, 80),
+            bytes,
+        })
+    }
+
+    /// Seals its successor, as `seal_blank` does. Only a commit of an earlier release can be too long to be carried.
+    #[inline]
+    pub(crate) fn seal_successor(&self, successor: &mut [u8], header: &CommitHeader, log_key: u64) {
+        let start = HEADER + usize::from(header.used);
+        if let Some(place) = successor.get_mut(start..start + self.bytes.len()) {
+            place.copy_from_slice(&self.bytes);
+            put_u64(successor, 64, log_key);
+            put_u64(successor, 72, self.block);
+            put_u16(successor, 80, self.records);
+            put_u16(successor, 82, self.bytes.len() as u16);
+        }
+        seal_blank(successor, header);
+    }
+
+    /// Makes a commit block of it again.
+    pub(crate) fn restore(&self, header: CommitHeader, predecessor: &Self, log_key: u64) -> Vec<u8> {
+        let mut block = vec![0; HEADER];
+        block.extend_from_slice(&self.bytes);
+        block.resize(BLOCK_BYTES, 0);
+
+        let header = CommitHeader { records: self.records, used: self.bytes.len() as u16, ..header };
+        predecessor.seal_successor(&mut block, &header, log_key);
+        block
+    }
+}
+
 /// Which commit a log walk expects next.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Expect {
@@ -170,6 +243,12 @@ impl Expect {
             && header.next >= 2
             && header.next < self.blocks)
             .then_some(header)
+    }
+
+    /// The same, if all its records can be decoded.
+    pub(crate) fn accepts_with_records(&self, block: &[u8]) -> Option<CommitHeader> {
+        self.accepts(block)
+            .filter(|header| Records::new(block, header, self.blocks).all(|record| record.is_some()))
     }
 }
 

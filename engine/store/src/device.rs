@@ -111,6 +111,7 @@ impl SliceStore {
         }
         self.abandoned = true;
         self.opening = None;
+        self.salvaged = None;
         self.fail(StoreError::Abandoned);
         self.fail_reads(StoreError::Abandoned);
         self.ops.backlog.clear();

@@ -63,6 +63,15 @@ impl SliceStore {
         }
     }
 
+    /// Keeps the index of a hard disk together, in a zone half as large again as itself, since an opening reads all that lies between
+    /// its pages. Spread over the whole front it would take five times as long.
+    pub(crate) fn reserve_index_zone(&mut self) {
+        if self.logs_to_hard_disk() {
+            let pages = u64::from(self.table.len());
+            self.space.index_end = (pages + pages / 2).min(self.space.front() - self.front_share());
+        }
+    }
+
     /// Where the front ends, or would on a hard disk.
     pub(crate) fn front_end(&self) -> u64 {
         let own = (self.blocks / FRONT_SHARE).max(FRONT_BLOCKS_MIN).next_multiple_of(64);

@@ -49,8 +49,7 @@ impl SliceStore {
         o.expect.number = found.checkpoint + 1;
         o.expect.incarnation = found.incarnation;
         o.expect.cut = found.cut;
-        // What the cut named was verified then, and flushed.
-        o.durable = found.checkpoint.max(found.cut);
+        o.durable = found.durable();
         (o.last, o.last_change) = (found.checkpoint, found.checkpoint);
         o.at = found.log;
         o.next = found.log;
@@ -60,12 +59,15 @@ impl SliceStore {
 
     pub(crate) fn open_incarnation(&mut self, env: &mut dyn Env, o: &Opening) {
         let has_changed = o.last_change > self.superblock.cut;
+        let random = env.random();
         let next = SliceSuper {
             number: self.superblock.number + 1,
             incarnation: self.superblock.incarnation + 1,
             cut: o.last,
             write_backs: self.write_backs(),
-            generation: generation::opened(self.superblock.generation, has_changed, env.random()),
+            generation: generation::opened(self.superblock.generation, has_changed, random),
+            log_key: if self.superblock.log_key == 0 { random.max(1) } else { self.superblock.log_key },
+            anchor: self.log.anchor,
             ..self.superblock
         };
         self.set_next_super(next);
@@ -87,6 +89,11 @@ impl SliceStore {
         self.opening = None;
         self.superblock = self.take_next_super().unwrap_or(self.superblock);
         self.life = Life::Running;
-        self.events.push_back(StoreEvent::Opened(Ok(report)));
+        if self.active.has_bad_page {
+            self.salvaged = Some(report);
+            self.flush(env);
+        } else {
+            self.events.push_back(StoreEvent::Opened(Ok(report)));
+        }
     }
 }

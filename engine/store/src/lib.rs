@@ -8,9 +8,10 @@
 //! It may know `wire` and `reactor`'s traits. Start reading at `types` (what callers see), then `write`
 //! and `log` (commits), `tentative` (shards), `overlay` (what the log says that pages do not yet say), `checkpoint`, `open`; `memory` is what a read finds
 //! its blocks by, `placing` and `moves` keep them in order, on a hard disk with `front` and `write_back`, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/disk-format.md`
-//! tells the same to people.
+//! tells the same to people. Damage to those bytes is the matter of `anchor`, `gap`, `salvage` and `scrub`.
 
 mod alloc;
+mod anchor;
 mod bytes;
 mod catalog;
 pub mod check;
@@ -20,12 +21,14 @@ mod device;
 mod discard;
 mod fetch;
 mod front;
+mod gap;
 pub mod generation;
 mod groups;
 mod incarnation;
 mod index;
 mod joined;
 mod lists;
+mod load;
 mod log;
 mod maps;
 mod memory;
@@ -43,6 +46,8 @@ mod progress;
 mod read;
 mod replay;
 mod room;
+mod salvage;
+mod scrub;
 mod seg;
 mod since;
 pub mod ssd;
@@ -60,12 +65,14 @@ mod walk;
 mod write;
 mod write_back;
 
+pub use anchor::Anchor;
 pub use catalog::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 pub use check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, Severity, SliceReport};
 pub use groups::{DIGEST_BUCKETS, Digests, Group, GroupOf, HINTS_MAX, HISTORY_CHANGES, bucket_of, digest_of};
 pub use joined::Joined;
 pub use planted::Bug;
 pub use prefetch::ComingWrites;
+pub use salvage::DamagedPart;
 pub use ssd::{Fast, PairError, PairWrites, Share, SsdSuper};
 pub use store::SliceStore;
 pub use superblock::{DiskLabel, DiskPlan, DiskSuper, PrepareError, SliceEntry, SliceSuper, SuperError};

@@ -13,7 +13,8 @@ use reactor::{DiskError, DiskOp, Env, IOV_MAX, IoBuf};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 
 use crate::alloc::Run;
-use crate::commit::{CommitHeader, HEADER, RECORD_BYTES_MAX, RecordRef, Runs};
+use crate::anchor::Anchor;
+use crate::commit::{Carried, CommitHeader, HEADER, RECORDS_BYTES_MAX, RecordRef, Runs, record_bytes_max};
 use crate::planted::Bug;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::types::*;
@@ -43,6 +44,7 @@ struct Piece {
 #[derive(Default)]
 pub(crate) struct Commit {
     number: u64,
+    block: u64,
     used: usize,
     records: u16,
     /// Those of them that nobody waits for.
@@ -69,6 +71,12 @@ pub(crate) struct Log {
     pub(crate) durable: u64,
     /// The highest commit that something durable names as durable.
     pub(crate) named: u64,
+    /// The last durable commit that has records.
+    pub(crate) anchor: Anchor,
+    /// A commit with records was closed since the opening.
+    pub(crate) has_records: bool,
+    /// The last commit that was submitted.
+    pub(crate) carried: Carried,
     building: Option<Commit>,
     sealed: VecDeque<Commit>,
     in_flight: VecDeque<Commit>,
@@ -138,17 +146,17 @@ impl SliceStore {
 
     /// Writes a record that nobody waits for, and for which `checkpoint_need` has kept the room. If that fails, so has the store.
     pub(crate) fn log_rider(&mut self, env: &mut dyn Env, record: &RecordRef<'_>) -> Result<(), StoreError> {
-        self.make_room(env, 0).inspect_err(|_| self.fail(StoreError::NoSpace))?;
+        self.make_room(env, record.crcs.len()).inspect_err(|_| self.fail(StoreError::NoSpace))?;
         self.log_record(record, None);
         self.log.building.iter_mut().for_each(|commit| commit.riders += 1);
         Ok(())
     }
 
-    /// Makes sure that the commit being built takes one more record and `data_blocks` blocks.
-    pub(crate) fn make_room(&mut self, env: &mut dyn Env, data_blocks: usize) -> Result<(), StoreError> {
+    /// Makes sure that the commit being built takes one more record, of this many blocks, and their data.
+    pub(crate) fn make_room(&mut self, env: &mut dyn Env, blocks: usize) -> Result<(), StoreError> {
         if let Some(commit) = &self.log.building {
-            let fits = HEADER + commit.used + RECORD_BYTES_MAX <= BLOCK_BYTES
-                && commit.data_blocks + data_blocks <= COMMIT_DATA_BLOCKS_MAX;
+            let fits = commit.used + record_bytes_max(blocks) <= RECORDS_BYTES_MAX
+                && commit.data_blocks + blocks <= COMMIT_DATA_BLOCKS_MAX;
             if fits {
                 return Ok(());
             }
@@ -179,6 +187,7 @@ impl SliceStore {
         self.log.head = Run { start: addr + 1, len: self.log.head.len.saturating_sub(1) };
         commit.number = self.log.next_number;
         self.log.next_number += 1;
+        commit.block = addr;
         commit.used = 0;
         (commit.records, commit.riders) = (0, 0);
         commit.data_blocks = 0;
@@ -275,9 +284,7 @@ impl SliceStore {
         commit.pieces.push(Piece { addr, blocks, bufs });
     }
 
-    /// To be called once a second, before `flush`. When nothing is in flight, the last commits are named as
-    /// durable by an empty one: otherwise their data would be verified again at the next opening, and a block
-    /// of it that decays meanwhile would look like a commit that a power cut has torn.
+    /// To be called once a second, before `flush`.
     pub fn rest(&mut self) {
         self.checkpoint.unread.try_again();
         self.active.removal_rests += u32::from(self.active.has_removals);
@@ -286,12 +293,17 @@ impl SliceStore {
         self.write_back.is_stuck = false;
         self.lay_front();
         self.undecided.hurry();
+        self.anchoring.is_due = true;
         self.name_last_commit();
     }
 
+    /// When nothing is in flight, an empty commit follows the last one. It carries that one's records, and names it as durable.
     pub(crate) fn name_last_commit(&mut self) {
         let room = self.available() > self.checkpoint_need() + self.reserve() / 4;
-        if self.is_running() && self.log.is_idle() && self.log.last_data > self.log.named && room {
+        let is_uncarried =
+            self.log.anchor.commit == self.log.durable && self.log.durable > self.last_checkpointed();
+        let is_wanted = self.log.last_data > self.log.named || is_uncarried;
+        if self.is_running() && self.log.is_idle() && is_wanted && room {
             self.log.want_rest = true;
         }
     }
@@ -311,6 +323,7 @@ impl SliceStore {
             return;
         }
         commit.next = self.log.head.start;
+        self.log.has_records |= commit.records > 0;
         if commit.data_blocks > 0 {
             self.log.last_data = commit.number;
         }
@@ -366,7 +379,8 @@ impl SliceStore {
         if let Some(block) = commit.pieces.first_mut().and_then(|p| p.bufs.first_mut())
             && let Some(block) = block.as_mut_slice()
         {
-            crate::commit::seal_blank(block, &header);
+            self.log.carried.seal_successor(block, &header, self.superblock.log_key);
+            self.log.carried.set(commit.block, block);
         }
         commit.names_durable = self.log.durable;
         commit.outstanding = commit.pieces.len() as u32;
@@ -407,6 +421,9 @@ impl SliceStore {
         while self.log.in_flight.front().is_some_and(|c| c.outstanding == 0) {
             let Some(mut commit) = self.log.in_flight.pop_front() else { break };
             self.log.durable = commit.number;
+            if commit.records > 0 {
+                self.log.anchor = Anchor { commit: commit.number, block: commit.block, next: commit.next };
+            }
             self.counters.commits += 1;
             self.counters.mutations += u64::from(commit.records - commit.riders);
             if self.is_on_hard_disk() {

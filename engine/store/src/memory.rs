@@ -4,29 +4,17 @@
 //! whose map is not in memory reads the page first. A write never does: the checkpoint finds out what it has superseded.
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
-use wire::shard::Shard;
-use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId};
+use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 
 use crate::overlay::Overlay;
 use crate::page::{BlockRef, SLOTS_PER_PAGE, check_page};
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore};
 use crate::types::StoreError;
 
 /// Chunks of maps given up in one call of `set_memory`: 32 MiB, in some five milliseconds.
 const SHRINK_CHUNKS: usize = 256;
 /// Calls of `rest` without a checkpoint after which an empty overlay gives its memory back.
 const SPARE_RESTS: u32 = 20;
-/// Objects that a deep scrub reads for each page that is checked: fewer than a page has, so that all get their turn.
-const OBJECTS_PER_CHECK: u32 = 8;
-
-/// Where the check of pages on the disk stands.
-#[derive(Default)]
-pub(crate) struct PageCheck {
-    objects: u32,
-    page: u32,
-    /// The page that is being read, as it was then.
-    reading: Option<BlockRef>,
-}
 
 /// The page and the record of a slot.
 #[inline]
@@ -93,16 +81,20 @@ impl SliceStore {
     /// Begins to read a page whose map is not in memory, unless that is in flight.
     pub(crate) fn load_page(&mut self, env: &mut dyn Env, page: u32) -> Result<(), StoreError> {
         if !self.reads.parked.is_loading(page) {
-            self.read_page(env, OpKind::Page { page }, page)?;
+            self.read_page(env, page)?;
             self.reads.parked.begin_loading(page);
             self.counters.page_misses += 1;
         }
         Ok(())
     }
 
-    fn read_page(&mut self, env: &mut dyn Env, kind: OpKind, page: u32) -> Result<(), StoreError> {
+    fn read_page(&mut self, env: &mut dyn Env, page: u32) -> Result<(), StoreError> {
         let buf = Self::buffer(env, BLOCK_BYTES).ok_or(StoreError::Busy)?;
-        self.submit(env, kind, DiskOp::Read { offset: self.byte_of(self.table.get(page).addr), buf });
+        self.submit(
+            env,
+            OpKind::Page { page },
+            DiskOp::Read { offset: self.byte_of(self.table.get(page).addr), buf },
+        );
         Ok(())
     }
 
@@ -128,55 +120,5 @@ impl SliceStore {
             Some(error) => self.checkpoint_page_failed(page, error),
         }
         self.resume_page(env, page, error);
-    }
-
-    /// `read_blocks` for a scrub: now and then a page is checked, too. Else nobody would read it before the slice is opened
-    /// again, which a bad page prevents.
-    pub fn scrub(
-        &mut self,
-        env: &mut dyn Env,
-        ticket: u64,
-        object: ObjectId,
-        mask: u32,
-    ) -> Result<(), StoreError> {
-        let shard = self.index.find(object).and_then(|slot| self.index.tags.shard(slot));
-        if mask >> shard.map_or(0, Shard::first) & 1 == 1 {
-            self.check_pages(env);
-            if self.is_on_hard_disk() {
-                self.note_scrubbed(object);
-            }
-        }
-        self.read_blocks(ticket, object, mask)
-    }
-
-    fn check_pages(&mut self, env: &mut dyn Env) {
-        let check = &mut self.page_check;
-        check.objects = check.objects.saturating_add(1);
-        if check.objects < OBJECTS_PER_CHECK || check.reading.is_some() || self.life != Life::Running {
-            return;
-        }
-        check.objects -= OBJECTS_PER_CHECK;
-        check.page = (check.page + 1).checked_rem(self.table.len()).unwrap_or(0);
-        let (page, at) = (check.page, self.table.get(check.page));
-        if at.addr != 0 && !self.wants_page(page) && self.read_page(env, OpKind::PageCheck, page).is_ok() {
-            self.page_check.reading = Some(at);
-        }
-    }
-
-    /// Moves in flight, and the read that checks a page: work of which no event tells.
-    pub fn own_work(&self) -> usize {
-        self.moves_in_flight() + usize::from(self.page_check.reading.is_some())
-    }
-
-    /// A bad page is written again by a checkpoint, from its map. Without that the checkpoint finds it unreadable (`unread`).
-    pub(crate) fn page_checked(&mut self, buf: &IoBuf, result: Result<(), DiskError>) {
-        let page = self.page_check.page;
-        if self.page_check.reading.take() == Some(self.table.get(page))
-            && let Some(error) = self.page_error(page, buf, result)
-        {
-            tracing::warn!(slice = self.geometry.slice.0, page, %error, "an object page is bad: it is written again");
-            self.active.mark_page(page);
-            self.active.has_bad_page = true;
-        }
     }
 }

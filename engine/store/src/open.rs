@@ -1,7 +1,7 @@
 //! Opening: superblock, log, page map, pages; then a new incarnation.
 //!
 //! The log is walked first (`replay`), into the overlay, without touching the index of free space; then every page is
-//! read once and what the overlay says is laid over it, so that exactly the blocks in use are marked, each
+//! read once (`load`) and what the overlay says is laid over it, so that exactly the blocks in use are marked, each
 //! once. The time is linear in what is stored. At the end the device is flushed (what replay has seen may
 //! have been in a volatile cache only) and both superblock copies name a new incarnation and the last valid
 //! commit: nothing left over from past the log's end can ever be taken for valid again.
@@ -14,45 +14,38 @@ use wire::{BLOCK_BYTES, OBJECT_BLOCKS, Version};
 
 use crate::alloc::Run;
 use crate::commit::{Expect, Record, ShardPart};
+use crate::gap::Search;
+use crate::load::Loading;
 use crate::memory::page_of;
-use crate::page::{
-    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotState, check_node, check_page, node_entry, tree_shape,
-};
+use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotState};
 use crate::planted::Bug;
-use crate::replay::{Pending, WINDOW_BLOCKS};
+use crate::replay::Pending;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::tentative::Held;
 use crate::types::*;
 use crate::undecided::Tentative;
 
-/// Pages read at a time. All of one read are taken in with one event: some 200 objects, a third of a millisecond
-/// where they are many blocks in many places.
-const PAGES_READ: u32 = 16;
 /// Blocks of the log marked as used in one step.
 const LOG_BLOCKS_STEP: usize = 16_384;
-/// Reads in flight while the page map and the pages are loaded.
-const READS_IN_FLIGHT: u32 = 16;
 /// Pages made room for in one step: some 0.4 MiB of index, which the kernel gives page by page, half a millisecond.
 const GROW_PAGES_STEP: u32 = 2048;
-/// Pages without contents looked at in one step.
-const EMPTY_PAGES_STEP: u32 = 512;
 
 /// Both copies of the superblock, and one alone.
 const SUPER: u32 = 0;
 pub(crate) const SUPER_COPY: u32 = 10;
 pub(crate) const LOG: u32 = 1;
 pub(crate) const TAIL: u32 = 2;
-const NODE: u32 = 3;
-const PAGES: u32 = 4;
+pub(crate) const INDEX: u32 = 3;
+const RESTORE: u32 = 4;
 const FLUSH: u32 = 5;
-const TICK: u32 = 6;
+pub(crate) const EMPTY: u32 = 6;
 const GROW: u32 = 7;
 pub(crate) const WALK: u32 = 8;
 const END: u32 = 9;
 
 /// Whether a read is there for its completion only: see `pause`.
 fn is_pause(a: u32) -> bool {
-    matches!(a, TICK | GROW | WALK | END)
+    matches!(a, EMPTY | GROW | WALK | END)
 }
 
 /// The state of an opening.
@@ -73,9 +66,18 @@ pub(crate) struct Opening {
     /// Data of the first pending commit still to be verified.
     pub(crate) verify: VecDeque<(u64, u32)>,
     pub(crate) twice: Option<Record>,
-    level: u8,
-    cursor: u32,
-    outstanding: u32,
+    /// Reads of the log that have failed in a row.
+    pub(crate) tries: u8,
+    /// The chain has broken: the search past that, and the error if the commit's block is unreadable.
+    pub(crate) search: Option<Search>,
+    pub(crate) gap_error: Option<DiskError>,
+    /// Commits that were restored from their successors, and have yet to be written back.
+    pub(crate) restored: Vec<Pending>,
+    /// What is damaged may be dropped (`salvage`).
+    pub(crate) salvages: bool,
+    pub(crate) has_lost_commits: bool,
+    pub(crate) unreadable_blocks: u32,
+    pub(crate) loading: Loading,
     /// Blocks of the log that are marked as used.
     marked: usize,
     pub(crate) report: OpenReport,
@@ -91,7 +93,7 @@ impl SliceStore {
     pub(crate) fn start_opening(&mut self, env: &mut dyn Env) {
         let expect =
             Expect { slice: self.geometry.slice, number: 0, incarnation: 0, cut: 0, blocks: self.blocks };
-        self.opening = Some(Box::new(Opening { expect, level: 2, ..Opening::default() }));
+        self.opening = Some(Box::new(Opening { expect, ..Opening::default() }));
         if self.pair.is_some() { self.read_count(env) } else { self.read_supers(env) }
     }
 
@@ -139,9 +141,10 @@ impl SliceStore {
         let Some(mut o) = self.opening.take() else { return };
         let done = match (a, op) {
             (SUPER_COPY, DiskOp::Read { buf, .. }) => self.open_super_copy(env, &mut o, result.map(|()| buf)),
+            (INDEX, DiskOp::Read { buf, .. }) => self.span_read(env, &mut o, b, result.map(|()| buf)),
             (_, op) => match result {
                 Err(error) if !is_pause(a) => self.read_otherwise(env, &mut o, a, error),
-                _ => self.opening_read(env, &mut o, a, b, op),
+                _ => self.opening_read(env, &mut o, a, op),
             },
         };
         match done {
@@ -160,10 +163,8 @@ impl SliceStore {
     ) -> Result<(), OpenError> {
         match a {
             SUPER => self.open_read(env, SUPER_COPY, 0, 0, 1),
-            LOG if !o.one_by_one.contains(&o.at) => {
-                o.one_by_one = o.at..o.at + WINDOW_BLOCKS;
-                self.read_window(env, o);
-            }
+            LOG => return self.window_failed(env, o, error),
+            TAIL => return self.tail_failed(env, o, error),
             _ => return Err(OpenError::Disk(error)),
         }
         Ok(())
@@ -174,9 +175,9 @@ impl SliceStore {
         env: &mut dyn Env,
         o: &mut Opening,
         a: u32,
-        b: u32,
         op: DiskOp,
     ) -> Result<(), OpenError> {
+        o.tries = 0;
         match (a, op) {
             (SUPER, DiskOp::Read { buf, .. }) => {
                 let (first, second) = buf.as_slice().split_at_checked(BLOCK_BYTES).unwrap_or_default();
@@ -188,11 +189,10 @@ impl SliceStore {
             }
             (WALK, _) => self.walk_log(env, o),
             (TAIL, DiskOp::Read { buf, .. }) => self.open_tail(env, o, &buf),
-            (NODE, DiskOp::Read { buf, .. }) => self.open_node(env, o, b, &buf),
-            (PAGES, DiskOp::Read { buf, .. }) => self.open_pages(env, o, b, &buf),
-            (TICK, _) => {
-                o.outstanding -= 1;
-                self.load_pages(env, o)
+            (EMPTY, _) => self.open_empty_pages(env, o),
+            (RESTORE, _) => {
+                self.write_restored(env, o);
+                Ok(())
             }
             (GROW, _) => {
                 self.make_place(env, o);
@@ -219,7 +219,7 @@ impl SliceStore {
         }
     }
 
-    fn use_block(&mut self, block: u64) -> Result<(), OpenError> {
+    pub(crate) fn use_block(&mut self, block: u64) -> Result<(), OpenError> {
         if self.space.mark(Run { start: block, len: 1 }) {
             Ok(())
         } else {
@@ -233,132 +233,10 @@ impl SliceStore {
         let pages = self.superblock.pages.max(self.table.len());
         self.table.grow(pages);
         self.index.grow(pages * SLOTS_PER_PAGE as u32);
-        self.table.root = BlockRef { addr: self.superblock.root, crc: self.superblock.root_crc };
-        o.level = 2;
-        o.cursor = 0;
-        self.load_nodes(env, o)
+        self.begin_loading(env, o)
     }
 
-    /// Nodes of a level that exist in the checkpoint.
-    fn nodes_of(&self, level: u8) -> usize {
-        let (maps, tops) = tree_shape(self.superblock.pages);
-        match level {
-            0 => maps,
-            1 => tops,
-            _ => usize::from(self.superblock.root != 0),
-        }
-    }
-
-    fn load_nodes(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
-        loop {
-            while (o.cursor as usize) < self.nodes_of(o.level) && o.outstanding < READS_IN_FLIGHT {
-                let at = o.cursor;
-                o.cursor += 1;
-                let node = self.table.node_mut(o.level, at as usize).copied().unwrap_or_default();
-                if node.addr != 0 {
-                    self.use_block(node.addr)?;
-                    o.outstanding += 1;
-                    self.open_read(env, NODE, at, node.addr, 1);
-                }
-            }
-            if o.outstanding > 0 {
-                return Ok(());
-            }
-            o.cursor = 0;
-            if o.level == 0 {
-                self.allow_maps();
-                return self.load_pages(env, o);
-            }
-            o.level -= 1;
-        }
-    }
-
-    fn open_node(
-        &mut self,
-        env: &mut dyn Env,
-        o: &mut Opening,
-        at: u32,
-        buf: &IoBuf,
-    ) -> Result<(), OpenError> {
-        o.outstanding -= 1;
-        let node = self.table.node_mut(o.level, at as usize).copied().unwrap_or_default();
-        check_node(buf.as_slice(), self.geometry.slice, o.level, u64::from(at), node.crc)
-            .map_err(|_| OpenError::Damaged { block: node.addr })?;
-        let pages = self.superblock.pages;
-        for i in 0..NODE_ENTRIES {
-            let entry = node_entry(buf.as_slice(), i);
-            let child = at as usize * NODE_ENTRIES + i;
-            if entry.addr >= self.blocks {
-                return Err(OpenError::Damaged { block: node.addr });
-            }
-            match o.level {
-                0 if child < pages as usize => self.table.set(child as u32, entry),
-                0 => {}
-                level => {
-                    if let Some(to) = self.table.node_mut(level - 1, child) {
-                        *to = entry;
-                    }
-                }
-            }
-        }
-        self.load_nodes(env, o)
-    }
-
-    /// Reads pages, adjacent ones together, in order of number.
-    fn load_pages(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
-        let pages = self.table.len();
-        let mut empty = 0;
-        while o.cursor < pages && o.outstanding < READS_IN_FLIGHT {
-            let first = o.cursor;
-            let at = self.table.get(first).addr;
-            if at == 0 {
-                self.open_page(first, None)?;
-                o.cursor += 1;
-                empty += 1;
-                if empty >= EMPTY_PAGES_STEP {
-                    if o.outstanding == 0 {
-                        o.outstanding += 1;
-                        self.pause(env, TICK);
-                    }
-                    return Ok(());
-                }
-                continue;
-            }
-            let mut n = 1;
-            while n < PAGES_READ && self.table.get(first + n).addr == at + u64::from(n) {
-                n += 1;
-            }
-            o.cursor += n;
-            o.outstanding += 1;
-            self.open_read(env, PAGES, first, at, u64::from(n));
-        }
-        if o.outstanding == 0 && o.cursor >= pages {
-            return self.end_of_pages(env, o);
-        }
-        Ok(())
-    }
-
-    fn open_pages(
-        &mut self,
-        env: &mut dyn Env,
-        o: &mut Opening,
-        first: u32,
-        buf: &IoBuf,
-    ) -> Result<(), OpenError> {
-        o.outstanding -= 1;
-        for (page, bytes) in (first..).zip(buf.as_slice().chunks(BLOCK_BYTES)) {
-            let at = self.table.get(page);
-            check_page(bytes, self.geometry.slice, page, at.crc)
-                .map_err(|_| OpenError::Damaged { block: at.addr })?;
-            self.use_block(at.addr)?;
-            self.open_page(page, Some(bytes))?;
-            self.maps.found(page, bytes);
-            o.report.pages += 1;
-        }
-        self.load_pages(env, o)
-    }
-
-    fn open_page(&mut self, page: u32, bytes: Option<&[u8]>) -> Result<(), OpenError> {
+    pub(crate) fn open_page(&mut self, page: u32, bytes: Option<&[u8]>) -> Result<(), OpenError> {
         for i in 0..SLOTS_PER_PAGE {
             let slot = page * SLOTS_PER_PAGE as u32 + i as u32;
             let damaged = OpenError::Damaged { block: self.table.get(page).addr };
@@ -482,7 +360,7 @@ impl SliceStore {
     }
 
     /// Everything is known: the log's blocks, its end, and a place for what follows.
-    fn end_of_pages(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
+    pub(crate) fn end_of_pages(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
         let until = o.marked.saturating_add(LOG_BLOCKS_STEP).min(self.active.log_blocks.len());
         for at in o.marked..until {
             let block = self.active.log_blocks.get(at).copied().unwrap_or_default();
@@ -506,7 +384,23 @@ impl SliceStore {
         self.log.durable = o.last;
         self.log.named = o.last;
         o.report.objects = self.index.objects();
-        self.submit(env, OpKind::Open { a: FLUSH, b: 0 }, DiskOp::Flush);
+        o.restored.retain(|commit| commit.header.number <= o.last);
+        self.write_restored(env, o);
         Ok(())
+    }
+
+    /// Puts the restored commits back, since their successors may be cut off; then flushes.
+    fn write_restored(&mut self, env: &mut dyn Env, o: &mut Opening) {
+        let Some(Pending { addr, block, .. }) = o.restored.pop() else {
+            return self.submit(env, OpKind::Open { a: FLUSH, b: 0 }, DiskOp::Flush);
+        };
+
+        tracing::warn!(
+            slice = self.geometry.slice.0,
+            block = addr,
+            "a bad commit is restored from its successor"
+        );
+        let write = DiskOp::Write { offset: self.byte_of(addr), bufs: vec![block], durable: false };
+        self.submit(env, OpKind::Open { a: RESTORE, b: 0 }, write);
     }
 }

@@ -30,6 +30,9 @@ pub(crate) struct Pair {
     /// The count that is durable, and which copy gets the next one.
     count: Count,
     next_copy: u64,
+    pub(crate) is_counting: bool,
+    /// Counts to be written although nothing waits for them.
+    rewrites: u8,
     /// Ended operations that the count in flight covers, and those that wait for the next one.
     covered: Vec<(OpKind, DiskOp)>,
     waiting: Vec<(OpKind, DiskOp)>,
@@ -52,6 +55,8 @@ impl Pair {
             flushes: 0,
             count: Count::default(),
             next_copy: 0,
+            is_counting: false,
+            rewrites: 0,
             covered: Vec::new(),
             waiting: Vec::new(),
             copies: Vec::new(),
@@ -103,11 +108,6 @@ impl SliceStore {
     #[inline]
     pub(crate) fn write_backs(&self) -> u64 {
         self.pair.as_ref().map_or(0, |pair| pair.count.write_backs)
-    }
-
-    /// Blocks from this one to the end of its device.
-    pub(crate) fn blocks_from(&self, block: u64) -> u64 {
-        self.pair_front().filter(|front| block < *front).unwrap_or(self.blocks) - block
     }
 
     /// Queues an operation for its device, and sends out what that has room for.
@@ -202,15 +202,25 @@ impl SliceStore {
         }
     }
 
+    /// Writes both copies of the count again.
+    pub(crate) fn rewrite_counts(&mut self, env: &mut dyn Env) {
+        self.pair.iter_mut().for_each(|pair| pair.rewrites = 2);
+        self.write_count(env);
+    }
+
     /// Raises the count for all that waits, unless one is in flight.
     fn write_count(&mut self, env: &mut dyn Env) {
         let Some(pair) = self.pair.as_deref_mut() else { return };
-        if !pair.covered.is_empty() || pair.waiting.is_empty() {
+        if pair.is_counting || pair.waiting.is_empty() && pair.rewrites == 0 {
             return;
         }
+        pair.is_counting = true;
+        pair.rewrites = pair.rewrites.saturating_sub(1);
         std::mem::swap(&mut pair.covered, &mut pair.waiting);
+        // The log may lose an empty commit at its end, and be none the older.
+        let named = self.log.named.min(self.log.anchor.commit.max(self.superblock.checkpoint));
         // What an opening has found is named only by the superblock that it ends with.
-        let commit = if self.life == Life::Opening { pair.count.commit } else { self.log.named };
+        let commit = if self.life == Life::Opening { pair.count.commit } else { named };
         let (next, block) =
             (Count { write_backs: pair.count.write_backs + 1, commit }, pair.blocks() + pair.next_copy);
         let Some(mut buf) = Self::buffer(env, BLOCK_BYTES) else {
@@ -226,6 +236,7 @@ impl SliceStore {
     fn counted(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
         let Some(pair) = self.pair.as_deref_mut() else { return };
         let covered = std::mem::take(&mut pair.covered);
+        pair.is_counting = false;
         pair.flushes -= covered.iter().filter(|(_, op)| matches!(op, DiskOp::Flush)).count() as u32;
         if let Some(error) = result.err().filter(|_| self.life != Life::Opening) {
             self.fail(StoreError::Failed(error));
@@ -262,7 +273,11 @@ impl SliceStore {
     }
 
     /// The log is known: whether both devices have come equally far.
-    pub(crate) fn check_pair(&self, o: &Opening) -> Result<(), OpenError> {
+    pub(crate) fn check_pair(&mut self, o: &Opening) -> Result<(), OpenError> {
+        if let Some(pair) = self.pair.as_deref_mut().filter(|_| o.has_lost_commits) {
+            pair.count.commit = pair.count.commit.min(o.last);
+        }
+
         let Some(pair) = self.pair.as_deref().filter(|_| !self.bug(Bug::PairTrustsDevices)) else {
             return Ok(());
         };

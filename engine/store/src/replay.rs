@@ -2,17 +2,22 @@
 //!
 //! Commits are read in windows of neighbouring blocks, since the next one mostly lies after the data of the one
 //! before. A commit waits until one after it names it as durable; those that nothing names so are verified with
-//! their data at the end.
+//! their data at the end. Where the chain breaks, `gap` says whether it goes on.
+
+use std::ops::{ControlFlow, Range};
 
 use reactor::{DiskError, Env, IoBuf};
 use wire::crc::is_as_written;
 use wire::layers::blocks;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, block_crc};
 
+use crate::anchor::Anchor;
 use crate::commit::{CommitHeader, Record, RecordKind, Records};
+use crate::gap::{Outcome, Search};
 use crate::open::{LOG, Opening, TAIL, WALK};
 use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState, WHITEOUT};
 use crate::planted::Bug;
+use crate::salvage::{DamagedPart, READ_TRIES};
 use crate::store::SliceStore;
 use crate::tentative::Held;
 use crate::types::*;
@@ -23,19 +28,62 @@ pub(crate) const WINDOW_BLOCKS: u64 = 64;
 /// Records of the log decoded or replayed in one step, each counted once for both: half a millisecond.
 const RECORDS_STEP: usize = 1024;
 
+/// Commits that one opening restores. Each may take a walk through the whole log.
+const RESTORED_MAX: usize = 64;
+
 /// A commit that the walk has accepted and replay has not applied.
+#[derive(Clone)]
 pub(crate) struct Pending {
-    header: CommitHeader,
-    addr: u64,
-    block: IoBuf,
+    pub(crate) header: CommitHeader,
+    pub(crate) addr: u64,
+    pub(crate) block: IoBuf,
+}
+
+impl Opening {
+    /// The block of the log that is to be looked at next.
+    fn wanted(&self) -> u64 {
+        self.search.as_ref().map_or(self.at, |search| search.at)
+    }
 }
 
 impl SliceStore {
+    fn next_window(&self, o: &Opening) -> Range<u64> {
+        let wanted = o.wanted();
+        match &o.search {
+            _ if o.one_by_one.contains(&wanted) => wanted..wanted + 1,
+            Some(search) => search.window(),
+            None => wanted..self.superblock.device_of(wanted).end.min(wanted + WINDOW_BLOCKS),
+        }
+    }
+
     pub(crate) fn read_window(&mut self, env: &mut dyn Env, o: &mut Opening) {
-        o.window_start = o.at;
-        let most = if o.one_by_one.contains(&o.at) { 1 } else { WINDOW_BLOCKS };
-        let n = most.min(self.blocks_from(o.at));
-        self.open_read(env, LOG, 0, o.at, n);
+        let window = self.next_window(o);
+        o.window_start = window.start;
+        self.open_read(env, LOG, 0, window.start, window.end - window.start);
+    }
+
+    /// A window is read block by block, and a block of the chain several times, before the walk goes on without it.
+    pub(crate) fn window_failed(
+        &mut self,
+        env: &mut dyn Env,
+        o: &mut Opening,
+        error: DiskError,
+    ) -> Result<(), OpenError> {
+        if !o.one_by_one.contains(&o.wanted()) {
+            o.one_by_one = self.next_window(o);
+        } else if o.tries < READ_TRIES && o.search.as_ref().is_none_or(Search::follows_chain) {
+            o.tries += 1;
+        } else {
+            o.tries = 0;
+            if o.search.is_none() {
+                o.gap_error = Some(error);
+            }
+            if self.take_block(o, &[])?.is_break() {
+                return self.next_tail(env, o);
+            }
+        }
+        self.read_window(env, o);
+        Ok(())
     }
 
     /// Walks the chain as far as this window shows it, some records at a time.
@@ -54,32 +102,61 @@ impl SliceStore {
                 continue;
             }
             let Some(at) =
-                o.at.checked_sub(o.window_start).filter(|at| (*at as usize) < buf.len() / BLOCK_BYTES)
+                o.wanted().checked_sub(o.window_start).filter(|at| (*at as usize) < buf.len() / BLOCK_BYTES)
             else {
                 self.read_window(env, o);
                 return Ok(());
             };
             let block = buf.slice(at as usize * BLOCK_BYTES, BLOCK_BYTES);
-            let accepted = o.expect.accepts(block.as_slice()).filter(|header| {
-                Records::new(block.as_slice(), header, self.blocks).all(|record| record.is_some())
-            });
-            let Some(header) = accepted else {
-                // The superblock has seen them: this is no end, and what lies after it was acknowledged.
-                if o.expect.number <= o.expect.cut {
-                    return Err(OpenError::Damaged { block: o.at });
-                }
-                break;
-            };
-            records += usize::from(header.records);
-            o.durable = o.durable.max(header.durable);
-            self.pair.iter_mut().for_each(|pair| pair.note_logged(header.write_backs));
-            // The window's memory would be held by a slice of it: keep a copy while the commit waits.
-            let kept = IoBuf::copy_of(block.as_slice()).map_err(|_| OpenError::Disk(DiskError::Io(0)))?;
-            o.pending.push_back(Pending { header, addr: o.at, block: kept });
-            o.expect.number += 1;
-            o.at = header.next;
+            match self.take_block(o, block.as_slice())? {
+                ControlFlow::Continue(decoded) => records += decoded,
+                ControlFlow::Break(()) => return self.next_tail(env, o),
+            }
         }
-        self.next_tail(env, o)
+    }
+
+    /// Takes the wanted block, which is empty if it cannot be read. Continues with the number of its records, or ends the log.
+    fn take_block(&mut self, o: &mut Opening, bytes: &[u8]) -> Result<ControlFlow<(), usize>, OpenError> {
+        if let Some(search) = o.search.as_mut() {
+            return search
+                .take(bytes)
+                .map_or(Ok(ControlFlow::Continue(0)), |outcome| self.end_search(o, outcome));
+        }
+
+        let Some(header) = o.expect.accepts_with_records(bytes) else {
+            let mut predecessor = self.log.carried.clone();
+            if let Some(last) = o.pending.back() {
+                predecessor.set(last.addr, last.block.as_slice());
+            }
+            o.search = Some(Search::new(self.superblock, o.expect, o.at, predecessor));
+            return Ok(ControlFlow::Continue(0));
+        };
+
+        o.durable = o.durable.max(header.durable);
+        self.pair.iter_mut().for_each(|pair| pair.note_logged(header.write_backs));
+        // The window's memory would be held by a slice of it: keep a copy while the commit waits.
+        let block = IoBuf::copy_of(bytes).map_err(|_| OpenError::Disk(DiskError::Io(0)))?;
+        o.pending.push_back(Pending { header, addr: o.at, block });
+        o.expect.number += 1;
+        o.at = header.next;
+        Ok(ControlFlow::Continue(header.records.into()))
+    }
+
+    fn end_search(&mut self, o: &mut Opening, outcome: Outcome) -> Result<ControlFlow<(), usize>, OpenError> {
+        o.search = None;
+        let error = o.gap_error.take();
+        match outcome {
+            Outcome::Restored(bytes) if o.restored.len() < RESTORED_MAX => {
+                let flow = self.take_block(o, &bytes)?;
+                o.restored.extend(o.pending.back().cloned());
+                return Ok(flow);
+            }
+            Outcome::End if error.is_none() => return Ok(ControlFlow::Break(())),
+            // The unreadable block may hold an acknowledged commit.
+            Outcome::End | Outcome::Restored(_) => {}
+            Outcome::Lost { last } => o.durable = o.durable.max(last),
+        }
+        self.do_without(o, DamagedPart::Log, o.at, error).map(ControlFlow::Break)
     }
 
     fn apply_pending(&mut self, o: &mut Opening) -> Result<(), OpenError> {
@@ -108,7 +185,11 @@ impl SliceStore {
         o.report.commits += 1;
         o.last = pending.header.number;
         o.next = pending.header.next;
-        if !repeats {
+        self.log.carried.set(pending.addr, pending.block.as_slice());
+        if count > 0 {
+            self.log.anchor = Anchor { commit: o.last, block: pending.addr, next: o.next };
+        }
+        if count > 0 && !repeats {
             o.last_change = o.last;
         }
         if repeats && self.active.is_empty() {
@@ -121,7 +202,7 @@ impl SliceStore {
 
     /// Lays a record into the overlay. What the object was before is not known yet: `open_page` puts the
     /// page beneath it later.
-    fn replay(&mut self, record: &Record, number: u64, addr: u64) -> Result<(), OpenError> {
+    pub(crate) fn replay(&mut self, record: &Record, number: u64, addr: u64) -> Result<(), OpenError> {
         let damaged = Err(OpenError::Damaged { block: addr });
         let slot = record.slot;
         if slot > self.index.slots() {
@@ -211,7 +292,7 @@ impl SliceStore {
     /// The chain has ended. Commits that nothing names as durable count if their data is whole.
     fn next_tail(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
         while let Some(pending) = o.pending.front() {
-            if !self.bug(Bug::AcceptTornCommit) {
+            if pending.header.number > o.durable && !self.bug(Bug::AcceptTornCommit) {
                 let records = Records::new(pending.block.as_slice(), &pending.header, self.blocks);
                 for record in records.flatten().filter(|record| !record.is_repeated()) {
                     record.as_ref().each_block(|_, addr, crc| {
@@ -239,6 +320,30 @@ impl SliceStore {
         self.open_read(env, TAIL, 0, first, n as u64);
     }
 
+    /// Data that cannot be read may or may not be that of an acknowledged commit.
+    pub(crate) fn tail_failed(
+        &mut self,
+        env: &mut dyn Env,
+        o: &mut Opening,
+        error: DiskError,
+    ) -> Result<(), OpenError> {
+        if o.tries < READ_TRIES {
+            o.tries += 1;
+            self.read_tail(env, o);
+            return Ok(());
+        }
+
+        self.do_without(o, DamagedPart::Log, o.next, Some(error))?;
+        self.cut_tail(env, o)
+    }
+
+    fn cut_tail(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
+        o.report.cut = o.pending.len() as u64;
+        o.pending.clear();
+        o.verify.clear();
+        self.begin_tree(env, o)
+    }
+
     pub(crate) fn open_tail(
         &mut self,
         env: &mut dyn Env,
@@ -248,10 +353,7 @@ impl SliceStore {
         for block in buf.as_slice().chunks(BLOCK_BYTES) {
             let Some((_, crc)) = o.verify.pop_front() else { break };
             if !is_as_written(block_crc(block), crc) {
-                o.report.cut = o.pending.len() as u64;
-                o.pending.clear();
-                o.verify.clear();
-                return self.begin_tree(env, o);
+                return self.cut_tail(env, o);
             }
         }
         if !o.verify.is_empty() {

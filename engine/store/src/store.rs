@@ -6,6 +6,7 @@ use reactor::{DiskError, DiskIndex, DiskOp, Env, IoBuf, Mono, Token};
 use wire::{BLOCK_BYTES, ObjectId};
 
 use crate::alloc::Bitmap;
+use crate::anchor::Anchoring;
 use crate::checkpoint::Checkpoint;
 use crate::discard::Discards;
 use crate::fetch::Fetches;
@@ -14,13 +15,14 @@ use crate::groups::Groups;
 use crate::index::Index;
 use crate::log::Log;
 use crate::maps::Maps;
-use crate::memory::PageCheck;
 use crate::moves::Moves;
 use crate::open::Opening;
 use crate::overlay::Overlay;
 use crate::pair::Pair;
 use crate::planted::Bug;
 use crate::read::Reads;
+use crate::salvage::DamagedPart;
+use crate::scrub::StructureScrub;
 use crate::stacks::Stacks;
 use crate::superblock::SliceSuper;
 use crate::table::PageTable;
@@ -44,8 +46,8 @@ pub(crate) enum OpKind {
     Parts { joined: u32 },
     /// A page whose map is wanted.
     Page { page: u32 },
-    /// A page that is checked.
-    PageCheck,
+    /// A structure that is scrubbed.
+    Structure,
     /// Blocks of a move, at their new place.
     Move { id: u8 },
     /// The same for a batch of moves, or its flush (`write_back`).
@@ -56,6 +58,8 @@ pub(crate) enum OpKind {
     CheckpointFlush,
     /// A superblock copy.
     Super,
+    /// The same, with nothing new but the anchor.
+    Anchor,
     /// A read of a superblock copy by which the device shows that it is there.
     Probe,
     /// A copy of the count of write-backs (`pair`).
@@ -131,7 +135,8 @@ pub struct SliceStore {
     pub(crate) undecided: Undecided,
     pub(crate) table: PageTable,
     pub(crate) maps: Maps,
-    pub(crate) page_check: PageCheck,
+    pub(crate) structure_scrub: StructureScrub,
+    pub(crate) anchoring: Anchoring,
     pub(crate) log: Log,
     pub(crate) reads: Reads,
     pub(crate) fetches: Fetches,
@@ -141,6 +146,9 @@ pub struct SliceStore {
     pub(crate) checkpoint: Checkpoint,
     pub(crate) discards: Discards,
     pub(crate) opening: Option<Box<Opening>>,
+    pub(crate) damaged_part: Option<DamagedPart>,
+    /// The report of an opening that has dropped pages. It waits for their checkpoint: no new record may meet the old log.
+    pub(crate) salvaged: Option<OpenReport>,
     pub(crate) ops: Ops,
     /// Emptied buffer vectors for the next writes.
     pub(crate) vecs: Vec<Vec<IoBuf>>,
@@ -186,7 +194,8 @@ impl SliceStore {
             undecided: Undecided::default(),
             table: PageTable::new(),
             maps: Maps::new(blocks),
-            page_check: PageCheck::default(),
+            structure_scrub: StructureScrub::default(),
+            anchoring: Anchoring::default(),
             log: Log::new(),
             reads: Reads::default(),
             fetches: Fetches::default(),
@@ -196,6 +205,8 @@ impl SliceStore {
             checkpoint: Checkpoint::new(),
             discards: Discards::default(),
             opening: None,
+            damaged_part: None,
+            salvaged: None,
             ops: Ops {
                 kinds: Vec::new(),
                 free: Vec::new(),
@@ -280,7 +291,7 @@ impl SliceStore {
                 self.parts_read(env, joined, bufs, result)
             }
             (OpKind::Page { page }, DiskOp::Read { buf, .. }) => self.page_read(env, page, &buf, result),
-            (OpKind::PageCheck, DiskOp::Read { buf, .. }) => self.page_checked(&buf, result),
+            (OpKind::Structure, DiskOp::Read { buf, .. }) => self.structure_read(env, &buf, result),
             (OpKind::Move { id }, DiskOp::Write { bufs, .. }) => {
                 self.recycle(bufs);
                 self.move_written(env, id.into(), result);
@@ -300,6 +311,10 @@ impl SliceStore {
             (OpKind::Super, DiskOp::Write { bufs, .. }) => {
                 self.recycle(bufs);
                 self.super_written(env, result);
+            }
+            (OpKind::Anchor, DiskOp::Write { bufs, .. }) => {
+                self.recycle(bufs);
+                self.anchor_written(env, result);
             }
             (OpKind::Probe, _) => self.probed(result),
             (OpKind::Discard, _) => self.discarded(env, result),
@@ -325,6 +340,12 @@ impl SliceStore {
             self.maybe_start_checkpoint(env);
             self.submit_commits(env);
             self.step_checkpoint(env);
+            if self.anchoring.is_due {
+                self.write_anchor(env);
+            }
+            if self.structure_scrub.due > 0 {
+                self.scrub_structure(env);
+            }
             self.finish_closing();
         }
         self.resume_parked(env);
@@ -358,6 +379,7 @@ impl SliceStore {
         if self.life == Life::Closing
             && self.log.is_idle()
             && self.checkpoints_are_over()
+            && self.anchoring.in_flight.is_none()
             && self.discards.is_idle()
             && self.moves_in_flight() == 0
             && self.reads.in_progress() == 0
@@ -627,6 +649,10 @@ impl SliceStore {
         self.life = Life::Failed(why);
         self.give_answers(Mono(0));
         self.fail_commits(why);
+        if self.salvaged.take().is_some() {
+            let error = if let StoreError::Failed(error) = why { error.into() } else { OpenError::NoSpace };
+            self.events.push_back(StoreEvent::Opened(Err(error)));
+        }
         if closing {
             self.events.push_back(StoreEvent::Closed(Err(why)));
         }

@@ -52,8 +52,11 @@
 //! | 136 | 8 | generation: see `generation` |
 //! | 144 | 8 | with `FEATURE_PAIR`: blocks of the front, which lie on the SSD |
 //! | 152 | 8 | write-backs that the hard disk had counted |
-//! | 160 | | zero |
+//! | 160 | 8 | log key: see `gap` |
+//! | 168 | 24 | anchor: commit, its block, and that of its successor; see `anchor` |
+//! | 192 | | zero |
 
+use crate::anchor::Anchor;
 use crate::bytes::*;
 use crate::ssd::{self, Fast, SHARES_MAX};
 use crate::types::{Front, SLICE_BYTES_MIN, SliceGeometry};
@@ -401,12 +404,26 @@ pub struct SliceSuper {
     pub front: u64,
     /// Write-backs that the hard disk behind it had counted.
     pub write_backs: u64,
+    /// A random number that the slice's commits have, and no client knows; 0 after a release that has none.
+    pub log_key: u64,
+    /// How far the log is known to have come.
+    pub anchor: Anchor,
 }
 
 impl SliceSuper {
     /// Of a slice without a checkpoint, whose log begins after the two superblocks.
     pub(crate) fn empty(slice: SliceId, blocks: u64) -> Self {
         Self { slice, blocks, log: 2, ..Self::default() }
+    }
+
+    /// The last commit that it knows to be durable. What the cut names was verified then, and flushed.
+    pub(crate) fn durable(&self) -> u64 {
+        self.checkpoint.max(self.cut).max(self.anchor.commit)
+    }
+
+    /// The blocks of the slice that lie on the same device as this one.
+    pub(crate) fn device_of(&self, block: u64) -> std::ops::Range<u64> {
+        if block < self.front { 0..self.front } else { self.front..self.blocks }
     }
 
     /// Writes the block.
@@ -427,6 +444,10 @@ impl SliceSuper {
         put_u64(block, 136, self.generation);
         put_u64(block, 144, self.front);
         put_u64(block, 152, self.write_backs);
+        put_u64(block, 160, self.log_key);
+        put_u64(block, 168, self.anchor.commit);
+        put_u64(block, 176, self.anchor.block);
+        put_u64(block, 184, self.anchor.next);
         put_u64(block, 24, self.features);
         seal_common(block, SLICE_MAGIC);
     }
@@ -451,6 +472,12 @@ impl SliceSuper {
             features: get_u64(block, 24),
             front: get_u64(block, 144),
             write_backs: get_u64(block, 152),
+            log_key: get_u64(block, 160),
+            anchor: Anchor {
+                commit: get_u64(block, 168),
+                block: get_u64(block, 176),
+                next: get_u64(block, 184),
+            },
         };
         let inside = |at: u64| at >= 2 && at < found.blocks;
         if found.blocks > SLICE_BLOCKS_MAX
@@ -459,6 +486,8 @@ impl SliceSuper {
             || (found.root == 0) != (found.pages == 0)
             || u64::from(found.pages) > crate::page::PAGES_MAX
             || found.checkpoint == u64::MAX
+            || found.anchor.commit == u64::MAX
+            || found.anchor.block.max(found.anchor.next) >= found.blocks
             || (found.front == 0) != (found.features & FEATURE_PAIR == 0)
             || found.front >= found.blocks
         {
@@ -470,7 +499,9 @@ impl SliceSuper {
     /// The newer valid copy, or why there is none.
     pub fn choose(a: &[u8], b: &[u8]) -> Result<Self, SuperError> {
         match (Self::decode(a), Self::decode(b)) {
-            (Ok(a), Ok(b)) => Ok(if b.number > a.number { b } else { a }),
+            (Ok(a), Ok(b)) => {
+                Ok(if (b.number, b.anchor.commit) > (a.number, a.anchor.commit) { b } else { a })
+            }
             (Ok(one), Err(_)) | (Err(_), Ok(one)) => Ok(one),
             (Err(SuperError::Blank | SuperError::NotOurs), Err(second)) => Err(second),
             (Err(first), Err(_)) => Err(first),

@@ -82,6 +82,14 @@ impl PageTable {
     }
 
     /// Where a node is.
+    pub(crate) fn node(&self, level: u8, number: u32) -> BlockRef {
+        match level {
+            0 | 1 => self.child(level + 1, 0, number as usize),
+            _ => self.root,
+        }
+    }
+
+    /// The same, to be changed.
     pub(crate) fn node_mut(&mut self, level: u8, number: usize) -> Option<&mut BlockRef> {
         match level {
             0 => self.maps.get_mut(number),

@@ -137,7 +137,8 @@ impl SliceStore {
     ) -> Result<(), StoreError> {
         let ShardChange { object, version, note, mask, data, crcs } = change;
         self.state()?;
-        check_data(mask, data, crcs, false)?;
+        // Recovery brings a shard with bad blocks where its rows cannot be computed.
+        check_data(mask, data, crcs, note.is_stable)?;
         let slot = self.index.find(object);
         let states = slot.map_or_else(ShardStates::default, |slot| self.states_of(slot));
         let (was, base) = (states.newest(), states.base_of(&note).ok_or(StoreError::OtherVersion)?);

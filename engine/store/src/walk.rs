@@ -1,6 +1,6 @@
 //! A walk through a slice that no node has open: log, page map, pages. It finds every object with its blocks, and what is damaged.
 //!
-//! It shares the decoders with the store and nothing else: what the store believes is worked out a second time here.
+//! It shares only the decoders and `gap` with the store: what the store believes is worked out a second time here.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,8 +10,9 @@ use wire::shard::{Marks, Shard};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId, SliceId, Version, block_crc};
 
 use crate::alloc::{Bitmap, Run};
-use crate::check::{CheckOptions, Finding, ReadAt, SliceReport, State, read};
-use crate::commit::{CommitHeader, Expect, Record, RecordKind, Records};
+use crate::check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, SliceReport, State, read};
+use crate::commit::{Carried, CommitHeader, Expect, Record, RecordKind, Records};
+use crate::gap::{Outcome, Search};
 use crate::page::{
     BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, check_node, check_page, node_entry,
     tree_shape,
@@ -26,7 +27,8 @@ pub(crate) fn walk(
     found: SliceSuper,
     options: CheckOptions,
     visit: &mut dyn FnMut(&State),
-) -> (SliceReport, Vec<Finding>) {
+    report: &mut CheckReport,
+) {
     let mut walk = Walk {
         device,
         offset,
@@ -39,11 +41,15 @@ pub(crate) fn walk(
         objects: Vec::new(),
         report: SliceReport { slice: found.slice, ..SliceReport::default() },
         findings: Vec::new(),
+        repairs: Vec::new(),
     };
     walk.log();
     walk.tree();
     walk.end();
-    (walk.report, walk.findings)
+
+    report.slices.push(walk.report);
+    report.findings.append(&mut walk.findings);
+    report.repairs.append(&mut walk.repairs);
 }
 
 /// What a state is, but for its blocks.
@@ -138,6 +144,7 @@ struct Walk<'a> {
     objects: Vec<ObjectId>,
     report: SliceReport,
     findings: Vec<Finding>,
+    repairs: Vec<Repair>,
 }
 
 impl Walk<'_> {
@@ -166,21 +173,37 @@ impl Walk<'_> {
             blocks: found.blocks,
         };
         let mut commits: Vec<(CommitHeader, u64, Vec<Record>)> = Vec::new();
-        let (mut at, mut durable) = (found.log, found.checkpoint.max(found.cut));
+        let mut at = found.log;
+        let mut durable = found.durable();
+        let mut predecessor = Carried::default();
         loop {
-            let block = self.read(at, 1);
-            let Some(header) = expect.accepts(&block) else { break };
-            let records: Option<Vec<Record>> = Records::new(&block, &header, found.blocks).collect();
-            let Some(records) = records else { break };
+            let mut block = self.read(at, 1);
+            if expect.accepts_with_records(&block).is_none() {
+                let Expect { slice, number, .. } = expect;
+                match self.search(Search::new(found, expect, at, predecessor.clone())) {
+                    Outcome::End => {}
+                    Outcome::Restored(restored) => {
+                        self.findings.push(Finding::Commit { slice, number, block: at });
+                        let offset = self.offset + at * BLOCK_BYTES as u64;
+                        let what = format!("slice {slice}, commit {number}");
+                        self.repairs.push(Repair { offset, bytes: restored.clone(), what });
+                        block = restored;
+                    }
+                    Outcome::Lost { last } => {
+                        self.findings.push(Finding::LogBroken { slice, number, block: at, last });
+                        durable = durable.max(last);
+                    }
+                }
+            }
+
+            let Some(header) = expect.accepts_with_records(&block) else { break };
             durable = durable.max(header.durable);
-            commits.push((header, at, records));
+            commits.push((header, at, Records::new(&block, &header, found.blocks).flatten().collect()));
+            predecessor.set(at, &block);
             at = header.next;
             expect.number += 1;
         }
-        if expect.number <= found.cut {
-            let (slice, number, last) = (self.slice(), expect.number, found.cut);
-            self.findings.push(Finding::LogBroken { slice, number, block: at, last });
-        }
+
         let whole = |walk: &mut Self, records: &[Record]| {
             let mut ok = true;
             for record in records.iter().filter(|record| !record.is_repeated()) {
@@ -213,13 +236,42 @@ impl Walk<'_> {
         }
     }
 
+    /// Looks past a break in the log. Most of what this reads is not needed, so an error is no finding.
+    fn search(&self, mut search: Search) -> Outcome {
+        let read = |blocks: &Range<u64>| {
+            let mut bytes = vec![0; (blocks.end - blocks.start) as usize * BLOCK_BYTES];
+            let result = self.device.read_at(self.offset + blocks.start * BLOCK_BYTES as u64, &mut bytes);
+            result.ok().map(|()| bytes)
+        };
+
+        loop {
+            let window = search.window();
+            let together = read(&window);
+            while window.contains(&search.at) {
+                let block = match &together {
+                    Some(bytes) => {
+                        bytes.chunks(BLOCK_BYTES).nth((search.at - window.start) as usize).map(Vec::from)
+                    }
+                    None => read(&(search.at..search.at + 1)),
+                };
+                if let Some(outcome) = search.take(&block.unwrap_or_default()) {
+                    return outcome;
+                }
+            }
+        }
+    }
+
     /// Whether the hard disk of a pair has come as far as its SSD.
     fn back(&mut self, write_backs: u64, last: u64) {
         let (slice, front) = (self.slice(), self.found.front);
         (front..front + COUNT_BLOCKS).for_each(|block| self.use_block(block));
         let copies = [front, front + 1].map(|block| Count::decode(&self.read(block, 1), slice));
         let fits = Count::choose(copies).and_then(|count| count.goes_with(write_backs, last));
-        self.findings.extend(fits.err().map(Finding::Pair));
+        if let Err(error) = fits {
+            // The place of a commit may hold newer data of the other device's true partner.
+            self.repairs.clear();
+            self.findings.push(Finding::Pair(error));
+        }
     }
 
     fn replay(&mut self, record: &Record, at: u64) {

@@ -202,7 +202,7 @@ impl SliceStore {
             _ => Need::Shrink,
         };
         self.admit(need, data_blocks as u64)?;
-        self.make_room(env, data_blocks)?;
+        self.make_room(env, m.crcs.len())?;
         let before = slot.map_or(Presence::Absent, |slot| self.index.presence(slot));
         let slot = match slot {
             Some(slot) => slot,
@@ -256,7 +256,7 @@ impl SliceStore {
         self.state()?;
         self.start_fresh(env);
         self.admit(Need::Grow, 0)?;
-        self.make_room(env, 0)?;
+        self.make_room(env, crcs.len())?;
         let before = self.index.presence(slot);
         let (Some(object), Presence::Live(version)) = (self.index.object(slot), before) else {
             return Err(StoreError::Invalid);

@@ -1,0 +1,243 @@
+//! Reading the index when a slice opens: the page map level by level, then the pages.
+//!
+//! Checkpoints leave pages in no order of their numbers. So each level is read in order of address, across small gaps, which a hard
+//! disk does at its full rate. Where such a read fails, its blocks are read one by one.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+use reactor::{DiskError, Env, IoBuf};
+use wire::BLOCK_BYTES;
+
+use crate::open::{EMPTY, INDEX, Opening};
+use crate::page::{BlockRef, NODE_ENTRIES, check_node, check_page, node_entry, tree_shape};
+use crate::salvage::{DamagedPart, READ_TRIES};
+use crate::store::SliceStore;
+use crate::types::OpenError;
+
+/// The longest read. All its pages are taken in with one event: at most 768 objects, in little more than a millisecond.
+const SPAN_BLOCKS_MAX: u64 = 64;
+/// Blocks that a read passes over between two that it wants. A pair's devices lie further apart.
+const GAP_BLOCKS_MAX: u64 = 16;
+/// Reads in flight, and the pages from which on no further one begins: they may all end in one turn of the loop.
+const READS_MAX: usize = 16;
+const PAGES_IN_FLIGHT: usize = 256;
+/// Pages looked at in one step, and those without a block among them.
+const PAGES_STEP: u32 = 65_536;
+const EMPTY_PAGES_STEP: u32 = 512;
+const ROOT_LEVEL: u8 = 2;
+
+/// A node or a page.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Entry {
+    block: u64,
+    number: u32,
+}
+
+/// A read of some entries, in order.
+struct Span {
+    entries: Vec<Entry>,
+    tries: u8,
+}
+
+/// How far the index is read.
+#[derive(Default)]
+pub(crate) struct Loading {
+    /// The level of the nodes that are being read; `None` for the pages.
+    level: Option<u8>,
+    /// What is left of that level, and what is known of the one below. A heap sorts in bounded steps.
+    queue: BinaryHeap<Reverse<Entry>>,
+    below: BinaryHeap<Reverse<Entry>>,
+    /// By the number of their first entry.
+    reads: BTreeMap<u32, Span>,
+    /// The next page that may be without a block.
+    empty_cursor: u32,
+    /// Level 0 nodes that are bad, or beneath a bad one.
+    lost_nodes: BTreeSet<u32>,
+}
+
+impl Loading {
+    fn next_span(&mut self) -> Option<Span> {
+        let in_flight: usize = self.reads.values().map(|span| span.entries.len()).sum();
+        if self.reads.len() >= READS_MAX || in_flight >= PAGES_IN_FLIGHT {
+            return None;
+        }
+
+        let Reverse(first) = self.queue.pop()?;
+        let mut entries = vec![first];
+        let mut last = first.block;
+        while let Some(&Reverse(next)) = self.queue.peek()
+            && next.block - last <= GAP_BLOCKS_MAX + 1
+            && next.block - first.block < SPAN_BLOCKS_MAX
+        {
+            self.queue.pop();
+            entries.push(next);
+            last = next.block;
+        }
+        Some(Span { entries, tries: 0 })
+    }
+}
+
+/// The first page beneath a node.
+pub(crate) fn first_page_of(level: u8, node: u32) -> u32 {
+    node * (NODE_ENTRIES as u32).pow(u32::from(level) + 1)
+}
+
+impl SliceStore {
+    pub(crate) fn begin_loading(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
+        self.table.root = BlockRef { addr: self.superblock.root, crc: self.superblock.root_crc };
+        o.loading.level = Some(ROOT_LEVEL);
+        if self.superblock.root != 0 {
+            o.loading.queue.push(Reverse(Entry { block: self.superblock.root, number: 0 }));
+        }
+        self.load(env, o)
+    }
+
+    /// Submits reads, and goes down when a level is done.
+    fn load(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
+        while let Some(span) = o.loading.next_span() {
+            self.read_span(env, o, span);
+        }
+        if !o.loading.reads.is_empty() {
+            return Ok(());
+        }
+
+        let Some(level) = o.loading.level else { return self.end_of_pages(env, o) };
+        o.loading.level = level.checked_sub(1);
+        o.loading.queue = std::mem::take(&mut o.loading.below);
+        match o.loading.level {
+            None => {
+                self.allow_maps();
+                return self.open_empty_pages(env, o);
+            }
+            Some(0) => o.loading.below.reserve(o.loading.queue.len() * NODE_ENTRIES),
+            Some(_) => {}
+        }
+        self.load(env, o)
+    }
+
+    fn read_span(&mut self, env: &mut dyn Env, o: &mut Opening, span: Span) {
+        if let (Some(&first), Some(&last)) = (span.entries.first(), span.entries.last()) {
+            o.loading.reads.insert(first.number, span);
+            self.open_read(env, INDEX, first.number, first.block, last.block - first.block + 1);
+        }
+    }
+
+    pub(crate) fn open_empty_pages(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
+        let first = o.loading.empty_cursor;
+        let mut empty = 0;
+        for page in first..self.table.len() {
+            if empty >= EMPTY_PAGES_STEP || page - first >= PAGES_STEP {
+                o.loading.empty_cursor = page;
+                self.pause(env, EMPTY);
+                return Ok(());
+            }
+            if self.table.get(page).addr != 0 {
+                continue;
+            }
+
+            if page < self.superblock.pages && o.loading.lost_nodes.contains(&(page / NODE_ENTRIES as u32)) {
+                self.drop_logged_objects(o, page)?;
+            }
+            self.open_page(page, None)?;
+            empty += 1;
+        }
+        self.load(env, o)
+    }
+
+    pub(crate) fn span_read(
+        &mut self,
+        env: &mut dyn Env,
+        o: &mut Opening,
+        first: u32,
+        read: Result<IoBuf, DiskError>,
+    ) -> Result<(), OpenError> {
+        let Some(Span { entries, tries }) = o.loading.reads.remove(&first) else { return Ok(()) };
+        let start = entries.first().map_or(0, |entry| entry.block);
+
+        for entry in entries {
+            match &read {
+                Ok(buf) => {
+                    let bytes = buf.as_slice().chunks(BLOCK_BYTES).nth((entry.block - start) as usize);
+                    self.take_entry(o, entry, bytes.unwrap_or_default())?;
+                }
+                Err(_) if tries < READ_TRIES => {
+                    self.read_span(env, o, Span { entries: vec![entry], tries: tries + 1 })
+                }
+                Err(error) => self.lose_entry(o, entry, Some(*error))?,
+            }
+        }
+        self.load(env, o)
+    }
+
+    fn take_entry(&mut self, o: &mut Opening, entry: Entry, bytes: &[u8]) -> Result<(), OpenError> {
+        let slice = self.geometry.slice;
+        let checked = match o.loading.level {
+            Some(level) => {
+                check_node(bytes, slice, level, entry.number.into(), self.table.node(level, entry.number).crc)
+            }
+            None => check_page(bytes, slice, entry.number, self.table.get(entry.number).crc),
+        };
+        if checked.is_err() {
+            return self.lose_entry(o, entry, None);
+        }
+
+        self.use_block(entry.block)?;
+        if let Some(level) = o.loading.level {
+            return self.open_node(o, level, entry, bytes);
+        }
+        self.open_page(entry.number, Some(bytes))?;
+        self.maps.found(entry.number, bytes);
+        o.report.pages += 1;
+        Ok(())
+    }
+
+    fn open_node(&mut self, o: &mut Opening, level: u8, node: Entry, bytes: &[u8]) -> Result<(), OpenError> {
+        let (maps, tops) = tree_shape(self.superblock.pages);
+        let children = match level {
+            0 => self.superblock.pages,
+            1 => maps as u32,
+            _ => tops as u32,
+        };
+
+        for (nth, number) in (node.number * NODE_ENTRIES as u32..children).take(NODE_ENTRIES).enumerate() {
+            let child = node_entry(bytes, nth);
+            if child.addr >= self.blocks {
+                return Err(OpenError::Damaged { block: node.block });
+            }
+            if child.addr != 0 {
+                self.set_place(level.checked_sub(1), number, child);
+                o.loading.below.push(Reverse(Entry { block: child.addr, number }));
+            }
+        }
+        Ok(())
+    }
+
+    fn set_place(&mut self, level: Option<u8>, number: u32, place: BlockRef) {
+        let Some(level) = level else { return self.table.set(number, place) };
+        if let Some(node) = self.table.node_mut(level, number as usize) {
+            *node = place;
+        }
+    }
+
+    fn lose_entry(
+        &mut self,
+        o: &mut Opening,
+        entry: Entry,
+        error: Option<DiskError>,
+    ) -> Result<(), OpenError> {
+        self.do_without(o, DamagedPart::Index, entry.block, error)?;
+        self.set_place(o.loading.level, entry.number, BlockRef::default());
+
+        let Some(level) = o.loading.level else {
+            self.rewrite_page(entry.number);
+            self.drop_logged_objects(o, entry.number)?;
+            return self.open_page(entry.number, None);
+        };
+        let pages = first_page_of(level, entry.number)
+            ..first_page_of(level, entry.number + 1).min(self.superblock.pages);
+        self.rewrite_page(pages.start);
+        o.loading.lost_nodes.extend(pages.step_by(NODE_ENTRIES).map(|page| page / NODE_ENTRIES as u32));
+        Ok(())
+    }
+}

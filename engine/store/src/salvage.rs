@@ -1,0 +1,99 @@
+//! Opening a slice whose log or index has lost a block for good.
+//!
+//! Such a slice cannot tell what it lacks, so it does not open, changes nothing, and names the damaged part. Its owner decides
+//! whether the cluster can do without what is lost. If so it opens the slice again with `salvage`: the log then ends at its gap, and
+//! the objects of bad pages are dropped. Comparing with the other copies finds just those.
+
+use reactor::DiskError;
+use thiserror::Error;
+use wire::{OBJECT_BLOCKS, Version};
+
+use crate::commit::{Record, RecordKind, Runs};
+use crate::open::Opening;
+use crate::page::SLOTS_PER_PAGE;
+use crate::store::SliceStore;
+use crate::types::{OpenError, Presence};
+
+/// How often a needed block is read before it counts as unreadable.
+pub(crate) const READ_TRIES: u8 = 4;
+/// Unreadable blocks that a salvage does without. With more, the device is what has failed.
+const UNREADABLE_MAX: u32 = 64;
+
+/// The part of a slice that keeps it from opening, and that a salvage can do without.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum DamagedPart {
+    /// Commits are missing. Blocks that the rest refers to may have been used again.
+    #[error("its log is damaged, so it may have lost acknowledged writes")]
+    Log,
+    /// An object page, or a node above some.
+    #[error("its index is damaged, so it may have lost objects")]
+    Index,
+}
+
+impl SliceStore {
+    /// Lets an opening that has just begun drop what is damaged.
+    pub fn salvage(&mut self) {
+        if let Some(opening) = self.opening.as_mut() {
+            opening.salvages = true;
+        }
+    }
+
+    /// What has kept the slice from opening, if a salvage would get past it.
+    pub fn damaged_part(&self) -> Option<DamagedPart> {
+        self.damaged_part
+    }
+
+    /// A needed block is bad: unreadable with this error, else of wrong contents. `Ok` if the opening goes on without it.
+    pub(crate) fn do_without(
+        &mut self,
+        o: &mut Opening,
+        part: DamagedPart,
+        block: u64,
+        error: Option<DiskError>,
+    ) -> Result<(), OpenError> {
+        let why = error.map_or(OpenError::Damaged { block }, OpenError::Disk);
+        if !o.salvages {
+            self.damaged_part = Some(part);
+            return Err(why);
+        }
+
+        o.unreadable_blocks += u32::from(error.is_some());
+        if o.unreadable_blocks > UNREADABLE_MAX {
+            return Err(why);
+        }
+
+        tracing::error!(slice = self.geometry.slice.0, block, %why, "the slice is salvaged: {part}");
+        self.counters.corrupt += 1;
+        o.has_lost_commits |= part == DamagedPart::Log;
+        Ok(())
+    }
+
+    /// Drops what the log says of a lost page's objects: that is only a part of each, under the version of the whole.
+    pub(crate) fn drop_logged_objects(&mut self, o: &Opening, page: u32) -> Result<(), OpenError> {
+        for slot in (page * SLOTS_PER_PAGE as u32..).take(SLOTS_PER_PAGE) {
+            let Some(object) = self.index.object(slot) else { continue };
+            if self.index.presence(slot) == Presence::Absent {
+                continue;
+            }
+
+            let purge = Record {
+                kind: RecordKind::Purge,
+                slot,
+                object,
+                version: Version::default(),
+                mask: 0,
+                crcs: [0; OBJECT_BLOCKS],
+                runs: Runs::default(),
+                shard: None,
+            };
+            self.replay(&purge, o.last, o.next)?;
+        }
+        Ok(())
+    }
+
+    /// Asks for a checkpoint that writes this page, the nodes above it and the superblocks, and that frees the log.
+    pub(crate) fn rewrite_page(&mut self, page: u32) {
+        self.active.mark_page(page);
+        self.active.has_bad_page = true;
+    }
+}

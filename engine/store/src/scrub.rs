@@ -1,0 +1,188 @@
+//! A deep scrub also reads the slice's own structures. Else nobody would before the next opening, when memory no longer has what
+//! they hold.
+//!
+//! They are read one at a time, at a pace that gives each its turn while all objects are scrubbed once. A checkpoint replaces a bad
+//! one. If that is a page whose map is not in memory, the checkpoint finds it unreadable (`unread`).
+
+use reactor::{DiskError, DiskOp, Env, IoBuf};
+use wire::shard::Shard;
+use wire::{BLOCK_BYTES, ObjectId};
+
+use crate::commit;
+use crate::load::first_page_of;
+use crate::page::{BlockRef, check_node, check_page};
+use crate::ssd::Count;
+use crate::store::{Life, OpKind, SliceStore};
+use crate::superblock::SliceSuper;
+use crate::types::StoreError;
+
+/// Structures without a block that one step passes over.
+const SKIPPED_STEP: u64 = 4096;
+/// Copies of the superblock, and of a pair's count.
+const COPIES: u64 = 2;
+
+/// What a block holds. It compares unequal once the block may have been written again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Structure {
+    Superblock { number: u64, anchor: u64 },
+    Count { write_backs: u64 },
+    Node { level: u8, number: u32, crc: u32 },
+    Page { number: u32, crc: u32 },
+    Commit { checkpoint: u64 },
+}
+
+#[derive(Default)]
+pub(crate) struct StructureScrub {
+    /// How many are to be read, and the part of a further one, in units of one over the number of objects.
+    pub(crate) due: u64,
+    remainder: u64,
+    position: u64,
+    /// The block that is being read.
+    reading: Option<(u64, Structure)>,
+}
+
+impl SliceStore {
+    /// `read_blocks` for a scrub.
+    pub fn scrub(
+        &mut self,
+        env: &mut dyn Env,
+        ticket: u64,
+        object: ObjectId,
+        mask: u32,
+    ) -> Result<(), StoreError> {
+        let shard = self.index.find(object).and_then(|slot| self.index.tags.shard(slot));
+        if mask >> shard.map_or(0, Shard::first) & 1 == 1 {
+            self.earn_structures();
+            self.scrub_structure(env);
+            if self.is_on_hard_disk() {
+                self.note_scrubbed(object);
+            }
+        }
+        self.read_blocks(ticket, object, mask)
+    }
+
+    /// Moves in flight, and the read of a structure: work of which no event tells.
+    pub fn own_work(&self) -> usize {
+        self.moves_in_flight() + usize::from(self.structure_scrub.reading.is_some())
+    }
+
+    /// One more object is scrubbed.
+    fn earn_structures(&mut self) {
+        let structures = self.structure_counts().iter().sum::<u64>();
+        let objects = (self.index.objects() - self.index.tombstones()).max(1);
+        let scrub = &mut self.structure_scrub;
+        // A quarter more, as the log grows meanwhile.
+        scrub.remainder += structures + structures / 4;
+        scrub.due = structures.min(scrub.due + scrub.remainder / objects);
+        scrub.remainder %= objects;
+    }
+
+    /// How many there are of each kind, in the order of `structure`.
+    fn structure_counts(&self) -> [u64; 7] {
+        let commits = (self.undecided.log_blocks.len() + self.active.log_blocks.len()) as u64;
+        let not_durable = self.log.next_number - 1 - self.log.durable;
+        let table = &self.table;
+        let durable = commits.saturating_sub(not_durable);
+        [table.maps.len() as u64, table.tops.len() as u64, 1, table.len().into(), COPIES, COPIES, durable]
+    }
+
+    /// The block at a position. `None` where there is none, or it is being written.
+    fn structure(&self, position: u64) -> Option<(u64, Structure)> {
+        let [maps, tops, roots, pages, superblocks, counts, commits] = self.structure_counts();
+        let mut rest = position;
+        let mut among = |count: u64| {
+            let nth = (rest < count).then_some(rest as u32);
+            rest = rest.saturating_sub(count);
+            nth
+        };
+
+        for (level, nodes) in (0..).zip([maps, tops, roots]) {
+            if let Some(number) = among(nodes) {
+                let BlockRef { addr, crc } = self.table.node(level, number);
+                return (addr != 0 && self.checkpoint.is_idle())
+                    .then_some((addr, Structure::Node { level, number, crc }));
+            }
+        }
+        if let Some(number) = among(pages) {
+            let BlockRef { addr, crc } = self.table.get(number);
+            return (addr != 0 && !self.wants_page(number))
+                .then_some((addr, Structure::Page { number, crc }));
+        }
+        if let Some(copy) = among(superblocks) {
+            let held = Structure::Superblock {
+                number: self.superblock.number,
+                anchor: self.superblock.anchor.commit,
+            };
+            return (!self.is_writing_superblock()).then_some((copy.into(), held));
+        }
+        if let Some(copy) = among(counts) {
+            let block = self.pair_front()? + u64::from(copy);
+            let held = Structure::Count { write_backs: self.write_backs() };
+            return (!self.pair.as_ref()?.is_counting).then_some((block, held));
+        }
+
+        let nth = among(commits)? as usize;
+        let block = self.undecided.log_blocks.iter().chain(&self.active.log_blocks).nth(nth)?;
+        Some((*block, Structure::Commit { checkpoint: self.superblock.checkpoint }))
+    }
+
+    /// Reads the next one that is due.
+    pub(crate) fn scrub_structure(&mut self, env: &mut dyn Env) {
+        if self.structure_scrub.reading.is_some() || self.life != Life::Running {
+            return;
+        }
+
+        let structures = self.structure_counts().iter().sum::<u64>();
+        for _ in 0..self.structure_scrub.due.min(SKIPPED_STEP) {
+            self.structure_scrub.due -= 1;
+            self.structure_scrub.position = (self.structure_scrub.position + 1).min(structures) % structures;
+            let Some((block, structure)) = self.structure(self.structure_scrub.position) else { continue };
+            let Some(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
+
+            self.structure_scrub.reading = Some((block, structure));
+            return self.submit(env, OpKind::Structure, DiskOp::Read { offset: self.byte_of(block), buf });
+        }
+    }
+
+    pub(crate) fn structure_read(&mut self, env: &mut dyn Env, buf: &IoBuf, result: Result<(), DiskError>) {
+        let Some((block, structure)) = self.structure_scrub.reading.take() else { return };
+        let is_unchanged = self.structure(self.structure_scrub.position) == Some((block, structure));
+        if !is_unchanged
+            || self.life != Life::Running
+            || result.is_ok() && self.is_sound(structure, buf.as_slice())
+        {
+            return;
+        }
+
+        tracing::warn!(
+            slice = self.geometry.slice.0,
+            block,
+            ?structure,
+            ?result,
+            "a structure is bad: it is written again"
+        );
+        self.counters.corrupt += u64::from(result.is_ok());
+        match structure {
+            Structure::Count { .. } => self.rewrite_counts(env),
+            Structure::Node { level, number, .. } => self.rewrite_page(first_page_of(level, number)),
+            Structure::Page { number, .. } => self.rewrite_page(number),
+            Structure::Superblock { .. } | Structure::Commit { .. } => self.rewrite_page(0),
+        }
+    }
+
+    fn is_sound(&self, structure: Structure, bytes: &[u8]) -> bool {
+        let slice = self.geometry.slice;
+        match structure {
+            Structure::Superblock { number, .. } => {
+                SliceSuper::decode(bytes).is_ok_and(|found| found.number == number)
+            }
+            Structure::Count { .. } => Count::decode(bytes, slice).is_some(),
+            Structure::Node { level, number, crc } => {
+                check_node(bytes, slice, level, number.into(), crc).is_ok()
+            }
+            Structure::Page { number, crc } => check_page(bytes, slice, number, crc).is_ok(),
+            Structure::Commit { checkpoint } => commit::decode(bytes)
+                .is_some_and(|header| header.slice == slice && header.number > checkpoint),
+        }
+    }
+}
