@@ -9,7 +9,9 @@ use crate::journal::{Blocks, Journal, Ops, Place};
 use crate::planted::Planted;
 use crate::recover::{Log, recover};
 use crate::region::Beginning;
+use crate::reread::Reread;
 use reactor::{DiskError, DiskOp, Env, Token};
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, ClusterId, NodeId};
 
@@ -81,6 +83,9 @@ pub struct Opening {
     step: Step,
     waiting: Vec<u64>,
     supers: Vec<Option<Super>>,
+    reread: Option<Reread>,
+    /// The offsets of the blocks that could not be read.
+    unreadable: Vec<u64>,
     blank: bool,
     heads: Vec<Option<Head>>,
     found: Blocks,
@@ -125,6 +130,8 @@ impl Opening {
             step: Step::Supers,
             waiting: Vec::new(),
             supers: Vec::new(),
+            reread: None,
+            unreadable: Vec::new(),
             blank: true,
             heads: Vec::new(),
             found: Blocks::new(),
@@ -198,12 +205,16 @@ impl Opening {
         let Some(at) = self.waiting.iter().position(|waiting| *waiting == token.0) else {
             return Ok(Progress::Busy(self));
         };
-        result?;
         self.waiting.swap_remove(at);
         let bytes = match op {
-            DiskOp::Read { buf, .. } => buf.as_slice(),
-            _ => &[],
+            DiskOp::Read { offset, buf } => match self.took_read(env, *offset, buf.as_slice(), result)? {
+                Some(bytes) => bytes,
+                None => return Ok(Progress::Busy(self)),
+            },
+            _ => result.map(|()| Cow::default())?,
         };
+
+        let bytes = &*bytes;
         match &self.step {
             Step::Supers => self.took_supers(env, bytes)?,
             Step::Head(area) => {
@@ -233,6 +244,42 @@ impl Opening {
             return Ok(Progress::Blank);
         }
         Ok(Progress::Busy(self))
+    }
+
+    /// What the present step has asked for; `None` while that is read again.
+    fn took_read<'a>(
+        &mut self,
+        env: &mut dyn Env,
+        offset: u64,
+        bytes: &'a [u8],
+        result: Result<(), DiskError>,
+    ) -> Result<Option<Cow<'a, [u8]>>, MetaError> {
+        let reread = match self.reread.take() {
+            None if result.is_ok() => return Ok(Some(bytes.into())),
+            None => Reread::new(offset - self.ops.place().offset, bytes.len()),
+            Some(mut reread) => {
+                reread.take(result.map(|()| bytes), &mut self.unreadable)?;
+                reread
+            }
+        };
+
+        let Some(wanted) = reread.wanted() else { return Ok(Some(reread.bytes.into())) };
+        self.waiting.push(self.ops.read(env, wanted, BLOCK_BYTES)?);
+        self.reread = Some(reread);
+        Ok(None)
+    }
+
+    /// An unreadable block may hold a newer snapshot's head, or the last batch. Neither is taken for a torn write.
+    fn check_unreadable(&self, log: &Log, index: u64) -> Result<(), MetaError> {
+        if (0..2).any(|area| self.unreadable.contains(&self.geometry.area_offset(area))) {
+            return Err(MetaError::SnapshotDamaged { index });
+        }
+
+        let mut end = log.next_number..log.next_number + log.erase.max(1);
+        match end.find(|number| self.unreadable.contains(&self.geometry.ring_offset(*number))) {
+            Some(block) => Err(MetaError::LogDamaged { block, last: block }),
+            None => Ok(()),
+        }
     }
 
     /// Writes the next piece, or goes on with what was written.
@@ -386,6 +433,7 @@ impl Opening {
     ) -> Result<(), MetaError> {
         let head = snapshot.map(|(head, _)| head);
         let mut log = recover(head.as_ref(), &self.found)?;
+        self.check_unreadable(&log, head.map_or(0, |head| head.index))?;
         self.found.clear();
         let known = self.supers.iter().flatten().next();
         let founders = known.map(|known| known.voters.clone()).unwrap_or_default();

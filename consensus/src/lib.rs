@@ -33,6 +33,7 @@ mod reads;
 mod recover;
 pub mod region;
 mod requests;
+mod reread;
 mod running;
 mod serving;
 mod stalled;

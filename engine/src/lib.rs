@@ -32,6 +32,7 @@ mod local_member;
 mod memory;
 pub mod metrics;
 pub mod msg;
+mod noted_crc;
 mod op;
 mod payload;
 mod peer;

@@ -6,7 +6,7 @@ pub use crate::disk_health::Fault;
 pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
 pub use crate::rights::ImageName;
-pub use store::generation;
+pub use store::{DamagedPart, generation};
 
 use crate::config::SliceConfig;
 use crate::load::CoreLoad;
@@ -201,6 +201,20 @@ pub enum CoreMsg {
         pg: PgId,
         /// How thoroughly.
         depth: ScrubDepth,
+    },
+    /// No placement group counts on this damaged slice any more, or a person has accepted the loss: it is to open with what is left.
+    Salvage {
+        /// Which.
+        slice: SliceId,
+    },
+    /// A slice does not open, or will not again, unless it is salvaged. It does not serve.
+    SliceDamaged {
+        /// Which.
+        slice: SliceId,
+        /// Where.
+        part: DamagedPart,
+        /// The same for a person.
+        why: String,
     },
     /// This slice must not serve: its disk has failed elsewhere, or is not what the cluster knows.
     GiveUp {

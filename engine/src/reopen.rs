@@ -11,7 +11,7 @@
 //!
 //! *Limits:* where there is room elsewhere, copies begin to move during a hang, and move back; a disk that hangs while its
 //! superblock is read holds up the start of its node; a slice that others could replace, and that was given up for anything
-//! but a hang, stays out until its process starts again.
+//! but a hang or damage, stays out until its process starts again.
 
 use crate::disk_health::Fault;
 
@@ -32,6 +32,9 @@ pub(crate) struct ReopenBackoff {
     served: u32,
     /// A new store is being opened in place of the former one.
     pub(crate) is_opening: bool,
+    /// Its log or index is damaged, and whether the control core lets the next opening drop that.
+    pub(crate) is_damaged: bool,
+    pub(crate) salvages: bool,
     /// Stores opened before the present one.
     pub(crate) lives: u64,
 }
@@ -42,6 +45,8 @@ impl ReopenBackoff {
         self.failures += 1;
         (self.served, self.is_opening) = (0, false);
         self.fault = Some(fault);
+        self.is_damaged = false;
+        self.salvages = false;
     }
 
     /// The slice does not open; `is_disk`: because of its device. What lies on a disk is no better the next time.
@@ -65,7 +70,7 @@ impl ReopenBackoff {
             Some(Fault::Slice | Fault::Disk) => !is_spared,
             Some(Fault::Refused) | None => false,
         };
-        wanted && self.pause == 0 && !self.is_opening
+        (wanted && self.pause == 0 || self.salvages) && !self.is_opening
     }
 
     /// The new store has opened, or could not; whether there was one.

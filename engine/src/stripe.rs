@@ -30,6 +30,16 @@ impl Piece {
         Some((bytes, *self.crcs.as_slice().get(at)?))
     }
 
+    /// The same piece, in which the blocks of `lost` fail their checksums whoever reads them.
+    pub(crate) fn with_lost(self, env: &mut dyn Env, lost: u32) -> Option<Self> {
+        let mask = self.mask;
+        let mut all = Blocks::default();
+        let zeroes = all.pack(env, mask & lost)?;
+        all.add(self);
+        all.add(Self { crcs: blocks(zeroes.mask).map(|_| LOST_BLOCK_CRC).collect(), ..zeroes });
+        all.pack(env, mask)
+    }
+
     /// Whether it is as long as its mask says, and has its checksums.
     pub(crate) fn is_sound(&self) -> bool {
         let bytes = self.data.as_ref().map_or(&[][..], IoBuf::as_slice);
@@ -188,6 +198,21 @@ impl Coders {
     }
 }
 
+/// A bad block of a shard, and the checksum that it should have.
+#[derive(Clone, Copy)]
+pub(crate) struct BadBlock {
+    pub(crate) shard: Shard,
+    pub(crate) row: usize,
+    pub(crate) crc: u32,
+}
+
+impl BadBlock {
+    /// Its number in the shard.
+    pub(crate) fn block(&self) -> usize {
+        self.shard.first() as usize + self.row
+    }
+}
+
 /// What was found of an object.
 #[derive(Clone, Default)]
 pub(crate) struct Decoded {
@@ -199,6 +224,10 @@ pub(crate) struct Decoded {
     pub(crate) blocks: Blocks,
     /// Some disk did not read what it was asked for: it may do so a moment later.
     pub(crate) unread: bool,
+    /// Some shard had a bad block.
+    pub(crate) has_bad_shard: bool,
+    /// Those of known checksum that no other holder of the position has supplied.
+    pub(crate) bad: Vec<BadBlock>,
 }
 
 impl Decoded {

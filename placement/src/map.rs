@@ -676,6 +676,9 @@ pub struct Settings {
     pub backfillfull_percent: u8,
     /// Clients' writes that need more space are refused where a copy lies on a slice that is so full.
     pub full_percent: u8,
+    /// Where a loss in a coded pool is accepted, older data shards stand in for the blocks that cannot be decoded.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accept_stale: bool,
 }
 
 impl Default for Settings {
@@ -689,18 +692,20 @@ impl Default for Settings {
             nearfull_percent: 85,
             backfillfull_percent: 90,
             full_percent: 95,
+            accept_stale: false,
         }
     }
 }
 
 impl Settings {
     /// Every flag by name, and whether it is set.
-    pub fn flags(&self) -> [(&'static str, bool); 4] {
+    pub fn flags(&self) -> [(&'static str, bool); 5] {
         [
             ("norecover", self.norecover),
             ("norebalance", self.norebalance),
             ("noscrub", self.noscrub),
             ("noout", self.noout),
+            ("accept_stale", self.accept_stale),
         ]
     }
 
@@ -731,6 +736,10 @@ pub struct PgRecord {
     /// lost for good. Empty once the PG is whole: then they may erase what they have.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lapsed: Vec<SliceId>,
+    /// Slices that had lapsed when blocks were found to be lost, and may still have them. They act whenever they are up, until they
+    /// have been in sync once.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<SliceId>,
     /// Every complete copy was lost, and these members may have newer objects than those in sync. The newest state of each
     /// object wins, and the PG serves only with all of them. Each leaves the list when it is in sync.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -743,7 +752,7 @@ pub struct PgRecord {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub positions: BTreeMap<SliceId, Position>,
     /// In a coded pool, the epoch in which a person accepted the loss of data: an object from before it of which no version has
-    /// enough shards goes on with its data shards as they are.
+    /// enough shards goes on with what can be read of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted_at: Option<Epoch>,
 }
@@ -763,8 +772,24 @@ impl PgRecord {
         } else if is_whole(old) {
             self.whole_at = Some(old.epoch);
         }
+        self.former.retain(|slice| !self.in_sync.contains(slice));
+        self.without_forgotten_positions()
+    }
+
+    /// This record once it is known whether the PG has lost blocks.
+    pub fn with_former(mut self, has_lost_blocks: bool) -> Self {
+        let new: Vec<SliceId> =
+            self.lapsed.iter().copied().filter(|slice| !self.former.contains(slice)).collect();
+        self.former.splice(0..0, new);
+        self.former.truncate(if has_lost_blocks { LAPSED_MAX } else { 0 });
+        self.without_forgotten_positions()
+    }
+
+    fn without_forgotten_positions(mut self) -> Self {
         let mut positions = std::mem::take(&mut self.positions);
-        positions.retain(|slice, _| self.names(*slice) || self.lapsed.contains(slice));
+        positions.retain(|slice, _| {
+            self.names(*slice) || self.lapsed.contains(slice) || self.former.contains(slice)
+        });
         self.positions = positions;
         self
     }

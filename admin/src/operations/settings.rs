@@ -32,7 +32,7 @@ impl fmt::Display for Value {
 }
 
 /// All settings by name.
-pub fn values(settings: &Settings) -> [(&'static str, Value); 8] {
+pub fn values(settings: &Settings) -> [(&'static str, Value); 9] {
     [
         ("norecover", Value::Flag(settings.norecover)),
         ("norebalance", Value::Flag(settings.norebalance)),
@@ -42,6 +42,7 @@ pub fn values(settings: &Settings) -> [(&'static str, Value); 8] {
         ("full", Value::Percent(settings.full_percent)),
         ("noout", Value::Flag(settings.noout)),
         ("out_after", Value::Time(Seconds(settings.out_after_s))),
+        ("accept_stale", Value::Flag(settings.accept_stale)),
     ]
 }
 
@@ -102,6 +103,7 @@ impl Set {
             ("full", Value::Percent(percent)) => settings.full_percent = percent,
             ("noout", Value::Flag(on)) => settings.noout = on,
             ("out_after", Value::Time(time)) => settings.out_after_s = time.0,
+            ("accept_stale", Value::Flag(on)) => settings.accept_stale = on,
             _ => return None,
         }
         Some(())

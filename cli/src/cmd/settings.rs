@@ -25,6 +25,9 @@ pub enum Name {
     Backfillfull,
     /// How full a slice may be until writes that need more space fail
     Full,
+    /// When a loss in an erasure-coded pool is accepted, blocks read as an older state where one is left, instead of failing
+    #[value(name = "accept_stale", alias = "accept-stale")]
+    AcceptStale,
 }
 
 impl Name {

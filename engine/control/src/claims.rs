@@ -279,7 +279,10 @@ pub fn record(
         SliceMark { slice: slice.id, generation: generation.unwrap_or(0) }
     });
     let slices = slices.collect();
-    DiskRecord { node, process, slices, retired: None, gone_back, may_be_old: false }
+    // A person's consent lasts until the damaged slices have opened.
+    let has_closed_slice = disk.slices.iter().any(|slice| !generations.contains_key(&slice.id));
+    let may_be_old = has_closed_slice && known.is_some_and(|known| known.may_be_old);
+    DiskRecord { node, process, slices, retired: None, gone_back, may_be_old }
 }
 
 /// Whether a PG that remembers a copy on this disk has not recovered from its loss yet.
@@ -312,6 +315,11 @@ impl Marks {
     pub fn heard(&mut self, slice: SliceId, generation: u64) {
         let known = self.generations.entry(slice).or_default();
         *known = generation.max(*known);
+    }
+
+    /// A slice is damaged, so its superblock does not say how far it has come.
+    pub fn forget(&mut self, slice: SliceId) {
+        self.generations.remove(&slice);
     }
 
     /// What was heard.

@@ -4,6 +4,7 @@ use crate::barrier::Barrier;
 use crate::claims::Marks;
 use crate::config::*;
 use crate::copies::Copies;
+use crate::damaged::DamagedSlices;
 use crate::director::Director;
 use crate::director::decide::PgRequest;
 use crate::drive::{Asker, Incoming, Meta};
@@ -79,6 +80,7 @@ pub struct ControlCore {
     pub(crate) spindles: Spindles,
     pub(crate) registrar: Registrar,
     pub(crate) marks: Marks,
+    pub(crate) damaged: DamagedSlices,
     pub(crate) new_disks: NewDisks,
     pub(crate) opening: OpeningDisks,
     pub(crate) inventories: Inventories,
@@ -112,6 +114,7 @@ impl ControlCore {
             reconciler: Reconciler::new(config.planted, config.meta),
             registrar: Registrar::new(session),
             marks: Marks::default(),
+            damaged: DamagedSlices::default(),
             new_disks: NewDisks::default(),
             opening: OpeningDisks::default(),
             inventories: Inventories::default(),
@@ -373,14 +376,24 @@ impl ControlCore {
                 if let Ok(opened) = &result {
                     self.marks.heard(slice, opened.generation);
                 }
+                self.damage_ended(slice);
                 self.opened.insert(slice, result);
                 self.tell_failed();
+                self.check_ready();
+            }
+            CoreMsg::SliceDamaged { slice, part, why } => {
+                if self.new_disks.heard(slice, Err(why.clone())) {
+                    return;
+                }
+                self.slice_damaged(slice, part, env.now());
+                self.slice_failed(slice, &why);
                 self.check_ready();
             }
             CoreMsg::SliceFailed { slice, why, fault } => {
                 if self.new_disks.heard(slice, Err(why.clone())) {
                     return;
                 }
+                self.damage_ended(slice);
                 self.slice_failed(slice, &why);
                 if matches!(fault, Fault::Disk | Fault::Hang) {
                     self.disk_failed(slice, &why, fault);
@@ -418,7 +431,9 @@ impl ControlCore {
                 if let Some(why) = stat.state().failure() {
                     self.slice_failed(slice, why);
                 }
-                self.marks.heard(slice, generation);
+                if !self.damaged.has(slice) {
+                    self.marks.heard(slice, generation);
+                }
                 self.stats.slice(slice, stat);
                 self.registrar.news.ssd_share_full = self.stats.ssd_share_full();
                 self.registrar.news.failing = self.stats.failing();
@@ -459,7 +474,8 @@ impl ControlCore {
             | CoreMsg::SlowFrom { .. }
             | CoreMsg::Spindle { .. }
             | CoreMsg::Forget { .. }
-            | CoreMsg::GiveUp { .. } => {
+            | CoreMsg::GiveUp { .. }
+| CoreMsg::Salvage { .. } => {
                 tracing::error!(%from, "a data core sent a message of the control core");
             }
         }

@@ -64,6 +64,8 @@ pub enum Asker {
     NewDisk(DiskUuid),
     /// The claim of a disk that has opened after the registration.
     OpenedDisk,
+    /// What comes before and after the salvage of a damaged slice.
+    Salvage,
     /// What a slice holds, or what follows from that, after metadata was restored.
     Inventory,
 }
@@ -408,6 +410,7 @@ impl ControlCore {
             }
             if self.stop == Stop::No {
                 self.admit_opened_disks(env);
+                self.plan_salvages(env);
                 self.plan_inventory(env);
                 self.plan_scrubs(env);
                 let own = &self.config.disks;
@@ -492,6 +495,7 @@ impl ControlCore {
             Asker::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
             Asker::Barrier => self.barrier.in_flight = false,
             Asker::SplitReport => self.reporter.in_flight = self.reporter.in_flight.saturating_sub(1),
+            Asker::Salvage => self.damaged.in_flight = self.damaged.in_flight.saturating_sub(1),
             Asker::Marks => self.marks.on_reply(),
             Asker::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
             Asker::OpenedDisk => self.opening.on_reply(now),

@@ -120,6 +120,8 @@ pub struct Registrar {
     pub(crate) generations: Generations,
     /// The slices of the disks that were not open when `generations` were taken.
     unopened: Vec<SliceId>,
+    /// Damaged slices that keep their places, like those that are being opened.
+    pub(crate) salvaging: Vec<SliceId>,
     /// The lease is left to run out.
     is_lapsing: bool,
     /// What `/live/N` is to say, apart from the session.
@@ -311,6 +313,7 @@ impl Registrar {
         let mut live = Live { session: self.session, knows_opening: true, ..self.news.clone() };
         live.opening.retain(|slice| !live.failed.contains(slice));
         live.failed.extend(&live.opening);
+        live.opening.extend(&self.salvaging);
         live
     }
 

@@ -20,6 +20,7 @@ pub mod claims;
 mod config;
 mod copies;
 mod core;
+mod damaged;
 pub mod director;
 mod drive;
 pub mod expiry;

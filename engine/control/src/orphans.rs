@@ -24,7 +24,9 @@ pub fn orphan_scope(
     let Some(known) = view.pools().get(&pool) else {
         return if view.was_removed(pool) { OrphanScope::PoolRemoved } else { OrphanScope::Unknown };
     };
-    let settled = view.pgs_of_pool(pool).filter(|(_, entry)| is_settled(entry, known.copies, slice));
+    // What a PG has left behind may be the last good copy of a block that it has lost.
+    let sound = view.pgs_of_pool(pool).filter(|(pg, _)| view.troubles().lost(**pg).is_none());
+    let settled = sound.filter(|(_, entry)| is_settled(entry, known.copies, slice));
     OrphanScope::Of { pg_count: known.pg_count, settled: settled.map(|(pg, _)| pg.index).collect() }
 }
 

@@ -68,14 +68,21 @@ impl PgRequests {
             let Some(entry) = view.pgs().get(&pg).filter(|entry| entry.record.epoch == epoch) else {
                 continue;
             };
-            let write = match lost == LostBlocks::default() {
-                true => Write::Delete { key: lost_key(pg) },
-                false => put(lost_key(pg), &lost).ok()?,
-            };
+
+            let has_lost_blocks = lost != LostBlocks::default();
+            let mut writes = vec![match has_lost_blocks {
+                true => put(lost_key(pg), &lost).ok()?,
+                false => Write::Delete { key: lost_key(pg) },
+            }];
+            let record = entry.record.clone().with_former(has_lost_blocks);
+            if record.former != entry.record.former {
+                writes.extend(put_record(pg, &record));
+            }
+
             let compares = vec![Compare::ModRevision { key: key::pg(pg), revision: entry.revision }];
             self.next_batch += 1;
             self.lost_batch = Some(self.next_batch);
-            let request = MetaRequest::Txn { compares, writes: vec![write] };
+            let request = MetaRequest::Txn { compares, writes };
             return Some(Plan { batch: self.next_batch, request });
         }
         None

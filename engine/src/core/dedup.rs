@@ -40,6 +40,8 @@ impl DataCore {
         let mut reply = header.reply(FrameKind::ActivateReply, Status::Ok);
         // This version knows the fence for dropped members.
         reply.block = 1;
+        // And it takes shards with lost blocks.
+        reply.version.counter = 1;
         let slice = self.shared.slices.get(at);
         reply.origin = self.process.zip(slice).map_or(0, |(process, slice)| slice.reopen.process(process.0));
         let mut bytes = Vec::new();

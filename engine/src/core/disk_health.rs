@@ -77,14 +77,15 @@ impl DataCore {
         slice.kept_despite = wrong;
     }
 
-    /// Does without a slice that will soon take no more changes, and will not open again. While a PG has it as a
-    /// member, the state that it is reported with has its copies made elsewhere; unless it takes changes no more: then
+    /// Gives up a slice that will soon take no more changes, so that it is salvaged. While a PG cannot serve without
+    /// it, the state that it is reported with has its copies made elsewhere; unless it takes changes no more: then
     /// its PGs would wait for it.
     fn leave_slice(&mut self, env: &mut dyn Env, at: usize, stuck: bool) {
         let store = self.shared.slices.get(at).and_then(|slice| slice.store.as_deref());
         let takes_changes = store.is_some_and(|store| !store.overlay_is_full());
-        if stuck && self.can_spare(at) && !(takes_changes && self.is_member(at)) {
-            return self.give_up(env, at, NO_CHECKPOINTS.to_owned(), Fault::Slice);
+        if stuck && self.can_spare(at) && !(takes_changes && self.is_needed(at)) {
+            self.give_up(env, at, NO_CHECKPOINTS.to_owned(), Fault::Slice);
+            return self.report_damage(at, store::DamagedPart::Index);
         }
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         slice.readable_ticks = if stuck { 0 } else { slice.readable_ticks.saturating_add(1) };
@@ -111,10 +112,15 @@ impl DataCore {
             && self.records().all(|record| !record.in_sync.contains(&id) || other(record))
     }
 
-    /// Whether a PG is still served with it. The director takes out one after the other of several that fail.
-    fn is_member(&self, at: usize) -> bool {
+    /// Whether a PG that is served with it has no complete copy to spare. The director takes out one after the other of several that fail.
+    fn is_needed(&self, at: usize) -> bool {
         let Some(slice) = self.shared.slices.get(at).or_bug().map(|slice| slice.id) else { return false };
-        self.records().any(|record| record.acting.contains(&slice))
+        let mut updates = self.pgs.iter().filter_map(|(_, pg)| pg.update.as_ref());
+        updates.any(|update| {
+            let has_spare =
+                update.record.is_whole(update.pool.copies) && update.pool.copies > update.pool.min_copies;
+            update.record.acting.contains(&slice) && !has_spare
+        })
     }
 
     fn records(&self) -> impl Iterator<Item = &PgRecord> {

@@ -13,6 +13,7 @@ use crate::dedup::ORIGINS_PER_PG_MAX;
 use crate::invariant::OrBug;
 use crate::local_member::LocalMember;
 use crate::metrics::OpClass;
+use crate::noted_crc::encode_noted_crc;
 use crate::op::range_mask;
 use crate::payload::bytes_of;
 use crate::planted::Bug;
@@ -448,6 +449,10 @@ impl DataCore {
         let (shard, ticket) = (self.shard_for(&header), key.tagged(ticket::SUB));
         let blocks = if header.blocks == 0 { u32::MAX } else { header.block };
         let read = self.shared.store(at).and_then(|store| match shard {
+            Some(shard) if header.version == Version::default() => {
+                let newest = store.lookup(header.object).version().unwrap_or_default();
+                store.read_shard(ticket, header.object, shard, newest, blocks)
+            }
             Some(shard) => store.read_shard(ticket, header.object, shard, header.version, blocks),
             None => store.read_blocks(ticket, header.object, blocks),
         });
@@ -482,6 +487,10 @@ impl DataCore {
             Err(error) => (error.status(), None),
         };
         let mut header = sub.header.reply(FrameKind::SubReadReply, status);
+        if matches!(status, Status::Corrupt | Status::Io) {
+            header.origin =
+                encode_noted_crc(self.shared.noted_crc(sub.at, header.object, header.version, header.block));
+        }
         let (mut crcs, mut payload) = (BlockCrcs::default(), None);
         if let Some(data) = data {
             header.version = data.presence.version().unwrap_or_default();

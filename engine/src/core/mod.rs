@@ -184,6 +184,7 @@ impl DataCore {
             CoreMsg::SlowFrom { slice, us } => self.told_slow_from(slice, us),
             CoreMsg::Spindle { slice, spindle } => self.told_spindle(env, slice, spindle),
             CoreMsg::GiveUp { slice, why, fault } => self.told_to_give_up(env, slice, why, fault),
+            CoreMsg::Salvage { slice } => self.told_to_salvage(env, slice),
             CoreMsg::Forget { slice } => self.shared.metrics.forget(slice),
             CoreMsg::TakeLoad => {
                 let load = self.shared.meter.get_or_insert_with(|| Box::new(Meter::new())).take();

@@ -3,11 +3,13 @@
 use super::DataCore;
 use crate::disk_health::Watch;
 use crate::invariant::OrBug;
+use crate::msg::CoreMsg;
 use crate::planted::Bug;
 use crate::shared::Life;
+use crate::slices::SliceLife;
 use reactor::Env;
-use store::SliceStore;
-use wire::{Epoch, Status};
+use store::{DamagedPart, SliceStore};
+use wire::{Epoch, SliceId, Status};
 
 impl DataCore {
     /// Reopens a slice that has failed, when it is time.
@@ -23,6 +25,11 @@ impl DataCore {
         slice.reopen.is_opening = true;
         slice.reopen.lives += 1;
         slice.open(env, &self.shared.config);
+        slice.reopen.is_damaged = false;
+        if std::mem::take(&mut slice.reopen.salvages) {
+            slice.store.iter_mut().for_each(|store| store.salvage());
+        }
+
         let mut waiting = Vec::new();
         for (_, pg) in self.pgs.iter_mut() {
             for local in pg.locals.iter_mut().filter(|local| local.at == at) {
@@ -33,6 +40,24 @@ impl DataCore {
         }
         for (conn, header) in waiting {
             self.shared.answer_status(env, conn, &header, Status::NotActive);
+        }
+    }
+
+    /// Tells the control core that a failed slice could be salvaged.
+    pub(crate) fn report_damage(&mut self, at: usize, part: DamagedPart) {
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
+        let SliceLife::Failed(why) = slice.life.clone() else { return };
+        slice.reopen.is_damaged = true;
+        let slice = slice.id;
+        self.shared.tell(CoreMsg::SliceDamaged { slice, part, why });
+    }
+
+    /// The order is dropped while the slice is being opened anyway: the outcome of that is reported.
+    pub(crate) fn told_to_salvage(&mut self, env: &mut dyn Env, slice: SliceId) {
+        let Some(at) = self.shared.slice_at(slice) else { return };
+        if let Some(slice) = self.shared.slices.get_mut(at).filter(|slice| slice.reopen.is_damaged) {
+            slice.reopen.salvages = true;
+            self.open_again(env, at);
         }
     }
 

@@ -124,6 +124,10 @@ impl DataCore {
                 tracing::error!(slice = %id, disk = slice.disk().0, %error, "slice does not open");
                 slice.life = SliceLife::Failed(error.to_string());
                 slice.reopen.did_not_open(matches!(error, store::OpenError::Disk(_)));
+                if let Some(part) = slice.store.as_deref().and_then(SliceStore::damaged_part) {
+                    slice.life = SliceLife::Failed(format!("{part} ({error})"));
+                    return self.report_damage(at, part);
+                }
                 Err(error.to_string())
             }
         };

@@ -99,6 +99,7 @@ impl Primary {
         }
         (member.link, member.sealed) = (Link::Up, wire::Revision(0));
         (member.sealed_at, member.quiet_at, member.knows_fence) = (self.seq, None, header.block == 1);
+        member.takes_lost_blocks = header.version.counter >= 1;
         let process = SessionId(header.origin);
         let restarted = member.process.replace(process).is_some_and(|before| before != process) && !believed;
         let compared = member.listing == Listing::Done;
@@ -203,6 +204,7 @@ impl Primary {
         }
         self.teach_members(cx);
         cx.outcome.activated = true;
+        self.search_former(cx);
         self.want_divergences(cx);
         self.want_recovery(cx);
         self.want_purge(cx);

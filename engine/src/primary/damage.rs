@@ -13,7 +13,7 @@ use crate::pg_state::PgFlags;
 use crate::rounds::Urgency;
 use placement::trouble::{COVERS_MAX, LOST_LISTED_MAX, LostBlocks, LostObject};
 use reactor::Mono;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{Layer, ObjectId};
 
 /// Objects remembered by one core. Beyond them a PG may look sound that is not, until some are repaired.
@@ -60,6 +60,8 @@ pub(crate) struct DamageList {
     unchecked: Vec<ObjectId>,
     /// An earlier primary knew of further objects with lost blocks, and there has been no deep scrub since.
     unlisted: bool,
+    /// Lost objects for which a former member has yet to be asked (`former`).
+    pub(super) unsought: BTreeSet<ObjectId>,
 }
 
 impl DamageList {
@@ -70,6 +72,26 @@ impl DamageList {
     /// Whether an object is known to have lost blocks.
     pub(crate) fn is_lost(&self, object: ObjectId) -> bool {
         self.lost.contains_key(&object) || self.listed.contains_key(&object)
+    }
+
+    /// All of them, some twice.
+    pub(super) fn lost_objects(&self) -> impl Iterator<Item = ObjectId> {
+        self.listed.keys().chain(self.lost.keys()).copied()
+    }
+
+    /// The blocks of an object that are known to be lost.
+    pub(super) fn lost_blocks(&self, object: ObjectId) -> u32 {
+        self.lost.get(&object).map(|lost| lost.blocks).or(self.listed.get(&object).copied()).unwrap_or(0)
+    }
+
+    /// Whether a record has all objects that it should have.
+    pub(super) fn is_recorded_in(&self, record: &LostBlocks) -> bool {
+        self.listed.keys().all(|object| {
+            record
+                .objects
+                .iter()
+                .any(|lost| lost.image.in_layer(lost.layer) == object.image && lost.index == object.index)
+        })
     }
 
     fn list(&mut self, object: ObjectId, blocks: u32) {
@@ -108,6 +130,7 @@ impl DamageList {
     pub(crate) fn note_lost(&mut self, count: &mut DamageCount, now: Mono, object: ObjectId, blocks: u32) {
         self.note(count, object, Damage::Unfound);
         self.list(object, blocks);
+        self.unsought.remove(&object);
         let since = self.lost_since(object).unwrap_or(now);
         count.lost += usize::from(self.lost.insert(object, Lost { blocks, since, looked: now }).is_none());
     }
@@ -129,6 +152,7 @@ impl DamageList {
         count.known -= std::mem::take(&mut self.known).len();
         count.lost -= std::mem::take(&mut self.lost).len();
         self.listed.clear();
+        self.unsought.clear();
     }
 }
 
@@ -154,6 +178,7 @@ impl Primary {
     /// The object was repaired: the next read or scrub of it tells whether all is well.
     pub(super) fn forget_damage(&mut self, cx: &mut Context, object: ObjectId) {
         self.damage.forget_loss(&mut cx.work.damaged, object);
+        self.damage.unsought.remove(&object);
         let was_known = self.damage.known.remove(&object).is_some();
         cx.work.damaged.known -= usize::from(was_known);
         if self.damage.listed.remove(&object).is_some() || was_known {
@@ -206,8 +231,7 @@ impl Primary {
                 && !self.awaits(*object)
                 && cx.store_ref().is_some_and(|store| store.written_mask(*object) == 0)
         };
-        let lost = self.damage.listed.keys().chain(self.damage.lost.keys());
-        for object in lost.copied().filter(is_erased).collect::<Vec<_>>() {
+        for object in self.damage.lost_objects().filter(is_erased).collect::<Vec<_>>() {
             self.forget_damage(cx, object);
         }
         let DamageList { listed, lost, .. } = &mut self.damage;
@@ -216,6 +240,7 @@ impl Primary {
                 listed.entry(*object).or_insert(lost.blocks);
             }
         }
+        self.continue_search(cx);
         self.recheck(cx);
         self.record_losses(cx);
     }

@@ -15,12 +15,10 @@
 //!
 //! The checksum of a bad block is still known, so a copy in another state of the object will do where the block is the same.
 //! Writes that only wait for a member to be brought the object end there, with an unknown outcome, and their clients send
-//! them again. A copy that is only away is waited for, as in any failover.
+//! them again. A copy that is only away is waited for, as in any failover. One that has left is asked when it returns (`former`).
 //!
-//! *Limits:* like any change, a repair waits for a member that has just died until the record goes on without it. Slices that
-//! are not in the record are not asked; what a returning one still has is found when the block is read next, unless the
-//! object has changed meanwhile: then it gets the mark like the others. If the only good copy holds an unacknowledged write,
-//! that write wins; sent again, it may take effect a second time.
+//! *Limits:* like any change, a repair waits for a member that has just died until the record goes on without it. If the only
+//! good copy holds an unacknowledged write, that write wins; sent again, it may take effect a second time.
 
 use super::coded::Rebuild;
 use super::damage::Damage;
@@ -28,6 +26,7 @@ use super::newest::Divergence;
 use super::{Context, Link, Listing, Primary};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::invariant::OrBug;
+use crate::noted_crc::noted_crc_of;
 use crate::op::{Encoding, Exclusive, Op, OpKind};
 use crate::peer::request;
 use crate::planted::Bug;
@@ -116,8 +115,8 @@ pub(crate) struct Pieces {
     repaired: u32,
     /// Those that may turn up a moment later: some disk did not read them. The others fail their checksums everywhere.
     unread: u32,
-    /// The checksum of the block that is being looked for, as it was here.
-    own_crc: Option<u32>,
+    /// The checksum of the block that is being looked for, as it was here or on another holder.
+    noted_crc: Option<u32>,
     /// Some are taken from copies in which they may be others, the oldest at this version.
     back_to: Option<Version>,
     data: Vec<u8>,
@@ -142,7 +141,7 @@ impl Pieces {
             self.lost |= 1 << self.block;
         }
         self.block += 1;
-        self.own_crc = None;
+        self.noted_crc = None;
     }
 
     /// The blocks of `mask`, back to back.
@@ -300,8 +299,8 @@ impl Primary {
         let is_holder = fetch.asked < fetch.holders;
         let in_sync = self.member(header.slice).is_some_and(|member| member.in_sync);
         // In another state of the object the block may still be the same: its checksum tells.
-        let own_crc = fetch.pieces.as_ref().and_then(|pieces| pieces.own_crc);
-        let equal = own_crc.is_some() && own_crc.as_ref() == frame.crcs.as_slice().first();
+        let noted_crc = fetch.pieces.as_ref().and_then(|pieces| pieces.noted_crc);
+        let equal = noted_crc.is_some() && noted_crc.as_ref() == frame.crcs.as_slice().first();
         let same = equal || is_holder && header.version == fetch.version;
         let will_do = same || in_sync && (is_repair || !is_holder);
         let blocks = header.block.count_ones() as usize;
@@ -328,8 +327,9 @@ impl Primary {
             Status::Ok if is_whole && is_holder && !is_repair => self.has_lost_it(cx, key, header.slice),
             Status::NotFound if is_holder && !is_repair => self.has_lost_it(cx, key, header.slice),
             Status::Ok | Status::NotFound | Status::Corrupt | Status::Io => {
-                if let (Status::Io, Some(pieces)) = (header.status, &mut fetch.pieces) {
-                    pieces.unread |= 1 << pieces.block;
+                if let Some(pieces) = &mut fetch.pieces {
+                    pieces.unread |= u32::from(header.status == Status::Io) << pieces.block;
+                    pieces.noted_crc = noted_crc.or(noted_crc_of(&header).filter(|_| is_holder));
                 }
                 fetch.asked += 1;
                 self.ask_holder(cx, key);
@@ -362,7 +362,7 @@ impl Primary {
                 let store = cx.shared.slices.get(self.at).and_then(|slice| slice.store.as_deref());
                 // Asked for now, as the store may soon have it no longer in memory.
                 let noted = store.and_then(|store| store.noted_crc(object, pieces.block as usize));
-                pieces.own_crc = noted.filter(|crc| *crc != LOST_BLOCK_CRC);
+                pieces.noted_crc = noted.filter(|crc| *crc != LOST_BLOCK_CRC);
                 if noted.is_none() || error == StoreError::Io {
                     pieces.unread |= 1 << pieces.block;
                 }

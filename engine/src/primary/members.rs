@@ -113,6 +113,8 @@ pub(crate) struct MemberState {
     pub(crate) quiet_at: Option<u64>,
     /// As a primary it would wait for members that are dropped.
     pub(crate) knows_fence: bool,
+    /// It takes a shard with blocks that fail their checksums.
+    pub(crate) takes_lost_blocks: bool,
     /// The process that serves it, from its last promise on.
     pub(crate) process: Option<SessionId>,
 }

@@ -31,6 +31,7 @@ mod dedup;
 mod epoch;
 mod event;
 pub(crate) mod fetch;
+mod former;
 mod layered;
 mod listing;
 mod members;

@@ -104,6 +104,23 @@ impl Primary {
         self.send_to_all(cx, key);
     }
 
+    /// The same for a coded object, with what each position gets.
+    pub(super) fn pass_on_shards(
+        &mut self,
+        cx: &mut Context,
+        obj_key: Key,
+        found: &Decoded,
+        shards: Vec<Piece>,
+    ) {
+        let Some(key) = self.hold(cx, obj_key, false) else { return };
+        if let Some(repair) = cx.work.repairs.get_mut(key) {
+            repair.step = Step::Sending;
+            repair.presence = Presence::Live(found.stripe.version);
+            repair.shards = Some((found.marks(), shards));
+        }
+        self.send_to_all(cx, key);
+    }
+
     /// Changes in flight that a possible primary lacks wait for recovery to bring them.
     pub(super) fn repair_for_inflight(&mut self, cx: &mut Context, obj_key: Key) {
         let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return };

@@ -84,8 +84,12 @@ impl Primary {
             return;
         }
         let mut caught_up = false;
-        for member in &mut self.members {
-            if !member.in_sync && !member.announced && member.link == Link::Up && member.is_complete() {
+        for index in 0..self.members.len() {
+            let is_due = self.members.get(index).is_some_and(|member| {
+                let is_new = !member.in_sync && !member.announced && member.link == Link::Up;
+                is_new && member.is_complete() && !self.would_forget_former(cx, member.slice)
+            });
+            if let Some(member) = self.members.get_mut(index).filter(|_| is_due) {
                 (member.announced, member.vouched_for, caught_up) = (true, true, true);
                 cx.tell(CoreMsg::InSync { pg: self.id, epoch: self.epoch, slice: member.slice });
             }

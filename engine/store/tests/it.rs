@@ -6,6 +6,7 @@ mod basics;
 mod check;
 mod common;
 mod crash;
+mod damage;
 mod decode;
 mod discard;
 mod failures;

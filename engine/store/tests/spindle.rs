@@ -169,3 +169,43 @@ fn small_writes_behind_an_ssd_are_as_fast_as_on_it_and_never_stall() {
     );
     assert!(paired >= 0.9 * alone && rates[7] < alone / 10.0 && slice.longest < SECOND);
 }
+
+/// A thousandth of the disk, with a thousandth of its index. Opening reads no data, so the objects have none.
+#[test]
+fn a_full_and_aged_disk_of_20_tb_opens_in_ten_minutes() {
+    const SCALE: u64 = 1000;
+    const DISK_BYTES: u64 = 20_000_000_000_000;
+    const OBJECTS: u64 = DISK_BYTES / SCALE / OBJECT_BYTES as u64;
+
+    let kind = DiskKind { medium: Medium::HardDisk, discard: 0, ..DiskKind::default() };
+    let mut env = TestEnv::new(DISK_BYTES / SCALE, kind, 1);
+    let geometry = prepare(&mut env);
+    let time_to_open = |env: &mut TestEnv| {
+        env.head =
+            Some(Head::new(Spindle { stroke_bytes: Some(DISK_BYTES), ..Spindle::HDD }, DISK_BYTES / SCALE));
+        let start = env.time;
+        open(env, geometry);
+        env.head = None;
+        env.time - start
+    };
+    let fixed = time_to_open(&mut env);
+
+    // Each checkpoint writes a twentieth of the pages, and each page is written some six times.
+    let options = StoreOptions { dirty_objects_max: 640, memory_bytes: 0, ..StoreOptions::default() };
+    let mut store = try_open(&mut env, geometry, options).unwrap().0;
+    for nth in 0..OBJECTS * 3 / 2 {
+        let index = if nth < OBJECTS { nth } else { env.below(OBJECTS) };
+        store
+            .replace(&mut env, 0, object(1, index), version(nth + 1), 0, &[], &BlockCrcs::default())
+            .unwrap();
+        if nth % 32 == 0 {
+            settle(&mut env, &mut store);
+        }
+    }
+    close(&mut env, &mut store);
+    assert!(store.stats().checkpoints > 300);
+
+    let seconds = (fixed + (time_to_open(&mut env) - fixed) * SCALE) / SECOND;
+    println!("20 TB open in {seconds} s");
+    assert!(seconds <= 600);
+}

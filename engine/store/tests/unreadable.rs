@@ -61,7 +61,7 @@ fn a_slice_stays_closed_when_the_block_where_its_log_goes_on_cannot_be_read() {
     let (env, geometry) = killed(20);
     let first = geometry.offset / B as u64;
     // A commit may be there, acknowledged: nobody can tell.
-    let places = [commit(&env, 7).0, first + commit(&env, 20).1.next];
+    let places = [commit(&env, 20).0, first + commit(&env, 20).1.next];
     for block in places {
         let (mut env, geometry) = killed(20);
         env.lose([block]);
@@ -97,6 +97,9 @@ fn a_commit_that_rots_is_not_taken_for_the_end_of_the_log_where_later_ones_are_k
     // The superblock says from now on that there were twenty commits.
     drop(open(&mut env, geometry));
     let (fifth, _) = commit(&env, 5);
+    let (sixth, _) = commit(&env, 6);
+    // Its copy goes, too.
+    env.damage(sixth * B as u64 + 200);
     env.damage(fifth * B as u64 + 200);
     let block = fifth - geometry.offset / B as u64;
     for _ in 0..2 {

@@ -73,8 +73,8 @@ fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<S
             && (lacks_shards || !scheme.suffice(record, |slice| !has_failed(&slice)))
 }
 
-/// Lets an older copy of a disk serve when its node next starts, merged with all other copies (`director::salvage`). Reads
-/// `reads_map`; returns the PGs of which no other disk has a complete copy.
+/// Lets an older copy of a disk serve when its node next starts, and a damaged slice at once, merged with all other copies
+/// (`director::salvage`). Reads `reads_map`; returns the PGs of which no other disk has a complete copy.
 pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaRequest), AdminError> {
     let view = keys.view()?;
     let (record, _) = view.disk(disk).ok_or_else(|| unknown(disk))?;
@@ -212,6 +212,8 @@ pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
 pub enum DiskFailure {
     /// The cluster has seen a later state of the disk.
     OldCopy,
+    /// A slice's log or index is damaged (`store::DamagedPart`).
+    Damaged,
     /// It has been retired, and its node has let go of it.
     Retired,
     /// Its node has started without it.
@@ -222,6 +224,7 @@ pub enum DiskFailure {
 
 impl DiskFailure {
     const OLD_COPY: &str = "is an older copy of itself";
+    const DAMAGED: &str = "is damaged, so it may have lost";
     /// The words for `Retired`.
     pub const RETIRED: &str = "has been retired";
     /// The words for `Missing`.
@@ -234,8 +237,12 @@ impl DiskFailure {
 
     /// Reads a published reason.
     pub fn parse(reason: &str) -> Self {
-        let known =
-            [(Self::OLD_COPY, Self::OldCopy), (Self::RETIRED, Self::Retired), (Self::MISSING, Self::Missing)];
+        let known = [
+            (Self::OLD_COPY, Self::OldCopy),
+            (Self::DAMAGED, Self::Damaged),
+            (Self::RETIRED, Self::Retired),
+            (Self::MISSING, Self::Missing),
+        ];
         known
             .into_iter()
             .find(|(words, _)| reason.contains(words))

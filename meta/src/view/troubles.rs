@@ -48,6 +48,11 @@ impl Troubles {
         self.lost.get(&pg)
     }
 
+    /// The PGs that have some.
+    pub fn with_lost_blocks(&self) -> impl Iterator<Item = PgId> {
+        self.lost.keys().copied()
+    }
+
     /// The clones that are being flattened.
     pub fn flattening(&self) -> &BTreeSet<ImageId> {
         &self.flattening

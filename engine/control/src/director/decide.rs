@@ -90,7 +90,8 @@ impl Situation<'_> {
 
     /// Members of the next epoch: the targets that are up; while they do not all hold everything, or the records are
     /// hints, also the other in-sync members that are up; those being merged; and a primary that must hand over first. While a
-    /// coded PG has no shard to spare, lapsed members act too: they may have what one in sync has lost.
+    /// coded PG has no shard to spare, lapsed members act too: they may have what one in sync has lost. So do former members
+    /// of a PG with lost blocks.
     fn acting(&self, record: &PgRecord, fence: Fence) -> Vec<SliceId> {
         let mut acting: Vec<SliceId> = self.aim.target.iter().copied().filter(|s| self.up(*s)).collect();
         let complete = self.aim.target.iter().all(|s| self.up(*s) && record.in_sync.contains(s))
@@ -126,6 +127,11 @@ impl Situation<'_> {
                 .copied()
                 .collect();
             acting.extend(lapsed);
+        }
+        for slice in &record.former {
+            if self.up(*slice) && !self.view.gone().has(*slice) && !acting.contains(slice) {
+                acting.push(*slice);
+            }
         }
         self.within_bounds(self.without_failing(acting, record, fence), record, fence)
     }
@@ -184,7 +190,7 @@ impl Situation<'_> {
             self.aim.clash.filter(|_| !self.settling && !self.view.holdings().are_hints_for(self.pool.id))?;
         both.sort_by_key(worth);
         let [goes, stays] = both;
-        if former == Some(goes) || old.merging.contains(&goes) {
+        if former == Some(goes) || old.merging.contains(&goes) || old.former.contains(&goes) {
             return None;
         }
         let mut new = old.clone();
@@ -358,7 +364,13 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
     if view.splits.is_pausing(pool.id) {
         return Some(meta::split::stopped(record));
     }
-    let others = record.target.iter().chain(&record.in_sync).chain(&record.merging).chain(&record.lapsed);
+    let others = record
+        .target
+        .iter()
+        .chain(&record.in_sync)
+        .chain(&record.merging)
+        .chain(&record.lapsed)
+        .chain(&record.former);
     let held = others.filter(|slice| !record.acting.contains(slice)).copied().collect();
     let situation = Situation {
         view,

@@ -205,6 +205,8 @@ impl Director {
                     leading.follow_topology(view);
                     leading.lost.remove(&node);
                     leading.unreachable.remove(&node);
+                    // It may be a former member of these.
+                    leading.dirty.extend(view.troubles().with_lost_blocks());
                     // New pools may be waiting for this node.
                     leading.dirty_pools.extend(view.pools().keys());
                 }

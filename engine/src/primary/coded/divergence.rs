@@ -7,7 +7,8 @@
 //!
 //! What is stable on one member has been on all, and clients may have seen it: nothing older wins. If too few have it, because disks
 //! went back in time or were given up, the object is *damaged*. It waits for a member that has it, or for a person's word
-//! (`PgRecord::accepted_at`); then its data shards stand as they are, and the rest is marked as lost.
+//! (`PgRecord::accepted_at`); then what cannot be read of that version is marked as lost. Older data shards stand in for it only
+//! under `Settings::accept_stale`.
 
 use super::{OWN, shard_frame, store_shard};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS};
@@ -55,6 +56,8 @@ pub(super) enum Step {
     Draining,
     /// The object is read, to be written again (`rewrite`).
     Rewriting,
+    /// It is read with a stale member's help, and these are left to try (`stale`).
+    TryingStale { untried: u32 },
     /// Members say what they have.
     Asking,
     /// The winner is read.
@@ -73,8 +76,10 @@ pub(crate) struct Rebuild {
     pub(crate) waiting: u32,
     pub(super) holdings: Vec<Holding>,
     pub(super) winner: Stripe,
-    /// Of a damaged object, what was found so far, and the blocks that older shards have been asked for.
-    pub(super) salvaged: (Decoded, u32),
+    /// What was found before older shards were tried.
+    pub(super) found: Decoded,
+    /// The blocks that an older data shard may yet stand in for.
+    pub(super) may_be_stale: u32,
     pub(super) is_needed: bool,
 }
 
@@ -253,17 +258,18 @@ impl Primary {
 
     /// What could be read for a `Rebuild` is here.
     pub(super) fn rebuild_read(&mut self, cx: &mut Context, key: Key, found: Result<Decoded, StoreError>) {
-        let Some(Fetch { obj, rebuild: Some(rebuild), .. }) = cx.work.fetches.get_mut(key) else { return };
+        let Some(Fetch { rebuild: Some(rebuild), .. }) = cx.work.fetches.get_mut(key) else { return };
         match (rebuild.step, found) {
             (_, Err(_)) => self.try_again(cx, key),
             (Step::Rewriting, Ok(found)) => {
-                let obj = *obj;
-                self.end_rewrite(cx, key, obj, found);
+                let stale = self.lacking(found.object);
+                self.try_stale(cx, key, found, stale);
             }
+            (Step::TryingStale { untried }, Ok(guess)) => self.stale_read(cx, key, &guess, untried),
             (Step::Salvaging, Ok(found)) => {
                 let blocks = found.wanted & found.blocks.mask();
                 let Some(piece) = found.blocks.pack(cx.env, blocks) else { return self.try_again(cx, key) };
-                rebuild.salvaged.0.blocks.add(piece);
+                rebuild.found.blocks.add(piece);
                 self.salvage(cx, key);
             }
             (_, Ok(found)) if found.unfound() == 0 && !rebuild.may_be_deleted(found.stripe) => {
@@ -364,13 +370,15 @@ impl Primary {
         self.note_lost(cx, object, lost);
         let is_accepted =
             cx.update.record.accepted_at.is_some_and(|epoch| found.stripe.version.epoch < epoch);
+        let accepts_stale = cx.shared.cluster_settings.settings.accept_stale;
         let (is_certain, has_waited) = (self.has_all_positions(cx), self.has_waited(cx, object));
         let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
         // With enough holders it is a matter of bad blocks, as in `rewrite`; then nothing older takes their place.
         let has_bad_blocks = rebuild.holders(found.stripe).1 >= needed;
         if is_accepted || has_bad_blocks && (has_waited || is_certain && !found.unread) {
-            (rebuild.step, rebuild.salvaged) =
-                (Step::Salvaging, (found, if has_bad_blocks { u32::MAX } else { 0 }));
+            rebuild.step = Step::Salvaging;
+            rebuild.found = found;
+            rebuild.may_be_stale = if accepts_stale && !has_bad_blocks { u32::MAX } else { 0 };
             return self.salvage(cx, key);
         }
         self.mark_damaged(object, if is_certain { Status::Corrupt } else { Status::NotActive });
@@ -380,12 +388,14 @@ impl Primary {
     /// Reads the next older data shard that has unfound blocks; after the last, the object goes on with what there is.
     fn salvage(&mut self, cx: &mut Context, key: Key) {
         let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
-        let (found, asked) = &mut rebuild.salvaged;
+        let Rebuild { found, may_be_stale, holdings, .. } = rebuild;
         let offer = |holding: &Holding| {
-            holding.shard.run() & holding.newest.marks.unwrap_or_default().data & found.unfound() & !*asked
+            holding.shard.run()
+                & holding.newest.marks.unwrap_or_default().data
+                & found.unfound()
+                & *may_be_stale
         };
-        let offering =
-            rebuild.holdings.iter().filter(|holding| offer(holding) != 0 && !holding.has(found.stripe));
+        let offering = holdings.iter().filter(|holding| offer(holding) != 0 && !holding.has(found.stripe));
         let Some(holding) = offering.max_by_key(|holding| holding.newest.version) else {
             let found = std::mem::take(found);
             tracing::error!(object = %found.object, lost = format!("{:#x}", found.unfound()), "going on with what is left");
@@ -399,7 +409,7 @@ impl Primary {
             ..Decoded::default()
         };
         let others = !(1 << holding.at);
-        *asked |= older.wanted;
+        *may_be_stale &= !older.wanted;
         self.read_rows(cx, key.tagged(ticket::FETCH), older, others);
     }
 }

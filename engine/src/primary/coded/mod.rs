@@ -6,13 +6,14 @@
 //! **An object has one change in flight, and a member keeps at most two versions of it.** A change is *tentative* beside its
 //! base until all members in sync have it (`crate::stable`). So whenever a primary dies, enough of them have one of the two.
 //!
-//! Read `rows` (getting blocks from shards), `write` and `join` (changes), `divergence` (where members differ), `rewrite` (bad
-//! shards).
+//! Read `rows` (getting blocks from shards), `write` and `join` (changes), `divergence` (where members differ), `rewrite` and
+//! `stale` (bad shards).
 
 mod divergence;
 mod join;
 mod rewrite;
 mod rows;
+mod stale;
 mod write;
 
 pub(crate) use divergence::Rebuild;

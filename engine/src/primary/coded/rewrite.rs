@@ -3,6 +3,9 @@
 //! Nobody waits for that, since reads go round a bad block anyway. A block whose row has too few good shards is *unfound*. It is
 //! marked as lost only when something has to go on, a write to its row or the recovery of a member, and only after `LOST_AFTER_MS`
 //! unless every position was asked and could read: the mark takes the place of what a returning member might have supplied.
+//!
+//! Marking computes the row's parity anew, and so destroys what is left of it. So while a former member is away, recovery marks nothing:
+//! the new member gets its shard at the same version, with blocks that fail their checksums in those rows.
 
 use super::divergence::{Rebuild, Step};
 use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
@@ -13,7 +16,7 @@ use crate::primary::damage::Damage;
 use crate::primary::fetch::State;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
-use crate::stripe::Decoded;
+use crate::stripe::{Decoded, Piece};
 use crate::ticket;
 use erasure::SUM_BYTES;
 use wire::ObjectId;
@@ -60,13 +63,16 @@ impl Primary {
     }
 
     /// All that can be read of the object is here.
-    pub(super) fn end_rewrite(&mut self, cx: &mut Context, key: Key, obj: Key, found: Decoded) {
+    pub(super) fn end_rewrite(&mut self, cx: &mut Context, key: Key, found: Decoded) {
+        let Some(obj) = cx.work.fetches.get(key).or_bug().map(|fetch| fetch.obj) else { return };
         let Some(&mut Rebuild { is_needed, .. }) = Self::rebuild(cx, key).or_bug() else {
             return;
         };
         let (object, unfound) = (found.object, found.unfound());
-        let has_bad_shard = self.rewrites.remove(&object).is_some();
+        let has_bad_shard = self.rewrites.remove(&object).is_some() || found.has_bad_shard;
         let lost = unfound | found.marks().lost;
+        // What a former member has supplied must be kept before it leaves again.
+        let has_regained = self.has_former(cx) && self.damage.lost_blocks(object) & !lost != 0;
         if lost != 0 {
             self.note_lost(cx, object, lost);
         } else if !has_bad_shard || found.stripe.marks.is_none() {
@@ -78,11 +84,37 @@ impl Primary {
             true => is_needed || self.lacking(object) != 0,
             false => is_certain && (is_needed || self.is_needed_now(cx, obj)),
         };
-        if if unfound == 0 { has_bad_shard } else { is_settled } {
-            self.write_whole(cx, key, &found);
-        } else {
-            self.end_fetch(cx, key, LOST_LOOK_MS);
+
+        let goes_on = if unfound == 0 { has_bad_shard } else { is_settled || has_regained };
+        if !goes_on {
+            return self.end_fetch(cx, key, LOST_LOOK_MS);
         }
+        if unfound == 0 || is_needed || has_regained || !self.may_leave_unmarked(cx, object) {
+            return self.write_whole(cx, key, &found);
+        }
+
+        let Some(shards) = self.shards_with_lost(cx, &found) else {
+            return self.end_fetch(cx, key, RECOVERY_RETRY_MS);
+        };
+        self.fetches.discard(&mut cx.work.fetches, key);
+        self.pass_on_shards(cx, obj, &found, shards);
+    }
+
+    fn may_leave_unmarked(&self, cx: &Context, object: ObjectId) -> bool {
+        let lacking = self.lacking(object);
+        let mut targets = blocks(lacking).filter_map(|index| self.members.get(index));
+        Self::misses_former(cx) && lacking != 0 && targets.all(|member| member.takes_lost_blocks)
+    }
+
+    /// All shards, with lost blocks where they cannot be computed. `None`: there is no memory.
+    fn shards_with_lost(&self, cx: &mut Context, found: &Decoded) -> Option<Vec<Piece>> {
+        let code = self.shard?.code();
+        let pieces =
+            found.blocks.cut(cx.env, cx.shared.coders.of(code), [u32::MAX, found.marks().data], true)?;
+        code.shards()
+            .zip(pieces)
+            .map(|(shard, piece)| piece.with_lost(cx.env, shard.part_of(found.unfound())))
+            .collect()
     }
 
     /// What was found becomes the object, with marks for what was not.

@@ -8,11 +8,12 @@
 
 use super::OWN;
 use crate::invariant::OrBug;
+use crate::noted_crc::noted_crc_of;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::primary::{Context, Link, Primary};
 use crate::slab::Key;
-use crate::stripe::{Decoded, Piece};
+use crate::stripe::{BadBlock, Decoded, Piece};
 use crate::ticket;
 use reactor::Frame;
 use store::{ObjectData, StoreError};
@@ -42,6 +43,8 @@ pub(crate) struct Rows {
     suspect: u32,
     /// Members that cannot look now, which says nothing of what they have.
     away: u32,
+    /// Members that answer from whatever version they have (`stale`).
+    stale: u32,
     /// It waits to be handed over.
     is_over: bool,
 }
@@ -97,6 +100,18 @@ impl Primary {
 
     /// Gets what is wanted and not found yet.
     pub(super) fn read_rows(&mut self, cx: &mut Context, ticket: u64, found: Decoded, last: u32) {
+        self.read_rows_with_stale(cx, ticket, found, last, 0);
+    }
+
+    /// The same with members that may supply wrong blocks: the caller has to prove the result.
+    pub(super) fn read_rows_with_stale(
+        &mut self,
+        cx: &mut Context,
+        ticket: u64,
+        found: Decoded,
+        last: u32,
+        stale: u32,
+    ) {
         let rows = Rows {
             pg: self.key,
             ticket,
@@ -107,7 +122,8 @@ impl Primary {
             asked: RowsOf::default(),
             failed: RowsOf::default(),
             last,
-            suspect: 0,
+            suspect: stale,
+            stale,
             away: 0,
             is_over: false,
         };
@@ -140,7 +156,9 @@ impl Primary {
                 return Self::end_rows(cx, key);
             }
             let (object, version) = (rows.found.object, rows.found.stripe.version);
+            let stale = rows.stale;
             for at in blocks(rows.waiting) {
+                let version = if stale >> at & 1 == 1 { Version::default() } else { version };
                 if !self.ask_shard(cx, key, at, (object, version), asks[at])
                     && let Some(rows) = cx.work.rows.get_mut(key)
                 {
@@ -183,6 +201,9 @@ impl Primary {
             Status::NotActive | Status::NotPrimary => self.reactivate(cx, index),
             _ => {}
         }
+        if let Some(crc) = noted_crc_of(&header) {
+            self.note_bad_block(cx, key, index, crc);
+        }
         self.shard_read(cx, key, index, result);
     }
 
@@ -195,7 +216,26 @@ impl Primary {
             }
             _ => Status::Busy,
         };
+        if result.as_ref().is_err_and(|error| error.is_bad_block())
+            && let Some((rows, shard)) = cx.work.rows.get(key).zip(self.shard)
+            && let Some(crc) = cx.shared.noted_crc(
+                self.at,
+                rows.found.object,
+                rows.found.stripe.version,
+                u32::from(rows.asked[OWN]) << shard.first(),
+            )
+        {
+            self.note_bad_block(cx, key, OWN, crc);
+        }
         self.shard_read(cx, key, OWN, result.map_err(status_of));
+    }
+
+    /// The one block that a member was asked for should have had this checksum.
+    fn note_bad_block(&self, cx: &mut Context, key: Key, at: usize, crc: u32) {
+        let rows = cx.work.rows.get_mut(key).filter(|rows| rows.waiting >> at & 1 == 1);
+        if let Some((rows, shard)) = rows.zip(self.shard_of(at)) {
+            rows.found.bad.push(BadBlock { shard, row: rows.asked[at].trailing_zeros() as usize, crc });
+        }
     }
 
     fn shard_read(&mut self, cx: &mut Context, key: Key, at: usize, result: Result<Piece, Status>) {
@@ -211,6 +251,7 @@ impl Primary {
             Err(status @ (Status::Corrupt | Status::Io)) => {
                 (rows.suspect, rows.last) = (rows.suspect | bit, rows.last | bit);
                 rows.failed[at] |= if asked.is_power_of_two() { asked } else { 0 };
+                rows.found.has_bad_shard = true;
                 rows.found.unread |= status == Status::Io;
                 // Whoever holds the object to repair it sees to that.
                 if Key::untag(rows.ticket).0 != ticket::FETCH && self.lacking(object) & bit == 0 {
@@ -251,6 +292,13 @@ impl Primary {
         let Rows { mut found, parity, began_at, away, .. } = rows;
         let code = self.shard.ok_or(StoreError::Invalid)?.code();
         let (unfound, data) = (found.unfound(), found.marks().data);
+        found.bad.retain(|bad| match bad.shard.is_parity() {
+            true => !parity
+                .iter()
+                .any(|(position, piece)| *position == bad.shard.position() && piece.get(bad.row).is_some()),
+            false => unfound >> bad.block() & 1 == 1,
+        });
+
         for shard in code.data_shards().filter(|shard| shard.run() & unfound != 0) {
             let piece = match cx.bug(Bug::AbsentShardIsZeroes) {
                 false => {

@@ -1,0 +1,55 @@
+//! Stale shards: a member that has missed changes of an object still has the right blocks in the rows that did not change.
+//!
+//! Nobody may know any more which rows those are. But the holder of a bad block still has its checksum. So a row that lacks one shard
+//! is computed with a stale one, and counts if the bad block comes out with that checksum. Only one stale member is used at a time,
+//! as the errors of two could cancel.
+
+use super::divergence::Step;
+use crate::invariant::OrBug;
+use crate::primary::{Context, Primary};
+use crate::slab::Key;
+use crate::stripe::{Decoded, Piece};
+use crate::ticket;
+
+impl Primary {
+    /// Tries the next of these members for what is unfound. After the last, the rewrite ends.
+    pub(super) fn try_stale(&mut self, cx: &mut Context, key: Key, found: Decoded, untried: u32) {
+        if untried == 0 || found.unfound() == 0 || found.bad.is_empty() {
+            return self.end_rewrite(cx, key, found);
+        }
+
+        let member = 1 << untried.trailing_zeros();
+        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
+        rebuild.step = Step::TryingStale { untried: untried & !member };
+        rebuild.found = found.clone();
+        self.read_rows_with_stale(cx, key.tagged(ticket::FETCH), found, member, member);
+    }
+
+    /// The object has been read with a stale member's blocks.
+    pub(super) fn stale_read(&mut self, cx: &mut Context, key: Key, guess: &Decoded, untried: u32) {
+        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
+        let mut found = std::mem::take(&mut rebuild.found);
+        let Some(proven) = self.proven_blocks(cx, &found, guess) else { return self.try_again(cx, key) };
+
+        found.blocks.add(proven);
+        self.try_stale(cx, key, found, untried);
+    }
+
+    /// The unfound blocks of the rows in which the guess reproduces a bad block. `None`: there is no memory.
+    fn proven_blocks(&self, cx: &mut Context, found: &Decoded, guess: &Decoded) -> Option<Piece> {
+        let code = self.shard?.code();
+        let shards =
+            guess.blocks.cut(cx.env, cx.shared.coders.of(code), [u32::MAX, guess.marks().data], true)?;
+
+        let mut rows = 0;
+        for bad in &found.bad {
+            let computed = super::piece_of(&shards, bad.shard).and_then(|piece| piece.get(bad.block()));
+            if computed.is_some_and(|(_, crc)| crc == bad.crc) {
+                rows |= 1 << bad.row;
+            }
+        }
+
+        let complete = rows & !code.rows_of(guess.unfound());
+        guess.blocks.pack(cx.env, code.blocks_in(complete) & found.unfound())
+    }
+}
