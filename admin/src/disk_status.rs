@@ -125,7 +125,15 @@ impl DiskStatus {
         if let Some(why) = &self.reason {
             let all = self.slices;
             let failed = self.slices_failed;
-            return Some(format!("{name}: {failed} of {all} slices have failed: {why}"));
+            let problem = format!("{name}: {failed} of {all} slices have failed: {why}");
+            if DiskFailure::parse(why) != DiskFailure::Damaged {
+                return Some(problem);
+            }
+            return Some(format!(
+                "{problem}. It is repaired by itself as soon as each of its PGs has another complete copy that is up. If none \
+                 can come back, see `drystone disk accept {} --dry-run`",
+                self.disk
+            ));
         }
         if let Some(percent) = self.opening_percent {
             return Some(format!("{name} is being opened, {percent}% done: it serves as soon as it is open"));

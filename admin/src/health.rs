@@ -616,7 +616,7 @@ fn gone_back(current: &ClusterState) -> Vec<String> {
         let path = path.into_iter().next().map_or("a disk", String::as_str);
         (left > 0).then(|| {
             format!(
-                "node {}: {path} has gone back in time (a backup put back, or a drive that forgot): {left} PG(s) are being \
+                "node {}: {path} has gone back in time (a backup put back, a drive that forgot, or damage): {left} PG(s) are being \
                  recovered to it",
                 disk.node
             )

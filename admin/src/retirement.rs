@@ -29,6 +29,8 @@ pub struct Found {
     pub node: NodeId,
     /// Nothing is wrong with it, and it has not been drained.
     pub good: bool,
+    /// The log or the index of one of its slices is damaged.
+    pub is_damaged: bool,
     /// Its node refuses it as an older copy of itself.
     pub(crate) is_put_back: bool,
 }
@@ -65,13 +67,14 @@ pub fn find(current: &ClusterState, name: &str, node: Option<NodeId>) -> Result<
         .as_ref()
         .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
     let reason = status.as_ref().and_then(|status| status.reason.as_ref());
+    let is_damaged = reason.is_some_and(|why| DiskFailure::parse(why) == DiskFailure::Damaged);
     let is_put_back = reason.is_some_and(|why| DiskFailure::parse(why) == DiskFailure::OldCopy);
     let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
     let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
     let is_drained = current.view.layout.disks.get(&uuid).is_some_and(|own| own.weight == Weight::NONE)
         && disk.slices.iter().all(|slice| current.view.pgs_of_slice(slice.id).next().is_none());
     let good = serves && !is_drained && !is_retired(&current.view, uuid);
-    Ok(Found { disk, node: record.node, good, is_put_back })
+    Ok(Found { disk, node: record.node, good, is_damaged, is_put_back })
 }
 
 /// Notes on the disks that were retired for a replacement, while that has not come.

@@ -53,7 +53,18 @@ pub fn plan(current: &ClusterState, pgs: &[PgId], put_back: &BTreeSet<SliceId>) 
     if lines.is_empty() && !pgs.is_empty() {
         lines.push("no other disk has anything of them".into());
     }
+    if pgs.iter().any(|pg| current.view.scheme(pg.pool).code().is_some()) {
+        lines.push(stale_blocks(current));
+    }
     lines
+}
+
+/// The line of a plan on the blocks of a coded pool of which only an older state is left.
+pub fn stale_blocks(current: &ClusterState) -> Effect {
+    if current.view.settings().accept_stale {
+        return warning("accept_stale is set: blocks that cannot be decoded may read as an older state, and are not listed");
+    }
+    "blocks that cannot be decoded will fail, and their older states are erased. To read those instead, first run `drystone set accept_stale`".into()
 }
 
 /// Problems for `status`: the disks that merges wait for.

@@ -365,7 +365,9 @@ impl MetaNode {
 
     /// A disk operation with one of our tokens ended.
     pub fn on_disk(&mut self, env: &mut dyn Env, token: Token, result: Result<(), DiskError>, op: DiskOp) {
+        // Only an opening reads, and that tells a bad sector from a device that has failed.
         if let Err(error) = result
+            && !matches!(op, DiskOp::Read { .. })
             && self.in_flight().contains(&token.0)
         {
             self.stall(env.now(), error);
@@ -378,6 +380,7 @@ impl MetaNode {
                 Ok(Progress::Busy(opening)) => self.phase = Phase::Opening(opening),
                 Ok(Progress::Blank) => self.wait(env, Lack::Blank, Vec::new()),
                 Ok(Progress::Open(journal, recovered)) => self.opened(env, *journal, recovered),
+                Err(MetaError::Disk(error)) => self.stall(env.now(), error),
                 Err(error) => self.stop(env, error),
             },
             Phase::Waiting(mut waiting) => {

@@ -132,10 +132,32 @@ pub struct ImageProblem {
     pub snapshots: Vec<String>,
     /// The clones that may be affected, by name.
     pub clones: Vec<String>,
+    /// The lost blocks that are on record.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ranges: Vec<ByteRange>,
     /// What is wrong. It names the image.
     pub sentence: String,
     /// What to do. No command in it destroys anything.
     pub advice: String,
+}
+
+/// A part of an image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
+pub struct ByteRange {
+    /// Its first byte.
+    pub offset: u64,
+    /// Its bytes.
+    pub length: u64,
+}
+
+impl std::fmt::Display for ByteRange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.offset)?;
+        if self.length > wire::BLOCK_BYTES as u64 {
+            write!(f, " to {}", self.offset.saturating_add(self.length - 1))?;
+        }
+        Ok(())
+    }
 }
 
 impl ImageProblem {
@@ -144,7 +166,16 @@ impl ImageProblem {
         let image = name_of(view, image_id);
         let removed = if view.is_gone(image_id) { "removed " } else { "" };
         let sentence = format!("{removed}image {image} {what}");
-        Self { kind, image_id, image, snapshots: Vec::new(), clones: Vec::new(), sentence, advice }
+        Self {
+            kind,
+            image_id,
+            image,
+            snapshots: Vec::new(),
+            clones: Vec::new(),
+            ranges: Vec::new(),
+            sentence,
+            advice,
+        }
     }
 
     /// Whether it affects the image of this name.

@@ -7,6 +7,7 @@ pub(crate) mod class;
 pub mod info;
 pub mod offline;
 pub mod pairs;
+pub(crate) mod twins;
 
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
@@ -90,25 +91,6 @@ pub(crate) fn open_as(path: &Path, options: &OpenOptions) -> Result<File, Error>
     })
 }
 
-/// The two copies of the superblock as they are on the disk; short reads are filled with zeroes.
-fn read_copies(path: &Path) -> Result<[Vec<u8>; 2], Error> {
-    let file = open(path, false)?;
-    let mut copies = [Vec::new(), Vec::new()];
-    for (copy, at) in copies.iter_mut().zip(DiskSuper::offsets()) {
-        copy.resize(BLOCK_BYTES, 0);
-        let mut got = 0;
-        while let Some(rest) = copy.get_mut(got..).filter(|rest| !rest.is_empty()) {
-            match file.read_at(rest, at + got as u64) {
-                Ok(0) => break,
-                Ok(bytes) => got += bytes,
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(problem(path, error)),
-            }
-        }
-    }
-    Ok(copies)
-}
-
 /// Reads the superblock of a locked disk, whatever cluster it belongs to.
 pub fn read_super(file: &DiskFile) -> Result<DiskSuper, Error> {
     choose(file.path(), file.info().size_bytes)
@@ -140,7 +122,7 @@ pub fn leftovers(path: &Path, superblock: &DiskSuper) -> Result<Vec<Signature>, 
 }
 
 fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {
-    let [first, second] = read_copies(path)?;
+    let [first, second] = twins::superblocks(&open(path, false)?).map_err(|error| problem(path, error))?;
     let found = DiskSuper::choose(&first, &second, bytes, None);
     // The second copy stands in for a first one that a stray partition table has overwritten. A file system or a volume in
     // its place may be in use: then the disk has changed hands since.

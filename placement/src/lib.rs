@@ -32,6 +32,7 @@ pub mod layers;
 pub mod layout;
 pub mod map;
 mod memory;
+mod pg_record;
 mod positions;
 mod primary;
 pub mod restored;

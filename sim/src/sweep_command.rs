@@ -35,7 +35,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
 
     let mut cases = Vec::new();
     let mut existing = 0;
-    let list = |scene: Scene| (scene, scene.cases(None));
+    let list = |scene: Scene| (scene, scene.cases());
     in_parallel(workers(args), scenes, None, list, |(scene, listed)| match listed {
         Ok(listed) => {
             existing += listed.len();

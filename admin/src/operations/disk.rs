@@ -126,9 +126,10 @@ impl Retire {
         let (lost, request) = retire_disk(&current.keys, old.disk.uuid, &self.record())?;
         let (mut plan, after) = Plan::of(what, current, &request)?;
         plan.extend(planned_loss(&after, &lost)?);
-        if old.is_put_back && !lost.is_empty() {
+        if (old.is_put_back || old.is_damaged) && !lost.is_empty() {
             let accept = format!("drystone disk accept {} --dry-run", old.disk.uuid);
-            plan.warn(format!("this older copy may still have more than the others: see `{accept}`"));
+            let what = if old.is_damaged { "damaged disk" } else { "older copy" };
+            plan.warn(format!("this {what} may still have more than the others: see `{accept}`"));
         }
         Ok(plan)
     }

@@ -37,12 +37,19 @@ impl Operation for AcceptDisk {
             return Err(Error::refused(what, "it serves: nothing has to be accepted"));
         }
         let (alone, _) = accept_disk(&current.keys, disk)?;
+        let loss = if found.is_damaged {
+            "what only this disk had in the damaged part: twelve objects for each page of the index, or the writes after the gap \
+             in the log. Nobody knows which these are, so they will read as an older state or as zeroes. Compare the images with \
+             a backup afterwards"
+        } else {
+            "writes that only this disk had, and that the older copy lacks. If the disk as it was still exists, start the node \
+             with that instead"
+        };
         let effect = match alone.is_empty() {
             true => "every PG has a complete copy on another disk, and this one is recovered from those"
                 .to_owned(),
             false => format!(
-                "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: writes that only this disk \
-             had, and that the older copy lacks. If the disk as it was still exists, start the node with that instead",
+                "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: {loss}",
                 some_of(&alone),
                 some_of(&current.keys.images_in(&current.view, &alone)?)
             ),
@@ -55,6 +62,11 @@ impl Operation for AcceptDisk {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, found: Found) -> Applied<Self> {
         cluster.change("the disk", &reads_map(), |keys| accept_disk(keys, found.disk.uuid))?;
         let (name, node) = (found.name(), found.node);
+        if found.is_damaged {
+            return done(format!(
+                "{name} is accepted: it opens with what is left, and is merged with the other copies"
+            ));
+        }
         done(format!("{name} is accepted. Restart node {node}: then it is merged with the other copies"))
     }
 }
@@ -84,11 +96,11 @@ impl Operation for AcceptPg {
             ));
         };
         let effect = format!(
-            "LOST: the blocks that too few shards are left of. Others of the same objects may go back to older contents. Images with \
-         parts there: {}",
+            "LOST: the blocks that too few shards are left of. Images with parts there: {}",
             some_of(&current.keys.images_in(&current.view, &[pg])?)
         );
         let mut plan = Plan::new(what, effect);
+        plan.extend([salvage::stale_blocks(&current)]);
         let absent = current.absent_suppliers(record);
         if !absent.is_empty() {
             plan.warn(format!(

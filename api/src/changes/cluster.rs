@@ -188,7 +188,7 @@ struct AcceptPg {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Set {
-    /// `norecover`, `norebalance`, `noscrub`, `noout`, `out_after`, `nearfull`, `backfillfull` or `full`.
+    /// `norecover`, `norebalance`, `noscrub`, `noout`, `accept_stale`, `out_after`, `nearfull`, `backfillfull` or `full`.
     name: String,
     /// None for a flag, `85%` for a threshold, `10m` for a time.
     value: Option<Typed>,

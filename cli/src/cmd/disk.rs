@@ -88,11 +88,11 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
   drystone disk replace /dev/sdb /dev/sdc --node 3 --config /etc/drystone/node.toml
   drystone disk replace /dev/sdb /dev/sdb --node 3  the new disk sits in the old one's slot")]
     Replace(ReplaceArgs),
-    /// Let an older copy of a disk serve, merged with the other copies; writes that none of them has are lost
+    /// Let an older or damaged copy of a disk serve, merged with the other copies; writes that none of them has are lost
     ///
     /// A disk that comes back older than it was is recovered from the others. Where none of these is complete, it is
     /// refused, since the disk as it was may still be found. Once it is accepted, the newest state of each object wins
-    /// among all copies. Copies that are out of reach are waited for.
+    /// among all copies. Copies that are out of reach are waited for. The same holds for a disk whose log or index is damaged.
     #[command(after_help = "Examples:
   drystone disk accept 5d0c… --dry-run              which disks have copies, and what would be lost
   drystone disk accept 5d0c…                        by its identity, which `disk ls` shows with the reason")]

@@ -475,7 +475,7 @@ impl ControlCore {
             | CoreMsg::Spindle { .. }
             | CoreMsg::Forget { .. }
             | CoreMsg::GiveUp { .. }
-| CoreMsg::Salvage { .. } => {
+            | CoreMsg::Salvage { .. } => {
                 tracing::error!(%from, "a data core sent a message of the control core");
             }
         }

@@ -15,13 +15,14 @@ use crate::salvage::{DamagedPart, READ_TRIES};
 use crate::store::SliceStore;
 use crate::types::OpenError;
 
-/// The longest read. All its pages are taken in with one event: at most 768 objects, in little more than a millisecond.
+/// The pages of one read. All are taken in with one event: some 200 objects, in a third of a millisecond.
+const SPAN_ENTRIES_MAX: usize = 16;
+/// The longest read.
 const SPAN_BLOCKS_MAX: u64 = 64;
 /// Blocks that a read passes over between two that it wants. A pair's devices lie further apart.
 const GAP_BLOCKS_MAX: u64 = 16;
-/// Reads in flight, and the pages from which on no further one begins: they may all end in one turn of the loop.
+/// Reads in flight.
 const READS_MAX: usize = 16;
-const PAGES_IN_FLIGHT: usize = 256;
 /// Pages looked at in one step, and those without a block among them.
 const PAGES_STEP: u32 = 65_536;
 const EMPTY_PAGES_STEP: u32 = 512;
@@ -58,8 +59,7 @@ pub(crate) struct Loading {
 
 impl Loading {
     fn next_span(&mut self) -> Option<Span> {
-        let in_flight: usize = self.reads.values().map(|span| span.entries.len()).sum();
-        if self.reads.len() >= READS_MAX || in_flight >= PAGES_IN_FLIGHT {
+        if self.reads.len() >= READS_MAX {
             return None;
         }
 
@@ -67,6 +67,7 @@ impl Loading {
         let mut entries = vec![first];
         let mut last = first.block;
         while let Some(&Reverse(next)) = self.queue.peek()
+            && entries.len() < SPAN_ENTRIES_MAX
             && next.block - last <= GAP_BLOCKS_MAX + 1
             && next.block - first.block < SPAN_BLOCKS_MAX
         {

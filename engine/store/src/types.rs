@@ -52,7 +52,7 @@ pub const READS_MAX: usize = 2048;
 pub const COMMITS_IN_FLIGHT_MAX: usize = 8;
 
 /// Commits closed and waiting for submission; beyond it `StoreError::Busy`.
-pub const COMMITS_SEALED_MAX: usize = 64;
+pub const COMMITS_SEALED_MAX: usize = 128;
 
 /// Objects of one store that have a tentative state, some 150 bytes of memory each; beyond it `StoreError::Busy`. That is many
 /// times what the primaries of a cluster have in flight for one slice.

@@ -349,7 +349,7 @@ fn decayed_after_the_last_commit(rest: bool) -> (Presence, Result<Vec<u64>, Stor
             store.rest();
             settle(&mut env, &mut store);
         }
-        assert_eq!(env.writes - before, 1, "one block is enough, once");
+        assert_eq!(env.writes - before, 2, "an empty commit and the anchor, once");
     }
     drop(store);
     let (mut block, mut wanted) = (vec![0; BLOCK_BYTES], vec![0; BLOCK_BYTES]);

@@ -1,6 +1,6 @@
 //! Data that cannot be read, and the images, snapshots and clones that it belongs to.
 
-use super::{ImageProblem, Kind};
+use super::{ByteRange, ImageProblem, Kind};
 use crate::admin::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::view::View;
 use placement::layers::{Lineage, Snapshot};
@@ -49,6 +49,7 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
         blocks(object.blocks).map(move |block| start.saturating_add((block * BLOCK_BYTES) as u64))
     };
     let offsets = Vec::from_iter(objects.iter().flat_map(offsets_of).collect::<BTreeSet<u64>>());
+    let ranges = ranges_of(&offsets);
     let name = super::name_of(view, image);
     let specs: Vec<String> = snapshots.iter().map(|snapshot| format!("{name}@{snapshot}")).collect();
     let (mut readers, mut advice) = (Vec::new(), Vec::new());
@@ -79,15 +80,31 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
     if is_coded {
         advice.insert(0, "first bring back any disk of the pool that is down".to_owned());
     }
+
+    let has_unlisted = view.troubles().lost.iter().any(|(pg, lost)| lost.more && Some(pg.pool) == pool);
+    let at_least = if has_unlisted { "at least " } else { "" };
+    if is_in_head && (has_unlisted || ranges.len() > 1) {
+        advice.push(format!(
+            "`drystone image export {} FILE --skip-lost` saves the rest and lists every range",
+            quoted(&name)
+        ));
+    }
     let what = format!(
-        "has {} block(s) of which {}, at byte {}: reading them fails in {}",
+        "has {at_least}{} block(s) of which {}, at byte {}: reading them fails in {}",
         offsets.len(),
         if is_coded { "too few shards are good" } else { "no copy is good" },
-        some_of(&offsets),
+        some_of(&ranges),
         readers.join(", and in ")
     );
     let problem = ImageProblem::new(view, Kind::LostBlocks, image, &what, advice.join("; "));
-    Some(ImageProblem { snapshots, clones, ..problem })
+    Some(ImageProblem { snapshots, clones, ranges, ..problem })
+}
+
+/// Joins blocks, given by their offsets in order.
+fn ranges_of(offsets: &[u64]) -> Vec<ByteRange> {
+    let runs = offsets.chunk_by(|one, next| next - one == BLOCK_BYTES as u64);
+    runs.filter_map(|run| Some(ByteRange { offset: *run.first()?, length: (run.len() * BLOCK_BYTES) as u64 }))
+        .collect()
 }
 
 /// The names of the images that descend from these snapshots of an image.

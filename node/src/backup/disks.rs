@@ -15,7 +15,7 @@ use rustix::fs::OFlags;
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use store::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
+use store::{CATALOG_BYTES_MAX, CATALOG_OFFSETS, Catalog};
 use wire::{DiskUuid, ImageId};
 
 /// What needs no room on disks.
@@ -113,12 +113,7 @@ pub fn unpack(packed: &[u8]) -> Option<Backup> {
 
 fn catalogs(path: &Path, disk: DiskUuid) -> Result<[Option<Catalog>; 2], Error> {
     let file = open_as(path, OpenOptions::new().read(true))?;
-    let read = |at: u64| {
-        let mut bytes = vec![0; CATALOG_GAP_BYTES];
-        file.read_exact_at(&mut bytes, at).map(|()| Catalog::decode(&bytes, disk))
-    };
-    let [first, second] = CATALOG_OFFSETS.map(read);
-    Ok([first.map_err(|error| problem(path, error))?, second.map_err(|error| problem(path, error))?])
+    Ok(crate::disks::twins::catalogs(&file, disk))
 }
 
 /// The newest backup on a disk, whoever uses it.

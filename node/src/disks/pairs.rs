@@ -47,17 +47,6 @@ pub struct FastOptions {
     pub shards: u8,
 }
 
-fn copies_of(file: &File) -> std::io::Result<[Vec<u8>; 2]> {
-    let [first, second] = DiskSuper::offsets().map(|at| {
-        let mut block = vec![0; BLOCK_BYTES];
-        file.read_at(&mut block, at).map(|_| block)
-    });
-    match (first, second) {
-        (Err(error), Err(_)) => Err(error),
-        (first, second) => Ok([first.unwrap_or_default(), second.unwrap_or_default()]),
-    }
-}
-
 /// The table of an SSD, which a node may be using; `None` if the device is something else.
 pub fn table(path: &Path) -> Result<Option<SsdSuper>, Error> {
     let is_device = |kind: std::fs::FileType| kind.is_file() || kind.is_block_device();
@@ -68,8 +57,8 @@ pub fn table(path: &Path) -> Result<Option<SsdSuper>, Error> {
     if !is_device(found.file_type()) {
         return Err(DiskOpenError::WrongKind(path.into()).into());
     }
-    let [first, second] =
-        copies_of(&open_as(path, OpenOptions::new().read(true))?).map_err(|e| problem(path, e))?;
+    let [first, second] = disks::twins::superblocks(&open_as(path, OpenOptions::new().read(true))?)
+        .map_err(|e| problem(path, e))?;
     let bytes = disks::size_of(path).unwrap_or(0);
     match SsdSuper::choose(&first, &second, bytes) {
         Ok(table) => Ok(Some(table)),
@@ -111,7 +100,7 @@ impl Watched {
             // It could not be read, or the SSD has grown and has a share in its new part.
             Err(error) => error != SuperError::Truncated,
         };
-        copies_of(&self.file).is_ok_and(|copies| copies.iter().all(is_lost))
+        disks::twins::superblocks(&self.file).is_ok_and(|copies| copies.iter().all(is_lost))
     }
 }
 
@@ -400,7 +389,7 @@ impl<'a> Pairing<'a> {
         let lock = || fcntl_lock(&front, FlockOperation::NonBlockingLockExclusive);
         wait_for(WAIT_LIMIT, LOOK_PAUSE, |is_late| Some(lock()).filter(|locked| is_late || locked.is_ok()))
             .map_err(|error| of_ssd(error.into()))?;
-        let [first, second] = copies_of(&front).map_err(of_ssd)?;
+        let [first, second] = disks::twins::superblocks(&front).map_err(of_ssd)?;
         let mut table = SsdSuper::choose(&first, &second, found.ssd_bytes)
             .map_err(|error| problem(ssd, DiskProblem::Table(error)))?;
         let first_is_good = SsdSuper::decode(&first, found.ssd_bytes).as_ref() == Ok(&table);

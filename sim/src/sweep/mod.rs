@@ -95,8 +95,8 @@ impl Scene {
     }
 
     /// Its cases, or what went wrong even before any damage.
-    pub fn cases(self, planted: Option<Planted>) -> Result<Vec<Case>, String> {
-        let blocks = self.play(planted, |script| Ok(script.blocks_in_use()))?;
+    pub fn cases(self) -> Result<Vec<Case>, String> {
+        let blocks = self.play(None, |script| Ok(script.blocks_in_use()))?;
         let cases_of = |block| DAMAGES.map(|(damage, _)| Case { scene: self, block, damage });
         Ok(blocks.into_iter().flat_map(cases_of).collect())
     }

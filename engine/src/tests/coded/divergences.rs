@@ -178,6 +178,24 @@ fn two_disks_went_back() -> (Cluster, ConnId) {
     (c, conn)
 }
 
+fn accept_loss(c: &mut Cluster) {
+    let accepted_at = Some(Epoch(c.record.epoch.0 + 1));
+    c.record = placement::PgRecord { accepted_at, ..c.next_record(0, &c.all(), &c.all()) };
+    c.announce();
+}
+
+#[test]
+fn after_a_loss_is_accepted_what_may_be_stale_fails() {
+    let (mut c, conn) = two_disks_went_back();
+    assert_eq!(c.fetch(conn, 0, 0, 32), Err(Status::Corrupt));
+    accept_loss(&mut c);
+
+    assert_eq!(c.fetch(conn, 0, 0, 16), Ok(pattern(2)[..16].to_vec()));
+    for block in 16..32 {
+        assert_eq!(c.fetch(conn, 0, block, 1), Err(Status::Corrupt));
+    }
+}
+
 #[test]
 fn an_object_that_too_few_have_is_damaged_until_a_person_accepts_its_data_shards() {
     let (mut c, conn) = two_disks_went_back();
@@ -189,11 +207,8 @@ fn an_object_that_too_few_have_is_damaged_until_a_person_accepts_its_data_shards
             .iter()
             .any(|(_, msg)| matches!(msg, crate::CoreMsg::Lost { lost, .. } if lost.objects.len() == 1 && lost.undecided))
     });
-    c.record = placement::PgRecord {
-        accepted_at: Some(Epoch(c.record.epoch.0 + 1)),
-        ..c.next_record(0, &c.all(), &c.all())
-    };
-    c.announce();
+    c.tell(0, crate::CoreMsg::Settings(placement::Settings { accept_stale: true, ..Default::default() }));
+    accept_loss(&mut c);
     let mixed: Fills = std::array::from_fn(|block| pattern(if block < 16 { 2 } else { 1 })[block]);
     assert_eq!(c.whole(conn, 0), mixed);
     c.wait_state(0, PgState::Clean);

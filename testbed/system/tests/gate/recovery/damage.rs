@@ -82,6 +82,9 @@ fn blocks_that_a_scrub_found_lost_outlast_their_primary_and_go_one_by_one() {
         wait_until("the count", || cluster.run("status").contains(&format!("image i has {count} block(s)")));
     };
     await_count(&cluster, 3);
+    assert_has(&cluster.run("status"), "at byte 0 to 8191, 524288");
+    let ranges = json!([{"offset": 0, "length": 2 * BLOCK}, {"offset": MIB / 2, "length": BLOCK}]);
+    assert_eq!(cluster.data("status")["image_problems"][0]["ranges"], ranges);
     await_problems(&cluster, &[("lost_blocks", "i"), ("lost_blocks", "j")]);
 
     // Each node hands its primaries over once.

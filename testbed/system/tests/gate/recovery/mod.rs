@@ -7,3 +7,4 @@ mod old_copies;
 mod rebuilding;
 mod rescue;
 mod restore;
+mod structures;

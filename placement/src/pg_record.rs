@@ -1,0 +1,110 @@
+//! The record of a placement group.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use wire::shard::Position;
+use wire::{Epoch, SessionId, SliceId};
+
+/// A PG's place in the cluster. The record is the configuration: whoever acts, acts under its epoch.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct PgRecord {
+    /// Rises with every change of `acting` or `primary`.
+    pub epoch: Epoch,
+    /// Where placement wants the copies, in order of preference for the primary.
+    pub target: Vec<SliceId>,
+    /// The members of this epoch: a write is acknowledged when all of them have it durably.
+    pub acting: Vec<SliceId>,
+    /// The member that serves; `None` when no in-sync member is live or too few members are.
+    pub primary: Option<SliceId>,
+    /// The process that may act as primary under this epoch: a restarted one has lost what was in
+    /// flight and needs a new epoch.
+    pub primary_session: Option<SessionId>,
+    /// Members (live or not) that hold every acknowledged write. Never empty once written to. A new
+    /// primary comes from here.
+    pub in_sync: Vec<SliceId>,
+    /// Members that were in sync and have missed writes since, the last one first: who has most if everybody in sync is
+    /// lost for good. Empty once the PG is whole: then they may erase what they have.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lapsed: Vec<SliceId>,
+    /// Slices that had lapsed when blocks were found to be lost, and may still have them. They act whenever they are up, until they
+    /// have been in sync once.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<SliceId>,
+    /// Every complete copy was lost, and these members may have newer objects than those in sync. The newest state of each
+    /// object wins, and the PG serves only with all of them. Each leaves the list when it is in sync.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub merging: Vec<SliceId>,
+    /// The last epoch in which the PG was whole, while it is not. An object from before it that the members in sync lack was
+    /// deleted, and its tombstone purged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub whole_at: Option<Epoch>,
+    /// In a coded pool, which shard each slice holds that the record names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub positions: BTreeMap<SliceId, Position>,
+    /// In a coded pool, the epoch in which a person accepted the loss of data: an object from before it of which no version has
+    /// enough shards goes on with what can be read of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accepted_at: Option<Epoch>,
+}
+
+/// Members remembered in `PgRecord::lapsed`: a PG that has left this many behind is not saved by a further one.
+const LAPSED_MAX: usize = 8;
+
+impl PgRecord {
+    /// This record as the one that replaces `old`: it remembers who was in sync.
+    pub fn after(mut self, old: &Self) -> Self {
+        let before = old.in_sync.iter().chain(&old.lapsed).copied();
+        self.lapsed = before.filter(|slice| !self.in_sync.contains(slice)).take(LAPSED_MAX).collect();
+        self.merging.retain(|slice| !self.in_sync.contains(slice));
+        let is_whole = |pg: &Self| u8::try_from(pg.target.len()).is_ok_and(|copies| pg.is_whole(copies));
+        if is_whole(&self) {
+            (self.lapsed, self.whole_at) = (Vec::new(), None);
+        } else if is_whole(old) {
+            self.whole_at = Some(old.epoch);
+        }
+        self.former.retain(|slice| !self.in_sync.contains(slice));
+        self.without_forgotten_positions()
+    }
+
+    /// This record once it is known whether the PG has lost blocks.
+    pub fn with_former(mut self, has_lost_blocks: bool) -> Self {
+        let new: Vec<SliceId> =
+            self.lapsed.iter().copied().filter(|slice| !self.former.contains(slice)).collect();
+        self.former.splice(0..0, new);
+        self.former.truncate(if has_lost_blocks { LAPSED_MAX } else { 0 });
+        self.without_forgotten_positions()
+    }
+
+    fn without_forgotten_positions(mut self) -> Self {
+        let mut positions = std::mem::take(&mut self.positions);
+        positions.retain(|slice, _| {
+            self.names(*slice) || self.lapsed.contains(slice) || self.former.contains(slice)
+        });
+        self.positions = positions;
+        self
+    }
+
+    fn all_named(&self) -> impl Iterator<Item = SliceId> {
+        let members = self.target.iter().chain(&self.acting).chain(&self.in_sync);
+        members.chain(&self.merging).chain(&self.primary).copied()
+    }
+
+    /// Every slice that is, is to be or may still be a member, once.
+    pub fn slices(&self) -> BTreeSet<SliceId> {
+        self.all_named().collect()
+    }
+
+    /// Whether the slice is one of them.
+    pub fn names(&self, slice: SliceId) -> bool {
+        self.all_named().any(|named| named == slice)
+    }
+
+    /// Whether as many members as the pool wants copies act, just where placement wants them, and all are in sync.
+    pub fn is_whole(&self, copies: u8) -> bool {
+        self.acting.len() == usize::from(copies)
+            && self.merging.is_empty()
+            && self.acting.len() == self.target.len()
+            && self.target.iter().all(|slice| self.acting.contains(slice) && self.in_sync.contains(slice))
+    }
+}

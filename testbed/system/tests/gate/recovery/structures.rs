@@ -1,0 +1,102 @@
+//! Bad blocks in a slice's log and index. `sim --sweep` tries each single one; here are real processes, and what people are told.
+
+use crate::recovery::damage::{assert_has, await_health};
+use std::os::unix::fs::FileExt;
+use system::disk_rig::wait_for_problem;
+use system::trees::{BLOCK, MIB};
+use system::{TestCluster, pattern, wait_until};
+
+/// A pool of one PG with the image `i`, and what that holds.
+fn with_data(nodes: u64) -> (TestCluster, Vec<u8>) {
+    let cluster = TestCluster::start(nodes);
+    cluster.run(&format!("pool create p --copies {nodes} --pgs 1"));
+    cluster.wait_clean();
+    let data = pattern(1, 6 * MIB);
+    cluster.import("i", &data);
+    (cluster, data)
+}
+
+/// Damages blocks of the first node that begin with `magic`, counted from the highest number down.
+fn spoil(cluster: &TestCluster, magic: &[u8], which: std::ops::Range<usize>) {
+    let file = std::fs::File::options().read(true).write(true).open(&cluster.fleet.nodes[0].disk).unwrap();
+    let mut found = Vec::new();
+    let mut from = 0;
+    while let Ok(at) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(from)) {
+        let mut head = [0; 24];
+        file.read_exact_at(&mut head, at).unwrap();
+        if head.starts_with(magic) {
+            found.push((u64::from_le_bytes(head[16..].try_into().unwrap()), at));
+        }
+        from = at + BLOCK as u64;
+    }
+
+    found.sort_by(|one, other| other.cmp(one));
+    found[which].iter().for_each(|(_, at)| file.write_all_at(b"decayed", at + 200).unwrap());
+}
+
+#[test]
+fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
+    let (mut cluster, mut data) = with_data(3);
+    cluster.fleet.stop(2).unwrap();
+    for at in (0..10).map(|nth| nth * MIB / 2) {
+        data[at..at + BLOCK].fill(7);
+        cluster.write("i", at, &[7; BLOCK]);
+    }
+    cluster.fleet.kill(0).unwrap();
+    cluster.fleet.kill(1).unwrap();
+    spoil(&cluster, b"DRYC", 4..6);
+    cluster.fails(&["disk", "check", cluster.fleet.nodes[0].disk.to_str().unwrap()]);
+
+    cluster.fleet.spawn(2).unwrap();
+    cluster.start_node(0);
+    let status = wait_for_problem(&cluster, &["its log is damaged"]);
+    assert_eq!(status.pgs.active, 0);
+
+    cluster.start_node(1);
+    await_health(&cluster, "ok");
+    wait_until("the deep scrub of what was cut", || total(&cluster, "drystone_scrubbed_objects_total") > 0.0);
+    cluster.assert_holds("i", &data);
+}
+
+#[test]
+fn only_the_objects_of_a_bad_page_are_recovered() {
+    let (mut cluster, data) = with_data(3);
+    cluster.fleet.stop(0).unwrap();
+    spoil(&cluster, b"DRYO", 1..2);
+    cluster.start_node(0);
+
+    wait_until("recovery", || total(&cluster, "drystone_recovered_objects_total") > 0.0);
+    await_health(&cluster, "ok");
+    assert_eq!(total(&cluster, "drystone_recovered_objects_total"), 12.0);
+    cluster.assert_holds("i", &data);
+}
+
+#[test]
+fn a_sole_copy_with_a_bad_page_waits_for_a_person_through_restarts() {
+    let (mut cluster, data) = with_data(1);
+    for is_first in [true, false] {
+        cluster.fleet.stop(0).unwrap();
+        if is_first {
+            spoil(&cluster, b"DRYO", 1..2);
+        }
+        cluster.start_node(0);
+        wait_for_problem(&cluster, &["its index is damaged", "drystone disk accept"]);
+    }
+
+    let status = cluster.run("status");
+    let hint = status.split('`').find_map(|part| part.strip_prefix("drystone disk accept")).unwrap();
+    assert_has(&cluster.run(&format!("disk accept{hint}")), "as zeroes");
+    cluster.run(&format!("disk accept{}", hint.replace("--dry-run", "--yes")));
+    cluster.wait_clean();
+
+    let left = cluster.export("i");
+    let objects = left.chunks(wire::OBJECT_BYTES).zip(data.chunks(wire::OBJECT_BYTES));
+    assert_eq!(objects.filter(|(is, was)| is != was).count(), 12);
+}
+
+/// The sum of a counter over all nodes.
+fn total(cluster: &TestCluster, name: &str) -> f64 {
+    let pages: String = (0..cluster.fleet.nodes.len()).map(|node| cluster.metrics(node)).collect();
+    let samples = pages.lines().filter(|line| line.starts_with(name));
+    samples.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+}
