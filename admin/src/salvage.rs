@@ -62,7 +62,9 @@ pub fn plan(current: &ClusterState, pgs: &[PgId], put_back: &BTreeSet<SliceId>) 
 /// The line of a plan on the blocks of a coded pool of which only an older state is left.
 pub fn stale_blocks(current: &ClusterState) -> Effect {
     if current.view.settings().accept_stale {
-        return warning("accept_stale is set: blocks that cannot be decoded may read as an older state, and are not listed");
+        return warning(
+            "accept_stale is set: blocks that cannot be decoded may read as an older state, and are not listed",
+        );
     }
     "blocks that cannot be decoded will fail, and their older states are erased. To read those instead, first run `drystone set accept_stale`".into()
 }

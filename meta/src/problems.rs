@@ -134,23 +134,23 @@ pub struct ImageProblem {
     pub clones: Vec<String>,
     /// The lost blocks that are on record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ranges: Vec<ByteRange>,
+    pub ranges: Vec<LostRange>,
     /// What is wrong. It names the image.
     pub sentence: String,
     /// What to do. No command in it destroys anything.
     pub advice: String,
 }
 
-/// A part of an image.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
-pub struct ByteRange {
-    /// Its first byte.
+/// Neighbouring blocks of which the cluster could read no copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, serde::Deserialize, JsonSchema)]
+pub struct LostRange {
+    /// Bytes from the start of the image.
     pub offset: u64,
-    /// Its bytes.
+    /// Bytes.
     pub length: u64,
 }
 
-impl std::fmt::Display for ByteRange {
+impl std::fmt::Display for LostRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.offset)?;
         if self.length > wire::BLOCK_BYTES as u64 {

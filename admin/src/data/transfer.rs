@@ -3,7 +3,8 @@
 
 mod read;
 
-pub use read::{LostRange, OnLost};
+pub use meta::problems::LostRange;
+pub use read::OnLost;
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};

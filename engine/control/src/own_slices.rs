@@ -7,9 +7,9 @@
 //!
 //! A PG whose complete copies were all on retired disks waits until their loss is accepted; then the copy that was complete
 //! last takes their place. An object page that cannot be read stops checkpoints: the slice takes changes until its log is
-//! full, and will not open again. `/live/N` calls it failing until the page has been readable for minutes: placement leaves
-//! it out, and it leaves each PG as soon as enough others have everything. With the last PG it goes, or when its log is full,
-//! as writes would wait for it.
+//! full, and has to be salvaged (`damaged`). While a PG cannot spare it, `/live/N` calls it failing, until the page has been readable
+//! for minutes: placement leaves it out, and it leaves each PG as soon as enough others have everything. It is given up when all
+//! can spare it, or when its log is full, as writes would wait for it.
 
 use crate::claims::Refusal;
 use crate::config::Problem;

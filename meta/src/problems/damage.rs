@@ -1,6 +1,6 @@
 //! Data that cannot be read, and the images, snapshots and clones that it belongs to.
 
-use super::{ByteRange, ImageProblem, Kind};
+use super::{ImageProblem, Kind, LostRange};
 use crate::admin::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::view::View;
 use placement::layers::{Lineage, Snapshot};
@@ -101,9 +101,9 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
 }
 
 /// Joins blocks, given by their offsets in order.
-fn ranges_of(offsets: &[u64]) -> Vec<ByteRange> {
+fn ranges_of(offsets: &[u64]) -> Vec<LostRange> {
     let runs = offsets.chunk_by(|one, next| next - one == BLOCK_BYTES as u64);
-    runs.filter_map(|run| Some(ByteRange { offset: *run.first()?, length: (run.len() * BLOCK_BYTES) as u64 }))
+    runs.filter_map(|run| Some(LostRange { offset: *run.first()?, length: (run.len() * BLOCK_BYTES) as u64 }))
         .collect()
 }
 

@@ -4,23 +4,13 @@ use super::{CHUNK_BYTES, Pipeline, write_failed};
 use crate::Error;
 use crate::context::Step;
 use client::{Op, SubmitError};
+use meta::problems::LostRange;
 use reactor::IoBuf;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// Separate lost ranges that one transfer lists. As JSON they have to fit into a message of `image send`.
 const LOST_RANGES_MAX: usize = 1_000_000;
-
-/// Neighbouring blocks of which the cluster could read no copy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct LostRange {
-    /// Bytes from the start of the image.
-    pub offset: u64,
-    /// Bytes.
-    pub length: u64,
-}
 
 /// What a transfer does about a lost block.
 pub enum OnLost {

@@ -120,10 +120,11 @@ impl Records {
             self.snapshots.insert(layer, snapshot);
         }
         if self.options.is_none() && self.image.is_some() {
-            // Options that are older than the image's record must not have it expire, or undo an import.
+            // Options that are older than the image's record must not have it expire, or undo an import or a move.
             self.options = older.options.clone().map(|options| ImageOptions {
                 trashed: None,
                 receiving: None,
+                staging: None,
                 ..options
             });
         }
