@@ -15,14 +15,31 @@ use wire::{DiskUuid, SliceId};
 const TWIN_TIMES: u64 = 3;
 
 impl Registrar {
-    /// The node's record as it was, and the disks in it that this process does not have.
-    fn missing(&self) -> Vec<Disk> {
+    /// The disks in the node's record as it was.
+    fn disks_before(&self) -> Vec<Disk> {
         let before = self.node.as_ref().and_then(|(item, _)| item.as_ref());
         let before: Option<Node> = before.and_then(|item| serde_json::from_str(&item.value).ok());
+        before.map(|node| node.disks).unwrap_or_default()
+    }
+
+    /// A slice that has not opened keeps the size that it had, so that no copy moves for that when it is back.
+    fn keep_sizes(&self, record: &mut Node) {
+        let before = self.disks_before();
+        let slices = record.disks.iter_mut().flat_map(|disk| &mut disk.slices);
+        for slice in slices.filter(|slice| self.news.failed.contains(&slice.id)) {
+            if let Some(known) =
+                before.iter().flat_map(|disk| &disk.slices).find(|known| known.id == slice.id)
+            {
+                slice.size_bytes = known.size_bytes;
+            }
+        }
+    }
+
+    /// The disks that the node had, and this process does not have.
+    fn missing(&self) -> Vec<Disk> {
         let own = self.record.iter().flat_map(|record| &record.disks);
         let own: Vec<DiskUuid> = own.map(|disk| disk.uuid).collect();
-        let disks = before.into_iter().flat_map(|node| node.disks);
-        disks.filter(|disk| !own.contains(&disk.uuid)).collect()
+        self.disks_before().into_iter().filter(|disk| !own.contains(&disk.uuid)).collect()
     }
 
     pub(crate) fn all_disks(&self) -> impl Iterator<Item = Disk> {
@@ -110,6 +127,7 @@ impl Registrar {
             return None; // judged again: the map has changed
         }
         let mut record = self.record.clone()?;
+        self.keep_sizes(&mut record);
         record.disks.retain(|disk| {
             let refusal = refused.iter().find(|(other, _)| other.uuid == disk.uuid);
             refusal.is_none_or(|(_, refusal)| refusal.keeps_its_place())

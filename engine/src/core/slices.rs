@@ -61,6 +61,9 @@ impl DataCore {
             if let Some(store) = slice.store.as_deref_mut() {
                 store.flush(env);
                 slice.has_backlog = store.has_backlog();
+                if let Some(head) = &mut slice.head {
+                    head.own_work = store.own_work();
+                }
             }
             self.shared.measure_slice(at, || env.now());
             any |= self.drain_store(env, at);

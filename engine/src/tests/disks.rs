@@ -364,7 +364,8 @@ fn pages_that_cannot_be_read_take_their_slice_out_where_others_have_what_it_hold
             for index in OBJECTS..4 * OBJECTS {
                 cluster.write(conn, index, 1, index as u8);
             }
-        } else {
+        } else if acting.len() == 1 {
+            // Only a PG that is whole spares it at once.
             cluster.pass(10_000);
             assert!(cluster.is_failing(2));
             assert_eq!(cluster.slice_failed(2), None, "the director says when enough others have everything");
@@ -373,6 +374,7 @@ fn pages_that_cannot_be_read_take_their_slice_out_where_others_have_what_it_hold
         cluster.wait("its slice to go", |c| c.slice_failed(2).is_some());
         let alone = |msg: &CoreMsg| matches!(msg, CoreMsg::SliceFailed { fault: Fault::Slice, .. });
         assert!(cluster.told().iter().any(|(node, msg)| *node == 2 && alone(msg)), "its disk stays");
+        assert!(cluster.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::SliceDamaged { .. })));
         if acting.len() > 1 {
             others_take_over(&mut cluster, 2, 0, OBJECTS);
         }

@@ -182,14 +182,20 @@ fn the_printed_command_does_the_same_to_another_cluster() {
     for (command, result) in steps(EVERYDAY).filter_map(|step| take(&api, step)) {
         let output = twin.command("--json").args(&words(&command)[1..]).output().unwrap();
         assert!(output.status.success(), "{command}: {}", said(&output));
-        assert_eq!(
-            timeless(&serde_json::from_slice(&output.stdout).unwrap()),
-            timeless(&result),
-            "{command}"
-        );
+        let [printed, answered] =
+            [serde_json::from_slice(&output.stdout).unwrap(), result].map(|mut answer: Value| {
+                // The leader gives a new pool its classes, and removes a move's hidden snapshots, just before or after the answer.
+                for (words, field) in [(" pool create ", "classes"), (" image move ", "snapshot_count")] {
+                    if let Some(fields) = answer.as_object_mut().filter(|_| command.contains(words)) {
+                        fields.remove(field);
+                    }
+                }
+                timeless(&answer)
+            });
+        assert_eq!(printed, answered, "{command}");
     }
     for line in ["image ls --all", "snap ls", "set"] {
-        assert_eq!(timeless(&rig.json(line)), timeless(&twin.json(line)), "{line}");
+        system::wait_until(line, || timeless(&rig.json(line)) == timeless(&twin.json(line)));
     }
 }
 

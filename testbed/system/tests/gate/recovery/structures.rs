@@ -1,10 +1,12 @@
 //! Bad blocks in a slice's log and index. `sim --sweep` tries each single one; here are real processes, and what people are told.
 
-use crate::recovery::damage::{assert_has, await_health};
+use crate::recovery::damage::assert_has;
+use placement::{Node, key};
 use std::os::unix::fs::FileExt;
 use system::disk_rig::wait_for_problem;
 use system::trees::{BLOCK, MIB};
 use system::{TestCluster, pattern, wait_until};
+use wire::NodeId;
 
 /// A pool of one PG with the image `i`, and what that holds.
 fn with_data(nodes: u64) -> (TestCluster, Vec<u8>) {
@@ -53,7 +55,7 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
     assert_eq!(status.pgs.active, 0);
 
     cluster.start_node(1);
-    await_health(&cluster, "ok");
+    await_repair(&cluster);
     wait_until("the deep scrub of what was cut", || total(&cluster, "drystone_scrubbed_objects_total") > 0.0);
     cluster.assert_holds("i", &data);
 }
@@ -61,13 +63,17 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
 #[test]
 fn only_the_objects_of_a_bad_page_are_recovered() {
     let (mut cluster, data) = with_data(3);
+    let disks =
+        |cluster: &TestCluster| cluster.admin().value::<Node>(&key::node(NodeId(1))).unwrap().unwrap().disks;
+    let before = disks(&cluster);
     cluster.fleet.stop(0).unwrap();
     spoil(&cluster, b"DRYO", 1..2);
     cluster.start_node(0);
 
     wait_until("recovery", || total(&cluster, "drystone_recovered_objects_total") > 0.0);
-    await_health(&cluster, "ok");
+    await_repair(&cluster);
     assert_eq!(total(&cluster, "drystone_recovered_objects_total"), 12.0);
+    assert_eq!(disks(&cluster), before, "another size would move copies");
     cluster.assert_holds("i", &data);
 }
 
@@ -92,6 +98,13 @@ fn a_sole_copy_with_a_bad_page_waits_for_a_person_through_restarts() {
     let left = cluster.export("i");
     let objects = left.chunks(wire::OBJECT_BYTES).zip(data.chunks(wire::OBJECT_BYTES));
     assert_eq!(objects.filter(|(is, was)| is != was).count(), 12);
+}
+
+/// Waits until nothing is left to say but the advice to split the pool.
+fn await_repair(cluster: &TestCluster) {
+    wait_until("the repair", || {
+        cluster.wait_clean().problems.iter().all(|problem| problem.contains("--pgs"))
+    });
 }
 
 /// The sum of a counter over all nodes.
