@@ -54,6 +54,7 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
     let status = wait_for_problem(&cluster, &["its log is damaged"]);
     assert_eq!(status.pgs.active, 0);
 
+    cluster.fleet.wait_ready(2).unwrap();
     cluster.start_node(1);
     await_repair(&cluster);
     wait_until("the deep scrub of what was cut", || total(&cluster, "drystone_scrubbed_objects_total") > 0.0);
