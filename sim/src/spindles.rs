@@ -187,8 +187,8 @@ mod tests {
             });
         }
 
-        /// Measures clients alone, then beside what `begin` begins.
-        fn compare(&mut self, what: &str, depth: usize, for_ns: u64, begin: impl FnOnce(&mut Self)) {
+        /// Measures clients alone, then beside what `begin` begins. Returns the percentage of their rate that they keep.
+        fn compare(&mut self, what: &str, depth: usize, for_ns: u64, begin: impl FnOnce(&mut Self)) -> u64 {
             self.read_at_random(depth);
             let alone = self.window(3 * WINDOW_NS).reads_per_second;
             begin(self);
@@ -198,7 +198,8 @@ mod tests {
             println!(
                 "modelled: depth {depth}, {alone} reads/s alone; beside {what} {kept} %, background {share} %: {beside:?}"
             );
-            assert!(kept >= 75 && share >= 15, "clients keep {kept} %, {what} gets {share} %");
+            assert!(share >= 15, "{what} gets {share} %");
+            kept
         }
 
         fn stop_reading(&mut self) {
@@ -210,12 +211,17 @@ mod tests {
     fn clients_keep_three_quarters_beside_a_scrub() {
         let mut bench = Bench::new();
         bench.in_order(true);
-        for depth in [1, 16] {
-            bench.compare("scrub", depth, 2 * WINDOW_NS, Bench::scrub);
-            bench.stop_reading();
-            bench.run(|world| {
-                world.until(10 * SEC, "the scrub's end", |cluster| cluster.board.borrow().unscrubbed())
-            });
+        // At depth 1 a scrub lasts for only some 240 reads, whose rate varies by three percent.
+        for (depth, scrubs) in [(1, 4), (16, 1)] {
+            let mut kept = 0;
+            for _ in 0..scrubs {
+                kept += bench.compare("scrub", depth, 2 * WINDOW_NS, Bench::scrub);
+                bench.stop_reading();
+                bench.run(|world| {
+                    world.until(10 * SEC, "the scrub's end", |cluster| cluster.board.borrow().unscrubbed())
+                });
+            }
+            assert!(kept / scrubs >= 75, "clients keep {} % at depth {depth}", kept / scrubs);
         }
     }
 
@@ -228,7 +234,7 @@ mod tests {
         bench.in_order(true);
         bench.world.cluster.bring_back(member);
         bench.run(|world| world.pass(3 * SEC));
-        bench.compare("recovery", 4, WINDOW_NS, |bench| bench.forbid_recovery(false));
+        assert!(bench.compare("recovery", 4, WINDOW_NS, |bench| bench.forbid_recovery(false)) >= 75);
         bench.stop_reading();
         bench.run(|world| world.pass(300 * MS));
         let alone = bench.window(200 * MS);
