@@ -68,6 +68,20 @@ pub struct DiskStatus {
 }
 
 impl DiskStatus {
+    /// Whether the log or the index of a slice is damaged.
+    pub fn is_damaged(&self) -> bool {
+        self.reason.as_deref().map(DiskFailure::parse) == Some(DiskFailure::Damaged)
+    }
+
+    /// What to do about that.
+    pub fn damage_advice(&self) -> String {
+        format!(
+            "the damaged slice is repaired by itself as soon as each of its PGs has another complete copy that is up. If none can \
+             come back, see `drystone disk accept {} --dry-run`",
+            self.disk
+        )
+    }
+
     /// What to do on its host when it does not serve. `flags` go with the command.
     pub fn remedy(&self, flags: &str) -> String {
         let Self { disk, path, host, .. } = self;
@@ -126,14 +140,11 @@ impl DiskStatus {
             let all = self.slices;
             let failed = self.slices_failed;
             let problem = format!("{name}: {failed} of {all} slices have failed: {why}");
-            if DiskFailure::parse(why) != DiskFailure::Damaged {
-                return Some(problem);
-            }
-            return Some(format!(
-                "{problem}. It is repaired by itself as soon as each of its PGs has another complete copy that is up. If none \
-                 can come back, see `drystone disk accept {} --dry-run`",
-                self.disk
-            ));
+            return Some(if self.is_damaged() {
+                format!("{problem}; {}", self.damage_advice())
+            } else {
+                problem
+            });
         }
         if let Some(percent) = self.opening_percent {
             return Some(format!("{name} is being opened, {percent}% done: it serves as soon as it is open"));

@@ -159,6 +159,13 @@ impl Explanation {
         let Some(node) = view.home(slice).map(|home| home.node).or(owner) else {
             return format!("slice {slice} is unknown");
         };
+        let is_own = |status: &DiskStatus| slices_of(view, status.disk).any(|own| own == slice);
+        if let Some(damaged) =
+            current.disks().into_iter().find(|status| status.is_damaged() && is_own(status))
+        {
+            self.advise(damaged.damage_advice());
+            return format!("the log or the index of {} is damaged", damaged.name());
+        }
         if view.is_opening(slice) {
             self.advise(format!(
                 "wait until node {node} has opened its disks: `drystone status` shows the progress"

@@ -67,7 +67,7 @@ pub fn find(current: &ClusterState, name: &str, node: Option<NodeId>) -> Result<
         .as_ref()
         .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
     let reason = status.as_ref().and_then(|status| status.reason.as_ref());
-    let is_damaged = reason.is_some_and(|why| DiskFailure::parse(why) == DiskFailure::Damaged);
+    let is_damaged = status.as_ref().is_some_and(|status| status.is_damaged());
     let is_put_back = reason.is_some_and(|why| DiskFailure::parse(why) == DiskFailure::OldCopy);
     let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
     let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };

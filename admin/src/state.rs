@@ -192,7 +192,8 @@ impl ClusterState {
     /// The disks that are out of reach, not retired, and may have shards of a placement group.
     pub fn absent_suppliers(&self, record: &PgRecord) -> Vec<String> {
         let is_absent = |slice: &&SliceId| !self.view.serves(**slice) && !self.view.gone().has(**slice);
-        record.positions.keys().filter(is_absent).map(|slice| self.slice_name(*slice)).collect()
+        let suppliers: BTreeSet<&SliceId> = record.positions.keys().chain(&record.former).collect();
+        suppliers.into_iter().filter(is_absent).map(|slice| self.slice_name(*slice)).collect()
     }
 
     /// Complete copies or shards that are away, of placement groups that have too few others.

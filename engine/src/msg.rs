@@ -130,6 +130,7 @@ pub enum LayerChange {
 
 /// Mesh messages of a node.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "the mesh boxes each message")]
 pub enum CoreMsg {
     // Control core to data cores.
     /// A PG changed. Newer revisions replace older ones.

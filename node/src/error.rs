@@ -120,11 +120,11 @@ impl Failure for Error {
             Self::Occupied { .. } => {
                 "`lsblk -f` says more. If it is the right disk, --overwrite destroys what is on it".into()
             }
-            Self::Damaged { .. } => {
-                "the other copies hold the data: with the node stopped, `drystone disk check --repair` repairs \
-                 what is safe to repair"
-                    .into()
-            }
+            Self::Damaged { path, .. } => format!(
+                "with the node stopped, `drystone disk check {} --repair` repairs what is marked as repairable. A running node \
+                 recovers the rest from other copies, if there are any",
+                meta::admin::quoted(&path.to_string_lossy())
+            ),
             _ => return None,
         })
     }

@@ -158,7 +158,8 @@ fn warn_of_losses(context: &dyn Context, name: &str, lost: &[LostRange]) {
 
     let total = ByteSize(lost.iter().map(|range| range.length).sum());
     context.note(&format!(
-        "warning: {total} of {name} are lost, in {} range(s): the export has zeroes there",
+        "warning: {total} of {name} are lost, in {} range(s): the export has zeroes there. `drystone status` says whether some \
+         can still come back",
         lost.len()
     ));
     if context.has_reader() {

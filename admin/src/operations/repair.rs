@@ -45,7 +45,15 @@ impl Operation for AcceptDisk {
             "writes that only this disk had, and that the older copy lacks. If the disk as it was still exists, start the node \
              with that instead"
         };
+        let own = slices_of(&current.view, disk).flat_map(|slice| current.view.pgs_of_slice(slice));
+        let mut records = own.filter_map(|pg| Some(&current.view.pgs().get(&pg)?.record));
+        let others_serve =
+            records.all(|record| record.in_sync.iter().any(|slice| current.view.serves(*slice)));
+
         let effect = match alone.is_empty() {
+            true if !others_serve => "some of its PGs then depend on complete copies that are down or damaged, and wait for those. \
+                                      `drystone explain pg` names them"
+                .to_owned(),
             true => "every PG has a complete copy on another disk, and this one is recovered from those"
                 .to_owned(),
             false => format!(

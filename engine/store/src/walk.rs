@@ -232,7 +232,9 @@ impl Walk<'_> {
         // The place of the next commit is held by the chain.
         self.use_block(next);
         if found.front > 0 {
-            self.back(write_backs, found.checkpoint + self.report.commits);
+            // Where the log is broken, nobody knows how far the SSD had come.
+            let is_broken = self.findings.iter().any(|finding| matches!(finding, Finding::LogBroken { .. }));
+            self.back(write_backs, if is_broken { u64::MAX } else { found.checkpoint + self.report.commits });
         }
     }
 

@@ -63,12 +63,14 @@ impl Risk {
     }
 }
 
-/// Whether one of these slices is out of sync and may yet hold the newest that is left of a PG, or a shard that it lacks.
+/// Whether one of these slices is out of sync and may yet hold the newest that is left of a PG, or a block or shard that it lacks.
 fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<SliceId>) -> bool {
-    let has_failed = |slice: &SliceId| view.live().values().any(|live| live.failed.contains(slice));
+    let has_failed = |slice: &SliceId| {
+        view.is_opening(*slice) || view.live().values().any(|live| live.failed.contains(slice))
+    };
     let scheme = view.scheme(pg.pool);
     let lacks_shards = scheme.code().is_some() && view.troubles().lost(pg).is_some();
-    record.merging.iter().any(|slice| slices.contains(slice))
+    record.merging.iter().chain(&record.former).any(|slice| slices.contains(slice))
         || record.lapsed.iter().any(|slice| slices.contains(slice))
             && (lacks_shards || !scheme.suffice(record, |slice| !has_failed(&slice)))
 }

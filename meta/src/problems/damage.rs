@@ -77,20 +77,32 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
         .map(|record| record.pool)
         .or(layers.of(image).map(|record| record.pool));
     let is_coded = pool.is_some_and(|pool| view.scheme(pool).code().is_some());
-    if is_coded {
+    let records = || view.troubles().lost.iter().filter(|(pg, _)| Some(pg.pool) == pool);
+    let own = || records().filter(|(_, lost)| lost.objects.iter().any(|object| object.image == image));
+    let undecided = own().find(|(_, lost)| lost.undecided).map(|(pg, _)| pg);
+    if let Some(pg) = undecided {
+        advice.insert(
+            0,
+            format!(
+                "objects with too few shards can be neither read nor written at all until the loss is accepted, which keeps what can \
+                 be read of them: see `drystone pg accept {pg} --dry-run`"
+            ),
+        );
+    }
+    if own().any(|(pg, _)| has_absent_member(view, *pg)) {
         advice.insert(0, "first bring back any disk of the pool that is down".to_owned());
     }
 
-    let has_unlisted = view.troubles().lost.iter().any(|(pg, lost)| lost.more && Some(pg.pool) == pool);
-    let at_least = if has_unlisted { "at least " } else { "" };
-    if is_in_head && (has_unlisted || ranges.len() > 1) {
+    let has_unlisted = records().any(|(_, lost)| lost.more);
+    let or_more = if has_unlisted { " or more" } else { "" };
+    if is_in_head && undecided.is_none() && (has_unlisted || ranges.len() > 1) {
         advice.push(format!(
             "`drystone image export {} FILE --skip-lost` saves the rest and lists every range",
             quoted(&name)
         ));
     }
     let what = format!(
-        "has {at_least}{} block(s) of which {}, at byte {}: reading them fails in {}",
+        "has {} block(s){or_more} of which {}, at byte {}: reading them fails in {}",
         offsets.len(),
         if is_coded { "too few shards are good" } else { "no copy is good" },
         some_of(&ranges),
@@ -98,6 +110,14 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
     );
     let problem = ImageProblem::new(view, Kind::LostBlocks, image, &what, advice.join("; "));
     Some(ImageProblem { snapshots, clones, ranges, ..problem })
+}
+
+/// Whether a slice that has had a PG's data is down, and may come back.
+fn has_absent_member(view: &View, pg: wire::PgId) -> bool {
+    view.pgs().get(&pg).is_some_and(|entry| {
+        let mut members = entry.record.in_sync.iter().chain(&entry.record.lapsed).chain(&entry.record.former);
+        members.any(|slice| !view.serves(*slice) && crate::salvage::may_return(view, *slice))
+    })
 }
 
 /// Joins blocks, given by their offsets in order.

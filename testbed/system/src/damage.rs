@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// The offsets at which a disk's file has a block that is this but for its first byte.
 pub fn places_of(disk: &Path, contents: &[u8]) -> Vec<u64> {
-    let file = std::fs::File::open(disk).unwrap();
+    let file = std::fs::OpenOptions::new().read(true).open(disk).unwrap();
     let mut block = vec![0; BLOCK];
     let mut places = Vec::new();
     let mut at = 0;

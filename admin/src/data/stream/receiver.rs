@@ -84,6 +84,9 @@ pub(super) struct State {
     pub is_foreign: bool,
     /// One of the clusters has given data up since the last run, so snapshots of one identity may differ.
     pub needs_all: bool,
+    /// The name of the last backup from before the source gave data up. The next stream protects it.
+    #[serde(default)]
+    pub before_loss: Option<String>,
     /// The oldest first.
     pub snapshots: Vec<Backup>,
     /// An import that was cut off.
@@ -197,11 +200,25 @@ impl Receiver<'_> {
         }
     }
 
+    /// The last backup, if the source has given data up since. It may be the only good copy of that.
+    fn backup_before_loss(&mut self) -> Result<Option<Snapshot>, Error> {
+        let Some(image) = receive::existing(&mut self.cluster, &self.hello.name)? else { return Ok(None) };
+        let Some(copy) = self.cluster.options(image.id)?.copy_of else { return Ok(None) };
+        let [losses_of_source, _] = copy.losses;
+        if copy.source != self.hello.source || losses_of_source == self.hello.losses {
+            return Ok(None);
+        }
+
+        let mut backups = Snapshots::of(&mut self.cluster, &image)?.current.into_iter();
+        Ok(backups.rfind(|backup| backup.sent_from.as_ref() == Some(&copy.source)))
+    }
+
     fn inspect(&mut self) -> Result<State, Error> {
         let now_ms = self.cluster.clock()?.date_ms;
         let Some(image) = receive::existing(&mut self.cluster, &self.hello.name)? else {
             return self.pool().map(|_| State { now_ms, can_repair: true, ..State::default() });
         };
+        let before_loss = self.backup_before_loss()?.map(|backup| backup.name);
         let (cluster, source) = (&mut self.cluster, &self.hello.source);
         let (own, unfinished) = (cluster.id()?, receive::unfinished(cluster, &image.name)?);
         let copy = cluster.options(image.id)?.copy_of;
@@ -210,7 +227,9 @@ impl Receiver<'_> {
         let is_new = unfinished.as_ref().is_some_and(|record| record.stage == Stage::Filling);
         let listed = |snapshot: Snapshot| Backup {
             time_ms: Some(snapshot.created_ms).filter(|_| !snapshot.undated),
-            may_go: snapshot.sent_from.as_ref() == Some(source) && !snapshot.protected,
+            may_go: snapshot.sent_from.as_ref() == Some(source)
+                && !snapshot.protected
+                && before_loss.as_ref() != Some(&snapshot.name),
             point: Point { id: identity(own, &snapshot), name: snapshot.name },
         };
         let snapshots = Snapshots::of(cluster, &image)?.current.into_iter().map(listed).collect();
@@ -223,6 +242,7 @@ impl Receiver<'_> {
             now_ms,
             is_foreign: !is_copy && !is_new,
             needs_all,
+            before_loss,
             snapshots,
             unfinished,
             is_unfinished_stale,
@@ -270,6 +290,14 @@ impl Receiver<'_> {
 
     /// Returns the name of a snapshot that keeps what the image held before, if one had to be taken.
     fn receive(&mut self, line: &mut Line, undated: bool) -> Result<Option<String>, Error> {
+        if let Some(backup) = self.backup_before_loss()?.filter(|backup| !backup.protected) {
+            self.cluster.edit::<()>(Edit::Protect {
+                image: backup.image,
+                layer: backup.lineage.layer,
+                protected: true,
+            })?;
+        }
+
         let is_new = receive::existing(&mut self.cluster, &self.hello.name)?.is_none();
         let pool = if is_new { Some(self.pool()?) } else { self.hello.pool.clone() };
         let (stop, bar) = (self.stop, Bar::hidden());

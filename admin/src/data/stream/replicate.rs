@@ -250,7 +250,12 @@ impl<'a> Run<'a> {
                 "the target's earlier snapshots were not sent from this image, so no run will prune them",
             );
         }
-        if self.there.needs_all {
+        if let Some(backup) = &self.there.before_loss {
+            self.warn(format!(
+                "the source has given data up since the last run: everything is sent again, and may be wrong. Backup {backup} \
+                 stays, protected, until you unprotect it on the target"
+            ));
+        } else if self.there.needs_all {
             self.warn(
                 "one of the clusters has given data up since the last run: everything is sent again, and earlier \
                  backups may be wrong",

@@ -95,7 +95,7 @@ pub struct CheckArgs {
     /// Read all data too and verify its checksums
     #[arg(long)]
     pub data: bool,
-    /// Repair what is safe to repair: a damaged copy of a superblock from the good one
+    /// Repair what is safe to repair: a damaged copy of a superblock from the good one, and a commit from the next
     #[arg(long)]
     pub repair: bool,
 }

@@ -414,3 +414,20 @@ fn no_backup_builds_on_one_whose_disk_went_back_and_was_accepted() {
     pair.run("--as cut").unwrap();
     assert!(pair.here.export("i") == pair.there.export("cut"));
 }
+
+#[test]
+fn the_last_backup_from_before_a_loss_at_the_source_is_never_pruned() {
+    let mut pair = Pair::new(MIB);
+    pair.work(0, MIB);
+    pair.run("--keep 1").unwrap();
+    let good = pair.here.export("i");
+    let name = snapshots(&pair.there, "i").remove(0);
+
+    pair.here.run(&format!("meta put {} 1", meta::admin::disks::LOSSES));
+    write(&pair.here, "i", 99, 0, MIB);
+    assert_says(pair.run("--keep 1").unwrap()["warnings"][0].as_str().unwrap(), &name);
+    pair.run("--keep 1").unwrap();
+
+    assert_eq!(snapshots(&pair.there, "i").len(), 2);
+    assert!(pair.there.export(&format!("i@{name}")) == good);
+}

@@ -168,3 +168,26 @@ fn an_import_that_was_cut_off_and_the_schedule_that_it_stops_are_named_through_a
     await_health(&cluster, "ok");
     wait_until("the record to go", || cluster.admin().range(placement::trouble::STALLED).unwrap().is_empty());
 }
+
+#[test]
+fn a_host_that_may_have_a_lost_block_is_not_given_up_unasked_and_brings_it_back() {
+    let mut cluster = TestCluster::start(3);
+    cluster.run("pool create p --copies 3 --pgs 1");
+    cluster.wait_clean();
+    let mut data = pattern(1, MIB);
+    cluster.import("i", &data);
+    cluster.fleet.stop(2).unwrap();
+    data[BLOCK..2 * BLOCK].fill(7);
+    cluster.write("i", BLOCK, &[7; BLOCK]);
+    cluster.fleet.nodes[..2].iter().for_each(|node| flip(&node.disk, &data));
+
+    assert_eq!(read_block(&cluster, "i", 0), Err(IoError::Corrupt));
+    await_problems(&cluster, &[("lost_blocks", "i")]);
+    assert_has(&cluster.run("status"), "first bring back");
+    let disk = cluster.fleet.nodes[2].disk.display().to_string();
+    assert_has(&cluster.fails(&["disk", "retire", &disk]), "--accept-data-loss");
+
+    cluster.start_node(2);
+    await_problems(&cluster, &[]);
+    cluster.assert_holds("i", &data);
+}

@@ -53,6 +53,9 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
     cluster.start_node(0);
     let status = wait_for_problem(&cluster, &["its log is damaged"]);
     assert_eq!(status.pgs.active, 0);
+    assert_has(&cluster.run("explain pg"), "is damaged");
+    let accept = format!("disk accept {} --dry-run", cluster.fleet.nodes[0].disk.display());
+    wait_until("the plan to name the absent copy", || cluster.run(&accept).contains("down or damaged"));
 
     cluster.fleet.wait_ready(2).unwrap();
     cluster.start_node(1);
