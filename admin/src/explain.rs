@@ -223,7 +223,7 @@ impl Explanation {
             ));
         }
         let mut causes: BTreeSet<String> = away.iter().map(|slice| self.absence(current, *slice)).collect();
-        if is_coded && current.has_unfound(pg, record) {
+        if current.has_unfound(pg, record) {
             let absent = current.absent_suppliers(record);
             if !absent.is_empty() {
                 causes.insert(format!("{} may still have what is missing", some_of(&absent)));

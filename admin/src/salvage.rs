@@ -28,6 +28,14 @@ fn sources(
 }
 
 fn waits(disk: &DiskStatus, count: usize) -> String {
+    if disk.is_damaged() {
+        return format!(
+            "{count} PG(s) wait for {}, which is damaged and may have newer data: see `drystone disk accept {} --dry-run`",
+            disk.name(),
+            disk.disk
+        );
+    }
+
     format!(
         "{count} PG(s) wait for {}, which is out of reach and may have newer data: start it. If it is gone for good, see \
          `drystone disk retire {} --dry-run`",

@@ -55,6 +55,14 @@ enum Need {
     Salvage(CoreId),
 }
 
+/// Whether a PG is being put together from this slice and others, after an accepted loss. Its members in sync are then no witnesses:
+/// they may have missed writes.
+fn is_merged(record: &PgRecord, slice: SliceId) -> bool {
+    let is_short = record.in_sync.len() < record.target.len();
+    let follows_loss = is_short && record.accepted_at > record.whole_at;
+    record.merging.contains(&slice) || follows_loss && record.in_sync.contains(&slice)
+}
+
 impl ControlCore {
     pub(crate) fn slice_damaged(&mut self, slice: SliceId, part: DamagedPart, now: Mono) {
         let first = Damaged { part, since: now, is_ordered: false, keeps_place: true };
@@ -127,7 +135,7 @@ impl ControlCore {
         old.look(view, self.mirror.revision(), BTreeSet::from([slice]));
         if !known.may_be_old {
             let records = || view.pgs_of_slice(slice).filter_map(|pg| Some(&view.pgs().get(&pg)?.record));
-            let is_merged = records().any(|record| record.merging.contains(&slice));
+            let is_merged = records().any(|record| is_merged(record, slice));
             if is_merged || view.holdings().are_hints() || !old.may_leave(&disk) {
                 return Some(Need::Consent);
             }

@@ -1,7 +1,7 @@
 //! Bad blocks in a slice's log and index. `sim --sweep` tries each single one; here are real processes, and what people are told.
 
 use crate::recovery::damage::assert_has;
-use placement::{Node, key};
+use placement::{Live, Node, key};
 use std::os::unix::fs::FileExt;
 use system::disk_rig::wait_for_problem;
 use system::trees::{BLOCK, MIB};
@@ -9,9 +9,9 @@ use system::{TestCluster, pattern, wait_until};
 use wire::NodeId;
 
 /// A pool of one PG with the image `i`, and what that holds.
-fn with_data(nodes: u64) -> (TestCluster, Vec<u8>) {
+fn with_data(nodes: u64, scheme: &str) -> (TestCluster, Vec<u8>) {
     let cluster = TestCluster::start(nodes);
-    cluster.run(&format!("pool create p --copies {nodes} --pgs 1"));
+    cluster.run(&format!("pool create p {scheme} --pgs 1"));
     cluster.wait_clean();
     let data = pattern(1, 6 * MIB);
     cluster.import("i", &data);
@@ -36,9 +36,9 @@ fn spoil(cluster: &TestCluster, magic: &[u8], which: std::ops::Range<usize>) {
     found[which].iter().for_each(|(_, at)| file.write_all_at(b"decayed", at + 200).unwrap());
 }
 
-#[test]
-fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
-    let (mut cluster, mut data) = with_data(3);
+/// The third node has missed writes, the second is down, and the first has lost two of its commits.
+fn with_gap_and_no_witness(scheme: &str) -> (TestCluster, Vec<u8>) {
+    let (mut cluster, mut data) = with_data(3, scheme);
     cluster.fleet.stop(2).unwrap();
     for at in (0..10).map(|nth| nth * MIB / 2) {
         data[at..at + BLOCK].fill(7);
@@ -53,6 +53,27 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
     cluster.start_node(0);
     let status = wait_for_problem(&cluster, &["its log is damaged"]);
     assert_eq!(status.pgs.active, 0);
+    (cluster, data)
+}
+
+#[test]
+fn a_shard_that_only_stands_in_for_a_lost_one_is_no_witness() {
+    let (cluster, _) = with_gap_and_no_witness("--ec 2+1");
+    wait_for_problem(&cluster, &["node 2", "is down"]);
+    assert_has(&cluster.run("node rm 2 --accept-data-loss --dry-run"), "disk accept");
+    cluster.run("node rm 2 --accept-data-loss");
+
+    // A slice that is going to be salvaged counts as being opened.
+    wait_until("the slice to wait for a person", || {
+        let live = cluster.admin().value::<Live>(&key::live(NodeId(1))).unwrap();
+        live.is_some_and(|live| live.opening.is_empty() && !live.failed.is_empty())
+    });
+    assert_eq!(wait_for_problem(&cluster, &["its log is damaged"]).pgs.active, 0);
+}
+
+#[test]
+fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
+    let (mut cluster, data) = with_gap_and_no_witness("--copies 3");
     assert_has(&cluster.run("explain pg"), "is damaged");
     let accept = format!("disk accept {} --dry-run", cluster.fleet.nodes[0].disk.display());
     wait_until("the plan to name the absent copy", || cluster.run(&accept).contains("down or damaged"));
@@ -66,7 +87,7 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
 
 #[test]
 fn only_the_objects_of_a_bad_page_are_recovered() {
-    let (mut cluster, data) = with_data(3);
+    let (mut cluster, data) = with_data(3, "--copies 3");
     let disks =
         |cluster: &TestCluster| cluster.admin().value::<Node>(&key::node(NodeId(1))).unwrap().unwrap().disks;
     let before = disks(&cluster);
@@ -83,7 +104,7 @@ fn only_the_objects_of_a_bad_page_are_recovered() {
 
 #[test]
 fn a_sole_copy_with_a_bad_page_waits_for_a_person_through_restarts() {
-    let (mut cluster, data) = with_data(1);
+    let (mut cluster, data) = with_data(1, "--copies 1");
     for is_first in [true, false] {
         cluster.fleet.stop(0).unwrap();
         if is_first {
