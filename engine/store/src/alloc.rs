@@ -246,7 +246,8 @@ impl Bitmap {
     }
 
     fn take_front(&mut self, want: u64) -> Option<Run> {
-        let (from, end) = (self.cursor.clamp(self.index_end, self.front), self.front);
+        let from = self.cursor.clamp(self.index_end, self.front);
+        let end = self.front;
         let firsts = [from, self.index_end, 0];
         let long =
             (self.front_long_words > 0).then(|| firsts.iter().find_map(|first| self.long_in(*first..end)));

@@ -85,8 +85,10 @@ fn take_lease(contact: &Contact, image: ImageId, target: &str) -> Result<Backgro
             let _ = self.0.attempt(MetaRequest::LeaseRevoke { lease: self.1 });
         }
     }
-    let (contact, pause) = (contact.clone(), Duration::from_millis(LEASE_MS / 10));
-    let (key, target) = (sending_key(image, target), target.to_owned());
+    let contact = contact.clone();
+    let pause = Duration::from_millis(LEASE_MS / 10);
+    let key = sending_key(image, target);
+    let target = target.to_owned();
     let begin = move || {
         let cluster = contact.connect()?;
         let number = cluster.own_lease();

@@ -4,7 +4,7 @@
 //! marked as lost only when something has to go on, a write to its row or the recovery of a member, and only after `LOST_AFTER_MS`
 //! unless every position was asked and could read: the mark takes the place of what a returning member might have supplied.
 //!
-//! Marking computes the row's parity anew, and so destroys what is left of it. So while a former member is away, recovery marks nothing:
+//! Marking recomputes the row's parity, and so destroys what is left of it. So while a former member is away, recovery marks nothing:
 //! the new member gets its shard at the same version, with blocks that fail their checksums in those rows.
 
 use super::divergence::{Rebuild, Step};
