@@ -46,8 +46,9 @@ pub(crate) const SLOW_OUT_TICKS: u32 = 30;
 /// Ticks without an operation after which the time per operation is not known any more. What a few operations took while
 /// the host was busy would otherwise be said of a disk until it has more to do.
 const SERVICE_TICKS: u32 = 10;
-/// Weight of one tick in the time per operation that is reported: an eighth.
-const SERVICE_WEIGHT: u64 = 8;
+/// The time per operation that is reported is the least of this many ticks with operations. It includes the wait for a processor, so
+/// a single tick may only show that the host was busy, as it is at a start.
+const SERVICE_SAMPLES: usize = 3;
 
 /// What a slice is given up for: how much of its disk goes with it, and when it is tried again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,7 +98,8 @@ pub(crate) struct Watch {
     outlier_ns: u64,
     /// Ticks in which it was one, as `slow`.
     outlier: u32,
-    service_ns: u64,
+    /// The time per operation in the last ticks that had any; 0 where there is none yet.
+    samples_ns: [u64; SERVICE_SAMPLES],
     /// Time in flight since the last end of an operation.
     unended_ns: u64,
     /// Objects that could not be read, the latest last.
@@ -127,10 +129,14 @@ impl Watch {
         self.errors.len() as u64
     }
 
-    /// Time per operation, rounded up to a power of two so that it is seldom news; 0 before there was any, and when the
+    fn service_ns(&self) -> u64 {
+        self.samples_ns.into_iter().min().unwrap_or(0)
+    }
+
+    /// Time per operation, rounded up to a power of two so that it is seldom news; 0 before it is known, and when the
     /// disk has rested for a while.
     pub(crate) fn service_us(&self) -> u64 {
-        if self.service_ns == 0 { 0 } else { (self.service_ns / 1000).max(1).next_power_of_two() }
+        if self.service_ns() == 0 { 0 } else { (self.service_ns() / 1000).max(1).next_power_of_two() }
     }
 
     /// Whether the device is to be asked if it is there: after this many ticks with nothing to do, and on when it has
@@ -158,7 +164,7 @@ impl Watch {
         self.last = now;
         self.measure(ended, busy_ns);
         if self.idle >= SERVICE_TICKS {
-            self.service_ns = 0;
+            self.samples_ns.fill(0);
         }
         self.ticks += 1;
         if self.ticks.is_multiple_of(READ_ERROR_TICKS) {
@@ -169,10 +175,10 @@ impl Watch {
         } else if self.errors.len() >= READ_ERRORS_MAX {
             Verdict::Bad(format!("too many read errors: {} within minutes", self.errors.len()))
         } else if self.slow >= SLOW_OUT_TICKS {
-            let ms = self.service_ns / 1_000_000;
+            let ms = self.service_ns() / 1_000_000;
             Verdict::Bad(format!("disk is too slow: {ms} ms per operation"))
         } else if self.outlier >= SLOW_OUT_TICKS {
-            let (ms, from_ms) = (self.service_ns / 1_000_000, self.outlier_ns / 1_000_000);
+            let (ms, from_ms) = (self.service_ns() / 1_000_000, self.outlier_ns / 1_000_000);
             Verdict::Bad(format!(
                 "disk is slow beside the others: {ms} ms per operation, and {from_ms} ms is a multiple of what they need"
             ))
@@ -202,8 +208,9 @@ impl Watch {
             count(&mut self.outlier, self.outlier_ns);
         }
         if ended > 0 {
-            let before = if self.service_ns == 0 { each } else { self.service_ns };
-            self.service_ns = (before * (SERVICE_WEIGHT - 1) + each) / SERVICE_WEIGHT;
+            self.samples_ns.rotate_left(1);
+            let [.., latest] = &mut self.samples_ns;
+            *latest = each;
         }
     }
 }
@@ -263,13 +270,29 @@ mod tests {
     #[test]
     fn what_a_disk_needed_once_is_not_said_of_it_when_it_rests() {
         let mut watch = Watch::default();
-        let once = Use { oldest: None, ended: 1, busy_ns: 20_000_000 };
-        watch.tick(once, TIMEOUT);
-        assert!(watch.service_us() >= 16_384, "slow, as far as one operation tells");
+        let mut once = Use::default();
+        for ended in 1..=3 {
+            once = Use { oldest: None, ended, busy_ns: ended * 20_000_000 };
+            watch.tick(once, TIMEOUT);
+        }
+        assert!(watch.service_us() >= 16_384, "slow, as far as three operations tell");
         (0..SERVICE_TICKS).for_each(|_| {
             watch.tick(once, TIMEOUT);
         });
         assert_eq!(watch.service_us(), 0);
+    }
+
+    #[test]
+    fn a_busy_moment_of_the_host_makes_no_disk_slow() {
+        let mut watch = Watch::default();
+        let mut now = Use::default();
+        for us in [30_000, 30_000, 100, 100, 900_000, 100] {
+            now.ended += 1;
+            now.busy_ns += us * 1000;
+            watch.tick(now, TIMEOUT);
+            assert!(watch.service_us() <= 128, "{} after {us}", watch.service_us());
+        }
+        assert_eq!(watch.service_us(), 128);
     }
 
     #[test]

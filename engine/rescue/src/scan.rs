@@ -70,7 +70,13 @@ pub(crate) struct Found<'a> {
 /// Whether objects may be missing from what a walk has shown.
 fn hides_objects(finding: &Finding) -> bool {
     finding.severity() == Severity::Damage
-        && !matches!(finding, Finding::Marks { .. } | Finding::DoubleUse { .. })
+        && !matches!(
+            finding,
+            Finding::Marks { .. }
+                | Finding::DoubleUse { .. }
+                | Finding::Restorable { .. }
+                | Finding::Parity { .. }
+        )
 }
 
 fn stretch_of(object: ObjectId) -> (ImageId, u64) {

@@ -185,7 +185,7 @@ impl Cluster {
         let (env, mut bytes) = (&mut self.disks[disk].0, [0; B]);
         for offset in (0..env.size).step_by(B) {
             env.read_bytes(offset, &mut bytes);
-            if bytes.starts_with(b"DRYO") {
+            if bytes.starts_with(b"DRYO") || bytes.starts_with(b"DRYP") {
                 env.damage(offset + 500);
             }
         }

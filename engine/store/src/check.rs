@@ -175,6 +175,24 @@ pub enum Finding {
         /// Where.
         block: u64,
     },
+    /// A node or a page is bad, and follows from the parity.
+    #[error(
+        "slice {slice}: block {block} of the index is damaged; the node restores it from parity when it starts"
+    )]
+    Restorable {
+        /// The slice.
+        slice: SliceId,
+        /// Where.
+        block: u64,
+    },
+    /// A block of parity is bad, or is not that of its level of the index.
+    #[error("slice {slice}: the index's parity at block {block} is damaged; a deep scrub replaces it")]
+    Parity {
+        /// The slice.
+        slice: SliceId,
+        /// Where.
+        block: u64,
+    },
     /// A block is used twice, or lies outside the slice.
     #[error("slice {slice}: block {block} is used twice or outside the slice")]
     DoubleUse {

@@ -1,7 +1,7 @@
 //! Checkpoints: what the log says goes into the pages, so that the log can be short.
 //!
 //! At a commit boundary the active overlay becomes the frozen one; when its commits are durable, the pages
-//! it touches are merged and written to new places, then the nodes above them, then (after a flush) the
+//! it touches are merged and written to new places, then the nodes above them and the parity, then (after a flush) the
 //! superblock's two copies, one after the other. Only then are the old pages, the old nodes and the log
 //! blocks free. A cut at any point leaves the former checkpoint and a longer log. A page without objects is not
 //! written, nor is a level 0 node without pages.
@@ -17,11 +17,11 @@ use wire::BLOCK_BYTES;
 use crate::alloc::Run;
 use crate::commit::SHARD_RECORDS_MIN;
 use crate::generation;
-use crate::overlay::Overlay;
+use crate::overlay::{Head, Overlay};
 use crate::page::{
-    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, SlotMut, SlotState, seal_node, seal_page, set_node_entry,
-    tree_shape,
+    BlockRef, NODE_ENTRIES, Paged, SLOTS_PER_PAGE, SlotMut, seal_node, seal_page, set_node_entry, tree_shape,
 };
+use crate::parity::{LEVELS, ParityRef};
 use crate::planted::Bug;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS, SliceSuper};
@@ -50,7 +50,7 @@ const LOGGED_PER_PAGE: u64 = 4;
 /// It begins when the changes take this part of the slice's memory, at this many bytes for an object. Twice as many may gather
 /// while it runs.
 const CHANGES_SHARE: usize = 6;
-const CHANGE_BYTES: usize = 70;
+const CHANGE_BYTES: usize = 78;
 /// Nor does it wait for more calls of `rest`, one a second: where writes are so few, their pages cost less than a long replay.
 const WAITING_RESTS_MAX: u32 = 600;
 /// Pages that a store writes at most when it closes: a quarter of a gigabyte. With more it leaves them to the log.
@@ -60,7 +60,7 @@ const CLOSING_PAGES_MAX: u32 = 65_536;
 /// time that the tombstone is purged.
 const REMOVAL_RESTS_MAX: u32 = 30;
 /// The part of `checkpoint_need` that is there even with nothing to write.
-const NEED_AT_REST: u64 = 2;
+const NEED_AT_REST: u64 = 2 + LEVELS.len() as u64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Phase {
@@ -70,6 +70,7 @@ enum Phase {
     WaitDurable,
     Pages,
     Nodes(u8),
+    Parity,
     Flush,
     SuperFirst,
     SuperSecond,
@@ -96,6 +97,8 @@ pub(crate) struct Checkpoint {
     old: Vec<u64>,
     /// Level 0 and 1 nodes to write: bit per node.
     dirty: [Vec<u64>; 2],
+    /// The parity that it has written.
+    parity: [ParityRef; LEVELS.len()],
     next_super: Option<SliceSuper>,
     log_released: usize,
     /// A page that it cannot read.
@@ -270,6 +273,8 @@ impl SliceStore {
             }
             Phase::Pages => self.step_pages(env),
             Phase::Nodes(level) => self.step_nodes(env, level),
+            Phase::Parity if self.checkpoint.writes == 0 => self.begin_flush(env),
+            Phase::Parity => {}
             Phase::Release => self.step_release(),
         }
     }
@@ -324,23 +329,40 @@ impl SliceStore {
                 None => self.move_page(*page, BlockRef::default()),
             }
         }
-        let mut done = 0;
-        while done < count {
-            let Run { start, len } = self.space.take_for_index((count - done) as u64)?;
-            for (addr, (page, crc)) in (start..start + len).zip(merged.iter().skip(done)) {
-                self.move_page(*page, BlockRef { addr, crc: *crc });
-            }
-            let mut bufs = self.take_vec();
-            bufs.push(buf.slice(done * BLOCK_BYTES, len as usize * BLOCK_BYTES));
-            self.write_batch(env, start, &mut bufs);
-            self.recycle(bufs);
-            done += len as usize;
-        }
+        self.write_index_blocks(env, &buf, count, |store, nth, addr| {
+            let (page, crc) = *merged.get(nth)?;
+            store.move_page(page, BlockRef { addr, crc });
+            Some(())
+        })?;
         if count == 0 {
             // Only a completion starts the next batch.
             buf.truncate(BLOCK_BYTES);
             self.checkpoint.writes += 1;
             self.submit(env, OpKind::Checkpoint, DiskOp::Read { offset: self.byte_of(0), buf });
+        }
+        Some(())
+    }
+
+    /// Writes the first `count` blocks of a buffer to free places, and tells `placed` of each.
+    fn write_index_blocks(
+        &mut self,
+        env: &mut dyn Env,
+        buf: &IoBuf,
+        count: usize,
+        placed: impl Fn(&mut Self, usize, u64) -> Option<()>,
+    ) -> Option<()> {
+        let mut done = 0;
+        while done < count {
+            let Run { start, len } = self.space.take_for_index((count - done) as u64)?;
+            for (nth, addr) in (done..).zip(start..start + len) {
+                placed(self, nth, addr)?;
+            }
+
+            let mut bufs = self.take_vec();
+            bufs.push(buf.slice(done * BLOCK_BYTES, len as usize * BLOCK_BYTES));
+            self.write_batch(env, start, &mut bufs);
+            self.recycle(bufs);
+            done += len as usize;
         }
         Some(())
     }
@@ -376,6 +398,13 @@ impl SliceStore {
         let (mut settled, mut has_objects) = (0, false);
         for (i, slot) in (page * SLOTS_PER_PAGE as u32..).take(SLOTS_PER_PAGE).enumerate() {
             let mut record = SlotMut::of(bytes, i);
+            let object = self.index.object(slot);
+            let former = self.frozen.head(slot).map(Head::before);
+            if let Some(former) = former {
+                record.set_state(object, former);
+                self.table.parity_of_pages().toggle(slot, record.bytes());
+            }
+
             for change in self.frozen.changes(slot, u32::MAX) {
                 let old = record.block(change.block).addr;
                 settled += u64::from(!change.settled);
@@ -384,22 +413,17 @@ impl SliceStore {
                 }
                 record.set_block(change.block, change.to);
             }
-            let (presence, shard) = match self.active.head(slot) {
-                Some(head) => (head.before(), self.undecided.at_cut.get(&slot).copied()),
-                None if self.index.is_coded(slot) => {
-                    let stable = self.logged_stable(slot);
-                    (stable.presence(), stable.live())
-                }
-                None => (self.index.presence(slot), None),
+
+            let state = match self.active.head(slot) {
+                Some(head) => head.before(),
+                None if self.index.is_coded(slot) => self.logged_stable(slot).paged(),
+                None => Paged::replica(self.index.presence(slot)),
             };
-            match self.index.object(slot).zip(presence.version()) {
-                Some((object, version)) => record.set_head(object, version, SlotState::of(presence)),
-                None => record.clear(),
+            record.set_state(object, state);
+            if former.is_some() {
+                self.table.parity_of_pages().toggle(slot, record.bytes());
             }
-            if let Some((shard, marks)) = shard {
-                record.set_shard(shard, marks);
-            }
-            has_objects |= presence != Presence::Absent;
+            has_objects |= state.presence != Presence::Absent;
         }
         self.frozen.unsettled = self.frozen.unsettled.saturating_sub(settled);
         self.maps.changed(page, has_objects.then_some(bytes));
@@ -449,9 +473,35 @@ impl SliceStore {
         if done < BATCH && self.checkpoint.writes == 0 {
             if level < 2 {
                 self.begin_nodes(env, level + 1);
-            } else {
+            } else if self.table.root.addr == 0 {
                 self.begin_flush(env);
+            } else if self.write_parity(env).is_none() {
+                self.fail(StoreError::NoSpace);
             }
+        }
+    }
+
+    fn write_parity(&mut self, env: &mut dyn Env) -> Option<()> {
+        self.checkpoint.phase = Phase::Parity;
+        let former = self.superblock.parity.map(|parity| parity.addr);
+        self.checkpoint.old.extend(former.into_iter().filter(|addr| *addr != 0));
+
+        let mut buf = Self::buffer(env, LEVELS.len() * BLOCK_BYTES)?;
+        for (parity, block) in self.table.parity.iter().zip(buf.as_mut_slice()?.chunks_mut(BLOCK_BYTES)) {
+            parity.encode_into(block, self.geometry.slice, self.checkpoint.commit);
+        }
+        self.write_index_blocks(env, &buf, LEVELS.len(), |store, height, addr| {
+            let digest = store.table.parity.get(height)?.digest;
+            *store.checkpoint.parity.get_mut(height)? = ParityRef { addr, digest };
+            Some(())
+        })
+    }
+
+    /// Asks for a checkpoint if the stored parity is not that of the index which an opening has read. Earlier releases write none.
+    pub(crate) fn renew_parity(&mut self) {
+        let mut levels = self.superblock.parity.iter().zip(&self.table.parity);
+        if levels.any(|(stored, found)| stored.digest != found.digest) {
+            self.rewrite_page(0);
         }
     }
 
@@ -463,19 +513,20 @@ impl SliceStore {
             set_node_entry(bytes, i, self.table.child(level, node as usize, i));
         }
         let crc = seal_node(bytes, self.geometry.slice, level, u64::from(node), self.checkpoint.commit);
-        self.move_node(level, node, BlockRef { addr, crc }).and(Some(buf))
+        self.move_node(level, node, BlockRef { addr, crc });
+        Some(buf)
     }
 
     /// Gives a node its new place, or none.
-    fn move_node(&mut self, level: u8, node: u32, to: BlockRef) -> Option<()> {
-        let old = std::mem::replace(self.table.node_mut(level, node as usize)?, to);
+    fn move_node(&mut self, level: u8, node: u32, to: BlockRef) {
+        let old = self.table.node(level, node);
+        self.table.set_node(level, node, to);
         if old.addr != 0 {
             self.checkpoint.old.push(old.addr);
         }
         if level == 0 {
             self.checkpoint.mark(1, node as usize / NODE_ENTRIES);
         }
-        Some(())
     }
 
     /// A write of pages or nodes has ended.
@@ -512,6 +563,7 @@ impl SliceStore {
             log: self.checkpoint.log,
             root: root.addr,
             root_crc: root.crc,
+            parity: self.checkpoint.parity,
             pages,
             generation,
             write_backs: self.write_backs(),
@@ -644,7 +696,6 @@ impl SliceStore {
             self.frozen = Overlay::new();
         }
         self.frozen.clear();
-        self.undecided.at_cut.clear();
         for bits in &mut self.checkpoint.dirty {
             bits.fill(0);
         }

@@ -93,6 +93,7 @@ impl SliceStore {
             self.salvaged = Some(report);
             self.flush(env);
         } else {
+            self.renew_parity();
             self.events.push_back(StoreEvent::Opened(Ok(report)));
         }
     }

@@ -38,6 +38,7 @@ mod overlay;
 mod packed;
 pub mod page;
 mod pair;
+mod parity;
 mod parked;
 mod placing;
 pub mod planted;
@@ -70,6 +71,7 @@ pub use catalog::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog
 pub use check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, Severity, SliceReport};
 pub use groups::{DIGEST_BUCKETS, Digests, Group, GroupOf, HINTS_MAX, HISTORY_CHANGES, bucket_of, digest_of};
 pub use joined::Joined;
+pub use parity::ParityRef;
 pub use planted::Bug;
 pub use prefetch::ComingWrites;
 pub use salvage::DamagedPart;

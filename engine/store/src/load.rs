@@ -2,6 +2,8 @@
 //!
 //! Checkpoints leave pages in no order of their numbers. So each level is read in order of address, across small gaps, which a hard
 //! disk does at its full rate. Where such a read fails, its blocks are read one by one.
+//!
+//! The first bad block of a level is put aside, and computed from the level's `parity` once all others are read.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -9,8 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use reactor::{DiskError, Env, IoBuf};
 use wire::BLOCK_BYTES;
 
-use crate::open::{EMPTY, INDEX, Opening};
-use crate::page::{BlockRef, NODE_ENTRIES, check_node, check_page, node_entry, tree_shape};
+use crate::open::{EMPTY, INDEX, Opening, PARITY};
+use crate::page::{BlockRef, NODE_ENTRIES, check_block, node_entry, tree_shape};
+use crate::parity::{Parity, height_of};
 use crate::salvage::{DamagedPart, READ_TRIES};
 use crate::store::SliceStore;
 use crate::types::OpenError;
@@ -41,6 +44,12 @@ struct Span {
     tries: u8,
 }
 
+/// A bad node or page, with the error if it is unreadable.
+struct BadEntry {
+    entry: Entry,
+    error: Option<DiskError>,
+}
+
 /// How far the index is read.
 #[derive(Default)]
 pub(crate) struct Loading {
@@ -53,6 +62,8 @@ pub(crate) struct Loading {
     reads: BTreeMap<u32, Span>,
     /// The next page that may be without a block.
     empty_cursor: u32,
+    /// The block of this level that waits for the parity.
+    bad: Option<BadEntry>,
     /// Level 0 nodes that are bad, or beneath a bad one.
     lost_nodes: BTreeSet<u32>,
 }
@@ -100,6 +111,10 @@ impl SliceStore {
             self.read_span(env, o, span);
         }
         if !o.loading.reads.is_empty() {
+            return Ok(());
+        }
+        if let Some(parity) = self.superblock.parity_of(o.loading.level).filter(|_| o.loading.bad.is_some()) {
+            self.open_read(env, PARITY, 0, parity.addr, 1);
             return Ok(());
         }
 
@@ -165,30 +180,87 @@ impl SliceStore {
                 Err(_) if tries < READ_TRIES => {
                     self.read_span(env, o, Span { entries: vec![entry], tries: tries + 1 })
                 }
-                Err(error) => self.lose_entry(o, entry, Some(*error))?,
+                Err(error) => self.put_aside(o, BadEntry { entry, error: Some(*error) })?,
             }
         }
         self.load(env, o)
     }
 
     fn take_entry(&mut self, o: &mut Opening, entry: Entry, bytes: &[u8]) -> Result<(), OpenError> {
-        let slice = self.geometry.slice;
-        let checked = match o.loading.level {
-            Some(level) => {
-                check_node(bytes, slice, level, entry.number.into(), self.table.node(level, entry.number).crc)
-            }
-            None => check_page(bytes, slice, entry.number, self.table.get(entry.number).crc),
+        let level = o.loading.level;
+        let place = match level {
+            Some(level) => self.table.node(level, entry.number),
+            None => self.table.get(entry.number),
         };
-        if checked.is_err() {
-            return self.lose_entry(o, entry, None);
+        if check_block(bytes, self.geometry.slice, level, entry.number, place.crc).is_err() {
+            return self.put_aside(o, BadEntry { entry, error: None });
         }
 
+        self.open_entry(o, entry, bytes)?;
+        if level.is_none() {
+            self.maps.found(entry.number, bytes);
+        }
+        Ok(())
+    }
+
+    fn put_aside(&mut self, o: &mut Opening, bad: BadEntry) -> Result<(), OpenError> {
+        if o.loading.bad.is_some() || self.superblock.parity_of(o.loading.level).is_none() {
+            return self.lose_entry(o, bad);
+        }
+        o.loading.bad = Some(bad);
+        Ok(())
+    }
+
+    pub(crate) fn parity_read(
+        &mut self,
+        env: &mut dyn Env,
+        o: &mut Opening,
+        read: Result<IoBuf, DiskError>,
+    ) -> Result<(), OpenError> {
+        if read.is_err() && o.tries < READ_TRIES {
+            o.tries += 1;
+            return self.load(env, o);
+        }
+        o.tries = 0;
+
+        let Some(bad) = o.loading.bad.take() else { return Ok(()) };
+        match read.ok().and_then(|buf| self.restore(o.loading.level, bad.entry, buf.as_slice())) {
+            Some(bytes) => self.open_restored(o, bad.entry, &bytes)?,
+            None => self.lose_entry(o, bad)?,
+        }
+        self.load(env, o)
+    }
+
+    fn restore(&self, level: Option<u8>, entry: Entry, parity: &[u8]) -> Option<Vec<u8>> {
+        let digest = self.superblock.parity_of(level)?.digest;
+        let others = self.table.parity.get(height_of(level))?;
+        Parity::decode(parity, self.geometry.slice, level, digest)?.restore(entry.number, others)
+    }
+
+    /// A checkpoint gives the block a new place before the slice serves.
+    fn open_restored(&mut self, o: &mut Opening, entry: Entry, bytes: &[u8]) -> Result<(), OpenError> {
+        let slice = self.geometry.slice.0;
+        tracing::warn!(slice, block = entry.block, "a bad block of the index is restored from parity");
+        self.counters.corrupt += 1;
+        self.open_entry(o, entry, bytes)?;
+
+        if let Some(level) = o.loading.level {
+            self.rewrite_page(first_page_of(level, entry.number));
+        } else {
+            // This pins its map, which could not be read again.
+            self.maps.changed(entry.number, Some(bytes));
+            self.rewrite_page(entry.number);
+        }
+        Ok(())
+    }
+
+    fn open_entry(&mut self, o: &mut Opening, entry: Entry, bytes: &[u8]) -> Result<(), OpenError> {
         self.use_block(entry.block)?;
         if let Some(level) = o.loading.level {
             return self.open_node(o, level, entry, bytes);
         }
         self.open_page(entry.number, Some(bytes))?;
-        self.maps.found(entry.number, bytes);
+        self.table.parity_of_pages().toggle_block(entry.number, bytes);
         o.report.pages += 1;
         Ok(())
     }
@@ -215,18 +287,13 @@ impl SliceStore {
     }
 
     fn set_place(&mut self, level: Option<u8>, number: u32, place: BlockRef) {
-        let Some(level) = level else { return self.table.set(number, place) };
-        if let Some(node) = self.table.node_mut(level, number as usize) {
-            *node = place;
+        match level {
+            Some(level) => self.table.set_node(level, number, place),
+            None => self.table.set(number, place),
         }
     }
 
-    fn lose_entry(
-        &mut self,
-        o: &mut Opening,
-        entry: Entry,
-        error: Option<DiskError>,
-    ) -> Result<(), OpenError> {
+    fn lose_entry(&mut self, o: &mut Opening, BadEntry { entry, error }: BadEntry) -> Result<(), OpenError> {
         self.do_without(o, DamagedPart::Index, entry.block, error)?;
         self.set_place(o.loading.level, entry.number, BlockRef::default());
 

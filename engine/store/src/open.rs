@@ -17,7 +17,7 @@ use crate::commit::{Expect, Record, ShardPart};
 use crate::gap::Search;
 use crate::load::Loading;
 use crate::memory::page_of;
-use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotState};
+use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, Slot, SlotState};
 use crate::planted::Bug;
 use crate::replay::Pending;
 use crate::store::{Life, OpKind, SliceStore};
@@ -42,6 +42,7 @@ pub(crate) const EMPTY: u32 = 6;
 const GROW: u32 = 7;
 pub(crate) const WALK: u32 = 8;
 const END: u32 = 9;
+pub(crate) const PARITY: u32 = 11;
 
 /// Whether a read is there for its completion only: see `pause`.
 fn is_pause(a: u32) -> bool {
@@ -142,6 +143,7 @@ impl SliceStore {
         let done = match (a, op) {
             (SUPER_COPY, DiskOp::Read { buf, .. }) => self.open_super_copy(env, &mut o, result.map(|()| buf)),
             (INDEX, DiskOp::Read { buf, .. }) => self.span_read(env, &mut o, b, result.map(|()| buf)),
+            (PARITY, DiskOp::Read { buf, .. }) => self.parity_read(env, &mut o, result.map(|()| buf)),
             (_, op) => match result {
                 Err(error) if !is_pause(a) => self.read_otherwise(env, &mut o, a, error),
                 _ => self.opening_read(env, &mut o, a, op),
@@ -278,6 +280,9 @@ impl SliceStore {
             let (mask, whiteouts) = self.use_blocks(&blocks)?;
             self.find_in_front(slot, &blocks);
             let shard = record.map_or(Ok(None), |record| record.shard()).map_err(|_| damaged.clone())?;
+            if let Some(record) = record.filter(|_| is_logged) {
+                self.active.set_before(slot, Paged { presence: state.with(record.version()), shard });
+            }
             if self.index.is_coded(slot)
                 || shard.is_some() && !is_logged
                 || self.undecided.get(slot).is_some()
@@ -373,6 +378,9 @@ impl SliceStore {
         }
         for block in self.undecided.log_blocks.clone() {
             self.use_block(block)?;
+        }
+        for parity in self.superblock.parity.into_iter().filter(|parity| parity.addr != 0) {
+            self.use_block(parity.addr)?;
         }
         self.allow_maps();
         self.use_block(o.next)?;

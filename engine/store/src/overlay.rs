@@ -9,16 +9,16 @@
 //! them, however many there are.
 
 use hashbrown::HashTable;
-use wire::{Epoch, Version};
+use wire::Version;
+use wire::shard::{Marks, Shard};
 
 use reactor::prefetch;
 
 use crate::commit::{RecordKind, RecordRef};
 use crate::index::SlotList;
 use crate::lists::{Entry, Lists};
-use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState};
+use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, SlotState};
 use crate::seg::Seg;
-use crate::types::Presence;
 
 /// Hash tables of an overlay. Growing one moves its entries: at 130,000 changed objects some 2000, and not all of
 /// them, which takes milliseconds.
@@ -35,22 +35,27 @@ pub(crate) struct Head {
     /// Blocks changed by commits up to `commit` that were not durable when the last of them was made.
     pub(crate) pending: u32,
     /// What it was before this generation: see `before`.
-    state: u8,
-    epoch: u64,
-    counter: u64,
+    state: SlotState,
+    version: Version,
+    shard: Option<Shard>,
+    marks: [u32; 2],
     /// The last commit that changed it.
     pub(crate) commit: u64,
 }
 
 impl Head {
-    /// What the object was when this generation began, which is what a checkpoint of the former one has to write.
-    pub(crate) fn before(&self) -> Presence {
-        let version = Version { epoch: Epoch(self.epoch), counter: self.counter };
-        match SlotState::from_u8(self.state).unwrap_or_default() {
-            SlotState::Free => Presence::Absent,
-            SlotState::Live => Presence::Live(version),
-            SlotState::Tombstone => Presence::Tombstone(version),
-        }
+    /// What the object was when this generation began. A checkpoint of the former one writes that, and one of this takes it out of
+    /// the parity.
+    pub(crate) fn before(&self) -> Paged {
+        let shard = self.shard.map(|shard| (shard, Marks::from_words(self.marks)));
+        Paged { presence: self.state.with(self.version), shard }
+    }
+
+    fn set_before(&mut self, before: Paged) {
+        self.state = SlotState::of(before.presence);
+        self.version = before.presence.version().unwrap_or_default();
+        self.shard = before.shard.map(|(shard, _)| shard);
+        self.marks = before.shard.map_or([0; 2], |(_, marks)| marks.to_words());
     }
 }
 
@@ -222,7 +227,7 @@ impl Overlay {
     pub(crate) fn touch(
         &mut self,
         record: &RecordRef<'_>,
-        before: Presence,
+        before: Paged,
         commit: u64,
         durable: u64,
         pending: u32,
@@ -233,9 +238,9 @@ impl Overlay {
         let at = match self.find(slot) {
             Some(at) => at,
             None => {
-                let (state, Version { epoch: Epoch(epoch), counter }) =
-                    (SlotState::of(before) as u8, before.version().unwrap_or_default());
-                let at = self.heads.push(Head { slot, state, epoch, counter, ..Head::default() }) as u32;
+                let mut head = Head { slot, ..Head::default() };
+                head.set_before(before);
+                let at = self.heads.push(head) as u32;
                 let hash = hash_slot(slot);
                 if let Some(table) = self.tables.get_mut(table_of(hash)) {
                     table.insert_unique(hash, Bucket { slot, head: at }, |bucket| hash_slot(bucket.slot));
@@ -249,6 +254,13 @@ impl Overlay {
             head.commit = commit;
         }
         at
+    }
+
+    /// An opening has read the page of an object that the log changes.
+    pub(crate) fn set_before(&mut self, slot: u32, before: Paged) {
+        if let Some(head) = self.find(slot).and_then(|at| self.heads.get_mut(at as usize)) {
+            head.set_before(before);
+        }
     }
 
     pub(crate) fn mark_page(&mut self, page: u32) {
@@ -366,7 +378,7 @@ mod tests {
                     runs: &runs,
                     shard: None,
                 };
-                let head = overlay.touch(&record, Presence::Absent, 1, 0, 1 << block);
+                let head = overlay.touch(&record, Paged::ABSENT, 1, 0, 1 << block);
                 let was = overlay.replace(head, block, to).map(|was| (was.addr, was.crc));
                 if was.is_none() {
                     overlay.add(head, block, to, slot % 2 == 0);

@@ -52,12 +52,14 @@ pub const NODE_ENTRIES: usize = 336;
 pub const PAGES_MAX: u64 = (NODE_ENTRIES * NODE_ENTRIES * NODE_ENTRIES) as u64;
 const PAGE_MAGIC: u32 = u32::from_le_bytes(*b"DRYO");
 const NODE_MAGIC: u32 = u32::from_le_bytes(*b"DRYN");
-const HEADER: usize = 64;
-const RECORD: usize = 336;
+const PARITY_MAGIC: u32 = u32::from_le_bytes(*b"DRYP");
+pub(crate) const HEADER: usize = 64;
+pub(crate) const RECORD: usize = 336;
+pub(crate) const ENTRY: usize = 12;
 const ADDRS: usize = 48;
 const CRCS: usize = 208;
 const _: () = assert!(HEADER + SLOTS_PER_PAGE * RECORD == BLOCK_BYTES);
-const _: () = assert!(HEADER + NODE_ENTRIES * 12 == BLOCK_BYTES);
+const _: () = assert!(HEADER + NODE_ENTRIES * ENTRY == BLOCK_BYTES);
 
 /// The address of a block of the run that begins at `start`.
 #[inline]
@@ -89,12 +91,35 @@ impl SlotState {
         }
     }
 
+    pub(crate) fn with(self, version: Version) -> Presence {
+        match self {
+            Self::Free => Presence::Absent,
+            Self::Live => Presence::Live(version),
+            Self::Tombstone => Presence::Tombstone(version),
+        }
+    }
+
     pub(crate) fn of(presence: Presence) -> Self {
         match presence {
             Presence::Absent => Self::Free,
             Presence::Live(_) => Self::Live,
             Presence::Tombstone(_) => Self::Tombstone,
         }
+    }
+}
+
+/// What a record says of its object, but for the blocks.
+#[derive(Clone, Copy)]
+pub(crate) struct Paged {
+    pub(crate) presence: Presence,
+    pub(crate) shard: Option<(Shard, Marks)>,
+}
+
+impl Paged {
+    pub(crate) const ABSENT: Self = Self::replica(Presence::Absent);
+
+    pub(crate) const fn replica(presence: Presence) -> Self {
+        Self { presence, shard: None }
     }
 }
 
@@ -225,6 +250,18 @@ impl<'a> SlotMut<'a> {
         put_u32(self.0, 40, first);
         put_u32(self.0, 44, second);
     }
+    /// Sets all but its blocks, or makes it free.
+    pub(crate) fn set_state(&mut self, object: Option<ObjectId>, state: Paged) {
+        let Some((object, version)) = object.zip(state.presence.version()) else { return self.clear() };
+        self.0.get_mut(..ADDRS).unwrap_or_default().fill(0);
+        self.set_head(object, version, SlotState::of(state.presence));
+        if let Some((shard, marks)) = state.shard {
+            self.set_shard(shard, marks);
+        }
+    }
+    pub(crate) fn bytes(&self) -> &[u8] {
+        self.0
+    }
     /// Makes it free.
     pub fn clear(&mut self) {
         self.0.fill(0);
@@ -236,6 +273,20 @@ pub fn check_node(block: &[u8], slice: SliceId, level: u8, number: u64, crc: u32
     if check(block, NODE_MAGIC, slice, number, level)? == crc { Ok(()) } else { Err(Damaged) }
 }
 
+/// Checks a node of this level, or a page.
+pub(crate) fn check_block(
+    block: &[u8],
+    slice: SliceId,
+    level: Option<u8>,
+    number: u32,
+    crc: u32,
+) -> Result<(), Damaged> {
+    match level {
+        Some(level) => check_node(block, slice, level, number.into(), crc),
+        None => check_page(block, slice, number, crc),
+    }
+}
+
 /// Finishes a node; returns its checksum.
 pub fn seal_node(block: &mut [u8], slice: SliceId, level: u8, number: u64, checkpoint: u64) -> u32 {
     seal(block, NODE_MAGIC, slice, number, level, checkpoint)
@@ -243,15 +294,27 @@ pub fn seal_node(block: &mut [u8], slice: SliceId, level: u8, number: u64, check
 
 /// Entry `i` of a node.
 pub fn node_entry(block: &[u8], i: usize) -> BlockRef {
-    let at = HEADER + i * 12;
+    let at = HEADER + i * ENTRY;
     BlockRef { addr: get_u64(block, at), crc: get_u32(block, at + 8) }
 }
 
 /// Sets entry `i` of a node.
 pub fn set_node_entry(block: &mut [u8], i: usize, to: BlockRef) {
-    let at = HEADER + i * 12;
-    put_u64(block, at, to.addr);
-    put_u32(block, at + 8, to.crc);
+    put_entry(block, HEADER + i * ENTRY, to);
+}
+
+pub(crate) fn put_entry(bytes: &mut [u8], at: usize, to: BlockRef) {
+    put_u64(bytes, at, to.addr);
+    put_u32(bytes, at + 8, to.crc);
+}
+
+/// Checks a block of parity. Its digest stands in the place of a number.
+pub(crate) fn check_parity(block: &[u8], slice: SliceId, height: u8, digest: u64) -> Result<(), Damaged> {
+    check(block, PARITY_MAGIC, slice, digest, height).map(drop)
+}
+
+pub(crate) fn seal_parity(block: &mut [u8], slice: SliceId, height: u8, digest: u64, checkpoint: u64) {
+    seal(block, PARITY_MAGIC, slice, digest, height, checkpoint);
 }
 
 /// Level 0 and level 1 nodes that `pages` pages need.

@@ -15,7 +15,7 @@ use crate::anchor::Anchor;
 use crate::commit::{CommitHeader, Record, RecordKind, Records};
 use crate::gap::{Outcome, Search};
 use crate::open::{LOG, Opening, TAIL, WALK};
-use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState, WHITEOUT};
+use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, SlotState, WHITEOUT};
 use crate::planted::Bug;
 use crate::salvage::{DamagedPart, READ_TRIES};
 use crate::store::SliceStore;
@@ -242,8 +242,7 @@ impl SliceStore {
             }
             self.index.set_held(slot, Held::default(), false);
         }
-        // No checkpoint is in flight that would ask what it was before.
-        let head = self.active.touch(&record.as_ref(), Presence::Absent, number, number, 0);
+        let head = self.active.touch(&record.as_ref(), Paged::ABSENT, number, number, 0);
         let mut lay = |block: usize, to: BlockRef| self.active.lay(head, block, to);
         record.as_ref().each_block(|block, addr, crc| lay(block, BlockRef { addr, crc }));
         for block in (0..OBJECT_BLOCKS).filter(|b| emptied >> b & 1 == 1) {
@@ -261,7 +260,7 @@ impl SliceStore {
     fn replay_shard(&mut self, record: &Record, number: u64) -> Option<()> {
         let (record, former) = (record.as_ref(), self.undecided.take(record.slot));
         let settle = |store: &mut Self, state: &Tentative| {
-            let head = store.active.touch(&record, Presence::Absent, number, number, 0);
+            let head = store.active.touch(&record, Paged::ABSENT, number, number, 0);
             state.blocks(&store.undecided.lists).for_each(|(block, to)| store.active.lay(head, block, to));
             blocks(state.part.gone).for_each(|block| store.active.lay(head, block, BlockRef::default()));
             store.active.has_removals |= state.part.live.is_none();
@@ -283,7 +282,7 @@ impl SliceStore {
             return Some(());
         }
         if !part.is_repeated {
-            self.active.touch(&record, Presence::Absent, number, number, 0);
+            self.active.touch(&record, Paged::ABSENT, number, number, 0);
         }
         self.undecided.insert(state);
         Some(())

@@ -11,6 +11,7 @@ use wire::{BLOCK_BYTES, ObjectId};
 use crate::commit;
 use crate::load::first_page_of;
 use crate::page::{BlockRef, check_node, check_page};
+use crate::parity::{LEVELS, Parity, ParityRef};
 use crate::ssd::Count;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::superblock::SliceSuper;
@@ -28,6 +29,7 @@ enum Structure {
     Count { write_backs: u64 },
     Node { level: u8, number: u32, crc: u32 },
     Page { number: u32, crc: u32 },
+    Parity { level: Option<u8>, digest: u64, checkpoint: u64 },
     Commit { checkpoint: u64 },
 }
 
@@ -78,17 +80,26 @@ impl SliceStore {
     }
 
     /// How many there are of each kind, in the order of `structure`.
-    fn structure_counts(&self) -> [u64; 7] {
+    fn structure_counts(&self) -> [u64; 8] {
         let commits = (self.undecided.log_blocks.len() + self.active.log_blocks.len()) as u64;
         let not_durable = self.log.next_number - 1 - self.log.durable;
         let table = &self.table;
         let durable = commits.saturating_sub(not_durable);
-        [table.maps.len() as u64, table.tops.len() as u64, 1, table.len().into(), COPIES, COPIES, durable]
+        [
+            table.maps.len() as u64,
+            table.tops.len() as u64,
+            1,
+            table.len().into(),
+            LEVELS.len() as u64,
+            COPIES,
+            COPIES,
+            durable,
+        ]
     }
 
     /// The block at a position. `None` where there is none, or it is being written.
     fn structure(&self, position: u64) -> Option<(u64, Structure)> {
-        let [maps, tops, roots, pages, superblocks, counts, commits] = self.structure_counts();
+        let [maps, tops, roots, pages, parities, superblocks, counts, commits] = self.structure_counts();
         let mut rest = position;
         let mut among = |count: u64| {
             let nth = (rest < count).then_some(rest as u32);
@@ -107,6 +118,11 @@ impl SliceStore {
             let BlockRef { addr, crc } = self.table.get(number);
             return (addr != 0 && !self.wants_page(number))
                 .then_some((addr, Structure::Page { number, crc }));
+        }
+        if let Some(height) = among(parities) {
+            let level = *LEVELS.get(height as usize)?;
+            let ParityRef { addr, digest } = self.superblock.parity_of(level)?;
+            return Some((addr, Structure::Parity { level, digest, checkpoint: self.superblock.checkpoint }));
         }
         if let Some(copy) = among(superblocks) {
             let held = Structure::Superblock {
@@ -166,7 +182,9 @@ impl SliceStore {
             Structure::Count { .. } => self.rewrite_counts(env),
             Structure::Node { level, number, .. } => self.rewrite_page(first_page_of(level, number)),
             Structure::Page { number, .. } => self.rewrite_page(number),
-            Structure::Superblock { .. } | Structure::Commit { .. } => self.rewrite_page(0),
+            Structure::Superblock { .. } | Structure::Parity { .. } | Structure::Commit { .. } => {
+                self.rewrite_page(0)
+            }
         }
     }
 
@@ -181,6 +199,7 @@ impl SliceStore {
                 check_node(bytes, slice, level, number.into(), crc).is_ok()
             }
             Structure::Page { number, crc } => check_page(bytes, slice, number, crc).is_ok(),
+            Structure::Parity { level, digest, .. } => Parity::decode(bytes, slice, level, digest).is_some(),
             Structure::Commit { checkpoint } => commit::decode(bytes)
                 .is_some_and(|header| header.slice == slice && header.number > checkpoint),
         }

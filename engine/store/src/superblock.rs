@@ -54,10 +54,12 @@
 //! | 152 | 8 | write-backs that the hard disk had counted |
 //! | 160 | 8 | log key: see `gap` |
 //! | 168 | 24 | anchor: commit, its block, and that of its successor; see `anchor` |
-//! | 192 | | zero |
+//! | 192 | 64 | for each level of the index: the block of its parity, and its digest; see `parity` |
+//! | 256 | | zero |
 
 use crate::anchor::Anchor;
 use crate::bytes::*;
+use crate::parity::{LEVELS, ParityRef, height_of};
 use crate::ssd::{self, Fast, SHARES_MAX};
 use crate::types::{Front, SLICE_BYTES_MIN, SliceGeometry};
 use reactor::DiskIndex;
@@ -408,12 +410,22 @@ pub struct SliceSuper {
     pub log_key: u64,
     /// How far the log is known to have come.
     pub anchor: Anchor,
+    /// The parity of the index, from the pages up.
+    pub parity: [ParityRef; LEVELS.len()],
 }
+
+/// Where it has each `ParityRef`.
+const PARITY_AT: [usize; LEVELS.len()] = [192, 208, 224, 240];
 
 impl SliceSuper {
     /// Of a slice without a checkpoint, whose log begins after the two superblocks.
     pub(crate) fn empty(slice: SliceId, blocks: u64) -> Self {
         Self { slice, blocks, log: 2, ..Self::default() }
+    }
+
+    /// The parity of a level, if there is one.
+    pub(crate) fn parity_of(&self, level: Option<u8>) -> Option<ParityRef> {
+        self.parity.get(height_of(level)).copied().filter(|parity| parity.addr != 0)
     }
 
     /// The last commit that it knows to be durable. What the cut names was verified then, and flushed.
@@ -448,6 +460,10 @@ impl SliceSuper {
         put_u64(block, 168, self.anchor.commit);
         put_u64(block, 176, self.anchor.block);
         put_u64(block, 184, self.anchor.next);
+        for (at, parity) in PARITY_AT.into_iter().zip(self.parity) {
+            put_u64(block, at, parity.addr);
+            put_u64(block, at + 8, parity.digest);
+        }
         put_u64(block, 24, self.features);
         seal_common(block, SLICE_MAGIC);
     }
@@ -478,6 +494,8 @@ impl SliceSuper {
                 block: get_u64(block, 176),
                 next: get_u64(block, 184),
             },
+            parity: PARITY_AT
+                .map(|at| ParityRef { addr: get_u64(block, at), digest: get_u64(block, at + 8) }),
         };
         let inside = |at: u64| at >= 2 && at < found.blocks;
         if found.blocks > SLICE_BLOCKS_MAX
@@ -486,6 +504,7 @@ impl SliceSuper {
             || (found.root == 0) != (found.pages == 0)
             || u64::from(found.pages) > crate::page::PAGES_MAX
             || found.checkpoint == u64::MAX
+            || found.parity.iter().any(|parity| parity.addr != 0 && !inside(parity.addr))
             || found.anchor.commit == u64::MAX
             || found.anchor.block.max(found.anchor.next) >= found.blocks
             || (found.front == 0) != (found.features & FEATURE_PAIR == 0)

@@ -1,6 +1,7 @@
 //! Where pages are: the page table, always in memory, 12 bytes per page of 12 objects.
 
-use crate::page::{BlockRef, NODE_ENTRIES, tree_shape};
+use crate::page::{BlockRef, ENTRY, NODE_ENTRIES, put_entry, tree_shape};
+use crate::parity::{LEVELS, Parity, height_of};
 use crate::seg::Seg;
 
 #[derive(Clone, Copy, Default)]
@@ -24,11 +25,20 @@ pub(crate) struct PageTable {
     pub(crate) maps: Vec<BlockRef>,
     pub(crate) tops: Vec<BlockRef>,
     pub(crate) root: BlockRef,
+    /// Of each level, as the table names it.
+    pub(crate) parity: [Parity; LEVELS.len()],
 }
 
 impl PageTable {
     pub(crate) fn new() -> Self {
-        Self { pages: Seg::new(), stored: 0, maps: Vec::new(), tops: Vec::new(), root: BlockRef::default() }
+        Self {
+            pages: Seg::new(),
+            stored: 0,
+            maps: Vec::new(),
+            tops: Vec::new(),
+            root: BlockRef::default(),
+            parity: LEVELS.map(Parity::new),
+        }
     }
 
     pub(crate) fn len(&self) -> u32 {
@@ -66,8 +76,9 @@ impl PageTable {
 
     pub(crate) fn set(&mut self, page: u32, to: BlockRef) {
         if let Some(p) = self.pages.get_mut(page as usize) {
-            self.stored = self.stored + u64::from(to.addr != 0) - u64::from(p.get().addr != 0);
-            *p = Packed::of(to);
+            let old = std::mem::replace(p, Packed::of(to)).get();
+            self.stored = self.stored + u64::from(to.addr != 0) - u64::from(old.addr != 0);
+            self.entry_changed(0, page, old, to);
         }
     }
 
@@ -89,12 +100,31 @@ impl PageTable {
         }
     }
 
-    /// The same, to be changed.
-    pub(crate) fn node_mut(&mut self, level: u8, number: usize) -> Option<&mut BlockRef> {
-        match level {
-            0 => self.maps.get_mut(number),
-            1 => self.tops.get_mut(number),
+    /// Gives a node its place, or none.
+    pub(crate) fn set_node(&mut self, level: u8, number: u32, to: BlockRef) {
+        let node = match level {
+            0 => self.maps.get_mut(number as usize),
+            1 => self.tops.get_mut(number as usize),
             _ => Some(&mut self.root),
+        };
+        if let Some(old) = node.map(|node| std::mem::replace(node, to)) {
+            self.entry_changed(level + 1, number, old, to);
         }
+    }
+
+    /// An entry in a node of this level has changed.
+    fn entry_changed(&mut self, level: u8, number: u32, old: BlockRef, new: BlockRef) {
+        // No node names the root.
+        let Some(parity) = self.parity.get_mut(height_of(Some(level))) else { return };
+        for place in [old, new] {
+            let mut entry = [0; ENTRY];
+            put_entry(&mut entry, 0, place);
+            parity.toggle(number, &entry);
+        }
+    }
+
+    pub(crate) fn parity_of_pages(&mut self) -> &mut Parity {
+        let [pages, ..] = &mut self.parity;
+        pages
     }
 }

@@ -10,6 +10,7 @@ use wire::{BLOCK_BYTES, Layer, ObjectId, Version};
 
 use crate::commit::{RecordKind, RecordRef, Runs, ShardPart};
 use crate::memory::page_of;
+use crate::page::Paged;
 use crate::planted::Bug;
 use crate::room::Need;
 use crate::since::Touched;
@@ -58,6 +59,11 @@ impl Held {
     #[inline]
     pub fn live(self) -> Option<(Shard, Marks)> {
         self.shard.zip(self.stripe.marks)
+    }
+
+    #[inline]
+    pub(crate) fn paged(self) -> Paged {
+        Paged { presence: self.presence(), shard: self.live() }
     }
 
     /// The shard's own blocks that it stores.

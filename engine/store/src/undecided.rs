@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use hashbrown::HashTable;
 use reactor::Env;
 use wire::layers::blocks;
-use wire::shard::{Marks, Shard};
 use wire::{BlockCrcs, Layer, ObjectId, Version};
 
 use crate::commit::{RecordKind, RecordRef, Runs, ShardPart};
@@ -23,7 +22,7 @@ use crate::store::{Life, SliceStore};
 use crate::tentative::Held;
 use crate::write::Target;
 
-/// What an entry of one of the maps takes, with its share of the map.
+/// What an entry of `layered` takes, with its share of the map.
 const MAPPED_BYTES: usize = 48;
 
 /// A state that is not in the overlay.
@@ -80,8 +79,6 @@ pub(crate) struct Undecided {
     /// The commits in which the last checkpoint has repeated tentative records. They are no reason for another one, which would
     /// only write them again; so no overlay has them.
     pub(crate) log_blocks: Vec<u64>,
-    /// While a checkpoint runs: what the shards that have changed since were at its cut.
-    pub(crate) at_cut: BTreeMap<u32, (Shard, Marks)>,
 }
 
 impl Undecided {
@@ -110,7 +107,7 @@ impl Undecided {
         self.states.allocation_size()
             + self.lists.bytes()
             + self.settling.capacity() * size_of::<u32>()
-            + (self.layered.len() + self.at_cut.len()) * MAPPED_BYTES
+            + self.layered.len() * MAPPED_BYTES
     }
 
     /// Gives its memory back if it is empty.
@@ -245,13 +242,7 @@ impl SliceStore {
     }
 
     fn touch_shard(&mut self, record: &RecordRef<'_>, stable: Held, commit: u64, pending: u32) -> u32 {
-        if !self.checkpoint.is_idle()
-            && let Some(live) = stable.live()
-            && self.active.head(record.slot).is_none()
-        {
-            self.undecided.at_cut.insert(record.slot, live);
-        }
-        self.active.touch(record, stable.presence(), commit, self.log.durable, pending)
+        self.active.touch(record, stable.paged(), commit, self.log.durable, pending)
     }
 
     /// A state enters the overlay, by a record of the commit being built.

@@ -71,7 +71,7 @@ impl SliceStore {
     }
 
     /// Whether an object page that must be updated is unreadable: the slice takes changes only as long as its log has
-    /// room, and will not open again.
+    /// room. Only an opening restores the page.
     pub fn is_stuck(&self) -> bool {
         self.checkpoint.unread.tries >= TRIES_MAX
     }

@@ -1,6 +1,6 @@
 //! A walk through a slice that no node has open: log, page map, pages. It finds every object with its blocks, and what is damaged.
 //!
-//! It shares only the decoders and `gap` with the store: what the store believes is worked out a second time here.
+//! It shares only the decoders, `gap` and `parity` with the store: what the store believes is worked out a second time here.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,9 +14,9 @@ use crate::check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, SliceRepo
 use crate::commit::{Carried, CommitHeader, Expect, Record, RecordKind, Records};
 use crate::gap::{Outcome, Search};
 use crate::page::{
-    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, check_node, check_page, node_entry,
-    tree_shape,
+    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, check_block, node_entry, tree_shape,
 };
+use crate::parity::{Parity, ParityRef, height_of};
 use crate::ssd::{COUNT_BLOCKS, Count};
 use crate::superblock::SliceSuper;
 
@@ -293,45 +293,82 @@ impl Walk<'_> {
         let (maps, tops) = tree_shape(self.found.pages);
         let mut above = vec![BlockRef { addr: self.found.root, crc: self.found.root_crc }];
         for (level, below) in [(2u8, tops), (1, maps), (0, self.found.pages as usize)] {
-            let mut children = Vec::new();
-            for (number, at) in above.iter().enumerate() {
-                if at.addr == 0 {
-                    children.resize((number + 1) * NODE_ENTRIES, BlockRef::default());
-                    continue;
+            let mut children = vec![BlockRef::default(); below];
+            self.level(Some(level), &above, &mut |_, number, _, bytes| {
+                let entries = children.chunks_mut(NODE_ENTRIES).nth(number as usize).unwrap_or_default();
+                for (nth, child) in entries.iter_mut().enumerate() {
+                    *child = node_entry(bytes, nth);
                 }
-                self.use_block(at.addr);
-                let bytes = if at.addr < self.found.blocks { self.read(at.addr, 1) } else { Vec::new() };
-                if check_node(&bytes, self.slice(), level, number as u64, at.crc).is_err() {
-                    let (slice, block) = (self.slice(), at.addr);
-                    self.findings.push(Finding::Node { slice, level, number, block });
-                    let pages = (NODE_ENTRIES as u64).pow(u32::from(level) + 1);
-                    self.lost_pages.push(number as u64 * pages..(number as u64 + 1) * pages);
-                    children.resize((number + 1) * NODE_ENTRIES, BlockRef::default());
-                    continue;
-                }
-                children.extend((0..NODE_ENTRIES).map(|i| node_entry(&bytes, i)));
-            }
-            children.truncate(below);
+            });
             above = children;
         }
-        for (page, at) in above.into_iter().enumerate() {
-            if at.addr != 0 {
-                self.page(page as u32, at);
+
+        self.report.pages = above.iter().filter(|at| at.addr != 0).count() as u64;
+        self.level(None, &above, &mut Self::page);
+    }
+
+    /// Shows `take` each block of a level that is sound, or follows from the parity.
+    fn level(
+        &mut self,
+        level: Option<u8>,
+        places: &[BlockRef],
+        take: &mut impl FnMut(&mut Self, u32, BlockRef, &[u8]),
+    ) {
+        let slice = self.slice();
+        let mut sound = Parity::new(level);
+        let mut bad = Vec::new();
+        for (number, &at) in (0..).zip(places).filter(|(_, at)| at.addr != 0) {
+            self.use_block(at.addr);
+            let bytes = if at.addr < self.found.blocks { self.read(at.addr, 1) } else { Vec::new() };
+            if check_block(&bytes, slice, level, number, at.crc).is_err() {
+                bad.push((number, at));
+                continue;
+            }
+            sound.toggle_block(number, &bytes);
+            take(self, number, at, &bytes);
+        }
+
+        let is_whole = bad.is_empty() && self.lost_pages.is_empty();
+        let stored = self.parity(level, is_whole.then_some(&sound));
+        for (number, at) in bad {
+            match stored.as_ref().and_then(|stored| stored.restore(number, &sound)) {
+                Some(bytes) => {
+                    self.findings.push(Finding::Restorable { slice, block: at.addr });
+                    take(self, number, at, &bytes);
+                }
+                None => self.lose(level, number, at.addr),
             }
         }
     }
 
-    fn page(&mut self, page: u32, at: BlockRef) {
-        self.use_block(at.addr);
-        let bytes = if at.addr < self.found.blocks { self.read(at.addr, 1) } else { Vec::new() };
-        self.report.pages += 1;
-        if check_page(&bytes, self.slice(), page, at.crc).is_err() {
-            self.findings.push(Finding::Page { slice: self.slice(), page, block: at.addr });
-            self.lost_pages.push(page.into()..u64::from(page) + 1);
-            return;
+    /// Reads a level's parity, and compares it where the whole level is known.
+    fn parity(&mut self, level: Option<u8>, expected: Option<&Parity>) -> Option<Parity> {
+        let ParityRef { addr, digest } = self.found.parity_of(level)?;
+        self.use_block(addr);
+
+        let stored = Parity::decode(&self.read(addr, 1), self.slice(), level, digest)
+            .filter(|stored| expected.is_none_or(|expected| stored == expected));
+        if stored.is_none() {
+            self.findings.push(Finding::Parity { slice: self.slice(), block: addr });
         }
+        stored
+    }
+
+    fn lose(&mut self, level: Option<u8>, number: u32, block: u64) {
+        let slice = self.slice();
+        self.findings.push(match level {
+            Some(level) => Finding::Node { slice, level, number: number as usize, block },
+            None => Finding::Page { slice, page: number, block },
+        });
+
+        let pages = (NODE_ENTRIES as u64).pow(height_of(level) as u32);
+        let first = u64::from(number) * pages;
+        self.lost_pages.push(first..first + pages);
+    }
+
+    fn page(&mut self, page: u32, at: BlockRef, bytes: &[u8]) {
         for i in 0..SLOTS_PER_PAGE {
-            let slot = Slot::of(&bytes, i);
+            let slot = Slot::of(bytes, i);
             let mut blocks = [BlockRef::default(); OBJECT_BLOCKS];
             for (i, to) in blocks.iter_mut().enumerate() {
                 *to = slot.block(i);

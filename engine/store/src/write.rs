@@ -8,7 +8,7 @@ use wire::crc::{ZERO_BLOCK_CRC, is_as_written};
 use wire::{BLOCK_BYTES, BlockCrcs, Layer, OBJECT_BLOCKS, ObjectId, Version, block_crc};
 
 use crate::commit::{RecordKind, RecordRef, Runs};
-use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState, WHITEOUT};
+use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, SlotState, WHITEOUT};
 use crate::planted::Bug;
 use crate::room::Need;
 use crate::since::Touched;
@@ -289,7 +289,7 @@ impl SliceStore {
         let changed = gone | if record.kind.has_data() && ticket.is_some() { record.mask } else { 0 };
         let slot = record.slot;
         let durable = self.log.durable;
-        let head = self.active.touch(record, before, commit, durable, changed);
+        let head = self.active.touch(record, Paged::replica(before), commit, durable, changed);
         let target = Target { head, slot, had: data };
         record.each_block(|block, addr, crc| self.change_block(target, block, BlockRef { addr, crc }));
         let mut bits = gone;

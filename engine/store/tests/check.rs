@@ -82,6 +82,11 @@ fn damage_is_named() {
         let (mut env, geometry) = filled();
         let at = find(&env, magic);
         env.damage(at + 2000);
+        assert!(matches!(check_disk(&env).findings[..], [Finding::Restorable { .. }]));
+
+        for _level in 0..4 {
+            env.damage(find(&env, b"DRYP"));
+        }
         let report = check_disk(&env);
         assert!(report.findings.iter().any(expected), "{:?}", report.findings);
         assert_eq!(report.severity(), Some(Severity::Damage));

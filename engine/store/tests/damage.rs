@@ -77,6 +77,12 @@ impl Slice {
         found.into_iter().map(|(_, block)| block).collect()
     }
 
+    /// Leaves the index without its parity.
+    fn without_parity(mut self) -> Self {
+        self.find(b"DRYP").into_iter().for_each(|block| WAYS[0](&mut self.env, block));
+        self
+    }
+
     /// The slice has exactly these objects, and a check finds nothing.
     fn assert_holds(&mut self, objects: std::ops::Range<u64>) {
         assert_eq!(self.store.stats().objects, objects.end - objects.start);
@@ -192,12 +198,52 @@ fn two_bad_commits_are_noticed_even_in_the_last_second() {
 }
 
 #[test]
+fn one_bad_block_of_each_level_of_the_index_is_restored() {
+    for (medium, spoil) in MEDIA.into_iter().flat_map(|medium| WAYS.map(|spoil| (medium, spoil))) {
+        let known = Slice::new(medium).checkpointed();
+        let index = [b"DRYO", b"DRYN"].map(|magic| known.find(magic)).concat();
+        for bad in index.chunks(1).chain([&index[1..]]) {
+            let mut slice = Slice::new(medium).checkpointed();
+            bad.iter().for_each(|block| spoil(&mut slice.env, *block));
+            assert_eq!(check_disk(&slice.env).slices[0].objects, OBJECTS);
+
+            slice.reopen(false).unwrap();
+            assert_eq!(slice.store.stats().corrupt, bad.len() as u64);
+            slice.assert_holds(0..OBJECTS);
+            assert_eq!(read_now(&mut slice.env, &mut slice.store, object(1, 0), 1, 1), Ok(vec![99]));
+        }
+    }
+}
+
+#[test]
+fn two_bad_pages_are_not_taken_for_one() {
+    let mut slice = Slice::new(Medium::Flash).checkpointed();
+    slice.find(b"DRYO").into_iter().for_each(|block| WAYS[0](&mut slice.env, block));
+    slice.assert_needs_salvage(DamagedPart::Index, 0..0);
+}
+
+#[test]
+fn the_index_of_an_earlier_release_gets_its_parity_without_a_write() {
+    let mut slice = Slice::new(Medium::Flash).checkpointed();
+    let page = slice.find(b"DRYO")[1];
+    let mut bytes = vec![0; B];
+    SliceSuper { parity: Default::default(), ..*slice.store.superblock() }.encode_into(&mut bytes);
+    slice.find(b"DRYS").into_iter().for_each(|block| slice.env.write_bytes(block * B as u64, &bytes));
+    slice.reopen(false).unwrap();
+
+    let mut slice = slice.rested();
+    WAYS[0](&mut slice.env, page);
+    slice.reopen(false).unwrap();
+    slice.assert_holds(0..OBJECTS);
+}
+
+#[test]
 fn a_salvage_drops_only_what_lies_beneath_the_bad_block() {
     for (medium, spoil) in MEDIA.into_iter().flat_map(|medium| WAYS.map(|spoil| (medium, spoil))) {
         let known = Slice::new(medium).checkpointed();
         let pages = known.find(b"DRYO").into_iter().zip([12..OBJECTS, 0..12]);
         for (block, left) in pages.chain(known.find(b"DRYN").into_iter().map(|node| (node, 0..0))) {
-            let mut slice = Slice::new(medium).checkpointed();
+            let mut slice = Slice::new(medium).checkpointed().without_parity();
             spoil(&mut slice.env, block);
             slice.assert_needs_salvage(DamagedPart::Index, left);
         }
@@ -206,8 +252,17 @@ fn a_salvage_drops_only_what_lies_beneath_the_bad_block() {
 
 #[test]
 fn a_power_cut_at_any_point_of_a_salvage_loses_nothing_more() {
+    cut_at_any_point(Slice::without_parity, 12..OBJECTS);
+}
+
+#[test]
+fn a_power_cut_while_a_page_is_restored_loses_nothing() {
+    cut_at_any_point(|slice| slice, 0..OBJECTS);
+}
+
+fn cut_at_any_point(prepare: fn(Slice) -> Slice, left: std::ops::Range<u64>) {
     for completions in 0.. {
-        let mut slice = Slice::new(Medium::Flash).checkpointed();
+        let mut slice = prepare(Slice::new(Medium::Flash).checkpointed());
         let page = slice.find(b"DRYO")[0];
         WAYS[0](&mut slice.env, page);
 
@@ -222,7 +277,7 @@ fn a_power_cut_at_any_point_of_a_salvage_loses_nothing_more() {
 
         let has_opened = store.poll().is_some();
         slice.reopen(!has_opened).unwrap();
-        slice.assert_holds(12..OBJECTS);
+        slice.assert_holds(left.clone());
     }
 }
 
@@ -230,7 +285,7 @@ fn a_power_cut_at_any_point_of_a_salvage_loses_nothing_more() {
 fn one_deep_scrub_replaces_any_bad_structure() {
     for (medium, spoil) in MEDIA.into_iter().flat_map(|medium| WAYS.map(|spoil| (medium, spoil))) {
         let known = Slice::new(medium).checkpointed();
-        let mut blocks = [b"DRYS", b"DRYO", b"DRYN"].map(|magic| known.find(magic)).concat();
+        let mut blocks = [b"DRYS", b"DRYO", b"DRYN", b"DRYP"].map(|magic| known.find(magic)).concat();
         blocks.extend(known.find(b"DRYC").iter().rev().take(2));
         for block in blocks {
             let mut slice = Slice::new(medium).checkpointed();

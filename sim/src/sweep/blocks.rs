@@ -24,6 +24,10 @@ pub enum Role {
     LogEnd,
     /// An object page, or a node above it.
     Index,
+    /// The parity of a level of the index.
+    Parity,
+    /// A block of the index that decays together with all parity. That is more than one fault, and calls for a salvage.
+    BareIndex,
     /// Clients' data, or its parity.
     Data,
     /// The Raft journal and its superblocks.
@@ -40,6 +44,8 @@ impl Role {
             Self::Log => "log",
             Self::LogEnd => "log-end",
             Self::Index => "index",
+            Self::Parity => "parity",
+            Self::BareIndex => "bare-index",
             Self::Data => "data",
             Self::Journal => "journal",
             Self::Snapshot => "snapshot",
@@ -104,6 +110,7 @@ pub(super) fn of_slice(cluster: &Cluster, node: usize) -> BTreeSet<Block> {
             b"DRYS" => Role::Superblock,
             b"DRYC" => Role::Log,
             b"DRYO" | b"DRYN" => Role::Index,
+            b"DRYP" => Role::Parity,
             _ => Role::Data,
         };
         blocks.push(Block { role, disk, number });
@@ -115,7 +122,10 @@ pub(super) fn of_slice(cluster: &Cluster, node: usize) -> BTreeSet<Block> {
             block.role = Role::LogEnd;
         }
     }
-    blocks.into_iter().collect()
+
+    let index = blocks.iter().filter(|block| block.role == Role::Index);
+    let bare = index.map(|block| Block { role: Role::BareIndex, ..*block });
+    bare.chain(blocks.iter().copied()).collect()
 }
 
 /// The newest snapshot in a node's metadata region, and the block of its head.

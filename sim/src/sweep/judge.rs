@@ -47,8 +47,8 @@ impl Case {
         let is_coded = self.scene.layout == Layout::Coded;
         match self.block.role {
             Role::Data => Allowance::Row,
-            Role::Index if is_reopened && is_coded => Allowance::LateObjects,
-            Role::Index if is_reopened => Allowance::Slice,
+            Role::BareIndex if is_reopened && is_coded => Allowance::LateObjects,
+            Role::BareIndex if is_reopened => Allowance::Slice,
             // Nobody knows whether it held a commit.
             Role::LogEnd if is_reopened && !is_coded && self.damage == Damage::Unreadable => Allowance::Slice,
             _ => Allowance::Nothing,
@@ -175,7 +175,7 @@ impl Script {
         self.read_all()?;
         let model = self.model.take();
         let is_given_up = |block: &u64| {
-            case.block.role == Role::Index
+            case.block.role == Role::BareIndex
                 && (case.scene.layout.redundancy() == 0 || LATE_WRITES.contains(block))
         };
         self.require(model.failed.is_empty() && model.wrong.iter().all(is_given_up), || {

@@ -1,6 +1,6 @@
 //! What happens in a scene, before and after the damage.
 
-use super::blocks::{self, Block};
+use super::blocks::{self, Block, Role};
 use super::client::{Model, Request, SweepClient};
 use super::{Absence, Layout, Scene};
 use crate::options::Options;
@@ -142,6 +142,13 @@ impl Script {
     }
 
     pub(super) fn spoil(&mut self, block: Block, damage: Damage) {
+        if block.role == Role::BareIndex {
+            let in_use = blocks::of_slice(&self.world.cluster, self.victim);
+            for parity in in_use.into_iter().filter(|block| block.role == Role::Parity) {
+                self.spoil(parity, damage);
+            }
+        }
+
         let disk = &mut self.world.cluster.universe.disks[block.disk];
         // The place of the next commit may never have been written.
         if !disk.damage(block.number, damage) {

@@ -364,7 +364,7 @@ fn a_disk_that_has_lost_its_whole_index_gets_its_shards_back_from_the_others() {
     let (disk, path) = (disk_of(&cluster, 3), cluster.fleet.nodes[2].disk.clone());
     cluster.fleet.stop(2).unwrap();
     let mut content = std::fs::read(&path).unwrap();
-    let is_index = |block: &&mut [u8]| block.starts_with(b"DRYO") || block.starts_with(b"DRYN");
+    let is_index = |block: &&mut [u8]| matches!(&block[..4], b"DRYO" | b"DRYN" | b"DRYP");
     assert!(content.chunks_mut(4096).filter(is_index).map(|block| block.fill(0)).count() > 0);
     std::fs::write(&path, content).unwrap();
     assert!(refusal(&cluster, &format!("disk check {}", path.display())).contains("is damaged"));

@@ -86,29 +86,41 @@ fn a_slice_that_has_lost_commits_waits_for_the_other_witness() {
 }
 
 #[test]
-fn only_the_objects_of_a_bad_page_are_recovered() {
+fn only_the_objects_of_bad_pages_are_recovered() {
     let (mut cluster, data) = with_data(3, "--copies 3");
     let disks =
         |cluster: &TestCluster| cluster.admin().value::<Node>(&key::node(NodeId(1))).unwrap().unwrap().disks;
     let before = disks(&cluster);
     cluster.fleet.stop(0).unwrap();
-    spoil(&cluster, b"DRYO", 1..2);
+    spoil(&cluster, b"DRYO", 1..3);
     cluster.start_node(0);
 
     wait_until("recovery", || total(&cluster, "drystone_recovered_objects_total") > 0.0);
     await_repair(&cluster);
-    assert_eq!(total(&cluster, "drystone_recovered_objects_total"), 12.0);
+    assert_eq!(total(&cluster, "drystone_recovered_objects_total"), 24.0);
     assert_eq!(disks(&cluster), before, "another size would move copies");
     cluster.assert_holds("i", &data);
 }
 
 #[test]
-fn a_sole_copy_with_a_bad_page_waits_for_a_person_through_restarts() {
+fn a_sole_copy_with_a_bad_page_loses_nothing() {
+    let (mut cluster, data) = with_data(1, "--copies 1");
+    cluster.fleet.stop(0).unwrap();
+    spoil(&cluster, b"DRYO", 1..2);
+    cluster.fails(&["disk", "check", cluster.fleet.nodes[0].disk.to_str().unwrap()]);
+
+    cluster.start_node(0);
+    await_repair(&cluster);
+    cluster.assert_holds("i", &data);
+}
+
+#[test]
+fn a_sole_copy_with_two_bad_pages_waits_for_a_person_through_restarts() {
     let (mut cluster, data) = with_data(1, "--copies 1");
     for is_first in [true, false] {
         cluster.fleet.stop(0).unwrap();
         if is_first {
-            spoil(&cluster, b"DRYO", 1..2);
+            spoil(&cluster, b"DRYO", 1..3);
         }
         cluster.start_node(0);
         wait_for_problem(&cluster, &["its index is damaged", "drystone disk accept"]);
@@ -122,7 +134,7 @@ fn a_sole_copy_with_a_bad_page_waits_for_a_person_through_restarts() {
 
     let left = cluster.export("i");
     let objects = left.chunks(wire::OBJECT_BYTES).zip(data.chunks(wire::OBJECT_BYTES));
-    assert_eq!(objects.filter(|(is, was)| is != was).count(), 12);
+    assert_eq!(objects.filter(|(is, was)| is != was).count(), 24);
 }
 
 /// Waits until nothing is left to say but the advice to split the pool.
