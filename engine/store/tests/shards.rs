@@ -46,7 +46,7 @@ fn many_shards_with_and_without_their_maps() {
 #[test]
 fn shards_on_a_full_slice() {
     let seen =
-        seeds(600..603, Shape { objects: 700, steps: 10_000, cuts: 3, disk_bytes: 17 << 20, ..shape() });
+        seeds(600..603, Shape { objects: 1000, steps: 10_000, cuts: 3, disk_bytes: 17 << 20, ..shape() });
     assert!(seen.no_space > 100);
 }
 
