@@ -239,6 +239,15 @@ impl Leader {
         Ok(())
     }
 
+    /// Migrates the volume, between turns. `format` is the newest that all services can lead.
+    pub fn migrate(&mut self, format: u32) -> Stored {
+        if self.state.db.format() >= format {
+            return Ok(());
+        }
+        self.commit()?;
+        self.state.db.migrate(&CONTENTS, format)
+    }
+
     fn completed(&mut self, done: &Done) -> Stored {
         if done.result == Err(Fault::Lost) {
             return Err(volume::Error::Device(Fault::Lost));

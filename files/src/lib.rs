@@ -21,11 +21,13 @@ pub use leader::{Asker, Leader, Request};
 pub use planted::Bug;
 pub use state::{Limits, Now, Place, begin_life};
 
-/// Format 1. All times are nanoseconds since 1970.
+/// The newest format that this release can lead.
+pub const FORMAT: u32 = CONTENTS.format();
+
+/// All times are nanoseconds since 1970.
 const CONTENTS: volume::Contents = volume::Contents {
     name: "file system",
     kind: 1,
-    format: 1,
     schema: "
     -- `parent` and `cookie` name the entry that it got last. `extra` is a directory's next cookie, a device's numbers, or the
     -- verifier of a regular file's creation.
@@ -53,4 +55,5 @@ const CONTENTS: volume::Contents = volume::Contents {
     INSERT INTO inodes VALUES (1, 0, 2, 1023, 2, 0, 0, 4096, 0, 0, 0, 0, 1, 0, 0, 3, NULL);
     INSERT INTO accounts VALUES (0, 0, 0, 1, NULL, NULL), (1, 0, 0, 1, NULL, NULL), (2, 0, 0, 1, NULL, NULL);
     ",
+    migrations: &[],
 };

@@ -199,6 +199,15 @@ impl Leader {
         Ok(())
     }
 
+    /// Migrates the volume, between turns. `format` is the newest that all services can lead.
+    pub fn migrate(&mut self, format: u32) -> Kept {
+        if self.state.db.format() >= format {
+            return Ok(());
+        }
+        self.commit()?;
+        self.state.db.migrate(&CONTENTS, format)
+    }
+
     /// Returns whether there were any.
     fn serve(&mut self, changes: bool) -> Kept<bool> {
         let mut spent = 0;

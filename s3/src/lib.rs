@@ -20,11 +20,13 @@ pub use leader::{Counts, Leader};
 pub use planted::Bug;
 pub use state::{KEEP_DELETED_MS_MAX, Terms};
 
-/// Format 1. Times are milliseconds since 1970, and blobs are records of `s3_protocol`.
+/// The newest format that this release can lead.
+pub const FORMAT: u32 = CONTENTS.format();
+
+/// Times are milliseconds since 1970, and blobs are records of `s3_protocol`.
 const CONTENTS: volume::Contents = volume::Contents {
     name: "store",
     kind: 2,
-    format: 1,
     schema: "
     CREATE TABLE access_keys (id TEXT PRIMARY KEY, secret TEXT, user TEXT, may_create INT, created INT) WITHOUT ROWID;
     CREATE TABLE buckets (id INTEGER PRIMARY KEY, objects INT, bytes INT, uploads INT, upload_bytes INT, record BLOB);
@@ -56,4 +58,5 @@ const CONTENTS: volume::Contents = volume::Contents {
     CREATE TABLE doomed (id INTEGER PRIMARY KEY, upload INT, at INT);
     CREATE TABLE removed (bucket INTEGER PRIMARY KEY);
     ",
+    migrations: &[],
 };

@@ -47,6 +47,7 @@ pub(crate) trait Lead: Sized + 'static {
     ) -> impl Iterator<Item = (Asker, AnswerOf<Self::Protocol>)>;
     fn due(&self) -> Mono;
     fn commit(&mut self) -> Result<(), Error>;
+    fn migrate(&mut self, format: u32) -> Result<(), Error>;
     fn figures(&self) -> Result<Figures, Error>;
 }
 
@@ -84,6 +85,10 @@ macro_rules! alike {
 
         fn commit(&mut self) -> Result<(), Error> {
             self.commit()
+        }
+
+        fn migrate(&mut self, format: u32) -> Result<(), Error> {
+            self.migrate(format)
         }
     };
 }

@@ -40,6 +40,8 @@ pub(crate) struct Board {
     /// The thread takes it.
     pub admission: Option<Admission>,
     pub terms: Terms,
+    /// The newest format of its kind that all services can lead.
+    pub format: u32,
     /// A moment, and the cluster's date then in milliseconds. Stores go by it, and not by this host's clock.
     pub date: Option<(Mono, u64)>,
     /// The metadata has no record of a leader.
@@ -224,6 +226,8 @@ fn answer<L: Lead>(
                 leader.submit(Origin { asker: Asker(connection, id), via: near.via, is_reader: false }, call);
             }
         }
+        let format = locked(board).format;
+        leader.migrate(format)?;
         let now = clocks(&mut station.borrow_mut(), board);
         leader.turn(now)?;
         let figures = (now.mono >= tick_at).then(|| leader.figures()).transpose()?;

@@ -389,7 +389,8 @@ impl Supervisor {
                     .saturating_mul(1000),
                 may_expire: date.is_some_and(|it| it.is_sure),
             });
-            let board = Board { terms, date: date.map(|it| it.at), ..Board::default() };
+            let format = if kind == Kind::Store { s3::FORMAT } else { files::FORMAT };
+            let board = Board { terms, format, date: date.map(|it| it.at), ..Board::default() };
             Some((image.id, (Admission { keyring, pool, image: image.name.clone() }, board)))
         };
         self.volumes().filter_map(one).collect()
@@ -417,6 +418,7 @@ impl Supervisor {
             let mut board = locked(&it.board);
             (board.terms, board.date, board.is_unpublished) =
                 (said.terms, said.date, !self.records.contains_key(&records::leader_key(*image)));
+            board.format = said.format;
             if *admission != it.admission {
                 (it.admission, board.admission) = (admission.clone(), Some(admission.clone()));
             }

@@ -2,12 +2,11 @@
 
 use crate::disk::Disk;
 use crate::vfs::Vfs;
-use crate::{Contents, Device, Done, Error, Io};
+use crate::{Contents, Device, Done, Error, FIRST_FORMAT, Io};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, params};
 use wire::BLOCK_BYTES;
 
-const MAGIC: &[u8; 16] = b"DRYSTONE VOLUME\n";
 /// The length of the log at which a checkpoint is due.
 const CHECKPOINT_BYTES: usize = 8 << 20;
 /// SQLite's cache of pages, in KiB. Below it is that of `chunks`.
@@ -32,26 +31,18 @@ pub struct Database {
     vfs: Vfs,
     /// The rows changed up to the last commit.
     committed_changes: u64,
-}
-
-fn header(contents: &Contents) -> Vec<u8> {
-    let mut block = [&MAGIC[..], &contents.kind.to_le_bytes(), &contents.format.to_le_bytes()].concat();
-    block.resize(BLOCK_BYTES, 0);
-    block
+    pub(crate) format: u32,
 }
 
 impl Database {
-    /// Opens the database, and makes it if the image is new. A frozen one is that of a snapshot: nothing reaches the device.
+    /// Opens the database, and makes it if the image is new. A frozen one is that of a snapshot: nothing reaches the device,
+    /// and it is always shown in the newest format.
     pub fn open(device: Box<dyn Device>, contents: &Contents, is_frozen: bool) -> Result<Self, Error> {
         let mut disk = Disk::new(device, is_frozen);
-        let (found, own) = (disk.read(0, BLOCK_BYTES).map_err(Error::Device)?, header(contents));
-        let is_new = found.iter().all(|byte| *byte == 0);
-        if !is_new && found != own {
-            let format = found.strip_prefix(own.get(..20).unwrap_or_default()).and_then(<[u8]>::first_chunk);
-            return Err(
-                format.map_or(Error::Foreign(contents.name), |it| Error::Format(u32::from_le_bytes(*it)))
-            );
-        }
+        let header = disk.read(0, BLOCK_BYTES).map_err(Error::Device)?;
+        let is_new = header.iter().all(|byte| *byte == 0);
+        let required = if is_new { FIRST_FORMAT } else { contents.required_by(&header)? };
+
         disk.measure().map_err(Error::Device)?;
         if !is_new && disk.database_bytes == 0 {
             return Err(Error::Lost);
@@ -62,17 +53,20 @@ impl Database {
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs("volume", flags, vfs.name())
             .map_err(|error| vfs.cause(error))?;
-        let mut database = Self { connection, vfs, committed_changes: 0 };
+        let mut database = Self { connection, vfs, committed_changes: 0, format: FIRST_FORMAT };
         database.prepare(contents, is_new, if is_frozen { FROZEN_CACHE_KIB } else { CACHE_KIB })?;
         if is_new {
-            database
-                .vfs
-                .disk
-                .borrow_mut()
-                .write(vec![Io::Write { address: 0, bytes: own }])
-                .map_err(Error::Device)?;
+            database.write_header(contents, FIRST_FORMAT)?;
         }
+
+        database.load_format()?;
+        database.migrate(contents, if is_frozen { contents.format() } else { required })?;
         Ok(database)
+    }
+
+    pub(crate) fn write_header(&self, contents: &Contents, required: u32) -> Result<(), Error> {
+        let write = Io::Write { address: 0, bytes: contents.header(required) };
+        self.vfs.disk.borrow_mut().write(vec![write]).map_err(Error::Device)
     }
 
     fn prepare(&mut self, contents: &Contents, is_new: bool, cache_kib: u32) -> Result<(), Error> {
@@ -103,7 +97,7 @@ impl Database {
         Ok(())
     }
 
-    fn batch(&self, sql: &str) -> Result<(), Error> {
+    pub(crate) fn batch(&self, sql: &str) -> Result<(), Error> {
         self.connection.execute_batch(sql).map_err(|error| self.vfs.cause(error))
     }
 
@@ -251,7 +245,7 @@ mod tests {
         }
     }
 
-    const CONTENTS: Contents = Contents { name: "test", kind: 0, format: 0, schema: "" };
+    const CONTENTS: Contents = Contents { name: "test", kind: 0, schema: "", migrations: &[] };
 
     #[test]
     fn a_cold_database_is_read_by_chunks_which_follow_its_changes() {

@@ -2,7 +2,7 @@
 //!
 //! | from | what |
 //! |---|---|
-//! | 0 | a header block: magic, version and kind |
+//! | 0 | a header block: magic, kind and required format: see `format` |
 //! | 1 MiB | the database's write-ahead log |
 //! | 1 GiB | the database |
 //! | 16 TiB | data. An address is never used twice: see `space` |
@@ -13,12 +13,15 @@ mod chunks;
 mod database;
 mod device;
 mod disk;
+mod format;
+pub mod invariant;
 mod replies;
 mod space;
 mod vfs;
 
 pub use database::Database;
 pub use device::{Device, Done, Fault, Io};
+pub use format::{FIRST_FORMAT, Migration};
 pub use replies::{REPLIES_MAX, Replies};
 pub use rusqlite::{Row, params};
 pub use space::{Owner, RESERVATION_BYTES, Range, Space, merged};
@@ -88,8 +91,8 @@ pub struct Contents {
     pub name: &'static str,
     /// In the header.
     pub kind: u32,
-    /// Of its tables; in the header.
-    pub format: u32,
-    /// Makes its tables and first rows.
+    /// Makes its tables and first rows, in the first format. It never changes.
     pub schema: &'static str,
+    /// The steps from there, one for each later format.
+    pub migrations: &'static [Migration],
 }

@@ -14,7 +14,7 @@ use volume::{Contents, Database};
 use wire::Layer;
 
 const SNAPSHOT: Option<Layer> = Some(Layer(1));
-const CONTENTS: Contents = Contents { name: "file system", kind: 1, format: 1, schema: "" };
+const CONTENTS: Contents = Contents { name: "file system", kind: 1, migrations: &[], schema: "" };
 /// More than any seed makes.
 const FILES_MAX: usize = 1000;
 

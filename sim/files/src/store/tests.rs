@@ -10,7 +10,7 @@ use s3::{Bug, Leader, Terms};
 use s3_protocol::*;
 use volume::{Contents, Database};
 
-const CONTENTS: Contents = Contents { name: "store", kind: 2, format: 1, schema: "" };
+const CONTENTS: Contents = Contents { name: "store", kind: 2, migrations: &[], schema: "" };
 /// Some paths from a root to a leaf, and what is fetched ahead where two of their pages happen to be neighbours.
 const SEEK_PAGES_MAX: u64 = 128;
 

@@ -161,7 +161,7 @@ fn a_check_frees_what_has_leaked_but_nothing_after_an_error() {
         let station =
             Rc::new(RefCell::new(Station::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap()));
         let image = station.borrow_mut().open("fs/home", OpenMode::TakeOver, &|| true).unwrap();
-        let contents = volume::Contents { name: "file system", kind: 1, format: 1, schema: "" };
+        let contents = volume::Contents { name: "file system", kind: 1, migrations: &[], schema: "" };
         let mut database =
             volume::Database::open(ImageDevice::boxed(&station, image, || true), &contents, false).unwrap();
         database.begin().unwrap();

@@ -1,0 +1,81 @@
+//! A volume's format: what its header says, and the way from one format to the next.
+//!
+//! Every volume is made in format 1 and migrated from there, so new and old ones cannot differ. The database has its format in the
+//! same transaction as each migration. The header has the *required* format, which a release has to know to open the volume at all.
+//! It is raised first, so after a crash in between an older release stays out, and a newer one finishes the step.
+
+use crate::{Contents, Database, Error};
+use wire::BLOCK_BYTES;
+
+const MAGIC: &[u8; 16] = b"DRYSTONE VOLUME\n";
+/// The format of `Contents::schema`.
+pub const FIRST_FORMAT: u32 = 1;
+/// The setting that has the format, from the first migration on.
+const FORMAT: &str = "format";
+
+/// The step to a next format. It is one transaction, and snapshots take it in memory each time that they are opened. So its cost
+/// must not grow with the volume: it adds tables and columns, and rows are converted when they are read.
+#[derive(Clone, Copy, Debug)]
+pub struct Migration {
+    /// Its statements.
+    pub sql: &'static str,
+    /// Releases that do not know it can still read and change the volume without harm. Their mounts read snapshots by themselves.
+    pub is_compatible: bool,
+}
+
+impl Contents {
+    /// The newest format that this release knows.
+    pub const fn format(&self) -> u32 {
+        FIRST_FORMAT + self.migrations.len() as u32
+    }
+
+    fn signature(&self) -> Vec<u8> {
+        [&MAGIC[..], &self.kind.to_le_bytes()].concat()
+    }
+
+    pub(crate) fn header(&self, required: u32) -> Vec<u8> {
+        let mut block = self.signature();
+        block.extend(required.to_le_bytes());
+        block.resize(BLOCK_BYTES, 0);
+        block
+    }
+
+    /// The format that a header requires, if this release knows it.
+    pub(crate) fn required_by(&self, header: &[u8]) -> Result<u32, Error> {
+        let word = header.strip_prefix(self.signature().as_slice()).and_then(<[u8]>::first_chunk);
+        let required = u32::from_le_bytes(*word.ok_or(Error::Foreign(self.name))?);
+
+        let is_known = (FIRST_FORMAT..=self.format()).contains(&required) && header == self.header(required);
+        if is_known { Ok(required) } else { Err(Error::Format(required)) }
+    }
+}
+
+impl Database {
+    /// The format of its tables. After compatible migrations it may be newer than this release knows.
+    pub fn format(&self) -> u32 {
+        self.format
+    }
+
+    pub(crate) fn load_format(&mut self) -> Result<(), Error> {
+        self.format = self.setting(FORMAT)?.map_or(FIRST_FORMAT, |format| format as u32);
+        Ok(())
+    }
+
+    /// Takes the steps up to a format, as far as this release knows them. No transaction may be open.
+    pub fn migrate(&mut self, contents: &Contents, up_to: u32) -> Result<(), Error> {
+        for (format, migration) in (FIRST_FORMAT + 1..=up_to).zip(contents.migrations) {
+            if format <= self.format {
+                continue;
+            }
+            if !migration.is_compatible {
+                self.write_header(contents, format)?;
+            }
+
+            self.batch(&format!("BEGIN; {}", migration.sql))?;
+            self.set(FORMAT, format.into())?;
+            self.commit()?;
+            self.format = format;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,50 @@
+//! States that cannot be. Tests and the simulator stop at one. A shipped node logs and counts it, leaves the step out and goes on:
+//! to stop would take all of its disks away.
+
+use std::panic::Location;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Of all cores of the process. Nothing writes it while all is well.
+static BROKEN: AtomicU64 = AtomicU64::new(0);
+
+/// For a lookup that cannot fail.
+pub trait OrBug {
+    /// The same value. `None` is a bug, and is reported with the caller's place.
+    fn or_bug(self) -> Self;
+}
+
+impl<T> OrBug for Option<T> {
+    #[inline(always)]
+    #[track_caller]
+    fn or_bug(self) -> Self {
+        if self.is_none() {
+            report(Location::caller());
+        }
+        self
+    }
+}
+
+#[cold]
+#[inline(never)]
+fn report(place: &'static Location<'static>) {
+    let count = BROKEN.fetch_add(1, Ordering::Relaxed) + 1;
+    // The same bug may be met with every operation.
+    if count.is_power_of_two() {
+        tracing::error!(%place, count, "an invariant is broken; this is a bug, please report it");
+    }
+    let is_tested = cfg!(debug_assertions);
+    assert!(!is_tested, "an invariant is broken at {place}");
+}
+
+/// How often one was found broken.
+pub fn broken() -> u64 {
+    BROKEN.load(Ordering::Relaxed)
+}
+
+/// States what is always true. If it is not, that is reported like a failed lookup.
+#[track_caller]
+pub fn holds(is_true: bool) {
+    if !is_true {
+        report(Location::caller());
+    }
+}
