@@ -100,6 +100,7 @@ pub struct Core {
     /// each alarm is varies; which timer it brings does not.
     timers: BinaryHeap<Reverse<(Mono, u64, Token)>>,
     alive: bool,
+    has_started: bool,
     wake_queued: bool,
     busy_until: Nanos,
     /// When what the running batch submits leaves the core.
@@ -250,6 +251,7 @@ impl Universe {
             inbox: VecDeque::new(),
             timers: BinaryHeap::new(),
             alive: true,
+            has_started: false,
             wake_queued: false,
             busy_until: 0,
             depart: 0,
@@ -372,7 +374,7 @@ impl Universe {
         }
         let now = self.now;
         let Some(core) = self.cores.get_mut(index) else { return };
-        if !core.alive {
+        if !core.alive || std::mem::replace(&mut core.has_started, true) {
             return;
         }
         core.depart = now + US;
@@ -388,6 +390,10 @@ impl Universe {
         let stall =
             if self.rng.chance(self.sched.stall_ppm) { self.rng.below(self.sched.stall_ns) } else { 0 };
         let paused = self.is_paused(index);
+        if !paused {
+            // As on a real core, no event comes before the start.
+            self.start_core(index);
+        }
         let now = self.now;
         let sched = self.sched;
         let Some(core) = self.cores.get_mut(index) else { return };
