@@ -231,6 +231,15 @@ pub fn is_hard_disk(path: &Path, has_ssd: bool) -> bool {
     has_ssd || crate::disks::class::suggest(path) == "hdd"
 }
 
+/// What a person is told where only the kernel's suggested class gives a disk one slice. SSDs behind RAID controllers, and volumes of
+/// a SAN, claim to rotate too.
+pub(crate) fn hard_disk_note(class: &str, asked: Option<u32>, has_ssd: bool) -> Option<String> {
+    let is_guessed = class == "hdd" && asked.is_none() && !has_ssd;
+    is_guessed.then(|| {
+        format!("it is taken for a hard disk, which one core serves. If it is flash, give --slices {DEFAULT_SLICES} and the class ssd")
+    })
+}
+
 /// How many slices a disk gets: those asked for, one for a hard disk, or `DEFAULT_SLICES` if it is large enough.
 pub fn slices_for(asked: Option<u32>, disk_bytes: u64, is_hard_disk: bool) -> usize {
     let most = if is_hard_disk { 1 } else { DEFAULT_SLICES as u64 };
@@ -388,6 +397,14 @@ mod tests {
     use std::path::PathBuf;
 
     const CLUSTER: ClusterId = ClusterId(7);
+
+    #[test]
+    fn a_disk_that_is_only_taken_for_a_hard_disk_says_so() {
+        assert!(hard_disk_note("hdd", None, false).is_some_and(|note| note.contains("--slices 8")));
+        for (class, asked, has_ssd) in [("ssd", None, false), ("hdd", Some(1), false), ("hdd", None, true)] {
+            assert_eq!(hard_disk_note(class, asked, has_ssd), None);
+        }
+    }
 
     fn blank(dir: &tempfile::TempDir, name: &str, bytes: u64) -> PathBuf {
         let path = dir.path().join(name);

@@ -85,6 +85,9 @@ impl NewDisk {
     /// Prepares it for a cluster, as no node's yet. Unless `slices` says otherwise, a prepared disk is right with those that it has.
     pub fn prepare(self, cluster: ClusterId) -> Result<Prepared, Error> {
         self.file.make(&self.disk)?;
+        if let Some(note) = self.hard_disk_note() {
+            tracing::warn!("{note}");
+        }
         let slices = self.slices.or_else(|| Some(self.kept()?.slices.len() as u32));
         let new = Self { slices, ..self };
         pairs::prepare(&new.disk, new.fast.as_ref(), cluster, new.slices(), new.existing())
@@ -101,6 +104,12 @@ impl NewDisk {
 
     fn is_hard_disk(&self) -> bool {
         disks::is_hard_disk(&self.disk, self.fast.is_some())
+    }
+
+    fn hard_disk_note(&self) -> Option<String> {
+        let note =
+            disks::hard_disk_note(disks::class::suggest(&self.disk), self.slices, self.fast.is_some())?;
+        self.kept().is_none().then(|| format!("{}: {note}", self.disk.display()))
     }
 
     fn existing(&self) -> Existing {
@@ -191,6 +200,7 @@ pub fn add(
     plan.effects.extend(admin::layout::unused(&after).into_iter().filter(|note| !known.contains(note)));
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
     let id = cluster.id()?;
+    plan.effects.extend(args.hard_disk_note());
     plan.effects.extend(args.ssd_effect(&current, id)?);
     if context.is_dry_run()
         && known_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?.is_none()
@@ -244,6 +254,7 @@ pub fn replace(
     let note =
         behind.map(|ssd| format!("the old disk lies behind SSD {ssd}; without --fast a blank one gets none"));
     let id = cluster.id()?;
+    plan.effects.extend(args.hard_disk_note());
     plan.effects.extend(args.ssd_effect(&current, id)?.or(note));
     let new_path = absolute(&args.disk)?;
     if let Some(config) = &args.config {

@@ -209,3 +209,17 @@ fn a_full_and_aged_disk_of_20_tb_opens_in_ten_minutes() {
     println!("20 TB open in {seconds} s");
     assert!(seconds <= 600);
 }
+
+#[test]
+fn commits_that_flush_the_whole_cache_keep_most_of_the_lasting_rate() {
+    let [with, without] = [true, false].map(|has_fua| {
+        let mut slice = Timed::new(512, Medium::HardDisk);
+        slice.env.head = Some(Head::new(Spindle { has_fua, ..Spindle::HDD }, 512 << 20));
+        slice.add_image(2000);
+        let rate = slice.overwrite(10_000);
+        println!("FUA {has_fua}: {rate:.0} writes a second, the longest {} ms", slice.longest / 1_000_000);
+        assert!(slice.longest < SECOND);
+        rate
+    });
+    assert!(without != with && without > 0.7 * with);
+}

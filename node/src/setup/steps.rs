@@ -103,10 +103,12 @@ impl Disk {
         };
         let slices = disks::slices_for(args.slices, bytes, disks::is_hard_disk(path, args.fast.is_some()));
         disks::plan(path, disks::lock(path)?.info().size_bytes, config.cluster, None, slices)?;
+        let note = disks::hard_disk_note(disks::class::suggest(path), args.slices, args.fast.is_some());
+        let note = note.map(|note| format!("; {note}")).unwrap_or_default();
         match contents {
-            None => Ok(disk(Some(slices), format!("blank, gets {slices} slice(s)"))),
+            None => Ok(disk(Some(slices), format!("blank, gets {slices} slice(s){note}"))),
             Some(contents) if args.force => {
-                Ok(disk(Some(slices), format!("WARNING: {contents}. That is DESTROYED")))
+                Ok(disk(Some(slices), format!("WARNING: {contents}. That is DESTROYED{note}")))
             }
             Some(contents) => {
                 let rescue = match founds && disks::peek(path).is_ok() {

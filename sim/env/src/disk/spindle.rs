@@ -31,6 +31,8 @@ pub struct Spindle {
     pub bytes_per_second: u64,
     /// Operations among which the head chooses.
     pub queue: usize,
+    /// Without force unit access, as is usual on SATA ports, a durable write is a cached one and a flush.
+    pub has_fua: bool,
 }
 
 impl Spindle {
@@ -42,6 +44,7 @@ impl Spindle {
         turn_ns: 8_333 * US,
         bytes_per_second: 200_000_000,
         queue: 32,
+        has_fua: true,
     };
 
     /// The time in which this many bytes pass the head.
@@ -124,6 +127,10 @@ impl Head {
         let job = match op {
             DiskOp::Read { offset, buf } => job(Kind::Read, offset, buf.len() as u64),
             DiskOp::ReadParts { offset, bufs } => job(Kind::Read, offset, total(bufs)),
+            DiskOp::Write { offset, bufs, durable: true } if !self.spindle.has_fua && !write_through => {
+                self.arrive(at, id, job(Kind::Cached, offset, total(bufs)));
+                None
+            }
             DiskOp::Write { offset, bufs, durable } => job(
                 if *durable || write_through { Kind::Write } else { Kind::Cacheable },
                 offset,
@@ -132,6 +139,10 @@ impl Head {
             DiskOp::Flush => None,
             DiskOp::Discard { .. } => return self.end_at(at + COMMAND_NS, id),
         };
+        self.arrive(at, id, job);
+    }
+
+    fn arrive(&mut self, at: Nanos, id: u64, job: Option<Job>) {
         self.coming.insert(self.coming.partition_point(|(other, ..)| *other <= at), (at, id, job));
     }
 
