@@ -80,7 +80,7 @@ pub(crate) async fn put_policy(call: &mut Call) -> Result<Answer> {
     let text = call.text(Digests::of(&call.request, None)?, POLICY_BYTES_MAX).await?;
     let text = String::from_utf8(text).map_err(|_| Code::MalformedPolicy.says("the policy is not UTF-8"))?;
     let policy = Policy::parse(&text)?;
-    policy.check_bucket(&call.request.bucket)?;
+    policy.validate(&call.request.bucket)?;
     let is_blocked = policy.is_public() && blocks(&call.begun, "BlockPublicPolicy");
     Code::AccessDenied.unless(!is_blocked, "the bucket's public access block forbids a public policy")?;
     Ok(set_document(call, POLICY, Some(text)).await?.status(204))

@@ -44,7 +44,7 @@ pub fn parse(node: Node) -> Result<(Vec<Item>, bool)> {
             size: node.value("Size")?,
             modified_s: node.read("LastModifiedTime", parse_second)?,
         });
-        let version = node.text("VersionId").filter(|text| !text.is_empty()).map(str::to_owned);
+        let version = node.text("VersionId").map(str::to_owned);
         Ok(Item { key: node.needed("Key")?.to_owned(), version, condition })
     };
     Ok((node.all("Object").map(item).collect::<Result<_>>()?, node.value("Quiet")?.unwrap_or(false)))

@@ -157,6 +157,8 @@ async fn handle(call: &mut Call, name: &mut &'static str) -> Result<Answer> {
 async fn authenticate(call: &mut Call, operation: Operation, resource: &str) -> Result<()> {
     let request = &call.request;
     let claim = Claim::of(request)?;
+    // Taken for none, it would name the current version.
+    Code::InvalidArgument.unless(request.parameter("versionId") != Some(""), "the versionId is empty")?;
     call.version = request.parsed("versionId")?;
     let is_new =
         matches!(operation, Operation::PutObject | Operation::CopyObject) || resource.starts_with("upload");
@@ -165,6 +167,9 @@ async fn authenticate(call: &mut Call, operation: Operation, resource: &str) -> 
     documents.extend(request.headers.contains_key("origin").then(|| cors::DOCUMENT.to_owned()));
     if request.key.is_empty() && !resource.is_empty() && !documents.iter().any(|name| name == resource) {
         documents.push(resource.to_owned());
+    }
+    if operation == Operation::GetBucketLifecycleConfiguration {
+        documents.push(crate::lifecycle::MINIMUM_SIZE.to_owned());
     }
     let named = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
     let begin = make!(Begin {
@@ -241,9 +246,7 @@ async fn perform(call: &mut Call, operation: Operation, resource: &str) -> Resul
         GetPublicAccessBlock => bucket::document(call, resource, Code::NoSuchPublicAccessBlockConfiguration),
         GetBucketTagging => bucket::document(call, resource, Code::NoSuchTagSet),
         GetBucketCors => bucket::document(call, resource, Code::NoSuchCORSConfiguration),
-        GetBucketLifecycleConfiguration => {
-            bucket::document(call, resource, Code::NoSuchLifecycleConfiguration)
-        }
+        GetBucketLifecycleConfiguration => crate::lifecycle::get(call),
         DeleteBucketPolicy | DeletePublicAccessBlock | DeleteBucketTagging | DeleteBucketCors => {
             Ok(bucket::set_document(call, resource, None).await?.status(204))
         }

@@ -40,6 +40,7 @@ mod xml;
 pub use connection::{Link, Site, Unwelcome, serve_connection};
 pub use counts::{Counts, Figures};
 pub use endpoint::Endpoint;
+pub use policy::policy_flaw;
 pub use tls::{Tls, TlsError};
 
 /// The decoders of what strangers send, for the fuzzer (`sim/decoders`).

@@ -1,7 +1,7 @@
 //! Lifecycle rules, from XML into what the leader runs.
 
 use crate::answer::Answer;
-use crate::bucket::{kept, set};
+use crate::bucket::{document, kept, set, set_document};
 use crate::call::Call;
 use crate::failure::{Code, Failure, Result};
 use crate::tags;
@@ -11,6 +11,10 @@ use s3_protocol::{DAY_MS, RULES_MAX, Rule, Setting, make};
 use std::collections::BTreeSet;
 
 const DOCUMENT: &str = "lifecycle";
+/// A header, and the document that keeps it. It concerns only transitions, but Terraform waits until it comes back.
+pub(crate) const MINIMUM_SIZE: &str = "x-amz-transition-default-minimum-object-size";
+const DEFAULT_MINIMUM_SIZE: &str = "all_storage_classes_128K";
+const MINIMUM_SIZES: [&str; 2] = [DEFAULT_MINIMUM_SIZE, "varies_by_storage_class"];
 const ID_BYTES_MAX: usize = 255;
 
 fn positive(node: &Node, name: &str) -> Result<Option<u32>> {
@@ -109,7 +113,16 @@ pub(crate) async fn put(call: &mut Call) -> Result<Answer> {
     let mut given = call.xml().await?;
     let rules = parse(&mut given)?;
     let text = Some(kept("LifecycleConfiguration", given)?);
-    set(call, Setting::Lifecycle { rules, name: DOCUMENT.to_owned(), text }).await
+    let minimum = call.request.header(MINIMUM_SIZE).filter(|value| MINIMUM_SIZES.contains(value));
+
+    set(call, Setting::Lifecycle { rules, name: DOCUMENT.to_owned(), text }).await?;
+    let answer = set_document(call, MINIMUM_SIZE, minimum.map(str::to_owned)).await?;
+    Ok(answer.with(MINIMUM_SIZE, minimum.unwrap_or(DEFAULT_MINIMUM_SIZE)))
+}
+
+pub(crate) fn get(call: &Call) -> Result<Answer> {
+    let minimum = call.begun.document(MINIMUM_SIZE).unwrap_or(DEFAULT_MINIMUM_SIZE);
+    Ok(document(call, DOCUMENT, Code::NoSuchLifecycleConfiguration)?.with(MINIMUM_SIZE, minimum))
 }
 
 pub(crate) async fn delete(call: &Call) -> Result<Answer> {

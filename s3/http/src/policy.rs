@@ -1,5 +1,7 @@
 //! Bucket policies. What is not understood is refused when it is put.
 
+mod validation;
+
 use crate::failure::{Code, Failure, Result};
 use crate::time::parse_iso;
 use serde_json::{Map, Value};
@@ -102,6 +104,8 @@ enum Test {
 
 #[derive(Debug)]
 struct Condition {
+    /// As the policy spells it.
+    key: String,
     fact: Fact,
     test: Test,
     is_negated: bool,
@@ -111,9 +115,12 @@ struct Condition {
     values: Vec<String>,
 }
 
-/// Patterns, one of which has to fit, or with the flag none.
+/// Patterns, one of which has to fit, or none if it is negated.
 #[derive(Debug)]
-struct Choice(Vec<String>, bool);
+struct Choice {
+    patterns: Vec<String>,
+    is_negated: bool,
+}
 
 #[derive(Debug)]
 struct Statement {
@@ -243,7 +250,7 @@ impl Condition {
         }
         match values.iter().find(|value| test.apply(value, value).is_none()) {
             Some(value) => Err(malformed(format_args!("{value} is no value for {operator}"))),
-            None => Ok(Self { fact, test, is_negated, is_for_all, is_optional, values }),
+            None => Ok(Self { key: key.to_owned(), fact, test, is_negated, is_for_all, is_optional, values }),
         }
     }
 
@@ -341,14 +348,14 @@ fn patterns(value: &Value, prefix: &str) -> Result<Vec<String>> {
 impl Choice {
     fn parse(statement: &Value, name: &str, read: impl Fn(&Value) -> Result<Vec<String>>) -> Result<Self> {
         match (statement.get(name), statement.get(format!("Not{name}"))) {
-            (Some(value), None) => Ok(Self(read(value)?, false)),
-            (None, Some(value)) => Ok(Self(read(value)?, true)),
+            (Some(value), None) => Ok(Self { patterns: read(value)?, is_negated: false }),
+            (None, Some(value)) => Ok(Self { patterns: read(value)?, is_negated: true }),
             _ => Err(malformed(format_args!("a statement needs either {name} or Not{name}"))),
         }
     }
 
     fn has(&self, fits: impl Fn(&str) -> bool) -> bool {
-        self.0.iter().any(|pattern| fits(pattern)) != self.1
+        self.patterns.iter().any(|pattern| fits(pattern)) != self.is_negated
     }
 }
 
@@ -370,9 +377,9 @@ impl Statement {
         Code::MalformedPolicy
             .unless(matches!(effect, Some("Allow" | "Deny")), "Effect is neither Allow nor Deny")?;
         let (allows, users) = (effect == Some("Allow"), Choice::parse(value, "Principal", users)?);
-        Code::MalformedPolicy.unless(!(allows && users.1), "NotPrincipal goes only with Deny")?;
+        Code::MalformedPolicy.unless(!(allows && users.is_negated), "NotPrincipal goes only with Deny")?;
         let mut actions = Choice::parse(value, "Action", |value| patterns(value, "s3:"))?;
-        actions.0.iter_mut().for_each(|action| action.make_ascii_lowercase());
+        actions.patterns.iter_mut().for_each(|action| action.make_ascii_lowercase());
         let resources = Choice::parse(value, "Resource", |value| patterns(value, ARN))?;
         let mut conditions = Vec::new();
         for (operator, keys) in
@@ -390,6 +397,12 @@ impl Statement {
     }
 }
 
+/// Why a stored policy would be refused today, if it would.
+pub fn policy_flaw(bucket: &str, text: &str) -> Option<String> {
+    let refusal = Policy::parse(text).and_then(|policy| policy.validate(bucket)).err()?;
+    Some(refusal.message.to_string())
+}
+
 impl Policy {
     /// Reads its JSON.
     pub fn parse(text: &str) -> Result<Self> {
@@ -402,17 +415,6 @@ impl Policy {
         let statements =
             items(policy.get("Statement").ok_or_else(|| malformed("the policy has no Statement"))?);
         statements.iter().map(Statement::parse).collect::<Result<_>>().map(Self)
-    }
-
-    /// Refuses a resource in another bucket: a slip there would leave a `Deny` without effect.
-    pub fn check_bucket(&self, bucket: &str) -> Result<()> {
-        let is_ours = |resource: &&String| {
-            resource.split('/').next().is_some_and(|it| it.contains('$') || is_like(it, bucket))
-        };
-        match self.0.iter().flat_map(|statement| &statement.resources.0).find(|resource| !is_ours(resource)) {
-            Some(resource) => Err(malformed(format_args!("{ARN}{resource} is not in this bucket"))),
-            None => Ok(()),
-        }
     }
 
     /// `None`: it says nothing about that.
@@ -450,7 +452,7 @@ impl Policy {
 mod tests {
     use super::*;
 
-    fn policy(statements: &str) -> Result<Policy> {
+    pub(super) fn policy(statements: &str) -> Result<Policy> {
         Policy::parse(&format!("{{'Statement': [{statements}]}}").replace('\'', "\""))
     }
 
@@ -482,7 +484,7 @@ mod tests {
                 "{user:?} {resource}"
             );
         }
-        assert!(!policy.is_public() && policy.check_bucket("b").is_ok() && policy.check_bucket("c").is_err());
+        assert!(!policy.is_public() && policy.validate("b").is_ok() && policy.validate("c").is_err());
     }
 
     #[test]

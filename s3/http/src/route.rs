@@ -4,7 +4,7 @@ use crate::failure::{Code, Failure, Result};
 use crate::request::Request;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Level {
+pub(crate) enum Level {
     Store,
     Bucket,
     Object,
@@ -15,7 +15,7 @@ macro_rules! operations {
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Operation { $($($name,)*)* }
 
-        const ROUTES: &[(Level, &str, &str, Operation)] =
+        pub(crate) const ROUTES: &[(Level, &str, &str, Operation)] =
             &[$($((Level::$level, stringify!($method), $resource, Operation::$name),)*)*];
 
         impl Operation {
@@ -117,11 +117,11 @@ const HEADERS: &[&str] = &[
     "copy-source-if-none-match", "copy-source-if-modified-since", "copy-source-if-unmodified-since", "object-lock-mode",
     "object-lock-retain-until-date", "object-lock-legal-hold", "bucket-object-lock-enabled", "bypass-governance-retention",
     "expected-bucket-owner", "source-expected-bucket-owner", "object-attributes", "max-parts", "part-number-marker",
-    "mp-object-size", "if-match-size", "if-match-last-modified-time",
+    "mp-object-size", "if-match-size", "if-match-last-modified-time", "transition-default-minimum-object-size",
     // These ask for nothing that could be missed.
     "user-agent", "api-version", "te", "cf-id", "request-payer", "optional-object-attributes", "bucket-object-lock-token",
     "object-annotation-directive",
-    "confirm-remove-self-bucket-access", "transition-default-minimum-object-size",
+    "confirm-remove-self-bucket-access",
 ];
 
 /// Whether a parameter of this name chooses an operation.

@@ -15,8 +15,7 @@ pub fn run(bytes: &[u8]) {
         _ => {
             let facts = &|_: &_| vec!["10.0.0.1".to_owned(), "1".to_owned()];
             let question = Question { user: Some("u"), action: "GetObject", resource: "b/k", facts };
-            let _ =
-                Policy::parse(&text).map(|it| (it.judge(&question), it.is_public(), it.check_bucket("b")));
+            let _ = Policy::parse(&text).map(|it| (it.judge(&question), it.is_public(), it.validate("b")));
             let _ = check_form_policy(bytes, &[("key".into(), "k".into())].into(), 0);
         }
     }
