@@ -74,7 +74,7 @@ pub struct Findings {
 
 /// Checks the database of a snapshot. `leaked` and `generation` are the caller's to fill in.
 pub fn check(device: Box<dyn Device>) -> Result<Findings, volume::Error> {
-    FILE_SYSTEM.check(device)
+    FILE_SYSTEM.check(device, |_| Ok(()))
 }
 
 /// How one kind of volume is checked.
@@ -98,10 +98,16 @@ impl Soundness {
         Self { contents, rules, counts, data }
     }
 
-    /// As [`check`].
-    pub fn check(&self, device: Box<dyn Device>) -> Result<Findings, volume::Error> {
+    /// As [`check`]. `more` reads the database afterwards.
+    pub fn check(
+        &self,
+        device: Box<dyn Device>,
+        more: impl FnOnce(&Database) -> Result<(), volume::Error>,
+    ) -> Result<Findings, volume::Error> {
         let mut found = Findings::default();
-        match Database::open(device, self.contents, true).and_then(|db| look(self, &db, &mut found)) {
+        match Database::open(device, self.contents, true)
+            .and_then(|db| look(self, &db, &mut found).and_then(|()| more(&db)))
+        {
             Err(error @ (volume::Error::Device(volume::Fault::Lost) | volume::Error::Format(_))) => {
                 return Err(error);
             }

@@ -2,10 +2,11 @@
 
 use crate::rows::record;
 use crate::state::{Kept, Outcome, State, require};
-use files_protocol::encode;
+use crate::stored::encode;
 use s3_protocol::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use volume::invariant::{OrBug, holds};
 use volume::{Database, Row, params};
 
 /// What the lifecycle rules of all buckets may take.
@@ -31,6 +32,11 @@ fn combine(usage: &mut Usage, other: Usage, how: fn(u64, u64) -> u64) {
     (usage.objects, usage.bytes) = (how(usage.objects, other.objects), how(usage.bytes, other.bytes));
     usage.uploads = how(usage.uploads, other.uploads);
     usage.upload_bytes = how(usage.upload_bytes, other.upload_bytes);
+}
+
+/// No more is ever taken from a count than was added to it.
+pub(crate) fn subtract(count: u64, taken: u64) -> u64 {
+    count.checked_sub(taken).or_bug().unwrap_or(0)
 }
 
 fn is_name(name: &str) -> bool {
@@ -92,9 +98,14 @@ impl Buckets {
     }
 
     pub(crate) fn write(&mut self, db: &Database) -> Kept {
+        holds(self.all.len() == self.by_name.len());
         for Held { bucket, .. } in std::mem::take(&mut self.changed).iter().filter_map(|id| self.all.get(id))
         {
             let Usage { objects, bytes, uploads, upload_bytes, .. } = bucket.usage;
+            holds(upload_bytes <= bytes && bytes <= self.total.bytes);
+            // Without versions a put would replace what is locked.
+            holds(!bucket.is_lockable || bucket.versioning == Versioning::Enabled);
+
             let values = params![bucket.id.0, objects, bytes, uploads, upload_bytes, encode(bucket)];
             db.run("REPLACE INTO buckets VALUES (?, ?, ?, ?, ?, ?)", values)?;
         }
@@ -153,7 +164,7 @@ impl State {
         let Bucket { name, usage, is_lockable, .. } = self.buckets.get(id)?.bucket.clone();
         require(usage.objects == 0 || with_objects, Error::NotEmpty)?;
         require(usage.objects == 0 || !is_lockable, Error::Locked)?;
-        self.buckets.count(id, usage, u64::saturating_sub);
+        self.buckets.count(id, usage, subtract);
         self.buckets.all.remove(&id);
         self.buckets.by_name.remove(&name);
         for sql in [

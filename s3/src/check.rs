@@ -1,6 +1,8 @@
 //! Whether a store is sound.
 
+use crate::rows::record;
 use files::{Findings, Soundness};
+use s3_protocol::{Bucket, POLICY};
 use volume::Device;
 
 const STORE: Soundness = Soundness::new(
@@ -38,5 +40,19 @@ const STORE: Soundness = Soundness::new(
 
 /// Checks the database of a snapshot. `files` counts objects, and `directories` buckets.
 pub fn check(device: Box<dyn Device>) -> Result<Findings, volume::Error> {
-    STORE.check(device)
+    check_with_policies(device, &mut |_, _| {})
+}
+
+/// The same, and shows `visit` the name and the policy of each bucket that has one.
+pub fn check_with_policies(
+    device: Box<dyn Device>,
+    visit: &mut dyn FnMut(&str, &str),
+) -> Result<Findings, volume::Error> {
+    let sql = "SELECT record, text FROM buckets JOIN documents ON bucket = id WHERE name = ?";
+    STORE.check(device, |db| {
+        db.each(sql, [POLICY], |row| {
+            visit(&record::<Bucket>(row, 0)?.name, row.get_ref(1)?.as_str()?);
+            Ok(())
+        })
+    })
 }

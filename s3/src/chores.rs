@@ -84,22 +84,30 @@ impl State {
             "DELETE FROM completed WHERE upload IN (SELECT upload FROM completed WHERE at <= ? LIMIT ?)";
         let count = uploads.len() + self.db.run(sql, [now_ms.saturating_sub(DAY_MS), STEP_ROWS])?;
         for item in uploads {
-            match self.expiry(&item).map_or(item.since_ms.unwrap_or(0) + DAY_MS, |it| it.at_ms) {
-                end_ms if end_ms <= now_ms => self.destroy(&item)?,
-                end_ms => drop(
-                    self.update(item, |it| it.object.content.address = end_ms.min(now_ms + LOOK_AGAIN_MS))?,
-                ),
+            let last_part_ms = item.since_ms.unwrap_or(0);
+            let (since_ms, end_ms) = match self.expiry(&item) {
+                Some(expiry) => (item.entry().modified_ms, expiry.at_ms),
+                None => (last_part_ms, last_part_ms + DAY_MS),
+            };
+            if self.has_come(since_ms, end_ms) {
+                self.destroy(&item)?;
+                continue;
             }
+
+            let pause_ms = if end_ms > now_ms { LOOK_AGAIN_MS.min(end_ms - now_ms) } else { LOOK_AGAIN_MS };
+            self.update(item, |it| it.object.content.address = now_ms + pause_ms)?;
         }
         Ok(count as u64 >= STEP_ROWS)
     }
 
     /// Each bucket with rules is walked after midnight, when days end, and when its rules change.
     fn walk(&mut self) -> Kept<bool> {
-        let (now_ms, sql) =
-            (self.now_ms(), "SELECT bucket, key, rank, olds FROM walks WHERE due <= ? ORDER BY due LIMIT 1");
-        let Some((bucket, key, rank, mut olds)) =
-            self.db.one(sql, [now_ms], |row| <(u64, Option<Vec<u8>>, Option<i64>, u64)>::try_from(row))?
+        let now_ms = self.now_ms();
+        // Only a wrong clock puts a walk off by more than a day.
+        let sql = "SELECT bucket, key, rank, olds FROM walks WHERE due <= ? OR due > ? ORDER BY +due LIMIT 1";
+        let Some((bucket, key, rank, mut olds)) = self.db.one(sql, [now_ms, now_ms + DAY_MS], |row| {
+            <(u64, Option<Vec<u8>>, Option<i64>, u64)>::try_from(row)
+        })?
         else {
             return Ok(false);
         };
@@ -129,9 +137,10 @@ impl State {
 
     /// `olds`: it is this one of its key's old versions, from the newest.
     fn expire(&mut self, item: &Item, olds: u64) -> Kept {
-        let (now_ms, entry) = (self.now_ms(), item.entry());
-        let is_past =
-            |since_ms, days: Option<u32>| days.is_some_and(|days| Rule::days_after(since_ms, days) <= now_ms);
+        let entry = item.entry();
+        let is_past = |since_ms, days: Option<u32>| {
+            days.is_some_and(|days| self.has_come(since_ms, Rule::days_after(since_ms, days)))
+        };
         let goes = match item.since_ms {
             Some(since_ms) => {
                 self.rules_for(item)
@@ -145,7 +154,7 @@ impl State {
                         .any(|rule| rule.removes_lone_markers || is_past(entry.modified_ms, rule.expire_days))
             }
             None => {
-                if self.expiry(item).is_some_and(|it| it.at_ms <= now_ms) {
+                if self.expiry(item).is_some_and(|it| self.has_come(entry.modified_ms, it.at_ms)) {
                     // A lock may refuse.
                     Fail::answer(self.delete(&item.name(), None, &Condition::default(), false))?.ok();
                 }

@@ -3,6 +3,7 @@
 //! Calls that change nothing get every other turn to themselves, so that they need not wait for the commit of others.
 
 use crate::buckets::Buckets;
+use crate::clock::Clock;
 use crate::state::{Fail, KEEP_DELETED_MS_MAX, Kept, NEXT_NUMBER, Outcome, State, Terms};
 use crate::uploads::Whole;
 use crate::{Bug, CONTENTS};
@@ -10,6 +11,7 @@ use files::{Asker, Now, Place};
 use reactor::Mono;
 use s3_protocol::*;
 use std::collections::VecDeque;
+use volume::invariant::holds;
 use volume::{Database, Device, Fault, Replies, Space};
 
 /// What the calls of one turn may cost: one for each, and one more for every ten rows that it may read.
@@ -85,8 +87,18 @@ impl Leader {
         db.begin()?;
         let (space, buckets, next) =
             (Space::take_over(&db)?, Buckets::load(&db)?, db.setting(NEXT_NUMBER)?.unwrap_or(1));
-        let mut state =
-            State { db, space, place, terms, now, buckets, leases: Default::default(), numbers: next..next };
+        let clock = Clock::load(&db, place.cluster)?;
+        let mut state = State {
+            db,
+            space,
+            place,
+            terms,
+            now,
+            clock,
+            buckets,
+            leases: Default::default(),
+            numbers: next..next,
+        };
         state.load_leases()?;
         if files::begin_life(&state.db, &place)? {
             state.end_leases(true)?;
@@ -159,6 +171,8 @@ impl Leader {
         let has_read = self.serve(false)?;
         self.has_only_read = has_read && !self.has_only_read;
         if self.has_only_read {
+            // These answers leave without a commit, so all that they tell of has to be durable.
+            holds(!self.state.db.is_dirty() || self.state.bug(Bug::ReplyBeforeCommit));
             return Ok(());
         }
         // Here, and not after the commit, whose answers would wait for it.
@@ -167,6 +181,7 @@ impl Leader {
             self.state.db.checkpoint()?;
             self.state.db.begin()?;
         }
+        self.state.advance_clock()?;
         self.serve(true)?;
         let (garbage_ms, state) = (self.garbage_ms(), &mut self.state);
         while let Some(done) = state.db.completed() {

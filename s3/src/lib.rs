@@ -6,24 +6,28 @@
 mod buckets;
 mod check;
 mod chores;
+mod clock;
 mod leader;
 mod listing;
 mod objects;
 mod planted;
+#[cfg(test)]
+mod released;
 mod reserved;
 mod rows;
 mod state;
+mod stored;
 mod uploads;
 
-pub use check::check;
+pub use check::{check, check_with_policies};
 pub use leader::{Counts, Leader};
 pub use planted::Bug;
-pub use state::{KEEP_DELETED_MS_MAX, Terms};
+pub use state::{KEEP_DELETED_MS_MAX, RunningTime, Terms};
 
 /// The newest format that this release can lead.
 pub const FORMAT: u32 = CONTENTS.format();
 
-/// Times are milliseconds since 1970, and blobs are records of `s3_protocol`.
+/// Times are milliseconds since 1970, and blobs are records of `stored`.
 const CONTENTS: volume::Contents = volume::Contents {
     name: "store",
     kind: 2,
@@ -58,5 +62,9 @@ const CONTENTS: volume::Contents = volume::Contents {
     CREATE TABLE doomed (id INTEGER PRIMARY KEY, upload INT, at INT);
     CREATE TABLE removed (bucket INTEGER PRIMARY KEY);
     ",
-    migrations: &[],
+    migrations: &[volume::Migration {
+        // See `clock`.
+        sql: "CREATE TABLE periods (id INTEGER PRIMARY KEY, cluster INT, first INT, last INT, lag INT);",
+        is_compatible: true,
+    }],
 };

@@ -1,9 +1,11 @@
 //! Versions: finding, putting, changing and deleting them, under their conditions and locks.
 
+use crate::Bug;
 use crate::rows::{Item, Table};
 use crate::state::{Kept, Outcome, State, int, require};
-use files_protocol::encode;
+use crate::stored::encode;
 use s3_protocol::*;
+use volume::invariant::holds;
 
 /// A key's rows before a new version.
 pub(crate) struct Before {
@@ -90,14 +92,14 @@ impl State {
 
     /// Refuses if object lock protects a version.
     pub(crate) fn require_unlocked(&self, item: &Item, bypasses_governance: bool) -> Result<(), Error> {
-        let Details { retention, legal_hold, .. } = item.object.details;
-        require(legal_hold != Some(true) && !self.binds(retention, bypasses_governance), Error::Locked)
+        let is_held = item.object.details.legal_hold == Some(true);
+        require(!is_held && !self.is_retained(item, bypasses_governance), Error::Locked)
     }
 
-    fn binds(&self, retention: Option<Retention>, bypasses_governance: bool) -> bool {
-        retention.is_some_and(|it| {
-            it.until_ms > self.now_ms() && !(bypasses_governance && it.mode == LockMode::Governance)
-        })
+    fn is_retained(&self, item: &Item, bypasses_governance: bool) -> bool {
+        let Some(retention) = item.object.details.retention else { return false };
+        let is_bypassed = bypasses_governance && retention.mode == LockMode::Governance;
+        !is_bypassed && !self.has_come(item.entry().modified_ms, retention.until_ms)
     }
 
     /// Refuses if a key may get no new version.
@@ -117,6 +119,7 @@ impl State {
     /// Makes the latest version of a key. Its number and its time are set here.
     pub(crate) fn push(&mut self, name: &Name, before: Before, mut object: Object) -> Kept<Item> {
         let (now_ms, number) = (self.now_ms(), self.next_number()?);
+        holds(before.latest.as_ref().is_none_or(|latest| latest.object.content.number < number));
         before.replaced.iter().try_for_each(|item| self.destroy(item))?;
         before.latest.map(|item| self.update(item, |item| item.since_ms = Some(now_ms))).transpose()?;
         let default = self.buckets.get(name.bucket).ok().and_then(|held| held.bucket.default_retention);
@@ -135,6 +138,9 @@ impl State {
 
     /// Takes out a row, and makes garbage of its data.
     pub(crate) fn destroy(&mut self, item: &Item) -> Kept {
+        // Whatever the way here, nothing ends a legal hold or a retention for compliance.
+        holds(item.is_upload || self.require_unlocked(item, true).is_ok() || self.bug(Bug::ExpireLocked));
+
         self.erase(item)?;
         match item.entry().upload {
             Some(upload) => {
@@ -227,7 +233,7 @@ impl State {
                 let prolongs = old
                     .zip(*new)
                     .is_some_and(|(old, new)| new.mode == old.mode && new.until_ms >= old.until_ms);
-                require(prolongs || !self.binds(old, *bypasses_governance), Error::Locked)?;
+                require(prolongs || !self.is_retained(&item, *bypasses_governance), Error::Locked)?;
             }
             _ => return Err(Error::Unsupported.into()),
         }

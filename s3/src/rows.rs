@@ -1,9 +1,10 @@
 //! The three tables of keys, which have the same columns: current objects, history, and uploads.
 
+use crate::buckets::subtract;
 use crate::state::{Kept, State, int};
-use files_protocol::{decode, encode};
+use crate::stored::{Record, decode, encode};
 use s3_protocol::*;
-use serde::de::DeserializeOwned;
+use volume::invariant::holds;
 use volume::{Row, params};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +51,7 @@ impl Cursor {
 }
 
 /// The record in a column.
-pub(crate) fn record<T: DeserializeOwned>(row: &Row<'_>, column: usize) -> rusqlite::Result<T> {
+pub(crate) fn record<T: Record>(row: &Row<'_>, column: usize) -> rusqlite::Result<T> {
     let damaged = || rusqlite::Error::InvalidColumnType(column, "record".into(), rusqlite::types::Type::Blob);
     row.get_ref(column)?.as_blob().ok().and_then(decode).ok_or_else(damaged)
 }
@@ -115,7 +116,11 @@ impl Item {
 impl State {
     pub(crate) fn insert(&mut self, item: &Item) -> Kept {
         let Object { entry, details, content, .. } = &item.object;
-        let facts = (!entry.is_marker).then(|| encode(&(entry.etag, &entry.checksum)));
+        holds(!entry.is_marker || entry.size == 0 && entry.upload.is_none());
+        // No number is given out twice.
+        holds(content.number < self.numbers.start);
+
+        let facts = (!entry.is_marker).then(|| encode(&(entry.etag, entry.checksum.clone())));
         let values = params![
             item.bucket.0,
             entry.key.as_bytes(),
@@ -137,8 +142,10 @@ impl State {
     /// Takes out its row, and leaves its data.
     pub(crate) fn erase(&mut self, item: &Item) -> Kept {
         let sql = sql!(item.table(), "DELETE FROM", "WHERE bucket = ? AND key = ? AND rank = ?");
-        self.db.run(sql, params![item.bucket.0, item.entry().key.as_bytes(), item.rank()])?;
-        self.buckets.count(item.bucket, item.usage(), u64::saturating_sub);
+        let erased = self.db.run(sql, params![item.bucket.0, item.entry().key.as_bytes(), item.rank()])?;
+        // Else its data would be freed twice.
+        holds(erased == 1);
+        self.buckets.count(item.bucket, item.usage(), subtract);
         Ok(())
     }
 
@@ -173,10 +180,12 @@ impl State {
         })
     }
 
-    /// Uploads whose age is to be looked at.
+    /// Uploads whose age is to be looked at. Only a wrong clock puts that off by more than a day.
     pub(crate) fn uploads_due(&self, most: u64) -> Kept<Vec<Item>> {
-        let sql = "SELECT * FROM uploads WHERE address <= ? LIMIT ?";
-        self.db.all(sql, [self.now_ms(), most], |row| Item::read(row, Table::Uploads, true))
+        let sql = "SELECT * FROM uploads WHERE address <= ? OR address > ? LIMIT ?";
+        self.db.all(sql, [self.now_ms(), self.now_ms() + DAY_MS, most], |row| {
+            Item::read(row, Table::Uploads, true)
+        })
     }
 
     /// The next rows of these tables together, in order.

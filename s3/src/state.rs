@@ -2,6 +2,7 @@
 
 use crate::Bug;
 use crate::buckets::Buckets;
+use crate::clock::Clock;
 use files::{Limits, Now, Place};
 use reactor::Mono;
 use s3_protocol::*;
@@ -16,6 +17,15 @@ pub const KEEP_DELETED_MS_MAX: u64 = DAY_MS;
 const NUMBERS_AHEAD: u64 = 60_000_000;
 pub(crate) const NEXT_NUMBER: &str = "next number";
 
+/// The cluster's running time at a moment. See `clock`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RunningTime {
+    /// The moment.
+    pub at: Mono,
+    /// In milliseconds.
+    pub ms: u64,
+}
+
 /// What the cluster says of a store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
@@ -26,6 +36,8 @@ pub struct Terms {
     pub keep_deleted_ms: u64,
     /// The date is beyond doubt, so things may expire by it.
     pub may_expire: bool,
+    /// Where the cluster has none, the date stands in for it.
+    pub running: Option<RunningTime>,
     /// See there.
     pub bug: Option<Bug>,
 }
@@ -52,6 +64,7 @@ pub(crate) struct State {
     pub place: Place,
     pub terms: Terms,
     pub now: Now,
+    pub clock: Clock,
     pub buckets: Buckets,
     /// When each reservation ends.
     pub leases: BTreeMap<Reservation, Mono>,
@@ -62,6 +75,22 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn now_ms(&self) -> u64 {
         self.now.wall.0.max(0) as u64 / 1_000_000
+    }
+
+    /// Notes the time, before anything is dated or ended by it.
+    pub(crate) fn advance_clock(&mut self) -> Kept {
+        let running_ms = match self.terms.running {
+            Some(running) => running.ms.saturating_add(self.now.mono.since(running.at) / 1_000_000),
+            None => self.now_ms(),
+        };
+        self.clock.advance(int(self.now_ms()), int(running_ms));
+        self.clock.store(&self.db, self.place.cluster)
+    }
+
+    /// Whether the deadline of something that dates from `since_ms` has come, by the date and by the running time.
+    pub(crate) fn has_come(&self, since_ms: u64, deadline_ms: u64) -> bool {
+        let overdue_ms = self.now_ms().checked_sub(deadline_ms);
+        overdue_ms.is_some_and(|overdue_ms| overdue_ms >= self.clock.delay_ms(int(since_ms)))
     }
 
     /// For a bucket, a version or an upload. They follow the date, so that none comes again after a rollback.

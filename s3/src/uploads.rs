@@ -1,10 +1,11 @@
 //! Multipart uploads. Completing one names its parts in a version: no data moves.
 
 use crate::Bug;
+use crate::buckets::subtract;
 use crate::objects::check_new;
 use crate::rows::{Item, Table, record};
 use crate::state::{Kept, Outcome, State, int, require};
-use files_protocol::encode;
+use crate::stored::encode;
 use s3_protocol::*;
 use volume::params;
 
@@ -71,11 +72,11 @@ impl State {
         self.require_room(bucket, (size, 0), (old_size, 0))?;
         self.adopt(data.extent)?;
         self.free(old.map(|old| (old.address, old.size)))?;
-        let facts = encode(&(make!(Etag { md5: data.md5 }), &data.checksum));
+        let facts = encode(&(make!(Etag { md5: data.md5 }), data.checksum.clone()));
         let values = params![upload.0, number, size, address, now_ms, facts];
         self.db.run("REPLACE INTO parts VALUES (?, ?, NULL, ?, ?, ?, ?)", values)?;
         self.update(item, |item| {
-            item.object.entry.size = item.object.entry.size.saturating_sub(old_size) + size;
+            item.object.entry.size = subtract(item.object.entry.size, old_size) + size;
             item.since_ms = Some(now_ms);
         })?;
         Ok(())
@@ -145,7 +146,12 @@ impl State {
             make!(Entry { upload: Some(upload), size, etag: whole.etag, checksum: whole.checksum.cloned() });
         let version = self.push(name, before, make!(Object { entry, details: item.object.details }))?;
         let stored = self.stored(&version);
-        let values = params![upload.0, name.bucket.0, self.now_ms(), encode(&(version.entry(), &stored))];
+        let values = params![
+            upload.0,
+            name.bucket.0,
+            self.now_ms(),
+            encode(&(version.entry().clone(), stored.clone()))
+        ];
         self.db.run("INSERT INTO completed VALUES (?, ?, ?, ?)", values)?;
         Ok(stored)
     }

@@ -3,8 +3,9 @@
 use client::AdminTicket;
 use gateway::Station;
 use meta::admin::{Keys, forecast::Reports};
-use meta::clock::Reading;
+use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, Reading, Time};
 use reactor::Mono;
+use s3::RunningTime;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest};
 
@@ -13,8 +14,19 @@ use wire::control::{MetaReply, MetaRequest};
 pub(crate) struct Date {
     /// A moment, and the milliseconds since 1970 then.
     pub at: (Mono, u64),
+    /// Its running time then, once it has stored one.
+    pub running: Option<RunningTime>,
     /// This host's clock agrees.
     pub is_sure: bool,
+}
+
+/// The running time at a date. What the cluster has stored is up to an interval old, and only the date tells by how much. A date that
+/// is further away has jumped, or the cluster was down.
+fn running_ms(stored: Time, date_ms: u64) -> u64 {
+    if date_ms.abs_diff(stored.date_ms) > 2 * CLOCK_INTERVAL_MS {
+        return stored.running_ms;
+    }
+    stored.running_ms.saturating_add(date_ms).saturating_sub(stored.date_ms)
 }
 
 /// See the module.
@@ -51,8 +63,10 @@ impl Readings {
         let (keys, now) = (std::mem::take(keys), station.now());
         let own_ms = now.wall.0.max(0) as u64 / 1_000_000;
         if let (Ok(reports), Ok(Reading { date_ms, .. })) = (Reports::of(&keys), Reading::of(&keys, own_ms)) {
-            (self.reports, self.date) =
-                (reports, Some(Date { at: (now.mono, date_ms), is_sure: date_ms == own_ms }));
+            let Ok(stored) = keys.get::<Time>(CLOCK) else { return };
+            let running = stored.map(|stored| RunningTime { at: now.mono, ms: running_ms(stored, date_ms) });
+            self.reports = reports;
+            self.date = Some(Date { at: (now.mono, date_ms), running, is_sure: date_ms == own_ms });
         }
     }
 }

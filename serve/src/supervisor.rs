@@ -388,6 +388,7 @@ impl Supervisor {
                     .unwrap_or(records::KEEP_DELETED_S)
                     .saturating_mul(1000),
                 may_expire: date.is_some_and(|it| it.is_sure),
+                running: date.and_then(|it| it.running),
             });
             let format = if kind == Kind::Store { s3::FORMAT } else { files::FORMAT };
             let board = Board { terms, format, date: date.map(|it| it.at), ..Board::default() };

@@ -78,6 +78,9 @@ impl Volumes<'_> {
             found.files, found.directories
         )];
         lines.extend(found.problems.iter().map(|problem| format!("  - {}", admin::audit::harmless(problem))));
+        lines.extend(
+            found.warnings.iter().map(|warning| format!("warning: {}", admin::audit::harmless(warning))),
+        );
         let fate = if found.freed { "were freed" } else { "can be freed with --free" };
         lines.extend((found.leaked_bytes > 0).then(|| format!("{leaked} that no {thing} has {fate}")));
         match self.kind {

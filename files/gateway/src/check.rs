@@ -21,7 +21,7 @@ pub fn check(
 pub fn check_volume(
     setup: &Setup,
     snapshot: &str,
-    check: fn(Box<dyn volume::Device>) -> Result<Findings, volume::Error>,
+    check: impl FnOnce(Box<dyn volume::Device>) -> Result<Findings, volume::Error>,
     is_cancelled: impl Fn() -> bool + Clone + 'static,
 ) -> Result<Findings, Error> {
     let (station, goes_on) = (Rc::new(RefCell::new(Station::start(setup)?)), move || !is_cancelled());

@@ -44,6 +44,9 @@ pub struct Checked {
     pub used_bytes: u64,
     /// What is wrong, a sentence each.
     pub problems: Vec<String>,
+    /// See `CheckedStore`.
+    #[serde(skip)]
+    pub warnings: Vec<String>,
     /// Bytes that are stored and belong to nothing. That is no damage.
     pub leaked_bytes: u64,
     /// Whether they are free now.
@@ -59,6 +62,8 @@ pub struct CheckedStore {
     used_bytes: u64,
     /// What is wrong, a sentence each.
     problems: Vec<String>,
+    /// Policies that do not protect what they seem to, a sentence each. That is no damage.
+    warnings: Vec<String>,
     /// Bytes that are stored and belong to nothing. That is no damage.
     leaked_bytes: u64,
     /// Whether they are free now.
@@ -68,7 +73,15 @@ pub struct CheckedStore {
 impl From<&Checked> for CheckedStore {
     fn from(found: &Checked) -> Self {
         let Checked { files: objects, directories: buckets, used_bytes, leaked_bytes, freed, .. } = *found;
-        Self { objects, buckets, used_bytes, problems: found.problems.clone(), leaked_bytes, freed }
+        Self {
+            objects,
+            buckets,
+            used_bytes,
+            problems: found.problems.clone(),
+            warnings: found.warnings.clone(),
+            leaked_bytes,
+            freed,
+        }
     }
 }
 
@@ -105,8 +118,15 @@ impl Check {
         let spec = format!("{}@{}", own_name(&image.name), snapshot.name);
         let asked = stop.clone();
         let (setup, is_cancelled) = (setup(cluster, kind)?, move || asked.asked());
+        let mut warnings = Vec::new();
+        let mut check_policy = |bucket: &str, text: &str| {
+            let flaw = s3_http::policy_flaw(bucket, text);
+            warnings.extend(
+                flaw.map(|flaw| format!("the policy of bucket {bucket} has a part without effect: {flaw}")),
+            );
+        };
         let found = match kind {
-            Kind::Store => s3_gateway::check(&setup, &spec, is_cancelled),
+            Kind::Store => s3_gateway::check(&setup, &spec, &mut check_policy, is_cancelled),
             _ => gateway::check(&setup, &spec, is_cancelled),
         };
         if named.is_none()
@@ -122,7 +142,7 @@ impl Check {
         if freed && free.perform(cluster, context)?.is_none() {
             return Ok(None);
         }
-        Ok(Some(Checked { files, directories, used_bytes, problems, leaked_bytes, freed }))
+        Ok(Some(Checked { files, directories, used_bytes, problems, warnings, leaked_bytes, freed }))
     }
 }
 

@@ -18,8 +18,8 @@ pub(crate) struct Chunks {
 }
 
 impl Chunks {
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { known: BTreeMap::new(), order: VecDeque::new(), most: bytes_max / wire::OBJECT_BYTES }
+    pub(crate) fn new() -> Self {
+        Self { known: BTreeMap::new(), order: VecDeque::new(), most: 1 }
     }
 
     pub(crate) fn page(&mut self, page: u64) -> Option<&mut [u8]> {
@@ -35,12 +35,22 @@ impl Chunks {
         }
         self.known.insert(number, Vec::new());
         self.order.push_back(number);
-        if self.order.len() > self.most
+        self.evict();
+        false
+    }
+
+    pub(crate) fn limit(&mut self, bytes_max: usize) {
+        // The chunk that is being read has to fit.
+        self.most = (bytes_max / wire::OBJECT_BYTES).max(1);
+        self.evict();
+    }
+
+    fn evict(&mut self) {
+        while self.order.len() > self.most
             && let Some(oldest) = self.order.pop_front()
         {
             self.known.remove(&oldest);
         }
-        false
     }
 
     /// Keeps the chunk that `missed` has asked for.

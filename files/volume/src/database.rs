@@ -9,10 +9,11 @@ use wire::BLOCK_BYTES;
 
 /// The length of the log at which a checkpoint is due.
 const CHECKPOINT_BYTES: usize = 8 << 20;
-/// SQLite's cache of pages, in KiB. Below it is that of `chunks`.
-const CACHE_KIB: u32 = 128 << 10;
-/// The same of a snapshot.
-const FROZEN_CACHE_KIB: u32 = 16 << 10;
+/// What the caches of a volume take at most, and those of a snapshot.
+const CACHE_BYTES_MAX: u64 = 384 << 20;
+const FROZEN_CACHE_BYTES: u64 = 20 << 20;
+/// SQLite's cache of pages gets this part of it, and that of `chunks` beneath it the rest.
+const PAGES_SHARE: u64 = 3;
 /// More than there are statements.
 const STATEMENTS: usize = 256;
 
@@ -31,6 +32,7 @@ pub struct Database {
     vfs: Vfs,
     /// The rows changed up to the last commit.
     committed_changes: u64,
+    cache_bytes: u64,
     pub(crate) format: u32,
 }
 
@@ -53,8 +55,10 @@ impl Database {
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs("volume", flags, vfs.name())
             .map_err(|error| vfs.cause(error))?;
-        let mut database = Self { connection, vfs, committed_changes: 0, format: FIRST_FORMAT };
-        database.prepare(contents, is_new, if is_frozen { FROZEN_CACHE_KIB } else { CACHE_KIB })?;
+        let mut database =
+            Self { connection, vfs, committed_changes: 0, cache_bytes: 0, format: FIRST_FORMAT };
+        database.prepare(contents, is_new)?;
+        database.limit_cache(if is_frozen { FROZEN_CACHE_BYTES } else { CACHE_BYTES_MAX })?;
         if is_new {
             database.write_header(contents, FIRST_FORMAT)?;
         }
@@ -69,7 +73,7 @@ impl Database {
         self.vfs.disk.borrow_mut().write(vec![write]).map_err(Error::Device)
     }
 
-    fn prepare(&mut self, contents: &Contents, is_new: bool, cache_kib: u32) -> Result<(), Error> {
+    fn prepare(&mut self, contents: &Contents, is_new: bool) -> Result<(), Error> {
         self.connection.set_prepared_statement_cache_capacity(STATEMENTS);
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         // Else a statement with `LIMIT ?` is compiled again each time that it runs.
@@ -84,9 +88,7 @@ impl Database {
             self.batch("PRAGMA page_size = 4096; PRAGMA journal_mode = off; PRAGMA journal_mode = wal")?;
             self.vfs.disk.borrow_mut().sync_database().map_err(Error::Device)?;
         }
-        self.batch(&format!(
-            "PRAGMA synchronous = full; PRAGMA wal_autocheckpoint = 0; PRAGMA cell_size_check = on; PRAGMA cache_size = -{cache_kib}"
-        ))?;
+        self.batch("PRAGMA synchronous = full; PRAGMA wal_autocheckpoint = 0; PRAGMA cell_size_check = on")?;
         if self.one("SELECT 1 FROM sqlite_schema LIMIT 1", [], |_| Ok(()))?.is_none() {
             if !is_new {
                 return Err(Error::Lost);
@@ -95,6 +97,18 @@ impl Database {
         }
         self.committed_changes = self.connection.total_changes();
         Ok(())
+    }
+
+    /// Evicts what its caches have beyond this many bytes, and keeps them so.
+    pub fn limit_cache(&mut self, bytes: u64) -> Result<(), Error> {
+        let bytes = bytes.min(CACHE_BYTES_MAX);
+        if std::mem::replace(&mut self.cache_bytes, bytes) == bytes {
+            return Ok(());
+        }
+
+        let pages_bytes = bytes / PAGES_SHARE;
+        self.vfs.disk.borrow_mut().chunks.limit((bytes - pages_bytes) as usize);
+        self.batch(&format!("PRAGMA cache_size = {}", pages_bytes / BLOCK_BYTES as u64))
     }
 
     pub(crate) fn batch(&self, sql: &str) -> Result<(), Error> {
@@ -210,6 +224,7 @@ impl Database {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Migration;
     use std::cell::RefCell;
     use std::collections::BTreeMap;
     use std::rc::Rc;
@@ -280,6 +295,82 @@ mod tests {
         fill(&mut database, 2);
         database.set("later", 1).unwrap();
         assert_eq!(reads_to_find(&database, 2), 0);
+
+        database.limit_cache(512 << 10).unwrap();
+        assert!(reads_to_find(&database, 2) > 2000, "pages are read again and again");
+    }
+
+    /// Makes only so many writes.
+    struct Crashing {
+        image: Image,
+        writes_left: u32,
+    }
+
+    impl Device for Crashing {
+        fn submit(&mut self, io: Io, tag: u64) {
+            if matches!(io, Io::Write { .. }) {
+                let Some(left) = self.writes_left.checked_sub(1) else { return };
+                self.writes_left = left;
+            }
+            self.image.submit(io, tag);
+        }
+
+        fn completed(&mut self, waits: bool) -> Option<Done> {
+            self.image.completed(waits)
+        }
+    }
+
+    const FIRST: Contents =
+        Contents { schema: "CREATE TABLE t (a INT); INSERT INTO t VALUES (7);", ..CONTENTS };
+    const THIRD: Contents = Contents {
+        migrations: &[
+            Migration { sql: "CREATE TABLE u (a INT);", is_compatible: true },
+            Migration {
+                sql: "ALTER TABLE t ADD b INT DEFAULT 1; ALTER TABLE t RENAME a TO c;",
+                is_compatible: false,
+            },
+        ],
+        ..FIRST
+    };
+
+    impl Image {
+        fn open(&self, contents: &Contents) -> Result<Database, Error> {
+            Database::open(Box::new(self.clone()), contents, false)
+        }
+    }
+
+    #[test]
+    fn a_migration_survives_a_crash_and_the_old_release_opens_only_what_it_understands() {
+        let mut outcomes = Vec::new();
+        for writes_left in 0..4 {
+            let image = Image::default();
+            image.open(&FIRST).unwrap();
+            let mut database =
+                Database::open(Box::new(Crashing { image: image.clone(), writes_left }), &THIRD, false)
+                    .unwrap();
+            assert_eq!(database.migrate(&THIRD, 3).is_ok(), writes_left == 3);
+            drop(database);
+
+            let old = image.open(&FIRST).map(|old| old.number("SELECT a FROM t", []).unwrap());
+            assert!(matches!(old, Ok(Some(7)) | Err(Error::Format(3))), "{old:?}");
+
+            let mut database = image.open(&THIRD).unwrap();
+            outcomes.push((old.is_ok(), database.format()));
+            database.migrate(&THIRD, 9).unwrap();
+            assert_eq!(database.number("SELECT b + c FROM t", []).unwrap(), Some(8));
+        }
+        assert_eq!(outcomes, [(true, 1), (true, 2), (false, 3), (false, 3)]);
+    }
+
+    #[test]
+    fn an_old_snapshot_is_shown_in_the_newest_format_and_stays_as_it_is() {
+        let image = Image::default();
+        image.open(&FIRST).unwrap();
+        let before = image.0.borrow().0.clone();
+
+        let snapshot = Database::open(Box::new(image.clone()), &THIRD, true).unwrap();
+        assert_eq!(snapshot.number("SELECT b + c FROM t", []).unwrap(), Some(8));
+        assert!(image.0.borrow().0 == before);
     }
 
     #[test]

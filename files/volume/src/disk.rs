@@ -13,8 +13,6 @@ const DATABASE_AT: u64 = 1 << 30;
 pub(crate) const LOG_BYTES_MAX: usize = 256 << 20;
 /// How much of the log is fetched at once.
 const LOG_READ_BYTES: usize = 2 << 20;
-/// The cache of chunks, and that of a snapshot.
-const CHUNKS_BYTES: (usize, usize) = (256 << 20, 4 << 20);
 /// Longest write.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 /// Marks the tags of this module's own operations.
@@ -35,7 +33,7 @@ pub(crate) struct Disk {
     pub log_end: usize,
     pub database_bytes: u64,
     unsynced: BTreeMap<u64, Vec<u8>>,
-    chunks: Chunks,
+    pub chunks: Chunks,
 }
 
 fn address_of(page: u64) -> u64 {
@@ -45,7 +43,7 @@ fn address_of(page: u64) -> u64 {
 impl Disk {
     pub(crate) fn new(device: Box<dyn Device>, is_frozen: bool) -> Self {
         let (others, fault, log, log_unsynced, log_end, database_bytes, unsynced) = Default::default();
-        let chunks = Chunks::new(if is_frozen { CHUNKS_BYTES.1 } else { CHUNKS_BYTES.0 });
+        let chunks = Chunks::new();
         Self {
             device,
             others,

@@ -18,11 +18,13 @@ pub use writer::Writer;
 
 use gateway::{Error, Findings, Setup};
 
-/// Checks `NAME@SNAPSHOT` in this thread. `files` counts objects, and `directories` buckets.
+/// Checks `NAME@SNAPSHOT` in this thread, as `s3::check_with_policies` does.
 pub fn check(
     setup: &Setup,
     snapshot: &str,
+    visit_policy: &mut dyn FnMut(&str, &str),
     is_cancelled: impl Fn() -> bool + Clone + 'static,
 ) -> Result<Findings, Error> {
-    gateway::check_volume(setup, &placement::files::Kind::Store.image_name(snapshot), s3::check, is_cancelled)
+    let check = |device| s3::check_with_policies(device, visit_policy);
+    gateway::check_volume(setup, &placement::files::Kind::Store.image_name(snapshot), check, is_cancelled)
 }

@@ -31,7 +31,6 @@ pub struct BucketId(pub u64);
 
 /// Whether a bucket keeps old versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Versioning {
     /// It never has.
     #[default]
@@ -44,7 +43,6 @@ pub enum Versioning {
 
 /// The retention of new versions that name none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DefaultRetention {
     /// See there.
     pub mode: LockMode,
@@ -56,7 +54,6 @@ pub struct DefaultRetention {
 
 /// What a bucket or a store holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Usage {
     /// All versions, and delete markers.
     pub objects: u64,
@@ -70,7 +67,6 @@ pub struct Usage {
 
 /// Bounds of a [`Usage`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Quota {
     /// Of its bytes.
     pub bytes: Option<u64>,
@@ -80,7 +76,6 @@ pub struct Quota {
 
 /// A bucket without its documents.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Bucket {
     /// See there.
     pub id: BucketId,
@@ -123,7 +118,6 @@ pub enum Setting {
 
 /// A lifecycle rule that is enabled. Days end at the next midnight, UTC.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Rule {
     /// Its name.
     pub id: String,

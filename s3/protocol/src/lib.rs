@@ -3,8 +3,8 @@
 //! A gateway turns S3's requests into [`Op`]s, and carries each to the store's leader as a [`Call`]. The leader knows nothing of
 //! signatures and policies: it keeps rows, and checks conditions, locks and quotas in the transaction that writes.
 //!
-//! Messages are encoded by position, and so are the records that the leader stores: new variants go to the end of their enum. Any
-//! other change raises [`VERSION`], and for a stored record the store's format. Times are milliseconds since 1970.
+//! Messages are encoded by position, and leaders serve the gateways of every release. So a message never changes: what is new gets a
+//! variant at the end of its enum, which an older leader refuses as unsupported. Times are milliseconds since 1970.
 
 mod bucket;
 mod error;

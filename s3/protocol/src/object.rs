@@ -52,7 +52,6 @@ impl FromStr for UploadId {
 
 /// The MD5 of the data, or of the MD5s of its parts. Its text has no quotes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Etag {
     /// The digest.
     pub md5: [u8; 16],
@@ -69,7 +68,6 @@ impl fmt::Display for Etag {
 
 /// Of a checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "their names")]
 pub enum Algorithm {
     Crc32,
@@ -82,7 +80,6 @@ pub enum Algorithm {
 
 /// The checksum that a client has asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Checksum {
     /// See there.
     pub algorithm: Algorithm,
@@ -95,7 +92,6 @@ pub struct Checksum {
 
 /// Who can end a retention early.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum LockMode {
     /// Whoever has the right to bypass it.
     #[default]
@@ -106,7 +102,6 @@ pub enum LockMode {
 
 /// A version cannot be deleted before a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Retention {
     /// See there.
     pub mode: LockMode,
@@ -116,7 +111,6 @@ pub struct Retention {
 
 /// What a client says about an object besides its data.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Details {
     /// The headers that come back with it, by their names in lower case.
     pub headers: Vec<(String, Vec<u8>)>,
@@ -142,7 +136,6 @@ pub enum Change {
 
 /// A line of a listing.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Entry {
     /// Its key.
     pub key: String,
@@ -176,7 +169,6 @@ pub struct Content {
 
 /// When lifecycle will delete a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Expiry {
     /// The time.
     pub at_ms: u64,

@@ -61,7 +61,6 @@ pub struct Page {
 
 /// A version that was made or changed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Stored {
     /// See there.
     pub version: VersionId,

@@ -6,7 +6,7 @@ use crate::cuts::image_of;
 use crate::image::{BLOCK, Blocks, Shared, device};
 use files::{Asker, Place};
 use reactor::Mono;
-use s3::{Bug, Leader, Terms};
+use s3::{Bug, Leader, RunningTime, Terms};
 use s3_protocol::*;
 use volume::{Contents, Database};
 
@@ -44,7 +44,8 @@ fn complete(name: Name, upload: UploadId, parts: Vec<(u32, u64)>) -> Op {
 impl Rig {
     fn open(blocks: &Blocks, at: Moment, bucket: BucketId) -> Self {
         let image = image_of(blocks);
-        let leader = Leader::open(device(&image), Place::default(), at.terms, at.now()).unwrap();
+        let mut leader = Leader::open(device(&image), Place::default(), at.terms, at.now()).unwrap();
+        leader.migrate(s3::FORMAT).unwrap();
         Self { image, leader, at, bucket, once: 0 }
     }
 
@@ -53,7 +54,7 @@ impl Rig {
         let at = Moment {
             mono_ms: 0,
             date_ms: 20_000 * DAY_MS + 1,
-            terms: make!(Terms { may_expire: true, bug }),
+            terms: make!(Terms { may_expire: true, running: Some(RunningTime { at: Mono(0), ms: 0 }), bug }),
         };
         let mut rig = Self::open(&Blocks::default(), at, BucketId(0));
         rig.all([Op::CreateBucket { name: "one".into(), owner: "ann".into(), is_lockable }]);
@@ -357,5 +358,36 @@ fn retention_holds_against_lifecycle_and_the_removal_of_its_bucket_and_allows_ne
         assert_eq!(rig.data_blocks(), usize::from(bug.is_none()));
         (0..3).for_each(|_| rig.wait(DAY_MS));
         assert_eq!((rig.one(Op::Usage), rig.data_blocks()), (Usage::default(), 0));
+    }
+}
+
+#[test]
+fn a_clock_that_is_a_month_off_ends_nothing_early_and_stops_nothing_afterwards() {
+    // The clock's error in days: when things are written, at the next start, and from then on.
+    for errors in [[0, 30, 0], [0, 30, 30], [-30, 0, 0], [0, -30, 0]] {
+        let mut rig = Rig::new(true, None);
+        let began_ms = rig.at.date_ms;
+        let restart = |rig: Rig, error: i64| {
+            let date_ms = (began_ms + rig.at.mono_ms).saturating_add_signed(error * DAY_MS as i64);
+            let at = Moment { date_ms, ..rig.at };
+            Rig { once: rig.once, ..Rig::open(&rig.image.borrow().blocks, at, rig.bucket) }
+        };
+
+        rig = restart(rig, errors[0]);
+        let retention = Some(Retention { mode: LockMode::Compliance, until_ms: rig.at.date_ms + 3 * DAY_MS });
+        let locked: Stored = rig.one(put(rig.name("a"), Extent::default(), make!(Details { retention })));
+        rig.all([rig.put("a"), rig.put("b"), rig.put("b")]);
+        rig.upload("c");
+        rig.set_rule(make!(Rule { expire_days: Some(2), old_days: Some(1), removes_lone_markers: true }));
+        let usage: Usage = rig.one(Op::Usage);
+
+        rig = restart(rig, errors[1]);
+        rig.wait(DAY_MS / 2);
+        assert_eq!(rig.answers([delete(rig.name("a"), Some(locked.version))]), [Err(Error::Locked)]);
+        assert_eq!(rig.one::<Usage>(Op::Usage), usage, "{errors:?}");
+
+        rig = restart(rig, errors[2]);
+        (0..8).for_each(|_| rig.wait(DAY_MS));
+        assert_eq!(rig.one::<Usage>(Op::Usage), Usage::default(), "{errors:?}");
     }
 }

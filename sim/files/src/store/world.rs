@@ -311,6 +311,9 @@ impl World {
         (0..).zip(calls).for_each(|(at, call)| leader.submit(Asker(1, at), call.clone()));
         // Those that change nothing may get the first turn to themselves.
         let (now, mut is_alive) = (self.at.now(), true);
+        if self.rng.below(100) == 0 {
+            is_alive = self.survived(leader.migrate(s3::FORMAT))?.is_some();
+        }
         for _ in 0..2 {
             is_alive = is_alive && self.survived(leader.turn(now))?.is_some();
             for (Asker(_, at), answer) in Vec::from_iter(leader.answers(now.mono, now.mono.plus_ms(HOLD_MS)))

@@ -43,6 +43,8 @@ pub struct Rig {
     pub cluster: TestCluster,
     /// The services' key, if the cluster is closed.
     pub key_file: Option<std::path::PathBuf>,
+    /// What services run as.
+    pub program: std::path::PathBuf,
     starts: usize,
 }
 
@@ -76,14 +78,21 @@ impl Rig {
             host: String::new(),
             child: None,
         };
-        Self { services: ports.chunks(3).map(service).collect(), cluster, key_file, starts: 0 }
+        Self {
+            services: ports.chunks(3).map(service).collect(),
+            cluster,
+            key_file,
+            program: crate::binary(),
+            starts: 0,
+        }
     }
 
     pub fn start_service(&mut self, index: usize) {
         self.starts += 1;
         let service = &mut self.services[index];
         service.host = format!("service{index}-{}", self.starts);
-        let mut command = self.cluster.command(&["serve", "--host", &service.host, "--api", "none"]);
+        let mut command =
+            self.cluster.command_of(&self.program, &["serve", "--host", &service.host, "--api", "none"]);
         for (flag, at) in
             [("--nfs", service.nfs), ("--portmap", service.portmap), ("--metrics", service.metrics)]
         {

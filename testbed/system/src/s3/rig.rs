@@ -53,6 +53,11 @@ impl S3Rig {
 
     /// On a cluster that has a pool `p`. It makes the store unless that is there.
     pub fn on(cluster: TestCluster, services: usize, is_tls: bool) -> Self {
+        Self::of_program(crate::binary(), cluster, services, is_tls)
+    }
+
+    /// The same with the services of any release.
+    pub fn of_program(program: PathBuf, cluster: TestCluster, services: usize, is_tls: bool) -> Self {
         cluster.wait_clean();
         let port = demo::fleet::free_ports(1).unwrap()[0].port();
         if cluster.admin().image("s3/main").is_ok() {
@@ -70,6 +75,7 @@ impl S3Rig {
             tls,
             addresses,
         };
+        all.rig.program = program;
         all.make_certificate();
         for (service, address) in all.rig.services.iter_mut().zip(&all.addresses) {
             service.flags = ["--s3", &address.to_string(), "--s3-threads", "2"].map(str::to_owned).to_vec();

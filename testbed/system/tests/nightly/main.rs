@@ -16,6 +16,7 @@ mod images;
 mod moves;
 mod old_copies;
 mod old_layouts;
+mod old_volumes;
 mod renamed_disks;
 mod restore;
 mod s3;

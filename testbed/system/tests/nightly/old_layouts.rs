@@ -79,7 +79,7 @@ fn a_split_waits_for_an_old_client_and_names_it_and_afterwards_it_reads_right() 
     assert_eq!(counted[0]["used_bytes"], expected.len());
 }
 
-fn install(program: &Path, at: &Path) {
+pub fn install(program: &Path, at: &Path) {
     let _ = std::fs::remove_file(at);
     std::os::unix::fs::symlink(program, at).unwrap();
 }

@@ -1,6 +1,6 @@
 //! Requests that are odd, wrong or not allowed: each gets S3's own error, and nothing is half stored.
 
-use s3_protocol::{AccessKey, Op};
+use s3_protocol::{AccessKey, Bucket, Op, POLICY, Setting};
 use std::net::Shutdown;
 use system::pattern;
 use system::s3::http_client::*;
@@ -317,4 +317,40 @@ fn a_form_from_an_allowed_page_stores_only_what_its_policy_says_also_by_the_buck
     let stored = post("in/${filename}", &policy, &file, end);
     assert_eq!((stored.status, stored.header("access-control-allow-origin")), (204, "https://page.test"));
     assert!(s3.get("/in/f").with("host", "box.s3.test").ok().text() == file);
+}
+
+#[test]
+fn slips_destroy_nothing_and_a_stored_one_is_named() {
+    let (rig, s3) = start(1);
+    s3.put("/box/k").body("data").ok();
+    assert_eq!(s3.delete("/box/k?versionId=").code(), "InvalidArgument");
+    let many = s3.post("/box?delete").body("<Delete><Object><Key>k</Key><VersionId/></Object></Delete>");
+    assert_eq!(many.ok().all("Code"), ["NoSuchVersion"]);
+
+    let policy = r#"{"Statement": {"Effect": "Deny", "Principal": "*", "Action": ["s3:PutObject", "s3:DeleteObjects"], "Resource": "*"}}"#;
+    assert_eq!(s3.put("/box?policy").body(policy).code(), "MalformedPolicy");
+
+    // As a gateway of an earlier release stores it.
+    let all = Op::Buckets { owner: None, prefix: "box".into(), after: String::new(), most: 1 };
+    let bucket = rig.client().call::<Vec<Bucket>>(all).unwrap()[0].id;
+    let setting = Setting::Document { name: POLICY.into(), text: Some(policy.into()), was: None };
+    rig.client().call::<()>(Op::SetBucket { bucket, setting }).unwrap();
+    assert_eq!(s3.put("/box/k").code(), "AccessDenied");
+    assert_eq!(s3.get("/box/k").ok().text(), "data");
+    let found = rig.cluster.run("s3 check main");
+    assert!(found.contains("policy of bucket box") && found.contains("s3:deleteobjects"), "{found}");
+}
+
+#[test]
+fn lifecycle_gives_back_the_header_that_terraform_waits_for() {
+    let (_rig, s3) = start(1);
+    let header = "x-amz-transition-default-minimum-object-size";
+    let rule = "<Rule><Status>Enabled</Status><Filter/><Expiration><Days>9</Days></Expiration></Rule>";
+    let put =
+        s3.put("/box?lifecycle").body(format!("<LifecycleConfiguration>{rule}</LifecycleConfiguration>"));
+
+    put.clone().with(header, "varies_by_storage_class").ok();
+    assert_eq!(s3.get("/box?lifecycle").ok().header(header), "varies_by_storage_class");
+    put.ok();
+    assert_eq!(s3.get("/box?lifecycle").ok().header(header), "all_storage_classes_128K");
 }

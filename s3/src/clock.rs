@@ -1,0 +1,156 @@
+//! When a deadline has come: its date is there, and the cluster has run for its whole length. That is the rule of the trash
+//! (`meta::clock`), so no wrong clock ends a lock or an object early.
+//!
+//! Rows have only dates. The running time at a date follows from the *lag* of that moment: the date less the running time. The lag
+//! changes only when the cluster has been down or its date has jumped, so the store keeps one row for each period of equal lag.
+
+use crate::state::Kept;
+use volume::{Database, params};
+
+/// The format that has the table `periods`. Before it they are only in the leader's memory.
+const PERIODS_FORMAT: u32 = 2;
+/// A change of the lag by no more than this is noise from reading two clocks.
+const NOISE_MS: i64 = 2_000;
+/// How far the running time may fall back: a cluster that crashes goes on from what it has stored last.
+const SETBACK_MS: i64 = 120_000;
+/// Beyond this many, the two most alike become one, which only delays deadlines.
+const PERIODS_MAX: usize = 256;
+
+/// Dates that the store has lived through. After a jump back, several periods have the same.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Period {
+    first_ms: i64,
+    last_ms: i64,
+    lag_ms: i64,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Clock {
+    /// In the order in which they came. The first has no beginning, and the last no end.
+    periods: Vec<Period>,
+    is_stored: bool,
+}
+
+impl Clock {
+    /// Each cluster has a running time of its own, so a copy from another one begins again.
+    pub(crate) fn load(db: &Database, cluster: u64) -> Kept<Self> {
+        if db.format() < PERIODS_FORMAT {
+            return Ok(Self::default());
+        }
+
+        let sql = "SELECT first, last, lag FROM periods WHERE cluster = ? ORDER BY id";
+        let periods = db.all(sql, [cluster as i64], |row| {
+            Ok(Period { first_ms: row.get(0)?, last_ms: row.get(1)?, lag_ms: row.get(2)? })
+        })?;
+        Ok(Self { periods, is_stored: true })
+    }
+
+    /// Writes the periods if they have changed, in the transaction that first dates something by them.
+    pub(crate) fn store(&mut self, db: &Database, cluster: u64) -> Kept {
+        if self.is_stored || db.format() < PERIODS_FORMAT {
+            return Ok(());
+        }
+
+        db.run("DELETE FROM periods", [])?;
+        for period in &self.periods {
+            let values = params![cluster as i64, period.first_ms, period.last_ms, period.lag_ms];
+            db.run("INSERT INTO periods VALUES (NULL, ?, ?, ?, ?)", values)?;
+        }
+        self.is_stored = true;
+        Ok(())
+    }
+
+    /// Takes both parts of the cluster's time.
+    pub(crate) fn advance(&mut self, date_ms: i64, running_ms: i64) {
+        let lag_ms = date_ms - running_ms;
+        let first_ms = match self.periods.last_mut() {
+            Some(current) if current.lag_ms.abs_diff(lag_ms) <= NOISE_MS.unsigned_abs() => return,
+            Some(current) => {
+                let reached_ms = running_ms.saturating_add(current.lag_ms);
+                current.last_ms = reached_ms.max(current.first_ms).saturating_add(SETBACK_MS);
+                date_ms - NOISE_MS
+            }
+            None => 0,
+        };
+
+        self.periods.push(Period { first_ms, last_ms: i64::MAX, lag_ms });
+        self.is_stored = false;
+        if self.periods.len() > PERIODS_MAX {
+            self.merge_closest();
+        }
+    }
+
+    fn merge_closest(&mut self) -> Option<()> {
+        let (_, past) = self.periods.split_last()?;
+        let neighbours = past.iter().zip(past.iter().skip(1)).enumerate();
+        let (at, _) = neighbours.min_by_key(|(_, (one, next))| one.lag_ms.abs_diff(next.lag_ms))?;
+
+        let next = self.periods.remove(at + 1);
+        let merged = self.periods.get_mut(at)?;
+        merged.first_ms = merged.first_ms.min(next.first_ms);
+        merged.last_ms = merged.last_ms.max(next.last_ms);
+        merged.lag_ms = merged.lag_ms.min(next.lag_ms);
+        Some(())
+    }
+
+    /// The time since this date for which the cluster has not run. In doubt it is the longest that it can be.
+    pub(crate) fn delay_ms(&self, since_ms: i64) -> u64 {
+        // Only a leader of an earlier release leaves dates between the periods. They count to the next.
+        let not_before = self.periods.iter().filter(|period| period.last_ms >= since_ms);
+        let then = not_before.min_by_key(|period| (period.first_ms.max(since_ms), period.lag_ms));
+
+        match (then, self.periods.last()) {
+            (Some(then), Some(now)) if now.lag_ms > then.lag_ms => now.lag_ms.abs_diff(then.lag_ms),
+            _ => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: i64 = s3_protocol::DAY_MS as i64;
+
+    /// Every sequence of five days, each with a right clock, a wrong one, or after an outage.
+    #[test]
+    fn nothing_counts_as_older_than_the_cluster_has_run() {
+        const ERRORS: [i64; 5] = [0, 30 * DAY, -30 * DAY, -DAY, 0];
+        for case in 0..5_usize.pow(5) {
+            let mut clock = Clock::default();
+            let mut down_ms = 0;
+            let mut dated = Vec::new();
+            for day in 0..5 {
+                let kind = case / 5_usize.pow(day) % 5;
+                down_ms += if kind == 4 { 3 * DAY } else { 0 };
+                let running_ms = (1000 + i64::from(day)) * DAY;
+                let date_ms = running_ms + down_ms + ERRORS[kind];
+                clock.advance(date_ms, running_ms);
+                dated.push((date_ms, running_ms));
+
+                for (since_ms, ran_ms) in &dated {
+                    let age_ms = date_ms - since_ms - clock.delay_ms(*since_ms) as i64;
+                    assert!(age_ms <= running_ms - ran_ms, "case {case}, day {day}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn only_outages_since_a_date_delay_it_and_a_passing_error_does_not() {
+        let mut clock = Clock::default();
+        for (date, running) in [(100, 100), (112, 110), (150, 118), (121, 119)] {
+            clock.advance(date * DAY, running * DAY);
+        }
+        assert_eq!([50, 105, 115].map(|day| clock.delay_ms(day * DAY) as i64 / DAY), [2, 2, 0]);
+    }
+
+    #[test]
+    fn many_outages_take_bounded_room_and_all_count() {
+        let mut clock = Clock::default();
+        (0..1000).for_each(|day| clock.advance(2 * day * DAY, day * DAY));
+        assert_eq!(clock.periods.len(), PERIODS_MAX);
+        assert!((0..1000).all(|day| clock.delay_ms(2 * day * DAY) as i64 >= (999 - day) * DAY));
+    }
+}

@@ -1,0 +1,126 @@
+//! Nodes, services and mounts of 0.7.0, the last release whose volumes had only one format.
+
+use crate::old_layouts::install;
+use client::OpenMode;
+use gateway::{ImageDevice, Setup, Station};
+use std::cell::RefCell;
+use std::fs::{self, File, TryLockError};
+use std::io::Write;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+use system::files::mounted::Mounted;
+use system::s3::http_client::S3;
+use system::s3::rig::S3Rig;
+use system::{TestCluster, binary, pattern, temp_dir};
+
+/// Longer than services wait for an old one that may only be restarting.
+const MIGRATION_MINUTES_MAX: u32 = 15;
+
+/// The formats of the file system and the store, in new snapshots of this name.
+fn formats(cluster: &TestCluster, snapshot: &str) -> [u32; 2] {
+    [(1, "fs", "home"), (2, "s3", "main")].map(|(kind, group, name)| {
+        cluster.run(&format!("{group} snap create {name}@{snapshot}"));
+        let mut station = Station::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap();
+        let image =
+            station.open(&format!("{group}/{name}@{snapshot}"), OpenMode::ReadOnly, &|| true).unwrap();
+
+        let device = ImageDevice::boxed(&Rc::new(RefCell::new(station)), image, || true);
+        let contents = volume::Contents { name, kind, migrations: &[], schema: "" };
+        volume::Database::open(device, &contents, true).unwrap().format()
+    })
+}
+
+/// An old mount and a new one. The old one keeps a log open and locked throughout.
+struct Clients {
+    log: File,
+    mounts: [Mounted; 2],
+    rounds: u64,
+}
+
+impl Clients {
+    /// Each mount and gateway writes, and the other one reads all that it has ever written.
+    fn work(&mut self, rig: &S3Rig) {
+        self.rounds += 1;
+        self.log.write_all(b"x").unwrap();
+        let same_log = File::options().write(true).open(self.mounts[1].at("log")).unwrap();
+        assert_eq!(same_log.metadata().unwrap().len(), self.rounds);
+        assert!(matches!(same_log.try_lock(), Err(TryLockError::WouldBlock)));
+
+        let gateways = [0, 1].map(|service| S3::new(rig, service, Some(&rig.key)));
+        let contents = |round: u64| pattern(round, 300_000);
+        for (writer, reader) in [(0, 1), (1, 0)] {
+            let name = |round: u64| format!("{writer}-{round}");
+            fs::write(self.mounts[writer].at(name(self.rounds)), contents(self.rounds)).unwrap();
+            gateways[writer].put(&format!("/box/{}", name(self.rounds))).body(contents(self.rounds)).ok();
+
+            for round in 1..=self.rounds {
+                assert!(fs::read(self.mounts[reader].at(name(round))).unwrap() == contents(round));
+                assert!(gateways[reader].get(&format!("/box/{}", name(round))).ok().body == contents(round));
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the program of 0.7.0 in OLD_PROGRAMS_0_7: `make upgrade-test` builds it and runs this"]
+#[allow(clippy::disallowed_methods, reason = "it waits for minutes of real time")]
+fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
+    let old = PathBuf::from(std::env::var_os("OLD_PROGRAMS_0_7").unwrap()).join("drystone");
+    let dir = temp_dir();
+    let installed = dir.path().join("drystone");
+    install(&old, &installed);
+    let mut cluster = TestCluster::prepared_as(installed.clone(), 3, &[]);
+    cluster.fleet.start_all().unwrap();
+    cluster.run("pool create p --copies 3 --pgs 8");
+    cluster.run("fs create home --pool p");
+
+    let mut rig = S3Rig::of_program(installed.clone(), cluster, 2, false);
+    S3::new(&rig, 0, Some(&rig.key)).put("/box").ok();
+    let command = rig.cluster.command_of(&old, &[]);
+    let old_mount = Mounted::by(command, "home", rig.cluster.dir.path().join("old"), &[]);
+    let log = File::options().create(true).append(true).open(old_mount.at("log")).unwrap();
+    log.lock().unwrap();
+    let mut clients =
+        Clients { log, mounts: [old_mount, Mounted::new(&rig.cluster, "home", "new", &[])], rounds: 0 };
+    clients.work(&rig);
+
+    install(&binary(), &installed);
+    for node in 0..3 {
+        rig.cluster.fleet.stop(node).unwrap();
+        clients.work(&rig);
+        rig.cluster.start_node(node);
+        rig.cluster.wait_clean();
+    }
+
+    let mut restart = |rig: &mut S3Rig, service: usize, program: &PathBuf| {
+        install(program, &installed);
+        rig.stop(service);
+        assert_eq!([rig.leader_of("fs/home"), rig.leader("main")], [1 - service; 2]);
+        rig.start_service(service);
+        clients.work(rig);
+    };
+    // An old leader with a new gateway, and then a new leader with an old gateway.
+    restart(&mut rig, 0, &binary());
+    restart(&mut rig, 1, &old);
+    assert_eq!(formats(&rig.cluster, "before"), [1, 1]);
+
+    restart(&mut rig, 1, &binary());
+    let migrated = (0..MIGRATION_MINUTES_MAX).map(|minute| format!("after-{minute}")).find(|snapshot| {
+        std::thread::sleep(Duration::from_secs(60));
+        formats(&rig.cluster, snapshot) == [2, 2]
+    });
+
+    // Both migrations are compatible, so an old service can still lead.
+    restart(&mut rig, 1, &old);
+    restart(&mut rig, 0, &binary());
+    restart(&mut rig, 1, &binary());
+    for snapshot in ["before", &migrated.expect("the migrations")] {
+        for mount in &clients.mounts {
+            assert!(fs::read(mount.at(format!(".snapshots/{snapshot}/log"))).unwrap().starts_with(b"xxxxxx"));
+        }
+    }
+    for line in ["fs check home", "fs check home@before", "s3 check main", "s3 check main@before"] {
+        rig.cluster.run(line);
+    }
+}
