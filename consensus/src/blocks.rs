@@ -31,9 +31,11 @@ fn count(r: &mut Reader<'_>) -> Option<u64> {
 /// A whole block with its checksum set: `magic, crc32 of bytes 8.., body`.
 fn seal(magic: [u8; 4], body: &[u8]) -> Vec<u8> {
     let mut block = vec![0u8; BLOCK_BYTES];
-    for (to, from) in block.iter_mut().skip(8).zip(body) {
-        *to = *from;
+    let body = body.get(..BLOCK_BYTES - 8).unwrap_or(body);
+    if let Some(room) = block.get_mut(8..8 + body.len()) {
+        room.copy_from_slice(body);
     }
+
     let crc = block_crc(block.get(8..).unwrap_or(&[]));
     for (to, from) in block.iter_mut().zip(magic.iter().chain(crc.to_le_bytes().iter())) {
         *to = *from;

@@ -8,7 +8,9 @@ use crate::bounds::MESSAGE_BYTES_MAX;
 use crate::members::Members;
 use protobuf::RepeatedField;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
-use rkyv::{Archive, Deserialize, Serialize, rancor};
+use rkyv::vec::{ArchivedVec, VecResolver};
+use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
+use rkyv::{Archive, Deserialize, Place, Serialize, rancor};
 use thiserror::Error;
 use wire::control::{MetaReply, MetaRequest, VoterAddress, Write};
 use wire::{ClusterId, NodeId};
@@ -182,7 +184,34 @@ pub struct Chunk {
     /// Where this piece belongs.
     pub offset: u64,
     /// The piece.
+    #[rkyv(with = Bulk)]
     pub bytes: Vec<u8>,
+}
+
+/// Bytes that are encoded as any `Vec<u8>` is, and decoded by one copy. By itself rkyv decodes them one by one.
+pub struct Bulk;
+
+impl ArchiveWith<Vec<u8>> for Bulk {
+    type Archived = ArchivedVec<u8>;
+    type Resolver = VecResolver;
+
+    fn resolve_with(bytes: &Vec<u8>, resolver: VecResolver, out: Place<Self::Archived>) {
+        bytes.resolve(resolver, out);
+    }
+}
+
+impl<S: rancor::Fallible + rkyv::ser::Allocator + rkyv::ser::Writer + ?Sized> SerializeWith<Vec<u8>, S>
+    for Bulk
+{
+    fn serialize_with(bytes: &Vec<u8>, serializer: &mut S) -> Result<VecResolver, S::Error> {
+        bytes.serialize(serializer)
+    }
+}
+
+impl<D: rancor::Fallible + ?Sized> DeserializeWith<ArchivedVec<u8>, Vec<u8>, D> for Bulk {
+    fn deserialize_with(bytes: &ArchivedVec<u8>, _: &mut D) -> Result<Vec<u8>, D::Error> {
+        Ok(bytes.to_vec())
+    }
 }
 
 /// A Raft message, field by field.
@@ -218,6 +247,7 @@ pub struct EntryMsg {
     /// Index.
     pub index: u64,
     /// An encoded `Command`, or nothing (a new leader's first entry).
+    #[rkyv(with = Bulk)]
     pub data: Vec<u8>,
 }
 

@@ -89,15 +89,14 @@ impl TestEnv {
                 .entry(at / BLOCK_BYTES as u64)
                 .or_insert_with(|| vec![0; BLOCK_BYTES].into_boxed_slice());
             let within = (at % BLOCK_BYTES as u64) as usize;
-            for (to, from) in block.iter_mut().skip(within).zip(sector) {
-                *to = *from;
-            }
+            block[within..][..sector.len()].copy_from_slice(sector);
         }
     }
 
     fn bytes_of(op: &DiskOp) -> Option<(u64, Vec<u8>)> {
         let DiskOp::Write { offset, bufs, .. } = op else { return None };
-        Some((*offset, bufs.iter().flat_map(|buf| buf.as_slice().iter().copied()).collect()))
+        let parts: Vec<&[u8]> = bufs.iter().map(|buf| buf.as_slice()).collect();
+        Some((*offset, parts.concat()))
     }
 
     fn perform(&mut self, op: &mut DiskOp) {
