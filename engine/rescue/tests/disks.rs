@@ -35,6 +35,11 @@ fn bytes_of(values: &[u64]) -> Vec<u8> {
     bytes
 }
 
+/// Appends zeroes up to this length. Unoptimised, `resize` writes them one by one.
+fn pad(bytes: &mut Vec<u8>, len: usize) {
+    bytes.append(&mut vec![0; len.saturating_sub(bytes.len())]);
+}
+
 fn mask_of(values: &[u64; 32], is: impl Fn(u64) -> bool) -> u32 {
     (0..32).filter(|block| is(values[*block])).fold(0, |mask, block| mask | 1 << block)
 }
@@ -204,13 +209,13 @@ impl Cluster {
                 part.chunks(B).all(|block| block.iter().any(|byte| *byte != 0)),
                 "zeroes are not written"
             );
-            bytes.resize(bytes.len().max(offset as usize + part.len()), 0);
+            pad(&mut bytes, offset as usize + part.len());
             bytes[offset as usize..][..part.len()].copy_from_slice(part);
             Ok(())
         });
         let outcome = outcome.unwrap();
         assert!(bytes.len() as u64 <= outcome.size_bytes);
-        bytes.resize(outcome.size_bytes as usize, 0);
+        pad(&mut bytes, outcome.size_bytes as usize);
         (bytes, outcome)
     }
 
@@ -218,7 +223,8 @@ impl Cluster {
     fn lost(&self, disks: u32, name: &str, objects: &[[u64; 32]]) -> Vec<Range<u64>> {
         let (bytes, outcome) = self.export(disks, name);
         let mut expected = bytes_of(objects.as_flattened());
-        expected.resize(bytes.len(), 0);
+        expected.truncate(bytes.len());
+        pad(&mut expected, bytes.len());
         outcome.lost.iter().for_each(|range| expected[range.start as usize..range.end as usize].fill(0));
         assert!(bytes == expected, "{name} from disks {disks:b}: {outcome:?}");
         assert_eq!(outcome.lost_bytes, outcome.lost.iter().map(|range| range.end - range.start).sum::<u64>());

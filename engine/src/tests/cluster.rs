@@ -71,8 +71,8 @@ pub(super) struct Cluster {
     obeyed: usize,
     /// Tombstones stay for this long, in seconds.
     pub(super) tombstones_s: u32,
-    /// Processor time of the longest step of any core.
-    pub(super) longest: Duration,
+    /// Processor time of the longest step of any core, if a test has set it to zero. The clock costs a system call.
+    pub(super) longest: Option<Duration>,
     /// Of the pool.
     pub(super) copies: u8,
     pub(super) min_copies: u8,
@@ -119,7 +119,7 @@ impl Cluster {
             disk_bytes,
             obeyed: 0,
             tombstones_s: 0,
-            longest: Duration::ZERO,
+            longest: None,
             history_changes: store::HISTORY_CHANGES,
             dirty_objects_max: StoreOptions::default().dirty_objects_max,
             memory_bytes: StoreOptions::default().memory_bytes,
@@ -389,10 +389,10 @@ impl Cluster {
         if node == CLIENT {
             self.client_event(event);
         } else if let Some(Node { core, env }) = self.nodes.get_mut(&node) {
-            let began = on_cpu();
+            let began = self.longest.map(|_| on_cpu());
             core.event(env, event);
             core.flush(env);
-            self.longest = self.longest.max(on_cpu() - began);
+            self.longest = self.longest.max(began.map(|began| on_cpu() - began));
         }
         true
     }

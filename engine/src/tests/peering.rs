@@ -224,7 +224,7 @@ fn longest_steps(lacks: impl Fn(u64) -> bool) -> [Duration; 2] {
     for node in 0..3 {
         c.tell(node, CoreMsg::Settings(Settings { norecover: true, ..Settings::default() }));
     }
-    c.longest = Duration::ZERO;
+    c.longest = Some(Duration::ZERO);
     c.decide(0, &[0, 1, 2], &[0, 1]);
     c.wait_state(0, PgState::Recovering);
     let lacking = (0..MILLION).filter(|n| lacks(*n)).count();
@@ -232,11 +232,11 @@ fn longest_steps(lacks: impl Fn(u64) -> bool) -> [Duration; 2] {
         c.nodes[&0].core.pgs.iter().map(|(_, pg)| pg.primary.as_ref().unwrap().missing()).sum::<u64>(),
         lacking as u64
     );
-    let peering = std::mem::take(&mut c.longest);
+    let peering = c.longest.replace(Duration::ZERO);
     c.decide(1, &[1, 0], &[0, 1]);
     c.wait_state(1, PgState::Degraded);
     c.pass(1_000);
-    [peering, c.longest]
+    [peering, c.longest].map(Option::unwrap)
 }
 
 /// About real time, so it is for an optimised build on a machine that does nothing else.

@@ -116,10 +116,16 @@ pub(super) fn check(holds: bool, what: impl Into<String>) -> Result<(), String> 
     if holds { Ok(()) } else { Err(what.into()) }
 }
 
-/// Recognisable contents: byte `i` of the pattern numbered `seed`.
+/// Recognisable contents: the pattern numbered `seed`.
 pub(super) fn pattern(seed: u64, bytes: &mut [u8]) {
-    for (i, byte) in bytes.iter_mut().enumerate() {
-        *byte = (seed.wrapping_mul(31).wrapping_add(i as u64 / 7).wrapping_mul(0x9e37_79b9) >> 13) as u8;
+    const RUN_BYTES: usize = 7;
+
+    let byte_of =
+        |run: usize| (seed.wrapping_mul(31).wrapping_add(run as u64).wrapping_mul(0x9e37_79b9) >> 13) as u8;
+    let (runs, rest) = bytes.as_chunks_mut();
+    rest.fill(byte_of(runs.len()));
+    for (index, run) in runs.iter_mut().enumerate() {
+        *run = [byte_of(index); RUN_BYTES];
     }
 }
 

@@ -5,8 +5,11 @@ use clap::error::ErrorKind;
 use std::sync::{LazyLock, Mutex};
 
 /// Building the parser takes much longer than parsing a line.
-static PARSER: LazyLock<Mutex<clap::Command>> =
-    LazyLock::new(|| Mutex::new(lenient(cli::cmd::Cli::command())));
+static PARSER: LazyLock<Mutex<clap::Command>> = LazyLock::new(|| {
+    let mut root = cli::cmd::Cli::command();
+    root.build();
+    Mutex::new(lenient(root))
+});
 
 /// The command line, taking any value for any argument: hints have placeholders.
 fn lenient(command: clap::Command) -> clap::Command {
@@ -82,6 +85,13 @@ pub fn commands_in(text: &str) -> Vec<Vec<String>> {
         .collect()
 }
 
+/// The long flags of the command that these arguments name.
+fn flags_of(args: &[String]) -> Vec<String> {
+    let root = PARSER.lock().unwrap();
+    let command = args.iter().fold(&*root, |command, word| command.find_subcommand(word).unwrap_or(command));
+    command.get_arguments().filter_map(clap::Arg::get_long).map(str::to_owned).collect()
+}
+
 /// Demands that each command in an error exists, and each flag that is named alone is one of the command that failed.
 pub fn check_failure(failed: &std::process::Command, said: &str) {
     let said: Vec<&str> = said
@@ -89,12 +99,12 @@ pub fn check_failure(failed: &std::process::Command, said: &str) {
         .skip_while(|line| !line.starts_with("error: "))
         .filter(|line| !line.starts_with('{'))
         .collect();
-    let (said, mut root) = (said.join("\n"), cli::cmd::Cli::command());
+    let said = said.join("\n");
     let named = commands_in(&said);
     assert_eq!(named.iter().find_map(|words| mistake_in(words)), None, "{said}");
-    root.build();
+
     let args: Vec<String> = failed.get_args().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let command = args.iter().fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
+    let flags = flags_of(&args);
     // Other programs and their flags stand in backticks, or in a line of their own.
     let prose = said
         .split('`')
@@ -103,7 +113,7 @@ pub fn check_failure(failed: &std::process::Command, said: &str) {
         .filter(|line| !line.contains(" | ") && !line.contains(" # "));
     let words = prose.flat_map(|line| line.split(|c: char| !c.is_ascii_alphanumeric() && c != '-'));
     for flag in words.filter(|word| word.len() > 2 && word.starts_with("--")) {
-        let is_known = command.get_arguments().any(|arg| arg.get_long() == Some(&flag[2..]));
+        let is_known = flags.iter().any(|known| *known == flag[2..]);
         assert!(
             is_known || named.iter().flatten().any(|word| word == flag),
             "{args:?} has no {flag}: {said}"

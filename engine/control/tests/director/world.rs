@@ -395,7 +395,8 @@ impl World {
     pub fn recover(&mut self) {
         for index in 0..PGS {
             let pg = PgId { pool: POOL, index };
-            for member in 0..24 {
+            let acting = self.view.pgs().get(&pg).map_or(0, |entry| entry.record.acting.len());
+            for member in 0..acting {
                 self.request(pg, member, PgRequest::InSync);
             }
         }
