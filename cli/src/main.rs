@@ -1,6 +1,5 @@
 //! The program `drystone`. Everything it does is in the library beside it; start reading at `lib.rs`.
 
-use clap::Parser;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
@@ -9,7 +8,7 @@ use std::process::ExitCode;
 static HEAP: reactor::backend::CountingHeap = reactor::backend::CountingHeap;
 
 fn main() -> ExitCode {
-    let cli = cli::cmd::Cli::parse();
+    let cli = cli::cmd::parse();
     start_logging(cli.global.verbose);
     let json = cli.global.json;
     match cli::cmd::run(cli) {

@@ -2,6 +2,7 @@
 
 pub mod attach;
 pub mod cluster;
+mod deferred;
 pub mod demo;
 pub mod disk;
 pub mod doctor;
@@ -35,6 +36,8 @@ use crate::global::Global;
 use crate::output::{self, Columns, Table, or_dash, or_unknown, yes_no};
 use ::node::config::{self, ConfigFile};
 use clap::{Parser, Subcommand};
+use deferred::Deferred;
+pub use deferred::parse;
 use drystone::KeySource;
 
 /// What `--version` says. Whoever has a build that was made together with the simulator should know.
@@ -66,10 +69,10 @@ pub struct Cli {
 pub enum Command {
     /// Make this host the first of a new cluster, or have it join one; close a cluster
     #[command(subcommand)]
-    Cluster(cluster::ClusterCommand),
+    Cluster(Deferred<cluster::ClusterCommand>),
     /// Create, list, change and remove the keys of clients
     #[command(subcommand, alias = "auth")]
-    Key(key::KeyCommand),
+    Key(Deferred<key::KeyCommand>),
     /// Run a node of the cluster; list nodes, label them, drain them, forget them
     Node(Box<node::NodeArgs>),
     /// Start a cluster on this machine, run fio through the death of a node, print what it measured
@@ -83,7 +86,7 @@ pub enum Command {
     Top(top::TopArgs),
     /// Say in plain words why something is not clean, where an image lives, what is slow or full, and what to do
     #[command(subcommand)]
-    Explain(explain::Subject),
+    Explain(Deferred<explain::Subject>),
     /// List what runs in the background, and what was cut off
     Tasks,
     /// Show who created, removed, rolled back or changed what, and when
@@ -95,28 +98,28 @@ pub enum Command {
     Unset(settings::UnsetArgs),
     /// Create, list, change and remove pools
     #[command(subcommand)]
-    Pool(pool::PoolCommand),
+    Pool(Deferred<pool::PoolCommand>),
     /// List placement groups, scrub them
     #[command(subcommand)]
-    Pg(pg::PgCommand),
+    Pg(Deferred<pg::PgCommand>),
     /// Create, list, clone, resize, remove, import and export images
     #[command(subcommand)]
-    Image(image::ImageCommand),
+    Image(Deferred<image::ImageCommand>),
     /// Take, list, compare and remove snapshots; roll back to one
     #[command(subcommand, visible_alias = "snapshot")]
-    Snap(snap::SnapCommand),
+    Snap(Deferred<snap::SnapCommand>),
     /// Move images to the trash, restore them, remove them for good
     #[command(subcommand)]
-    Trash(trash::TrashCommand),
+    Trash(Deferred<trash::TrashCommand>),
     /// Create, export, mount and check file systems; their snapshots, quotas and locks
     #[command(subcommand)]
-    Fs(fs::FsCommand),
+    Fs(Deferred<fs::FsCommand>),
     /// Create stores for S3's clients; their keys, buckets, rights and snapshots
     #[command(subcommand)]
     #[command(
         after_help = "Objects are put, listed and removed with any S3 client. `drystone s3 bucket` is for buckets."
     )]
-    S3(s3::S3Command),
+    S3(Deferred<s3::S3Command>),
     /// Lead file systems and stores, and serve them by NFS and S3; answer the HTTP API
     Serve(Box<serve::ServeArgs>),
     /// Print a link that logs in to the page of `drystone serve`, once
@@ -130,10 +133,10 @@ pub enum Command {
     Unmap(map::UnmapArgs),
     /// Prepare disks for a cluster, look at them, check them, replace them
     #[command(subcommand)]
-    Disk(disk::DiskCommand),
+    Disk(Deferred<disk::DiskCommand>),
     /// Look at the cluster's metadata, or change it by hand
     #[command(subcommand)]
-    Meta(meta::MetaCommand),
+    Meta(Deferred<meta::MetaCommand>),
     /// Print a shell's completion script
     #[command(after_help = "Example:\n  source <(drystone completion bash)")]
     Completion {
@@ -158,8 +161,8 @@ fn local_node(command: &Command) -> Option<ConfigFile> {
         {
             return None;
         }
-        Command::Disk(disk::DiskCommand::Add(args)) => args.config.as_deref(),
-        Command::Disk(disk::DiskCommand::Replace(args)) => args.config.as_deref(),
+        Command::Disk(Deferred(disk::DiskCommand::Add(args))) => args.config.as_deref(),
+        Command::Disk(Deferred(disk::DiskCommand::Replace(args))) => args.config.as_deref(),
         _ => None,
     };
     ConfigFile::read(&config::find(config)?).ok()
@@ -203,32 +206,32 @@ pub fn run(cli: Cli) -> Result<(), Error> {
 
 fn dispatch(global: Global, command: Command) -> Result<(), Error> {
     match command {
-        Command::Cluster(command) => cluster::run(&global, command)?,
-        Command::Key(command) => key::run(&global, command)?,
+        Command::Cluster(Deferred(command)) => cluster::run(&global, command)?,
+        Command::Key(Deferred(command)) => key::run(&global, command)?,
         Command::Node(args) => node::run(&global, *args)?,
         Command::Demo(args) => demo::run(&global, args)?,
         Command::Doctor(args) => doctor::run(&global, &args)?,
         Command::Status(args) => status::run(&global, &args)?,
         Command::Top(args) => top::run(&global, &args)?,
-        Command::Explain(subject) => explain::run(&global, subject)?,
+        Command::Explain(Deferred(subject)) => explain::run(&global, subject)?,
         Command::Tasks => status::tasks(&global)?,
         Command::Log(args) => log::run(&global, args)?,
         Command::Set(args) => settings::set(&global, &args)?,
         Command::Unset(args) => settings::unset(&global, &args)?,
-        Command::Pool(command) => pool::run(&global, command)?,
-        Command::Pg(command) => pg::run(&global, command)?,
-        Command::Image(command) => image::run(&global, command)?,
-        Command::Snap(command) => snap::run(&global, command)?,
-        Command::Trash(command) => trash::run(&global, command)?,
-        Command::Fs(command) => fs::run(&global, command)?,
-        Command::S3(command) => s3::run(&global, command)?,
+        Command::Pool(Deferred(command)) => pool::run(&global, command)?,
+        Command::Pg(Deferred(command)) => pg::run(&global, command)?,
+        Command::Image(Deferred(command)) => image::run(&global, command)?,
+        Command::Snap(Deferred(command)) => snap::run(&global, command)?,
+        Command::Trash(Deferred(command)) => trash::run(&global, command)?,
+        Command::Fs(Deferred(command)) => fs::run(&global, command)?,
+        Command::S3(Deferred(command)) => s3::run(&global, command)?,
         Command::Serve(args) => serve::run(&global, *args)?,
         Command::Console(args) => serve::console(&global, &args)?,
         Command::Attach(args) => attach::run(&global, &args)?,
         Command::Map(args) => map::run(&global, &args)?,
         Command::Unmap(args) => map::unmap(&global, &args)?,
-        Command::Disk(command) => disk::run(&global, command)?,
-        Command::Meta(command) => meta::run(&global, command)?,
+        Command::Disk(Deferred(command)) => disk::run(&global, command)?,
+        Command::Meta(Deferred(command)) => meta::run(&global, command)?,
         Command::Completion { shell } => manual::completion(shell)?,
         Command::Man { dir } => manual::man(&global, &dir)?,
     }
