@@ -1,6 +1,7 @@
 //! Clients that write and read back all the time, so that a test can disturb the cluster and see what they noticed.
 
-use crate::{pattern, wait_until};
+use crate::pace::Pace;
+use crate::pattern;
 use admin::deadline::Stopwatch;
 use drystone::OpenMode;
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ const BLOCK: u64 = 4096;
 #[derive(Default)]
 struct Shared {
     stop: AtomicBool,
-    done: AtomicU64,
+    pace: Pace,
     /// Microseconds.
     slowest: AtomicU64,
     /// Milliseconds between two writes of a client.
@@ -47,11 +48,7 @@ impl Clients {
 
     /// Waits for this many further operations.
     pub fn more(&self, count: u64) {
-        let until = self.shared.done.load(Ordering::Relaxed) + count;
-        wait_until("operations to go on", || {
-            assert!(!self.threads.iter().any(|thread| thread.is_finished()), "a client has failed");
-            self.shared.done.load(Ordering::Relaxed) >= until
-        });
+        self.shared.pace.wait_for(count, || self.threads.iter().any(|thread| thread.is_finished()));
     }
 
     /// The longest operation that ended since this was asked last.
@@ -108,7 +105,7 @@ fn run(
             shared.slowest.fetch_max(u64::try_from(took).unwrap_or(u64::MAX), Ordering::Relaxed);
         }
         written.insert(block, state);
-        shared.done.fetch_add(1, Ordering::Relaxed);
+        shared.pace.end_round();
         if let ms @ 1.. = shared.pause.load(Ordering::Relaxed) {
             std::thread::park_timeout(Duration::from_millis(ms));
         }

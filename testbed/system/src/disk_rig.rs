@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a client of its own thread beside the test")]
 
+use crate::pace::Pace;
 use crate::{LIMIT, TestCluster, pattern};
 use admin::deadline::Deadline;
 use admin::health::ClusterStatus;
@@ -9,7 +10,7 @@ use drystone::OpenMode;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 /// Runs a system tool and demands success; returns what it printed.
@@ -113,7 +114,7 @@ impl Drop for Mount {
 /// A client that writes and reads an image all the time, and remembers what it was told.
 pub struct Load {
     stop: Arc<AtomicBool>,
-    rounds: Arc<AtomicU64>,
+    pace: Arc<Pace>,
     thread: Option<JoinHandle<Vec<(u64, u64)>>>,
 }
 
@@ -124,9 +125,11 @@ const BLOCKS: u64 = 8192;
 impl Load {
     /// Begins on image `i`, which must have 32 MiB. An error of the client is a panic of its thread.
     pub fn start(cluster: &TestCluster) -> Self {
-        let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let pace = Arc::new(Pace::default());
         let client = cluster.client();
-        let (stopped, done) = (stop.clone(), rounds.clone());
+        let stopped = stop.clone();
+        let client_pace = pace.clone();
         let thread = std::thread::spawn(move || {
             let image = client.open("i", OpenMode::ReadWrite).unwrap();
             let mut written = std::collections::BTreeMap::new();
@@ -142,20 +145,16 @@ impl Load {
                 let (block, seed) = old.map(|(block, seed)| (*block, *seed)).unwrap();
                 image.read_at(block * BLOCK as u64, &mut read).unwrap();
                 assert!(read == pattern(seed, BLOCK), "block {block} is not what was written");
-                done.fetch_add(1, Ordering::Relaxed);
+                client_pace.end_round();
             }
             written.into_iter().collect()
         });
-        Self { stop, rounds, thread: Some(thread) }
+        Self { stop, pace, thread: Some(thread) }
     }
 
     /// Waits until it has done so much more.
     pub fn more(&self, rounds: u64) {
-        let until = self.rounds.load(Ordering::Relaxed) + rounds;
-        super::wait_until("the client to get on", || {
-            assert!(!self.thread.as_ref().unwrap().is_finished(), "the client has failed");
-            self.rounds.load(Ordering::Relaxed) >= until
-        });
+        self.pace.wait_for(rounds, || self.thread.as_ref().unwrap().is_finished());
     }
 
     /// Ends it; every block must read as it was last written.

@@ -16,6 +16,7 @@ pub mod hosts;
 pub mod kept_demo;
 pub mod moving;
 pub mod nbd;
+mod pace;
 pub mod put_back;
 pub mod restoring;
 pub mod s3;
