@@ -10,15 +10,26 @@ use volume::params;
 const XATTRS_BYTES_MAX: usize = 256 << 10;
 
 impl Node {
+    fn may_set_uid(&self, who: &Who, uid: u32) -> bool {
+        is_root(who) || self.is_owned_by(who) && uid == self.uid
+    }
+
+    fn may_set_gid(&self, who: &Who, gid: u32) -> bool {
+        is_root(who) || self.is_owned_by(who) && (gid == self.gid || is_in_group(who, gid))
+    }
+
+    /// As `apply`, for a new file. Some NFS clients name an owner and a group unasked, so those that are not allowed are ignored.
+    pub(crate) fn apply_at_creation(&mut self, who: &Who, changes: &Changes, now: Time) -> Outcome<()> {
+        let uid = changes.uid.filter(|uid| self.may_set_uid(who, *uid));
+        let gid = changes.gid.filter(|gid| self.may_set_gid(who, *gid));
+        self.apply(who, &Changes { uid, gid, ..*changes }, now)
+    }
+
     /// Takes all changes but that of the size, if the caller may make them.
     pub(crate) fn apply(&mut self, who: &Who, changes: &Changes, now: Time) -> Outcome<()> {
         let is_owner = self.is_owned_by(who);
-        let may_set_uid = |uid| is_root(who) || is_owner && uid == self.uid;
-        let may_set_gid = |gid| is_root(who) || is_owner && (gid == self.gid || is_in_group(who, gid));
-        require(
-            changes.uid.is_none_or(may_set_uid) && changes.gid.is_none_or(may_set_gid),
-            Error::NotPermitted,
-        )?;
+        require(changes.uid.is_none_or(|uid| self.may_set_uid(who, uid)), Error::NotPermitted)?;
+        require(changes.gid.is_none_or(|gid| self.may_set_gid(who, gid)), Error::NotPermitted)?;
         let times = [changes.atime, changes.mtime];
         let sets_time = times.iter().any(|when| matches!(when, Some(When::At(_))));
         // Linux clears these bits for a writer by a change of the mode.

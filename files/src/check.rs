@@ -10,7 +10,9 @@ const NAMED_MAX: u64 = 10;
 const FILE_SYSTEM: Soundness = Soundness::new(
     &CONTENTS,
     &RULES,
-    "SELECT sum(kind != 2), sum(kind = 2), sum(used) FROM inodes",
+    // Removed files that are only retained do not count.
+    "SELECT sum(kind != 2), sum(kind = 2), sum(used) FROM inodes
+        WHERE links OR EXISTS (SELECT 1 FROM opens WHERE inode = id AND client != 0)",
     "SELECT address, address + room, 0 FROM extents",
 );
 

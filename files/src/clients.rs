@@ -3,9 +3,11 @@
 //! A lease lives in the leader's memory, and a new leader gives each its whole time. So there is no grace period.
 
 use crate::node::{Node, READ, SEARCH, WRITE};
+use crate::retention::RETAINER;
 use crate::state::{Outcome, STEP_ROWS, State, Stored, require};
 use files_protocol::*;
 use reactor::Mono;
+use volume::invariant::OrBug;
 use volume::{Owner, params};
 
 /// Clients of one file system.
@@ -95,7 +97,8 @@ impl State {
     pub(crate) fn expel(&mut self, client: ClientId) -> Stored<bool> {
         let Some(member) = self.members.remove(&client) else { return Ok(false) };
         self.db.run("DELETE FROM clients WHERE id = ?", [member.id])?;
-        self.db.run("DELETE FROM locks WHERE client = ?", [member.id])?;
+        let locks = self.db.run("DELETE FROM locks WHERE client = ?", [member.id])?;
+        self.holds(locks as u64 == member.locks);
         self.db.run("INSERT INTO leaving VALUES (?)", [member.id])?;
         (self.must_commit, self.has_chores) = (true, true);
         self.space.revoke(&self.db, member.owner()).map(|()| true)
@@ -131,35 +134,44 @@ impl State {
             require(member.opens < OPENS_MAX, Error::TooMany)?;
             let added = self.db.run("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, member.id])?;
             self.member_mut(who.client)?.opens += added as u64;
+            // The next leader would hide a revived file, and refuse the gateway's repetition of this open.
+            self.must_commit |= file.links == 0;
         }
         Ok(())
     }
 
     pub(crate) fn close(&mut self, who: &Who, inode: Inode) -> Outcome<()> {
         let id = self.member(who.client)?.id;
-        if let Some(file) = self.find(inode)?
-            && self.db.run("DELETE FROM opens WHERE inode = ? AND client = ?", [inode.0, id])? > 0
-        {
+        if self.find(inode)?.is_some() && self.remove_open(inode, id)? {
             let member = self.member_mut(who.client)?;
-            member.opens = member.opens.saturating_sub(1);
-            self.destroy_if_unused(&file)?;
+            member.opens = member.opens.checked_sub(1).or_bug().unwrap_or(0);
         }
         Ok(())
     }
 
+    /// Returns whether the client had the file open.
+    pub(crate) fn remove_open(&mut self, inode: Inode, client: u64) -> Stored<bool> {
+        if self.db.run("DELETE FROM opens WHERE inode = ? AND client = ?", [inode.0, client])? == 0 {
+            return Ok(false);
+        }
+        self.remove_share(inode, client)?;
+        if let Some(file) = self.find(inode)?.or_bug() {
+            self.destroy_if_unused(&file)?;
+        }
+        Ok(true)
+    }
+
     /// Closes some files of a former client. Returns whether there may be more.
     pub(crate) fn close_for_leaving(&mut self) -> Stored<bool> {
-        let Some(client) = self.db.number("SELECT min(client) FROM leaving", [])? else { return Ok(false) };
+        let sql = "SELECT min(client) FROM leaving WHERE client > ?";
+        let Some(client) = self.db.number(sql, [RETAINER])? else { return Ok(false) };
         let sql = "SELECT inode FROM opens WHERE client = ? LIMIT ?";
         let inodes: Vec<u64> = self.db.all(sql, [client, STEP_ROWS / 10], |row| row.get(0))?;
         if inodes.is_empty() {
             self.db.run("DELETE FROM leaving WHERE client = ?", [client])?;
         }
         for inode in inodes {
-            self.db.run("DELETE FROM opens WHERE inode = ? AND client = ?", [inode, client])?;
-            if let Some(file) = self.find(Inode(inode))? {
-                self.destroy_if_unused(&file)?;
-            }
+            self.remove_open(Inode(inode), client)?;
         }
         Ok(true)
     }

@@ -58,6 +58,8 @@ impl State {
     }
 
     fn replace(&self, inode: Inode, old: &[Extent], new: &[Extent]) -> Stored {
+        self.holds(extents::are_sound(new));
+
         let at = |all: &[Extent], offset| {
             all.binary_search_by_key(&offset, |it| it.offset).ok().and_then(|at| all.get(at).copied())
         };
@@ -76,6 +78,7 @@ impl State {
     /// The same for a file that counts them. The caller stores it.
     fn replace_in(&self, file: &mut Node, old: &[Extent], new: &[Extent]) -> Stored {
         let more = extents::used(new) as i64 - extents::used(old) as i64;
+        self.holds(file.used >= extents::used(old));
         file.used = file.used.saturating_add_signed(more);
         self.charge(file, more, 0)?;
         self.replace(file.id, old, new)
@@ -158,6 +161,7 @@ impl State {
             Some(Io::Write { address: it.address, bytes: bytes.get(from..from + it.room as usize)?.to_vec() })
         };
         let pieces: Vec<Io> = all.iter().filter_map(|it| piece(it.within(&range)?)).collect();
+        self.holds(extents::gaps(&all, &range).is_empty());
         let (asker, once, is_privileged, pieces_left) =
             (Asker::default(), who.once, is_root(who), pieces.len());
         let write = Writing {
@@ -189,6 +193,7 @@ impl State {
             self.replace_in(&mut file, &old, &new)?;
             file.size = file.size.max(write.range.end);
         }
+        self.holds(write.fault.is_some() || write.range.end <= file.size);
         self.store(&file)?;
         if !is_overwrite || !self.hot.contains_key(&file.id) {
             self.must_commit = true;

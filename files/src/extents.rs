@@ -54,6 +54,12 @@ impl Extent {
     }
 }
 
+/// Whether they are in order, and as the module says.
+pub(crate) fn are_sound(all: &[Extent]) -> bool {
+    all.iter().all(|it| it.room > 0 && it.len <= it.room && it.address % BLOCK == it.offset % BLOCK)
+        && all.is_sorted_by(|one, next| one.room_end() <= next.offset)
+}
+
 pub(crate) fn used(all: &[Extent]) -> u64 {
     all.iter().map(Extent::used).sum()
 }

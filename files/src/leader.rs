@@ -4,11 +4,15 @@
 //! progress of work in the background. The transaction then stays open for a moment.
 
 use crate::node::{Node, is_root};
+use crate::recall::Recalls;
+use crate::retention::Retention;
 use crate::state::{Fail, Limits, Now, Outcome, Place, State, Step, Stored, require};
 use crate::{Bug, CONTENTS};
 use files_protocol::*;
 use reactor::Mono;
-use std::collections::{BTreeSet, VecDeque};
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use volume::invariant::OrBug;
 use volume::{Database, Device, Done, Fault, Io, Replies};
 
 /// Requests of one turn.
@@ -44,6 +48,7 @@ pub struct Request {
 pub struct Leader {
     state: State,
     replies: Replies,
+    recalls: Recalls,
     /// New requests, after those that have to be tried again.
     waiting: VecDeque<Request>,
     /// The last turn has left work that needs no completion.
@@ -64,39 +69,38 @@ impl Leader {
     pub fn open(device: Box<dyn Device>, place: Place, now: Now) -> Stored<Self> {
         let db = Database::open(device, &CONTENTS, place.snapshot.is_some())?;
         let next_inode = db.setting(NEXT_INODE)?.unwrap_or(Inode::SNAPSHOTS.0 + 1);
-        let (space, limits, last_time, last_found, members, writes, hot) = Default::default();
-        let (must_commit, has_reserved, has_chores) = (false, false, place.snapshot.is_none());
-        let state = State {
+        let mut state = State {
             db,
-            space,
+            space: volume::Space::default(),
             place,
-            limits,
+            limits: Limits::default(),
             now,
-            last_time,
+            last_time: Time::default(),
             next_inode,
-            last_found,
-            members,
-            writes,
-            hot,
-            must_commit,
-            has_reserved,
-            has_chores,
+            last_found: Cell::new(None),
+            members: BTreeMap::new(),
+            retention: Retention::default(),
+            writes: BTreeMap::new(),
+            hot: BTreeMap::new(),
+            must_commit: false,
+            has_reserved: false,
+            has_chores: place.snapshot.is_none(),
         };
-        let (replies, waiting, has_more, unsent, last_write, answers, commit_at, commits) =
-            Default::default();
-        let (inodes_below, tick_at) = (next_inode, now.mono);
+        state.load_retained()?;
+
         let mut leader = Self {
             state,
-            replies,
-            waiting,
-            has_more,
-            unsent,
-            last_write,
-            inodes_below,
-            answers,
-            commit_at,
-            tick_at,
-            commits,
+            replies: Replies::default(),
+            recalls: Recalls::default(),
+            waiting: VecDeque::new(),
+            has_more: false,
+            unsent: Vec::new(),
+            last_write: 0,
+            inodes_below: next_inode,
+            answers: Vec::new(),
+            commit_at: None,
+            tick_at: now.mono,
+            commits: 0,
         };
         if place.snapshot.is_none() {
             leader.take_over()?;
@@ -109,6 +113,7 @@ impl Leader {
         state.db.begin()?;
         state.space = volume::Space::take_over(&state.db)?;
         state.load_members()?;
+        state.remove_orphaned_shares()?;
         if crate::begin_life(&state.db, &state.place)? {
             while let Some(client) = state.members.keys().next().copied() {
                 state.expel(client)?;
@@ -201,17 +206,25 @@ impl Leader {
             self.tick_at = now.mono.plus_ms(TICK_MS);
             self.state.expel_silent()?;
             self.state.cool_idle()?;
+            self.recalls.tick(&self.replies);
         }
         let state = &mut self.state;
         if state.has_chores {
             state.has_chores = false;
             state.has_chores |= state.release_doomed()? | state.close_for_leaving()? | state.retag_some()?;
         }
+        if state.place.snapshot.is_none() {
+            self.has_more |= state.release_expired()?;
+        }
         if state.bug(Bug::DiscardBeforeCommit) {
             state.space.committed(0);
         }
         state.space.sweep(&state.db, now.ms())?;
-        self.end_turn()
+        self.end_turn()?;
+
+        // The answers leave now, so none may still wait for a commit.
+        self.state.holds(!self.state.must_commit);
+        Ok(())
     }
 
     fn end_turn(&mut self) -> Stored {
@@ -219,6 +232,7 @@ impl Leader {
         if !is_reserved {
             self.commit()?;
         }
+        self.state.holds(!self.state.has_reserved);
         self.unsent.drain(..).for_each(|(io, tag)| self.state.db.submit(io, tag));
         let now = self.state.now.mono;
         let is_urgent = self.state.must_commit && !self.state.bug(Bug::ReplyBeforeCommit);
@@ -256,7 +270,7 @@ impl Leader {
             return self.state.space.discarded(&self.state.db, done);
         }
         if let Some(write) = self.state.writes.get_mut(&done.tag) {
-            write.pieces_left = write.pieces_left.saturating_sub(1);
+            write.pieces_left = write.pieces_left.checked_sub(1).or_bug().unwrap_or(0);
             write.fault = write.fault.or(done.result.as_ref().err().copied());
         }
         Ok(())
@@ -272,7 +286,7 @@ impl Leader {
             (!unfinished.contains(&write.inode)).then_some(*tag)
         };
         for tag in self.state.writes.iter().filter_map(ends).collect::<Vec<_>>() {
-            if let Some(write) = self.state.writes.remove(&tag) {
+            if let Some(write) = self.state.writes.remove(&tag).or_bug() {
                 let outcome = self.state.end_write(&write);
                 self.answer(write.asker, write.once, outcome)?;
             }
@@ -282,9 +296,14 @@ impl Leader {
 
     fn answer(&mut self, asker: Asker, once: Option<Once>, outcome: Outcome<Reply>) -> Stored {
         if let (Some(once), Ok(reply)) = (once, &outcome) {
+            self.state.holds(self.replies.recall(&once.0).is_none());
             let made = if reply.body == Body::Made(true) { MADE } else { 0 };
             let stored = reply.child.map_or(0, |child| child.handle.inode.0) | made;
             self.replies.remember(&self.state.db, once.0, stored)?;
+        }
+        if let Ok(Reply { before: Some(_), attr, .. }) = &outcome {
+            // Of all changes only the overwrite of a hot file is answered without a commit.
+            self.state.holds(self.state.must_commit || self.state.hot.contains_key(&attr.handle.inode));
         }
         self.answers.push((asker, Fail::answer(outcome)?));
         Ok(())
@@ -303,8 +322,11 @@ impl Leader {
         while let Some(mut request) = self.waiting.pop_front() {
             let Call { who, at, op } = &mut request.call;
             who.once = who.once.filter(|_| is_made_once(op));
-            let is_ordered =
-                matches!(op, Op::Write { .. } | Op::Adopt { .. } | Op::SetAttr { .. } | Op::Punch { .. });
+            who.once = who.once.map(|once| self.recalls.resolve(&self.replies, once, request.via));
+            let is_ordered = matches!(
+                op,
+                Op::Write { .. } | Op::Adopt { .. } | Op::SetAttr { .. } | Op::Punch { .. } | Op::Recall(_)
+            );
             let (inode, once) = (at.inode, who.once);
             if served == TURN_REQUESTS_MAX || is_ordered && held_up.contains(&inode) {
                 self.has_more |= served == TURN_REQUESTS_MAX;
@@ -351,6 +373,15 @@ impl Leader {
             if let Some(stored) = self.replies.recall(&once.0) {
                 return Ok((Step::Done(state.reply_again(call, stored)?), false));
             }
+        }
+        if let Op::Recall(once) = call.op {
+            require(state.has_second_format(), Error::Unsupported)?;
+            if state.writes.values().filter_map(|write| write.once).any(|it| it.prefix() == once.prefix()) {
+                return Ok((Step::Later, false));
+            }
+            let file = state.node(call.at)?;
+            let found = self.recalls.recall(&self.replies, once, *via);
+            return Ok((Step::Done(state.reply(&file, Body::Recalled(found))), true));
         }
         // These are refused before they change anything.
         if !call.op.changes() || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. }) {
@@ -408,6 +439,7 @@ impl State {
         let is_live = self.place.snapshot.is_none();
         let at = match op {
             Op::Close if is_live => self.close(who, at.inode).map(|()| Handle::root(at.image))?,
+            Op::Revive if is_live => self.revive(*at).map(|()| *at)?,
             _ => *at,
         };
         let node: Node = self.node(at)?;
@@ -465,7 +497,12 @@ impl State {
             Op::Free { generation, ranges } => self.free(who, *generation, ranges)?,
             Op::Reserve => self.reserve(who)?,
             Op::Abandon { address, len } => self.abandon(who.client, *address, *len).map(|()| Body::None)?,
-            Op::GetAttr | Op::Renew | Op::Close => Body::None,
+            Op::Format => Body::Format(self.db.format()),
+            Op::AddShare(share) => self.add_share(who, &node, *share)?,
+            Op::DowngradeShare(kept) => self.downgrade_share(who, &node, *kept)?,
+            Op::TestShare(share) => self.test_share(who, &node, *share)?,
+            Op::ListShares { after } => self.list_shares(who, *after)?,
+            Op::GetAttr | Op::Renew | Op::Close | Op::Revive | Op::Recall(_) => Body::None,
         };
         Ok(Step::Done(self.reply(&node, body)))
     }

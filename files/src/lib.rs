@@ -1,6 +1,7 @@
 //! `files`: the leader of a file system, as a state machine on a [`volume`]. It names no clock, thread or socket.
 //!
-//! Start reading at `leader`, which takes requests in turns. `names`, `attrs`, `data`, `clients`, `locks` and `quota` do them;
+//! Start reading at `leader`, which takes requests in turns. `names`, `attrs`, `data`, `clients`, `locks`, `shares` and `quota`
+//! do them; `retention` keeps removed files for a moment, and `recall` finds retransmitted changes.
 //! `extents` is the arithmetic of file data. `check` reads a snapshot.
 
 mod attrs;
@@ -14,6 +15,9 @@ mod names;
 mod node;
 mod planted;
 mod quota;
+mod recall;
+mod retention;
+mod shares;
 mod state;
 
 pub use check::{Findings, Soundness, check};
@@ -55,5 +59,8 @@ const CONTENTS: volume::Contents = volume::Contents {
     INSERT INTO inodes VALUES (1, 0, 2, 1023, 2, 0, 0, 4096, 0, 0, 0, 0, 1, 0, 0, 3, NULL);
     INSERT INTO accounts VALUES (0, 0, 0, 1, NULL, NULL), (1, 0, 0, 1, NULL, NULL), (2, 0, 0, 1, NULL, NULL);
     ",
-    migrations: &[],
+    migrations: &[volume::Migration {
+        sql: "CREATE TABLE shares (inode INT, client INT, access INT, deny INT, PRIMARY KEY (inode, client)) WITHOUT ROWID;",
+        is_compatible: true,
+    }],
 };

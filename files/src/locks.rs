@@ -3,6 +3,7 @@
 use crate::node::Node;
 use crate::state::{Outcome, State, Stored, require};
 use files_protocol::*;
+use volume::invariant::OrBug;
 use volume::{Row, params};
 
 /// Locks of one client.
@@ -65,6 +66,8 @@ impl State {
         );
         let (first, last) = (stored(lock.first.saturating_sub(1)), stored(lock.last.saturating_add(1)));
         let near = self.db.all(sql, params![file.id.0, last, first, member.id, lock.owner], held)?;
+        self.holds(near.is_sorted_by(|one, next| one.lock.last < next.lock.first));
+        self.holds(near.len() as u64 <= member.locks);
         if reclaim {
             // A client may have split or joined its ranges in another way.
             let mut enough = near
@@ -97,6 +100,7 @@ impl State {
             self.db.run("DELETE FROM locks WHERE id = ?", [old.number])?;
         }
         for Lock { owner, pid, kind, first, last } in &rows {
+            self.holds(first <= last && *kind != LockKind::None);
             let with = params![
                 file.id.0,
                 member.id,
@@ -116,9 +120,9 @@ impl State {
     pub(crate) fn drop_locks_of(&mut self, inode: Inode) -> Stored {
         for gone in self.db.all(select!("WHERE l.inode = ?"), [inode.0], held)? {
             self.db.run("DELETE FROM locks WHERE id = ?", [gone.number])?;
-            self.member_mut(Some(gone.client))
-                .into_iter()
-                .for_each(|it| it.locks = it.locks.saturating_sub(1));
+            if let Some(member) = self.members.get_mut(&gone.client).or_bug() {
+                member.locks = member.locks.checked_sub(1).or_bug().unwrap_or(0);
+            }
         }
         Ok(())
     }

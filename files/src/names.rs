@@ -1,8 +1,10 @@
 //! Directories: looking up, listing, and giving and taking names.
 
 use crate::node::{COLUMNS, Node, READ, SEARCH, SET_GID, STICKY, WRITE, columns, is_in_group, is_root};
+use crate::retention::RETAINER;
 use crate::state::{Outcome, State, Step, Stored, require};
 use files_protocol::*;
+use volume::invariant::OrBug;
 use volume::params;
 
 /// The first cookie of a directory.
@@ -68,20 +70,24 @@ impl State {
         Ok(Reply { child, ..self.reply(&dir, Body::Entries { entries, is_end }) })
     }
 
-    /// Adds an entry. The caller stores both.
-    fn enter(&self, dir: &mut Node, name: &[u8], file: &mut Node) -> Stored {
-        self.db
-            .run("INSERT INTO entries VALUES (?, ?, ?, ?)", params![dir.id.0, name, dir.extra, file.id.0])?;
-        (file.parent, file.cookie) = (dir.id, dir.extra as u64);
-        dir.extra += 1;
+    /// Adds an entry with the cookie of the one that it replaces, or at the end. The caller stores both.
+    fn add_entry(&self, dir: &mut Node, name: &[u8], file: &mut Node, replaced: Option<i64>) -> Stored {
+        self.holds(dir.is_dir() && file.links > 0);
+        let cookie = replaced.unwrap_or(dir.extra);
+        self.db.run("INSERT INTO entries VALUES (?, ?, ?, ?)", params![dir.id.0, name, cookie, file.id.0])?;
+
+        file.parent = dir.id;
+        file.cookie = cookie as u64;
+        dir.extra = dir.extra.max(cookie + 1);
         dir.links = dir.links.saturating_add(file.is_dir().into());
         Ok(())
     }
 
-    /// Takes an entry out. The caller stores the directory.
-    fn strike(&self, dir: &mut Node, name: &[u8], file: &Node) -> Stored {
+    /// Takes an entry out, and returns its cookie. The caller stores the directory.
+    fn remove_entry(&self, dir: &mut Node, name: &[u8], file: &Node) -> Stored<Option<i64>> {
         dir.links = dir.links.saturating_sub(file.is_dir().into());
-        self.db.run("DELETE FROM entries WHERE dir = ? AND name = ?", params![dir.id.0, name]).map(drop)
+        let sql = "DELETE FROM entries WHERE dir = ? AND name = ? RETURNING cookie";
+        Ok(self.db.all(sql, params![dir.id.0, name], |row| row.get(0))?.pop().or_bug())
     }
 
     pub(crate) fn create(&mut self, who: &Who, dir: Node, new: &Create) -> Outcome<Step> {
@@ -129,7 +135,7 @@ impl State {
             tree: dir.tree,
             extra,
         };
-        file.apply(who, &new.changes, now)?;
+        file.apply_at_creation(who, &new.changes, now)?;
         match new.kind {
             Kind::Symlink => file.mode = 0o777,
             Kind::Directory if inherits => file.mode |= SET_GID,
@@ -142,7 +148,7 @@ impl State {
         }
         self.next_inode += 1;
         self.charge(&file, 0, 1)?;
-        self.enter(&mut dir, &new.name, &mut file)?;
+        self.add_entry(&mut dir, &new.name, &mut file, None)?;
         dir.modified(now);
         self.store(&dir)?;
         self.store(&file)?;
@@ -186,7 +192,7 @@ impl State {
         require(file.tree == dir.tree, Error::CrossDevice)?;
         require(!self.limits.is_pool_full, Error::NoSpace)?;
         let now = self.time();
-        self.enter(&mut dir, name, &mut file)?;
+        self.add_entry(&mut dir, name, &mut file, None)?;
         file.links += 1;
         file.changed(now);
         dir.modified(now);
@@ -202,20 +208,38 @@ impl State {
 
     /// A file has lost a name.
     fn unlinked(&mut self, mut file: Node, now: Time) -> Stored {
+        self.holds(if file.is_dir() { file.links == 2 } else { file.links > 0 });
         file.links = if file.is_dir() { 0 } else { file.links.saturating_sub(1) };
         file.changed(now);
-        if self.destroy_if_unused(&file)? { Ok(()) } else { self.store(&file) }
+
+        if !file.is_dir() {
+            self.store(&file)?;
+        }
+        if file.links == 0 {
+            self.retain(&file)?;
+        }
+        self.destroy_if_unused(&file)
     }
 
-    /// Removes a file that has no name and is not open.
-    pub(crate) fn destroy_if_unused(&mut self, file: &Node) -> Stored<bool> {
-        let id = [file.id.0];
-        if file.links > 0 || self.db.number("SELECT 1 FROM opens WHERE inode = ? LIMIT 1", id)?.is_some() {
-            return Ok(false);
+    /// Removes a file that has no name and is not open, or hides it while it is retained.
+    pub(crate) fn destroy_if_unused(&mut self, file: &Node) -> Stored {
+        if file.links > 0 {
+            return Ok(());
         }
+        let opener = self.last_opener(file.id)?;
+        if opener.is_some_and(|client| client != RETAINER) {
+            return Ok(());
+        }
+
+        self.drop_locks_of(file.id)?;
+        if opener.is_some() {
+            self.retention.hide(*file);
+            return Ok(());
+        }
+
+        let id = [file.id.0];
         self.delete(file.id)?;
         self.db.run("DELETE FROM xattrs WHERE inode = ?", id)?;
-        self.drop_locks_of(file.id)?;
         if file.tree == file.id.0 {
             self.set_limits(Account::Tree(file.id), None, None)?;
         }
@@ -224,7 +248,7 @@ impl State {
             self.db.run("INSERT OR IGNORE INTO doomed VALUES (?)", id)?;
             self.has_chores = true;
         }
-        Ok(true)
+        Ok(())
     }
 
     pub(crate) fn remove(&mut self, who: &Who, dir: Node, name: &[u8], what: Removal) -> Outcome<Reply> {
@@ -238,7 +262,7 @@ impl State {
         require(what != Removal::Directory || file.is_dir(), Error::NotDirectory)?;
         self.check_empty(&file)?;
         let now = self.time();
-        self.strike(&mut dir, name, &file)?;
+        self.remove_entry(&mut dir, name, &file)?;
         self.unlinked(file, now)?;
         dir.modified(now);
         self.store(&dir)?;
@@ -302,17 +326,19 @@ impl State {
         let (now, mut dirs) = (self.time(), [from, to]);
         let is_same = from.id == to.id;
         let [source, target] = &mut dirs;
-        self.strike(source, name, &file)?;
+        // A name that stays keeps its cookie, or a listing would meet it again.
+        let cookie = self.remove_entry(source, name, &file)?;
+        let mut to_cookie = None;
         if let Some(mut other) = other {
-            self.strike(if is_same { source } else { target }, to_name, &other)?;
+            to_cookie = self.remove_entry(if is_same { source } else { target }, to_name, &other)?;
             if how == Renaming::Exchange {
-                self.enter(source, name, &mut other)?;
+                self.add_entry(source, name, &mut other, cookie)?;
                 self.moved(other, &from, now)?;
             } else {
                 self.unlinked(other, now)?;
             }
         }
-        self.enter(if is_same { source } else { target }, to_name, &mut file)?;
+        self.add_entry(if is_same { source } else { target }, to_name, &mut file, to_cookie)?;
         self.moved(file, &to, now)?;
         for dir in dirs.iter_mut().take(if is_same { 1 } else { 2 }) {
             dir.modified(now);

@@ -79,6 +79,10 @@ impl Node {
         Stamp { size: self.size, mtime: self.mtime, ctime: self.ctime }
     }
 
+    pub(crate) fn has_generation_of(&self, at: Handle) -> bool {
+        at.generation == 0 || at.generation == self.generation
+    }
+
     pub(crate) fn is_dir(&self) -> bool {
         self.kind == Kind::Directory
     }
@@ -138,6 +142,9 @@ impl Node {
 
 impl State {
     pub(crate) fn find(&self, inode: Inode) -> Stored<Option<Node>> {
+        if self.retention.is_hidden(inode) {
+            return Ok(None);
+        }
         if !self.is_last_found(inode) {
             let sql = concat!("SELECT ", columns!(), " FROM inodes i WHERE id = ?");
             self.last_found.set(self.db.one(sql, [inode.0.min(i64::MAX as u64)], Node::read)?);
@@ -159,11 +166,14 @@ impl State {
     /// The file of a handle.
     pub(crate) fn node(&self, at: Handle) -> Outcome<Node> {
         require((at.image, at.snapshot) == (self.place.image, self.place.snapshot), Error::CrossDevice)?;
-        let is_it = |node: &Node| at.generation == 0 || at.generation == node.generation;
-        Ok(self.find(at.inode)?.filter(is_it).ok_or(Error::Stale)?)
+        Ok(self.find(at.inode)?.filter(|node| node.has_generation_of(at)).ok_or(Error::Stale)?)
     }
 
     pub(crate) fn store(&self, node: &Node) -> Stored {
+        self.holds(!self.retention.is_hidden(node.id));
+        self.holds(!node.is_dir() || node.links >= 2);
+        self.holds(node.kind == Kind::File || node.used == 0);
+
         let Node { id, generation, kind, mode, links, uid, gid, size, used, cookie, tree, extra, .. } = *node;
         let (atime, mtime, ctime, parent) = (node.atime.0, node.mtime.0, node.ctime.0, node.parent.0);
         let sql = "INSERT INTO inodes VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16, NULL)

@@ -14,7 +14,7 @@ const LISTED_MAX: u64 = 200;
 const UNKNOWN_FREE_BYTES: u64 = 1 << 40;
 
 /// Kind and number of an account.
-type Key = (u64, u64);
+pub(crate) type Key = (u64, u64);
 
 const WHOLE: Key = (0, 0);
 const TREE: u64 = 3;
@@ -27,7 +27,7 @@ fn key(account: Account) -> Key {
     }
 }
 
-fn keys(file: &Node) -> impl Iterator<Item = Key> + use<> {
+pub(crate) fn keys(file: &Node) -> impl Iterator<Item = Key> + use<> {
     let tree = (file.tree != 0).then_some((TREE, file.tree));
     [WHOLE, key(Account::User(file.uid)), key(Account::Group(file.gid))].into_iter().chain(tree)
 }
@@ -43,8 +43,18 @@ fn quota(row: &volume::Row<'_>) -> rusqlite::Result<Quota> {
 }
 
 impl State {
+    /// An account without its hidden files, which the stored one counts.
+    fn without_hidden(&self, account: Key, mut stored: Quota) -> Quota {
+        let hidden = self.retention.usage(account);
+        self.holds(hidden.bytes <= stored.used_bytes && hidden.files <= stored.used_files);
+        stored.used_bytes = stored.used_bytes.saturating_sub(hidden.bytes);
+        stored.used_files = stored.used_files.saturating_sub(hidden.files);
+        stored
+    }
+
     fn account(&self, (kind, id): Key) -> Stored<Option<Quota>> {
         let found = self.db.one("SELECT * FROM accounts WHERE kind = ? AND id = ?", [kind, id], quota)?;
+        let found = found.map(|stored| self.without_hidden((kind, id), stored));
         let (bytes, files) = (self.limits.bytes, self.limits.files);
         Ok(found.map(|it| if (kind, id) == WHOLE { Quota { bytes, files, ..it } } else { it }))
     }
@@ -72,9 +82,15 @@ impl State {
     }
 
     fn add(&self, (kind, id): Key, bytes: i64, files: i64) -> Stored {
-        let sql = "INSERT INTO accounts VALUES (?1, ?2, ?3, ?4, NULL, NULL)
-            ON CONFLICT DO UPDATE SET bytes = max(0, bytes + ?3), files = max(0, files + ?4)";
-        self.db.run(sql, params![kind, id, bytes, files])?;
+        let sql = "UPDATE accounts SET bytes = bytes + ?3, files = files + ?4
+            WHERE kind = ?1 AND id = ?2 AND bytes + ?3 >= 0 AND files + ?4 >= 0";
+        if self.db.run(sql, params![kind, id, bytes, files])? == 0 {
+            // An account begins with its first file, and never gives back more than it has.
+            self.holds(bytes >= 0 && files > 0);
+            let sql = "INSERT INTO accounts VALUES (?1, ?2, max(0, ?3), max(0, ?4), NULL, NULL)
+                ON CONFLICT DO UPDATE SET bytes = max(0, bytes + ?3), files = max(0, files + ?4)";
+            self.db.run(sql, params![kind, id, bytes, files])?;
+        }
         if files < 0 { self.forget_if_unused((kind, id)) } else { Ok(()) }
     }
 
@@ -130,7 +146,14 @@ impl State {
     pub(crate) fn list_quotas(&self, after: Option<Account>) -> Outcome<Body> {
         let (kind, id) = after.map_or(WHOLE, key);
         let sql = "SELECT * FROM accounts WHERE (kind, id) > (?, ?) ORDER BY kind, id LIMIT ?";
-        let all = self.db.all(sql, [kind, id, LISTED_MAX], quota)?.into_iter().map(|it| self.with_path(it));
+        // Accounts that have only hidden files are left out, and must not make the answer empty before the end.
+        let stored = self.db.all(sql, [kind, id, LISTED_MAX + self.retention.accounts()], quota)?;
+        let all = stored
+            .into_iter()
+            .map(|it| self.without_hidden(key(it.account), it))
+            .filter(|it| it.used_files > 0 || it.bytes.or(it.files).is_some())
+            .take(LISTED_MAX as usize)
+            .map(|it| self.with_path(it));
         Ok(Body::Quotas(all.collect::<Stored<_>>()?))
     }
 

@@ -4,6 +4,7 @@ use crate::Bug;
 use crate::clients::Member;
 use crate::data::Writing;
 use crate::node::Node;
+use crate::retention::Retention;
 use files_protocol::{ClientId, Error, Inode, Reply, Time};
 use reactor::Mono;
 use std::cell::Cell;
@@ -112,6 +113,7 @@ pub(crate) struct State {
     /// The row of `inodes` that was found last, as it is stored now. Most requests begin at the same file as the one before.
     pub last_found: Cell<Option<Node>>,
     pub members: BTreeMap<ClientId, Member>,
+    pub retention: Retention,
     /// Writes in flight, in the order of their start.
     pub writes: BTreeMap<u64, Writing>,
     /// The rows of the table `hot`, each with its last write.
@@ -132,6 +134,12 @@ impl State {
         let is_behind = (0..1_000_000_000).contains(&self.last_time.0.saturating_sub(wall));
         self.last_time = Time(if is_behind { self.last_time.0.saturating_add(1) } else { wall });
         self.last_time
+    }
+
+    /// States an invariant. A planted bug may break it: the simulator has to see those by their effects.
+    #[track_caller]
+    pub(crate) fn holds(&self, is_true: bool) {
+        volume::invariant::holds(is_true || self.place.bug.is_some());
     }
 
     pub(crate) fn is_being_written(&self, inode: Inode) -> bool {

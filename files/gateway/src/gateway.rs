@@ -18,6 +18,9 @@ use wire::{ClusterId, ImageId};
 /// How often what is idle is closed, in milliseconds.
 const TIDY_MS: u64 = 500;
 
+/// How often a file is revived for one call. A takeover, or the close of another client, hides it again.
+const REVIVALS_MAX: usize = 8;
+
 pub(crate) struct State {
     pub hub: Hub<FileSystems>,
     pub opened: BTreeMap<Tree, Opened>,
@@ -187,6 +190,17 @@ impl Gateway {
         self.write_either_way(who, at, offset, buf).await
     }
 
+    /// For a mount's kernel, which counts on a file that it has just looked up, even if that has lost its name since.
+    async fn call_reviving(&self, who: &Who, at: Handle, op: Op) -> Answer {
+        for _ in 0..REVIVALS_MAX {
+            let answer = self.call_in_any_tree(who, at, op.clone()).await;
+            if answer != Err(protocol::Error::Stale) || self.forward(who, at, Op::Revive).await.is_err() {
+                return answer;
+            }
+        }
+        Err(protocol::Error::Stale)
+    }
+
     /// Carries a call to its leader as it is.
     pub(crate) async fn forward(&self, who: &Who, at: Handle, op: Op) -> Answer {
         let answer = {
@@ -201,8 +215,28 @@ impl Gateway {
     }
 }
 
+/// Whether a kernel asks this of a file that it has found by its name, and need not have open.
+fn follows_lookup(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::GetAttr
+            | Op::SetAttr { .. }
+            | Op::Access
+            | Op::ReadLink
+            | Op::Open { .. }
+            | Op::GetXattr { .. }
+            | Op::ListXattrs
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Space
+    )
+}
+
 impl Files for Gateway {
     async fn call(&self, who: &Who, at: Handle, op: Op) -> Answer {
+        if who.is_checked && at.snapshot.is_none() && follows_lookup(&op) {
+            return self.call_reviving(who, at, op).await;
+        }
         self.call_in_any_tree(who, at, op).await
     }
 

@@ -1,6 +1,6 @@
 //! What differs between the kinds of volumes on the way to their leaders.
 
-use files_protocol::{Answer, Call, Create, Error, Op, Reply};
+use files_protocol::{Answer, Body, Call, Create, Error, Op, Reply};
 use placement::files::Kind;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -59,6 +59,7 @@ impl Protocol for FileSystems {
         let (reply, open) = (answer.as_ref().ok()?, Op::Open { read: false, write: false });
         let (at, op) = match call.op {
             Op::Open { .. } => (call.at, open),
+            op @ (Op::AddShare(_) | Op::DowngradeShare(_)) if reply.body == Body::None => (call.at, op),
             Op::Close => (call.at, Op::Close),
             Op::Create(Create { open: true, .. }) => (reply.child?.handle, open),
             _ => return None,

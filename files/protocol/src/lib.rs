@@ -12,9 +12,9 @@ mod reply;
 pub use attr::{Attr, Changes, Handle, Inode, Kind, Stamp, Time, When};
 pub use error::Error;
 pub use op::{
-    Account, ClientId, Create, Existing, Lock, LockKind, Once, Op, Removal, Renaming, Who, XattrMode,
+    Account, ClientId, Create, Existing, Lock, LockKind, Once, Op, Removal, Renaming, Share, Who, XattrMode,
 };
-pub use reply::{Body, Entry, HeldLock, Piece, Quota, Reply, Space};
+pub use reply::{Body, Entry, HeldLock, Piece, Quota, Recalled, Reply, Space};
 
 use placement::files::FsOptions;
 use reactor::{IoBuf, Mono};
@@ -47,6 +47,13 @@ pub const OWNER_BYTES_MAX: usize = 1024;
 pub const LEASE_S: u64 = 90;
 /// How long the addresses of a [`Body::Map`] hold what they held, in milliseconds.
 pub const MAP_VALID_MS: u64 = 2_000;
+/// How long a removed file can be revived, in milliseconds.
+pub const RETENTION_MS: u64 = 5_000;
+/// How long a client takes at most to send a change again on another connection, in seconds.
+pub const RETRANSMISSION_S: u64 = 120;
+/// A volume gets this format when no service of release 0.7.0 is left. Until then `Op::Recall` and the operations on share
+/// reservations are `Error::Unsupported`.
+pub const SECOND_FORMAT: u32 = 2;
 /// The hidden directory of snapshots, in the root.
 pub const SNAPSHOTS: &[u8] = b".snapshots";
 

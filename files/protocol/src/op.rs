@@ -11,6 +11,37 @@ pub struct ClientId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Once(pub [u8; 16]);
 
+impl Once {
+    /// The length of [`Once::prefix`].
+    pub const PREFIX_BYTES: usize = 10;
+
+    /// What the names of a request have in common when its client sends it on several connections.
+    pub fn prefix(&self) -> &[u8] {
+        self.0.split_at(Self::PREFIX_BYTES).0
+    }
+}
+
+/// A share reservation. Both fields have a bit for reading (1) and one for writing (2).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Share {
+    /// What its holder does with the file.
+    pub access: u32,
+    /// What nobody else may do with it.
+    pub deny: u32,
+}
+
+impl Share {
+    /// Whether either denies what the other does.
+    pub fn conflicts_with(self, other: Self) -> bool {
+        self.deny & other.access != 0 || self.access & other.deny != 0
+    }
+
+    /// The bits of both.
+    pub fn union(self, other: Self) -> Self {
+        Self { access: self.access | other.access, deny: self.deny | other.deny }
+    }
+}
+
 /// Who asks.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Who {
@@ -251,6 +282,23 @@ pub enum Op {
     Adopt { offset: u64, len: u32, address: u64, owner: ClientId },
     /// For gateways. The client will not use these reserved addresses.
     Abandon { address: u64, len: u64 },
+    /// For gateways. A file that has lost its last name within [`RETENTION_MS`](crate::RETENTION_MS) stops being stale for the
+    /// rest of that time, so that it can still be opened. It stays stale if its quota or the pool needs the space.
+    Revive,
+    /// `Body::Format`.
+    Format,
+    /// `Body::Recalled`: the changes of this file whose names have the same prefix. The caller goes on under one of those names or
+    /// under this one, which from now on also stands for such a change that another gateway delivers late.
+    Recall(Once),
+    /// Opens the file as `Op::Open` without checks, and adds to the client's share reservation, which lasts until `Op::Close`.
+    /// `Body::ShareConflict` if that of another client is in the way.
+    AddShare(Share),
+    /// The client keeps only these bits of its share reservation.
+    DowngradeShare(Share),
+    /// `Body::ShareConflict`, if there would be one.
+    TestShare(Share),
+    /// `Body::Shares`: the client's own, after this file.
+    ListShares { after: Inode },
 }
 
 impl Op {

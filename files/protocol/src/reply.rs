@@ -1,6 +1,6 @@
 //! Answers.
 
-use crate::{Account, Attr, ClientId, Inode, Lock, Stamp};
+use crate::{Account, Attr, ClientId, Inode, Lock, Once, Share, Stamp};
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
 
@@ -56,6 +56,23 @@ pub enum Body {
     Map { len: u32, pieces: Vec<Piece> },
     /// Writes there go under this number.
     Reserved { address: u64, len: u64, hold: HoldNumber },
+    /// The format of the volume.
+    Format(u32),
+    /// Changes that were made, the newest first.
+    Recalled(Vec<Recalled>),
+    /// The share reservation is not granted.
+    ShareConflict,
+    /// Some share reservations, in the order of their files; none at the end.
+    Shares(Vec<(Inode, Share)>),
+}
+
+/// A change whose reply the leader has stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Recalled {
+    /// Its name.
+    pub once: Once,
+    /// The leader has run for less than [`RETRANSMISSION_S`](crate::RETRANSMISSION_S) since.
+    pub is_recent: bool,
 }
 
 /// A name in a directory.

@@ -8,10 +8,16 @@ pub const REPLIES_MAX: u64 = 1 << 16;
 
 type Name = [u8; 16];
 
+struct Entry {
+    /// How many changes came before it.
+    number: u64,
+    reply: u64,
+}
+
 /// A ring of rows, and an index of it in memory.
 #[derive(Default)]
 pub struct Replies {
-    known: BTreeMap<Name, u64>,
+    known: BTreeMap<Name, Entry>,
     slots: BTreeMap<u64, Name>,
     next: u64,
 }
@@ -22,7 +28,7 @@ impl Replies {
         let mut all = Self::default();
         database.each("SELECT slot, number, name, reply FROM replies", [], |row| {
             all.slots.insert(row.get(0)?, row.get(2)?);
-            all.known.insert(row.get(2)?, row.get(3)?);
+            all.known.insert(row.get(2)?, Entry { number: row.get(1)?, reply: row.get(3)? });
             all.next = all.next.max(row.get::<_, u64>(1)? + 1);
             Ok(())
         })?;
@@ -31,7 +37,19 @@ impl Replies {
 
     /// What was remembered of a change.
     pub fn recall(&self, name: &Name) -> Option<u64> {
-        self.known.get(name).copied()
+        self.known.get(name).map(|entry| entry.reply)
+    }
+
+    /// The number that the next change gets.
+    pub fn next_number(&self) -> u64 {
+        self.next
+    }
+
+    /// The number and the name of each change whose name begins with these bytes.
+    pub fn with_prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = (u64, Name)> + 'a {
+        let first: Name = std::array::from_fn(|index| prefix.get(index).copied().unwrap_or(0));
+        let found = self.known.range(first..).take_while(|(name, _)| name.starts_with(prefix));
+        found.map(|(name, entry)| (entry.number, *name))
     }
 
     /// Remembers a change in place of the oldest.
@@ -42,7 +60,7 @@ impl Replies {
         if let Some(oldest) = self.slots.insert(slot, name) {
             self.known.remove(&oldest);
         }
-        self.known.insert(name, reply);
+        self.known.insert(name, Entry { number: self.next, reply });
         self.next += 1;
         Ok(())
     }

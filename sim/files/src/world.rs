@@ -66,6 +66,8 @@ pub struct World {
     /// One that has paused, and the end of its hold.
     former: Option<(Leader, Mono)>,
     limits: Limits,
+    /// The newest that all services can lead.
+    format: u32,
     now: Now,
     /// The gateway's connection. Answers on earlier ones are lost.
     connection: u64,
@@ -113,6 +115,7 @@ impl Simulation for World {
             leader,
             former,
             limits,
+            format: volume::FIRST_FORMAT,
             now,
             connection,
             recent,
@@ -127,6 +130,7 @@ impl Simulation for World {
     }
 
     fn run(&mut self) -> Verdict {
+        let broken = volume::invariant::broken();
         self.image.borrow_mut().has_ambushes = true;
         while self.leader.is_none() {
             self.take_over()?;
@@ -143,7 +147,9 @@ impl Simulation for World {
         if cuts::damage(&blocks, &mut self.rng)? {
             self.note("damaged copies");
         }
-        self.empty()
+        self.empty()?;
+        ensure!(volume::invariant::broken() == broken, "an invariant is broken");
+        Ok(())
     }
 
     fn steps(&self) -> &[String] {
@@ -384,6 +390,11 @@ impl World {
                 }
             }
             38 | 39 => self.land_late(),
+            40..46 if self.format < files::FORMAT => {
+                self.note("migrations");
+                self.format = files::FORMAT;
+                self.image.borrow_mut().dies_in = self.rng.coin().then_some(some / 3);
+            }
             _ => {}
         }
         Ok(())
@@ -401,7 +412,8 @@ impl World {
     fn turn(&mut self) -> Verdict {
         let Some(mut leader) = self.leader.take() else { return self.take_over() };
         leader.set_limits(self.limits);
-        let is_alive = self.survived(leader.turn(self.now))?.is_some();
+        let turned = leader.migrate(self.format).and_then(|()| leader.turn(self.now));
+        let is_alive = self.survived(turned)?.is_some();
         let cut = self.image.borrow_mut().cut.take();
         if let Some(cut) = cut {
             self.note("cuts amid writes");
