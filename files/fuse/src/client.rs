@@ -1,15 +1,17 @@
 //! The mount as a client of the leader: its lease, its open files, and who holds locks.
 
 use crate::convert::Nodes;
-use files_protocol::{Answer, ClientId, Error, Files, Handle, LEASE_S, Lock, LockKind, Op, Who};
-use fuser::FileHandle;
+use crate::inodes::Inodes;
+use crate::notify::Notifications;
+use files_protocol::{Answer, ClientId, Error, Files, Handle, LEASE_S, Lock, LockKind, Once, Op, Who};
+use fuser::{FileHandle, OpenAccMode};
 use gateway::Gateway;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// How often a request looks whether the mount has joined again, in milliseconds.
-const JOINED_LOOK_MS: u64 = 10;
+/// How often a request looks whether the mount has joined again, or abandoned writes have ended, in milliseconds.
+const LOOK_MS: u64 = 10;
 /// Pause after the leader has refused to let it join.
 const JOIN_AGAIN_MS: u64 = 1_000;
 
@@ -28,12 +30,15 @@ struct Locker {
     /// The open file that it has used last.
     through: FileHandle,
     may_hold: bool,
+    was_exclusive: bool,
 }
 
 /// A file that is open here, or is being opened.
 #[derive(Default)]
 struct Opened {
     opens: BTreeSet<FileHandle>,
+    /// Those that a writable shared mapping can be made of.
+    read_write: BTreeSet<FileHandle>,
     /// Those that were open when locks on the file were lost.
     lost: BTreeSet<FileHandle>,
     lockers: BTreeMap<Owner, Locker>,
@@ -46,11 +51,15 @@ struct State {
     /// The kernel's limit on open files bounds these.
     files: BTreeMap<Handle, Opened>,
     opens: u64,
+    /// Writes of killed programs that may still land.
+    abandoned_writes: usize,
 }
 
 pub struct Client {
     pub gateway: Gateway,
     pub nodes: Nodes,
+    pub inodes: Inodes,
+    pub notifications: Notifications,
     label: String,
     state: RefCell<State>,
 }
@@ -81,7 +90,14 @@ impl Drop for Opening {
 
 impl Client {
     pub fn new(gateway: Gateway, root: Handle, label: String) -> Rc<Self> {
-        Rc::new(Self { gateway, nodes: Nodes { root }, label, state: RefCell::default() })
+        Rc::new(Self {
+            gateway,
+            nodes: Nodes { root },
+            inodes: Inodes::default(),
+            notifications: Notifications::default(),
+            label,
+            state: RefCell::default(),
+        })
     }
 
     /// Whoever has had this id before loses what it held.
@@ -93,8 +109,7 @@ impl Client {
             let verifier = self.gateway.with_env(|env| env.random());
             self.gateway.call(&who, root, Op::Join { verifier, label: self.label.clone() }).await?;
         }
-        let open = Vec::from_iter(self.state.borrow().files.keys().copied());
-        for at in open {
+        for at in self.open_files() {
             // One that has lost its last name meanwhile is stale from now on.
             let _ = self.gateway.call(&who, at, Op::Open { read: false, write: false }).await;
         }
@@ -141,7 +156,7 @@ impl Client {
     }
 
     /// Makes a request under the lease, and again under the next one if that has ended. Through an open file that has lost its
-    /// locks nothing is made: somebody else may have them now.
+    /// locks nothing is made: somebody else may have them now. The request makes at most one change.
     pub async fn leased<T>(
         self: &Rc<Self>,
         who: &Who,
@@ -149,14 +164,19 @@ impl Client {
         through: Option<FileHandle>,
         request: impl AsyncFn(&Who) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        // A change may have been made although the answer is `Expired`: if its first answer was lost, and it was sent again.
+        let key =
+            self.gateway.with_env(|env| u128::from(env.random()) << u64::BITS | u128::from(env.random()));
+        let once = Some(Once(key.to_be_bytes()));
+
         loop {
             self.usable(at, through)?;
             let id = self.state.borrow().id;
             let Some(id) = id else {
-                self.gateway.sleep(JOINED_LOOK_MS).await;
+                self.gateway.sleep(LOOK_MS).await;
                 continue;
             };
-            match request(&Who { client: at.snapshot.is_none().then_some(id), ..who.clone() }).await {
+            match request(&Who { client: at.snapshot.is_none().then_some(id), once, ..who.clone() }).await {
                 Err(Error::Expired) if at.snapshot.is_none() => self.expired(id),
                 answer => return answer,
             }
@@ -174,13 +194,31 @@ impl Client {
         if is_lost { Err(Error::Io) } else { Ok(()) }
     }
 
+    pub fn is_open(&self, at: Handle) -> bool {
+        self.state.borrow().files.contains_key(&at)
+    }
+
+    /// Those in snapshots are not among them.
+    pub fn open_files(&self) -> Vec<Handle> {
+        self.state.borrow().files.keys().copied().collect()
+    }
+
+    pub fn read_write_files(&self) -> Vec<Handle> {
+        let state = self.state.borrow();
+        state.files.iter().filter(|(_, file)| !file.read_write.is_empty()).map(|(at, _)| *at).collect()
+    }
+
     /// Counts an open. That comes before the request, so that no release closes the file behind it.
-    pub fn opening(self: &Rc<Self>, at: Handle) -> Opening {
+    pub fn opening(self: &Rc<Self>, at: Handle, mode: OpenAccMode) -> Opening {
         let mut state = self.state.borrow_mut();
         state.opens += 1;
         let file = FileHandle(state.opens);
         if at.snapshot.is_none() {
-            state.files.entry(at).or_default().opens.insert(file);
+            let opened = state.files.entry(at).or_default();
+            opened.opens.insert(file);
+            if mode == OpenAccMode::O_RDWR {
+                opened.read_write.insert(file);
+            }
         }
         Opening { client: Some(self.clone()), at, file }
     }
@@ -195,30 +233,76 @@ impl Client {
         }
         let was_last = self.with_file(at, |file| {
             file.opens.remove(&open);
+            file.read_write.remove(&open);
             file.lost.remove(&open);
             file.opens.is_empty()
         });
         if was_last == Some(true) {
             self.state.borrow_mut().files.remove(&at);
-            self.undo(at, Op::Close, || self.with_file(at, |_| ()).is_none()).await;
+            if let Some(inode) = self.inodes.get(at) {
+                // The kernel drops them at the next open.
+                inode.has_pages.set(false);
+            }
+            self.undo(at, Op::Close, || !self.is_open(at)).await;
         }
     }
 
-    /// Notes that a lock is asked for, or is granted.
-    pub fn note_lock(&self, at: Handle, owner: Owner, through: FileHandle, is_granted: bool) {
+    /// Notes that a lock is asked for, and what is granted so far.
+    pub fn note_lock(&self, at: Handle, owner: Owner, through: FileHandle, granted: LockKind) {
         self.with_file(at, |file| {
-            let may_hold = is_granted || file.lockers.get(&owner).is_some_and(|locker| locker.may_hold);
-            file.lockers.insert(owner, Locker { through, may_hold });
+            let locker = file.lockers.entry(owner).or_insert(Locker {
+                through,
+                may_hold: false,
+                was_exclusive: false,
+            });
+            locker.through = through;
+            locker.may_hold |= granted != LockKind::None;
+            locker.was_exclusive |= granted == LockKind::Write;
         });
+    }
+
+    pub fn may_hold_exclusive(&self, at: Handle, owner: Owner) -> bool {
+        self.with_file(at, |file| file.lockers.get(&owner).is_some_and(|it| it.was_exclusive)) == Some(true)
+    }
+
+    /// Notes that the program of a write has been killed. The leader may still be making the write.
+    pub fn abandon_write(self: &Rc<Self>, at: Handle) {
+        self.state.borrow_mut().abandoned_writes += 1;
+
+        let client = self.clone();
+        self.gateway.spawn(async move {
+            // The leader answers this after the file's earlier writes. If it refuses, the file is gone or cannot be written.
+            let _ = client.call(&Who::default(), at, None, Op::Punch { offset: 0, len: 0 }).await;
+            client.state.borrow_mut().abandoned_writes -= 1;
+        });
+    }
+
+    /// Must come before an exclusive lock is given up, so that no write of its holder lands under the next one.
+    pub async fn finish_writes(&self) {
+        self.write_back_mappings().await;
+        while self.state.borrow().abandoned_writes > 0 {
+            self.gateway.sleep(LOOK_MS).await;
+        }
     }
 
     /// Ends all of an owner's locks on a file.
     pub async fn unlock(self: &Rc<Self>, at: Handle, owner: Owner) {
-        if self.with_file(at, |file| file.lockers.remove(&owner)).flatten().is_some() {
+        let Some(locker) = self.with_file(at, |file| file.lockers.remove(&owner)).flatten() else { return };
+
+        // The locker is forgotten, so nobody would try again: a task of its own goes on if the caller is killed.
+        let client = self.clone();
+        let (done, unlocked) = tokio::sync::oneshot::channel();
+        self.gateway.spawn(async move {
+            if locker.was_exclusive {
+                client.finish_writes().await;
+            }
+
             let op = Op::Lock { lock: owner.lock(LockKind::None, 0, u64::MAX, 0), reclaim: false };
-            self.undo(at, op, || self.with_file(at, |file| file.lockers.contains_key(&owner)) != Some(true))
-                .await;
-        }
+            let is_due = || client.with_file(at, |file| file.lockers.contains_key(&owner)) != Some(true);
+            client.undo(at, op, is_due).await;
+            let _ = done.send(());
+        });
+        let _ = unlocked.await;
     }
 
     /// Gives something up, unless it is wanted again by the time that the request can be made.

@@ -4,8 +4,6 @@ use files_protocol::{Attr, Error, Handle, Kind, Time, When};
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How long the kernel keeps a name, and the attributes of anything but a regular file.
-pub const VALID: Duration = Duration::from_secs(1);
 /// What programs are advised to write at once. Each write waits for the cluster.
 const ADVISED_BYTES: u32 = 128 << 10;
 
@@ -24,10 +22,14 @@ impl Nodes {
         Handle::of_number(self.root.image, node.0 ^ self.shift())
     }
 
+    pub fn node(self, at: Handle) -> INodeNo {
+        INodeNo(at.number() ^ self.shift())
+    }
+
     pub fn stat(self, attr: &Attr) -> FileAttr {
         let (major, minor) = attr.device;
         FileAttr {
-            ino: INodeNo(attr.handle.number() ^ self.shift()),
+            ino: self.node(attr.handle),
             size: attr.size,
             blocks: attr.used_bytes.div_ceil(512),
             atime: system_time(attr.atime),
@@ -44,12 +46,6 @@ impl Nodes {
             flags: 0,
         }
     }
-}
-
-/// How long the kernel keeps these attributes. It asks for those of a regular file before each read, and drops its cached data
-/// if they have changed.
-pub fn valid(attr: &FileAttr) -> Duration {
-    if attr.kind == FileType::RegularFile { Duration::ZERO } else { VALID }
 }
 
 /// Major and minor number of a device.

@@ -1,7 +1,8 @@
 //! The thread that reads the kernel's requests. It hands each to the gateway's thread, which answers it.
 
 use crate::client::Owner;
-use crate::convert::{VALID, device, errno, kind_of, valid, when};
+use crate::convert::{device, errno, kind_of, when};
+use crate::data::{IoPath, WriteRequest};
 use crate::request::{Asked, Done, Listed, MODE_BITS, Taking};
 use crate::signal::unless;
 use admin::context::Stop;
@@ -11,15 +12,15 @@ use files_protocol::{
 };
 use fuser::{
     BsdFileFlags, Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
+    KernelConfig, LockOwner, OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
     ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
 };
 use reactor::backend::Poster;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 /// Reads ahead, asynchronous writes and releases that may be in flight.
@@ -28,8 +29,10 @@ const BACKGROUND_MAX: u16 = 64;
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 /// How long `close` waits for the end of its locks, in milliseconds. Nothing can interrupt a process that exits.
 const CLOSE_WAIT_MS: u64 = 5_000;
-/// The least that an entry takes of a listing, without attributes and with them.
-const ENTRY_BYTES: (usize, usize) = (32, 160);
+/// How long the kernel keeps names and attributes: not at all, as nothing tells it when another host changes them.
+const TTL: Duration = Duration::ZERO;
+/// The least that an entry takes of a listing.
+const ENTRY_BYTES: usize = 32;
 /// The unit of `df`.
 const BLOCK_BYTES: u32 = 4096;
 /// The kernel's end of a lock without end.
@@ -58,6 +61,7 @@ pub type About = (INodeNo, Option<FileHandle>);
 pub enum Message {
     Job(Job),
     Signalled(RequestId),
+    Forgotten { node: INodeNo, lookups: u64 },
     Unmounted,
 }
 
@@ -65,6 +69,8 @@ pub struct Kernel {
     pub poster: Poster,
     /// Asked for when nobody takes messages any longer.
     pub ended: Stop,
+    /// What the kernel offers, from `init` on.
+    pub capabilities: InitFlags,
 }
 
 impl Kernel {
@@ -107,7 +113,7 @@ impl Kernel {
     }
 
     fn make(&self, request: &Request, parent: INodeNo, create: Create, reply: ReplyEntry) {
-        self.ask(request, (parent, None), async |asked| asked.child(Op::Create(create)).await, entry(reply));
+        self.ask(request, (parent, None), async |asked| asked.entry(Op::Create(create)).await, entry(reply));
     }
 
     fn take_lock(
@@ -138,11 +144,11 @@ fn empty<T>(reply: ReplyEmpty) -> impl FnOnce(Done<T>) + Send {
 }
 
 fn entry(reply: ReplyEntry) -> impl FnOnce(Done<FileAttr>) + Send {
-    answer!(reply, |attr| reply.entry_with_ttls(&valid(&attr), &VALID, &attr, GENERATION))
+    answer!(reply, |attr| reply.entry_with_ttls(&TTL, &TTL, &attr, GENERATION))
 }
 
 fn attributes(reply: ReplyAttr) -> impl FnOnce(Done<FileAttr>) + Send {
-    answer!(reply, |attr| reply.attr(&valid(&attr), &attr))
+    answer!(reply, |attr| reply.attr(&TTL, &attr))
 }
 
 /// With no room at all, the caller wants to know how much it needs.
@@ -154,9 +160,15 @@ fn xattr(reply: ReplyXattr, room: u32) -> impl FnOnce(Done<Vec<u8>>) + Send {
     })
 }
 
-/// The kernel cuts a write at the pages of its cache, and another host's bytes could get between the parts of an appended line.
-fn caching(flags: OpenFlags) -> FopenFlags {
-    if flags.0 & libc::O_APPEND == 0 { FopenFlags::empty() } else { FopenFlags::FOPEN_DIRECT_IO }
+/// Files bypass the page cache. It pads a file that another host extends or truncates with zeroes, and cuts writes at its pages, so
+/// that another host's bytes could get into an appended line. But before Linux 6.6 only a cached file can have a shared mapping.
+fn caching(capabilities: InitFlags, flags: OpenFlags) -> FopenFlags {
+    let can_be_mapped = flags.acc_mode() != OpenAccMode::O_WRONLY;
+    if can_be_mapped && !capabilities.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP) {
+        FopenFlags::empty()
+    } else {
+        FopenFlags::FOPEN_DIRECT_IO
+    }
 }
 
 fn lock_of(owner: LockOwner, kind: i32, first: u64, last: u64, pid: u32) -> Lock {
@@ -174,11 +186,11 @@ fn bytes(name: &OsStr) -> Vec<u8> {
 
 impl Filesystem for Kernel {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+        self.capabilities = config.capabilities();
+
         let needed =
             InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS | InitFlags::FUSE_AUTO_INVAL_DATA;
-        let welcome = InitFlags::FUSE_DO_READDIRPLUS
-            | InitFlags::FUSE_READDIRPLUS_AUTO
-            | InitFlags::FUSE_ASYNC_DIO
+        let welcome = InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
@@ -199,7 +211,11 @@ impl Filesystem for Kernel {
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let op = Op::Lookup { name: bytes(name) };
-        self.ask(request, (parent, None), async |asked| asked.child(op).await, entry(reply));
+        self.ask(request, (parent, None), async |asked| asked.entry(op).await, entry(reply));
+    }
+
+    fn forget(&self, _: &Request, node: INodeNo, lookups: u64) {
+        self.post(Message::Forgotten { node, lookups });
     }
 
     fn getattr(&self, request: &Request, node: INodeNo, file: Option<FileHandle>, reply: ReplyAttr) {
@@ -312,13 +328,18 @@ impl Filesystem for Kernel {
 
     fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
-        let work = async move |asked: &Asked| asked.child(Op::Link { name, file: asked.handle(node) }).await;
+        let work = async move |asked: &Asked| asked.entry(Op::Link { name, file: asked.handle(node) }).await;
         self.ask(request, (parent, None), work, entry(reply));
     }
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        let answer = answer!(reply, |file| reply.opened(file, caching(flags)));
-        self.ask(request, (node, None), async move |asked| asked.open(flags).await, answer);
+        let live = caching(self.capabilities, flags);
+        let work = async move |asked: &Asked| {
+            // Nothing changes in a snapshot.
+            let caching = if asked.at.snapshot.is_some() { FopenFlags::empty() } else { live };
+            Ok((asked.open(flags).await?, caching))
+        };
+        self.ask(request, (node, None), work, answer!(reply, |(file, caching)| reply.opened(file, caching)));
     }
 
     fn create(
@@ -333,9 +354,11 @@ impl Filesystem for Kernel {
         _: fuser::Owner,
         reply: ReplyCreate,
     ) {
-        let (name, flags) = (bytes(name), OpenFlags(flags));
+        let name = bytes(name);
+        let flags = OpenFlags(flags);
+        let caching = caching(self.capabilities, flags);
         let answer = answer!(reply, |(attr, file)| {
-            reply.created_with_ttls(&valid(&attr), &VALID, &attr, GENERATION, file, caching(flags));
+            reply.created_with_ttls(&TTL, &TTL, &attr, GENERATION, file, caching);
         });
         self.ask(request, (parent, None), async move |asked| asked.create(&name, mode, flags).await, answer);
     }
@@ -348,11 +371,12 @@ impl Filesystem for Kernel {
         offset: u64,
         len: u32,
         _: OpenFlags,
-        _: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let answer = answer!(reply, |data| reply.data(reactor::IoBuf::as_slice(&data)));
-        self.ask(request, (node, Some(file)), async move |asked| asked.read(offset, len).await, answer);
+        let work = async move |asked: &Asked| asked.read(offset, len, IoPath::of(owner)).await;
+        self.ask(request, (node, Some(file)), work, answer);
     }
 
     fn write(
@@ -364,25 +388,37 @@ impl Filesystem for Kernel {
         data: &[u8],
         how: WriteFlags,
         flags: OpenFlags,
-        _: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        // Only the leader knows where the file ends. Mapped pages have their place, however the file was opened.
-        let appends = flags.0 & libc::O_APPEND != 0 && !how.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let (data, len, offset) = (data.to_vec(), data.len() as u32, (!appends).then_some(offset));
-        let ends_privileges = how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let work = async move |asked: &Asked| asked.write(offset, &data, ends_privileges).await;
-        self.ask(request, (node, Some(file)), work, answer!(reply, |()| reply.written(len)));
+        let is_write_back = how.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let write = WriteRequest {
+            offset,
+            bytes: data.to_vec(),
+            path: if is_write_back { IoPath::WriteBack } else { IoPath::of(owner) },
+            // Mapped pages have their place, however the file was opened.
+            is_append: flags.0 & libc::O_APPEND != 0 && !is_write_back,
+            ends_privileges: how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+        };
+
+        let thread = request.pid();
+        self.start(request, (node, Some(file)), async move |asked| {
+            let killed = asked.signal.fatal(&asked.client.gateway, thread);
+            match unless(killed, asked.write(&write)).await {
+                Some(Ok(len)) => reply.written(len),
+                Some(Err(error)) => reply.error(error),
+                None => {
+                    asked.client.abandon_write(asked.at);
+                    reply.error(Errno::EINTR);
+                }
+            }
+        });
     }
 
     fn flush(&self, request: &Request, node: INodeNo, _: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         self.start(request, (node, None), async move |Asked { client, at, .. }| {
-            let mut unlock = pin!(client.unlock(at, Owner(owner.0)));
-            let done = unless(client.gateway.sleep(CLOSE_WAIT_MS), &mut unlock).await;
+            unless(client.gateway.sleep(CLOSE_WAIT_MS), client.unlock(at, Owner(owner.0))).await;
             reply.ok();
-            if done.is_none() {
-                unlock.await;
-            }
         });
     }
 
@@ -397,8 +433,9 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         self.start(request, (node, None), async move |asked| {
-            asked.client.release(asked.at, file).await;
+            // No program waits for this, and it takes a place among the background requests that the unlock's write-back needs.
             reply.ok();
+            asked.client.release(asked.at, file).await;
         });
     }
 
@@ -420,31 +457,12 @@ impl Filesystem for Kernel {
         cookie: u64,
         mut reply: ReplyDirectory,
     ) {
-        let most = reply.remaining_capacity() / ENTRY_BYTES.0;
+        let most = reply.remaining_capacity() / ENTRY_BYTES;
         let answer = answer!(reply, |all| {
             let mut is_full = |(cookie, name, attr): Listed| {
                 reply.add(attr.ino, cookie, attr.kind, OsStr::from_bytes(&name))
             };
             Vec::into_iter(all).any(&mut is_full);
-            reply.ok();
-        });
-        self.ask(request, (node, None), async move |asked| asked.list(cookie, most).await, answer);
-    }
-
-    fn readdirplus(
-        &self,
-        request: &Request,
-        node: INodeNo,
-        _: FileHandle,
-        cookie: u64,
-        mut reply: ReplyDirectoryPlus,
-    ) {
-        let most = reply.remaining_capacity() / ENTRY_BYTES.1;
-        let answer = answer!(reply, |all| {
-            Vec::into_iter(all).any(|(cookie, name, attr): Listed| {
-                let name = OsStr::from_bytes(&name);
-                reply.add_with_ttls(attr.ino, cookie, name, &valid(&attr), &VALID, &attr, GENERATION)
-            });
             reply.ok();
         });
         self.ask(request, (node, None), async move |asked| asked.list(cookie, most).await, answer);
@@ -591,5 +609,21 @@ impl Filesystem for Kernel {
             _ => reply.error(Errno::EIO),
         });
         self.ask(request, (node, Some(file)), async |asked| asked.body(op).await, answer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_can_be_mapped_is_cached_only_where_the_kernel_needs_that() {
+        let is_direct = |kernel, flags| caching(kernel, OpenFlags(flags)) == FopenFlags::FOPEN_DIRECT_IO;
+
+        for flags in [libc::O_RDONLY, libc::O_RDWR, libc::O_RDWR | libc::O_APPEND] {
+            assert!(is_direct(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP, flags));
+            assert!(!is_direct(InitFlags::empty(), flags));
+        }
+        assert!(is_direct(InitFlags::empty(), libc::O_WRONLY | libc::O_APPEND));
     }
 }

@@ -4,8 +4,8 @@ use crate::client::{Client, Owner};
 use crate::convert::errno;
 use crate::signal::{Signal, unless};
 use files_protocol::{
-    Answer, Attr, Body, Changes, Create, ENTRIES_MAX, Error, Files, Handle, Kind, Lock, LockKind, Op, When,
-    Who,
+    Answer, Attr, Body, Changes, Create, ENTRIES_MAX, Error, Files, Handle, Kind, Lock, LockKind, Op, Reply,
+    When, Who,
 };
 use fuser::{Errno, FileAttr, FileHandle, INodeNo, OpenAccMode, OpenFlags};
 use std::rc::Rc;
@@ -39,12 +39,30 @@ pub struct Asked {
 }
 
 impl Asked {
-    async fn call_at(&self, at: Handle, op: Op) -> Answer {
-        self.client.call(&self.who, at, self.through, op).await
+    async fn call(&self, op: Op) -> Answer {
+        if op.changes() {
+            self.signal.note_change();
+        }
+        let is_stat = op == Op::GetAttr;
+
+        let answer = self.client.call(&self.who, self.at, self.through, op).await;
+        if !matches!(answer, Err(Error::Stale)) {
+            return answer;
+        }
+
+        // The kernel holds FIFOs, working directories and `O_PATH` files without an open, so the leader does not keep them.
+        // They answer as removed ones do on a local file system, unless the whole tree is stale.
+        let root = Handle { snapshot: self.at.snapshot, ..self.client.nodes.root };
+        let root = self.client.call(&self.who, root, None, Op::GetAttr).await?.attr;
+        match self.client.inodes.get(self.at).map(|inode| inode.attr()) {
+            Some(last) if is_stat => Ok(Reply::new(Attr { links: 0, ..last }, Body::None)),
+            last if last.unwrap_or(root).kind == Kind::Directory => Err(Error::NotFound),
+            _ => answer,
+        }
     }
 
     pub async fn body(&self, op: Op) -> Done<Body> {
-        Ok(self.call_at(self.at, op).await.map_err(errno)?.body)
+        Ok(self.call(op).await.map_err(errno)?.body)
     }
 
     pub async fn bytes(&self, op: Op) -> Done<Vec<u8>> {
@@ -53,12 +71,34 @@ impl Asked {
     }
 
     pub async fn attr(&self, op: Op) -> Done<FileAttr> {
-        Ok(self.client.nodes.stat(&self.call_at(self.at, op).await.map_err(errno)?.attr))
+        let truncates = matches!(&op, Op::SetAttr { changes, .. } if changes.size.is_some());
+        let attr = self.call(op).await.map_err(errno)?.attr;
+
+        if !truncates {
+            self.client.prepare_reply(&attr).await;
+        } else if let Some(inode) = self.client.inodes.get(self.at) {
+            // The kernel always takes this size. It suspends write-back until then, so a notification could wait for ever.
+            inode.observe(&attr);
+            inode.lower_size(attr.size);
+            inode.raise_size(attr.size);
+        }
+        Ok(self.client.nodes.stat(&attr))
     }
 
-    pub async fn child(&self, op: Op) -> Done<FileAttr> {
-        let child = self.call_at(self.at, op).await.map_err(errno)?.child;
-        Ok(self.client.nodes.stat(&child.ok_or(Errno::EIO)?))
+    async fn child(&self, op: Op) -> Done<Attr> {
+        self.call(op).await.map_err(errno)?.child.ok_or(Errno::EIO)
+    }
+
+    /// The directory entry that an operation finds or makes. It must go to the kernel.
+    pub async fn entry(&self, op: Op) -> Done<FileAttr> {
+        let child = self.child(op).await?;
+        Ok(self.register(&child).await)
+    }
+
+    async fn register(&self, child: &Attr) -> FileAttr {
+        self.client.prepare_reply(child).await;
+        self.client.inodes.count_lookup(child);
+        self.client.nodes.stat(child)
     }
 
     pub fn handle(&self, node: INodeNo) -> Handle {
@@ -68,7 +108,7 @@ impl Asked {
     /// At most `most` names after this place, and `.` and `..` where they are due.
     pub async fn list(&self, cookie: u64, most: usize) -> Done<Vec<Listed>> {
         let op = Op::List { cookie, most: most.clamp(1, ENTRIES_MAX as usize) as u32 };
-        let reply = self.call_at(self.at, op).await.map_err(errno)?;
+        let reply = self.call(op).await.map_err(errno)?;
         let Body::Entries { entries, .. } = reply.body else { return Err(Errno::EIO) };
         let dots = [(1, b".".to_vec(), reply.attr), (2, b"..".to_vec(), reply.child.unwrap_or(reply.attr))];
         let entries = entries.into_iter().map(|entry| (entry.cookie, entry.name, entry.attr));
@@ -77,11 +117,14 @@ impl Asked {
     }
 
     pub async fn open(&self, flags: OpenFlags) -> Done<FileHandle> {
-        let opening = self.client.opening(self.at);
+        let opening = self.client.opening(self.at, flags.acc_mode());
         match open_op(flags) {
             // Nothing in a snapshot goes away by itself.
             Op::Open { write: false, .. } if self.at.snapshot.is_some() => {}
-            op => drop(self.body(op).await?),
+            op => {
+                let attr = self.call(op).await.map_err(errno)?.attr;
+                self.client.prepare_reply(&attr).await;
+            }
         }
         Ok(opening.keep())
     }
@@ -91,7 +134,11 @@ impl Asked {
         let create = Create { open: true, ..Create::new(name, Kind::File, mode & MODE_BITS) };
         for _ in 0..RACES_MAX {
             let opened = match self.child(Op::Create(create.clone())).await {
-                Ok(attr) => Ok((attr, self.client.opening(self.handle(attr.ino)).keep())),
+                Ok(attr) => {
+                    let opening =
+                        self.client.opening(Handle { generation: 0, ..attr.handle }, flags.acc_mode());
+                    Ok((self.register(&attr).await, opening.keep()))
+                }
                 Err(Errno::EEXIST) if flags.0 & libc::O_EXCL == 0 => self.open_existing(name, flags).await,
                 Err(error) => return Err(error),
             };
@@ -105,8 +152,11 @@ impl Asked {
     /// The kernel checks no permissions of a file that it takes for new, so the leader does. What that cannot decide is `ESTALE`,
     /// after which the kernel starts over.
     async fn open_existing(&self, name: &[u8], flags: OpenFlags) -> Done<(FileAttr, FileHandle)> {
-        let at = self.handle(self.child(Op::Lookup { name: name.to_vec() }).await?.ino);
-        let (opening, who) = (self.client.opening(at), Who { is_checked: false, ..self.who.clone() });
+        let found = self.child(Op::Lookup { name: name.to_vec() }).await?;
+        let at = Handle { generation: 0, ..found.handle };
+        let opening = self.client.opening(at, flags.acc_mode());
+
+        let who = Who { is_checked: false, ..self.who.clone() };
         let changes = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
         let mut answer = self.client.call(&who, at, None, open_op(flags)).await;
         if answer.is_ok() && flags.0 & libc::O_TRUNC != 0 {
@@ -114,35 +164,19 @@ impl Asked {
         }
         match answer {
             Ok(reply) if reply.attr.kind == Kind::File => {
-                Ok((self.client.nodes.stat(&reply.attr), opening.keep()))
+                Ok((self.register(&reply.attr).await, opening.keep()))
             }
             Err(Error::Stale) => Err(Errno::ENOENT),
             _ => Err(Errno::ESTALE),
         }
     }
 
-    pub async fn read(&self, offset: u64, len: u32) -> Done<reactor::IoBuf> {
-        let read = async |who: &Who| self.client.gateway.read(who, self.at, offset, len).await;
-        Ok(self.client.leased(&self.who, self.at, self.through, read).await.map_err(errno)?.1)
-    }
-
-    /// The kernel leaves the set-user-ID bits to us only when it writes past its cache.
-    pub async fn write(&self, offset: Option<u64>, bytes: &[u8], ends_privileges: bool) -> Done<()> {
-        let write = async |who: &Who| self.client.gateway.write(who, self.at, offset, bytes).await;
-        let attr = self.client.leased(&self.who, self.at, self.through, write).await.map_err(errno)?.attr;
-        let unprivileged = |attr: &Attr| {
-            let bits = libc::S_ISUID | if attr.mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
-            (attr.mode & bits != 0).then(|| Changes { mode: Some(attr.mode & !bits), ..Changes::default() })
-        };
-        if ends_privileges && unprivileged(&attr).is_some() { self.amend(unprivileged).await } else { Ok(()) }
-    }
-
     /// Sets attributes that depend on the present ones.
-    async fn amend(&self, wanted: impl Fn(&Attr) -> Option<Changes>) -> Done<()> {
+    pub async fn amend(&self, wanted: impl Fn(&Attr) -> Option<Changes>) -> Done<()> {
         for _ in 0..RACES_MAX {
-            let attr = self.call_at(self.at, Op::GetAttr).await.map_err(errno)?.attr;
+            let attr = self.call(Op::GetAttr).await.map_err(errno)?.attr;
             let Some(changes) = wanted(&attr) else { return Ok(()) };
-            match self.call_at(self.at, Op::SetAttr { changes, ctime: Some(attr.ctime) }).await {
+            match self.call(Op::SetAttr { changes, ctime: Some(attr.ctime) }).await {
                 Err(Error::Changed) => {}
                 answer => return answer.map(drop).map_err(errno),
             }
@@ -164,7 +198,13 @@ impl Asked {
         let end = offset.saturating_add(len);
         let longer =
             |attr: &Attr| (attr.size < end).then(|| Changes { size: Some(end), ..Changes::default() });
-        if keeps_size { Ok(()) } else { self.amend(longer).await }
+        if !keeps_size {
+            self.amend(longer).await?;
+            if let Some(inode) = self.client.inodes.get(self.at) {
+                inode.raise_size(end);
+            }
+        }
+        Ok(())
     }
 
     /// The lock that is in the way. The process of another host has no number here.
@@ -189,19 +229,25 @@ impl Asked {
         if at.snapshot.is_some() {
             return if lock.kind == LockKind::Write { Err(Errno::EROFS) } else { Ok(()) };
         }
+
+        self.signal.note_change();
         if (lock.kind, lock.first, lock.last) == (LockKind::None, 0, u64::MAX) {
             client.unlock(at, owner).await;
             return Ok(());
         }
+        if lock.kind != LockKind::Write && client.may_hold_exclusive(at, owner) {
+            client.finish_writes().await;
+        }
+
         let attempt = async |who: &Who| {
-            client.note_lock(at, owner, through, false);
+            client.note_lock(at, owner, through, LockKind::None);
             client.gateway.call(who, at, Op::Lock { lock: lock.clone(), reclaim: false }).await
         };
         let (mut pause_ms, longest_ms) = LOCK_PAUSE_MS;
-        loop {
-            match client.leased(&self.who, at, self.through, attempt).await.map(|reply| reply.body) {
-                Ok(Body::Conflict(_)) => {}
-                Ok(_) => break,
+        let locked = loop {
+            match client.leased(&self.who, at, self.through, attempt).await {
+                Ok(Reply { body: Body::Conflict(_), .. }) => {}
+                Ok(reply) => break reply.attr,
                 Err(Error::TooMany) => return Err(Errno::ENOLCK),
                 Err(error) => return Err(errno(error)),
             }
@@ -214,8 +260,12 @@ impl Asked {
             }
             unless(self.signal.any(), client.gateway.sleep(pause_ms)).await.ok_or(Errno::EINTR)?;
             pause_ms = (pause_ms * 2).min(longest_ms);
+        };
+
+        client.note_lock(at, owner, through, lock.kind);
+        if lock.kind != LockKind::None {
+            client.revalidate_after_lock(&locked).await;
         }
-        client.note_lock(at, owner, through, lock.kind != LockKind::None);
         Ok(())
     }
 }

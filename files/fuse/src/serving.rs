@@ -15,8 +15,8 @@ use admin::files::{image_name, own_name};
 use admin::system::process::{become_io_flusher, thread};
 use admin::system::{host_name, notify};
 use files_protocol::OWNER_BYTES_MAX;
-use fuser::{Config, MountOption, RequestId, Session, SessionACL};
-use gateway::{Gateway, Setup};
+use fuser::{Config, InitFlags, MountOption, RequestId, Session, SessionACL};
+use gateway::{Gateway, Setup, Task};
 use reactor::Event;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -77,6 +77,7 @@ pub fn mount(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
         joined => joined.map_err(|error| refused(&error))?.map_err(|error| refused(&error)),
     }?;
     gateway.spawn(client.clone().renew());
+    gateway.spawn(client.clone().revalidate_periodically());
     let cast_out = Rc::new(OnceCell::new());
     let (own, why) = (gateway.clone(), cast_out.clone());
     gateway.spawn(async move { drop(why.set(own.cast_out().await)) });
@@ -84,13 +85,15 @@ pub fn mount(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     let is_read_only = settings.read_only || !gateway.is_writable(root);
     let config = config(name, is_read_only, settings.allow_other);
     let served = context.stop().and_then(|stop| {
-        let kernel = Kernel { poster: gateway.poster(), ended: ended.clone() };
+        let kernel =
+            Kernel { poster: gateway.poster(), ended: ended.clone(), capabilities: InitFlags::empty() };
         let mut session = Session::new(kernel, &place.path, &config).map_err(at("mount on", &place.path))?;
+        client.notifications.start(session.notifier());
         let mut unmounter = session.unmount_callable();
         thread("fuse", || {
             session.run().inspect_err(|error| tracing::error!("cannot hear the kernel: {error}"))
         })?;
-        let mut requests = Requests { client: client.clone(), signals: Rc::default(), is_unmounted: false };
+        let mut requests = Requests { client: client.clone(), in_flight: Rc::default(), is_unmounted: false };
         let how = if is_read_only { ", read-only" } else { "" };
         let served = context
             .announce(&format!("mounted {name} on {}{how}", place.path.display()))
@@ -160,8 +163,29 @@ fn config(name: &str, is_read_only: bool, allows_others: bool) -> Config {
 /// The requests that are in flight: one for each thread that waits, and those that the kernel makes in the background.
 struct Requests {
     client: Rc<Client>,
-    signals: Rc<RefCell<BTreeMap<RequestId, Rc<Signal>>>>,
+    in_flight: Rc<RefCell<BTreeMap<RequestId, InFlight>>>,
     is_unmounted: bool,
+}
+
+struct InFlight {
+    task: Task,
+    signal: Rc<Signal>,
+}
+
+impl Drop for Requests {
+    /// The process cannot exit while a notification waits for a page. So requests fail until none does.
+    fn drop(&mut self) {
+        let gateway = &self.client.gateway;
+        let notifications = self.client.notifications.stop();
+
+        while notifications.strong_count() > 0 && gateway.turn(STOP_LOOK).is_ok() {
+            // A reply that is dropped is sent as `EIO`.
+            for request in self.in_flight.take().into_values() {
+                gateway.cancel(request.task);
+            }
+            while gateway.next_event().is_some() {}
+        }
+    }
 }
 
 impl Requests {
@@ -173,7 +197,12 @@ impl Requests {
                 match msg.downcast().map(|message| *message) {
                     Ok(Message::Job(job)) => self.start(job),
                     Ok(Message::Signalled(id)) => {
-                        self.signals.borrow().get(&id).into_iter().for_each(|it| it.raise())
+                        if let Some(request) = self.in_flight.borrow().get(&id) {
+                            request.signal.raise();
+                        }
+                    }
+                    Ok(Message::Forgotten { node, lookups }) => {
+                        self.client.inodes.forget(self.client.nodes.handle(node), lookups);
                     }
                     Ok(Message::Unmounted) => self.is_unmounted = true,
                     Err(_) => {}
@@ -184,12 +213,15 @@ impl Requests {
     }
 
     fn start(&self, Job { id, who, about: (node, through), work }: Job) {
-        let (client, signals, signal) = (self.client.clone(), self.signals.clone(), Rc::<Signal>::default());
-        signals.borrow_mut().insert(id, signal.clone());
-        let asked = Asked { at: client.nodes.handle(node), client, signal, who, through };
-        self.client.gateway.spawn(async move {
+        let client = self.client.clone();
+        let signal = Rc::<Signal>::default();
+        let asked = Asked { at: client.nodes.handle(node), client, signal: signal.clone(), who, through };
+
+        let in_flight = self.in_flight.clone();
+        let task = self.client.gateway.spawn(async move {
             work(asked).await;
-            signals.borrow_mut().remove(&id);
+            in_flight.borrow_mut().remove(&id);
         });
+        self.in_flight.borrow_mut().insert(id, InFlight { task, signal });
     }
 }

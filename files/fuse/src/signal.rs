@@ -8,11 +8,14 @@ use std::task::{Poll, Waker};
 
 /// How often it is looked whether a signalled program is being killed, in milliseconds.
 const DYING_LOOK_MS: u64 = 100;
+/// How long a signalled program that cannot be seen waits for a request that changes nothing: longer than a takeover lasts.
+const UNSEEN_WAIT_MS: u64 = 10_000;
 
 /// Whether the program behind a request has got a signal.
 #[derive(Default)]
 pub struct Signal {
     has_come: Cell<bool>,
+    is_change: Cell<bool>,
     waker: Cell<Option<Waker>>,
 }
 
@@ -22,6 +25,11 @@ impl Signal {
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
+    }
+
+    /// The request is about to change something, so its program must not repeat it.
+    pub fn note_change(&self) {
+        self.is_change.set(true);
     }
 
     /// Ends with any signal.
@@ -37,23 +45,34 @@ impl Signal {
     /// same: so other signals wait, as over NFS.
     pub async fn fatal(&self, gateway: &Gateway, thread: u32) {
         self.any().await;
+
+        let mut waited_ms = 0;
         loop {
             gateway.sleep(DYING_LOOK_MS).await;
-            if is_dying(thread) {
+            waited_ms += DYING_LOOK_MS;
+
+            // Without this, nothing could end a program that cannot be seen while there is no leader.
+            let gives_up = !self.is_change.get() && waited_ms >= UNSEEN_WAIT_MS;
+            if is_dying(thread).unwrap_or(gives_up) {
                 return;
             }
         }
     }
 }
 
-/// The kernel turns a fatal signal into a pending `SIGKILL` of each thread. One that cannot be seen from here counts as dying, or
-/// nothing could end it.
-fn is_dying(thread: u32) -> bool {
-    let status = std::fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
+/// The kernel turns a fatal signal into a pending `SIGKILL` of each thread. `None` if the thread cannot be seen from here: outside
+/// the mount's PID namespace it has the number 0.
+fn is_dying(thread: u32) -> Option<bool> {
+    // In the `/proc` of another namespace, the number would be somebody else's.
+    if std::fs::read_link("/proc/self").ok()?.to_str()? != std::process::id().to_string() {
+        return None;
+    }
+
+    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
-    let pending =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigPnd:")?.trim(), 16).ok());
-    pending.is_none_or(|signals| signals & 1 << (libc::SIGKILL - 1) != 0)
+    let pending = status.lines().find_map(|line| line.strip_prefix("SigPnd:"))?;
+    let pending = u64::from_str_radix(pending.trim(), 16).ok()?;
+    Some(pending & 1 << (libc::SIGKILL - 1) != 0)
 }
 
 /// The work's result, or `None` if the other ends first.

@@ -1,0 +1,142 @@
+//! The kernel's reads and writes.
+
+use crate::convert::errno;
+use crate::inodes::{FailedAppend, KernelInode};
+use crate::request::{Asked, Done};
+use crate::signal::unless;
+use files_protocol::{Attr, Changes, Files, LEADER_WRITE_BYTES_MAX, Who};
+use fuser::{Errno, LockOwner};
+use reactor::IoBuf;
+use std::rc::Rc;
+
+/// How long a write waits for the invalidation of its pages, in milliseconds. Asynchronous writes can fill the kernel's queue
+/// of background requests, and so hold up a read-ahead that the invalidation waits for.
+const INVALIDATION_WAIT_MS: u64 = 1_000;
+
+/// The way that data takes through the kernel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum IoPath {
+    Direct,
+    PageCache,
+    /// Dirty pages of a mapping.
+    WriteBack,
+}
+
+impl IoPath {
+    /// The kernel names a lock owner only in direct I/O.
+    pub fn of(owner: Option<LockOwner>) -> Self {
+        if owner.is_some() { Self::Direct } else { Self::PageCache }
+    }
+}
+
+/// One request. A long system call makes several, and an asynchronous one makes them all at once.
+pub struct WriteRequest {
+    /// For an append, where the kernel believes that the file ends.
+    pub offset: u64,
+    pub bytes: Vec<u8>,
+    pub path: IoPath,
+    pub is_append: bool,
+    /// The kernel leaves the set-user-ID bits to us in direct I/O.
+    pub ends_privileges: bool,
+}
+
+impl WriteRequest {
+    fn end(&self) -> u64 {
+        self.offset + self.bytes.len() as u64
+    }
+}
+
+impl Asked {
+    fn begin_io(&self, path: IoPath) -> Done<Rc<KernelInode>> {
+        let inode = self.client.inodes.get(self.at).ok_or(Errno::ESTALE)?;
+        if path != IoPath::Direct {
+            inode.has_pages.set(true);
+        }
+        Ok(inode)
+    }
+
+    pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> Done<IoBuf> {
+        let inode = self.begin_io(path)?;
+        let read = async |who: &Who| self.client.gateway.read(who, self.at, offset, len).await;
+        let (attr, bytes) =
+            self.client.leased(&self.who, self.at, self.through, read).await.map_err(errno)?;
+
+        // The page cache takes a short read for the end of the file.
+        if path == IoPath::PageCache && bytes.len() < len as usize && inode.observe(&attr) {
+            inode.lower_size(attr.size);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns how many bytes are stored.
+    pub async fn write(&self, request: &WriteRequest) -> Done<u32> {
+        let inode = self.begin_io(request.path)?;
+        self.signal.note_change();
+        if request.is_append {
+            return self.append(&inode, request).await;
+        }
+
+        // If a later part overtook this one, readers would find a hole in its place.
+        let extends = request.path != IoPath::WriteBack && request.end() > inode.size_floor();
+        let _guard = if extends { Some(inode.extending.lock().await) } else { None };
+        self.write_part(&inode, request, request.offset, &request.bytes).await?;
+        Ok(request.bytes.len() as u32)
+    }
+
+    async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> Done<u32> {
+        let mut failed = inode.extending.lock().await;
+        // The program is told of the bytes up to the first failure, so none behind it may be stored.
+        let mut error = failed.take().filter(|it| it.next_offset == request.offset).map(|it| it.error);
+
+        let mut stored: u32 = 0;
+        let mut parts = request.bytes.chunks(LEADER_WRITE_BYTES_MAX);
+        while error.is_none()
+            && let Some(part) = parts.next()
+        {
+            match self.write_part(inode, request, request.offset + u64::from(stored), part).await {
+                Ok(()) => stored += part.len() as u32,
+                Err(refusal) => error = Some(refusal),
+            }
+        }
+        let Some(error) = error else { return Ok(stored) };
+
+        // A short request is the last of its system call.
+        if request.bytes.len() > LEADER_WRITE_BYTES_MAX {
+            *failed = Some(FailedAppend { next_offset: request.end(), error });
+        }
+        if stored == 0 { Err(error) } else { Ok(stored) }
+    }
+
+    async fn write_part(
+        &self,
+        inode: &KernelInode,
+        request: &WriteRequest,
+        kernel_offset: u64,
+        bytes: &[u8],
+    ) -> Done<()> {
+        let client = &self.client;
+        // Only the leader knows where the file ends.
+        let offset = (!request.is_append).then_some(kernel_offset);
+        let write = async |who: &Who| client.gateway.write(who, self.at, offset, bytes).await;
+        let reply = client.leased(&self.who, self.at, self.through, write).await.map_err(errno)?;
+
+        inode.observe(&reply.attr);
+        if request.path != IoPath::WriteBack {
+            inode.raise_size(kernel_offset + bytes.len() as u64);
+        }
+        if request.path == IoPath::Direct && inode.has_pages.get() {
+            let invalidation = client.invalidate_written(self.at, offset, bytes.len() as u32, &reply);
+            unless(client.gateway.sleep(INVALIDATION_WAIT_MS), invalidation).await;
+        }
+
+        if request.ends_privileges && without_privileges(&reply.attr).is_some() {
+            self.amend(without_privileges).await?;
+        }
+        Ok(())
+    }
+}
+
+fn without_privileges(attr: &Attr) -> Option<Changes> {
+    let bits = libc::S_ISUID | if attr.mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
+    (attr.mode & bits != 0).then(|| Changes { mode: Some(attr.mode & !bits), ..Changes::default() })
+}

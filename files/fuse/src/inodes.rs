@@ -1,0 +1,102 @@
+//! The inodes that the kernel knows, from their lookup to their `FORGET`.
+
+use files_protocol::{Attr, Handle, Time};
+use fuser::Errno;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+/// A part of a long append that was not stored whole.
+#[derive(Clone, Copy)]
+pub struct FailedAppend {
+    /// The offset that the kernel gives to the next part of the same system call.
+    pub next_offset: u64,
+    pub error: Errno,
+}
+
+/// What the kernel has of one inode.
+pub struct KernelInode {
+    lookups: Cell<u64>,
+    /// The newest attributes that the leader has sent.
+    attr: Cell<Attr>,
+    /// The kernel's size of the file is at least this. It discards attributes that race with others, so a reply with attributes
+    /// can lower this bound, but never raises it.
+    size_floor: Cell<u64>,
+    /// The page cache has been used since the file was last closed.
+    pub has_pages: Cell<bool>,
+    /// No cached page is older than this `ctime`.
+    pub pages_ctime: Cell<Time>,
+    /// Held while the kernel's cache is brought up to date.
+    pub refreshing: Arc<Mutex<()>>,
+    /// Held by a write that extends the file. The mutex is fair, so these keep the kernel's order.
+    pub extending: Mutex<Option<FailedAppend>>,
+}
+
+impl KernelInode {
+    fn new(attr: Attr) -> Self {
+        Self {
+            lookups: Cell::new(0),
+            attr: Cell::new(attr),
+            size_floor: Cell::new(attr.size),
+            has_pages: Cell::new(false),
+            pages_ctime: Cell::new(attr.ctime),
+            refreshing: Arc::default(),
+            extending: Mutex::default(),
+        }
+    }
+
+    pub fn attr(&self) -> Attr {
+        self.attr.get()
+    }
+
+    /// Keeps these attributes unless newer ones are known, and returns whether it has.
+    pub fn observe(&self, attr: &Attr) -> bool {
+        let is_newest = attr.ctime >= self.attr().ctime;
+        if is_newest {
+            self.attr.set(*attr);
+        }
+        is_newest
+    }
+
+    pub fn size_floor(&self) -> u64 {
+        self.size_floor.get()
+    }
+
+    /// The kernel may take this size.
+    pub fn lower_size(&self, size: u64) {
+        self.size_floor.set(self.size_floor().min(size));
+    }
+
+    /// The kernel is sure to take this size, unless it has a larger one.
+    pub fn raise_size(&self, size: u64) {
+        self.size_floor.set(self.size_floor().max(size));
+    }
+}
+
+/// By the numbers of their handles. The kernel's inode cache bounds them. The root is never looked up, and is not among them.
+#[derive(Default)]
+pub struct Inodes(RefCell<BTreeMap<u64, Rc<KernelInode>>>);
+
+impl Inodes {
+    pub fn get(&self, at: Handle) -> Option<Rc<KernelInode>> {
+        self.0.borrow().get(&at.number()).cloned()
+    }
+
+    /// Counts a reply that gives the kernel a directory entry. Nothing may be awaited between this and the reply.
+    pub fn count_lookup(&self, attr: &Attr) {
+        let mut all = self.0.borrow_mut();
+        let inode = all.entry(attr.handle.number()).or_insert_with(|| Rc::new(KernelInode::new(*attr)));
+        inode.lookups.set(inode.lookups.get() + 1);
+    }
+
+    pub fn forget(&self, at: Handle, lookups: u64) {
+        let Some(inode) = self.get(at) else { return };
+
+        inode.lookups.set(inode.lookups.get().saturating_sub(lookups));
+        if inode.lookups.get() == 0 {
+            self.0.borrow_mut().remove(&at.number());
+        }
+    }
+}

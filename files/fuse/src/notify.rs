@@ -1,0 +1,84 @@
+//! Notifications that change the kernel's cache.
+//!
+//! A notification blocks until the reads and write-backs of its pages are answered, which the gateway's thread does. So each has
+//! a thread of its own, at most one for each open file, and the answer to I/O of the page cache never waits for a notification.
+
+use admin::system::process::thread;
+use fuser::{INodeNo, Notifier};
+use gateway::Gateway;
+use std::cell::RefCell;
+use std::io;
+use std::sync::{Arc, Weak};
+use tokio::sync::{OwnedMutexGuard, oneshot};
+
+/// The length that stands for the rest of the file.
+const TO_THE_END: i64 = 0;
+
+/// Each writes back the dirty pages that it drops, and makes the kernel discard the file's attributes that are in flight.
+#[derive(Clone, Copy)]
+pub enum Notification {
+    InvalidateAll,
+    InvalidateRange {
+        offset: u64,
+        len: u32,
+    },
+    /// Invalidates all pages, and raises the size. FUSE can only do that by storing data at the new end.
+    Extend {
+        last_offset: u64,
+        last_byte: u8,
+    },
+}
+
+impl Notification {
+    fn send(self, notifier: &Notifier, node: INodeNo) -> io::Result<()> {
+        match self {
+            Self::InvalidateAll => notifier.inval_inode(node, 0, TO_THE_END),
+            Self::InvalidateRange { offset, len } => notifier.inval_inode(node, offset as i64, len.into()),
+            Self::Extend { last_offset, last_byte } => {
+                // The old last page is padded with zeroes, so it must be gone before the size covers them.
+                notifier.inval_inode(node, 0, TO_THE_END)?;
+                notifier.store(node, last_offset, &[last_byte])?;
+                // The byte may have been overwritten since it was read.
+                notifier.inval_inode(node, last_offset as i64, TO_THE_END)
+            }
+        }
+    }
+}
+
+/// The way to the kernel, while the file system is mounted.
+#[derive(Default)]
+pub struct Notifications(RefCell<Option<Arc<Notifier>>>);
+
+impl Notifications {
+    pub fn start(&self, notifier: Notifier) {
+        self.0.replace(Some(Arc::new(notifier)));
+    }
+
+    /// Sends no more. The result has a strong reference for each notification in flight.
+    pub fn stop(&self) -> Weak<Notifier> {
+        self.0.take().as_ref().map_or_else(Weak::new, Arc::downgrade)
+    }
+
+    /// The guard is held until the kernel is done, even if the caller is dropped.
+    pub async fn send(
+        &self,
+        gateway: &Gateway,
+        node: INodeNo,
+        notification: Notification,
+        guard: OwnedMutexGuard<()>,
+    ) -> io::Result<()> {
+        let notifier = self.0.borrow().clone().ok_or(io::ErrorKind::NotConnected)?;
+        let poster = gateway.poster();
+        let (sender, receiver) = oneshot::channel();
+
+        let notify = move || {
+            let _ = sender.send((notification.send(&notifier, node), guard));
+            // This only wakes the gateway's loop, which is awake if its queue is full.
+            let _ = poster.post(Box::new(()));
+        };
+        thread("notify", notify).map_err(|error| io::Error::other(error.to_string()))?;
+
+        let (result, _guard) = receiver.await.map_err(io::Error::other)?;
+        result
+    }
+}
