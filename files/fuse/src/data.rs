@@ -84,27 +84,40 @@ impl Asked {
     }
 
     async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> Done<u32> {
+        // The kernel lets one system call append at a time, so a request that has to wait continues the one before it.
+        let is_continuation = inode.extending.try_lock().is_err();
         let mut failed = inode.extending.lock().await;
-        // The program is told of the bytes up to the first failure, so none behind it may be stored.
-        let mut error = failed.take().filter(|it| it.next_offset == request.offset).map(|it| it.error);
 
-        let mut stored: u32 = 0;
-        let mut parts = request.bytes.chunks(LEADER_WRITE_BYTES_MAX);
-        while error.is_none()
-            && let Some(part) = parts.next()
-        {
-            match self.write_part(inode, request, request.offset + u64::from(stored), part).await {
-                Ok(()) => stored += part.len() as u32,
-                Err(refusal) => error = Some(refusal),
-            }
-        }
-        let Some(error) = error else { return Ok(stored) };
+        // The program is told of the bytes up to the first failure, so none behind it may be stored.
+        let result = match failed.take() {
+            Some(earlier) if earlier.next_offset == request.offset => Ok(0),
+            _ => self.append_parts(inode, request).await,
+        };
 
         // A short request is the last of its system call.
-        if request.bytes.len() > LEADER_WRITE_BYTES_MAX {
-            *failed = Some(FailedAppend { next_offset: request.end(), error });
+        let len = request.bytes.len();
+        if result != Ok(len as u32) && len > LEADER_WRITE_BYTES_MAX {
+            *failed = Some(FailedAppend { next_offset: request.end() });
         }
-        if stored == 0 { Err(error) } else { Ok(stored) }
+
+        match result {
+            // An error would hide from the program that the earlier requests are stored.
+            Err(_) if is_continuation => Ok(0),
+            result => result,
+        }
+    }
+
+    /// Fails only if nothing is stored.
+    async fn append_parts(&self, inode: &KernelInode, request: &WriteRequest) -> Done<u32> {
+        let mut stored: u32 = 0;
+        for part in request.bytes.chunks(LEADER_WRITE_BYTES_MAX) {
+            match self.write_part(inode, request, request.offset + u64::from(stored), part).await {
+                Ok(()) => stored += part.len() as u32,
+                Err(error) if stored == 0 => return Err(error),
+                Err(_) => break,
+            }
+        }
+        Ok(stored)
     }
 
     async fn write_part(

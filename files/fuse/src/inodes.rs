@@ -1,7 +1,6 @@
 //! The inodes that the kernel knows, from their lookup to their `FORGET`.
 
 use files_protocol::{Attr, Handle, Time};
-use fuser::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,7 +12,6 @@ use tokio::sync::Mutex;
 pub struct FailedAppend {
     /// The offset that the kernel gives to the next part of the same system call.
     pub next_offset: u64,
-    pub error: Errno,
 }
 
 /// What the kernel has of one inode.

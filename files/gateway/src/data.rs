@@ -232,7 +232,9 @@ impl Gateway {
         if at.snapshot.is_some() || at.inode == Inode::SNAPSHOTS {
             return Err(Error::ReadOnly);
         }
-        if bytes.len() > IO_BYTES_MAX {
+        // An append is one change, made whole or not at all. Whoever splits a longer one must keep its parts in order.
+        let limit = if offset.is_some() { IO_BYTES_MAX } else { LEADER_WRITE_BYTES_MAX };
+        if bytes.len() > limit {
             return Err(Error::Invalid);
         }
         if let Some(offset) = offset.filter(|_| bytes.len() >= DIRECT_BYTES_MIN) {
@@ -244,15 +246,7 @@ impl Gateway {
             });
             return answer.await;
         }
-        // Only a long append has a second part.
-        let (first, second) = bytes.split_at(bytes.len().min(LEADER_WRITE_BYTES_MAX));
-        let reply = self.forward(who, at, Op::Write { offset, bytes: first.to_vec() }).await?;
-        if second.is_empty() {
-            return Ok(reply);
-        }
-        let who = Who { once: who.once.map(|once| Once(once.0.map(|byte| !byte))), ..who.clone() };
-        let last = self.forward(&who, at, Op::Write { offset, bytes: second.to_vec() }).await?;
-        Ok(Reply { before: None, ..last })
+        self.forward(who, at, Op::Write { offset, bytes: bytes.to_vec() }).await
     }
 
     /// Asks the leader something in this gateway's own name.

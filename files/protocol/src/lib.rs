@@ -103,7 +103,7 @@ pub trait Files {
     /// Up to `len` bytes, at most [`IO_BYTES_MAX`]; fewer only at the end of the file.
     async fn read(&self, who: &Who, at: Handle, offset: u64, len: u32) -> Result<(Attr, IoBuf), Error>;
 
-    /// Writes all the bytes durably, at most [`IO_BYTES_MAX`]. Without an offset they are appended.
+    /// Writes all the bytes durably, at most [`IO_BYTES_MAX`]. Without an offset they are appended, at most [`LEADER_WRITE_BYTES_MAX`].
     /// It may keep the buffer, which spares large writes a copy.
     async fn write_from(&self, who: &Who, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer;
 

@@ -2,6 +2,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests are about files")]
 
+mod coherence;
+mod syscalls;
+
 use super::failover::{before_a_rebuild, rebuild};
 use rustix::fs::{CWD, FallocateFlags, FileType, FlockOperation, Mode, RenameFlags, SeekFrom, XattrFlags};
 use rustix::io::Errno;
@@ -95,7 +98,6 @@ fn links_renames_and_special_files_are_the_same_on_both_hosts() {
     assert_eq!(rename("new", "file", RenameFlags::NOREPLACE), Err(Errno::EXIST));
     rename("new", "file", RenameFlags::EXCHANGE).unwrap();
     assert_eq!(fs::read(b.at("new")).unwrap(), b"one");
-    // The other host still has the old file under this name.
     fs::remove_file(a.at("link")).unwrap();
     fs::rename(a.at("file"), a.at("new")).unwrap();
     assert_eq!(fs::read(b.at("new")).unwrap(), b"two");
@@ -393,6 +395,7 @@ fn rm_works_over_quota_and_snapshots_can_be_browsed_and_mounted() {
         assert_eq!(errno(fs::write(root.join("dir/file"), "")), Errno::ROFS);
         assert_eq!(errno(fs::remove_file(root.join("dir/file"))), Errno::ROFS);
     }
+    assert!(fs::metadata(monday.at("dir/file")).unwrap().ino() < 1 << 31);
     let reader = Mounted::new(&rig.cluster, "home", "reader", &["--read-only"]);
     assert_eq!(fs::read(reader.at("more")).unwrap(), b"more");
     assert_eq!(errno(File::options().append(true).mode(0o600).open(reader.at("more"))), Errno::ROFS);
