@@ -64,7 +64,7 @@ pub fn keep(program: &Path, dir: &Path) -> Result<PathBuf, GuestError> {
 /// What cargo says of everything that it has built.
 pub struct Built {
     messages: Vec<Message>,
-    /// A `drystone` that was built before.
+    /// A directory with programs that were built before.
     given: Option<PathBuf>,
 }
 
@@ -72,7 +72,7 @@ impl Built {
     /// Asks cargo, unless the programs are given.
     pub fn all(tools: &Tools) -> Result<Self, GuestError> {
         if let Some(dir) = &tools.programs {
-            return Ok(Self { messages: Vec::new(), given: Some(dir.join("drystone")) });
+            return Ok(Self { messages: Vec::new(), given: Some(dir.clone()) });
         }
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         let text = program::run(command.args(EVERYTHING))?;
@@ -91,12 +91,22 @@ impl Built {
         })
     }
 
+    /// Where a program of the workspace is.
+    pub fn program(&self, wanted: &str) -> Result<PathBuf, GuestError> {
+        if let Some(dir) = &self.given {
+            return Ok(dir.join(wanted));
+        }
+
+        let found = self.programs(false).find(|(name, ..)| *name == wanted);
+        found
+            .map(|(.., path)| path.to_owned())
+            .ok_or_else(|| GuestError::Missing(format!("the built program {wanted}")))
+    }
+
     /// Copies of `drystone` and fio's engine.
     pub fn drystone(&self, dir: &Path) -> Result<(PathBuf, PathBuf), GuestError> {
-        let found = self.programs(false).find(|(name, ..)| *name == "drystone");
-        let found = found.map(|(.., path)| path).or(self.given.as_deref());
-        let drystone = found.ok_or_else(|| GuestError::Missing("the built program drystone".into()))?;
-        Ok((keep(drystone, dir)?, keep(&drystone.with_file_name("libdrystone_fio.so"), dir)?))
+        let drystone = self.program("drystone")?;
+        Ok((keep(&drystone, dir)?, keep(&drystone.with_file_name("libdrystone_fio.so"), dir)?))
     }
 
     /// Copies of the test programs that these tests of `inside` run.

@@ -27,6 +27,8 @@ const BOOT_LIMIT: Duration = Duration::from_secs(600);
 const LOOK: Duration = Duration::from_millis(50);
 /// How long a guest may take to switch off.
 const OFF_LIMIT: Duration = Duration::from_secs(60);
+/// The program of `testbed/consistency`. The names of the tests that run it begin with its name.
+const CHECKER: &str = "consistency";
 /// Sizes of partitions.
 const NODE_DISK: u64 = 512 << 20;
 const NODE_FILES: u64 = 512 << 20;
@@ -147,11 +149,17 @@ impl<'a> Run<'a> {
                 programs::keep(&tools.programs.as_ref().ok_or_else(missing)?.join(name), &bin)?;
             }
         }
-        if !tests_of(Some(Phase::Nfs), wanted).is_empty() {
+        let nfs_tests = tests_of(Some(Phase::Nfs), wanted);
+        if !nfs_tests.is_empty() {
             install(
                 cache,
                 &[("mount.nfs", "nfs-common"), ("rsync", "rsync"), ("sqlite3", "sqlite3"), ("git", "git")],
             )?;
+        }
+        if nfs_tests.iter().any(|test| test.starts_with(CHECKER)) {
+            programs::keep(&built.program(CHECKER)?, &bin)?;
+        }
+        if nfs_tests.iter().any(|test| !test.starts_with(CHECKER)) {
             for name in ["pjdfstest", "fsx"] {
                 let missing = || GuestError::Missing(format!("{name} (`cargo install {name}`)"));
                 programs::keep(&program::find(name).ok_or_else(missing)?, &bin)?;

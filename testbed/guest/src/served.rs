@@ -4,11 +4,20 @@ use crate::error::GuestError;
 use crate::machine::{Running, start};
 use crate::manifest::ORDER;
 use crate::program;
+use admin::cluster::Cluster;
+use admin::deadline::wait_for;
 use demo::fleet::{Fleet, FleetPlan, free_ports};
+use placement::files::{Leader, image_name, leader_key};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// A service's host name is this and its number.
+const HOST: &str = "service";
+const LEADER_LIMIT: Duration = Duration::from_secs(60);
+const LEADER_POLL: Duration = Duration::from_millis(100);
 
 /// Dropping it kills everything.
 pub struct Served {
@@ -57,9 +66,15 @@ impl Served {
     }
 
     fn carry_out(&mut self, order: &str) -> Result<(), GuestError> {
+        if order == "restart leader" {
+            let leader = self.leader()?;
+            return self.carry_out(&format!("start {leader}"));
+        }
+
         let unknown = || GuestError::Missing(format!("the meaning of '{order}'"));
         let (verb, number) = order.split_once(' ').ok_or_else(unknown)?;
-        let mut command = self.command("serve -v --portmap none --api none --nfs");
+        let mut command =
+            self.command(&format!("serve -v --host {HOST}{number} --portmap none --api none --nfs"));
         let service = number.parse().ok().and_then(|index: usize| self.services.get_mut(index));
         let (address, running) = service.ok_or_else(unknown)?;
         *running = None;
@@ -70,6 +85,20 @@ impl Served {
             *running = Some(start(command.arg(address.to_string()).stdout(Stdio::null()).stderr(log))?);
         }
         Ok(())
+    }
+
+    /// The number of the service that leads the file system.
+    fn leader(&self) -> Result<usize, GuestError> {
+        let mut cluster = Cluster::at(&self.fleet.controls())?;
+        let key = leader_key(cluster.image(&image_name("home"))?.id);
+
+        // On a busy machine, the leader may just be changing by itself.
+        let leaders = wait_for(LEADER_LIMIT, LEADER_POLL, |is_late| match cluster.list::<Leader>(&key) {
+            Ok(leaders) if leaders.is_empty() && !is_late => None,
+            result => Some(result),
+        })?;
+        let number = leaders.first().and_then(|leader| leader.host.strip_prefix(HOST)?.parse().ok());
+        number.ok_or_else(|| GuestError::Missing("the file system's leader".into()))
     }
 
     fn command(&self, words: &str) -> Command {

@@ -3,7 +3,7 @@
 //! Nothing here sleeps: every wait is for a condition, with a deadline after which the test fails.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
-#![allow(missing_docs, reason = "only this package's tests use it")]
+#![allow(missing_docs, reason = "only tests use it")]
 
 pub mod api;
 pub mod clients;
@@ -30,6 +30,7 @@ use demo::fleet::{Fleet, FleetPlan};
 use drystone::blocking;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Deadline of everything that should take a moment; generous, because the machine may be busy.
@@ -37,8 +38,21 @@ pub const LIMIT: Duration = Duration::from_secs(60);
 /// Bytes of a test node's disk.
 pub const DISK_BYTES: u64 = 1 << 30;
 
-/// The program under test, of the same build as this test: cargo puts tests into `deps`, and programs beside that folder.
+static CHOSEN_BINARY: OnceLock<PathBuf> = OnceLock::new();
+
+/// Names the program under test, for a user of the rigs that is not one of cargo's tests.
+pub fn choose_binary(path: PathBuf) {
+    assert!(path.exists(), "{} is missing", path.display());
+    CHOSEN_BINARY.set(path).expect("the program to be chosen only once");
+}
+
+/// The program under test. Unless one was chosen, it is of the same build as this test: cargo puts tests into `deps`, and programs
+/// beside that folder.
 pub fn binary() -> PathBuf {
+    if let Some(chosen) = CHOSEN_BINARY.get() {
+        return chosen.clone();
+    }
+
     let test_program = std::env::current_exe().unwrap();
     let path = test_program.parent().unwrap().with_file_name("drystone");
     assert!(path.exists(), "{} is missing: `make test` builds it", path.display());

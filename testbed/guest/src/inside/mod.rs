@@ -240,6 +240,30 @@ pub const TESTS: &[Test] = &[
         run: |context| nfs::run(context, "locks"),
     },
     Test {
+        name: "consistency_of_v3_without_lookup_cache",
+        about: "only by name: the consistency checker on two mounts by NFS 3, with lookupcache=none",
+        phases: NFS,
+        run: |context| nfs::run(context, "consistent 3 none"),
+    },
+    Test {
+        name: "consistency_of_v3_with_lookup_cache",
+        about: "only by name: the same with the default options, which promise less",
+        phases: NFS,
+        run: |context| nfs::run(context, "consistent 3 all"),
+    },
+    Test {
+        name: "consistency_of_v4_without_lookup_cache",
+        about: "only by name: the consistency checker on two mounts by NFS 4.1, with lookupcache=none",
+        phases: NFS,
+        run: |context| nfs::run(context, "consistent 4.1 none"),
+    },
+    Test {
+        name: "consistency_of_v4_with_lookup_cache",
+        about: "only by name: the same with the default options, which promise less",
+        phases: NFS,
+        run: |context| nfs::run(context, "consistent 4.1 all"),
+    },
+    Test {
         name: "csi_mounts",
         about: "only by `make kubernetes-test`: ext4 and XFS through the CSI driver",
         phases: &[Phase::Kubernetes],

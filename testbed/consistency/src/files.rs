@@ -1,0 +1,110 @@
+//! Workloads on mounts of one file system.
+
+mod access;
+mod counter;
+mod listing;
+mod log;
+mod maildir;
+pub mod promises;
+mod save;
+pub mod targets;
+mod turns;
+
+use crate::finding::Checked;
+use crate::history::Time;
+use crate::kernel::{SignalTimer, retry};
+use crate::round::{Evidence, Workload};
+use crate::stage::{Client, Stage};
+use promises::Promises;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+/// A workload's own directory, as each host sees it.
+struct Workdir<'a> {
+    stage: &'a Stage,
+    paths: Vec<PathBuf>,
+    promises: Promises,
+}
+
+type Program = fn(&Workdir<'_>) -> Checked<Evidence>;
+
+/// Those that an application could rely on, given these promises.
+fn workloads(mounts: &[PathBuf], promises: Promises, seed: u64) -> Vec<Workload> {
+    let mut all = Vec::new();
+    let mut add = |name: &'static str, program: Program| {
+        let paths = mounts.iter().map(|mount| mount.join(format!("{name}-{seed}"))).collect();
+        let program = Box::new(move |stage: &Stage| {
+            let dir = Workdir { stage, paths, promises };
+            dir.create_dir("")?;
+            program(&dir)
+        });
+        all.push(Workload { name, program });
+    };
+
+    add("turns", turns::run);
+    add("follow", log::follow);
+    add("long-append", log::long_append);
+    add("maildir", maildir::run);
+    add("listing", listing::run);
+    if promises.fresh_names {
+        add("save", save::run);
+        add("rotate", log::rotate);
+    }
+    if promises.locks {
+        add("lock-in-place", counter::in_place);
+    }
+    if promises.locks && promises.fresh_names {
+        add("lock-and-save", counter::saved_under_lock);
+    }
+    if promises.exactly_once && promises.fresh_names {
+        add("lock-file", counter::saved_under_lock_file);
+    }
+    all
+}
+
+impl Workdir<'_> {
+    fn path(&self, client: &Client<'_>, name: impl AsRef<Path>) -> PathBuf {
+        self.paths[client.host].join(name)
+    }
+
+    /// Runs this many clients on each host. All of them get signals.
+    fn run(&self, per_host: usize, program: impl Fn(&mut Client<'_>) -> Checked + Sync) -> Checked {
+        self.stage.run(per_host, |client| {
+            let _timer = SignalTimer::start()?;
+            program(client)
+        })
+    }
+
+    fn may_have_repeated(&self, begin: Time) -> bool {
+        !self.promises.exactly_once && self.stage.round.had_failover_since(begin)
+    }
+
+    /// Makes a change that no other client competes for. It may only fail as its own repetition would, and only where that is allowed.
+    fn change(
+        &self,
+        if_repeated: ErrorKind,
+        call: impl FnMut() -> std::io::Result<()>,
+    ) -> std::io::Result<()> {
+        let begin = self.stage.round.now();
+        match retry(call) {
+            Err(error) if error.kind() == if_repeated && self.may_have_repeated(begin) => Ok(()),
+            result => result,
+        }
+    }
+
+    fn create_dir(&self, name: &str) -> std::io::Result<()> {
+        self.change(ErrorKind::AlreadyExists, || std::fs::create_dir(self.paths[0].join(name)))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> std::io::Result<()> {
+        self.change(ErrorKind::NotFound, || std::fs::rename(from, to))
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> std::io::Result<()> {
+        self.change(ErrorKind::AlreadyExists, || std::fs::hard_link(from, to))
+    }
+
+    fn unlink(&self, path: &Path) -> std::io::Result<()> {
+        self.change(ErrorKind::NotFound, || std::fs::remove_file(path))
+    }
+}

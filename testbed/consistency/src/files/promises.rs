@@ -1,0 +1,52 @@
+//! What docs/files.md and docs/nfs.md promise beyond close-to-open consistency and atomic renames. This is the only place where the
+//! checker tells protocols apart.
+
+#[derive(Clone, Copy, Debug)]
+pub struct Promises {
+    /// An open finds the file that has the name now.
+    pub fresh_names: bool,
+    /// Each read checks its file, and each write is visible when it returns.
+    pub fresh_reads: bool,
+    /// Appends of up to 512 KiB are atomic between hosts.
+    pub atomic_appends: bool,
+    /// Locks hold between hosts.
+    pub locks: bool,
+    /// An open file outlives its last name.
+    pub open_files_persist: bool,
+    /// A request that is in flight during a failover is made once.
+    pub exactly_once: bool,
+    /// A name that a rename replaces keeps its place in a listing.
+    pub stable_cookies: bool,
+}
+
+/// Those of a local file system, and of FUSE.
+pub const POSIX: Promises = Promises {
+    fresh_names: true,
+    fresh_reads: true,
+    atomic_appends: true,
+    locks: true,
+    open_files_persist: true,
+    exactly_once: true,
+    stable_cookies: true,
+};
+
+const NFS: Promises = Promises { fresh_reads: false, atomic_appends: false, ..POSIX };
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum Protocol {
+    Fuse,
+    Nfs3,
+    #[value(name = "nfs4.1")]
+    Nfs41,
+}
+
+impl Protocol {
+    /// For NFS, those of a mount with `lookupcache=none`.
+    pub fn promises(self) -> Promises {
+        match self {
+            Self::Fuse => POSIX,
+            Self::Nfs3 => Promises { locks: false, open_files_persist: false, ..NFS },
+            Self::Nfs41 => Promises { exactly_once: false, ..NFS },
+        }
+    }
+}
