@@ -186,6 +186,15 @@ conformance: everything
 chaos: tools-chaos everything
 	$(BUILT)/chaos run $(if $(SHORT),--short)
 
+## make consistency [FLAGS="--for 600"] [PROGRAMS=DIR]: clients on several mounts and S3 gateways at once, while leaders are killed.
+## FUSE is skipped where the tests of mounts are.
+.PHONY: consistency
+CONSISTENCY = $(or $(PROGRAMS),$(BUILT))/consistency --histories $(TARGET)/consistency $(or $(FLAGS),--seed 1)
+consistency: $(if $(PROGRAMS),,everything)
+	$(CONSISTENCY) local
+	$(if $(filter files::mount,$(SKIP)),@echo "consistency: FUSE is SKIPPED on this machine",$(CONSISTENCY) fuse)
+	$(CONSISTENCY) s3
+
 ## make failover [TRIALS=50]: the longest pause that a client sees when a node dies, hangs, is cut off, or stops.
 .PHONY: failover
 failover: tools-chaos

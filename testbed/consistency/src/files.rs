@@ -11,9 +11,9 @@ pub mod targets;
 mod turns;
 
 use crate::finding::Checked;
-use crate::history::Time;
+use crate::history::{Evidence, Time};
 use crate::kernel::{SignalTimer, retry};
-use crate::round::{Evidence, Workload};
+use crate::runner::Workload;
 use crate::stage::{Client, Stage};
 use promises::Promises;
 use std::io::ErrorKind;

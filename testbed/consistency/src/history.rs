@@ -10,6 +10,9 @@ pub type Time = Duration;
 /// The end of an operation that got no answer. It may take effect at any later time, or not at all.
 pub const NEVER: Time = Duration::MAX;
 
+/// How many of the judged results depended on what another host had done. Only those say something about consistency.
+pub type Evidence = usize;
+
 /// An operation with its result. It took effect between `begin` and `end`.
 #[derive(Clone)]
 pub struct Event<T> {

@@ -10,8 +10,7 @@ pub mod register;
 #[cfg(test)]
 mod tests;
 
-use crate::history::{Event, NEVER};
-use crate::round::Evidence;
+use crate::history::{Event, Evidence, NEVER};
 
 /// Counts the answered operations that came next after another host's.
 fn handovers<T>(events: &[Event<T>]) -> Evidence {

@@ -1,6 +1,6 @@
 //! Checks what several clients see at once, through the real kernel, while leaders are killed (docs/consistency.md).
 //!
-//! `files` and `s3` have the workloads, `round` and `stage` run them, and `judge` decides whether their histories are allowed.
+//! `files` and `s3` have the workloads, `runner` and `stage` run them, and `judge` decides whether their histories are allowed.
 
 mod files;
 mod finding;
@@ -9,6 +9,7 @@ mod judge;
 mod kernel;
 mod record;
 mod round;
+mod runner;
 mod s3;
 mod stage;
 mod tally;
@@ -18,7 +19,7 @@ use clap::{Parser, Subcommand};
 use files::promises::{Promises, Protocol};
 use files::targets::{Fuse, Given, Local};
 use finding::{Anomaly, Checked};
-use round::{Report, Target};
+use runner::{Report, Target};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -140,7 +141,7 @@ fn run(cli: &Cli, tally: &mut Tally) -> Checked {
         }
         workloads.retain(|it| cli.only.is_empty() || cli.only.iter().any(|name| name == it.name));
 
-        let report = round::run(target.as_mut(), workloads, seed, &stop)?;
+        let report = runner::run(target.as_mut(), workloads, seed, &stop)?;
         tally.add(&report);
         print_findings(cli, seed, &report)?;
     }

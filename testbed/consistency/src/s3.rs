@@ -5,7 +5,8 @@ mod listing;
 mod object;
 
 use crate::finding::Checked;
-use crate::round::{Evidence, Target, Workload};
+use crate::history::Evidence;
+use crate::runner::{Target, Workload};
 use crate::stage::Stage;
 use bucket::Bucket;
 use system::s3::http_client::{S3, small_cluster};

@@ -1,7 +1,8 @@
 //! What the rounds of a run have covered.
 
 use crate::finding::{Anomaly, Checked};
-use crate::round::{Evidence, Report};
+use crate::history::Evidence;
+use crate::runner::Report;
 use cli::output::Table;
 use std::collections::BTreeMap;
 
@@ -67,7 +68,7 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::round::Verdict;
+    use crate::runner::Verdict;
 
     fn report(workload: &'static str, result: Checked<Evidence>) -> Report {
         Report { verdicts: vec![Verdict { workload, result, trace: Vec::new() }], killed_at: None }

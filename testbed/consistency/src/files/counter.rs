@@ -2,11 +2,10 @@
 
 use super::{Workdir, access};
 use crate::finding::Checked;
-use crate::history::History;
+use crate::history::{Evidence, History};
 use crate::judge::locks::{self, Held};
 use crate::kernel::{fcntl_lock, retry};
 use crate::record::Record;
-use crate::round::Evidence;
 use crate::stage::Client;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::File;

@@ -2,9 +2,8 @@
 
 use super::{Workdir, access};
 use crate::finding::Checked;
-use crate::history::History;
+use crate::history::{Evidence, History};
 use crate::judge::listing::{self, Entry, Op, parse_entry};
-use crate::round::Evidence;
 use crate::stage::Client;
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -3,11 +3,10 @@
 use super::Workdir;
 use super::access::{self, ReadBy};
 use crate::finding::Checked;
-use crate::history::{History, Time, lock};
+use crate::history::{Evidence, History, Time, lock};
 use crate::judge::log::{self, Contents, Inode, Op};
 use crate::kernel::retry;
 use crate::record::Bytes;
-use crate::round::Evidence;
 use crate::stage::Client;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::MetadataExt;

@@ -2,11 +2,10 @@
 
 use super::{Workdir, access};
 use crate::finding::{Anomaly, Checked};
-use crate::history::History;
+use crate::history::{Evidence, History};
 use crate::judge::listing::{self, Entry, Op, parse_entry};
 use crate::kernel::retry;
 use crate::record::Record;
-use crate::round::Evidence;
 use crate::stage::Client;
 
 const STEPS: u64 = 24;

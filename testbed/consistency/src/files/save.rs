@@ -2,11 +2,10 @@
 
 use super::{Workdir, access};
 use crate::finding::Checked;
-use crate::history::History;
+use crate::history::{Evidence, History};
 use crate::judge::linearizable;
 use crate::judge::register::{Op, Register};
 use crate::record::Record;
-use crate::round::Evidence;
 use crate::stage::Client;
 use std::io::{Error, ErrorKind};
 

@@ -2,7 +2,7 @@
 
 use super::promises::{POSIX, Promises};
 use crate::finding::{Anomaly, Checked};
-use crate::round::{Target, Workload};
+use crate::runner::{Target, Workload};
 use std::path::PathBuf;
 use std::process::Command;
 use system::files::mounted::Mounted;

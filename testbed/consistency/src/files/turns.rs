@@ -2,11 +2,10 @@
 
 use super::{Workdir, access};
 use crate::finding::Checked;
-use crate::history::{History, lock};
+use crate::history::{Evidence, History, lock};
 use crate::judge::directory::{self, Answer, Call, Name, Op};
 use crate::kernel::{close, retry};
 use crate::record::Bytes;
-use crate::round::Evidence;
 use crate::stage::Client;
 use std::fs::File;
 use std::io::ErrorKind;

@@ -1,9 +1,8 @@
 //! Hosts that take turns in one directory must get the answers that a single machine would give.
 
 use crate::finding::{Anomaly, Checked};
-use crate::history::Event;
+use crate::history::{Event, Evidence};
 use crate::record::{Bytes, Record};
-use crate::round::Evidence;
 use std::collections::BTreeMap;
 
 pub type Name = &'static str;

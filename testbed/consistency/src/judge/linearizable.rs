@@ -3,8 +3,7 @@
 //! The search goes depth first, and never visits the same state with the same remaining operations twice.
 
 use crate::finding::{Anomaly, Checked};
-use crate::history::{Event, NEVER};
-use crate::round::Evidence;
+use crate::history::{Event, Evidence, NEVER};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 

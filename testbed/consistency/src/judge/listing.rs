@@ -4,8 +4,7 @@
 //! Of the clients that race to remove a name, exactly one succeeds.
 
 use crate::finding::{Anomaly, Checked};
-use crate::history::Event;
-use crate::round::Evidence;
+use crate::history::{Event, Evidence};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number in a name.

@@ -1,8 +1,7 @@
 //! A counter under a lock: holders exclude each other, and each sees all that the earlier ones did.
 
 use crate::finding::{Anomaly, Checked};
-use crate::history::Event;
-use crate::round::Evidence;
+use crate::history::{Event, Evidence};
 
 /// Its event begins after the lock was taken, and ends before it is released.
 #[derive(Debug)]

@@ -1,9 +1,8 @@
 //! Logs that are appended to, rotated and followed. They only grow, so their final contents say what each read should have given.
 
 use crate::finding::{Anomaly, Checked};
-use crate::history::{Event, Time};
+use crate::history::{Event, Evidence, Time};
 use crate::record::{Bytes, Record};
-use crate::round::Evidence;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -3,9 +3,8 @@
 use super::bucket::Bucket;
 use super::{CLIENTS_PER_GATEWAY, GATEWAYS};
 use crate::finding::{Anomaly, Checked};
-use crate::history::{History, NEVER};
+use crate::history::{Evidence, History, NEVER};
 use crate::judge::listing::{self, Op, parse_entry};
-use crate::round::Evidence;
 use crate::stage::{Client, Stage};
 use system::s3::http_client::escape;
 

@@ -3,11 +3,10 @@
 use super::CLIENTS_PER_GATEWAY;
 use super::bucket::{Bucket, OK, unexpected};
 use crate::finding::{Anomaly, Checked};
-use crate::history::{History, NEVER, lock};
+use crate::history::{Evidence, History, NEVER, lock};
 use crate::judge::linearizable;
 use crate::judge::object::{Answer, Condition, Etag, Object, Op, Version, VersionId};
 use crate::record::Bytes;
-use crate::round::Evidence;
 use crate::stage::{Client, Stage};
 use md5::{Digest, Md5};
 use std::sync::Mutex;
