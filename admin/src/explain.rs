@@ -491,10 +491,7 @@ impl Explanation {
             let word = last_word(crate::files::own_name(&image.name));
             return self.advise(format!("`drystone s3 set --port auto {word}` gives it one"));
         };
-        self.say(format!(
-            "its endpoints: {}",
-            some_of(&endpoints(&current.view.files, image.id, port, None).1)
-        ));
+        self.say(format!("its endpoints: {}", some_of(&endpoints(&current.view.files, image.id, port))));
     }
 
     /// Who serves a volume, or why nobody does.

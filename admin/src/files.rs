@@ -1,11 +1,16 @@
 //! File systems and stores as administration sees them: how they are, who has them open, and how clients reach them.
 
 mod mounting;
+mod ports;
+mod problems;
 mod services;
 mod stores;
 
 pub use crate::error::{SERVICE_PROGRAM, is_service};
 pub use mounting::MountLines;
+pub use ports::ReservedPorts;
+pub(crate) use ports::check_store_port;
+pub(crate) use problems::{ServiceFindings, waiting_mounts};
 pub use services::{FilesStatus, Services, ShownService};
 pub use stores::ShownStore;
 pub(crate) use stores::endpoints;
@@ -24,10 +29,13 @@ use placement::layers::{self, key_of};
 use placement::{Image, ImageState, ImageUser, key};
 use schemars::JsonSchema;
 use serde::Serialize;
+use services::{Records, records};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ImageId;
 
+/// What a FUSE mount tells the nodes that it is.
+pub const MOUNT_PROGRAM: &str = "drystone fs mount";
 /// How long services may take to close a file system. One that has died is forgotten sooner.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 
@@ -168,31 +176,43 @@ pub struct ShownFs {
     pub of_image: OfImage,
 }
 
-fn read_one<T>(cluster: &mut Cluster, image: ImageId, show: fn(ShownImage, &View) -> T) -> Result<T, Error> {
+fn read_one<T>(
+    cluster: &mut Cluster,
+    image: ImageId,
+    show: fn(ShownImage, &View, &Records) -> T,
+) -> Result<T, Error> {
     let about = ShownImage::one(cluster, image)?;
     let own = [key::image(image), key_of(layers::OPTIONS, image), files::leader_key(image)];
     let reads = [own, [key::POOLS, files::SERVICES, files::ADDRESS].map(str::to_owned)].concat();
-    Ok(show(about, &cluster.keys(&reads)?.view()?))
+    let keys = cluster.keys(&reads)?;
+    let view = keys.view()?;
+    Ok(show(about, &view, &records(&keys, &view.files)))
 }
 
-fn read_all<T>(cluster: &mut Cluster, kind: Kind, show: fn(ShownImage, &View) -> T) -> Result<Vec<T>, Error> {
+fn read_all<T>(
+    cluster: &mut Cluster,
+    kind: Kind,
+    show: fn(ShownImage, &View, &Records) -> T,
+) -> Result<Vec<T>, Error> {
     let mut images = ShownImage::all(cluster)?;
     images.retain(|about| Kind::of(&about.image.name) == Some(kind));
     images.sort_by(|one, other| one.image.name.cmp(&other.image.name));
-    let records = [key::POOLS, key::IMAGES, layers::OPTIONS].map(str::to_owned).to_vec();
-    let view = cluster.keys(&[reads_serving(), records].concat())?.view()?;
-    Ok(images.into_iter().map(|about| show(about, &view)).collect())
+    let reads = [key::POOLS, key::IMAGES, layers::OPTIONS].map(str::to_owned).to_vec();
+    let keys = cluster.keys(&[reads_serving(), reads].concat())?;
+    let view = keys.view()?;
+    let records = records(&keys, &view.files);
+    Ok(images.into_iter().map(|about| show(about, &view, &records)).collect())
 }
 
 impl ShownFs {
     /// Of one file system.
     pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
-        read_one(cluster, image, Self::new)
+        read_one(cluster, image, |about, view, _| Self::new(about, view))
     }
 
     /// Of all outside the trash, by name.
     pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
-        read_all(cluster, Kind::FileSystem, Self::new)
+        read_all(cluster, Kind::FileSystem, |about, view, _| Self::new(about, view))
     }
 
     fn new(about: ShownImage, view: &View) -> Self {

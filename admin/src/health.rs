@@ -9,7 +9,7 @@ use crate::access::AccessStatus;
 use crate::cluster::Cluster;
 use crate::deadline::Deadline;
 use crate::disk_status::DiskStatus;
-use crate::files::FilesStatus;
+use crate::files::{FilesStatus, ServiceFindings};
 use crate::layout;
 use crate::restored::{Awaited, awaited};
 use crate::state::ClusterState;
@@ -321,6 +321,7 @@ impl ClusterStatus {
         notes.extend(layout::unused(current).into_iter().chain(layout::uneven(&disks)));
         notes.extend(crate::retirement::awaiting_replacement(current));
         notes.extend(shortages(current, &pools, false));
+        notes.extend(ServiceFindings::of(&current.keys, &current.view).notes);
         let access = AccessStatus::of(&current.keys, &current.view);
         notes.extend(access.notes());
         Self {
@@ -588,6 +589,7 @@ fn judge(
     }
     found.warn_of(of_cluster.iter().filter(|problem| !problem.kind.is_note()).map(ToString::to_string));
     found.warn_of(shortages(current, pools, true));
+    found.warn_of(ServiceFindings::of(&current.keys, &current.view).warnings);
     for problem in last {
         found
             .add(if problem.kind.is_damage() { Health::Error } else { Health::Warning }, problem.to_string());

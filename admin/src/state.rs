@@ -34,6 +34,8 @@ pub struct ClusterState {
     pub images: Vec<Image>,
     /// Who keeps the metadata.
     pub roster: Roster,
+    /// The problems that only the nodes know of.
+    waiting_mounts: Vec<ImageProblem>,
     /// The node with the latest report of each placement group, so that not all nodes are searched each time.
     reporters: OnceLock<BTreeMap<String, (u64, NodeId)>>,
 }
@@ -55,7 +57,7 @@ impl ClusterState {
 
     /// Reads it together with all that `problems` needs, and who is let in.
     pub fn with_problems(cluster: &mut Cluster) -> Result<Self, Error> {
-        Self::with(
+        let mut state = Self::with(
             cluster,
             [
                 problems::reads(),
@@ -64,7 +66,9 @@ impl ClusterState {
                 meta::admin::access::reads_access(),
             ]
             .concat(),
-        )
+        )?;
+        state.waiting_mounts = crate::files::waiting_mounts(cluster, &state.view)?;
+        Ok(state)
     }
 
     /// Reads it together with what file systems count as provisioned.
@@ -88,7 +92,10 @@ impl ClusterState {
 
     /// What is wrong with images. Needs `with_problems`.
     pub fn problems(&self) -> Vec<ImageProblem> {
-        problems::list(&self.view, self.date_ms())
+        let mut all = problems::list(&self.view, self.date_ms());
+        all.extend_from_slice(&self.waiting_mounts);
+        all.sort_by_key(|problem| (problem.kind, problem.image_id));
+        all
     }
 
     /// What endangers pools, disks or the metadata. Needs `with_problems`.
@@ -109,6 +116,7 @@ impl ClusterState {
             images: keys.all(key::IMAGES)?,
             roster,
             keys,
+            waiting_mounts: Vec::new(),
             reporters: OnceLock::new(),
         })
     }

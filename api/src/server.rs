@@ -44,6 +44,37 @@ pub struct Settings {
     pub hosts: Vec<String>,
 }
 
+impl Settings {
+    /// Where it is to listen.
+    pub fn address(&self) -> SocketAddr {
+        self.listen.unwrap_or(DEFAULT_ADDRESS)
+    }
+
+    fn refusal(&self, why: String) -> Error {
+        Error::refused(format!("answer the API at {}", self.address()), why)
+    }
+
+    /// Refuses settings that are wrong whatever the state of the host.
+    pub fn check(&self) -> Result<(), Error> {
+        if self.certificate.is_none()
+            && !self.without_tls
+            && !self.address().ip().to_canonical().is_loopback()
+        {
+            return Err(self.refusal("keys would cross the network in the clear: give --api-cert and --api-key, or --api-without-tls".into()));
+        }
+        let is_name = |name: &&String| {
+            name.parse::<IpAddr>().is_ok()
+                || !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+        };
+        if let Some(name) = self.hosts.iter().find(|name| !is_name(name)) {
+            return Err(self.refusal(format!(
+                "--api-host takes a name or an address without a scheme or a port, not {name:?}"
+            )));
+        }
+        Ok(())
+    }
+}
+
 /// The API while it is answered.
 pub struct Server {
     url: String,
@@ -69,34 +100,20 @@ fn url_of(at: SocketAddr, settings: &Settings) -> String {
 }
 
 impl Server {
-    /// `None` if the default address is taken. `contact` is how the service reaches the cluster.
+    /// `contact` is how the service reaches the cluster.
     #[allow(clippy::disallowed_methods, reason = "these connections are Tokio's")]
-    pub fn start(contact: &Contact, settings: &Settings) -> Result<Option<Self>, Error> {
-        let at = settings.listen.unwrap_or(DEFAULT_ADDRESS);
-        let refused = |why: String| Error::refused(format!("answer the API at {at}"), why);
+    pub fn start(contact: &Contact, settings: &Settings) -> Result<Self, Error> {
+        settings.check()?;
         let tls = settings.certificate.as_ref().map(|(cert, key)| Tls::load(cert, key)).transpose();
-        let tls = tls.map_err(|why| refused(why.to_string()))?;
-        if tls.is_none() && !settings.without_tls && !at.ip().to_canonical().is_loopback() {
-            return Err(refused("keys would cross the network in the clear: give --api-cert and --api-key, or --api-without-tls".into()));
-        }
-        let is_name = |name: &&String| {
-            name.parse::<IpAddr>().is_ok()
-                || !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
-        };
-        if let Some(name) = settings.hosts.iter().find(|name| !is_name(name)) {
-            return Err(refused(format!(
-                "--api-host takes a name or an address without a scheme or a port, not {name:?}"
-            )));
-        }
-        let listener = match TcpListener::bind(at) {
-            Err(error) if settings.listen.is_none() => {
-                tracing::warn!(
-                    "no API: cannot listen at {at}: {error}. --api chooses another address, or none"
-                );
-                return Ok(None);
-            }
-            bound => bound.map_err(doing(format!("listen at {at}")))?,
-        };
+        let tls = tls.map_err(|why| settings.refusal(why.to_string()))?;
+
+        let at = settings.address();
+        let listener = TcpListener::bind(at).map_err(|error| {
+            Error::refused(
+                format!("listen at {at}"),
+                format!("{error}; --api chooses another address, or none"),
+            )
+        })?;
         let at = listener
             .set_nonblocking(true)
             .and_then(|()| listener.local_addr())
@@ -117,7 +134,7 @@ impl Server {
             };
             run().map_err(doing("answer the API"))
         })?;
-        Ok(Some(Self { url, tls, thread, keeps_open }))
+        Ok(Self { url, tls, thread, keeps_open })
     }
 
     /// Where the page is.

@@ -1,91 +1,217 @@
 //! The service address on this host. It is added with a short lifetime, so the kernel removes it when its service dies or hangs.
 
-use admin::system::netlink::{Attributes, Reader, Socket};
-use placement::files::Network;
-use rustix::net::{self, AddressFamily, SocketType};
-use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsRawFd;
+mod neighbours;
 
-/// How long the kernel keeps it after the last renewal, in seconds.
-const LIFETIME_S: u32 = 2;
+use admin::system::netlink::{Attributes, Reader, Socket, u32_at};
+use election::ADDRESS_LIFETIME_S;
+use neighbours::{MacAddress, NeighbourSocket};
+use placement::files::Network;
+use std::io;
+use std::net::IpAddr;
+
+/// The size of `struct ifinfomsg`, and the offset of its flags.
+const IFINFOMSG_BYTES: usize = 16;
+const IFI_FLAGS_AT: usize = 8;
 
 /// Sends one request to the kernel's routing, and returns the bodies of its answers.
 fn ask(kind: u16, flags: libc::c_int, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     Socket::routing()?.exchange(kind, flags as u16, body)
 }
 
-/// An address, and the interface that it belongs on.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Address {
-    pub ip: Ipv4Addr,
+fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+/// The length of the prefix that has only this address.
+fn host_bits(ip: IpAddr) -> u8 {
+    if ip.is_ipv4() { 32 } else { 128 }
+}
+
+/// A `struct ifaddrmsg`.
+fn ifaddrmsg(ip: IpAddr, bits: u8, flags: u32, interface: u32) -> Vec<u8> {
+    let family = if ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    [[family as u8, bits, flags as u8, libc::RT_SCOPE_UNIVERSE], interface.to_ne_bytes()].concat()
+}
+
+/// An address that the kernel lists.
+struct HostAddress {
+    ip: IpAddr,
+    bits: u8,
+    flags: u32,
     interface: u32,
 }
 
-impl Address {
-    /// Finds the interface that has an address of its own in the same network.
-    pub(crate) fn place(wanted: Network) -> io::Result<Self> {
-        let IpAddr::V4(ip) = wanted.address else { return Err(io::Error::other("it is no IPv4 address")) };
-        let mut found = None;
-        for own in ask(libc::RTM_GETADDR, libc::NLM_F_DUMP, &[libc::AF_INET as u8, 0, 0, 0, 0, 0, 0, 0])? {
-            let Some((&[_, bits, flags, _, a, b, c, d], attributes)) = own.split_first_chunk() else {
-                continue;
-            };
-            let Some(own) = Reader(attributes).get(libc::IFA_LOCAL).and_then(<[u8]>::first_chunk::<4>) else {
-                continue;
-            };
-            let same_bits = (u32::from_be_bytes(*own) ^ ip.to_bits()).leading_zeros();
-            if same_bits == 32 && (bits < 32 || u32::from(flags) & libc::IFA_F_PERMANENT != 0) {
-                return Err(io::Error::other("this host has it as an address of its own"));
-            }
-            if same_bits < 32 && same_bits >= bits.min(wanted.bits).into() {
-                found = found.or(Some(Self { ip, interface: u32::from_ne_bytes([a, b, c, d]) }));
-            }
+impl HostAddress {
+    fn parse(body: &[u8]) -> Option<Self> {
+        let (&[_, bits, flags, _, interface @ ..], attributes) = body.split_first_chunk::<8>()?;
+        let bytes = Reader(attributes).get(libc::IFA_LOCAL).or(Reader(attributes).get(libc::IFA_ADDRESS))?;
+        let ip = match <[u8; 4]>::try_from(bytes) {
+            Ok(v4) => v4.into(),
+            Err(_) => <[u8; 16]>::try_from(bytes).ok()?.into(),
+        };
+        Some(Self { ip, bits, flags: flags.into(), interface: u32::from_ne_bytes(interface) })
+    }
+
+    /// Whether it has the form in which services add addresses. DHCPv6 also leases single addresses, but with duplicate detection.
+    fn is_from_a_service(&self) -> bool {
+        self.bits == host_bits(self.ip)
+            && self.flags & libc::IFA_F_PERMANENT == 0
+            && (self.ip.is_ipv4() || self.flags & libc::IFA_F_NODAD != 0)
+    }
+}
+
+/// The interfaces that have an address of their own in the same network.
+fn interfaces_for(wanted: Network) -> io::Result<Vec<u32>> {
+    let listed = ask(libc::RTM_GETADDR, libc::NLM_F_DUMP, &ifaddrmsg(wanted.address, 0, 0, 0))?;
+
+    let mut interfaces = Vec::new();
+    for own in listed.iter().filter_map(|body| HostAddress::parse(body)) {
+        let mut network = wanted;
+        network.bits = wanted.bits.min(own.bits);
+        if own.ip == wanted.address && !own.is_from_a_service() {
+            return Err(io::Error::other("this host has it as an address of its own"));
         }
-        found.ok_or_else(|| io::Error::other("this host has no address in its network"))
+        if own.ip != wanted.address && network.contains(own.ip) {
+            interfaces.push(own.interface);
+        }
+    }
+    Ok(interfaces)
+}
+
+/// An address, and the interface that it belongs on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Assignment {
+    ip: IpAddr,
+    interface: u32,
+    /// `None` where neighbours are not resolved by Ethernet addresses.
+    mac: Option<MacAddress>,
+}
+
+impl Assignment {
+    /// Fails unless the interface has a carrier: the kernel itself keeps addresses on a dead link.
+    fn new(ip: IpAddr, interface: u32) -> io::Result<Self> {
+        let ifinfomsg = [[0; 4], interface.to_ne_bytes(), [0; 4], [0; 4]].concat();
+        let link = ask(libc::RTM_GETLINK, 0, &ifinfomsg)?.concat();
+        let flags = u32_at(&link, IFI_FLAGS_AT).ok_or(io::ErrorKind::InvalidData)? as libc::c_int;
+        let attributes = Reader(link.get(IFINFOMSG_BYTES..).ok_or(io::ErrorKind::InvalidData)?);
+
+        if flags & libc::IFF_LOWER_UP == 0 {
+            let name = String::from_utf8_lossy(attributes.get(libc::IFLA_IFNAME).unwrap_or_default());
+            return Err(io::Error::other(format!(
+                "interface {} has no carrier",
+                name.trim_end_matches('\0')
+            )));
+        }
+
+        let has_neighbours = flags & (libc::IFF_LOOPBACK | libc::IFF_NOARP) == 0;
+        let mac = if has_neighbours {
+            attributes.get(libc::IFLA_ADDRESS).and_then(MacAddress::parse)
+        } else {
+            None
+        };
+        Ok(Self { ip, interface, mac })
     }
 
     fn message(&self, more: Attributes) -> Vec<u8> {
-        let (head, ip) = ([[libc::AF_INET as u8, 32, 0, 0], self.interface.to_ne_bytes()], self.ip.octets());
-        more.bytes(libc::IFA_LOCAL, &ip).bytes(libc::IFA_ADDRESS, &ip).after(head.as_flattened())
+        // Duplicate detection would delay each takeover, and would fail while the last holder's kernel still answers.
+        let flags = if self.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 };
+        let head = ifaddrmsg(self.ip, host_bits(self.ip), flags, self.interface);
+        let ip = octets(self.ip);
+        more.bytes(libc::IFA_LOCAL, &ip).bytes(libc::IFA_ADDRESS, &ip).after(&head)
+    }
+
+    fn neighbours(&self) -> io::Result<Option<NeighbourSocket>> {
+        self.mac.map(|mac| NeighbourSocket::open(self.ip, self.interface, mac)).transpose()
+    }
+}
+
+/// Carries out what `election::Host` asks for the address. Dropping it removes the address.
+#[derive(Default)]
+pub(crate) struct ServiceAddress {
+    selected: Option<Assignment>,
+    added: Option<Assignment>,
+    /// Open during a series of probes, to collect the answers.
+    probing: Option<NeighbourSocket>,
+}
+
+impl ServiceAddress {
+    pub(crate) fn select_link(&mut self, wanted: Network) -> io::Result<()> {
+        let found = self.find_link(wanted);
+        let selected = found.as_ref().ok().copied();
+        if selected != self.selected {
+            self.selected = selected;
+            self.probing = None;
+        }
+        found.map(drop)
+    }
+
+    fn find_link(&self, wanted: Network) -> io::Result<Assignment> {
+        let mut interfaces = interfaces_for(wanted)?;
+        // The address changes its interface only by a new election, which announces it again.
+        interfaces.retain(|interface| self.added.is_none_or(|added| added.interface == *interface));
+
+        let mut failure = io::Error::other("this host has no address in its network");
+        for interface in interfaces {
+            match Assignment::new(wanted.address, interface) {
+                Ok(found) => return Ok(found),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    fn selected(&self) -> io::Result<Assignment> {
+        self.selected.ok_or_else(|| io::Error::other("no interface is selected"))
+    }
+
+    pub(crate) fn send_probe(&mut self) -> io::Result<()> {
+        if self.probing.is_none() {
+            self.probing = self.selected()?.neighbours()?;
+        }
+        self.probing.as_mut().map_or(Ok(()), NeighbourSocket::probe)
+    }
+
+    pub(crate) fn finish_probes(&mut self) -> io::Result<()> {
+        let Some(socket) = self.probing.take() else { return Ok(()) };
+        match socket.into_owner()? {
+            Some(mac) => Err(io::Error::other(format!("another machine has it, with the MAC address {mac}"))),
+            None => Ok(()),
+        }
     }
 
     /// Adds it, or renews its lifetime.
-    pub(crate) fn keep(&self) -> io::Result<()> {
-        let lifetimes = [LIFETIME_S, LIFETIME_S, 0, 0].map(u32::to_ne_bytes).concat();
-        let body = self.message(Attributes::default().bytes(libc::IFA_CACHEINFO, &lifetimes));
-        ask(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_REPLACE, &body).map(drop)
+    pub(crate) fn add(&mut self) -> io::Result<()> {
+        let assignment = self.selected()?;
+        // A deprecated IPv6 address is not chosen as the source of this host's own connections, which would break when it moves.
+        let preferred_s = if assignment.ip.is_ipv6() { 0 } else { ADDRESS_LIFETIME_S };
+        let lifetimes = [preferred_s, ADDRESS_LIFETIME_S, 0, 0].map(u32::to_ne_bytes).concat();
+        let body = assignment.message(Attributes::default().bytes(libc::IFA_CACHEINFO, &lifetimes));
+        ask(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_REPLACE, &body)?;
+
+        if self.added.replace(assignment).is_none() {
+            tracing::info!("at the service address {}", assignment.ip);
+        }
+        Ok(())
     }
 
-    pub(crate) fn remove(&self) {
-        // Else its lifetime ends.
-        let _ = ask(libc::RTM_DELADDR, 0, &self.message(Attributes::default()));
-    }
-
-    /// Tells the neighbours by ARP that it is here.
     pub(crate) fn announce(&self) -> io::Result<()> {
-        let link =
-            ask(libc::RTM_GETLINK, 0, &[[0; 4], self.interface.to_ne_bytes(), [0; 4], [0; 4]].concat())?;
-        let own = link.first().and_then(|link| Reader(link.get(16..)?).get(libc::IFLA_ADDRESS));
-        let Some(own) = own.filter(|own| own.len() == 6) else { return Ok(()) };
-        let ip = self.ip.octets();
-        let request = [&[0, 1, 8, 0, 6, 4, 0, 1], own, &ip, &[0; 6], &ip].concat();
-        let to = libc::sockaddr_ll {
-            sll_family: libc::AF_PACKET as u16,
-            sll_protocol: (libc::ETH_P_ARP as u16).to_be(),
-            sll_ifindex: self.interface as i32,
-            sll_hatype: 0,
-            sll_pkttype: 0,
-            sll_halen: 6,
-            sll_addr: [0xff; 8],
-        };
-        let socket =
-            net::socket_with(AddressFamily::PACKET, SocketType::DGRAM, net::SocketFlags::CLOEXEC, None)?;
-        let (bytes, to_len) = (request.as_ptr().cast(), size_of_val(&to) as u32);
-        // SAFETY: both pointers are valid for the lengths that go with them.
-        let sent = unsafe {
-            libc::sendto(socket.as_raw_fd(), bytes, request.len(), 0, (&raw const to).cast(), to_len)
-        };
-        if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+        self.selected()?.neighbours()?.map_or(Ok(()), |socket| socket.announce())
+    }
+
+    pub(crate) fn remove(&mut self) {
+        if let Some(added) = self.added.take() {
+            // If this fails, its lifetime ends it.
+            let _ = ask(libc::RTM_DELADDR, 0, &added.message(Attributes::default()));
+            tracing::info!("no longer at the service address {}", added.ip);
+        }
+    }
+}
+
+impl Drop for ServiceAddress {
+    fn drop(&mut self) {
+        self.remove();
     }
 }

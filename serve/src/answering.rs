@@ -4,6 +4,7 @@
 use crate::leading::Near;
 use crate::{Settings, failed};
 use admin::Error;
+use admin::files::ReservedPorts;
 use futures_util::future::{Either, select};
 use gateway::{Hub, Setup};
 use placement::files::{FsOptions, ListenFailure, S3Service};
@@ -192,8 +193,7 @@ impl Answering {
                 Either::Right((ended, _)) => ended.map_err(failed),
             }
         })?);
-        // One that has failed is found by `has_ended`.
-        self.nears.extend(told.recv());
+        self.nears.push(told.recv().map_err(|_| failed("its thread has ended"))?);
         Ok(())
     }
 
@@ -218,6 +218,7 @@ impl Answering {
     pub(crate) fn follow(
         &mut self,
         stores: &BTreeMap<ImageId, FsOptions>,
+        reserved: &ReservedPorts,
         setup: &Setup,
     ) -> Result<(), Error> {
         while !stores.is_empty() && self.threads.len() < self.wanted_threads {
@@ -226,12 +227,19 @@ impl Answering {
         self.ports.retain(|image, port| stores.get(image).is_some_and(|it| it.port == Some(port.number)));
         let said = std::mem::take(&mut self.failures);
         for (image, options) in stores {
+            let Some(number) = options.port else { continue };
             let is_open = self.ports.get(image).is_some_and(|port| port.door.domains == options.domains);
-            if let Some(number) = options.port.filter(|_| !is_open)
-                && let Err(error) = self.open(*image, number, &options.domains)
-            {
-                let why =
-                    ListenFailure::new(SocketAddr::new(self.ip, number), &error.to_string()).to_string();
+            let result = match reserved.objection(number) {
+                Some(why) => {
+                    self.ports.remove(image);
+                    Err(why.to_owned())
+                }
+                None if is_open => Ok(()),
+                None => self.open(*image, number, &options.domains).map_err(|error| error.to_string()),
+            };
+
+            if let Err(why) = result {
+                let why = ListenFailure::new(SocketAddr::new(self.ip, number), &why).to_string();
                 if said.get(image) != Some(&why) {
                     tracing::warn!("S3: {why}");
                 }

@@ -2,6 +2,7 @@
 
 use crate::leading::Near;
 use crate::nfs::{Counts, Nfs};
+use crate::parts::{PartThread, join_all};
 use crate::{failed, locked};
 use admin::Error;
 use admin::context::Stop;
@@ -9,7 +10,6 @@ use gateway::{FileSystems, Gateway, Setup};
 use reactor::Event;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// The loop's longest sleep.
@@ -21,7 +21,7 @@ pub(crate) struct Exporting {
     pub address: SocketAddr,
     pub counts: Arc<Mutex<Counts>>,
     stop: Stop,
-    thread: JoinHandle<Result<(), Error>>,
+    thread: PartThread,
 }
 
 impl Exporting {
@@ -47,22 +47,18 @@ impl Exporting {
         })?;
         match told.recv() {
             Ok((near, address)) => Ok(Self { near, address, counts, stop, thread }),
-            Err(_) => Err(Self::end_of(thread).err().unwrap_or_else(|| failed("NFS has not started"))),
+            Err(_) => Err(join_all([thread]).err().unwrap_or_else(|| failed("NFS has not started"))),
         }
-    }
-
-    fn end_of(thread: JoinHandle<Result<(), Error>>) -> Result<(), Error> {
-        thread.join().unwrap_or_else(|_| Err(failed("the thread of NFS has panicked")))
     }
 
     pub(crate) fn has_ended(&self) -> bool {
         self.thread.is_finished()
     }
 
-    /// Closes all connections.
-    pub(crate) fn stop(self) -> Result<(), Error> {
+    /// Its thread closes all connections, and ends.
+    pub(crate) fn stop(self) -> Vec<PartThread> {
         self.stop.ask();
         self.near.answers.put(vec![(0, Err(files_protocol::Error::Io))]);
-        Self::end_of(self.thread)
+        vec![self.thread]
     }
 }

@@ -5,6 +5,7 @@ use crate::lead::{Figures, Lead, Origin};
 use crate::locked;
 use admin::context::Stop;
 use client::{AdminError, ImageHandle, OpenMode};
+use election::LEADS_MAX;
 use files::{Asker, Now, Place};
 use files_protocol::Time;
 use gateway::{AnswerOf, Error, ImageDevice, Mailbox, Protocol, Setup, Station};
@@ -21,8 +22,6 @@ use std::time::Duration;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, SessionId};
 
-/// Volumes that one service leads.
-pub(crate) const LEADS_MAX: usize = 64;
 /// The loop's longest sleep, in milliseconds.
 const TICK_MS: u64 = 100;
 /// How often its record says what the files take, at most.

@@ -1,8 +1,9 @@
 //! `serve`: the service behind `drystone serve`.
 //!
-//! The calling thread follows the metadata, and decides what to lead (`supervisor`). Each file system or store that it leads has
+//! The calling thread follows the metadata, and drives the crate `election` (`supervisor`). Each file system or store that it leads has
 //! a thread (`leading`, `lead`), to which gateways connect (`front`). One more thread is the gateway for NFS (`exporting`, `nfs`), and
-//! several are for S3 (`answering`). One answers the API (the crate `api`). `address` is the address that moves between services.
+//! several are for S3 (`answering`). One answers the API (the crate `api`). `parts` keeps those three running.
+//! `address` is the address that moves between services.
 
 mod address;
 mod answering;
@@ -12,6 +13,7 @@ mod lead;
 mod leading;
 mod metrics;
 mod nfs;
+mod parts;
 mod readings;
 mod supervisor;
 
@@ -22,6 +24,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Longer than a host takes to reboot.
+const MIGRATE_AFTER: Duration = Duration::from_secs(10 * 60);
 
 /// Where the service listens.
 #[derive(Clone, Debug)]
@@ -49,6 +55,8 @@ pub struct Settings {
     pub s3_threads: Option<usize>,
     /// For the API and its page.
     pub api: Option<api::Settings>,
+    /// How long no older service must have been seen before a volume is migrated to a newer format.
+    pub migrate_after: Duration,
 }
 
 impl Default for Settings {
@@ -72,6 +80,7 @@ impl Default for Settings {
             s3_key: None,
             s3_threads: None,
             api: None,
+            migrate_after: MIGRATE_AFTER,
         }
     }
 }

@@ -1,84 +1,75 @@
-//! The thread that follows the metadata: it says that this service runs, starts and stops leaders, and takes the service address.
-//!
-//! Whatever has no holder is tried by all services, the least busy first. The metadata decides who gets it.
+//! The thread that follows the metadata. It tells the state machine of `election` what happens, and carries out its decisions.
 
-use crate::address::Address;
+use crate::address::ServiceAddress;
 use crate::answering::Answering;
-use crate::exporting::Exporting;
 use crate::front::Admission;
-use crate::leading::{Board, LEADS_MAX, Leading, Plan};
+use crate::leading::{Board, Leading, Plan};
 use crate::metrics::Shown;
+use crate::parts::Parts;
 use crate::readings::Readings;
 use crate::{Settings, failed, locked};
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
+use admin::files::ReservedPorts;
 use admin::system::notify::{self, Notifier};
 use client::{AdminDone, AdminError, AdminTicket};
-use control::{Http, Wanted};
+use control::Wanted;
+use election::{Details, Election, Formats, Host, RENEW_MS, Record, STEP_MS, Ticket, Volume, Volumes};
 use files::Limits;
 use gateway::{Setup, Station};
 use meta::view::View;
-use placement::files::{self as records, FsOptions, Kind, Network, Service, ServiceRecord};
+use placement::files::{self as records, FsOptions, Kind, Network, Service};
 use placement::{Image, ImageState, access, key, layers};
-use reactor::{Event, Framing, Mono, Token};
-use std::collections::BTreeMap;
+use reactor::Planted;
+use reactor::{Event, Mono};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 use wire::access::Keyring;
-use wire::control::{Compare, MetaRequest, Write};
+use wire::control::MetaRequest;
 use wire::subscription::key_and_item;
-use wire::{ImageId, Revision, Status};
+use wire::{ImageId, Status};
 
-/// The lease of the service's records, and how often it is renewed, in milliseconds.
-const LEASE_MS: u64 = 2_000;
-const RENEW_MS: u64 = 300;
-/// The time between two looks, unless the metadata changes.
-const LOOK_MS: u64 = 100;
-/// How long a service waits for each one that is less busy.
-const RANK_MS: u64 = 200;
-/// The pause after a failure to lead.
-const AGAIN_MS: u64 = 2_000;
-/// How often the pools' space is read.
+/// How often the pools' space is read, in milliseconds.
 const SPACE_MS: u64 = 3_000;
 /// How often a service that leads nothing reads the date.
 const DATE_MS: u64 = 60_000;
-/// How often the certificate's files are read.
-const RELOAD_MS: u64 = 2_000;
-/// How long a service that stops waits for another to take its address.
-const HAND_OVER_MS: u64 = 500;
-/// How often a new holder announces the address.
-const ANNOUNCEMENTS: u32 = 5;
+
+const WATCHED: [&str; 12] = [
+    key::IMAGES,
+    key::HOLDS,
+    key::POOLS,
+    key::PGS,
+    key::NODES,
+    key::LIVE,
+    key::SETTINGS,
+    layers::OPTIONS,
+    access::ACCESS,
+    access::KEYS,
+    records::SERVICES,
+    records::ADDRESS,
+];
 
 struct Supervisor {
     station: Station,
     setup: Setup,
+    host: String,
     listen: Option<SocketAddr>,
+    /// The address of this host that has last routed to the cluster.
+    routed_ip: Option<IpAddr>,
     view: View,
-    /// The records of holds, services and the address, as text.
-    records: BTreeMap<String, String>,
     has_heard: bool,
-    own: Service,
     /// `None` while it may not lead.
     keyring: Option<Arc<Keyring>>,
     readings: Readings,
-    exporting: Option<Exporting>,
-    answering: Option<Answering>,
-    api: Option<api::Server>,
+    parts: Parts,
     leading: BTreeMap<ImageId, Leading>,
-    /// When each volume without a holder is tried.
-    due: BTreeMap<ImageId, Mono>,
-    renewals: BTreeMap<AdminTicket, Mono>,
-    lease_until: Mono,
-    renew_at: Mono,
-    reload_at: Mono,
-    /// The service address while this host has it, and how often it is still to be announced.
-    address: Option<(Address, u32)>,
-    claim_at: Mono,
-    is_leaving: bool,
-    http: Http,
+    address: ServiceAddress,
+    /// The renewals of the lease that are in flight. The client ends each request after a while.
+    renewals: BTreeSet<AdminTicket>,
+    refresh_at: Mono,
 }
 
 pub(crate) fn run(
@@ -88,88 +79,56 @@ pub(crate) fn run(
     context: &dyn Context,
 ) -> Result<(), Error> {
     let stop = context.stop()?;
-    let token = settings
-        .metrics
-        .and(settings.metrics_token_file.as_deref())
-        .map(admin::scrape::read_token)
-        .transpose()?;
+    let mut parts = Parts::new(contact, settings)?;
     let mut station = Station::start(&setup).map_err(failed)?;
-    if let Some(at) = settings.metrics {
-        let bound = station.with(|_, env| env.listen(at, Framing::Raw, Token(0)));
-        bound.map_err(|error| Error::refused(format!("listen at {at}"), error.to_string()))?;
-    }
-    let watched = [
-        key::IMAGES,
-        key::HOLDS,
-        key::POOLS,
-        key::PGS,
-        key::NODES,
-        key::LIVE,
-        key::SETTINGS,
-        layers::OPTIONS,
-        access::ACCESS,
-        access::KEYS,
-        records::SERVICES,
-        records::ADDRESS,
-    ];
-    station.with(|client, env| client.watch(env, watched.map(str::to_owned).to_vec()));
-    let answering = settings.s3.map(|ip| Answering::new(ip, settings)).transpose()?;
-    let api = settings.api.as_ref().map(|api| api::Server::start(contact, api)).transpose()?.flatten();
-    let exporting =
-        settings.nfs.map(|at| Exporting::start(setup.clone(), at, settings.portmap)).transpose()?;
-    let (host, version) =
-        (settings.host.clone().unwrap_or_else(admin::system::host_name), env!("CARGO_PKG_VERSION").into());
-    let own = Service {
-        host,
-        version,
-        nfs: None,
-        may_lead: false,
-        failures: BTreeMap::new(),
-        address_failure: None,
-    };
-    let (view, records, has_heard, keyring, leading, due, renewals) = Default::default();
-    let (lease_until, renew_at, reload_at, address, claim_at, is_leaving) = Default::default();
-    let (listen, readings, http) = (settings.listen, Readings::new(), Http::new(token));
+    station.with(|client, env| client.watch(env, WATCHED.map(str::to_owned).to_vec()));
+    parts.maintain(&mut station, &setup);
+
+    Notifier::default().serves(&[]);
+    let mut result = context.announce(&greeting(&parts));
+
+    let migrate_after_ms = settings.migrate_after.as_millis() as u64;
+    let mut election = Election::new(station.client().session(), migrate_after_ms, Planted::none());
     let mut supervisor = Supervisor {
         station,
         setup,
-        listen,
-        view,
-        records,
-        has_heard,
-        own,
-        keyring,
-        readings,
-        exporting,
-        answering,
-        api,
-        leading,
-        due,
-        renewals,
-        lease_until,
-        renew_at,
-        reload_at,
-        address,
-        claim_at,
-        is_leaving,
-        http,
+        host: settings.host.clone().unwrap_or_else(admin::system::host_name),
+        listen: settings.listen,
+        routed_ip: None,
+        view: View::default(),
+        has_heard: false,
+        keyring: None,
+        readings: Readings::new(),
+        parts,
+        leading: BTreeMap::new(),
+        address: ServiceAddress::default(),
+        renewals: BTreeSet::new(),
+        refresh_at: Mono(0),
     };
-    Notifier::default().serves(&[]);
-    let nfs =
-        supervisor.exporting.as_ref().map(|it| format!(", and NFS at {}", it.address)).unwrap_or_default();
-    let api =
-        supervisor.api.as_ref().map(|it| format!("\nthe API is at {}; `drystone console` logs in", it.url()));
-    let mut result = context.announce(&format!("serving file systems{nfs}{}", api.unwrap_or_default()));
-    while result.is_ok()
-        && !stop.asked()
-        && !supervisor.exporting.as_ref().is_some_and(Exporting::has_ended)
-        && !supervisor.answering.as_ref().is_some_and(Answering::has_ended)
-        && !supervisor.api.as_ref().is_some_and(api::Server::has_ended)
-    {
-        result = supervisor.turn();
+    while result.is_ok() && !stop.asked() {
+        result = supervisor.turn(&mut election);
     }
+
     notify::stopping();
-    result.and(supervisor.leave())
+    result.and(supervisor.leave(&mut election))
+}
+
+fn greeting(parts: &Parts) -> String {
+    let mut text = "serving file systems".to_owned();
+    if let Some(nfs) = &parts.nfs.running {
+        text += &format!(", and NFS at {}", nfs.address);
+    }
+    if let Some(api) = &parts.api.running {
+        text += &format!("\nthe API is at {}; `drystone console` logs in", api.url());
+    }
+    text
+}
+
+/// The address of this host that routes to another. Nothing is sent.
+fn source_for(to: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
 }
 
 fn is_refusal(error: &AdminError) -> bool {
@@ -178,62 +137,62 @@ fn is_refusal(error: &AdminError) -> bool {
 }
 
 impl Supervisor {
-    fn ask(&mut self, request: MetaRequest) -> AdminTicket {
-        self.station.with(|client, env| client.meta(env, request))
-    }
+    fn turn(&mut self, election: &mut Election) -> Result<(), Error> {
+        self.poll(election)?;
+        self.refresh();
+        self.parts.maintain(&mut self.station, &self.setup);
 
-    fn session(&self) -> wire::SessionId {
-        self.station.client().session()
-    }
+        let volumes = self.volumes();
+        self.follow_stores(&volumes);
 
-    fn turn(&mut self) -> Result<(), Error> {
-        self.station.poll(Duration::from_millis(LOOK_MS)).map_err(failed)?;
+        // Starting a part takes time, and the lease must be judged by the time after that.
         let now = self.station.mono();
+        self.reap_leaders(now, election);
+        election.step(now, self.has_heard.then(|| self.record()), &volumes, self);
+        self.update_leaders(election);
+        Ok(())
+    }
+
+    fn poll(&mut self, election: &mut Election) -> Result<(), Error> {
+        self.station.poll(Duration::from_millis(STEP_MS)).map_err(failed)?;
         while let Some(done) = self.station.next_admin() {
-            self.hear(done)?;
+            self.hear(done, election)?;
         }
         while let Some(event) = self.station.next_event() {
             self.show(event);
         }
-        let is_due = now >= self.renew_at;
-        if is_due {
-            self.renew(now);
-        }
-        if self.has_heard {
-            let stores = self.stores();
-            self.answering.iter_mut().try_for_each(|it| it.follow(&stores, &self.setup))?;
-            self.look_at_leaders(now)?;
-            self.look_at_address(now, is_due);
-        }
         Ok(())
     }
 
-    fn hear(&mut self, done: AdminDone) -> Result<(), Error> {
+    fn hear(&mut self, done: AdminDone, election: &mut Election) -> Result<(), Error> {
         match done {
             AdminDone::Watch { changes, .. } => {
                 for change in &changes {
                     self.view.apply(change);
                     let (name, item) = key_and_item(change);
-                    let is_kept = [key::HOLDS, records::SERVICES, records::ADDRESS]
-                        .iter()
-                        .any(|it| name.starts_with(it));
-                    match item.filter(|_| is_kept) {
-                        Some(item) => self.records.insert(name.to_owned(), item.value.clone()),
-                        None => self.records.remove(name),
-                    };
+                    election.on_change(name, item);
+                }
+                if !self.has_heard {
+                    // The first record needs the address that routes to the cluster.
+                    self.refresh_at = Mono(0);
                 }
                 self.has_heard = true;
                 self.read_keyring();
             }
-            AdminDone::Meta { ticket, result } => match (self.renewals.remove(&ticket), result) {
-                (Some(asked), Ok(_)) => self.lease_until = self.lease_until.max(asked.plus_ms(LEASE_MS)),
-                // For good: its key is gone, or the metadata was rebuilt. Only a new start can help.
-                (Some(_), Err(source)) if is_refusal(&source) => {
-                    return Err(Error::Admin { what: "stay in the cluster".to_owned(), source });
+            AdminDone::Meta { ticket, result } => {
+                let is_renewal = self.renewals.remove(&ticket);
+                match result {
+                    Ok(reply) => {
+                        election.on_reply(self.station.mono(), Ticket(ticket.0), &reply);
+                        self.readings.hear(&mut self.station, ticket, reply);
+                    }
+                    // For good: its key is gone, or the metadata was rebuilt. Only a new start can help.
+                    Err(source) if is_renewal && is_refusal(&source) => {
+                        return Err(Error::Admin { what: "stay in the cluster".to_owned(), source });
+                    }
+                    Err(_) => {}
                 }
-                (None, Ok(reply)) => self.readings.hear(&mut self.station, ticket, reply),
-                _ => {}
-            },
+            }
             AdminDone::Opened { .. } => {}
         }
         Ok(())
@@ -254,112 +213,96 @@ impl Supervisor {
         if self.keyring.as_deref() != may_lead.then_some(&keyring) {
             self.keyring = may_lead.then(|| Arc::new(keyring));
         }
-        self.own.may_lead = may_lead;
     }
 
-    /// The address of this host that routes to the cluster, in place of one that stands for all.
-    fn reachable(&self, bound: Option<IpAddr>) -> Option<IpAddr> {
-        bound.filter(|ip| !ip.is_unspecified()).or_else(|| {
-            let to = self.station.client().connected_to()?;
-            let any: IpAddr =
-                if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-            // Nothing is sent.
-            let socket = UdpSocket::bind((any, 0)).ok()?;
-            socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
-        })
-    }
-
-    fn renew(&mut self, now: Mono) {
-        self.renew_at = now.plus_ms(RENEW_MS);
-        self.station.with(|_, env| self.http.on_tick(env));
-        if self.is_leaving {
+    /// Reads what no watch tells.
+    fn refresh(&mut self) {
+        let now = self.station.mono();
+        if now < self.refresh_at {
             return;
         }
-        let (lease, name) = (self.session().0, records::service_key(self.session()));
-        let ticket = self.ask(MetaRequest::LeaseKeep { lease, ttl_ms: LEASE_MS });
-        self.renewals.insert(ticket, now);
+        self.refresh_at = now.plus_ms(RENEW_MS);
+
+        if let Some(http) = &mut self.parts.metrics.running {
+            self.station.with(|_, env| http.on_tick(env));
+        }
         if !self.has_heard {
             return;
         }
         self.read_keyring();
-        let bound = self.exporting.as_ref().map(|it| it.address);
-        self.own.nfs = bound
-            .and_then(|at| Some(SocketAddr::new(self.reachable(Some(at.ip()))?, at.port())))
-            .or(self.own.nfs);
-        let s3 = self.answering.as_ref().map(|it| it.record(self.reachable(Some(it.ip)))).unwrap_or_default();
-        let value = serde_json::to_string(&ServiceRecord::new(self.own.clone(), s3)).unwrap_or_default();
-        if now < self.lease_until && self.records.get(&name) != Some(&value) {
-            self.ask(MetaRequest::Txn {
-                compares: Vec::new(),
-                writes: vec![Write::Put { key: name, value, lease: Some(lease) }],
-            });
-        }
+        self.routed_ip = self.station.client().connected_to().and_then(source_for).or(self.routed_ip);
+
         // A service has to know the date before it can take over a store.
-        if !self.leading.is_empty() || self.own.may_lead && !self.stores().is_empty() {
+        let may_lead_store = self.keyring.is_some() && self.view.volumes(Kind::Store).next().is_some();
+        if !self.leading.is_empty() || may_lead_store {
             let is_urgent = !self.leading.is_empty() || self.readings.date.is_none();
             self.readings.refresh(&mut self.station, now, if is_urgent { SPACE_MS } else { DATE_MS });
         }
-        if now >= self.reload_at {
-            self.reload_at = now.plus_ms(RELOAD_MS);
-            let s3 = self.answering.as_ref().and_then(|it| Some(("S3", it.tls.as_ref()?)));
-            let api = self.api.as_ref().and_then(|it| Some(("the API", it.tls()?)));
-            for (whose, tls) in s3.into_iter().chain(api) {
-                match tls.reload() {
-                    Ok(true) => tracing::info!("{whose} has a new certificate"),
-                    Ok(false) => {}
-                    Err(why) => {
-                        self.reload_at = now.plus_ms(5 * RELOAD_MS);
-                        tracing::warn!("{whose} keeps its certificate: {why}");
-                    }
-                }
+    }
+
+    /// The address of this host that routes to the cluster, in place of one that stands for all.
+    fn reachable(&self, bound: Option<IpAddr>) -> Option<IpAddr> {
+        bound.filter(|ip| !ip.is_unspecified()).or(self.routed_ip)
+    }
+
+    /// What this service knows of itself. The election adds its own failures.
+    fn record(&self) -> Record {
+        let nfs = self.parts.nfs.running.as_ref().map(|it| it.address);
+        let s3 = self.parts.s3.running.as_ref();
+        let service = Service {
+            host: self.host.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            nfs: nfs.and_then(|at| Some(SocketAddr::new(self.reachable(Some(at.ip()))?, at.port()))),
+            may_lead: self.keyring.is_some(),
+            failures: BTreeMap::new(),
+            address_failure: None,
+        };
+        let details = Details {
+            formats: Formats { files: files::FORMAT, s3: s3::FORMAT },
+            nfs_bound: nfs.map(|at| at.ip()),
+            s3_bound: s3.map(|it| it.ip),
+            candidate_for: None,
+            ports: self.parts.ports(),
+            part_failures: self.parts.failures(),
+            clock_waits: self.clock_waits(),
+        };
+        let s3 = s3.map(|it| it.record(self.reachable(Some(it.ip)))).unwrap_or_default();
+        Record { service, s3: Some(s3), details: Some(details) }
+    }
+
+    fn clock_waits(&self) -> BTreeMap<ImageId, String> {
+        let mut waits = BTreeMap::new();
+        for (image, leader) in &self.leading {
+            let board = locked(&leader.board);
+            let is_store = Kind::of(&leader.admission.image) == Some(Kind::Store);
+            if is_store && board.figures.is_some() && !board.terms.may_expire {
+                waits.insert(*image, "the wall clock differs from the cluster's date".to_owned());
             }
         }
+        waits
     }
 
-    fn volumes(&self) -> impl Iterator<Item = (&Image, Kind, FsOptions)> {
+    fn options(&self, image: ImageId) -> FsOptions {
+        self.view.layers().options.get(&image).map(|it| it.fs.clone()).unwrap_or_default()
+    }
+
+    fn volumes(&self) -> Volumes {
+        let is_able = self.keyring.is_some() && self.routed_ip.is_some();
         let ready = self.view.image_records().values().filter(|it| it.state() == ImageState::Ready);
-        ready.filter_map(|image| {
-            let (kind, options) = (Kind::of(&image.name)?, self.view.layers().options.get(&image.id));
-            Some((image, kind, options.map(|it| it.fs.clone()).unwrap_or_default()))
-        })
-    }
-
-    fn stores(&self) -> BTreeMap<ImageId, FsOptions> {
-        self.volumes()
-            .filter(|(_, kind, _)| *kind == Kind::Store)
-            .map(|(image, _, options)| (image.id, options))
-            .collect()
-    }
-
-    fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a String)> {
-        self.records.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix))
-    }
-
-    fn services(&self) -> impl Iterator<Item = (&String, ServiceRecord)> {
-        self.with_prefix(records::SERVICES)
-            .filter_map(|(name, text)| Some((name, serde_json::from_str(text).ok()?)))
-    }
-
-    /// How many services should try to lead a volume before this one.
-    fn rank(&self, image: ImageId, kind: Option<Kind>) -> u64 {
-        let leaders =
-            self.with_prefix(key::HOLDS).filter(|(name, _)| records::parse_leader_key(name).is_some());
-        let hosts: Vec<String> = leaders
-            .filter_map(|(_, text)| Some(serde_json::from_str::<records::Leader>(text).ok()?.host))
-            .collect();
-        let load = |name: &str, service: &Service| {
-            let leads = hosts.iter().filter(|host| **host == service.host).count();
-            (
-                service.failures.contains_key(&image),
-                leads,
-                wire::block_crc(format!("{image}{name}").as_bytes()).swap_bytes(),
-            )
+        let volume = |image: &Image| {
+            let kind = Kind::of(&image.name)?;
+            let has_date = kind != Kind::Store || self.readings.date.is_some();
+            let can_lead = is_able && has_date && self.view.pools().contains_key(&image.pool);
+            Some((image.id, Volume { kind, options: self.options(image.id), can_lead }))
         };
-        let own = load(&records::service_key(self.session()), &self.own);
-        let able = self
-            .services()
-            .filter(|(_, it)| it.service.may_lead && (it.s3.is_some() || kind != Some(Kind::Store)));
-        able.filter(|(name, it)| load(name, &it.service) < own).count() as u64
+        ready.filter_map(volume).collect()
+    }
+
+    fn follow_stores(&mut self, volumes: &Volumes) {
+        let stores = volumes.iter().filter(|(_, volume)| volume.kind == Kind::Store);
+        let stores = stores.map(|(image, volume)| (*image, volume.options.clone())).collect();
+        let reserved = ReservedPorts::new(self.view.nodes().values(), self.parts.ports());
+        self.parts.follow_stores(&stores, &reserved, &self.setup);
     }
 
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
@@ -373,162 +316,58 @@ impl Supervisor {
         Limits { bytes: options.quota_bytes, files: options.quota_files, pool_free_bytes, is_pool_full }
     }
 
-    /// The volumes that this service would lead.
-    fn wanted(&self) -> BTreeMap<ImageId, (Admission, Board)> {
-        let one = |(image, kind, options): (&Image, Kind, FsOptions)| {
-            let keyring = self.keyring.clone().filter(|_| !options.stopped && !self.is_leaving)?;
-            let pool = self.view.pools().get(&image.pool)?.name.clone();
-            let is_elsewhere = !self.leading.contains_key(&image.id)
-                && self.records.contains_key(&key::holder_alive(image.id));
-            let date = if kind == Kind::Store { Some(self.readings.date?) } else { None };
-            let terms = s3_protocol::make!(s3::Terms {
-                limits: if is_elsewhere { Limits::default() } else { self.limits(image, &options) },
-                keep_deleted_ms: options
-                    .keep_deleted_s
-                    .unwrap_or(records::KEEP_DELETED_S)
-                    .saturating_mul(1000),
-                may_expire: date.is_some_and(|it| it.is_sure),
-            });
-            let format = if kind == Kind::Store { s3::FORMAT } else { files::FORMAT };
-            let board = Board { terms, format, date: date.map(|it| it.at), ..Board::default() };
-            Some((image.id, (Admission { keyring, pool, image: image.name.clone() }, board)))
-        };
-        self.volumes().filter_map(one).collect()
+    /// What the leader of a volume has to know. The board allows no migration until `update_leaders` has seen it.
+    fn leader_config(&self, volume: ImageId) -> Option<(Admission, Board)> {
+        let image = self.view.image_records().get(&volume)?;
+        let pool = self.view.pools().get(&image.pool)?.name.clone();
+        let admission = Admission { keyring: self.keyring.clone()?, pool, image: image.name.clone() };
+
+        let options = self.options(volume);
+        let date = if Kind::of(&image.name)? == Kind::Store { Some(self.readings.date?) } else { None };
+        let terms = s3_protocol::make!(s3::Terms {
+            limits: self.limits(image, &options),
+            keep_deleted_ms: options.keep_deleted_s.unwrap_or(records::KEEP_DELETED_S).saturating_mul(1000),
+            may_expire: date.is_some_and(|it| it.is_sure),
+        });
+        Some((admission, Board { terms, date: date.map(|it| it.at), ..Board::default() }))
     }
 
-    fn look_at_leaders(&mut self, now: Mono) -> Result<(), Error> {
-        let wanted = self.wanted();
-        let ended = self.leading.iter().filter(|(_, it)| it.thread.is_finished()).map(|(image, _)| *image);
-        for (image, it) in
-            ended.collect::<Vec<_>>().into_iter().filter_map(|image| self.leading.remove_entry(&image))
-        {
-            let result = it.thread.join().unwrap_or_else(|_| Err("its thread has panicked".to_owned()));
-            self.due.insert(image, now.plus_ms(if result.is_ok() { LOOK_MS } else { AGAIN_MS }));
-            if let Err(why) = result
-                && self.own.failures.insert(image, why.clone()).is_none_or(|before| before != why)
+    fn reap_leaders(&mut self, now: Mono, election: &mut Election) {
+        for (image, leader) in std::mem::take(&mut self.leading) {
+            if !leader.thread.is_finished() {
+                self.leading.insert(image, leader);
+                continue;
+            }
+            let result = leader.thread.join().unwrap_or_else(|_| Err("its thread has panicked".to_owned()));
+            if let Err(why) = &result
+                && election.failure(image) != Some(why)
             {
-                tracing::warn!("cannot lead {}: {why}", it.admission.image);
+                tracing::warn!("cannot lead {}: {why}", leader.admission.image);
             }
+            election.on_leader_ended(now, image, result);
         }
-        for (image, it) in &mut self.leading {
-            let Some((admission, said)) = wanted.get(image) else {
-                it.stop.ask();
-                continue;
-            };
-            let mut board = locked(&it.board);
-            (board.terms, board.date, board.is_unpublished) =
-                (said.terms, said.date, !self.records.contains_key(&records::leader_key(*image)));
-            board.format = said.format;
-            if *admission != it.admission {
-                (it.admission, board.admission) = (admission.clone(), Some(admission.clone()));
-            }
-        }
-        self.own.failures.retain(|image, _| {
-            wanted.contains_key(image) && !self.records.contains_key(&records::leader_key(*image))
-        });
-        self.due.retain(|image, _| wanted.contains_key(image));
-        for (image, (admission, board)) in wanted {
-            if self.leading.contains_key(&image) || self.records.contains_key(&key::holder_alive(image)) {
-                self.due.retain(|other, _| *other != image || self.own.failures.contains_key(&image));
-                continue;
-            }
-            let first = self
-                .due
-                .get(&image)
-                .copied()
-                .unwrap_or_else(|| now.plus_ms(self.rank(image, Kind::of(&admission.image)) * RANK_MS));
-            self.due.insert(image, first);
-            let Some(ip) = self.reachable(self.listen.map(|at| at.ip())).filter(|_| now >= first) else {
-                continue;
-            };
-            if self.leading.len() >= LEADS_MAX {
-                self.own
-                    .failures
-                    .insert(image, format!("it leads {LEADS_MAX} file systems and stores already"));
-                continue;
-            }
-            let (listen, kind) = ((self.listen.unwrap_or((ip, 0).into()), ip), Kind::of(&admission.image));
-            let plan =
-                Plan { setup: self.setup.clone(), image, admission, host: self.own.host.clone(), listen };
-            let leading = match kind {
-                Some(Kind::Store) => Leading::start::<s3::Leader>(
-                    plan,
-                    board,
-                    self.answering.iter().flat_map(|it| it.nears.clone()).collect(),
-                ),
-                _ => Leading::start::<files::Leader>(
-                    plan,
-                    board,
-                    self.exporting.iter().map(|it| it.near.clone()).collect(),
-                ),
-            };
-            self.leading.insert(image, leading?);
-        }
-        Ok(())
     }
 
-    fn look_at_address(&mut self, now: Mono, is_due: bool) {
-        let wanted =
-            self.records.get(records::ADDRESS).and_then(|text| serde_json::from_str::<Network>(text).ok());
-        let wanted = wanted.filter(|_| self.exporting.is_some() || self.answering.is_some());
-        let (session, holder) = (self.session(), self.records.get(records::ADDRESS_HOLDER));
-        let value = serde_json::to_string(&session).unwrap_or_default();
-        let (is_free, is_own) = (holder.is_none(), holder == Some(&value) && now < self.lease_until);
-        if self.is_leaving
-            || !is_due && is_own == self.address.is_some() && !(is_free && now >= self.claim_at)
-        {
-            return;
-        }
-        if let Some((old, _)) =
-            self.address.take_if(|(old, _)| !is_own || wanted.is_none_or(|it| it.address != old.ip))
-        {
-            old.remove();
-            tracing::info!("no longer at the service address {}", old.ip);
-        }
-        let (key, lease) = (records::ADDRESS_HOLDER.to_owned(), session.0);
-        let result = match wanted {
-            Some(wanted) if is_own => {
-                self.keep_address(wanted).inspect_err(|_| self.claim_at = now.plus_ms(5 * AGAIN_MS))
-            }
-            Some(wanted) if is_free && now >= self.claim_at && now < self.lease_until => {
-                self.claim_at = now.plus_ms(RENEW_MS);
-                Address::place(wanted).map(|_| {
-                    let compares = vec![Compare::ModRevision { key: key.clone(), revision: Revision(0) }];
-                    self.ask(MetaRequest::Txn {
-                        compares,
-                        writes: vec![Write::Put { key, value, lease: Some(lease) }],
-                    });
-                })
-            }
-            Some(_) if is_free => return,
-            _ => Ok(()),
-        };
-        if is_own && (wanted.is_none() || result.is_err()) {
-            self.release_address();
-        }
-        self.own.address_failure = result.err().map(|error| error.to_string());
-    }
+    fn update_leaders(&mut self, election: &Election) {
+        let configs = Vec::from_iter(self.leading.keys().map(|image| self.leader_config(*image)));
+        for ((image, leader), config) in self.leading.iter_mut().zip(configs) {
+            let Some((admission, latest)) = config else { continue };
+            let mut board = locked(&leader.board);
+            board.terms = latest.terms;
+            board.date = latest.date;
+            board.format = election.format(*image);
+            board.is_unpublished = !election.has_leader(*image);
 
-    fn keep_address(&mut self, wanted: Network) -> std::io::Result<()> {
-        let (address, left) =
-            self.address.map_or_else(|| Address::place(wanted).map(|it| (it, ANNOUNCEMENTS)), Ok)?;
-        address.keep()?;
-        if self.address.replace((address, left.saturating_sub(1))).is_none() {
-            tracing::info!("at the service address {}", address.ip);
+            if admission != leader.admission {
+                board.admission = Some(admission.clone());
+                leader.admission = admission;
+            }
         }
-        if left > 0 { address.announce() } else { Ok(()) }
-    }
-
-    fn release_address(&mut self) {
-        let (key, lease) = (records::ADDRESS_HOLDER.to_owned(), self.session().0);
-        self.ask(MetaRequest::Txn {
-            compares: vec![Compare::Bound { key: key.clone(), lease }],
-            writes: vec![Write::Delete { key }],
-        });
     }
 
     fn page(&self) -> Result<String, prometheus::Error> {
-        let (counts, s3) = (self.exporting.as_ref().map(|it| locked(&it.counts)), self.answering.as_ref());
+        let counts = self.parts.nfs.running.as_ref().map(|it| locked(&it.counts));
+        let s3 = self.parts.s3.running.as_ref();
         let name = |image| self.view.image_records().get(&image).map(|it| admin::files::own_name(&it.name));
         let of = |kind| {
             let own = self.leading.iter().filter(|(_, it)| Kind::of(&it.admission.image) == Some(kind));
@@ -551,61 +390,98 @@ impl Supervisor {
 
     fn show(&mut self, event: Event) {
         let page = matches!(event, Event::Bytes { .. }).then(|| self.page());
+        let Some(http) = &mut self.parts.metrics.running else { return };
         self.station.with(|_, env| match (event, page) {
-            (Event::Accepted { conn, .. }, _) => self.http.accept(env, conn),
-            (Event::Closed { conn, .. }, _) => drop(self.http.closed(conn)),
-            (Event::Bytes { conn, bytes }, Some(page)) => {
-                match self.http.bytes(env, conn, bytes.as_slice()) {
-                    Some(Wanted::Metrics) => match page {
-                        Ok(page) => self.http.answer(
-                            env,
-                            conn,
-                            200,
-                            "text/plain; version=0.0.4; charset=utf-8",
-                            &page,
-                        ),
-                        Err(why) => self.http.answer(env, conn, 500, "text/plain", &why.to_string()),
-                    },
-                    Some(Wanted::Health) => {
-                        self.http.answer(env, conn, 200, "text/plain", wire::pages::HEALTHY.1)
+            (Event::Accepted { conn, .. }, _) => http.accept(env, conn),
+            (Event::Closed { conn, .. }, _) => drop(http.closed(conn)),
+            (Event::Bytes { conn, bytes }, Some(page)) => match http.bytes(env, conn, bytes.as_slice()) {
+                Some(Wanted::Metrics) => match page {
+                    Ok(page) => {
+                        http.answer(env, conn, 200, "text/plain; version=0.0.4; charset=utf-8", &page)
                     }
-                    Some(_) => self.http.answer(env, conn, 404, "text/plain", "nodes have this page\n"),
-                    None => {}
-                }
-            }
+                    Err(why) => http.answer(env, conn, 500, "text/plain", &why.to_string()),
+                },
+                Some(Wanted::Health) => http.answer(env, conn, 200, "text/plain", wire::pages::HEALTHY.1),
+                Some(_) => http.answer(env, conn, 404, "text/plain", "nodes have this page\n"),
+                None => {}
+            },
             _ => {}
         });
     }
 
     /// Gives everything to the others. Clients' connections end when the address is elsewhere, so that they find it there.
-    fn leave(mut self) -> Result<(), Error> {
-        self.is_leaving = true;
-        let api = self.api.take().map(api::Server::stop);
-        let name = records::service_key(self.session());
-        self.ask(MetaRequest::Txn {
-            compares: Vec::new(),
-            writes: vec![Write::Delete { key: name.clone() }],
-        });
-        self.release_address();
-        self.leading.values().for_each(|it| it.stop.ask());
-        let (own, end) = (serde_json::to_string(&self.session())?, self.station.mono().plus_ms(HAND_OVER_MS));
-        while self.station.mono() < end {
-            let has_heir = self
-                .services()
-                .any(|(_, it)| it.service.nfs.is_some() || it.s3.is_some_and(|s3| s3.address.is_some()));
-            let is_taken = self.records.get(records::ADDRESS_HOLDER).is_some_and(|holder| *holder != own);
-            if !self.records.contains_key(&name) && (self.address.is_none() || !has_heir || is_taken) {
-                break;
-            }
-            self.turn()?;
+    fn leave(mut self, election: &mut Election) -> Result<(), Error> {
+        self.parts.close_api();
+        election.leave(self.station.mono(), &mut self);
+        while !election.has_left(self.station.mono()) {
+            self.poll(election)?;
         }
-        let draining = self.answering.take().map(Answering::stop).unwrap_or_default();
-        let result = self.exporting.take().map_or(Ok(()), Exporting::stop);
-        self.address.iter().for_each(|(address, _)| address.remove());
-        self.leading.into_values().for_each(|it| drop(it.thread.join()));
-        let end_of = |thread: JoinHandle<_>| {
-            thread.join().unwrap_or_else(|_| Err(failed("a thread of S3 or the API has panicked")))
+
+        let result = self.parts.close_gateways();
+        self.address.remove();
+        for leader in self.leading.into_values() {
+            drop(leader.thread.join());
+        }
+        result.and(self.parts.drain())
+    }
+}
+
+impl Host for Supervisor {
+    fn send(&mut self, request: MetaRequest) -> Ticket {
+        let is_renewal = matches!(request, MetaRequest::LeaseKeep { .. });
+        let ticket = self.station.with(|client, env| client.meta(env, request));
+        if is_renewal {
+            self.renewals.insert(ticket);
+        }
+        Ticket(ticket.0)
+    }
+
+    fn start_leader(&mut self, image: ImageId) -> Result<(), String> {
+        let (admission, board) = self.leader_config(image).ok_or("its records are incomplete")?;
+        let ip = self.reachable(self.listen.map(|at| at.ip())).ok_or("no address routes to the cluster")?;
+        let kind = Kind::of(&admission.image);
+        let listen = (self.listen.unwrap_or((ip, 0).into()), ip);
+        let plan = Plan { setup: self.setup.clone(), image, admission, host: self.host.clone(), listen };
+
+        // A gateway that starts later reaches this leader over the network, as those of other hosts do.
+        let started = if kind == Some(Kind::Store) {
+            let nears = self.parts.s3.running.iter().flat_map(|it| it.nears.clone());
+            Leading::start::<s3::Leader>(plan, board, nears.collect())
+        } else {
+            let nears = self.parts.nfs.running.iter().map(|it| it.near.clone());
+            Leading::start::<files::Leader>(plan, board, nears.collect())
         };
-        draining.into_iter().chain(api).map(end_of).fold(result, Result::and)
+        self.leading.insert(image, started.map_err(|error| error.to_string())?);
+        Ok(())
+    }
+
+    fn stop_leader(&mut self, image: ImageId) {
+        if let Some(leader) = self.leading.get(&image) {
+            leader.stop.ask();
+        }
+    }
+
+    fn select_link(&mut self, address: Network) -> Result<(), String> {
+        self.address.select_link(address).map_err(|error| error.to_string())
+    }
+
+    fn send_probe(&mut self) -> Result<(), String> {
+        self.address.send_probe().map_err(|error| error.to_string())
+    }
+
+    fn finish_probes(&mut self) -> Result<(), String> {
+        self.address.finish_probes().map_err(|error| error.to_string())
+    }
+
+    fn add_address(&mut self) -> Result<(), String> {
+        self.address.add().map_err(|error| error.to_string())
+    }
+
+    fn announce_address(&mut self) -> Result<(), String> {
+        self.address.announce().map_err(|error| error.to_string())
+    }
+
+    fn remove_address(&mut self) {
+        self.address.remove();
     }
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::net::IpAddr;
 
 /// Clients need not be told this one.
-const NFS_PORT: u16 = 2049;
+pub(super) const NFS_PORT: u16 = 2049;
 
 /// Lines for a shell on a client, and what programs need to make their own.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, JsonSchema)]

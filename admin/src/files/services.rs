@@ -2,12 +2,23 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use meta::admin::some_of;
+use election::Record;
+use meta::admin::{Keys, some_of};
 use meta::view::{FileMap, View};
-use placement::files::{Kind, Network, Service};
+use placement::files::{Kind, Network, SERVICES, Service};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+
+/// The whole records of the services, by session. The view has only the fields that nodes need.
+pub(super) type Records = BTreeMap<String, Record>;
+
+/// As in the view, a record that cannot be read is left out.
+pub(super) fn records(keys: &Keys, map: &FileMap) -> Records {
+    let read = |session: &String| Some((session.clone(), keys.get(&format!("{SERVICES}{session}")).ok()??));
+    map.services.keys().filter_map(read).collect()
+}
 
 /// A running `drystone serve`.
 #[derive(Clone, Debug, Serialize, JsonSchema)]

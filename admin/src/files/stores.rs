@@ -1,5 +1,6 @@
 //! Stores as administration sees them, and where their clients reach them.
 
+use super::services::Records;
 use super::{OfImage, ShownFs, State, Status, read_all, read_one};
 use crate::Error;
 use crate::cluster::Cluster;
@@ -51,29 +52,48 @@ pub struct ShownStore {
     pub(crate) is_awaited: bool,
 }
 
-/// The best URL of a store, and those of the services that have not failed to listen at its port.
-pub(crate) fn endpoints(
+fn url(s3: &S3Service, host: &str, port: u16) -> String {
+    format!("http{}://{host}:{port}", if s3.is_tls { "s" } else { "" })
+}
+
+fn url_host(ip: IpAddr) -> String {
+    if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
+}
+
+/// The URLs of the services that have not failed to listen at a store's port.
+pub(crate) fn endpoints(map: &FileMap, store: ImageId, port: u16) -> Vec<String> {
+    let mut all = Vec::new();
+    for (service, s3) in map.gateways().filter(|(_, s3)| !s3.failures.contains_key(&store)) {
+        let own = s3.address.filter(|ip| !ip.is_unspecified());
+        all.push(url(s3, &own.map_or(service.host.clone(), |ip| url_host(ip.to_canonical())), port));
+    }
+    all.sort();
+    all
+}
+
+/// The URL that outlives the loss of a host, if there is one.
+fn best_endpoint(
     map: &FileMap,
+    records: &Records,
     store: ImageId,
     port: u16,
     domain: Option<&String>,
-) -> (Option<String>, Vec<String>) {
-    let url =
-        |s3: &S3Service, host: String| format!("http{}://{host}:{port}", if s3.is_tls { "s" } else { "" });
-    let text = |ip: IpAddr| if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
-    let own = |s3: &S3Service| s3.address.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_canonical());
-    let able = map.gateways().filter(|(_, s3)| !s3.failures.contains_key(&store));
-    let mut each =
-        Vec::from_iter(able.clone().map(|(it, s3)| url(s3, own(s3).map_or(it.host.clone(), text))));
-    each.sort();
+) -> Option<String> {
+    let gateways = records.values().filter_map(|record| Some((record, record.s3.as_ref()?)));
+    let mut able = gateways.filter(|(_, s3)| s3.address.is_some() && !s3.failures.contains_key(&store));
+
     // A certificate names the domain.
-    let named =
-        able.clone().find(|(_, s3)| s3.is_tls).zip(domain).map(|((_, s3), domain)| url(s3, domain.clone()));
-    let moving = map.address.and_then(|moving| {
-        let (_, s3) = able.clone().find(|(_, s3)| own(s3).is_none_or(|ip| ip == moving.address))?;
-        Some(url(s3, text(moving.address)))
-    });
-    (named.or(moving).or(each.first().cloned()), each)
+    if let Some(domain) = domain
+        && let Some((_, s3)) = able.clone().find(|(_, s3)| s3.is_tls)
+    {
+        return Some(url(s3, domain, port));
+    }
+    if let Some(moving) = map.address
+        && let Some((_, s3)) = able.find(|(record, _)| record.has_s3_at(moving.address))
+    {
+        return Some(url(s3, &url_host(moving.address), port));
+    }
+    endpoints(map, store, port).into_iter().next()
 }
 
 impl ShownStore {
@@ -87,14 +107,14 @@ impl ShownStore {
         read_all(cluster, Kind::Store, Self::new)
     }
 
-    fn new(about: ShownImage, view: &View) -> Self {
+    fn new(about: ShownImage, view: &View, records: &Records) -> Self {
         let it = ShownFs::new(about, view);
         let Status { id, state, ref leader, ref unserved_because, .. } = it.status;
         let options = view.layers.options.get(&id).map(|options| options.fs.clone()).unwrap_or_default();
-        let (endpoint, endpoints) = options
+        let endpoint = options
             .port
-            .map(|port| endpoints(&view.files, id, port, options.domains.first()))
-            .unwrap_or_default();
+            .and_then(|port| best_endpoint(&view.files, records, id, port, options.domains.first()));
+        let endpoints = options.port.map(|port| endpoints(&view.files, id, port)).unwrap_or_default();
         let is_wanted = matches!(state, State::Served | State::Unserved) && unserved_because.is_none();
         let offered = options.port.filter(|_| is_wanted);
         let why = offered.and_then(|_| why_unanswered(view, id, &last_word(&it.name)));
@@ -162,22 +182,34 @@ mod tests {
 
     #[test]
     fn clients_are_sent_to_the_address_that_lasts_and_that_the_certificate_names() {
-        let (mut map, domain) = (FileMap::default(), "s3.example.com".to_owned());
-        let best = |map: &FileMap| endpoints(map, ImageId(7), 9000, Some(&domain)).0;
-        let add = |map: &mut FileMap, host: &str, s3: Value| {
-            map.services.insert(host.into(), from_value(json!({"host": host, "version": "0.6.0"})).unwrap());
-            map.s3.insert(host.into(), from_value(s3).unwrap());
-        };
-        add(&mut map, "off", json!({}));
-        add(&mut map, "failed", json!({"address": "::", "failures": {"7": "in use"}}));
-        assert_eq!(best(&map), None);
+        let mut map = FileMap::default();
         map.address = "10.0.0.9/24".parse().ok();
-        add(&mut map, "bound", json!({"address": "fd00::1"}));
-        assert_eq!(best(&map).unwrap(), "http://[fd00::1]:9000");
-        add(&mut map, "host1", json!({"address": "::"}));
-        assert_eq!(best(&map).unwrap(), "http://10.0.0.9:9000");
-        add(&mut map, "host1", json!({"address": "::", "is_tls": true}));
-        assert_eq!(best(&map).unwrap(), "https://s3.example.com:9000");
-        assert_eq!(endpoints(&map, ImageId(7), 9, None).1, ["http://[fd00::1]:9", "https://host1:9"]);
+        let mut records = Records::new();
+        let mut best_with = |host: &str, bound: Option<&str>, s3: Value| {
+            let record = json!({"host": host, "version": "", "s3": s3, "details": {"s3_bound": bound}});
+            map.services.insert(host.into(), from_value(record.clone()).unwrap());
+            map.s3.insert(host.into(), from_value(s3).unwrap());
+            records.insert(host.into(), from_value(record).unwrap());
+            best_endpoint(&map, &records, ImageId(7), 9000, Some(&"s3.example.com".to_owned()))
+        };
+
+        assert_eq!(best_with("off", None, json!({})), None);
+        assert_eq!(
+            best_with("failed", Some("::"), json!({"address": "::", "failures": {"7": "in use"}})),
+            None
+        );
+        assert_eq!(
+            best_with("bound", Some("fd00::1"), json!({"address": "fd00::1"})).unwrap(),
+            "http://[fd00::1]:9000"
+        );
+        assert_eq!(
+            best_with("host1", Some("::"), json!({"address": "10.1.0.1"})).unwrap(),
+            "http://10.0.0.9:9000"
+        );
+        assert_eq!(
+            best_with("host1", Some("::"), json!({"address": "::", "is_tls": true})).unwrap(),
+            "https://s3.example.com:9000"
+        );
+        assert_eq!(endpoints(&map, ImageId(7), 9), ["http://[fd00::1]:9", "https://host1:9"]);
     }
 }

@@ -288,8 +288,10 @@ impl Operation for SetAddress {
             .map_or("remove the service address".into(), |new| format!("set the service address to {new}"));
         let mut effects = Vec::new();
         if let Some(Network { address, .. }) = self.address {
-            if address.is_ipv6() {
-                return Err(Error::refused(what, "only an IPv4 address can move between services"));
+            if let std::net::IpAddr::V6(v6) = address
+                && (v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some())
+            {
+                return Err(Error::refused(what, "it must not be link-local, or IPv4 in the form of IPv6"));
             }
             let is_a_nodes = cluster
                 .list::<placement::Node>(placement::key::NODES)?
@@ -301,7 +303,7 @@ impl Operation for SetAddress {
                     "it has to be a free address in the services' network, which no host has",
                 ));
             }
-            effects.push("one service adds it to its host; no other machine may have it".to_owned());
+            effects.push("one service adds it to its host, unless another machine answers for it".to_owned());
         }
         let old = cluster
             .value::<Network>(ADDRESS)?

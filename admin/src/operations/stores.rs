@@ -5,7 +5,7 @@ use super::{Applied, Next, Operation, Outcome, Planned};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::files::{ShownStore, called, volume_name};
+use crate::files::{ShownStore, called, check_store_port, volume_name};
 use meta::admin::edit::Edit;
 use meta::admin::files::{FsChange, Port};
 use placement::Image;
@@ -54,6 +54,13 @@ pub struct Settings {
 }
 
 impl Settings {
+    fn check_port(&self, cluster: &mut Cluster) -> Result<(), Error> {
+        match self.port {
+            Some(Port::Number(port)) => check_store_port(cluster, port.get()),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn change(&self, port: Option<Port>) -> FsChange {
         FsChange::Store { port, domains: self.domains.clone(), keep_deleted_s: self.keep_deleted_s }
     }
@@ -88,6 +95,7 @@ impl Operation for Create {
     type Subject = String;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        self.settings.check_port(cluster)?;
         pool_for(cluster, &volume_name(Kind::Store, &self.name), self.pool.as_ref()).map(Next::Apply)
     }
 
@@ -115,7 +123,9 @@ impl Operation for Change {
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.volume_to_change(Kind::Store, &self.name).map(Next::Apply)
+        let image = cluster.volume_to_change(Kind::Store, &self.name)?;
+        self.settings.check_port(cluster)?;
+        Ok(Next::Apply(image))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {

@@ -152,7 +152,7 @@ pub enum FsCommand {
 
 NFS and S3 clients that use this address continue when a service's host fails.")]
     Address {
-        /// A free IPv4 address in the services' network, with the length of its prefix
+        /// A free IPv4 or IPv6 address in the services' network, with the length of its prefix
         #[arg(value_name = "ADDRESS/BITS|none")]
         address: Option<OrNone<Network>>,
         /// Whether to ask

@@ -3,9 +3,11 @@
 use super::Global;
 use super::fs::OrNone;
 use admin::Error;
+use admin::units::Seconds;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Leads file systems and stores, and serves them by NFS and S3.
 #[derive(clap::Args, Debug)]
@@ -59,6 +61,9 @@ pub struct ServeArgs {
     /// Requests to that address need the bearer token in this file
     #[arg(long, env = admin::scrape::TOKEN_VARIABLE, value_name = "FILE")]
     metrics_token_file: Option<PathBuf>,
+    /// Migrate volumes to a newer format once no older service was seen for this long [default: 10m]
+    #[arg(long, env = "DRYSTONE_SERVE_MIGRATE_AFTER", value_name = "TIME")]
+    migrate_after: Option<Seconds>,
     /// What this host is called in lists and messages [default: its host name]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
@@ -74,6 +79,8 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     settings.s3_threads = args.s3_threads.map(|count| count.get().into());
     (settings.listen, settings.host) = (args.listen, args.host);
     (settings.metrics, settings.metrics_token_file) = (args.metrics, args.metrics_token_file);
+    settings.migrate_after =
+        args.migrate_after.map_or(settings.migrate_after, |it| Duration::from_secs(it.0));
     let mut api = api::Settings::default();
     (api.certificate, api.without_tls, api.hosts) =
         (args.api_cert.zip(args.api_key), args.api_without_tls, args.api_host);
@@ -98,7 +105,7 @@ pub struct ConsoleArgs {
 pub fn console(global: &Global, args: &ConsoleArgs) -> Result<(), Error> {
     let link = api::console::link(&mut global.connect()?, args.api)?;
     global.either(&link, &link.url)?;
-    global.remark([format!("it logs in once, within {}", admin::units::Seconds(link.expires_s))]);
+    global.remark([format!("it logs in once, within {}", Seconds(link.expires_s))]);
     global.remark(link.why_not.iter().map(|why| format!("the page changes nothing: {why}")));
     Ok(())
 }

@@ -61,7 +61,7 @@ pub fn mount(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     let place = Place::take(&settings.at)?;
     let limit = leader_limit(contact, name)?;
     become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
-    let mut setup = Setup::new(contact.addresses()?, "drystone fs mount");
+    let mut setup = Setup::new(contact.addresses()?, admin::files::MOUNT_PROGRAM);
     setup.transport = contact.transport.unwrap_or(setup.transport);
     setup.key = contact.key.clone();
     let gateway = Gateway::start(&setup).map_err(|error| refused(&error))?;

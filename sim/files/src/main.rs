@@ -2,6 +2,7 @@
 //!
 //! Start reading at `world`, which is one seed. `image` is the device, `work` draws requests, `model` says what they should do,
 //! `group` judges the answers, and `cuts` judges copies of the image. `store` is the same for an S3 store.
+//! `services` simulates who leads, and who holds the service address.
 
 /// Ends with a [`Verdict`] against the leader, unless something holds.
 macro_rules! ensure {
@@ -16,6 +17,7 @@ mod cuts;
 mod group;
 mod image;
 mod model;
+mod services;
 mod store;
 mod work;
 mod world;
@@ -49,6 +51,9 @@ struct Options {
     /// A store, and not a file system.
     #[arg(long)]
     store: bool,
+    /// The services' choice of leaders and of the holder of their address.
+    #[arg(long, conflicts_with = "store")]
+    services: bool,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
@@ -104,8 +109,13 @@ fn passes<World: Simulation>(options: &Options) -> bool {
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let has_passed =
-        if options.store { passes::<store::World>(&options) } else { passes::<world::World>(&options) };
+    let has_passed = if options.services {
+        passes::<services::World>(&options)
+    } else if options.store {
+        passes::<store::World>(&options)
+    } else {
+        passes::<world::World>(&options)
+    };
     if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

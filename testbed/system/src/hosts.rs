@@ -2,7 +2,10 @@
 
 use crate::{binary, failure, said, temp_dir, wait_until};
 use node::config::ConfigFile;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
+use std::fs::File;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
@@ -24,6 +27,16 @@ pub fn isolated(body: impl FnOnce()) {
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(printed.contains(" 1 passed"), "{printed}{}", said(&output));
     print!("{printed}");
+}
+
+/// What this starts runs in the network namespace that `ip netns` knows by this number.
+pub fn in_network<T: Send>(index: usize, work: impl FnOnce() -> T + Send) -> T {
+    let there = move || {
+        let network = File::options().read(true).open(format!("/run/netns/{index}")).unwrap();
+        move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(there).join().unwrap())
 }
 
 /// Runs a program that must succeed; returns what it printed.

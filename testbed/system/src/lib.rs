@@ -256,3 +256,10 @@ pub fn sparse_file(path: &Path, bytes: u64) {
     let file = std::fs::OpenOptions::new().create(true).write(true).truncate(true).open(path);
     file.unwrap().set_len(bytes).unwrap();
 }
+
+/// The library that gives a program a wrong clock.
+pub fn libfaketime() -> PathBuf {
+    let dirs = std::fs::read_dir("/usr/lib").unwrap().map(|entry| entry.unwrap().path());
+    let mut paths = dirs.map(|dir| dir.join("faketime/libfaketimeMT.so.1"));
+    paths.find(|path| path.exists()).expect("libfaketime: run deploy/install-tools")
+}

@@ -92,9 +92,6 @@ fn beyond_loopback_it_needs_tls() {
     assert!(
         failure(serve(&rig.cluster, "--api 127.0.0.1:0 --api-host http://a")).contains("without a scheme")
     );
-    assert!(
-        failure(serve(&rig.cluster, &format!("--api {}", rig.service.address))).contains("cannot listen")
-    );
     let [cert, key] = ["crt", "key"].map(|name| rig.cluster.dir.path().join(name).display().to_string());
     let make_certificate = || {
         let line = format!(

@@ -4,3 +4,4 @@ mod commands;
 mod failover;
 mod mount;
 mod nfs;
+mod services;

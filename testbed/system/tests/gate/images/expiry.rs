@@ -6,9 +6,8 @@ use drystone::{OpenMode, Write};
 use placement::{Successor, key};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::process::Output;
-use system::{TestCluster, binary, said, wait_until};
+use system::{TestCluster, binary, libfaketime, said, wait_until};
 
 const DAY_MS: u64 = DAY_S * 1000;
 /// The number that stands for the host on which commands are given.
@@ -18,12 +17,6 @@ const CALLER: u64 = 0;
 struct Clocks {
     cluster: TestCluster,
     dir: tempfile::TempDir,
-}
-
-fn libfaketime() -> PathBuf {
-    let dirs = std::fs::read_dir("/usr/lib").unwrap().map(|entry| entry.unwrap().path());
-    let mut paths = dirs.map(|dir| dir.join("faketime/libfaketimeMT.so.1"));
-    paths.find(|path| path.exists()).expect("libfaketime: run deploy/install-tools")
 }
 
 #[allow(clippy::disallowed_methods, reason = "the true time")]

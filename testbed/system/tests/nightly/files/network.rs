@@ -3,26 +3,14 @@
 use admin::deadline::Deadline;
 use admin::system::process::{last_lines, wait_for_end};
 use rustix::process::{Pid, Signal, kill_process};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::AsFd;
 use std::process::{Child, Stdio};
 use system::files::mounted::Mounted;
-use system::hosts::{Host, run};
+use system::hosts::{Host, in_network, run};
 use system::{LIMIT, wait_until};
 
 pub const SERVICE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50)), 2049);
-
-/// What this starts runs on that host.
-fn on<T: Send>(index: usize, work: impl FnOnce() -> T + Send) -> T {
-    let there = move || {
-        let network = File::options().read(true).open(format!("/run/netns/{index}")).unwrap();
-        move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-        work()
-    };
-    std::thread::scope(|scope| scope.spawn(there).join().unwrap())
-}
 
 pub struct Network {
     pub hosts: [Host; 3],
@@ -46,7 +34,7 @@ impl Network {
             {
                 run(&format!("ip -n {index} {line}"));
             }
-            on(index, || {
+            in_network(index, || {
                 match index {
                     0 => token = host.create("--disk a"),
                     _ => drop(host.ok(&host.setup(&format!("join 192.0.2.1 --token {token} --disk a")))),
@@ -81,7 +69,7 @@ impl Network {
         let log = File::options().create(true).append(true).open(host.path("serve.log")).unwrap();
         let mut command = host.command(&format!("serve -v --host {}", host.name));
         command.stdout(Stdio::null()).stderr(log);
-        self.services[index] = Some(on(index, || command.spawn().unwrap()));
+        self.services[index] = Some(in_network(index, || command.spawn().unwrap()));
         let listed = format!("{}:2049", host.address);
         wait_until("the service", || host.ok("fs address --json").contains(&listed));
     }
@@ -93,7 +81,9 @@ impl Network {
         assert_eq!(ended.success(), signal == Signal::TERM);
         // The kernel gives the ports of a killed process back a moment later.
         let is_free = |port| node::check::port((Ipv4Addr::UNSPECIFIED, port).into()).is_ok();
-        on(index, || wait_until("free ports", || [111, SERVICE_ADDRESS.port()].into_iter().all(is_free)));
+        in_network(index, || {
+            wait_until("free ports", || [111, SERVICE_ADDRESS.port()].into_iter().all(is_free))
+        });
     }
 
     /// Waits until a service that runs leads.
@@ -127,12 +117,12 @@ impl Network {
     pub fn cut(&mut self, index: usize) {
         self.set_link(index, "down");
         self.end_service(index, Signal::KILL);
-        on(index, || self.hosts[index].kill());
+        in_network(index, || self.hosts[index].kill());
     }
 
     pub fn boot(&mut self, index: usize) {
         self.set_link(index, "up");
-        on(index, || self.hosts[index].start());
+        in_network(index, || self.hosts[index].start());
         self.start_service(index);
         self.hosts[index].ok("status --wait-clean 60");
     }

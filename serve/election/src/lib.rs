@@ -1,0 +1,253 @@
+//! `election`: the decisions of `drystone serve`, as a state machine.
+//!
+//! Each service publishes a [`Record`] under a lease, and follows those of the others (`peers`). From them it decides which volumes
+//! it tries to lead (`leaders`), how far those may be migrated (`formats`), and whether it holds the service address (`address`).
+//! The metadata settles every race. All else that it needs of the world is in [`Host`].
+
+mod address;
+mod formats;
+mod leaders;
+mod peers;
+mod planted;
+mod record;
+
+pub use address::ADDRESS_LIFETIME_S;
+pub use leaders::LEADS_MAX;
+pub use planted::Bug;
+pub use record::{Details, Formats, Gaps, PartFailure, Record};
+
+use address::AddressElection;
+use formats::FormatGate;
+use leaders::LeaderElection;
+use peers::Peers;
+use placement::files::{FsOptions, Kind, Network, service_key};
+use reactor::Mono;
+use reactor::Planted;
+use std::collections::BTreeMap;
+use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
+use wire::{ImageId, SessionId};
+
+/// The lease of a service's records, in milliseconds.
+pub const LEASE_MS: u64 = 2_000;
+/// How often the lease and the address are renewed.
+pub const RENEW_MS: u64 = 300;
+/// The longest time between two steps.
+pub const STEP_MS: u64 = 100;
+/// How long a service that stops waits for another to take its address.
+const HAND_OVER_MS: u64 = 500;
+
+/// Names a request to the metadata.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Ticket(pub u64);
+
+/// What a service does to the world. No call waits. Errors are sentences for the service's record.
+pub trait Host {
+    /// Sends a request to the metadata. Its reply goes to [`Election::on_reply`].
+    fn send(&mut self, request: MetaRequest) -> Ticket;
+    /// Starts a leader, which competes for the volume's hold. Its end goes to [`Election::on_leader_ended`].
+    fn start_leader(&mut self, volume: ImageId) -> Result<(), String>;
+    /// Asks a leader to end.
+    fn stop_leader(&mut self, volume: ImageId);
+    /// Selects an interface in the address's network that has a carrier. The calls below act on that address and interface.
+    fn select_link(&mut self, address: Network) -> Result<(), String>;
+    /// Asks the neighbours whether one of them has the address.
+    fn send_probe(&mut self) -> Result<(), String>;
+    /// Ends a series of probes. Fails if a neighbour has answered.
+    fn finish_probes(&mut self) -> Result<(), String>;
+    /// Adds the address for [`ADDRESS_LIFETIME_S`], or renews it.
+    fn add_address(&mut self) -> Result<(), String>;
+    /// Tells the neighbours that the address is here.
+    fn announce_address(&mut self) -> Result<(), String>;
+    /// Removes the address that was added.
+    fn remove_address(&mut self);
+}
+
+/// A file system or a store.
+#[derive(Clone, Debug)]
+pub struct Volume {
+    /// Which of the two.
+    pub kind: Kind,
+    /// What is set for it.
+    pub options: FsOptions,
+    /// This service has all that it needs to lead it.
+    pub can_lead: bool,
+}
+
+/// All volumes outside the trash.
+pub type Volumes = BTreeMap<ImageId, Volume>;
+
+/// What all decisions of one step are based on.
+struct Situation<'a> {
+    now: Mono,
+    /// This step renews the lease.
+    is_tick: bool,
+    has_lease: bool,
+    own: &'a Record,
+    peers: &'a Peers,
+    volumes: &'a Volumes,
+    planted: Planted<Bug>,
+}
+
+/// The decisions of one service.
+pub struct Election {
+    peers: Peers,
+    leaders: LeaderElection,
+    formats: FormatGate,
+    address: AddressElection,
+    /// When each renewal in flight was sent. Those that are too old to extend the lease are dropped.
+    renewals: BTreeMap<Ticket, Mono>,
+    /// Counted from the sending of a renewal, so the metadata never ends the lease earlier.
+    lease_until: Mono,
+    renew_at: Mono,
+    /// The deadline of the handover, once the service stops.
+    leave_by: Option<Mono>,
+    planted: Planted<Bug>,
+}
+
+impl Election {
+    /// `migrate_after_ms` is the longest absence of a service that still counts as a restart.
+    pub fn new(session: SessionId, migrate_after_ms: u64, planted: Planted<Bug>) -> Self {
+        Self {
+            peers: Peers::new(session),
+            leaders: LeaderElection::default(),
+            formats: FormatGate::new(migrate_after_ms),
+            address: AddressElection::default(),
+            renewals: BTreeMap::new(),
+            lease_until: Mono(0),
+            renew_at: Mono(0),
+            leave_by: None,
+            planted,
+        }
+    }
+
+    /// Takes a change of any key of the metadata; `None` is a deletion.
+    pub fn on_change(&mut self, name: &str, item: Option<&KeyValue>) {
+        self.peers.apply(name, item);
+        if name == placement::files::ADDRESS_HOLDER && self.peers.own_claim().is_none() {
+            self.address.revoke_grant();
+        }
+    }
+
+    /// Takes a reply of the metadata. Those to others' requests are ignored, and a failed request needs no call.
+    pub fn on_reply(&mut self, now: Mono, ticket: Ticket, reply: &MetaReply) {
+        self.check_lease(now);
+
+        match (self.renewals.remove(&ticket), reply) {
+            (Some(sent), MetaReply::Lease { ttl_ms: 1.. }) => {
+                let start = if self.planted.has(Bug::LeaseCountedFromReply) { now } else { sent };
+                self.lease_until = self.lease_until.max(start.plus_ms(LEASE_MS));
+            }
+            (None, MetaReply::Applied { .. }) => self.address.on_applied(ticket),
+            _ => {}
+        }
+    }
+
+    /// A leader has ended. Losing the race for the hold, or the hold itself, is no failure.
+    pub fn on_leader_ended(&mut self, now: Mono, volume: ImageId, result: Result<(), String>) {
+        self.leaders.on_ended(now, volume, result);
+    }
+
+    /// A renewal also succeeds after the lease has ended, and then begins a new one. So a lapse has to be noticed here.
+    fn check_lease(&mut self, now: Mono) {
+        if now < self.lease_until {
+            return;
+        }
+        self.formats.on_lapse(now, self.planted);
+        if !self.planted.has(Bug::AddressOutlivesLease) {
+            self.address.forget_claims();
+        }
+    }
+
+    /// Decides. `own` is what the service knows of itself; `None` until it has read the metadata.
+    pub fn step(&mut self, now: Mono, own: Option<Record>, volumes: &Volumes, host: &mut dyn Host) {
+        if self.leave_by.is_some() {
+            return;
+        }
+        self.check_lease(now);
+
+        let is_tick = now >= self.renew_at;
+        if is_tick {
+            self.renew(now, host);
+        }
+
+        let Some(own) = own else {
+            self.formats.on_lapse(now, self.planted);
+            return;
+        };
+        let has_lease = now < self.lease_until;
+        let situation = Situation {
+            now,
+            is_tick,
+            has_lease,
+            own: &own,
+            peers: &self.peers,
+            volumes,
+            planted: self.planted,
+        };
+        self.formats.step(&situation);
+        self.leaders.step(&situation, host);
+        self.address.step(&situation, host);
+
+        if is_tick && has_lease {
+            self.publish(own, host);
+        }
+    }
+
+    fn renew(&mut self, now: Mono, host: &mut dyn Host) {
+        self.renew_at = now.plus_ms(RENEW_MS);
+        self.renewals.retain(|_, sent| now < sent.plus_ms(LEASE_MS));
+
+        let ticket = host.send(MetaRequest::LeaseKeep { lease: self.peers.session.0, ttl_ms: LEASE_MS });
+        self.renewals.insert(ticket, now);
+    }
+
+    fn publish(&self, mut own: Record, host: &mut dyn Host) {
+        own.service.failures = self.leaders.failures.clone();
+        own.service.address_failure = self.address.failure().cloned();
+        if let Some(details) = &mut own.details {
+            details.candidate_for = self.address.candidate_for();
+        }
+
+        if self.peers.published.as_ref() != Some(&own)
+            && let Ok(value) = serde_json::to_string(&own)
+        {
+            let session = self.peers.session;
+            let write = Write::Put { key: service_key(session), value, lease: Some(session.0) };
+            host.send(MetaRequest::Txn { compares: Vec::new(), writes: vec![write] });
+        }
+    }
+
+    /// The newest format to which a volume may be migrated, as of the last step.
+    pub fn format(&self, volume: ImageId) -> u32 {
+        self.formats.allowed(volume)
+    }
+
+    /// Whether the metadata has the record of a volume's leader.
+    pub fn has_leader(&self, volume: ImageId) -> bool {
+        self.peers.leader_hosts.contains_key(&volume)
+    }
+
+    /// Why this service has last failed to lead a volume.
+    pub fn failure(&self, volume: ImageId) -> Option<&String> {
+        self.leaders.failures.get(&volume)
+    }
+
+    /// Gives everything to the others. The address stays on the host, so that the caller can close its clients' connections once
+    /// they would find it elsewhere. The caller then removes it.
+    pub fn leave(&mut self, now: Mono, host: &mut dyn Host) {
+        self.leave_by = Some(now.plus_ms(HAND_OVER_MS));
+
+        let write = Write::Delete { key: service_key(self.peers.session) };
+        host.send(MetaRequest::Txn { compares: Vec::new(), writes: vec![write] });
+        self.address.release(&self.peers, host);
+        self.leaders.stop_all(host);
+    }
+
+    /// Whether the handover is done, or has taken too long.
+    pub fn has_left(&self, now: Mono) -> bool {
+        let has_heir = self.peers.others.values().any(Record::is_gateway);
+        let is_taken = self.peers.claim.is_some() && self.peers.own_claim().is_none();
+        let is_done = self.peers.published.is_none() && (!self.address.is_added() || !has_heir || is_taken);
+        self.leave_by.is_some_and(|deadline| is_done || now >= deadline)
+    }
+}

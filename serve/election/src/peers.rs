@@ -1,0 +1,80 @@
+//! What the watch has shown of services, holds and the service address. It may be out of date at any moment.
+
+use crate::Record;
+use placement::files::{self, Leader, Network};
+use placement::key;
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::control::KeyValue;
+use wire::{ImageId, Revision, SessionId};
+
+pub(crate) struct Peers {
+    pub session: SessionId,
+    /// This service's own record.
+    pub published: Option<Record>,
+    /// Those of the other services, by key.
+    pub others: BTreeMap<String, Record>,
+    pub leader_hosts: BTreeMap<ImageId, String>,
+    pub address: Option<Network>,
+    /// The key that names the holder of the address.
+    pub claim: Option<KeyValue>,
+    hold_keys: BTreeSet<String>,
+}
+
+fn parse<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<T> {
+    serde_json::from_str(&item?.value).ok()
+}
+
+fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+impl Peers {
+    pub(crate) fn new(session: SessionId) -> Self {
+        Self {
+            session,
+            published: None,
+            others: BTreeMap::new(),
+            leader_hosts: BTreeMap::new(),
+            address: None,
+            claim: None,
+            hold_keys: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) {
+        if let Some(image) = files::parse_leader_key(name) {
+            set(&mut self.leader_hosts, image, parse::<Leader>(item).map(|leader| leader.host));
+        } else if name.starts_with(key::HOLDS) {
+            match item {
+                Some(_) => self.hold_keys.insert(name.to_owned()),
+                None => self.hold_keys.remove(name),
+            };
+        } else if name == files::ADDRESS {
+            self.address = parse(item);
+        } else if name == files::ADDRESS_HOLDER {
+            self.claim = item.cloned();
+        } else if name == files::service_key(self.session) {
+            self.published = parse(item);
+        } else if name.starts_with(files::SERVICES) {
+            set(&mut self.others, name.to_owned(), parse(item));
+        }
+    }
+
+    pub(crate) fn is_held(&self, volume: ImageId) -> bool {
+        self.hold_keys.contains(&key::holder_alive(volume))
+    }
+
+    pub(crate) fn was_ever_held(&self, volume: ImageId) -> bool {
+        self.hold_keys.contains(&key::hold(volume))
+    }
+
+    /// The revision of the claim on the address, if it is this service's.
+    pub(crate) fn own_claim(&self) -> Option<Revision> {
+        let claim = self.claim.as_ref()?;
+        (parse(Some(claim)) == Some(self.session)).then_some(claim.mod_revision)
+    }
+}

@@ -1,0 +1,48 @@
+//! Deliberate bugs, for proving that the simulator sees them.
+
+/// One that `reactor::Planted` can switch on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Bug {
+    /// The lease is counted from the arrival of a renewal's reply.
+    LeaseCountedFromReply,
+    /// The address is kept when the lease lapses.
+    AddressOutlivesLease,
+    /// The address is added as soon as the watch shows the own claim.
+    WatchGrantsAddress,
+    /// The holder does not look at its link.
+    CarrierIgnored,
+    /// The address is taken without probes.
+    ProbesSkipped,
+    /// The holder never gives way to a service that answers more.
+    NeverYields,
+    /// A service that has failed to add the address goes on offering itself.
+    FailedCandidateStays,
+    /// The address is announced only once.
+    AnnouncedOnce,
+    /// A volume is not tried again after a failure.
+    FailureIsFinal,
+    /// The leader of a stopped volume runs on.
+    StoppedVolumeLed,
+    /// Only the services that run now limit the format.
+    RestartOverlooked,
+    /// A service that has just started, or was cut off, believes that it has seen all others.
+    BlindTimeOverlooked,
+}
+
+impl Bug {
+    /// All of them.
+    pub const ALL: &[Self] = &[
+        Self::LeaseCountedFromReply,
+        Self::AddressOutlivesLease,
+        Self::WatchGrantsAddress,
+        Self::CarrierIgnored,
+        Self::ProbesSkipped,
+        Self::NeverYields,
+        Self::FailedCandidateStays,
+        Self::AnnouncedOnce,
+        Self::FailureIsFinal,
+        Self::StoppedVolumeLed,
+        Self::RestartOverlooked,
+        Self::BlindTimeOverlooked,
+    ];
+}

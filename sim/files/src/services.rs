@@ -1,0 +1,15 @@
+//! The real decisions of `drystone serve` (the crate `election`), on models of the metadata, of hosts and of a network segment.
+//!
+//! `world` is one seed with its faults, `machine` a host as a service sees it, `metadata` keys and leases, and `legacy` a service of
+//! release 0.7.0. Safety is checked in `machine`, where a service acts. `checks` has what must hold once the faults have ended.
+
+mod checks;
+mod legacy;
+mod machine;
+mod metadata;
+mod world;
+
+pub use world::World;
+
+/// In the parts per million that chances are given in.
+const PERCENT: u32 = 10_000;

@@ -1,0 +1,386 @@
+//! One seed: rounds of faults, each followed by a calm time in which the services have to settle.
+
+use super::machine::{Environment, GRACE_MS, LEGACY, Machine, Message, NEIGHBOUR, NOTICE_MS, OWN, Shared};
+use super::{PERCENT, checks, legacy};
+use crate::world::Counts;
+use crate::{Simulation, Verdict};
+use election::{Bug, Election, Host, STEP_MS, Volume};
+use placement::files::{ADDRESS, Export, FsOptions, Kind, service_key};
+use reactor::Mono;
+use reactor::Planted;
+use simenv::rng::Stream;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use wire::{ImageId, SessionId};
+
+const ROUNDS: u32 = 3;
+const VOLUMES: u64 = 3;
+const NEWEST_RELEASE: u32 = 3;
+/// The longest time of faults, and the longest single fault, in milliseconds.
+const STORM_MS: u64 = 15_000;
+const FAULT_MS: u64 = 5_000;
+/// From the start of the last fault until leaders and the address have to be in place.
+const SETTLE_MS: u64 = FAULT_MS + 10_000;
+/// How long nothing may move after that. It is longer than every pause before a retry.
+const STABLE_MS: u64 = GRACE_MS;
+
+const FREE_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50));
+const FREE_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x50));
+const ANY_V4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+const ANY_V6: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+const BINDINGS: [Option<IpAddr>; 6] =
+    [Some(ANY_V6), Some(ANY_V6), Some(ANY_V6), Some(ANY_V4), Some(OWN), None];
+
+/// A running service.
+struct Process {
+    /// `None` in the legacy release.
+    election: Option<Election>,
+    /// How much of the metadata's log was sent to it, and how much has arrived.
+    sent: usize,
+    heard: usize,
+    on_record_since: Option<Mono>,
+    is_leaving: bool,
+}
+
+pub struct World {
+    shared: Shared,
+    machines: Vec<Machine>,
+    processes: Vec<Option<Process>>,
+    sessions: u64,
+    planted: Planted<Bug>,
+}
+
+fn pick<T: Copy>(rng: &mut Stream, all: &[T]) -> T {
+    all[rng.below(all.len() as u64) as usize]
+}
+
+/// Delivers the messages that are due. Requests also arrive after their sender's death.
+fn deliver(env: &mut Environment<'_>, mut process: Option<&mut Process>) {
+    let now = env.shared.now;
+    for (arrival, message) in std::mem::take(&mut env.machine.in_flight) {
+        let is_unread = now < env.machine.paused_until && !matches!(message, Message::Request(..));
+        if now < arrival || is_unread || !env.is_connected() {
+            let is_lost = !env.is_connected()
+                && !matches!(message, Message::Watch(_))
+                && env.shared.rng.chance(5 * PERCENT);
+            if !is_lost {
+                env.machine.in_flight.push((arrival, message));
+            }
+            continue;
+        }
+
+        match (message, &mut process) {
+            (Message::Request(session, ticket, request), _) => {
+                if let Some(reply) = env.shared.metadata.execute(now, request) {
+                    env.post(Message::Reply(session, ticket, reply));
+                }
+            }
+            (Message::Reply(session, ticket, reply), Some(Process { election: Some(election), .. }))
+                if session == env.machine.session =>
+            {
+                election.on_reply(now, ticket, &reply);
+            }
+            (Message::Watch(end), Some(Process { election: Some(election), heard, .. })) if end > *heard => {
+                for (key, item) in &env.shared.metadata.log[*heard..end] {
+                    election.on_change(key, item.as_ref());
+                }
+                *heard = end;
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Process {
+    /// Returns whether it goes on running.
+    fn step(&mut self, env: &mut Environment<'_>) -> bool {
+        let now = env.shared.now;
+        if let Some(election) = &mut self.election {
+            let end = env.shared.metadata.log.len();
+            if std::mem::replace(&mut self.sent, end) < end {
+                env.post(Message::Watch(end));
+            }
+
+            let mut volumes = env.shared.volumes.clone();
+            for volume in volumes.values_mut() {
+                volume.can_lead = env.machine.may_lead;
+            }
+            let own = (self.heard > 0).then(|| env.machine.record(&volumes));
+            election.step(now, own, &volumes, env);
+        } else if env.is_connected() {
+            legacy::step(env);
+        }
+
+        if env.is_connected() {
+            env.run_leaders(self.election.as_mut());
+        }
+        let has_left =
+            self.is_leaving && self.election.as_ref().is_none_or(|election| election.has_left(now));
+        if has_left {
+            env.remove_address();
+        }
+        !has_left
+    }
+
+    /// Keeps the times by which migrations are judged.
+    fn track_record(&mut self, env: &mut Environment<'_>) {
+        let now = env.shared.now;
+        if !env.machine.may_lead || env.shared.metadata.lease_of(&service_key(env.machine.session)).is_none()
+        {
+            self.on_record_since = None;
+        } else if self.on_record_since.get_or_insert(now).plus_ms(NOTICE_MS) <= now {
+            env.shared.last_seen.insert(env.machine.release, now);
+        }
+    }
+}
+
+impl World {
+    /// Starts a service with new flags, and sometimes in the next release.
+    fn start(&mut self, index: usize) {
+        let rng = &mut self.shared.rng;
+        let machine = &mut self.machines[index];
+        self.sessions += 1;
+        machine.session = SessionId(self.sessions);
+        machine.release = NEWEST_RELEASE.min(machine.release + u32::from(rng.chance(40 * PERCENT)));
+        machine.may_lead = rng.chance(85 * PERCENT);
+        machine.may_add = rng.chance(90 * PERCENT);
+        machine.nfs = pick(rng, &BINDINGS);
+        machine.s3 = pick(rng, &BINDINGS);
+        machine.leaders.clear();
+        machine.in_flight.retain(|(_, message)| !matches!(message, Message::Watch(_)));
+
+        let election =
+            (machine.release != LEGACY).then(|| Election::new(machine.session, GRACE_MS, self.planted));
+        self.processes[index] =
+            Some(Process { election, sent: 0, heard: 0, on_record_since: None, is_leaving: false });
+        self.shared
+            .note(index, if machine.release == LEGACY { "starts in the legacy release" } else { "starts" });
+    }
+
+    fn set_address(&mut self) {
+        let choices = [Some(FREE_V4), Some(FREE_V4), Some(FREE_V4), Some(FREE_V6), Some(NEIGHBOUR), None];
+        self.shared.address = pick(&mut self.shared.rng, &choices);
+        match self.shared.address {
+            Some(address) => self.shared.metadata.put(ADDRESS.to_owned(), format!("\"{address}/24\""), None),
+            None => self.shared.metadata.delete(ADDRESS),
+        }
+    }
+
+    fn set_volume(&mut self, number: u64) -> Verdict {
+        let kind = if number == 0 { Kind::FileSystem } else { Kind::Store };
+        let mut options = FsOptions::default();
+        options.stopped = self.shared.rng.chance(20 * PERCENT);
+        if self.shared.rng.chance(75 * PERCENT) {
+            match kind {
+                Kind::Store => options.port = Some(9000 + number as u16),
+                _ => options.exports.push(Export::to("192.0.2.0/24".parse()?)),
+            }
+        }
+        self.shared.volumes.insert(ImageId(number), Volume { kind, options, can_lead: false });
+        Ok(())
+    }
+
+    fn inject_fault(&mut self) -> Verdict {
+        let now = self.shared.now;
+        let rng = &mut self.shared.rng;
+        // The holder's faults matter most.
+        let index = match self.shared.cached {
+            Some(holder) if rng.chance(40 * PERCENT) => holder,
+            _ => rng.below(self.machines.len() as u64) as usize,
+        };
+        let until = now.plus_ms(rng.below(FAULT_MS));
+        let machine = &mut self.machines[index];
+        let Some(process) = &mut self.processes[index] else {
+            self.start(index);
+            return Ok(());
+        };
+
+        let what = match rng.below(15) {
+            0 => {
+                self.processes[index] = None;
+                "crashes"
+            }
+            1 => {
+                process.is_leaving = true;
+                if let Some(election) = &mut process.election {
+                    election.leave(now, &mut Environment { machine, shared: &mut self.shared });
+                }
+                "stops"
+            }
+            2 | 3 => {
+                machine.paused_until = until;
+                "pauses"
+            }
+            4 | 5 => {
+                machine.partitioned_until = until;
+                "is partitioned"
+            }
+            6..=8 => {
+                machine.slow_until = until;
+                "has a slow network"
+            }
+            9 | 10 => {
+                machine.has_carrier = !machine.has_carrier;
+                if machine.has_carrier { "gets its carrier" } else { "loses its carrier" }
+            }
+            11 => {
+                machine.leaders_fail_until = until;
+                "cannot open volumes"
+            }
+            12 => {
+                machine.s3 = pick(rng, &BINDINGS);
+                machine.are_ports_taken = rng.chance(30 * PERCENT);
+                "has a part that fails or starts"
+            }
+            13 => {
+                let number = rng.below(VOLUMES);
+                self.set_volume(number)?;
+                "changes a volume"
+            }
+            _ => {
+                self.set_address();
+                "sets the address"
+            }
+        };
+        self.shared.note(index, what);
+        Ok(())
+    }
+
+    /// Kernels end lifetimes, and the client now and then believes whichever host answers for the address.
+    fn step_segment(&mut self) {
+        let shared = &mut self.shared;
+        shared.answering.clear();
+        for machine in &mut self.machines {
+            machine.added.take_if(|(_, until)| *until <= shared.now);
+            if let Some((address, _)) = machine.added.filter(|_| machine.has_carrier) {
+                shared.answering.push((machine.index, address));
+            }
+        }
+
+        // Only a contest is modelled: to ask again later would take a real client half a minute, and hide a missing announcement.
+        if shared.answering.len() > 1 {
+            let (host, address) = pick(&mut shared.rng, &shared.answering);
+            if Some(address) == shared.address {
+                shared.cached = Some(host);
+            }
+        }
+    }
+
+    fn run_for(&mut self, duration_ms: u64, fault_percent: u32) -> Verdict {
+        let end = self.shared.now.plus_ms(duration_ms);
+        while self.shared.now < end {
+            let now = self.shared.now.plus_ms(self.shared.rng.between(STEP_MS / 2, STEP_MS));
+            self.shared.now = now;
+            self.shared.metadata.expire_leases(now);
+            if self.shared.rng.chance(fault_percent * PERCENT) {
+                self.inject_fault()?;
+            }
+            self.step_segment();
+
+            for (machine, slot) in self.machines.iter_mut().zip(&mut self.processes) {
+                let env = &mut Environment { machine, shared: &mut self.shared };
+                deliver(env, slot.as_mut());
+                let Some(process) = slot else { continue };
+                process.track_record(env);
+                if now >= env.machine.paused_until && !process.step(env) {
+                    *slot = None;
+                }
+            }
+            if let Some(violation) = self.shared.violation.take() {
+                return Err(violation.into());
+            }
+        }
+        Ok(())
+    }
+
+    fn running(&self) -> Vec<&Machine> {
+        self.machines.iter().filter(|machine| self.processes[machine.index].is_some()).collect()
+    }
+
+    fn run_round(&mut self) -> Verdict {
+        let storm_ms = self.shared.rng.below(STORM_MS);
+        let fault_percent = self.shared.rng.between(2, 25) as u32;
+        self.run_for(storm_ms, fault_percent)?;
+
+        self.run_for(SETTLE_MS, 0)?;
+        checks::leaders(&self.shared, &self.running())?;
+        checks::address(&self.shared, &self.running())?;
+
+        let moves =
+            |counts: &Counts| ["leads a volume", "removes the address"].map(|it| counts.get(it).copied());
+        let before = moves(&self.shared.counts);
+        self.run_for(STABLE_MS, 0)?;
+        ensure!(moves(&self.shared.counts) == before, "a leader or the address moves without a fault");
+        checks::formats(&self.shared, &self.running())
+    }
+}
+
+impl Simulation for World {
+    type Bug = Bug;
+    const BUGS: &[Bug] = Bug::ALL;
+
+    fn new(seed: u64, bug: Option<Bug>) -> Self {
+        let mut rng = Stream::new(seed, "services");
+        let hosts = rng.between(2, 4) as usize;
+        let machine = |index| {
+            let release = LEGACY + u32::from(rng.chance(70 * PERCENT));
+            Machine { index, release, has_carrier: true, ..Machine::default() }
+        };
+        let machines = (0..hosts).map(machine).collect();
+        let shared = Shared {
+            now: Mono(0),
+            rng,
+            metadata: Default::default(),
+            address: None,
+            volumes: Default::default(),
+            formats: Default::default(),
+            last_seen: Default::default(),
+            answering: Vec::new(),
+            cached: None,
+            violation: None,
+            steps: Vec::new(),
+            counts: Counts::new(),
+        };
+        let processes = (0..hosts).map(|_| None).collect();
+        Self { shared, machines, processes, sessions: 0, planted: bug.map_or(Planted::none(), Planted::with) }
+    }
+
+    fn run(&mut self) -> Verdict {
+        self.set_address();
+        for number in 0..VOLUMES {
+            self.set_volume(number)?;
+            self.shared.formats.insert(ImageId(number), LEGACY);
+            self.shared.metadata.put(placement::key::hold(ImageId(number)), String::new(), None);
+        }
+        for index in 0..self.machines.len() {
+            self.start(index);
+        }
+
+        for _ in 0..ROUNDS {
+            self.run_round()?;
+        }
+        Ok(())
+    }
+
+    fn steps(&self) -> &[String] {
+        &self.shared.steps
+    }
+
+    fn counts(&self) -> Counts {
+        self.shared.counts.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_passes_and_repeats_itself() {
+        let [first, second] = [(); 2].map(|()| {
+            let mut world = World::new(1, None);
+            world.run().unwrap();
+            (world.shared.steps, world.shared.metadata.log)
+        });
+        assert!(first.0.len() > 10 && first == second);
+    }
+}

@@ -1,0 +1,248 @@
+//! The service address on a network of clients, and parts of a service that cannot start.
+
+#![allow(clippy::disallowed_methods, reason = "the sockets of clients and of other programs")]
+
+use admin::cluster::Cluster;
+use admin::health::ClusterStatus;
+use admin::system::process::last_lines;
+use meta::admin::edit::Edit;
+use meta::admin::files::{FsChange, Port};
+use placement::files::{FsOptions, SERVICES};
+use serde_json::{Value, json};
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use system::disk_rig::log_file;
+use system::files::mounted::Mounted;
+use system::hosts::{Host, assert_says, in_network, isolated, run};
+use system::{TestCluster, libfaketime, wait_until};
+
+const NEIGHBOUR_MAC: &str = "02:00:00:00:00:fe";
+
+/// A `drystone serve`. Dropping it kills it.
+struct Service {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Service {
+    fn start(mut command: Command, log: PathBuf) -> Self {
+        command.args(["-v", "--portmap", "none", "--s3-threads", "1"]);
+        Self { child: command.stdout(Stdio::null()).stderr(log_file(&log)).spawn().unwrap(), log }
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+        if std::thread::panicking() {
+            eprintln!("{}", last_lines(&self.log));
+        }
+    }
+}
+
+/// Waits until the problems in the status, one on each line, are as expected.
+fn wait_for_problems(admin: &mut Cluster, what: &str, holds: impl Fn(&str) -> bool) {
+    let is_reached = |status: &ClusterStatus| holds(&status.problems.join("\n"));
+    ClusterStatus::wait_for(admin, what, system::LIMIT, is_reached).unwrap();
+}
+
+fn wait_for_problem(admin: &mut Cluster, words: &str) {
+    wait_for_problems(admin, words, |problems| problems.contains(words));
+}
+
+/// Hosts 1 and 2, each with a cable to the cluster's switch and one to the clients'. The test has an address on both switches.
+fn wire_two_hosts() {
+    run("mount -t tmpfs none /run");
+    run("ip link add back address 02:00:00:00:01:fe up type bridge");
+    run("ip address add 198.51.100.254/24 dev back");
+    run(&format!("ip link add front address {NEIGHBOUR_MAC} up type bridge mcast_snooping 0"));
+    run("ip address add 192.0.2.254/24 dev front");
+    run("ip address add 2001:db8::254/64 dev front nodad");
+
+    for host in [1, 2] {
+        run(&format!("ip netns add {host}"));
+        for switch in ["back", "front"] {
+            run(&format!(
+                "ip link add {switch}{host} up master {switch} type veth peer name {switch} netns {host}"
+            ));
+        }
+        for line in [
+            "link set lo up",
+            "link set back up",
+            &format!("link set front address 02:00:00:00:00:0{host} up"),
+            &format!("address add 198.51.100.{host}/24 dev back"),
+            &format!("address add 192.0.2.{host}/24 dev front"),
+            &format!("address add 2001:db8::{host}/64 dev front nodad"),
+        ] {
+            run(&format!("ip -n {host} {line}"));
+        }
+    }
+}
+
+fn holds(host: usize, address: &str) -> bool {
+    in_network(host, || TcpListener::bind((address, 0)).is_ok())
+}
+
+fn wait_for_s3(address: &str) {
+    let at = (address.parse::<IpAddr>().unwrap(), 9000).into();
+    wait_until("S3 at the address", || TcpStream::connect_timeout(&at, Duration::from_secs(1)).is_ok());
+}
+
+/// Pulls the holder's cable. The client sends nothing meanwhile, so only an announcement can change its neighbour cache.
+fn fail_over(address: &str) {
+    wait_for_s3(address);
+    let [holder, heir] = if holds(1, address) { [1, 2] } else { [2, 1] };
+
+    run(&format!("ip link set front{holder} down"));
+    wait_until("the address to move", || holds(heir, address) && !holds(holder, address));
+    wait_until("its announcement", || {
+        run(&format!("ip neigh show {address}")).contains(&format!("00:0{heir} "))
+    });
+    wait_for_s3(address);
+    run(&format!("ip link set front{holder} up"));
+}
+
+#[test]
+fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
+    isolated(|| {
+        wire_two_hosts();
+        let mut node = Host::new(1);
+        node.address = "198.51.100.254".to_owned();
+        node.create("--disk a --slices 1");
+        node.start();
+        for line in ["pool create p --copies 1 --pgs 1", "status --wait-clean 60", "s3 create main"] {
+            node.ok(line);
+        }
+        let admin = &mut Cluster::at(&["198.51.100.254:7700".parse().unwrap()]).unwrap();
+        let serve = |host: usize, flags: &str| {
+            let command = node.command(&format!("serve --host s{host} --api none{flags}"));
+            let log = node.path(&format!("serve{host}.log"));
+            in_network(host, || Service::start(command, log))
+        };
+
+        node.ok("fs address --yes 192.0.2.50/24");
+        let without_s3 = serve(1, " --s3 none");
+        wait_for_problem(admin, "192.0.2.50 is on s1, which does not answer S3 there");
+        let _second = serve(2, "");
+        wait_until("the address to follow S3", || holds(2, "192.0.2.50") && !holds(1, "192.0.2.50"));
+        assert_says(&node.ok("s3 key create app"), "http://192.0.2.50:9000");
+
+        drop(without_s3);
+        let _first = serve(1, "");
+        fail_over("192.0.2.50");
+
+        for (taken, bits) in [("192.0.2.254", 24), ("2001:db8::254", 64)] {
+            node.ok("fs address --yes none");
+            wait_until("the failures to be forgotten", || {
+                admin.list::<Value>(SERVICES).unwrap().iter().all(|it| it["address_failure"].is_null())
+            });
+            node.ok(&format!("fs address --yes {taken}/{bits}"));
+            wait_for_problems(admin, "two conflicts", |problems| {
+                problems.matches(NEIGHBOUR_MAC).count() == 2
+            });
+            assert!(!holds(1, taken) && !holds(2, taken));
+        }
+
+        node.ok("fs address --yes 2001:db8::50/64");
+        assert_eq!(node.json("s3 info main")["endpoint"], "http://[2001:db8::50]:9000");
+        fail_over("2001:db8::50");
+        for host in [1, 2] {
+            assert_says(
+                &run(&format!("ip -n {host} route get 2001:db8::51")),
+                &format!("src 2001:db8::{host} "),
+            );
+        }
+
+        run("ip link set front1 down");
+        run("ip link set front2 down");
+        wait_for_problem(admin, "interface front has no carrier");
+    });
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn is_open(port: u16) -> bool {
+    TcpStream::connect(("127.0.0.1", port)).is_ok()
+}
+
+/// All four parts fail at first, while the service leads.
+fn parts_start_when_they_can(cluster: &TestCluster) -> Service {
+    let admin = &mut cluster.admin();
+    let [cert, key] = ["crt", "key"].map(|name| cluster.dir.path().join(name).display().to_string());
+    let squatters = [2049, 9100].map(|port| TcpListener::bind(("127.0.0.1", port)).unwrap());
+    let line = format!(
+        "serve --host s --nfs 127.0.0.1:2049 --metrics 127.0.0.1:9100 --s3 127.0.0.9 --s3-cert {cert} --s3-key {key} \
+         --api-cert {cert} --api-key {key}"
+    );
+    let service = Service::start(cluster.command(&words(&line)), cluster.dir.path().join("serve.log"));
+    for part in ["NFS", "S3", "API", "metrics"] {
+        wait_for_problem(admin, &format!("the service on s has no {part}: cannot"));
+    }
+    cluster.ok(&words("s3 key create app"));
+
+    drop(squatters);
+    run(&format!(
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s -keyout {key} -out {cert}"
+    ));
+    wait_for_problems(admin, "all parts", str::is_empty);
+    assert!([2049, 9100, 7790].into_iter().all(is_open));
+    // S3 has started after its leader, and reaches it.
+    assert_says(&run("curl -sk --noproxy * https://127.0.0.9:9000/bucket/key"), "NoSuchBucket");
+
+    std::fs::write(&key, "half of a renewal").unwrap();
+    wait_for_problem(admin, "keeps its old API certificate");
+    service
+}
+
+fn the_clusters_ports_are_refused(cluster: &TestCluster) {
+    let admin = &mut cluster.admin();
+    let control = cluster.fleet.controls()[0].port();
+    assert_says(&cluster.fails(&words(&format!("s3 set main --port {control}"))), "a node needs");
+    assert_says(&cluster.fails(&words("s3 set main --port 9100")), "a service needs");
+    assert_says(&cluster.fails(&words("s3 create other --port 7711")), "by default");
+
+    // An older command does not check. The port is free at S3's address.
+    let image = admin.image("s3/main").unwrap().id;
+    let port = Some(Port::Number(control.try_into().unwrap()));
+    let change = FsChange::Store { port, domains: None, keep_deleted_s: None };
+    admin.edit::<FsOptions>(Edit::FileSystem { image, change }).unwrap();
+    wait_for_problem(admin, "a node needs that port");
+    assert!(TcpStream::connect(("127.0.0.9", control)).is_err());
+}
+
+#[test]
+fn status_names_what_does_not_work_and_the_rest_is_served() {
+    isolated(|| {
+        let cluster = &TestCluster::with_image(1, 1 << 20);
+        let admin = &mut cluster.admin();
+        cluster.ok(&words("fs create home"));
+        wait_for_problems(admin, "no warning for a file system that nobody uses", str::is_empty);
+        cluster.ok(&words("s3 create main"));
+        // Services tell new volumes by this, and migrate them at once.
+        assert!(admin.range(placement::key::HOLDS).unwrap().is_empty());
+
+        let service = parts_start_when_they_can(cluster);
+        let records: Vec<Value> = admin.list(SERVICES).unwrap();
+        assert_eq!(records[0]["details"]["formats"], json!({"files": files::FORMAT, "s3": s3::FORMAT}));
+        the_clusters_ports_are_refused(cluster);
+
+        let mount = Mounted::new(cluster, "home", "mnt", &[]);
+        drop(service);
+        wait_for_problem(admin, "file system home is mounted by");
+
+        let mut command = cluster.command(&words("serve --host late --nfs none --s3 none --api none"));
+        command
+            .env("LD_PRELOAD", libfaketime())
+            .envs([("FAKETIME", "+30d"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+        let _service = Service::start(command, cluster.dir.path().join("late.log"));
+        wait_for_problem(
+            admin,
+            "store main: lifecycle and the end of object locks wait for the clocks, because on late",
+        );
+        drop(mount);
+    });
+}
