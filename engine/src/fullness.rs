@@ -4,10 +4,10 @@
 //! its full slices in `/live/N`, but that takes a second or two, in which clients can write more than is left. So a core also
 //! looks at its own slices after every batch, and a member's answer to each change says whether its slice is full.
 
-use crate::invariant::OrBug;
 use crate::shared::Shared;
 use placement::Settings;
 use reactor::Mono;
+use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use wire::SliceId;
 

@@ -24,7 +24,6 @@ mod hash;
 mod holds;
 mod image_scan;
 mod images;
-mod invariant;
 mod inventory;
 mod layers;
 pub mod load;

@@ -4,11 +4,11 @@
 //! in flight is sent again once the member has confirmed the epoch (`activate`).
 
 use crate::config::*;
-use crate::invariant::OrBug;
 use crate::msg::Member;
 use crate::session::Conn;
 use crate::shared::Shared;
 use crate::stable::Untold;
+use reactor::invariant::OrBug;
 use reactor::session::{Link, Stage};
 use reactor::{ConnId, Env, Frame, Mono};
 use std::net::SocketAddr;

@@ -6,7 +6,6 @@
 
 use crate::config::*;
 use crate::hash::Table;
-use crate::invariant::OrBug;
 use crate::metrics::OpClass;
 use crate::msg::CoreMsg;
 use crate::op::{OpKind, Stage, class_of};
@@ -15,6 +14,7 @@ use crate::read_quota::Reads;
 use crate::rights::Scope;
 use crate::shared::{Life, Shared};
 use crate::slab::Key;
+use reactor::invariant::OrBug;
 use reactor::session::{Accepted, Heard, Identity};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
 use std::collections::VecDeque;

@@ -2,7 +2,6 @@
 
 use crate::config::*;
 use crate::disk_health::{Fault, NO_CHECKPOINTS, Watch};
-use crate::invariant::OrBug;
 use crate::metrics::SliceMetrics;
 use crate::msg::CoreMsg;
 use crate::reopen::ReopenBackoff;
@@ -10,6 +9,7 @@ use crate::share::Head;
 use crate::shared::{Life, Shared};
 use crate::slab::KEY_BITS;
 use placement::{Memory, SliceCondition, SliceStat};
+use reactor::invariant::OrBug;
 use reactor::{ConnId, DiskIndex, Env, Frame};
 use std::collections::VecDeque;
 use std::sync::Arc;

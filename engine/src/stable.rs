@@ -6,10 +6,10 @@
 //! It is lost only with a connection or a primary, and then the member promises an epoch again. So the member notes what is
 //! tentative when it promises, and makes that stable with the first seal which says that all changes before have ended.
 
-use crate::invariant::OrBug;
 use crate::msg::PgUpdate;
 use crate::shared::Shared;
 use crate::stripe::buffer;
+use reactor::invariant::OrBug;
 use reactor::{Env, Frame, Mono};
 use wire::{BlockCrcs, FrameKind, Header, ObjectId, StableEntry, Version, block_crc};
 

@@ -7,7 +7,7 @@ use crate::retention::RETAINER;
 use crate::state::{Outcome, STEP_ROWS, State, Stored, require};
 use files_protocol::*;
 use reactor::Mono;
-use volume::invariant::OrBug;
+use reactor::invariant::OrBug;
 use volume::{Owner, params};
 
 /// Clients of one file system.

@@ -10,9 +10,9 @@ use crate::state::{Fail, Limits, Now, Outcome, Place, State, Step, Stored, requi
 use crate::{Bug, CONTENTS};
 use files_protocol::*;
 use reactor::Mono;
+use reactor::invariant::OrBug;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use volume::invariant::OrBug;
 use volume::{Database, Device, Done, Fault, Io, Replies};
 
 /// Requests of one turn.
@@ -251,6 +251,11 @@ impl Leader {
         state.space.committed(state.now.ms() + GARBAGE_MS);
         (state.must_commit, state.has_reserved, self.commit_at) = (false, false, None);
         Ok(())
+    }
+
+    /// See `Database::limit_cache`.
+    pub fn limit_cache(&mut self, bytes: u64) -> Stored {
+        self.state.db.limit_cache(bytes)
     }
 
     /// Migrates the volume, between turns. `format` is the newest that all services can lead.

@@ -3,7 +3,7 @@
 use crate::node::Node;
 use crate::state::{Outcome, State, Stored, require};
 use files_protocol::*;
-use volume::invariant::OrBug;
+use reactor::invariant::OrBug;
 use volume::{Row, params};
 
 /// Locks of one client.

@@ -4,7 +4,7 @@ use crate::node::{COLUMNS, Node, READ, SEARCH, SET_GID, STICKY, WRITE, columns, 
 use crate::retention::RETAINER;
 use crate::state::{Outcome, State, Step, Stored, require};
 use files_protocol::*;
-use volume::invariant::OrBug;
+use reactor::invariant::OrBug;
 use volume::params;
 
 /// The first cookie of a directory.

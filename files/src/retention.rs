@@ -11,8 +11,8 @@ use crate::quota::{Key, keys};
 use crate::state::{Outcome, STEP_ROWS, State, Stored};
 use files_protocol::{Handle, Inode, RETENTION_MS};
 use reactor::Mono;
+use reactor::invariant::OrBug;
 use std::collections::{BTreeMap, VecDeque};
-use volume::invariant::OrBug;
 
 /// The client that has retained files open. Those of the table `clients` count from 1.
 pub(crate) const RETAINER: u64 = 0;

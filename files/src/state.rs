@@ -139,7 +139,7 @@ impl State {
     /// States an invariant. A planted bug may break it: the simulator has to see those by their effects.
     #[track_caller]
     pub(crate) fn holds(&self, is_true: bool) {
-        volume::invariant::holds(is_true || self.place.bug.is_some());
+        reactor::invariant::holds(is_true || self.place.bug.is_some());
     }
 
     pub(crate) fn is_being_written(&self, inode: Inode) -> bool {

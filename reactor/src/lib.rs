@@ -13,6 +13,7 @@ pub mod backend;
 pub mod buf;
 pub mod env;
 pub mod frames;
+pub mod invariant;
 mod planted;
 mod prefetch;
 pub mod session;

@@ -3,10 +3,10 @@
 use crate::rows::record;
 use crate::state::{Kept, Outcome, State, require};
 use crate::stored::encode;
+use reactor::invariant::{OrBug, holds};
 use s3_protocol::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use volume::invariant::{OrBug, holds};
 use volume::{Database, Row, params};
 
 /// What the lifecycle rules of all buckets may take.

@@ -9,9 +9,9 @@ use crate::uploads::Whole;
 use crate::{Bug, CONTENTS};
 use files::{Asker, Now, Place};
 use reactor::Mono;
+use reactor::invariant::holds;
 use s3_protocol::*;
 use std::collections::VecDeque;
-use volume::invariant::holds;
 use volume::{Database, Device, Fault, Replies, Space};
 
 /// What the calls of one turn may cost: one for each, and one more for every ten rows that it may read.
@@ -212,6 +212,11 @@ impl Leader {
         state.db.commit()?;
         state.space.committed(garbage_ms);
         Ok(())
+    }
+
+    /// See `Database::limit_cache`.
+    pub fn limit_cache(&mut self, bytes: u64) -> Kept {
+        self.state.db.limit_cache(bytes)
     }
 
     /// Migrates the volume, between turns. `format` is the newest that all services can lead.

@@ -4,8 +4,8 @@ use crate::Bug;
 use crate::rows::{Item, Table};
 use crate::state::{Kept, Outcome, State, int, require};
 use crate::stored::encode;
+use reactor::invariant::holds;
 use s3_protocol::*;
-use volume::invariant::holds;
 
 /// A key's rows before a new version.
 pub(crate) struct Before {

@@ -3,8 +3,8 @@
 use crate::buckets::subtract;
 use crate::state::{Kept, State, int};
 use crate::stored::{Record, decode, encode};
+use reactor::invariant::holds;
 use s3_protocol::*;
-use volume::invariant::holds;
 use volume::{Row, params};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

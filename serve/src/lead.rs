@@ -48,6 +48,7 @@ pub(crate) trait Lead: Sized + 'static {
     fn due(&self) -> Mono;
     fn commit(&mut self) -> Result<(), Error>;
     fn migrate(&mut self, format: u32) -> Result<(), Error>;
+    fn limit_cache(&mut self, bytes: u64) -> Result<(), Error>;
     fn figures(&self) -> Result<Figures, Error>;
 }
 
@@ -89,6 +90,10 @@ macro_rules! alike {
 
         fn migrate(&mut self, format: u32) -> Result<(), Error> {
             self.migrate(format)
+        }
+
+        fn limit_cache(&mut self, bytes: u64) -> Result<(), Error> {
+            self.limit_cache(bytes)
         }
     };
 }

@@ -41,6 +41,8 @@ pub(crate) struct Board {
     pub terms: Terms,
     /// The newest format of its kind that all services can lead.
     pub format: u32,
+    /// Its share of what the service has for caches.
+    pub cache_bytes: u64,
     /// A moment, and the cluster's date then in milliseconds. Stores go by it, and not by this host's clock.
     pub date: Option<(Mono, u64)>,
     /// The metadata has no record of a leader.
@@ -225,7 +227,8 @@ fn answer<L: Lead>(
                 leader.submit(Origin { asker: Asker(connection, id), via: near.via, is_reader: false }, call);
             }
         }
-        let format = locked(board).format;
+        let Board { format, cache_bytes, .. } = *locked(board);
+        leader.limit_cache(cache_bytes)?;
         leader.migrate(format)?;
         let now = clocks(&mut station.borrow_mut(), board);
         leader.turn(now)?;

@@ -21,10 +21,11 @@ use gateway::{Setup, Station};
 use meta::view::View;
 use placement::files::{self as records, FsOptions, Kind, Network, Service};
 use placement::{Image, ImageState, access, key, layers};
-use reactor::Planted;
-use reactor::{Event, Mono};
+use reactor::backend::available_memory;
+use reactor::{Event, Mono, Planted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::access::Keyring;
@@ -36,6 +37,8 @@ use wire::{ImageId, Status};
 const SPACE_MS: u64 = 3_000;
 /// How often a service that leads nothing reads the date.
 const DATE_MS: u64 = 60_000;
+/// The caches of all leaders together get this part of the memory. A node on the same host counts on half of it.
+const CACHE_SHARE: u64 = 8;
 
 const WATCHED: [&str; 12] = [
     key::IMAGES,
@@ -66,6 +69,7 @@ struct Supervisor {
     readings: Readings,
     parts: Parts,
     leading: BTreeMap<ImageId, Leading>,
+    cache_budget_bytes: u64,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
     renewals: BTreeSet<AdminTicket>,
@@ -101,6 +105,7 @@ pub(crate) fn run(
         readings: Readings::new(),
         parts,
         leading: BTreeMap::new(),
+        cache_budget_bytes: available_memory(Path::new("/")).unwrap_or(u64::MAX) / CACHE_SHARE,
         address: ServiceAddress::default(),
         renewals: BTreeSet::new(),
         refresh_at: Mono(0),
@@ -330,7 +335,8 @@ impl Supervisor {
             may_expire: date.is_some_and(|it| it.is_sure),
             running: date.and_then(|it| it.running),
         });
-        Some((admission, Board { terms, date: date.map(|it| it.at), ..Board::default() }))
+        let cache_bytes = self.cache_budget_bytes / self.leading.len().max(1) as u64;
+        Some((admission, Board { terms, cache_bytes, date: date.map(|it| it.at), ..Board::default() }))
     }
 
     fn reap_leaders(&mut self, now: Mono, election: &mut Election) {
@@ -356,6 +362,7 @@ impl Supervisor {
             let mut board = locked(&leader.board);
             board.terms = latest.terms;
             board.date = latest.date;
+            board.cache_bytes = latest.cache_bytes;
             board.format = election.format(*image);
             board.is_unpublished = !election.has_leader(*image);
 

@@ -84,7 +84,7 @@ impl ServiceFindings {
         }
         for (store, why) in &details.clock_waits {
             self.warnings.push(format!(
-                "{}: lifecycle and the end of object locks wait for the clocks, because on {host}, which leads it, {why}; \
+                "{}: lifecycle waits for the clocks, because on {host}, which leads it, {why}; \
                  set the clock that is wrong",
                 called(&name_of(view, *store))
             ));

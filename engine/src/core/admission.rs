@@ -3,7 +3,6 @@
 use super::DataCore;
 use super::pg::Pg;
 use crate::config::{CLIENT_BUFFER_PARTS, CLIENT_OP_COST_BYTES, CLIENT_OPS_MAX, CONN_OPS_MAX};
-use crate::invariant::OrBug;
 use crate::op::{Client, Op, OpKind, Stage, class_of, range_mask};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
@@ -13,6 +12,7 @@ use crate::share::Turn;
 use crate::shared::Life;
 use crate::slab::Key;
 use placement::pg_of;
+use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame, IoBuf};
 use wire::frame::{FLAG_BACKGROUND, FLAG_SPLITS};
 use wire::{

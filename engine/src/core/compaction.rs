@@ -3,13 +3,13 @@
 use super::DataCore;
 use crate::compaction::{Job, PARALLEL, PAUSE_MAX_MS, Pass, Progress};
 use crate::config::ERASE_COST_BYTES;
-use crate::invariant::OrBug;
 use crate::primary::PgEvent;
 use crate::share::Turn;
 use crate::shared::Life;
 use crate::slab::Key;
 use placement::pg_of;
 use reactor::Env;
+use reactor::invariant::OrBug;
 use wire::{Layer, ObjectId, PoolId};
 
 /// Stacks looked at in one turn: some tens of microseconds.

@@ -8,7 +8,6 @@
 use super::DataCore;
 use super::pg::Pg;
 use crate::config::PGS_MAX;
-use crate::invariant::OrBug;
 use crate::local_member::LocalMember;
 use crate::msg::{CoreMsg, PgReport, PgUpdate};
 use crate::op::MEMBERS_MAX;
@@ -18,6 +17,7 @@ use crate::slab::Key;
 use crate::slices::SliceLife;
 use placement::PgRecord;
 use reactor::Env;
+use reactor::invariant::OrBug;
 use std::collections::BTreeSet;
 use wire::{Epoch, PgId, PoolId, SliceId, Status};
 

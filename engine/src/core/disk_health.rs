@@ -2,11 +2,11 @@
 
 use super::DataCore;
 use crate::disk_health::{Fault, NO_CHECKPOINTS, PROBES_MAX, Use, Verdict};
-use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::slices::SliceLife;
 use placement::{PgRecord, SsdFailure};
 use reactor::Env;
+use reactor::invariant::OrBug;
 use wire::SliceId;
 
 /// For how many ticks a slice must have been able to read its object pages before copies may come back: a drive that

@@ -1,10 +1,10 @@
 //! The core hands gathered reads to whoever asked. `crate::gather` has the rules.
 
 use super::DataCore;
-use crate::invariant::OrBug;
 use crate::primary::PgEvent;
 use crate::slab::Key;
 use reactor::Env;
+use reactor::invariant::OrBug;
 use store::{ReadData, StoreError};
 
 impl DataCore {

@@ -10,7 +10,6 @@
 use super::DataCore;
 use crate::config::*;
 use crate::dedup::ORIGINS_PER_PG_MAX;
-use crate::invariant::OrBug;
 use crate::local_member::LocalMember;
 use crate::metrics::OpClass;
 use crate::noted_crc::encode_noted_crc;
@@ -23,6 +22,7 @@ use crate::shared::Life;
 use crate::slab::Key;
 use crate::{shards, ticket};
 use placement::Settings;
+use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame, IoBuf, Mono};
 use store::{ListCursor, ObjectData, Presence, StoreError, digest_of};
 use wire::frame::{FLAG_BACKGROUND, FLAG_FULL, FLAG_PART, FLAG_RECOVERY};

@@ -19,7 +19,6 @@ use crate::config::{
     ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY_MAX_MS,
     ORPHANS_RETRY_MS, SCAN_SLOTS_PER_STEP,
 };
-use crate::invariant::OrBug;
 use crate::msg::{CoreMsg, OrphanScope};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
@@ -30,6 +29,7 @@ use crate::slab::Key;
 use crate::slices::SliceLife;
 use crate::ticket;
 use placement::pg_of;
+use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
 use store::{ListCursor, ListEntry, Presence, StoreError};

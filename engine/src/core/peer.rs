@@ -2,9 +2,9 @@
 
 use super::DataCore;
 use crate::config::*;
-use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::primary::PgEvent;
+use reactor::invariant::OrBug;
 use reactor::session::{Backoff, Refusal, Stage};
 use reactor::{CloseReason, ConnId, Env, Frame};
 

@@ -2,11 +2,11 @@
 
 use super::DataCore;
 use crate::config::*;
-use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::primary::PgEvent;
 use crate::shared::Life;
 use crate::slab::Key;
+use reactor::invariant::OrBug;
 use reactor::session::Stage;
 use reactor::{Env, Frame, IoBuf};
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, Status, block_crc};

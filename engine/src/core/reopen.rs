@@ -2,12 +2,12 @@
 
 use super::DataCore;
 use crate::disk_health::Watch;
-use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::planted::Bug;
 use crate::shared::Life;
 use crate::slices::SliceLife;
 use reactor::Env;
+use reactor::invariant::OrBug;
 use store::{DamagedPart, SliceStore};
 use wire::{Epoch, SliceId, Status};
 

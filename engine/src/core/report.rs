@@ -1,13 +1,13 @@
 //! What the core tells the control core about its PGs and members, and the gauges.
 
 use super::DataCore;
-use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::op::Stage;
 use crate::pg_state::{PG_FLAGS, PG_STATES};
 use crate::primary::{Job, PgEvent};
 use crate::reach::SLICE_FAILED;
 use crate::slices::SliceLife;
+use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
 
 impl DataCore {

@@ -5,13 +5,13 @@ use crate::config::{
     PIECE_OBJECTS, PURGE_PARALLEL, RECOVERY_PARALLEL, RECOVERY_PARALLEL_BUSY, SCAN_SLOTS_PER_STEP,
     SCAN_STEPS_PER_EVENT,
 };
-use crate::invariant::OrBug;
 use crate::primary::damage::DAMAGED_OBJECTS_MAX;
 use crate::primary::{Job, PgEvent};
 use crate::share::Turn;
 use crate::shared::Life;
 use crate::slab::Key;
 use reactor::Env;
+use reactor::invariant::OrBug;
 use std::collections::VecDeque;
 use wire::ObjectId;
 

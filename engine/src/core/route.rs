@@ -1,7 +1,6 @@
 //! From the core to its primaries: whose a reply or a completion is, and what follows from a step.
 
 use super::DataCore;
-use crate::invariant::OrBug;
 use crate::op::{LOCAL, Stage};
 use crate::peer::request;
 use crate::primary::{Context, Outcome, PgEvent, Phase, Primary};
@@ -9,6 +8,7 @@ use crate::reach::{CUT_OFF, SLICE_FAILED};
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use crate::ticket;
+use reactor::invariant::OrBug;
 use reactor::{Env, Frame};
 use store::{StoreError, StoreEvent};
 use wire::{FrameKind, ObjectId};

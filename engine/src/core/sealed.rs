@@ -3,7 +3,6 @@
 use super::DataCore;
 use super::pg::Pg;
 use crate::gather::Gathered;
-use crate::invariant::OrBug;
 use crate::local_member::LocalMember;
 use crate::op::{Stage, range_mask};
 use crate::planted::Bug;
@@ -11,6 +10,7 @@ use crate::sealed::Seal;
 use crate::slab::Key;
 use crate::ticket;
 use reactor::Env;
+use reactor::invariant::OrBug;
 use store::{ReadData, StoreError};
 use wire::{FrameKind, Header, Revision, Status, Version};
 

@@ -2,12 +2,12 @@
 
 use super::DataCore;
 use crate::disk_health::Fault;
-use crate::invariant::OrBug;
 use crate::msg::{CoreMsg, Opened};
 use crate::planted::Bug;
 use crate::shared::Life;
 use crate::slab::{KEY_BITS, Key};
 use crate::slices::{SliceLife, TOKEN_SLICES};
+use reactor::invariant::OrBug;
 use reactor::{DiskError, DiskOp, Env, Token};
 use store::{SliceStore, StoreError};
 use wire::ObjectId;

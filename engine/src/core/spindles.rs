@@ -2,10 +2,10 @@
 
 use super::DataCore;
 use crate::config::{PIECE_OBJECTS, SUB_OPS_MAX};
-use crate::invariant::OrBug;
 use crate::share::{Spindle, Turn, User};
 use crate::slab::Key;
 use crate::ticket;
+use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame};
 use std::sync::Arc;
 use store::StoreEvent;

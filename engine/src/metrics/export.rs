@@ -261,7 +261,7 @@ pub fn families(cores: &Cores) -> Vec<MetricFamily> {
             "broken_invariants_total",
             "States that cannot be, and were met: bugs. The log names the place.",
             MetricType::COUNTER,
-            vec![counter(Vec::new(), crate::invariant::broken() as f64)],
+            vec![counter(Vec::new(), reactor::invariant::broken() as f64)],
         ),
     ];
     for (name, help, number) in CORE_COUNTERS {

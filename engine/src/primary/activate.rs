@@ -7,12 +7,12 @@
 
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, Phase, Primary};
-use crate::invariant::OrBug;
 use crate::op::HOLD;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use reactor::Frame;
+use reactor::invariant::OrBug;
 use wire::{FrameKind, Header, SessionId, Status};
 
 /// Pause before a member that would not activate is asked again, in milliseconds.

@@ -7,7 +7,6 @@
 use super::{Context, Link, Primary};
 use crate::config::*;
 use crate::holds::hear_hold;
-use crate::invariant::OrBug;
 use crate::msg::PgUpdate;
 use crate::op::{Exclusive, LOCAL, Obj, Op, OpKind, Stage};
 use crate::peer::request;
@@ -15,6 +14,7 @@ use crate::planted::Bug;
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use crate::ticket;
+use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError, digest_of};
 use wire::crc::ZERO_BLOCK_CRC;

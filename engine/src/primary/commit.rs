@@ -1,11 +1,11 @@
 //! The end of changes: counting confirmations, answering, and letting go what waited.
 
 use super::{Context, Primary};
-use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::op::{Exclusive, HOLD, LOCAL, Op, OpKind};
 use crate::planted::Bug;
 use crate::slab::Key;
+use reactor::invariant::OrBug;
 use wire::frame::{FLAG_BACKGROUND, FLAG_FULL};
 use wire::{Header, Status};
 

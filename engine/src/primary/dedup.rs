@@ -3,13 +3,13 @@
 
 use super::{Context, Link, Listing, MemberState, Phase, Primary, Taught};
 use crate::dedup::{DedupLog, entries_of};
-use crate::invariant::OrBug;
 use crate::op::{Op, OpKind};
 use crate::payload::attach;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use reactor::Frame;
+use reactor::invariant::OrBug;
 use wire::frame::{FLAG_RECOVERY, FLAG_RESENT};
 use wire::{FrameKind, Header, ObjectId, OriginEntry, Status, Version};
 

@@ -5,9 +5,9 @@ use super::newest::Divergence;
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, MemberState, Phase, Primary};
 use crate::config::SUPERSEDED_TICKS_MAX;
-use crate::invariant::OrBug;
 use crate::op::{HOLD, LOCAL, Stage};
 use crate::slab::Key;
+use reactor::invariant::OrBug;
 use wire::{Epoch, Status};
 
 impl Primary {

@@ -7,7 +7,6 @@
 use super::{Context, Link, MemberState, Primary};
 use crate::compaction::PAUSE_MAX_MS;
 use crate::gather::Gathered;
-use crate::invariant::OrBug;
 use crate::layers::Layered;
 use crate::msg::PgUpdate;
 use crate::op::{Obj, Op, OpKind, Stage, range_mask};
@@ -17,6 +16,7 @@ use crate::shared::Shared;
 use crate::slab::Key;
 use placement::layers::{Layers, Lineage};
 use placement::tree::{flattened, sources};
+use reactor::invariant::OrBug;
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Ended, Level, Referral};
 use wire::{FrameKind, Header, Layer, OBJECT_BLOCKS, ObjectId, Status};

@@ -4,10 +4,10 @@
 use super::peering::{is_in, presence_of};
 use super::{Context, Link, Listing, Phase, Primary};
 use crate::config::SCAN_SLOTS_PER_STEP;
-use crate::invariant::OrBug;
 use crate::peer::request;
 use placement::pg_of;
 use reactor::Frame;
+use reactor::invariant::OrBug;
 use store::{ListCursor, Presence};
 use wire::{FrameKind, ListEntry};
 

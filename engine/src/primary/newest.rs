@@ -22,12 +22,12 @@
 use super::fetch::{Fetch, State};
 use super::{Context, Link, MemberState, Phase, Primary};
 use crate::config::{BEHIND_OBJECTS_MAX, EPOCHS_SKIPPED};
-use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::op::Exclusive;
 use crate::planted::{Bug, Planted};
 use crate::slab::Key;
 use reactor::Mono;
+use reactor::invariant::OrBug;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use store::Presence;

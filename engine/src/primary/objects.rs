@@ -2,10 +2,10 @@
 //! entry of each stack.
 
 use super::{Context, Primary};
-use crate::invariant::OrBug;
 use crate::op::{Exclusive, Obj, Queue, Stage};
 use crate::slab::Key;
 use crate::slab::Slab;
+use reactor::invariant::OrBug;
 use wire::{Layer, ObjectId};
 
 #[inline]

@@ -20,12 +20,12 @@
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, MemberState, Phase, Primary, StateHash};
 use crate::config::LOOKUP_OBJECTS;
-use crate::invariant::OrBug;
 use crate::op::Op;
 use crate::payload::{attach, bytes_of};
 use crate::peer::request;
 use crate::planted::Bug;
 use reactor::Frame;
+use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use store::{DIGEST_BUCKETS, Digests, Presence, bucket_of, digest_of};
 use wire::{FrameKind, ListEntry, LookupEntry, ObjectId, Status};

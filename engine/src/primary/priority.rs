@@ -14,11 +14,11 @@
 //! full pool empties. *Limit:* until then what was zeroed is on as few copies as the rest of its object.
 
 use super::{Context, Phase, Primary};
-use crate::invariant::OrBug;
 use crate::op::OpKind;
 use crate::planted::Bug;
 use crate::rounds::Urgency;
 use crate::slab::Key;
+use reactor::invariant::OrBug;
 use store::Presence;
 use wire::{ObjectId, Status};
 

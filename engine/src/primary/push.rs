@@ -6,11 +6,11 @@
 use super::coded::shard_frame;
 use super::recovery::Step;
 use super::{Context, Link, Primary, StateHash};
-use crate::invariant::OrBug;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::stripe::{Decoded, Piece};
+use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError};
 use wire::frame::{FLAG_BACKGROUND, FLAG_PART, FLAG_RECOVERY};

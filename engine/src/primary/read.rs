@@ -6,12 +6,12 @@
 //! never returned: the own copy is repaired from another member, then read again.
 
 use super::{Context, Primary};
-use crate::invariant::OrBug;
 use crate::op::{Op, Stage};
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::ticket;
 use reactor::IoBuf;
+use reactor::invariant::OrBug;
 use store::{ReadData, ResolvedAt, StoreError};
 use wire::frame::FLAG_LAYERS;
 use wire::{BlockCrcs, Status};

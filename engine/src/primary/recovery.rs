@@ -12,12 +12,12 @@
 use super::push::Push;
 use super::{Context, Link, Primary, StateHash};
 use crate::config::*;
-use crate::invariant::OrBug;
 use crate::op::{Exclusive, LOCAL, Obj};
 use crate::rounds::Urgency;
 use crate::slab::Key;
 use crate::stripe::{Decoded, Piece};
 use crate::ticket;
+use reactor::invariant::OrBug;
 use std::ops::Bound;
 use store::{ObjectData, Presence, StoreError};
 use wire::crc::LOST_BLOCK_CRC;

@@ -14,7 +14,6 @@ mod database;
 mod device;
 mod disk;
 mod format;
-pub mod invariant;
 mod replies;
 mod space;
 mod vfs;

@@ -130,7 +130,7 @@ impl Simulation for World {
     }
 
     fn run(&mut self) -> Verdict {
-        let broken = volume::invariant::broken();
+        let broken = reactor::invariant::broken();
         self.image.borrow_mut().has_ambushes = true;
         while self.leader.is_none() {
             self.take_over()?;
@@ -148,7 +148,7 @@ impl Simulation for World {
             self.note("damaged copies");
         }
         self.empty()?;
-        ensure!(volume::invariant::broken() == broken, "an invariant is broken");
+        ensure!(reactor::invariant::broken() == broken, "an invariant is broken");
         Ok(())
     }
 

@@ -12,7 +12,6 @@
 
 use super::{OWN, shard_frame, store_shard};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS};
-use crate::invariant::OrBug;
 use crate::op::{Encoding, Exclusive, LOCAL};
 use crate::payload::bytes_of;
 use crate::peer::request;
@@ -24,6 +23,7 @@ use crate::slab::Key;
 use crate::stripe::Decoded;
 use crate::ticket;
 use reactor::Frame;
+use reactor::invariant::OrBug;
 use store::StoreError;
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::layers::blocks;

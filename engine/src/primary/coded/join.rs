@@ -5,12 +5,12 @@
 
 use super::write::Edit;
 use crate::dedup::DedupLog;
-use crate::invariant::OrBug;
 use crate::op::{Op, OpKind, Stage};
 use crate::payload::attach;
 use crate::primary::layered::Route;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
+use reactor::invariant::OrBug;
 use wire::crc::ZERO_BLOCK_CRC;
 use wire::frame::{FLAG_BACKGROUND, FLAG_OVER_PARENT, FLAG_PART, FLAG_RESENT};
 use wire::{FrameKind, Header, OriginEntry, Status};

@@ -9,7 +9,6 @@
 
 use super::divergence::{Rebuild, Step};
 use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
-use crate::invariant::OrBug;
 use crate::op::{Encoding, Exclusive};
 use crate::planted::Bug;
 use crate::primary::damage::Damage;
@@ -19,6 +18,7 @@ use crate::slab::Key;
 use crate::stripe::{Decoded, Piece};
 use crate::ticket;
 use erasure::SUM_BYTES;
+use reactor::invariant::OrBug;
 use wire::ObjectId;
 use wire::frame::FLAG_RECOVERY;
 use wire::layers::blocks;

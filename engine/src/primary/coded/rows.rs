@@ -7,7 +7,6 @@
 //! The result is handed over at the end of the batch, never inside the call that asks for it.
 
 use super::OWN;
-use crate::invariant::OrBug;
 use crate::noted_crc::noted_crc_of;
 use crate::peer::request;
 use crate::planted::Bug;
@@ -16,6 +15,7 @@ use crate::slab::Key;
 use crate::stripe::{BadBlock, Decoded, Piece};
 use crate::ticket;
 use reactor::Frame;
+use reactor::invariant::OrBug;
 use store::{ObjectData, StoreError};
 use wire::layers::blocks;
 use wire::shard::{Code, Position, Shard};

@@ -5,11 +5,11 @@
 //! as the errors of two could cancel.
 
 use super::divergence::Step;
-use crate::invariant::OrBug;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
 use crate::stripe::{Decoded, Piece};
 use crate::ticket;
+use reactor::invariant::OrBug;
 
 impl Primary {
     /// Tries the next of these members for what is unfound. After the last, the rewrite ends.

@@ -8,7 +8,6 @@
 //! base, which needs no block.
 
 use super::{shard_frame, store_shard};
-use crate::invariant::OrBug;
 use crate::op::{Encoding, Exclusive, LOCAL, Op, OpKind, Stage};
 use crate::planted::Bug;
 use crate::primary::layered::Route;
@@ -16,6 +15,7 @@ use crate::primary::{Context, Primary};
 use crate::slab::Key;
 use crate::stripe::{Blocks, Decoded, Piece, ZEROES};
 use crate::ticket;
+use reactor::invariant::OrBug;
 use reactor::{Env, Frame};
 use store::{Presence, SliceStore, StoreError};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};

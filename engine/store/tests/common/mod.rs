@@ -563,9 +563,9 @@ pub fn data(env: &mut TestEnv, values: &[u64]) -> (IoBuf, BlockCrcs) {
 }
 
 pub fn fill(block: &mut [u8], value: u64) {
-    for (i, word) in block.chunks_mut(8).enumerate() {
+    for (i, word) in block.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let x = if value == 0 { 0 } else { value.wrapping_mul(i as u64 * 2 + 1) };
-        word.copy_from_slice(&x.to_le_bytes());
+        *word = x.to_le_bytes();
     }
 }
 

@@ -8,14 +8,13 @@ use std::fs::{self, File, TryLockError};
 use std::io::Write;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::time::Duration;
 use system::files::mounted::Mounted;
 use system::s3::http_client::S3;
 use system::s3::rig::S3Rig;
-use system::{TestCluster, binary, pattern, temp_dir};
+use system::{TestCluster, binary, pattern, temp_dir, wait_until};
 
-/// Longer than services wait for an old one that may only be restarting.
-const MIGRATION_MINUTES_MAX: u32 = 15;
+/// Longer than the restart of a service takes.
+const MIGRATE_SOON: &str = "--migrate-after=15s";
 
 /// The formats of the file system and the store, in new snapshots of this name.
 fn formats(cluster: &TestCluster, snapshot: &str) -> [u32; 2] {
@@ -64,7 +63,6 @@ impl Clients {
 
 #[test]
 #[ignore = "needs the program of 0.7.0 in OLD_PROGRAMS_0_7: `make upgrade-test` builds it and runs this"]
-#[allow(clippy::disallowed_methods, reason = "it waits for minutes of real time")]
 fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
     let old = PathBuf::from(std::env::var_os("OLD_PROGRAMS_0_7").unwrap()).join("drystone");
     let dir = temp_dir();
@@ -93,29 +91,34 @@ fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
         rig.cluster.wait_clean();
     }
 
-    let mut restart = |rig: &mut S3Rig, service: usize, program: &PathBuf| {
+    let restart = |rig: &mut S3Rig, clients: &mut Clients, service: usize, program: &PathBuf| {
         install(program, &installed);
         rig.stop(service);
         assert_eq!([rig.leader_of("fs/home"), rig.leader("main")], [1 - service; 2]);
+        let flags = &mut rig.services[service].flags;
+        flags.retain(|flag| flag != MIGRATE_SOON);
+        flags.extend((*program != old).then(|| MIGRATE_SOON.to_owned()));
         rig.start_service(service);
         clients.work(rig);
     };
     // An old leader with a new gateway, and then a new leader with an old gateway.
-    restart(&mut rig, 0, &binary());
-    restart(&mut rig, 1, &old);
+    restart(&mut rig, &mut clients, 0, &binary());
+    restart(&mut rig, &mut clients, 1, &old);
     assert_eq!(formats(&rig.cluster, "before"), [1, 1]);
 
-    restart(&mut rig, 1, &binary());
-    let migrated = (0..MIGRATION_MINUTES_MAX).map(|minute| format!("after-{minute}")).find(|snapshot| {
-        std::thread::sleep(Duration::from_secs(60));
-        formats(&rig.cluster, snapshot) == [2, 2]
+    restart(&mut rig, &mut clients, 1, &binary());
+    let mut looks = 0;
+    wait_until("the migrations", || {
+        looks += 1;
+        clients.work(&rig);
+        formats(&rig.cluster, &format!("after-{looks}")) == [2, 2]
     });
 
     // Both migrations are compatible, so an old service can still lead.
-    restart(&mut rig, 1, &old);
-    restart(&mut rig, 0, &binary());
-    restart(&mut rig, 1, &binary());
-    for snapshot in ["before", &migrated.expect("the migrations")] {
+    restart(&mut rig, &mut clients, 1, &old);
+    restart(&mut rig, &mut clients, 0, &binary());
+    restart(&mut rig, &mut clients, 1, &binary());
+    for snapshot in ["before", &format!("after-{looks}")] {
         for mount in &clients.mounts {
             assert!(fs::read(mount.at(format!(".snapshots/{snapshot}/log"))).unwrap().starts_with(b"xxxxxx"));
         }

@@ -1,5 +1,5 @@
-//! States that cannot be. Tests and the simulator stop at one. A shipped node logs and counts it, leaves the step out and goes on:
-//! to stop would take all of its disks away.
+//! States that cannot be. Tests and the simulator stop at one. A shipped program logs and counts it, and goes on:
+//! to stop would take all of its disks or volumes away.
 
 use std::panic::Location;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +24,14 @@ impl<T> OrBug for Option<T> {
     }
 }
 
+/// States what is always true. If it is not, that is reported like a failed lookup.
+#[track_caller]
+pub fn holds(is_true: bool) {
+    if !is_true {
+        report(Location::caller());
+    }
+}
+
 #[cold]
 #[inline(never)]
 fn report(place: &'static Location<'static>) {
@@ -32,7 +40,7 @@ fn report(place: &'static Location<'static>) {
     if count.is_power_of_two() {
         tracing::error!(%place, count, "an invariant is broken; this is a bug, please report it");
     }
-    let is_tested = cfg!(debug_assertions);
+    let is_tested = cfg!(any(debug_assertions, feature = "planted"));
     assert!(!is_tested, "an invariant is broken at {place}");
 }
 
@@ -41,10 +49,16 @@ pub fn broken() -> u64 {
     BROKEN.load(Ordering::Relaxed)
 }
 
-/// States what is always true. If it is not, that is reported like a failed lookup.
-#[track_caller]
-pub fn holds(is_true: bool) {
-    if !is_true {
-        report(Location::caller());
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broken_invariant_is_counted_and_stops_a_test_with_its_place() {
+        assert_eq!(Some(1).or_bug(), Some(1));
+        let before = broken();
+        let (panic, line) = (std::panic::catch_unwind(|| None::<u8>.or_bug()).unwrap_err(), line!());
+        assert!(panic.downcast_ref::<String>().unwrap().contains(&format!("invariant.rs:{line}")));
+        assert!(broken() > before);
     }
 }
