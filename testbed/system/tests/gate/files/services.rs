@@ -241,7 +241,7 @@ fn status_names_what_does_not_work_and_the_rest_is_served() {
         let _service = Service::start(command, cluster.dir.path().join("late.log"));
         wait_for_problem(
             admin,
-            "store main: lifecycle and the end of object locks wait for the clocks, because on late",
+            "store main: lifecycle waits for the clocks, because on late",
         );
         drop(mount);
     });
