@@ -7,7 +7,7 @@
 //! lag. The proof is the reply to a claim, if the lease has not lapsed and no release was sent since that claim.
 
 use crate::peers::Peers;
-use crate::{Bug, Host, LEASE_MS, RENEW_MS, Record, Situation, Ticket};
+use crate::{Bug, HAND_OVER_MS, Host, LEASE_MS, RENEW_MS, Record, Situation, Ticket};
 use placement::files::{ADDRESS_HOLDER, Network};
 use reactor::Mono;
 use std::collections::BTreeMap;
@@ -145,6 +145,10 @@ impl AddressElection {
             // The holder may have answered, so these probes prove nothing.
             let _ = host.finish_probes();
             *candidacy = Candidacy { is_verified: is_vouched_for, ..verified };
+            if !is_vouched_for {
+                // A holder that stops goes on answering during its handover.
+                candidacy.retry_at = now.plus_ms(HAND_OVER_MS + RENEW_MS);
+            }
             return;
         }
         if !situation.is_tick || now < candidacy.retry_at {

@@ -52,6 +52,11 @@ fn wait_for_problem(admin: &mut Cluster, words: &str) {
     wait_for_problems(admin, words, |problems| problems.contains(words));
 }
 
+fn make_certificate(cert: &str, key: &str) {
+    let algorithm = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
+    run(&format!("openssl req -x509 {algorithm} -nodes -subj /CN=s -keyout {key} -out {cert}"));
+}
+
 /// Hosts 1 and 2, each with a cable to the cluster's switch and one to the clients'. The test has an address on both switches.
 fn wire_two_hosts() {
     run("mount -t tmpfs none /run");
@@ -158,6 +163,14 @@ fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
         run("ip link set front1 down");
         run("ip link set front2 down");
         wait_for_problem(admin, "interface front has no carrier");
+
+        let [cert, key] = ["crt", "key"].map(|name| node.path(name).display().to_string());
+        make_certificate(&cert, &key);
+        node.ok("fs create home");
+        node.ok("fs export home --to 2001:db8::/64");
+        let _odd = serve(1, &format!(" --nfs [::]:2050 --s3-cert {cert} --s3-key {key}"));
+        wait_for_problem(admin, "answer NFS at different ports");
+        wait_for_problem(admin, "only some services answer S3 with TLS");
     });
 }
 
@@ -185,9 +198,7 @@ fn parts_start_when_they_can(cluster: &TestCluster) -> Service {
     cluster.ok(&words("s3 key create app"));
 
     drop(squatters);
-    run(&format!(
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s -keyout {key} -out {cert}"
-    ));
+    make_certificate(&cert, &key);
     wait_for_problems(admin, "all parts", str::is_empty);
     assert!([2049, 9100, 7790].into_iter().all(is_open));
     // S3 has started after its leader, and reaches it.
