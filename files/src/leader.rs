@@ -374,6 +374,9 @@ impl Leader {
                 return Ok((Step::Done(state.reply_again(call, stored)?), false));
             }
         }
+        if call.op == Op::Mount {
+            self.recalls.note_mount(*via);
+        }
         if let Op::Recall(once) = call.op {
             require(state.has_second_format(), Error::Unsupported)?;
             if state.writes.values().filter_map(|write| write.once).any(|it| it.prefix() == once.prefix()) {
@@ -502,7 +505,7 @@ impl State {
             Op::DowngradeShare(kept) => self.downgrade_share(who, &node, *kept)?,
             Op::TestShare(share) => self.test_share(who, &node, *share)?,
             Op::ListShares { after } => self.list_shares(who, *after)?,
-            Op::GetAttr | Op::Renew | Op::Close | Op::Revive | Op::Recall(_) => Body::None,
+            Op::GetAttr | Op::Renew | Op::Close | Op::Revive | Op::Recall(_) | Op::Mount => Body::None,
         };
         Ok(Step::Done(self.reply(&node, body)))
     }

@@ -13,6 +13,8 @@ const CLAIMS_MAX: usize = 1 << 16;
 struct Claim {
     once: Once,
     via: u64,
+    /// How many claims came before it.
+    number: u64,
 }
 
 /// Its clock is the leader's tick, so time in which no client could be answered does not count.
@@ -26,6 +28,9 @@ pub(crate) struct Recalls {
     claims: BTreeMap<Vec<u8>, Claim>,
     /// The claims in the order in which they end, with that second.
     expiries: VecDeque<(u64, Once)>,
+    next_claim: u64,
+    /// The number of the next claim when a client last mounted through each gateway, for as long as there are older claims.
+    mounts: BTreeMap<u64, u64>,
 }
 
 impl Recalls {
@@ -42,6 +47,17 @@ impl Recalls {
         while self.expiries.front().is_some_and(|(end, _)| *end <= self.seconds) {
             self.end_oldest_claim();
         }
+        let oldest = self.next_claim - self.expiries.len() as u64;
+        self.mounts.retain(|_, next_claim| *next_claim > oldest);
+    }
+
+    /// A gateway delivers in order, so all that it held back has come before this.
+    pub(crate) fn note_mount(&mut self, via: u64) {
+        self.mounts.insert(via, self.next_claim);
+    }
+
+    fn may_be_late(&self, via: u64, claim: &Claim) -> bool {
+        claim.via != via && self.mounts.get(&via).is_none_or(|next_claim| *next_claim <= claim.number)
     }
 
     fn end_oldest_claim(&mut self) {
@@ -57,9 +73,11 @@ impl Recalls {
             self.end_oldest_claim();
         }
         // Of two gateways that ask before either has made the change, the first one's name counts.
-        let is_contested = |claim: &Claim| claim.via != via && replies.recall(&claim.once.0).is_none();
+        let is_contested =
+            |claim: &Claim| self.may_be_late(via, claim) && replies.recall(&claim.once.0).is_none();
         if !self.claims.get(once.prefix()).is_some_and(is_contested) {
-            self.claims.insert(once.prefix().to_vec(), Claim { once, via });
+            self.claims.insert(once.prefix().to_vec(), Claim { once, via, number: self.next_claim });
+            self.next_claim += 1;
             self.expiries.push_back((self.seconds + RETRANSMISSION_S, once));
         }
 
@@ -74,7 +92,7 @@ impl Recalls {
     /// The name under which a change is made.
     pub(crate) fn resolve(&self, replies: &Replies, once: Once, via: u64) -> Once {
         match self.claims.get(once.prefix()) {
-            Some(claim) if claim.via != via && replies.recall(&once.0).is_none() => claim.once,
+            Some(claim) if self.may_be_late(via, claim) && replies.recall(&once.0).is_none() => claim.once,
             _ => once,
         }
     }

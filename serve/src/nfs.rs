@@ -1,6 +1,7 @@
 //! The sockets of NFS: connections, the bounds on what they have in flight, and a task for each request.
 
 mod groups;
+mod interfaces;
 mod rpcbind;
 
 use gateway::{Gateway, Task};
@@ -10,7 +11,7 @@ use nfs::{Peer, RECORD_BYTES_MAX, Records, Request, Server};
 use reactor::{ConnId, Env, Event, Framing, IoBuf, Mono, Token};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 
 const LISTENER: Token = Token(0x4e << 56);
@@ -69,6 +70,18 @@ impl nfs::Host for Host {
 
     async fn groups(&self, uid: u32) -> Option<Vec<u32>> {
         self.groups.of(&self.gateway, uid).await
+    }
+
+    fn own_address_beside(&self, address: IpAddr) -> Option<IpAddr> {
+        match interfaces::addresses() {
+            Ok(all) => interfaces::beside(&all, address),
+            Err(error) => {
+                tracing::warn!(
+                    "cannot list this host's addresses, so exports see its mounts as {address}: {error}"
+                );
+                None
+            }
+        }
     }
 
     async fn sleep(&self, ms: u64) {
@@ -214,7 +227,7 @@ impl Shared {
 
     fn accept(&self, all: &mut Connections, conn: ConnId, from: SocketAddr) {
         let own = self.gateway.with_env(|env| env.own_address(conn));
-        let peer = own.map(|own| Peer::new(from, own)).filter(|peer| {
+        let peer = own.map(|own| self.server.accept(from, own)).filter(|peer| {
             let of_host = all.open.values().filter(|it| it.peer.address().ip() == peer.address().ip());
             !all.is_stopped && of_host.count() < HOST_CONNECTIONS_MAX
         });
@@ -320,6 +333,7 @@ impl Shared {
                 let has_room = connection.running.len() < REQUESTS_MAX
                     && own + weight <= CONNECTION_BYTES_MAX
                     && (own == 0 || all.bytes + weight <= ALL_BYTES_MAX);
+                connection.peer.set_congested(!has_room);
                 if !has_room {
                     connection.next = Some(request);
                     return Ok(());

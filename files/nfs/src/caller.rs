@@ -1,16 +1,17 @@
 //! Who asks, what the exports allow them, and the one way from a request to a file system.
 
+use crate::handle::{self, Form};
 use crate::rpc::{NOBODY, User};
 use crate::{Host, Peer, Server, Status};
-use files_protocol::{Attr, FileSystem, Files, Handle, IO_BYTES_MAX, Kind, NAME_BYTES_MAX, Op, Reply, Who};
+use files_protocol::{
+    Attr, Body, FileSystem, Files, Handle, IO_BYTES_MAX, Kind, NAME_BYTES_MAX, Op, Reply, SECOND_FORMAT, Who,
+};
 use placement::files::Export;
 use reactor::IoBuf;
+use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
 use wire::ImageId;
-
-/// Only root may use the ports below.
-const FIRST_FREE_PORT: u16 = 1024;
 
 /// The sender of one request.
 pub(crate) struct Caller<'a, H> {
@@ -22,27 +23,19 @@ pub(crate) struct Caller<'a, H> {
     pub(crate) xid: u32,
     /// About the most that the reply may take.
     pub(crate) room: usize,
+    /// That of the handles in the reply.
+    pub(crate) form: Cell<Form>,
 }
 
 /// A caller whom an export has let into a file system.
 pub(crate) struct Guest<'a, H> {
     server: &'a Server<H>,
+    peer: &'a Rc<Peer>,
     record: &'a IoBuf,
     pub(crate) who: Who,
     pub(crate) is_read_only: bool,
     /// The request can be made again from its start, so it may end with `Status::DELAY`.
     pub(crate) may_give_up: bool,
-}
-
-impl Peer {
-    /// The export that lets it in, or why there is none.
-    pub(crate) fn export(&self, file_system: &FileSystem) -> Result<Export, &'static str> {
-        let export = file_system.options.export_for(self.from.ip()).ok_or("no export names its address")?;
-        match export.any_port || self.from.port() < FIRST_FREE_PORT {
-            true => Ok(*export),
-            false => Err("its port is not below 1024, and the export lacks --any-port"),
-        }
-    }
 }
 
 impl<'a, H: Host> Caller<'a, H> {
@@ -54,6 +47,24 @@ impl<'a, H: Host> Caller<'a, H> {
         let all = self.file_systems()?;
         let file_system = all.iter().find(|it| it.image == image).ok_or(Status::STALE)?;
         self.peer.export(file_system).map_err(|why| self.refuse(&file_system.name, why))
+    }
+
+    /// The file of a handle in the request.
+    pub(crate) fn take_handle(&self, bytes: &[u8]) -> Result<Handle, Status> {
+        let (file, form) = handle::parse(bytes)?;
+        Status::STALE.when(form != Form::Unbound && form != self.bound_form()?)?;
+        self.form.set(form);
+        Ok(file)
+    }
+
+    fn bound_form(&self) -> Result<Form, Status> {
+        self.server.host.cluster().map(Form::bound_to).ok_or(Status::DELAY)
+    }
+
+    /// Chooses the form of a new mount's handles. Until its file system is migrated, it may move to a service of release 0.7.0.
+    pub(crate) async fn begin_mount(&self, guest: &Guest<'_, H>, image: ImageId) -> Result<(), Status> {
+        self.form.set(if guest.is_migrated(image).await? { self.bound_form()? } else { Form::Unbound });
+        Ok(())
     }
 
     /// The root of the file system with this name. Strangers do not learn which names there are.
@@ -70,7 +81,7 @@ impl<'a, H: Host> Caller<'a, H> {
         if all.iter().any(|it| self.peer.export(it).is_ok()) {
             return Ok(());
         }
-        let named = all.iter().find(|it| it.options.export_for(self.peer.from.ip()).is_some());
+        let named = all.iter().find(|it| self.peer.named_in(it).is_some());
         named.map_or_else(
             || Err(self.refuse("any", "no export names its address")),
             |it| self.export(it.image).map(drop),
@@ -87,6 +98,7 @@ impl<'a, H: Host> Caller<'a, H> {
 
     pub(crate) async fn enter(&self, file: Handle) -> Result<Guest<'a, H>, Status> {
         let export = self.export(file.image)?;
+        self.peer.note_file_system(file.image);
         let squash =
             |id: u32| if id == u32::MAX || (id == 0 && !export.no_root_squash) { NOBODY } else { id };
         let (uid, gid) = (squash(self.user.uid), squash(self.user.gid));
@@ -97,7 +109,14 @@ impl<'a, H: Host> Caller<'a, H> {
         let groups = known.as_ref().unwrap_or(&self.user.groups).iter().copied().map(squash).collect();
         let who = Who { uid, gid, groups, ..Who::default() };
         let is_read_only = export.read_only || file.snapshot.is_some();
-        Ok(Guest { server: self.server, record: self.record, who, is_read_only, may_give_up: true })
+        Ok(Guest {
+            server: self.server,
+            peer: self.peer,
+            record: self.record,
+            who,
+            is_read_only,
+            may_give_up: true,
+        })
     }
 }
 
@@ -113,14 +132,34 @@ impl<H: Host> Guest<'_, H> {
         may_give_up: bool,
         call: std::pin::Pin<&mut impl Future<Output = Result<T, files_protocol::Error>>>,
     ) -> Result<T, Status> {
-        let (now, may_give_up) = (|| self.server.now(), may_give_up && self.may_give_up);
-        Ok(self.server.patience.wait(file.image, now, may_give_up, call).await.ok_or(Status::DELAY)??)
+        let returns_to = (may_give_up && self.may_give_up).then_some(self.peer);
+        let answer = self.server.patience.wait(file.image, || self.server.now(), returns_to, call).await;
+        if matches!(answer, Some(Err(files_protocol::Error::Unsupported))) {
+            self.server.migrated.borrow_mut().remove(&file.image);
+        }
+        Ok(answer.ok_or(Status::DELAY)??)
+    }
+
+    /// Whether a file system has the second format, which says that no service of release 0.7.0 is left.
+    pub(crate) async fn is_migrated(&self, image: ImageId) -> Result<bool, Status> {
+        if self.server.migrated.borrow().contains(&image) {
+            return Ok(true);
+        }
+        match self.call(Handle::root(image), Op::Format).await.map(|reply| reply.body) {
+            Ok(Body::Format(SECOND_FORMAT..)) => {
+                self.server.migrated.borrow_mut().insert(image);
+                Ok(true)
+            }
+            Ok(_) | Err(Status::NOTSUPP) => Ok(false),
+            Err(status) => Err(status),
+        }
     }
 
     pub(crate) async fn call(&self, file: Handle, op: Op) -> Result<Reply, Status> {
         Status::ROFS.when(self.is_read_only && op.changes())?;
         // A client that is told to try later does so under another name, or not at all.
-        let may_give_up = !is_once_only(&op) && !matches!(op, Op::Open { .. } | Op::Lock { .. });
+        let may_give_up =
+            !is_once_only(&op) && !matches!(op, Op::Open { .. } | Op::Lock { .. } | Op::AddShare(_));
         self.wait(file, may_give_up, pin!(self.server.host.files().call(&self.who, file, op))).await
     }
 
@@ -157,7 +196,7 @@ impl<H: Host> Guest<'_, H> {
     /// The file, the bits of ACCESS that have a meaning for it, and those of them that the caller has.
     pub(crate) async fn access(&self, file: Handle) -> Result<(Attr, u32, u32), Status> {
         let reply = self.call(file, Op::Access).await?;
-        let files_protocol::Body::Access(may) = reply.body else { return Err(Status::SERVERFAULT) };
+        let Body::Access(may) = reply.body else { return Err(Status::SERVERFAULT) };
         let may = if self.is_read_only { may & !2 } else { may };
         let rights: [(u8, u32); 3] = match reply.attr.kind {
             Kind::Directory => [(4, READ), (3, MODIFY | EXTEND | DELETE), (1, LOOKUP)],

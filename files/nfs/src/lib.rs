@@ -8,14 +8,17 @@ mod caller;
 mod handle;
 mod mount;
 mod patience;
+mod peer;
 pub mod portmap;
 mod record;
+mod retransmit;
 pub mod rpc;
 mod status;
 mod v3;
 mod v4;
 pub mod xdr;
 
+pub use peer::Peer;
 pub use record::{BadRecord, FRAGMENTS_MAX, RECORD_BYTES_MAX, Records};
 pub use status::Status;
 pub use v3::procedure;
@@ -24,11 +27,12 @@ pub use v4::{Chore, operation};
 use caller::Caller;
 use files_protocol::{Files, IO_BYTES_MAX};
 use reactor::{IoBuf, Mono};
+use retransmit::{History, Tag};
 use rpc::{Head, MOUNT, NFS, PORTMAP, Refusal};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use xdr::{Reader, Writer};
 
 /// About the most that a reply takes beside the data of a read. It bounds listings.
@@ -51,28 +55,11 @@ pub trait Host {
     /// All groups of a user; `None` if the user is unknown, or the answer takes too long.
     async fn groups(&self, uid: u32) -> Option<Vec<u32>>;
 
+    /// If this host holds an address as the service address: its own one in that network.
+    fn own_address_beside(&self, address: IpAddr) -> Option<IpAddr>;
+
     /// Waits.
     async fn sleep(&self, ms: u64);
-}
-
-/// A connection. It counts as open for as long as somebody holds this.
-#[derive(Debug)]
-pub struct Peer {
-    from: SocketAddr,
-    own: SocketAddr,
-}
-
-impl Peer {
-    /// With its two ends.
-    pub fn new(from: SocketAddr, own: SocketAddr) -> Rc<Self> {
-        let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-        Rc::new(Self { from: plain(from), own: plain(own) })
-    }
-
-    /// The client's end.
-    pub fn address(&self) -> SocketAddr {
-        self.from
-    }
 }
 
 /// A call that has come.
@@ -133,6 +120,9 @@ pub struct Server<H> {
     refusal_warned: Cell<Option<Mono>>,
     twin_warned: Cell<Option<Mono>>,
     patience: patience::Patience,
+    peers: RefCell<BTreeMap<Tag, Weak<Peer>>>,
+    /// The file systems that are known to have the second format.
+    migrated: RefCell<BTreeSet<wire::ImageId>>,
     /// Who has mounted which path.
     mounts: RefCell<BTreeSet<(IpAddr, Vec<u8>)>>,
     /// Never borrowed across an `await`.
@@ -149,9 +139,27 @@ impl<H: Host> Server<H> {
             refusal_warned: Cell::default(),
             twin_warned: Cell::default(),
             patience: patience::Patience::default(),
+            peers: RefCell::default(),
+            migrated: RefCell::default(),
             mounts: RefCell::default(),
             state: RefCell::new(v4::State::new(seed)),
         }
+    }
+
+    /// Takes a connection with its two ends.
+    pub fn accept(&self, from: SocketAddr, own: SocketAddr) -> Rc<Peer> {
+        let [from, own] = [from, own].map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
+        // Towards an address of its own, Linux takes that address as the source.
+        let host = if from.ip() == own.ip() { self.host.own_address_beside(own.ip()) } else { None };
+
+        let tag = Tag::new(from.port(), self.state.borrow_mut().draw());
+        let peer = Rc::new(Peer::new(from, own, host.unwrap_or(from.ip()), History::new(tag, self.now())));
+        self.peers.borrow_mut().insert(tag, Rc::downgrade(&peer));
+        peer
+    }
+
+    fn is_open(&self, connection: Tag) -> bool {
+        self.peers.borrow().get(&connection).is_some_and(|peer| peer.strong_count() > 0)
     }
 
     /// See there.
@@ -173,6 +181,10 @@ impl<H: Host> Server<H> {
     pub fn tick(&self) {
         self.patience.tick(self.now());
         self.state.borrow_mut().tick(self.now());
+        self.peers.borrow_mut().retain(|_, peer| peer.strong_count() > 0);
+        if let Some(all) = self.host.files().file_systems() {
+            self.migrated.borrow_mut().retain(|image| all.iter().any(|it| it.image == *image));
+        }
     }
 
     /// The reply, as a record.
@@ -190,8 +202,15 @@ impl<H: Host> Server<H> {
 
     async fn dispatch(&self, peer: &Rc<Peer>, request: &Request, out: &mut Writer) -> Result<(), Refusal> {
         let Request { record, head, arguments_at, room } = request;
-        let caller =
-            Caller { server: self, peer, record, user: head.user.clone()?, xid: head.xid, room: *room };
+        let caller = Caller {
+            server: self,
+            peer,
+            record,
+            user: head.user.clone()?,
+            xid: head.xid,
+            room: *room,
+            form: Cell::default(),
+        };
         let args = &mut Reader(record.as_slice().get(*arguments_at..).unwrap_or_default());
         match (head.program, head.version, head.procedure) {
             (PORTMAP, ..) => portmap::answer(head, peer, self.port, args, out),
@@ -203,6 +222,7 @@ impl<H: Host> Server<H> {
             }
             (NFS, 4, 1) => {
                 self.count(|counts| counts.requests[1] += 1);
+                peer.note_v4();
                 // Boxed, or every request's future would be as large as this one.
                 Ok(Box::pin(v4::compound(&caller, record.len(), args, out)).await?)
             }
@@ -238,9 +258,9 @@ fn digest<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     context.finish().as_ref().first_chunk().copied().unwrap_or([0; N])
 }
 
-/// An address without its port.
-fn octets(address: SocketAddr) -> [u8; 16] {
-    match address.ip() {
+/// An address of either family, at one length.
+fn octets(address: IpAddr) -> [u8; 16] {
+    match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     }

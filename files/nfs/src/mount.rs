@@ -22,7 +22,7 @@ impl<H: Host> Caller<'_, H> {
         args: &mut Reader<'_>,
         out: &mut Writer,
     ) -> Result<(), Refusal> {
-        let (client, mounts) = (self.peer.from.ip(), &self.server.mounts);
+        let (client, mounts) = (self.peer.host, &self.server.mounts);
         // MOUNT has no way to say "try later".
         let all = loop {
             match self.file_systems() {
@@ -30,14 +30,15 @@ impl<H: Host> Caller<'_, H> {
                 Err(_) => self.server.host.sleep(RETRY_MS).await,
             }
         };
-        let visible = all.iter().filter(|it| it.options.export_for(client).is_some());
+        let visible = all.iter().filter(|it| self.peer.named_in(it).is_some());
         match procedure {
             // MNT.
             1 => {
                 let path = args.bytes_up_to(PATH_BYTES_MAX)?;
                 match self.resolve(path).await {
                     Ok(directory) => {
-                        handle::write(out.u32(0), directory).words(&[2, AUTH_SYS, AUTH_NONE]);
+                        handle::write(out.u32(0), directory, self.form.get())
+                            .words(&[2, AUTH_SYS, AUTH_NONE]);
                         if mounts.borrow().len() < MOUNTS_MAX {
                             mounts.borrow_mut().insert((client, path.to_vec()));
                         }
@@ -83,6 +84,7 @@ impl<H: Host> Caller<'_, H> {
         let mut at = self.root(names.next().unwrap_or_default())?;
         let mut guest = self.enter(at).await?;
         guest.may_give_up = false;
+        self.begin_mount(&guest, at.image).await?;
         for name in names {
             let found = guest.call(at, Op::Lookup { name: caller::name(name)? }).await?.child;
             at = found.filter(|it| it.kind == Kind::Directory).ok_or(Status::NOTDIR)?.handle;

@@ -1,12 +1,13 @@
 //! NFS version 3 (RFC 1813).
 
 use crate::caller::{self, Caller, Guest, new_file};
+use crate::handle::{self, Form};
 use crate::rpc::Refusal;
 use crate::xdr::{Reader, Writer};
-use crate::{Host, SMALL_REPLY_BYTES, Status, digest, handle};
+use crate::{Host, SMALL_REPLY_BYTES, Status};
 use files_protocol::{
     Attr, Body, Changes, Create, ENTRIES_MAX, Existing, FILE_BYTES_MAX, Handle, IO_BYTES_MAX, Kind,
-    LINKS_MAX, NAME_BYTES_MAX, Once, Op, Removal, Renaming, Stamp, Time, When,
+    LINKS_MAX, NAME_BYTES_MAX, Op, Removal, Renaming, Stamp, Time, When,
 };
 
 /// The numbers of the procedures.
@@ -41,10 +42,6 @@ const HANDLE_BYTES_MAX: u32 = 64;
 pub(crate) const FILE_SYNC: u32 = 2;
 /// Clients write again when this changes. Nothing that was confirmed is ever lost.
 pub(crate) const WRITE_VERIFIER: u64 = 0;
-
-fn read_handle(args: &mut Reader) -> Result<Handle, Status> {
-    handle::parse(args.bytes_up_to(HANDLE_BYTES_MAX)?)
-}
 
 fn read_name(args: &mut Reader) -> Result<Vec<u8>, Status> {
     caller::name(args.bytes()?)
@@ -161,18 +158,16 @@ impl<H: Host> Caller<'_, H> {
         Ok(())
     }
 
-    /// The name of a change, which is the same at every gateway that the client sends it to.
-    fn once(&self, procedure: u32, arguments: &[u8], data: &[u8]) -> Option<Once> {
-        let numbers = [self.xid, procedure, self.user.uid, wire::crc::block_crc(data)].map(u32::to_be_bytes);
-        Some(Once(digest(&[&crate::octets(self.peer.from), numbers.as_flattened(), arguments])))
+    fn read_handle(&self, args: &mut Reader) -> Result<Handle, Status> {
+        self.take_handle(args.bytes_up_to(HANDLE_BYTES_MAX)?)
     }
 
     async fn carry_out(&self, procedure: u32, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let arguments = args.0;
-        let at = read_handle(args)?;
+        let at = self.read_handle(args)?;
         let mut guest = self.enter(at).await?;
         if matches!(procedure, SETATTR | CREATE..=LINK) {
-            guest.who.once = self.once(procedure, arguments, &[]);
+            self.name_change(&mut guest, at, procedure, arguments, &[]).await?;
         }
         match procedure {
             READ => {
@@ -183,7 +178,7 @@ impl<H: Host> Caller<'_, H> {
                 let (offset, len, _stable) = (args.u64()?, args.u32()?, args.up_to(FILE_SYNC)?);
                 let before_data = arguments.get(..arguments.len() - args.0.len()).unwrap_or_default();
                 let data = args.bytes()?.get(..len as usize).ok_or(Status::BADXDR)?;
-                guest.who.once = self.once(procedure, before_data, data);
+                self.name_change(&mut guest, at, procedure, before_data, data).await?;
                 let (reply, len) = guest.write(at, offset, data).await?;
                 out.change(reply.before, &reply.attr).words(&[len, FILE_SYNC]).u64(WRITE_VERIFIER);
             }
@@ -193,10 +188,15 @@ impl<H: Host> Caller<'_, H> {
                 let (attr, _, granted) = guest.access(at).await?;
                 out.after(&attr).u32(asked & granted);
             }
-            READDIR | READDIRPLUS => list(&guest, at, procedure == READDIRPLUS, args, out).await?,
+            READDIR | READDIRPLUS => {
+                list(&guest, at, self.form.get(), procedure == READDIRPLUS, args, out).await?
+            }
             _ => {
-                let (at, op) = read_op(procedure, at, args)?;
-                write_results(procedure, &guest.call(at, op).await?, out)?;
+                let (at, op) = read_op(self, procedure, at, args)?;
+                write_results(procedure, &guest.call(at, op).await?, self.form.get(), out)?;
+                if procedure == FSINFO {
+                    self.note_mount(&guest, at).await?;
+                }
             }
         }
         Ok(())
@@ -205,9 +205,14 @@ impl<H: Host> Caller<'_, H> {
 
 /// What a procedure that is one operation asks for, and of which file. Both handles of a call are in one file system, so one
 /// export counts for them.
-fn read_op(procedure: u32, at: Handle, args: &mut Reader) -> Result<(Handle, Op), Status> {
+fn read_op<H: Host>(
+    caller: &Caller<'_, H>,
+    procedure: u32,
+    at: Handle,
+    args: &mut Reader,
+) -> Result<(Handle, Op), Status> {
     let beside = |args: &mut Reader| {
-        read_handle(args).and_then(|other| Status::XDEV.when(other.image != at.image).map(|()| other))
+        caller.read_handle(args).and_then(|other| Status::XDEV.when(other.image != at.image).map(|()| other))
     };
     let op = match procedure {
         SETATTR => Op::SetAttr { changes: read_changes(args)?, ctime: args.option(read_time)? },
@@ -229,15 +234,20 @@ fn read_op(procedure: u32, at: Handle, args: &mut Reader) -> Result<(Handle, Op)
     Ok((at, op))
 }
 
-fn write_results(procedure: u32, reply: &files_protocol::Reply, out: &mut Writer) -> Result<(), Status> {
+fn write_results(
+    procedure: u32,
+    reply: &files_protocol::Reply,
+    form: Form,
+    out: &mut Writer,
+) -> Result<(), Status> {
     let (attr, before) = (&reply.attr, reply.before);
     match (procedure, &reply.child, &reply.body) {
         (GETATTR, ..) => out.attr3(attr),
         (SETATTR | REMOVE | RMDIR, ..) => out.change(before, attr),
-        (LOOKUP, Some(child), _) => handle::write(out, child.handle).after(child).after(attr),
+        (LOOKUP, Some(child), _) => handle::write(out, child.handle, form).after(child).after(attr),
         (READLINK, _, Body::Bytes(target)) => out.after(attr).bytes(target),
         (CREATE..=MKNOD, Some(child), _) => {
-            handle::write(out.bool(true), child.handle).after(child).change(before, attr)
+            handle::write(out.bool(true), child.handle, form).after(child).change(before, attr)
         }
         (RENAME, ..) => match &reply.target {
             Some((target_before, target)) => out.change(before, attr).change(*target_before, target),
@@ -267,6 +277,7 @@ fn write_results(procedure: u32, reply: &files_protocol::Reply, out: &mut Writer
 async fn list<H: Host>(
     guest: &Guest<'_, H>,
     at: Handle,
+    form: Form,
     with_attributes: bool,
     args: &mut Reader<'_>,
     out: &mut Writer,
@@ -276,7 +287,7 @@ async fn list<H: Host>(
     let bytes = (if with_attributes { args.u32()? } else { names_bytes } as usize).min(SMALL_REPLY_BYTES);
     let end = out.size() + bytes;
     // An entry whose name has 12 bytes.
-    let usual = if with_attributes { 156 } else { 36 };
+    let usual = if with_attributes { 164 } else { 36 };
     let reply =
         guest.call(at, Op::List { cookie, most: ((bytes / usual) as u32).clamp(1, ENTRIES_MAX) }).await?;
     let Body::Entries { entries, is_end } = reply.body else { return Err(Status::SERVERFAULT) };
@@ -287,7 +298,7 @@ async fn list<H: Host>(
     out.listing(all, is_end, end, |out, (cookie, name, attr)| {
         out.u64(attr.handle.number()).bytes(name).u64(cookie);
         if with_attributes {
-            handle::write(out.after(attr).bool(true), attr.handle);
+            handle::write(out.after(attr).bool(true), attr.handle, form);
         }
     })
 }

@@ -7,6 +7,8 @@
 mod attr;
 mod error;
 mod op;
+#[cfg(test)]
+mod released;
 mod reply;
 
 pub use attr::{Attr, Changes, Handle, Inode, Kind, Stamp, Time, When};

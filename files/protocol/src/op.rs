@@ -299,6 +299,8 @@ pub enum Op {
     TestShare(Share),
     /// `Body::Shares`: the client's own, after this file.
     ListShares { after: Inode },
+    /// A client mounts through this gateway. What the gateway delivers from now on is not late for an earlier `Op::Recall`.
+    Mount,
 }
 
 impl Op {

@@ -3,7 +3,7 @@
 
 use files_protocol::{
     Answer, Attr, Body, ClientId, Entry, Error, FileSystem, Files, Handle, HeldLock, Inode, Kind, Lock,
-    LockKind, Op, Reply, Space, Time, Who,
+    LockKind, Once, Op, Recalled, Reply, SECOND_FORMAT, Share, Space, Time, Who,
 };
 use nfs::rpc::{self, User};
 use nfs::xdr::{Reader, Writer};
@@ -11,6 +11,7 @@ use nfs::{Host, Peer, RECORD_BYTES_MAX, Records, Request, Server, operation};
 use placement::files::{Export, FsOptions};
 use reactor::{IoBuf, Mono};
 use std::cell::Cell;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -56,6 +57,7 @@ impl Files for &World {
             4 => return Err(Error::Denied),
             5 => return Err(Error::NotHeld),
             6 => return Err(Error::NotDirectory),
+            8 => return Err(Error::Unsupported),
             _ => {}
         }
         assert!(at.image == IMAGE, "a file system is reached that is not exported");
@@ -74,6 +76,12 @@ impl Files for &World {
                 let entry = Entry { cookie: 3, name: vec![b'x'; fate.into()], attr: child };
                 Body::Entries { entries: vec![entry; most as usize], is_end: true }
             }
+            Op::Format => Body::Format(SECOND_FORMAT),
+            Op::Recall(once) => {
+                Body::Recalled(vec![Recalled { once: Once(once.0.map(|byte| byte ^ fate)), is_recent: true }])
+            }
+            Op::ListShares { after: Inode::ROOT } => Body::Shares(vec![(Inode(3), Share::default())]),
+            Op::AddShare(_) | Op::TestShare(_) if fate == 7 => Body::ShareConflict,
             Op::Join { .. } => Body::Joined { kept: true },
             Op::ListLocks { after } => Body::Locks((after == 0).then_some(held).into_iter().collect()),
             Op::Lock { .. } | Op::TestLock(_) if fate == 7 => Body::Conflict(held),
@@ -116,6 +124,10 @@ impl Host for &World {
     }
 
     async fn groups(&self, _: u32) -> Option<Vec<u32>> {
+        None
+    }
+
+    fn own_address_beside(&self, _: IpAddr) -> Option<IpAddr> {
         None
     }
 
@@ -176,14 +188,15 @@ impl Client<'_> {
 /// guess: each is a byte for its sort, the number of the call, a byte for its length in words, and arguments.
 pub fn run(bytes: &[u8]) {
     let world = &World::default();
-    let peer = Peer::new("10.0.0.1:700".parse().unwrap(), "10.0.0.2:2049".parse().unwrap());
-    let client = Client { world, server: Server::new(world, 2049, 1), peer };
+    let server = Server::new(world, 2049, 1);
+    let peer = server.accept("10.0.0.1:700".parse().unwrap(), "10.0.0.2:2049".parse().unwrap());
+    let client = Client { world, server, peer };
     let mut steps = match bytes.split_first() {
         Some((1.., steps)) => steps,
         Some((0, stream)) => return drop(client.send(stream)),
         None => return,
     };
-    let root = client.call(0, [rpc::MOUNT, 3, 1], |out| out.bytes(b"/a"))[4..32].to_vec();
+    let root = client.call(0, [rpc::MOUNT, 3, 1], |out| out.bytes(b"/a"))[4..40].to_vec();
     let number =
         client.compound(0, 1, |out| out.words(&[operation::EXCHANGE_ID, 0, 0, 0, 0, 0, 0]))[20..28].to_vec();
     let limits = [0, 1 << 21, 1 << 21, 4096, 64, 4, 0];

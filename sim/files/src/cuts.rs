@@ -14,7 +14,8 @@ use volume::{Contents, Database};
 use wire::Layer;
 
 const SNAPSHOT: Option<Layer> = Some(Layer(1));
-const CONTENTS: Contents = Contents { name: "file system", kind: 1, migrations: &[], schema: "" };
+/// As a release sees it that knows only the first format.
+pub const CONTENTS: Contents = Contents { name: "file system", kind: 1, migrations: &[], schema: "" };
 /// More than any seed makes.
 const FILES_MAX: usize = 1000;
 

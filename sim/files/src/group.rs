@@ -129,6 +129,8 @@ impl Group {
         let (op, lingering) =
             (&step.call.op, self.opened.iter().filter(|it| !self.tree.files.contains_key(&it.inode)));
         match (error, op) {
+            // The world knows whether the volume is migrated.
+            (Error::Unsupported, Op::AddShare(_)) => true,
             (Error::Stale, _) => self.batch.is_race && !matches!(op, Op::Remove { .. }),
             (Error::NoSpace, Op::Write { .. } | Op::Create(_) | Op::Link { .. } | Op::SetXattr { .. }) => {
                 self.batch.met_full_pool
@@ -204,6 +206,15 @@ impl Group {
                         entry.attr,
                     ));
                 }
+            }
+            (Op::AddShare(share), body) => {
+                let is_denied = *body == Body::ShareConflict;
+                ensure!(is_denied == before.denies(who.client, *share), "a share reservation gets {body:?}");
+                image.count(if is_denied {
+                    "share reservations: denied"
+                } else {
+                    "share reservations: granted"
+                });
             }
             (Op::Lock { lock, .. }, body) => {
                 ensure!(

@@ -12,6 +12,8 @@ macro_rules! ensure {
     };
 }
 
+#[cfg(test)]
+mod cases;
 mod cuts;
 mod group;
 mod image;

@@ -43,6 +43,7 @@ pub struct File {
     pub entries: BTreeMap<Vec<u8>, Inode>,
     pub xattr: Option<Rc<Vec<u8>>>,
     pub opens: Vec<ClientId>,
+    pub shares: BTreeMap<ClientId, Share>,
     /// Whether each locked byte of each client is locked for writing.
     pub locks: BTreeMap<(ClientId, u64), bool>,
 }
@@ -50,7 +51,7 @@ pub struct File {
 impl File {
     pub fn new(handle: Handle, kind: Kind, mode: u32) -> Self {
         let (bytes, version, entries, xattr, opens, locks) = Default::default();
-        Self { handle, kind, mode, bytes, version, entries, xattr, opens, locks }
+        Self { handle, kind, mode, bytes, version, entries, xattr, opens, shares: BTreeMap::new(), locks }
     }
 
     pub fn is_dir(&self) -> bool {
@@ -76,6 +77,15 @@ impl File {
             bytes.resize(bytes.len().max(range.end), 0);
             bytes[range].copy_from_slice(new);
         })
+    }
+
+    pub fn denies(&self, client: Option<ClientId>, share: Share) -> bool {
+        self.shares.iter().any(|(holder, held)| Some(*holder) != client && held.conflicts_with(share))
+    }
+
+    fn close(&mut self, client: Option<ClientId>) {
+        self.opens.retain(|it| Some(*it) != client);
+        self.shares.retain(|it, _| Some(*it) != client);
     }
 
     pub fn conflicts(&self, client: Option<ClientId>, lock: &Lock) -> bool {
@@ -182,7 +192,12 @@ impl Tree {
             }
             Op::RemoveXattr { .. } => file.xattr.take().map(drop).ok_or(Error::NoAttribute)?,
             Op::Open { .. } => file.opens.extend(client),
-            Op::Close => file.opens.retain(|it| Some(*it) != client),
+            Op::Close => file.close(client),
+            Op::AddShare(share) if !file.denies(client, *share) => {
+                file.opens.extend(client);
+                let held = file.shares.entry(client.ok_or(Error::Expired)?).or_default();
+                *held = held.union(*share);
+            }
             Op::Lock { lock, .. } if !file.conflicts(client, lock) => {
                 for key in cells(lock).filter_map(|cell| Some((client?, cell))) {
                     file.locks.remove(&key);
@@ -192,7 +207,7 @@ impl Tree {
             }
             Op::Join { .. } => {
                 for file in self.files.values_mut() {
-                    file.opens.retain(|it| Some(*it) != client);
+                    file.close(client);
                     file.locks.retain(|(it, _), _| Some(*it) != client);
                 }
             }

@@ -153,7 +153,10 @@ impl Work<'_> {
     fn share(&mut self, file: Handle) {
         let [one, other, _] = self.group.clients();
         let client = self.one_of([one, other]);
-        let (at, op) = match self.rng.below(16) {
+        let (at, op) = match self.rng.below(22) {
+            16.. => {
+                (file, Op::AddShare(Share { access: self.one_of([1, 2, 3]), deny: self.one_of([1, 2, 2]) }))
+            }
             0..3 => (file, Op::Open { read: true, write: true }),
             3..6 => (self.file(|it| it.opens.contains(&client)).unwrap_or(file), Op::Close),
             6 => (self.group.top, Op::Join { verifier: self.rng.bits(), label: String::new() }),

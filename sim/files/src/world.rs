@@ -318,6 +318,10 @@ impl World {
         let open = Op::Open { read: false, write: false };
         match (call.op, answer) {
             (Op::Open { .. }, Ok(_)) => self.remember(Call { op: open, ..call }),
+            (op @ Op::AddShare(_), Ok(Reply { body: Body::None, .. })) => self.remember(Call { op, ..call }),
+            (_, Err(Error::Unsupported)) => {
+                ensure!(self.format < files::FORMAT, "the volume is not migrated")
+            }
             (Op::Close, Ok(_)) => self.remember(Call { op: Op::Close, ..call }),
             (Op::Create(Create { open: true, .. }), Ok(Reply { child: Some(child), .. })) => {
                 self.remember(Call { at: child.handle, op: open, ..call });

@@ -141,7 +141,8 @@ impl Session {
         Ok(names)
     }
 
-    fn open_as(
+    /// Opens for reading and writing. `how` writes whether the file is to be made, and the claim.
+    pub fn open_as(
         &mut self,
         at: &[u8],
         deny: u32,

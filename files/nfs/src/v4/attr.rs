@@ -27,7 +27,7 @@ const CANSETTIME: u32 = 15;
 const CASE_INSENSITIVE: u32 = 16;
 const CASE_PRESERVING: u32 = 17;
 const CHOWN_RESTRICTED: u32 = 18;
-const FILEHANDLE: u32 = 19;
+pub(super) const FILEHANDLE: u32 = 19;
 const FILEID: u32 = 20;
 const FILES_AVAIL: u32 = 21;
 const FILES_FREE: u32 = 22;
@@ -93,16 +93,22 @@ pub(super) fn read_wanted(args: &mut Reader) -> Result<u128, Status> {
     Status::INVAL.when(wanted & WRITE_ONLY != 0).map(|()| wanted & SUPPORTED)
 }
 
+/// A user or group. Clients that send numbers may still send these two by name, with or without a domain.
+fn read_owner(values: &mut Reader) -> Result<u32, Status> {
+    let text = str::from_utf8(values.bytes()?).map_err(|_| Status::BADOWNER)?;
+    match text.split('@').next() {
+        Some("root") => Ok(0),
+        Some("nobody") => Ok(crate::rpc::NOBODY),
+        _ => text.parse().ok().filter(|id| *id != u32::MAX).ok_or(Status::BADOWNER),
+    }
+}
+
 /// Attributes to be set, and which they are.
 pub(super) fn read_changes(args: &mut Reader) -> Result<(Changes, u128), Status> {
     let (bits, values) = (read_bitmap(args)?, &mut Reader(args.bytes()?));
     Status::ATTRNOTSUPP.when(bits & !SUPPORTED != 0)?;
     Status::INVAL.when(bits & !SETTABLE != 0)?;
     let has = |attribute: u32| bits >> attribute & 1 == 1;
-    let id = |values: &mut Reader| {
-        let number = str::from_utf8(values.bytes()?).ok().and_then(|text| text.parse().ok());
-        number.filter(|id| *id != u32::MAX).ok_or(Status::BADOWNER)
-    };
     let when = |values: &mut Reader| match values.option(|values| Ok((values.u64()?, values.u32()?)))? {
         None => Ok(When::Now),
         Some((_, 1_000_000_000..)) => Err(Status::INVAL),
@@ -111,8 +117,8 @@ pub(super) fn read_changes(args: &mut Reader) -> Result<(Changes, u128), Status>
     let changes = Changes {
         size: has(SIZE).then(|| values.u64()).transpose()?,
         mode: has(MODE).then(|| values.u32()).transpose()?.map(|mode| mode & 0o7777),
-        uid: has(OWNER).then(|| id(values)).transpose()?,
-        gid: has(OWNER_GROUP).then(|| id(values)).transpose()?,
+        uid: has(OWNER).then(|| read_owner(values)).transpose()?,
+        gid: has(OWNER_GROUP).then(|| read_owner(values)).transpose()?,
         atime: has(TIME_ACCESS_SET).then(|| when(values)).transpose()?,
         mtime: has(TIME_MODIFY_SET).then(|| when(values)).transpose()?,
     };
@@ -155,14 +161,14 @@ impl Writer {
         self.u64(seconds as u64).u32(nanoseconds)
     }
 
-    pub(super) fn attr4(&mut self, wanted: u128, attr: &Attr, space: &Space) {
+    pub(super) fn attr4(&mut self, wanted: u128, attr: &Attr, space: &Space, form: handle::Form) {
         let len = self.bitmap(wanted).gap();
         let start = self.size();
-        self.values(wanted, attr, space);
+        self.values(wanted, attr, space, form);
         self.set(len, (self.size() - start) as u32);
     }
 
-    fn values(&mut self, mut wanted: u128, attr: &Attr, space: &Space) {
+    fn values(&mut self, mut wanted: u128, attr: &Attr, space: &Space, form: handle::Form) {
         let file = attr.handle;
         let is_top = file.image == NO_IMAGE;
         while wanted != 0 {
@@ -176,7 +182,7 @@ impl Writer {
                 FSID => self.u64(file.image.0).u64(0),
                 LEASE_TIME => self.u32(LEASE_S as u32),
                 FILEHANDLE if is_top => self.bytes(handle::TOP),
-                FILEHANDLE => handle::write(self, file),
+                FILEHANDLE => handle::write(self, file, form),
                 MOUNTED_ON_FILEID if !is_top && file.number() == Inode::ROOT.0 => {
                     self.u64(number_in_top(file.image))
                 }
@@ -199,9 +205,10 @@ impl Writer {
                 TIME_DELTA => self.time4(Time(1)),
                 TIME_METADATA => self.time4(attr.ctime),
                 TIME_MODIFY => self.time4(attr.mtime),
-                LINK_SUPPORT | SYMLINK_SUPPORT | UNIQUE_HANDLES | CANSETTIME | CASE_PRESERVING
-                | CHOWN_RESTRICTED | HOMOGENEOUS | NO_TRUNC => self.bool(true),
-                FH_EXPIRE_TYPE | NAMED_ATTR | RDATTR_ERROR | ACLSUPPORT | CASE_INSENSITIVE => self.u32(0),
+                LINK_SUPPORT | SYMLINK_SUPPORT | CANSETTIME | CASE_PRESERVING | CHOWN_RESTRICTED
+                | HOMOGENEOUS | NO_TRUNC => self.bool(true),
+                UNIQUE_HANDLES | FH_EXPIRE_TYPE | NAMED_ATTR | RDATTR_ERROR | ACLSUPPORT
+                | CASE_INSENSITIVE => self.u32(0),
                 _ => self,
             };
             wanted &= wanted - 1;
@@ -251,7 +258,7 @@ impl<H: Host> Compound<'_, H> {
     ) -> Result<(), Status> {
         let wanted = read_wanted(args)?;
         let space = self.space(wanted).await?;
-        out.attr4(wanted, &self.attributes().await?, &space);
+        out.attr4(wanted, &self.attributes().await?, &space, self.caller.form.get());
         Ok(())
     }
 
@@ -260,7 +267,7 @@ impl<H: Host> Compound<'_, H> {
         let (space, mut ours) = (self.space(bits).await?, Writer::new());
         Status::ATTRNOTSUPP.when(bits & !SUPPORTED != 0)?;
         Status::INVAL.when(bits & (WRITE_ONLY | 1 << RDATTR_ERROR) != 0)?;
-        ours.values(bits, &self.attributes().await?, &space);
+        ours.values(bits, &self.attributes().await?, &space, self.caller.form.get());
         match operation {
             operation::VERIFY => Status::NOT_SAME.when(ours.to_vec() != theirs),
             _ => Status::SAME.when(ours.to_vec() == theirs),
@@ -275,7 +282,7 @@ impl<H: Host> Compound<'_, H> {
         let (id, (changes, bits)) = (self.read_state(args)?, read_changes(args)?);
         let mut member = self.enter(self.file_or(Status::ROFS)?).await?;
         if changes.size.is_some() {
-            self.check_io(&member, id, WRITING)?;
+            self.check_io(&member, id, WRITING).await?;
         }
         let reply = self.ask(&mut member, Op::SetAttr { changes, ctime: None }).await?;
         self.note(reply.attr);

@@ -11,9 +11,9 @@ use wire::ImageId;
 pub(super) enum Work {
     Renew,
     Leave,
-    /// Unless the client has opened it again.
-    Close(Handle),
-    /// Ends the locks that the client has not reclaimed. It may have given them up while it had no gateway.
+    /// Closes a file, or downgrades its share reservation to the opens that are left.
+    Release(Handle),
+    /// Ends the locks and share reservations that the client has not reclaimed. It may have given them up while it had no gateway.
     Sweep,
 }
 
@@ -25,6 +25,11 @@ pub struct Chore {
     pub(super) image: ImageId,
     pub(super) lease: u64,
     pub(super) work: Work,
+}
+
+/// Leaders replace the top bit of a client's id, to mark those of keys that only read.
+fn is_same_client(listed: ClientId, own: Option<ClientId>) -> bool {
+    own.is_some_and(|own| own.0 << 1 == listed.0 << 1)
 }
 
 impl<H: Host> Server<H> {
@@ -44,11 +49,9 @@ impl<H: Host> Server<H> {
                 result.map(drop)
             }
             Work::Leave if !self.has_come_back(chore) => files.call(&who, root, Op::Leave).await.map(drop),
-            Work::Close(file) if self.is_to_close(chore, file) => {
-                files.call(&who, file, Op::Close).await.map(drop)
-            }
+            Work::Release(file) => self.release(chore, &who, file).await,
             Work::Sweep => self.sweep(chore, &who).await,
-            Work::Leave | Work::Close(_) => Ok(()),
+            Work::Leave => Ok(()),
         };
         if result == Err(Error::Expired) || (result == Err(Error::Stale) && chore.work == Work::Renew) {
             self.state.borrow_mut().revoke(chore.client, chore.image, chore.lease);
@@ -67,21 +70,13 @@ impl<H: Host> Server<H> {
             .any(|it| it.id == chore.id && it.leases.contains_key(&chore.image))
     }
 
-    fn is_to_close(&self, chore: Chore, file: Handle) -> bool {
-        let state = &mut *self.state.borrow_mut();
-        let serial = state.next_serial();
-        !state.grants_of(file).any(|(_, grant)| grant.client == chore.client)
-            && state
-                .lease(chore.client, chore.image, chore.lease)
-                .and_then(|it| it.closed(file))
-                .map(|it| *it = serial)
-                .is_some()
-    }
-
     /// Several may run at once. New locks wait until one has ended, and after that none sends anything.
     async fn sweep(&self, chore: Chore, who: &Who) -> Result<(), Error> {
         let (files, mut after) = (self.host.files(), 0);
         let goes_on = || self.with_lease(chore, |lease| lease.has_leftovers) == Some(true);
+        if goes_on() {
+            self.sweep_shares(chore, who).await?;
+        }
         while goes_on() {
             let listed = files.call(who, Handle::root(chore.image), Op::ListLocks { after }).await?.body;
             let Body::Locks(locks) = listed else { return Err(Error::Io) };
@@ -89,7 +84,7 @@ impl<H: Host> Server<H> {
                 Some(last) => after = last.number,
                 None => _ = self.with_lease(chore, |lease| lease.has_leftovers = false),
             }
-            for held in locks.into_iter().filter(|held| Some(held.client) == chore.id) {
+            for held in locks.into_iter().filter(|held| is_same_client(held.client, chore.id)) {
                 let file = Handle { inode: held.inode, ..Handle::root(chore.image) };
                 let mut left = Ranges(vec![(held.lock.first, held.lock.last)]);
                 for (_, grant) in self.state.borrow().grants_of(file) {

@@ -1,7 +1,7 @@
 //! NFS version 4.1 (RFC 8881), without delegations, layouts and ACLs.
 //!
-//! Sessions and share reservations live here; locks and open files are rows at each file system's leader. That is why there is no
-//! time of grace: a client that comes from another gateway reclaims what the leader has kept for it, and nobody else waits.
+//! Sessions live here; locks, open files and share reservations are rows at each file system's leader. That is why there is no
+//! grace period: a client that comes from another gateway reclaims what the leader has kept for it, and nobody else waits.
 
 mod attr;
 mod lease;
@@ -9,6 +9,7 @@ mod lock;
 mod names;
 mod open;
 mod session;
+mod share;
 mod state;
 
 pub use lease::Chore;
@@ -221,7 +222,7 @@ impl<'a, H: Host> Compound<'a, H> {
             CREATE => self.create(args, out).await,
             LINK | REMOVE | RENAME => self.change_name(operation, args, out).await,
             OPEN => self.open(args, out).await,
-            OPEN_DOWNGRADE => self.downgrade(args, out),
+            OPEN_DOWNGRADE => self.downgrade(args, out).await,
             CLOSE => self.close(args, out).await,
             READ => self.read(args, out).await,
             WRITE => self.write(args, out).await,

@@ -1,6 +1,6 @@
 //! Finding, listing, making and removing names.
 
-use super::attr::{made_up, number_in_top, read_changes, read_wanted};
+use super::attr::{FILEHANDLE, made_up, number_in_top, read_changes, read_wanted};
 use super::{Compound, HANDLE_BYTES_MAX, Place, operation};
 use crate::caller::{self, LOOKUP, READ, new_file};
 use crate::rpc::{AUTH_NONE, AUTH_SYS};
@@ -34,12 +34,12 @@ impl<H: Host> Compound<'_, H> {
         match operation {
             operation::PUTFH => {
                 let bytes = args.bytes_up_to(HANDLE_BYTES_MAX)?;
-                let file = (bytes != handle::TOP).then(|| handle::parse(bytes)).transpose()?;
+                let file = (bytes != handle::TOP).then(|| self.caller.take_handle(bytes)).transpose()?;
                 file.map(|file| self.caller.export(file.image)).transpose()?;
                 self.current = Some(Place { file, ..Place::default() });
             }
             operation::GETFH => match self.place()?.file {
-                Some(file) => _ = handle::write(out, file),
+                Some(file) => _ = handle::write(out, file, self.caller.form.get()),
                 None => _ = out.bytes(handle::TOP),
             },
             operation::SAVEFH => self.saved = Some(Place { attr: None, ..self.place()? }),
@@ -52,7 +52,11 @@ impl<H: Host> Compound<'_, H> {
     /// The directory, and what a name in it leads to.
     pub(super) async fn find(&mut self, name: Vec<u8>) -> Result<(Time, Place), Status> {
         let Some(directory) = self.place()?.file else {
-            return Ok((Time(0), Place { file: Some(self.caller.root(&name)?), ..Place::default() }));
+            let root = self.caller.root(&name)?;
+            let mut guest = self.caller.enter(root).await?;
+            guest.may_give_up = !self.has_changed;
+            self.caller.begin_mount(&guest, root.image).await?;
+            return Ok((Time(0), Place { file: Some(root), ..Place::default() }));
         };
         match self.call(directory, Op::Lookup { name }).await {
             Ok(Reply { attr, child, .. }) => Ok((attr.ctime, Place::of(child.ok_or(Status::SERVERFAULT)?))),
@@ -111,7 +115,8 @@ impl<H: Host> Compound<'_, H> {
 
     pub(super) async fn list(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let (cookie, _verifier, _names_bytes) = (args.u64()?, args.u64()?, args.u32()?);
-        let (bytes, wanted) = ((args.u32()? as usize).min(SMALL_REPLY_BYTES), read_wanted(args)?);
+        let bytes = (args.u32()? as usize).min(SMALL_REPLY_BYTES);
+        let mut wanted = read_wanted(args)?;
         let space = self.space(wanted).await?;
         Status::BAD_COOKIE.when(matches!(cookie, 1 | 2))?;
         Status::TOOSMALL.when(bytes < 16)?;
@@ -120,13 +125,20 @@ impl<H: Host> Compound<'_, H> {
             Some(directory) => {
                 // An entry whose name has 12 bytes.
                 let mut usual = Writer::new();
-                usual.raw(&[0; 28]).attr4(wanted, &made_up(Some(directory.image), Time(0)), &space);
+                usual.raw(&[0; 28]).attr4(
+                    wanted,
+                    &made_up(Some(directory.image), Time(0)),
+                    &space,
+                    self.caller.form.get(),
+                );
                 let most = ((bytes / usual.size()) as u32).clamp(1, ENTRIES_MAX);
                 let listed = self.call(directory, Op::List { cookie, most }).await?.body;
                 let Body::Entries { entries, is_end } = listed else { return Err(Status::SERVERFAULT) };
                 (entries, is_end)
             }
             None => {
+                // Each file system has its own form of handles, which only its leader knows. Clients then look the name up.
+                wanted &= !(1 << FILEHANDLE);
                 let entry = |(image, name): (_, String)| Entry {
                     cookie: number_in_top(image),
                     name: name.into_bytes(),
@@ -139,7 +151,12 @@ impl<H: Host> Compound<'_, H> {
             }
         };
         out.u64(0).listing(&entries, is_end, end, |out, entry| {
-            out.u64(entry.cookie).bytes(&entry.name).attr4(wanted, &entry.attr, &space);
+            out.u64(entry.cookie).bytes(&entry.name).attr4(
+                wanted,
+                &entry.attr,
+                &space,
+                self.caller.form.get(),
+            );
         })
     }
 

@@ -1,15 +1,15 @@
-//! Open files, their share reservations, and reads and writes under them.
+//! Open files, and reads and writes under them.
 
 use super::attr::{SIZE, read_changes};
-use super::lease::{Member, Work};
+use super::lease::Member;
 use super::names::read_name;
-use super::state::{Grant, Granted, Share, StateId};
+use super::state::{Grant, Granted, StateId};
 use super::{Compound, OPAQUE_BYTES_MAX, Place};
 use crate::caller::{EXECUTE, READ, new_file};
 use crate::v3::{FILE_SYNC, WRITE_VERIFIER};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
-use files_protocol::{Changes, Create, Existing, Handle, Kind, Op, Time};
+use files_protocol::{Changes, Create, Existing, Handle, Kind, Op, Share, Time, When};
 
 const READING: u32 = 1;
 pub(super) const WRITING: u32 = 2;
@@ -102,12 +102,18 @@ impl<'a, H: Host> Compound<'a, H> {
         self.look(StateId { version: 0, name: open }, |it| it.share()).map(|share| share.access)
     }
 
-    pub(super) fn check_io(&self, member: &Member<H>, id: StateId, access: u32) -> Result<(), Status> {
+    pub(super) async fn check_io(
+        &self,
+        member: &Member<'a, H>,
+        id: StateId,
+        access: u32,
+    ) -> Result<(), Status> {
         match id {
             StateId::BYPASS if access == READING => Ok(()),
             StateId::ANONYMOUS | StateId::BYPASS => {
-                let is_denied = |grant: &Grant| grant.share().is_some_and(|share| share.deny & access != 0);
-                Status::LOCKED.when(self.state().grants_of(member.file).any(|(_, grant)| is_denied(grant)))
+                let share = Share { access, deny: 0 };
+                Status::LOCKED.when(self.conflicts_here(member.file, share))?;
+                Status::LOCKED.when(self.conflicts_at_leader(member, Op::TestShare(share)).await?)
             }
             // Who may only write still reads, to fill pages.
             _ => Status::OPENMODE.when((self.access_of(id)? | READING) & access == 0),
@@ -115,8 +121,7 @@ impl<'a, H: Host> Compound<'a, H> {
     }
 
     fn check_share(&self, file: Handle, share: Share) -> Result<(), Status> {
-        let clashes = |other: Share| other.deny & share.access != 0 || other.access & share.deny != 0;
-        Status::SHARE_DENIED.when(self.state().grants_of(file).any(|(_, it)| it.share().is_some_and(clashes)))
+        Status::SHARE_DENIED.when(self.conflicts_here(file, share))
     }
 
     pub(super) async fn open(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
@@ -124,6 +129,7 @@ impl<'a, H: Host> Compound<'a, H> {
             (read_share(args)?, args.u64()?, args.bytes_up_to(OPAQUE_BYTES_MAX)?);
         let (making, claim) = (args.option(read_making)?, read_claim(args)?);
         let is_reclaim = matches!(claim, Claim::Previous);
+        let is_by_name = matches!(claim, Claim::Name(_));
         self.place()?;
         self.check_grace(is_reclaim)?;
         self.state().check_room(self.client()?)?;
@@ -134,15 +140,28 @@ impl<'a, H: Host> Compound<'a, H> {
             (Claim::Current, Some(_)) => return Err(Status::INVAL),
             _ => (Change::default(), None),
         };
-        let mut set = making.as_ref().map_or(0, |making| making.bits);
+
+        let truncates =
+            made.is_none() && !is_reclaim && making.as_ref().is_some_and(|it| it.changes.size == Some(0));
+        let set = if made.is_some() { making.map_or(0, |it| it.bits) } else { u128::from(truncates) << SIZE };
         let mut member = match made {
             Some(member) => member,
-            None => {
-                let truncates = !is_reclaim && making.is_some_and(|making| making.changes.size == Some(0));
-                set = u128::from(truncates) << SIZE;
-                self.open_existing(share, is_reclaim, truncates).await?
-            }
+            None => match self.open_existing(share, is_reclaim).await {
+                // The file has lost the name since it was looked up. The next try finds the one that has it now.
+                Err(Status::STALE) if is_by_name => return Err(Status::DELAY),
+                opened => opened?,
+            },
         };
+
+        let reservation = self.reserve(&member, share).await?;
+        if truncates {
+            Status::INVAL.when(share.access & WRITING == 0)?;
+            // POSIX wants a new time for an empty file, too, and clients leave that to the server.
+            let changes = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
+            let reply = self.ask(&mut member, Op::SetAttr { changes, ctime: None }).await?;
+            self.note(reply.attr);
+        }
+
         self.check_lease(&member)?;
         self.check_share(member.file, share)?;
         let (client, file, owner) = (member.client, member.file, owner.to_vec());
@@ -150,10 +169,12 @@ impl<'a, H: Host> Compound<'a, H> {
             Grant { client, file, owner, version: 0, what: Granted::Open(share) },
             |what| {
                 if let Granted::Open(had) = what {
-                    *had = Share { access: had.access | share.access, deny: had.deny | share.deny };
+                    *had = had.union(share);
                 }
             },
         )?;
+        reservation.keep();
+
         // The leader does not count opens: another owner's close may have overtaken this one.
         let closed =
             self.state().lease(client, file.image, member.lease).and_then(|it| it.closed(file).copied());
@@ -212,12 +233,7 @@ impl<'a, H: Host> Compound<'a, H> {
         Ok((Change { is_alone: reply.before.is_some(), before, after }, Some(member)))
     }
 
-    async fn open_existing(
-        &mut self,
-        share: Share,
-        is_reclaim: bool,
-        truncates: bool,
-    ) -> Result<Member<'a, H>, Status> {
+    async fn open_existing(&mut self, share: Share, is_reclaim: bool) -> Result<Member<'a, H>, Status> {
         let check_kind = |kind| match kind {
             Kind::File => Ok(()),
             Kind::Directory => Err(Status::ISDIR),
@@ -235,7 +251,7 @@ impl<'a, H: Host> Compound<'a, H> {
             None => self.ask(&mut member, checked).await,
             Some(_) => Err(Status::ACCESS),
         };
-        let mut attr = match opened {
+        let attr = match opened {
             Ok(reply) => reply.attr,
             // A program is read in order to be run.
             Err(Status::ACCESS) if !write => {
@@ -249,27 +265,23 @@ impl<'a, H: Host> Compound<'a, H> {
             Err(status) => return Err(status),
         };
         check_kind(attr.kind)?;
-        if truncates {
-            Status::INVAL.when(!write)?;
-            let changes = Changes { size: Some(0), ..Changes::default() };
-            attr = self.ask(&mut member, Op::SetAttr { changes, ctime: None }).await?.attr;
-        }
         self.note(attr);
         Ok(member)
     }
 
-    pub(super) fn downgrade(&mut self, args: &mut Reader, out: &mut Writer) -> Result<(), Status> {
+    pub(super) async fn downgrade(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let (id, (share, _)) = (self.read_state(args)?, read_share(args)?);
         let had = self.look(id, Grant::share)?;
         Status::INVAL.when(share.access & !had.access != 0 || share.deny & !had.deny != 0)?;
         let id = self.state().change(id.name, |what| *what = Granted::Open(share))?;
+        self.give_back(self.client()?, self.file_or(Status::BAD_STATEID)?, had).await;
         self.return_state(id, out);
         Ok(())
     }
 
     pub(super) async fn close(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let (_sequence, id) = (args.u32()?, self.read_state(args)?);
-        let (client, file) = self.look(id, |it| it.share().map(|_| (it.client, it.file)))?;
+        let (client, file, had) = self.look(id, |it| Some((it.client, it.file, it.share()?)))?;
         let is_under = |grant: &Grant| matches!(grant.what, Granted::Locks { open, .. } if open == id.name);
         loop {
             let holder =
@@ -282,12 +294,8 @@ impl<'a, H: Host> Compound<'a, H> {
             }
             self.state().remove_grant(name);
         }
-        let mut state = self.state();
-        state.remove_grant(id.name);
-        if file.snapshot.is_none() {
-            let chore = state.client(client)?.chore(client, file.image, Work::Close(file));
-            state.chores.push_back(chore);
-        }
+        self.state().remove_grant(id.name);
+        self.give_back(client, file, had).await;
         self.return_state(StateId::INVALID, out);
         Ok(())
     }
@@ -295,7 +303,7 @@ impl<'a, H: Host> Compound<'a, H> {
     pub(super) async fn read(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let (id, offset, len) = (self.read_state(args)?, args.u64()?, args.u32()?);
         let member = self.enter(self.file_or(Status::ISDIR)?).await?;
-        self.check_io(&member, id, READING)?;
+        self.check_io(&member, id, READING).await?;
         let room =
             self.caller.room.checked_sub(out.size()).filter(|room| *room > 0).ok_or(Status::REP_TOO_BIG)?;
         let read = member.guest.read(member.file, offset, room.min(len as usize)).await;
@@ -309,7 +317,7 @@ impl<'a, H: Host> Compound<'a, H> {
         let (id, offset, _stable, data) =
             (self.read_state(args)?, args.u64()?, args.up_to(FILE_SYNC)?, args.bytes()?);
         let mut member = self.enter(self.file_or(Status::ISDIR)?).await?;
-        self.check_io(&member, id, WRITING)?;
+        self.check_io(&member, id, WRITING).await?;
         self.name_change(&mut member, 0);
         let (reply, len) = self.judge(&member, member.guest.write(member.file, offset, data).await)?;
         self.note(reply.attr);

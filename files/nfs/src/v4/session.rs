@@ -188,7 +188,7 @@ impl<H: Host> Compound<'_, H> {
         let name = String::from_utf8_lossy(owner.get(..LABEL_BYTES_MAX).unwrap_or(owner));
         let new = Client {
             // A client that has mounted two addresses counts them as two servers, and has a lease at each.
-            id: Some(ClientId(u64::from_be_bytes(digest(&[&octets(peer.own), owner])))),
+            id: Some(ClientId(u64::from_be_bytes(digest(&[&octets(peer.own.ip()), owner])))),
             verifier,
             label: format!("{} at {}", name.replace(char::is_control, "?"), peer.from.ip()),
             uid: self.caller.user.uid,

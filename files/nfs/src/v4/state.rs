@@ -1,9 +1,10 @@
 //! What a gateway knows of its clients.
 
 use super::lease::{Chore, Work};
+use super::share::PendingOpen;
 use crate::xdr::{Reader, Writer};
 use crate::{Peer, Status, digest};
-use files_protocol::{ClientId, Handle, LEASE_S};
+use files_protocol::{ClientId, Handle, LEASE_S, Share};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -42,13 +43,6 @@ impl StateId {
     pub(super) fn write(self, out: &mut Writer) -> &mut Writer {
         out.u32(self.version).raw(&self.name)
     }
-}
-
-/// Reading (1) and writing (2): what an open does, and what it denies others.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Share {
-    pub(super) access: u32,
-    pub(super) deny: u32,
 }
 
 /// Bytes of a file, first and last of each run.
@@ -103,7 +97,7 @@ pub(super) struct Lease {
     pub(super) number: u64,
     pub(super) renewed: Mono,
     pub(super) is_renewing: bool,
-    /// The leader may have locks from another gateway's time that the client has not reclaimed.
+    /// The leader may have locks or share reservations from another gateway's time that the client has not reclaimed.
     pub(super) has_leftovers: bool,
     /// By the rest of an inode's number: `State::serial` when the leader was last told that such a file is closed.
     pub(super) closed: [u64; 32],
@@ -191,6 +185,8 @@ pub(crate) struct State {
     pub(super) sessions: BTreeMap<SessionId, Session>,
     pub(super) grants: BTreeMap<GrantName, Grant>,
     by_file: BTreeSet<(Handle, GrantName)>,
+    /// The opens in flight, by their serial.
+    pub(super) opening: BTreeMap<u64, PendingOpen>,
     /// At most one for each lease and each file that was open.
     pub(super) chores: VecDeque<Chore>,
 }
@@ -210,7 +206,7 @@ impl State {
     }
 
     /// A name that nobody can guess, and that no other gateway has given out.
-    pub(super) fn draw<const N: usize>(&mut self) -> [u8; N] {
+    pub(crate) fn draw<const N: usize>(&mut self) -> [u8; N] {
         digest(&[&self.next_serial().to_be_bytes(), &self.seed.to_be_bytes()])
     }
 

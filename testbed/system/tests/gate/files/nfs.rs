@@ -1,5 +1,8 @@
 //! NFS 3 and 4.1 against real services, by a client of our own and by libnfs.
 
+mod addresses;
+mod clients;
+
 use nfs_client::procedure::*;
 use nfs_client::v4::Session;
 use nfs_client::{Call, Connection, Error, File, Reader, Status, rpc, v3};
@@ -237,7 +240,7 @@ fn bad_input_gets_the_protocols_own_error() {
     let outer = client.make(&v3::mkdir(&root, b"outer", 0o755)).unwrap();
     let inner = client.make(&v3::mkdir(&outer, b"inner", 0o755)).unwrap();
     assert_eq!(client.run(&v3::rename(&root, b"outer", &inner, b"loop")), refused(Status::INVAL));
-    assert_eq!(client.stat(&[&file[..20], &[0; 4]].concat()), refused(Status::BADHANDLE));
+    assert_eq!(client.stat(&[&file[..file.len() - 4], &[0; 4]].concat()), refused(Status::BADHANDLE));
     for index in 0..file.len() {
         let mut invented = file.clone();
         invented[index] ^= 0x40;

@@ -1,0 +1,207 @@
+//! Single cases for a file system's leader that the model of a tree does not cover.
+
+use crate::cuts;
+use crate::image::{BLOCK, Blocks, Shared, device};
+use crate::world::ask;
+use files::{Asker, Leader, Limits, Now, Place, Request};
+use files_protocol::*;
+use reactor::Mono;
+use wire::{HoldNumber, ImageId};
+
+const ROOT: Handle = Handle { image: ImageId(0), snapshot: None, inode: Inode::ROOT, generation: 0 };
+const EXCLUSIVE: Share = Share { access: 3, deny: 3 };
+
+struct Volume {
+    image: Shared,
+    leader: Leader,
+    now: Now,
+}
+
+fn client(id: u64) -> Who {
+    Who { client: Some(ClientId(id)), ..Who::default() }
+}
+
+fn lead(image: &Shared, now: Now) -> Leader {
+    image.borrow_mut().fence();
+    let place = Place { hold: HoldNumber(image.borrow().hold), ..Place::default() };
+    Leader::open(device(image), place, now).unwrap()
+}
+
+/// The name of one and the same request on a connection.
+fn sent_on(connection: u8) -> Once {
+    let mut once = Once([7; 16]);
+    once.0[Once::PREFIX_BYTES] = connection;
+    once
+}
+
+impl Volume {
+    /// With the clients 1 and 2.
+    fn new(format: u32) -> Self {
+        let image = cuts::image_of(&Blocks::default());
+        let mut volume = Self { leader: lead(&image, Now::default()), image, now: Now::default() };
+        volume.leader.migrate(format).unwrap();
+        for id in [1, 2] {
+            volume.call(id, ROOT, Op::Join { verifier: 0, label: String::new() }).unwrap();
+        }
+        volume
+    }
+
+    /// The last leader commits nothing more.
+    fn take_over(&mut self) {
+        self.leader = lead(&self.image, self.now);
+        cuts::check(&self.image.borrow().blocks).unwrap();
+    }
+
+    fn turn(&mut self) {
+        self.leader.turn(self.now).unwrap();
+        while self.image.borrow_mut().advance() {}
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now.mono = self.now.mono.plus_ms(1000);
+            self.turn();
+        }
+    }
+
+    /// Submits calls for one turn, each through its gateway.
+    fn together(&mut self, calls: &[(u64, Call)]) -> Vec<Answer> {
+        for (id, (via, call)) in (0..).zip(calls.iter().cloned()) {
+            self.leader.submit(Request { asker: Asker(0, id), via, call });
+        }
+        (0..=calls.len()).for_each(|_| self.turn());
+        let mut answers = Vec::from_iter(self.leader.answers(self.now.mono, Mono(u64::MAX)));
+        answers.sort_by_key(|(asker, _)| *asker);
+        answers.into_iter().map(|(_, answer)| answer).collect()
+    }
+
+    fn call(&mut self, id: u64, at: Handle, op: Op) -> Result<Body, Error> {
+        self.together(&[(0, Call { who: client(id), at, op })]).remove(0).map(|reply| reply.body)
+    }
+
+    fn create(&mut self, name: &str) -> Handle {
+        let op = Op::Create(Create::new(name.as_bytes(), Kind::File, 0o644));
+        let answer = ask(&mut self.leader, self.now, Call { who: client(1), at: ROOT, op }).unwrap();
+        answer.unwrap().child.unwrap().handle
+    }
+
+    /// A file of one block.
+    fn put(&mut self, name: &str) -> Handle {
+        let file = self.create(name);
+        self.call(1, file, Op::Write { offset: None, bytes: vec![1; BLOCK as usize] }).unwrap();
+        file
+    }
+
+    fn remove(&mut self, name: &str) {
+        self.call(1, ROOT, Op::Remove { name: name.into(), what: Removal::File }).unwrap();
+    }
+
+    fn blocks(&self) -> usize {
+        self.image.borrow().blocks.data().count()
+    }
+}
+
+#[test]
+fn a_removed_file_can_be_revived_and_opened_across_takeovers_until_its_time_is_over() {
+    let mut volume = Volume::new(1);
+    let [opened, forgotten] = ["a", "b"].map(|name| volume.put(name));
+    volume.remove("a");
+    volume.remove("b");
+    volume.take_over();
+    volume.pass(RETENTION_MS / 1000 - 1);
+
+    let open = Op::Open { read: true, write: false };
+    assert_eq!(volume.call(2, opened, open.clone()), Err(Error::Stale));
+    volume.call(2, opened, Op::Revive).unwrap();
+    volume.call(2, opened, open).unwrap();
+    volume.take_over();
+    volume.pass(15);
+    assert_eq!(volume.call(2, forgotten, Op::Revive), Err(Error::Stale));
+    assert_eq!((volume.call(2, opened, Op::GetAttr), volume.blocks()), (Ok(Body::None), 1));
+
+    volume.call(2, opened, Op::Close).unwrap();
+    volume.pass(10);
+    assert_eq!(volume.blocks(), 0);
+}
+
+#[test]
+fn retained_files_hold_up_neither_a_quota_nor_a_full_pool() {
+    let mut volume = Volume::new(1);
+    volume.leader.set_limits(Limits { bytes: Some(BLOCK), files: Some(2), ..Limits::default() });
+    let first = volume.put("a");
+    volume.remove("a");
+    assert_eq!(volume.leader.space().unwrap().used_bytes, 0);
+    let second = volume.put("b");
+    assert_eq!(volume.call(1, first, Op::Revive), Err(Error::NoSpace));
+
+    volume.leader.set_limits(Limits { is_pool_full: true, ..Limits::default() });
+    volume.remove("b");
+    for file in [first, second] {
+        assert_eq!(volume.call(1, file, Op::Revive), Err(Error::Stale));
+    }
+    volume.pass(RETENTION_MS / 1000 - 1);
+    assert_eq!(volume.blocks(), 0);
+}
+
+#[test]
+fn share_reservations_need_the_second_format_and_survive_a_leader_of_the_first() {
+    let mut volume = Volume::new(1);
+    let [kept, closed] = ["a", "b"].map(|name| volume.create(name));
+    assert_eq!(volume.call(1, kept, Op::AddShare(EXCLUSIVE)), Err(Error::Unsupported));
+    assert_eq!(volume.call(1, kept, Op::Recall(sent_on(1))), Err(Error::Unsupported));
+    volume.leader.migrate(SECOND_FORMAT).unwrap();
+    for file in [kept, closed] {
+        assert_eq!(volume.call(1, file, Op::AddShare(EXCLUSIVE)), Ok(Body::None));
+    }
+
+    volume.image.borrow_mut().fence();
+    let older = volume::Database::open(device(&volume.image), &cuts::CONTENTS, false).unwrap();
+    assert_eq!(older.run("DELETE FROM opens WHERE inode = ?", [closed.inode.0]).unwrap(), 1);
+    volume.take_over();
+    assert_eq!(volume.call(2, closed, Op::AddShare(EXCLUSIVE)), Ok(Body::None));
+    assert_eq!(volume.call(2, kept, Op::AddShare(EXCLUSIVE)), Ok(Body::ShareConflict));
+
+    volume.call(1, ROOT, Op::Leave).unwrap();
+    assert_eq!(volume.call(2, kept, Op::AddShare(EXCLUSIVE)), Ok(Body::None));
+}
+
+fn append(at: Handle, once: Once) -> Call {
+    Call {
+        who: Who { once: Some(once), ..Who::default() },
+        at,
+        op: Op::Write { offset: None, bytes: vec![1] },
+    }
+}
+
+fn recall(at: Handle, once: Once) -> Call {
+    Call { who: Who::default(), at, op: Op::Recall(once) }
+}
+
+#[test]
+fn a_change_is_recalled_in_flight_and_after_a_takeover_and_grows_old() {
+    let mut volume = Volume::new(SECOND_FORMAT);
+    let file = volume.create("a");
+    let found = |is_recent| Body::Recalled(vec![Recalled { once: sent_on(1), is_recent }]);
+    let mut answers = volume.together(&[(1, append(file, sent_on(1))), (2, recall(file, sent_on(2)))]);
+    assert_eq!(answers.remove(1).unwrap().body, found(true));
+
+    volume.take_over();
+    for (seconds, is_recent) in [(RETRANSMISSION_S - 1, true), (2, false)] {
+        volume.pass(seconds);
+        assert_eq!(
+            volume.together(&[(2, recall(file, sent_on(2)))]).remove(0).unwrap().body,
+            found(is_recent)
+        );
+    }
+}
+
+#[test]
+fn an_original_that_comes_after_its_retransmission_is_not_made_again() {
+    let mut volume = Volume::new(SECOND_FORMAT);
+    let file = volume.create("a");
+    volume.together(&[(2, recall(file, sent_on(2)))]);
+    for (gateway, connection, size) in [(2, 2, 1), (1, 1, 1), (2, 3, 2)] {
+        let answer = volume.together(&[(gateway, append(file, sent_on(connection)))]).remove(0);
+        assert_eq!(answer.unwrap().attr.size, size);
+    }
+}

@@ -1,0 +1,200 @@
+//! Several clients at once, and clients that come back at another service.
+
+use super::{ALL, connect, exported, mounted, refused, session};
+use files_protocol::{Files, Op, Who};
+use nfs_client::procedure::*;
+use nfs_client::v4::{Open, Session};
+use nfs_client::{Connection, Error, Status, operation, v3};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use system::files::rig::Rig;
+use system::files::user::User;
+use system::{LIMIT, wait_until};
+
+const DENY_WRITE: u32 = 2;
+
+/// The cases share a cluster. The last one kills a service.
+#[test]
+fn several_clients_get_the_answers_of_one_server() {
+    let mut rig = exported(2);
+    let cases: [fn(&mut Rig); 9] = [
+        programs_with_the_same_call_numbers_each_have_their_changes_made,
+        a_retransmission_waits_for_the_end_of_its_first_connection,
+        a_listing_meets_each_replaced_name_once,
+        a_mount_opens_a_file_that_was_removed_after_its_lookup,
+        a_truncating_open_sets_the_time_of_an_empty_file,
+        a_creation_ignores_owners_that_it_may_not_set,
+        handles_of_release_0_7_0_work_and_keep_their_form,
+        share_reservations_hold_between_services,
+        state_outlasts_a_service_and_ends_unless_it_is_reclaimed,
+    ];
+    let passed = cases.map(|case| catch_unwind(AssertUnwindSafe(|| case(&mut rig))).is_ok());
+    assert!(!passed.contains(&false), "{passed:?}");
+}
+
+fn programs_with_the_same_call_numbers_each_have_their_changes_made(rig: &mut Rig) {
+    let (mut watcher, root) = mounted(rig, 0);
+    let file = watcher.make(&v3::create(&root, b"state", 0o644)).unwrap();
+    let mut run = |program: &mut Connection| {
+        program.xid = 1000;
+        program.run(&v3::write(&file, 0, b"busy")).unwrap();
+        assert_eq!(watcher.contents(&file).unwrap(), b"busy");
+        watcher.run(&v3::write(&file, 0, b"idle")).unwrap();
+
+        program.xid = 1000;
+        program.run(&v3::write(&file, 0, b"busy")).unwrap();
+        assert_eq!(watcher.contents(&file).unwrap(), b"idle", "a retransmission was made again");
+    };
+
+    // Side by side, with a handle that they had before.
+    let mut programs = [connect(rig, 0, 1), connect(rig, 0, 1)];
+    programs.iter_mut().for_each(&mut run);
+    drop(programs);
+
+    // One after the other, each after its mount.
+    for service in [0, 0, 1] {
+        let mut program = connect(rig, service, 1);
+        program.run(&v3::on(FSINFO, &root, |out| out)).unwrap();
+        run(&mut program);
+    }
+}
+
+fn a_retransmission_waits_for_the_end_of_its_first_connection(rig: &mut Rig) {
+    let (mut first, root) = mounted(rig, 0);
+    first.run(&v3::on(FSINFO, &root, |out| out)).unwrap();
+    let mkdir = v3::mkdir(&root, b"once", 0o755);
+    let mut second = connect(rig, 0, 1);
+    second.xid = first.xid;
+    let made = first.make(&mkdir).unwrap();
+
+    second.send(&mkdir).unwrap();
+    first.stat(&root).unwrap();
+    drop(first);
+    assert_eq!(v3::made(second.receive().unwrap()), Ok(made));
+    assert_eq!(second.run(&mkdir), refused(Status::EXIST));
+}
+
+fn a_listing_meets_each_replaced_name_once(rig: &mut Rig) {
+    let (mut client, root) = mounted(rig, 0);
+    let directory = client.make(&v3::mkdir(&root, b"listed", 0o755)).unwrap();
+    for name in [b"a", b"b", b"c"] {
+        client.run(&v3::create(&directory, name, 0o644)).unwrap();
+    }
+
+    let mut cookie = 2;
+    for name in [b"a", b"b", b"c"] {
+        let (entries, _) = v3::listed(client.ask(&v3::list(&directory, cookie, 4096)).unwrap()).unwrap();
+        assert_eq!(entries[0].name, name);
+        cookie = entries[0].cookie;
+        client.run(&v3::create(&directory, b"new", 0o644)).unwrap();
+        client.run(&v3::rename(&directory, b"new", &directory, name)).unwrap();
+    }
+    let (entries, is_end) = v3::listed(client.ask(&v3::list(&directory, cookie, 4096)).unwrap()).unwrap();
+    assert!(is_end && entries.is_empty(), "{entries:?}");
+}
+
+fn a_mount_opens_a_file_that_was_removed_after_its_lookup(rig: &mut Rig) {
+    let user = User::keyless(rig, "home");
+    let mount = Who { is_checked: true, client: Some(files_protocol::ClientId(1)), ..Who::default() };
+    let call = |at, op| user.gateway.block_on(LIMIT, user.gateway.call(&mount, at, op)).unwrap();
+    call(user.root, Op::Join { verifier: 1, label: String::new() }).unwrap();
+
+    let file = user.put("removed", b"old").unwrap();
+    user.remove("removed").unwrap();
+    assert_eq!(call(file, Op::Open { read: true, write: false }).map(|reply| reply.attr.links), Ok(0));
+    let (_, bytes) = user.gateway.block_on(LIMIT, user.gateway.read(&mount, file, 0, 9)).unwrap().unwrap();
+    assert_eq!(bytes.as_slice(), b"old");
+}
+
+fn open_truncating(session: &mut Session, directory: &[u8], name: &str) -> Result<Open, Error> {
+    const SIZE: u32 = 1 << 4;
+    session
+        .open_as(directory, 0, |out| out.words(&[1, 0, 1, SIZE]).bytes(&[0; 8]).u32(0).bytes(name.as_bytes()))
+}
+
+fn a_truncating_open_sets_the_time_of_an_empty_file(rig: &mut Rig) {
+    let (mut client, root) = mounted(rig, 0);
+    let file = client.make(&v3::create(&root, b"stamp", 0o644)).unwrap();
+    client.run(&v3::on(SETATTR, &file, |out| out.words(&[0, 0, 0, 0, 0, 2, 12_345, 0, 0]))).unwrap();
+    open_truncating(&mut session(rig, 0, "make").0, &root, "stamp").unwrap();
+    assert!(client.stat(&file).unwrap().mtime > 12_345);
+}
+
+fn a_creation_ignores_owners_that_it_may_not_set(rig: &mut Rig) {
+    let (mut client, root) = mounted(rig, 0);
+    for (user, owners) in [(1000, (1000, 1000)), (0, (5, 6))] {
+        let name = format!("owned{user}");
+        let create =
+            v3::on(CREATE, &root, |out| out.bytes(name.as_bytes()).words(&[1, 0, 1, 5, 1, 6, 0, 0, 0]));
+        let file = client.be(user, user, &[]).make(&create).unwrap();
+        assert_eq!(client.stat(&file).map(|it| (it.uid, it.gid)), Ok(owners));
+    }
+
+    // The owner is bit 36, and may be root by name.
+    let file = client.lookup(&root, b"owned1000").unwrap();
+    let (mut session, _) = session(rig, 0, "mac");
+    session
+        .on(&file, operation::SETATTR, |out| out.raw(&[0; 16]).words(&[2, 0, 1 << 4, 8]).bytes(b"root"))
+        .unwrap();
+    assert_eq!(client.stat(&file).unwrap().uid, 0);
+}
+
+fn handles_of_release_0_7_0_work_and_keep_their_form(rig: &mut Rig) {
+    let (mut client, root) = mounted(rig, 0);
+    let released = |handle: &[u8]| [b"dry1", &handle[handle.len() - 20..]].concat();
+    let made = client.make(&v3::create(&released(&root), b"old", 0o644)).unwrap();
+    let file = client.lookup(&root, b"old").unwrap();
+    assert_ne!(made, file);
+    assert_eq!(made, released(&file));
+    assert_eq!(client.lookup(&released(&root), b"old").unwrap(), made);
+
+    let (mut session, same_root) = session(rig, 1, "old");
+    assert_eq!(same_root, root);
+    assert_eq!(session.open(&released(&root), "old", 0o644, 0).unwrap().file, made);
+}
+
+fn share_reservations_hold_between_services(rig: &mut Rig) {
+    let (mut holder, root) = session(rig, 0, "first");
+    let (mut other, _) = session(rig, 1, "second");
+    let open = holder.open(&root, "shared", 0o666, DENY_WRITE).unwrap();
+    holder.write(&open, 0, b"disk").unwrap();
+
+    assert_eq!(open_truncating(&mut other, &root, "shared").map(drop), refused(Status::SHARE_DENIED));
+    let anonymous = Open { state: [0; 16], ..open.clone() };
+    assert_eq!(other.write(&anonymous, 0, b"not"), refused(Status::LOCKED));
+    assert_eq!(other.read(&anonymous, 0, 9).unwrap(), b"disk");
+
+    holder.on(&open.file, operation::OPEN_DOWNGRADE, |out| out.raw(&open.open).words(&[0, 3, 0])).unwrap();
+    assert_eq!(other.open(&root, "shared", 0o666, DENY_WRITE).map(drop), refused(Status::SHARE_DENIED));
+    other.open(&root, "shared", 0o666, 0).unwrap();
+}
+
+fn state_outlasts_a_service_and_ends_unless_it_is_reclaimed(rig: &mut Rig) {
+    // The ids of these clients differ in the bit that leaders use as a mark.
+    const LOCKERS: [&str; 4] = ["w", "x", "y", "z"];
+    let dying = rig.leader("home");
+    let (mut holder, root) = session(rig, dying, "holder");
+    let [disk, _] = ["disk", "forgotten"].map(|name| holder.open(&root, name, 0o666, DENY_WRITE).unwrap());
+    let locked = LOCKERS.map(|name| {
+        let (mut locker, _) = session(rig, dying, name);
+        let mut open = locker.open(&root, name, 0o666, 0).unwrap();
+        locker.lock(&mut open, ALL, false).unwrap();
+        open.file
+    });
+    rig.kill(dying);
+
+    let (mut other, _) = session(rig, 1 - dying, "other");
+    for (name, file) in LOCKERS.into_iter().zip(locked) {
+        session(rig, 1 - dying, name);
+        wait_until("the end of a lock that was not reclaimed", || !other.is_locked(&file, ALL).unwrap());
+    }
+
+    let mut opens = |name| other.open(&root, name, 0o666, 0).map(drop);
+    assert_eq!([opens("disk"), opens("forgotten")], [refused(Status::SHARE_DENIED); 2]);
+    let mut moved = Session::resume(connect(rig, 1 - dying, 1), "holder", 1).unwrap();
+    let disk = moved.open_as(&disk.file, DENY_WRITE, |out| out.words(&[0, 1, 0])).unwrap();
+    moved.end_reclaims().unwrap();
+    wait_until("the end of the reservation that was not reclaimed", || opens("forgotten").is_ok());
+    assert_eq!(opens("disk"), refused(Status::SHARE_DENIED));
+    moved.close(&disk).unwrap();
+    assert_eq!(opens("disk"), Ok(()));
+}
