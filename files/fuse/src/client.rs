@@ -289,10 +289,8 @@ impl Client {
     pub async fn unlock(self: &Rc<Self>, at: Handle, owner: Owner) {
         let Some(locker) = self.with_file(at, |file| file.lockers.remove(&owner)).flatten() else { return };
 
-        // The locker is forgotten, so nobody would try again: a task of its own goes on if the caller is killed.
-        let client = self.clone();
-        let (done, unlocked) = tokio::sync::oneshot::channel();
-        self.gateway.spawn(async move {
+        // The locker is forgotten, so nobody would try again if the caller were killed.
+        let unlocked = self.detach(async move |client| {
             if locker.was_exclusive {
                 client.finish_writes().await;
             }
@@ -300,9 +298,19 @@ impl Client {
             let op = Op::Lock { lock: owner.lock(LockKind::None, 0, u64::MAX, 0), reclaim: false };
             let is_due = || client.with_file(at, |file| file.lockers.contains_key(&owner)) != Some(true);
             client.undo(at, op, is_due).await;
-            let _ = done.send(());
         });
-        let _ = unlocked.await;
+        unlocked.await;
+    }
+
+    /// Does work in a task of its own, which goes on when the caller stops waiting.
+    pub async fn detach(self: &Rc<Self>, work: impl AsyncFnOnce(Rc<Self>) + 'static) {
+        let client = self.clone();
+        let (sender, done) = tokio::sync::oneshot::channel();
+        self.gateway.spawn(async move {
+            work(client).await;
+            let _ = sender.send(());
+        });
+        let _ = done.await;
     }
 
     /// Gives something up, unless it is wanted again by the time that the request can be made.

@@ -84,40 +84,27 @@ impl Asked {
     }
 
     async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> Done<u32> {
-        // The kernel lets one system call append at a time, so a request that has to wait continues the one before it.
-        let is_continuation = inode.extending.try_lock().is_err();
         let mut failed = inode.extending.lock().await;
+        // Nothing of a system call may be stored behind a part that is missing.
+        let mut error = failed.take().filter(|it| it.next_offset == request.offset).map(|it| it.error);
 
-        // The program is told of the bytes up to the first failure, so none behind it may be stored.
-        let result = match failed.take() {
-            Some(earlier) if earlier.next_offset == request.offset => Ok(0),
-            _ => self.append_parts(inode, request).await,
-        };
-
-        // A short request is the last of its system call.
-        let len = request.bytes.len();
-        if result != Ok(len as u32) && len > LEADER_WRITE_BYTES_MAX {
-            *failed = Some(FailedAppend { next_offset: request.end() });
-        }
-
-        match result {
-            // An error would hide from the program that the earlier requests are stored.
-            Err(_) if is_continuation => Ok(0),
-            result => result,
-        }
-    }
-
-    /// Fails only if nothing is stored.
-    async fn append_parts(&self, inode: &KernelInode, request: &WriteRequest) -> Done<u32> {
         let mut stored: u32 = 0;
-        for part in request.bytes.chunks(LEADER_WRITE_BYTES_MAX) {
+        let mut parts = request.bytes.chunks(LEADER_WRITE_BYTES_MAX);
+        while error.is_none()
+            && let Some(part) = parts.next()
+        {
             match self.write_part(inode, request, request.offset + u64::from(stored), part).await {
                 Ok(()) => stored += part.len() as u32,
-                Err(error) if stored == 0 => return Err(error),
-                Err(_) => break,
+                Err(refusal) => error = Some(refusal),
             }
         }
-        Ok(stored)
+        let Some(error) = error else { return Ok(stored) };
+
+        // A short request is the last of its system call.
+        if request.bytes.len() > LEADER_WRITE_BYTES_MAX {
+            *failed = Some(FailedAppend { next_offset: request.end(), error });
+        }
+        if stored == 0 { Err(error) } else { Ok(stored) }
     }
 
     async fn write_part(
@@ -130,15 +117,36 @@ impl Asked {
         let client = &self.client;
         // Only the leader knows where the file ends.
         let offset = (!request.is_append).then_some(kernel_offset);
-        let write = async |who: &Who| client.gateway.write(who, self.at, offset, bytes).await;
-        let reply = client.leased(&self.who, self.at, self.through, write).await.map_err(errno)?;
+        let write = async |bytes: &[u8]| {
+            let attempt = async |who: &Who| client.gateway.write(who, self.at, offset, bytes).await;
+            client.leased(&self.who, self.at, self.through, attempt).await.map_err(errno)
+        };
+
+        // An append needs no patch, since the kernel writes back nothing behind its end of the file.
+        let bypasses_pages = || request.path == IoPath::Direct && inode.has_pages.get();
+        let (reply, patch) = match offset {
+            Some(offset) if request.path == IoPath::WriteBack => {
+                (inode.overlay.write_back(offset, bytes, write).await?, None)
+            }
+            Some(offset) if bypasses_pages() => {
+                let (reply, patch) = inode.overlay.write_direct(offset, bytes, write).await?;
+                (reply, Some(patch))
+            }
+            _ => (write(bytes).await?, None),
+        };
 
         inode.observe(&reply.attr);
         if request.path != IoPath::WriteBack {
             inode.raise_size(kernel_offset + bytes.len() as u64);
         }
-        if request.path == IoPath::Direct && inode.has_pages.get() {
-            let invalidation = client.invalidate_written(self.at, offset, bytes.len() as u32, &reply);
+        if bypasses_pages() {
+            let at = self.at;
+            let len = bytes.len() as u32;
+            let reply = reply.clone();
+            let invalidation = client.detach(async move |client| {
+                client.invalidate_written(at, offset, len, &reply).await;
+                drop(patch);
+            });
             unless(client.gateway.sleep(INVALIDATION_WAIT_MS), invalidation).await;
         }
 

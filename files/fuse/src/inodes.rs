@@ -1,6 +1,8 @@
 //! The inodes that the kernel knows, from their lookup to their `FORGET`.
 
+use crate::overlay::Overlay;
 use files_protocol::{Attr, Handle, Time};
+use fuser::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,6 +14,7 @@ use tokio::sync::Mutex;
 pub struct FailedAppend {
     /// The offset that the kernel gives to the next part of the same system call.
     pub next_offset: u64,
+    pub error: Errno,
 }
 
 /// What the kernel has of one inode.
@@ -30,6 +33,7 @@ pub struct KernelInode {
     pub refreshing: Arc<Mutex<()>>,
     /// Held by a write that extends the file. The mutex is fair, so these keep the kernel's order.
     pub extending: Mutex<Option<FailedAppend>>,
+    pub overlay: Overlay,
 }
 
 impl KernelInode {
@@ -42,6 +46,7 @@ impl KernelInode {
             pages_ctime: Cell::new(attr.ctime),
             refreshing: Arc::default(),
             extending: Mutex::default(),
+            overlay: Overlay::default(),
         }
     }
 

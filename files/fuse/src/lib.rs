@@ -13,6 +13,7 @@ mod data;
 mod inodes;
 mod kernel;
 mod notify;
+mod overlay;
 mod place;
 mod request;
 mod serving;

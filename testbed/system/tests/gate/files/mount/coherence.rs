@@ -37,8 +37,9 @@ fn two_hosts_get_the_answers_of_one() {
         a_lock_shows_the_size_and_pages_of_other_open_files,
         an_open_file_catches_up_without_a_lock,
         a_mapping_agrees_with_reads_and_writes_of_its_own_host,
+        stores_into_a_mapped_page_undo_no_write_beside_them,
         long_asynchronous_writes_land_in_order,
-        an_append_over_quota_stores_what_it_reports,
+        an_append_over_quota_stores_only_its_beginning,
         a_signal_from_outside_the_pid_namespace_repeats_no_append,
         a_killed_holders_write_does_not_land_under_the_next_lock,
         what_is_held_without_an_open_outlives_its_name,
@@ -256,6 +257,23 @@ fn a_mapping_agrees_with_reads_and_writes_of_its_own_host(Hosts { a, .. }: &Host
     assert_eq!(&bytes, b"abcd");
 }
 
+fn stores_into_a_mapped_page_undo_no_write_beside_them(Hosts { a, b, .. }: &Hosts<'_>) {
+    const LEN: usize = 20;
+    fs::write(a.join("file"), [0; LEN]).unwrap();
+    let file = open(a.join("file"));
+    let storer = || {
+        let mapping = Mapping::new(&file, LEN);
+        move || {
+            mapping.store(0, 1);
+            std::thread::sleep(Duration::from_micros(50));
+        }
+    };
+
+    race(1, storer, || (1..LEN as u64).for_each(|offset| file.write_all_at(&[1], offset).unwrap()));
+    file.sync_all().unwrap();
+    assert_eq!(fs::read(b.join("file")).unwrap(), [1; LEN]);
+}
+
 fn long_asynchronous_writes_land_in_order(Hosts { a, b, .. }: &Hosts<'_>) {
     let bytes = pattern(1, 3 * MIB + 4096);
 
@@ -271,17 +289,22 @@ fn long_asynchronous_writes_land_in_order(Hosts { a, b, .. }: &Hosts<'_>) {
             }
         };
 
-        race(1, watcher, || assert_eq!(write_async(&file, &bytes), bytes.len()));
+        race(1, watcher, || assert_eq!(write_async(&file, &bytes).unwrap(), bytes.len()));
         assert!(fs::read(b.join(name)).unwrap() == bytes, "the {name} file differs");
     }
 }
 
-fn an_append_over_quota_stores_what_it_reports(Hosts { rig, name, a, b }: &Hosts<'_>) {
+fn an_append_over_quota_stores_only_its_beginning(Hosts { rig, name, a, b }: &Hosts<'_>) {
     rig.cluster.ok(&["fs", "quota", "set", "home", "--tree", &format!("/{name}"), "--bytes", "768KiB"]);
     // Its first part fits, and so would its short last one.
     let bytes = pattern(2, 2 * MIB + 4096);
 
-    let stored = write_async(&appender(a.join("log"), libc::O_DIRECT), &bytes);
+    let mut log = appender(a.join("log"), libc::O_DIRECT);
+    assert_eq!(errno(write_async(&log, &bytes)), Errno::DQUOT);
+    assert!(bytes.starts_with(&fs::read(b.join("log")).unwrap()));
+
+    log.set_len(0).unwrap();
+    let stored = log.write(&bytes).unwrap();
     assert!(stored > 0 && fs::read(b.join("log")).unwrap() == bytes[..stored]);
 }
 

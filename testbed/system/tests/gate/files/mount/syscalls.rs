@@ -63,17 +63,17 @@ pub fn sendfile(file: &File, mut offset: u64) -> Vec<u8> {
 /// Up to a page from this offset on. In FUSE, Linux AIO takes the same way as io_uring.
 pub fn read_async(file: &File, offset: u64) -> Vec<u8> {
     let mut bytes = vec![0; 4096];
-    let len = submit_and_wait(file, IOCB_CMD_PREAD, offset, &mut bytes);
+    let len = submit_and_wait(file, IOCB_CMD_PREAD, offset, &mut bytes).unwrap();
     bytes.truncate(len);
     bytes
 }
 
 /// Returns how many bytes were written.
-pub fn write_async(file: &File, bytes: &[u8]) -> usize {
+pub fn write_async(file: &File, bytes: &[u8]) -> io::Result<usize> {
     submit_and_wait(file, IOCB_CMD_PWRITE, 0, &mut bytes.to_vec())
 }
 
-fn submit_and_wait(file: &File, opcode: u16, offset: u64, bytes: &mut [u8]) -> usize {
+fn submit_and_wait(file: &File, opcode: u16, offset: u64, bytes: &mut [u8]) -> io::Result<usize> {
     // SAFETY: an `iocb` has only integers.
     let mut request: libc::iocb = unsafe { std::mem::zeroed() };
     request.aio_lio_opcode = opcode;
@@ -99,5 +99,5 @@ fn submit_and_wait(file: &File, opcode: u16, offset: u64, bytes: &mut [u8]) -> u
     unsafe { libc::syscall(libc::SYS_io_destroy, context) };
 
     let [_, _, result, _] = event;
-    usize::try_from(result).unwrap_or_else(|_| panic!("errno {}", -result))
+    usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result as i32))
 }
