@@ -13,6 +13,8 @@ macro_rules! ensure {
     };
 }
 
+#[cfg(test)]
+mod cases;
 mod cuts;
 mod group;
 mod image;
