@@ -110,6 +110,11 @@ unsafe fn submit(entry: &squeue::Entry) -> Result<usize> {
     };
 
     RING.set(Some(ring));
+
+    // The kernel cancels a request, before it begins, if signals keep it from starting a worker thread.
+    if result == -libc::ECANCELED {
+        return Err(ErrorKind::Interrupted.into());
+    }
     usize::try_from(result).map_err(|_| Error::from_raw_os_error(-result))
 }
 

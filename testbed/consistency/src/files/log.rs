@@ -9,7 +9,7 @@ use crate::kernel::retry;
 use crate::record::Bytes;
 use crate::stage::Client;
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
@@ -195,9 +195,18 @@ impl Log<'_> {
         }
     }
 
+    /// With any server, the page cache of Linux's NFS client can give zeroes at the end of a file that another host is extending.
+    fn needs_direct_io(&self) -> bool {
+        self.plan.is_followed_live && !self.dir.promises.fresh_reads
+    }
+
     fn follow(&self, client: &mut Client<'_>) -> Checked {
         let mut options = File::options();
         options.read(true);
+        if self.needs_direct_io() {
+            options.custom_flags(libc::O_DIRECT);
+        }
+
         let mut opened = self.open(client, &options)?;
         let mut offset = 0;
         let mut appends_seen = 0;
@@ -222,19 +231,29 @@ impl Log<'_> {
         }
     }
 
-    /// Returns the offset of the end. Mappings are left out: they show another host's changes only after the next open.
+    /// Returns the offset of the end.
     fn read_to_end(&self, client: &mut Client<'_>, opened: &Opened, mut offset: usize) -> Checked<usize> {
         let file = opened.inode;
+        let mmap_weight = u32::from(!self.needs_direct_io());
         loop {
-            let by = client.rng.weighted((3, ReadBy::Pread), &[(1, ReadBy::Ring), (1, ReadBy::Sendfile)]);
+            let by = client.rng.weighted(
+                (3, ReadBy::Pread),
+                &[(1, ReadBy::Ring), (1, ReadBy::Sendfile), (mmap_weight, ReadBy::Mmap)],
+            );
             client.remark(by);
 
             let begin = client.now();
+            // The kernel may end these at the size that it knows, which `fstat` brings up to date.
+            let mut may_lag = matches!(by, ReadBy::Ring | ReadBy::Sendfile);
+            if may_lag && client.rng.coin() {
+                retry(|| opened.file.metadata())?;
+                may_lag = false;
+            }
+
             let bytes = access::read_at(&opened.file, offset, by)?;
             let len = bytes.len();
             if len == 0 {
-                // The kernel asks for no attributes on the path of `sendfile`.
-                let is_fresh = self.dir.promises.fresh_reads && by != ReadBy::Sendfile;
+                let is_fresh = self.needs_direct_io() || (self.dir.promises.fresh_reads && !may_lag);
                 let fresh_at = if is_fresh { begin } else { opened.since };
                 client.note(&self.history, begin, Op::End { file, offset, fresh_at });
                 return Ok(offset);
