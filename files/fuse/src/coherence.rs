@@ -76,7 +76,10 @@ impl Client {
         let write_back = async |at: Handle| {
             if let Some(inode) = self.inodes.get(at).filter(|inode| inode.has_pages.get()) {
                 let guard = inode.refreshing.clone().lock_owned().await;
-                self.notify(at, &inode, inode.attr(), Notification::InvalidateAll, guard).await;
+                // A needless notification could keep a smaller size from the holder of another lock.
+                if inode.may_be_dirty.get() {
+                    self.notify(at, &inode, inode.attr(), Notification::InvalidateAll, guard).await;
+                }
             }
         };
         stream::iter(self.read_write_files()).for_each_concurrent(CONCURRENT_FILES_MAX, write_back).await;
@@ -161,9 +164,14 @@ impl Client {
         notification: Notification,
         guard: OwnedMutexGuard<()>,
     ) {
+        if !matches!(notification, Notification::InvalidateRange { .. }) {
+            inode.may_be_dirty.set(false);
+        }
+
         let sent = self.notifications.send(&self.gateway, self.nodes.node(at), notification, guard).await;
         if let Err(error) = sent {
             tracing::warn!("cannot refresh the kernel's cache of inode {}: {error}", at.inode.0);
+            inode.may_be_dirty.set(true);
             return;
         }
 

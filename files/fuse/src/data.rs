@@ -51,6 +51,7 @@ impl Asked {
         let inode = self.client.inodes.get(self.at).ok_or(Errno::ESTALE)?;
         if path != IoPath::Direct {
             inode.has_pages.set(true);
+            inode.may_be_dirty.set(true);
         }
         Ok(inode)
     }

@@ -27,6 +27,8 @@ pub struct KernelInode {
     size_floor: Cell<u64>,
     /// The page cache has been used since the file was last closed.
     pub has_pages: Cell<bool>,
+    /// It has been used since all pages were last dropped, so some may be dirty.
+    pub may_be_dirty: Cell<bool>,
     /// No cached page is older than this `ctime`.
     pub pages_ctime: Cell<Time>,
     /// Held while the kernel's cache is brought up to date.
@@ -43,6 +45,7 @@ impl KernelInode {
             attr: Cell::new(attr),
             size_floor: Cell::new(attr.size),
             has_pages: Cell::new(false),
+            may_be_dirty: Cell::new(false),
             pages_ctime: Cell::new(attr.ctime),
             refreshing: Arc::default(),
             extending: Mutex::default(),

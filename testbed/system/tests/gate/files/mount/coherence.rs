@@ -35,6 +35,7 @@ fn two_hosts_get_the_answers_of_one() {
         followers_of_a_mapping_read_no_zeroes,
         a_lock_shows_what_was_stored_in_mappings,
         a_lock_shows_the_size_and_pages_of_other_open_files,
+        a_lock_shows_a_truncation_while_other_locks_are_released,
         an_open_file_catches_up_without_a_lock,
         a_mapping_agrees_with_reads_and_writes_of_its_own_host,
         stores_into_a_mapped_page_undo_no_write_beside_them,
@@ -219,6 +220,27 @@ fn a_lock_shows_the_size_and_pages_of_other_open_files(Hosts { a, b, .. }: &Host
     assert_eq!(mapping.load(0), b'n');
     assert_eq!(sendfile(&file, 0), b"new");
     assert_eq!(read_async(&file, 0), b"new");
+}
+
+fn a_lock_shows_a_truncation_while_other_locks_are_released(Hosts { a, b, .. }: &Hosts<'_>) {
+    const LEN: u64 = 20;
+    let remote = open(a.join("file"));
+    remote.set_len(LEN).unwrap();
+    let file = open(b.join("file"));
+
+    let bystander = || {
+        let lock = open(b.join(format!("{:?}", std::thread::current().id())));
+        move || assert!(takes(&lock, libc::F_WRLCK, 0, 0) && takes(&lock, libc::F_UNLCK, 0, 0))
+    };
+    race(2, bystander, || {
+        let mapping = Mapping::new(&file, 1);
+        for len in (1..LEN).rev() {
+            assert_eq!(mapping.load(0), 0);
+            remote.set_len(len).unwrap();
+            flock(&file, FlockOperation::LockShared).unwrap();
+            assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::End(0)), Ok(len));
+        }
+    });
 }
 
 fn an_open_file_catches_up_without_a_lock(Hosts { a, b, .. }: &Hosts<'_>) {
