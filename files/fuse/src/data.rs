@@ -58,6 +58,10 @@ impl Asked {
 
     pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> Done<IoBuf> {
         let inode = self.begin_io(path)?;
+        if path == IoPath::PageCache {
+            inode.overlay.wait_for_unpatched().await;
+        }
+
         let read = async |who: &Who| self.client.gateway.read(who, self.at, offset, len).await;
         let (attr, bytes) =
             self.client.leased(&self.who, self.at, self.through, read).await.map_err(errno)?;
@@ -132,6 +136,9 @@ impl Asked {
             Some(offset) if bypasses_pages() => {
                 let (reply, patch) = inode.overlay.write_direct(offset, bytes, write).await?;
                 (reply, Some(patch))
+            }
+            Some(_) if request.path == IoPath::Direct => {
+                (inode.overlay.write_unpatched(write(bytes)).await?, None)
             }
             _ => (write(bytes).await?, None),
         };

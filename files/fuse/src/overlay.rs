@@ -30,11 +30,23 @@ impl Patch {
 pub struct Overlay {
     /// Write-backs share this, and a direct write holds it alone: each write-back lands before the write, or gets its patch.
     order: RwLock<()>,
+    /// Shared by the direct writes that have begun while the file had no pages. They run in parallel, and leave no patch.
+    unpatched: RwLock<()>,
     /// The oldest first. The writes in flight bound them.
     patches: RefCell<Vec<Weak<Patch>>>,
 }
 
 impl Overlay {
+    pub async fn write_unpatched(&self, write: impl Future<Output = Done<Reply>>) -> Done<Reply> {
+        let _shared = self.unpatched.read().await;
+        write.await
+    }
+
+    /// Must come before a page is read, so that it has their bytes.
+    pub async fn wait_for_unpatched(&self) {
+        drop(self.unpatched.write().await);
+    }
+
     /// The caller keeps the patch until the pages are invalidated.
     pub async fn write_direct(
         &self,
