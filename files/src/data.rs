@@ -27,6 +27,8 @@ pub(crate) struct Writing {
     pub once: Option<Once>,
     pub inode: Inode,
     pub range: Range,
+    /// It was placed behind the writes that were in flight then.
+    pub is_append: bool,
     /// The file when it began, and by how much its data may grow.
     pub file: Node,
     pub growth: u64,
@@ -169,6 +171,7 @@ impl State {
             once,
             inode: file.id,
             range,
+            is_append: offset.is_none(),
             file,
             growth,
             is_within,
@@ -182,6 +185,14 @@ impl State {
     /// Its data is durable, or has failed.
     pub(crate) fn end_write(&mut self, write: &Writing) -> Outcome<Reply> {
         let mut file = self.find(write.inode)?.ok_or(Error::Stale)?;
+        if write.fault.is_some() && write.range.end > file.size {
+            // They would leave zeroes in its place.
+            for later in self.writes.values_mut().filter(|later| later.inode == file.id && later.is_append) {
+                later.fault = later.fault.or(write.fault);
+            }
+        }
+        self.holds(!write.is_append || write.fault.is_some() || write.range.start <= file.size);
+
         let (before, mode) = (file.stamp(), file.mode);
         // A part of a failed overwrite may have happened, so its times change, too.
         self.written(&mut file, write.is_privileged);

@@ -94,11 +94,12 @@ impl Clock {
         Some(())
     }
 
-    /// The time since this date for which the cluster has not run. In doubt it is the longest that it can be.
+    /// The time since this date for which the cluster has not run.
     pub(crate) fn delay_ms(&self, since_ms: i64) -> u64 {
-        // Only a leader of an earlier release leaves dates between the periods. They count to the next.
-        let not_before = self.periods.iter().filter(|period| period.last_ms >= since_ms);
-        let then = not_before.min_by_key(|period| (period.first_ms.max(since_ms), period.lag_ms));
+        // A date that has come twice counts from the last time, which makes nothing older than it is. Only a leader of an earlier
+        // release leaves dates between the periods. They count to the next.
+        let not_before = self.periods.iter().rev().filter(|period| period.last_ms >= since_ms);
+        let then = not_before.min_by_key(|period| period.first_ms.max(since_ms));
 
         match (then, self.periods.last()) {
             (Some(then), Some(now)) if now.lag_ms > then.lag_ms => now.lag_ms.abs_diff(then.lag_ms),
@@ -144,6 +145,14 @@ mod tests {
             clock.advance(date * DAY, running * DAY);
         }
         assert_eq!([50, 105, 115].map(|day| clock.delay_ms(day * DAY) as i64 / DAY), [2, 2, 0]);
+    }
+
+    #[test]
+    fn a_restart_does_not_delay_what_is_written_just_after_it() {
+        let mut clock = Clock::default();
+        clock.advance(DAY, DAY);
+        clock.advance(DAY + 50_000, DAY);
+        assert_eq!([40_000, 51_000].map(|ms| clock.delay_ms(DAY + ms)), [50_000, 0]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use admin::files::ReservedPorts;
 use control::Http;
 use election::PartFailure;
 use gateway::{Setup, Station};
+use meta::view::View;
 use placement::files::FsOptions;
 use reactor::{Framing, Mono, Token};
 use s3_http::Tls;
@@ -121,6 +122,23 @@ fn start_metrics(station: &mut Station, at: SocketAddr, settings: &Settings) -> 
     Ok(Http::new(token))
 }
 
+/// A part that kept trying a node's address would get it while that node restarts.
+fn check_not_a_nodes(view: &View, at: SocketAddr) -> Result<(), Error> {
+    let overlaps = |own: &SocketAddr| {
+        own.port() == at.port()
+            && (own.ip() == at.ip() || own.ip().is_unspecified() || at.ip().is_unspecified())
+    };
+    for node in view.nodes().values() {
+        if node.cores.iter().chain(&node.http).chain([&node.control]).any(overlaps) {
+            return Err(Error::refused(
+                format!("listen at {at}"),
+                format!("node {} needs that port", node.id),
+            ));
+        }
+    }
+    Ok(())
+}
+
 fn stop_api(server: api::Server) -> Vec<PartThread> {
     vec![server.stop()]
 }
@@ -142,7 +160,7 @@ impl Parts {
         })
     }
 
-    pub(crate) fn maintain(&mut self, station: &mut Station, setup: &Setup) {
+    pub(crate) fn maintain(&mut self, station: &mut Station, setup: &Setup, view: &View) {
         self.nfs.reap(Exporting::has_ended, Exporting::stop);
         self.s3.reap(Answering::has_ended, Answering::stop);
         self.api.reap(api::Server::has_ended, stop_api);
@@ -157,16 +175,25 @@ impl Parts {
 
         let settings = &self.settings;
         if let Some(at) = settings.nfs {
-            self.nfs.ensure_started(|| Exporting::start(setup.clone(), at, settings.portmap));
+            self.nfs.ensure_started(|| {
+                check_not_a_nodes(view, at)?;
+                Exporting::start(setup.clone(), at, settings.portmap)
+            });
         }
         if let Some(ip) = settings.s3 {
             self.s3.ensure_started(|| Answering::new(ip, settings));
         }
         if let Some(api) = &settings.api {
-            self.api.ensure_started(|| api::Server::start(&self.contact, api));
+            self.api.ensure_started(|| {
+                check_not_a_nodes(view, api.address())?;
+                api::Server::start(&self.contact, api)
+            });
         }
         if let Some(at) = settings.metrics {
-            self.metrics.ensure_started(|| start_metrics(station, at, settings));
+            self.metrics.ensure_started(|| {
+                check_not_a_nodes(view, at)?;
+                start_metrics(station, at, settings)
+            });
         }
     }
 

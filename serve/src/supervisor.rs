@@ -86,7 +86,7 @@ pub(crate) fn run(
     let mut parts = Parts::new(contact, settings)?;
     let mut station = Station::start(&setup).map_err(failed)?;
     station.with(|client, env| client.watch(env, WATCHED.map(str::to_owned).to_vec()));
-    parts.maintain(&mut station, &setup);
+    parts.maintain(&mut station, &setup, &View::default());
 
     Notifier::default().serves(&[]);
     let mut result = context.announce(&greeting(&parts));
@@ -145,7 +145,7 @@ impl Supervisor {
     fn turn(&mut self, election: &mut Election) -> Result<(), Error> {
         self.poll(election)?;
         self.refresh();
-        self.parts.maintain(&mut self.station, &self.setup);
+        self.parts.maintain(&mut self.station, &self.setup, &self.view);
 
         let volumes = self.volumes();
         self.follow_stores(&volumes);

@@ -205,3 +205,17 @@ fn an_original_that_comes_after_its_retransmission_is_not_made_again() {
         assert_eq!(answer.unwrap().attr.size, size);
     }
 }
+
+#[test]
+fn an_append_that_fails_leaves_no_hole_before_those_behind_it() {
+    let mut volume = Volume::new(1);
+    let file = volume.create("log");
+    let append = Call { who: client(1), at: file, op: Op::Write { offset: None, bytes: vec![1; 10] } };
+    volume.image.borrow_mut().is_full = true;
+
+    let answers = (0..20).flat_map(|_| volume.together(&vec![(0, append.clone()); 3]));
+    let stored = answers.flatten().count() as u64;
+    let reply = volume.together(&[(0, Call { op: Op::GetAttr, ..append })]).remove(0).unwrap();
+    assert!((1..60).contains(&stored), "{stored}");
+    assert_eq!(reply.attr.size, 10 * stored);
+}

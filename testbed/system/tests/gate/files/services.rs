@@ -223,6 +223,10 @@ fn the_clusters_ports_are_refused(cluster: &TestCluster) {
     admin.edit::<FsOptions>(Edit::FileSystem { image, change }).unwrap();
     wait_for_problem(admin, "a node needs that port");
     assert!(TcpStream::connect(("127.0.0.9", control)).is_err());
+
+    let line = format!("serve --host clash --nfs {} --s3 none --api none", cluster.fleet.controls()[0]);
+    let _clash = Service::start(cluster.command(&words(&line)), cluster.dir.path().join("clash.log"));
+    wait_for_problem(admin, "node 1 needs that port");
 }
 
 #[test]
@@ -250,10 +254,7 @@ fn status_names_what_does_not_work_and_the_rest_is_served() {
             .env("LD_PRELOAD", libfaketime())
             .envs([("FAKETIME", "+30d"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
         let _service = Service::start(command, cluster.dir.path().join("late.log"));
-        wait_for_problem(
-            admin,
-            "store main: lifecycle waits for the clocks, because on late",
-        );
+        wait_for_problem(admin, "store main: lifecycle waits for the clocks, because on late");
         drop(mount);
     });
 }
