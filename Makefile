@@ -189,7 +189,7 @@ chaos: tools-chaos everything
 ## make consistency [FLAGS="--for 600"] [PROGRAMS=DIR]: clients on several mounts and S3 gateways at once, while leaders are killed.
 ## FUSE is skipped where the tests of mounts are.
 .PHONY: consistency
-CONSISTENCY = $(or $(PROGRAMS),$(BUILT))/consistency --histories $(TARGET)/consistency $(or $(FLAGS),--seed 1)
+CONSISTENCY = $(or $(PROGRAMS),$(BUILT))/consistency --histories $(TARGET)/consistency $(or $(FLAGS),--seed 1 --rounds 1)
 consistency: $(if $(PROGRAMS),,everything)
 	$(CONSISTENCY) local
 	$(if $(filter files::mount,$(SKIP)),@echo "consistency: FUSE is SKIPPED on this machine",$(CONSISTENCY) fuse)

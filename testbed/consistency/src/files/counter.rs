@@ -12,6 +12,8 @@ use std::fs::File;
 use std::io::ErrorKind;
 
 const STEPS: u64 = 12;
+const EVEN_SEEDS: u64 = 0;
+const ODD_SEEDS: u64 = 1;
 const COUNTER: &str = "counter";
 const LOCK: &str = "lock";
 /// Pause between two attempts to make a lock file.
@@ -43,9 +45,10 @@ enum LockFile {
 }
 
 impl LockApi {
-    /// On a local file system `flock` does not conflict with the others, so rounds alternate between the two families.
-    fn draw(client: &mut Client<'_>) -> Self {
-        if client.round().seed.is_multiple_of(2) {
+    /// On a local file system `flock` does not conflict with the others, so all clients of a workload use one family. The two
+    /// workloads swap families from round to round.
+    fn draw(client: &mut Client<'_>, flock_parity: u64) -> Self {
+        if client.round().seed % 2 == flock_parity {
             Self::Flock
         } else {
             client.pick(&[Self::Posix, Self::OpenFileDescription])
@@ -94,7 +97,7 @@ pub(super) fn in_place(dir: &Workdir<'_>) -> Checked<Evidence> {
     run(dir, |client, history| {
         let file = access::open_to_write(&dir.path(client, COUNTER))?;
         client.repeat(2 * STEPS, |client| {
-            let api = LockApi::draw(client);
+            let api = LockApi::draw(client, EVEN_SEEDS);
             let mode = draw_mode(client);
             client.remark(api);
             api.set(&file, mode)?;
@@ -116,7 +119,7 @@ pub(super) fn in_place(dir: &Workdir<'_>) -> Checked<Evidence> {
 pub(super) fn saved_under_lock(dir: &Workdir<'_>) -> Checked<Evidence> {
     run(dir, |client, history| {
         client.repeat(STEPS, |client| {
-            let api = LockApi::draw(client);
+            let api = LockApi::draw(client, ODD_SEEDS);
             let mode = draw_mode(client);
             client.remark(api);
             let file = access::create(&dir.path(client, LOCK))?;
