@@ -144,8 +144,19 @@ impl Asked {
         };
 
         inode.observe(&reply.attr);
+
+        // The kernel raises its size only when the system call ends, and only to `kernel_end`. That is too late for a program
+        // that maps the file after an `fstat` in between, and too little if the append has landed behind another host's.
+        let kernel_end = kernel_offset + bytes.len() as u64;
+        let is_displaced =
+            request.path == IoPath::Direct && request.is_append && reply.attr.size > kernel_end;
+        if bypasses_pages() || is_displaced {
+            let attr = reply.attr;
+            let extension = client.detach(async move |client| client.prepare_reply(&attr).await);
+            unless(client.gateway.sleep(INVALIDATION_WAIT_MS), extension).await;
+        }
         if request.path != IoPath::WriteBack {
-            inode.raise_size(kernel_offset + bytes.len() as u64);
+            inode.raise_size(kernel_end);
         }
         if bypasses_pages() {
             let at = self.at;

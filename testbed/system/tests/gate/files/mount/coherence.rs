@@ -33,6 +33,7 @@ fn two_hosts_get_the_answers_of_one() {
         an_open_never_fails_while_its_file_is_replaced,
         followers_read_no_zeroes,
         followers_of_a_mapping_read_no_zeroes,
+        a_mapping_reaches_as_far_as_fstat_says_while_its_own_host_appends,
         a_lock_shows_what_was_stored_in_mappings,
         a_lock_shows_the_size_and_pages_of_other_open_files,
         a_lock_shows_a_truncation_while_other_locks_are_released,
@@ -175,6 +176,19 @@ fn followers_of_a_mapping_read_no_zeroes(Hosts { a, b, .. }: &Hosts<'_>) {
         move || assert_eq!(mapping.load(file.metadata().unwrap().len() as usize - 1), b'x')
     };
     race(3, follower, || grow(appender(a.join("log"), 0)));
+}
+
+fn a_mapping_reaches_as_far_as_fstat_says_while_its_own_host_appends(Hosts { a, .. }: &Hosts<'_>) {
+    const APPENDS: usize = 3;
+    const LEN: usize = 2 * MIB;
+    fs::write(a.join("log"), "x").unwrap();
+    let mut log = appender(a.join("log"), 0);
+    let follower = || {
+        let file = open(a.join("log"));
+        let mapping = Mapping::new(&file, 1 + APPENDS * LEN);
+        move || assert_eq!(mapping.load(file.metadata().unwrap().len() as usize - 1), b'x')
+    };
+    race(1, follower, || (0..APPENDS).for_each(|_| log.write_all(&vec![b'x'; LEN]).unwrap()));
 }
 
 fn a_lock_shows_what_was_stored_in_mappings(Hosts { a, b, .. }: &Hosts<'_>) {
