@@ -99,7 +99,7 @@ impl State {
     fn is_retained(&self, item: &Item, bypasses_governance: bool) -> bool {
         let Some(retention) = item.object.details.retention else { return false };
         let is_bypassed = bypasses_governance && retention.mode == LockMode::Governance;
-        !is_bypassed && !self.has_come(item.entry().modified_ms, retention.until_ms)
+        !is_bypassed && !self.has_come(item.retention_start_ms(), retention.until_ms)
     }
 
     /// Refuses if a key may get no new version.
@@ -132,7 +132,8 @@ impl State {
         (object.entry.key, object.entry.modified_ms, object.content.number) =
             (name.key.clone(), now_ms, number);
         object.entry.is_latest = true;
-        let item = Item { bucket: name.bucket, object, is_upload: false, since_ms: None };
+        let item =
+            Item { bucket: name.bucket, object, is_upload: false, since_ms: None, retained_since_ms: None };
         self.insert(&item).map(|()| item)
     }
 
@@ -221,7 +222,7 @@ impl State {
     ) -> Outcome<Stored> {
         let is_lockable = self.buckets.get(name.bucket)?.bucket.is_lockable;
         require(is_lockable || matches!(change, Change::Tags(_)), Error::NotLockable)?;
-        let item =
+        let mut item =
             self.find(name, version)?.ok_or(version.map_or(Error::NoSuchKey, |_| Error::NoSuchVersion))?;
         require(!item.entry().is_marker, Error::IsMarker)?;
         let mut details = item.object.details.clone();
@@ -234,6 +235,12 @@ impl State {
                     .zip(*new)
                     .is_some_and(|(old, new)| new.mode == old.mode && new.until_ms >= old.until_ms);
                 require(prolongs || !self.is_retained(&item, *bypasses_governance), Error::Locked)?;
+
+                // Counted from a date that has jumped ahead, a longer retention would end before the one that it replaces.
+                let is_delayed = self.clock.delay_ms(int(item.retention_start_ms())) > 0;
+                if !(prolongs && is_delayed && self.is_retained(&item, false)) {
+                    item.retained_since_ms = Some(self.now_ms());
+                }
             }
             _ => return Err(Error::Unsupported.into()),
         }

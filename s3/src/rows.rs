@@ -33,6 +33,8 @@ pub(crate) struct Item {
     pub is_upload: bool,
     /// When a version was replaced, or an upload got its last part.
     pub since_ms: Option<u64>,
+    /// The date from which its retention counts, if that was set after it was written.
+    pub retained_since_ms: Option<u64>,
 }
 
 /// A place between rows: after this rank of this key.
@@ -74,13 +76,27 @@ impl Item {
             checksum,
         });
         let details = if is_whole { record(row, 10)? } else { Details::default() };
+        let retained_since_ms = details.retention.and_then(|_| {
+            let (_, since_ms) = record::<(Details, u64)>(row, 10).ok()?;
+            Some(since_ms)
+        });
         let object =
             make!(Object { entry, details, content: make!(Content { number, address: row.get(7)? }) });
-        Ok(Self { bucket: BucketId(row.get(0)?), object, is_upload: table == Table::Uploads, since_ms })
+        Ok(Self {
+            bucket: BucketId(row.get(0)?),
+            object,
+            is_upload: table == Table::Uploads,
+            since_ms,
+            retained_since_ms,
+        })
     }
 
     pub(crate) fn entry(&self) -> &Entry {
         &self.object.entry
+    }
+
+    pub(crate) fn retention_start_ms(&self) -> u64 {
+        self.retained_since_ms.unwrap_or(self.entry().modified_ms)
     }
 
     pub(crate) fn name(&self) -> Name {
@@ -121,6 +137,8 @@ impl State {
         holds(content.number < self.numbers.start);
 
         let facts = (!entry.is_marker).then(|| encode(&(entry.etag, entry.checksum.clone())));
+        let mut details = encode(details);
+        details.extend(item.retained_since_ms.iter().flat_map(encode));
         let values = params![
             item.bucket.0,
             entry.key.as_bytes(),
@@ -132,7 +150,7 @@ impl State {
             content.address,
             entry.upload.map(|upload| upload.0),
             facts,
-            encode(details)
+            details
         ];
         self.db.run(sql!(item.table(), "INSERT INTO", "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"), values)?;
         self.buckets.count(item.bucket, item.usage(), u64::saturating_add);

@@ -74,7 +74,7 @@ stored! {
     struct Etag { md5: [u8; 16], parts: u32 }
     struct Checksum { algorithm: Algorithm, is_composite: bool, value: Vec<u8> }
 
-    // The column `details`.
+    // The column `details`. A number may follow: `Item::retained_since_ms`.
     struct Details {
         headers: Vec<(String, Vec<u8>)>,
         tags: Vec<(String, String)>,

@@ -56,7 +56,13 @@ impl State {
         let entry = make!(Entry { key, upload, modified_ms, checksum: checksum.cloned() });
         let content = make!(Content { number, address: modified_ms + DAY_MS });
         let object = make!(Object { entry, details: details.clone(), content });
-        self.insert(&Item { bucket: name.bucket, object, is_upload: true, since_ms: Some(modified_ms) })?;
+        self.insert(&Item {
+            bucket: name.bucket,
+            object,
+            is_upload: true,
+            since_ms: Some(modified_ms),
+            retained_since_ms: None,
+        })?;
         Ok(UploadId(number))
     }
 

@@ -447,6 +447,9 @@ impl Host for Supervisor {
     fn start_leader(&mut self, image: ImageId) -> Result<(), String> {
         let (admission, board) = self.leader_config(image).ok_or("its records are incomplete")?;
         let ip = self.reachable(self.listen.map(|at| at.ip())).ok_or("no address routes to the cluster")?;
+        // The reactor would listen at an address that this host does not have, and no gateway could reach the leader.
+        UdpSocket::bind((ip, 0)).map_err(|error| format!("cannot listen at {ip}: {error}"))?;
+
         let kind = Kind::of(&admission.image);
         let listen = (self.listen.unwrap_or((ip, 0).into()), ip);
         let plan = Plan { setup: self.setup.clone(), image, admission, host: self.host.clone(), listen };

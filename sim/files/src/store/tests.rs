@@ -391,3 +391,30 @@ fn a_clock_that_is_a_month_off_ends_nothing_early_and_stops_nothing_afterwards()
         assert_eq!(rig.one::<Usage>(Op::Usage), Usage::default(), "{errors:?}");
     }
 }
+
+#[test]
+fn a_retention_that_is_set_later_lasts_its_length_whatever_the_clock_does() {
+    // The clock's error in days: at the put, when the retention is set, when it is prolonged, and afterwards.
+    for errors in [[0, -30, -30, 0], [30, 0, 0, 5], [-30, 0, 0, 0], [0, 0, 30, 30]] {
+        let mut rig = Rig::new(true, None);
+        let began_ms = rig.at.date_ms;
+        let set_clock = |rig: &mut Rig, error: i64| {
+            rig.at.date_ms = (began_ms + rig.at.mono_ms).saturating_add_signed(error * DAY_MS as i64);
+            rig.wait(DAY_MS / 24);
+        };
+
+        set_clock(&mut rig, errors[0]);
+        let version = Some(rig.one::<Stored>(rig.put("a")).version);
+        set_clock(&mut rig, errors[1]);
+        let until_ms = rig.at.date_ms + DAY_MS;
+        for (until_ms, next_error) in [(until_ms, errors[2]), (until_ms + 1, errors[3])] {
+            let change = Change::Retention(Some(Retention { mode: LockMode::Compliance, until_ms }), false);
+            rig.all([Op::Change { name: rig.name("a"), version, change }]);
+            set_clock(&mut rig, next_error);
+        }
+
+        assert_eq!(rig.answers([delete(rig.name("a"), version)]), [Err(Error::Locked)], "{errors:?}");
+        rig.wait(DAY_MS);
+        rig.all([delete(rig.name("a"), version)]);
+    }
+}

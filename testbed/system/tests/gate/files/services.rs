@@ -249,6 +249,12 @@ fn status_names_what_does_not_work_and_the_rest_is_served() {
         drop(service);
         wait_for_problem(admin, "file system home is mounted by");
 
+        let foreign =
+            cluster.command(&words("serve --listen 192.0.2.9:7800 --nfs none --s3 none --api none"));
+        let foreign = Service::start(foreign, cluster.dir.path().join("foreign.log"));
+        wait_for_problem(admin, "cannot listen at 192.0.2.9");
+        drop(foreign);
+
         let mut command = cluster.command(&words("serve --host late --nfs none --s3 none --api none"));
         command
             .env("LD_PRELOAD", libfaketime())
