@@ -7,6 +7,7 @@
 
 mod files;
 mod pairs;
+mod parity;
 #[path = "27a3a16/program.rs"]
 #[rustfmt::skip]
 mod program_of_27a3a16;

@@ -6,8 +6,8 @@ use system::hosts::{assert_says, run};
 use system::{temp_dir, wait_until};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gate/released/2c6dbd7");
-const ENDPOINT: &str = "http://127.0.0.1:9000";
-const CURL: &str = "curl -sS --aws-sigv4 aws:amz:us-east-1:s3 -u STOREDKEY:stored-secret-of-a-test \
+pub const ENDPOINT: &str = "http://127.0.0.1:9000";
+pub const CURL: &str = "curl -sS --aws-sigv4 aws:amz:us-east-1:s3 -u STOREDKEY:stored-secret-of-a-test \
                     -H x-amz-content-sha256:UNSIGNED-PAYLOAD -H x-amz-checksum-mode:ENABLED";
 
 #[test]
