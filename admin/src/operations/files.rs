@@ -279,6 +279,13 @@ pub struct SetAddress {
     pub address: Option<Network>,
 }
 
+/// Networks of one or two addresses have neither.
+fn is_network_or_broadcast(Network { address, bits, .. }: Network) -> bool {
+    let std::net::IpAddr::V4(address) = address else { return false };
+    let host_mask = u32::MAX.checked_shr(bits.into()).unwrap_or(0);
+    host_mask > 1 && [0, host_mask].contains(&(address.to_bits() & host_mask))
+}
+
 impl Operation for SetAddress {
     type Subject = ();
 
@@ -287,7 +294,7 @@ impl Operation for SetAddress {
             .address
             .map_or("remove the service address".into(), |new| format!("set the service address to {new}"));
         let mut effects = Vec::new();
-        if let Some(Network { address, .. }) = self.address {
+        if let Some(network @ Network { address, .. }) = self.address {
             if let std::net::IpAddr::V6(v6) = address
                 && (v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some())
             {
@@ -297,7 +304,11 @@ impl Operation for SetAddress {
                 .list::<placement::Node>(placement::key::NODES)?
                 .iter()
                 .any(|node| node.control.ip() == address);
-            if is_a_nodes || address.is_unspecified() || address.is_multicast() {
+            if is_a_nodes
+                || address.is_unspecified()
+                || address.is_multicast()
+                || is_network_or_broadcast(network)
+            {
                 return Err(Error::refused(
                     what,
                     "it has to be a free address in the services' network, which no host has",

@@ -96,7 +96,7 @@ fn unreachable(view: &View, image: &Image, options: &FsOptions, (holds, word): (
     };
     let why = failures(offering.into_iter(), |service| service.address_failure.as_ref())?;
     let why = if why.is_empty() { "no service speaks NFS".to_owned() } else { why };
-    let advice = "a service has to run as root in that network; `drystone fs address` changes it".to_owned();
+    let advice = "the address has to be free, and a service has to run as root in its network; `drystone fs address` changes it".to_owned();
     Some((
         Kind::FsAddressUnheld,
         format!("{is_offered} at {address}, which no service holds ({why})"),

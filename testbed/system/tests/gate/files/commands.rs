@@ -95,6 +95,7 @@ fn a_file_system_is_made_limited_exported_and_removed() {
 
     refused(cluster, "fs address 127.0.0.1/8", "invalid", "free address");
     refused(cluster, "fs address fe80::1/64", "invalid", "link-local");
+    refused(cluster, "fs address 192.0.2.255/24", "invalid", "free address");
     let said = run(cluster, "fs start home; fs address 192.0.2.1/24; fs rename home it's; fs exports it's");
     assert!(
         said.contains(r"mount -t nfs -o vers=4.1,timeo=20,retrans=5 '192.0.2.1:/it'\''s' /mnt"),
