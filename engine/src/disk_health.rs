@@ -178,7 +178,8 @@ impl Watch {
             let ms = self.service_ns() / 1_000_000;
             Verdict::Bad(format!("disk is too slow: {ms} ms per operation"))
         } else if self.outlier >= SLOW_OUT_TICKS {
-            let (ms, from_ms) = (self.service_ns() / 1_000_000, self.outlier_ns / 1_000_000);
+            let ms = self.service_ns() / 1_000_000;
+            let from_ms = self.outlier_ns / 1_000_000;
             Verdict::Bad(format!(
                 "disk is slow beside the others: {ms} ms per operation, and {from_ms} ms is a multiple of what they need"
             ))

@@ -24,7 +24,7 @@ struct Period {
     lag_ms: i64,
 }
 
-/// See the module.
+/// The history of a store's lag.
 #[derive(Default)]
 pub(crate) struct Clock {
     /// In the order in which they came. The first has no beginning, and the last no end.

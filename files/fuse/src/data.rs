@@ -127,7 +127,7 @@ impl Asked {
             client.leased(&self.who, self.at, self.through, attempt).await.map_err(errno)
         };
 
-        // An append needs no patch, since the kernel writes back nothing behind its end of the file.
+        // An append needs no patch, since the kernel writes back nothing past its end of the file.
         let bypasses_pages = || request.path == IoPath::Direct && inode.has_pages.get();
         let (reply, patch) = match offset {
             Some(offset) if request.path == IoPath::WriteBack => {

@@ -22,7 +22,8 @@ impl<H: Host> Caller<'_, H> {
         args: &mut Reader<'_>,
         out: &mut Writer,
     ) -> Result<(), Refusal> {
-        let (client, mounts) = (self.peer.host, &self.server.mounts);
+        let client = self.peer.host;
+        let mounts = &self.server.mounts;
         // MOUNT has no way to say "try later".
         let all = loop {
             match self.file_systems() {
