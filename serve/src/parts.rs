@@ -84,8 +84,8 @@ impl<T> Part<T> {
     }
 
     /// Files that cannot be used are reported while the old certificate still serves, since the next start would fail.
-    fn reload(&mut self, tls: fn(&T) -> Option<&Tls>) {
-        match self.running.as_ref().and_then(tls).map(Tls::reload) {
+    fn reload(&mut self, now_s: u64, tls: fn(&T) -> Option<&Tls>) {
+        match self.running.as_ref().and_then(tls).map(|tls| tls.reload(now_s)) {
             Some(Ok(is_new)) => {
                 self.failure = None;
                 if is_new {
@@ -170,8 +170,9 @@ impl Parts {
             return;
         }
         self.retry_at = now.plus_ms(RETRY_MS);
-        self.s3.reload(|s3| s3.tls.as_ref());
-        self.api.reload(api::Server::tls);
+        let now_s = admin::deadline::wall_ms() / 1000;
+        self.s3.reload(now_s, |s3| s3.tls.as_ref());
+        self.api.reload(now_s, api::Server::tls);
 
         let settings = &self.settings;
         if let Some(at) = settings.nfs {

@@ -58,7 +58,7 @@ pub fn why_unanswered(view: &View, image: ImageId, word: &str) -> Option<(String
     if gateways.clone().next().is_none() {
         return Some((
             "no service answers S3".to_owned(),
-            "run `drystone serve` without `--s3 none`".to_owned(),
+            "run `drystone serve` without `--s3 none`; if its S3 cannot start, its log says why".to_owned(),
         ));
     }
     let failed =

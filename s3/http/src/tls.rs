@@ -20,6 +20,9 @@ pub enum TlsError {
     /// As when the key belongs to another certificate.
     #[error("the certificate and its key cannot be used: {0}")]
     Unusable(String),
+    /// Only where it would replace one that ends later.
+    #[error("the certificate in {0} has expired")]
+    Expired(PathBuf),
 }
 
 /// A certificate and its key, as their files held them when they were last read.
@@ -44,12 +47,16 @@ impl Tls {
     }
 
     /// Takes the files for new connections if they have changed, and says whether they had. After an error the old ones stay.
-    pub fn reload(&self) -> Result<bool, TlsError> {
+    pub fn reload(&self, now_s: u64) -> Result<bool, TlsError> {
         let files = read(&self.paths)?;
         if files == self.loaded().files {
             return Ok(false);
         }
+
         let loaded = parse(&self.paths, files)?;
+        if loaded.expires_s.is_some_and(|end| end < now_s) && loaded.expires_s < self.expires_s() {
+            return Err(TlsError::Expired(self.paths[0].clone()));
+        }
         *self.loaded() = loaded;
         Ok(true)
     }

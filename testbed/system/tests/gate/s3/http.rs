@@ -279,6 +279,15 @@ fn a_new_certificate_is_taken_without_a_refusal_or_a_cut_connection() {
     assert_eq!(upload.ask(&s3.put("/box")).status, 200);
     upload.write(s3.put("/box/k").body("before, after").head() + "before");
 
+    let key = rig.tls.as_ref().unwrap().1.to_str().unwrap();
+    let expired = system::disk_rig::tool(
+        "openssl",
+        &["x509", "-in", cert.to_str().unwrap(), "-key", key, "-days", "-1"],
+    );
+    std::fs::write(cert, expired).unwrap();
+    system::disk_rig::wait_for_problem(&rig.cluster, &["keeps its old", "has expired"]);
+    assert!(connect(&old).is_some());
+
     rig.make_certificate();
     let new = CertificateDer::from_pem_file(cert).unwrap();
     wait_until("the new certificate", || {
