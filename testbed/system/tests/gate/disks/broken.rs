@@ -48,26 +48,25 @@ fn goes_out(mut cluster: TestCluster, load: Load, disk: &Path, reason: &str) -> 
     cluster
 }
 
-/// Times that a disk is cut short until it is given up: each costs it some twenty read errors, and fifty are too many.
-const CUTS_MAX: usize = 20;
-
 #[test]
 fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
     let cluster = cluster_with(ordinary, PROBED);
     let load = Load::start(&cluster);
     load.more(300);
     let disk = cluster.fleet.nodes[1].more_disks[0].clone();
-    // A file grows again when something is written past its end: only who reads notices, and clients read from
-    // primaries. What of it is noticed first, a read past the end or blocks that read as zeroes, is chance; and zeroes
-    // are repaired, so that it takes some of them until the disk is given up: it is cut until it is.
-    for _ in 0..CUTS_MAX {
-        OpenOptions::new().write(true).open(&disk).unwrap().set_len(1 << 20).unwrap();
-        cluster.command(&["pg", "scrub", "--deep", "--pool", "p"]).output().unwrap();
-        if cluster.ok(&["status"]).contains("slices have failed") {
-            break;
-        }
-        load.more(100);
-    }
+
+    // A write past its end makes a file whole again, with holes that are repaired. Only a read past the end shows the cut, and
+    // clients read from primaries. So the file is kept short while scrubs read it.
+    let file = OpenOptions::new().write(true).open(&disk).unwrap();
+    system::wait_until("a read to find the cut", || {
+        let mut scrub = cluster.command(&["pg", "scrub", "--deep", "--pool", "p"]).spawn().unwrap();
+        system::wait_until("the scrub to end", || {
+            file.set_len(1 << 20).unwrap();
+            scrub.try_wait().unwrap().is_some()
+        });
+        scrub.wait().unwrap();
+        cluster.ok(&["status"]).contains("slices have failed")
+    });
     goes_out(cluster, load, &disk, "");
 }
 
