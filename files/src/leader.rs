@@ -27,6 +27,8 @@ const TICK_MS: u64 = 1_000;
 const GARBAGE_MS: u64 = MAP_VALID_MS * 5 / 4;
 /// In a stored reply: the file is new.
 const MADE: u64 = 1 << 62;
+/// In place of a stored reply: the change must not be made.
+const CANCELLED: u64 = 1 << 61;
 const NEXT_INODE: &str = "next inode";
 
 /// Where an answer goes: a connection, and a request on it.
@@ -303,7 +305,7 @@ impl Leader {
         if let (Some(once), Ok(reply)) = (once, &outcome) {
             self.state.holds(self.replies.recall(&once.0).is_none());
             let made = if reply.body == Body::Made(true) { MADE } else { 0 };
-            let stored = reply.child.map_or(0, |child| child.handle.inode.0) | made;
+            let stored = reply.child.unwrap_or(reply.attr).handle.inode.0 | made;
             self.replies.remember(&self.state.db, once.0, stored)?;
         }
         if let Ok(Reply { before: Some(_), attr, .. }) = &outcome {
@@ -376,8 +378,12 @@ impl Leader {
                 return Ok((Step::Later, false));
             }
             if let Some(stored) = self.replies.recall(&once.0) {
+                require(stored != CANCELLED, Error::Cancelled)?;
                 return Ok((Step::Done(state.reply_again(call, stored)?), false));
             }
+        }
+        if let Op::Cancel(once) = call.op {
+            return Ok((self.cancel(call.at, once)?, true));
         }
         if call.op == Op::Mount {
             self.recalls.note_mount(*via);
@@ -407,6 +413,29 @@ impl Leader {
         state.must_commit |= matches!(outcome, Ok(Step::Done(_) | Step::More));
         Ok((outcome?, true))
     }
+
+    fn cancel(&mut self, at: Handle, once: Once) -> Outcome<Step> {
+        let state = &mut self.state;
+        // A leader of release 0.7.0 would take the mark for a reply.
+        require(state.has_second_format(), Error::Unsupported)?;
+        if state.writes.values().any(|write| write.once == Some(once)) {
+            return Ok(Step::Later);
+        }
+
+        let mut reply = state.reply(&state.node(at)?, Body::Made(false));
+        match self.replies.recall(&once.0) {
+            None => {
+                self.replies.remember(&state.db, once.0, CANCELLED)?;
+                state.must_commit = true;
+            }
+            Some(CANCELLED) => {}
+            Some(stored) => {
+                reply.body = Body::Made(true);
+                reply.child = state.find(Inode(stored & !MADE))?.map(|file| state.attr(&file));
+            }
+        }
+        Ok(Step::Done(reply))
+    }
 }
 
 /// Whether making a change again could do harm.
@@ -414,7 +443,12 @@ fn is_made_once(op: &Op) -> bool {
     op.changes()
         && !matches!(
             op,
-            Op::Open { .. } | Op::Lock { .. } | Op::Reserve | Op::Abandon { .. } | Op::SetQuota { .. }
+            Op::Open { .. }
+                | Op::Lock { .. }
+                | Op::Reserve
+                | Op::Abandon { .. }
+                | Op::SetQuota { .. }
+                | Op::Cancel(_)
         )
 }
 
@@ -510,7 +544,9 @@ impl State {
             Op::DowngradeShare(kept) => self.downgrade_share(who, &node, *kept)?,
             Op::TestShare(share) => self.test_share(who, &node, *share)?,
             Op::ListShares { after } => self.list_shares(who, *after)?,
-            Op::GetAttr | Op::Renew | Op::Close | Op::Revive | Op::Recall(_) | Op::Mount => Body::None,
+            Op::GetAttr | Op::Renew | Op::Close | Op::Revive | Op::Recall(_) | Op::Mount | Op::Cancel(_) => {
+                Body::None
+            }
         };
         Ok(Step::Done(self.reply(&node, body)))
     }

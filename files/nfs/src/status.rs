@@ -55,7 +55,7 @@ impl From<Error> for Status {
             Error::Quota => Self::DQUOT,
             Error::Stale => Self::STALE,
             Error::PastTheEnd => Self::NXIO,
-            Error::TooMany => Self::DELAY,
+            Error::TooMany | Error::Cancelled => Self::DELAY,
             Error::Changed => Self::NOT_SYNC,
             Error::Expired => Self::EXPIRED,
             Error::NotHeld => Self::RECLAIM_BAD,

@@ -81,4 +81,7 @@ pub enum Error {
     /// The leader cannot read the request: it runs another release.
     #[error("not supported by the file system's leader")]
     Unsupported,
+    /// `Op::Cancel` has come first. The change can be made under another name.
+    #[error("the change was cancelled")]
+    Cancelled,
 }

@@ -301,6 +301,9 @@ pub enum Op {
     ListShares { after: Inode },
     /// A client mounts through this gateway. What the gateway delivers from now on is not late for an earlier `Op::Recall`.
     Mount,
+    /// Ensures that a change which has not been made never is. Otherwise `Body::Made(true)`, with the file that it has created or
+    /// changed as the child, if that still exists.
+    Cancel(Once),
 }
 
 impl Op {
@@ -319,6 +322,7 @@ impl Op {
             | Self::SetQuota { .. }
             | Self::Free { .. }
             | Self::Write { .. }
+            | Self::Cancel(_)
             | Self::Reserve
             | Self::Adopt { .. }
             | Self::Abandon { .. } => true,

@@ -38,7 +38,7 @@ pub enum Body {
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Part of a directory.
     Entries { entries: Vec<Entry>, is_end: bool },
-    /// Whether the file is new.
+    /// Whether the file is new, or the change has been made.
     Made(bool),
     /// A place in a file.
     Offset(u64),

@@ -76,6 +76,7 @@ impl Files for &World {
                 let entry = Entry { cookie: 3, name: vec![b'x'; fate.into()], attr: child };
                 Body::Entries { entries: vec![entry; most as usize], is_end: true }
             }
+            Op::Cancel(_) => Body::Made(fate != 7),
             Op::Format => Body::Format(SECOND_FORMAT),
             Op::Recall(once) => {
                 Body::Recalled(vec![Recalled { once: Once(once.0.map(|byte| byte ^ fate)), is_recent: true }])

@@ -207,6 +207,24 @@ fn an_original_that_comes_after_its_retransmission_is_not_made_again() {
 }
 
 #[test]
+fn a_change_is_either_made_or_cancelled_for_good() {
+    let mut volume = Volume::new(SECOND_FORMAT);
+    let file = volume.create("a");
+    let cancel = |once| Call { who: Who::default(), at: ROOT, op: Op::Cancel(once) };
+
+    let in_flight =
+        volume.together(&[(1, append(file, sent_on(1))), (2, cancel(sent_on(1)))]).remove(1).unwrap();
+    assert_eq!(in_flight.body, Body::Made(true));
+    assert_eq!(in_flight.child.map(|it| (it.handle, it.size)), Some((file, 1)));
+
+    for _ in 0..2 {
+        assert_eq!(volume.together(&[(2, cancel(sent_on(2)))]).remove(0).unwrap().body, Body::Made(false));
+        volume.take_over();
+        assert_eq!(volume.together(&[(1, append(file, sent_on(2)))]), [Err(Error::Cancelled)]);
+    }
+}
+
+#[test]
 fn an_append_that_fails_leaves_no_hole_before_those_behind_it() {
     let mut volume = Volume::new(1);
     let file = volume.create("log");

@@ -11,12 +11,11 @@ pub mod targets;
 mod turns;
 
 use crate::finding::Checked;
-use crate::history::{Evidence, Time};
+use crate::history::Evidence;
 use crate::kernel::{SignalTimer, retry};
 use crate::runner::Workload;
 use crate::stage::{Client, Stage};
 use promises::Promises;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// A workload's own directory, as each host sees it.
@@ -49,15 +48,13 @@ fn workloads(mounts: &[PathBuf], promises: Promises, seed: u64) -> Vec<Workload>
     if promises.fresh_names {
         add("save", save::run);
         add("rotate", log::rotate);
+        add("lock-file", counter::saved_under_lock_file);
     }
     if promises.locks {
         add("lock-in-place", counter::in_place);
     }
     if promises.locks && promises.fresh_names {
         add("lock-and-save", counter::saved_under_lock);
-    }
-    if promises.exactly_once && promises.fresh_names {
-        add("lock-file", counter::saved_under_lock_file);
     }
     all
 }
@@ -75,36 +72,7 @@ impl Workdir<'_> {
         })
     }
 
-    fn may_have_repeated(&self, begin: Time) -> bool {
-        !self.promises.exactly_once && self.stage.round.had_failover_since(begin)
-    }
-
-    /// Makes a change that no other client competes for. It may only fail as its own repetition would, and only where that is allowed.
-    fn change(
-        &self,
-        if_repeated: ErrorKind,
-        call: impl FnMut() -> std::io::Result<()>,
-    ) -> std::io::Result<()> {
-        let begin = self.stage.round.now();
-        match retry(call) {
-            Err(error) if error.kind() == if_repeated && self.may_have_repeated(begin) => Ok(()),
-            result => result,
-        }
-    }
-
     fn create_dir(&self, name: &str) -> std::io::Result<()> {
-        self.change(ErrorKind::AlreadyExists, || std::fs::create_dir(self.paths[0].join(name)))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> std::io::Result<()> {
-        self.change(ErrorKind::NotFound, || std::fs::rename(from, to))
-    }
-
-    fn link(&self, from: &Path, to: &Path) -> std::io::Result<()> {
-        self.change(ErrorKind::AlreadyExists, || std::fs::hard_link(from, to))
-    }
-
-    fn unlink(&self, path: &Path) -> std::io::Result<()> {
-        self.change(ErrorKind::NotFound, || std::fs::remove_file(path))
+        retry(|| std::fs::create_dir(self.paths[0].join(name)))
     }
 }

@@ -281,7 +281,7 @@ impl<H: Host> Compound<'_, H> {
     ) -> Result<(), Status> {
         let (id, (changes, bits)) = (self.read_state(args)?, read_changes(args)?);
         let mut member = self.enter(self.file_or(Status::ROFS)?).await?;
-        if changes.size.is_some() {
+        if changes.size.is_some() && self.dead_session.is_none() {
             self.check_io(&member, id, WRITING).await?;
         }
         let reply = self.ask(&mut member, Op::SetAttr { changes, ctime: None }).await?;

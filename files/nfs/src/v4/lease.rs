@@ -1,6 +1,7 @@
 //! A client's lease at each file system's leader: it begins with the first request there, and the gateway looks after it.
 
 use super::Compound;
+use super::failover::Step;
 use super::state::{Lease, Ranges};
 use crate::caller::{Guest, is_once_only};
 use crate::{Host, Server, Status};
@@ -105,7 +106,7 @@ impl<H: Host> Server<H> {
     }
 }
 
-/// A caller in a file system, whose client has a lease there. In a snapshot it needs none.
+/// A caller in a file system, whose client has a lease there. In a snapshot it needs none, and on a dead session it has none.
 pub(super) struct Member<'a, H> {
     pub(super) guest: Guest<'a, H>,
     pub(super) file: Handle,
@@ -115,7 +116,14 @@ pub(super) struct Member<'a, H> {
 
 impl<'a, H: Host> Compound<'a, H> {
     pub(super) async fn enter(&self, file: Handle) -> Result<Member<'a, H>, Status> {
-        let (client, mut guest) = (self.client()?, self.caller.enter(file).await?);
+        let mut guest = self.caller.enter(file).await?;
+        if self.dead_session.is_some() {
+            // Told to try later, the client would make its change anew.
+            guest.may_give_up = false;
+            return Ok(Member { guest, file, client: 0, lease: 0 });
+        }
+
+        let client = self.client()?;
         guest.may_give_up = !self.has_changed;
         if file.snapshot.is_some() {
             return Ok(Member { guest, file, client, lease: 0 });
@@ -162,15 +170,20 @@ impl<'a, H: Host> Compound<'a, H> {
         Status::DELAY.when(file.snapshot.is_none() && self.state().lease(client, file.image, lease).is_none())
     }
 
-    /// The next call of this member is a change. `step` tells several in one operation apart.
-    pub(super) fn name_change(&self, member: &mut Member<H>, step: u32) {
-        member.guest.who.once = self.turn.as_ref().map(|turn| turn.once(self.caller.xid, self.index, step));
+    /// The next call of this member is a change.
+    pub(super) fn name_change(&self, member: &mut Member<H>, step: Step) {
+        member.guest.who.once = self.request.map(|request| request.once(self.index, step));
     }
 
     pub(super) async fn ask(&mut self, member: &mut Member<'a, H>, op: Op) -> Result<Reply, Status> {
         member.guest.who.once = None;
         if is_once_only(&op) {
-            self.name_change(member, matches!(op, Op::Create(_)).into());
+            let step = if matches!(op, Op::Create(_)) { Step::Create } else { Step::Modify };
+            if self.dead_session.is_some() {
+                // Past this, the leader only repeats its reply.
+                self.cancel(member, step).await?.ok_or(Status::DELAY)?;
+            }
+            self.name_change(member, step);
             self.has_changed = true;
         }
         let result = member.guest.call(member.file, op).await;

@@ -4,6 +4,7 @@
 //! grace period: a client that comes from another gateway reclaims what the leader has kept for it, and nobody else waits.
 
 mod attr;
+mod failover;
 mod lease;
 mod lock;
 mod names;
@@ -18,9 +19,10 @@ pub(crate) use state::State;
 use crate::caller::Caller;
 use crate::xdr::{Mark, Reader, Writer};
 use crate::{Host, Status};
+use failover::DeadSession;
 use files_protocol::{Attr, Handle};
 use operation::*;
-use session::Turn;
+use session::{RequestId, Turn};
 use state::StateId;
 use std::cell::RefMut;
 
@@ -98,7 +100,10 @@ struct Compound<'a, H: Host> {
     /// Its operations, and the index of the current one.
     count: u32,
     index: u32,
+    request: Option<RequestId>,
     turn: Option<Turn<'a, H>>,
+    /// In place of the turn, if its session is not known here.
+    dead_session: Option<DeadSession>,
     /// It has come before, and was answered.
     replay: Option<Option<Vec<u8>>>,
     current: Option<Place>,
@@ -130,9 +135,21 @@ pub(crate) async fn compound<H: Host>(
     let (tag, minor_version, count) = (args.bytes_up_to(OPAQUE_BYTES_MAX)?, args.u32()?, args.u32()?);
     let (start_bytes, start) = (out.size(), out.gap());
     let results = out.bytes(tag).gap();
-    let (turn, replay, current, saved) = (None, None, None, None);
-    let mut it =
-        Compound { caller, request_bytes, count, index: 0, turn, replay, current, saved, has_changed: false };
+    let first_result = out.mark();
+    let mut it = Compound {
+        caller,
+        request_bytes,
+        count,
+        index: 0,
+        request: None,
+        turn: None,
+        dead_session: None,
+        replay: None,
+        current: None,
+        saved: None,
+        has_changed: false,
+    };
+
     let mut status = if minor_version == 1 { Status::OK } else { Status::MINOR_VERS_MISMATCH };
     while status == Status::OK && it.index < count {
         status = it.next(args, out).await;
@@ -143,6 +160,13 @@ pub(crate) async fn compound<H: Host>(
             return Ok(());
         }
     }
+    if it.dead_session.is_some_and(DeadSession::is_refused) {
+        status = Status::BADSESSION;
+        it.index = 1;
+        out.rewind(first_result);
+        out.words(&[SEQUENCE, status.0]);
+    }
+
     out.set(start, status.0);
     out.set(results, it.index);
     if let Some(turn) = it.turn {
@@ -163,9 +187,10 @@ impl<'a, H: Host> Compound<'a, H> {
             Ok(operation) => self.carry_out(operation, args, out).await,
             Err(status) => Err(status),
         };
-        if let (Ok(()) | Err(Status::DENIED), Some(turn)) = (result, &self.turn) {
+        if matches!(result, Ok(()) | Err(Status::DENIED)) && self.request.is_some() {
+            let fits_session = self.turn.as_ref().map_or(Ok(()), |turn| turn.check_reply(out.size()));
             let is_too_big = out.size() > self.caller.room + SLACK_BYTES;
-            result = Status::REP_TOO_BIG.when(is_too_big).and(turn.check_reply(out.size())).and(result);
+            result = Status::REP_TOO_BIG.when(is_too_big).and(fits_session).and(result);
         }
         // Of the failures only that of a lock says more.
         if result.is_err_and(|status| status != Status::DENIED) {
@@ -188,6 +213,7 @@ impl<'a, H: Host> Compound<'a, H> {
             (0, _) => Err(Status::OP_NOT_IN_SESSION),
             (_, SEQUENCE) => Err(Status::SEQUENCE_POS),
             (_, BIND_CONN_TO_SESSION) => Err(Status::NOT_ONLY_OP),
+            _ if self.dead_session.is_some_and(|session| !session.admits(operation)) => Err(Status::DELAY),
             _ => Status::RETRY_UNCACHED_REP.when(self.replay.is_some()),
         }
     }

@@ -1,6 +1,7 @@
 //! Open files, and reads and writes under them.
 
 use super::attr::{SIZE, read_changes};
+use super::failover::Step;
 use super::lease::Member;
 use super::names::read_name;
 use super::state::{Grant, Granted, StateId};
@@ -9,7 +10,7 @@ use crate::caller::{EXECUTE, READ, new_file};
 use crate::v3::{FILE_SYNC, WRITE_VERIFIER};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
-use files_protocol::{Changes, Create, Existing, Handle, Kind, Op, Share, Time, When};
+use files_protocol::{Changes, Create, Existing, Handle, IO_BYTES_MAX, Kind, Op, Share, Time, When};
 
 const READING: u32 = 1;
 pub(super) const WRITING: u32 = 2;
@@ -64,6 +65,25 @@ fn read_claim(args: &mut Reader) -> Result<Claim, Status> {
         4 => Ok(Claim::Current),
         _ => Err(Status::NOTSUPP),
     }
+}
+
+/// Stands for a directory's unknown `ctime` before a creation. Linux learns from the difference that the file is new.
+fn just_before(after: Time) -> Time {
+    Time(after.0.wrapping_sub(1))
+}
+
+/// The result of OPEN after its state. `set` has the attributes that it has set.
+fn write_opened(change: &Change, set: u128, wish: u32, out: &mut Writer) {
+    out.bool(change.is_alone).u64(change.before.0 as u64).u64(change.after.0 as u64);
+    out.u32(POSIX_LOCKS).bitmap(set);
+
+    // No delegation. A client that has said whether it wants one is told why: not wanted, cancelled, or not supported.
+    out.words(match wish {
+        0 => &[0],
+        4 => &[3, 0],
+        5 => &[3, 7],
+        _ => &[3, 3],
+    });
 }
 
 impl<'a, H: Host> Compound<'a, H> {
@@ -131,6 +151,10 @@ impl<'a, H: Host> Compound<'a, H> {
         let is_reclaim = matches!(claim, Claim::Previous);
         let is_by_name = matches!(claim, Claim::Name(_));
         self.place()?;
+        if self.dead_session.is_some() {
+            return self.replay_open(&making.ok_or(Status::DELAY)?, wish, out).await;
+        }
+
         self.check_grace(is_reclaim)?;
         self.state().check_room(self.client()?)?;
         let began = self.state().serial;
@@ -182,18 +206,27 @@ impl<'a, H: Host> Compound<'a, H> {
             _ = self.ask(&mut member, Op::Open { read: false, write: false }).await;
         }
         self.return_state(id, out);
-        out.bool(change.is_alone)
-            .u64(change.before.0 as u64)
-            .u64(change.after.0 as u64)
-            .u32(POSIX_LOCKS)
-            .bitmap(set);
-        // No delegation. A client that has said whether it wants one is told why: not wanted, cancelled, or not supported.
-        out.words(match wish {
-            0 => &[0],
-            4 => &[3, 0],
-            5 => &[3, 7],
-            _ => &[3, 3],
-        });
+        write_opened(&change, set, wish, out);
+        Ok(())
+    }
+
+    /// Answers an OPEN on a dead session, if it has created or truncated a file. The client reclaims the open with all its others.
+    async fn replay_open(&mut self, making: &Making, wish: u32, out: &mut Writer) -> Result<(), Status> {
+        let mut member = self.enter(self.file_or(Status::ROFS)?).await?;
+        let created = self.cancel(&mut member, Step::Create).await?;
+        let is_created = created.is_some();
+        let reply = match created {
+            Some(reply) => reply,
+            None => self.cancel(&mut member, Step::Modify).await?.ok_or(Status::DELAY)?,
+        };
+
+        let after = self.attributes().await?.ctime;
+        let before = if is_created { just_before(after) } else { after };
+        let set = if is_created { making.bits } else { 1 << SIZE };
+        let name = self.state().draw();
+        self.current = Some(Place::of(reply.child.ok_or(Status::STALE)?));
+        self.return_state(StateId { version: 1, name }, out);
+        write_opened(&Change { is_alone: false, before, after }, set, wish, out);
         Ok(())
     }
 
@@ -227,9 +260,8 @@ impl<'a, H: Host> Compound<'a, H> {
         };
         self.current = Some(Place::of(reply.child.ok_or(Status::SERVERFAULT)?));
         member.file = self.file_or(Status::SERVERFAULT)?;
-        // Linux learns from a difference that the file is new.
         let after = reply.attr.ctime;
-        let before = reply.before.map_or(Time(after.0.wrapping_sub(1)), |before| before.ctime);
+        let before = reply.before.map_or(just_before(after), |before| before.ctime);
         Ok((Change { is_alone: reply.before.is_some(), before, after }, Some(member)))
     }
 
@@ -317,10 +349,17 @@ impl<'a, H: Host> Compound<'a, H> {
         let (id, offset, _stable, data) =
             (self.read_state(args)?, args.u64()?, args.up_to(FILE_SYNC)?, args.bytes()?);
         let mut member = self.enter(self.file_or(Status::ISDIR)?).await?;
-        self.check_io(&member, id, WRITING).await?;
-        self.name_change(&mut member, 0);
-        let (reply, len) = self.judge(&member, member.guest.write(member.file, offset, data).await)?;
-        self.note(reply.attr);
+
+        let len = if self.dead_session.is_some() {
+            self.cancel(&mut member, Step::Modify).await?.ok_or(Status::DELAY)?;
+            data.len().min(IO_BYTES_MAX) as u32
+        } else {
+            self.check_io(&member, id, WRITING).await?;
+            self.name_change(&mut member, Step::Modify);
+            let (reply, len) = self.judge(&member, member.guest.write(member.file, offset, data).await)?;
+            self.note(reply.attr);
+            len
+        };
         out.words(&[len, FILE_SYNC]).u64(WRITE_VERIFIER);
         Ok(())
     }

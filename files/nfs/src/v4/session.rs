@@ -1,5 +1,6 @@
 //! Clients and their sessions.
 
+use super::failover::{DeadSession, Step};
 use super::lease::Work;
 use super::state::{Client, Limits, Progress, Session, SessionId, Slot, State};
 use super::{Compound, OPAQUE_BYTES_MAX};
@@ -35,13 +36,32 @@ const NO_LAYOUTS: u32 = 0x1_0000;
 const SOME_STATE_REVOKED: u32 = 0x10;
 const RPCSEC_GSS: u32 = 6;
 
+/// So many bytes of a request's operations tell it from another one that its client has sent with the same sequence number.
+const CHECKSUM_BYTES_MAX: usize = 1024;
+
+/// What a request has in common with its retries, on any connection and at any gateway. Its call number may change.
+#[derive(Clone, Copy)]
+pub(super) struct RequestId {
+    pub(super) session: SessionId,
+    pub(super) slot: u32,
+    pub(super) sequence: u32,
+    checksum: u32,
+}
+
+impl RequestId {
+    /// The name of a change of the operation with this index.
+    pub(super) fn once(&self, index: u32, step: Step) -> Once {
+        let numbers = [self.slot, self.sequence, self.checksum, index, step as u32].map(u32::to_be_bytes);
+        Once(digest(&[&self.session, numbers.as_flattened()]))
+    }
+}
+
 /// A request's use of a slot.
 pub(super) struct Turn<'a, H: Host> {
     server: &'a Server<H>,
     pub(super) client: u64,
     session: SessionId,
     slot: u32,
-    sequence: u32,
     limits: Limits,
     is_cached: bool,
     outcome: Progress,
@@ -77,12 +97,6 @@ impl Limits {
 impl<H: Host> Turn<'_, H> {
     pub(super) fn check_reply(&self, size: usize) -> Result<(), Status> {
         self.limits.check_reply(size, self.is_cached)
-    }
-
-    /// The name of a change: it is the same when the request is sent again because its connection has ended.
-    pub(super) fn once(&self, xid: u32, index: u32, step: u32) -> Once {
-        let numbers = [self.slot, self.sequence, xid, index, step].map(u32::to_be_bytes);
-        Once(digest(&[&self.session, numbers.as_flattened()]))
     }
 
     /// The request's results begin at this byte of the reply.
@@ -122,10 +136,9 @@ pub(super) fn skip_callback(args: &mut Reader) -> Result<(), Status> {
 
 impl<H: Host> Compound<'_, H> {
     /// The caller has named something that is not known here.
-    fn unknown(&self, state: &mut State, status: Status) -> Status {
+    fn note_stray(&self, state: &mut State) {
         let neighbours = state.clients.values_mut().filter(|client| self.is_from_here(client));
         neighbours.for_each(|client| client.has_strayed = true);
-        status
     }
 
     fn is_from_here(&self, client: &Client) -> bool {
@@ -134,10 +147,20 @@ impl<H: Host> Compound<'_, H> {
 
     pub(super) fn sequence(&mut self, args: &mut Reader, out: &mut Writer) -> Result<(), Status> {
         let (id, sequence, index) = (args.array()?, args.u32()?, args.u32()?);
-        let (_highest, is_cached) = (args.u32()?, args.bool()?);
+        let highest_slot = args.u32()?;
+        let is_cached = args.bool()?;
+        let checksum = wire::crc::block_crc(args.0.get(..CHECKSUM_BYTES_MAX).unwrap_or(args.0));
+        let request = RequestId { session: id, slot: index, sequence, checksum };
+        self.request = Some(request);
+
         let (server, state) = (self.caller.server, &mut *self.state());
         let Some(Session { client: number, limits, slots }) = state.sessions.get_mut(&id) else {
-            return Err(self.unknown(state, Status::BADSESSION));
+            self.note_stray(state);
+            Status::BADSESSION.when(self.count > OPERATIONS_MAX)?;
+            // A gateway that has just started cannot tell yet. The client then retries with the same sequence number.
+            self.caller.file_systems()?;
+            self.dead_session = Some(DeadSession::begin(&request, highest_slot, is_cached, out));
+            return Ok(());
         };
         let client = state.clients.get_mut(number).ok_or(Status::BADSESSION)?;
         let slot = slots.get_mut(index as usize).ok_or(Status::BADSLOT)?;
@@ -155,16 +178,8 @@ impl<H: Host> Compound<'_, H> {
                     client.losses_seen = client.losses;
                 }
                 let (client, limits, outcome) = (*number, *limits, Progress::Abandoned);
-                self.turn = Some(Turn {
-                    server,
-                    client,
-                    session: id,
-                    slot: index,
-                    sequence,
-                    limits,
-                    is_cached,
-                    outcome,
-                });
+                self.turn =
+                    Some(Turn { server, client, session: id, slot: index, limits, is_cached, outcome });
             }
             _ => return Err(Status::SEQ_MISORDERED),
         }
@@ -248,7 +263,8 @@ impl<H: Host> Compound<'_, H> {
         skip_callback(args)?;
         let state = &mut *self.state();
         let Some(client) = state.clients.get(&number) else {
-            return Err(self.unknown(state, Status::STALE_CLIENTID));
+            self.note_stray(state);
+            return Err(Status::STALE_CLIENTID);
         };
         Status::CLID_INUSE.when(!client.is_confirmed && client.uid != self.caller.user.uid)?;
         match (sequence.wrapping_sub(client.sequence), &client.last_session) {

@@ -154,3 +154,15 @@ pub fn sorted_names(path: &Path) -> Checked<Vec<String>> {
     names.sort();
     Ok(names)
 }
+
+pub fn rename(from: &Path, to: &Path) -> std::io::Result<()> {
+    retry(|| std::fs::rename(from, to))
+}
+
+pub fn link(from: &Path, to: &Path) -> std::io::Result<()> {
+    retry(|| std::fs::hard_link(from, to))
+}
+
+pub fn unlink(path: &Path) -> std::io::Result<()> {
+    retry(|| std::fs::remove_file(path))
+}

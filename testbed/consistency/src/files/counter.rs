@@ -164,7 +164,7 @@ pub(super) fn saved_under_lock_file(dir: &Workdir<'_>) -> Checked<Evidence> {
 
             match kind {
                 LockFile::Mkdir => retry(|| std::fs::remove_dir(&lock))?,
-                _ => dir.unlink(&lock)?,
+                _ => access::unlink(&lock)?,
             }
             Ok(())
         })
@@ -182,8 +182,8 @@ fn use_saved(dir: &Workdir<'_>, client: &mut Client<'_>, history: &History<Held>
     if is_exclusive {
         let draft = dir.path(client, "draft");
         access::write_file(client, &draft, record_of(counter_read + 1))?;
-        dir.rename(&path, &dir.path(client, "backup"))?;
-        dir.rename(&draft, &path)?;
+        access::rename(&path, &dir.path(client, "backup"))?;
+        access::rename(&draft, &path)?;
     }
 
     client.note(history, begin, Held { is_exclusive, counter_read });

@@ -72,11 +72,11 @@ impl Lister<'_> {
             // The name exists all the while, so the judge needs no event.
             let draft = self.dir.path(client, format!("draft{}", client.index));
             access::create(&draft)?;
-            return Ok(self.dir.rename(&draft, &path)?);
+            return Ok(access::rename(&draft, &path)?);
         }
 
         let begin = client.now();
-        self.dir.unlink(&path)?;
+        access::unlink(&path)?;
         client.note(self.history, begin, Op::Removed(entry));
         self.own.remove(&entry);
         self.add(client)

@@ -152,7 +152,7 @@ impl Log<'_> {
             if rotates {
                 let begin = client.now();
                 let archive = self.dir.path(client, format!("{LOG}.{}", client.round().next_id()));
-                self.dir.rename(&self.dir.path(client, LOG), &archive)?;
+                access::rename(&self.dir.path(client, LOG), &archive)?;
                 client.note(&self.history, begin, Op::Rotated(opened.inode));
             }
             if rotates || client.one_in(4) {

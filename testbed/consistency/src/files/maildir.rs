@@ -4,7 +4,6 @@ use super::{Workdir, access};
 use crate::finding::{Anomaly, Checked};
 use crate::history::{Evidence, History};
 use crate::judge::listing::{self, Entry, Op, parse_entry};
-use crate::kernel::retry;
 use crate::record::Record;
 use crate::stage::Client;
 
@@ -33,13 +32,12 @@ fn deliver(dir: &Workdir<'_>, client: &mut Client<'_>, history: &History<Op>) ->
     let delivered = dir.path(client, format!("new/{}", message.id));
     access::write_file(client, &draft, message)?;
 
-    // A repeated link would deliver again a message that has been taken meanwhile.
     let begin = client.now();
-    if dir.promises.exactly_once && client.rng.coin() {
-        dir.link(&draft, &delivered)?;
-        dir.unlink(&draft)?;
+    if client.rng.coin() {
+        access::link(&draft, &delivered)?;
+        access::unlink(&draft)?;
     } else {
-        dir.rename(&draft, &delivered)?;
+        access::rename(&draft, &delivered)?;
     }
     client.note(history, begin, Op::Added(message.id));
     Ok(())
@@ -60,11 +58,7 @@ fn take(dir: &Workdir<'_>, client: &mut Client<'_>, history: &History<Op>, entry
     let taken = dir.path(client, format!("cur/{entry}:{}", client.index));
 
     let begin = client.now();
-    let mut is_taken = access::if_found(retry(|| std::fs::rename(&delivered, &taken)))?.is_some();
-    if !is_taken && dir.may_have_repeated(begin) {
-        let names = access::sorted_names(&dir.path(client, "cur"))?;
-        is_taken = names.iter().any(|name| taken.ends_with(name));
-    }
+    let is_taken = access::if_found(access::rename(&delivered, &taken))?.is_some();
     if !is_taken {
         client.note(history, begin, Op::Missed(entry));
         return Ok(());

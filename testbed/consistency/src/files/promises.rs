@@ -1,5 +1,5 @@
-//! What docs/files.md and docs/nfs.md promise beyond close-to-open consistency and atomic renames. This is the only place where the
-//! checker tells protocols apart.
+//! What docs/files.md and docs/nfs.md promise beyond close-to-open consistency, atomic renames, and changes that are made exactly once.
+//! This is the only place where the checker tells protocols apart.
 
 #[derive(Clone, Copy, Debug)]
 pub struct Promises {
@@ -13,8 +13,6 @@ pub struct Promises {
     pub locks: bool,
     /// An open file outlives its last name.
     pub open_files_persist: bool,
-    /// A request that is in flight during a failover is made once.
-    pub exactly_once: bool,
     /// A name that a rename replaces keeps its place in a listing.
     pub stable_cookies: bool,
 }
@@ -26,7 +24,6 @@ pub const POSIX: Promises = Promises {
     atomic_appends: true,
     locks: true,
     open_files_persist: true,
-    exactly_once: true,
     stable_cookies: true,
 };
 
@@ -46,7 +43,7 @@ impl Protocol {
         match self {
             Self::Fuse => POSIX,
             Self::Nfs3 => Promises { locks: false, open_files_persist: false, ..NFS },
-            Self::Nfs41 => Promises { exactly_once: false, ..NFS },
+            Self::Nfs41 => NFS,
         }
     }
 }

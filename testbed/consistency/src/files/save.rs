@@ -29,7 +29,7 @@ fn save(dir: &Workdir<'_>, client: &mut Client<'_>, history: &History<Op>) -> Ch
     access::write_file(client, &draft, record)?;
 
     let begin = client.now();
-    dir.rename(&draft, &dir.path(client, DOCUMENT))?;
+    access::rename(&draft, &dir.path(client, DOCUMENT))?;
     client.note(history, begin, Op::Saved(record));
     Ok(())
 }

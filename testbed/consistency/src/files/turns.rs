@@ -22,7 +22,7 @@ pub(super) fn run(dir: &Workdir<'_>) -> Checked<Evidence> {
         let _turn = lock(&turn);
         let begin = client.now();
         let answer = perform(dir, client, call)?;
-        client.note(&history, begin, Op { call, answer, may_be_repeated: dir.may_have_repeated(begin) });
+        client.note(&history, begin, Op { call, answer });
         Ok(())
     };
 

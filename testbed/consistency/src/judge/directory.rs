@@ -36,8 +36,6 @@ pub enum Answer {
 pub struct Op {
     pub call: Call,
     pub answer: Answer,
-    /// The protocol may have made the call twice, and given the second answer.
-    pub may_be_repeated: bool,
 }
 
 #[derive(Default)]
@@ -104,11 +102,7 @@ pub fn judge(events: &[Event<Op>]) -> Checked<Evidence> {
     let mut directory = Directory::default();
     for event in events {
         let op = &event.what;
-        let mut expected = directory.apply(op.call).unwrap_or(Answer::NotFound);
-        if expected != op.answer && op.may_be_repeated {
-            expected = directory.apply(op.call).unwrap_or(Answer::NotFound);
-        }
-
+        let expected = directory.apply(op.call).unwrap_or(Answer::NotFound);
         if expected != op.answer {
             return Anomaly::NotLinearizable.found(format!("{event} should have given {expected:?}"));
         }

@@ -114,21 +114,20 @@ fn the_search_agrees_with_trying_every_order() {
 #[test]
 fn a_write_must_not_land_in_a_renamed_file() {
     use directory::{Answer, Call, Op};
-    let judge = |renamed, may_be_repeated, found: Record| {
+    let judge = |renamed, found: Record| {
         let calls = [
             (Call::Replace("out", A), Answer::Done),
             (Call::Rename("out", "done"), renamed),
             (Call::Replace("out", B), Answer::Done),
             (Call::Read("done"), Answer::Contents(Bytes(found.encode()))),
         ];
-        anomaly(directory::judge(&in_turn(calls.map(|(call, answer)| Op { call, answer, may_be_repeated }))))
+        anomaly(directory::judge(&in_turn(calls.map(|(call, answer)| Op { call, answer }))))
     };
 
-    assert_eq!(judge(Answer::Done, false, A), None);
-    assert_eq!(judge(Answer::NotFound, true, A), None);
-    assert_eq!(judge(Answer::NotFound, false, A), Some(NotLinearizable));
-    assert_eq!(judge(Answer::Done, false, B), Some(NotLinearizable));
-    assert_eq!(judge(Answer::Done, true, B), Some(NotLinearizable), "a failover excuses no wrong data");
+    assert_eq!(judge(Answer::Done, A), None);
+    assert_eq!(judge(Answer::NotFound, A), Some(NotLinearizable));
+    assert_eq!(judge(Answer::Done, B), Some(NotLinearizable));
+    assert_eq!(judge(Answer::Done, B), Some(NotLinearizable), "a failover excuses no wrong data");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::{ALL, connect, exported, mounted, refused, session};
 use files_protocol::{Files, Op, Who};
 use nfs_client::procedure::*;
 use nfs_client::v4::{Open, Session};
-use nfs_client::{Connection, Error, Status, operation, v3};
+use nfs_client::{Connection, Error, Status, Writer, operation, v3};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use system::files::rig::Rig;
 use system::files::user::User;
@@ -16,7 +16,7 @@ const DENY_WRITE: u32 = 2;
 #[test]
 fn several_clients_get_the_answers_of_one_server() {
     let mut rig = exported(2);
-    let cases: [fn(&mut Rig); 9] = [
+    let cases: [fn(&mut Rig); 10] = [
         programs_with_the_same_call_numbers_each_have_their_changes_made,
         a_retransmission_waits_for_the_end_of_its_first_connection,
         a_listing_meets_each_replaced_name_once,
@@ -25,6 +25,7 @@ fn several_clients_get_the_answers_of_one_server() {
         a_creation_ignores_owners_that_it_may_not_set,
         handles_of_release_0_7_0_work_and_keep_their_form,
         share_reservations_hold_between_services,
+        a_session_s_change_is_answered_or_cancelled_by_another_service,
         state_outlasts_a_service_and_ends_unless_it_is_reclaimed,
     ];
     let passed = cases.map(|case| catch_unwind(AssertUnwindSafe(|| case(&mut rig))).is_ok());
@@ -166,6 +167,60 @@ fn share_reservations_hold_between_services(rig: &mut Rig) {
     holder.on(&open.file, operation::OPEN_DOWNGRADE, |out| out.raw(&open.open).words(&[0, 3, 0])).unwrap();
     assert_eq!(other.open(&root, "shared", 0o666, DENY_WRITE).map(drop), refused(Status::SHARE_DENIED));
     other.open(&root, "shared", 0o666, 0).unwrap();
+}
+
+fn a_session_s_change_is_answered_or_cancelled_by_another_service(rig: &mut Rig) {
+    use operation::{CREATE, GETFH, LINK, LOOKUP, OPEN, PUTFH, REMOVE, RENAME, SAVEFH, SETATTR, WRITE};
+    const DIRECTORY: u32 = 2;
+    const UNCHECKED: u32 = 0;
+    const GUARDED: u32 = 1;
+    const SIZE_ZERO: [u32; 5] = [1, 1 << 4, 8, 0, 0];
+
+    let (mut watcher, root) = mounted(rig, 0);
+    let dir = watcher.make(&v3::mkdir(&root, b"retried", 0o777)).unwrap();
+    let (mut session, _) = session(rig, 0, "retrier");
+    let Open { file, state, .. } = session.open(&dir, "f", 0o666, 0).unwrap();
+    let mut elsewhere = connect(rig, 1, 1);
+
+    let op = |operation| {
+        let mut out = Writer::new();
+        out.u32(operation);
+        out
+    };
+    let open = |how, name: &[u8]| {
+        let mut out = op(OPEN);
+        out.words(&[0, 3, 0]).u64(0).bytes(b"other").words(&[1, how]).words(&SIZE_ZERO);
+        out.u32(0).bytes(name).u32(GETFH).to_vec()
+    };
+    let write = |len| op(WRITE).raw(&state).u64(0).u32(0).bytes(&vec![b'x'; len]).to_vec();
+    let changes = [
+        ("mkdir", &dir, 2, op(CREATE).u32(DIRECTORY).bytes(b"d").words(&[0, 0, GETFH]).to_vec()),
+        ("link", &file, 4, op(SAVEFH).u32(PUTFH).bytes(&dir).u32(LINK).bytes(b"l").u32(GETFH).to_vec()),
+        ("rename", &dir, 3, op(SAVEFH).u32(RENAME).bytes(b"l").bytes(b"m").u32(GETFH).to_vec()),
+        ("remove", &dir, 3, op(REMOVE).bytes(b"m").u32(LOOKUP).bytes(b"d").u32(GETFH).to_vec()),
+        ("create", &dir, 2, open(GUARDED, b"g")),
+        ("truncating open", &dir, 2, open(UNCHECKED, b"f")),
+        ("truncate", &file, 2, op(SETATTR).raw(&state).words(&SIZE_ZERO).u32(GETFH).to_vec()),
+        ("small write", &file, 1, write(4)),
+        ("large write", &file, 1, write(1 << 20)),
+    ];
+
+    for (what, at, count, operations) in changes {
+        // The handle of GETFH, or the result of WRITE.
+        let ending = |connection: &mut Connection, request| {
+            connection.ask(&request).map(|results| *results.0.last_chunk::<24>().unwrap())
+        };
+        let late = session.request(at, count, &operations);
+        assert_eq!(ending(&mut elsewhere, late.clone()).map(drop), refused(Status::BADSESSION), "{what}");
+        assert_eq!(ending(&mut session.connection, late).map(drop), refused(Status::DELAY), "{what}");
+
+        let request = session.request(at, count, &operations);
+        let original = ending(&mut session.connection, request.clone()).unwrap();
+        watcher.run(&v3::write(&file, 0, b"later")).unwrap();
+        assert_eq!(ending(&mut elsewhere, request), Ok(original), "{what}");
+        assert!(watcher.contents(&file).unwrap().starts_with(b"later"), "{what} was made again");
+    }
+    assert_eq!(session.names(&dir).unwrap(), ["f", "d", "g"]);
 }
 
 fn state_outlasts_a_service_and_ends_unless_it_is_reclaimed(rig: &mut Rig) {
