@@ -39,6 +39,8 @@ use xdr::{Reader, Writer};
 const SMALL_REPLY_BYTES: usize = 64 << 10;
 /// The log has one warning of a kind in this time.
 const WARNING_MS: u64 = 10_000;
+/// How often a request looks whether a gateway that has just started knows the file systems.
+const START_POLL_MS: u64 = 20;
 
 /// What the server needs of the program that it runs in.
 #[allow(async_fn_in_trait, reason = "the futures never leave their thread")]
@@ -201,6 +203,11 @@ impl<H: Host> Server<H> {
     }
 
     async fn dispatch(&self, peer: &Rc<Peer>, request: &Request, out: &mut Writer) -> Result<(), Refusal> {
+        // The first requests after a start are retransmissions. Told to try later, their clients would make them anew.
+        while self.host.files().file_systems().is_none() {
+            self.host.sleep(START_POLL_MS).await;
+        }
+
         let Request { record, head, arguments_at, room } = request;
         let caller = Caller {
             server: self,

@@ -8,6 +8,7 @@ use admin::cluster::Cluster;
 use admin::deadline::wait_for;
 use demo::fleet::{Fleet, FleetPlan, free_ports};
 use placement::files::{Leader, image_name, leader_key};
+use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,8 @@ use std::time::Duration;
 const HOST: &str = "service";
 const LEADER_LIMIT: Duration = Duration::from_secs(60);
 const LEADER_POLL: Duration = Duration::from_millis(100);
+/// Time for requests to queue up at a stopped leader. It is too short for a takeover.
+const LEADER_PAUSE: Duration = Duration::from_millis(500);
 
 /// Dropping it kills everything.
 pub struct Served {
@@ -70,6 +73,9 @@ impl Served {
             let leader = self.leader()?;
             return self.carry_out(&format!("start {leader}"));
         }
+        if order == "lose replies" {
+            return self.lose_replies();
+        }
 
         let unknown = || GuestError::Missing(format!("the meaning of '{order}'"));
         let (verb, number) = order.split_once(' ').ok_or_else(unknown)?;
@@ -85,6 +91,21 @@ impl Served {
             *running = Some(start(command.arg(address.to_string()).stdout(Stdio::null()).stderr(log))?);
         }
         Ok(())
+    }
+
+    /// Restarts the service that does not lead, so that the leader makes its changes and their clients get no reply.
+    fn lose_replies(&mut self) -> Result<(), GuestError> {
+        let leader = self.leader()?;
+        let running = self.services.get(leader).and_then(|(_, running)| running.as_ref());
+        let pid = Pid::from_child(&running.ok_or_else(|| GuestError::Missing("a running leader".into()))?.0);
+        let send = |signal| {
+            kill_process(pid, signal).map_err(|error| GuestError::io("signal the leader")(error.into()))
+        };
+
+        send(Signal::STOP)?;
+        std::thread::park_timeout(LEADER_PAUSE);
+        self.carry_out(&format!("start {}", 1 - leader))?;
+        send(Signal::CONT)
     }
 
     /// The number of the service that leads the file system.

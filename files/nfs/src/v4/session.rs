@@ -157,8 +157,6 @@ impl<H: Host> Compound<'_, H> {
         let Some(Session { client: number, limits, slots }) = state.sessions.get_mut(&id) else {
             self.note_stray(state);
             Status::BADSESSION.when(self.count > OPERATIONS_MAX)?;
-            // A gateway that has just started cannot tell yet. The client then retries with the same sequence number.
-            self.caller.file_systems()?;
             self.dead_session = Some(DeadSession::begin(&request, highest_slot, is_cached, out));
             return Ok(());
         };

@@ -240,6 +240,18 @@ pub const TESTS: &[Test] = &[
         run: |context| nfs::run(context, "locks"),
     },
     Test {
+        name: "nfs3_makes_changes_once",
+        about: "only by name: a gateway of NFS 3 dies with changes that the leader then makes",
+        phases: NFS,
+        run: |context| nfs::run(context, "once 3"),
+    },
+    Test {
+        name: "nfs4_makes_changes_once",
+        about: "only by name: a gateway of NFS 4.1 dies with changes that the leader then makes",
+        phases: NFS,
+        run: |context| nfs::run(context, "once 4.1"),
+    },
+    Test {
         name: "consistency_of_v3_without_lookup_cache",
         about: "only by name: the consistency checker on two mounts by NFS 3, with lookupcache=none",
         phases: NFS,
