@@ -24,12 +24,12 @@ SKIP = $(addprefix --skip ,$(shell \
 # `cargo clippy` sets the same variables.
 LINTED := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
 
-## make demo [KEEP=1] [PROGRAMS=DIR]: build, start three nodes here, run fio through a node's death, print a table.
+## make demo [KEEP=1] [PROGRAMS=DIR] [FLAGS="--seconds 1"]: build, start three nodes here, run fio through a node's death, print a table.
 .PHONY: demo release
 release: tools-demo
 	$(CARGO) build --release -p cli -p drystone_fio
 demo: tools-demo $(if $(PROGRAMS),,release)
-	$(or $(PROGRAMS),$(TARGET)/release)/drystone demo $(if $(KEEP),--keep)
+	$(or $(PROGRAMS),$(TARGET)/release)/drystone demo $(if $(KEEP),--keep) $(FLAGS)
 
 ## make package: target/drystone_VERSION_ARCH.deb, with RDMA. Built on Debian 12, it installs on 12 and 13.
 .PHONY: package

@@ -78,18 +78,25 @@ const RARE: [&str; 33] = [
 ];
 
 /// Bugs that take long to notice, although many seeds meet them. These few would be more than half of a quick hunt's time.
-const SLOW: [&str; 11] = [
+const SLOW: [&str; 18] = [
     "client-flushed-taken-for-failed",
+    "coded-roll-back-unless-all-have-it",
+    "coded-strays-count",
     "coded-two-in-flight",
     "control-pick-stale-primary",
     "control-racks-ignored",
     "control-secret-not-awaited",
     "control-ssd-ignored",
+    "engine-accept-out-of-order-subwrite",
     "engine-push-too-little",
     "full-empty-objects-stay",
+    "layers-flatten-forgets-snapshots",
     "layers-read-unsealed-copy",
+    "layers-removal-frees-nothing",
+    "layers-repeated-after-snapshot",
     "split-children-copied-early",
     "split-dedup-stays-with-parent",
+    "store-move-logged-too-early",
 ];
 
 /// A deliberate bug with its name and the scenario that is meant to see it.

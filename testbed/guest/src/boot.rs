@@ -18,6 +18,10 @@ const MEMORY: &str = "3G";
 /// On the kernel's command line: NVMe drives get a queue for polling and are seen as they are (QEMU's claim to have
 /// several paths, and what stands above those hides atomic writes), and a panic ends the machine.
 const KERNEL_OPTIONS: &str = "nvme.poll_queues=1 nvme_core.multipath=N panic=-1";
+/// An emulated processor does not speculate, and each indirect jump and each cleared byte is dear to it.
+const KERNEL_TUNING: &str = "mitigations=off init_on_alloc=0 cryptomgr.notests";
+/// Without the features that are slow to emulate: copies byte by byte, and a fifth level of page tables.
+const CPU_MODEL: &str = "max,-erms,-fsrm,-la57";
 /// How long a killed or stopped virtme-ng may take to end.
 const END_LIMIT: Duration = Duration::from_secs(20);
 
@@ -135,8 +139,11 @@ fn command(plan: &BootPlan<'_>, pid_file: &Path) -> Command {
     // The machine's administration programs are found in the guest, too.
     path.push(":/usr/sbin:/sbin");
     let (count, counted) = plan.processors.options();
-    let mut options =
-        format!("-no-reboot {counted} -pidfile {} {}", pid_file.display(), drives::options(plan.drives));
+    let mut options = format!(
+        "-no-reboot -cpu {CPU_MODEL} {counted} -pidfile {} {}",
+        pid_file.display(),
+        drives::options(plan.drives)
+    );
     options.extend((0..plan.networks).map(|n| {
         format!(
             " -netdev user,id=net{n},net=10.0.{n}.0/24,ipv6=off -device virtio-net-pci,netdev=net{n},romfile="
@@ -150,7 +157,7 @@ fn command(plan: &BootPlan<'_>, pid_file: &Path) -> Command {
         .arg("--run")
         .arg(&plan.tools.kernel)
         .args(["--cpus", count, "--memory", MEMORY, "--disable-kvm", "--disable-microvm", "--user", "root"])
-        .arg(format!("--append={KERNEL_OPTIONS}"))
+        .arg(format!("--append={KERNEL_OPTIONS} {KERNEL_TUNING}"))
         .arg("--rwdir")
         .arg(plan.share)
         .arg(format!("--qemu-opts={options}"));
