@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use store::DefragOptions;
 use wire::pages::BearerToken;
 use wire::{ClusterId, NodeId};
 
@@ -42,6 +43,8 @@ pub const SCRUB_RATE_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=64 << 30;
 pub const DISK_TIMEOUT_RANGE: std::ops::RangeInclusive<u64> = 2..=600;
 /// Longest time until an idle disk is asked whether it is there, in seconds: a day. 0: never.
 pub const DISK_PROBE_RANGE: std::ops::RangeInclusive<u64> = 0..=86_400;
+const DEFRAG_AFTER_RANGE: std::ops::RangeInclusive<u64> = 1..=86_400;
+const DEFRAG_PERCENT_RANGE: std::ops::RangeInclusive<u64> = 0..=1_000;
 /// Data cores of one node: core numbers are 16 bits, and no machine here has more CPUs than this.
 pub const CORES_MAX: u16 = 1024;
 
@@ -208,8 +211,8 @@ section! {
         #[example = "[2, 3, 4, 5]"]
         #[default = "the first CPUs this process may use, when there are enough of them"]
         cpus: Vec<u16>,
-        /// How long a core polls after the last completion before it sleeps, in microseconds. Longer costs
-        /// CPU when nearly idle and saves wake-ups.
+        /// How long a core polls for the next request before it sleeps, in microseconds. It polls eight times as long for the answer
+        /// of a drive or a peer. It stops by itself while that finds nothing, or its CPU is shared. 0 never polls.
         #[example = "50"]
         #[default = "50"]
         spin_us: u32,
@@ -275,6 +278,16 @@ section! {
         #[example = "true"]
         #[default = "false"]
         discard: bool,
+        /// Seconds without a write after which a scattered object is put in order, when its slice is idle.
+        /// It may take twice as long. 1 to 86400.
+        #[example = "3600"]
+        #[default = "600"]
+        defrag_after: u32,
+        /// How much putting quiet objects in order may write in a day, in percent of each disk: 10 is 0.1 drive writes per day.
+        /// 0 turns it off. Up to 1000.
+        #[example = "30"]
+        #[default = "10"]
+        defrag_percent: u32,
     }
 }
 
@@ -388,6 +401,8 @@ pub struct NodeConfig {
     pub poll: Poll,
     /// Whether disks are told what is free.
     pub discard: bool,
+    /// When quiet objects are put in order.
+    pub defrag: DefragOptions,
 }
 
 /// Names what a word processor or a web page has put into the line with this byte, as nobody can see it there.
@@ -509,6 +524,10 @@ impl ConfigFile {
             disk_probe: node.disk_probe.unwrap_or(engine::DISK_PROBE_S),
             poll: node.poll.unwrap_or_default(),
             discard: node.discard.unwrap_or(false),
+            defrag: DefragOptions {
+                after_s: node.defrag_after.unwrap_or(DefragOptions::default().after_s),
+                daily_percent: node.defrag_percent.unwrap_or(DefragOptions::default().daily_percent),
+            },
         };
         config.check()?;
         if node.nvme == Some(Nvme::Passthrough) {
@@ -581,6 +600,8 @@ impl NodeConfig {
         }
         in_range("node.disk_timeout", u64::from(self.disk_timeout), DISK_TIMEOUT_RANGE)?;
         in_range("node.disk_probe", u64::from(self.disk_probe), DISK_PROBE_RANGE)?;
+        in_range("node.defrag_after", self.defrag.after_s.into(), DEFRAG_AFTER_RANGE)?;
+        in_range("node.defrag_percent", self.defrag.daily_percent.into(), DEFRAG_PERCENT_RANGE)?;
         if !self.meta_bytes.is_multiple_of(wire::BLOCK_BYTES as u64) {
             return Err(bad("node.meta_bytes", "must be a multiple of 4096"));
         }

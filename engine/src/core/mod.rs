@@ -318,6 +318,10 @@ impl Service for DataCore {
         self.shared.drain_outbox(env);
     }
 
+    fn awaits_reply(&self) -> bool {
+        self.shared.ops.len() > 0
+    }
+
     fn finished(&self) -> bool {
         self.shared.life == Life::Stopped && self.shared.outbox.is_empty()
     }

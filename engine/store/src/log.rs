@@ -223,6 +223,7 @@ impl SliceStore {
         if total == 0 {
             return Ok(());
         }
+        self.moves.defrag.note_write(slot);
         if let (1, Some(buf)) = (total, data.first())
             && let Some(block) = self.log.eager.pop()
         {
@@ -290,6 +291,7 @@ impl SliceStore {
         self.active.removal_rests += u32::from(self.active.has_removals);
         self.active.rests = self.active.rests.saturating_add(1);
         self.moves.rest();
+        self.tick_defrag();
         self.write_back.is_stuck = false;
         self.lay_front();
         self.undecided.hurry();

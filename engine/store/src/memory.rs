@@ -49,6 +49,7 @@ impl SliceStore {
             + self.table.bytes()
             + self.maps.places_bytes()
             + self.moves.scattered.bytes()
+            + self.moves.defrag.bytes()
             + self.write_back.bytes()
     }
 

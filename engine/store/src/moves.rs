@@ -6,10 +6,10 @@
 //!
 //! A shard is not moved while it has a tentative state.
 //!
-//! There are two reasons to move. What is *read in order and found scattered* is written again in order. And when long runs are
+//! What is *read in order and found scattered* is written again in order, and so is what has gone quiet (`defrag`). When long runs are
 //! wanted and too few are left, a stretch of the slice is *cleared*: its stray blocks go into holes elsewhere.
 //!
-//! On a hard disk there are two others, and moves are made in batches (`write_back`).
+//! On a hard disk there are other reasons, and moves are made in batches (`write_back`).
 //!
 //! The owner says when (`move_next`). What is to do is in memory only, and is found again by the next reads.
 
@@ -19,9 +19,11 @@ use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
 
 use crate::alloc::Run;
 use crate::commit::Runs;
+use crate::defrag::Defrag;
 use crate::page::{BlockRef, WHITEOUT};
 use crate::placing::{LARGE_BLOCKS, home_of};
 use crate::planted::Bug;
+use crate::slot_set::SlotSet;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::types::{MOVES_MAX, StoreError};
 use crate::write_back::BATCH_OBJECTS;
@@ -53,50 +55,6 @@ struct Scan {
     pieces: u32,
 }
 
-/// Slots, which are taken out in turn.
-#[derive(Default)]
-pub(crate) struct SlotSet {
-    words: Vec<u64>,
-    len: u64,
-    /// The word to look at next.
-    word: usize,
-}
-
-impl SlotSet {
-    #[inline]
-    pub(crate) fn len(&self) -> u64 {
-        self.len
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        self.words.capacity() * size_of::<u64>()
-    }
-
-    pub(crate) fn insert(&mut self, slot: u32) {
-        let (at, bit) = (slot as usize / 64, 1 << (slot % 64));
-        self.words.resize(self.words.len().max(at + 1), 0);
-        if let Some(word) = self.words.get_mut(at) {
-            self.len += u64::from(*word & bit == 0);
-            *word |= bit;
-        }
-    }
-
-    pub(crate) fn take(&mut self) -> Option<u32> {
-        self.len = self.len.checked_sub(1)?;
-        let mut round = (self.word..self.words.len()).chain(0..self.word);
-        self.word = round.find(|at| self.words.get(*at).is_some_and(|word| *word != 0))?;
-        let word = self.words.get_mut(self.word)?;
-        let slot = self.word as u32 * 64 + word.trailing_zeros();
-        *word &= *word - 1;
-        Some(slot)
-    }
-
-    /// Goes on with the next word, so that slots which come back at once do not keep the others waiting.
-    pub(crate) fn pass(&mut self) {
-        self.word = (self.word + 1).min(self.words.len());
-    }
-}
-
 pub(crate) struct Move {
     pub(crate) object: ObjectId,
     /// Its blocks are to lie side by side; else they go into holes.
@@ -115,6 +73,7 @@ pub(crate) struct Moves {
     scans: [Scan; SCANS],
     /// Objects that are to be written in order.
     pub(crate) scattered: SlotSet,
+    pub(crate) defrag: Defrag,
     /// Empty before the first one.
     in_flight: Vec<Option<Move>>,
     running: usize,
@@ -159,6 +118,7 @@ impl Moves {
     /// A range of an object is read, from block `first` on.
     #[inline]
     pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) {
+        self.defrag.note_read();
         let Some(scan) = self.scans.get_mut(slot as usize % SCANS) else { return };
         // Reads of sectors meet a block twice, and those of a layer leave out what other layers have.
         if scan.slot != slot || first + 1 < scan.next {
@@ -205,7 +165,11 @@ impl SliceStore {
         let moves = &self.moves;
         let writes_back =
             self.is_on_hard_disk() && self.write_back.waiting() > 0 && !self.write_back.is_stuck;
-        (moves.scattered.len() > 0 || moves.wants_long_run || moves.clearing.is_some() || writes_back)
+        (moves.scattered.len() > 0
+            || moves.wants_long_run
+            || moves.defrag.is_active
+            || moves.clearing.is_some()
+            || writes_back)
             && self.life == Life::Running
     }
 
@@ -221,6 +185,7 @@ impl SliceStore {
         if self.is_on_hard_disk() {
             return self.wants_moves().then(|| self.begin_batch())?;
         }
+        self.moves.defrag.check_budget(self.moves.moved_blocks);
         if !self.wants_moves() || self.moves.running == MOVES_MAX || self.is_short_of_space() {
             return None;
         }
@@ -235,7 +200,7 @@ impl SliceStore {
             return Some(LOOK_COST_BYTES);
         }
         self.moves.cleared = 0;
-        let slot = self.moves.scattered.take();
+        let slot = self.moves.scattered.take().or_else(|| self.next_quiet());
         Some(slot.and_then(|slot| self.put_in_order(slot)).unwrap_or(LOOK_COST_BYTES))
     }
 
@@ -260,6 +225,7 @@ impl SliceStore {
         if free < self.blocks / CLEAR_FREE_SHARE || moves.pause > 0 {
             // Nothing can be put in order now.
             moves.scattered = SlotSet::default();
+            moves.defrag.is_active = false;
             return;
         }
         let stretch = moves.next_stretch..(moves.next_stretch + free / CLEAR_SHARE).min(self.blocks);

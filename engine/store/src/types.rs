@@ -80,6 +80,8 @@ pub struct StoreOptions {
     pub discard: bool,
     /// The slice lies on a hard disk: small writes are gathered at its start, and written back in order. An SSD in front implies it.
     pub hard_disk: bool,
+    /// When quiet objects are put in order.
+    pub defrag: crate::DefragOptions,
     /// A deliberate bug.
     #[cfg(feature = "planted")]
     pub planted: Option<crate::planted::Bug>,
@@ -98,6 +100,7 @@ impl Default for StoreOptions {
             history_changes: crate::groups::HISTORY_CHANGES,
             discard: true,
             hard_disk: false,
+            defrag: crate::DefragOptions::default(),
             #[cfg(feature = "planted")]
             planted: None,
             #[cfg(feature = "planted")]

@@ -14,9 +14,10 @@ use reactor::{DiskError, DiskOp, Env, IOV_MAX, IoBuf};
 use wire::layers::blocks;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId};
 
-use crate::moves::{LOOK_COST_BYTES, SlotSet};
+use crate::moves::LOOK_COST_BYTES;
 use crate::page::{BlockRef, WHITEOUT};
 use crate::planted::Bug;
+use crate::slot_set::SlotSet;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::types::StoreError;
 

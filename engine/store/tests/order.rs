@@ -48,6 +48,55 @@ fn what_is_read_in_order_and_found_scattered_is_written_again_and_nothing_else()
     assert_eq!((found, store.lookup(whole)), ([1, 1, 32, 32], Presence::Live(version(1))));
 }
 
+/// Lets seconds pass, and returns the blocks that were moved.
+fn idle(env: &mut TestEnv, store: &mut SliceStore, seconds: u32) -> u64 {
+    let second = |_| {
+        store.rest();
+        settle(env, store);
+        move_all(env, store)
+    };
+    (0..seconds).map(second).sum()
+}
+
+#[test]
+fn quiet_objects_are_put_in_order_while_the_slice_is_idle_also_after_a_restart() {
+    let options =
+        StoreOptions { defrag: DefragOptions { after_s: 2, daily_percent: 100 }, ..StoreOptions::default() };
+    let (mut env, geometry, mut store) = slice(64, options);
+    let [quiet, hot] = [1, 2].map(|index| object(1, index));
+    let [values, _] = [quiet, hot].map(|o| scatter(&mut env, &mut store, o));
+
+    for (reads, moved) in [(1000, 0), (0, 32)] {
+        let second = |_| {
+            write_now(&mut env, &mut store, hot, 1, 0, &[100]).unwrap();
+            (0..reads).for_each(|_| drop(read_now(&mut env, &mut store, hot, 0, 1).unwrap()));
+            idle(&mut env, &mut store, 1)
+        };
+        assert_eq!((0..6).map(second).sum::<u64>(), moved, "beside {reads} reads a second");
+    }
+    assert_eq!(device_reads(&mut env, &mut store, quiet, &values), 1);
+
+    env.power_cut();
+    store = try_open(&mut env, geometry, options).unwrap().0;
+    assert_eq!(idle(&mut env, &mut store, 6), 32);
+    assert_eq!(device_reads(&mut env, &mut store, hot, &values), 1);
+}
+
+#[test]
+fn putting_quiet_objects_in_order_keeps_to_its_daily_budget() {
+    let options =
+        StoreOptions { defrag: DefragOptions { after_s: 1, daily_percent: 4 }, ..StoreOptions::default() };
+    let (mut env, _, mut store) = slice(64, options);
+    (0..100).for_each(|index| drop(scatter(&mut env, &mut store, object(1, index))));
+    let daily = (64 << 20) / BLOCK_BYTES as u64 * 4 / 100;
+    let in_flight = 32 * MOVES_MAX as u64;
+
+    let at_once = idle(&mut env, &mut store, 10);
+    assert!((daily * 9 / 10..=daily + in_flight).contains(&at_once), "{at_once} of {daily}");
+    let after_a_day = at_once + idle(&mut env, &mut store, 86_400);
+    assert!((daily * 18 / 10..=2 * daily + in_flight).contains(&after_a_day), "{after_a_day}");
+}
+
 #[test]
 fn a_layer_that_has_every_other_block_is_put_in_order() {
     let (mut env, _, mut store) = slice(64, StoreOptions::default());

@@ -242,6 +242,7 @@ fn data_config(
         store: StoreOptions {
             cluster: Some(config.cluster),
             discard: config.discard,
+            defrag: config.defrag,
             ..StoreOptions::default()
         },
         memory: Some(memory.budget.clone()),

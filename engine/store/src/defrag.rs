@@ -1,0 +1,105 @@
+//! Scattered objects that have gone quiet are put in order while the slice is idle, so that the first scan finds them so.
+//!
+//! Time passes in *periods*. An object is quiet when it was written neither in this period nor in the one before. All moves of the
+//! slice count against a budget of drive writes, and this work stops when that is spent. Nothing here is stored: after a start,
+//! every object is looked at once.
+
+use crate::slot_set::SlotSet;
+use crate::store::SliceStore;
+
+/// A slice is idle after a second with fewer reads and writes than this, about a hundredth of what its core can do.
+const IDLE_OPS_MAX: u64 = 1_000;
+const DAY_S: u64 = 86_400;
+
+/// When quiet objects are put in order, and how many.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DefragOptions {
+    /// The length of a period, in seconds.
+    pub after_s: u32,
+    /// The budget of a day, in percent of the slice's size. No more than that is saved up.
+    pub daily_percent: u32,
+}
+
+impl Default for DefragOptions {
+    fn default() -> Self {
+        Self { after_s: 600, daily_percent: 10 }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Defrag {
+    /// Written in this period, and in the one before.
+    hot: SlotSet,
+    warm: SlotSet,
+    /// Written earlier, and not looked at since.
+    candidates: SlotSet,
+    seconds: u64,
+    /// Reads and writes in this second.
+    ops: u64,
+    /// The count of moved blocks up to which the budget reaches, in units of which a block has `DAY_S`.
+    allowance: u128,
+    /// There are candidates, the slice is idle, and the budget is not spent.
+    pub(crate) is_active: bool,
+}
+
+impl Defrag {
+    #[inline]
+    pub(crate) fn note_read(&mut self) {
+        self.ops += 1;
+    }
+
+    #[inline]
+    pub(crate) fn note_write(&mut self, slot: u32) {
+        self.ops += 1;
+        self.hot.insert(slot);
+    }
+
+    pub(crate) fn check_budget(&mut self, moved_blocks: u64) {
+        self.is_active &= u128::from(moved_blocks) * u128::from(DAY_S) < self.allowance;
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.hot.bytes() + self.warm.bytes() + self.candidates.bytes()
+    }
+}
+
+impl SliceStore {
+    /// To be called once a second.
+    pub(crate) fn tick_defrag(&mut self) {
+        let DefragOptions { after_s, daily_percent } = self.options.defrag;
+        // A hard disk keeps its order by writing back, and by its scrubs.
+        if daily_percent == 0 || self.is_on_hard_disk() || !self.is_running() {
+            return;
+        }
+        let moved_blocks = self.moves.moved_blocks;
+        let defrag = &mut self.moves.defrag;
+
+        let daily_blocks = u128::from(self.blocks) * u128::from(daily_percent) / 100;
+        let most = (u128::from(moved_blocks) + daily_blocks) * u128::from(DAY_S);
+        if defrag.seconds == 0 {
+            defrag.allowance = most;
+            defrag.warm = SlotSet::all_below(self.index.slots());
+        }
+        defrag.allowance = most.min(defrag.allowance + daily_blocks);
+
+        defrag.seconds += 1;
+        if defrag.seconds.is_multiple_of(after_s.into()) {
+            defrag.candidates.append(&mut defrag.warm);
+            defrag.warm.append(&mut defrag.hot);
+        }
+
+        defrag.is_active = std::mem::take(&mut defrag.ops) < IDLE_OPS_MAX && defrag.candidates.len() > 0;
+        defrag.check_budget(moved_blocks);
+    }
+
+    /// Takes a candidate. `None` if it was written again, or its map would have to be read.
+    pub(crate) fn next_quiet(&mut self) -> Option<u32> {
+        let defrag = &mut self.moves.defrag;
+        let slot = if defrag.is_active { defrag.candidates.take() } else { None };
+        defrag.is_active = slot.is_some() && defrag.ops < IDLE_OPS_MAX;
+
+        let slot = slot.filter(|slot| !defrag.hot.contains(*slot) && !defrag.warm.contains(*slot))?;
+        self.index.object(slot)?;
+        self.blocks_of(slot).map(|_| slot)
+    }
+}
