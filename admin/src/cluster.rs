@@ -101,8 +101,16 @@ impl Contact {
 
     /// A client of these nodes, with this key and transport.
     pub fn client_of(&self, addresses: &[SocketAddr], options: Options) -> Result<Cluster, Error> {
+        self.hosted_client_of(addresses, options, Hosting::default())
+    }
+
+    pub(crate) fn hosted_client_of(
+        &self,
+        addresses: &[SocketAddr],
+        options: Options,
+        mut hosting: Hosting,
+    ) -> Result<Cluster, Error> {
         self.key.check().map_err(|error| Error::refused("use the key", error.to_string()))?;
-        let mut hosting = Hosting::default();
         hosting.transport = self.transport.unwrap_or(hosting.transport);
         let client =
             Client::with_key(addresses, options, hosting, self.key.clone()).map_err(|error| match error {

@@ -8,6 +8,7 @@
 
 pub mod access;
 pub mod audit;
+pub mod bench;
 pub mod cluster;
 pub mod context;
 pub mod data;

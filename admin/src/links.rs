@@ -17,7 +17,7 @@ use wire::{CONTROL_CORE, CoreId, NodeId};
 /// fewer, unless it has thousands of clients; what it connected to itself comes first.
 pub const LINKS_SHOWN_MAX: usize = 4096;
 /// Nodes asked at once: a thread each.
-const NODES_AT_ONCE: usize = 32;
+pub(crate) const NODES_AT_ONCE: usize = 32;
 
 /// A connection, as a node's page shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -6,7 +6,7 @@
 //! both are state machines that take bytes and give bytes. `proto` has the protocol's numbers, `limits` the bounds, `problem`
 //! why a request fails, `bitmaps` finds the snapshots that a client wants to compare with. `block_status` and `listing` put
 //! long answers together. `space_wait` keeps changes while the pool is full, also for `local`. `tls` lies beneath
-//! connections that must prove a key.
+//! connections that must prove a key. `routes` spreads images over several such services, one for each thread.
 //!
 //! This room may know `wire`, `placement`, `client` and the traits of `reactor`; `cli` puts it on sockets. Start reading at
 //! `service`.
@@ -23,10 +23,11 @@ mod listing;
 pub mod outbox;
 pub mod problem;
 pub mod proto;
+pub mod routes;
 mod service;
 pub mod space_wait;
 pub mod tls;
 pub mod tokens;
 pub mod transmission;
 
-pub use service::{Attach, LISTENER};
+pub use service::{Attach, Handover, LISTENER};

@@ -9,7 +9,7 @@ pub const PREFERRED_BYTES: u32 = wire::BLOCK_BYTES as u32;
 /// Longest read or write, in bytes: what the client library takes, and what every NBD client may count on.
 pub const PAYLOAD_BYTES_MAX: u32 = MAX_IO_BYTES as u32;
 
-/// Connections at once: a host's virtual machines with a few disks each. A further one takes the place of one that has
+/// Connections of one thread: a host's virtual machines with a few disks each. A further one takes the place of one that has
 /// yet to prove its key for TLS, or else is closed.
 pub const CONNECTIONS_MAX: usize = 512;
 /// Requests of one connection in flight; a client that sends more is not read on until some are answered.

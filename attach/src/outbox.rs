@@ -1,5 +1,6 @@
 //! What is to be sent to a client: small messages side by side, large payloads in their buffers.
 
+use crate::limits::PIECE_BYTES;
 use reactor::{ConnId, Env, Full, IoBuf};
 
 /// Payloads up to this many bytes are copied after their header: cheaper than one more piece to send.
@@ -54,12 +55,13 @@ impl Outbox {
 
     /// Queues everything on a connection. Refused when the client does not take what was sent before.
     pub fn send(&mut self, env: &mut dyn Env, conn: ConnId) -> Result<(), Full> {
-        self.drain(|piece| {
-            let buf = match piece {
-                Piece::Large(buf) => buf,
-                Piece::Small(bytes) => copy(env, bytes).ok_or(Full)?,
-            };
-            env.send_bytes(conn, buf)
+        self.drain(|piece| match piece {
+            Piece::Large(buf) => env.send_bytes(conn, buf),
+            // A longer buffer would come from the heap.
+            Piece::Small(bytes) => bytes.chunks(PIECE_BYTES).try_for_each(|chunk| {
+                let buf = copy(env, chunk).ok_or(Full)?;
+                env.send_bytes(conn, buf)
+            }),
         })
     }
 }

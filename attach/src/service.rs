@@ -1,7 +1,10 @@
 //! The service: connections of NBD clients on one side, the client library on the other.
 
 mod exports;
+mod handover;
 mod secured;
+
+pub use handover::Handover;
 
 use crate::bitmaps::Lookup;
 use crate::handshake::{Export, Handshake, Next, Refused};
@@ -10,11 +13,12 @@ use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, PIECE_B
 use crate::listing::Listing;
 use crate::outbox::Outbox;
 use crate::problem::{DenialLog, Problem};
+use crate::routes::{Route, Routes};
 use crate::tls::{TlsServer, Tunnel};
 use crate::tokens::{TokenStore, User, why_refused};
 use crate::transmission::{Declined, Piece, Progress, Storage, Transmission};
 use client::{
-    AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, Pin, Program,
+    AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, Pin,
     SubmitError,
 };
 use placement::key;
@@ -67,6 +71,32 @@ struct Peer {
     /// Whose fencing token ends when the client closes this connection.
     user: Option<User>,
     denials: DenialLog,
+    /// Of the image that it has named last.
+    route: Option<Route>,
+    /// The step of its handshake that waits for it to reach that image's thread.
+    deferred: Option<Next>,
+}
+
+impl Peer {
+    fn new(env: &dyn Env, conn: ConnId, from: SocketAddr, handshake: Handshake) -> Self {
+        Self {
+            conn,
+            connected: true,
+            from,
+            since: env.now(),
+            needs_tls: false,
+            tunnel: None,
+            inbox: Inbox::default(),
+            out: Outbox::default(),
+            phase: Phase::Choosing(handshake),
+            lookup: None,
+            listing: None,
+            user: None,
+            denials: DenialLog::default(),
+            route: None,
+            deferred: None,
+        }
+    }
 }
 
 /// Serves the images of one cluster to NBD clients.
@@ -87,6 +117,10 @@ pub struct Attach {
     tls: Option<Box<dyn TlsServer>>,
     /// When the log has last warned of a client that failed in TLS.
     tls_warned: Option<Mono>,
+    routes: Routes,
+    /// Which of the service's threads this is.
+    thread: usize,
+    leaving: Vec<(ConnId, Handover)>,
 }
 
 /// One connection's image, as its requests see it.
@@ -130,7 +164,7 @@ impl Storage for Attached<'_> {
 
     fn buffer(&mut self, len: usize) -> Option<IoBuf> {
         let (used, all) = self.env.arena().usage();
-        // The rest is for what comes: data without which no write that has begun would end.
+        // The rest is for what comes: the nodes' replies and decrypted data, without which no request would end.
         if used + len > all / 8 * 7 { None } else { self.env.alloc(len).ok() }
     }
 
@@ -160,30 +194,15 @@ impl Attach {
             tokens: None,
             tls: None,
             tls_warned: None,
+            routes: Routes::new(1),
+            thread: 0,
+            leaving: Vec::new(),
         }
     }
 
-    /// See `ClientCore::set_key`.
-    pub fn set_key(
-        &mut self,
-        key_of: impl Fn(Option<wire::ClusterId>) -> Option<wire::access::Key> + 'static,
-    ) {
-        self.client.set_key(key_of);
-    }
-
-    /// See `ClientCore::set_program`.
-    pub fn set_program(&mut self, program: Program) {
-        self.client.set_program(program);
-    }
-
-    /// See `ClientCore::set_host`.
-    pub fn set_host(&mut self, host: client::Host) {
-        self.client.set_host(host);
-    }
-
-    /// See `ClientCore::set_former`.
-    pub fn set_former(&mut self, is_former: impl Fn(&str, u32) -> bool + 'static) {
-        self.client.set_former(is_former);
+    /// Its client, to be set up.
+    pub fn client(&mut self) -> &mut ClientCore {
+        &mut self.client
     }
 
     /// Keeps fenced clients fenced through restarts of the service.
@@ -221,6 +240,18 @@ impl Attach {
     }
 
     fn accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr, needs_tls: bool) {
+        let mut out = Outbox::default();
+        let handshake = match needs_tls {
+            true => Handshake::requiring_tls(&mut out.small),
+            false => Handshake::new(&mut out.small),
+        };
+        let peer = Peer { needs_tls, out, ..Peer::new(env, conn, from, handshake) };
+        self.admit(env, peer);
+    }
+
+    /// Gives a connection a place, or closes it.
+    fn admit(&mut self, env: &mut dyn Env, peer: Peer) {
+        let Peer { conn, from, .. } = peer;
         let mut free = self.peers.iter().position(Option::is_none);
         if free.is_none() && self.peers.len() >= CONNECTIONS_MAX {
             free = self.displace_stranger(env);
@@ -230,26 +261,6 @@ impl Attach {
             tracing::warn!(%from, CONNECTIONS_MAX, stopping = self.stopping, "a client is not taken");
             return env.close(conn, false);
         }
-        let mut out = Outbox::default();
-        let phase = Phase::Choosing(match needs_tls {
-            true => Handshake::requiring_tls(&mut out.small),
-            false => Handshake::new(&mut out.small),
-        });
-        let peer = Peer {
-            conn,
-            connected: true,
-            from,
-            since: env.now(),
-            needs_tls,
-            tunnel: None,
-            inbox: Inbox::default(),
-            out,
-            phase,
-            lookup: None,
-            listing: None,
-            user: None,
-            denials: DenialLog::default(),
-        };
         if place == self.peers.len() {
             self.peers.push(None);
         }
@@ -298,6 +309,7 @@ impl Attach {
         if !self.stalled.is_empty() {
             self.arm(env, RETRY_MS);
         }
+        self.client.notify_threads();
     }
 
     fn io_done(&mut self, done: IoDone) {
@@ -418,13 +430,14 @@ impl Attach {
     /// Takes what has come from a client, and sends what there is for it.
     fn go_on(&mut self, env: &mut dyn Env, place: u16) {
         let Some(Some(peer)) = self.peers.get_mut(usize::from(place)) else { return };
+        let next = peer.step_handshake(&self.routes, self.thread);
         let Peer { conn, connected, inbox, out, phase, .. } = &mut **peer;
         let (conn, connected) = (*conn, *connected);
         let mut refused = None;
         let (mut ended, mut starts_tls) = (false, false);
         match phase {
             Phase::Choosing(_) if !connected => {}
-            Phase::Choosing(handshake) => match handshake.step(inbox, &mut out.small) {
+            Phase::Choosing(handshake) => match next {
                 Next::Open(name) if name.is_empty() || placement::files::is_volume(&name) => {
                     let why = match name.is_empty() {
                         true => Refused::Unknown(
@@ -507,6 +520,8 @@ impl Attach {
             peer.phase = Phase::Closing;
         } else if starts_tls {
             self.start_tls(env, place);
+        } else if peer.deferred.is_some() && matches!(peer.phase, Phase::Choosing(_)) {
+            self.hand_over(env, place);
         }
     }
 
@@ -592,6 +607,10 @@ impl Service for Attach {
     fn flush(&mut self, env: &mut dyn Env) {
         self.client.flush(env);
         self.work(env);
+    }
+
+    fn awaits_reply(&self) -> bool {
+        self.client.awaits_reply()
     }
 
     fn finished(&self) -> bool {

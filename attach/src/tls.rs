@@ -1,6 +1,7 @@
 //! TLS beneath a connection. The cryptography is behind two traits; `Tunnel` moves bytes between them and the transport.
 
 use crate::inbox::Inbox;
+use crate::limits::PIECE_BYTES;
 use crate::outbox::{self, Outbox, Piece};
 use reactor::{ConnId, Env, Full, IoBuf};
 use thiserror::Error;
@@ -34,7 +35,7 @@ pub trait TlsServer {
 }
 
 /// One connection's TLS. It does no I/O.
-pub trait TlsSession {
+pub trait TlsSession: Send {
     /// Takes bytes that have come from the client. `read` follows until it gives nothing.
     fn feed(&mut self, records: &[u8]);
     /// Decrypts into a buffer, and says how many bytes: 0 when more have to come, `None` when the client has ended the session.
@@ -77,7 +78,7 @@ impl Tunnel {
             return Ok(());
         }
         // These bytes may complete a record that has begun before them.
-        let room = records.len() + RECORD_BYTES;
+        let room = (records.len() + RECORD_BYTES).min(PIECE_BYTES);
         self.session.feed(records.as_slice());
         self.held.push(records);
         loop {

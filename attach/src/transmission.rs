@@ -162,6 +162,8 @@ pub struct Transmission {
     gathered: Vec<u8>,
     requests: Vec<Option<Pending>>,
     free: Vec<u16>,
+    /// Empty lists for `Pending::data`, so that a read allocates nothing.
+    spare: Vec<Vec<Option<IoBuf>>>,
     /// Trims, write-zeroes and block status requests that have parts to submit.
     feeding: VecDeque<u16>,
     /// Bytes of reads and writes in flight.
@@ -189,6 +191,7 @@ impl Transmission {
             gathered: Vec::with_capacity(REQUEST_BYTES),
             requests: Vec::new(),
             free: Vec::new(),
+            spare: Vec::new(),
             feeding: VecDeque::new(),
             bytes: 0,
             on_full: if agreed.structured { OnFull::Fail } else { OnFull::Wait },
@@ -371,6 +374,7 @@ impl Transmission {
         let (mut offset, mut end) = (request.offset, request.offset + u64::from(request.len));
         let mut data = Vec::new();
         if request.command == Command::Read {
+            data = self.spare.pop().unwrap_or_default();
             // All or none: two reads that have half of what they need would wait for each other.
             let mut at = offset;
             while at < end {
@@ -569,7 +573,7 @@ impl Transmission {
     /// Answers a request whose parts have all ended.
     fn settle(&mut self, request: u16, out: &mut Outbox) {
         let Some(place) = self.requests.get_mut(usize::from(request)) else { return };
-        let Some(done) = place.take_if(|pending| pending.is_fed() && pending.in_flight == 0) else {
+        let Some(mut done) = place.take_if(|pending| pending.is_fed() && pending.in_flight == 0) else {
             return;
         };
         self.free.push(request);
@@ -603,8 +607,9 @@ impl Transmission {
             }
             None => proto::put_simple(&mut out.small, done.cookie, 0),
         }
-        if done.problem.is_none() {
-            done.data.into_iter().flatten().for_each(|payload| out.payload(payload));
+        if done.problem.is_none() && done.command == Command::Read {
+            done.data.drain(..).flatten().for_each(|payload| out.payload(payload));
+            self.spare.push(done.data);
         }
     }
 }

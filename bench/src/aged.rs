@@ -73,6 +73,10 @@ pub fn measure(
         crate::progress("aged-read-1m");
         reads(report, tmpfs, image_bytes, effort.runs)?;
     }
+    if wanted("aged-rested-read-1m") {
+        crate::progress("aged-rested-read-1m");
+        rested(report, tmpfs, image_bytes, effort.runs)?;
+    }
     if wanted("aged-write-1m") {
         crate::progress("aged-write-1m");
         writes(report, tmpfs, image_bytes, effort.runs)?;
@@ -104,7 +108,7 @@ pub fn measure(
 /// Random reads and writes on one slice on which one block in each object stands for this many GiB. The one run of writes is long
 /// enough for two checkpoints.
 fn large(dir: &Path, gib: u64, runs: usize) -> Result<(Vec<Cost>, Vec<Cost>), Error> {
-    let shape = Shape { nodes: 1, slices: 1, image_bytes: gib * GIB, disk_bytes: 600 * GIB, policy: None };
+    let shape = Shape { nodes: 1, slices: 1, disk_bytes: 600 * GIB, ..Shape::usual(gib * GIB) };
     let (mut setting, objects) = (Setting::of(&Build::own()?, dir, shape)?, gib * GIB / OBJECT_BYTES as u64);
     setting.run(&small("write:124k", objects, &[]), &setting.image_target())?;
     let random = |rw, count| small(rw, count, &["--blockalign=128k", "--norandommap"]);
@@ -156,6 +160,33 @@ fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Resu
     report.add_pairs("aged-read-1m-rewriting", "us CPU/MiB", &between, Reach::TimesPlain(2.0));
     report.add_pairs("aged-read-1m-second", "us CPU/MiB", &second, Reach::TimesPlain(1.15));
     report.add_pairs("aged-read-1m-second-device", "reads/MiB", &device, Reach::TimesPlain(1.15));
+    setting.end()
+}
+
+/// The first pass over an aged image after an idle spell. The nodes wait a second instead of ten minutes, with the budget of many days.
+fn rested(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), Error> {
+    let flags = &["--defrag-after=1", "--defrag-percent=1000"];
+    let mut setting = Setting::of(&Build::own()?, dir, Shape { flags, ..Shape::usual(image_bytes) })?;
+    setting.overwrite(&setting.image_target())?;
+
+    let mut cpu = Vec::new();
+    let mut device = Vec::new();
+    for _ in 0..runs {
+        setting.run(&pass("write"), &setting.image_target())?;
+        let fresh = cost(&mut setting, &pass("read"))?;
+
+        age(&setting, image_bytes)?;
+        let mut moved = None;
+        while moved.replace(setting.counter("drystone_slice_moved_bytes_total")?) != moved {
+            setting.cluster.pause(4 * COUNTED)?;
+        }
+
+        let first = cost(&mut setting, &pass("read"))?;
+        cpu.push([first.cpu_us, fresh.cpu_us]);
+        device.push([first.device_ops, fresh.device_ops]);
+    }
+    report.add_pairs("aged-rested-read-1m", "us CPU/MiB", &cpu, Reach::TimesPlain(1.15));
+    report.add_pairs("aged-rested-read-1m-device", "reads/MiB", &device, Reach::TimesPlain(1.15));
     setting.end()
 }
 

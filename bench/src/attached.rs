@@ -24,21 +24,25 @@ const LOOK: Duration = Duration::from_millis(10);
 const AS_SYSTEMD: &str = "LISTEN_FDS=1 LISTEN_PID=$$ exec setpriv --pdeathsig KILL \"$0\" \"$@\" 3<&0";
 
 /// The service, kept as its unit has systemd keep it. Dropping it kills it.
-struct Service {
+pub struct Service {
     command: Command,
-    child: Child,
-    nbd: PathBuf,
-    vhost_user: PathBuf,
+    pub child: Child,
+    pub nbd: PathBuf,
+    pub vhost_user: PathBuf,
 }
 
 impl Service {
-    fn start(setting: &Setting) -> Result<Self, Error> {
+    pub fn start(setting: &Setting, threads: usize) -> Result<Self, Error> {
         let nbd = setting.path("nbd.sock");
         let listener = UnixListener::bind(&nbd).map_err(io("listen for the service"))?;
         let mut command = Command::new("sh");
         command.args(["-c", AS_SYSTEMD]).arg(Build::own()?.file("drystone")?);
         command.args(["--cluster", &setting.cluster_flag(), "attach", "--socket"]).arg(&nbd);
         command.arg(format!("--vhost-user={}", setting.path("").display()));
+        command
+            .arg(format!("--threads={threads}"))
+            .env("DRYSTONE_READ_HOST", setting.read_host)
+            .env("RUST_LOG", "error");
         let child = command
             .stdin(OwnedFd::from(listener))
             .stdout(Stdio::null())
@@ -55,7 +59,7 @@ impl Service {
     }
 
     /// Ends it when it has given the image back, and returns its CPU time.
-    fn end(self, setting: &mut Setting) -> Result<Duration, Error> {
+    pub fn end(self, setting: &mut Setting) -> Result<Duration, Error> {
         let free = || {
             if setting.is_held().map_err(io::Error::other)? {
                 Err(ErrorKind::ResourceBusy.into())
@@ -87,28 +91,30 @@ pub fn retry<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 
 /// One run of a row, and the service's CPU time.
 pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult, Duration), Error> {
-    let service = Service::start(setting)?;
+    let service = Service::start(setting, 1)?;
     let (writes, length) = (row.rw.ends_with("write"), Duration::from_secs(seconds.into()));
     let result = match row.way {
         Way::Nbd => {
             let uri = format!("nbd+unix:///{IMAGE}?socket={}", service.nbd.display());
             setting.fio(row, &Target::Nbd(uri), seconds)?
         }
-        Way::NbdFront => front::nbd(&service.nbd, writes, row.depth as u16, length).map_err(io(row.name))?,
-        _ => front::vhost_user(&service.vhost_user, writes, length).map_err(io(row.name))?,
+        Way::NbdFront => {
+            front::nbd(&service.nbd, IMAGE, writes, row.depth as u16, length).map_err(io(row.name))?
+        }
+        _ => front::vhost_user(&service.vhost_user, writes, None, length).map_err(io(row.name))?,
     };
     Ok((result, service.end(setting)?))
 }
 
 /// The longest write while the service crashes this many times.
 pub fn longest_pause(setting: &mut Setting, way: Way, crashes: usize) -> Result<Duration, Error> {
-    let mut service = Service::start(setting)?;
+    let mut service = Service::start(setting, 1)?;
     let (nbd, vhost_user) = (service.nbd.clone(), service.vhost_user.clone());
     let length = (CALM + RESTART) * (crashes as u32 + 1);
     let longest = std::thread::scope(|scope| {
         let load = scope.spawn(|| match way {
             Way::Nbd => qemu(&nbd, length),
-            _ => front::vhost_user(&vhost_user, true, length).map(|result| result.longest),
+            _ => front::vhost_user(&vhost_user, true, None, length).map(|result| result.longest),
         });
         for _ in 0..crashes {
             std::thread::park_timeout(CALM);

@@ -1,7 +1,7 @@
 //! Front ends of our own, which keep a queue of random blocks full. They cost next to nothing: what is measured is Drystone.
 
 use crate::attached::retry;
-use crate::setting::{IMAGE, IMAGE_BYTES};
+use crate::setting::IMAGE_BYTES;
 use admin::deadline::Stopwatch;
 use admin::system::procfs;
 use attach::proto::{Fields, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC};
@@ -9,12 +9,16 @@ use demo::fio::FioResult;
 use host::map::export;
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use vhost_front::{DEPTH, Front, Signal};
+use vhost_front::{DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout, Signal};
 use wire::BLOCK_BYTES;
 
 /// Bytes of an NBD reply without its data.
 const REPLY_BYTES: usize = 16;
+
+/// Requests of all front ends that have been answered, for who measures in the middle of a run.
+pub static ANSWERED: AtomicU64 = AtomicU64::new(0);
 
 /// The requests of one run, each in a slot of its own.
 struct Load {
@@ -45,16 +49,17 @@ impl Load {
         })
     }
 
-    /// Offset of the next request.
-    fn draw(&mut self) -> u64 {
+    /// Offset of the next request of this length.
+    fn draw(&mut self, len: usize, image_bytes: u64) -> u64 {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (self.random >> 32) * BLOCK_BYTES as u64 % IMAGE_BYTES
+        (self.random >> 32) % (image_bytes / len as u64) * len as u64
     }
 
     /// Whether the slot gets another request.
     fn answered(&mut self, slot: u16, is_ok: bool) -> io::Result<bool> {
         let begun = self.begun.get_mut(usize::from(slot)).filter(|_| is_ok);
         let begun = begun.ok_or_else(|| io::Error::other("a request has failed"))?;
+        ANSWERED.fetch_add(1, Ordering::Relaxed);
         let now = self.clock.elapsed();
         self.took.push(now - std::mem::replace(begun, now));
         self.in_flight -= u16::from(now >= self.length);
@@ -80,15 +85,27 @@ impl Load {
     }
 }
 
-/// As a virtual machine. It reconnects.
-pub fn vhost_user(socket: &Path, writes: bool, length: Duration) -> io::Result<FioResult> {
+/// As a virtual machine. It reconnects. With a layout its requests are large.
+pub fn vhost_user(
+    socket: &Path,
+    writes: bool,
+    layout: Option<Layout>,
+    length: Duration,
+) -> io::Result<FioResult> {
     let mut front = Front::new()?;
     let mut connection = retry(|| front.connect(socket))?;
     let submit = |front: &mut Front, load: &mut Load, slot| {
-        front.submit(slot, load.draw(), writes.then_some(load.random));
+        let stamp = writes.then_some(load.random);
+        match layout {
+            None => front.submit(slot, load.draw(BLOCK_BYTES, IMAGE_BYTES), stamp),
+            Some(layout) => {
+                front.submit_large(slot, load.draw(LARGE_PAGES * BLOCK_BYTES, IMAGE_BYTES), layout, stamp)
+            }
+        }
     };
-    let mut load = Load::begin(DEPTH, length)?;
-    (0..DEPTH).for_each(|slot| submit(&mut front, &mut load, slot));
+    let depth = if layout.is_some() { LARGE_DEPTH } else { DEPTH };
+    let mut load = Load::begin(depth, length)?;
+    (0..depth).for_each(|slot| submit(&mut front, &mut load, slot));
     while load.in_flight > 0 {
         if front.wait(&connection)? == Signal::Closed {
             connection = retry(|| front.connect(socket))?;
@@ -103,15 +120,15 @@ pub fn vhost_user(socket: &Path, writes: bool, length: Duration) -> io::Result<F
 }
 
 /// As an NBD client that takes all replies with one system call, and sends the next requests with another.
-pub fn nbd(socket: &Path, writes: bool, depth: u16, length: Duration) -> io::Result<FioResult> {
-    let export = export::connect(socket).and_then(|connection| export::open(connection, socket, IMAGE));
-    let connection = export.map_err(io::Error::other)?.connection;
+pub fn nbd(socket: &Path, image: &str, writes: bool, depth: u16, length: Duration) -> io::Result<FioResult> {
+    let export = export::connect(socket).and_then(|connection| export::open(connection, socket, image));
+    let export::Export { connection, size_bytes, .. } = export.map_err(io::Error::other)?;
     let submit = |requests: &mut Vec<u8>, load: &mut Load, slot: u16| {
         requests.extend(REQUEST_MAGIC.to_be_bytes());
         // No flags, and the command.
         requests.extend(u32::from(writes).to_be_bytes());
         requests.extend(u64::from(slot).to_be_bytes());
-        requests.extend(load.draw().to_be_bytes());
+        requests.extend(load.draw(BLOCK_BYTES, size_bytes).to_be_bytes());
         requests.extend((BLOCK_BYTES as u32).to_be_bytes());
         requests.resize(requests.len() + usize::from(writes) * BLOCK_BYTES, load.random as u8);
     };

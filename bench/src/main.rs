@@ -6,7 +6,8 @@
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
-//! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system.
+//! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system,
+//! `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping.
 //! `compare` runs another revision, or Ceph, in turn with this one, and `s3` other stores.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
@@ -18,8 +19,10 @@ mod compare;
 mod echo;
 mod files;
 mod front;
+mod hypervisor;
 mod keys;
 mod layers;
+mod polling;
 mod report;
 mod rows;
 mod s3;
@@ -105,6 +108,7 @@ fn run(args: &Args) -> Result<(), Error> {
         let cpu = args.cpu.map(|cpu| setting::pin(Some(cpu))).transpose()?;
         return Report::new(cpu, runs, seconds).write_as("s3.json", s3::run(args, runs, seconds)?);
     }
+    let cpus = setting::allowed_cpus()?;
     let cpu = setting::pin(args.cpu)?;
     let mut report = Report::new(cpu, runs, seconds);
 
@@ -144,6 +148,10 @@ fn run(args: &Args) -> Result<(), Error> {
     }
     let effort = layers::Effort { runs, seconds, quick: args.quick };
     report.add_tails();
+    hypervisor::measure(&mut report, &wanted, &args.dir, effort)?;
+    if wanted("polling-") {
+        polling::measure(&mut report, &args.large_dir, cpus.into_iter().find(|other| *other != cpu), effort)?;
+    }
     aged::measure(&mut report, &wanted, [&args.dir, &args.large_dir], effort)?;
     layers::measure(&mut report, &wanted, &args.dir, effort)?;
     coded::measure(&mut report, &wanted, args)?;

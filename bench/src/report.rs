@@ -240,6 +240,8 @@ impl Report {
             output::line(&format!("yardstick: {} takes {us:.2} us here", yardstick.what))?;
         }
         output::line("R: plain fio; for attach-… fio with our engine. LOAD: fio, or our own front end")?;
+        output::line(crate::hypervisor::YARDSTICKS)?;
+        output::line(crate::polling::YARDSTICKS)?;
         output::line(crate::aged::YARDSTICKS)?;
         output::line(crate::layers::YARDSTICKS)?;
         output::line(crate::coded::YARDSTICKS)?;

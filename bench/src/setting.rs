@@ -40,12 +40,16 @@ pub fn io(what: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::Io { what, source }
 }
 
+/// The CPUs that this process may use.
+pub fn allowed_cpus() -> Result<Vec<usize>, Error> {
+    let allowed = sched_getaffinity(None).map_err(|error| io("list the CPUs")(error.into()))?;
+    Ok((0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect())
+}
+
 /// Confines this process and everything it starts to one CPU, and says which.
 pub fn pin(wanted: Option<usize>) -> Result<usize, Error> {
     let failed = |error: rustix::io::Errno| io("pin to a CPU")(error.into());
-    let allowed = sched_getaffinity(None).map_err(failed)?;
-    let last = (0..CpuSet::MAX_CPU).rev().find(|cpu| allowed.is_set(*cpu)).unwrap_or(0);
-    let cpu = wanted.unwrap_or(last);
+    let cpu = wanted.or(allowed_cpus()?.pop()).unwrap_or(0);
     let mut only = CpuSet::new();
     only.set(cpu);
     sched_setaffinity(None, &only).map_err(failed)?;
@@ -81,6 +85,8 @@ pub struct Shape {
     pub image_bytes: u64,
     /// It is closed, and fio has a user's key.
     pub policy: Option<Policy>,
+    /// Further flags of the nodes.
+    pub flags: &'static [&'static str],
 }
 
 impl Shape {
@@ -91,11 +97,16 @@ impl Shape {
             disk_bytes: DISK_IMAGES * image_bytes,
             image_bytes,
             policy: None,
+            flags: &[],
         }
     }
 }
 
-fn fleet(build: &Build, dir: &Path, Shape { nodes, slices, disk_bytes, .. }: Shape) -> Result<Fleet, Error> {
+fn fleet(
+    build: &Build,
+    dir: &Path,
+    Shape { nodes, slices, disk_bytes, flags, .. }: Shape,
+) -> Result<Fleet, Error> {
     let mut fleet = Fleet::prepare(FleetPlan {
         binary: build.file("drystone")?,
         dir: dir.to_path_buf(),
@@ -105,6 +116,7 @@ fn fleet(build: &Build, dir: &Path, Shape { nodes, slices, disk_bytes, .. }: Sha
         flags: ["--cores", "1", "--cpus", "none"].map(String::from).to_vec(),
         log: "warn".into(),
     })?;
+    fleet.add_flags(flags);
     fleet.nodes.iter_mut().skip(NODES as usize).for_each(|node| node.voter = false);
     Ok(fleet)
 }

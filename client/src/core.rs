@@ -503,15 +503,17 @@ impl Service for ClientCore {
                 }
             }
             Event::Closed { conn, reason } => self.closed(env, conn, reason),
-            Event::Timer { .. }
-            | Event::DiskDone { .. }
-            | Event::Accepted { .. }
-            | Event::Bytes { .. }
-            | Event::Mesh { .. } => {}
+            Event::Mesh { .. } => self.receive_from_threads(env),
+            Event::Timer { .. } | Event::DiskDone { .. } | Event::Accepted { .. } | Event::Bytes { .. } => {}
         }
     }
 
     fn flush(&mut self, env: &mut dyn Env) {
         self.settle(env);
+        self.notify_threads();
+    }
+
+    fn awaits_reply(&self) -> bool {
+        self.io.is_busy()
     }
 }

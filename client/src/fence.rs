@@ -13,7 +13,7 @@ use wire::{BLOCK_BYTES, HoldNumber, ImageId, PoolId};
 impl ImageState {
     /// Whether this client is its holder.
     pub(crate) fn is_held(&self) -> bool {
-        self.held.number > HoldNumber(0) && !self.fenced && !self.volume.is_some_and(|volume| volume.is_lent)
+        self.held.number > HoldNumber(0) && !self.fenced && !self.is_lent
     }
 }
 
@@ -70,7 +70,10 @@ impl Io {
         let Some(image) = self.images.remove(index) else { return };
         self.keys_changed = true;
         // What was done stays known as long as somebody has the image open: sums never fall.
-        if let Some((_, other)) = self.images.iter_mut().find(|(_, other)| other.id == image.id) {
+        let is_alike = |other: &ImageState| {
+            other.id == image.id && other.proxy_for.is_some() == image.proxy_for.is_some()
+        };
+        if let Some((_, other)) = self.images.iter_mut().find(|(_, other)| is_alike(other)) {
             other.usage.add(&image.usage);
         }
         let elsewhere = self.held().any(|(id, _)| id == image.id);

@@ -4,6 +4,8 @@
 use crate::error::{IoError, SubmitError};
 use crate::hold::Held;
 use crate::map::ClusterMap;
+use crate::near::OwnChanges;
+use crate::offload::{Offload, Revisions};
 use crate::op::{ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::options::{IMAGES_MAX, IN_FLIGHT_MAX, MAX_IO_BYTES, OPS_MAX, OpenMode, Options, PARTS_MAX};
 use crate::order::OrderTable;
@@ -45,6 +47,11 @@ pub(crate) struct ImageState {
     pub window: Window,
     /// How this client holds it.
     pub held: Held,
+    /// That hold is another client's.
+    pub is_lent: bool,
+    /// It stands for the handle of a client on another thread, with these changes: see `offload`.
+    pub proxy_for: Option<OwnChanges>,
+    pub revisions: Revisions,
     /// Another client has taken it.
     pub fenced: bool,
     /// The generation that was opened.
@@ -82,6 +89,8 @@ pub struct Counters {
 }
 
 pub(crate) struct Io {
+    /// Before `ops`: dropping it waits until no worker uses their buffers.
+    pub(crate) offload: Option<Box<Offload>>,
     pub(crate) options: Options,
     pub(crate) ops: Slab<OpState>,
     pub(crate) parts: Slab<Part>,
@@ -136,6 +145,7 @@ struct Plan {
 impl Io {
     pub(crate) fn new(options: Options) -> Self {
         Self {
+            offload: None,
             options,
             ops: Slab::new(OPS_MAX),
             parts: Slab::new(PARTS_MAX),
@@ -219,6 +229,9 @@ impl Io {
             throttle,
             window: Window::default(),
             held: Held::default(),
+            is_lent: false,
+            proxy_for: None,
+            revisions: Revisions::of(map, id),
             fenced: false,
             generation: map.generation(id),
             replaced: false,
@@ -435,7 +448,10 @@ impl Io {
     pub(crate) fn finish(&mut self, index: u32, result: Result<(), IoError>) {
         let Some(part) = self.parts.get(index) else { return };
         let (op_index, in_window, bytes) = (part.op, part.in_window, part.bytes);
-        if result.is_err() && part.kind.changes() {
+        if result.is_err()
+            && part.kind.changes()
+            && self.ops.get(op_index).is_some_and(|op| op.owner.is_none())
+        {
             self.last_failed = self.last_failed.max(part.origin);
         }
         let mut released = std::mem::take(&mut self.released);
@@ -485,6 +501,8 @@ impl Io {
         let now = self.now;
         if op.kind == IoKind::Tell {
             self.told.push_back((ImageHandle(self.images.key(op.image)), result));
+        } else if let Some(owner) = op.owner {
+            self.report_job(owner, op.user as u32, result);
         } else {
             self.done.push_back(IoDone { ticket, user: op.user, result, buf: op.buf });
         }
@@ -545,6 +563,7 @@ impl Io {
     pub(crate) fn images_changed(&mut self, env: &mut dyn Env, map: &ClusterMap) {
         let (mut eased, mut cut_off, mut is_split) = (Vec::new(), Vec::new(), false);
         for (index, image) in self.images.iter_mut() {
+            image.revisions = Revisions::of(map, image.id);
             if let Some(pool) = map.pool(image.pool) {
                 is_split |= std::mem::replace(&mut image.pg_count, pool.pg_count) != pool.pg_count;
             }
@@ -625,7 +644,7 @@ impl Io {
                         peer.link.close(env);
                     }
                 }
-                PartState::Spread => {}
+                PartState::Spread | PartState::Offloaded { .. } => {}
                 PartState::Blocked | PartState::Ready | PartState::Waiting | PartState::Parked { .. } => {
                     ending.push(index);
                 }

@@ -21,6 +21,8 @@ mod io;
 mod map;
 mod me;
 mod near;
+#[doc(hidden)]
+pub mod offload;
 mod op;
 mod open;
 mod options;

@@ -104,7 +104,14 @@ impl Io {
     }
 }
 
-/// A read for a copy. Changes since the last one that failed have ended, or do not overlap it.
-pub(crate) fn for_copy(read: Header, slice: SliceId, last_failed: u64, last_origin: u64) -> Header {
-    Header { slice, ..read.with_own_changes(last_failed, last_origin.saturating_add(ORIGINS_AHEAD)) }
+/// The origins of the changes that a client's reads vouch for. Those since the last one that failed have ended, or do not overlap.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OwnChanges {
+    pub last_failed: u64,
+    pub last_origin: u64,
+}
+
+/// A read for a copy.
+pub(crate) fn for_copy(read: Header, slice: SliceId, own: OwnChanges) -> Header {
+    Header { slice, ..read.with_own_changes(own.last_failed, own.last_origin.saturating_add(ORIGINS_AHEAD)) }
 }

@@ -11,7 +11,7 @@ use placement::{Handle, Image, key, layers};
 use reactor::{Env, Mono};
 use wire::access::Denial;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
-use wire::{ImageId, Layer, Revision};
+use wire::{ImageId, Layer, PoolId, Revision};
 
 /// How far an opening has come.
 enum Stage {
@@ -65,6 +65,21 @@ fn exact<'a>(reply: &'a MetaReply, key: &str) -> Option<&'a KeyValue> {
 fn used(id: ImageId, snapshot: Option<Layer>, mode: OpenMode) -> Option<Handle> {
     let is_use = !matches!(mode, OpenMode::Maintenance | OpenMode::Removal);
     is_use.then_some(Handle(id, snapshot, mode.writes()))
+}
+
+/// The keys that a client follows while it has an image or a snapshot open.
+pub(crate) fn keys_of(pool: PoolId, image: ImageId, snapshot: Option<Layer>) -> Vec<String> {
+    let mut keys = vec![
+        key::image(image),
+        key::hold(image),
+        key::pool(pool),
+        key::pgs_of(pool),
+        key::NODES.to_owned(),
+        key::LIVE.to_owned(),
+        placement::layout::LAYOUT.to_owned(),
+    ];
+    keys.extend(snapshot.map(|layer| layers::snapshot_key(image, layer)));
+    keys
 }
 
 impl ClientCore {
@@ -191,16 +206,7 @@ impl ClientCore {
                 let image = serde_json::from_str::<Image>(&item.value)
                     .map_err(|_| AdminError::Malformed { key: item.key.clone() })?;
                 opening.mode.admits_at(&image, opening.snapshot)?;
-                let mut keys = vec![
-                    key::image(image.id),
-                    key::hold(image.id),
-                    key::pool(image.pool),
-                    key::pgs_of(image.pool),
-                    key::NODES.to_owned(),
-                    key::LIVE.to_owned(),
-                    placement::layout::LAYOUT.to_owned(),
-                ];
-                keys.extend(opening.snapshot.map(|layer| layers::snapshot_key(image.id, layer)));
+                let keys = keys_of(image.pool, image.id, opening.snapshot);
                 opening.stage = Stage::Subscribed { id: image.id, keys, revision: item.mod_revision };
                 self.want_keys(env);
             }
@@ -221,6 +227,7 @@ impl ClientCore {
             images.extend(id);
             keys.extend(more.iter().cloned());
         }
+        keys.extend(self.io.proxy_keys());
         if keys.is_empty() {
             self.io.other_pools.clear();
         }
@@ -273,7 +280,7 @@ impl ClientCore {
     }
 
     /// Opens an image that the map follows; what it has to be taken for before it can be used, if anything.
-    fn usable(
+    pub(crate) fn usable(
         &mut self,
         id: ImageId,
         snapshot: Option<Layer>,

@@ -1,6 +1,7 @@
 //! Operations in flight and the parts they are split into: one part per object touched.
 
 use crate::error::IoError;
+use crate::offload::OwnerId;
 use crate::parent_read::ParentRead;
 use crate::slab::NIL;
 use reactor::{IoBuf, Mono};
@@ -64,6 +65,8 @@ pub(crate) struct OpState {
     pub len: u64,
     pub buf: Option<IoBuf>,
     pub user: u64,
+    /// It is a job of this client on another thread, whose part `user` names.
+    pub owner: Option<OwnerId>,
     /// The snapshot that it compares with.
     pub since: Option<Layer>,
     /// Parts not finished.
@@ -90,6 +93,7 @@ impl OpState {
             len: 0,
             buf: None,
             user: 0,
+            owner: None,
             since: None,
             parts_left: 0,
             error: None,
@@ -118,6 +122,8 @@ pub(crate) enum PartState {
     InFlight { request: u64 },
     /// Its helpers are in flight (`spread`).
     Spread,
+    /// Another thread carries it out (`offload`).
+    Offloaded { worker: usize },
 }
 
 /// A piece of an operation within one object.
@@ -161,6 +167,8 @@ pub(crate) struct Part {
     pub any_copy: bool,
     /// Its image's window has let it through.
     pub in_window: bool,
+    /// It is decided which thread sends it (`offload`).
+    pub has_thread: bool,
     pub parent_read: Option<ParentRead>,
     /// Of a helper, where its answer is noted (`spread`); else `NIL`.
     pub spread: u32,
@@ -202,6 +210,7 @@ impl Part {
             copy: None,
             any_copy: true,
             in_window: false,
+            has_thread: false,
             parent_read: None,
             spread: NIL,
         }

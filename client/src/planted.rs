@@ -17,17 +17,26 @@ pub enum Bug {
     RestartKeepsHold,
     /// A read is put together from shards that answer with different versions.
     ShardVersionsIgnored,
+    /// A part that has been sent once goes to a worker, which knows nothing of that try.
+    RetryOffloaded,
+    /// A worker's reads vouch for everybody's changes instead of the owner's.
+    WorkerVouchesForAll,
+    /// A worker writes under the hold number that the next holder will get.
+    WorkerTakesNextHold,
 }
 
 impl Bug {
     /// Every bug of this room, with its name.
-    pub const ALL: [(Bug, &'static str); 6] = [
+    pub const ALL: [(Bug, &'static str); 9] = [
         (Bug::WriteNotRetriedReportedOk, "write-not-retried-reported-ok"),
         (Bug::OverlapOrderIgnored, "overlap-order-ignored"),
         (Bug::FlushedTakenForFailed, "flushed-taken-for-failed"),
         (Bug::ReadCrcIgnored, "stale-read-crc-ignored"),
         (Bug::RestartKeepsHold, "restart-keeps-hold"),
         (Bug::ShardVersionsIgnored, "shard-versions-ignored"),
+        (Bug::RetryOffloaded, "threads-retry-offloaded"),
+        (Bug::WorkerVouchesForAll, "threads-worker-vouches-for-all"),
+        (Bug::WorkerTakesNextHold, "threads-worker-takes-next-hold"),
     ];
 }
 

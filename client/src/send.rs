@@ -3,6 +3,7 @@
 use crate::error::IoError;
 use crate::io::Io;
 use crate::map::{ClusterMap, Reads};
+use crate::near::{OwnChanges, for_copy};
 use crate::op::Ticket;
 use crate::options::IN_FLIGHT_MAX;
 use crate::part::{IoKind, PartState};
@@ -36,10 +37,14 @@ impl Io {
             return self.finish(index, Err(IoError::FENCED));
         }
         let not_before = op.map_or(Mono(0), |op| op.not_before);
-        if env.now() < not_before {
+        let now = env.now();
+        if now < not_before {
             return self.park(index, not_before);
         }
-        if !self.enter_window(env.now(), index) {
+        if !self.enter_window(now, index) {
+            return;
+        }
+        if self.offload.is_some() && self.try_offload(now, map, index).is_some() {
             return;
         }
         let Some(part) = self.parts.get_mut(index) else { return };
@@ -116,7 +121,8 @@ impl Io {
             }
         }
         if let Some(slice) = part.copy.filter(|_| part.parent_read.is_none()) {
-            header = crate::near::for_copy(header, slice, self.last_failed, self.last_origin);
+            let own = OwnChanges { last_failed: self.last_failed, last_origin: self.last_origin };
+            header = for_copy(header, slice, image.and_then(|image| image.proxy_for).unwrap_or(own));
         }
         let at = (part.image_offset() - op.offset.min(part.image_offset())) as usize;
         // After a mismatch the caller's memory is not relied on again: it may be changing, as a guest's pages do.
@@ -239,6 +245,7 @@ impl Io {
             }
         }
         self.watch_windows(now);
+        self.expire_proxies(now);
         self.expire(env, now);
     }
 

@@ -137,7 +137,7 @@ impl Io {
     /// What is done with the images that are open.
     pub(crate) fn usages(&self, map: &ClusterMap) -> Vec<ImageUsage> {
         let mut all: BTreeMap<ImageId, ImageUsage> = BTreeMap::new();
-        for (_, image) in self.images.iter() {
+        for (_, image) in self.images.iter().filter(|(_, image)| image.proxy_for.is_none()) {
             let name = || map.image(image.id).map(|image| image.name.clone()).unwrap_or_default();
             let one = all.entry(image.id).or_insert_with(|| ImageUsage {
                 id: image.id,
@@ -151,7 +151,7 @@ impl Io {
             one.handles += 1;
             one.usage.add(&image.usage);
         }
-        for (_, op) in self.ops.iter() {
+        for (_, op) in self.ops.iter().filter(|(_, op)| op.owner.is_none()) {
             let image = self.images.get(op.image).and_then(|image| all.get_mut(&image.id));
             if let Some(image) = image {
                 image.under_way += 1;

@@ -16,11 +16,9 @@ const SURE_MS: u64 = VOLUME_LEASE_MS * 21 / 25;
 /// How often it is renewed.
 pub(crate) const RENEW_MS: u64 = 300;
 
-/// See the module.
+/// The state of an open volume.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Volume {
-    /// Its number is another client's.
-    pub is_lent: bool,
     /// Nobody else takes the image before this time, unless by force.
     sure_until: Mono,
 }
@@ -87,10 +85,11 @@ impl ClientCore {
     pub fn borrow_hold(&mut self, handle: ImageHandle, number: HoldNumber) {
         let image = self.io.images.index_of(handle.0).and_then(|index| self.io.images.get_mut(index));
         if let Some(image) = image.filter(|image| image.snapshot.is_none() && !image.is_held())
-            && let Some(volume) = &mut image.volume
+            && image.volume.is_some()
             && number > image.held.number
         {
-            (volume.is_lent, image.mode) = (true, OpenMode::ReadWrite);
+            image.is_lent = true;
+            image.mode = OpenMode::ReadWrite;
             image.held = Held { number, ..Held::default() };
             image.fenced = self.map.hold(image.id).is_some_and(|(hold, _)| hold.number > number);
         }

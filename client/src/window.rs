@@ -145,7 +145,9 @@ impl Io {
         if part.bytes < LARGE_BYTES || part.in_window || !matches!(part.kind, IoKind::Read | IoKind::Write) {
             return true;
         }
-        let Some(image) = self.ops.get(part.op).and_then(|op| self.images.get_mut(op.image)) else {
+        // A job has passed its owner's window.
+        let op = self.ops.get(part.op).filter(|op| op.owner.is_none());
+        let Some(image) = op.and_then(|op| self.images.get_mut(op.image)) else {
             return true;
         };
         part.in_window = image.window.enter(now, index, part.bytes);

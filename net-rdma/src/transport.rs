@@ -433,6 +433,14 @@ impl Transport for RdmaTransport {
         adopted
     }
 
+    fn detach(&mut self, conn: ConnId) -> Option<OwnedFd> {
+        self.beneath.detach(conn)
+    }
+
+    fn adopt(&mut self, io: &mut TransportIo<'_>, socket: OwnedFd) -> Option<ConnId> {
+        self.beneath(io, |beneath, io| beneath.adopt(io, socket))
+    }
+
     fn connect(&mut self, io: &mut TransportIo<'_>, to: SocketAddr, framing: Framing) -> ConnId {
         let conn = self.beneath(io, |beneath, io| beneath.connect(io, to, framing));
         if framing == Framing::Frames && !matches!(self.state, State::Off) {

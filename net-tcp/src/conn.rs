@@ -123,6 +123,14 @@ impl Conn {
         socket::peer_process(&self.stream.0)
     }
 
+    /// Another descriptor of the socket, if the connection is open and has nothing in the ring or in its queue.
+    pub(crate) fn socket_at_rest(&self) -> Option<OwnedFd> {
+        if self.phase != Phase::Open || self.receiving || self.sending || !self.send.is_empty() {
+            return None;
+        }
+        self.stream.0.try_clone().ok()
+    }
+
     /// For the table of links.
     pub(crate) fn socket(&self) -> SocketRef {
         let stream = Arc::downgrade(&self.stream);

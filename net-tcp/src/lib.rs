@@ -12,6 +12,7 @@
 
 mod conn;
 mod info;
+mod raw;
 mod records;
 mod recv;
 mod send;

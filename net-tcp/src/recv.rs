@@ -5,11 +5,12 @@
 //! payload is not all there, the next receive has two targets: the rest of the payload in its own buffer, and
 //! behind it the stream buffer for what follows.
 
+use crate::raw::RawStream;
 use crate::records::{Forged, Reader};
 use hashbrown::HashMap;
 use io_uring::{opcode, squeue, types};
 use reactor::session::Cipher;
-use reactor::{Arena, ConnId, Event, Frame, Framing, IoBuf};
+use reactor::{Arena, ConnId, Event, Frame, IoBuf};
 use std::collections::VecDeque;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::os::fd::RawFd;
@@ -17,9 +18,9 @@ use wire::frame::{META_BYTES_MAX, PROOF_HELLO, PROOF_PAYLOAD_BYTES_MAX};
 use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, HeaderError, prelude};
 
 /// Size of a connection's stream buffer at first: some fifteen frames of 4 KiB in one receive.
-const STREAM_BYTES: usize = 64 * 1024;
-/// A receive of frames that fills the buffer doubles it, up to this: some sixty frames.
-const STREAM_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const STREAM_BYTES: usize = 64 * 1024;
+/// A receive that fills the buffer doubles it, up to this: some sixty frames.
+pub(crate) const STREAM_BYTES_MAX: usize = 256 * 1024;
 /// Payloads from here on announce more of their kind: then the stream buffer is offered only to
 /// `LARGE_WINDOW_BYTES`, so that the next payload goes straight into its buffer instead of being copied.
 const LARGE_PAYLOAD_BYTES: usize = 32 * 1024;
@@ -93,9 +94,8 @@ pub(crate) struct Receiver {
     filled: bool,
     /// The last receive left bytes in the socket.
     pub(crate) more: bool,
-    /// Raw bytes that were delivered last. We read on when nobody else has them any more: a service that cannot take more
-    /// keeps them, and so has the peer wait.
-    given: Option<IoBuf>,
+    /// Takes the place of `stream` where there are no frames.
+    pub(crate) raw: Option<RawStream>,
     expected: HashMap<u64, IoBuf, BuildHasherDefault<RequestHasher>>,
     /// Where the receive in flight puts what comes.
     pieces: Vec<libc::iovec>,
@@ -117,7 +117,7 @@ impl Receiver {
             large: false,
             filled: false,
             more: false,
-            given: None,
+            raw: None,
             expected: HashMap::default(),
             pieces: Vec::new(),
             // SAFETY: msghdr is plain data, for which zero bytes are a valid (empty) value.
@@ -174,6 +174,11 @@ impl Receiver {
 
     /// Decides where the next receive puts what comes.
     fn place(&mut self) {
+        self.pieces.clear();
+        if let Some(raw) = &self.raw {
+            return self.pieces.push(raw.place());
+        }
+
         if self.stream.is_empty() {
             self.stream = vec![0; STREAM_BYTES];
         } else if self.filled && (!self.large || self.records.is_some()) {
@@ -185,7 +190,6 @@ impl Receiver {
             self.end -= self.start;
             self.start = 0;
         }
-        self.pieces.clear();
         if let Some(records) = &mut self.records {
             self.stream.copy_within(records.start..records.end, self.end);
             (records.start, records.end) = (self.end, self.end + records.end - records.start);
@@ -207,6 +211,10 @@ impl Receiver {
     /// `bytes` have come with the last receive; `more` lie in the socket.
     pub(crate) fn received(&mut self, bytes: usize, more: bool, conn: ConnId, events: &mut VecDeque<Event>) {
         self.more = more;
+        if let Some(raw) = &mut self.raw {
+            raw.received = bytes;
+            return;
+        }
         if let Some(records) = &mut self.records {
             records.end = (records.end + bytes).min(self.stream.len());
             return;
@@ -247,16 +255,10 @@ impl Receiver {
     }
 
     /// Delivers what is complete.
-    pub(crate) fn parse(
-        &mut self,
-        framing: Framing,
-        arena: &Arena,
-        conn: ConnId,
-        events: &mut VecDeque<Event>,
-    ) -> Parsed {
-        match framing {
-            Framing::Raw => self.parse_raw(arena, conn, events),
-            Framing::Frames => loop {
+    pub(crate) fn parse(&mut self, arena: &Arena, conn: ConnId, events: &mut VecDeque<Event>) -> Parsed {
+        match &mut self.raw {
+            Some(raw) => raw.deliver(conn, events),
+            None => loop {
                 match self.parse_frame(arena, conn, events) {
                     Ok(true) => {}
                     Ok(false) => match self.open_record(conn, events) {
@@ -272,24 +274,6 @@ impl Receiver {
                 }
             },
         }
-    }
-
-    fn parse_raw(&mut self, arena: &Arena, conn: ConnId, events: &mut VecDeque<Event>) -> Parsed {
-        if self.given.as_ref().is_some_and(|given| !given.is_unique()) {
-            return Parsed::Starved;
-        }
-        self.given = None;
-        let bytes = self.stream.get(self.start..self.end).unwrap_or(&[]);
-        if !bytes.is_empty() {
-            let Ok(mut buf) = arena.alloc(bytes.len()) else { return Parsed::Starved };
-            if let Some(into) = buf.as_mut_slice() {
-                into.copy_from_slice(bytes);
-            }
-            self.given = Some(buf.clone());
-            events.push_back(Event::Bytes { conn, bytes: buf });
-        }
-        (self.start, self.end) = (0, 0);
-        if self.given.is_some() { Parsed::Starved } else { Parsed::Hungry }
     }
 
     /// One frame: `Ok(true)` when it was delivered and another may follow.
@@ -436,7 +420,7 @@ mod tests {
             let bytes = fill(&receiver, &mut rest, *cuts.next().unwrap());
             let mut events = VecDeque::new();
             receiver.received(bytes, !rest.is_empty(), CONN, &mut events);
-            assert_eq!(receiver.parse(Framing::Frames, &arena, CONN, &mut events), Parsed::Hungry);
+            assert_eq!(receiver.parse(&arena, CONN, &mut events), Parsed::Hungry);
             for event in events {
                 let Event::Frame { frame, .. } = event else { panic!("{event:?}") };
                 let data = frame.payload.as_ref().map_or(Vec::new(), |buf| buf.as_slice().to_vec());
@@ -475,7 +459,7 @@ mod tests {
             *at.get_mut(&mut stream) ^= 1u8 << bit;
             receiver.place();
             receiver.received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
-            let parsed = receiver.parse(Framing::Frames, &arena, CONN, &mut events);
+            let parsed = receiver.parse(&arena, CONN, &mut events);
             // A longer length waits for more, until the connection stalls.
             prop_assert!(events.is_empty() && (parsed != Parsed::Hungry || receiver.is_amid_a_frame()));
         }
@@ -484,19 +468,15 @@ mod tests {
     #[test]
     fn the_stream_buffer_grows_only_for_frames_that_fill_it() {
         let (arena, stream) = (Arena::new(8 << 20).unwrap(), frame(FrameKind::Write, 1, 4096).0.repeat(300));
-        let cases = [
-            (Framing::Frames, usize::MAX, STREAM_BYTES_MAX),
-            (Framing::Frames, 60_000, STREAM_BYTES),
-            (Framing::Raw, usize::MAX, STREAM_BYTES),
-        ];
-        for (framing, most, size) in cases {
+        let cases = [(usize::MAX, STREAM_BYTES_MAX), (60_000, STREAM_BYTES)];
+        for (most, size) in cases {
             let (mut receiver, mut rest) = (Receiver::new(false), stream.as_slice());
             while !rest.is_empty() {
                 receiver.place();
                 receiver.received(fill(&receiver, &mut rest, most), true, CONN, &mut VecDeque::new());
-                receiver.parse(framing, &arena, CONN, &mut VecDeque::new());
+                receiver.parse(&arena, CONN, &mut VecDeque::new());
             }
-            assert_eq!(receiver.stream.len(), size, "{framing:?} in receives of {most}");
+            assert_eq!(receiver.stream.len(), size, "in receives of {most}");
         }
     }
 
@@ -511,13 +491,10 @@ mod tests {
         receiver.unproven = true;
         receiver.place();
         receiver.received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
-        assert_eq!(receiver.parse(Framing::Frames, &arena, CONN, &mut events), Parsed::Proved);
+        assert_eq!(receiver.parse(&arena, CONN, &mut events), Parsed::Proved);
         receiver.unproven = false;
         receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
-        assert_eq!(
-            receiver.parse(Framing::Frames, &arena, CONN, &mut events),
-            Parsed::Refused(HeaderError::Checksum)
-        );
+        assert_eq!(receiver.parse(&arena, CONN, &mut events), Parsed::Refused(HeaderError::Checksum));
         assert_eq!(events.len(), 1);
     }
 
@@ -532,7 +509,7 @@ mod tests {
             receiver.place();
             let bytes = fill(&receiver, &mut rest, 9000);
             receiver.received(bytes, true, CONN, &mut events);
-            match receiver.parse(Framing::Frames, &arena, CONN, &mut events) {
+            match receiver.parse(&arena, CONN, &mut events) {
                 Parsed::Hungry if !rest.is_empty() => {}
                 other => break other,
             }
@@ -554,8 +531,7 @@ mod tests {
                 receiver.place();
                 let bytes = fill(&receiver, &mut rest, 150);
                 receiver.received(bytes, true, CONN, &mut events);
-                while let Parsed::Offered(offer) = receiver.parse(Framing::Frames, &arena, CONN, &mut events)
-                {
+                while let Parsed::Offered(offer) = receiver.parse(&arena, CONN, &mut events) {
                     assert_eq!(offer.request, 1);
                     offers += 1;
                 }

@@ -1,6 +1,7 @@
 //! One core's listeners and connections.
 
 use crate::conn::{Conn, Op, Phase, reason_of, user_data};
+use crate::raw::RawStream;
 use crate::recv::Parsed;
 use crate::socket::{self, RawAddr};
 use io_uring::{cqueue, opcode, types};
@@ -98,6 +99,7 @@ impl TcpTransport {
     }
 
     fn insert(&mut self, fd: OwnedFd, framing: Framing, phase: Phase) -> Option<ConnId> {
+        let raw = if framing == Framing::Raw { Some(RawStream::new()?) } else { None };
         let slot = match self.free.pop() {
             Some(slot) => slot,
             None if self.conns.len() < MAX_CONNECTIONS => {
@@ -108,8 +110,8 @@ impl TcpTransport {
         };
         let id = self.number(slot);
         if let Some(place) = self.conns.get_mut(slot as usize) {
-            let passes = self.passes_offers;
-            *place = Some(Box::new(Conn::new(id, slot, fd, framing, phase, passes)));
+            let conn = place.insert(Box::new(Conn::new(id, slot, fd, framing, phase, self.passes_offers)));
+            conn.recv.raw = raw;
         }
         Some(id)
     }
@@ -252,7 +254,7 @@ impl TcpTransport {
     fn parse(&mut self, io: &mut TransportIo<'_>, slot: u32) {
         let Some(conn) = self.conns.get_mut(slot as usize).and_then(Option::as_deref_mut) else { return };
         loop {
-            match conn.recv.parse(conn.framing, io.arena, conn.id, io.events) {
+            match conn.recv.parse(io.arena, conn.id, io.events) {
                 Parsed::Hungry => {
                     conn.amid_frame = conn.recv.is_amid_a_frame().then_some(io.now);
                     conn.start_recv(io);
@@ -434,6 +436,20 @@ impl Transport for TcpTransport {
         let tcp = socket::is_tcp(&listener).map_err(NetError::Os)?;
         self.add_listener(io, listener, tcp, framing, token);
         Ok(())
+    }
+
+    fn detach(&mut self, conn: ConnId) -> Option<OwnedFd> {
+        let socket = self.get(conn)?.socket_at_rest()?;
+        let slot = Self::slot_of(conn);
+        *self.conns.get_mut(slot as usize)? = None;
+        self.free.push(slot);
+        Some(socket)
+    }
+
+    fn adopt(&mut self, io: &mut TransportIo<'_>, socket: OwnedFd) -> Option<ConnId> {
+        let conn = self.insert(socket, Framing::Raw, Phase::Open)?;
+        self.get(conn)?.start_recv(io);
+        Some(conn)
     }
 
     fn connect(&mut self, io: &mut TransportIo<'_>, to: SocketAddr, framing: Framing) -> ConnId {

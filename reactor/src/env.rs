@@ -438,6 +438,10 @@ pub trait Service {
     fn event(&mut self, env: &mut dyn Env, event: Event);
     /// Called once after every batch of events, and never without one.
     fn flush(&mut self, env: &mut dyn Env);
+    /// Whether a peer owes an answer, which is worth polling for. It must not matter whether this is called.
+    fn awaits_reply(&self) -> bool {
+        false
+    }
     /// Whether the core may end (after a stop was asked for through the mesh).
     fn finished(&self) -> bool {
         false

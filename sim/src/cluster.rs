@@ -12,6 +12,7 @@ use crate::meta::client::MetaClient;
 use crate::options::Options;
 use crate::pairs::Ssd;
 use crate::run::Planted;
+use crate::threads::{OWNER, Queues, WORKERS};
 use crate::workload::{Desk, Mode, Tolerance, WorkClient};
 use control::restored::Backup;
 use control::{
@@ -172,6 +173,7 @@ impl Cluster {
             history.watch_for_torn_reads();
         }
         let desk = Desk {
+            offloaded: Rc::default(),
             history: RefCell::new(history),
             mode: Cell::new(Mode::Work),
             now: Cell::new(0),
@@ -350,6 +352,7 @@ impl Cluster {
                     history_changes: self.options.history_changes,
                     discard: true,
                     hard_disk: false,
+                    defrag: self.options.defrag(),
                     planted: self.planted.and_then(Planted::store),
                     eager_reuse: self.options.eager_reuse,
                 },
@@ -550,12 +553,19 @@ impl Cluster {
         let first = index % addrs.len().max(1);
         addrs.rotate_left(first);
         let (all, desk) = (self.options.clone(), self.desk.clone());
-        let mut core = client::ClientCore::new(addrs.clone(), options);
-        let files = self.files.clone();
-        core.set_key(move |_| files.of_workload());
-        if let Some(node) = self.nodes.get(index % self.nodes.len().max(1)).filter(|_| self.options.near) {
-            core.set_host(client::Host::named(&format!("host-{}", node.id.0)));
+        let mut core = self.new_client(index, &addrs, options);
+
+        let queues = self.options.threads.then(|| Queues::new(desk.offloaded.clone()));
+        if let Some(queues) = &queues {
+            core.set_channels(Box::new(queues.clone()));
+            for worker in (1..=WORKERS).map(CoreId) {
+                // Each follows the map through another node, so that the threads hear of changes at different times.
+                addrs.rotate_left(1);
+                let thread = queues.worker(worker, self.new_client(index, &addrs, options));
+                self.spawn(host, worker, SMALL_ARENA_BYTES, Vec::new(), thread);
+            }
         }
+
         let service: Box<dyn Service> = match &self.options.apps {
             Some(mix) => Box::new(AppClient::new(index, core, all, mix.clone(), desk, rng)),
             None if let Some(mix) = &self.options.meta => {
@@ -576,7 +586,18 @@ impl Cluster {
             }
             None => Box::new(WorkClient::new(index, core, all, desk, rng)),
         };
-        self.spawn(host, CoreId(0), SMALL_ARENA_BYTES, Vec::new(), service);
+        let service = if let Some(queues) = queues { queues.thread(service) } else { service };
+        self.spawn(host, OWNER, SMALL_ARENA_BYTES, Vec::new(), service);
+    }
+
+    fn new_client(&self, index: usize, addrs: &[SocketAddr], options: client::Options) -> client::ClientCore {
+        let mut core = client::ClientCore::new(addrs.to_vec(), options);
+        let files = self.files.clone();
+        core.set_key(move |_| files.of_workload());
+        if let Some(node) = self.nodes.get(index % self.nodes.len().max(1)).filter(|_| self.options.near) {
+            core.set_host(client::Host::named(&format!("host-{}", node.id.0)));
+        }
+        core
     }
 
     /// Stops client process `index` and starts another one on another machine in its place. Where the stopped one is.

@@ -33,6 +33,7 @@ mod spindles;
 mod splits;
 mod survivors;
 pub mod sweep;
+mod threads;
 mod trips;
 mod ways_back;
 pub mod workload;

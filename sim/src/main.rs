@@ -51,7 +51,7 @@ struct Args {
     /// First of the fresh seeds; drawn from the system's entropy when absent.
     #[arg(long, value_name = "SEED")]
     from: Option<u64>,
-    /// Run the seeds of a file: one a line, optionally followed by a scenario, a flavour, `plain`, `coded` or `coded=N+K`, and
+    /// Run the seeds of a file: one a line, optionally followed by a scenario, a flavour, `plain`, `threads`, `coded` or `coded=N+K`, and
     /// `focus=CORNER`, then `#` and a comment.
     #[arg(long, value_name = "FILE", conflicts_with = "planted")]
     replay_file: Option<String>,
@@ -89,6 +89,9 @@ struct Args {
     #[arg(long, value_name = "N+K", num_args = 0..=1, require_equals = true, default_missing_value = "any",
         conflicts_with_all = ["replay_file", "planted"])]
     coded: Option<Coded>,
+    /// Clients offload to worker threads, as those of `drystone attach` do.
+    #[arg(long, conflicts_with_all = ["replay_file", "planted"])]
+    threads: bool,
     /// Draw some options so that the seeds lead to this corner more often, as `--planted` does.
     #[arg(long, default_value = "none")]
     focus: Focus,
@@ -165,11 +168,11 @@ fn main() -> ExitCode {
 }
 
 fn seeds_of(args: &Args) -> Result<Vec<Job>, String> {
-    let Args { scenario, flavour, plain, coded, focus, .. } = *args;
+    let Args { scenario, flavour, plain, coded, threads, focus, .. } = *args;
     if coded.is_some() && matches!(scenario, Some(Scenario::Store | Scenario::Meta)) {
         return Err("this scenario has no pool: leave --coded out".to_owned());
     }
-    let job = |seed| Job { seed, scenario, flavour, plain, coded, focus };
+    let job = |seed| Job { seed, scenario, flavour, plain, coded, threads, focus };
     if let Some(seed) = args.seed {
         return Ok(vec![job(seed)]);
     }
@@ -289,8 +292,8 @@ fn run_seeds(args: &Args, jobs: Vec<Job>) -> ExitCode {
     let running = Running::default();
     let mut longest_steps = 0;
     let mut survived = Faults::new();
-    let work = |Job { seed, scenario, flavour, plain, coded, focus }: Job| {
-        let how = How { scenario, trace, focus, flavour, plain, coded, ..How::default() };
+    let work = |Job { seed, scenario, flavour, plain, coded, threads, focus }: Job| {
+        let how = How { scenario, trace, focus, flavour, plain, coded, threads, ..How::default() };
         running.seeds().insert(seed, (how, HangWatch::of_this_thread()));
         let mut outcome = run(seed, how);
         if twice {

@@ -111,6 +111,8 @@ pub struct Options {
     pub exclusive: bool,
     /// A client's next process holds the image from its first change on, and reads before that.
     pub successors: bool,
+    /// Clients offload to workers.
+    pub threads: bool,
     /// Operations that read and write single sectors, parts per million.
     pub sector_ppm: u32,
     /// Operations that hit the few hot blocks, parts per million.
@@ -177,6 +179,14 @@ pub struct Options {
 }
 
 impl Options {
+    /// In a quarter of the seeds, objects count as quiet so soon that their moves meet the faults.
+    pub fn defrag(&self) -> store::DefragOptions {
+        match Stream::new(self.seed, "defrag").chance(250_000) {
+            true => store::DefragOptions { after_s: 1, daily_percent: 100 },
+            false => store::DefragOptions::default(),
+        }
+    }
+
     /// Whether the images may need more space than one node surely has.
     pub fn may_fill_up(&self) -> bool {
         let data = self.image_bytes * self.images as u64;
@@ -343,6 +353,7 @@ impl Options {
             near: Stream::new(seed, "near").chance(700_000),
             exclusive: false,
             successors: false,
+            threads: false,
             sector_ppm: Stream::new(seed, "sectors").weighted((2, 0), &[(1, 200_000)]),
             hot_ppm: rng.weighted((1, 0), &[(1, 300_000), (1, 800_000)]),
             io_timeout_ms: rng.weighted((3, 0), &[(1, 500), (1, 3_000)]),

@@ -15,6 +15,9 @@ pub const CONTROL_SEEDS: (u64, u64) = (2, 10);
 /// How the names of bugs begin that take snapshots or clones.
 const LAYERS: &str = "layers-";
 
+/// How the names of bugs begin that take clients with workers.
+const THREADS: &str = "client-threads-";
+
 /// What the names of bugs contain that take a coded pool.
 const CODED: [&str; 2] = ["coded-", "shard-"];
 
@@ -158,6 +161,8 @@ fn focus_of(bug: Planted) -> Focus {
         Planted::Consensus(Meta::MembersNotJoint) => Focus::Voters,
         Planted::Consensus(_) => Focus::None,
         Planted::Client(client::planted::Bug::RestartKeepsHold) => Focus::Holders,
+        Planted::Client(client::planted::Bug::WorkerTakesNextHold) => Focus::Holders,
+        Planted::Client(client::planted::Bug::WorkerVouchesForAll) => Focus::Uneven,
         Planted::Client(_) => Focus::Breaks,
         Planted::Store(_) => Focus::None,
     }
@@ -362,6 +367,7 @@ impl Hunt {
             planted: Some(case.bug),
             focus: case.focus,
             coded: case.coded,
+            threads: case.name.starts_with(THREADS),
             ..How::default()
         };
         let (mut catches, mut by) = (0, "nothing".to_owned());
@@ -410,7 +416,14 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
     let coded =
         [Focus::Divergences, Focus::Positions, Focus::Shards, Focus::Past, Focus::Moves, Focus::Breaks]
             .map(|focus| How { coded: Some(Coded::Any), ..how((Scenario::Cluster, focus)) });
-    places.map(how).chain(coded).flat_map(|how| (0..seeds).map(move |nth| (first_seed + nth, how))).collect()
+    let threads = [Focus::Breaks, Focus::Holders, Focus::Uneven]
+        .map(|focus| How { threads: true, ..how((Scenario::Cluster, focus)) });
+    places
+        .map(how)
+        .chain(coded)
+        .chain(threads)
+        .flat_map(|how| (0..seeds).map(move |nth| (first_seed + nth, how)))
+        .collect()
 }
 
 #[cfg(test)]

@@ -133,13 +133,15 @@ pub struct How {
     pub plain: bool,
     /// Over a coded pool.
     pub coded: Option<Coded>,
+    /// Clients offload to workers.
+    pub threads: bool,
 }
 
 impl How {
-    /// With a code, seeds that would draw a scenario without pools get the usual one.
+    /// With a code or threads, seeds that would draw a scenario without pools get the usual one.
     fn scenario_of(self, seed: u64) -> Scenario {
         self.scenario.unwrap_or_else(|| match scenario_of(seed) {
-            Scenario::Store | Scenario::Meta if self.coded.is_some() => Scenario::Cluster,
+            Scenario::Store | Scenario::Meta if self.coded.is_some() || self.threads => Scenario::Cluster,
             drawn => drawn,
         })
     }
@@ -186,6 +188,8 @@ fn options_of(seed: u64, scenario: Scenario, how: How) -> Options {
         _ => how.coded,
     };
     let options = draw(seed, scenario, how).with_code(coded).with(how.flavour);
+    // A client with a timeout offloads nothing.
+    let options = if how.threads { Options { threads: true, io_timeout_ms: 0, ..options } } else { options };
     if scenario == Scenario::Racks { options.in_racks() } else { options }
 }
 
@@ -308,11 +312,13 @@ pub struct Job {
     pub plain: bool,
     /// Over a coded pool.
     pub coded: Option<Coded>,
+    /// Clients offload to workers.
+    pub threads: bool,
     /// In which corner.
     pub focus: Focus,
 }
 
-/// Reads a file of past failures: one seed a line, optionally followed by a scenario, a flavour, `plain`, `coded` or
+/// Reads a file of past failures: one seed a line, optionally followed by a scenario, a flavour, `plain`, `threads`, `coded` or
 /// `coded=N+K`, and `focus=CORNER`, then `#` and a comment. The error is the line that is none.
 pub fn parse_seeds(text: &str) -> Result<Vec<Job>, String> {
     use clap::ValueEnum;
@@ -322,12 +328,20 @@ pub fn parse_seeds(text: &str) -> Result<Vec<Job>, String> {
         .map(|line| {
             let mut words = line.split_whitespace();
             let seed = words.next().and_then(|word| word.parse().ok()).ok_or_else(|| line.to_owned())?;
-            let mut job =
-                Job { seed, scenario: None, flavour: None, plain: false, coded: None, focus: Focus::None };
+            let mut job = Job {
+                seed,
+                scenario: None,
+                flavour: None,
+                plain: false,
+                coded: None,
+                threads: false,
+                focus: Focus::None,
+            };
             for word in words {
                 let refused = |_| line.to_owned();
                 match word.split_once('=').unwrap_or((word, "any")) {
                     ("plain", _) => job.plain = true,
+                    ("threads", _) => job.threads = true,
                     ("coded", code) => job.coded = Some(code.parse().map_err(refused)?),
                     ("focus", corner) => job.focus = Focus::from_str(corner, false).map_err(refused)?,
                     _ if let Some(scenario) = Scenario::of_word(word) => job.scenario = Some(scenario),

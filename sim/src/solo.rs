@@ -703,6 +703,7 @@ pub fn run(seed: u64, planted: Option<store::Bug>, trace: Option<(u64, u64)>) ->
         history_changes: store::HISTORY_CHANGES,
         discard: true,
         hard_disk: false,
+        defrag: store::DefragOptions::default(),
         planted,
         eager_reuse: options.eager_reuse,
     };

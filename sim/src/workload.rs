@@ -54,6 +54,8 @@ pub struct Desk {
     pub meta: RefCell<meta::history::History>,
     /// Ranges of the read-back that could not be read, and why.
     pub unread: RefCell<Vec<(Place, u64, IoError)>>,
+    /// Parts that workers have carried out.
+    pub offloaded: Rc<Cell<u64>>,
     /// The tree of snapshots and clones.
     pub(crate) model: RefCell<crate::layers::model::Model>,
 }

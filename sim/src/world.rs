@@ -179,9 +179,13 @@ impl World {
             self.moves.forbidden,
             self.survivors,
         );
+        let mut faults = self.nemesis.counts;
+        if self.cluster.options.threads {
+            faults.insert("offloaded part", self.cluster.desk.offloaded.get());
+        }
         Seen {
             violations: self.violations,
-            faults: self.nemesis.counts,
+            faults,
             trace_hash: self.cluster.universe.trace.hash(),
             virtual_ns: self.cluster.universe.now,
             operations: history.acked_writes + history.answered_reads + ledger.acked + ledger.reads,

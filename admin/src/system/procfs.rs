@@ -1,5 +1,6 @@
 //! What the kernel counts about a process: CPU time and memory.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -60,14 +61,52 @@ pub fn cpu_time(pid: u32) -> io::Result<CpuTime> {
     parse_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat"))?).ok_or_else(|| bad(pid))
 }
 
+/// A numeric field of a `stat` file, by its number in proc(5).
+fn stat_field(text: &str, field: usize) -> Option<u64> {
+    // The name, in parentheses, may contain anything: fields are counted after the last one, from the third on.
+    text.rsplit_once(')')?.1.split_whitespace().nth(field - 3)?.parse().ok()
+}
+
 fn parse_stat(text: &str) -> Option<CpuTime> {
-    // The name, in parentheses, may contain anything: fields are counted after the last one.
-    let fields: Vec<u64> =
-        text.rsplit_once(')')?.1.split_whitespace().skip(1).map(|f| f.parse().unwrap_or(0)).collect();
-    // After the state (field 3): utime, stime, cutime, cstime are fields 14 to 17.
-    let ticks = |field: usize| fields.get(field - 4).copied();
+    // utime, stime, cutime and cstime are fields 14 to 17.
+    let ticks = |field| stat_field(text, field);
     let time = |ticks: u64| Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND);
     Some(CpuTime { own: time(ticks(14)? + ticks(15)?), children: time(ticks(16)? + ticks(17)?) })
+}
+
+/// What a thread has used.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ThreadUsage {
+    /// Its time on a CPU, as the scheduler has measured it.
+    pub cpu: Duration,
+    /// Its minor page faults.
+    pub page_faults: u64,
+}
+
+impl ThreadUsage {
+    /// What has come since an earlier reading, if the thread existed then.
+    pub fn since(&self, earlier: Option<&Self>) -> Self {
+        let earlier = earlier.copied().unwrap_or_default();
+        Self {
+            cpu: self.cpu.saturating_sub(earlier.cpu),
+            page_faults: self.page_faults.saturating_sub(earlier.page_faults),
+        }
+    }
+}
+
+/// The threads of a process, by their numbers. Those that end meanwhile are left out.
+pub fn thread_usage(pid: u32) -> io::Result<BTreeMap<u32, ThreadUsage>> {
+    const MINFLT: usize = 10;
+
+    let usage = |task: std::fs::DirEntry| {
+        let read = |name| std::fs::read_to_string(task.path().join(name)).ok();
+        let cpu = Duration::from_nanos(read("schedstat")?.split_whitespace().next()?.parse().ok()?);
+        let page_faults = stat_field(&read("stat")?, MINFLT)?;
+        Some((task.file_name().to_str()?.parse().ok()?, ThreadUsage { cpu, page_faults }))
+    };
+    let threads: BTreeMap<_, _> =
+        std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().filter_map(usage).collect();
+    if threads.is_empty() { Err(bad(pid)) } else { Ok(threads) }
 }
 
 /// CPU time that the whole machine has been at work: all processes, the kernel's own threads and its interrupts.

@@ -15,6 +15,7 @@ pub mod reconnect;
 pub mod record;
 pub mod service;
 pub mod snippets;
+pub mod threading;
 mod tls;
 pub mod usage;
 

@@ -13,11 +13,12 @@ mod monitor;
 mod served;
 pub mod unmap;
 pub mod watch;
+mod workers;
 
 use crate::Error;
 use crate::device::{self, Backend, Device, Driver};
 use crate::error::MapError;
-use crate::record::{Record, Store};
+use crate::record::{DEFAULT_DRIVER, Record, Store};
 use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
 use admin::deadline::Deadline;
@@ -44,13 +45,16 @@ pub fn map(
     contact: &Contact,
     image: &str,
     socket: &Path,
-    driver: Driver,
+    driver: Option<Driver>,
     persist: bool,
     context: &dyn Context,
 ) -> Result<Mapped, Error> {
     only_root("map images")?;
     let store = &Store::of_host();
-    let (socket, driver) = (absolute(socket)?, choose(store, driver)?);
+    let socket = absolute(socket)?;
+    let setting = || std::env::var(DEFAULT_DRIVER).ok().or_else(|| store.service_driver());
+    let driver = driver.map_or_else(|| default_driver(setting().as_deref(), &socket), Ok)?;
+    let driver = choose(store, driver)?;
     let mut directory = Directory::connect(contact, store)?;
     let image = &directory.cluster.without_pool(image)?;
     admin::files::check_disk(image, "map")?;
@@ -65,6 +69,17 @@ pub fn map(
         );
     }
     Ok(mapped)
+}
+
+/// The driver where the command names none. Who names another socket wants that service, which may be shared or read-only.
+fn default_driver(setting: Option<&str>, socket: &Path) -> Result<Driver, Error> {
+    match setting.unwrap_or_default() {
+        "ublk" if socket == Path::new(crate::service::SOCKET) => Ok(Driver::Ublk),
+        "ublk" | "nbd" | "" => Ok(Driver::Nbd),
+        other => {
+            Err(Error::refused("map", format!("{DEFAULT_DRIVER} is '{other}', and must be nbd or ublk")))
+        }
+    }
 }
 
 /// The driver for a new device, if it can be used.
@@ -247,4 +262,19 @@ pub fn list(only: Option<&str>, no_users: bool) -> Vec<Line> {
         }
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::SOCKET;
+
+    #[test]
+    fn the_hosts_setting_chooses_ublk_only_in_place_of_the_usual_service() {
+        let driver = |setting, socket: &str| default_driver(setting, Path::new(socket)).ok();
+        assert_eq!(driver(None, SOCKET), Some(Driver::Nbd));
+        assert_eq!(driver(Some("ublk"), SOCKET), Some(Driver::Ublk));
+        assert_eq!(driver(Some("ublk"), "/run/drystone/shared.sock"), Some(Driver::Nbd));
+        assert_eq!(driver(Some("fast"), SOCKET), None);
+    }
 }

@@ -49,6 +49,8 @@ const KEY_FILE: &str = "DRYSTONE_KEY_FILE";
 const DRIVER: &str = "DRYSTONE_DRIVER";
 /// Its value for images that `drystone map watch` serves.
 const UBLK: &str = "ublk";
+/// The setting, and the variable, that names the driver for new devices.
+pub const DEFAULT_DRIVER: &str = "DRYSTONE_MAP_DRIVER";
 /// Why an image could not be served, beside its record.
 const WHY: &str = ".why";
 
@@ -403,6 +405,11 @@ impl Store {
     /// The file with its key, likewise.
     pub fn service_key_file(&self) -> Option<PathBuf> {
         self.service_setting(KEY_FILE).map(PathBuf::from)
+    }
+
+    /// The driver that its settings name for new devices.
+    pub fn service_driver(&self) -> Option<String> {
+        self.service_setting(DEFAULT_DRIVER)
     }
 
     fn service_setting(&self, name: &str) -> Option<String> {

@@ -1,14 +1,16 @@
 //! The service behind `drystone attach`: images for programs that speak NBD, and in `machines` for vhost-user. `pages` is what it
-//! says of itself. `socket`, `tokens` and `stored` are how one service follows another.
+//! says of itself, and `threads` what it runs on. `socket`, `tokens` and `stored` are how one service follows another.
 
 mod machines;
 mod pages;
 mod socket;
 mod stored;
+mod threads;
 mod tokens;
 
 pub use machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
 
+use crate::threading::Threading;
 use crate::tls::{KeyFile, PskServer};
 use crate::{Error, own_image, process};
 use admin::cluster::Contact;
@@ -20,17 +22,18 @@ use attach::limits::ARENA_BYTES;
 use attach::{Attach, LISTENER};
 use client::{OpenMode, Options, Program};
 use drystone::Hosting;
-use machines::Machines;
+use machines::{Machines, Setup};
 use net_rdma::Plan;
 use net_tcp::TcpTransport;
 use pages::{Front, METRICS, PAGES};
+use reactor::Framing;
 use reactor::backend::{CoreError, CoreOptions, ForeignCore};
-use reactor::{Framing, Service};
 use socket::Claimed;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::Duration;
+use threads::{Command, Threads};
 
 /// Where clients look for the service.
 pub const SOCKET: &str = "/run/drystone/nbd.sock";
@@ -60,6 +63,10 @@ pub struct Settings {
     pub mode: OpenMode,
     /// Take the place of the service that runs at this socket.
     pub replace: bool,
+    /// How it uses the CPUs.
+    pub threading: Threading,
+    /// Register the memory of virtual machines that use vhost-user for RDMA.
+    pub register_memory: bool,
 }
 
 fn failed(error: &CoreError) -> Error {
@@ -91,6 +98,15 @@ fn tls(args: &Settings) -> Result<Option<(KeyFile, PskServer)>, Error> {
     Ok(Some((keys, server)))
 }
 
+fn core_for(front: Front, choice: net_rdma::Choice, spin: Duration) -> Result<ForeignCore<Front>, Error> {
+    let transport = Plan { choice, ..Plan::default() }
+        .transport(TcpTransport::boxed, TcpTransport::beneath)
+        .map_err(|error| admin::Error::Client(error.to_string()))?;
+    let options =
+        CoreOptions { arena_bytes: ARENA_BYTES, registered_bytes_max: 0, spin, ..CoreOptions::default() };
+    ForeignCore::new(options, transport, front).map_err(|error| failed(&error))
+}
+
 /// Serves until the context stops it.
 pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Result<(), Error> {
     let inherited = stored::take();
@@ -102,14 +118,11 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let (keys, tls) = tls(args)?.unzip();
     let token = args.metrics.and(args.metrics_token_file.as_deref()).map(read_token).transpose()?;
 
-    let mut service = Attach::new(cluster.clone(), Options::default(), args.mode);
-    service.set_program(this_program());
-    service.set_host(drystone::this_host());
     let key = drystone::KeySource::default();
     key.check().map_err(|error| admin::Error::refused("use the key", error.to_string()))?;
     let exposed = args.listen.filter(|at| tls.is_none() && !at.ip().to_canonical().is_loopback());
     // Warns at the start, or later: a node's secret counts only once the cluster has named itself.
-    let warning = Once::new();
+    let warning = Arc::new(Once::new());
     let key_of = move |cluster| {
         let key = key.now(cluster);
         if let Some(at) = exposed.filter(|_| key.is_some()) {
@@ -122,17 +135,25 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         key
     };
     key_of(None);
-    service.set_key(key_of);
-    service.set_former(own_image::has_ended());
+
     let tokens = tokens::TokenFiles::beside(&args.socket);
-    service.set_token_store(tokens.clone());
     let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
-    let transport = Plan { choice, ..Plan::default() }
-        .transport(TcpTransport::boxed, TcpTransport::beneath)
-        .map_err(|error| admin::Error::Client(error.to_string()))?;
-    let options = CoreOptions { arena_bytes: ARENA_BYTES, registered_bytes_max: 0, ..CoreOptions::default() };
-    let mut core =
-        ForeignCore::new(options, transport, Front::new(service, token)).map_err(|error| failed(&error))?;
+    let Settings { mode, threading, register_memory, .. } = *args;
+    let make_core = {
+        let cluster = cluster.clone();
+        let tokens = tokens.clone();
+        move || {
+            let mut service = Attach::new(cluster.clone(), Options::default(), mode);
+            service.client().set_program(this_program());
+            service.client().set_host(drystone::this_host());
+            service.client().set_key(key_of.clone());
+            service.client().set_former(own_image::has_ended());
+            service.set_token_store(tokens.clone());
+            core_for(Front::new(service, token.clone()), choice, threading.spin)
+        }
+    };
+    let mut threads = Threads::start(threading.threads, Arc::new(make_core))?;
+    let core = threads.first();
 
     // Found by its pages, which no other program's socket has beside it.
     if let Some(former) = args.replace.then(|| socket::owner(&pages_socket(&args.socket))).flatten() {
@@ -165,25 +186,33 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         });
         places.push(bound.map_err(|error| refused(at.to_string(), error))?.to_string());
     }
-    let hosting = Hosting { transport: choice, ..Hosting::default() };
-    let machines =
-        args.vhost_user.clone().map(|dir| Machines::start(dir, cluster, hosting, tokens)).transpose()?;
+    let setup = Setup {
+        addresses: cluster,
+        tokens,
+        hosting: Hosting { transport: choice, spin: threading.spin, ..Hosting::default() }.for_event_fd(),
+        workers: threads.workers(),
+        register_memory,
+        stop: Arc::default(),
+    };
+    let machines = args.vhost_user.clone().map(|dir| Machines::start(dir, setup)).transpose()?;
     Notifier::default().serves(&[]);
     context.announce(&format!("serving images at {}", places.join(" and ")))?;
 
     while !stop.asked() {
-        core.poll(Some(TURN)).map_err(|error| failed(&error))?;
+        threads.turn()?;
         if keys.as_ref().is_some_and(KeyFile::has_changed) {
-            core.with(|front, env| front.attach.close_revoked(env));
+            threads.tell(|| Command::CloseRevoked);
         }
     }
+
     notify::stopping();
     drop((socket, pages_socket));
-    machines.into_iter().for_each(Machines::stop);
-    core.with(|front, env| front.attach.stop(env));
+    machines.iter().for_each(Machines::stop);
+    threads.tell(|| Command::Stop);
+    // This thread may be a worker for the last requests of the others.
     let deadline = Deadline::after(STOP_LIMIT);
-    while !core.service().finished() && !deadline.passed() {
-        core.poll(Some(TURN)).map_err(|error| failed(&error))?;
+    while !(deadline.passed() || threads.are_drained() && machines.iter().all(Machines::have_ended)) {
+        threads.turn()?;
     }
     Ok(())
 }

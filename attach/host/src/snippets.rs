@@ -181,9 +181,8 @@ pub fn qemu(image: &str, server: &Server, tls: Option<&Credentials>) -> Result<S
     Ok(format!("{object}-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
 }
 
-/// The same by vhost-user, for this version of QEMU or else that of this host.
-pub fn vhost_user(image: &str, dir: &Path, qemu: Option<(u32, u32)>) -> Result<String, Error> {
-    let (path, id) = (absolute(&socket_of(dir, image))?, node_name(image));
+fn vhost_user_socket(image: &str, dir: &Path) -> Result<String, Error> {
+    let path = absolute(&socket_of(dir, image))?;
     if path.len() > SOCKET_PATH_MAX {
         return Err(Error::refused(
             format!("serve {image} by vhost-user"),
@@ -192,6 +191,13 @@ pub fn vhost_user(image: &str, dir: &Path, qemu: Option<(u32, u32)>) -> Result<S
             ),
         ));
     }
+    Ok(path)
+}
+
+/// Flags that make an image a vhost-user disk, for this version of QEMU or else that of this host.
+pub fn vhost_user(image: &str, dir: &Path, qemu: Option<(u32, u32)>) -> Result<String, Error> {
+    let path = vhost_user_socket(image, dir)?;
+    let id = node_name(image);
     let is_old = qemu.or_else(installed_qemu).is_some_and(|version| version < RECONNECT_MS_SINCE);
     let reconnect = if is_old { "reconnect=1" } else { "reconnect-ms=1000" };
     // QEMU splits these values at commas; a doubled one is a comma.
@@ -214,6 +220,21 @@ fn xml(text: &str) -> String {
         }
     }
     out
+}
+
+/// An image as the vhost-user disk `target` in a guest's XML. The disk itself says whether it is read-only.
+pub fn libvirt_vhost_user(image: &str, dir: &Path, target: &str) -> Result<String, Error> {
+    let path = xml(&vhost_user_socket(image, dir)?);
+    let target = xml(target);
+    Ok(format!(
+        "<disk type='vhostuser' device='disk'>
+  <driver name='qemu' type='raw' queues='{QUEUES}'/>
+  <source type='unix' path='{path}'>
+    <reconnect enabled='yes' timeout='1'/>
+  </source>
+  <target dev='{target}' bus='virtio'/>
+</disk>"
+    ))
 }
 
 /// An export as the disk `target` in a guest's XML.

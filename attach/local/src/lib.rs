@@ -2,9 +2,9 @@
 //!
 //! `ublk` serves block devices of the kernel's ublk driver. `vhost` serves virtual machines over vhost-user-blk. Both give requests to
 //! the client library without copying where they can, each device in a thread of its own; `memory` is what is shared.
-//! `usage` is what those threads have counted.
+//! `usage` is what those threads have counted, and `workers` how a busy one shares its work.
 //!
-//! This room may know `drystone`, and `attach` for the changes that wait while the pool is full.
+//! This room may know `drystone` and what it is made of, and `attach` for the changes that wait while the pool is full.
 //! Start reading at `ublk`, or at `vhost`.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -13,9 +13,11 @@ mod memory;
 pub mod ublk;
 mod usage;
 pub mod vhost;
+mod workers;
 
 pub use memory::Mapping;
-pub use usage::usages;
+pub use usage::{Meter, usages};
+pub use workers::{Rings, Workers};
 
 use drystone::{Client, CoreError, ImageHandle, IoDone, IoError};
 use std::os::fd::AsRawFd;

@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use client::OpenMode;
 use host::Error;
 use host::service::{self, MACHINES, SOCKET, Settings};
+use host::threading::{DEFAULT_SPIN_US, SPIN_US_MAX, THREADS_MAX, Threading};
 use host::usage::{Line, Meter};
 use show::ShowArgs;
 use std::net::SocketAddr;
@@ -38,7 +39,7 @@ pub struct AttachArgs {
     #[arg(long, env = "DRYSTONE_TLS_PSK", value_name = "FILE")]
     pub tls_psk: Option<PathBuf>,
     /// Also serve virtual machines by vhost-user-blk: a socket for each image, in this folder
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = MACHINES, require_equals = true)]
+    #[arg(long, env = "DRYSTONE_ATTACH_VHOST_USER", value_name = "DIR", num_args = 0..=1, default_missing_value = MACHINES, require_equals = true)]
     #[arg(conflicts_with_all = ["read_only", "shared"])]
     pub vhost_user: Option<PathBuf>,
     /// Also serve metrics for Prometheus, at http://IP:PORT/metrics
@@ -56,6 +57,31 @@ pub struct AttachArgs {
     /// Take the place of the service that runs at this socket: an upgrade without systemd. Clients see a pause
     #[arg(long)]
     pub replace: bool,
+    /// Register the memory of vhost-user machines for RDMA, which saves a copy and pins all of that memory
+    #[arg(long, env = "DRYSTONE_ATTACH_REGISTER_MEMORY", requires = "vhost_user")]
+    pub register_memory: bool,
+    /// How it uses the CPUs.
+    #[command(flatten)]
+    pub threads: ThreadArgs,
+}
+
+/// Threads, and how they wait.
+#[derive(Args, Debug)]
+pub struct ThreadArgs {
+    /// Threads that the disks share [default: one for four CPUs, at most 8]
+    #[arg(long, env = "DRYSTONE_ATTACH_THREADS", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(THREADS_MAX)))]
+    pub threads: Option<u16>,
+    /// Microseconds that a thread polls before it sleeps, while the CPU is its own; 0 never polls
+    #[arg(long, env = "DRYSTONE_ATTACH_SPIN_US", value_name = "US", default_value_t = DEFAULT_SPIN_US)]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(SPIN_US_MAX)))]
+    pub spin_us: u32,
+}
+
+impl ThreadArgs {
+    /// With the defaults of this host.
+    pub fn threading(&self) -> Threading {
+        Threading::new(self.threads, self.spin_us)
+    }
 }
 
 /// What else there is to do.
@@ -90,19 +116,24 @@ pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
             ))?)
         }
         None => {
-            let AttachArgs { listen, metrics, replace, .. } = *args;
-            let (socket, vhost_user) = (args.socket.clone(), args.vhost_user.clone());
-            let (tls_psk, metrics_token_file) = (args.tls_psk.clone(), args.metrics_token_file.clone());
             let mode = match (args.read_only, args.shared) {
                 (true, _) => OpenMode::ReadOnly,
                 (_, true) => OpenMode::ReadWrite,
                 _ => OpenMode::Exclusive,
             };
-            service::serve(
-                &global.contact(),
-                &Settings { socket, listen, tls_psk, vhost_user, metrics, metrics_token_file, mode, replace },
-                global,
-            )
+            let settings = Settings {
+                socket: args.socket.clone(),
+                listen: args.listen,
+                tls_psk: args.tls_psk.clone(),
+                vhost_user: args.vhost_user.clone(),
+                metrics: args.metrics,
+                metrics_token_file: args.metrics_token_file.clone(),
+                mode,
+                replace: args.replace,
+                threading: args.threads.threading(),
+                register_memory: args.register_memory,
+            };
+            service::serve(&global.contact(), &settings, global)
         }
     }
 }

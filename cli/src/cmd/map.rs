@@ -31,7 +31,7 @@ pub struct MapArgs {
     /// The unix socket of `drystone attach`
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
-    /// What makes the device in the kernel [default: nbd]
+    /// What makes the device in the kernel [default: DRYSTONE_MAP_DRIVER, from the environment or /etc/drystone/attach.env; else nbd]
     #[arg(long, value_name = "NAME")]
     pub driver: Option<DriverName>,
 }
@@ -62,6 +62,9 @@ pub enum MapCommand {
         /// Take the place of the one that runs: an upgrade without systemd. Devices see a pause
         #[arg(long)]
         replace: bool,
+        /// For the devices of the ublk driver.
+        #[command(flatten)]
+        threads: super::attach::ThreadArgs,
     },
 }
 
@@ -85,10 +88,14 @@ pub fn run(global: &Global, args: &MapArgs) -> Result<(), Error> {
             let lines = map::list(image.as_deref(), *no_users);
             Ok(global.either(&lines, &table(&lines))?)
         }
-        (Some(MapCommand::Watch { replace }), _) => map::watch::run(&global.contact(), *replace, global),
+        (Some(MapCommand::Watch { replace, threads }), _) => {
+            map::watch::run(&global.contact(), *replace, threads.threading(), global)
+        }
         (None, Some(image)) => {
-            // What was mapped without a choice may be shared with other hosts, or with programs of this one.
-            let driver = if args.driver == Some(DriverName::Ublk) { Driver::Ublk } else { Driver::Nbd };
+            let driver = args.driver.map(|name| match name {
+                DriverName::Nbd => Driver::Nbd,
+                DriverName::Ublk => Driver::Ublk,
+            });
             let Mapped { record, device, path } =
                 map::map(&global.contact(), image, &args.socket, driver, args.persist, global)?;
             let path = path.display().to_string();

@@ -1,6 +1,7 @@
 //! The command line: global flags, the list of commands, and who runs each.
 
 pub mod attach;
+mod bench;
 pub mod cluster;
 mod deferred;
 pub mod demo;
@@ -84,6 +85,8 @@ pub enum Command {
     /// Show operations, bandwidth and latency of the cluster, and its busiest images, again and again
     #[command(alias = "iostat")]
     Top(top::TopArgs),
+    /// Measure latency, operations and bandwidth of a pool, and where a write's time goes
+    Bench(bench::BenchArgs),
     /// Say in plain words why something is not clean, where an image lives, what is slow or full, and what to do
     #[command(subcommand)]
     Explain(Deferred<explain::Subject>),
@@ -212,6 +215,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Demo(args) => demo::run(&global, args)?,
         Command::Doctor(args) => doctor::run(&global, &args)?,
         Command::Status(args) => status::run(&global, &args)?,
+        Command::Bench(args) => bench::run(&global, &args)?,
         Command::Top(args) => top::run(&global, &args)?,
         Command::Explain(Deferred(subject)) => explain::run(&global, subject)?,
         Command::Tasks => status::tasks(&global)?,

@@ -85,6 +85,12 @@ pub struct NodeArgs {
     /// Whether disks are told what is free [node.discard]
     #[arg(long, value_name = "BOOL")]
     pub discard: Option<bool>,
+    /// Seconds without a write after which a scattered object is put in order [node.defrag_after]
+    #[arg(long, value_name = "SECONDS")]
+    pub defrag_after: Option<u32>,
+    /// Percent of each disk that this may write in a day [node.defrag_percent]
+    #[arg(long, value_name = "PERCENT")]
+    pub defrag_percent: Option<u32>,
     /// Also write the addresses, as JSON, to this file once the node serves
     #[arg(long, value_name = "FILE")]
     pub port_file: Option<PathBuf>,
@@ -148,6 +154,8 @@ impl NodeArgs {
                 poll: self.poll,
                 nvme: self.nvme,
                 discard: self.discard,
+                defrag_after: self.defrag_after,
+                defrag_percent: self.defrag_percent,
                 ..node
             },
         }

@@ -22,7 +22,7 @@ use wire::control::MetaRequest;
 pub struct Hosting {
     /// The client may be called from different threads, one at a time. Costs a little speed.
     pub movable: bool,
-    /// How long a waiting `poll` spins before it sleeps; zero never spins.
+    /// How long a waiting `poll` spins before it sleeps, and eight times as long with operations in flight; zero never spins.
     pub spin: Duration,
     /// RDMA, TCP or whichever works. The default is what the environment variable `DRYSTONE_TRANSPORT` says, or
     /// whichever works.
@@ -106,7 +106,20 @@ impl Client {
     /// until something comes or the time is over, in the same system call. Returns how many events came:
     /// zero means that there is nothing more to do now.
     pub fn poll(&mut self, wait: Option<Duration>) -> Result<usize, CoreError> {
+        self.core.service_mut().notify_threads();
         self.core.poll(wait)
+    }
+
+    /// See `ForeignCore::spin`.
+    #[doc(hidden)]
+    pub fn spin(&mut self, host_has_work: impl FnMut() -> bool) -> Result<bool, CoreError> {
+        self.core.spin(host_has_work)
+    }
+
+    /// See `ClientCore::set_channels`.
+    #[doc(hidden)]
+    pub fn set_channels(&mut self, channels: Box<dyn client::offload::Channels>) {
+        self.core.service_mut().set_channels(channels);
     }
 
     /// Whether the calling thread may use this client: it made it, or `Hosting::movable` is set.

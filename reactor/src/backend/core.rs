@@ -12,7 +12,7 @@
 use super::clock;
 use super::disk::Disks;
 use super::disk_file::DiskFile;
-use super::idle::{PREEMPTED_NS, SpinPolicy, Spun};
+use super::idle::{Awaited, GAP_NS, SpinPolicy, Spun};
 use super::late_disks::LateDisks;
 use super::mesh::{MeshEnd, Poster};
 use super::polled::{PollRing, Polling};
@@ -103,7 +103,7 @@ pub struct CoreOptions {
     /// Whether drives are polled. Not for a core that is waited for through its eventfd, which polled completions
     /// do not reach.
     pub polling: Polling,
-    /// Longest spin before parking; zero never spins.
+    /// How long it polls for a request before it sleeps; for a reply, eight times as long. Zero never polls.
     pub spin: Duration,
     /// Entries of the submission queue.
     pub ring_entries: u32,
@@ -232,7 +232,7 @@ impl CoreEnv {
     }
 
     /// Submits what is queued and, when there is nothing to do, waits for at most `wait`.
-    pub(crate) fn enter(&mut self, mut wait: Duration) -> Result<(), CoreError> {
+    fn enter(&mut self, mut wait: Duration, awaited: Awaited) -> Result<(), CoreError> {
         if self.disks.is_polling() {
             wait = wait.min(self.disks.look(self.now)?);
         }
@@ -252,52 +252,66 @@ impl CoreEnv {
                 return Ok(());
             }
         }
-        let window = self.spin.window().min(wait.as_nanos() as u64);
-        if window > 0 && self.spin_for(window)? {
+        if self.spin(awaited, wait, || false)? {
             return Ok(());
         }
         self.park(wait)
     }
 
-    /// Looks for completions for `window_ns` without sleeping. True when something came.
-    fn spin_for(&mut self, window_ns: u64) -> Result<bool, CoreError> {
+    /// Whether `spin` would poll.
+    pub(crate) fn may_spin(&mut self, awaited: Awaited) -> bool {
+        self.spin.budget(awaited).window() > 0
+    }
+
+    /// Polls for as long as that pays, and at most for `limit`. True when something has come, here or for the host program.
+    pub(crate) fn spin(
+        &mut self,
+        awaited: Awaited,
+        limit: Duration,
+        mut host_has_work: impl FnMut() -> bool,
+    ) -> Result<bool, CoreError> {
+        let window = Duration::from_nanos(self.spin.budget(awaited).window()).min(limit);
+        if window.is_zero() {
+            return Ok(false);
+        }
         if self.ring.queued() > 0 {
             self.ring.enter(0, None)?;
         }
-        // What is there at the first look says nothing about spinning: whoever the submission woke may have run on this CPU.
+
+        // What is there at the first look says nothing about polling: whoever the submission woke may have run on this CPU.
+        let host_was_ready = host_has_work();
         if self.ring.has_deferred() {
             return self.ring.enter(0, None).map(|()| true);
         }
-        if self.has_work() {
+        if host_was_ready || self.has_work() {
             return Ok(true);
         }
+
         self.refresh_now();
         self.stats.spins.add(1);
-        let until = self.now.plus_ns(window_ns);
-        let mut spun = Spun::Hit;
-        let found = loop {
-            let found = self.ring.has_deferred() || self.has_work();
+        let until = self.now.plus_ns(window.as_nanos() as u64);
+        let spun = loop {
+            let found = self.ring.has_deferred() || self.has_work() || host_has_work();
             let before = self.now;
             self.refresh_now();
-            if self.now.since(before) > PREEMPTED_NS {
-                spun = Spun::Preempted;
-            }
-            if found {
-                self.ring.enter(0, None)?;
-                break true;
-            }
-            if self.now >= until {
-                break false;
+
+            let gap_ns = self.now.since(before);
+            if gap_ns > GAP_NS && self.spin.was_preempted() {
+                break Spun::Preempted { for_ns: gap_ns };
+            } else if found {
+                break Spun::Hit;
+            } else if self.now >= until {
+                break Spun::Miss;
             }
             std::hint::spin_loop();
         };
-        if found && spun == Spun::Hit {
-            self.stats.spin_hits.add(1);
-        } else if spun == Spun::Hit {
-            spun = Spun::Miss;
+        self.spin.budget(awaited).learn(spun);
+        self.stats.spin_hits.add(u64::from(spun == Spun::Hit));
+
+        if self.ring.has_deferred() {
+            self.ring.enter(0, None)?;
         }
-        self.spin.learn(spun);
-        Ok(found)
+        Ok(spun == Spun::Hit || self.has_work())
     }
 
     fn park(&mut self, wait: Duration) -> Result<(), CoreError> {
@@ -392,6 +406,14 @@ impl CoreEnv {
         self.net(|transport, io| transport.adopt_listener(io, listener, framing, token))
     }
 
+    pub(crate) fn detach(&mut self, conn: ConnId) -> Option<OwnedFd> {
+        self.transport.detach(conn)
+    }
+
+    pub(crate) fn adopt(&mut self, socket: OwnedFd) -> Option<ConnId> {
+        self.net(|transport, io| transport.adopt(io, socket))
+    }
+
     pub(crate) fn lend(&mut self, start: NonNull<u8>, len: usize) -> io::Result<()> {
         self.transport.lend(start, len)
     }
@@ -470,9 +492,14 @@ impl<S: Service + ?Sized> Core<S> {
     /// events it had.
     pub(crate) fn turn(&mut self, wait: Duration) -> Result<usize, CoreError> {
         self.env.prepare();
-        self.env.enter(wait)?;
+        self.env.enter(wait, self.awaited())?;
         self.env.gather()?;
         Ok(self.dispatch())
+    }
+
+    pub(crate) fn awaited(&self) -> Awaited {
+        let is_due = self.env.disks.in_flight() > 0 || self.service.awaits_reply();
+        if is_due { Awaited::Reply } else { Awaited::Request }
     }
 
     fn dispatch(&mut self) -> usize {

@@ -4,7 +4,7 @@ use super::core::{Core, CoreError, CoreOptions};
 use super::host_thread::Home;
 use super::mesh::{MeshEnd, Poster};
 use super::transport::Transport;
-use crate::env::{Clock, Env, Framing, Mono, NetError, Service, Token};
+use crate::env::{Clock, ConnId, Env, Framing, Mono, NetError, Service, Token};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::NonNull;
@@ -92,6 +92,19 @@ impl<S: Service> ForeignCore<S> {
         Ok(0)
     }
 
+    /// For a host that is about to wait for the eventfd: polls this core and the host's own queues, for as long as that pays. True
+    /// when the host must not sleep.
+    pub fn spin(&mut self, host_has_work: impl FnMut() -> bool) -> Result<bool, CoreError> {
+        let awaited = self.core.awaited();
+        if !self.core.env.may_spin(awaited) {
+            return Ok(false);
+        }
+
+        self.core.env.disarm();
+        let limit = self.next_due().unwrap_or(Duration::MAX);
+        Ok(self.core.env.spin(awaited, limit, host_has_work)? || !self.core.env.arm()?)
+    }
+
     /// Whether a turn would find nothing to do.
     fn is_quiet(&mut self) -> bool {
         self.core.env.prepare();
@@ -115,6 +128,16 @@ impl<S: Service> ForeignCore<S> {
     ) -> Result<(), NetError> {
         self.core.env.refresh_now();
         self.core.env.adopt_listener(listener, framing, token)
+    }
+
+    /// See `Transport::detach`.
+    pub fn detach(&mut self, conn: ConnId) -> Option<OwnedFd> {
+        self.core.env.detach(conn)
+    }
+
+    /// See `Transport::adopt`.
+    pub fn adopt(&mut self, socket: OwnedFd) -> Option<ConnId> {
+        self.core.env.adopt(socket)
     }
 
     /// The service, to look at.

@@ -1,72 +1,110 @@
-//! How long to spin before parking.
+//! How long to poll before sleeping.
 //!
-//! Spinning pays when the next completion comes within microseconds from hardware or from another CPU.
-//! It costs when the peer that would produce it waits for this very CPU. The loop cannot know which, so it
-//! learns: a spin that finds nothing quarters the window, and once the window is nothing the loop parks at
-//! once and only tries again after an ever longer series of parks. A spin during which somebody else ran on
-//! this CPU (the clock jumps) is worse than fruitless, even when it finds something: parking would have let
-//! them run at once. It takes the whole window.
+//! Polling pays when the next completion comes soon, from hardware or from another CPU. It costs when whoever would produce it
+//! waits for this very CPU. The loop cannot know which, so it polls on credit: a hit earns some, and a miss or a preemption
+//! spends it. Each wait also adds a little, so that polling is tried again now and then. That little is all that an idle loop
+//! wastes, or one that shares its CPU.
 
-/// Below this a window is not worth a clock reading.
-const WINDOW_MIN_NS: u64 = 1_000;
-/// Parks between two probes, at first and at most.
-const PROBE_EVERY_MIN: u32 = 64;
-const PROBE_EVERY_MAX: u32 = 16_384;
+/// The window is this many times as long while a reply is due.
+const REPLY_WINDOW_FACTOR: u64 = 8;
+/// The credit for each wait: about a hundredth of what a sleep costs.
+const REFILL_NS: i64 = 100;
+/// Windows that can be saved up, so that a few slow replies do not end polling.
+const CREDIT_WINDOWS_MAX: i64 = 16;
+/// Another task's time counts this many times, so that one whole time slice ends polling: a sleeper would have preempted that task.
+const PREEMPTION_WEIGHT: i64 = 4;
+/// Bounds the debt from a long preemption, and so the pause that follows it, to some thousand waits.
+const DEBT_NS_MAX: i64 = 500_000;
 
-/// A jump of the clock between two looks that only another task on this CPU explains.
-pub(crate) const PREEMPTED_NS: u64 = 3_000;
+/// A jump of the clock between two looks that an interrupt or another task explains.
+pub(crate) const GAP_NS: u64 = 3_000;
 
-/// What a spin came to.
+/// What the loop waits for. Each has its own credit, as a drive may be quick while clients are slow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Awaited {
+    /// Nothing is in flight.
+    Request,
+    /// A drive or a peer owes an answer.
+    Reply,
+}
+
+/// What polling came to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Spun {
-    /// Something came while only we ran.
+    /// Something came while only this thread ran.
     Hit,
     /// Nothing came.
     Miss,
-    /// Somebody else ran here.
-    Preempted,
+    /// Another task ran on this CPU.
+    Preempted { for_ns: u64 },
+}
+
+/// The credit for one kind of wait.
+pub(crate) struct Budget {
+    window_ns: i64,
+    credit_ns: i64,
+}
+
+impl Budget {
+    fn new(window_ns: u64) -> Self {
+        // Longer than any sleep of the loop, and small enough for the sums here.
+        let window_ns = i64::from(u32::try_from(window_ns).unwrap_or(u32::MAX));
+        Self { window_ns, credit_ns: window_ns }
+    }
+
+    /// How long to poll now, in nanoseconds. Zero means to sleep at once.
+    pub(crate) fn window(&mut self) -> u64 {
+        self.add(REFILL_NS);
+        if self.credit_ns >= self.window_ns { self.window_ns as u64 } else { 0 }
+    }
+
+    /// Takes an outcome into account. Polling goes on while two windows in three have a hit.
+    pub(crate) fn learn(&mut self, spun: Spun) {
+        self.add(match spun {
+            Spun::Hit => self.window_ns / 2,
+            Spun::Miss => -self.window_ns,
+            Spun::Preempted { for_ns } => -self.window_ns - PREEMPTION_WEIGHT * for_ns as i64,
+        });
+    }
+
+    fn add(&mut self, ns: i64) {
+        self.credit_ns = (self.credit_ns + ns).clamp(-DEBT_NS_MAX, CREDIT_WINDOWS_MAX * self.window_ns);
+    }
 }
 
 pub(crate) struct SpinPolicy {
-    full_ns: u64,
-    window_ns: u64,
-    /// Parks still to go before the next probe, while the window is nothing.
-    until_probe: u32,
-    probe_every: u32,
+    request: Budget,
+    reply: Budget,
+    /// The thread's involuntary context switches, as last read.
+    preemptions: libc::c_long,
 }
 
 impl SpinPolicy {
-    pub(crate) fn new(full_ns: u64) -> Self {
-        Self { full_ns, window_ns: full_ns, until_probe: 0, probe_every: PROBE_EVERY_MIN }
+    pub(crate) fn new(window_ns: u64) -> Self {
+        Self {
+            request: Budget::new(window_ns),
+            reply: Budget::new(window_ns.saturating_mul(REPLY_WINDOW_FACTOR)),
+            preemptions: 0,
+        }
     }
 
-    /// How long to spin now, in nanoseconds; zero means park at once.
-    pub(crate) fn window(&mut self) -> u64 {
-        if self.window_ns > 0 || self.full_ns == 0 {
-            return self.window_ns;
+    pub(crate) fn budget(&mut self, awaited: Awaited) -> &mut Budget {
+        match awaited {
+            Awaited::Request => &mut self.request,
+            Awaited::Reply => &mut self.reply,
         }
-        if self.until_probe > 0 {
-            self.until_probe -= 1;
-            return 0;
-        }
-        self.until_probe = self.probe_every;
-        self.full_ns
     }
 
-    /// Takes the outcome of a spin into account.
-    pub(crate) fn learn(&mut self, spun: Spun) {
-        if spun == Spun::Hit {
-            self.window_ns = self.full_ns;
-            self.probe_every = PROBE_EVERY_MIN;
-        } else if self.window_ns > 0 {
-            self.window_ns = if spun == Spun::Preempted { 0 } else { self.window_ns / 4 };
-            if self.window_ns < WINDOW_MIN_NS {
-                self.window_ns = 0;
-                self.until_probe = self.probe_every;
-            }
-        } else {
-            self.probe_every = (self.probe_every * 2).min(PROBE_EVERY_MAX);
-        }
+    /// Whether another task has taken the CPU since the last call. A jump of the clock does not show that: the interrupt that
+    /// brings a completion makes one, too.
+    pub(crate) fn was_preempted(&mut self) -> bool {
+        // SAFETY: the structure is plain numbers, and lives through the call.
+        let usage = unsafe {
+            let mut usage: libc::rusage = std::mem::zeroed();
+            libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage);
+            usage
+        };
+        std::mem::replace(&mut self.preemptions, usage.ru_nivcsw) != usage.ru_nivcsw
     }
 }
 
@@ -74,43 +112,45 @@ impl SpinPolicy {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_fruitless_window_falls_to_nothing_and_is_probed_ever_more_rarely() {
-        let mut policy = SpinPolicy::new(20_000);
-        let mut spent = Vec::new();
-        for park in 0..100_000u32 {
-            let window = policy.window();
-            if window > 0 {
-                policy.learn(Spun::Miss);
-                spent.push(park);
+    const WINDOW_NS: u64 = 50_000;
+    const WAITS: u64 = 100_000;
+
+    /// The share of waits that poll.
+    fn polled(window_ns: u64, outcome: impl Fn(u64) -> Spun) -> f64 {
+        let mut budget = Budget::new(window_ns);
+        let mut polls = 0;
+        for _ in 0..WAITS {
+            if budget.window() > 0 {
+                budget.learn(outcome(polls));
+                polls += 1;
             }
         }
-        assert!(spent.len() < 20, "{} spins in 100,000 parks", spent.len());
-        assert!(spent[..3].windows(2).all(|w| w[1] == w[0] + 1), "the first misses follow each other");
+        polls as f64 / WAITS as f64
     }
 
     #[test]
-    fn one_hit_restores_the_window() {
-        let mut policy = SpinPolicy::new(20_000);
-        while policy.window() > 0 {
-            policy.learn(Spun::Miss);
-        }
-        while policy.window() == 0 {}
-        policy.learn(Spun::Hit);
-        assert_eq!(policy.window(), 20_000);
+    fn fruitless_polling_is_tried_once_in_500_waits() {
+        assert!((0.0019..0.0021).contains(&polled(WINDOW_NS, |_| Spun::Miss)));
     }
 
     #[test]
-    fn one_preemption_ends_spinning_until_the_next_probe() {
-        let mut policy = SpinPolicy::new(20_000);
-        assert_eq!(policy.window(), 20_000);
-        policy.learn(Spun::Preempted);
-        assert_eq!(policy.window(), 0);
+    fn rare_misses_and_short_preemptions_do_not_end_polling() {
+        let outcome = |poll| match poll % 20 {
+            9 => Spun::Miss,
+            19 => Spun::Preempted { for_ns: 20_000 },
+            _ => Spun::Hit,
+        };
+        assert!(polled(WINDOW_NS, outcome) > 0.98);
+    }
+
+    #[test]
+    fn a_busy_neighbour_ends_it_although_replies_are_quick() {
+        let outcome = |poll| if poll % 60 == 59 { Spun::Preempted { for_ns: 3_000_000 } } else { Spun::Hit };
+        assert!(polled(WINDOW_NS, outcome) < 0.02);
     }
 
     #[test]
     fn zero_means_never() {
-        let mut policy = SpinPolicy::new(0);
-        assert!((0..1000).all(|_| policy.window() == 0));
+        assert_eq!(polled(0, |_| Spun::Hit), 0.0);
     }
 }

@@ -19,6 +19,9 @@ pub const OUTSIDE: CoreId = CoreId(u16::MAX - 1);
 const PENDING: u8 = 1;
 /// The receiver sleeps, or is about to.
 const PARKED: u8 = 2;
+/// Something lies in a ring that the service reads by itself.
+const WOKEN: u8 = 4;
+const NEWS: u8 = PENDING | WOKEN;
 
 /// How a core is told that something came while it may be asleep.
 pub(crate) struct Waker {
@@ -51,9 +54,9 @@ impl Waker {
     }
 
     /// After a push: makes sure that the receiver looks.
-    fn notify(&self) {
+    fn notify(&self, news: u8) {
         // The push happened before this read-modify-write; the receiver's own one orders it (see `take`).
-        if self.state.fetch_or(PENDING, Ordering::AcqRel) == PARKED {
+        if self.state.fetch_or(news, Ordering::AcqRel) == PARKED {
             let one = 1u64.to_ne_bytes();
             for fd in std::iter::once(&self.eventfd).chain(self.host.get()) {
                 // SAFETY: writes eight bytes from a live array to an eventfd. It cannot block before 2^64
@@ -63,19 +66,18 @@ impl Waker {
         }
     }
 
-    /// Whether something came since the last call. The caller then empties all rings.
-    pub(crate) fn take(&self) -> bool {
-        self.state.load(Ordering::Relaxed) & PENDING != 0
-            && self.state.fetch_and(!PENDING, Ordering::AcqRel) & PENDING != 0
+    /// The news since the last call. The caller then empties those rings.
+    fn take(&self) -> u8 {
+        if self.pending() { self.state.fetch_and(!NEWS, Ordering::AcqRel) } else { 0 }
     }
 
     pub(crate) fn pending(&self) -> bool {
-        self.state.load(Ordering::Relaxed) & PENDING != 0
+        self.state.load(Ordering::Relaxed) & NEWS != 0
     }
 
     /// Announces sleep; false when something came and sleeping would be wrong.
     pub(crate) fn park(&self) -> bool {
-        if self.state.fetch_or(PARKED, Ordering::AcqRel) & PENDING != 0 {
+        if self.state.fetch_or(PARKED, Ordering::AcqRel) & NEWS != 0 {
             self.unpark();
             return false;
         }
@@ -87,7 +89,7 @@ impl Waker {
     }
 }
 
-/// Posts messages to one core from any thread: signals, hosts of a `ForeignCore`. Control only, it locks.
+/// Posts messages to one core from any thread: signals, hosts of a `ForeignCore`. `post` locks, so it is not for data.
 #[derive(Clone)]
 pub struct Poster {
     waker: Arc<Waker>,
@@ -108,8 +110,13 @@ impl Poster {
             }
             letters.push_back(msg);
         }
-        self.waker.notify();
+        self.waker.notify(PENDING);
         Ok(())
+    }
+
+    /// Delivers the message `()`, without a lock or an allocation. Several may arrive as one.
+    pub fn wake(&self) {
+        self.waker.notify(WOKEN);
     }
 
     fn take(&self) -> Option<MeshMsg> {
@@ -180,13 +187,17 @@ impl MeshEnd {
         };
         let Some(peer) = found else { return Err((Full, msg)) };
         peer.to.push(msg).map_err(|msg| (Full, msg))?;
-        peer.waker.notify();
+        peer.waker.notify(PENDING);
         Ok(())
     }
 
     /// Gives every message that has come to `each`, when any has. Returns how many came from one core at most.
     pub(crate) fn receive(&mut self, mut each: impl FnMut(CoreId, MeshMsg)) -> u64 {
-        if !self.waker.take() {
+        let news = self.waker.take();
+        if news & WOKEN != 0 {
+            each(OUTSIDE, Box::new(()));
+        }
+        if news & PENDING == 0 {
             return 0;
         }
         let mut most = 0;

@@ -27,7 +27,7 @@ mod mesh;
 mod polled;
 mod ring;
 mod rng;
-mod spsc;
+pub mod spsc;
 mod stats;
 mod timers;
 mod transport;

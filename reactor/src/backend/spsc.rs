@@ -42,21 +42,21 @@ impl<T> Drop for Shared<T> {
 }
 
 /// The pushing end.
-pub(crate) struct Producer<T> {
+pub struct Producer<T> {
     shared: Arc<Shared<T>>,
     tail: usize,
     head_seen: usize,
 }
 
 /// The popping end.
-pub(crate) struct Consumer<T> {
+pub struct Consumer<T> {
     shared: Arc<Shared<T>>,
     head: usize,
     tail_seen: usize,
 }
 
 /// A ring with room for `capacity` values, rounded up to a power of two.
-pub(crate) fn ring<T>(capacity: usize) -> (Producer<T>, Consumer<T>) {
+pub fn ring<T>(capacity: usize) -> (Producer<T>, Consumer<T>) {
     let slots =
         (0..capacity.max(1).next_power_of_two()).map(|_| UnsafeCell::new(MaybeUninit::uninit())).collect();
     let shared =
@@ -66,7 +66,7 @@ pub(crate) fn ring<T>(capacity: usize) -> (Producer<T>, Consumer<T>) {
 
 impl<T> Producer<T> {
     /// Pushes, or gives the value back when the ring is full.
-    pub(crate) fn push(&mut self, value: T) -> Result<(), T> {
+    pub fn push(&mut self, value: T) -> Result<(), T> {
         let room = self.shared.slots.len();
         if self.tail.wrapping_sub(self.head_seen) == room {
             self.head_seen = self.shared.head.0.load(Ordering::Acquire);
@@ -85,7 +85,7 @@ impl<T> Producer<T> {
 
 impl<T> Consumer<T> {
     /// Pops the oldest value.
-    pub(crate) fn pop(&mut self) -> Option<T> {
+    pub fn pop(&mut self) -> Option<T> {
         if self.head == self.tail_seen {
             self.tail_seen = self.shared.tail.0.load(Ordering::Acquire);
             if self.head == self.tail_seen {

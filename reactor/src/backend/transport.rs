@@ -48,6 +48,15 @@ pub trait Transport {
     ) -> Result<(), NetError> {
         Err(NetError::Os(libc::EOPNOTSUPP))
     }
+    /// Gives up a raw connection, for another core to adopt. No event follows. `None` unless it is at rest: all is sent, and the
+    /// service keeps the last bytes that it got, so that nothing more has been read.
+    fn detach(&mut self, _conn: ConnId) -> Option<OwnedFd> {
+        None
+    }
+    /// Takes a socket that another core has detached. No `Event::Accepted` follows. `None` when there is no room.
+    fn adopt(&mut self, _io: &mut TransportIo<'_>, _socket: OwnedFd) -> Option<ConnId> {
+        None
+    }
     /// See `Net::connect`.
     fn connect(&mut self, io: &mut TransportIo<'_>, to: SocketAddr, framing: Framing) -> ConnId;
     /// See `Net::send`. Only queues; `prepare` sends.

@@ -146,7 +146,7 @@ impl Setting {
         let log = File::options().create(true).append(true).open(dir.join("attach.log"));
         let log = log.map_err(GuestError::io("open a log"))?;
         let mut command = Command::new(&self.drystone);
-        command.args(["attach", "-v", "--socket"]).arg(dir.join("nbd.sock"));
+        command.args(["attach", "-v", "--threads=2", "--socket"]).arg(dir.join("nbd.sock"));
         if self.vhost_user {
             command.arg(format!("--vhost-user={}", dir.display()));
         }

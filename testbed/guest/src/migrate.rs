@@ -18,16 +18,29 @@ const ROUNDS: u64 = 2;
 const WRONG: &str = "WRONG";
 const MEMORY: &str = "256M";
 
-/// The guest's only program: writes blocks of half a KiB, three apart, and reads them again a round later.
+/// The guest's only program: writes blocks of half a KiB, three apart, and reads them again a round later. Meanwhile each of
+/// its two processors does the same with 4 MiB on a queue of its own, which is enough for the service to use several threads.
 const WRITER: &str = r#"#!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev
 /bin/busybox mount -t proc proc /proc
 for module in /modules/*; do /bin/busybox insmod $module; done
 while [ ! -b /dev/vda ]; do /bin/busybox sleep 1; done
+/bin/busybox dd if=/dev/urandom of=/dev/noise bs=1M count=5 iflag=fullblock 2>/dev/null
+large() {
+    dd="/bin/busybox taskset $1 /bin/busybox dd bs=4M count=1 status=none"
+    if [ $round -gt 1 ]; then
+        $dd if=/dev/vda of=/dev/read$1 skip=$1 iflag=direct
+        [ "$(/bin/busybox md5sum < /dev/read$1)" = "$(/bin/busybox md5sum < /dev/written$1)" ] || echo "WRONG: queue $1 in round $round"
+    fi
+    $dd if=/dev/noise of=/dev/written$1 skip=$((2 * round + $1)) iflag=skip_bytes
+    $dd if=/dev/written$1 of=/dev/vda seek=$1 oflag=direct conv=notrunc || echo "WRONG: queue $1 cannot write"
+}
 round=0
 while :; do
     round=$((round + 1)) block=0
     echo 1 > /proc/sys/vm/drop_caches
+    large 1 &
+    large 2 &
     while [ $block -lt 24 ]; do
         at=$((block * 3))
         if [ $round -gt 1 ]; then
@@ -38,6 +51,7 @@ while :; do
             echo "WRONG: block $block of round $round cannot be written"
         block=$((block + 1))
     done
+    wait
     echo "round $round"
 done
 "#;
@@ -49,7 +63,8 @@ pub fn run(tools: &Tools, cache: &Path, times: u32, vhost_user: bool) -> Result<
     let setting = Setting::new(tools, &dir, "16MiB", vhost_user)?;
     let initrd = make_initrd(tools, &dir, &["virtio_blk"], WRITER)?;
     let (kernel, initrd) = (tools.kernel.to_string_lossy(), initrd.to_string_lossy());
-    let flags = ["-kernel", &kernel, "-initrd", &initrd, "-append", "console=ttyS0 quiet panic=-1"];
+    let flags =
+        ["-smp", "2", "-kernel", &kernel, "-initrd", &initrd, "-append", "console=ttyS0 quiet panic=-1"];
     let mut hosts = [setting.host(&dir.join("one"))?, setting.host(&dir.join("other"))?];
 
     let [mut here, mut there] = [0, 1];

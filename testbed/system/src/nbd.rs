@@ -31,7 +31,9 @@ pub fn spawn(cluster: &TestCluster, socket: &Path, flags: &[&str]) -> Child {
     serving(cluster.command(&["attach", "--socket", socket.to_str().unwrap()]).args(flags))
 }
 
+/// With two threads on any machine, unless a flag says otherwise.
 pub fn serving(command: &mut Command) -> Child {
+    command.env("DRYSTONE_ATTACH_THREADS", "2");
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();

@@ -1,6 +1,7 @@
 //! A vhost-user-blk front end without a virtual machine: what QEMU and the guest's driver do, for benchmarks and tests.
 //!
-//! It has one queue of `DEPTH` slots. A slot is a request: a header, one block of data, and a status.
+//! It has one queue of `DEPTH` slots. A slot is a request: a header, one block of data, and a status. The first `LARGE_DEPTH`
+//! slots can also make large requests.
 
 use local::Mapping;
 use local::vhost::{HEADER_BYTES, header, receive};
@@ -20,6 +21,10 @@ use wire::BLOCK_BYTES;
 
 /// Requests in flight at most.
 pub const DEPTH: u16 = 128;
+/// The same of large requests.
+pub const LARGE_DEPTH: u16 = 16;
+/// Pages of a large request.
+pub const LARGE_PAGES: usize = 96;
 /// Entries of the queue: each slot has four.
 pub const ENTRIES: u16 = 4 * DEPTH;
 /// Where things are in the shared memory.
@@ -29,7 +34,11 @@ const USED: usize = 0x4000;
 const HEADERS: usize = 0x6000;
 const STATUS: usize = 0x7000;
 const DATA: usize = 0x8000;
-const MEMORY_BYTES: usize = DATA + DEPTH as usize * BLOCK_BYTES;
+const LARGE: usize = DATA + DEPTH as usize * BLOCK_BYTES;
+/// A large slot has a page for its indirect table, and two for each page of data.
+const LARGE_SLOT_BYTES: usize = (1 + 2 * LARGE_PAGES) * BLOCK_BYTES;
+/// The size of the machine's memory.
+pub const MEMORY_BYTES: usize = LARGE + LARGE_DEPTH as usize * LARGE_SLOT_BYTES;
 /// Protocol features, and virtio 1.0.
 const FEATURES: u64 = 1 << 30 | 1 << 32;
 /// From the virtio specification: kinds of requests, and the status of one that succeeded.
@@ -39,6 +48,7 @@ const DONE: u8 = 0;
 /// Flags of an entry of the table.
 const NEXT: u16 = 1;
 const WRITABLE: u16 = 2;
+const INDIRECT: u16 = 4;
 /// Flag of the used ring: the back end needs no kick.
 const NO_KICK: u16 = 1;
 /// Longest wait for the back end.
@@ -53,6 +63,25 @@ pub enum Signal {
     Size(u64),
     /// It has gone. Requests without an answer wait for the next connection.
     Closed,
+}
+
+/// How the pages of a large request lie in the machine's memory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Layout {
+    /// One after the other.
+    Contiguous,
+    /// Backwards, and with gaps.
+    Scattered,
+}
+
+impl Layout {
+    fn pages(self, slot: u16) -> impl Iterator<Item = usize> {
+        let first = LARGE + usize::from(slot) * LARGE_SLOT_BYTES + BLOCK_BYTES;
+        (0..LARGE_PAGES).map(move |page| match self {
+            Self::Contiguous => first + page * BLOCK_BYTES,
+            Self::Scattered => first + 2 * (LARGE_PAGES - 1 - page) * BLOCK_BYTES,
+        })
+    }
 }
 
 /// The machine's side of a disk. It outlives connections.
@@ -112,6 +141,14 @@ impl Connection {
         Ok(self.config(0)? << 9)
     }
 
+    /// Gives the machine more memory at an address. Returns when the back end has taken it.
+    pub fn plug_memory(&self, at: usize, len: usize) -> io::Result<()> {
+        let file = File::from(memfd_create("plugged", MemfdFlags::CLOEXEC)?);
+        file.set_len(len as u64)?;
+        self.tell(Req::ADD_MEM_REG, &words([0, at, len, at, 0]), &[file.as_fd()])?;
+        self.size_bytes().map(drop)
+    }
+
     /// Asks the back end to stop the queue, as QEMU does when the machine stops. It does not wait for the answer.
     pub fn stop_queue(&self) -> io::Result<()> {
         self.tell(Req::GET_VRING_BASE, &words([0]), &[])
@@ -167,10 +204,11 @@ impl Front {
     }
 
     /// Replaces the one region of memory with many, a message at a time. Returns when the back end has taken them.
+    /// The memory of large requests is left out.
     pub fn split_memory(&self, to: &Connection) -> io::Result<()> {
         to.ask(Req::GET_MAX_MEM_SLOTS, &[])?;
         to.tell(Req::REM_MEM_REG, &words([0, 0, MEMORY_BYTES, 0, 0]), &[])?;
-        for at in (0..MEMORY_BYTES).step_by(DATA) {
+        for at in (0..LARGE).step_by(DATA) {
             to.tell(Req::ADD_MEM_REG, &words([0, at, DATA, at, at]), &[self.file.as_fd()])?;
         }
         to.size_bytes().map(drop)
@@ -221,9 +259,53 @@ impl Front {
         self.put(STATUS + slot, u8::MAX);
         let buffers = parts.iter().map(|(at, len)| (header + at, *len, NEXT));
         let buffers = buffers.chain([(data, len, NEXT | way), (STATUS + slot, 1, WRITABLE)]);
-        for (entry, (address, len, flags)) in (usize::from(first)..).zip(buffers) {
-            self.put(TABLE + 16 * entry, [address, len | usize::from(flags) << 32 | (entry + 1) << 48]);
+        self.describe(TABLE, first, buffers);
+        self.offer(first);
+    }
+
+    /// Queues a large request: a write whose pages begin with the numbers from `stamp` on, or without one a read.
+    pub fn submit_large(&mut self, slot: u16, offset: u64, layout: Layout, stamp: Option<u64>) {
+        let (kind, way) = if stamp.is_some() { (WRITE, 0) } else { (READ, WRITABLE) };
+        for (number, page) in (0..).zip(layout.pages(slot)) {
+            self.put(page, stamp.map_or(0, |stamp| stamp.wrapping_add(number)));
         }
+        let header = HEADERS + 16 * usize::from(slot);
+        let status = STATUS + usize::from(slot);
+        self.put(header, [u64::from(kind), offset >> 9]);
+        self.put(status, u8::MAX);
+
+        // A guest's driver joins pages that follow each other.
+        let segments = if layout == Layout::Contiguous { 1 } else { LARGE_PAGES };
+        let data = layout
+            .pages(slot)
+            .take(segments)
+            .map(|page| (page, LARGE_PAGES / segments * BLOCK_BYTES, NEXT | way));
+        let table = LARGE + usize::from(slot) * LARGE_SLOT_BYTES;
+        self.describe(table, 0, [(header, 16, NEXT)].into_iter().chain(data).chain([(status, 1, WRITABLE)]));
+        self.describe(TABLE, 4 * slot, [(table, 16 * (segments + 2), INDIRECT)]);
+        self.offer(4 * slot);
+    }
+
+    /// Whether the pages of a large slot begin with the numbers from `stamp` on.
+    pub fn has_stamps(&self, slot: u16, layout: Layout, stamp: u64) -> bool {
+        layout.pages(slot).zip(stamp..).all(|(page, stamp)| self.get::<u64>(page) == stamp)
+    }
+
+    /// Queues a request whose table of buffers lies outside the memory.
+    pub fn submit_broken(&mut self, slot: u16) {
+        self.put(STATUS + usize::from(slot), u8::MAX);
+        self.describe(TABLE, 4 * slot, [(MEMORY_BYTES, 16, INDIRECT)]);
+        self.offer(4 * slot);
+    }
+
+    /// Fills entries of a table with addresses, lengths and flags.
+    fn describe(&self, table: usize, first: u16, buffers: impl IntoIterator<Item = (usize, usize, u16)>) {
+        for (entry, (address, len, flags)) in (usize::from(first)..).zip(buffers) {
+            self.put(table + 16 * entry, [address, len | usize::from(flags) << 32 | (entry + 1) << 48]);
+        }
+    }
+
+    fn offer(&mut self, first: u16) {
         self.put(AVAILABLE + 4 + 2 * usize::from(self.next_available % ENTRIES), first);
         self.next_available = self.next_available.wrapping_add(1);
     }

@@ -5,14 +5,16 @@
 //! driver's mark that it is the same, takes the image over from its former self, and gets the requests that have waited.
 
 use super::Directory;
+use super::workers::WorkerPool;
 use crate::device::{self, Backend, Device};
 use crate::error::MapError;
 use crate::record::{Record, Store};
+use crate::threading::Threading;
 use crate::{Error, own_image};
 use admin::cluster::Cluster;
 use admin::deadline::Deadline;
 use admin::system::process::thread;
-use drystone::{Client, Hosting, ImageHandle, OpenMode};
+use drystone::{Client, ImageHandle, OpenMode};
 use local::ublk::{Control, DEPTH, Served, State, UblkError};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -68,6 +70,7 @@ struct Order {
     record: Record,
     cluster: ClusterId,
     addresses: Vec<SocketAddr>,
+    pool: Arc<WorkerPool>,
 }
 
 /// A device that is ready to be started.
@@ -83,15 +86,22 @@ struct Server {
     thread: JoinHandle<Result<(), Error>>,
     /// The device has this size, or the driver has refused it.
     told_bytes: u64,
+    cluster: ClusterId,
+    pool: Arc<WorkerPool>,
 }
 
 /// All devices that this program serves.
-#[derive(Default)]
 pub struct Servers {
     running: BTreeMap<Backend, Server>,
+    threading: Threading,
 }
 
 impl Servers {
+    /// None yet.
+    pub fn new(threading: Threading) -> Self {
+        Self { running: BTreeMap::new(), threading }
+    }
+
     /// Whether an image is served, or about to be.
     pub fn has(&self, backend: &Backend) -> bool {
         self.running.contains_key(backend)
@@ -105,6 +115,13 @@ impl Servers {
         cluster: ClusterId,
         addresses: Vec<SocketAddr>,
     ) -> Result<(), Error> {
+        let pool =
+            match self.running.values().find(|server| server.cluster == cluster && !server.pool.has_failed())
+            {
+                Some(server) => server.pool.clone(),
+                None => Arc::new(WorkerPool::start(&addresses, self.threading)?),
+            };
+
         let served = Arc::new(Served::default());
         let order = Order {
             store: store.clone(),
@@ -112,10 +129,11 @@ impl Servers {
             record: record.clone(),
             cluster,
             addresses,
+            pool: pool.clone(),
         };
         let shared = served.clone();
         let thread = thread("image", move || order.carry_out(&shared))?;
-        self.running.insert(backend.clone(), Server { served, thread, told_bytes: 0 });
+        self.running.insert(backend.clone(), Server { served, thread, told_bytes: 0, cluster, pool });
         Ok(())
     }
 
@@ -125,6 +143,10 @@ impl Servers {
         for (backend, server) in &mut self.running {
             if !wanted(backend) {
                 server.served.unmapped.store(true, Ordering::Relaxed);
+                server.served.stop.store(true, Ordering::Release);
+            }
+            if server.pool.has_failed() {
+                // The device's next server gets its requests, and a new pool.
                 server.served.stop.store(true, Ordering::Release);
             }
             server.tell_size(backend);
@@ -199,7 +221,8 @@ impl Order {
     }
 
     fn serve(&self, served: &Served, ready: Sender<Ready>) -> Result<(), Error> {
-        let (client, image) = self.open(served)?;
+        let (mut client, image) = self.open(served)?;
+        client.set_channels(Box::new(self.pool.workers.channels(client.poster(), None)));
         let size_bytes = client.info(image).map_or(0, |info| info.disk_bytes);
         served.size_bytes.store(size_bytes, Ordering::Relaxed);
         let mut driver = Control::open().map_err(MapError::Ublk)?;
@@ -289,7 +312,7 @@ impl Order {
         let name = &self.record.image;
         let (client, image) = own_image::open(
             &self.addresses,
-            Hosting::default().for_event_fd(),
+            self.pool.hosting.for_event_fd(),
             name,
             mode,
             None,

@@ -11,6 +11,7 @@ use super::{Directory, choose, export, fence, only_root};
 use crate::device::{self, Backend, Device, Driver, Progress};
 use crate::error::MapError;
 use crate::record::{Record, Store};
+use crate::threading::Threading;
 use crate::{Error, process};
 use admin::cluster::{Contact, addresses};
 use admin::context::{Context, Stop};
@@ -109,7 +110,12 @@ struct Watch<'a> {
 }
 
 /// Watches until the context stops it. With `replace`, in the place of the process that does so now.
-pub fn run(contact: &Contact, replace: bool, context: &dyn Context) -> Result<(), Error> {
+pub fn run(
+    contact: &Contact,
+    replace: bool,
+    threading: Threading,
+    context: &dyn Context,
+) -> Result<(), Error> {
     let store = &Store::of_host();
     only_root("connect devices")?;
     let (serves, kernel) = (has_ublk(), Kernel::open()?);
@@ -123,8 +129,8 @@ pub fn run(contact: &Contact, replace: bool, context: &dyn Context) -> Result<()
     let monitor = Monitor::start(contact.cluster.clone(), store.clone(), stop.clone())?;
     let missing = store.all_lasting().into_iter().map(|record| (record.image.clone(), (record, Task::new())));
     let missing = missing.collect();
-    let (devices, servers) = (BTreeMap::new(), Servers::default());
-    let mut watch = Watch { contact, store, kernel, devices, servers, monitor, missing };
+    let servers = Servers::new(threading);
+    let mut watch = Watch { contact, store, kernel, devices: BTreeMap::new(), servers, monitor, missing };
     let starting = Deadline::after(START_LIMIT);
     let mut notifier = Notifier::default();
     while !stop.asked() {

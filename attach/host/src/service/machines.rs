@@ -9,7 +9,8 @@ use admin::deadline::Deadline;
 use admin::system::process::thread;
 use attach::tokens::{TokenStore, User};
 use drystone::{AdminDone, Change, Client, Hosting, ImageHandle, OpenMode, Options};
-use local::vhost;
+use local::Workers;
+use local::vhost::{self, DiskOptions};
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -88,25 +89,21 @@ pub struct Machines {
 
 /// What each machine's thread needs.
 #[derive(Clone)]
-struct Way {
-    addresses: Vec<SocketAddr>,
-    tokens: TokenFiles,
-    hosting: Hosting,
-    stop: Arc<AtomicBool>,
+pub struct Setup {
+    pub addresses: Vec<SocketAddr>,
+    pub tokens: TokenFiles,
+    pub hosting: Hosting,
+    pub workers: Workers,
+    pub register_memory: bool,
+    pub stop: Arc<AtomicBool>,
 }
 
 impl Machines {
     /// Begins to listen.
-    pub fn start(
-        dir: PathBuf,
-        addresses: Vec<SocketAddr>,
-        hosting: Hosting,
-        tokens: TokenFiles,
-    ) -> Result<Self, Error> {
-        let stop = Arc::new(AtomicBool::new(false));
-        let way = Way { addresses, tokens, hosting: hosting.for_event_fd(), stop: stop.clone() };
+    pub fn start(dir: PathBuf, setup: Setup) -> Result<Self, Error> {
+        let stop = setup.stop.clone();
         let thread = thread("machines", move || {
-            if let Err(error) = way.listen(&dir) {
+            if let Err(error) = setup.listen(&dir) {
                 tracing::error!("virtual machines cannot use vhost-user any more: {error}");
             }
         })?;
@@ -114,13 +111,17 @@ impl Machines {
     }
 
     /// Ends all connections. Machines connect again to the next service, which gets the requests that have no answer.
-    pub fn stop(self) {
+    pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
-        let _ = self.thread.join();
+    }
+
+    /// Whether that has been done.
+    pub fn have_ended(&self) -> bool {
+        self.thread.is_finished()
     }
 }
 
-impl Way {
+impl Setup {
     fn listen(&self, dir: &Path) -> Result<(), Error> {
         let failed = |error: drystone::CoreError| Error::Admin(admin::Error::Client(error.to_string()));
         let mut client = Client::hosted(&self.addresses, Options::default(), self.hosting).map_err(failed)?;
@@ -170,12 +171,21 @@ impl Way {
             &self.stop,
         );
         match opened.and_then(|(mut client, image)| Ok((serial(&mut client, image, name)?, client, image))) {
-            Ok((serial, client, image)) => {
+            Ok((serial, mut client, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
                 if let Some((user, token)) = user.as_ref().zip(client.fencing_token(image)) {
                     self.tokens.keep(user, token);
                 }
-                if let Err(error) = vhost::serve(stream, client, image, name, &serial, &self.stop) {
+
+                let mut channels = self.workers.channels(client.poster(), None);
+                if self.register_memory {
+                    // Only this client's device knows the memory. A worker would copy.
+                    channels.limit_jobs(drystone::BLOCK_BYTES);
+                }
+                client.set_channels(Box::new(channels));
+
+                let options = DiskOptions { name, serial: &serial, register_memory: self.register_memory };
+                if let Err(error) = vhost::serve(stream, client, image, options, &self.stop) {
                     tracing::warn!(name, "a virtual machine's connection has ended: {error}");
                 } else if let Some(user) = user.filter(|_| !self.stop.load(Ordering::Relaxed)) {
                     self.tokens.forget(&user);
@@ -243,15 +253,16 @@ fn name_door(doors: &mut BTreeMap<String, Door>, dir: &Path, key: &str, name: Op
 
 impl Door {
     /// Lets the next machine in when the last one has gone.
-    fn admit(&mut self, way: &Way) {
+    fn admit(&mut self, setup: &Setup) {
         if self.machine.as_ref().is_some_and(JoinHandle::is_finished) {
             self.machine = None;
         }
         if self.machine.is_none()
             && let Ok((stream, _)) = self.listener.accept()
         {
-            let (way, name) = (way.clone(), self.name.clone());
-            match thread("machine", move || way.serve(stream, &name)) {
+            let setup = setup.clone();
+            let name = self.name.clone();
+            match thread("machine", move || setup.serve(stream, &name)) {
                 Ok(machine) => self.machine = Some(machine),
                 Err(error) => tracing::warn!("{error}"),
             }

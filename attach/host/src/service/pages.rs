@@ -79,6 +79,10 @@ impl Service for Front {
         self.attach.flush(env);
     }
 
+    fn awaits_reply(&self) -> bool {
+        self.attach.awaits_reply()
+    }
+
     fn finished(&self) -> bool {
         self.attach.finished()
     }

@@ -130,6 +130,15 @@ impl Queue {
         }
     }
 
+    /// Sends the answers, and says without waiting whether anything has come.
+    pub fn poll(&mut self) -> bool {
+        if !self.ring.submission().is_empty() {
+            // What fails stays queued, and `wait` reports it.
+            let _ = self.ring.submit();
+        }
+        !self.ring.completion().is_empty()
+    }
+
     /// Whether the device is being removed: no requests come any more.
     pub fn has_ended(&self) -> bool {
         self.ended >= DEPTH

@@ -42,7 +42,7 @@ pub fn serve(
         no_space: SpaceWait::default(),
         denials: DenialLog::default(),
     };
-    let mut meter = Meter::new();
+    let mut meter = Meter::register();
     ready();
     while !server.queue.has_ended() && !served.stop.load(Ordering::Acquire) {
         server.turn()?;
@@ -101,7 +101,7 @@ impl Server {
             idle = false;
             self.begin(request)?;
         }
-        if idle {
+        if idle && !self.client.spin(|| self.queue.poll())? {
             let limit = self.client.next_due().unwrap_or(SLEEP_MAX).min(SLEEP_MAX);
             let other = self.client.event_fd().map_err(super::failed("be waited for"))?;
             self.queue.wait(other, limit)?;

@@ -16,7 +16,7 @@ const PAGE_BYTES: u64 = 4096;
 pub const REGIONS_MAX: usize = 512;
 
 /// A part of the memory.
-struct Region {
+pub struct Region {
     /// Where it begins for the machine, and for QEMU.
     guest: u64,
     user: u64,
@@ -26,6 +26,14 @@ struct Region {
     mapping: Mapping,
     /// QEMU has taken it away, and it is about to be unmapped.
     removed: Cell<bool>,
+}
+
+impl Region {
+    /// Its bytes in this process.
+    pub fn memory(&self) -> Option<NonNull<[u8]>> {
+        let len = self.len as usize;
+        Some(NonNull::slice_from_raw_parts(self.mapping.at(self.offset as usize, len)?, len))
+    }
 }
 
 /// The memory. A change makes another one, which shares the mappings: requests in flight keep the one that they began with.
@@ -40,6 +48,11 @@ impl Guest {
     /// No memory, and this one's log.
     pub fn emptied(&self) -> Self {
         Self { regions: Vec::new(), log: self.log.clone() }
+    }
+
+    /// Its parts.
+    pub fn regions(&self) -> &[Rc<Region>] {
+        &self.regions
     }
 
     /// Maps a region that QEMU shares.

@@ -5,12 +5,14 @@
 //! messages and carries out requests, whose layout `request` knows.
 //! `ring` is a queue of the machine's, `guest` its memory and the log of what is written to it
 //! during a migration, and `pending` what outlives this process: which requests have no answer yet. `channel` tells QEMU of a
-//! new size.
+//! new size. `bounce` has buffers for scattered pages, and `registered` the memory that the RDMA device knows.
 
+mod bounce;
 mod channel;
 mod device;
 mod guest;
 mod pending;
+mod registered;
 mod request;
 mod ring;
 mod server;
@@ -22,6 +24,17 @@ pub use server::serve;
 
 use std::io;
 use thiserror::Error;
+
+/// How an image is served.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskOptions<'a> {
+    /// The image's name, for the log.
+    pub name: &'a str,
+    /// The machine is told its beginning as the disk's serial number.
+    pub serial: &'a str,
+    /// Register the machine's memory for RDMA, which pins all of it.
+    pub register_memory: bool,
+}
 
 /// Why a connection ends.
 #[derive(Debug, Error)]

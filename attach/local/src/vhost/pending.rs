@@ -70,9 +70,10 @@ impl Pending {
         self.short(queue, HEAD_BYTES + ENTRY_BYTES * u64::from(head))
     }
 
+    /// Only the next process reads it, so stores need to keep their order and no more.
     fn store(number: Option<&AtomicU16>, value: u16) {
         if let Some(number) = number {
-            number.store(value, Ordering::SeqCst);
+            number.store(value, Ordering::Release);
         }
     }
 
@@ -101,7 +102,7 @@ impl Pending {
     /// A request has been taken.
     pub fn begin(&mut self, queue: u16, head: u16) {
         if let Some(number) = self.number(queue, head) {
-            number.store(self.count, Ordering::SeqCst);
+            number.store(self.count, Ordering::Release);
         }
         self.count += 1;
         Self::store(self.is_open(queue, head), 1);

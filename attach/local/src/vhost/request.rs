@@ -1,8 +1,10 @@
 //! A request of the machine's as virtio-blk lays it out: a header, data and a status byte, divided among buffers in any way.
 
+use super::bounce::BouncePool;
 use super::guest::Guest;
 use super::ring::Segment;
 use drystone::{IoBuf, Op};
+use std::ptr::NonNull;
 
 /// Kinds of requests.
 pub const READ: u32 = 0;
@@ -47,36 +49,59 @@ pub fn take_status(writable: &mut Vec<Segment>) -> Option<u64> {
     Some(at)
 }
 
-/// The buffer for an operation: the machine's own memory where it lies together, else one to copy.
-fn buffer(guest: &Guest, segments: &[Segment]) -> Option<IoBuf> {
-    let len: u64 = segments.iter().map(|segment| u64::from(segment.len)).sum();
-    let together = segments.windows(2).all(|pair| {
-        matches!(pair, [one, next] if one.address.checked_add(u64::from(one.len)) == Some(next.address))
-    });
-    let first = segments.first()?;
-    match guest.at(first.address, len).filter(|_| together) {
-        // SAFETY: mapped until the request, which has a share of the memory, has ended. If the machine changes it meanwhile,
-        // checksums do not match, and the client library tries again with a copy.
-        Some(at) => Some(unsafe { IoBuf::foreign(at, len as usize) }),
-        None => IoBuf::heap(len as usize).ok(),
+/// The buffers of a request. Its lists keep their memory for the next one.
+#[derive(Default)]
+pub struct Buffers {
+    pub readable: Vec<Segment>,
+    pub writable: Vec<Segment>,
+    /// Stands in for pages that do not lie together. It must be kept until the operation has ended.
+    pub bounce: Option<IoBuf>,
+}
+
+/// Bytes of these buffers together.
+pub fn bytes_of(segments: &[Segment]) -> u64 {
+    segments.iter().map(|segment| u64::from(segment.len)).sum()
+}
+
+impl Buffers {
+    /// The operation of a read or write, on the machine's own memory where that lies together.
+    pub fn data_op(&mut self, guest: &Guest, pool: &mut BouncePool, kind: u32, offset: u64) -> Option<Op> {
+        let segments = if kind == READ { &self.writable } else { &self.readable };
+        let len = bytes_of(segments);
+        let together = segments.windows(2).all(|pair| {
+            matches!(pair, [one, next] if one.address.checked_add(u64::from(one.len)) == Some(next.address))
+        });
+
+        let start = match guest.at(segments.first()?.address, len).filter(|_| together) {
+            Some(start) => start,
+            None => {
+                let bounce = self.bounce.insert(pool.take(len as usize)?);
+                if kind == WRITE {
+                    gather(guest, segments, bounce.as_mut_slice()?.get_mut(..len as usize)?)?;
+                }
+                NonNull::new(bounce.as_ptr())?
+            }
+        };
+
+        // SAFETY: the request keeps the bounce buffer, and a share of the machine's memory, until it has ended. If the machine
+        // changes its memory meanwhile, checksums do not match, and the client library tries again with a copy.
+        let buf = unsafe { IoBuf::foreign(start, len as usize) };
+        Some(if kind == READ { Op::Read { offset, buf } } else { Op::Write { offset, buf } })
+    }
+
+    /// Completes a read that has succeeded. False when a buffer is not in the machine's memory.
+    pub fn deliver(&self, guest: &Guest) -> bool {
+        if let Some(bounce) = &self.bounce {
+            return scatter(guest, &self.writable, bounce.as_slice());
+        }
+        for segment in &self.writable {
+            guest.mark(segment.address, segment.len.into());
+        }
+        true
     }
 }
 
-/// The operation of a read, or the request's result where there is none.
-pub fn read_op(guest: &Guest, offset: u64, into: &[Segment]) -> Result<Op, u8> {
-    Ok(Op::Read { offset, buf: buffer(guest, into).ok_or(FAILED)? })
-}
-
-/// The same of a write.
-pub fn write_op(guest: &Guest, offset: u64, from: &[Segment]) -> Result<Op, u8> {
-    let mut buf = buffer(guest, from).ok_or(FAILED)?;
-    if !buf.is_foreign() {
-        buf.as_mut_slice().and_then(|into| gather(guest, from, into)).ok_or(FAILED)?;
-    }
-    Ok(Op::Write { offset, buf })
-}
-
-/// The same of one range to be discarded or zeroed.
+/// The operation for one range to be discarded or zeroed, or the request's result where there is none.
 pub fn zero_op(guest: &Guest, kind: u32, from: &[Segment]) -> Result<Op, u8> {
     let mut range = [0; 16];
     let is_one = from.iter().map(|segment| segment.len as usize).sum::<usize>() == range.len();

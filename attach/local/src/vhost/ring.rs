@@ -83,7 +83,7 @@ impl Ring {
     }
 
     /// Whether a request can be taken. No more are without an answer than the ring has entries, whatever the machine offers.
-    fn has_more(&self) -> bool {
+    pub fn has_more(&self) -> bool {
         self.next_available.wrapping_sub(self.next_used) < self.size
             && Self::number(self.available, 2).load(Ordering::Acquire) != self.next_available
     }
@@ -131,9 +131,8 @@ impl Ring {
         }
     }
 
-    /// The buffers of a request. `None` when the machine has written nonsense.
-    pub fn segments(&self, guest: &Guest, head: u16) -> Option<Vec<Segment>> {
-        let mut segments = Vec::with_capacity(4);
+    /// Visits the buffers of a request. `None` when the machine has written nonsense.
+    pub fn segments(&self, guest: &Guest, head: u16, mut visit: impl FnMut(Segment)) -> Option<()> {
         let (mut entries, mut table, mut at) = (u64::from(self.size), None, u64::from(head));
         for _ in 0..=SEGMENTS_MAX {
             if at >= entries {
@@ -159,9 +158,9 @@ impl Ring {
                 continue;
             }
             address.checked_add(len.into())?;
-            segments.push(Segment { address, len, writable: flags & WRITABLE != 0 });
+            visit(Segment { address, len, writable: flags & WRITABLE != 0 });
             if flags & NEXT == 0 {
-                return Some(segments);
+                return Some(());
             }
             at = u64::from(u16::from_le_bytes([n0, n1]));
         }

@@ -1,8 +1,8 @@
 //! A connection of QEMU's, served by the thread that has it.
 
 use super::channel::Channel;
-use super::device::{Device, clear};
-use super::{VhostError, failed};
+use super::device::{Device, QUEUES, clear};
+use super::{DiskOptions, VhostError, failed};
 use drystone::{Client, ImageHandle};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
@@ -16,20 +16,22 @@ use vhost::vhost_user::{BackendReqHandler, Error};
 const SLEEP_MAX: Duration = Duration::from_millis(250);
 /// Turns with something to do after which QEMU's messages are looked for all the same.
 const TURNS_MAX: u32 = 64;
+/// A descriptor that `poll` skips.
+const UNUSED: RawFd = -1;
 
 /// Serves an open image to a virtual machine until QEMU goes, or `stop` is set. In the second case the machine's requests wait for the
-/// next service. The machine is told the beginning of `serial` as the disk's serial number.
+/// next service.
 pub fn serve(
     stream: UnixStream,
     client: Client,
     image: ImageHandle,
-    name: &str,
-    serial: &str,
+    options: DiskOptions<'_>,
     stop: &AtomicBool,
 ) -> Result<(), VhostError> {
+    let name = options.name;
     let socket = Rc::new(stream.try_clone().map_err(failed("keep the connection"))?);
     #[allow(clippy::arc_with_non_send_sync, reason = "the library wants one; both ends are in this thread")]
-    let device = Arc::new(Mutex::new(Device::new(client, image, name, serial, socket.clone())));
+    let device = Arc::new(Mutex::new(Device::new(client, image, options, socket.clone())));
     let mut messages = BackendReqHandler::from_stream(stream, device.clone());
     let lock = || device.lock().unwrap_or_else(PoisonError::into_inner);
     let (mut turns, mut channel) = (0, None::<Channel>);
@@ -68,9 +70,12 @@ fn wait(device: &mut Device, socket: RawFd, busy: bool) -> Result<bool, VhostErr
     let limit = device.client().next_due().unwrap_or(SLEEP_MAX).min(SLEEP_MAX);
     let limit = if busy { 0 } else { limit.as_millis() as i32 + 1 };
     let own = device.client().event_fd().map_err(failed("wait for the client"))?.as_raw_fd();
-    let entry = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    let mut entries = vec![entry(socket), entry(own)];
-    entries.extend(device.kicks().map(|kick| entry(kick.as_raw_fd())));
+    let mut entries = [libc::pollfd { fd: UNUSED, events: libc::POLLIN, revents: 0 }; 2 + QUEUES as usize];
+    let files = [socket, own].into_iter().chain(device.kicks().map(AsRawFd::as_raw_fd));
+    for (entry, file) in entries.iter_mut().zip(files) {
+        entry.fd = file;
+    }
+
     // SAFETY: a live array of this length.
     let found = unsafe { libc::poll(entries.as_mut_ptr(), entries.len() as libc::nfds_t, limit) };
     if found < 0 {

@@ -18,7 +18,7 @@ pub struct ShowArgs {
     /// The image's name, or IMAGE@SNAPSHOT
     pub image: String,
     /// Who is to use it: qemu gets flags, libvirt XML, fio a command that reads, nbd the address that nbdinfo, nbdcopy and
-    /// qemu-img take, vhost-user flags for QEMU
+    /// qemu-img take, vhost-user flags for QEMU, libvirt-vhost-user XML
     #[arg(long = "for", value_name = "PROGRAM")]
     pub program: Program,
     /// The service's unix socket
@@ -61,6 +61,14 @@ pub enum Program {
     Nbd,
     /// Flags for a QEMU command line, where `drystone attach --vhost-user` runs
     VhostUser,
+    /// A disk for a guest's XML, where `drystone attach --vhost-user` runs
+    LibvirtVhostUser,
+}
+
+impl Program {
+    fn uses_vhost_user(self) -> bool {
+        matches!(self, Self::VhostUser | Self::LibvirtVhostUser)
+    }
 }
 
 fn host_and_port(text: &str) -> Result<(String, u16), String> {
@@ -74,7 +82,7 @@ fn host_and_port(text: &str) -> Result<(String, u16), String> {
 fn export(global: &Global, args: &ShowArgs, image: &str) -> Result<String, Error> {
     let reconnects = args.tcp.is_some() && matches!(args.program, Program::Qemu | Program::Libvirt);
     match args.pin {
-        Some(true) if args.program == Program::VhostUser => {
+        Some(true) if args.program.uses_vhost_user() => {
             let why = "vhost-user has no export names; the service recognises its machines without";
             Err(Error::refused(format!("pin {image}"), why))
         }
@@ -95,7 +103,7 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
         true => global.connect()?.without_pool(&args.image)?,
         false => args.image.clone(),
     };
-    names::check(&global.contact(), image, args.program == Program::VhostUser, global)?;
+    names::check(&global.contact(), image, args.program.uses_vhost_user(), global)?;
     let server = &match &args.tcp {
         Some((host, port)) => Server::Inet { host: host.clone(), port: port.to_string() },
         None => Server::at(&args.socket)?,
@@ -103,7 +111,7 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
     let export = &export(global, args, image)?;
     let tls = args.tls_psk.as_deref().map(|file| Credentials::new(file, &args.tls_user)).transpose()?;
     let text = match args.program {
-        Program::Libvirt | Program::Fio | Program::VhostUser if tls.is_some() => {
+        Program::Libvirt | Program::Fio | Program::VhostUser | Program::LibvirtVhostUser if tls.is_some() => {
             return Err(Error::refused(
                 format!("show {image} with TLS"),
                 "only qemu and nbd can be told of a pre-shared key; for the others, run `drystone attach` on their host",
@@ -111,6 +119,7 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
         }
         Program::Qemu => snippets::qemu(export, server, tls.as_ref())?,
         Program::Libvirt => snippets::libvirt(export, server, &args.target),
+        Program::LibvirtVhostUser => snippets::libvirt_vhost_user(image, &args.vhost_user, &args.target)?,
         Program::Fio => snippets::fio(export, server),
         Program::Nbd => snippets::uri(export, server, tls.as_ref()),
         Program::VhostUser => snippets::vhost_user(image, &args.vhost_user, args.qemu_version)?,

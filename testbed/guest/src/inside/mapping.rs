@@ -96,7 +96,10 @@ impl Host {
     pub fn start(&self, args: &[&str]) -> Result<Service, GuestError> {
         let log = File::options().create(true).append(true).open(self.files.path().join("log"));
         let mut command = Command::new(&self.drystone);
-        command.args(args).args(["--replace", "-v"]).env("DRYSTONE_CLUSTER", self.nodes.cluster_flag());
+        command
+            .args(args)
+            .args(["--replace", "-v", "--threads=2"])
+            .env("DRYSTONE_CLUSTER", self.nodes.cluster_flag());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.map_err(GuestError::io("open a log"))?);
         Ok(Service { process: spawn(&mut command)?, command })
     }
@@ -109,7 +112,11 @@ impl Host {
 
     /// Maps the image as soon as the services are ready.
     pub fn map(&self, driver: &str) -> Result<Device, GuestError> {
-        let map = || self.nodes.command(&["map", IMAGE, "--driver", driver]);
+        let mut command = Command::new(&self.drystone);
+        command.args(["map", IMAGE]).env("DRYSTONE_CLUSTER", self.nodes.cluster_flag());
+        // As a platform's driver does, which leaves the choice to the host.
+        command.env("DRYSTONE_MAP_DRIVER", driver);
+        let mut map = || crate::program::run(&mut command);
         // Once more gives the same device, or the reason.
         let _ = wait_until("the services", || Ok(map().is_ok()));
         let path = map()?.trim().to_owned();

@@ -40,6 +40,7 @@ pub mod rdma;
 mod serving;
 mod snapshot;
 mod system;
+mod vhost;
 
 use crate::error::{GuestError, demand};
 use crate::manifest::{EXIT, LOG, Manifest, Phase};
@@ -346,6 +347,12 @@ pub const TESTS: &[Test] = &[
         about: "verified I/O over RDMA, small and large; a node is killed and comes back",
         phases: ORDINARY,
         run: fabric::three_nodes_serve_over_rdma_and_one_dies,
+    },
+    Test {
+        name: "a_machines_memory_is_registered_for_rdma",
+        about: "vhost-user with --register-memory: verified I/O, memory that is added, and more than may be locked",
+        phases: ORDINARY,
+        run: vhost::a_machines_memory_is_registered_for_rdma,
     },
     Test {
         name: "a_coded_pool_is_served_over_rdma",

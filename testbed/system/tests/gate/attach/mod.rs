@@ -5,4 +5,5 @@ mod fencing;
 mod nbd;
 mod protocols;
 mod reconnecting;
+mod threads;
 mod tls;

@@ -28,7 +28,7 @@ impl Listening {
     /// Runs a command that lacks only `attach` and the socket.
     fn start(mut command: Command, dir: tempfile::TempDir) -> Self {
         let socket = dir.path().join("nbd.sock");
-        command.arg("attach").arg("--socket").arg(&socket).env("RUST_LOG", "info");
+        command.args(["attach", "--threads=2", "--socket"]).arg(&socket).env("RUST_LOG", "info");
         command.stderr(File::create(dir.path().join("log")).unwrap());
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
@@ -223,7 +223,7 @@ fn connections_without_a_key_keep_nobody_out() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     let service = Listening::with_keys(&cluster, ANNA);
     let mut anna = service.open(ANNA);
-    let mut silent: Vec<TcpStream> = (0..CONNECTIONS_MAX).map(|_| service.greeted()).collect();
+    let mut silent: Vec<TcpStream> = (0..=CONNECTIONS_MAX).map(|_| service.greeted()).collect();
     assert!(!silent[0].read(&mut [0]).is_ok_and(|len| len > 0));
     run("nbdinfo", &[&service.uri(ANNA)]);
     silent.push(service.greeted());

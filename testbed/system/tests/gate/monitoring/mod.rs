@@ -1,6 +1,7 @@
 //! What a cluster reports about itself.
 
 mod alerts;
+mod bench;
 mod dangers;
 mod links;
 mod recount;

@@ -1,0 +1,109 @@
+//! Where a write's time goes, from this client's clock and from what the nodes have counted meanwhile.
+
+use super::Measurement;
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::links::NODES_AT_ONCE;
+use crate::scrape::{self, Reader};
+use crate::state::ClusterState;
+use crate::system::process::ask_each;
+use serde::Serialize;
+
+const WHAT: &str = "tell where a write's time goes";
+
+/// The mean latency of a write, in parts that add up to it.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub struct Breakdown {
+    /// This client's CPU time.
+    pub client_us: f64,
+    /// The way to the primary and back, with the wake-ups at both ends.
+    pub network_us: f64,
+    /// What the primary needs beyond one drive's time: mostly its way to the other members, and the wait for the slowest.
+    pub node_us: f64,
+    /// From the arrival at a member until its drive has made the write durable.
+    pub drive_us: f64,
+    /// Writes of other clients, which the nodes' means include.
+    pub other_writes: u64,
+}
+
+/// The sum and the count of a histogram, over all cores and slices.
+#[derive(Clone, Copy, Default)]
+struct Total {
+    seconds: f64,
+    count: f64,
+}
+
+impl Total {
+    fn add(&mut self, page: &str, family: &str, op: &str) {
+        let label = format!("op=\"{op}\"");
+        let lines: Vec<&str> =
+            page.lines().filter(|line| line.starts_with(family) && line.contains(&label)).collect();
+        let lines = lines.join("\n");
+        self.seconds += scrape::data_core_sum(&lines, &format!("{family}_sum"));
+        self.count += scrape::data_core_sum(&lines, &format!("{family}_count"));
+    }
+
+    fn mean_us_since(self, before: Self) -> Option<f64> {
+        let has_grown = self.count > before.count && self.seconds >= before.seconds;
+        has_grown.then(|| (self.seconds - before.seconds) * 1e6 / (self.count - before.count))
+    }
+}
+
+/// What the nodes that are up have counted of writes.
+#[derive(Default)]
+pub(super) struct NodeTimes {
+    nodes: usize,
+    primaries: Total,
+    slices: Total,
+}
+
+impl NodeTimes {
+    pub(super) fn read(cluster: &mut Cluster) -> Result<Self, Error> {
+        let state = ClusterState::read(cluster)?;
+        let mut nodes = state.nodes();
+        nodes.retain(|node| state.is_up(node.id));
+        let id = cluster.id()?;
+        let reader = Reader::new(cluster.contact.metrics_token.as_ref(), Some(id));
+
+        let pages = ask_each(&nodes, NODES_AT_ONCE, |node| {
+            let address = node.http.ok_or_else(|| format!("node {} serves no metrics", node.id))?;
+            let page = reader.page(address, "/metrics", scrape::LIMIT);
+            page.map_err(|error| format!("the metrics at {address} cannot be read: {error}"))
+        });
+        let mut times = Self::default();
+        for page in pages {
+            times.add(&page.map_err(|why| Error::refused(WHAT, why))?);
+        }
+        Ok(times)
+    }
+
+    fn add(&mut self, page: &str) {
+        self.nodes += 1;
+        self.primaries.add(page, "drystone_operation_duration_seconds", "write");
+        self.slices.add(page, "drystone_slice_operation_duration_seconds", "change");
+    }
+}
+
+impl Breakdown {
+    pub(super) fn of(writes: &Measurement, before: &NodeTimes, after: &NodeTimes) -> Result<Self, Error> {
+        let means =
+            after.primaries.mean_us_since(before.primaries).zip(after.slices.mean_us_since(before.slices));
+        let Some((primary_us, slice_us)) = means.filter(|_| before.nodes == after.nodes) else {
+            return Err(Error::refused(WHAT, "a node has come or gone meanwhile"));
+        };
+
+        // Each time lies within the one before it, unless other clients' writes were slower.
+        let primary_us = primary_us.min(writes.mean_us);
+        let drive_us = slice_us.min(primary_us);
+        let outside_us = writes.mean_us - primary_us;
+        let client_us = writes.client_cpu_us.min(outside_us);
+        let counted = (after.primaries.count - before.primaries.count) as u64;
+        Ok(Self {
+            client_us,
+            network_us: outside_us - client_us,
+            node_us: primary_us - drive_us,
+            drive_us,
+            other_writes: counted.saturating_sub(writes.operations),
+        })
+    }
+}

@@ -1,0 +1,213 @@
+//! The service's threads: disks spread over them, and so does the work of one busy disk.
+
+use admin::scrape::data_core_sum;
+use admin::system::procfs::{ThreadUsage, thread_usage};
+use drystone::OpenMode;
+use rustix::process::Signal;
+use std::time::Duration;
+use system::nbd::{Attached, Raw, answer, run, serving};
+use system::{TestCluster, pattern, temp_dir, wait_until};
+use vhost_front::{Connection, DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout};
+
+const IMAGE_BYTES: u64 = 64 << 20;
+const APART: u64 = IMAGE_BYTES / DEPTH as u64;
+
+/// A service on the host of the first node.
+fn with_four_threads(cluster: &TestCluster) -> Attached {
+    let dir = temp_dir();
+    let socket = dir.path().join("nbd.sock");
+    let mut command =
+        cluster.command(&["attach", "--threads=4", "--spin-us=0", "--socket", socket.to_str().unwrap()]);
+    command.arg(format!("--vhost-user={}", dir.path().display()));
+    let child = serving(command.env("DRYSTONE_READ_HOST", &cluster.fleet.nodes[0].host));
+    Attached { dir, socket, child }
+}
+
+fn usage_during(served: &Attached, work: impl FnOnce()) -> Vec<ThreadUsage> {
+    let before = thread_usage(served.child.id()).unwrap();
+    work();
+    thread_usage(served.child.id())
+        .unwrap()
+        .iter()
+        .map(|(thread, now)| now.since(before.get(thread)))
+        .collect()
+}
+
+/// The threads that have done a twelfth of some work, or more.
+fn busy_threads(served: &Attached, work: impl FnOnce()) -> usize {
+    let threads = usage_during(served, work);
+    let sum: Duration = threads.iter().map(|thread| thread.cpu).sum();
+    threads.iter().filter(|thread| thread.cpu >= sum / 12).count()
+}
+
+/// A machine that keeps its queue full.
+struct Machine {
+    front: Front,
+    connection: Connection,
+    stamp: u64,
+}
+
+impl Machine {
+    /// Returns when its disk's work is spread.
+    fn spread(served: &Attached) -> Self {
+        let mut front = Front::new().unwrap();
+        let connection = served.plug(&mut front);
+        let mut machine = Self { front, connection, stamp: 0 };
+        wait_until("the work to spread", || busy_threads(served, || machine.rounds(5)) >= 4);
+        machine
+    }
+
+    fn start_writes(&mut self) {
+        self.stamp += u64::from(DEPTH);
+        for slot in 0..DEPTH {
+            self.front.submit(slot, u64::from(slot) * APART, Some(self.stamp + u64::from(slot)));
+        }
+        self.front.kick().unwrap();
+    }
+
+    fn expect(&mut self, stamp: Option<u64>) {
+        for _ in 0..DEPTH {
+            let (slot, found) = answer(&mut self.front, &self.connection);
+            assert_eq!(found, stamp.map(|stamp| stamp + u64::from(slot)));
+        }
+    }
+
+    fn verify(&mut self, stamp: u64) {
+        (0..DEPTH).for_each(|slot| self.front.submit(slot, u64::from(slot) * APART, None));
+        self.expect(Some(stamp));
+    }
+
+    fn rounds(&mut self, count: usize) {
+        for _ in 0..count {
+            self.start_writes();
+            self.expect(Some(self.stamp));
+            self.verify(self.stamp);
+        }
+    }
+}
+
+#[test]
+fn a_disk_on_several_threads_reads_on_its_host_has_one_user_and_is_fenced() {
+    let cluster = TestCluster::with_image(3, IMAGE_BYTES);
+    let served = with_four_threads(&cluster);
+    let mut machine = Machine::spread(&served);
+
+    let elsewhere = || [1, 2].map(|node| data_core_sum(&cluster.metrics(node), "drystone_slice_reads_total"));
+    wait_until("reads to stay on the host", || {
+        let before = elsewhere();
+        busy_threads(&served, || machine.rounds(5)) >= 4 && elsewhere() == before
+    });
+    wait_until("each write to count once", || {
+        served.metric(r#"operations_total{image="i",op="write"}"#) == Some(machine.stamp as f64)
+    });
+    assert_eq!(served.metric(r#"connections{image="i"}"#), Some(1.0));
+
+    let client = cluster.client();
+    let _taken = client.open("i", OpenMode::TakeOver).unwrap();
+    let last = machine.stamp;
+    machine.start_writes();
+    machine.expect(None);
+    machine.verify(last);
+}
+
+#[test]
+fn writes_at_workers_outlive_a_stop_while_the_cluster_hangs_and_a_kill() {
+    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
+    let mut served = with_four_threads(&cluster);
+    let mut machine = Machine::spread(&served);
+
+    for is_killed in [false, true] {
+        cluster.fleet.signal(0, Signal::STOP).unwrap();
+        machine.start_writes();
+        wait_until("a pause", || served.metric(r#"oldest_operation_seconds{image="i"}"#) > Some(0.0));
+        if is_killed {
+            served.child.kill().and_then(|()| served.child.wait()).unwrap();
+        }
+        assert_eq!(served.replace(&cluster).success(), !is_killed);
+        cluster.fleet.signal(0, Signal::CONT).unwrap();
+
+        machine.connection = served.plug(&mut machine.front);
+        machine.expect(Some(machine.stamp));
+        machine.verify(machine.stamp);
+        wait_until("the work to spread", || busy_threads(&served, || machine.rounds(5)) >= 3);
+    }
+}
+
+#[test]
+fn nbd_disks_spread_over_threads_and_the_connections_of_each_meet_on_one() {
+    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
+    let served = with_four_threads(&cluster);
+    let mut disks = ["a", "b", "c", "d"].map(|name| {
+        cluster.admin().create_image(name, "p", IMAGE_BYTES).unwrap();
+        [Raw::connect(&served.socket, name), Raw::connect(&served.socket, name)]
+    });
+
+    // A client that reads no replies shares a thread with one of them.
+    let mut deaf = Raw::connect(&served.socket, "i");
+    (0..32).for_each(|mib| deaf.send(0, mib << 20, 1 << 20).unwrap());
+
+    let mut rounds = || {
+        for seed in 0..200 {
+            let [writer, reader] = &mut disks[seed % 4];
+            let block = pattern(seed as u64 + 1, 4096);
+            writer.write(0, &block).unwrap();
+            assert_eq!(reader.read(0, 4096), Ok(block));
+        }
+    };
+    wait_until("four threads to work", || busy_threads(&served, &mut rounds) == 4);
+}
+
+#[test]
+fn a_busy_nbd_disk_uses_idle_threads_which_do_not_count_as_its_users() {
+    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
+    let served = with_four_threads(&cluster);
+    let holder = Raw::connect(&served.socket, "i");
+    let uri = format!("--uri={}", served.uri("i"));
+    let job = [
+        "--name=v",
+        "--ioengine=nbd",
+        &uri,
+        "--rw=randwrite",
+        "--bsrange=512-256k",
+        "--iodepth=64",
+        "--size=32m",
+    ];
+    let verified = [&job[..], &["--verify=crc32c", "--verify_state_save=0"]].concat();
+    wait_until("the work to spread", || busy_threads(&served, || drop(run("fio", &verified))) >= 3);
+
+    drop(holder);
+    cluster.ok(&["image", "rm", "i", "--yes"]);
+}
+
+#[test]
+fn scattered_pages_keep_their_order_and_cost_no_page_faults_beside_broken_requests() {
+    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
+    let served = with_four_threads(&cluster);
+    let mut front = Front::new().unwrap();
+    let connection = served.plug(&mut front);
+
+    let mut stamp = 0;
+    let mut round = |written: Layout, read: Layout| {
+        stamp += 1 << 32;
+        for (layout, writes) in [(written, true), (read, false)] {
+            let stamp_of = |slot| stamp + (u64::from(slot) << 16);
+            for slot in 0..LARGE_DEPTH {
+                front.submit_large(slot, u64::from(slot) * APART, layout, writes.then(|| stamp_of(slot)));
+            }
+            front.submit_broken(LARGE_DEPTH);
+
+            for _ in 0..=LARGE_DEPTH {
+                let (slot, result) = answer(&mut front, &connection);
+                assert_eq!(result.is_some(), slot < LARGE_DEPTH);
+                assert!(result.is_none() || front.has_stamps(slot, layout, stamp_of(slot)));
+            }
+        }
+    };
+    wait_until("fewer faults than one request has pages", || {
+        let threads = usage_during(&served, || {
+            round(Layout::Scattered, Layout::Contiguous);
+            round(Layout::Contiguous, Layout::Scattered);
+        });
+        threads.iter().map(|thread| thread.page_faults).sum::<u64>() < LARGE_PAGES as u64
+    });
+}
