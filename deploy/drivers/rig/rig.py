@@ -154,7 +154,8 @@ class Host:
             spawn(*self._program, "map", "watch")
 
     def boot(self, *, remap: bool = True) -> None:
-        self.service = spawn(*self.enter, "setpriv", "--regid=drystone", "--clear-groups", *self._program, "attach")
+        attach = (*self._program, "attach", "--vhost-user")
+        self.service = spawn(*self.enter, "setpriv", "--regid=drystone", "--clear-groups", *attach)
         until(self._listens)
         (ROOT / "hosts" / self.name).write_text(str(self.pid))
         for image in self._lasting if remap else ():

@@ -35,6 +35,8 @@ node:
   kubeletDir: /var/lib/kubelet
   # They run drystone-attach.service and drystone-map.service themselves.
   hostServices: false
+  # Map volumes that one host writes by ublk, which is faster than NBD. Recommended where all workers have Linux 6.18.5 or later.
+  ublk: false
   # The image of the drystone-attach pods, which carry the I/O; empty: `image`. Set it, so that upgrades can leave them alone.
   attachImage: ""
   # Label volumes for SELinux by a mount option, not file by file. Every worker must have /etc/selinux.

@@ -89,6 +89,23 @@ def test_live_migration(rig: Rig, by: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("daemons")
+@pytest.mark.parametrize("name", ["my disk", "long" * 25], ids=["short", "long"])
+def test_vhost_user_migrates(rig: Rig, name: str) -> None:
+    """The destination's QEMU starts only if its service may open the image."""
+    rig.call("image", "create", name, "--pool=ssd", "--size=4M")
+    disk = rig.call("attach", "show", name, "--for=libvirt-vhost-user")
+    socket = disk.split("path='")[1].split("'")[0]
+    until(lambda: rig.a.path(socket).exists() and rig.b.path(socket).exists())
+    shared = "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>"
+    xml = domain(disk).replace("<devices>", f"{shared}<devices>")
+
+    # The firmware's driver hangs on such a disk under emulation.
+    virsh(rig.a, "create", "--paused", "/dev/stdin", stdin=xml)
+    virsh(rig.a, "migrate", "--live", "guest", address(rig.b), "tcp://127.0.0.1")
+    assert "<reconnect enabled='yes'" in virsh(rig.b, "dumpxml", "guest")
+
+
+@pytest.mark.usefixtures("daemons")
 def test_second_start_is_refused(rig: Rig) -> None:
     virsh(rig.a, "create", "/dev/stdin", stdin=domain(block(DEVICE)))
     with pytest.raises(CommandError, match="drystone: cannot use image 'vm1'"):

@@ -9,6 +9,9 @@ env:
     value: {{ join "," $values.cluster | required "set cluster to the addresses of storage nodes" | quote }}
   - name: NODE
     valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+  {{- if and $values.node.ublk (eq (index . 1) "node") }}
+  - {name: DRYSTONE_MAP_DRIVER, value: ublk}
+  {{- end }}
 {{- end }}
 
 {{/*
