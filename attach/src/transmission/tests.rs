@@ -139,7 +139,8 @@ fn talk(memory: &mut Memory, agreed: Agreed, stream: &[u8], cuts: &[usize]) -> V
     let (mut rest, mut cuts) = (stream, cuts.iter().cycle());
     let mut all = Vec::new();
     for turn in 0.. {
-        assert!(turn < 1_000_000, "it does not continue");
+        // The stream may come byte by byte.
+        assert!(turn < stream.len() + 1_000_000, "it does not continue");
         let progress = transmission.step(&mut inbox, memory, &mut out);
         all.extend(collect(&mut out));
         match progress {
