@@ -81,8 +81,10 @@ const RARE: [&str; 33] = [
 ];
 
 /// Bugs that take long to notice, although many seeds meet them. These few would be more than half of a quick hunt's time.
-const SLOW: [&str; 18] = [
+const SLOW: [&str; 20] = [
     "client-flushed-taken-for-failed",
+    "client-threads-retry-offloaded",
+    "client-threads-worker-takes-next-hold",
     "coded-roll-back-unless-all-have-it",
     "coded-strays-count",
     "coded-two-in-flight",
