@@ -96,7 +96,11 @@ impl Bench {
         }
         let only = <[Pool; 1]>::try_from(cluster.pools()?).map(|[pool]| pool);
         only.map_err(|pools| {
-            Error::refused("measure a pool", format!("there are {} pools: name one with --pool", pools.len()))
+            let why = match pools.len() {
+                0 => "there is none: see `drystone pool create --help`".to_owned(),
+                count => format!("there are {count} pools: name one with --pool"),
+            };
+            Error::refused("measure a pool", why)
         })
     }
 

@@ -58,7 +58,7 @@ pub struct AttachArgs {
     #[arg(long)]
     pub replace: bool,
     /// Register the memory of vhost-user machines for RDMA, which saves a copy and pins all of that memory
-    #[arg(long, env = "DRYSTONE_ATTACH_REGISTER_MEMORY", requires = "vhost_user")]
+    #[arg(long, env = "DRYSTONE_ATTACH_REGISTER_MEMORY", value_parser = clap::builder::FalseyValueParser::new())]
     pub register_memory: bool,
     /// How it uses the CPUs.
     #[command(flatten)]
