@@ -14,6 +14,7 @@ use admin::scrape::{self, NodeToken};
 use admin::units::ByteSize;
 use net_rdma::{Choice, ChoiceError};
 use serde::{Deserialize, Serialize};
+use std::convert::identity;
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -589,19 +590,19 @@ impl NodeConfig {
             let problem = format!("names {} CPUs for {cores} cores: one each", cpus.len());
             return Err(bad("node.cpus", problem));
         }
-        in_range("node.buffer_bytes", self.buffer_bytes, BUFFER_BYTES_RANGE)?;
+        in_range("node.buffer_bytes", self.buffer_bytes, BUFFER_BYTES_RANGE, ByteSize)?;
         if let Some(memory) = self.memory.filter(|memory| *memory < placement::MEMORY_BYTES_MIN) {
             let (memory, least) = (ByteSize(memory), ByteSize(placement::MEMORY_BYTES_MIN));
             return Err(bad("node.memory", format!("is {memory}, and a node needs at least {least}")));
         }
-        in_range("node.meta_bytes", self.meta_bytes, META_BYTES_RANGE)?;
+        in_range("node.meta_bytes", self.meta_bytes, META_BYTES_RANGE, ByteSize)?;
         if let engine::ScrubRate::Fixed(rate) = self.scrub_rate {
-            in_range("node.scrub_rate", rate, SCRUB_RATE_RANGE)?;
+            in_range("node.scrub_rate", rate, SCRUB_RATE_RANGE, ByteSize)?;
         }
-        in_range("node.disk_timeout", u64::from(self.disk_timeout), DISK_TIMEOUT_RANGE)?;
-        in_range("node.disk_probe", u64::from(self.disk_probe), DISK_PROBE_RANGE)?;
-        in_range("node.defrag_after", self.defrag.after_s.into(), DEFRAG_AFTER_RANGE)?;
-        in_range("node.defrag_percent", self.defrag.daily_percent.into(), DEFRAG_PERCENT_RANGE)?;
+        in_range("node.disk_timeout", u64::from(self.disk_timeout), DISK_TIMEOUT_RANGE, identity)?;
+        in_range("node.disk_probe", u64::from(self.disk_probe), DISK_PROBE_RANGE, identity)?;
+        in_range("node.defrag_after", self.defrag.after_s.into(), DEFRAG_AFTER_RANGE, identity)?;
+        in_range("node.defrag_percent", self.defrag.daily_percent.into(), DEFRAG_PERCENT_RANGE, identity)?;
         if !self.meta_bytes.is_multiple_of(wire::BLOCK_BYTES as u64) {
             return Err(bad("node.meta_bytes", "must be a multiple of 4096"));
         }
@@ -639,12 +640,19 @@ fn check_voters(voters: &[Voter]) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn in_range(key: &'static str, value: u64, range: std::ops::RangeInclusive<u64>) -> Result<(), ConfigError> {
+/// `show` gives a number the form that it has in the file.
+fn in_range<T: std::fmt::Display>(
+    key: &'static str,
+    value: u64,
+    range: std::ops::RangeInclusive<u64>,
+    show: fn(u64) -> T,
+) -> Result<(), ConfigError> {
     if range.contains(&value) {
         return Ok(());
     }
-    let (low, high) = (ByteSize(*range.start()), ByteSize(*range.end()));
-    Err(bad(key, format!("is {}: it must be between {low} and {high}", ByteSize(value))))
+    let low = show(*range.start());
+    let high = show(*range.end());
+    Err(bad(key, format!("is {}: it must be between {low} and {high}", show(value))))
 }
 
 pub(crate) fn bad(key: &'static str, problem: impl Into<String>) -> ConfigError {
@@ -780,6 +788,7 @@ mod tests {
             ("127.0.0.1:7700", "0.0.0.0:7700", "node.control is 0.0.0.0"),
             ("\"16MiB\"", "\"16Mx\"", "buffer_bytes"),
             ("\"16MiB\"", "1", "node.buffer_bytes is 1B"),
+            ("id = 1", "id = 1\ndefrag_after = 86401", "is 86401: it must be between 1 and 86400"),
             ("\"16MiB\"", "\"16M", "buffer_bytes"),
         ] {
             let text = GOOD.replacen(from, to, 1);
