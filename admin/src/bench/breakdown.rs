@@ -92,8 +92,14 @@ impl Breakdown {
             return Err(Error::refused(WHAT, "a node has come or gone meanwhile"));
         };
 
-        // Each time lies within the one before it, unless other clients' writes were slower.
-        let primary_us = primary_us.min(writes.mean_us);
+        if primary_us > writes.mean_us {
+            return Err(Error::refused(
+                WHAT,
+                "slower writes of other clients hide its own in the nodes' metrics",
+            ));
+        }
+
+        // Each time lies within the one before it.
         let drive_us = slice_us.min(primary_us);
         let outside_us = writes.mean_us - primary_us;
         let client_us = writes.client_cpu_us.min(outside_us);
