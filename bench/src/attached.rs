@@ -58,7 +58,7 @@ impl Service {
         Ok(())
     }
 
-    /// Ends it when it has given the image back, and returns its CPU time.
+    /// Ends it when it has given its images back, and returns its CPU time.
     pub fn end(self, setting: &mut Setting) -> Result<Duration, Error> {
         let free = || {
             if setting.is_held().map_err(io::Error::other)? {

@@ -5,19 +5,19 @@ use crate::attached::Service;
 use crate::front::{self, ANSWERED};
 use crate::layers::Effort;
 use crate::report::Report;
-use crate::rows::{Reach, Value, row};
-use crate::setting::{IMAGE, POOL, Setting, io};
+use crate::rows::Reach;
+use crate::setting::{IMAGE, POOL, Setting, io, wait_for_fio};
 use admin::Error;
 use admin::system::procfs::{self, ThreadUsage};
 use demo::fio::FioJob;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use vhost_front::{DEPTH, Layout};
+use vhost_front::{DEPTH, LARGE_DEPTH, Layout};
 
 /// What the column R holds in these rows.
 pub const YARDSTICKS: &str = "vm-…: the attach service alone. R of vm-cpu: fio with our engine; of vm-scattered: contiguous pages; of \
-    …-busiest: all threads; of …-sum: one thread";
+    …-busiest: all threads; of …-sum: one thread. …-floor: four fio that share nothing, and R one with their whole depth";
 const THREADS: usize = 4;
 const DISKS: usize = 8;
 const DISK_BYTES: u64 = 32 << 20;
@@ -30,6 +30,22 @@ enum Load {
     VhostUser(Option<Layout>),
     Nbd,
     ManyNbd,
+}
+
+impl Load {
+    /// The size of its requests, as fio names it.
+    fn block_size(self) -> &'static str {
+        if matches!(self, Self::VhostUser(Some(_))) { "384k" } else { "4k" }
+    }
+
+    /// Its requests in flight.
+    fn depth(self) -> u32 {
+        match self {
+            Self::VhostUser(Some(_)) => LARGE_DEPTH.into(),
+            Self::VhostUser(None) | Self::Nbd => DEPTH.into(),
+            Self::ManyNbd => u32::from(DEPTH) * DISKS as u32,
+        }
+    }
 }
 
 /// Of the service, for each operation.
@@ -98,6 +114,29 @@ impl Run<'_> {
         cost.map_err(io("load the attach service"))
     }
 
+    /// The library's CPU time for an operation, in microseconds. Each image has a fio of its own, with an equal share of the depth.
+    fn library_us(&self, load: Load, images: &[String]) -> Result<f64, Error> {
+        let job = |image: &str, length: &[&str]| FioJob {
+            name: image.into(),
+            rw: if self.writes { "randwrite" } else { "randread" },
+            bs: load.block_size(),
+            depth: load.depth() / images.len() as u32,
+            extra: length.iter().chain(&["--norandommap"]).map(ToString::to_string).collect(),
+        };
+        let runtime = format!("--runtime={}", self.effort.seconds);
+        let timed = images.iter().map(|image| {
+            self.setting.start_fio(&job(image, &["--time_based", &runtime]), &self.setting.target(image))
+        });
+        let runs = timed.collect::<Result<Vec<_>, _>>()?;
+        let results = runs.into_iter().map(wait_for_fio).collect::<Result<Vec<_>, _>>()?;
+
+        // The service is measured while it runs, so fio's start does not count either.
+        let start = self.setting.run(&job(IMAGE, &["--number_ios=1"]), &self.setting.image_target())?.cpu;
+        let cpu: Duration = results.iter().map(|result| result.cpu.saturating_sub(start)).sum();
+        let operations: u64 = results.iter().map(|result| result.ios).sum();
+        Ok(cpu.as_secs_f64() * 1e6 / operations as f64)
+    }
+
     fn name(&self, row: &str) -> String {
         let name = format!("{row}-{}", if self.writes { "write" } else { "read" });
         crate::progress(&name);
@@ -112,12 +151,9 @@ impl Run<'_> {
         reach: Reach,
     ) -> Result<(), Error> {
         let name = self.name(name);
-        let small =
-            row("library", if self.writes { "randwrite" } else { "randread" }, Value::CpuPerOp, reach);
         let mut pairs = Vec::new();
         for _ in 0..self.effort.runs {
-            let library = self.setting.fio(&small, &self.setting.image_target(), self.effort.seconds)?;
-            pairs.push([self.cost(load, 1)?.sum_us, library.cpu.as_secs_f64() * 1e6 / library.ios as f64]);
+            pairs.push([self.cost(load, 1)?.sum_us, self.library_us(load, &[IMAGE.into()])?]);
         }
         report.add_pairs(&name, UNIT, &pairs, reach);
         Ok(())
@@ -142,13 +178,17 @@ impl Run<'_> {
         let name = self.name(row.name);
         let mut busiest = Vec::new();
         let mut sums = Vec::new();
+        let mut floors = Vec::new();
+        let disks: Vec<String> = (0..THREADS).map(disk_name).collect();
         for _ in 0..self.effort.runs {
             let several = self.cost(row.load, THREADS)?;
             busiest.push([several.busiest_us, several.sum_us]);
             sums.push([several.sum_us, self.cost(row.load, 1)?.sum_us]);
+            floors.push([self.library_us(row.load, &disks)?, self.library_us(row.load, &[IMAGE.into()])?]);
         }
         report.add_pairs(&format!("{name}-busiest"), UNIT, &busiest, Reach::TimesPlain(row.busiest));
         report.add_pairs(&format!("{name}-sum"), UNIT, &sums, Reach::TimesPlain(row.sum));
+        report.add_pairs(&format!("{name}-floor"), UNIT, &floors, Reach::TimesPlain(row.sum));
         Ok(())
     }
 }

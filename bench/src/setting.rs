@@ -9,7 +9,7 @@ use admin::scrape::{Counters, data_core_sum, scrape};
 use admin::system::process::run_to_end;
 use admin::system::procfs;
 use control::admin::PoolSpec;
-use demo::fio::{FioJob, FioResult, Target};
+use demo::fio::{FioJob, FioResult, FioRun, Target};
 use demo::fleet::fleet_counters;
 use demo::fleet::{Fleet, FleetPlan};
 use drystone::KeySource;
@@ -202,6 +202,12 @@ pub struct Setting {
     dir: tempfile::TempDir,
 }
 
+/// Waits for the end of a fio that was started.
+pub fn wait_for_fio(mut run: FioRun) -> Result<FioResult, Error> {
+    let result = run.wait_until(Deadline::after(LIMIT))?;
+    result.ok_or_else(|| Error::TimedOut { what: "a run of fio".to_owned(), seconds: LIMIT.as_secs() })
+}
+
 impl Setting {
     /// Starts the nodes and makes the image.
     pub fn new(base: &Path) -> Result<Self, Error> {
@@ -262,10 +268,14 @@ impl Setting {
         self.dir.path().join(name)
     }
 
-    /// Whether a service holds the image.
+    /// Whether a service holds any image.
     pub fn is_held(&mut self) -> Result<bool, Error> {
-        let image = self.cluster.image(IMAGE)?.id;
-        Ok(!self.cluster.range(&placement::key::holder_alive(image))?.is_empty())
+        for image in self.cluster.images()? {
+            if !self.cluster.range(&placement::key::holder_alive(image.id))?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Writes the image and the plain file.
@@ -305,15 +315,16 @@ impl Setting {
 
     /// Runs fio to its end.
     pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, Error> {
-        let mut run = job.spawn_with(
+        wait_for_fio(self.start_fio(job, target)?)
+    }
+
+    /// Starts fio.
+    pub fn start_fio(&self, job: &FioJob, target: &Target) -> Result<FioRun, Error> {
+        job.spawn_with(
             target,
             self.dir.path(),
             &[("DRYSTONE_READ_HOST", self.read_host), ("DRYSTONE_KEY_FILE", &self.key_file)],
-        )?;
-        run.wait_until(Deadline::after(LIMIT))?.ok_or_else(|| Error::TimedOut {
-            what: format!("fio run {}", job.name),
-            seconds: LIMIT.as_secs(),
-        })
+        )
     }
 
     /// The nodes' processes.
