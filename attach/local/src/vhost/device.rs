@@ -74,7 +74,7 @@ enum Begun {
     Submitted { bytes: u64 },
     /// It has to wait for room.
     Busy,
-    /// It has this result, and so many bytes were written to its buffers.
+    /// Its result, and the number of bytes that were written to its buffers.
     Ended { result: u8, written: u32 },
 }
 
