@@ -9,8 +9,8 @@
 const REPLY_WINDOW_FACTOR: u64 = 8;
 /// The credit for each wait: about a hundredth of what a sleep costs.
 const REFILL_NS: i64 = 100;
-/// Windows that can be saved up, so that a few slow replies do not end polling.
-const CREDIT_WINDOWS_MAX: i64 = 16;
+/// Credit that can be saved up beyond one window, so that a few slow replies or a turn of the control thread do not end polling.
+const SAVED_NS_MAX: i64 = 8_000_000;
 /// Another task's time counts this many times, so that one whole time slice ends polling: a sleeper would have preempted that task.
 const PREEMPTION_WEIGHT: i64 = 4;
 /// Bounds the debt from a long preemption, and so the pause that follows it, to some thousand waits.
@@ -68,7 +68,7 @@ impl Budget {
     }
 
     fn add(&mut self, ns: i64) {
-        self.credit_ns = (self.credit_ns + ns).clamp(-DEBT_NS_MAX, CREDIT_WINDOWS_MAX * self.window_ns);
+        self.credit_ns = (self.credit_ns + ns).clamp(-DEBT_NS_MAX, self.window_ns + SAVED_NS_MAX);
     }
 }
 
