@@ -271,8 +271,15 @@ fn reads_of_shards_see_the_same() {
 fn planted_bugs_are_seen() {
     use client::planted::Bug;
     // A change that takes effect twice, or after a restart, shows only beside other clients: those are the simulator's to see.
-    // So does a read of two versions: see `coded`.
-    let elsewhere = [Bug::FlushedTakenForFailed, Bug::RestartKeepsHold, Bug::ShardVersionsIgnored];
+    // So does a read of two versions: see `coded`. Only the simulator's clients have workers.
+    let elsewhere = [
+        Bug::FlushedTakenForFailed,
+        Bug::RestartKeepsHold,
+        Bug::ShardVersionsIgnored,
+        Bug::RetryOffloaded,
+        Bug::WorkerVouchesForAll,
+        Bug::WorkerTakesNextHold,
+    ];
     for (bug, name) in Bug::ALL.into_iter().filter(|(bug, _)| !elsewhere.contains(bug)) {
         let options = Options { bug: Some(bug), ..Options::default() };
         let seen = (0..150).find(|seed| Run::new(*seed, options).run().is_err());
