@@ -44,6 +44,7 @@ mod usage;
 mod volume;
 mod watch;
 mod window;
+mod worker;
 
 pub use self::core::ClientCore;
 pub use error::{AdminError, IoError, SubmitError, parse_refusal};

@@ -11,8 +11,6 @@
 //!
 //! This file is the owner's side, and `worker` the other. The host program carries their messages: see `Channels`.
 
-mod worker;
-
 use crate::core::ClientCore;
 use crate::error::IoError;
 use crate::io::{ImageState, Io};
@@ -20,6 +18,7 @@ use crate::map::{ClusterMap, Reads};
 use crate::near::OwnChanges;
 use crate::options::OpenMode;
 use crate::part::{IoKind, PartState};
+use crate::worker::Proxy;
 use reactor::{Env, IoBuf, Mono};
 use std::collections::BTreeMap;
 use wire::{HoldNumber, ImageId, Layer, PoolId, Revision};
@@ -39,11 +38,11 @@ pub struct OwnerId(pub u32);
 
 /// What an owner has opened.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Target {
-    pool: PoolId,
-    image: ImageId,
-    snapshot: Option<Layer>,
-    hold: HoldNumber,
+pub(crate) struct Target {
+    pub(crate) pool: PoolId,
+    pub(crate) image: ImageId,
+    pub(crate) snapshot: Option<Layer>,
+    pub(crate) hold: HoldNumber,
 }
 
 /// Which state of an image's records a client has.
@@ -68,21 +67,21 @@ impl Revisions {
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
     /// The owner's part.
-    part: u32,
-    kind: IoKind,
-    offset: u64,
-    origin: u64,
-    target: Target,
-    revisions: Revisions,
-    own_changes: OwnChanges,
+    pub(crate) part: u32,
+    pub(crate) kind: IoKind,
+    pub(crate) offset: u64,
+    pub(crate) origin: u64,
+    pub(crate) target: Target,
+    pub(crate) revisions: Revisions,
+    pub(crate) own_changes: OwnChanges,
 }
 
 /// What became of a job.
 #[derive(Clone, Copy, Debug)]
 pub struct Outcome {
-    part: u32,
+    pub(crate) part: u32,
     /// `None`: it was declined, and nothing was sent.
-    result: Option<Result<(), IoError>>,
+    pub(crate) result: Option<Result<(), IoError>>,
 }
 
 impl Outcome {
@@ -129,14 +128,14 @@ struct Worker {
 
 /// The highest value of the present period, and of the one before.
 #[derive(Default)]
-struct Peak {
+pub(crate) struct Peak {
     present: usize,
     before: usize,
     period_end: Mono,
 }
 
 impl Peak {
-    fn with(&mut self, now: Mono, value: usize) -> usize {
+    pub(crate) fn with(&mut self, now: Mono, value: usize) -> usize {
         if now >= self.period_end {
             self.before = if now < self.period_end.plus_ms(PERIOD_MS) { self.present } else { 0 };
             self.present = 0;
@@ -149,16 +148,16 @@ impl Peak {
 
 /// A client's state as an owner and as a worker.
 pub(crate) struct Offload {
-    channels: Box<dyn Channels>,
-    depth_per_worker: usize,
+    pub(crate) channels: Box<dyn Channels>,
+    pub(crate) depth_per_worker: usize,
     workers: Vec<Worker>,
     /// Own parts that are at workers.
     offloaded: usize,
     /// Own parts in flight, here and there.
-    depth: Peak,
+    pub(crate) depth: Peak,
     /// Jobs that it carries out for others.
-    jobs: usize,
-    proxies: BTreeMap<(OwnerId, Target), worker::Proxy>,
+    pub(crate) jobs: usize,
+    pub(crate) proxies: BTreeMap<(OwnerId, Target), Proxy>,
 }
 
 impl Offload {

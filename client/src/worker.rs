@@ -1,10 +1,10 @@
-//! A worker's side. It carries out jobs through *proxies*: handles that stand for an owner's. A proxy holds nothing, has no limits,
+//! A worker's side of `offload`. It carries out jobs through *proxies*: handles that stand for an owner's. A proxy holds nothing, has no limits,
 //! and does not count as a user of its image.
 
-use super::{Job, Outcome, OwnerId, Revisions, Target};
 use crate::core::ClientCore;
 use crate::error::IoError;
 use crate::io::Io;
+use crate::offload::{Job, Outcome, OwnerId, Revisions, Target};
 use crate::op::ImageHandle;
 use crate::open::keys_of;
 use crate::options::{IMAGES_MAX, OPS_MAX, OpenMode, PARTS_MAX};
@@ -18,7 +18,7 @@ const PROXIES_MAX: usize = IMAGES_MAX / 4;
 /// How long an unused proxy is kept, in milliseconds. Each new one costs the node a snapshot of the pool's map.
 const IDLE_MS: u64 = 600_000;
 
-pub(super) struct Proxy {
+pub(crate) struct Proxy {
     /// `None` until the map follows the image.
     handle: Option<ImageHandle>,
     used: Mono,
@@ -32,7 +32,7 @@ impl Target {
 
 impl ClientCore {
     /// Starts a job, or declines it.
-    pub(super) fn take_job(&mut self, now: Mono, owner: OwnerId, job: &Job, buf: IoBuf) {
+    pub(crate) fn take_job(&mut self, now: Mono, owner: OwnerId, job: &Job, buf: IoBuf) {
         let started =
             self.proxy(now, owner, job).and_then(|proxy| self.io.start_job(now, owner, proxy, job, buf));
         let Some(offload) = &mut self.io.offload else { return };
@@ -85,7 +85,7 @@ impl ClientCore {
     }
 
     /// Ends an owner's jobs without waiting for the nodes.
-    pub(super) fn abort_jobs(&mut self, env: &mut dyn Env, owner: OwnerId) {
+    pub(crate) fn abort_jobs(&mut self, env: &mut dyn Env, owner: OwnerId) {
         let jobs: Vec<u32> =
             self.io.ops.iter().filter(|(_, op)| op.owner == Some(owner)).map(|(index, _)| index).collect();
         self.io.doom(env, &jobs, IoError::TimedOut, true);
