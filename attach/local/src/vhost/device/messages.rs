@@ -216,7 +216,8 @@ impl VhostUserBackendReqHandlerMut for Device {
     }
 
     fn get_inflight_fd(&mut self, asked: &VhostUserInflight) -> Result<(VhostUserInflight, File)> {
-        let (queues, size) = (asked.num_queues, asked.queue_size);
+        let queues = asked.num_queues;
+        let size = asked.queue_size;
         if queues > QUEUES || u32::from(size) > RING_MAX {
             return Err(Error::InvalidParam);
         }
@@ -224,7 +225,8 @@ impl VhostUserBackendReqHandlerMut for Device {
         Ok((VhostUserInflight::new(len, 0, queues, size), file))
     }
     fn set_inflight_fd(&mut self, given: &VhostUserInflight, file: File) -> Result<()> {
-        let (queues, size) = (given.num_queues, given.queue_size);
+        let queues = given.num_queues;
+        let size = given.queue_size;
         self.pending = Some(Pending::open(&file, given.mmap_size, queues, size).map_err(carried)?);
         Ok(())
     }
