@@ -158,7 +158,7 @@ endif
 ## large slice and an aged one; fails when they have grown.
 .PHONY: counts
 # Together these ask for the features that `release` has, so nothing is compiled twice.
-COUNTED := -p instructions -p system -p store
+COUNTED := -p bench-instructions -p testbed-system -p engine-store
 counts: tools-nightly release
 	$(CARGO) test --release $(COUNTED) --test limits --test counted -- --ignored --nocapture --test-threads=1
 	$(CARGO) test --release $(COUNTED) --test it -- --include-ignored --nocapture --test-threads=1 memory:: order::
@@ -166,7 +166,7 @@ counts: tools-nightly release
 ## make scale: the time of every route of the API, with 10,000 images and 100 nodes.
 .PHONY: scale
 scale: release
-	$(CARGO) test --release -p system --test scale -- --nocapture
+	$(CARGO) test --release -p testbed-system --test scale -- --nocapture
 
 ## make sim [FRESH=300]: seeds of the past, 300 others, and the proof that the simulator sees; then fresh seeds for this
 ## many seconds.
@@ -198,13 +198,13 @@ consistency: $(if $(PROGRAMS),,everything)
 ## make failover [TRIALS=50]: the longest pause that a client sees when a node dies, hangs, is cut off, or stops.
 .PHONY: failover
 failover: tools-chaos
-	$(CARGO) build --release -p cli -p drystone_fio -p chaos
+	$(CARGO) build --release -p cli -p drystone_fio -p testbed-chaos
 	$(TARGET)/release/chaos failover $(if $(TRIALS),--trials $(TRIALS))
 
 ## make background [ROUNDS=3]: what recovery and scrub cost clients.
 .PHONY: background
 background: tools-chaos
-	$(CARGO) build --release -p cli -p drystone_fio -p chaos
+	$(CARGO) build --release -p cli -p drystone_fio -p testbed-chaos
 	$(TARGET)/release/chaos background $(if $(ROUNDS),--rounds $(ROUNDS))
 
 ## make guest-test [FILTER=name]: boot a virtual machine with NVMe drives and RDMA, and run the tests in it.

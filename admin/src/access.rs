@@ -4,9 +4,8 @@ pub(crate) mod key_file;
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
-use crate::system::process::ask_each;
-use meta::admin::access::unfinished_change;
-use meta::admin::{Keys, some_of};
+use meta::txn::access::unfinished_change;
+use meta::txn::{Keys, some_of};
 use meta::view::View;
 use placement::access::{ASK_CALLERS, ASK_SECRETS, Connected, KEYS, SECRETS, SecretStep};
 use placement::{Node, key};
@@ -15,6 +14,7 @@ use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use support_os::process::ask_each;
 use wire::access::{Clients, Denial, KeyRole, Rights, SECRET_BYTES, Secret};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{NodeId, Revision};
@@ -30,7 +30,7 @@ const HIDDEN: &str = "hidden";
 
 /// A random secret.
 pub fn new_secret() -> Result<Secret, Error> {
-    crate::system::random_bytes::<SECRET_BYTES>().map(Secret::new)
+    Ok(Secret::new(support_os::random_bytes::<SECRET_BYTES>()?))
 }
 
 /// Why the cluster has refused the caller, if that is what has failed.
@@ -117,7 +117,6 @@ pub enum LetIn {
 
 /// A change of the cluster's secret that is in progress.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Changing {
     /// How far it is.
     pub step: SecretStep,
@@ -145,7 +144,6 @@ impl Changing {
 
 /// Who is let in.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct AccessStatus {
     /// Which clients.
     pub clients: LetIn,

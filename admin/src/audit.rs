@@ -76,7 +76,6 @@ fn is_about(deed: &Deed, name: &str) -> bool {
 /// An entry with its sentence.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "LogEntry")]
-#[non_exhaustive]
 pub struct Line {
     /// As it is stored.
     #[serde(flatten)]
@@ -90,13 +89,13 @@ pub struct Line {
 impl Line {
     /// The key, safe for a terminal.
     pub fn who(&self) -> String {
-        harmless(&self.entry.key)
+        escape_controls(&self.entry.key)
     }
 
     /// The address, and what the client has said of itself, safe for a terminal.
     pub fn from(&self) -> Option<String> {
         let said = self.entry.program.as_ref().map(|said| format!(" ({} on {})", said.program, said.host));
-        Some(harmless(&format!("{}{}", self.entry.address?.ip(), said.unwrap_or_default())))
+        Some(escape_controls(&format!("{}{}", self.entry.address?.ip(), said.unwrap_or_default())))
     }
 }
 
@@ -133,7 +132,7 @@ pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> 
 }
 
 /// Escapes what moves a terminal's cursor, or turns text around.
-pub fn harmless(text: &str) -> String {
+pub fn escape_controls(text: &str) -> String {
     let is_active = |c: char| {
         c.is_control()
             || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -144,7 +143,7 @@ pub fn harmless(text: &str) -> String {
 fn sentence(entry: &Entry) -> String {
     let mut parts: Vec<String> = entry.deeds().map(words).collect();
     parts.extend((entry.more > 0).then(|| format!("and {} more", entry.more)));
-    harmless(&parts.join(", "))
+    escape_controls(&parts.join(", "))
 }
 
 fn words(deed: &Deed) -> String {

@@ -8,16 +8,17 @@ pub use load::{Direction, Measurement, Workload};
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::context::{Context, Stop};
+use crate::context::Context;
 use crate::health::ClusterStatus;
 use crate::units::ByteSize;
 use breakdown::NodeTimes;
 use drystone::{Hosting, OpenMode, Options};
 use load::Load;
-use meta::admin::edit::Edit;
+use meta::txn::edit::Edit;
 use placement::{Image, Pool, key};
 use serde::Serialize;
 use std::time::Duration;
+use support_os::Stop;
 
 /// How the names of scratch images begin, and the label that tells them from a user's. Its value is the name.
 const PREFIX: &str = "drystone-bench-";

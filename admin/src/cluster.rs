@@ -15,15 +15,14 @@ pub use meanings::Meanings;
 pub use mirror::Mirror;
 
 use crate::Error;
-use crate::deadline::Deadline;
 use client::{
     AdminDone, AdminError, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Options, ScanResult,
     ScanWindow, SubmitError,
 };
 use drystone::{Client, Hosting, KeySource};
-use meta::admin::edit::Edit;
-use meta::admin::snapshots::LayerError;
-use meta::admin::{self, Keys, PoolSpec};
+use meta::txn::edit::Edit;
+use meta::txn::snapshots::LayerError;
+use meta::txn::{self, Keys, PoolSpec};
 use placement::{Image, ImageState, Pool, Settings, key};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -31,6 +30,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
 use wire::{ClusterId, ImageId, NodeId, PgId, PoolId, Revision};
 
@@ -437,7 +437,7 @@ impl Cluster {
 
     /// Creates a pool, if the registered nodes can hold it.
     pub fn create_pool(&mut self, spec: &PoolSpec) -> Result<Pool, Error> {
-        self.change("the list of pools", &admin::reads_create_pool(), |keys| admin::create_pool(keys, spec))
+        self.change("the list of pools", &txn::reads_create_pool(), |keys| txn::create_pool(keys, spec))
     }
 
     /// What is set for the whole cluster.
@@ -497,7 +497,7 @@ impl Cluster {
         let from_trash = image.state() == ImageState::Trashed;
         match self.edit(Edit::Remove { image: image.id, from_trash }) {
             // Somebody else has finished the same removal.
-            Err(Error::Plan(admin::AdminError::NotFound { .. })) => Ok(()),
+            Err(Error::Plan(txn::AdminError::NotFound { .. })) => Ok(()),
             result => result,
         }
     }
@@ -569,7 +569,7 @@ impl Cluster {
         &mut self,
         what: &str,
         reads: &[String],
-        plan: impl Fn(&Keys) -> Result<(T, MetaRequest), admin::AdminError>,
+        plan: impl Fn(&Keys) -> Result<(T, MetaRequest), txn::AdminError>,
     ) -> Result<T, Error> {
         self.retry(what, |cluster| {
             let (value, request) = plan(&cluster.keys(reads)?)?;
@@ -587,7 +587,7 @@ impl Cluster {
             if let Some(value) = once(self)? {
                 return Ok(value);
             }
-            let share = f64::from(crate::system::random_u128()? as u8) / 256.0;
+            let share = f64::from(support_os::random_u128()? as u8) / 256.0;
             self.pause((SWAP_BACKOFF * tried).mul_f64(share))?;
         }
         Err(Error::Changed { what: what.to_string() })
@@ -598,7 +598,7 @@ impl Cluster {
         &mut self,
         what: &str,
         reads: &[String],
-        plan: impl Fn(&Keys) -> Result<MetaRequest, admin::AdminError>,
+        plan: impl Fn(&Keys) -> Result<MetaRequest, txn::AdminError>,
     ) -> Result<(), Error> {
         self.change(what, reads, |keys| plan(keys).map(|request| ((), request)))
     }

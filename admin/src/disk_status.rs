@@ -2,8 +2,8 @@
 
 use crate::units::{ByteSize, millis};
 use crate::words::shell_word;
-use meta::admin::disks::DiskFailure;
-use meta::admin::layout::factor;
+use meta::txn::disks::DiskFailure;
+use meta::txn::layout::factor;
 use placement::layout::Layout;
 use placement::{Disk, Live, Node, NodeStats, SliceCondition, SliceStat, SsdFailure};
 use schemars::JsonSchema;

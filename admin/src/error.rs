@@ -27,7 +27,6 @@ pub trait Failure: std::error::Error {
 
 /// A failure as programs get it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ShownError {
     /// What a program can act on.
     pub kind: Kind,
@@ -58,7 +57,6 @@ impl ShownError {
 
 /// Why administration failed.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum Error {
     /// No `--cluster`, no `DRYSTONE_CLUSTER`.
     #[error("no cluster given")]
@@ -190,7 +188,7 @@ pub enum Error {
     },
     /// What was asked of pools or images cannot be.
     #[error(transparent)]
-    Plan(#[from] meta::admin::AdminError),
+    Plan(#[from] meta::txn::AdminError),
     /// A compare-and-swap lost too often, or the given revision is not the present one.
     #[error("{what} was changed by somebody else meanwhile")]
     Changed {
@@ -289,7 +287,7 @@ impl Error {
 
     /// What sort of thing is missing, or exists already.
     pub fn subject(&self) -> Option<&'static str> {
-        use meta::admin::AdminError::{Exists, NotFound};
+        use meta::txn::AdminError::{Exists, NotFound};
         match self {
             Self::NotFound { kind, .. } | Self::Plan(NotFound { kind, .. } | Exists { kind, .. }) => {
                 Some(kind)
@@ -317,8 +315,8 @@ impl Error {
     }
 }
 
-impl From<meta::admin::access::AccessRefusal> for Error {
-    fn from(refusal: meta::admin::access::AccessRefusal) -> Self {
+impl From<meta::txn::access::AccessRefusal> for Error {
+    fn from(refusal: meta::txn::access::AccessRefusal) -> Self {
         Self::Plan(refusal.into())
     }
 }
@@ -329,14 +327,24 @@ impl From<serde_json::Error> for Error {
     }
 }
 
-/// For `map_err`: the system has failed at this.
-pub fn doing(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
-    |source| Error::io(what, source)
+impl From<support_os::Error> for Error {
+    fn from(error: support_os::Error) -> Self {
+        match error {
+            support_os::Error::Io { what, source } => Self::Io { what, source },
+            support_os::Error::Program { program, why } => Self::Program { program, why },
+            support_os::Error::Interrupted => Self::Interrupted,
+        }
+    }
 }
 
-/// The same of a file: `at("write", path)`.
+/// [`support_os::error::doing`], for results with this crate's error.
+pub fn doing(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
+    |source| support_os::error::doing(what)(source).into()
+}
+
+/// [`support_os::error::at`], for results with this crate's error.
 pub fn at<'a>(verb: &'a str, path: &'a std::path::Path) -> impl Fn(std::io::Error) -> Error + Copy + 'a {
-    move |source| Error::io(format!("{verb} {}", path.display()), source)
+    move |source| support_os::error::at(verb, path)(source).into()
 }
 
 impl Failure for Error {
@@ -370,15 +378,15 @@ impl Failure for Error {
                 "`drystone image rm` again finishes the removal".into()
             }
             Self::Admin { source: client::AdminError::Importing, .. }
-            | Self::Plan(meta::admin::AdminError::Importing { .. }) => {
+            | Self::Plan(meta::txn::AdminError::Importing { .. }) => {
                 "`drystone image ls` shows whether the import is still running, and what to do if not".into()
             }
             Self::InUse { why, .. } if why.users.iter().any(is_service) => stop_hint(&why.image)?,
-            Self::Plan(meta::admin::AdminError::Layers(meta::admin::snapshots::LayerError::InUse(image))) => stop_hint(image)?,
-            Self::Plan(meta::admin::AdminError::NotFound { kind: "pool", name, .. }) if name == "fs" => {
+            Self::Plan(meta::txn::AdminError::Layers(meta::txn::snapshots::LayerError::InUse(image))) => stop_hint(image)?,
+            Self::Plan(meta::txn::AdminError::NotFound { kind: "pool", name, .. }) if name == "fs" => {
                 "among images, fs/NAME is a file system: `drystone fs create` makes one".into()
             }
-            Self::Plan(meta::admin::AdminError::NotFound { kind: "pool", name, .. }) if name == "s3" => {
+            Self::Plan(meta::txn::AdminError::NotFound { kind: "pool", name, .. }) if name == "s3" => {
                 "among images, s3/NAME is a store: `drystone s3 create` makes one".into()
             }
             Self::InUse { why, .. } if !why.may_force => {
@@ -393,14 +401,14 @@ impl Failure for Error {
                     .into()
             }
             Self::NotRaw { convert, .. } => format!("{convert}   # or --raw: byte by byte all the same"),
-            Self::NotFound { kind, .. } | Self::Plan(meta::admin::AdminError::NotFound { kind, .. }) => {
+            Self::NotFound { kind, .. } | Self::Plan(meta::txn::AdminError::NotFound { kind, .. }) => {
                 format!("`{}` shows what there is", listing_of(kind)?)
             }
             Self::InTrash { entry, .. } => {
                 format!("`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned")
             }
-            Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash, `drystone fs ls` the file systems, and `drystone s3 ls` the stores".into(),
-            Self::Plan(meta::admin::AdminError::Shrinks { .. }) => "--shrink allows a smaller size".into(),
+            Self::Plan(meta::txn::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash, `drystone fs ls` the file systems, and `drystone s3 ls` the stores".into(),
+            Self::Plan(meta::txn::AdminError::Shrinks { .. }) => "--shrink allows a smaller size".into(),
             Self::NoRoom { .. } => "see `drystone explain full`".into(),
             Self::Full { .. } => "see `drystone explain full`; the cluster continues when there is room".into(),
             Self::ImageIo { cause: Some(cause), .. } | Self::Scan(cause) => image_hint(*cause)?.into(),
@@ -411,10 +419,10 @@ impl Failure for Error {
                 "`drystone doctor` checks this host; the node's log says more (`journalctl -u drystone`)".into()
             }
             Self::Io { source, .. } => io_hint(source.kind())?.into(),
-            Self::Plan(meta::admin::AdminError::NoRoom { .. } | meta::admin::AdminError::TooFull { .. }) => {
+            Self::Plan(meta::txn::AdminError::NoRoom { .. } | meta::txn::AdminError::TooFull { .. }) => {
                 "undrain another node or add one; --primaries-only is enough for maintenance".into()
             }
-            Self::Plan(meta::admin::AdminError::LastCopy { .. }) => {
+            Self::Plan(meta::txn::AdminError::LastCopy { .. }) => {
                 "nothing was changed. `drystone explain pg` says where the copies are".into()
             }
             Self::Voters { problem, .. } => problem.hint()?.into(),
@@ -430,8 +438,8 @@ impl Failure for Error {
 
 /// How the services are made to close an image, if it is a volume.
 fn stop_hint(image: &str) -> Option<String> {
-    let (kind, own) = meta::admin::files::split(image)?;
-    let (command, word) = (kind.command(), meta::admin::last_word(own));
+    let (kind, own) = meta::txn::files::split(image)?;
+    let (command, word) = (kind.command(), meta::txn::last_word(own));
     let first =
         if kind == placement::files::Kind::FileSystem { "end its FUSE mounts first. Then " } else { "" };
     Some(format!(
@@ -444,8 +452,8 @@ fn stop_hint(image: &str) -> Option<String> {
 fn listing_of(kind: &str) -> Option<&'static str> {
     Some(match kind {
         "image" => "drystone image ls",
-        meta::admin::files::NOUN => "drystone fs ls",
-        meta::admin::files::STORE_NOUN => "drystone s3 ls",
+        meta::txn::files::NOUN => "drystone fs ls",
+        meta::txn::files::STORE_NOUN => "drystone s3 ls",
         "bucket" => "drystone s3 bucket ls",
         "access key" | "S3 user" => "drystone s3 key ls",
         "export" => "drystone fs exports",
@@ -456,7 +464,7 @@ fn listing_of(kind: &str) -> Option<&'static str> {
         "disk" => "drystone disk ls",
         "node" => "drystone node ls",
         "rack" | "room" | "site" => "drystone node tree",
-        meta::admin::access::CLIENT_KEY => "drystone key ls",
+        meta::txn::access::CLIENT_KEY => "drystone key ls",
         "key" => "drystone meta get / --keys",
         _ => return None,
     })

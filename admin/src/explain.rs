@@ -9,11 +9,11 @@ use crate::operations::image::in_words;
 use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::{ByteSize, millis};
 use crate::{Error, layout, links};
-use meta::admin::disks::slices_of;
-use meta::admin::{last_word, pgs_of_image, some_of, votes, with_ancestors};
 use meta::pg_count::Shortage;
 use meta::placing::fits;
 use meta::problems::{ClusterKind, ClusterProblem, ImageProblem, Kind, Scope, name_of, why_unled};
+use meta::txn::disks::slices_of;
+use meta::txn::{last_word, pgs_of_image, some_of, votes, with_ancestors};
 use placement::files::is_volume;
 use placement::{Image, PgRecord, PgWord, Pool, Settings, Topology};
 use schemars::JsonSchema;
@@ -28,7 +28,6 @@ const SLOW_LINK_US: u64 = 2_000;
 
 /// What to explain.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Subject {
     /// Where a placement group has its copies, or why any are not clean.
     Pg(Option<PgId>),
@@ -48,7 +47,6 @@ pub enum Subject {
 
 /// Sentences for a person.
 #[derive(Default, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Explanation {
     /// What is the case.
     pub findings: Vec<String>,
@@ -295,7 +293,7 @@ impl Explanation {
         for (_, cause, step) in table.into_iter().filter(|(holds, ..)| *holds) {
             causes.insert(scheme.worded(cause));
             if !step.is_empty() {
-                self.advise(step.replace("POOL", &meta::admin::quoted(&pool.name)));
+                self.advise(step.replace("POOL", &meta::txn::quoted(&pool.name)));
             }
         }
         if causes.is_empty() {
@@ -453,7 +451,7 @@ impl Explanation {
             layout::survival(current, &all, pool).iter().for_each(|line| self.say(format!("  {line}")));
             if let Err(why) = fits(&room, pool) {
                 self.say(format!("  it cannot get all its copies: {why}"));
-                self.advise(more_room(pool).replace("POOL", &meta::admin::quoted(&pool.name)));
+                self.advise(more_room(pool).replace("POOL", &meta::txn::quoted(&pool.name)));
             }
             self.shortage(current, &room, pool);
         }

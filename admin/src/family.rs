@@ -3,8 +3,8 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::units::{ByteSize, Lifetime, disk_size};
-use meta::admin::{Keys, clones, images, some_of};
 use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
+use meta::txn::{Keys, clones, images, some_of};
 use placement::layers::{self, Layers, Snapshot, Trashed, key_of};
 use placement::{Image, Pool, key};
 use schemars::JsonSchema;

@@ -20,9 +20,9 @@ use crate::cluster::Cluster;
 use crate::family::{Period, ShownImage, ShownParent};
 use crate::units::ByteSize;
 use crate::users::{self, Asked};
-use meta::admin::edit::Edit;
-use meta::admin::files::{FsChange, kind_of, split};
-use meta::admin::{images, last_word, some_of};
+use meta::txn::edit::Edit;
+use meta::txn::files::{FsChange, kind_of, split};
+use meta::txn::{images, last_word, some_of};
 use meta::view::View;
 use placement::files::{self, Export, FsOptions, Kind, is_volume};
 use placement::layers::{self, key_of};
@@ -98,7 +98,6 @@ pub fn export_flags(export: &Export) -> Vec<&'static str> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "VolumeState")]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum State {
     /// It has a leader.
     Served,
@@ -120,7 +119,6 @@ impl std::fmt::Display for State {
 
 /// Where a volume of either kind is, and who leads it.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Status {
     /// The number of its image.
     pub id: ImageId,
@@ -136,7 +134,6 @@ pub struct Status {
 
 /// What a volume of either kind has like any image.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct OfImage {
     /// Milliseconds since 1970.
     pub created_ms: u64,
@@ -152,7 +149,6 @@ pub struct OfImage {
 
 /// A file system with all that the metadata says of it. Programs rely on these fields: none is ever left out.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ShownFs {
     /// Without `fs/`.
     pub name: String,

@@ -1,7 +1,7 @@
 //! Disk images that are not the plain bytes of a disk, recognised by how they begin. Taken for raw, each would become a
 //! disk on which nothing can be found.
 
-use meta::admin::quoted;
+use meta::txn::quoted;
 use std::fmt;
 use std::path::Path;
 

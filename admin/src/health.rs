@@ -7,24 +7,24 @@ pub mod probes;
 use crate::Error;
 use crate::access::AccessStatus;
 use crate::cluster::Cluster;
-use crate::deadline::Deadline;
 use crate::disk_status::DiskStatus;
 use crate::files::{FilesStatus, ServiceFindings};
 use crate::layout;
 use crate::restored::{Awaited, awaited};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
-use meta::admin::{quoted, some_of, votes};
 use meta::pg_count::Shortage;
 use meta::placing::fits;
 use meta::problems::{ClusterProblem, ImageProblem};
 use meta::space::PoolSpace;
+use meta::txn::{quoted, some_of, votes};
 use placement::{DiskRecord, DrainScope, Memory, Node, PgRecord, PgWord, Pool, Settings};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::{ClusterId, NodeId, PgId, PoolId, SliceId};
 
 /// Problems shown by name; the rest is counted.
@@ -663,7 +663,7 @@ fn fullness(current: &ClusterState) -> Vec<(Health, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meta::admin::Keys;
+    use meta::txn::Keys;
     use placement::key;
     use serde_json::{Value, json};
     use wire::control::{MetaRequest, Write};

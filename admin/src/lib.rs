@@ -2,7 +2,7 @@
 //!
 //! Nothing here prints, asks or catches signals: a [`context::Context`] takes progress and notes, and cancels. Every failure has
 //! a [`Kind`]. Start reading at `operations`, the list of changes. `cluster` is the connection; `state`, `health`, `explain` and
-//! `tasks` say how a cluster is; `data` moves the contents of images; `system` has what programs need of the operating system.
+//! `tasks` say how a cluster is; `data` moves the contents of images.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
@@ -12,7 +12,6 @@ pub mod bench;
 pub mod cluster;
 pub mod context;
 pub mod data;
-pub mod deadline;
 pub mod disk_status;
 pub mod error;
 pub mod explain;
@@ -32,7 +31,6 @@ pub mod retirement;
 pub mod salvage;
 pub mod scrape;
 pub mod state;
-pub mod system;
 pub mod tasks;
 pub mod tree;
 pub mod units;

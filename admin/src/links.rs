@@ -3,7 +3,6 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::scrape::{self, PageError, Reader};
-use crate::system::process::ask_each;
 use placement::{Node, key};
 use reactor::backend::{CoreStats, Link};
 use serde::{Deserialize, Serialize};
@@ -11,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use support_os::process::ask_each;
 use wire::{CONTROL_CORE, CoreId, NodeId};
 
 /// Connections on a node's page: some three milliseconds of its control core. A node of a hundred-node cluster has

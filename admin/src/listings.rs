@@ -17,7 +17,6 @@ use wire::{NodeId, PgId, PoolId};
 
 /// A node.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct NodeLine {
     /// Its record.
     #[serde(flatten)]
@@ -62,7 +61,6 @@ pub fn nodes(current: &ClusterState) -> Vec<NodeLine> {
 
 /// A placement group.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct PgLine {
     /// Which.
     pub pg: PgId,
@@ -102,7 +100,6 @@ pub fn pgs(cluster: &mut Cluster, pool: Option<&str>) -> Result<(Vec<PgLine>, Cl
 
 /// A member of the metadata group.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct VoterLine {
     /// Its node.
     pub node: NodeId,
@@ -118,7 +115,6 @@ pub struct VoterLine {
 
 /// Who keeps the metadata.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Voters {
     /// By number.
     pub members: Vec<VoterLine>,
@@ -159,7 +155,6 @@ pub fn voters(cluster: &mut Cluster) -> Result<Voters, Error> {
 
 /// A file system with its users.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct FsInfo {
     /// What the metadata says of it.
     #[serde(flatten)]

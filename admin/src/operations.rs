@@ -40,7 +40,7 @@ use crate::data::transfer::Moved;
 use crate::family::{Period, ShownImage, ShownSnapshot};
 use crate::files::{ShownFs, ShownStore};
 use crate::plan::Plan;
-use meta::admin::AdminError;
+use meta::txn::AdminError;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -51,7 +51,6 @@ macro_rules! operations {
     ($($name:ident($request:ty) -> $reply:ty $(, $need:ident)?;)* => $($at_leader:ident;)*) => {
         /// Which operation it is.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        #[allow(missing_docs, reason = "each is its request")]
         pub enum Name {
             $($name,)*
             $($at_leader,)*
@@ -62,18 +61,16 @@ macro_rules! operations {
             pub const ALL: &[Self] = &[$(Self::$name,)* $(Self::$at_leader,)*];
 
             /// The least key that may run it.
-            pub fn need(self) -> Need {
+            pub fn need(self) -> RequiredRole {
                 match self {
-                    $(Self::$name => [$(Need::$need,)? Need::Administrator][0],)*
-                    $(Self::$at_leader => Need::User,)*
+                    $(Self::$name => [$(RequiredRole::$need,)? RequiredRole::Administrator][0],)*
+                    $(Self::$at_leader => RequiredRole::User,)*
                 }
             }
         }
 
         /// Any operation.
         #[derive(Debug)]
-        #[allow(missing_docs, reason = "each is its type")]
-        #[non_exhaustive]
         pub enum Request {
             $($name($request),)*
             AtLeader(leader::Any),
@@ -82,8 +79,6 @@ macro_rules! operations {
         /// Its reply, which serializes to the JSON that programs rely on.
         #[derive(Serialize)]
         #[serde(untagged)]
-        #[allow(missing_docs, reason = "each is its type")]
-        #[non_exhaustive]
         pub enum Reply {
             $($name($reply),)*
             AtLeader(serde_json::Value),
@@ -124,7 +119,7 @@ macro_rules! operations {
     };
 }
 
-// Each takes an administrator's key, unless it names another `Need`.
+// Each takes an administrator's key, unless it names another `RequiredRole`.
 operations! {
     CreatePool(pool::Create) -> pool::Listed;
     ChangePool(pool::Change) -> pool::Listed;
@@ -214,7 +209,7 @@ operations! {
 /// The least key that may run an operation. Which images it may run it on is checked when it plans. Both only spare a caller the
 /// question and the work: it is the nodes that refuse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Need {
+pub enum RequiredRole {
     /// An administrator's.
     Administrator,
     /// A user's that is not read-only.
@@ -225,7 +220,7 @@ pub enum Need {
     Anyone,
 }
 
-impl Need {
+impl RequiredRole {
     /// Refuses a key that is less.
     pub fn check(self, cluster: &mut Cluster) -> Result<(), Error> {
         let rights = cluster.rights()?;
@@ -302,7 +297,6 @@ fn run<O: Operation>(
 }
 
 /// What an operation has done.
-#[non_exhaustive]
 pub struct Outcome<R> {
     /// For programs.
     pub reply: R,
@@ -325,7 +319,6 @@ impl<R> Outcome<R> {
 
 /// The reply that is only a sentence.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Done {
     /// The sentence.
     pub done: String,
@@ -338,7 +331,6 @@ pub fn done(done: String) -> Result<Outcome<Done>, Error> {
 
 /// The reply to a removal.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Removal {
     /// What was removed.
     pub done: String,

@@ -3,8 +3,8 @@
 use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::units::ByteSize;
-use meta::admin::Keys;
 use meta::pg_count::{ASK_ROOM, PGS_PER_CORE_MAX, record_bytes};
+use meta::txn::Keys;
 use placement::{Node, Pool, key};
 use std::collections::BTreeSet;
 use std::time::Duration;

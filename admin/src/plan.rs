@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::state::{ClusterState, moves};
-use meta::admin::forecast::Forecast;
+use meta::txn::forecast::Forecast;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt::Display;
@@ -10,7 +10,6 @@ use wire::control::MetaRequest;
 
 /// See the module.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Plan {
     /// In a few words.
     pub what: String,
@@ -28,7 +27,6 @@ pub struct Plan {
 
 /// What is copied, in bytes of images: copies are not counted.
 #[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Cost {
     /// `None` if they could not be counted.
     pub copy_bytes: Option<u64>,

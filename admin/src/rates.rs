@@ -25,7 +25,6 @@ pub const IMAGES_MAX: usize = 128;
 
 /// Operations of one kind.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Rate {
     /// Per second.
     pub operations: f64,
@@ -90,7 +89,6 @@ fn work((bytes, total_ns, counts): &Counts) -> Work {
 
 /// Reads and writes. Discards count as writes without bytes.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Rates {
     /// Reads.
     pub reads: Rate,
@@ -122,7 +120,6 @@ impl From<[Sum; 2]> for Rates {
 /// What makes an image busy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Order {
     /// Operations per second.
     #[default]
@@ -145,7 +142,6 @@ impl std::str::FromStr for Order {
 
 /// What one node has done for clients.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct NodeRates {
     /// Its number.
     pub node: NodeId,
@@ -160,7 +156,6 @@ pub struct NodeRates {
 
 /// What all nodes have done for one image.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ImageRates {
     /// Its name.
     pub image: String,
@@ -176,7 +171,6 @@ pub struct ImageRates {
 /// Why a node is left out of a sample.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Absence {
     /// Its lease has ended.
     Down,
@@ -190,7 +184,6 @@ pub enum Absence {
 
 /// A node that is left out of a sample.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct MissingNode {
     /// Its number.
     pub node: NodeId,
@@ -214,7 +207,6 @@ impl fmt::Display for MissingNode {
 
 /// The rates between two looks.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct Sample {
     /// The longest time that a node's rates cover.
     pub seconds: f64,

@@ -2,8 +2,8 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use meta::admin::some_of;
 use meta::restored::{LEFT_OUT, LeftOut, NotYet, Pending, reads_confirm};
+use meta::txn::some_of;
 use meta::view::View;
 use placement::restored::{Doubt, RESTORED, Restored};
 use std::collections::BTreeMap;

@@ -3,8 +3,8 @@
 use crate::disk_status::DiskStatus;
 use crate::plan::{Effect, warning};
 use crate::state::ClusterState;
-use meta::admin::disks::slices_of;
 use meta::salvage::salvage;
+use meta::txn::disks::slices_of;
 use placement::PgRecord;
 use std::collections::BTreeSet;
 use wire::{PgId, SliceId};

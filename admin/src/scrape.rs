@@ -1,12 +1,12 @@
 //! The nodes' pages, and their own counters from them, for the benchmark and the tests.
 
 use crate::Error;
-use crate::system::paths::read_text;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use support_os::paths::read_text;
 use wire::pages::{BearerToken, NEEDS_TOKEN, NotAToken};
 use wire::{ClusterId, NodeId};
 

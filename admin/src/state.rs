@@ -4,14 +4,14 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::disk_status::{self, DiskStatus};
 use crate::units::{ByteSize, Seconds};
-use meta::admin::forecast::{FILL_BYTES_PER_SECOND, Forecast, Reports};
-use meta::admin::nodes::{OutWaits, out_waits};
-use meta::admin::votes::{self, Roster};
-use meta::admin::{AdminError, Keys, reads_map, some_of};
 use meta::clock::Reading;
 use meta::pg::may_serve;
 use meta::placing::fits;
 use meta::problems::{self, ClusterProblem, ImageProblem};
+use meta::txn::forecast::{FILL_BYTES_PER_SECOND, Forecast, Reports};
+use meta::txn::nodes::{OutWaits, out_waits};
+use meta::txn::votes::{self, Roster};
+use meta::txn::{AdminError, Keys, reads_map, some_of};
 use meta::view::View;
 use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
 use schemars::JsonSchema;
@@ -63,7 +63,7 @@ impl ClusterState {
                 problems::reads(),
                 vec![key::SCRUBS.to_owned()],
                 crate::files::reads_serving(),
-                meta::admin::access::reads_access(),
+                meta::txn::access::reads_access(),
             ]
             .concat(),
         )?;
@@ -105,7 +105,7 @@ impl ClusterState {
 
     /// The cluster's date. It is 0 if it cannot be read, so that nothing is overdue.
     pub(crate) fn date_ms(&self) -> u64 {
-        Reading::of(&self.keys, crate::deadline::wall_ms()).map_or(0, |time| time.date_ms)
+        Reading::of(&self.keys, support_os::deadline::wall_ms()).map_or(0, |time| time.date_ms)
     }
 
     /// From keys that were read.
@@ -258,9 +258,7 @@ impl ClusterState {
 
     /// How many copies of placement groups a disk has or is to get.
     pub(crate) fn copies_on(&self, disk: wire::DiskUuid) -> usize {
-        meta::admin::disks::slices_of(&self.view, disk)
-            .flat_map(|slice| self.view.pgs_of_slice(slice))
-            .count()
+        meta::txn::disks::slices_of(&self.view, disk).flat_map(|slice| self.view.pgs_of_slice(slice)).count()
     }
 
     /// What becomes of the copies of a node that is down.

@@ -5,9 +5,9 @@ use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
 use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::ByteSize;
-use meta::admin::disks::is_retired;
-use meta::admin::{last_word, some_of};
 use meta::problems::wait_of;
+use meta::txn::disks::is_retired;
+use meta::txn::{last_word, some_of};
 use placement::layers::{self, Seen};
 use placement::trouble::Job;
 use placement::{DrainScope, Image, ImageState, NewDisk, ScrubRecord, key};
@@ -18,7 +18,6 @@ use std::collections::BTreeMap;
 /// Work in the background.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ClusterTask")]
-#[non_exhaustive]
 pub struct Task {
     /// What is done.
     pub kind: &'static str,

@@ -11,7 +11,6 @@ use wire::{DiskUuid, NodeId};
 
 /// A part of the tree, with the sums of all that is in it.
 #[derive(Debug, Default, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Branch {
     /// `site`, `room`, `rack`, `host` or `disk`.
     pub kind: &'static str,

@@ -6,17 +6,17 @@ pub use image::ImageSpace;
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::deadline::Deadline;
 use crate::family::Family;
 use crate::units::Seconds;
 use client::{ImageScan, IoError, OpenMode, ScanResult};
-use meta::admin::some_of;
+use meta::txn::some_of;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
 use placement::{Image, ImageState, Node, PgRecord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::layers::Question;
 use wire::{ImageId, PoolId};
 

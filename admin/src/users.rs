@@ -2,15 +2,15 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
-use crate::deadline::Stopwatch;
 use crate::error::{InUse, Silence, Silent};
-use crate::system::process::ask_each;
 use client::AdminError;
 use placement::layers::Snapshot;
 use placement::{Access, Image, ImageUser, Node, USERS, key, users_of};
 use reactor::CloseReason;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use support_os::deadline::Stopwatch;
+use support_os::process::ask_each;
 use wire::{ImageId, NodeId, SessionId};
 
 /// How long a node may take to answer, connecting included.
@@ -129,7 +129,7 @@ pub fn is_this_process(user: &ImageUser) -> bool {
 
 /// Whether a program is this process.
 pub fn is_own_program(program: &placement::Program) -> bool {
-    program.pid == std::process::id() && program.host == crate::system::host_name()
+    program.pid == std::process::id() && program.host == support_os::host_name()
 }
 
 /// The same as one word, for tables.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 /// A path as a shell wants it.
 pub fn shell_word(path: &Path) -> String {
-    meta::admin::quoted(&path.to_string_lossy())
+    meta::txn::quoted(&path.to_string_lossy())
 }
 
 /// The first of `send-20310405-060000`, `send-20310405-060000-2` and so on that is free.

@@ -11,7 +11,7 @@
 //! | `token=` | that field is left out |
 
 use crate::fields::Fields;
-use meta::admin::quoted;
+use meta::txn::quoted;
 use serde_json::Value;
 
 /// Fields whose flags have another name in every command.

@@ -37,7 +37,6 @@ struct Wish {
 
 /// A link that logs in once.
 #[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Link {
     /// Its secret is in the fragment, which browsers do not send.
     pub url: String,
@@ -64,7 +63,7 @@ fn only_service() -> Result<SocketAddr, Error> {
             "no `drystone serve` answers the API on this host: start one, or run this on a host that has one"
                 .to_owned()
         }
-        all => format!("give --api: there are services at {}", meta::admin::some_of(all)),
+        all => format!("give --api: there are services at {}", meta::txn::some_of(all)),
     };
     Err(Error::refused("make a link", why))
 }
@@ -106,7 +105,7 @@ pub fn link(cluster: &mut Cluster, api: Option<SocketAddr>) -> Result<Link, Erro
         Ok(Ok(link)) => Ok(link),
         Ok(Err(error)) if error.kind == admin::Kind::Denied => {
             let why = format!("log in at {api}, which may serve another cluster: {}", error.message);
-            Err(meta::admin::AdminError::Denied(why).into())
+            Err(meta::txn::AdminError::Denied(why).into())
         }
         Ok(Err(error)) => Err(refused(error.message)),
         Err(_) => Err(refused("it has not answered".into())),

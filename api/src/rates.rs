@@ -3,16 +3,16 @@
 use crate::route::{NoFields, Reading, Route};
 use crate::service::Service;
 use crate::viewer::Who;
-use admin::deadline::wall_ms;
 use admin::rates::capacity::CapacityHistory;
 use admin::rates::history::RateHistory;
 use admin::rates::{ImageRates, MissingNode, NodeRates, Order, Rates, Sample};
 use admin::{Error, Failure, Kind};
-use meta::admin::AdminError;
+use meta::txn::AdminError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU16;
 use std::sync::Arc;
+use support_os::deadline::wall_ms;
 use wire::access::{KeyRole, Right, Rights};
 
 /// Images in an answer, unless the caller says otherwise.

@@ -11,7 +11,7 @@ use admin::listings::{self, images};
 use admin::operations::{key, pool, trash};
 use admin::state::ClusterState;
 use admin::units::Seconds;
-use manage::{access_keys, buckets, locks, quota};
+use admin_volumes::{access_keys, buckets, locks, quota};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::sync::PoisonError;

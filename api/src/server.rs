@@ -7,7 +7,6 @@ use admin::Error;
 use admin::cluster::Contact;
 use admin::error::doing;
 use futures_util::future::select;
-use s3_http::Tls;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -15,6 +14,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_http::Tls;
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -32,7 +32,6 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Where and how the API is answered.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Settings {
     /// By default port 7790 of loopback, if that is free.
     pub listen: Option<SocketAddr>,
@@ -124,7 +123,7 @@ impl Server {
         let (contact, hosts, own_tls, own_url) =
             (contact.clone(), settings.hosts.clone(), tls.clone(), url.clone());
         let sampler = admin::rates::Sampler::start(contact.clone())?;
-        let thread = admin::system::process::thread("api", move || {
+        let thread = support_os::process::thread("api", move || {
             let run = || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 LocalSet::new().block_on(&runtime, async {
@@ -201,8 +200,12 @@ async fn serve(
             match listener.accept().await {
                 Ok((stream, _)) if connections() < 2 * CONNECTIONS_MAX => {
                     let (is_surplus, counted) = (connections() >= CONNECTIONS_MAX, counted.clone());
-                    let served =
-                        s3_http::serve_connection(stream, api.clone(), is_surplus, closing(open.clone()));
+                    let served = support_http::serve_connection(
+                        stream,
+                        api.clone(),
+                        is_surplus,
+                        closing(open.clone()),
+                    );
                     spawn_local(async move {
                         served.await;
                         drop(counted);

@@ -103,13 +103,13 @@ fn beside<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> impl Future<Output = Result<T, Refusal>> {
     let (tell, told) = oneshot::channel();
-    let started = admin::system::process::thread("api-work", move || {
+    let started = support_os::process::thread("api-work", move || {
         let result = work().map_err(Refusal::from);
         drop(turns);
         drop(tell.send(result));
     });
     async move {
-        started?;
+        started.map_err(admin::Error::from)?;
         told.await.unwrap_or_else(|_| Err(Refusal::broken()))
     }
 }

@@ -81,8 +81,7 @@ impl Sessions {
             self.0.remove(&oldest);
         }
         let prefix = if purpose == Purpose::Session { SESSION_PREFIX } else { "" };
-        let token =
-            format!("{prefix}{}", BASE64_URL_SAFE_NO_PAD.encode(admin::system::random_bytes::<32>()?));
+        let token = format!("{prefix}{}", BASE64_URL_SAFE_NO_PAD.encode(support_os::random_bytes::<32>()?));
         self.0.insert(Digest::of(&token), Ticket { purpose, key, owner, made: now, used: now });
         Ok(token)
     }

@@ -19,11 +19,11 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode, Version};
-use s3_http::{Link, Site, Tls, Unwelcome};
 use serde_json::Value;
 use std::cell::OnceCell;
 use std::rc::Rc;
 use std::time::Duration;
+use support_http::{Link, RejectReason, Site, Tls};
 use tokio::time::{Instant, timeout};
 use wire::access::Key;
 
@@ -160,7 +160,7 @@ impl Api {
 
     async fn answer(&self, head: &Parts, body: Inflow, link: &Link) -> Result<Answer, Refusal> {
         match link.refusal {
-            Some(Unwelcome::NotTls) => return Err(Refusal::invalid("this port speaks TLS: use https://")),
+            Some(RejectReason::NotTls) => return Err(Refusal::invalid("this port speaks TLS: use https://")),
             Some(_) => return Err(Refusal::crowded("connections")),
             None => guard::check(&head.headers, link.local, &self.hosts)?,
         }

@@ -3,7 +3,7 @@
 use crate::answer::Refusal;
 use crate::sessions::Digest;
 use admin::cluster::Cluster;
-use admin::context::{Bar, Context, Step, Stop};
+use admin::context::{Bar, Context, Step};
 use admin::error::ShownError;
 use admin::plan::Plan;
 use admin::{Error, Kind};
@@ -18,6 +18,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use support_os::Stop;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::access::{KeyRole, Rights};
@@ -138,7 +139,7 @@ impl Context for Requested {
     fn stop(&self) -> Result<Stop, Error> {
         self.running.is_orderly.store(true, SeqCst);
         let stop = Stop::by(self.running.is_cancelled.clone());
-        stop.check().map(|()| stop)
+        Ok(stop.check().map(|()| stop)?)
     }
 
     fn bar(&self, verb: &'static str, total_bytes: Option<u64>) -> Bar {
@@ -219,7 +220,7 @@ pub(crate) struct ShownTask {
 impl Task {
     pub fn new(operation: &'static str, rights: Rights, repeat: Option<Repeat>) -> Result<Rc<Self>, Error> {
         let (id, started_ms) =
-            (format!("{:016x}", admin::system::random_u128()? as u64), admin::deadline::wall_ms());
+            (format!("{:016x}", support_os::random_u128()? as u64), support_os::deadline::wall_ms());
         let (running, ended_at) = Default::default();
         Ok(Rc::new(Self {
             id,

@@ -86,7 +86,7 @@ impl Viewer {
     pub fn start(contact: Contact, key: Option<Key>, admission: OwnedSemaphorePermit) -> Result<Self, Error> {
         let (wishes, (tell, looks)) = (Arc::<Wishes>::default(), watch::channel(None));
         let wished = wishes.clone();
-        admin::system::process::thread("api-viewer", move || {
+        support_os::process::thread("api-viewer", move || {
             let began = Instant::now();
             if let Err(refusal) = run(&contact, key, &wished, &tell, admission) {
                 tell.send_replace(Some((began, Err(refusal))));

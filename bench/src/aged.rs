@@ -6,10 +6,10 @@ use crate::report::Report;
 use crate::rows::Reach;
 use crate::setting::{Build, IMAGE_BYTES, LIMIT, Setting, Shape};
 use admin::Error;
-use admin::deadline::Deadline;
 use demo::fio::{FioJob, Target};
 use std::path::Path;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// What the column R holds in these rows.

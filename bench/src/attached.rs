@@ -4,8 +4,6 @@ use crate::front;
 use crate::rows::{Row, Way};
 use crate::setting::{Build, IMAGE, LIMIT, Setting, io};
 use admin::Error;
-use admin::deadline::{Deadline, Stopwatch};
-use admin::system::procfs;
 use demo::fio::{FioResult, Target};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::fd::OwnedFd;
@@ -13,6 +11,8 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
+use support_os::procfs;
 
 /// From a crash to the next start, as in the service's unit.
 const RESTART: Duration = Duration::from_millis(100);

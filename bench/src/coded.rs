@@ -8,10 +8,10 @@ use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE_BYTES, Setting, Shape, make_coded_pool};
 use crate::{Args, progress};
 use admin::Error;
-use admin::deadline::Stopwatch;
 use isal_sys as _;
 use std::ffi::c_int;
 use std::hint::black_box;
+use support_os::deadline::Stopwatch;
 use wire::BLOCK_BYTES;
 use wire::shard::Code;
 
@@ -117,7 +117,7 @@ fn encode_us(code: Code) -> [f64; 2] {
         watch.elapsed().as_secs_f64() * 1e6 / f64::from(ENCODINGS)
     };
 
-    let (coder, mut fits) = (erasure::Coder::new(code), true);
+    let (coder, mut fits) = (engine_erasure::Coder::new(code), true);
     let ours = timed(&mut || {
         for at in (0..len).step_by(BLOCK_BYTES) {
             let (mut from, mut to): ([&[u8]; 4], [&mut [u8]; 2]) = Default::default();

@@ -5,7 +5,7 @@ use crate::rows::Row;
 use crate::setting::{Build, IMAGE, IMAGE_BYTES, Setting, Shape, cpu_of};
 use crate::{Args, progress};
 use admin::Error;
-use cli::output::{self, Table};
+use cli_output::{self as output, Table};
 use demo::fio::Target;
 use serde_json::{Map, Value, json};
 

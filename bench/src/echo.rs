@@ -5,11 +5,11 @@
 #![allow(clippy::disallowed_methods, reason = "the yardstick is plain sockets, without the environment")]
 
 use admin::Error;
-use admin::deadline::Stopwatch;
 use std::hint::black_box;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
+use support_os::deadline::Stopwatch;
 use wire::{BLOCK_BYTES, block_crc};
 
 /// Bytes of a request: about a header.

@@ -6,15 +6,15 @@ use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE_BYTES, POOL, Setting, Shape, cpu_of, io};
 use crate::{Args, on_cluster, progress};
 use admin::Error;
-use admin::deadline::{Deadline, Stopwatch};
-use admin::system::process::run_to_end;
-use admin::system::procfs;
-use nfs_client::procedure::{COMMIT, CREATE, LOOKUP, REMOVE};
-use nfs_client::{Call, Connection, File, Reader, rpc, v3};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
+use support_os::process::run_to_end;
+use support_os::procfs;
+use testbed_nfs_client::procedure::{COMMIT, CREATE, LOOKUP, REMOVE};
+use testbed_nfs_client::{Call, Connection, File, Reader, rpc, v3};
 
 pub const YARDSTICKS: &str = "R of fs-…: W, a 4 KiB write to an image at depth 1; of fs-…-1m the same to an image; \
                               of fs-many-… the same row with few files";

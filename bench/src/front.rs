@@ -2,17 +2,18 @@
 
 use crate::attached::retry;
 use crate::setting::IMAGE_BYTES;
-use admin::deadline::Stopwatch;
-use admin::system::procfs;
-use attach::proto::{Fields, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC};
+use attach_nbd::proto::{REQUEST_MAGIC, SIMPLE_REPLY_MAGIC};
+use attach_service::map::export;
 use demo::fio::FioResult;
-use host::map::export;
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use vhost_front::{DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout, Signal};
+use support_os::deadline::Stopwatch;
+use support_os::procfs;
+use testbed_vhost_front::{DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout, Signal};
 use wire::BLOCK_BYTES;
+use wire::fields::Fields;
 
 /// Bytes of an NBD reply without its data.
 const REPLY_BYTES: usize = 16;

@@ -8,12 +8,12 @@ use crate::report::Report;
 use crate::rows::Reach;
 use crate::setting::{IMAGE, POOL, Setting, io, wait_for_fio};
 use admin::Error;
-use admin::system::procfs::{self, ThreadUsage};
 use demo::fio::FioJob;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use vhost_front::{DEPTH, LARGE_DEPTH, Layout};
+use support_os::procfs::{self, ThreadUsage};
+use testbed_vhost_front::{DEPTH, LARGE_DEPTH, Layout};
 
 /// What the column R holds in these rows.
 pub const YARDSTICKS: &str = "vm-…: the attach service alone. R of vm-cpu: fio with our engine; of vm-scattered: contiguous pages; of \

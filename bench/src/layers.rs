@@ -4,13 +4,13 @@ use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{LIMIT, POOL, Setting, io, make_pool};
 use admin::Error;
-use admin::deadline::{Deadline, Stopwatch};
-use control::admin::clones::{self, NewClone};
 use demo::fio::FioJob;
+use engine_control::txn::clones::{self, NewClone};
 use placement::layers::{SEEN, Seen, Snapshot};
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
+use support_os::deadline::{Deadline, Stopwatch};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, OBJECT_BYTES};
 
 /// What the column R holds in these rows.

@@ -89,7 +89,7 @@ fn main() -> ExitCode {
     match run(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            cli::output::report(&error);
+            cli_output::report(&error);
             ExitCode::FAILURE
         }
     }

@@ -5,11 +5,11 @@ use crate::report::Report;
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, Setting, Shape, io};
 use admin::Error;
-use admin::system::procfs;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use std::path::Path;
 use std::time::Duration;
+use support_os::procfs;
 
 /// What the column R holds in these rows.
 pub const YARDSTICKS: &str = "R of polling-…: a node with spin_us = 0";

@@ -4,7 +4,7 @@ use crate::echo::Yardstick;
 use crate::rows::{Reach, Row, Value};
 use admin::Error;
 use admin::scrape::Counters;
-use cli::output::{self, Table};
+use cli_output::{self as output, Table};
 use demo::fio::FioResult;
 use serde_json::{Map, json};
 use std::path::PathBuf;

@@ -8,8 +8,7 @@ use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{LIMIT, Shape, cpu_of, io};
 use crate::{Args, on_cluster, progress};
 use admin::Error;
-use admin::deadline::{Deadline, Stopwatch};
-use cli::output::{self, Table};
+use cli_output::{self as output, Table};
 use client::{Connection, From, Pattern};
 use futures_util::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -19,6 +18,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
 
 const MIB: usize = 1 << 20;
 const START_LIMIT: Duration = Duration::from_secs(120);
@@ -330,7 +330,7 @@ pub fn run(args: &Args, runs: usize, seconds: u32) -> Result<Map<String, serde_j
             length: Duration::from_secs(seconds.into()),
             measured: &mut measured,
         };
-        load.all().inspect_err(|_| progress(&admin::system::process::last_lines(&load.server.log)))
+        load.all().inspect_err(|_| progress(&support_os::process::last_lines(&load.server.log)))
     });
     let medians = measured.into_iter().map(|(name, runs)| {
         let run = Run {

@@ -3,21 +3,21 @@
 use crate::rows::Row;
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
-use admin::deadline::{Deadline, Stopwatch};
 use admin::health::ClusterStatus;
 use admin::scrape::{Counters, data_core_sum, scrape};
-use admin::system::process::run_to_end;
-use admin::system::procfs;
-use control::admin::PoolSpec;
 use demo::fio::{FioJob, FioResult, FioRun, Target};
 use demo::fleet::fleet_counters;
 use demo::fleet::{Fleet, FleetPlan};
 use drystone::KeySource;
+use engine_control::txn::PoolSpec;
 use placement::FailureDomain;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
+use support_os::process::run_to_end;
+use support_os::procfs;
 use wire::access::Policy;
 use wire::shard::Code;
 

@@ -6,7 +6,7 @@
 use crate::report::Report;
 use crate::rows::Reach;
 use admin::Error;
-use control::admin::AdminError;
+use engine_control::txn::AdminError;
 use placement::{Disk, FailureDomain, Node, PG_STRIPE_OBJECTS, Rule, Slice, Topology, assign, pg_of};
 use std::collections::BTreeMap;
 use wire::{DiskUuid, ImageId, NodeId, ObjectId, PoolId, SliceId};

@@ -1,10 +1,10 @@
 //! A command that moves or removes something says beforehand what it will do, and asks.
 
-use crate::output;
 use admin::Error;
 use admin::plan::Plan;
-use admin::system::procfs;
+use cli_output as output;
 use std::io::{IsTerminal, Write};
+use support_os::procfs;
 
 /// Flags of such a command.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]

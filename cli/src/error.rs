@@ -1,18 +1,23 @@
 //! Why a command failed. Every failure has exit code 1.
 
-use crate::output;
 use admin::Failure;
+use cli_output as output;
 
 /// The error of one of the rooms. What they have from `admin` is always `Admin`.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Error {
     /// The cluster, a file or a program.
     Admin(admin::Error),
     /// A node's configuration, disks or files.
     Node(node::Error),
     /// A device of this host.
-    Host(host::Error),
+    Host(attach_service::Error),
+}
+
+impl From<support_os::Error> for Error {
+    fn from(error: support_os::Error) -> Self {
+        admin::Error::from(error).into()
+    }
 }
 
 impl From<admin::Error> for Error {
@@ -27,9 +32,9 @@ impl From<node::Error> for Error {
     }
 }
 
-impl From<host::Error> for Error {
-    fn from(error: host::Error) -> Self {
-        if let host::Error::Admin(error) = error { Self::Admin(error) } else { Self::Host(error) }
+impl From<attach_service::Error> for Error {
+    fn from(error: attach_service::Error) -> Self {
+        if let attach_service::Error::Admin(error) = error { Self::Admin(error) } else { Self::Host(error) }
     }
 }
 

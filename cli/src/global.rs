@@ -1,20 +1,19 @@
 //! The flags of every command, and the terminal as the context of its work.
 
 use crate::consent::Consent;
-use crate::output;
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
-use admin::context::{Bar, Context, Step, Stop};
+use admin::context::{Bar, Context, Step};
 use admin::operations::{Outcome, Request};
 use admin::plan::Plan;
 use clap::Args;
+use cli_output as output;
+use cli_output::stop_on_signals;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
-use signal_hook::consts::{SIGINT, SIGTERM};
 use std::fs::File;
 use std::os::fd::AsFd;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use support_os::Stop;
 
 /// Flags of every command.
 #[derive(Args, Debug, Clone)]
@@ -112,18 +111,6 @@ impl Global {
     pub fn either<T: Serialize>(&self, value: &T, text: &str) -> Result<(), Error> {
         if self.json { output::json(value) } else { output::line(text) }
     }
-}
-
-/// Catches SIGINT and SIGTERM from now on. A second one ends the process at once, the default way: a person who insists is not
-/// kept waiting.
-pub fn stop_on_signals() -> std::io::Result<Stop> {
-    let flag = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM] {
-        // Order matters: on the first signal the flag is still false when the first handler looks.
-        signal_hook::flag::register_conditional_default(signal, flag.clone())?;
-        signal_hook::flag::register(signal, flag.clone())?;
-    }
-    Ok(Stop::by(flag))
 }
 
 impl Context for Global {

@@ -8,4 +8,3 @@ pub mod cmd;
 pub mod consent;
 pub mod error;
 pub mod global;
-pub mod output;

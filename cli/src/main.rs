@@ -38,7 +38,7 @@ fn start_logging(verbose: u8) {
         .with_target(false);
     let usual = Targets::new()
         .with_default(level)
-        .with_target(control::expiry::LOG, LevelFilter::INFO)
+        .with_target(engine_control::expiry::LOG, LevelFilter::INFO)
         .with_target("fuser", LevelFilter::ERROR);
     let filter = wanted.unwrap_or(usual);
     tracing_subscriber::registry().with(lines).with(filter).init();

@@ -79,7 +79,7 @@ fn no_import_cycle_runs_through_the_folders_of_a_crate() {
     for room in rooms() {
         let mut cyclic = cyclic(&room);
         // Elsewhere the methods of one state machine are spread over files, which may know each other.
-        if !["cli", "api", "admin", "node", "attach/host", "demo", "meta"].contains(&room.as_str()) {
+        if !["cli", "api", "admin", "node", "attach/service", "demo", "meta"].contains(&room.as_str()) {
             cyclic.retain(|module, _| root().join(&room).join("src").join(module).is_dir());
         }
         found.extend((!cyclic.is_empty()).then_some((room, cyclic)));

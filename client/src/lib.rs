@@ -11,6 +11,8 @@
 //! Start reading at `core`, then `io` (acceptance and order), `send`, `reply`; `control` and `map` are how
 //! it knows the cluster.
 
+#![warn(missing_docs)]
+
 mod classes;
 mod control;
 mod core;

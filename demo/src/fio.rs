@@ -1,15 +1,15 @@
 //! Runs of fio, and what they measured.
 
 use admin::Error;
-use admin::deadline::Deadline;
-use admin::system::process::{last_lines, wait_for_end};
-use admin::system::procfs;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::process::{last_lines, wait_for_end};
+use support_os::procfs;
 
 /// The fio of Debian 12.
 pub const FIO_VERSION: &str = "fio-3.33";
@@ -181,7 +181,7 @@ impl FioRun {
             if deadline.passed() {
                 return Ok(None);
             }
-            admin::system::process::wait_readable(&fd, deadline.left())?;
+            support_os::process::wait_readable(&fd, deadline.left())?;
         }
     }
 }

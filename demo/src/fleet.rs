@@ -6,11 +6,8 @@
 //! process that started it does.
 
 use admin::Error;
-use admin::deadline::Deadline;
 use admin::error::{at, doing};
 use admin::scrape::{Addresses, Counters, scrape};
-use admin::system::paths::write_durably;
-use admin::system::process::{last_lines, run_to_end, wait_for_end, wait_readable};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::collections::VecDeque;
@@ -23,6 +20,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::paths::write_durably;
+use support_os::process::{last_lines, run_to_end, wait_for_end, wait_readable};
 use wire::access::{NodeSecrets, Secret};
 use wire::{ClusterId, NodeId};
 
@@ -121,7 +121,7 @@ pub fn free_ports(count: usize) -> Result<Vec<SocketAddr>, Error> {
     let width = NODE_PORTS.end - NODE_PORTS.start;
     let mut at = match *next {
         Some(at) => at,
-        None => (admin::system::random_u128()? % u128::from(width)) as u16,
+        None => (support_os::random_u128()? % u128::from(width)) as u16,
     };
     let mut free = Vec::new();
     for _ in 0..width {
@@ -155,7 +155,7 @@ impl Fleet {
 
     /// A fleet without nodes yet, whatever the plan says of their number: `add` brings them.
     pub fn empty(plan: FleetPlan) -> Result<Self, Error> {
-        Ok(Self { cluster: ClusterId(admin::system::random_u128()?), nodes: Vec::new(), plan })
+        Ok(Self { cluster: ClusterId(support_os::random_u128()?), nodes: Vec::new(), plan })
     }
 
     /// The directory of the node that `add` makes next.
@@ -190,7 +190,7 @@ impl Fleet {
     }
 
     fn prepare_at(&self, disk: &Path) -> Result<(), Error> {
-        run_to_end(
+        Ok(run_to_end(
             Command::new(&self.plan.binary)
                 .args(["disk", "prepare"])
                 .arg(disk)
@@ -198,12 +198,12 @@ impl Fleet {
                 .args(["--slices", &self.plan.slices.to_string()])
                 .args(["--cluster-id", &self.cluster.to_string()]),
         )
-        .map(|_| ())
+        .map(|_| ())?)
     }
 
     /// Gives all nodes a secret before their first start, so that the cluster is closed. Returns a file that opens it.
     pub fn close(&self, encrypt: bool) -> Result<PathBuf, Error> {
-        let random = [admin::system::random_u128()?, admin::system::random_u128()?].map(u128::to_le_bytes);
+        let random = [support_os::random_u128()?, support_os::random_u128()?].map(u128::to_le_bytes);
         let secret = Secret::new(random.as_flattened().try_into().unwrap_or_default());
         let mut secrets = NodeSecrets::closed(self.cluster, secret);
         secrets.policy.encrypt = encrypt;

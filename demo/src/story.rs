@@ -15,18 +15,18 @@ use crate::fio::{self, FioJob, FioResult, Target};
 use crate::fleet::{Fleet, FleetPlan};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::context::Stop;
-use admin::deadline::{Deadline, Stopwatch};
 use admin::error::{at, doing};
 use admin::health::ClusterStatus;
 use admin::scrape::Addresses;
-use admin::system::process::last_lines;
-use admin::system::procfs;
 use admin::units::ByteSize;
-use meta::admin::PoolSpec;
+use meta::txn::PoolSpec;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::{Deadline, Stopwatch};
+use support_os::process::last_lines;
+use support_os::procfs;
 
 /// How long fio runs when a person copies the printed command.
 const KEPT_SECONDS: u32 = 5;
@@ -258,7 +258,7 @@ impl<'a> Demo<'a> {
             audience.busy(Some(format!("waiting for {what}: {}", status.summary())));
             stop.asked() || status.is_clean()
         })
-        .and_then(|status| self.stop.check().map(|()| status))
+        .and_then(|status| self.stop.check().map_err(Error::from).map(|()| status))
     }
 
     /// CPU time of all nodes and the attach service so far.

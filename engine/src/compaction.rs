@@ -8,9 +8,9 @@ use crate::shared::Shared;
 use crate::slab::{Key, Slab};
 use crate::stripe::Decoded;
 use crate::ticket;
+use engine_store::{ObjectData, StoreError};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
-use store::{ObjectData, StoreError};
 use wire::{ImageId, OBJECT_BYTES, ObjectId};
 
 /// Stacks that one core compacts at once while no client is waiting, and beside clients.

@@ -3,10 +3,10 @@
 use crate::memory::MemoryBudget;
 use crate::metrics::CoreMetrics;
 use crate::planted::Planted;
+use engine_store::{SliceGeometry, StoreOptions};
 use reactor::DiskIndex;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use store::{SliceGeometry, StoreOptions};
 use wire::{ClusterId, NodeId};
 
 /// A slice that the core owns.

@@ -6,9 +6,9 @@
 //! A member that has restarted is taught by its primary; a primary that has restarted asks its members.
 
 use crate::payload::bytes_of;
+use engine_store::SliceStore;
 use reactor::Frame;
 use std::collections::VecDeque;
-use store::SliceStore;
 use wire::frame::FLAG_RECOVERY;
 use wire::{FrameKind, Header, ObjectId, OriginEntry, PoolId, Version};
 

@@ -5,11 +5,11 @@
 
 use crate::planted::Bug;
 use crate::shared::Shared;
+use engine_store::{ListCursor, SliceStore};
 use placement::layers::{ALL_IMAGES, space_key};
 use placement::pg_of;
 use placement::tree::{difference, flattened};
 use std::collections::BTreeMap;
-use store::{ListCursor, SliceStore};
 use wire::layers::{Level, Question, SpaceKey, blocks};
 use wire::{FrameKind, Header, Layer, ObjectId, Status};
 

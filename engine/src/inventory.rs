@@ -4,9 +4,9 @@
 //! Only pools none of whose placement groups is active yet are asked about, so that what was counted stays true. A slice is
 //! gone over in bounded steps, beside everything else.
 
+use engine_store::{ListEntry, SliceStore};
 use placement::pg_of;
 use std::collections::{BTreeMap, BTreeSet};
-use store::{ListEntry, SliceStore};
 use wire::shard::{Code, WIDTH_MAX};
 use wire::{Epoch, ImageId, Layer, PgId, PoolId};
 

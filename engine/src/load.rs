@@ -16,7 +16,6 @@ const FIRST_CLASS_NS: u64 = 32_000;
 
 /// Operations of one kind that have succeeded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Counts {
     /// Their bytes.
     pub bytes: u64,
@@ -45,7 +44,6 @@ impl Counts {
 
 /// Reads and writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Load {
     /// Reads.
     pub reads: Counts,
@@ -78,7 +76,6 @@ impl Load {
 
 /// One take of a core.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct CoreLoad {
     /// Of all images.
     pub total: Load,

@@ -4,9 +4,9 @@
 //! waits for another: the sums may be a second old.
 
 use crate::slices::SliceState;
+use engine_store::StoreStats;
 use placement::Memory;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use store::StoreStats;
 
 /// Block maps that a slice keeps whatever the budget: those of 800 MiB, so that reading in order finds them.
 const MAPS_BYTES_MIN: u64 = 1 << 20;

@@ -6,7 +6,7 @@ pub use crate::disk_health::Fault;
 pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
 pub use crate::rights::ImageName;
-pub use store::{DamagedPart, generation};
+pub use engine_store::{DamagedPart, generation};
 
 use crate::config::SliceConfig;
 use crate::load::CoreLoad;

@@ -96,9 +96,9 @@ impl Shared {
     /// Equal on two members exactly when they have the same state of what a read asks for, and never zero.
     pub(crate) fn state_of_stack(&self, at: usize, read: &Header) -> Version {
         let stack = read.object;
-        let stamp = |store: &store::SliceStore| match self.cluster_settings.layers.of(stack.image) {
+        let stamp = |store: &engine_store::SliceStore| match self.cluster_settings.layers.of(stack.image) {
             _ if read.snapshot().is_some() => 0,
-            None => store::digest_of(stack, store.lookup(stack)),
+            None => engine_store::digest_of(stack, store.lookup(stack)),
             Some(_) => {
                 stamp_of(store, stack, store.stack(stack.in_layer(Layer::MAX)).map(|level| level.layer))
             }

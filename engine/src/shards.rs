@@ -6,9 +6,9 @@
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::stripe::Piece;
-use erasure::{SUM_BYTES, Weights};
+use engine_erasure::{SUM_BYTES, Weights};
+use engine_store::{Group, Held, ObjectData, Presence, ShardChange, SliceStore, StoreError, digest_of};
 use reactor::{Env, Frame, IoBuf};
-use store::{Group, Held, ObjectData, Presence, ShardChange, SliceStore, StoreError, digest_of};
 use wire::shard::{Base, Marks, Shard, ShardNote, Stripe};
 use wire::{BLOCK_BYTES, ObjectId, OriginEntry, Status, Version};
 

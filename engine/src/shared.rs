@@ -65,7 +65,7 @@ pub(crate) struct Shared {
     pub(crate) outbox: VecDeque<CoreMsg>,
     /// When the earliest timer in force fires; `None` when there is none.
     pub(crate) armed: Option<Mono>,
-    pub(crate) list_scratch: Vec<store::ListEntry>,
+    pub(crate) list_scratch: Vec<engine_store::ListEntry>,
 }
 
 /// What the control core says of the cluster.

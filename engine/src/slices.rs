@@ -8,12 +8,12 @@ use crate::reopen::ReopenBackoff;
 use crate::share::Head;
 use crate::shared::{Life, Shared};
 use crate::slab::KEY_BITS;
+use engine_store::{Group, SliceStore, StoreError, StoreOptions, StoreStats, TokenRange};
 use placement::{Memory, SliceCondition, SliceStat};
 use reactor::invariant::OrBug;
 use reactor::{ConnId, DiskIndex, Env, Frame};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use store::{Group, SliceStore, StoreError, StoreOptions, StoreStats, TokenRange};
 use wire::{PgId, SliceId};
 
 /// Disk operations one store may have in flight: twice its reads, so that reads of several parts and the

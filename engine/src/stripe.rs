@@ -1,8 +1,8 @@
 //! The blocks of a coded object in memory, and their way into shards and back (`wire::shard`).
 
-use erasure::Coder;
+use engine_erasure::Coder;
+use engine_store::{ObjectData, Presence, ReadData, ResolvedAt, StoreError};
 use reactor::{Env, IoBuf};
-use store::{ObjectData, Presence, ReadData, ResolvedAt, StoreError};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::layers::blocks;
 use wire::shard::{Code, Marks, Position, Shard, Stripe, WIDTH_MAX};
@@ -246,7 +246,7 @@ impl Decoded {
     }
 
     fn presence(&self) -> Presence {
-        store::Held { stripe: self.stripe, shard: None }.presence()
+        engine_store::Held { stripe: self.stripe, shard: None }.presence()
     }
 
     /// The wanted blocks that are no holes, with `LOST_BLOCK_CRC` for those that are lost or unfound.

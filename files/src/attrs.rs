@@ -10,23 +10,28 @@ use volume::params;
 const XATTRS_BYTES_MAX: usize = 256 << 10;
 
 impl Node {
-    fn may_set_uid(&self, who: &Who, uid: u32) -> bool {
+    fn may_set_uid(&self, who: &Credentials, uid: u32) -> bool {
         is_root(who) || self.is_owned_by(who) && uid == self.uid
     }
 
-    fn may_set_gid(&self, who: &Who, gid: u32) -> bool {
+    fn may_set_gid(&self, who: &Credentials, gid: u32) -> bool {
         is_root(who) || self.is_owned_by(who) && (gid == self.gid || is_in_group(who, gid))
     }
 
     /// As `apply`, for a new file. Some NFS clients name an owner and a group unasked, so those that are not allowed are ignored.
-    pub(crate) fn apply_at_creation(&mut self, who: &Who, changes: &Changes, now: Time) -> Outcome<()> {
+    pub(crate) fn apply_at_creation(
+        &mut self,
+        who: &Credentials,
+        changes: &Changes,
+        now: Time,
+    ) -> Outcome<()> {
         let uid = changes.uid.filter(|uid| self.may_set_uid(who, *uid));
         let gid = changes.gid.filter(|gid| self.may_set_gid(who, *gid));
         self.apply(who, &Changes { uid, gid, ..*changes }, now)
     }
 
     /// Takes all changes but that of the size, if the caller may make them.
-    pub(crate) fn apply(&mut self, who: &Who, changes: &Changes, now: Time) -> Outcome<()> {
+    pub(crate) fn apply(&mut self, who: &Credentials, changes: &Changes, now: Time) -> Outcome<()> {
         let is_owner = self.is_owned_by(who);
         require(changes.uid.is_none_or(|uid| self.may_set_uid(who, uid)), Error::NotPermitted)?;
         require(changes.gid.is_none_or(|gid| self.may_set_gid(who, gid)), Error::NotPermitted)?;
@@ -57,7 +62,7 @@ impl Node {
 }
 
 impl State {
-    pub(crate) fn set_attr(&mut self, who: &Who, mut file: Node, changes: &Changes) -> Outcome<Step> {
+    pub(crate) fn set_attr(&mut self, who: &Credentials, mut file: Node, changes: &Changes) -> Outcome<Step> {
         if self.is_being_written(file.id) && !self.bug(Bug::TruncateBesideWrites) {
             return Ok(Step::Later);
         }
@@ -107,7 +112,7 @@ impl State {
         Ok(self.db.one(sql, params![file.id.0, name], |row| row.get(0))?)
     }
 
-    pub(crate) fn get_xattr(&self, who: &Who, file: &Node, name: &[u8]) -> Outcome<Body> {
+    pub(crate) fn get_xattr(&self, who: &Credentials, file: &Node, name: &[u8]) -> Outcome<Body> {
         file.allows(who, READ)?;
         Ok(Body::Bytes(self.xattr(file, name)?.ok_or(Error::NoAttribute)?))
     }
@@ -121,7 +126,7 @@ impl State {
     /// Without a value it is removed.
     pub(crate) fn set_xattr(
         &mut self,
-        who: &Who,
+        who: &Credentials,
         mut file: Node,
         (name, value): (&[u8], Option<&[u8]>),
         mode: XattrMode,

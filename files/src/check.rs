@@ -56,7 +56,6 @@ const RULES: [&str; 14] = [
 
 /// What a check has found.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Findings {
     /// All but directories.
     pub files: u64,

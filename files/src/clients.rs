@@ -73,7 +73,7 @@ impl State {
         Ok(*member)
     }
 
-    pub(crate) fn join(&mut self, who: &Who, via: u64, verifier: u64, label: &str) -> Outcome<Body> {
+    pub(crate) fn join(&mut self, who: &Credentials, via: u64, verifier: u64, label: &str) -> Outcome<Body> {
         let (client, via, verifier) = (who.client.ok_or(Error::Invalid)?, via as i64, verifier as i64);
         require(label.len() <= OWNER_BYTES_MAX, Error::NameTooLong)?;
         let (known, expires) = (self.member(who.client).ok(), self.lease_end());
@@ -122,13 +122,13 @@ impl State {
         self.members.values_mut().for_each(|member| member.expires = member.expires.plus_ns(ns));
     }
 
-    pub(crate) fn open(&mut self, who: &Who, file: Node, read: bool, write: bool) -> Outcome<Body> {
+    pub(crate) fn open(&mut self, who: &Credentials, file: Node, read: bool, write: bool) -> Outcome<Body> {
         let access = file.regular()?.access(who);
         require((!read || access & (READ | SEARCH) != 0) && (!write || access & WRITE != 0), Error::Denied)?;
         self.note_open(who, &file).map(|()| Body::None)
     }
 
-    pub(crate) fn note_open(&mut self, who: &Who, file: &Node) -> Outcome<()> {
+    pub(crate) fn note_open(&mut self, who: &Credentials, file: &Node) -> Outcome<()> {
         if self.place.snapshot.is_none() {
             let member = self.member(who.client)?;
             require(member.opens < OPENS_MAX, Error::TooMany)?;
@@ -140,7 +140,7 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn close(&mut self, who: &Who, inode: Inode) -> Outcome<()> {
+    pub(crate) fn close(&mut self, who: &Credentials, inode: Inode) -> Outcome<()> {
         let id = self.member(who.client)?.id;
         if self.find(inode)?.is_some() && self.remove_open(inode, id)? {
             let member = self.member_mut(who.client)?;

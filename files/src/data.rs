@@ -4,7 +4,7 @@
 //! rooms away waits for the file's writes.
 
 use crate::extents::{self, BLOCK, Extent, blocks};
-use crate::leader::Asker;
+use crate::leader::ReplyTo;
 use crate::node::{Node, READ, WRITE, is_root};
 use crate::state::{Outcome, STEP_ROWS, State, Step, Stored, require};
 use files_protocol::*;
@@ -23,8 +23,8 @@ const HOT_MS: u64 = 5_000;
 
 /// A write in flight.
 pub(crate) struct Writing {
-    pub asker: Asker,
-    pub once: Option<Once>,
+    pub asker: ReplyTo,
+    pub once: Option<IdempotencyKey>,
     pub inode: Inode,
     pub range: Range,
     /// It was placed behind the writes that were in flight then.
@@ -86,7 +86,7 @@ impl State {
         self.replace(file.id, old, new)
     }
 
-    pub(crate) fn map(&self, who: &Who, file: Node, offset: u64, len: u32) -> Outcome<Body> {
+    pub(crate) fn map(&self, who: &Credentials, file: Node, offset: u64, len: u32) -> Outcome<Body> {
         file.regular()?.allows_io(who, READ)?;
         let start = offset.min(file.size);
         let mut range = start..file.size.min(start + u64::from(len));
@@ -114,7 +114,7 @@ impl State {
 
     pub(crate) fn start_write(
         &mut self,
-        who: &Who,
+        who: &Credentials,
         file: Node,
         offset: Option<u64>,
         bytes: &[u8],
@@ -165,7 +165,7 @@ impl State {
         let pieces: Vec<Io> = all.iter().filter_map(|it| piece(it.within(&range)?)).collect();
         self.holds(extents::gaps(&all, &range).is_empty());
         let (asker, once, is_privileged, pieces_left) =
-            (Asker::default(), who.once, is_root(who), pieces.len());
+            (ReplyTo::default(), who.once, is_root(who), pieces.len());
         let write = Writing {
             asker,
             once,
@@ -282,7 +282,13 @@ impl State {
         Ok(true)
     }
 
-    pub(crate) fn punch(&mut self, who: &Who, mut file: Node, offset: u64, len: u64) -> Outcome<Step> {
+    pub(crate) fn punch(
+        &mut self,
+        who: &Credentials,
+        mut file: Node,
+        offset: u64,
+        len: u64,
+    ) -> Outcome<Step> {
         file.regular()?.allows_io(who, WRITE)?;
         if self.is_being_written(file.id) {
             return Ok(Step::Later);
@@ -302,7 +308,7 @@ impl State {
         Ok(cut.map_or_else(|| Step::Done(self.reply_after(before, &file)), |_| Step::More))
     }
 
-    pub(crate) fn reserve(&mut self, who: &Who) -> Outcome<Body> {
+    pub(crate) fn reserve(&mut self, who: &Credentials) -> Outcome<Body> {
         let range = Space::reserve(&self.db, self.member(who.client)?.owner())?;
         Ok(Body::Reserved { address: range.start, len: range.end - range.start, hold: self.place.hold })
     }
@@ -320,7 +326,7 @@ impl State {
 
     pub(crate) fn adopt(
         &mut self,
-        who: &Who,
+        who: &Credentials,
         mut file: Node,
         piece: Piece,
         owner: ClientId,
@@ -347,7 +353,12 @@ impl State {
         Ok(Step::Done(self.reply_after(before, &file)))
     }
 
-    pub(crate) fn free(&mut self, who: &Who, generation: u64, ranges: &[(u64, u64)]) -> Outcome<Body> {
+    pub(crate) fn free(
+        &mut self,
+        who: &Credentials,
+        generation: u64,
+        ranges: &[(u64, u64)],
+    ) -> Outcome<Body> {
         require(is_root(who), Error::NotPermitted)?;
         require(generation == self.place.generation, Error::Stale)?;
         let (data, mut all) = (placement::files::DATA_AT..Space::end(&self.db)?, Vec::new());

@@ -33,13 +33,13 @@ const NEXT_INODE: &str = "next inode";
 
 /// Where an answer goes: a connection, and a request on it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Asker(pub u64, pub u64);
+pub struct ReplyTo(pub u64, pub u64);
 
 /// A call, and what is known of who brings it.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// See there.
-    pub asker: Asker,
+    pub asker: ReplyTo,
     /// The gateway's session.
     pub via: u64,
     /// The call.
@@ -60,7 +60,7 @@ pub struct Leader {
     last_write: u64,
     /// The stored bound of `next_inode`.
     inodes_below: u64,
-    answers: Vec<(Asker, Answer)>,
+    answers: Vec<(ReplyTo, Answer)>,
     commit_at: Option<Mono>,
     tick_at: Mono,
     commits: u64,
@@ -116,7 +116,7 @@ impl Leader {
         state.space = volume::Space::take_over(&state.db)?;
         state.load_members()?;
         state.remove_orphaned_shares()?;
-        if crate::begin_life(&state.db, &state.place)? {
+        if crate::claim_volume(&state.db, &state.place)? {
             while let Some(client) = state.members.keys().next().copied() {
                 state.expel(client)?;
             }
@@ -170,7 +170,7 @@ impl Leader {
     }
 
     /// The answers that may leave. All may, if the hold is sure to last past this moment.
-    pub fn answers(&mut self, now: Mono, held_until: Mono) -> impl Iterator<Item = (Asker, Answer)> + '_ {
+    pub fn answers(&mut self, now: Mono, held_until: Mono) -> impl Iterator<Item = (ReplyTo, Answer)> + '_ {
         let may = now < held_until || self.state.bug(Bug::AnswerWithoutLease);
         self.answers.drain(..if may { self.answers.len() } else { 0 })
     }
@@ -301,7 +301,7 @@ impl Leader {
         Ok(())
     }
 
-    fn answer(&mut self, asker: Asker, once: Option<Once>, outcome: Outcome<Reply>) -> Stored {
+    fn answer(&mut self, asker: ReplyTo, once: Option<IdempotencyKey>, outcome: Outcome<Reply>) -> Stored {
         if let (Some(once), Ok(reply)) = (once, &outcome) {
             self.state.holds(self.replies.recall(&once.0).is_none());
             let made = if reply.body == Body::Made(true) { MADE } else { 0 };
@@ -414,7 +414,7 @@ impl Leader {
         Ok((outcome?, true))
     }
 
-    fn cancel(&mut self, at: Handle, once: Once) -> Outcome<Step> {
+    fn cancel(&mut self, at: Handle, once: IdempotencyKey) -> Outcome<Step> {
         let state = &mut self.state;
         // A leader of release 0.7.0 would take the mark for a reply.
         require(state.has_second_format(), Error::Unsupported)?;

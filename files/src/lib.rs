@@ -21,9 +21,9 @@ mod shares;
 mod state;
 
 pub use check::{Findings, Soundness, check};
-pub use leader::{Asker, Leader, Request};
+pub use leader::{Leader, ReplyTo, Request};
 pub use planted::Bug;
-pub use state::{Limits, Now, Place, begin_life};
+pub use state::{Limits, Now, Place, claim_volume};
 
 /// The newest format that this release can lead.
 pub const FORMAT: u32 = CONTENTS.format();

@@ -40,7 +40,7 @@ fn held(row: &Row<'_>) -> rusqlite::Result<HeldLock> {
 }
 
 impl State {
-    pub(crate) fn conflict(&self, who: &Who, file: &Node, lock: &Lock) -> Outcome<Body> {
+    pub(crate) fn conflict(&self, who: &Credentials, file: &Node, lock: &Lock) -> Outcome<Body> {
         require(lock.first <= lock.last && lock.owner.len() <= OWNER_BYTES_MAX, Error::Invalid)?;
         if lock.kind == LockKind::None || self.place.snapshot.is_some() {
             return Ok(Body::None);
@@ -55,7 +55,13 @@ impl State {
         Ok(self.db.one(sql, with, held)?.map_or(Body::None, Body::Conflict))
     }
 
-    pub(crate) fn lock(&mut self, who: &Who, file: &Node, lock: &Lock, reclaim: bool) -> Outcome<Body> {
+    pub(crate) fn lock(
+        &mut self,
+        who: &Credentials,
+        file: &Node,
+        lock: &Lock,
+        reclaim: bool,
+    ) -> Outcome<Body> {
         let conflict = self.conflict(who, file, lock)?;
         if self.place.snapshot.is_some() || conflict != Body::None && !reclaim {
             return Ok(conflict);

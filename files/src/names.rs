@@ -25,7 +25,7 @@ fn is_reserved(dir: &Node, name: &[u8]) -> bool {
 }
 
 /// In a sticky directory only owners take names away.
-fn check_sticky(who: &Who, dir: &Node, file: &Node) -> Outcome<()> {
+fn check_sticky(who: &Credentials, dir: &Node, file: &Node) -> Outcome<()> {
     require(dir.mode & STICKY == 0 || dir.is_owned_by(who) || file.is_owned_by(who), Error::NotPermitted)
 }
 
@@ -44,7 +44,7 @@ impl State {
         })
     }
 
-    pub(crate) fn lookup(&self, who: &Who, dir: Node, name: &[u8]) -> Outcome<Reply> {
+    pub(crate) fn lookup(&self, who: &Credentials, dir: Node, name: &[u8]) -> Outcome<Reply> {
         let child = self.child(&dir.directory(who, SEARCH)?, name)?.ok_or(Error::NotFound)?;
         Ok(Reply { child: Some(self.attr(&child)), ..self.reply(&dir, Body::None) })
     }
@@ -60,7 +60,7 @@ impl State {
         self.db.all(sql, with, |row| Ok((row.get(COLUMNS)?, row.get(COLUMNS + 1)?, Node::read(row)?)))
     }
 
-    pub(crate) fn list(&self, who: &Who, dir: Node, cookie: u64, most: u32) -> Outcome<Reply> {
+    pub(crate) fn list(&self, who: &Credentials, dir: Node, cookie: u64, most: u32) -> Outcome<Reply> {
         let most = most.clamp(1, ENTRIES_MAX) as usize;
         let found = self.entries(dir.directory(who, READ)?.id, cookie, most as u64 + 1)?;
         let is_end = found.len() <= most;
@@ -90,7 +90,7 @@ impl State {
         Ok(self.db.all(sql, params![dir.id.0, name], |row| row.get(0))?.pop().or_bug())
     }
 
-    pub(crate) fn create(&mut self, who: &Who, dir: Node, new: &Create) -> Outcome<Step> {
+    pub(crate) fn create(&mut self, who: &Credentials, dir: Node, new: &Create) -> Outcome<Step> {
         let (mut dir, before) = (dir.directory(who, SEARCH)?, dir.stamp());
         require(!is_reserved(&dir, &new.name), Error::Exists)?;
         if let Some(found) = self.child(&dir, &new.name)? {
@@ -159,7 +159,7 @@ impl State {
         Ok(Step::Done(Reply { child, body, ..self.reply_after(before, &dir) }))
     }
 
-    fn use_existing(&mut self, who: &Who, dir: &Node, found: Node, new: &Create) -> Outcome<Step> {
+    fn use_existing(&mut self, who: &Credentials, dir: &Node, found: Node, new: &Create) -> Outcome<Step> {
         require(found.kind == Kind::File && new.kind == Kind::File, Error::Exists)?;
         let is_own = match new.existing {
             Existing::Refuse => return Err(Error::Exists.into()),
@@ -182,7 +182,7 @@ impl State {
         Ok(Step::Done(Reply { child: Some(child), ..self.reply(dir, Body::Made(is_own)) }))
     }
 
-    pub(crate) fn link(&mut self, who: &Who, dir: Node, name: &[u8], file: Handle) -> Outcome<Reply> {
+    pub(crate) fn link(&mut self, who: &Credentials, dir: Node, name: &[u8], file: Handle) -> Outcome<Reply> {
         let (mut file, mut dir, before) = (self.node(file)?, dir.directory(who, SEARCH)?, dir.stamp());
         require(!is_reserved(&dir, name) && self.child(&dir, name)?.is_none(), Error::Exists)?;
         dir.allows(who, WRITE)?;
@@ -251,7 +251,13 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn remove(&mut self, who: &Who, dir: Node, name: &[u8], what: Removal) -> Outcome<Reply> {
+    pub(crate) fn remove(
+        &mut self,
+        who: &Credentials,
+        dir: Node,
+        name: &[u8],
+        what: Removal,
+    ) -> Outcome<Reply> {
         let (mut dir, before) = (dir.directory(who, SEARCH)?, dir.stamp());
         require(name != b".." || what != Removal::Directory, Error::NotEmpty)?;
         require(!is_reserved(&dir, name), Error::Invalid)?;
@@ -270,7 +276,7 @@ impl State {
     }
 
     /// Refuses to move a directory into itself, or without the permission to change its `..`.
-    fn check_move(&self, who: &Who, file: &Node, from: &Node, to: &Node) -> Outcome<()> {
+    fn check_move(&self, who: &Credentials, file: &Node, from: &Node, to: &Node) -> Outcome<()> {
         if !file.is_dir() || from.id == to.id {
             return Ok(());
         }
@@ -288,7 +294,7 @@ impl State {
 
     pub(crate) fn rename(
         &mut self,
-        who: &Who,
+        who: &Credentials,
         (from, name): (Node, &[u8]),
         (to, to_name): (Handle, &[u8]),
         how: Renaming,

@@ -1,7 +1,7 @@
 //! A row of `inodes`, and who may do what with it.
 
 use crate::state::{Outcome, State, Stored, require};
-use files_protocol::{Attr, Body, Error, Handle, Inode, Kind, Reply, Stamp, Time, Who};
+use files_protocol::{Attr, Body, Credentials, Error, Handle, Inode, Kind, Reply, Stamp, Time};
 use volume::{Row, params};
 
 pub(crate) const READ: u32 = 4;
@@ -44,11 +44,11 @@ pub(crate) struct Node {
     pub extra: i64,
 }
 
-pub(crate) fn is_root(who: &Who) -> bool {
+pub(crate) fn is_root(who: &Credentials) -> bool {
     who.is_checked || who.uid == 0
 }
 
-pub(crate) fn is_in_group(who: &Who, gid: u32) -> bool {
+pub(crate) fn is_in_group(who: &Credentials, gid: u32) -> bool {
     who.gid == gid || who.groups.contains(&gid)
 }
 
@@ -93,12 +93,12 @@ impl Node {
         require(self.kind == Kind::File, Error::Invalid).map(|()| self)
     }
 
-    pub(crate) fn is_owned_by(&self, who: &Who) -> bool {
+    pub(crate) fn is_owned_by(&self, who: &Credentials) -> bool {
         is_root(who) || who.uid == self.uid
     }
 
     /// What the mode allows.
-    pub(crate) fn access(&self, who: &Who) -> u32 {
+    pub(crate) fn access(&self, who: &Credentials) -> u32 {
         match () {
             () if is_root(who) => READ | WRITE | u32::from(self.is_dir() || self.mode & 0o111 != 0),
             () if who.uid == self.uid => self.mode >> 6 & 7,
@@ -107,18 +107,18 @@ impl Node {
         }
     }
 
-    pub(crate) fn allows(&self, who: &Who, wanted: u32) -> Outcome<()> {
+    pub(crate) fn allows(&self, who: &Credentials, wanted: u32) -> Outcome<()> {
         require(self.access(who) & wanted == wanted, Error::Denied)
     }
 
     /// The same for data. NFS does not say how a file was opened, so its owner may do anything, and who may run it reads it.
-    pub(crate) fn allows_io(&self, who: &Who, wanted: u32) -> Outcome<()> {
+    pub(crate) fn allows_io(&self, who: &Credentials, wanted: u32) -> Outcome<()> {
         let runs = wanted == READ && self.access(who) & SEARCH != 0;
         if self.is_owned_by(who) || runs { Ok(()) } else { self.allows(who, wanted) }
     }
 
     /// Refuses all but a directory with these permissions.
-    pub(crate) fn directory(self, who: &Who, wanted: u32) -> Outcome<Self> {
+    pub(crate) fn directory(self, who: &Credentials, wanted: u32) -> Outcome<Self> {
         require(self.is_dir(), Error::NotDirectory)?;
         self.allows(who, wanted).map(|()| self)
     }

@@ -2,7 +2,6 @@
 
 /// See the module.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum Bug {
     /// Changes are answered before they are durable.
     ReplyBeforeCommit,

@@ -166,7 +166,7 @@ impl State {
 
     pub(crate) fn set_quota(
         &mut self,
-        who: &Who,
+        who: &Credentials,
         at: Node,
         mut account: Account,
         (bytes, files): (Option<u64>, Option<u64>),

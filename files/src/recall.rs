@@ -1,6 +1,6 @@
 //! `Op::Recall`: finding a change that a client may have sent before, on another connection and so under another name.
 
-use files_protocol::{Once, RETRANSMISSION_S, Recalled};
+use files_protocol::{IdempotencyKey, RETRANSMISSION_S, Recalled};
 use std::collections::{BTreeMap, VecDeque};
 use volume::Replies;
 
@@ -11,7 +11,7 @@ const CLAIMS_MAX: usize = 1 << 16;
 
 /// A gateway has a request that may be a retransmission, whose original another gateway may still deliver.
 struct Claim {
-    once: Once,
+    once: IdempotencyKey,
     via: u64,
     /// How many claims came before it.
     number: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Recalls {
     /// By their prefix.
     claims: BTreeMap<Vec<u8>, Claim>,
     /// The claims in the order in which they end, with that second.
-    expiries: VecDeque<(u64, Once)>,
+    expiries: VecDeque<(u64, IdempotencyKey)>,
     next_claim: u64,
     /// The number of the next claim when a client last mounted through each gateway, for as long as there are older claims.
     mounts: BTreeMap<u64, u64>,
@@ -68,7 +68,7 @@ impl Recalls {
         }
     }
 
-    pub(crate) fn recall(&mut self, replies: &Replies, once: Once, via: u64) -> Vec<Recalled> {
+    pub(crate) fn recall(&mut self, replies: &Replies, once: IdempotencyKey, via: u64) -> Vec<Recalled> {
         if self.expiries.len() >= CLAIMS_MAX {
             self.end_oldest_claim();
         }
@@ -85,12 +85,15 @@ impl Recalls {
         found.sort_unstable();
         let newest = found.into_iter().rev().take(RECALLED_MAX);
         newest
-            .map(|(number, name)| Recalled { once: Once(name), is_recent: number >= self.first_recent })
+            .map(|(number, name)| Recalled {
+                once: IdempotencyKey(name),
+                is_recent: number >= self.first_recent,
+            })
             .collect()
     }
 
     /// The name under which a change is made.
-    pub(crate) fn resolve(&self, replies: &Replies, once: Once, via: u64) -> Once {
+    pub(crate) fn resolve(&self, replies: &Replies, once: IdempotencyKey, via: u64) -> IdempotencyKey {
         match self.claims.get(once.prefix()) {
             Some(claim) if self.may_be_late(via, claim) && replies.recall(&once.0).is_none() => claim.once,
             _ => once,

@@ -2,7 +2,7 @@
 
 use crate::node::Node;
 use crate::state::{Outcome, STEP_ROWS, State, Stored, require};
-use files_protocol::{Body, Error, Inode, SECOND_FORMAT, Share, Who};
+use files_protocol::{Body, Credentials, Error, Inode, SECOND_FORMAT, Share};
 use volume::params;
 
 impl State {
@@ -11,12 +11,12 @@ impl State {
     }
 
     /// The number of the client that asks about share reservations.
-    fn share_holder(&self, who: &Who) -> Outcome<u64> {
+    fn share_holder(&self, who: &Credentials) -> Outcome<u64> {
         require(self.has_second_format() && self.place.snapshot.is_none(), Error::Unsupported)?;
         Ok(self.member(who.client)?.id)
     }
 
-    pub(crate) fn test_share(&self, who: &Who, file: &Node, share: Share) -> Outcome<Body> {
+    pub(crate) fn test_share(&self, who: &Credentials, file: &Node, share: Share) -> Outcome<Body> {
         // Those of former clients are removed in steps, and count no longer.
         let sql = "SELECT 1 FROM shares s CROSS JOIN clients c ON c.id = s.client
             WHERE s.inode = ? AND s.client != ? AND (s.deny & ? OR s.access & ?) LIMIT 1";
@@ -25,7 +25,7 @@ impl State {
         Ok(if conflict.is_some() { Body::ShareConflict } else { Body::None })
     }
 
-    pub(crate) fn add_share(&mut self, who: &Who, file: &Node, share: Share) -> Outcome<Body> {
+    pub(crate) fn add_share(&mut self, who: &Credentials, file: &Node, share: Share) -> Outcome<Body> {
         if self.test_share(who, &file.regular()?, share)? == Body::ShareConflict {
             return Ok(Body::ShareConflict);
         }
@@ -39,7 +39,7 @@ impl State {
         Ok(Body::None)
     }
 
-    pub(crate) fn downgrade_share(&mut self, who: &Who, file: &Node, kept: Share) -> Outcome<Body> {
+    pub(crate) fn downgrade_share(&mut self, who: &Credentials, file: &Node, kept: Share) -> Outcome<Body> {
         let sql = "UPDATE shares SET access = access & ?, deny = deny & ? WHERE inode = ? AND client = ?";
         self.db.run(sql, params![kept.access, kept.deny, file.id.0, self.share_holder(who)?])?;
         // From now on the gateway repeats this, and no longer the open.
@@ -47,7 +47,7 @@ impl State {
         Ok(Body::None)
     }
 
-    pub(crate) fn list_shares(&self, who: &Who, after: Inode) -> Outcome<Body> {
+    pub(crate) fn list_shares(&self, who: &Credentials, after: Inode) -> Outcome<Body> {
         let sql = "SELECT o.inode, s.access, s.deny FROM opens o CROSS JOIN shares s USING (inode, client)
             WHERE o.client = ? AND o.inode > ? ORDER BY o.inode LIMIT ?";
         let with = [self.share_holder(who)?, after.0.min(i64::MAX as u64), STEP_ROWS];

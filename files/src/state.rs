@@ -36,7 +36,7 @@ pub struct Place {
 
 /// Notes who has a volume now. A clone, a copy or a rollback has no use for the replies that it finds, nor for whoever had
 /// anything open: returns whether this is one.
-pub fn begin_life(db: &Database, place: &Place) -> Result<bool, volume::Error> {
+pub fn claim_volume(db: &Database, place: &Place) -> Result<bool, volume::Error> {
     let mut is_new = false;
     for (name, value) in
         [("cluster", place.cluster >> 1), ("image", place.image.0), ("generation", place.generation)]

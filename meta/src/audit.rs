@@ -14,9 +14,9 @@ mod trim;
 
 pub use trim::{LOG_ENTRIES_MAX, entries_max, trim};
 
-use crate::admin::Source;
 use crate::note::{CUT, TEXT_BYTES, cut};
 use crate::restored::text;
+use crate::txn::Source;
 use placement::Program;
 use reading::Reading;
 use schemars::JsonSchema;

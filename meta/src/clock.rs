@@ -5,9 +5,9 @@
 //! The *running time* is counted by monotonic clocks, so no wall clock moves it. The leader stores it, the other nodes count on from
 //! what it stored, and it stands still while the cluster is down. It is never ahead of the time that has really passed.
 
-use crate::admin::Source;
-use crate::admin::{AdminError, Keys, put};
 use crate::planted::{Bug, Planted};
+use crate::txn::Source;
+use crate::txn::{AdminError, Keys, put};
 use crate::view::View;
 use placement::{Node, key};
 use reactor::Mono;

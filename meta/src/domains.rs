@@ -11,7 +11,6 @@ use wire::NodeId;
 
 /// A domain none of whose nodes is up.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct Dark {
     /// Its kind.
     pub level: Level,

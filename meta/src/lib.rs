@@ -6,7 +6,6 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod admin;
 pub mod audit;
 pub mod clock;
 pub mod date;
@@ -22,8 +21,10 @@ pub mod restored;
 pub mod rights;
 pub mod salvage;
 pub mod sends;
+pub mod services;
 pub mod space;
 pub mod survival;
+pub mod txn;
 pub mod view;
 
-pub use admin::{pg_count, split};
+pub use txn::{pg_count, split};

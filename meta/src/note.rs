@@ -36,8 +36,6 @@ pub(crate) fn cut(whole: &str, bytes_max: usize) -> String {
 /// All that a note can say was done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "their names")]
 pub enum Act {
     SetInnerQuota,
     BrokeLocks,

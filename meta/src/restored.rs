@@ -1,6 +1,6 @@
 //! `meta confirm`: what restored metadata still waits for, what a person gives up, and the transaction that does it.
 
-use crate::admin::some_of;
+use crate::txn::some_of;
 use crate::view::View;
 use placement::restored::{HELD, Held, RESTORED, Restored};
 use placement::{FailureDomain, Node, Pool, key, layers};

@@ -3,7 +3,7 @@
 //! Writes spread evenly over a pool's PGs, and fail once one slice is full. So what fits is bounded by the slice that fills first,
 //! not by the sum of all.
 
-use crate::admin::forecast::Reports;
+use crate::txn::forecast::Reports;
 use crate::view::View;
 use placement::{Pool, SliceStat};
 use schemars::JsonSchema;

@@ -1,13 +1,12 @@
 //! How many disks, hosts and racks a pool can lose, as its complete members lie now.
 
-use crate::admin::spread::Domain;
+use crate::txn::spread::Domain;
 use crate::view::View;
 use placement::{FailureDomain, Pool, Spot, Topology};
 use std::collections::BTreeMap;
 
 /// How many domains of one kind may fail, whichever they are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Survival {
     /// With reads and writes going on.
     pub served: usize,

@@ -3,9 +3,9 @@
 #![cfg(feature = "rdma")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use conformance::{Disks, Host, Kind, run};
 use net_rdma::{Device, DeviceOptions, RdmaTransport};
 use reactor::backend::Transport;
+use sim_conformance::{Disks, Host, Kind, run};
 use std::net::IpAddr;
 
 fn transport() -> Box<dyn Transport> {

@@ -1,7 +1,7 @@
 //! The environment conformance suite on the production backend over TCP.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use conformance::{Disks, Host, Kind, LoopDevice, Scenario, run};
+use sim_conformance::{Disks, Host, Kind, LoopDevice, Scenario, run};
 use std::net::{IpAddr, Ipv4Addr};
 
 fn check(host: Host, disks: Disks, wanted: impl Fn(&Scenario) -> bool) {

@@ -69,7 +69,7 @@ pub(crate) fn cpus(mut named: impl Iterator<Item = u16>) -> Result<(), ConfigErr
     else {
         return Ok(());
     };
-    let allowed = meta::admin::some_of(&allowed_cpus());
+    let allowed = meta::txn::some_of(&allowed_cpus());
     Err(config::bad(
         "node.cpus",
         format!("names CPU {cpu}, which this host lacks or this process may not use: there are {allowed}"),

@@ -12,13 +12,13 @@ pub use admin::cluster::{DEFAULT_CONTROL_PORT, ip_address};
 
 use admin::scrape::{self, NodeToken};
 use admin::units::ByteSize;
+use engine_store::DefragOptions;
 use net_rdma::{Choice, ChoiceError};
 use serde::{Deserialize, Serialize};
 use std::convert::identity;
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use store::DefragOptions;
 use wire::pages::BearerToken;
 use wire::{ClusterId, NodeId};
 

@@ -12,8 +12,8 @@ pub(crate) mod twins;
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
 use crate::mapper::{self, Block};
-use admin::system::random_u128;
-use admin::system::signatures::{Disk, EDGE_BYTES, Signature};
+use engine_store::superblock::FIRST_SLICE_BYTES;
+use engine_store::{DiskLabel, DiskPlan, DiskSuper, SliceSuper, SuperError};
 use pairs::Search;
 use reactor::DiskIndex;
 use reactor::backend::{DiskFile, DiskOpenError};
@@ -22,8 +22,8 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
-use store::superblock::FIRST_SLICE_BYTES;
-use store::{DiskLabel, DiskPlan, DiskSuper, SliceSuper, SuperError};
+use support_os::random_u128;
+use support_os::signatures::{Disk, EDGE_BYTES, Signature};
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId, SliceId};
 
 /// Slices of a disk: for most hosts the disk's share of all cores they may ever have.
@@ -267,7 +267,7 @@ pub fn in_use(path: &Path) -> Result<Option<String>, Error> {
         let held = match known {
             // After the last checkpoint there may be changes that no opening has counted yet.
             Ok(known) => {
-                store::generation::has_held(known.generation) || read(known.log)?.starts_with(b"DRYC")
+                engine_store::generation::has_held(known.generation) || read(known.log)?.starts_with(b"DRYC")
             }
             Err(_) => true,
         };
@@ -468,7 +468,7 @@ mod tests {
         // One bad copy is survived, two are not.
         file.write_all_at(&[0xff], 100).unwrap();
         open(CLUSTER, 1).unwrap();
-        file.write_all_at(&[0xff], store::superblock::DISK_SUPER_B_BYTES + 100).unwrap();
+        file.write_all_at(&[0xff], engine_store::superblock::DISK_SUPER_B_BYTES + 100).unwrap();
         let error = problem_of(open(CLUSTER, 1).unwrap_err());
         assert!(matches!(error, DiskProblem::Superblock { .. }), "{error}");
 

@@ -18,15 +18,15 @@ use admin::operations::{Name, require};
 use admin::plan::Plan;
 use admin::retirement::{self, Found, loss_of};
 use admin::state::ClusterState;
-use admin::system::paths::{absolute, directory_of};
 use admin::units::ByteSize;
 use consensus::{GROUP_KEY, Group};
-use meta::admin::put;
+use engine_store::DiskSuper;
+use meta::txn::put;
 use placement::{Disk, Live, Node, Slice, key, layout};
 use rustix::fs::{Access, access};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
-use store::DiskSuper;
+use support_os::paths::{absolute, directory_of};
 use wire::control::MetaRequest;
 use wire::{ClusterId, DiskUuid, NodeId, Revision, SliceId};
 

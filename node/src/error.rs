@@ -1,15 +1,14 @@
 //! What can go wrong with a node's configuration, disks and files.
 
-use admin::system::signatures::{Signature, listed};
 use admin::words::shell_word;
 use admin::{Failure, Kind};
 use placement::SsdFailure;
 use std::path::PathBuf;
+use support_os::signatures::{Signature, listed};
 use thiserror::Error;
 
 /// Why a node, or work on its files, failed.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The cluster, a file or a program.
     #[error(transparent)]
@@ -42,7 +41,7 @@ pub enum Error {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
-        problem: control::restored::BackupError,
+        problem: engine_control::restored::BackupError,
     },
     /// `disk check` found damage; it has been printed.
     #[error("{path} is damaged: {findings} finding(s)")]
@@ -60,8 +59,14 @@ pub enum Error {
     },
 }
 
-impl From<meta::admin::AdminError> for Error {
-    fn from(error: meta::admin::AdminError) -> Self {
+impl From<support_os::Error> for Error {
+    fn from(error: support_os::Error) -> Self {
+        admin::Error::from(error).into()
+    }
+}
+
+impl From<meta::txn::AdminError> for Error {
+    fn from(error: meta::txn::AdminError) -> Self {
         Self::Admin(error.into())
     }
 }
@@ -123,7 +128,7 @@ impl Failure for Error {
             Self::Damaged { path, .. } => format!(
                 "with the node stopped, `drystone disk check {} --repair` repairs what is marked as repairable. A running node \
                  recovers the rest from other copies, if there are any",
-                meta::admin::quoted(&path.to_string_lossy())
+                meta::txn::quoted(&path.to_string_lossy())
             ),
             _ => return None,
         })
@@ -276,23 +281,23 @@ pub enum DiskProblem {
         /// The SSD.
         ssd: PathBuf,
         /// Why not.
-        why: store::PairError,
+        why: engine_store::PairError,
     },
     /// It was named as its own SSD.
     #[error("a disk cannot be the SSD in front of itself")]
     OwnSsd,
     /// It is an SSD with shares.
     #[error("it is SSD {} of cluster {}, in front of {} disk(s)", .0.ssd, .0.cluster, .0.shares.len())]
-    IsSsd(Box<store::SsdSuper>),
+    IsSsd(Box<engine_store::SsdSuper>),
     /// What is to be an SSD holds something else.
     #[error("it cannot be the SSD in front: {0}")]
     SsdOccupied(String),
     /// The SSD has no room for another share.
     #[error("{0}")]
-    SsdFull(store::PrepareError),
+    SsdFull(engine_store::PrepareError),
     /// Both copies of an SSD's table are unusable.
     #[error("the SSD's table of shares is unusable: {0}")]
-    Table(store::SuperError),
+    Table(engine_store::SuperError),
     /// It cannot be divided as asked.
     #[error("{0}")]
     Layout(String),

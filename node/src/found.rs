@@ -12,7 +12,7 @@ use wire::{GroupId, Revision};
 
 /// A new, random identity of a metadata group.
 pub(crate) fn new_group() -> Result<GroupId, Error> {
-    Ok(GroupId(admin::system::random_u128()?))
+    Ok(GroupId(support_os::random_u128()?))
 }
 
 /// The node's part in a group that begins with these keys: it serves at once, and takes the other voters in when they are up.
@@ -34,7 +34,7 @@ pub(crate) fn write_region(config: &NodeConfig, beginning: &Beginning, replaced:
     // Held until the end: a running node holds the same lock.
     let file = meta_file(config)?;
     let refused = |why: String| Error::refused(format!("write {}", file.path().display()), why);
-    let log_id = admin::system::random_u128()? as u64;
+    let log_id = support_os::random_u128()? as u64;
     let writes =
         beginning.writes(file.info().size_bytes, log_id).map_err(|error| refused(error.to_string()))?;
     let io = |source| Error::io(format!("write {}", file.path().display()), source);

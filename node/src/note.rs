@@ -2,11 +2,11 @@
 //! waits for a drive that hangs cannot be ended, and as a thread it would keep the whole node with it.
 
 use crate::{Error, disks};
-use admin::system::process::run_with_input;
+pub use engine_store::DiskLabel;
+use engine_store::DiskSuper;
 use std::path::Path;
 use std::process::Command;
-pub use store::DiskLabel;
-use store::DiskSuper;
+use support_os::process::run_with_input;
 use wire::{ClusterId, DiskUuid, GroupId, NodeId};
 
 /// This program, also when a newer one has taken its place since it was started.

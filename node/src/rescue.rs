@@ -3,17 +3,17 @@
 use crate::Error;
 use crate::backup::{Backup, read_disk};
 use crate::disks::{offline, pairs};
-use control::restored::newest_of;
+use engine_control::restored::newest_of;
+use engine_rescue::{Disk, Entry, Outcome, Records};
 use placement::layers::{self, Layers, Snapshot};
 use placement::{Image, Pool, key};
-use rescue::{Disk, Entry, Outcome, Records};
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The images on these disks, and notes on the disks. The SSDs in front of them are among the paths.
 pub fn list(paths: &[PathBuf]) -> Result<(Vec<Entry>, Vec<String>), Error> {
-    with_disks(paths, |disks, records| rescue::list(disks, records).map_err(refused))
+    with_disks(paths, |disks, records| engine_rescue::list(disks, records).map_err(refused))
 }
 
 /// Writes an image or a snapshot to a new file, which is removed if that fails. What is lost of it is no failure.
@@ -24,9 +24,9 @@ pub fn export(paths: &[PathBuf], image: &str, to: &Path) -> Result<Outcome, Erro
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to).map_err(failed)?;
         let finish = |size_bytes| file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(failed);
         let write = |offset, bytes: &[u8]| file.write_all_at(bytes, offset);
-        let outcome = match rescue::export(disks, records, image, write) {
+        let outcome = match engine_rescue::export(disks, records, image, write) {
             Ok(outcome) => finish(outcome.size_bytes).map(|()| outcome),
-            Err(rescue::Error::Write(source)) => Err(failed(source)),
+            Err(engine_rescue::Error::Write(source)) => Err(failed(source)),
             Err(error) => Err(refused(error)),
         };
         outcome.inspect_err(|_| drop(std::fs::remove_file(to)))
@@ -60,6 +60,6 @@ fn records_of(backup: Backup) -> Records {
     }
 }
 
-fn refused(error: rescue::Error) -> Error {
+fn refused(error: engine_rescue::Error) -> Error {
     Error::refused("rescue", error.to_string())
 }

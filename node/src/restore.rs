@@ -6,10 +6,9 @@ use crate::disks::{self, peek};
 use crate::{Error, found, own_secret};
 use admin::access::new_secret;
 use admin::context::Context;
-use admin::deadline::wall_ms;
 use admin::error::at;
-use admin::system::paths::open_directory_of;
-use control::restored::{LeftOut, RestoredState, newest_of, restore};
+use engine_control::restored::{LeftOut, RestoredState, newest_of, restore};
+use engine_store::DiskLabel;
 use meta::date::date;
 use placement::access::KEYS;
 use placement::restored::{RESTORED, Restored};
@@ -18,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use store::DiskLabel;
+use support_os::deadline::wall_ms;
+use support_os::paths::open_directory_of;
 use wire::access::{Clients, NodeSecrets};
 use wire::{BLOCK_BYTES, GroupId, Revision};
 
@@ -204,7 +204,7 @@ pub fn apply(
 }
 
 fn names<'a>(all: impl Iterator<Item = &'a str>) -> String {
-    meta::admin::first_of(&Vec::from_iter(all), NAMES_MAX)
+    meta::txn::first_of(&Vec::from_iter(all), NAMES_MAX)
 }
 
 fn in_words(

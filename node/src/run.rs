@@ -24,15 +24,12 @@ use crate::backup::Keeper;
 use crate::config::NodeConfig;
 use crate::{Error, check};
 use admin::context::Context;
-use admin::deadline::Deadline;
 use admin::error::at;
 use admin::scrape::Addresses;
-use admin::system::notify::{self, Notifier};
-use admin::system::paths::write_whole;
 use assemble::Assembled;
 pub(crate) use assemble::{locked_besides_buffers, meta_file};
-use control::{Awaited, Phase, StatusInner};
 use engine::CoreMsg;
+use engine_control::{Awaited, Phase, StatusInner};
 use late::Opener;
 use reactor::backend::{LaunchError, Running};
 pub use region::take_space;
@@ -41,6 +38,9 @@ use stamp::Stamper;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::notify::{self, Notifier};
+use support_os::paths::write_whole;
 use wire::{CONTROL_CORE, CoreId};
 
 /// How long a clean stop may take before the process ends anyway: the control core gives the data cores

@@ -1,12 +1,12 @@
-//! The node's file `secret`. The control core says what it is to hold (`control::secrets`).
+//! The node's file `secret`. The control core says what it is to hold (`engine_control::secrets`).
 
 use crate::Error;
 use crate::backup::write_private;
 use crate::config::ConfigFile;
 use admin::cluster::addresses;
 use admin::error::at;
-use control::{ControlStatus, StatusInner};
 use drystone::KeySource;
+use engine_control::{ControlStatus, StatusInner};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use wire::ClusterId;

@@ -12,20 +12,20 @@ use crate::{Error, disks};
 use admin::access::new_secret;
 use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
-use admin::deadline::{Deadline, wall_ms};
 use admin::health::probes;
 use admin::operations::join::{Admit, IssueToken, TOKEN_TTL, join_line};
 use admin::state::ClusterState;
 use admin::units::Seconds;
 pub use draft::Options;
 use drystone::KeySource;
-use meta::admin::join::{Applicant, Grant, Token};
-use meta::admin::votes::{self, Roster};
 use meta::clock::OFF_MAX_MS;
+use meta::txn::join::{Applicant, Grant, Token};
+use meta::txn::votes::{self, Roster};
 use placement::layout::{self, Location};
 use placement::{Node, key};
 use std::time::Duration;
 pub use steps::Setup;
+use support_os::deadline::{Deadline, wall_ms};
 use wire::access::{Clients, NodeSecrets};
 use wire::{ClusterId, NodeId};
 
@@ -97,7 +97,7 @@ pub fn create<'a>(
         return Ok(Some(setup));
     }
     let cut_off = ConfigFile::read(&host.pending_file()).ok().and_then(|file| file.cluster.id);
-    let cluster = cluster_id.or(cut_off).unwrap_or(ClusterId(admin::system::random_u128()?));
+    let cluster = cluster_id.or(cut_off).unwrap_or(ClusterId(support_os::random_u128()?));
     let (node, identity) = (host.id.unwrap_or(NodeId(1)), host.identity(None)?);
     let document = host.draft(cluster, node, &identity, &[Voter { node, address: identity.control }])?;
     let is_closed = closed.unwrap_or(closed_by_default);

@@ -38,7 +38,6 @@ pub const KEEP_DELETED_S: u64 = 15 * 60;
 /// What a volume holds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Kind {
     /// Files and directories.
     FileSystem,
@@ -124,7 +123,6 @@ pub fn service_key(session: SessionId) -> String {
 /// What administrators have set for a file system or a store. Clones and copies begin without.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct FsOptions {
     /// The most that its files may take.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -163,7 +161,6 @@ impl FsOptions {
 
 /// What some hosts may do with a file system by NFS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Export {
     /// Their addresses.
     pub to: Network,
@@ -191,7 +188,6 @@ impl Export {
 /// An address with the length of a prefix, as `10.0.0.0/24`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
-#[non_exhaustive]
 pub struct Network {
     /// As it was given.
     pub address: IpAddr,
@@ -298,7 +294,6 @@ pub struct Service {
 /// How a service answers S3: the field `s3` in the record of a [`Service`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct S3Service {
     /// Where clients reach it. `None`: it answers no S3.
     pub address: Option<IpAddr>,
@@ -312,7 +307,6 @@ pub struct S3Service {
 
 /// A value of [`S3Service::failures`]. Services of all releases publish it as text, so the words never change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct ListenFailure<'a> {
     /// Where it has tried.
     pub address: SocketAddr,
@@ -344,7 +338,6 @@ impl fmt::Display for ListenFailure<'_> {
 /// The whole record of a service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "serde_json::Value")]
-#[non_exhaustive]
 pub struct ServiceRecord {
     /// What every release says.
     #[serde(flatten)]

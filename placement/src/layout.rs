@@ -44,7 +44,6 @@ pub fn pool_key(pool: PoolId) -> String {
 /// A kind of failure domain above hosts, the smallest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Level {
     /// A rack.
     Rack,
@@ -98,7 +97,6 @@ impl Default for Weight {
 
 /// What kind of disk it is, and how much it is to hold.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DiskTraits {
     /// `nvme`, `ssd`, `hdd` or any other word.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -126,7 +124,6 @@ impl DiskTraits {
 
 /// Which disks a pool takes, and how far apart. It adds to the pool's `failure_domain`, which always holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Spread {
     /// The classes of its disks. A pool without any is placed on all, and then gets the classes of what it lies on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -159,7 +156,6 @@ impl Spread {
 
 /// All these records.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Layout {
     /// By node.
     #[serde(default)]

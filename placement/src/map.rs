@@ -208,7 +208,6 @@ pub mod key {
 
     /// What a key of the map is about. Nodes and clients both take changes apart with it.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    #[non_exhaustive]
     pub enum Key {
         /// A PG's record.
         Pg(PgId),

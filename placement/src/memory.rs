@@ -21,7 +21,6 @@ pub fn memory_budget(asked: Option<u64>, available: u64, buffers: u64) -> u64 {
 /// The memory of a slice, or of all slices of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Memory {
     /// The index and the latest changes, which are always in memory.
     pub index_bytes: u64,

@@ -29,7 +29,6 @@ pub struct Rule {
 
 /// Why a pool cannot be placed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[non_exhaustive]
 pub enum PlacementError {
     /// Copies must lie on different domains and there are too few of them.
     #[error(

@@ -57,7 +57,6 @@ impl<'a> SliceCondition<'a> {
 
 /// What has happened to the SSD in front of a disk. The reason of a slice that fails says so since 0.6.0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum SsdFailure {
     /// The node has started without it.
     Missing,

@@ -233,7 +233,6 @@ impl State {
                 require(is_name(owner), Error::Invalid)?;
                 self.buckets.change(id, |held| held.bucket.owner.clone_from(owner));
             }
-            _ => return Err(Error::Unsupported.into()),
         }
         Ok(())
     }

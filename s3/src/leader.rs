@@ -4,10 +4,10 @@
 
 use crate::buckets::Buckets;
 use crate::clock::Clock;
-use crate::state::{Fail, KEEP_DELETED_MS_MAX, Kept, NEXT_NUMBER, Outcome, State, Terms};
+use crate::state::{Fail, KEEP_DELETED_MS_MAX, Kept, NEXT_NUMBER, Outcome, State, StoreConfig};
 use crate::uploads::Whole;
 use crate::{Bug, CONTENTS};
-use files::{Asker, Now, Place};
+use files::{Now, Place, ReplyTo};
 use reactor::Mono;
 use reactor::invariant::holds;
 use s3_protocol::*;
@@ -26,7 +26,6 @@ const HAS_VERSION: u64 = 1 << 61;
 
 /// For people and metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Counts {
     /// Of the whole store.
     pub usage: Usage,
@@ -47,9 +46,9 @@ pub struct Leader {
     state: State,
     replies: Replies,
     /// Those that change nothing, and the others.
-    waiting: [VecDeque<(Asker, Call)>; 2],
+    waiting: [VecDeque<(ReplyTo, Call)>; 2],
     has_only_read: bool,
-    answers: Vec<(Asker, Answer)>,
+    answers: Vec<(ReplyTo, Answer)>,
     chore_at: Mono,
     tick_at: Mono,
     commits: u64,
@@ -82,7 +81,7 @@ fn remembered(op: &Op, reply: &Reply) -> Option<u64> {
 
 impl Leader {
     /// Opens a store, or makes it, and takes over from its last leader. `now.wall` is the cluster's date, here and in `turn`.
-    pub fn open(device: Box<dyn Device>, place: Place, terms: Terms, now: Now) -> Kept<Self> {
+    pub fn open(device: Box<dyn Device>, place: Place, terms: StoreConfig, now: Now) -> Kept<Self> {
         let db = Database::open(device, &CONTENTS, false)?;
         db.begin()?;
         let (space, buckets, next) =
@@ -100,7 +99,7 @@ impl Leader {
             numbers: next..next,
         };
         state.load_leases()?;
-        if files::begin_life(&state.db, &place)? {
+        if files::claim_volume(&state.db, &place)? {
             state.end_leases(true)?;
         }
         let replies =
@@ -111,7 +110,7 @@ impl Leader {
     }
 
     /// Takes a call for one of the next turns.
-    pub fn submit(&mut self, asker: Asker, call: Call) {
+    pub fn submit(&mut self, asker: ReplyTo, call: Call) {
         let [reads, changes] = &mut self.waiting;
         if call.op.changes() { changes } else { reads }.push_back((asker, call));
     }
@@ -122,7 +121,7 @@ impl Leader {
     }
 
     /// See there.
-    pub fn set_terms(&mut self, terms: Terms) {
+    pub fn set_terms(&mut self, terms: StoreConfig) {
         self.state.terms = terms;
     }
 
@@ -145,14 +144,14 @@ impl Leader {
     }
 
     /// The answers that may leave. All may, if the hold is sure to last past this moment.
-    pub fn answers(&mut self, now: Mono, held_until: Mono) -> impl Iterator<Item = (Asker, Answer)> + '_ {
+    pub fn answers(&mut self, now: Mono, held_until: Mono) -> impl Iterator<Item = (ReplyTo, Answer)> + '_ {
         let may = now < held_until || self.state.bug(Bug::AnswerWithoutLease);
         self.answers.drain(..if may { self.answers.len() } else { 0 })
     }
 
     /// See there.
     pub fn counts(&self) -> Counts {
-        let State { buckets, terms: Terms { limits, .. }, space, .. } = &self.state;
+        let State { buckets, terms: StoreConfig { limits, .. }, space, .. } = &self.state;
         let allowed = limits.bytes.map(|quota| quota.saturating_sub(buckets.total.bytes));
         Counts {
             usage: buckets.total,
@@ -319,7 +318,6 @@ impl State {
             }
             Op::Abandon(extent) => done(self.abandon(*extent)),
             Op::IsIntact { name, number, mark } => done(self.require_intact(name, *number, *mark)),
-            _ => Err(Error::Unsupported.into()),
         }
     }
 }

@@ -22,7 +22,7 @@ mod uploads;
 pub use check::{check, check_with_policies};
 pub use leader::{Counts, Leader};
 pub use planted::Bug;
-pub use state::{KEEP_DELETED_MS_MAX, RunningTime, Terms};
+pub use state::{KEEP_DELETED_MS_MAX, RunningTime, StoreConfig};
 
 /// The newest format that this release can lead.
 pub const FORMAT: u32 = CONTENTS.format();

@@ -23,7 +23,6 @@ impl State {
                 };
                 (&[Table::Objects, Table::History], rank)
             }
-            _ => return Err(Error::Unsupported.into()),
         };
         Ok((tables, Cursor(listing.after.clone().into(), rank).max(Cursor::before(&listing.prefix))))
     }

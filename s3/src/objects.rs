@@ -242,7 +242,6 @@ impl State {
                     item.retained_since_ms = Some(self.now_ms());
                 }
             }
-            _ => return Err(Error::Unsupported.into()),
         }
         check_size(&details)?;
         let item = self.update(item, |item| item.object.details = details)?;

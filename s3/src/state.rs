@@ -28,8 +28,7 @@ pub struct RunningTime {
 
 /// What the cluster says of a store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
-pub struct Terms {
+pub struct StoreConfig {
     /// Its quota and its pool.
     pub limits: Limits,
     /// How long deleted data stays for downloads in flight.
@@ -62,7 +61,7 @@ pub(crate) struct State {
     pub db: Database,
     pub space: Space,
     pub place: Place,
-    pub terms: Terms,
+    pub terms: StoreConfig,
     pub now: Now,
     pub clock: Clock,
     pub buckets: Buckets,

@@ -96,7 +96,6 @@ impl State {
                     "SELECT number FROM parts WHERE upload = ? AND offset <= ? ORDER BY offset DESC LIMIT 1";
                 self.db.number(sql, [int(upload.0), int(offset)])?
             }
-            _ => None,
         };
         let sql = "SELECT * FROM parts WHERE upload = ? AND number >= ? ORDER BY number LIMIT ?";
         self.db.all(sql, params![int(upload.0), first, most], |row| {

@@ -2,12 +2,12 @@
 
 mod neighbours;
 
-use admin::system::netlink::{Attributes, Reader, Socket, u32_at};
-use election::ADDRESS_LIFETIME_S;
 use neighbours::{MacAddress, NeighbourSocket};
 use placement::files::Network;
+use serve_election::ADDRESS_LIFETIME_S;
 use std::io;
 use std::net::IpAddr;
+use support_os::netlink::{Attributes, Reader, Socket, u32_at};
 
 /// The size of `struct ifinfomsg`, and the offset of its flags.
 const IFINFOMSG_BYTES: usize = 16;
@@ -128,7 +128,7 @@ impl Assignment {
     }
 }
 
-/// Carries out what `election::Host` asks for the address. Dropping it removes the address.
+/// Carries out what `serve_election::Host` asks for the address. Dropping it removes the address.
 #[derive(Default)]
 pub(crate) struct ServiceAddress {
     selected: Option<Assignment>,

@@ -5,11 +5,11 @@ use crate::leading::Near;
 use crate::{Settings, failed};
 use admin::Error;
 use admin::files::ReservedPorts;
+use files_gateway::{Hub, Setup};
 use futures_util::future::{Either, select};
-use gateway::{Hub, Setup};
 use placement::files::{FsOptions, ListenFailure, S3Service};
 use s3_gateway::{Gateway, Stores};
-use s3_http::{Counts, Endpoint, Tls};
+use s3_http::{Counts, Endpoint};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::pin::pin;
@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_http::Tls;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
@@ -138,7 +139,7 @@ async fn obey(gateway: Gateway, mut orders: UnboundedReceiver<Order>, connection
                 let counted = Counted(connections.clone());
                 spawn_local(async move {
                     if let Ok(stream) = tokio::net::TcpStream::from_std(stream) {
-                        s3_http::serve_connection(stream, endpoint, is_surplus, door.closing()).await;
+                        support_http::serve_connection(stream, endpoint, is_surplus, door.closing()).await;
                     }
                     drop(counted);
                 });
@@ -174,7 +175,7 @@ impl Answering {
         let ((tell, told), (orders, received)) = (mpsc::channel(), unbounded_channel());
         let (connections, buffer_bytes) = (Arc::<AtomicUsize>::default(), BUFFER_BYTES / self.wanted_threads);
         self.desks.push(Desk { orders, connections: connections.clone() });
-        self.threads.push(admin::system::process::thread("s3", move || {
+        self.threads.push(support_os::process::thread("s3", move || {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
             let gateway = Gateway::start(&setup, buffer_bytes).map_err(failed)?;

@@ -5,12 +5,12 @@ use crate::nfs::{Counts, Nfs};
 use crate::parts::{PartThread, join_all};
 use crate::{failed, locked};
 use admin::Error;
-use admin::context::Stop;
-use gateway::{FileSystems, Gateway, Setup};
+use files_gateway::{FileSystems, Gateway, Setup};
 use reactor::Event;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
+use support_os::Stop;
 
 /// The loop's longest sleep.
 const TURN: Duration = Duration::from_millis(200);
@@ -28,7 +28,7 @@ impl Exporting {
     pub(crate) fn start(setup: Setup, at: SocketAddr, portmap: Option<SocketAddr>) -> Result<Self, Error> {
         let (stop, counts, (tell, told)) = (Stop::never(), Arc::<Mutex<Counts>>::default(), mpsc::channel());
         let (stops, shown) = (stop.clone(), counts.clone());
-        let thread = admin::system::process::thread("nfs", move || {
+        let thread = support_os::process::thread("nfs", move || {
             let gateway = Gateway::start(&setup).map_err(failed)?;
             let nfs = Nfs::listen(&gateway, at, portmap)?;
             let near = Near::new(gateway.poster(), gateway.answers(), gateway.session());

@@ -1,9 +1,9 @@
 //! A leader's connections: who is let in, what each may ask, and the way back for answers.
 
 use crate::lead::{CallOf, Lead, Origin};
-use files::Asker;
+use files::ReplyTo;
+use files_gateway::{AnswerOf, EventLoop, IN_FLIGHT_MAX, Protocol};
 use files_protocol::{decode, encode};
-use gateway::{AnswerOf, IN_FLIGHT_MAX, Protocol, Station};
 use reactor::session::{Accepted, Gate, Heard, Identity};
 use reactor::{ConnId, Env, Event, Frame, frames};
 use std::collections::BTreeMap;
@@ -48,14 +48,14 @@ pub(crate) struct Front<L: Lead> {
 }
 
 impl<L: Lead> Front<L> {
-    pub(crate) fn new(image: ImageId, station: &Station, admission: Admission) -> Self {
+    pub(crate) fn new(image: ImageId, station: &EventLoop, admission: Admission) -> Self {
         let plain = Identity::new(station.client().cluster(), Role::Client, station.client().session());
         let (me, gate) = (Identity { encrypts: true, ..plain }, Gate::new(admission.keyring.clone()));
         Self { image, me, gate, admission, peers: BTreeMap::new(), news: Vec::new() }
     }
 
     /// Takes the events that have come, and closes the connections that may not stay.
-    pub(crate) fn pump(&mut self, station: &mut Station, changed: Option<Admission>) {
+    pub(crate) fn pump(&mut self, station: &mut EventLoop, changed: Option<Admission>) {
         if let Some(admission) = changed {
             (self.gate.keyring, self.admission) = (admission.keyring.clone(), admission);
             let out = self
@@ -140,7 +140,7 @@ impl<L: Lead> Front<L> {
             Caller::Token => Right::None,
             Caller::Keyless | Caller::Node => Right::Write,
         };
-        let (asker, via) = (Asker(conn.0, frame.header.request), peer.accepted.session().0);
+        let (asker, via) = (ReplyTo(conn.0, frame.header.request), peer.accepted.session().0);
         let call = decode::<(u8, CallOf<L>)>(bytes).filter(|(version, _)| *version == L::Protocol::VERSION);
         let refusal = match call.map(|(_, call)| (L::needs(&call), call)) {
             // This port has had another volume.
@@ -163,7 +163,7 @@ impl<L: Lead> Front<L> {
     pub(crate) fn answer(
         &mut self,
         env: &mut dyn Env,
-        Asker(conn, id): Asker,
+        ReplyTo(conn, id): ReplyTo,
         answer: &AnswerOf<L::Protocol>,
     ) {
         let conn = ConnId(conn);

@@ -1,10 +1,10 @@
 //! The leaders of both kinds of volumes, as the thread that runs one sees them.
 
-use files::{Asker, Now, Place, Request};
+use files::{Now, Place, ReplyTo, Request};
+use files_gateway::{AnswerOf, FileSystems, Protocol};
 use files_protocol::{ClientId, Op, Space};
-use gateway::{AnswerOf, FileSystems, Protocol};
 use reactor::Mono;
-use s3::Terms;
+use s3::StoreConfig;
 use s3_gateway::Stores;
 use volume::{Device, Error};
 use wire::ImageId;
@@ -35,8 +35,8 @@ pub(crate) trait Lead: Sized + 'static {
 
     /// The volume that a call is for, and whether it needs the right to write.
     fn needs(call: &CallOf<Self>) -> (ImageId, bool);
-    fn open(device: Box<dyn Device>, place: Place, terms: Terms, now: Now) -> Result<Self, Error>;
-    fn set_terms(&mut self, terms: Terms);
+    fn open(device: Box<dyn Device>, place: Place, terms: StoreConfig, now: Now) -> Result<Self, Error>;
+    fn set_terms(&mut self, terms: StoreConfig);
     fn submit(&mut self, from: Origin, call: CallOf<Self>);
     fn forget(&mut self, connection: u64);
     fn turn(&mut self, now: Now) -> Result<(), Error>;
@@ -44,7 +44,7 @@ pub(crate) trait Lead: Sized + 'static {
         &mut self,
         now: Mono,
         held_until: Mono,
-    ) -> impl Iterator<Item = (Asker, AnswerOf<Self::Protocol>)>;
+    ) -> impl Iterator<Item = (ReplyTo, AnswerOf<Self::Protocol>)>;
     fn due(&self) -> Mono;
     fn commit(&mut self) -> Result<(), Error>;
     fn migrate(&mut self, format: u32) -> Result<(), Error>;
@@ -54,7 +54,7 @@ pub(crate) trait Lead: Sized + 'static {
 
 /// Who brings a call.
 pub(crate) struct Origin {
-    pub asker: Asker,
+    pub asker: ReplyTo,
     /// The gateway's session.
     pub via: u64,
     /// Its key may only read.
@@ -76,7 +76,7 @@ macro_rules! alike {
             &mut self,
             now: Mono,
             until: Mono,
-        ) -> impl Iterator<Item = (Asker, AnswerOf<Self::Protocol>)> {
+        ) -> impl Iterator<Item = (ReplyTo, AnswerOf<Self::Protocol>)> {
             self.answers(now, until)
         }
 
@@ -107,13 +107,13 @@ impl Lead for files::Leader {
         (call.at.image, call.op.changes())
     }
 
-    fn open(device: Box<dyn Device>, place: Place, terms: Terms, now: Now) -> Result<Self, Error> {
+    fn open(device: Box<dyn Device>, place: Place, terms: StoreConfig, now: Now) -> Result<Self, Error> {
         let mut leader = Self::open(device, place, now)?;
         leader.set_limits(terms.limits);
         Ok(leader)
     }
 
-    fn set_terms(&mut self, terms: Terms) {
+    fn set_terms(&mut self, terms: StoreConfig) {
         self.set_limits(terms.limits);
     }
 
@@ -143,11 +143,11 @@ impl Lead for s3::Leader {
         (call.store, call.op.changes())
     }
 
-    fn open(device: Box<dyn Device>, place: Place, terms: Terms, now: Now) -> Result<Self, Error> {
+    fn open(device: Box<dyn Device>, place: Place, terms: StoreConfig, now: Now) -> Result<Self, Error> {
         Self::open(device, place, terms, now)
     }
 
-    fn set_terms(&mut self, terms: Terms) {
+    fn set_terms(&mut self, terms: StoreConfig) {
         self.set_terms(terms);
     }
 

@@ -3,22 +3,22 @@
 use crate::front::{Admission, Front, News};
 use crate::lead::{Figures, Lead, Origin};
 use crate::locked;
-use admin::context::Stop;
 use client::{AdminError, ImageHandle, OpenMode};
-use election::LEADS_MAX;
-use files::{Asker, Now, Place};
+use files::{Now, Place, ReplyTo};
+use files_gateway::{AnswerOf, Error, EventLoop, ImageDevice, Mailbox, Protocol, Setup};
 use files_protocol::Time;
-use gateway::{AnswerOf, Error, ImageDevice, Mailbox, Protocol, Setup, Station};
 use placement::{files::leader_key, key};
 use reactor::backend::Poster;
 use reactor::{Framing, Mono, NetError, Token};
-use s3::Terms;
+use s3::StoreConfig;
+use serve_election::LEADS_MAX;
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_os::Stop;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, SessionId};
 
@@ -38,7 +38,7 @@ const NEAR: u64 = u64::MAX - (1 << 16);
 pub(crate) struct Board {
     /// The thread takes it.
     pub admission: Option<Admission>,
-    pub terms: Terms,
+    pub terms: StoreConfig,
     /// The newest format of its kind that all services can lead.
     pub format: u32,
     /// Its share of what the service has for caches.
@@ -101,13 +101,12 @@ impl Leading {
     ) -> Result<Self, admin::Error> {
         let (board, stop) = (Arc::new(Mutex::new(board)), Stop::never());
         let (admission, shared, stops) = (plan.admission.clone(), board.clone(), stop.clone());
-        let thread = admin::system::process::thread("leader", move || {
-            match lead::<L>(&plan, &nears, &shared, &stops) {
+        let thread =
+            support_os::process::thread("leader", move || match lead::<L>(&plan, &nears, &shared, &stops) {
                 Ok(()) | Err(Error::Cancelled | Error::Open(AdminError::Held { .. })) => Ok(()),
                 Err(Error::Volume(volume::Error::Device(volume::Fault::Lost))) => Ok(()),
                 Err(error) => Err(error.to_string()),
-            }
-        })?;
+            })?;
         Ok(Self { board, admission, stop, thread })
     }
 }
@@ -118,7 +117,7 @@ fn lead<L: Lead>(
     board: &Arc<Mutex<Board>>,
     stop: &Stop,
 ) -> Result<(), Error> {
-    let station = Rc::new(RefCell::new(Station::start(&plan.setup)?));
+    let station = Rc::new(RefCell::new(EventLoop::start(&plan.setup)?));
     let image = station.borrow_mut().open(&plan.admission.image, OpenMode::Exclusive, &|| !stop.asked())?;
     let is_meant = station.borrow().client().info(image).is_some_and(|info| info.id == plan.image);
     let result = if is_meant { answer::<L>(plan, nears, &station, image, board, stop) } else { Ok(()) };
@@ -135,7 +134,7 @@ fn lead<L: Lead>(
 }
 
 /// Puts or deletes the record of the leader, if this client still holds the volume.
-fn write_record(station: &mut Station, image: ImageId, record: Option<&placement::files::Leader>) {
+fn write_record(station: &mut EventLoop, image: ImageId, record: Option<&placement::files::Leader>) {
     let (lease, name) = (station.client().session().0, leader_key(image));
     let write = match record.and_then(|record| serde_json::to_string(record).ok()) {
         Some(value) => Write::Put { key: name, value, lease: Some(lease) },
@@ -145,7 +144,7 @@ fn write_record(station: &mut Station, image: ImageId, record: Option<&placement
     station.with(|client, env| client.meta(env, MetaRequest::Txn { compares, writes: vec![write] }));
 }
 
-fn listen(station: &mut Station, first: SocketAddr) -> Result<u16, Error> {
+fn listen(station: &mut EventLoop, first: SocketAddr) -> Result<u16, Error> {
     let ports = (0..LEADS_MAX as u16).map(|more| first.port().saturating_add(more));
     let mut tries = ports.map(|port| {
         station.with(|_, env| env.listen(SocketAddr::new(first.ip(), port), Framing::Frames, Token(0)))
@@ -156,7 +155,7 @@ fn listen(station: &mut Station, first: SocketAddr) -> Result<u16, Error> {
     Ok(bound.map_err(failed)?.port())
 }
 
-fn clocks(station: &mut Station, board: &Mutex<Board>) -> Now {
+fn clocks(station: &mut EventLoop, board: &Mutex<Board>) -> Now {
     let now = station.now();
     let wall = locked(board)
         .date
@@ -167,7 +166,7 @@ fn clocks(station: &mut Station, board: &Mutex<Board>) -> Now {
 fn answer<L: Lead>(
     plan: &Plan,
     nears: &[Near<L::Protocol>],
-    station: &Rc<RefCell<Station>>,
+    station: &Rc<RefCell<EventLoop>>,
     image: ImageHandle,
     board: &Arc<Mutex<Board>>,
     stop: &Stop,
@@ -224,7 +223,8 @@ fn answer<L: Lead>(
         }
         for (connection, (near, calls, _)) in (NEAR..).zip(&nears) {
             for (id, call) in calls.take() {
-                leader.submit(Origin { asker: Asker(connection, id), via: near.via, is_reader: false }, call);
+                leader
+                    .submit(Origin { asker: ReplyTo(connection, id), via: near.via, is_reader: false }, call);
             }
         }
         let Board { format, cache_bytes, .. } = *locked(board);

@@ -31,7 +31,6 @@ const MIGRATE_AFTER: Duration = Duration::from_secs(10 * 60);
 
 /// Where the service listens.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Settings {
     /// For NFS clients.
     pub nfs: Option<SocketAddr>,
@@ -88,11 +87,11 @@ impl Default for Settings {
 /// Serves until the context stops it.
 pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> Result<(), Error> {
     // A host may mount its own service.
-    admin::system::process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
+    support_os::process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
     // The usual soft limit is lower than the connections that clients may have.
     let most = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
-    let mut setup = gateway::Setup::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
+    let mut setup = files_gateway::Setup::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
     (setup.transport, setup.key) = (contact.transport.unwrap_or(setup.transport), contact.key.clone());
     supervisor::run(setup, contact, settings, context)
 }

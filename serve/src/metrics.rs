@@ -2,10 +2,10 @@
 
 use crate::lead::Figures;
 use crate::nfs::Counts;
-use engine::metrics::family::{counter, family, gauge, label};
 use prometheus::TextEncoder;
 use prometheus::proto::MetricType::{COUNTER, GAUGE};
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
+use support_metrics::family::{counter, family, gauge, label};
 
 /// Name, help, type and value.
 type Series<T> = (&'static str, &'static str, MetricType, fn(&T) -> u64);

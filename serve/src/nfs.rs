@@ -4,10 +4,10 @@ mod groups;
 mod interfaces;
 mod rpcbind;
 
-use gateway::{Gateway, Task};
+use files_gateway::{Gateway, Task};
+use files_nfs::xdr::Writer;
+use files_nfs::{Peer, RECORD_BYTES_MAX, Records, Request, Server};
 use groups::Groups;
-use nfs::xdr::Writer;
-use nfs::{Peer, RECORD_BYTES_MAX, Records, Request, Server};
 use reactor::{ConnId, Env, Event, Framing, IoBuf, Mono, Token};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,6 @@ const RETRY_MS: u64 = 5;
 
 /// For the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Counts {
     /// Open now.
     pub connections: u64,
@@ -57,7 +56,7 @@ struct Host {
     groups: Groups,
 }
 
-impl nfs::Host for Host {
+impl files_nfs::Host for Host {
     type Files = Gateway;
 
     fn files(&self) -> &Gateway {
@@ -214,7 +213,7 @@ impl Nfs {
     /// See there.
     pub fn counts(&self) -> Counts {
         let (server, all) = (&self.shared.server, self.shared.connections.borrow());
-        let nfs::Counts { requests, refused, read_bytes, written_bytes, .. } = server.counts();
+        let files_nfs::Counts { requests, refused, read_bytes, written_bytes, .. } = server.counts();
         let (connections, clients) = (all.open.len() as u64, server.clients() as u64);
         Counts { connections, clients, requests, refused: refused + all.refused, read_bytes, written_bytes }
     }

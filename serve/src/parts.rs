@@ -6,16 +6,16 @@ use crate::{Settings, failed};
 use admin::Error;
 use admin::cluster::Contact;
 use admin::files::ReservedPorts;
-use control::Http;
-use election::PartFailure;
-use gateway::{Setup, Station};
+use files_gateway::{EventLoop, Setup};
 use meta::view::View;
 use placement::files::FsOptions;
 use reactor::{Framing, Mono, Token};
-use s3_http::Tls;
+use serve_election::PartFailure;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
+use support_http::Tls;
+use support_metrics::http::Http;
 use wire::ImageId;
 
 /// How often missing parts are started and certificates are read, in milliseconds.
@@ -114,7 +114,7 @@ pub(crate) struct Parts {
     retry_at: Mono,
 }
 
-fn start_metrics(station: &mut Station, at: SocketAddr, settings: &Settings) -> Result<Http, Error> {
+fn start_metrics(station: &mut EventLoop, at: SocketAddr, settings: &Settings) -> Result<Http, Error> {
     // The token comes first: without it the port must stay closed.
     let token = settings.metrics_token_file.as_deref().map(admin::scrape::read_token).transpose()?;
     let bound = station.with(|_, env| env.listen(at, Framing::Raw, Token(0)));
@@ -160,7 +160,7 @@ impl Parts {
         })
     }
 
-    pub(crate) fn maintain(&mut self, station: &mut Station, setup: &Setup, view: &View) {
+    pub(crate) fn maintain(&mut self, station: &mut EventLoop, setup: &Setup, view: &View) {
         self.nfs.reap(Exporting::has_ended, Exporting::stop);
         self.s3.reap(Answering::has_ended, Answering::stop);
         self.api.reap(api::Server::has_ended, stop_api);
@@ -170,7 +170,7 @@ impl Parts {
             return;
         }
         self.retry_at = now.plus_ms(RETRY_MS);
-        let now_s = admin::deadline::wall_ms() / 1000;
+        let now_s = support_os::deadline::wall_ms() / 1000;
         self.s3.reload(now_s, |s3| s3.tls.as_ref());
         self.api.reload(now_s, api::Server::tls);
 

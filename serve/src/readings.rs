@@ -1,9 +1,9 @@
 //! What a service reads of the cluster from time to time, since no watch tells it: the pools' space, and the date.
 
 use client::AdminTicket;
-use gateway::Station;
-use meta::admin::{Keys, forecast::Reports};
+use files_gateway::EventLoop;
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, Reading, Time};
+use meta::txn::{Keys, forecast::Reports};
 use reactor::Mono;
 use s3::RunningTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +43,7 @@ impl Readings {
     }
 
     /// Reads again, if the last time is this long ago.
-    pub(crate) fn refresh(&mut self, station: &mut Station, now: Mono, age_ms: u64) {
+    pub(crate) fn refresh(&mut self, station: &mut EventLoop, now: Mono, age_ms: u64) {
         if self.round.as_ref().is_none_or(|(at, ..)| at.plus_ms(age_ms) <= now) {
             let ask = |prefix| {
                 station.with(|client, env| client.meta(env, MetaRequest::Range { prefix, limit: u32::MAX }))
@@ -53,7 +53,7 @@ impl Readings {
     }
 
     /// Takes any reply of the metadata.
-    pub(crate) fn hear(&mut self, station: &mut Station, ticket: AdminTicket, reply: MetaReply) {
+    pub(crate) fn hear(&mut self, station: &mut EventLoop, ticket: AdminTicket, reply: MetaReply) {
         let Some((_, open, keys)) = self.round.as_mut().filter(|(_, open, _)| open.contains(&ticket)) else {
             return;
         };

@@ -12,22 +12,22 @@ use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
 use admin::files::ReservedPorts;
-use admin::system::notify::{self, Notifier};
 use client::{AdminDone, AdminError, AdminTicket};
-use control::Wanted;
-use election::{Details, Election, Formats, Host, RENEW_MS, Record, STEP_MS, Ticket, Volume, Volumes};
 use files::Limits;
-use gateway::{Setup, Station};
+use files_gateway::{EventLoop, Setup};
 use meta::view::View;
 use placement::files::{self as records, FsOptions, Kind, Network, Service};
 use placement::{Image, ImageState, access, key, layers};
 use reactor::backend::available_memory;
 use reactor::{Event, Mono, Planted};
+use serve_election::{Details, Election, Formats, Host, RENEW_MS, Record, STEP_MS, Ticket, Volume, Volumes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use support_metrics::http::Wanted;
+use support_os::notify::{self, Notifier};
 use wire::access::Keyring;
 use wire::control::MetaRequest;
 use wire::subscription::key_and_item;
@@ -56,7 +56,7 @@ const WATCHED: [&str; 12] = [
 ];
 
 struct Supervisor {
-    station: Station,
+    station: EventLoop,
     setup: Setup,
     host: String,
     listen: Option<SocketAddr>,
@@ -84,7 +84,7 @@ pub(crate) fn run(
 ) -> Result<(), Error> {
     let stop = context.stop()?;
     let mut parts = Parts::new(contact, settings)?;
-    let mut station = Station::start(&setup).map_err(failed)?;
+    let mut station = EventLoop::start(&setup).map_err(failed)?;
     station.with(|client, env| client.watch(env, WATCHED.map(str::to_owned).to_vec()));
     parts.maintain(&mut station, &setup, &View::default());
 
@@ -96,7 +96,7 @@ pub(crate) fn run(
     let mut supervisor = Supervisor {
         station,
         setup,
-        host: settings.host.clone().unwrap_or_else(admin::system::host_name),
+        host: settings.host.clone().unwrap_or_else(support_os::host_name),
         listen: settings.listen,
         routed_ip: None,
         view: View::default(),
@@ -329,7 +329,7 @@ impl Supervisor {
 
         let options = self.options(volume);
         let date = if Kind::of(&image.name)? == Kind::Store { Some(self.readings.date?) } else { None };
-        let terms = s3_protocol::make!(s3::Terms {
+        let terms = s3_protocol::make!(s3::StoreConfig {
             limits: self.limits(image, &options),
             keep_deleted_ms: options.keep_deleted_s.unwrap_or(records::KEEP_DELETED_S).saturating_mul(1000),
             may_expire: date.is_some_and(|it| it.is_sure),

@@ -3,8 +3,8 @@
 
 use crate::keys::Files;
 use client::{AdminDone, AdminTicket, ClientCore};
-use control::admin::Keys;
-use control::admin::votes::Roster;
+use engine_control::txn::Keys;
+use engine_control::txn::votes::Roster;
 use placement::{NodeStats, PgRecord, PgWord, Pool, ScrubRecord, key};
 use reactor::{Env, Event, Service, Token};
 use std::cell::RefCell;

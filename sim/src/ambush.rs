@@ -5,8 +5,8 @@
 
 use crate::cluster::{Cluster, NodeState};
 use crate::nemesis::Nemesis;
-use simenv::clock::{MS, SEC};
-use simenv::universe::HostId;
+use sim_env::clock::{MS, SEC};
+use sim_env::universe::HostId;
 use std::collections::BTreeSet;
 use wire::{FrameKind, Header, ObjectId};
 

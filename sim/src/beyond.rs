@@ -10,12 +10,12 @@ use crate::options::Options;
 use crate::workload::{Mode, image_name};
 use crate::world::{Over, SCRUB_LIMIT_NS, World};
 use client::IoError;
-use control::admin;
+use engine_control::txn;
 use placement::{ScrubDepth, pg_of};
-use simenv::clock::{MS, SEC};
-use simenv::disk::{Contents, Damage, WriteFault};
-use simenv::rng::Stream;
-use simenv::universe::DiskId;
+use sim_env::clock::{MS, SEC};
+use sim_env::disk::{Contents, Damage, WriteFault};
+use sim_env::rng::Stream;
+use sim_env::universe::DiskId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use wire::{OBJECT_BLOCKS, ObjectId, PgId, SliceId};
@@ -272,7 +272,7 @@ impl World {
             _ => {}
         }
         if self.nemesis.is_verbose() {
-            let stamp = simenv::trace::stamp(now);
+            let stamp = sim_env::trace::stamp(now);
             eprintln!(
                 "{stamp} blow {tag}: {:?} on nodes {:?}, {} hurt",
                 beyond.plan.blow, beyond.hit, beyond.hurt
@@ -324,7 +324,7 @@ impl World {
     }
 
     fn pgs_of(&self, place: Place, blocks: u64) -> Vec<PgId> {
-        let Ok(image) = admin::image_id(&self.keys(), &image_name(place.image)) else { return Vec::new() };
+        let Ok(image) = txn::image_id(&self.keys(), &image_name(place.image)) else { return Vec::new() };
         let pools = self.cluster.board.borrow().pools();
         let Some(pool) = pools.first() else { return Vec::new() };
         let per = OBJECT_BLOCKS as u64;
@@ -390,7 +390,7 @@ impl World {
     /// that finds good elsewhere is repaired.
     fn judge_losses(&mut self, pgs: &BTreeSet<PgId>) -> Result<(), Over> {
         for pg in pgs {
-            self.change("wish for a scrub", |keys| admin::want_scrub(keys, *pg, ScrubDepth::Deep))?;
+            self.change("wish for a scrub", |keys| txn::want_scrub(keys, *pg, ScrubDepth::Deep))?;
         }
         self.until(SCRUB_LIMIT_NS, "scrubs of PGs with losses", |cluster| {
             let scrubs = cluster.board.borrow().scrubs();

@@ -4,13 +4,13 @@
 
 use crate::options::Options;
 use crate::world::{Over, POOL, World};
-use control::admin::{self, AdminError, Keys, images};
-use control::clock::{CLOCK, OFF_MAX_MS, Reading, Time};
-use control::date::{DAY_S, HOUR_S, later};
+use engine_control::clock::{CLOCK, OFF_MAX_MS, Reading, Time};
+use engine_control::date::{DAY_S, HOUR_S, later};
+use engine_control::txn::{self, AdminError, Keys, images};
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, key};
-use simenv::clock::{MS, Nanos, NodeClock, SEC};
-use simenv::rng::Stream;
+use sim_env::clock::{MS, Nanos, NodeClock, SEC};
+use sim_env::rng::Stream;
 use std::collections::BTreeMap;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{ImageId, Layer, Revision};
@@ -96,7 +96,7 @@ impl<'a> Clocks<'a> {
         let (is_node_wrong, is_caller_wrong) =
             rng.weighted((3, (true, false)), &[(2, (true, true)), (1, (false, true))]);
         let wrong_node = is_node_wrong.then(|| rng.below(world.cluster.nodes.len().min(3) as u64) as usize);
-        world.change("image", |keys| Ok(admin::create_image(keys, POOL, SCHEDULED, 4096, 0)?.1))?;
+        world.change("image", |keys| Ok(txn::create_image(keys, POOL, SCHEDULED, 4096, 0)?.1))?;
         let scheduled = world.keys().get(&key::image_name(SCHEDULED)).ok().flatten().ok_or(Over)?;
         world.change("schedule", |keys| {
             Ok(images::change_options(keys, scheduled, |options| {
@@ -138,7 +138,7 @@ impl<'a> Clocks<'a> {
     }
 
     fn fail(&mut self, why: &str) -> Result<(), Over> {
-        self.world.violations.push(format!("clocks: at {}, {why}", simenv::trace::stamp(self.now())));
+        self.world.violations.push(format!("clocks: at {}, {why}", sim_env::trace::stamp(self.now())));
         Err(Over)
     }
 
@@ -241,10 +241,7 @@ impl<'a> Clocks<'a> {
         let (now, date_ms) = (self.now(), Reading::of(keys, own_ms)?.date_ms);
         let is_next = |image: &Image| image.name.starts_with(DOOMED) && image.state() != ImageState::Trashed;
         let Some(image) = keys.all::<Image>(key::IMAGES)?.into_iter().find(is_next) else {
-            return Ok((
-                date_ms,
-                admin::create_image(keys, POOL, &format!("{DOOMED}{now}"), 4096, date_ms)?.1,
-            ));
+            return Ok((date_ms, txn::create_image(keys, POOL, &format!("{DOOMED}{now}"), 4096, date_ms)?.1));
         };
         let lasts_s = self.rng.between(1, 12) * self.rng.weighted((3, 1), &[(1, DAY_S)]);
         let entry = self.entries.entry(image.id).or_insert(Entry { since: now, lasts_s });

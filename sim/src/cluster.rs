@@ -14,24 +14,24 @@ use crate::pairs::Ssd;
 use crate::run::Planted;
 use crate::threads::{OWNER, Queues, WORKERS};
 use crate::workload::{Desk, Mode, Tolerance, WorkClient};
-use control::restored::Backup;
-use control::{
+use engine::metrics::{CoreMetrics, SliceMetrics};
+use engine::{CoreMsg, DataCore, DataCoreConfig, ScrubRate, SliceConfig};
+use engine_control::restored::Backup;
+use engine_control::{
     ControlConfig, ControlCore, ControlStatus, LEASE_RENEW_MS, LEASE_TTL_MS, MetaCopy, MetaRegion, Phase,
     Voter,
 };
-use engine::metrics::{CoreMetrics, SliceMetrics};
-use engine::{CoreMsg, DataCore, DataCoreConfig, ScrubRate, SliceConfig};
+use engine_store::{DiskPlan, DiskSuper, SliceEntry, StoreOptions};
 use placement::{Disk, Slice};
 use reactor::{DiskIndex, DiskInfo, Service};
-use simenv::clock::{NodeClock, SEC};
-use simenv::disk::{DiskProfile, SimDisk};
-use simenv::rng::Stream;
-use simenv::universe::{CoreSpec, DiskId, HostId, Universe};
+use sim_env::clock::{NodeClock, SEC};
+use sim_env::disk::{DiskProfile, SimDisk};
+use sim_env::rng::Stream;
+use sim_env::universe::{CoreSpec, DiskId, HostId, Universe};
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
-use store::{DiskPlan, DiskSuper, SliceEntry, StoreOptions};
 use wire::access::Keyring;
 use wire::{CONTROL_CORE, ClusterId, CoreId, DiskUuid, NodeId, SliceId};
 

@@ -7,9 +7,9 @@ use crate::beyond::Blow;
 use crate::check::history::DATA_MARKER;
 use crate::faults::FaultWeights;
 use crate::options::Options;
-use simenv::disk::Mark;
-use simenv::net::NetOptions;
-use simenv::rng::Stream;
+use sim_env::disk::Mark;
+use sim_env::net::NetOptions;
+use sim_env::rng::Stream;
 use std::str::FromStr;
 use wire::shard::{Code, DATA_SHARDS, PARITY_SHARDS};
 
@@ -32,7 +32,7 @@ impl FromStr for Coded {
         if text == "any" {
             return Ok(Self::Any);
         }
-        control::admin::codes::parse(text).map(Self::With).map_err(|error| error.to_string())
+        engine_control::txn::codes::parse(text).map(Self::With).map_err(|error| error.to_string())
     }
 }
 

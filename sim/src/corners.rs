@@ -4,8 +4,8 @@ use crate::faults::FaultWeights;
 use crate::meta::Style;
 use crate::options::{Options, draw_rdma};
 use placement::ScrubPlan;
-use simenv::clock::{MS, SEC, US};
-use simenv::net::NetOptions;
+use sim_env::clock::{MS, SEC, US};
+use sim_env::net::NetOptions;
 
 /// A corner that a deliberate bug hides in: some of a seed's options are drawn to lead there more often. The
 /// bug must still be met by the seed's own faults and noticed by the ordinary checkers.
@@ -170,7 +170,7 @@ impl Options {
             Focus::Pauses => {
                 // Long enough for a lease to end, short enough that the node is back before others act on that.
                 options.fault_for_ns = 2 * SEC;
-                options.drift_ppm = simenv::clock::NodeClock::SLEW_PPM;
+                options.drift_ppm = sim_env::clock::NodeClock::SLEW_PPM;
                 FaultWeights { pause: 20, client_kill: 10, ..FaultWeights::default() }
             }
             Focus::Late => {
@@ -185,7 +185,7 @@ impl Options {
             Focus::Isolation => {
                 options.fault_for_ns = 4 * SEC;
                 options.fault_every_ns = SEC;
-                options.drift_ppm = simenv::clock::NodeClock::SLEW_PPM;
+                options.drift_ppm = sim_env::clock::NodeClock::SLEW_PPM;
                 FaultWeights {
                     pause: 10,
                     partition: 20,

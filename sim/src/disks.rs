@@ -6,9 +6,9 @@
 
 use crate::cluster::{Cluster, NodeState};
 use crate::nemesis::Nemesis;
-use simenv::clock::{MS, SEC};
-use simenv::disk::Contents;
-use simenv::universe::DiskId;
+use sim_env::clock::{MS, SEC};
+use sim_env::disk::Contents;
+use sim_env::universe::DiskId;
 use std::fmt;
 
 /// Longest time in which a disk ends nothing. Longer than a core waits (`engine::DISK_TIMEOUT_S`), and short enough for

@@ -4,8 +4,8 @@
 //! run as it was.
 
 use crate::options::Options;
-use simenv::clock::SEC;
-use simenv::rng::Stream;
+use sim_env::clock::SEC;
+use sim_env::rng::Stream;
 
 /// A kind of fault, with the weight it has among the others in a seed (0: never).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -118,7 +118,7 @@ impl Options {
     fn fill_up(&mut self) {
         (self.images, self.clients) = (1, self.clients.max(2));
         (self.disks, self.slices) = (1, 1);
-        self.slice_bytes = store::SLICE_BYTES_MIN;
+        self.slice_bytes = engine_store::SLICE_BYTES_MIN;
         self.image_bytes = self.slice_bytes;
         (self.op_blocks_max, self.hot_ppm, self.read_ppm) = (self.op_blocks_max.max(32), 0, 200_000);
         // Blocks that are kept for the next small write count as free and are of no use to a large one.

@@ -34,7 +34,7 @@ impl World {
             }
             why = "keys differ".to_owned();
             // A round of scrubs over many PGs rewrites records for longer than all these reads take.
-            self.pass(100 * simenv::clock::MS)?;
+            self.pass(100 * sim_env::clock::MS)?;
         }
         self.violations.push(format!("metadata: the watch and a read of all keys never agreed: {why}"));
         Err(Over)
@@ -70,7 +70,7 @@ impl World {
             .filter(|(_, entry)| swept || members.contains(&entry.slice))
             .map(|(disk, entry)| (entry.slice, self.cluster.contents(disk, &entry, self.scrubbed)))
             .collect();
-        simenv::trace::set_log_time(self.cluster.universe.now);
+        sim_env::trace::set_log_time(self.cluster.universe.now);
         let pools = self.cluster.board.borrow().pools();
         let pg_count = |id| pools.iter().find(|pool| pool.id == id).map_or(1, |pool| pool.pg_count);
         let mut wrong = replicas::compare(&slices, &pgs, &pools);

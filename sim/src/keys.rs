@@ -10,11 +10,11 @@ use crate::options::Options;
 use crate::workload::image_name;
 use crate::world::{Over, POOL, World};
 use client::{AdminDone, ClientCore, ImageHandle, Op, OpenMode};
-use control::admin::put;
+use engine_control::txn::put;
 use placement::access::{ACCESS, KeyRecord, KeySecret, SECRET_CHANGE, SecretChange, SecretStep, key_of};
 use reactor::{Env, Event, IoBuf, Service, Token};
-use simenv::clock::{MS, Nanos, NodeClock, SEC};
-use simenv::rng::Stream;
+use sim_env::clock::{MS, Nanos, NodeClock, SEC};
+use sim_env::rng::Stream;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -253,7 +253,7 @@ impl Keeper<'_> {
     }
 
     fn fail(&mut self, why: &str) -> Result<(), Over> {
-        self.world.violations.push(format!("keys: at {}, {why}", simenv::trace::stamp(self.now())));
+        self.world.violations.push(format!("keys: at {}, {why}", sim_env::trace::stamp(self.now())));
         Err(Over)
     }
 

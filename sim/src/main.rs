@@ -11,7 +11,7 @@ use sim::options::Flavour;
 use sim::planted::{self, Case, Hunt};
 use sim::run::{How, Job, Outcome, STEPS_MAX, Scenario, catch_panic_places, describe, parse_seeds, run};
 use sim::world::Faults;
-use simenv::steps::StepCounter;
+use sim_env::steps::StepCounter;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
 use std::path::PathBuf;
@@ -124,7 +124,7 @@ struct VirtualTime;
 
 impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
     fn format_time(&self, w: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
-        write!(w, "{}", simenv::trace::stamp(simenv::trace::log_time()))
+        write!(w, "{}", sim_env::trace::stamp(sim_env::trace::log_time()))
     }
 }
 
@@ -436,7 +436,7 @@ mod tests {
                 let mut working = HangWatch::of_this_thread();
                 assert!((0..LOOKS_MAX).any(|_| working.look() >= WORK), "the watch stands still");
 
-                simenv::universe::Universe::new(1).step();
+                sim_env::universe::Universe::new(1).step();
                 assert_eq!(working.look(), Duration::ZERO);
             });
         });

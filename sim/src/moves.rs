@@ -5,12 +5,12 @@
 
 use crate::cluster::{Cluster, NodeState};
 use crate::world::{Over, World};
-use control::admin::Keys;
-use control::admin::change::{PoolChange, change_pool, change_settings};
-use control::admin::nodes::{drain_node, undrain_node};
+use engine_control::txn::Keys;
+use engine_control::txn::change::{PoolChange, change_pool, change_settings};
+use engine_control::txn::nodes::{drain_node, undrain_node};
 use placement::DrainScope;
-use simenv::clock::{MS, SEC};
-use simenv::rng::Stream;
+use sim_env::clock::{MS, SEC};
+use sim_env::rng::Stream;
 use std::collections::BTreeMap;
 use wire::control::MetaRequest;
 use wire::shard::Position;

@@ -2,11 +2,11 @@
 
 use crate::cluster::{Cluster, NodeState};
 use crate::disks::Past;
-use simenv::clock::{MS, SEC};
-use simenv::disk::{Damage, WriteFault};
-use simenv::rng::Stream;
-use simenv::trace::stamp;
-use simenv::universe::HostId;
+use sim_env::clock::{MS, SEC};
+use sim_env::disk::{Damage, WriteFault};
+use sim_env::rng::Stream;
+use sim_env::trace::stamp;
+use sim_env::universe::HostId;
 use std::collections::BTreeSet;
 
 /// Something that was broken and will be repaired.

@@ -5,11 +5,11 @@ use crate::beyond::{Blow, Plan};
 use crate::faults::FaultWeights;
 use crate::meta::{self, Style};
 use placement::ScrubPlan;
-use simenv::clock::{MS, Nanos, SEC, US};
-use simenv::disk::DiskProfile;
-use simenv::net::NetOptions;
-use simenv::rng::Stream;
-use simenv::universe::SchedOptions;
+use sim_env::clock::{MS, Nanos, SEC, US};
+use sim_env::disk::DiskProfile;
+use sim_env::net::NetOptions;
+use sim_env::rng::Stream;
+use sim_env::universe::SchedOptions;
 use std::fmt;
 
 impl Style {
@@ -74,7 +74,7 @@ pub struct Options {
     /// How fast disks are.
     pub disk: DiskProfile,
     /// The data disks are hard disks.
-    pub spindle: Option<simenv::disk::Spindle>,
+    pub spindle: Option<sim_env::disk::Spindle>,
     /// Each node has an SSD in front of them.
     pub pairs: bool,
     /// Bytes of each core's arena.
@@ -180,10 +180,10 @@ pub struct Options {
 
 impl Options {
     /// In a quarter of the seeds, objects count as quiet so soon that their moves meet the faults.
-    pub fn defrag(&self) -> store::DefragOptions {
+    pub fn defrag(&self) -> engine_store::DefragOptions {
         match Stream::new(self.seed, "defrag").chance(250_000) {
-            true => store::DefragOptions { after_s: 1, daily_percent: 100 },
-            false => store::DefragOptions::default(),
+            true => engine_store::DefragOptions { after_s: 1, daily_percent: 100 },
+            false => engine_store::DefragOptions::default(),
         }
     }
 
@@ -360,7 +360,7 @@ impl Options {
             net: draw_rdma(seed, draw_net(rng)),
             sched: draw_sched(rng),
             // Leases allow for 10 % between two clocks.
-            drift_ppm: rng.weighted((1, 0), &[(2, 200), (1, simenv::clock::NodeClock::SLEW_PPM)]),
+            drift_ppm: rng.weighted((1, 0), &[(2, 200), (1, sim_env::clock::NodeClock::SLEW_PPM)]),
             safety_ns: rng.between(8, 30) * SEC,
             fault_every_ns: rng.weighted((2, 2 * SEC), &[(1, 500 * MS), (1, 6 * SEC)]),
             fault_for_ns: rng.weighted((2, 2 * SEC), &[(1, 300 * MS), (1, 5 * SEC)]),

@@ -3,10 +3,10 @@
 use crate::check::{replicas, space};
 use crate::cluster::{CLUSTER, Cluster, Node};
 use crate::options::Options;
+use engine_store::{DiskPlan, DiskSuper, SliceEntry, SliceReport, SsdSuper};
 use reactor::DiskIndex;
-use simenv::disk::SimDisk;
-use simenv::universe::{DiskId, Universe};
-use store::{DiskPlan, DiskSuper, SliceEntry, SliceReport, SsdSuper};
+use sim_env::disk::SimDisk;
+use sim_env::universe::{DiskId, Universe};
 use wire::DiskUuid;
 
 /// A slice's part of the SSD: the least, so that write-back soon has to hurry.

@@ -126,8 +126,8 @@ pub struct Case {
 /// Where a bug has to be looked for.
 fn focus_of(bug: Planted) -> Focus {
     use consensus::planted::Bug as Meta;
-    use control::planted::Bug as Control;
     use engine::planted::Bug as Engine;
+    use engine_control::planted::Bug as Control;
     match bug {
         Planted::Engine(bug) => match bug {
             Engine::ForgetOrigins => Focus::Breaks,
@@ -186,7 +186,7 @@ fn focus_in_layers(bug: Planted) -> Focus {
 /// Bugs that are not noticed here within the seeds they get.
 fn left_out(bug: Planted) -> Option<&'static str> {
     use consensus::planted::Bug as Meta;
-    use control::planted::Bug as Control;
+    use engine_control::planted::Bug as Control;
     match bug {
         Planted::Engine(engine::planted::Bug::StoppedStoreUnnoticed) => Some(
             "no answer is wrong because of it, only the disk that failed is never named; tests of broken disks see it",
@@ -207,10 +207,10 @@ fn left_out(bug: Planted) -> Option<&'static str> {
             Some("reading a row would have to outlast a whole snapshot; engine's directed test sees it")
         }
         Planted::Engine(engine::planted::Bug::StableBehindParked)
-        | Planted::Store(store::Bug::TentativeIsSoonFree) => Some(
+        | Planted::Store(engine_store::Bug::TentativeIsSoonFree) => Some(
             "two stores would have to be full to the last block, and the thresholds keep them from that; only the store's half has a directed test",
         ),
-        Planted::Store(store::Bug::MoveTrustsBytes) => Some(
+        Planted::Store(engine_store::Bug::MoveTrustsBytes) => Some(
             "it takes some 400 seeds: a block has to be reused while a move reads it; the store's directed test sees it",
         ),
         Planted::Engine(engine::planted::Bug::ReuseEpochs) => {
@@ -243,10 +243,10 @@ fn left_out(bug: Planted) -> Option<&'static str> {
 
 /// Every bug of every room.
 pub fn cases() -> Vec<Case> {
-    use {consensus::planted::Bug as Meta, control::planted::Bug as Control};
+    use {consensus::planted::Bug as Meta, engine_control::planted::Bug as Control};
     let mut cases = Vec::new();
     let is_nightly = |name: &str| RARE.contains(&name) || SLOW.contains(&name);
-    for &bug in store::Bug::all() {
+    for &bug in engine_store::Bug::all() {
         let scenario = Scenario::Store;
         cases.push(Case {
             name: bug.name().to_owned(),
@@ -324,7 +324,7 @@ pub fn cases() -> Vec<Case> {
     ] {
         cases.push(cluster(name, Planted::Consensus(bug)));
     }
-    for &bug in store::Bug::of_shards() {
+    for &bug in engine_store::Bug::of_shards() {
         cases.push(cluster(bug.name(), Planted::Store(bug)));
     }
     for (bug, name) in client::planted::Bug::ALL {

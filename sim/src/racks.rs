@@ -5,13 +5,13 @@
 use crate::cluster::NodeState;
 use crate::options::Options;
 use crate::world::{Over, World};
-use control::admin::change::change_settings;
-use control::admin::{self, PoolSpec};
-use control::view::View;
+use engine_control::txn::change::change_settings;
+use engine_control::txn::{self, PoolSpec};
+use engine_control::view::View;
 use placement::layout::{self, DiskTraits, Level, Location, Spread, Weight};
 use placement::{FailureDomain, Pool};
-use simenv::clock::{MS, SEC};
-use simenv::rng::Stream;
+use sim_env::clock::{MS, SEC};
+use sim_env::rng::Stream;
 use std::collections::BTreeSet;
 use wire::control::{MetaRequest, Write};
 use wire::{DiskUuid, NodeId};
@@ -87,7 +87,7 @@ impl World {
             failure_domain: FailureDomain::Disk,
             scrub: self.cluster.options.scrub,
         };
-        self.change("pool", |keys| admin::create_pool(keys, &spec).map(|(_, request)| request))?;
+        self.change("pool", |keys| txn::create_pool(keys, &spec).map(|(_, request)| request))?;
         let view = self.map()?;
         let mut writes = Vec::new();
         for pool in view.pools().values() {

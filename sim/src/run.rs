@@ -5,8 +5,8 @@ use crate::corners::Focus;
 use crate::options::{Flavour, Options};
 use crate::world::Faults;
 use crate::{meta, solo, world};
-use simenv::rng::Stream;
-use simenv::steps::{self, StepCounter};
+use sim_env::rng::Stream;
+use sim_env::steps::{self, StepCounter};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -79,11 +79,11 @@ impl Scenario {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Planted {
     /// In the slice store.
-    Store(store::Bug),
+    Store(engine_store::Bug),
     /// In the data core.
     Engine(engine::planted::Bug),
     /// In the control core.
-    Control(control::planted::Bug),
+    Control(engine_control::planted::Bug),
     /// In the metadata store.
     Consensus(consensus::planted::Bug),
     /// In the client.
@@ -92,7 +92,7 @@ pub enum Planted {
 
 impl Planted {
     /// The store's switch.
-    pub fn store(self) -> Option<store::Bug> {
+    pub fn store(self) -> Option<engine_store::Bug> {
         if let Self::Store(bug) = self { Some(bug) } else { None }
     }
     /// The data core's switch.
@@ -100,8 +100,12 @@ impl Planted {
         if let Self::Engine(bug) = self { engine::Planted::with(bug) } else { engine::Planted::none() }
     }
     /// The control core's switch.
-    pub fn control(self) -> control::Planted {
-        if let Self::Control(bug) = self { control::Planted::with(bug) } else { control::Planted::none() }
+    pub fn control(self) -> engine_control::Planted {
+        if let Self::Control(bug) = self {
+            engine_control::Planted::with(bug)
+        } else {
+            engine_control::Planted::none()
+        }
     }
     /// The metadata store's switch.
     pub fn consensus(self) -> consensus::planted::Planted {
@@ -296,7 +300,7 @@ pub fn run_within(seed: u64, how: How, steps_max: u64) -> Outcome {
 pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let owned = panic.downcast_ref::<String>().map(String::as_str);
     let text = owned.or(panic.downcast_ref::<&str>().copied()).unwrap_or("(no text)");
-    format!("panic at {}: {text}{}", simenv::trace::stamp(simenv::trace::log_time()), take_panic_place())
+    format!("panic at {}: {text}{}", sim_env::trace::stamp(sim_env::trace::log_time()), take_panic_place())
 }
 
 /// A seed and how it is to run.
@@ -379,7 +383,7 @@ impl fmt::Display for Outcome {
         writeln!(
             f,
             "  virtual time {} s, {} steps, trace hash {:016x}",
-            simenv::trace::stamp(self.virtual_ns),
+            sim_env::trace::stamp(self.virtual_ns),
             self.steps,
             self.trace_hash
         )?;

@@ -8,20 +8,20 @@
 use crate::check::history::{Place, Value, fill, recognise};
 use crate::check::space;
 use crate::world::Faults;
+use engine_store::{
+    DiskPlan, ListCursor, ObjectData, Presence, SliceGeometry, SliceReport, SliceStore, StoreError,
+    StoreEvent, StoreOptions, StoreStats, TOKENS_MIN, TokenRange,
+};
 use reactor::{DiskIndex, DiskInfo, DiskOp, Env, Event, IoBuf, Service, Token};
-use simenv::clock::{MS, NodeClock, SEC, US};
-use simenv::disk::DiskProfile;
-use simenv::rng::Stream;
-use simenv::universe::{CoreSpec, DiskId, HostId, SchedOptions, Step, Universe};
+use sim_env::clock::{MS, NodeClock, SEC, US};
+use sim_env::disk::DiskProfile;
+use sim_env::rng::Stream;
+use sim_env::universe::{CoreSpec, DiskId, HostId, SchedOptions, Step, Universe};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
-use store::{
-    DiskPlan, ListCursor, ObjectData, Presence, SliceGeometry, SliceReport, SliceStore, StoreError,
-    StoreEvent, StoreOptions, StoreStats, TOKENS_MIN, TokenRange,
-};
 use wire::{
     BLOCK_BYTES, BlockCrcs, ClusterId, CoreId, DiskUuid, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId,
     SliceId, Version,
@@ -675,7 +675,7 @@ struct Run {
 }
 
 /// Runs the scenario.
-pub fn run(seed: u64, planted: Option<store::Bug>, trace: Option<(u64, u64)>) -> SoloOutcome {
+pub fn run(seed: u64, planted: Option<engine_store::Bug>, trace: Option<(u64, u64)>) -> SoloOutcome {
     let options = Rc::new(SoloOptions::draw(seed));
     let mut universe = Universe::new(seed);
     universe.trace.verbose = trace;
@@ -694,16 +694,16 @@ pub fn run(seed: u64, planted: Option<store::Bug>, trace: Option<(u64, u64)>) ->
         for (offset, bytes) in writes {
             universe.disks[DISK].preload(offset, &bytes);
         }
-        geometry = layout.slices.first().map_or(geometry, store::SliceEntry::geometry);
+        geometry = layout.slices.first().map_or(geometry, engine_store::SliceEntry::geometry);
     }
     let store_options = StoreOptions {
         cluster: None,
         memory_bytes: options.memory_bytes,
         dirty_objects_max: options.dirty_objects_max,
-        history_changes: store::HISTORY_CHANGES,
+        history_changes: engine_store::HISTORY_CHANGES,
         discard: true,
         hard_disk: false,
-        defrag: store::DefragOptions::default(),
+        defrag: engine_store::DefragOptions::default(),
         planted,
         eager_reuse: options.eager_reuse,
     };

@@ -2,10 +2,10 @@
 
 use crate::options::Options;
 use placement::layout::DiskTraits;
-use simenv::disk::Spindle;
+use sim_env::disk::Spindle;
 
 /// The least time between two operations of a client, for each that it keeps in flight: a hard disk makes some hundred a second.
-const THINK_NS: u64 = 10 * simenv::clock::MS;
+const THINK_NS: u64 = 10 * sim_env::clock::MS;
 /// The shortest timeout of a client. A scattered object takes a hard disk 0.2 s, so with less a few readers never get one.
 const TIMEOUT_MS: u64 = 3_000;
 
@@ -40,11 +40,11 @@ mod tests {
     use crate::trips::{Jobs, Worker};
     use crate::world::{Over, POOL, World};
     use client::ClientCore;
-    use control::admin::change::change_settings;
+    use engine_control::txn::change::change_settings;
     use placement::ScrubDepth;
     use placement::layout::disk_key;
-    use simenv::clock::{MS, SEC};
-    use simenv::rng::Stream;
+    use sim_env::clock::{MS, SEC};
+    use sim_env::rng::Stream;
     use std::cell::RefCell;
     use std::rc::Rc;
     use wire::control::{MetaRequest, Write};
@@ -162,7 +162,7 @@ mod tests {
         fn scrub(&mut self) {
             let (pg, before) = (self.world.cluster.board.borrow().pgs()[0].0, self.scrubbed());
             self.run(|world| {
-                world.change("scrub", |keys| control::admin::want_scrub(keys, pg, ScrubDepth::Deep))
+                world.change("scrub", |keys| engine_control::txn::want_scrub(keys, pg, ScrubDepth::Deep))
             });
             self.run(|world| {
                 world.until(10 * SEC, "a scrub", |cluster| (cluster.scrubbed().0 == before).then(String::new))

@@ -7,8 +7,8 @@ use crate::options::Options;
 use crate::world::{POOL, World};
 use placement::split::{SPLITS, Split, Stage, parse_key};
 use placement::{PgRecord, key};
-use simenv::clock::{MS, SEC};
-use simenv::rng::Stream;
+use sim_env::clock::{MS, SEC};
+use sim_env::rng::Stream;
 use wire::PgId;
 use wire::control::KeyValue;
 
@@ -107,7 +107,7 @@ impl World {
             _ => self.splitter.rng.weighted((3, 2), &[(1, 3), (1, 4)]),
         };
         if pool.pg_count * times <= PGS_MAX
-            && let Ok((_, request)) = control::split::ask(&self.keys(), POOL, pool.pg_count * times)
+            && let Ok((_, request)) = engine_control::split::ask(&self.keys(), POOL, pool.pg_count * times)
         {
             self.splitter.in_flight = Some(self.post(request));
         }

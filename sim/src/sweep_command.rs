@@ -2,7 +2,7 @@
 
 use crate::{Args, in_parallel, workers};
 use sim::sweep::{Case, Role, Scene, Verdict};
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 

@@ -6,8 +6,8 @@ use crate::meta;
 use crate::options::Options;
 use client::{ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
 use reactor::{Env, Event, IoBuf, Service, Token};
-use simenv::clock::Nanos;
-use simenv::rng::Stream;
+use sim_env::clock::Nanos;
+use sim_env::rng::Stream;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -384,7 +384,7 @@ impl WorkClient {
             (Ok(()), _) if lost.is_some_and(|at| at < pending.start) => history.violations.push(format!(
                 "fence: client {}'s change of {} on {}+{} was made when another one had taken the image",
                 self.number,
-                simenv::trace::stamp(pending.at),
+                sim_env::trace::stamp(pending.at),
                 pending.first,
                 pending.blocks
             )),
@@ -413,7 +413,7 @@ impl WorkClient {
                     history.violations.push(format!(
                         "error: client {}'s operation of {} on {}+{} failed: {error}",
                         self.number,
-                        simenv::trace::stamp(pending.at),
+                        sim_env::trace::stamp(pending.at),
                         pending.first,
                         pending.blocks
                     ));

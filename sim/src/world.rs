@@ -10,10 +10,10 @@ use crate::options::Options;
 use crate::run::Planted;
 use crate::survivors::Survivors;
 use crate::workload::{Mode, image_name};
-use control::admin::{self, Keys, PoolSpec};
+use engine_control::txn::{self, Keys, PoolSpec};
 use placement::{FailureDomain, ScrubDepth};
-use simenv::clock::{MS, SEC};
-use simenv::universe::Step;
+use sim_env::clock::{MS, SEC};
+use sim_env::universe::Step;
 use std::rc::Rc;
 use wire::PgId;
 use wire::control::{MetaReply, MetaRequest};
@@ -332,7 +332,7 @@ impl World {
     fn look_at_memory(&mut self) {
         let (lost, wrongly) = self.cluster.memory_lost();
         if let Some(node) = wrongly.filter(|_| self.cluster.universe.now > self.settled_at) {
-            let now = simenv::trace::stamp(self.cluster.universe.now);
+            let now = sim_env::trace::stamp(self.cluster.universe.now);
             self.violations.push(format!(
                 "memory: at {now} node {node} says that nobody knows which changes were made, and has never died"
             ));
@@ -436,7 +436,7 @@ impl World {
         let sizes = self.cluster.board.borrow().image_sizes();
         let short = sizes.into_iter().find(|(_, size)| *size < options.image_bytes);
         let Some((name, _)) = short else { return };
-        if let Ok((_, request)) = admin::resize_image(&self.keys(), &name, options.image_bytes, false) {
+        if let Ok((_, request)) = txn::resize_image(&self.keys(), &name, options.image_bytes, false) {
             self.growing = Some(self.post(request));
         }
     }
@@ -457,7 +457,7 @@ impl World {
             failure_domain: FailureDomain::Host,
             scrub: options.scrub,
         };
-        self.change("pool", |keys| admin::create_pool(keys, &spec).map(|(_, request)| request))?;
+        self.change("pool", |keys| txn::create_pool(keys, &spec).map(|(_, request)| request))?;
         let mut pgs = options.pg_count;
         if options.layers.is_some() {
             let mut other = PoolSpec { name: OTHER_POOL.to_owned(), pg_count: Some(OTHER_PGS), ..spec };
@@ -465,13 +465,13 @@ impl World {
             if other.code.take().is_some() {
                 (other.copies, other.min_copies) = (3, None);
             }
-            self.change("pool", |keys| admin::create_pool(keys, &other).map(|(_, request)| request))?;
+            self.change("pool", |keys| txn::create_pool(keys, &other).map(|(_, request)| request))?;
             pgs += OTHER_PGS;
         }
         for image in 0..options.images {
             let name = image_name(image);
             self.change("image", |keys| {
-                admin::create_image(keys, POOL, &name, options.first_image_bytes(), 0)
+                txn::create_image(keys, POOL, &name, options.first_image_bytes(), 0)
                     .map(|(_, request)| request)
             })?;
         }
@@ -483,7 +483,7 @@ impl World {
     pub(crate) fn change(
         &mut self,
         what: &str,
-        build: impl Fn(&Keys) -> Result<MetaRequest, admin::AdminError>,
+        build: impl Fn(&Keys) -> Result<MetaRequest, txn::AdminError>,
     ) -> Result<(), Over> {
         let mut in_doubt = false;
         for _ in 0..CHANGE_TRIES {
@@ -595,7 +595,7 @@ impl World {
         let pgs: Vec<PgId> = self.cluster.board.borrow().pgs().into_iter().map(|(pg, _)| pg).collect();
         for _ in 0..SCRUB_ROUNDS {
             for pg in &pgs {
-                self.change("wish for a scrub", |keys| admin::want_scrub(keys, *pg, ScrubDepth::Deep))?;
+                self.change("wish for a scrub", |keys| txn::want_scrub(keys, *pg, ScrubDepth::Deep))?;
             }
             self.until(SCRUB_LIMIT_NS, "scrubs of all PGs", |cluster| cluster.board.borrow().unscrubbed())?;
             let errors: u64 =

@@ -5,15 +5,15 @@
 use crate::cluster::NodeState;
 use crate::workload::image_name;
 use crate::world::{Over, POOL, World};
-use control::admin::change::{PoolChange, change_pool, change_settings};
-use control::admin::forecast::Reports;
-use control::admin::votes::{Roster, candidates};
-use control::admin::{self, AdminError, Keys, disks, nodes};
-use control::director::fits;
-use control::view::View;
+use engine_control::director::fits;
+use engine_control::txn::change::{PoolChange, change_pool, change_settings};
+use engine_control::txn::forecast::Reports;
+use engine_control::txn::votes::{Roster, candidates};
+use engine_control::txn::{self, AdminError, Keys, disks, nodes};
+use engine_control::view::View;
 use placement::{DrainScope, Image, Retired, key};
-use simenv::clock::{MS, SEC};
-use simenv::rng::Stream;
+use sim_env::clock::{MS, SEC};
+use sim_env::rng::Stream;
 use std::collections::BTreeSet;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{DiskUuid, NodeId, SliceId};
@@ -56,7 +56,7 @@ impl Command {
                 "pool set",
                 change_pool(keys, POOL, &PoolChange { copies: Some(copies), ..PoolChange::default() })?.1,
             ),
-            Self::Grow(bytes) => ("image resize", admin::resize_image(keys, &image_name(0), bytes, false)?.1),
+            Self::Grow(bytes) => ("image resize", txn::resize_image(keys, &image_name(0), bytes, false)?.1),
             Self::Voters(request) => ("meta voters", request),
         })
     }
@@ -96,7 +96,7 @@ impl World {
     /// All images are removed, and no client erases them. The cluster must, although a fault strikes about when it begins.
     pub(crate) fn leave_orphans(&mut self) -> Result<(), Over> {
         while let Some(image) = self.keys().all::<Image>(key::IMAGES).unwrap_or_default().first() {
-            let _ = self.ask(admin::finish_remove_image(image))?;
+            let _ = self.ask(txn::finish_remove_image(image))?;
         }
         let delay = self.nemesis.rng.between(950 * MS, 1_050 * MS);
         self.pass(delay)?;

@@ -7,10 +7,13 @@
 //! Start reading at `frame`: a connection is a sequence of frames, and a frame is a 104-byte header,
 //! its checksums, and a payload. `docs/wire.md` describes the same bytes for people.
 
+#![warn(missing_docs)]
+
 pub mod access;
 pub mod control;
 pub mod crc;
 pub mod entry;
+pub mod fields;
 pub mod frame;
 pub mod id;
 pub mod layers;

@@ -21,7 +21,6 @@ pub const WIDTH_MAX: usize = 12;
 
 /// Why two numbers are no code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[non_exhaustive]
 pub enum CodeError {
     /// N is out of range.
     #[error("a code has 2 to 8 data shards, not {0}")]

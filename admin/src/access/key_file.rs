@@ -3,11 +3,11 @@
 
 use crate::Error;
 use crate::error::at;
-use crate::system::paths::{directory_of, open_directory_of};
 use std::fs::Metadata;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
+use support_os::paths::{directory_of, open_directory_of};
 use tempfile::NamedTempFile;
 use wire::access::{Key, NodeSecrets};
 

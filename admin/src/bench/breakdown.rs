@@ -6,8 +6,8 @@ use crate::cluster::Cluster;
 use crate::links::NODES_AT_ONCE;
 use crate::scrape::{self, Reader};
 use crate::state::ClusterState;
-use crate::system::process::ask_each;
 use serde::Serialize;
+use support_os::process::ask_each;
 
 const WHAT: &str = "tell where a write's time goes";
 

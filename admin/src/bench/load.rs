@@ -3,14 +3,14 @@
 use super::LARGE_BYTES;
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::context::Stop;
-use crate::deadline::{Deadline, Stopwatch};
 use crate::units::ByteSize;
 use drystone::{IoBuf, Op};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 use std::fmt;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::{Deadline, Stopwatch};
 
 /// How long Ctrl-C may go unseen.
 const WAIT_MAX: Duration = Duration::from_millis(100);

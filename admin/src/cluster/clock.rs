@@ -2,10 +2,10 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::deadline::wall_ms;
 use crate::units::End;
 use meta::clock::Reading;
 use meta::date::{date, later};
+use support_os::deadline::wall_ms;
 
 impl Cluster {
     /// The cluster's time.

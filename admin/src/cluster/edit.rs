@@ -2,13 +2,13 @@
 
 use super::{Cluster, decode, malformed};
 use crate::Error;
-use crate::deadline::wall_ms;
-use meta::admin::edit::{Ask, Edit, Planned};
-use meta::admin::{AdminError, put};
+use meta::txn::edit::{Ask, Edit, Planned};
+use meta::txn::{AdminError, put};
 use placement::access::ASK_EDIT;
 use placement::{Image, key};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use support_os::deadline::wall_ms;
 use wire::Revision;
 use wire::access::{KeyRole, Rights};
 use wire::control::{MetaReply, MetaRequest, Write};

@@ -1,15 +1,15 @@
-//! Snapshots and clones as the commands see them: `image@snap`, the transactions of `meta::admin`, and the wait that
+//! Snapshots and clones as the commands see them: `image@snap`, the transactions of `meta::txn`, and the wait that
 //! completes them.
 
 use super::meanings::Meaning;
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::deadline::Deadline;
-use meta::admin::edit::Edit;
-use meta::admin::{AdminError, clones, images, snapshots};
+use meta::txn::edit::Edit;
+use meta::txn::{AdminError, clones, images, snapshots};
 use placement::Image;
 use placement::layers::{self, ImageOptions, Layers, Parent, Snapshot, key_of};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::{ImageId, Layer, Revision};
 
 /// How long all nodes may take to hear of a snapshot: several leases.

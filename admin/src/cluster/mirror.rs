@@ -3,12 +3,12 @@
 
 use super::{Cluster, FOLLOW_LIMIT, TURN};
 use crate::Error;
-use crate::deadline::Deadline;
 use client::AdminDone;
 use placement::{USERS, access, key, layers, users_of};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::ImageId;
 use wire::access::Rights;
 use wire::control::{Change, KeyValue};

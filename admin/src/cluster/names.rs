@@ -4,7 +4,7 @@
 use super::meanings::Meaning;
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use meta::admin::files::{check_same_kind, split};
+use meta::txn::files::{check_same_kind, split};
 use placement::files::{Kind, is_volume};
 use placement::layers::{self, ImageOptions, TRASH};
 use placement::{Image, Pool, key};

@@ -2,12 +2,12 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::context::Stop;
-use crate::deadline::{Deadline, Stopwatch};
 use client::{ImageScan, IoError, ScanResult};
 use placement::Image;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::{Deadline, Stopwatch};
 use wire::layers::Question;
 use wire::{BLOCK_BYTES, ImageId, Layer, PoolId};
 

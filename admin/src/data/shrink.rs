@@ -7,7 +7,7 @@ use crate::context::Step;
 use crate::data::footprint::Scan;
 use crate::data::transfer::{self, Pace, Pipeline};
 use client::{IoError, Op, OpenMode};
-use meta::admin::edit::Edit;
+use meta::txn::edit::Edit;
 use placement::{Image, PG_STRIPE_OBJECTS, Pool, key, pg_of};
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -25,7 +25,7 @@ pub mod source;
 mod turn;
 mod verify;
 
-use meta::admin::backups::identity;
+use meta::txn::backups::identity;
 
 /// Whether two identities are those of snapshots of one image.
 fn is_of_one_image(one: &str, other: &str) -> bool {

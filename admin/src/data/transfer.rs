@@ -8,9 +8,7 @@ pub use read::OnLost;
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::context::{Bar, Step, Stop};
-use crate::deadline::Deadline;
-use crate::system::signatures::is_zero;
+use crate::context::{Bar, Step};
 use crate::units::ByteSize;
 use client::{IoDone, Op, SubmitError};
 use placement::Image;
@@ -21,6 +19,9 @@ use schemars::JsonSchema;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::Deadline;
+use support_os::signatures::is_zero;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// Bytes moved by one request: eight objects, enough for streaming and little enough for a progress bar.

@@ -1,12 +1,12 @@
 //! Who has an image open, and which nodes could not be asked, in words.
 
-use crate::deadline::wall_ms;
 use crate::units::rounded;
 use placement::{ImageUser, Program};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt;
 use std::net::SocketAddr;
+use support_os::deadline::wall_ms;
 use wire::NodeId;
 
 /// Why a node did not say who has images open there.

@@ -2,12 +2,12 @@
 
 use super::Error;
 use client::{AdminError as Asking, IoError};
-use meta::admin::AdminError as Planning;
-use meta::admin::access::AccessRefusal;
-use meta::admin::files::FilesRefusal;
-use meta::admin::layout::LayoutRefusal;
-use meta::admin::snapshots::LayerError;
 use meta::split::SplitRefusal;
+use meta::txn::AdminError as Planning;
+use meta::txn::access::AccessRefusal;
+use meta::txn::files::FilesRefusal;
+use meta::txn::layout::LayoutRefusal;
+use meta::txn::snapshots::LayerError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +15,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ErrorKind")]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs, reason = "the manual has the table")]
-#[non_exhaustive]
 pub enum Kind {
     NotFound,
     Exists,
@@ -81,7 +79,7 @@ pub(super) fn of(error: &Error) -> Kind {
             Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
             Planning::Files(FilesRefusal::OldNode(..) | FilesRefusal::KnowsNoStores(..)) => Kind::OldNode,
             Planning::Files(FilesRefusal::PortTaken(_)) => Kind::InUse,
-            Planning::Code(meta::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
+            Planning::Code(meta::txn::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
             Planning::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
             Planning::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
             Planning::Access(AccessRefusal::OldNodes(_)) => Kind::OldNode,

@@ -2,7 +2,7 @@
 
 use super::Kind;
 use crate::words::dated_name;
-use meta::admin::quoted;
+use meta::txn::quoted;
 use thiserror::Error;
 
 /// See the module.
@@ -109,8 +109,8 @@ impl StreamError {
                 "`drystone snap ls` shows which snapshots the target has".into()
             }
             Self::Diverged { image, snapshot } => {
-                let kept = dated_name("changed", crate::deadline::wall_ms(), |_| false);
-                let [kept, base] = [&kept, snapshot].map(|name| meta::admin::last_word(&format!("{image}@{name}")));
+                let kept = dated_name("changed", support_os::deadline::wall_ms(), |_| false);
+                let [kept, base] = [&kept, snapshot].map(|name| meta::txn::last_word(&format!("{image}@{name}")));
                 format!(
                     "`drystone snap create {kept}` keeps those changes. After that, `drystone snap rollback {base}`, and repeat the command"
                 )
@@ -130,7 +130,7 @@ impl StreamError {
             Self::Damaged(_) => "see `drystone status` on the target. Sending a new snapshot makes a whole backup".into(),
             Self::StagingDamaged(name) => format!(
                 "see `drystone status`. If the image is whole, run `drystone image move --abort {}`, and move it again",
-                meta::admin::last_word(name)
+                meta::txn::last_word(name)
             ),
             Self::Running(_) => "wait for that run to end".into(),
             Self::Line(_) => {

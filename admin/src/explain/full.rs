@@ -5,8 +5,8 @@ use crate::cluster::Cluster;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
 use crate::usage::{self, Standing, Used};
-use meta::admin::codes::Protection;
-use meta::admin::last_word;
+use meta::txn::codes::Protection;
+use meta::txn::last_word;
 use placement::{Pool, Settings};
 
 /// How long the nodes may take to count a pool.

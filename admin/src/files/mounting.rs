@@ -1,6 +1,6 @@
 //! The commands that mount an exported file system.
 
-use meta::admin::quoted;
+use meta::txn::quoted;
 use meta::view::FileMap;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -11,7 +11,6 @@ pub(super) const NFS_PORT: u16 = 2049;
 
 /// Lines for a shell on a client, and what programs need to make their own.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct MountLines {
     /// The service address, or that of one service. An IPv6 address has its brackets.
     pub host: String,

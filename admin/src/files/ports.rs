@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT};
-use election::Record;
+use meta::services::Record;
 use placement::files::SERVICES;
 use placement::{Node, key};
 use std::collections::BTreeMap;

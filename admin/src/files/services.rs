@@ -2,8 +2,8 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use election::Record;
-use meta::admin::{Keys, some_of};
+use meta::services::Record;
+use meta::txn::{Keys, some_of};
 use meta::view::{FileMap, View};
 use placement::files::{Kind, Network, SERVICES, Service};
 use schemars::JsonSchema;
@@ -22,7 +22,6 @@ pub(super) fn records(keys: &Keys, map: &FileMap) -> Records {
 
 /// A running `drystone serve`.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ShownService {
     /// Its host.
     pub host: String,
@@ -44,7 +43,6 @@ pub struct ShownService {
 
 /// See the module.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Services {
     /// The service address.
     pub address: Option<Network>,
@@ -74,7 +72,6 @@ impl Services {
 
 /// What `status` says of file systems and stores.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct FilesStatus {
     /// How many there are outside the trash.
     pub file_systems: usize,

@@ -5,8 +5,8 @@ use super::{OfImage, ShownFs, State, Status, read_all, read_one};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::family::ShownImage;
-use meta::admin::{last_word, some_of};
 use meta::problems::why_unanswered;
+use meta::txn::{last_word, some_of};
 use meta::view::{FileMap, View};
 use placement::Image;
 use placement::files::{KEEP_DELETED_S, Kind, ListenFailure, S3Service};
@@ -17,7 +17,6 @@ use wire::ImageId;
 
 /// A store with all that the metadata says of it. Programs rely on these fields: none is ever left out.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ShownStore {
     /// Without `s3/`.
     pub name: String,

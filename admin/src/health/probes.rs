@@ -3,13 +3,13 @@
 use super::{ClusterStatus, Health};
 use crate::cluster::Cluster;
 use crate::scrape::{Answer, PageError, Reader};
-use crate::system::process::ask_each;
 use crate::{Error, links};
 use placement::Node;
 use reactor::backend::{LinkLoss, LinkState};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::OnceLock;
 use std::time::Duration;
+use support_os::process::ask_each;
 use wire::pages::{HEALTHY, UNREGISTERED};
 
 /// Longest wait for one node.

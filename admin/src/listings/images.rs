@@ -7,7 +7,7 @@ use crate::family::{Family, ShownImage, ShownSnapshot};
 use crate::units::Seconds;
 use crate::usage::ImageSpace;
 use crate::users::{self, Asked, Users};
-use meta::admin::last_word;
+use meta::txn::last_word;
 use placement::files::Kind;
 use placement::layers::{self, Snapshot};
 use placement::{ImageState, ImageUser};
@@ -23,7 +23,6 @@ const RELATIVES_MAX: usize = 1000;
 
 /// An image with its users.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ListedImage {
     /// What the metadata says of it.
     #[serde(flatten)]
@@ -69,7 +68,6 @@ impl ListedImage {
 /// Which images to list.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Wanted {
     /// Only those in this pool.
     pub pool: Option<String>,
@@ -82,7 +80,6 @@ pub struct Wanted {
 }
 
 /// The images that were wanted, and what was left out.
-#[non_exhaustive]
 pub struct Found {
     /// By number.
     pub shown: Vec<ListedImage>,
@@ -125,7 +122,6 @@ pub fn list(cluster: &mut Cluster, wanted: &Wanted) -> Result<Found, Error> {
 
 /// An image or a snapshot with its space.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ImageInfo {
     /// The image.
     #[serde(flatten)]
@@ -145,7 +141,6 @@ pub struct ImageInfo {
 
 /// A snapshot with its space.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct CountedSnapshot {
     /// The snapshot.
     #[serde(flatten)]
@@ -204,7 +199,6 @@ pub fn children(cluster: &mut Cluster, name: &str, descendants: bool) -> Result<
 
 /// An image with all that descends from it.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Relative {
     /// Its name, or the last one that it had.
     name: String,

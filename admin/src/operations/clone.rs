@@ -5,17 +5,16 @@ use super::{Applied, Next, Operation, Planned, cost, shown};
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
 use crate::data::footprint::sum_bytes;
-use crate::deadline::Deadline;
 use crate::family::Progress;
 use crate::files::called;
 use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{Error, users};
-use meta::admin::clones::{self, NewClone};
-use meta::admin::edit::Edit;
-use meta::admin::snapshots::LayerError;
-use meta::admin::{last_word, snapshots};
 use meta::problems::{Wait, wait_of};
+use meta::txn::clones::{self, NewClone};
+use meta::txn::edit::Edit;
+use meta::txn::snapshots::LayerError;
+use meta::txn::{last_word, snapshots};
 use placement::files::is_volume;
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
@@ -23,6 +22,7 @@ use placement::{Image, Node, Pool, key};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::ImageId;
 
 /// Pause between two polls of a clone that is being flattened.
@@ -190,7 +190,7 @@ impl Operation for Duplicate {
 fn left_behind(cluster: &mut Cluster, source: &Image) -> Result<Option<String>, Error> {
     let options = cluster.options(source.id)?;
     let parts = [
-        ("snapshots", cluster.snapshots(source.id)?.iter().any(meta::admin::moves::is_copied)),
+        ("snapshots", cluster.snapshots(source.id)?.iter().any(meta::txn::moves::is_copied)),
         ("schedule", !options.schedule.is_empty()),
         ("limits", source.limits != placement::Limits::default()),
         ("labels", !options.labels.is_empty()),
@@ -280,7 +280,7 @@ fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Im
     let (pools, ancestors) = (cluster.pools()?, cluster.ancestors(clone.id)?);
     let own = pools.iter().find(|pool| pool.id == clone.pool);
     let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
-    let survived = |pool: &Pool| meta::admin::codes::Protection::of(pool).failures_survived;
+    let survived = |pool: &Pool| meta::txn::codes::Protection::of(pool).failures_survived;
     if let Some((own, weakest)) = own.zip(inherited.min_by_key(|pool| survived(pool)))
         && survived(weakest) < survived(own)
     {

@@ -2,7 +2,6 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::context::Stop;
 use crate::data::footprint::Scan;
 use crate::plan::{Cost, Plan};
 use crate::state::ClusterState;
@@ -11,6 +10,7 @@ use client::{IoError, OpenMode};
 use meta::space::available_below;
 use placement::{Image, Pool};
 use std::time::Duration;
+use support_os::Stop;
 
 /// How long the nodes may take over one question. A plan does without the number rather than wait for a PG that is down.
 const COUNT_LIMIT: Duration = Duration::from_secs(3);

@@ -4,17 +4,17 @@ use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::deadline::{Deadline, wall_ms};
 use crate::plan::Plan;
 use crate::retirement::{Found, LATER_DISK, find, planned_loss};
 use crate::state::ClusterState;
-use meta::admin::disks::{retire_disk, unlist_retired};
-use meta::admin::{put, reads_map};
+use meta::txn::disks::{retire_disk, unlist_retired};
+use meta::txn::{put, reads_map};
 use placement::{NewDisk, Node, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
+use support_os::deadline::{Deadline, wall_ms};
 use wire::control::{MetaRequest, Write};
 use wire::{DiskUuid, NodeId, PgId};
 
@@ -97,7 +97,6 @@ pub struct Retire {
 
 /// The reply.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Retired {
     /// The disk.
     pub disk: DiskUuid,

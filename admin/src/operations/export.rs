@@ -39,7 +39,6 @@ pub struct Export {
 /// The reply.
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
-#[non_exhaustive]
 pub enum Exported {
     /// It was written.
     Written {

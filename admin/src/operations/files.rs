@@ -7,9 +7,9 @@ use crate::context::Context;
 use crate::error::Described;
 use crate::files::{self, ShownFs, called, export_flags, image_name, quota_in_words};
 use crate::plan::Plan;
-use meta::admin::edit::Edit;
-use meta::admin::files::{FsChange, is_same_network, set_address};
-use meta::admin::some_of;
+use meta::txn::edit::Edit;
+use meta::txn::files::{FsChange, is_same_network, set_address};
+use meta::txn::some_of;
 use placement::Image;
 use placement::files::{ADDRESS, Export, Network};
 use schemars::JsonSchema;
@@ -220,7 +220,7 @@ impl Operation for AddExports {
             });
             format!("file system {} exported to {to}{how}", now.name)
         })?;
-        let word = meta::admin::last_word(&outcome.reply.name);
+        let word = meta::txn::last_word(&outcome.reply.name);
         outcome.notes.extend(match &outcome.reply.mount {
             None => Some(format!(
                 "`drystone serve` must run with NFS; then `drystone fs exports {word}` shows the command that mounts it"

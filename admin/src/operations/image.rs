@@ -4,7 +4,6 @@ use super::{Applied, Next, Operation, Outcome, Planned, done, removed, require, 
 use crate::cluster::Cluster;
 use crate::context::{Bar, Context, Step};
 use crate::data::transfer::{self, Pace};
-use crate::deadline::Deadline;
 use crate::family::{Family, ShownSnapshot};
 use crate::files::{self, called};
 use crate::plan::{Plan, warning};
@@ -12,8 +11,8 @@ use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
 use crate::{Error, users};
 use client::OpenMode;
-use meta::admin::edit::Edit;
-use meta::admin::images;
+use meta::txn::edit::Edit;
+use meta::txn::images;
 use placement::files::{Kind, is_volume};
 use placement::layers::ImageOptions;
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
@@ -21,6 +20,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 
 /// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
 const ERASE_LIMIT: Duration = Duration::from_secs(5);

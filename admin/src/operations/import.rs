@@ -4,7 +4,7 @@ use super::image::erase;
 use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::cluster::Cluster;
 use crate::cluster::names::new_image;
-use crate::context::{Bar, Context, Step, Stop};
+use crate::context::{Bar, Context, Step};
 use crate::data::stream::format::{self, Reader, Summary, is_stream};
 use crate::data::stream::receive::{self, Target};
 use crate::data::transfer::{self, Beyond, Moved, Pace, Polled, Source, read_full};
@@ -12,8 +12,8 @@ use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
 use crate::units::ByteSize;
 use crate::{Error, users};
 use client::OpenMode;
-use meta::admin::edit::Edit;
-use meta::admin::last_word;
+use meta::txn::edit::Edit;
+use meta::txn::last_word;
 use placement::{Image, ImageState};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -21,6 +21,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
+use support_os::Stop;
 
 /// Size of an image that is imported from a pipe without `--size`, until it has to grow. It ends with the
 /// size of what came.
@@ -104,7 +105,7 @@ fn import_stream(
     source: Source,
     stop: &Stop,
 ) -> Applied<Import> {
-    let idle = &mut || stop.check();
+    let idle = &mut || Ok(stop.check()?);
     let mut source: Box<dyn Read> = match source {
         Source::Stream(pipe) => pipe,
         // A file can be verified before anything is written.
@@ -209,7 +210,7 @@ fn import_disk(
 fn begin(cluster: &mut Cluster, args: &Import, pool: &str, size_bytes: u64) -> Result<Image, Error> {
     let begin = Edit::BeginImport { pool: pool.to_owned(), name: args.name.clone(), size_bytes };
     let exists = match cluster.edit(begin) {
-        Err(Error::Plan(exists @ meta::admin::AdminError::Exists { .. })) => exists,
+        Err(Error::Plan(exists @ meta::txn::AdminError::Exists { .. })) => exists,
         result => return result,
     };
     match cluster.image(&args.name) {
@@ -281,7 +282,7 @@ pub fn verify(context: &dyn Context, path: &Path) -> Result<Summary, Error> {
         Source::Stream(pipe) => pipe,
         Source::Sparse(file) => Box::new(file),
     };
-    format::verify(&mut source, &mut || stop.check())
+    format::verify(&mut source, &mut || Ok(stop.check()?))
 }
 
 /// What is imported.

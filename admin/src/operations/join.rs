@@ -7,10 +7,10 @@ use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, decode};
 use crate::context::Context;
 use crate::state::ClusterState;
 use crate::units::{End, Seconds, typed};
-use meta::admin::AdminError;
-use meta::admin::join::{self, Applicant, Grant, JoinError, Token};
-use meta::admin::votes::Roster;
 use meta::date::date;
+use meta::txn::AdminError;
+use meta::txn::join::{self, Applicant, Grant, JoinError, Token};
+use meta::txn::votes::Roster;
 use placement::access::{ACCESS, ASK_SECRETS};
 use placement::key;
 use schemars::JsonSchema;
@@ -63,7 +63,6 @@ pub struct IssueToken {
 
 /// The reply.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Invitation {
     /// When the token expires.
     pub expires_ms: Option<u64>,
@@ -120,7 +119,6 @@ pub struct Admit(pub Applicant);
 
 /// The reply.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Admitted {
     /// The number.
     pub node: NodeId,

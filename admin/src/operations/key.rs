@@ -7,8 +7,8 @@ use crate::access::{Callers, TAKING_LIMIT, check_administrator, new_secret, righ
 use crate::cluster::{Cluster, decode};
 use crate::context::Context;
 use crate::plan::{Plan, warning};
-use meta::admin::access::{self, AccessRefusal, find_key, reads_keys};
-use meta::admin::{AdminError, Keys};
+use meta::txn::access::{self, AccessRefusal, find_key, reads_keys};
+use meta::txn::{AdminError, Keys};
 use placement::access::{
     ACCESS, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
 };
@@ -26,7 +26,6 @@ fn read(cluster: &mut Cluster) -> Result<Keys, Error> {
 
 /// A secret of a key, by its public name.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ListedSecret {
     /// That name.
     pub id: SecretId,
@@ -37,7 +36,6 @@ pub struct ListedSecret {
 /// A key, without what opens anything.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ListedKey")]
-#[non_exhaustive]
 pub struct Listed {
     /// Its name.
     pub name: String,
@@ -82,7 +80,6 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<Listed>,
 /// The reply with a new secret.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "MadeKey")]
-#[non_exhaustive]
 pub struct Made {
     /// The key's name.
     pub name: String,

@@ -4,25 +4,24 @@ use super::{Applied, Next, Operation, Outcome, Planned, Replies, require};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::deadline::wall_ms;
 use crate::plan::Plan;
 use crate::retirement::find;
 use crate::state::ClusterState;
 use crate::units::Seconds;
-use meta::admin::disks::slices_of;
-use meta::admin::layout::{self, DiskChange, factor, nodes_in};
-use meta::admin::{AdminError, Keys, reads_map, some_of};
+use meta::txn::disks::slices_of;
+use meta::txn::layout::{self, DiskChange, factor, nodes_in};
+use meta::txn::{AdminError, Keys, reads_map, some_of};
 use placement::layout::{Level, Location, Weight};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use support_os::deadline::wall_ms;
 use wire::control::MetaRequest;
 use wire::{DiskUuid, NodeId};
 
 /// The reply of all of them.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Changed {
     /// What is so now.
     pub done: String,

@@ -5,16 +5,16 @@ use super::{Applied, Next, Operation, Planned, done};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::deadline::wall_ms;
 use crate::plan::{Effect, Plan};
 use crate::retirement::{loss_of, planned_loss};
 use crate::state::{ClusterState, PgCounts};
 use crate::units::Seconds;
-use meta::admin::{AdminError, Keys, nodes, reads_map};
+use meta::txn::{AdminError, Keys, nodes, reads_map};
 use placement::{DrainScope, Retired};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::time::Duration;
+use support_os::deadline::wall_ms;
 use wire::control::MetaRequest;
 use wire::{NodeId, SliceId};
 

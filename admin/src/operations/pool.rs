@@ -7,11 +7,11 @@ use crate::context::Context;
 use crate::layout::spread_words;
 use crate::plan::{Plan, warning};
 use crate::state::ClusterState;
-use meta::admin::change::{PoolChange, change_pool, reads_change_pool};
-use meta::admin::codes::{self, Protection};
-use meta::admin::spread::{Domain, SpreadChange};
-use meta::admin::{self, PoolSpec, last_word};
 use meta::space::PoolSpace;
+use meta::txn::change::{PoolChange, change_pool, reads_change_pool};
+use meta::txn::codes::{self, Protection};
+use meta::txn::spread::{Domain, SpreadChange};
+use meta::txn::{self, PoolSpec, last_word};
 use placement::access::KEYS;
 use placement::layout::{self, Spread};
 use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
@@ -28,7 +28,6 @@ const USUAL_COPIES: u8 = 3;
 /// A pool with what it survives.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ListedPool")]
-#[non_exhaustive]
 pub struct Listed {
     /// Its record.
     #[serde(flatten)]
@@ -102,15 +101,15 @@ impl Create {
 
 /// Reads `N+K`.
 pub fn parse_code(text: &str) -> Result<Code, Error> {
-    Ok(codes::parse(text).map_err(admin::AdminError::from)?)
+    Ok(codes::parse(text).map_err(txn::AdminError::from)?)
 }
 
 impl Operation for Create {
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
-        let keys = cluster.keys(&admin::reads_create_pool())?;
-        let planned = admin::create_pool_on(&keys, &self.0, &self.1);
+        let keys = cluster.keys(&txn::reads_create_pool())?;
+        let planned = txn::create_pool_on(&keys, &self.0, &self.1);
         if let Ok((pool, request)) = &planned {
             crate::pg_room::check_metadata(cluster, pool, 0, pool.pg_count)?;
             crate::pg_room::check_cores(&keys.after(request), pool)?;
@@ -126,16 +125,14 @@ impl Operation for Create {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        let pool = cluster.change("the list of pools", &admin::reads_create_pool(), |keys| {
-            admin::create_pool_on(keys, &self.0, &self.1)
+        let pool = cluster.change("the list of pools", &txn::reads_create_pool(), |keys| {
+            txn::create_pool_on(keys, &self.0, &self.1)
         });
         let current = ClusterState::read(cluster).unwrap_or_default();
         if let (
             Err(Error::Plan(
-                why @ (admin::AdminError::Placement(PlacementError::NotEnoughDomains {
-                    kind: "host", ..
-                })
-                | admin::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })),
+                why @ (txn::AdminError::Placement(PlacementError::NotEnoughDomains { kind: "host", .. })
+                | txn::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })),
             )),
             Some(shared),
         ) = (&pool, current.shared_host())
@@ -325,21 +322,20 @@ impl Operation for Remove {
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let keys = cluster.keys(&[admin::reads_remove_pool(), vec![KEYS.to_owned()]].concat())?;
-        admin::remove_pool(&keys, &self.name)?;
+        let keys = cluster.keys(&[txn::reads_remove_pool(), vec![KEYS.to_owned()]].concat())?;
+        txn::remove_pool(&keys, &self.name)?;
         let mut plan =
             Plan::new(format!("remove pool {}", self.name), "it has no images: no data is lost".into());
         let names =
-            Vec::from_iter(admin::access::keys_of_pool(&keys, &self.name).into_iter().map(|key| key.name));
+            Vec::from_iter(txn::access::keys_of_pool(&keys, &self.name).into_iter().map(|key| key.name));
         plan.extend((!names.is_empty()).then(|| {
-            warning(format!("these keys hold for any later pool of this name: {}", admin::some_of(&names)))
+            warning(format!("these keys hold for any later pool of this name: {}", txn::some_of(&names)))
         }));
         Ok(Next::Ask((), plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        cluster
-            .apply("the pool", &admin::reads_remove_pool(), |keys| admin::remove_pool(keys, &self.name))?;
+        cluster.apply("the pool", &txn::reads_remove_pool(), |keys| txn::remove_pool(keys, &self.name))?;
         done(format!("pool {} is being removed", self.name))
     }
 }

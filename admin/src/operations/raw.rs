@@ -5,7 +5,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
-use meta::admin::some_of;
+use meta::txn::some_of;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use wire::Revision;
@@ -13,7 +13,6 @@ use wire::control::{Compare, MetaReply, Write};
 
 /// The reply.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Written {
     /// Of the change.
     pub revision: Revision,

@@ -7,8 +7,8 @@ use crate::data::transfer::Pace;
 use crate::plan::Plan;
 use crate::units::{ByteSize, SizeError};
 use crate::{Error, users};
-use meta::admin::AdminError;
-use meta::admin::edit::Edit;
+use meta::txn::AdminError;
+use meta::txn::edit::Edit;
 use schemars::JsonSchema;
 
 use placement::{Hold, Image, key};
@@ -74,7 +74,6 @@ pub struct Resize {
 
 /// The reply.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Resized {
     /// The new size.
     pub disk_bytes: ByteSize,
@@ -101,7 +100,7 @@ impl Operation for Resize {
         require(self.shrink || !self.force, "resize an image by force", "that goes with shrink")?;
         let image = cluster.image(&self.name)?;
         if placement::files::is_volume(&image.name) {
-            return Err(Error::Plan(meta::admin::files::FilesRefusal::HasNoSize(image.name).into()));
+            return Err(Error::Plan(meta::txn::files::FilesRefusal::HasNoSize(image.name).into()));
         }
         let size = self.size.of(&image)?;
         match cluster.foresee::<Image>(self.edit(&image, size)) {

@@ -5,7 +5,7 @@ use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::context::{Context, Step};
 use crate::state::ClusterState;
-use meta::admin::{reads_want_scrub, some_of, want_scrub};
+use meta::txn::{reads_want_scrub, some_of, want_scrub};
 use placement::{PgRecord, ScrubDepth, ScrubRecord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -23,7 +23,6 @@ const HAND_OVER_LIMIT: Duration = Duration::from_secs(5);
 
 /// Some placement groups.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Which {
     /// These.
     Named(Vec<PgId>),
@@ -54,7 +53,6 @@ pub struct Scrub {
 
 /// What a scrub has found.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Scrubbed {
     /// Where.
     #[serde(skip)]

@@ -9,15 +9,15 @@ use crate::access::{
 };
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::deadline::Deadline;
 use crate::plan::{Effect, Plan, warning};
-use meta::admin::access::{self, AccessRefusal, reads_access, reads_policy, unfinished_change};
-use meta::admin::{Keys, some_of};
+use meta::txn::access::{self, AccessRefusal, reads_access, reads_policy, unfinished_change};
+use meta::txn::{Keys, some_of};
 use placement::access::Connected;
 use placement::key;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::NodeId;
 use wire::access::{Clients, Policy};
 
@@ -26,7 +26,6 @@ const TELL_AFTER: Duration = Duration::from_secs(1);
 
 /// The reply.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Secured {
     /// Who is let in now.
     #[serde(flatten)]
@@ -151,7 +150,7 @@ impl Operation for Secure {
         let changed = is_open
             && match cluster.apply("who is let in", &reads_access(), access::secure) {
                 // Somebody else was faster.
-                Err(Error::Plan(meta::admin::AdminError::Exists { .. })) => false,
+                Err(Error::Plan(meta::txn::AdminError::Exists { .. })) => false,
                 result => result.map(|()| true)?,
             };
         let status = await_change(cluster, context, self.wait)?;
@@ -179,7 +178,6 @@ impl Operation for Secure {
 
 /// Changes the policy of a cluster with a secret.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum SetPolicy {
     /// Only clients with a key are let in.
     Close {

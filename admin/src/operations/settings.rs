@@ -5,13 +5,12 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::units::Seconds;
-use meta::admin::change::{change_settings, reads_settings};
+use meta::txn::change::{change_settings, reads_settings};
 use placement::Settings;
 use std::fmt;
 
 /// The value of a setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum Value {
     /// On or off.
     Flag(bool),

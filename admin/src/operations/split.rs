@@ -7,8 +7,8 @@ use crate::context::{Context, Step};
 use crate::plan::{Plan, warning};
 use crate::state::{ClusterState, moves};
 use crate::units::{ByteSize, Seconds};
-use meta::admin::reads_map;
 use meta::split::{self, Asked};
+use meta::txn::reads_map;
 use placement::{PgWord, Pool};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -26,7 +26,6 @@ const WATCH_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Splits a pool's placement groups. Asking for the number that the pool has calls a split off.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Split {
     /// The pool's name.
     pub pool: String,
@@ -45,7 +44,6 @@ impl Split {
 
 /// A pool after the request.
 #[derive(Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Grown {
     /// Its record.
     #[serde(flatten)]

@@ -6,8 +6,8 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::files::{ShownStore, called, check_store_port, volume_name};
-use meta::admin::edit::Edit;
-use meta::admin::files::{FsChange, Port};
+use meta::txn::edit::Edit;
+use meta::txn::files::{FsChange, Port};
 use placement::Image;
 use placement::files::Kind;
 use schemars::JsonSchema;
@@ -39,7 +39,6 @@ pub fn parse_port(text: &str) -> Result<Port, &'static str> {
 
 /// What can be set for a store. `None` leaves a thing as it is.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Settings {
     /// A new store takes the first free one.
     pub port: Option<Port>,
@@ -103,7 +102,7 @@ impl Operation for Create {
         let image: Image = cluster.edit(self.edit(pool.clone()))?;
         let mut outcome = offered(cluster, image.id, &format!("created in pool {pool}"))?;
         if outcome.notes.is_empty() {
-            let store = meta::admin::quoted(&outcome.reply.name);
+            let store = meta::txn::quoted(&outcome.reply.name);
             outcome.notes.push(format!("`drystone s3 key create USER --store={store}` makes an access key"));
         }
         Ok(outcome)

@@ -4,14 +4,14 @@ use super::{Applied, Next, Operation, Planned, done, require};
 use crate::Error;
 use crate::cluster::{Cluster, Members};
 use crate::context::Context;
-use crate::deadline::Deadline;
 use crate::error::VotersProblem;
 use crate::plan::Plan;
 use crate::state::ClusterState;
-use meta::admin::votes::{self, Roster};
+use meta::txn::votes::{self, Roster};
 use placement::key;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::control::{MetaRequest, VoterAddress, VoterRole, Write};
 use wire::{NodeId, Status};
 
@@ -214,7 +214,7 @@ fn patiently<T>(
 pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, voted: bool) -> Result<String, Error> {
     let deadline = Deadline::after(Duration::from_secs(WAIT_SECS));
     loop {
-        let keys = patiently(cluster, deadline, |cluster| cluster.keys(&meta::admin::reads_map()))?;
+        let keys = patiently(cluster, deadline, |cluster| cluster.keys(&meta::txn::reads_map()))?;
         let now = patiently(cluster, deadline, Cluster::voters)?;
         let current = ClusterState::of(keys, Roster::of(&now.members))?;
         match (current.roster.has(node), votes::next_step(&current.view, &current.roster, &BTreeSet::new())) {

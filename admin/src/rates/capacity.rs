@@ -5,18 +5,18 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::deadline::wall_ms;
-use meta::admin::forecast::Reports;
-use meta::admin::{Keys, put};
 use meta::clock::{CLOCK, Time};
 use meta::rates::CAPACITY_HISTORY;
 use meta::space::PoolSpace;
+use meta::txn::forecast::Reports;
+use meta::txn::{Keys, put};
 use meta::view::View;
 use placement::key;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use support_os::deadline::wall_ms;
 use wire::PoolId;
 
 const HOUR_S: u64 = 3600;
@@ -62,7 +62,6 @@ fn thin(series: &mut Vec<Point>) {
 
 /// Used space at one time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct CapacityPoint {
     /// For how long the cluster has run since.
     pub age_ms: u64,
@@ -76,7 +75,6 @@ pub struct CapacityPoint {
 
 /// Used space over time.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct CapacitySeries {
     /// Oldest first; the last one is now.
     pub points: Vec<CapacityPoint>,
@@ -88,7 +86,6 @@ pub struct CapacitySeries {
 
 /// The same of a pool, in bytes of images.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct PoolCapacity {
     /// Its name.
     pub pool: String,
@@ -99,7 +96,6 @@ pub struct PoolCapacity {
 
 /// See the module.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct CapacityHistory {
     /// The cluster's date, in milliseconds since 1970.
     pub time_ms: u64,

@@ -15,7 +15,6 @@ const POINTS_MAX: usize = (AGE_MAX.as_secs() / INTERVAL.as_secs()) as usize;
 
 /// The cluster's rates in one interval.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct RatePoint {
     /// How long ago the interval ended.
     pub age_ms: u64,
@@ -29,7 +28,6 @@ pub struct RatePoint {
 
 /// The points that a caller does not have yet.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct RateHistory {
     /// The usual time between two points.
     pub interval_ms: u64,

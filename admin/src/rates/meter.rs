@@ -3,7 +3,6 @@
 use super::{Absence, Sample};
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
-use crate::deadline::Deadline;
 use client::{AdminDone, AdminTicket, Options};
 use drystone::{Client, Hosting, TransportChoice};
 use meta::rates::{ASK_RATES, Report};
@@ -11,6 +10,7 @@ use placement::{Node, key};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::NodeId;
 use wire::control::{MetaReply, MetaRequest};
 

@@ -4,11 +4,11 @@ use super::history::{History, INTERVAL, RateHistory};
 use super::{Meter, Sample, capacity};
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use crate::deadline::{Deadline, Stopwatch, wall_ms};
-use crate::system::{process, random_u128};
 use client::{AdminError, Options};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch, wall_ms};
+use support_os::{process, random_u128};
 use wire::access::KeyRole;
 
 /// How long the metadata may take, in milliseconds: enough to leave a node that hangs.

@@ -4,8 +4,8 @@ use crate::route::{NoFields, Route};
 use admin::Error;
 use admin::operations::secure::{ChangeSecret, Secure, SetPolicy};
 use admin::operations::{join, key};
-use meta::admin::AdminError;
-use meta::admin::join::{Applicant, Identity};
+use meta::txn::AdminError;
+use meta::txn::join::{Applicant, Identity};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -111,7 +111,7 @@ fn wait(seconds: Option<u32>) -> Duration {
 }
 
 fn admit(Admit { host, control, token, id }: Admit) -> Result<join::Admit, Error> {
-    let token = token.parse().map_err(|why: meta::admin::join::JoinError| AdminError::from(why))?;
+    let token = token.parse().map_err(|why: meta::txn::join::JoinError| AdminError::from(why))?;
     Ok(join::Admit(Applicant {
         identity: Identity { host, control },
         token,

@@ -10,10 +10,10 @@ use admin::operations::{
     Name, Outcome, disk, node, pool, raw, repair, require, scrub, settings, split, voters,
 };
 use admin::units::typed::Typed;
-use meta::admin::AdminError;
-use meta::admin::change::PoolChange;
-use meta::admin::layout::{DiskChange, parse_weight};
-use meta::admin::spread::{self, SpreadChange};
+use meta::txn::AdminError;
+use meta::txn::change::PoolChange;
+use meta::txn::layout::{DiskChange, parse_weight};
+use meta::txn::spread::{self, SpreadChange};
 use placement::layout::Level;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -12,7 +12,8 @@ use admin::error::doing;
 use admin::family::Period;
 use admin::operations::snapshot::Which;
 use admin::operations::{
-    Name, Need, Removal, clone, export, image, import, relocate, require, resize, send, snapshot, trash,
+    Name, Removal, RequiredRole, clone, export, image, import, relocate, require, resize, send, snapshot,
+    trash,
 };
 use admin::units::{ByteSize, Lifetime, Seconds, TimeOfDay};
 use schemars::JsonSchema;
@@ -207,7 +208,7 @@ fn schedule(it: Schedule) -> Result<snapshot::Schedule, Error> {
 }
 
 fn send(it: SendImage, cluster: &mut Cluster, context: &dyn Context) -> Result<Ended, Error> {
-    Need::Administrator.check(cluster)?;
+    RequiredRole::Administrator.check(cluster)?;
     admin::cluster::addresses(&it.to)?;
     // The receiver is a process of its own, which finds the target's key in a file. Without one it has none.
     let file = |text: String| {

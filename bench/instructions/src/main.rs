@@ -4,7 +4,7 @@
 //! network are the simulated ones, so that the same instructions run every time. The test beside it runs this
 //! with two different N: the difference, divided by the operations, is the work for one operation on all
 //! three nodes together, the simulated devices' share included. The command is for that test; a person runs
-//! `cargo test -p instructions -- --nocapture`.
+//! `cargo test -p bench-instructions -- --nocapture`.
 //!
 //! Start reading at `main`.
 
@@ -14,17 +14,17 @@ use client::{Client, Work};
 use engine::metrics::CoreMetrics;
 use engine::msg::{ImageName, Member, PgUpdate};
 use engine::{CoreMsg, DataCore, DataCoreConfig, Planted, SliceConfig};
+use engine_store::{DiskPlan, PrepareError, StoreOptions};
 use placement::{PgRecord, PgWord, Pool};
 use reactor::{DiskIndex, DiskInfo, Env, Event, Mono, Service};
-use simenv::clock::{NodeClock, SEC, US};
-use simenv::disk::DiskProfile;
-use simenv::universe::{CoreIdx, CoreSpec, DiskId, Step, Universe};
+use sim_env::clock::{NodeClock, SEC, US};
+use sim_env::disk::DiskProfile;
+use sim_env::universe::{CoreIdx, CoreSpec, DiskId, Step, Universe};
 use std::cell::RefCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::sync::Arc;
-use store::{DiskPlan, PrepareError, StoreOptions};
 use wire::access::{Caller, Key, Keyring, NamedRights, NodeSecrets, Rights, Secret};
 use wire::shard::{Code, Position};
 use wire::{

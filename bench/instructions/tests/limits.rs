@@ -40,7 +40,7 @@ fn count(dir: &Path, work: &str, layout: Option<&str>, operations: u64) -> (u64,
         let lines = profile.lines().filter(|line| line.contains(word));
         lines.filter_map(|line| line.split_whitespace().next()?.replace(',', "").parse::<u64>().ok()).sum()
     };
-    let (all, simulated) = (sum("PROGRAM TOTALS"), sum("simenv::"));
+    let (all, simulated) = (sum("PROGRAM TOTALS"), sum("sim_env::"));
     assert!(0 < simulated && simulated < all, "{profile}");
     (all, all - simulated)
 }

@@ -101,7 +101,7 @@ impl Connection {
 
     /// The query has to be sorted and encoded.
     fn head(&mut self, method: &str, path: &str, query: &str, size: usize) -> Vec<u8> {
-        let (host, now) = (&self.host, stamp(admin::deadline::wall_ms() / 1000));
+        let (host, now) = (&self.host, stamp(support_os::deadline::wall_ms() / 1000));
         self.signer.take_if(|(scope, _)| scope[..8] != now[..8]);
         let (scope, key) = self.signer.get_or_insert_with(|| {
             let scope = format!("{}/us-east-1/s3/aws4_request", &now[..8]);

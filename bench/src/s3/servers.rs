@@ -4,13 +4,13 @@ use super::client::{ACCESS_KEY, SECRET, key_of};
 use super::failed;
 use crate::setting::{Build, POOL, Setting, Shape, io};
 use admin::Error;
-use admin::system::process::run_to_end;
 use s3_gateway::Client;
 use s3_protocol::{AccessKey, Begin, Begun, Deleted, Name, Op, Stored, make};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use support_os::process::run_to_end;
 
 const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 const STORE: &str = "bench";
@@ -67,7 +67,7 @@ impl Server {
                 let controls =
                     cluster.split(',').map(str::parse).collect::<Result<_, _>>().map_err(failed)?;
                 let client =
-                    Client::connect(&gateway::Setup::new(controls, "bench"), image).map_err(failed)?;
+                    Client::connect(&files_gateway::Setup::new(controls, "bench"), image).map_err(failed)?;
                 own = Some((client, setting));
                 drystone(&[
                     "serve",

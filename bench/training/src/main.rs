@@ -2,12 +2,12 @@
 //!
 //! It does a fixed amount of work and measures nothing, so that the profile does not depend on the machine's speed.
 
-use nfs_client::v4::Session;
-use nfs_client::{Connection, operation, procedure, v3};
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::Path;
-use vhost_front::{DEPTH, Front, Signal};
+use testbed_nfs_client::v4::Session;
+use testbed_nfs_client::{Connection, operation, procedure, v3};
+use testbed_vhost_front::{DEPTH, Front, Signal};
 
 const USAGE: &str = "usage: training nfs ADDRESS FILE_SYSTEM | training vhost-user SOCKET";
 const BLOCK_BYTES: u32 = 4096;
@@ -63,7 +63,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-fn nfs3(server: SocketAddr, file_system: &str, workload: &Workload) -> Result<(), nfs_client::Error> {
+fn nfs3(server: SocketAddr, file_system: &str, workload: &Workload) -> Result<(), testbed_nfs_client::Error> {
     let mut client = Connection::to(server)?;
     let root = client.mount(file_system)?;
     let data = vec![1; workload.chunk_bytes as usize];
@@ -86,7 +86,7 @@ fn nfs3(server: SocketAddr, file_system: &str, workload: &Workload) -> Result<()
     Ok(())
 }
 
-fn nfs4(server: SocketAddr, file_system: &str, workload: &Workload) -> Result<(), nfs_client::Error> {
+fn nfs4(server: SocketAddr, file_system: &str, workload: &Workload) -> Result<(), testbed_nfs_client::Error> {
     const WHOLE_FILE: (u64, u64) = (0, u64::MAX);
     let mut session = Session::begin(Connection::to(server)?, "training", 1)?;
     let root = session.mount(file_system)?;

@@ -6,12 +6,12 @@ mod show;
 use super::top::{Rounds, ms, with_rates};
 use super::{Global, Table};
 use admin::operations::image::{ADMIT_MINUTES, Admit};
+use attach_service::Error;
+use attach_service::service::{self, MACHINES, SOCKET, Settings};
+use attach_service::threading::{DEFAULT_SPIN_US, SPIN_US_MAX, THREADS_MAX, Threading};
+use attach_service::usage::{Line, Meter};
 use clap::{Args, Subcommand};
 use client::OpenMode;
-use host::Error;
-use host::service::{self, MACHINES, SOCKET, Settings};
-use host::threading::{DEFAULT_SPIN_US, SPIN_US_MAX, THREADS_MAX, Threading};
-use host::usage::{Line, Meter};
 use show::ShowArgs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -106,11 +106,11 @@ pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
             Ok(rounds.show(global, || meter.sample(), |lines| table(lines))?)
         }
         Some(AttachCommand::Admit(AdmitArgs { image, host, minutes })) => {
-            let (name, host) = (image.clone(), host.clone().unwrap_or_else(admin::system::host_name));
+            let (name, host) = (image.clone(), host.clone().unwrap_or_else(support_os::host_name));
             Ok(global.perform(&mut global.connect()?, Admit { name, host, minutes: *minutes })?)
         }
         Some(AttachCommand::Reconnect(ReconnectArgs { image, socket })) => {
-            host::reconnect::run(socket, image)?;
+            attach_service::reconnect::run(socket, image)?;
             Ok(global.done(&format!(
                 "{image}: clients that have an older size reconnect with their next request"
             ))?)

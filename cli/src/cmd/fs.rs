@@ -11,8 +11,8 @@ use super::{Consent, Global};
 use admin::Error;
 use admin::operations::files;
 use admin::units::ByteSize;
+use admin_volumes::check::Check;
 use clap::Subcommand;
-use manage::check::Check;
 use placement::files::{Export, Kind, Network};
 use std::str::FromStr;
 

@@ -5,8 +5,8 @@ use admin::Error;
 use admin::access::rights_in_words;
 use admin::operations::key::{self, Change, Create, Finish, Listed, Remove, Set};
 use clap::{Args, Subcommand, ValueEnum};
-use meta::admin::first_of;
 use meta::date::date;
+use meta::txn::first_of;
 use placement::access::Connected;
 use std::path::PathBuf;
 use wire::access::{KeyRole, Rights};
@@ -28,7 +28,6 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         /// Its name
         name: String,
         #[command(flatten)]
-        #[allow(missing_docs, reason = "each flag has its own")]
         rights: RightsArgs,
         /// Write it to this new file instead, readable by its owner alone
         #[arg(long, value_name = "FILE")]
@@ -68,7 +67,6 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         /// Its name
         name: String,
         #[command(flatten)]
-        #[allow(missing_docs, reason = "each flag has its own")]
         rights: RightsArgs,
         /// Whether to ask
         #[command(flatten)]

@@ -7,8 +7,8 @@ use admin::state::ClusterState;
 use admin::tree::Branch;
 use admin::units::ByteSize;
 use clap::{Args, Subcommand};
-use meta::admin::AdminError;
-use meta::admin::layout::{DiskChange, parse_weight};
+use meta::txn::AdminError;
+use meta::txn::layout::{DiskChange, parse_weight};
 use placement::layout::{Level, Location};
 use wire::NodeId;
 

@@ -2,11 +2,11 @@
 
 use super::{Global, Table, or_dash, yes_no};
 use admin::units::ByteSize;
+use attach_service::Error;
+use attach_service::device::Driver;
+use attach_service::map::{self, Line, Mapped};
+use attach_service::service::SOCKET;
 use clap::{Args, Subcommand, ValueEnum};
-use host::Error;
-use host::device::Driver;
-use host::map::{self, Line, Mapped};
-use host::service::SOCKET;
 use std::path::PathBuf;
 
 /// Makes an image a block device of this host and prints its path. `drystone attach` must run here.

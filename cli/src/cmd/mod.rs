@@ -34,9 +34,9 @@ pub mod voters;
 use crate::consent::Consent;
 use crate::error::Error;
 use crate::global::Global;
-use crate::output::{self, Columns, Table, or_dash, or_unknown, yes_no};
 use ::node::config::{self, ConfigFile};
 use clap::{Parser, Subcommand};
+use cli_output::{self as output, Columns, Table, or_dash, or_unknown, yes_no};
 use deferred::Deferred;
 pub use deferred::parse;
 use drystone::KeySource;
@@ -160,7 +160,7 @@ fn local_node(command: &Command) -> Option<ConfigFile> {
         Command::Attach(attach::AttachArgs { command: Some(_), .. })
         | Command::Map(_)
         | Command::Unmap(_)
-            if host::record::Store::of_host().service_cluster().is_some() =>
+            if attach_service::record::Store::of_host().service_cluster().is_some() =>
         {
             return None;
         }
@@ -173,7 +173,7 @@ fn local_node(command: &Command) -> Option<ConfigFile> {
 
 /// The key of this host's attach service, for the commands that go with it. Who only looks may be unable to read it.
 fn service_key(command: &Command) -> Option<KeySource> {
-    let key = || host::record::Store::of_host().service_key_file().map(KeySource::file);
+    let key = || attach_service::record::Store::of_host().service_key_file().map(KeySource::file);
     match command {
         Command::Map(_) => key(),
         Command::Attach(attach::AttachArgs { command: Some(_), .. }) => {

@@ -171,7 +171,7 @@ pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), Error> {
         return Ok(output::line(reference().trim_end())?);
     }
     if args.new_config {
-        let cluster = ClusterId(admin::system::random_u128()?);
+        let cluster = ClusterId(support_os::random_u128()?);
         return Ok(output::line(starter(cluster, IpAddr::from([127, 0, 0, 1])).trim_end())?);
     }
     if args.die_with_parent {

@@ -129,5 +129,8 @@ fn ago(at_ms: u64) -> String {
     if at_ms == 0 {
         return "never".into();
     }
-    format!("{} ago", admin::units::rounded(admin::deadline::wall_ms().saturating_sub(at_ms) / 1000, "d"))
+    format!(
+        "{} ago",
+        admin::units::rounded(support_os::deadline::wall_ms().saturating_sub(at_ms) / 1000, "d")
+    )
 }

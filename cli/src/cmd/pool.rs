@@ -6,9 +6,9 @@ use admin::cluster::Cluster;
 use admin::operations::pool::{self, Change, Create, Remove, interval};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
-use meta::admin::COPIES_MAX;
-use meta::admin::change::PoolChange;
-use meta::admin::spread::{self, SpreadChange};
+use meta::txn::COPIES_MAX;
+use meta::txn::change::PoolChange;
+use meta::txn::spread::{self, SpreadChange};
 use placement::layout::Level;
 
 /// Highest minimum: all shards of the widest code.

@@ -12,9 +12,9 @@ use admin::cluster::Cluster;
 use admin::files::{ShownStore, limits_in_words};
 use admin::operations::stores;
 use admin::units::{ByteSize, Seconds};
+use admin_volumes::check::Check;
 use clap::{ArgGroup, Args, Subcommand};
-use manage::check::Check;
-use meta::admin::files::Port;
+use meta::txn::files::Port;
 use placement::files::Kind;
 
 /// What to do with stores.
@@ -205,10 +205,10 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
         }
         S3Command::Key(command) => inside::key(global, cluster, command),
         S3Command::Bucket(command) => inside::bucket(global, cluster, command),
-        S3Command::Allow { grant, read_only, consent } => {
-            global.asking(consent).perform(cluster, manage::grants::Allow { grant: grant.into(), read_only })
-        }
-        S3Command::Disallow(grant) => global.perform(cluster, manage::grants::Disallow(grant.into())),
+        S3Command::Allow { grant, read_only, consent } => global
+            .asking(consent)
+            .perform(cluster, admin_volumes::grants::Allow { grant: grant.into(), read_only }),
+        S3Command::Disallow(grant) => global.perform(cluster, admin_volumes::grants::Disallow(grant.into())),
         S3Command::Rename(args) => volumes.rename(&args),
         S3Command::Rm { name, force, consent } => volumes.remove(&name, force, consent),
         S3Command::Stop(StopArgs { name, consent }) => {

@@ -6,7 +6,7 @@ use admin::cluster::Cluster;
 use admin::operations::image::Remove;
 use admin::operations::trash::{Move, Purge, Restore, entries, expires_ms, find, former_name};
 use admin::units::End;
-use control::expiry;
+use engine_control::expiry;
 use meta::date::date;
 
 /// What to do with the trash.

@@ -8,7 +8,7 @@ use admin::family::{Period, ShownImage};
 use admin::files::{OfImage, ShownFs, ShownStore, Status, volume_name};
 use admin::operations::{Outcome, clone, image};
 use admin::units::ByteSize;
-use manage::check::{Check, CheckedStore};
+use admin_volumes::check::{Check, CheckedStore};
 use placement::files::Kind;
 
 /// A command about volumes of one kind.
@@ -77,9 +77,14 @@ impl Volumes<'_> {
             "{name}: {} {thing}(s), {} {holders}, {used}; {verdict}",
             found.files, found.directories
         )];
-        lines.extend(found.problems.iter().map(|problem| format!("  - {}", admin::audit::harmless(problem))));
         lines.extend(
-            found.warnings.iter().map(|warning| format!("warning: {}", admin::audit::harmless(warning))),
+            found.problems.iter().map(|problem| format!("  - {}", admin::audit::escape_controls(problem))),
+        );
+        lines.extend(
+            found
+                .warnings
+                .iter()
+                .map(|warning| format!("warning: {}", admin::audit::escape_controls(warning))),
         );
         let fate = if found.freed { "were freed" } else { "can be freed with --free" };
         lines.extend((found.leaked_bytes > 0).then(|| format!("{leaked} that no {thing} has {fate}")));

@@ -7,6 +7,8 @@
 //!
 //! This room may know `client`, `wire`, `reactor` and the transports. Start reading at `nonblocking`.
 
+#![warn(missing_docs)]
+
 pub mod blocking;
 pub mod capi;
 mod errno;

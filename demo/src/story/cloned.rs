@@ -3,9 +3,9 @@
 use super::{Demo, POOL, nbd_target};
 use crate::fio::{FioJob, Target};
 use admin::Error;
-use admin::deadline::{Stopwatch, wall_ms};
-use meta::admin::clones::{self, NewClone};
+use meta::txn::clones::{self, NewClone};
 use std::time::Duration;
+use support_os::deadline::{Stopwatch, wall_ms};
 
 const IMAGE: &str = "vm1";
 const SNAPSHOT: &str = "monday";

@@ -3,8 +3,8 @@
 use super::{Demo, PGS, STEP_LIMIT};
 use crate::fio::{FioJob, FioRun};
 use admin::Error;
-use admin::deadline::Deadline;
-use meta::admin::PoolSpec;
+use meta::txn::PoolSpec;
+use support_os::deadline::Deadline;
 use wire::shard::Code;
 
 const POOL: &str = "cold";

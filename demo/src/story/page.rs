@@ -4,10 +4,10 @@
 use super::served::{Child, said};
 use super::{Demo, REFRESH, STEP_LIMIT};
 use admin::Error;
-use admin::deadline::{Deadline, Stopwatch};
 use admin::error::doing;
-use admin::system::process::{last_lines, wait_for_end};
 use admin::words::shell_word;
+use support_os::deadline::{Deadline, Stopwatch};
+use support_os::process::{last_lines, wait_for_end};
 
 impl Demo<'_> {
     /// The service, and what is to be said of it.

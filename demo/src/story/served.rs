@@ -2,14 +2,14 @@
 
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
 use admin::Error;
-use admin::deadline::{Deadline, Stopwatch};
 use admin::error::doing;
-use admin::system::process::{last_lines, wait_for_end};
 use std::ffi::OsStr;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use support_os::deadline::{Deadline, Stopwatch};
+use support_os::process::{last_lines, wait_for_end};
 
 const IMAGE: &str = "disk2";
 pub(super) const SOCKET: &str = "nbd.sock";

@@ -4,12 +4,12 @@
 use super::served::{Child, said};
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
 use admin::Error;
-use admin::deadline::Stopwatch;
 use admin::files::ShownFs;
-use files_protocol::{Create, Files, Handle, Kind, Op, Who};
-use gateway::{Gateway, Setup};
+use files_gateway::{Gateway, Setup};
+use files_protocol::{Create, Credentials, Files, Handle, Kind, Op};
 use std::fmt::Display;
 use std::time::Duration;
+use support_os::deadline::Stopwatch;
 
 const NAME: &str = "home";
 const SNAPSHOT: &str = "home@monday";
@@ -31,7 +31,7 @@ fn content(number: u32, word: &str) -> Vec<u8> {
 }
 
 async fn find(gateway: &Gateway, root: Handle, number: u32) -> Result<Handle, files_protocol::Error> {
-    let found = gateway.call(&Who::default(), root, Op::Lookup { name: name(number) }).await?;
+    let found = gateway.call(&Credentials::default(), root, Op::Lookup { name: name(number) }).await?;
     found.child.map(|file| file.handle).ok_or(files_protocol::Error::NotFound)
 }
 
@@ -58,7 +58,7 @@ impl Demo<'_> {
             }
             let (watch, create) =
                 (Stopwatch::start(), Op::Create(Create::new(&name(number), Kind::File, 0o644)));
-            self.wait(gateway, gateway.call(&Who::default(), root, create))?;
+            self.wait(gateway, gateway.call(&Credentials::default(), root, create))?;
             self.write_file(gateway, root, number, "old")?;
             longest = longest.max(watch.elapsed());
         }
@@ -90,7 +90,7 @@ impl Demo<'_> {
             self.audience.busy(Some(format!("files in {NAME}")));
             self.stop.check()?;
             match gateway.block_on(REFRESH, &mut call) {
-                Err(gateway::Error::TimedOut) if watch.elapsed() < STEP_LIMIT => {}
+                Err(files_gateway::Error::TimedOut) if watch.elapsed() < STEP_LIMIT => {}
                 ended => return ended.map_err(failed)?.map_err(failed),
             }
         }
@@ -103,12 +103,14 @@ impl Demo<'_> {
 
     fn write_file(&self, gateway: &Gateway, root: Handle, number: u32, word: &str) -> Result<(), Error> {
         let file = self.wait(gateway, find(gateway, root, number))?;
-        self.wait(gateway, gateway.write(&Who::default(), file, Some(0), &content(number, word))).map(drop)
+        self.wait(gateway, gateway.write(&Credentials::default(), file, Some(0), &content(number, word)))
+            .map(drop)
     }
 
     fn verify_file(&self, gateway: &Gateway, root: Handle, number: u32, word: &str) -> Result<(), Error> {
         let file = self.wait(gateway, find(gateway, root, number))?;
-        let (_, read) = self.wait(gateway, gateway.read(&Who::default(), file, 0, FILES * STEP_BYTES))?;
+        let (_, read) =
+            self.wait(gateway, gateway.read(&Credentials::default(), file, 0, FILES * STEP_BYTES))?;
         let is_right = read.as_slice() == content(number, word);
         is_right.then_some(()).ok_or_else(|| failed(format!("file{number} lacks the {word} data")))
     }

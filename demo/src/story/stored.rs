@@ -4,13 +4,13 @@
 use super::served::{Child, said};
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
 use admin::Error;
-use admin::deadline::{Stopwatch, wall_ms};
 use admin::files::ShownStore;
 use ring::{digest, hmac};
 use serde::Deserialize;
 use std::fmt::Display;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use support_os::deadline::{Stopwatch, wall_ms};
 
 const NAME: &str = "main";
 const BUCKET: &str = "/photos";

@@ -19,7 +19,7 @@ use crate::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use engine::msg::generation;
-use meta::admin::disks::DiskFailure;
+use meta::txn::disks::DiskFailure;
 use placement::{Disk, DiskRecord, PgRecord, SliceMark, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};

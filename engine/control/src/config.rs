@@ -26,14 +26,6 @@ pub const LEASE_RENEW_MS: u64 = 200;
 pub const DRIFT_MARGIN_PERCENT: u64 = 16;
 /// Connections of clients and nodes: bounds the memory that untrusted peers can take.
 pub const CONNS_MAX: usize = 4_096;
-/// HTTP connections: a few scrapers.
-pub const HTTP_CONNS_MAX: usize = 64;
-/// Bytes of an HTTP request.
-pub const HTTP_REQUEST_BYTES_MAX: usize = 8 * 1024;
-/// Header lines of an HTTP request.
-pub const HTTP_HEADERS_MAX: usize = 64;
-/// How long a connection may take to send its HTTP request, in milliseconds.
-pub const HTTP_TIMEOUT_MS: u64 = 5_000;
 /// Metadata requests of one connection in flight.
 pub const CONN_REQUESTS_MAX: usize = 64;
 /// Metadata requests of all connections in flight: the voter takes 256, the node's own need room.

@@ -5,10 +5,10 @@
 //! Only when the records say so does its core drop what is damaged, so a crash at any point leaves nothing to remember. Where it is
 //! the last in sync, a person decides (`drystone disk accept`).
 
-use crate::admin::put;
 use crate::claims::{self, OldCopies};
 use crate::core::ControlCore;
 use crate::drive::Asker;
+use crate::txn::put;
 use engine::CoreMsg;
 use engine::msg::DamagedPart;
 use placement::{Disk, DiskRecord, PgRecord, ScrubDepth, ScrubRecord, key};

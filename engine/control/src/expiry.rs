@@ -4,12 +4,12 @@
 //! (`clock`), so the clock of whoever wrote the record cannot shorten it. Countdowns have keys of their own, `/countdowns` and the
 //! record's key: older programs drop fields that they do not know, and an admission must keep its revision.
 
-use crate::admin::join::Grant;
-use crate::admin::{Keys, images, put};
 use crate::clock::{CLOCK, OFF_MAX_MS, Time};
 use crate::date::date;
 use crate::mirror::Mirror;
 use crate::reconciler::Step;
+use crate::txn::join::Grant;
+use crate::txn::{Keys, images, put};
 use crate::view::View;
 use meta::audit;
 use placement::layers::{OPTIONS, TRASH, key_of};

@@ -1,4 +1,4 @@
-//! `control`: the control core of a node. One per node, beside the data cores.
+//! `engine_control`: the control core of a node. One per node, beside the data cores.
 //!
 //! It hosts the node's metadata voter (package `consensus`) or a connection to one, keeps the node's
 //! lease, tells the data cores which PGs they take part in, carries what their primaries want into the
@@ -27,7 +27,6 @@ pub mod expiry;
 mod feed;
 mod fence;
 mod frames;
-pub mod http;
 mod layout;
 mod layout_metrics;
 mod lease;
@@ -67,13 +66,12 @@ pub use config::{
 };
 pub use copies::MetaCopy;
 pub use core::ControlCore;
-pub use http::{Http, Wanted};
-pub use meta::{admin, clock, date, planted, problems, space, split, view};
+pub use meta::{clock, date, planted, problems, space, split, txn, view};
 pub use metrics::ControlMetrics;
 pub use new_disks::{NEW_DISKS_MAX, NewDiskError};
 pub use planted::Planted;
 
-impl admin::Source for mirror::Mirror {
+impl txn::Source for mirror::Mirror {
     fn item(&self, key: &str) -> Option<&wire::control::KeyValue> {
         self.get(key)
     }

@@ -1,12 +1,12 @@
 //! What the node's pages say.
 
-use crate::admin::Keys;
 use crate::clock::{CLOCK, Reading};
 use crate::config::LinksPage;
 use crate::core::ControlCore;
 use crate::drive::Meta;
-use crate::http::Wanted;
+use crate::txn::Keys;
 use reactor::{ConnId, Env, Mono, WallMs};
+use support_metrics::http::Wanted;
 use wire::pages::{HEALTHY, UNREGISTERED};
 
 const TEXT: &str = "text/plain; charset=utf-8";

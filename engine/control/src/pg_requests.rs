@@ -4,10 +4,10 @@
 //!
 //! Lost blocks are recorded here too. Their primary repeats them until it sees them on record, so nothing is tried again.
 
-use crate::admin::put;
 use crate::config::{PG_REQUEST_TXNS_MAX, PG_REQUESTS_MAX, PG_REQUESTS_PER_TXN};
 use crate::director::decide::{PgRequest, finish_hand_over, fulfil};
 use crate::director::{Plan, put_record};
+use crate::txn::put;
 use crate::view::{PgEntry, View};
 use engine::msg::PgReport;
 use placement::trouble::{LostBlocks, lost_key};

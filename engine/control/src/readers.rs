@@ -4,8 +4,8 @@
 //! monotonic clock, so a reader can move to another node. A temporary snapshot that nobody has read for this long is removed:
 //! the command that took it is gone.
 
-use crate::admin::{Keys, snapshots};
 use crate::mirror::Mirror;
+use crate::txn::{Keys, snapshots};
 use crate::view::LayerMap;
 use crate::view::View;
 use placement::layers::Snapshot;

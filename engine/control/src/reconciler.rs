@@ -1,17 +1,17 @@
 //! The reconciler has the data of dead nodes re-replicated, and finishes what a command has begun: it marks dead nodes
-//! out and returning ones in, moves votes (`admin::votes`), and takes retired disks off the map. `retention` is its part
+//! out and returning ones in, moves votes (`txn::votes`), and takes retired disks off the map. `retention` is its part
 //! for snapshots, and `expiry` that for the trash, `layout` that for classes. It also trims the audit log.
 //!
 //! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
 //! acts.
 
-use crate::admin::votes::{self, Roster};
-use crate::admin::{disks, nodes};
 use crate::clock::Clock;
 use crate::config::MetaRegion;
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::readers::Readers;
+use crate::txn::votes::{self, Roster};
+use crate::txn::{disks, nodes};
 use crate::view::View;
 use crate::{expiry, layout, retention};
 use meta::{audit, domains};

@@ -1,14 +1,14 @@
 //! What the leader does for images by itself: it takes and removes scheduled snapshots, and deletes the records
 //! that no image and no clone needs. All of it follows from the map, so a new leader just continues.
 
-use crate::admin::snapshots::{self, NewSnapshot};
-use crate::admin::{Keys, put};
 use crate::clock::Time;
 use crate::date::{Period, date};
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::readers::Readers;
 use crate::reconciler::Step;
+use crate::txn::snapshots::{self, NewSnapshot};
+use crate::txn::{Keys, put};
 use crate::view::View;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::{Image, key};

@@ -11,7 +11,7 @@ use crate::planted::{Bug, Planted};
 use crate::view::{View, parse};
 use engine::CoreMsg;
 use engine::msg::ImageName;
-use meta::admin::put;
+use meta::txn::put;
 use placement::access::{ACCESS, NEXT_SECRET, SECRET_CHANGE, SecretChange, SecretStep, kept_by};
 use placement::{key, layers};
 use reactor::{Env, Mono};

@@ -10,11 +10,11 @@ mod sight;
 mod users;
 pub use requests::Scene;
 
-use crate::admin::codes;
 use crate::config::*;
 use crate::frames::{self, Received};
 use crate::me::Me;
 use crate::mirror::Mirror;
+use crate::txn::codes;
 use crate::view::View;
 use key_uses::KeyUses;
 use rates::Readers;

@@ -3,9 +3,9 @@
 //! Such a client keeps the PG of a request for good. So the split waits while one follows the pool's PGs, and one that asks for them
 //! during the pause gets its answer afterwards (`Server::snapshot`).
 
-use crate::admin::put;
 use crate::core::ControlCore;
 use crate::drive::Asker;
+use crate::txn::put;
 use placement::key;
 use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, split_key};
 use reactor::{Env, Mono};

@@ -6,11 +6,11 @@
 //! as far as what this node has seen, it becomes the way to the store. A voter that was removed goes the other way,
 //! and so does one whose region cannot be written, until it can: the node's disks serve all the same.
 
-use crate::admin::votes::Roster;
 use crate::config::{ControlConfig, ControlError, Voter};
 use crate::core::{ControlCore, META_TOKENS};
 use crate::drive::Meta;
 use crate::links::{Link, Uplink};
+use crate::txn::votes::Roster;
 use consensus::bounds::VOTERS_MAX;
 use consensus::{Lack, MetaConfig, MetaError, MetaNode, MetaOutput, Standing, VOTERS_KEY};
 use reactor::Env;

@@ -1,7 +1,7 @@
 //! The leader keeps the audit log within its bound.
 
 use crate::rig::*;
-use control::Phase;
+use engine_control::Phase;
 use wire::control::{MetaReply, MetaRequest, Write};
 
 #[test]

@@ -1,7 +1,7 @@
 //! What nodes say of their wall clocks.
 
 use crate::rig::*;
-use control::{CLOCK_INTERVAL_MS, Phase};
+use engine_control::{CLOCK_INTERVAL_MS, Phase};
 use placement::{NodeStats, key};
 use wire::control::{MetaReply, MetaRequest};
 

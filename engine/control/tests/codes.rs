@@ -2,9 +2,9 @@
 
 use crate::core::{cluster, create_pool};
 use crate::rig::*;
-use control::admin::change::{PoolChange, change_pool};
-use control::admin::codes::CodeRefusal;
-use control::admin::{self, AdminError, Keys, PoolSpec, disks};
+use engine_control::txn::change::{PoolChange, change_pool};
+use engine_control::txn::codes::CodeRefusal;
+use engine_control::txn::{self, AdminError, Keys, PoolSpec, disks};
 use placement::{FailureDomain, Node, Retired, key};
 use reactor::Framing;
 use wire::control::{Hello, MetaReply, MetaRequest, Role, Write};
@@ -29,11 +29,10 @@ fn with_a_coded_pool() -> (Rig, Client, Keys) {
     let mut client = rig.client();
     client.open(&mut rig, 1);
     create_pool(&mut rig, &mut client, "p", 3, FailureDomain::Host);
-    let (_, create) =
-        admin::create_pool(&client.read(&mut rig, &admin::reads_create_pool()), &spec()).unwrap();
+    let (_, create) = txn::create_pool(&client.read(&mut rig, &txn::reads_create_pool()), &spec()).unwrap();
     assert!(matches!(client.ask(&mut rig, create), MetaReply::Applied { .. }));
     rig.run(1500);
-    let keys = client.read(&mut rig, &admin::reads_map());
+    let keys = client.read(&mut rig, &txn::reads_map());
     (rig, client, keys)
 }
 
@@ -60,7 +59,7 @@ fn an_older_node_prevents_a_coded_pool_and_stays_out_once_there_is_one() {
     let writes =
         vec![Write::Put { key: key::node(old.id), value: serde_json::to_string(&old).unwrap(), lease: None }];
     let with_old = keys.after(&MetaRequest::Txn { compares: Vec::new(), writes });
-    let refused = admin::create_pool(&with_old, &PoolSpec { name: "other".into(), ..spec() });
+    let refused = txn::create_pool(&with_old, &PoolSpec { name: "other".into(), ..spec() });
     assert!(matches!(refused, Err(AdminError::Code(CodeRefusal::OldNode(NodeId(2), _)))), "{refused:?}");
 
     for (flags, status) in [(FLAG_LAYERS, Status::WrongVersion), (FLAG_LAYERS | FLAG_CODES, Status::Ok)] {

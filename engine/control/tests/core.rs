@@ -1,10 +1,10 @@
 //! Control cores with real metadata voters, in virtual time.
 
 use crate::rig::*;
-use control::admin::{self, PoolSpec};
-use control::{ControlConfig, ControlError, Phase, Planted};
 use engine::CoreMsg;
 use engine::msg::{PgReport, PgUpdate};
+use engine_control::txn::{self, PoolSpec};
+use engine_control::{ControlConfig, ControlError, Phase, Planted};
 use placement::{Cluster, Disk, FailureDomain, ImageUser, PgRecord, SliceStat, key};
 use reactor::Framing;
 use std::collections::BTreeMap;
@@ -38,8 +38,8 @@ pub fn create_pool(
         failure_domain: domain,
         scrub: Default::default(),
     };
-    let keys = client.read(rig, &admin::reads_create_pool());
-    let (pool, txn) = admin::create_pool(&keys, &spec).unwrap();
+    let keys = client.read(rig, &txn::reads_create_pool());
+    let (pool, txn) = txn::create_pool(&keys, &spec).unwrap();
     assert!(matches!(client.ask(rig, txn), MetaReply::Applied { .. }));
     pool.id
 }
@@ -160,8 +160,8 @@ fn statistics_are_written_and_leave_with_their_pool() {
     assert!(stats[0].value.contains("\"1.3\":{\"state\":\"active+clean\""), "{}", stats[0].value);
     assert!(stats[0].value.contains("\"used_bytes\":5") && stats[0].lease.is_some());
 
-    let keys = client.read(&mut rig, &admin::reads_remove_pool());
-    let txn = admin::remove_pool(&keys, "p").unwrap();
+    let keys = client.read(&mut rig, &txn::reads_remove_pool());
+    let txn = txn::remove_pool(&keys, "p").unwrap();
     assert!(matches!(client.ask(&mut rig, txn), MetaReply::Applied { .. }));
     rig.run(600);
     for prefix in [key::POOLS, key::POOL_NAMES, key::PGS] {
@@ -440,7 +440,7 @@ fn authority_after_a_cut(after_ms: u64, planted: Planted) -> u64 {
 
 /// Cuts a node off at every point between two renewals, and says when its authority lasted longest.
 fn longest_authority(planted: Planted) -> u64 {
-    let cuts = (0..control::LEASE_RENEW_MS).step_by(CUT_STEP_MS as usize);
+    let cuts = (0..engine_control::LEASE_RENEW_MS).step_by(CUT_STEP_MS as usize);
     cuts.map(|after_ms| authority_after_a_cut(after_ms, planted)).max().unwrap()
 }
 
@@ -453,7 +453,7 @@ const ANSWER_MS: u64 = 50;
 /// at another rate.
 #[test]
 fn a_lost_lease_means_a_new_session_and_no_authority_under_the_old_one() {
-    let allowed = control::LEASE_TTL_MS * 84 / 100;
+    let allowed = engine_control::LEASE_TTL_MS * 84 / 100;
     let longest = longest_authority(Planted::none());
     assert!(longest <= allowed, "authority for {longest} ms without the others");
     assert!(longest + ANSWER_MS + CUT_STEP_MS > allowed, "no cut came right behind a renewal: {longest} ms");
@@ -463,8 +463,8 @@ fn a_lost_lease_means_a_new_session_and_no_authority_under_the_old_one() {
 #[cfg(feature = "planted")]
 #[test]
 fn a_lease_without_margin_is_seen() {
-    let longest = longest_authority(Planted::with(control::planted::Bug::LeaseWithoutMargin));
-    assert!(longest > control::LEASE_TTL_MS * 84 / 100, "authority for {longest} ms only");
+    let longest = longest_authority(Planted::with(engine_control::planted::Bug::LeaseWithoutMargin));
+    assert!(longest > engine_control::LEASE_TTL_MS * 84 / 100, "authority for {longest} ms only");
 }
 
 #[test]
@@ -554,7 +554,7 @@ fn whole_cluster_restart_is_fast() {
 }
 
 /// A node with the number of node 4 and a disk that nobody has seen.
-fn with_another_disk(rig: &Rig) -> control::ControlConfig {
+fn with_another_disk(rig: &Rig) -> engine_control::ControlConfig {
     let mut config = rig.config(4);
     config.voters.truncate(3);
     let slices = config.disks[0].slices.clone();
@@ -572,7 +572,7 @@ fn a_node_that_comes_back_at_once_with_another_disk_waits_for_its_predecessors_l
     rig.kill(four);
     let config = with_another_disk(&rig);
     let again = rig.start(config, None);
-    rig.until(control::LEASE_TTL_MS + 1000, "four again", |rig| registered(rig, &[again]));
+    rig.until(engine_control::LEASE_TTL_MS + 1000, "four again", |rig| registered(rig, &[again]));
 }
 
 #[test]
@@ -587,7 +587,7 @@ fn impostors_and_foreign_disks_are_refused() {
     config.control_listen = address(44);
     config.http_listen = None;
     let impostor = rig.start(config, None);
-    rig.until(3 * control::LEASE_TTL_MS + 1000, "refused", |rig| {
+    rig.until(3 * engine_control::LEASE_TTL_MS + 1000, "refused", |rig| {
         matches!(rig.status(impostor).phase, Phase::Failed(ControlError::NodeInUse { .. }))
     });
     assert!(registered(&rig, &nodes) && registered(&rig, &[four]));
@@ -630,7 +630,7 @@ fn administrators_get_helpful_errors() {
     let (mut rig, _) = cluster(&[1]);
     let mut client = rig.client();
     client.open(&mut rig, 1);
-    let keys = client.read(&mut rig, &admin::reads_create_pool());
+    let keys = client.read(&mut rig, &txn::reads_create_pool());
     let spec = |name: &str, copies| PoolSpec {
         name: name.into(),
         copies,
@@ -640,17 +640,17 @@ fn administrators_get_helpful_errors() {
         failure_domain: FailureDomain::Host,
         scrub: Default::default(),
     };
-    let error = admin::create_pool(&keys, &spec("p", 3)).unwrap_err();
+    let error = txn::create_pool(&keys, &spec("p", 3)).unwrap_err();
     assert!(error.to_string().starts_with("3 copies need 3 different hosts"), "{error}");
-    assert!(admin::create_pool(&keys, &spec("a/b", 1)).is_err());
-    assert!(admin::create_pool(&keys, &spec("null", 1)).is_ok());
+    assert!(txn::create_pool(&keys, &spec("a/b", 1)).is_err());
+    assert!(txn::create_pool(&keys, &spec("null", 1)).is_ok());
     create_pool(&mut rig, &mut client, "p", 1, FailureDomain::Host);
 
     let image = |rig: &mut Rig, client: &mut Client, pool: &str, name: &str, size| {
-        let keys = client.read(rig, &admin::reads_create_image(name));
-        let (image, txn) = admin::create_image(&keys, pool, name, size, 0)?;
+        let keys = client.read(rig, &txn::reads_create_image(name));
+        let (image, txn) = txn::create_image(&keys, pool, name, size, 0)?;
         assert!(matches!(client.ask(rig, txn), MetaReply::Applied { .. }));
-        Ok::<_, admin::AdminError>(image)
+        Ok::<_, txn::AdminError>(image)
     };
     let error = image(&mut rig, &mut client, "q", "disk", 1 << 20).unwrap_err();
     assert_eq!(error.to_string(), "there is no pool \"q\"; there is \"p\"");
@@ -661,15 +661,15 @@ fn administrators_get_helpful_errors() {
     let error = image(&mut rig, &mut client, "p", "disk", 1 << 20).unwrap_err();
     assert_eq!(error.to_string(), "image \"disk\" exists already");
 
-    let keys = client.read(&mut rig, &admin::reads_remove_pool());
-    let error = admin::remove_pool(&keys, "p").unwrap_err();
+    let keys = client.read(&mut rig, &txn::reads_remove_pool());
+    let error = txn::remove_pool(&keys, "p").unwrap_err();
     assert!(error.to_string().contains("still holds 2 image(s)"), "{error}");
 
-    let mut keys = client.read(&mut rig, &admin::reads_image_id("disk"));
-    let id = admin::image_id(&keys, "disk").unwrap();
+    let mut keys = client.read(&mut rig, &txn::reads_image_id("disk"));
+    let id = txn::image_id(&keys, "disk").unwrap();
     keys.add(client.ask(&mut rig, range(&key::image(id)))).unwrap();
-    assert!(admin::resize_image(&keys, "disk", 4096, false).is_err());
-    let (_, txn) = admin::resize_image(&keys, "disk", 1 << 21, false).unwrap();
+    assert!(txn::resize_image(&keys, "disk", 4096, false).is_err());
+    let (_, txn) = txn::resize_image(&keys, "disk", 1 << 21, false).unwrap();
     assert!(matches!(client.ask(&mut rig, txn.clone()), MetaReply::Applied { .. }));
     assert!(matches!(client.ask(&mut rig, txn), MetaReply::CompareFailed { .. }), "it is stale by now");
 }
@@ -693,8 +693,8 @@ fn a_node_says_who_is_connected_to_it_and_has_an_image_open() {
     let mut admin = rig.client();
     admin.open(&mut rig, 1);
     create_pool(&mut rig, &mut admin, "p", 1, FailureDomain::Host);
-    let keys = admin.read(&mut rig, &admin::reads_create_image("disk"));
-    let (image, txn) = admin::create_image(&keys, "p", "disk", 1 << 20, 0).unwrap();
+    let keys = admin.read(&mut rig, &txn::reads_create_image("disk"));
+    let (image, txn) = txn::create_image(&keys, "p", "disk", 1 << 20, 0).unwrap();
     assert!(matches!(admin.ask(&mut rig, txn), MetaReply::Applied { .. }));
     let users = |rig: &mut Rig, client: &mut Client| -> Vec<ImageUser> {
         let items = items(client.ask(rig, range(&placement::users_of(image.id))));

@@ -1,11 +1,11 @@
 //! Disks and clocks that are not what they should be, as the control core sees them.
 
 use crate::rig::*;
-use control::Phase;
-use control::admin::{self, PoolSpec};
-use control::claims;
 use engine::CoreMsg;
 use engine::msg::{Fault, Opened, OpenedDisk};
+use engine_control::Phase;
+use engine_control::claims;
+use engine_control::txn::{self, PoolSpec};
 use placement::{
     Disk, DiskRecord, FailureDomain, NewDisk, PgRecord, Retired, Slice, SliceMark, SliceStat, key,
 };
@@ -38,8 +38,8 @@ fn cluster(clocks: &[i64]) -> (Rig, Vec<usize>, Client) {
         failure_domain: FailureDomain::Host,
         scrub: Default::default(),
     };
-    let keys = client.read(&mut rig, &admin::reads_create_pool());
-    let (_, txn) = admin::create_pool(&keys, &spec).unwrap();
+    let keys = client.read(&mut rig, &txn::reads_create_pool());
+    let (_, txn) = txn::create_pool(&keys, &spec).unwrap();
     assert!(matches!(client.ask(&mut rig, txn), MetaReply::Applied { .. }));
     rig.until(1000, "PGs", |rig| records(rig, nodes[0]).len() == PGS);
     (rig, nodes, client)

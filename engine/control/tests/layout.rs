@@ -2,7 +2,7 @@
 
 use crate::core::create_pool;
 use crate::rig::*;
-use control::Phase;
+use engine_control::Phase;
 use placement::FailureDomain;
 use placement::layout::DiskTraits;
 use wire::DiskUuid;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use erasure::Coder;
+use engine_erasure::Coder;
 use wire::layers::Level;
 use wire::shard::{Code, Marks, Shard};
 use wire::{BLOCK_BYTES, Version};

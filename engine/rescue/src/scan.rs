@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_store::check::{State, check_with};
+use engine_store::page::WHITEOUT;
+use engine_store::{CheckOptions, Finding, ReadAt, Severity};
 use placement::{FailureDomain, PG_STRIPE_OBJECTS, pg_of};
-use store::check::{State, check_with};
-use store::page::WHITEOUT;
-use store::{CheckOptions, Finding, ReadAt, Severity};
 use wire::crc::LOST_BLOCK_CRC;
 use wire::shard::{Marks, Shard};
 use wire::{BLOCK_BYTES, DiskUuid, ImageId, Layer, ObjectId, PgId, PoolId, Version, block_crc};

@@ -8,12 +8,12 @@ mod common;
 use std::ops::Range;
 
 use common::*;
-use erasure::Coder;
+use engine_erasure::Coder;
+use engine_rescue::{Disk, Error, Outcome, Records};
+use engine_store::check::{State, check_with};
+use engine_store::*;
 use placement::layers::{Layers, Lineage, Parent, Snapshot};
 use placement::{DiskRecord, Image, Pool};
-use rescue::{Disk, Error, Outcome, Records};
-use store::check::{State, check_with};
-use store::*;
 use wire::shard::{Base, Code, Marks, ShardNote};
 use wire::*;
 
@@ -204,7 +204,7 @@ impl Cluster {
 
     fn export(&self, disks: u32, name: &str) -> (Vec<u8>, Outcome) {
         let mut bytes = Vec::new();
-        let outcome = rescue::export(&self.given(disks), &self.records, name, |offset, part| {
+        let outcome = engine_rescue::export(&self.given(disks), &self.records, name, |offset, part| {
             assert!(
                 part.chunks(B).all(|block| block.iter().any(|byte| *byte != 0)),
                 "zeroes are not written"
@@ -232,7 +232,7 @@ impl Cluster {
     }
 
     fn list(&self, disks: u32) -> Vec<(String, u64, u64)> {
-        let (entries, _) = rescue::list(&self.given(disks), &self.records).unwrap();
+        let (entries, _) = engine_rescue::list(&self.given(disks), &self.records).unwrap();
         entries.into_iter().map(|entry| (entry.name, entry.size_bytes, entry.lost_bytes)).collect()
     }
 }
@@ -373,7 +373,7 @@ fn a_vast_image_with_a_missing_group_is_gone_through_by_its_objects() {
     held.iter().for_each(|index| cluster.put_on(0..1, object(1, *index), Some(values(1, 0b110))));
 
     let mut written = Vec::new();
-    let outcome = rescue::export(&cluster.given(0b01), &cluster.records, "a", |offset, bytes| {
+    let outcome = engine_rescue::export(&cluster.given(0b01), &cluster.records, "a", |offset, bytes| {
         written.push((offset, bytes.to_vec()));
         Ok(())
     });
@@ -445,7 +445,7 @@ fn layers_rollbacks_and_parents_are_followed_and_numbers_do_without_records() {
         let listed = [("a", SIZE), ("a@first", SIZE), ("a@second", SIZE), ("b", 2 * OBJECT - 512)];
         assert_eq!(cluster.list(0b110), listed.map(|(name, bytes)| (name.to_owned(), bytes, 0)));
         for name in ["c", "a@third", "9", "a@7"] {
-            let result = rescue::export(&cluster.given(0b111), &cluster.records, name, |_, _| Ok(()));
+            let result = engine_rescue::export(&cluster.given(0b111), &cluster.records, name, |_, _| Ok(()));
             assert!(matches!(result, Err(Error::NotFound(_))), "{name}");
         }
 
@@ -473,7 +473,7 @@ fn what_is_no_disk_of_the_cluster_is_refused() {
     let mut other = TestEnv::new(20 << 20, DiskKind::default(), 1);
     let list = |other: &TestEnv| {
         let disks = [cluster.given(1)[0], Disk { name: "other", device: other, bytes: other.size }];
-        rescue::list(&disks, &cluster.records).unwrap_err()
+        engine_rescue::list(&disks, &cluster.records).unwrap_err()
     };
     assert_eq!(list(&other).to_string(), "other: disk superblock: blank: not prepared; leave it out");
     let plan = DiskPlan {

@@ -85,7 +85,7 @@ impl DataCore {
         let takes_changes = store.is_some_and(|store| !store.overlay_is_full());
         if stuck && self.can_spare(at) && !(takes_changes && self.is_needed(at)) {
             self.give_up(env, at, NO_CHECKPOINTS.to_owned(), Fault::Slice);
-            return self.report_damage(at, store::DamagedPart::Index);
+            return self.report_damage(at, engine_store::DamagedPart::Index);
         }
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         slice.readable_ticks = if stuck { 0 } else { slice.readable_ticks.saturating_add(1) };

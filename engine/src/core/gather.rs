@@ -3,9 +3,9 @@
 use super::DataCore;
 use crate::primary::PgEvent;
 use crate::slab::Key;
+use engine_store::{ReadData, StoreError};
 use reactor::Env;
 use reactor::invariant::OrBug;
-use store::{ReadData, StoreError};
 
 impl DataCore {
     /// The store has read a run.

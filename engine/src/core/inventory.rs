@@ -6,9 +6,9 @@ use crate::inventory::SliceInventory;
 use crate::msg::CoreMsg;
 use crate::shared::Life;
 use crate::slices::SliceLife;
+use engine_store::ListCursor;
 use reactor::Env;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use store::ListCursor;
 use wire::{PoolId, SliceId};
 
 /// A slice that is being gone over.

@@ -21,10 +21,10 @@ use crate::shards::Verdict;
 use crate::shared::Life;
 use crate::slab::Key;
 use crate::{shards, ticket};
+use engine_store::{ListCursor, ObjectData, Presence, StoreError, digest_of};
 use placement::Settings;
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame, IoBuf, Mono};
-use store::{ListCursor, ObjectData, Presence, StoreError, digest_of};
 use wire::frame::{FLAG_BACKGROUND, FLAG_FULL, FLAG_PART, FLAG_RECOVERY};
 use wire::shard::Shard;
 use wire::{
@@ -527,7 +527,7 @@ impl DataCore {
         let next = store.list(ListCursor(request.block), SCAN_SLOTS_PER_STEP as u32, filter, &mut found);
         let mut bytes = Vec::with_capacity(found.len() * ListEntry::BYTES);
         let shard = self.shard_for(request);
-        for &store::ListEntry { object, version, tombstone } in &found {
+        for &engine_store::ListEntry { object, version, tombstone } in &found {
             let version =
                 shard.and_then(|_| self.shared.comparable(at, shard, object).version()).unwrap_or(version);
             ListEntry { object, version, tombstone }.encode(&mut bytes);

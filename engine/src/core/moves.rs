@@ -40,7 +40,7 @@ impl DataCore {
         let (mut idle, mut steps) = (0, 0);
         while idle < shared.slices.len() {
             let bound = match shared.share.turn_after(env.now(), MOVE_IDLE_MS) {
-                Turn::Alone => store::MOVES_MAX,
+                Turn::Alone => engine_store::MOVES_MAX,
                 Turn::Beside => 1,
                 Turn::Wait(until) => return shared.wake_at(env, until),
             };

@@ -28,11 +28,11 @@ use crate::shared::Life;
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use crate::ticket;
+use engine_store::{ListCursor, ListEntry, Presence, StoreError};
 use placement::pg_of;
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
-use store::{ListCursor, ListEntry, Presence, StoreError};
 use wire::{ObjectId, PgId, PoolId, SliceId};
 
 /// Where the passes over the core's slices stand.

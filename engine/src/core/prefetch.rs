@@ -7,9 +7,9 @@
 use super::DataCore;
 use crate::slab::{KEY_BITS, Key};
 use crate::slices::TOKEN_SLICES;
+use engine_store::ComingWrites;
 use reactor::{DiskOp, Event, Frame, Token, prefetch, prefetch_all};
 use std::collections::VecDeque;
-use store::ComingWrites;
 use wire::FrameKind;
 
 /// Events looked at: with more, what comes first could be gone again when the last is handled.

@@ -6,9 +6,9 @@ use crate::msg::CoreMsg;
 use crate::planted::Bug;
 use crate::shared::Life;
 use crate::slices::SliceLife;
+use engine_store::{DamagedPart, SliceStore};
 use reactor::Env;
 use reactor::invariant::OrBug;
-use store::{DamagedPart, SliceStore};
 use wire::{Epoch, SliceId, Status};
 
 impl DataCore {

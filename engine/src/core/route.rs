@@ -8,9 +8,9 @@ use crate::reach::{CUT_OFF, SLICE_FAILED};
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use crate::ticket;
+use engine_store::{StoreError, StoreEvent};
 use reactor::invariant::OrBug;
 use reactor::{Env, Frame};
-use store::{StoreError, StoreEvent};
 use wire::{FrameKind, ObjectId};
 
 impl DataCore {

@@ -9,9 +9,9 @@ use crate::planted::Bug;
 use crate::sealed::Seal;
 use crate::slab::Key;
 use crate::ticket;
+use engine_store::{ReadData, StoreError};
 use reactor::Env;
 use reactor::invariant::OrBug;
-use store::{ReadData, StoreError};
 use wire::{FrameKind, Header, Revision, Status, Version};
 
 impl DataCore {

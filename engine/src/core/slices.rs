@@ -7,9 +7,9 @@ use crate::planted::Bug;
 use crate::shared::Life;
 use crate::slab::{KEY_BITS, Key};
 use crate::slices::{SliceLife, TOKEN_SLICES};
+use engine_store::{SliceStore, StoreError};
 use reactor::invariant::OrBug;
 use reactor::{DiskError, DiskOp, Env, Token};
-use store::{SliceStore, StoreError};
 use wire::ObjectId;
 
 impl DataCore {
@@ -107,7 +107,7 @@ impl DataCore {
         &mut self,
         env: &mut dyn Env,
         at: usize,
-        result: Result<store::OpenReport, store::OpenError>,
+        result: Result<engine_store::OpenReport, engine_store::OpenError>,
     ) {
         let runs = self.shared.life == Life::Running;
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
@@ -126,7 +126,7 @@ impl DataCore {
             Err(error) => {
                 tracing::error!(slice = %id, disk = slice.disk().0, %error, "slice does not open");
                 slice.life = SliceLife::Failed(error.to_string());
-                slice.reopen.did_not_open(matches!(error, store::OpenError::Disk(_)));
+                slice.reopen.did_not_open(matches!(error, engine_store::OpenError::Disk(_)));
                 if let Some(part) = slice.store.as_deref().and_then(SliceStore::damaged_part) {
                     slice.life = SliceLife::Failed(format!("{part} ({error})"));
                     return self.report_damage(at, part);

@@ -5,10 +5,10 @@ use crate::config::{PIECE_OBJECTS, SUB_OPS_MAX};
 use crate::share::{Spindle, Turn, User};
 use crate::slab::Key;
 use crate::ticket;
+use engine_store::StoreEvent;
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame};
 use std::sync::Arc;
-use store::StoreEvent;
 use wire::frame::{FLAG_BACKGROUND, FLAG_RECOVERY};
 use wire::{FrameKind, Header, SliceId};
 

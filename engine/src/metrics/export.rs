@@ -1,6 +1,5 @@
 //! Prometheus families from the counters of all cores of a node.
 
-use super::family::{self, counter, family, gauge, label};
 use super::{
     Cell64, CoreMetrics, LATENCY_BOUNDS_US, OP_CLASSES, OpMetrics, SLICE_BUCKET_SHIFT, SLICE_BUCKETS,
     SliceLatency, SliceMetrics,
@@ -8,6 +7,7 @@ use super::{
 use crate::pg_state::{PG_FLAGS, PG_STATES};
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 use std::sync::Arc;
+use support_metrics::family::{self, counter, family, gauge, label};
 use wire::CoreId;
 
 /// A node's data cores with their counters.

@@ -2,7 +2,6 @@
 //! instruction. `export` turns the counters of all cores into Prometheus families.
 
 mod export;
-pub mod family;
 
 pub use export::families;
 

@@ -6,8 +6,8 @@ use crate::msg::{CoreMsg, PgUpdate};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
+use engine_store::{SliceStore, StoreError};
 use reactor::{Env, Frame, IoBuf, Mono};
-use store::{SliceStore, StoreError};
 use wire::{BlockCrcs, Header, Status};
 
 /// What the core has to do after a step.

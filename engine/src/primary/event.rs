@@ -4,9 +4,9 @@ use super::{Context, MemberState, Primary};
 use crate::gather::Gathered;
 use crate::rounds::Urgency;
 use crate::slab::Key;
+use engine_store::{ObjectData, ReadData, StoreError};
 use placement::ScrubDepth;
 use reactor::Frame;
-use store::{ObjectData, ReadData, StoreError};
 use wire::{Header, ObjectId, SliceId, Status};
 
 /// One event. A key names the operation, repair, fetch or check that it concerns.

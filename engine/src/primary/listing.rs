@@ -5,10 +5,10 @@ use super::peering::{is_in, presence_of};
 use super::{Context, Link, Listing, Phase, Primary};
 use crate::config::SCAN_SLOTS_PER_STEP;
 use crate::peer::request;
+use engine_store::{ListCursor, Presence};
 use placement::pg_of;
 use reactor::Frame;
 use reactor::invariant::OrBug;
-use store::{ListCursor, Presence};
 use wire::{FrameKind, ListEntry};
 
 impl Primary {
@@ -17,7 +17,7 @@ impl Primary {
         &self,
         cx: &Context,
         cursor: u32,
-        found: &mut Vec<store::ListEntry>,
+        found: &mut Vec<engine_store::ListEntry>,
     ) -> Option<ListCursor> {
         let pg_count = cx.update.pool.pg_count;
         let filter =

@@ -48,7 +48,7 @@ pub(crate) enum Taught {
     Yes,
 }
 
-/// The state in which a member has an object (`store::digest_of`).
+/// The state in which a member has an object (`engine_store::digest_of`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StateHash(pub(crate) u64);
 

@@ -12,9 +12,9 @@ use crate::op::{Exclusive, Op, OpKind, Stage};
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::ticket;
+use engine_store::{ReadData, StoreError};
 use reactor::IoBuf;
 use reactor::invariant::OrBug;
-use store::{ReadData, StoreError};
 use wire::crc::{ZERO_BLOCK_CRC, crc_with_piece};
 use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, Status, block_crc};
 

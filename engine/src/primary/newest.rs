@@ -26,11 +26,11 @@ use crate::msg::CoreMsg;
 use crate::op::Exclusive;
 use crate::planted::{Bug, Planted};
 use crate::slab::Key;
+use engine_store::Presence;
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use store::Presence;
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::{Epoch, FrameKind, Header, ObjectId, OriginEntry, SliceId, Status, Version};
 

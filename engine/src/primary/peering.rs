@@ -4,7 +4,7 @@
 //! of each object itself (`newest`).
 //!
 //! Three ways, from cheap to dear, so that a short outage costs what changed in it and not what is stored:
-//! 1. Digests (`store::Group`): equal ones end it.
+//! 1. Digests (`engine_store::Group`): equal ones end it.
 //! 2. The primary's history: objects that changed last, the latest first, are looked up on the member. Each
 //!    difference found is taken out of the digests; when nothing is left in them, everything is found.
 //! 3. Lists of the buckets that still differ (`listing`).
@@ -24,10 +24,10 @@ use crate::op::Op;
 use crate::payload::{attach, bytes_of};
 use crate::peer::request;
 use crate::planted::Bug;
+use engine_store::{DIGEST_BUCKETS, Digests, Presence, bucket_of, digest_of};
 use reactor::Frame;
 use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
-use store::{DIGEST_BUCKETS, Digests, Presence, bucket_of, digest_of};
 use wire::{FrameKind, ListEntry, LookupEntry, ObjectId, Status};
 
 /// What an entry of a list says.

@@ -18,8 +18,8 @@ use crate::op::OpKind;
 use crate::planted::Bug;
 use crate::rounds::Urgency;
 use crate::slab::Key;
+use engine_store::Presence;
 use reactor::invariant::OrBug;
-use store::Presence;
 use wire::{ObjectId, Status};
 
 impl Primary {

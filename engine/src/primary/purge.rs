@@ -13,8 +13,8 @@ use crate::config::ERASE_COST_BYTES;
 use crate::msg::{CoreMsg, PgUpdate};
 use crate::op::{Op, OpKind};
 use crate::planted::Bug;
+use engine_store::Group;
 use std::ops::Bound;
-use store::Group;
 use wire::{FrameKind, Header, ObjectId, SliceId};
 
 /// Tombstones looked at in one turn of a PG: those of objects in use are passed over.

@@ -1,6 +1,6 @@
 //! Pushes: what a member that lacks an object is sent of it.
 //!
-//! All written blocks, or only those changed since the state in which the member has it (`store::changed_since`). The
+//! All written blocks, or only those changed since the state in which the member has it (`engine_store::changed_since`). The
 //! member looks whether it still has that state, and refuses a part that does not fit.
 
 use super::coded::shard_frame;
@@ -10,9 +10,9 @@ use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::stripe::{Decoded, Piece};
+use engine_store::{Presence, StoreError};
 use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
-use store::{Presence, StoreError};
 use wire::frame::{FLAG_BACKGROUND, FLAG_PART, FLAG_RECOVERY};
 use wire::layers::blocks;
 use wire::shard::{Base, Marks, Shard, ShardNote};

@@ -10,9 +10,9 @@ use crate::op::{Op, Stage};
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::ticket;
+use engine_store::{ReadData, ResolvedAt, StoreError};
 use reactor::IoBuf;
 use reactor::invariant::OrBug;
-use store::{ReadData, ResolvedAt, StoreError};
 use wire::frame::FLAG_LAYERS;
 use wire::{BlockCrcs, Status};
 

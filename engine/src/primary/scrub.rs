@@ -25,11 +25,11 @@ use crate::share::Turn;
 use crate::shared::{Life, Shared};
 use crate::slab::Key;
 use crate::ticket;
+use engine_store::{ObjectData, Presence, StoreError};
 use placement::ScrubDepth;
 use reactor::Frame;
 use reactor::invariant::OrBug;
 use std::collections::VecDeque;
-use store::{ObjectData, Presence, StoreError};
 use wire::shard::Shard;
 use wire::{BLOCK_BYTES, FrameKind, Holds, ListEntry, ObjectId, Status, VerifyEntry, block_crc};
 

@@ -8,6 +8,7 @@ use crate::planted::Planted;
 use crate::slab::Key;
 use crate::ticket;
 use crate::{DataCore, PgState};
+use engine_store::{DiskPlan, Presence, StoreError, StoreOptions};
 use placement::{PgRecord, Pool};
 use reactor::session::{hello_frame, parse_hello};
 use reactor::*;
@@ -15,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use store::{DiskPlan, Presence, StoreError, StoreOptions};
 use wire::control::{Hello, Role};
 use wire::*;
 
@@ -120,7 +120,7 @@ impl Cluster {
             obeyed: 0,
             tombstones_s: 0,
             longest: None,
-            history_changes: store::HISTORY_CHANGES,
+            history_changes: engine_store::HISTORY_CHANGES,
             dirty_objects_max: StoreOptions::default().dirty_objects_max,
             memory_bytes: StoreOptions::default().memory_bytes,
             lease_ms: 60_000,

@@ -2,8 +2,8 @@
 
 use super::cluster::*;
 use crate::{CoreMsg, PgState};
+use engine_store::Presence;
 use placement::ScrubDepth;
-use store::Presence;
 use wire::{Epoch, FrameKind, Header, Status, Version};
 
 #[test]

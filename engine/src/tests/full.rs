@@ -5,9 +5,9 @@ use super::cluster::*;
 use crate::slab::Key;
 use crate::ticket;
 use crate::{CoreMsg, PgState};
+use engine_store::StoreError;
 use placement::Settings;
 use reactor::{ConnId, IoBuf};
-use store::StoreError;
 use wire::frame::FLAG_RESENT;
 use wire::*;
 

@@ -3,8 +3,8 @@
 use super::cluster::*;
 use crate::CoreMsg;
 use crate::msg::{ImageEnd, OrphanScope};
+use engine_store::Presence;
 use reactor::ConnId;
-use store::Presence;
 use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, OBJECT_BYTES, Revision, Status};
 
 const IMAGE: ImageId = ImageId(1);

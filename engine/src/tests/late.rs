@@ -3,7 +3,7 @@
 use super::cluster::*;
 use crate::PgState;
 use crate::planted::Planted;
-use store::Presence;
+use engine_store::Presence;
 use wire::{FrameKind, Status};
 
 /// Node 0 sleeps with a frame of this kind on its way to node 2. Node 1 becomes primary.

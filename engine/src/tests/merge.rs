@@ -4,8 +4,8 @@ use super::cluster::*;
 use super::data::damage;
 use crate::config::LOST_AFTER_MS;
 use crate::planted::Planted;
+use engine_store::Presence;
 use reactor::{ConnId, IoBuf, Net};
-use store::Presence;
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, SECTOR_BYTES, Status};
 
 /// A write of some sectors of the first block of object 1.

@@ -4,8 +4,8 @@ use super::cluster::*;
 use super::world::DiskMem;
 use crate::planted::Planted;
 use crate::{CoreMsg, PgState};
+use engine_store::Presence;
 use reactor::ConnId;
-use store::Presence;
 use wire::frame::FLAG_RESENT;
 use wire::{Epoch, FrameKind, Header, Status};
 

@@ -5,8 +5,8 @@ use crate::CoreMsg;
 use crate::config::ORPHANS_RETRY_MS;
 use crate::msg::OrphanScope;
 use crate::planted::Planted;
+use engine_store::Presence;
 use std::collections::BTreeSet;
-use store::Presence;
 use wire::*;
 
 const OBJECTS: u64 = 60;

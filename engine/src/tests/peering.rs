@@ -47,7 +47,7 @@ fn recovered(c: &mut Cluster, primary: usize) {
 
 #[test]
 fn a_short_outage_costs_what_changed_in_it() {
-    let mut c = filled(1, store::HISTORY_CHANGES);
+    let mut c = filled(1, engine_store::HISTORY_CHANGES);
     c.crash(2);
     c.decide(0, &[0, 1], &[0, 1]);
     let conn = c.dial(0, 2);
@@ -67,7 +67,7 @@ fn a_short_outage_costs_what_changed_in_it() {
 
 #[test]
 fn a_fresh_primary_knows_the_history_too() {
-    let mut c = filled(2, store::HISTORY_CHANGES);
+    let mut c = filled(2, engine_store::HISTORY_CHANGES);
     c.crash(2);
     c.decide(0, &[0, 1], &[0, 1]);
     let conn = c.dial(0, 2);
@@ -87,7 +87,7 @@ fn a_fresh_primary_knows_the_history_too() {
 
 #[test]
 fn after_a_restart_of_everything_digests_are_all_that_is_compared() {
-    let mut c = filled(3, store::HISTORY_CHANGES);
+    let mut c = filled(3, engine_store::HISTORY_CHANGES);
     for node in 0..3 {
         c.crash(node);
     }
@@ -164,7 +164,7 @@ fn a_change_that_only_the_former_primary_has_is_found() {
 
 #[test]
 fn an_empty_member_is_not_asked_for_one_object_after_the_other() {
-    let mut c = filled(7, store::HISTORY_CHANGES);
+    let mut c = filled(7, engine_store::HISTORY_CHANGES);
     c.crash(2);
     c.decide(0, &[0, 1], &[0, 1]);
     c.prepare(2);
@@ -178,7 +178,7 @@ fn an_empty_member_is_not_asked_for_one_object_after_the_other() {
 #[test]
 fn comparing_survives_broken_connections() {
     for seed in 0..30 {
-        let mut c = filled(800 + seed, [0, 30, store::HISTORY_CHANGES][seed as usize % 3]);
+        let mut c = filled(800 + seed, [0, 30, engine_store::HISTORY_CHANGES][seed as usize % 3]);
         c.crash(2);
         c.decide(0, &[0, 1], &[0, 1]);
         let conn = c.dial(0, 2);
@@ -203,7 +203,7 @@ fn comparing_survives_broken_connections() {
 
 #[test]
 fn sums_of_a_pool_without_a_placement_group_here_are_forgotten() {
-    let mut c = filled(9, store::HISTORY_CHANGES);
+    let mut c = filled(9, engine_store::HISTORY_CHANGES);
     let counted = |c: &Cluster, node: usize| {
         c.nodes[&node].core.shared.store_ref(0).unwrap().group(PG.pool, PG.index).is_some()
     };

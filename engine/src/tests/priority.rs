@@ -3,9 +3,9 @@
 use super::bad_copies::end_write;
 use super::cluster::*;
 use crate::{CoreMsg, PgState};
+use engine_store::Presence;
 use placement::{ScrubDepth, Settings};
 use reactor::{Frame, IoBuf, Net};
-use store::Presence;
 use wire::*;
 
 /// A placement group of a second pool.

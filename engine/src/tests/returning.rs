@@ -4,8 +4,8 @@ use super::cluster::*;
 use crate::planted::Planted;
 use crate::primary::StateHash;
 use crate::{CoreMsg, PgState};
+use engine_store::{Presence, digest_of};
 use placement::Settings;
-use store::{Presence, digest_of};
 use wire::{BLOCK_BYTES, FrameKind, Status};
 
 #[test]

@@ -5,9 +5,9 @@ use crate::PgState;
 use crate::msg::{CoreMsg, ScrubReport};
 use crate::planted::Planted;
 use crate::primary::Link;
+use engine_store::Presence;
 use placement::{ScrubDepth, Settings};
 use reactor::{ConnId, Env};
-use store::Presence;
 use wire::{Status, Version};
 
 /// Three equal copies of a few objects, and a connection to the primary.
@@ -110,7 +110,7 @@ fn scrub_is_clean(c: &mut Cluster) -> bool {
 fn a_copy_that_vanished_and_one_too_many_are_found_by_a_light_scrub() {
     let (mut c, _) = ready(30);
     // Behind the engine's back: a member loses an object, and another has one that nobody else has.
-    let mut behind = |node: usize, work: &dyn Fn(&mut store::SliceStore, &mut dyn Env)| {
+    let mut behind = |node: usize, work: &dyn Fn(&mut engine_store::SliceStore, &mut dyn Env)| {
         let at = c.nodes.get_mut(&node).unwrap();
         work(at.core.shared.store(0).unwrap(), &mut at.env);
         c.pass(50);

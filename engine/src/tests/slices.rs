@@ -7,9 +7,9 @@ use crate::metrics::CoreMetrics;
 use crate::planted::Planted;
 use crate::slices::SliceLife;
 use crate::{CoreMsg, DataCore};
+use engine_store::{DiskPlan, StoreOptions};
 use reactor::*;
 use std::sync::Arc;
-use store::{DiskPlan, StoreOptions};
 use wire::*;
 
 /// Events until everything must have come to an end.

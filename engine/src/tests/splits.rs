@@ -4,8 +4,8 @@ use super::cluster::*;
 use crate::CoreMsg;
 use crate::msg::OrphanScope;
 use crate::planted::Planted;
+use engine_store::Presence;
 use reactor::ConnId;
-use store::Presence;
 use wire::frame::FLAG_RESENT;
 use wire::{Epoch, FrameKind, Header, PgId, Status};
 

@@ -1,4 +1,4 @@
-//! How long a slice takes to open: `cargo run --release -p store --example open_speed [objects]`.
+//! How long a slice takes to open: `cargo run --release -p engine-store --example open_speed [objects]`.
 //!
 //! Fills a slice on a disk in memory that keeps metadata only, closes it, and measures the CPU-bound time of
 //! opening it. Ten million objects in ten seconds on one core is the aim.
@@ -7,7 +7,7 @@
 #[path = "../tests/common/mod.rs"]
 mod common;
 use common::*;
-use store::*;
+use engine_store::*;
 
 /// Nanoseconds this thread has been on a processor: other load on the machine does not count.
 fn on_cpu() -> u64 {

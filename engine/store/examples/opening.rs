@@ -1,7 +1,7 @@
 //! How long the steps of an opening are: fills a slice on a disk in memory, changes a part of it, loses power, and
 //! opens the slice again and again.
 //!
-//!     cargo run --release -p store --example opening -- [OBJECTS [RECORDS [DEPTH [ROUNDS]]]]
+//!     cargo run --release -p engine-store --example opening -- [OBJECTS [RECORDS [DEPTH [ROUNDS]]]]
 //!
 //! Times are CPU times of this thread in one `on_event` and the `flush` behind it. The disk's part is left out.
 #![allow(
@@ -16,10 +16,10 @@
 mod common;
 
 use common::*;
+use engine_store::*;
 use reactor::DiskIndex;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
-use store::*;
 
 /// Steps longer than this are counted.
 const LONG: Duration = Duration::from_millis(2);

@@ -1,7 +1,7 @@
 //! What reads cost that have to wait for their object's page: one of each page, this many at a time, in a slice that has
 //! just been opened.
 //!
-//!     cargo run --release -p store --example parked_reads -- [DEPTH...]
+//!     cargo run --release -p engine-store --example parked_reads -- [DEPTH...]
 //!
 //! Times are CPU times of this thread in the store's own calls. The disk's part is left out.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, missing_docs)]
@@ -10,10 +10,10 @@
 mod common;
 
 use common::*;
+use engine_store::*;
 use reactor::Rng;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
-use store::*;
 
 /// Objects in a page.
 const PER_PAGE: u64 = 12;

@@ -1,4 +1,4 @@
-//! `store`: one slice of a disk as a whole little store of objects: superblock, log, index, data.
+//! `engine_store`: one slice of a disk as a whole little store of objects: superblock, log, index, data.
 //!
 //! A slice belongs to one core; this code is that core's state machine for it: synchronous calls, results
 //! as events taken with `SliceStore::poll`, no clock, no thread, no file of its own (design rule: the seam).

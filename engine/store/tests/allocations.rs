@@ -2,9 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 mod common;
 use common::*;
+use engine_store::*;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
-use store::*;
 
 thread_local! {
     static COUNTING: Cell<bool> = const { Cell::new(false) };

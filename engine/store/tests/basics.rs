@@ -1,7 +1,7 @@
 //! One operation at a time.
 use crate::common::*;
+use engine_store::*;
 use reactor::*;
-use store::*;
 use wire::*;
 
 fn fresh(mib: u64) -> (TestEnv, SliceGeometry, SliceStore) {

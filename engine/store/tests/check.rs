@@ -1,6 +1,6 @@
 //! The offline check finds what was damaged, says where, and repairs superblocks.
 use crate::common::*;
-use store::*;
+use engine_store::*;
 
 fn filled() -> (TestEnv, SliceGeometry) {
     let mut env = TestEnv::new(64 << 20, DiskKind::default(), 1);
@@ -129,8 +129,8 @@ fn blank_foreign_and_other_disks_are_told_apart() {
     assert_eq!(check_disk(&env).findings, vec![Finding::NoDisk(SuperError::NotOurs)]);
     let (env, _) = filled();
     let options = CheckOptions { cluster: Some(wire::ClusterId(3)), verify_data: false };
-    let report = store::check::check(&env, env.size, options);
+    let report = engine_store::check::check(&env, env.size, options);
     assert_eq!(report.findings, vec![Finding::NoDisk(SuperError::WrongCluster(CLUSTER))]);
-    let report = store::check::check(&env, env.size / 2, CheckOptions::default());
+    let report = engine_store::check::check(&env, env.size / 2, CheckOptions::default());
     assert_eq!(report.findings, vec![Finding::NoDisk(SuperError::Truncated)]);
 }

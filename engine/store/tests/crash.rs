@@ -2,7 +2,7 @@
 //! those that were not.
 use crate::common::model::{Shape, run};
 use crate::common::*;
-use store::StoreOptions;
+use engine_store::StoreOptions;
 
 fn shape() -> Shape {
     Shape {

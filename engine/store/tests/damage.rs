@@ -1,7 +1,7 @@
 //! Damage to the log and the index: each of their blocks in turn, in each way.
 use crate::common::*;
+use engine_store::*;
 use reactor::DiskIndex;
-use store::*;
 
 const MEDIA: [Medium; 3] = [Medium::Flash, Medium::HardDisk, Medium::Pair];
 const OBJECTS: u64 = 14;

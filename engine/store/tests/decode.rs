@@ -1,8 +1,8 @@
 //! Bytes from a disk never make a decoder panic, and damage never passes.
 use crate::common::*;
+use engine_store::commit::{self, CommitHeader, Record, RecordKind, Records, Runs};
+use engine_store::*;
 use proptest::prelude::*;
-use store::commit::{self, CommitHeader, Record, RecordKind, Records, Runs};
-use store::*;
 use wire::*;
 
 fn disk_super() -> DiskSuper {

@@ -1,6 +1,6 @@
 //! What the drive is told of free space, and when.
 use crate::common::*;
-use store::{SliceStore, StoreEvent, StoreOptions};
+use engine_store::{SliceStore, StoreEvent, StoreOptions};
 
 const OBJECTS: u64 = 400;
 const OBJECT: u64 = 32 * B as u64;

@@ -1,8 +1,8 @@
 //! Failures that stores of this kind have shipped: one test each, named after it.
 use crate::common::*;
+use engine_store::*;
 use reactor::DiskError;
 use std::collections::BTreeMap;
-use store::*;
 use wire::*;
 
 /// What a whole object should read as.

@@ -1,6 +1,6 @@
 //! Figures the design promises: bytes written per byte, memory per object.
 use crate::common::*;
-use store::*;
+use engine_store::*;
 use wire::*;
 
 /// Bytes given to the device per byte of client data, for 4 KiB random overwrites at a depth.

@@ -1,6 +1,6 @@
 //! Full is a state: overwrites and deletes go on, and space comes back.
 use crate::common::*;
-use store::*;
+use engine_store::*;
 use wire::*;
 
 struct Full {

@@ -1,8 +1,8 @@
 //! What a slice says of its groups, against a count from scratch.
 use crate::common::*;
+use engine_store::*;
 use reactor::IoBuf;
 use std::collections::{BTreeMap, BTreeSet};
-use store::*;
 use wire::*;
 
 const POOL: PoolId = PoolId(1);

@@ -1,6 +1,6 @@
 //! Offsets past 4 GiB, 2^32 blocks and 16 TiB on a sparse disk.
 use crate::common::*;
-use store::*;
+use engine_store::*;
 use wire::*;
 
 /// Prepares a slice whose log begins at `first` blocks, so that everything is written from there on.

@@ -1,6 +1,6 @@
 //! Block maps in memory: what they save, what they take, and what happens with too little.
 use crate::common::*;
-use store::*;
+use engine_store::*;
 use wire::*;
 
 struct Large {

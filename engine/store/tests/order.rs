@@ -1,6 +1,6 @@
 //! Order on the device: reads that are joined, objects that are written again, free space that stays in long runs.
 use crate::common::*;
-use store::*;
+use engine_store::*;
 use wire::*;
 
 const MIB: f64 = (1 << 20) as f64;

@@ -1,9 +1,9 @@
 //! A slice on an SSD and a hard disk: power cuts of both, and one of them going back to an older copy.
 
 use crate::common::*;
+use engine_store::ssd::{Count, SHARES_MAX, share_bytes};
+use engine_store::*;
 use std::collections::BTreeMap;
-use store::ssd::{Count, SHARES_MAX, share_bytes};
-use store::*;
 use wire::*;
 
 const MIB: u64 = 1 << 20;

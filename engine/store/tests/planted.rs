@@ -2,7 +2,7 @@
 #![cfg(feature = "planted")]
 use crate::common::model::{Shape, run};
 use crate::common::*;
-use store::{Bug, StoreOptions};
+use engine_store::{Bug, StoreOptions};
 
 const SEEDS: u64 = 200;
 
@@ -92,7 +92,7 @@ fn a_skipped_checksum_returns_damage() {
         store.read(1, object(1, 1), 0, 1).unwrap();
         let read = settle(&mut env, &mut store)
             .into_iter()
-            .any(|e| matches!(e, store::StoreEvent::Read { result: Ok(_), .. }));
+            .any(|e| matches!(e, engine_store::StoreEvent::Read { result: Ok(_), .. }));
         assert_eq!(read, returned);
     }
 }
@@ -126,5 +126,5 @@ fn every_planted_bug_of_shards_is_noticed() {
 #[test]
 fn a_slice_that_counts_on_tentative_states_is_busy_for_ever() {
     let options = StoreOptions { planted: Some(Bug::TentativeIsSoonFree), ..StoreOptions::default() };
-    assert_eq!(crate::shards::Slice::new(17 << 20, options).fill().2, store::StoreError::Busy);
+    assert_eq!(crate::shards::Slice::new(17 << 20, options).fill().2, engine_store::StoreError::Busy);
 }

@@ -2,7 +2,7 @@
 use crate::common::coded::*;
 use crate::common::model::Shape;
 use crate::common::*;
-use store::*;
+use engine_store::*;
 use wire::shard::{Base, Shard, ShardNote};
 use wire::*;
 

@@ -1,7 +1,7 @@
 //! Figures of a slice on the simulator's hard disk, in simulated time. All of them are modelled.
 use crate::common::*;
-use simenv::disk::{Head, Spindle};
-use store::*;
+use engine_store::*;
+use sim_env::disk::{Head, Spindle};
 use wire::*;
 
 const SECOND: u64 = 1_000_000_000;

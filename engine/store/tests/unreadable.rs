@@ -1,7 +1,7 @@
 //! Blocks that a drive cannot read any more, or reads wrongly: what they cost, and what they must not cost.
 use crate::common::*;
+use engine_store::*;
 use reactor::DiskError;
-use store::*;
 
 const UNREADABLE: OpenError = OpenError::Disk(DiskError::Io(5));
 

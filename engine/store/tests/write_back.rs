@@ -1,7 +1,7 @@
 //! Slices on hard disks, alone and behind an SSD: holes are filled again, and power cuts change nothing.
 use crate::common::model::{self, Shape};
 use crate::common::*;
-use store::*;
+use engine_store::*;
 
 const MEDIA: [Medium; 2] = [Medium::HardDisk, Medium::Pair];
 

@@ -3,9 +3,11 @@
 use crate::convert::Nodes;
 use crate::inodes::Inodes;
 use crate::notify::Notifications;
-use files_protocol::{Answer, ClientId, Error, Files, Handle, LEASE_S, Lock, LockKind, Once, Op, Who};
+use files_gateway::Gateway;
+use files_protocol::{
+    Answer, ClientId, Credentials, Error, Files, Handle, IdempotencyKey, LEASE_S, Lock, LockKind, Op,
+};
 use fuser::{FileHandle, OpenAccMode};
-use gateway::Gateway;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -121,7 +123,7 @@ impl Client {
     pub async fn renew(self: Rc<Self>) {
         loop {
             self.gateway.sleep(LEASE_S * 1000 / 3).await;
-            let _ = self.call(&Who::default(), self.nodes.root, None, Op::Renew).await;
+            let _ = self.call(&Credentials::default(), self.nodes.root, None, Op::Renew).await;
         }
     }
 
@@ -159,15 +161,15 @@ impl Client {
     /// locks nothing is made: somebody else may have them now. The request makes at most one change.
     pub async fn leased<T>(
         self: &Rc<Self>,
-        who: &Who,
+        who: &Credentials,
         at: Handle,
         through: Option<FileHandle>,
-        request: impl AsyncFn(&Who) -> Result<T, Error>,
+        request: impl AsyncFn(&Credentials) -> Result<T, Error>,
     ) -> Result<T, Error> {
         // A change may have been made although the answer is `Expired`: if its first answer was lost, and it was sent again.
         let key =
             self.gateway.with_env(|env| u128::from(env.random()) << u64::BITS | u128::from(env.random()));
-        let once = Some(Once(key.to_be_bytes()));
+        let once = Some(IdempotencyKey(key.to_be_bytes()));
 
         loop {
             self.usable(at, through)?;
@@ -176,14 +178,22 @@ impl Client {
                 self.gateway.sleep(LOOK_MS).await;
                 continue;
             };
-            match request(&Who { client: at.snapshot.is_none().then_some(id), once, ..who.clone() }).await {
+            match request(&Credentials { client: at.snapshot.is_none().then_some(id), once, ..who.clone() })
+                .await
+            {
                 Err(Error::Expired) if at.snapshot.is_none() => self.expired(id),
                 answer => return answer,
             }
         }
     }
 
-    pub async fn call(self: &Rc<Self>, who: &Who, at: Handle, through: Option<FileHandle>, op: Op) -> Answer {
+    pub async fn call(
+        self: &Rc<Self>,
+        who: &Credentials,
+        at: Handle,
+        through: Option<FileHandle>,
+        op: Op,
+    ) -> Answer {
         self.leased(who, at, through, async |who| self.gateway.call(who, at, op.clone()).await).await
     }
 
@@ -272,7 +282,7 @@ impl Client {
         let client = self.clone();
         self.gateway.spawn(async move {
             // The leader answers this after the file's earlier writes. If it refuses, the file is gone or cannot be written.
-            let _ = client.call(&Who::default(), at, None, Op::Punch { offset: 0, len: 0 }).await;
+            let _ = client.call(&Credentials::default(), at, None, Op::Punch { offset: 0, len: 0 }).await;
             client.state.borrow_mut().abandoned_writes -= 1;
         });
     }
@@ -315,11 +325,11 @@ impl Client {
 
     /// Gives something up, unless it is wanted again by the time that the request can be made.
     async fn undo(self: &Rc<Self>, at: Handle, op: Op, is_due: impl Fn() -> bool) {
-        let request = async |who: &Who| match is_due() {
+        let request = async |who: &Credentials| match is_due() {
             true => self.gateway.call(who, at, op.clone()).await.map(drop),
             false => Ok(()),
         };
-        match self.leased(&Who::default(), at, None, request).await {
+        match self.leased(&Credentials::default(), at, None, request).await {
             Ok(()) | Err(Error::Stale) => {}
             Err(error) => {
                 tracing::warn!("inode {} stays open or locked until the unmount: {error}", at.inode.0)
@@ -332,6 +342,6 @@ impl Client {
     }
 }
 
-fn root_of(id: ClientId) -> Who {
-    Who { is_checked: true, client: Some(id), ..Who::default() }
+fn root_of(id: ClientId) -> Credentials {
+    Credentials { is_checked: true, client: Some(id), ..Credentials::default() }
 }

@@ -13,7 +13,7 @@
 use crate::client::Client;
 use crate::inodes::KernelInode;
 use crate::notify::Notification;
-use files_protocol::{Attr, Error, Files, Handle, Op, Reply, Who};
+use files_protocol::{Attr, Credentials, Error, Files, Handle, Op, Reply};
 use futures_util::{StreamExt, stream};
 use std::rc::Rc;
 use tokio::sync::OwnedMutexGuard;
@@ -104,7 +104,7 @@ impl Client {
         let Some(inode) = self.inodes.get(at) else { return };
         let attr = match known {
             Some(attr) => Ok(attr),
-            None => self.call(&Who::default(), at, None, Op::GetAttr).await.map(|reply| reply.attr),
+            None => self.call(&Credentials::default(), at, None, Op::GetAttr).await.map(|reply| reply.attr),
         };
 
         match attr {
@@ -145,9 +145,9 @@ impl Client {
     /// What raises the kernel's size to this one, if that is still due once the last byte is read.
     async fn extension(self: &Rc<Self>, at: Handle, inode: &KernelInode, size: u64) -> Option<Notification> {
         let last_offset = size.checked_sub(1)?;
-        let read = async |who: &Who| self.gateway.read(who, at, last_offset, 1).await;
+        let read = async |who: &Credentials| self.gateway.read(who, at, last_offset, 1).await;
         // A damaged block must fail the reads of it, and not `stat` or a lock.
-        let (_, bytes) = self.leased(&Who::default(), at, None, read).await.ok()?;
+        let (_, bytes) = self.leased(&Credentials::default(), at, None, read).await.ok()?;
         let last_byte = *bytes.as_slice().first()?;
 
         // The byte lies beyond the end that programs here know of, so storing it overwrites nothing in a mapping.

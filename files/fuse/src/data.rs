@@ -4,7 +4,7 @@ use crate::convert::errno;
 use crate::inodes::{FailedAppend, KernelInode};
 use crate::request::{Asked, Done};
 use crate::signal::unless;
-use files_protocol::{Attr, Changes, Files, LEADER_WRITE_BYTES_MAX, Who};
+use files_protocol::{Attr, Changes, Credentials, Files, LEADER_WRITE_BYTES_MAX};
 use fuser::{Errno, LockOwner};
 use reactor::IoBuf;
 use std::rc::Rc;
@@ -62,7 +62,7 @@ impl Asked {
             inode.overlay.wait_for_unpatched().await;
         }
 
-        let read = async |who: &Who| self.client.gateway.read(who, self.at, offset, len).await;
+        let read = async |who: &Credentials| self.client.gateway.read(who, self.at, offset, len).await;
         let (attr, bytes) =
             self.client.leased(&self.who, self.at, self.through, read).await.map_err(errno)?;
 
@@ -123,7 +123,7 @@ impl Asked {
         // Only the leader knows where the file ends.
         let offset = (!request.is_append).then_some(kernel_offset);
         let write = async |bytes: &[u8]| {
-            let attempt = async |who: &Who| client.gateway.write(who, self.at, offset, bytes).await;
+            let attempt = async |who: &Credentials| client.gateway.write(who, self.at, offset, bytes).await;
             client.leased(&self.who, self.at, self.through, attempt).await.map_err(errno)
         };
 

@@ -5,10 +5,9 @@ use crate::convert::{device, errno, kind_of, when};
 use crate::data::{IoPath, WriteRequest};
 use crate::request::{Asked, Done, Listed, MODE_BITS, Taking};
 use crate::signal::unless;
-use admin::context::Stop;
 use files_protocol::{
-    Body, Changes, Create, IO_BYTES_MAX, Kind, Lock, LockKind, NAME_BYTES_MAX, Op, Removal, Renaming, When,
-    Who, XattrMode,
+    Body, Changes, Create, Credentials, IO_BYTES_MAX, Kind, Lock, LockKind, NAME_BYTES_MAX, Op, Removal,
+    Renaming, When, XattrMode,
 };
 use fuser::{
     BsdFileFlags, Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
@@ -22,6 +21,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
+use support_os::Stop;
 
 /// Reads ahead, asynchronous writes and releases that may be in flight.
 const BACKGROUND_MAX: u16 = 64;
@@ -49,7 +49,7 @@ type Work = Box<dyn FnOnce(Asked) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 /// A request with what answers it.
 pub struct Job {
     pub id: RequestId,
-    pub who: Who,
+    pub who: Credentials,
     pub about: About,
     pub work: Work,
 }
@@ -88,7 +88,7 @@ impl Kernel {
     /// Work that no signal ends.
     fn start(&self, request: &Request, about: About, work: impl AsyncFnOnce(Asked) + Send + 'static) {
         let (uid, gid) = (request.uid().unwrap_or(u32::MAX), request.gid().unwrap_or(u32::MAX));
-        let who = Who { uid, gid, is_checked: true, ..Who::default() };
+        let who = Credentials { uid, gid, is_checked: true, ..Credentials::default() };
         let work: Work = Box::new(|asked| Box::pin(work(asked)));
         self.post(Message::Job(Job { id: request.request_id(), who, about, work }));
     }

@@ -1,4 +1,4 @@
-//! `fuse`: a file system, mounted on this host.
+//! `files_fuse`: a file system, mounted on this host.
 //!
 //! `kernel` reads requests on a thread of its own, and posts them to the gateway's thread (`serving`). There each is a task
 //! (`request`, `data`) of the mount's one `client`, which has the lease, the open files and the locks. `inodes` records what the

@@ -3,12 +3,12 @@
 //! A notification blocks until the reads and write-backs of its pages are answered, which the gateway's thread does. So each has
 //! a thread of its own, at most one for each open file, and the answer to I/O of the page cache never waits for a notification.
 
-use admin::system::process::thread;
+use files_gateway::Gateway;
 use fuser::{INodeNo, Notifier};
-use gateway::Gateway;
 use std::cell::RefCell;
 use std::io;
 use std::sync::{Arc, Weak};
+use support_os::process::thread;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 /// The length that stands for the rest of the file.

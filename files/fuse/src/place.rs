@@ -1,10 +1,7 @@
 //! The directory that a file system is mounted on.
 
 use admin::Error;
-use admin::deadline::Deadline;
 use admin::error::at;
-use admin::system::process::run_to_end;
-use admin::system::{host_name, procfs, random_bytes};
 use files_protocol::ClientId;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -16,6 +13,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::process::run_to_end;
+use support_os::{host_name, procfs, random_bytes};
 
 /// The kernel lists our mounts as `fuse.drystone`.
 pub const SUBTYPE: &str = "drystone";
@@ -115,7 +115,7 @@ fn take_off(path: &Path, force: bool) -> Result<(), Error> {
     match io::Error::last_os_error() {
         error if error.kind() == io::ErrorKind::PermissionDenied => {
             let flags = if force { "-uz" } else { "-u" };
-            run_to_end(Command::new("fusermount3").args([flags, "--"]).arg(path)).map(drop)
+            Ok(run_to_end(Command::new("fusermount3").args([flags, "--"]).arg(path)).map(drop)?)
         }
         error if error.kind() == io::ErrorKind::ResourceBusy => {
             let why = "programs use it (`fuser -vm DIR` lists them); with --force they get errors";

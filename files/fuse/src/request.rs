@@ -4,8 +4,8 @@ use crate::client::{Client, Owner};
 use crate::convert::errno;
 use crate::signal::{Signal, unless};
 use files_protocol::{
-    Answer, Attr, Body, Changes, Create, ENTRIES_MAX, Error, Files, Handle, Kind, Lock, LockKind, Op, Reply,
-    When, Who,
+    Answer, Attr, Body, Changes, Create, Credentials, ENTRIES_MAX, Error, Files, Handle, Kind, Lock,
+    LockKind, Op, Reply, When,
 };
 use fuser::{Errno, FileAttr, FileHandle, INodeNo, OpenAccMode, OpenFlags};
 use std::rc::Rc;
@@ -33,7 +33,7 @@ pub type Listed = (u64, Vec<u8>, FileAttr);
 pub struct Asked {
     pub client: Rc<Client>,
     pub signal: Rc<Signal>,
-    pub who: Who,
+    pub who: Credentials,
     pub at: Handle,
     pub through: Option<FileHandle>,
 }
@@ -156,7 +156,7 @@ impl Asked {
         let at = Handle { generation: 0, ..found.handle };
         let opening = self.client.opening(at, flags.acc_mode());
 
-        let who = Who { is_checked: false, ..self.who.clone() };
+        let who = Credentials { is_checked: false, ..self.who.clone() };
         let changes = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
         let mut answer = self.client.call(&who, at, None, open_op(flags)).await;
         if answer.is_ok() && flags.0 & libc::O_TRUNC != 0 {
@@ -212,7 +212,7 @@ impl Asked {
         if self.at.snapshot.is_some() {
             return Ok(None);
         }
-        let test = async |who: &Who| {
+        let test = async |who: &Credentials| {
             let body = self.client.gateway.call(who, self.at, Op::TestLock(lock.clone())).await?.body;
             let Body::Conflict(held) = body else { return Ok(None) };
             Ok(Some(Lock {
@@ -239,7 +239,7 @@ impl Asked {
             client.finish_writes().await;
         }
 
-        let attempt = async |who: &Who| {
+        let attempt = async |who: &Credentials| {
             client.note_lock(at, owner, through, LockKind::None);
             client.gateway.call(who, at, Op::Lock { lock: lock.clone(), reclaim: false }).await
         };

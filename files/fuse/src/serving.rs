@@ -8,21 +8,22 @@ use crate::request::Asked;
 use crate::signal::Signal;
 use admin::Error;
 use admin::cluster::Contact;
-use admin::context::{Context, Stop};
-use admin::deadline::Deadline;
+use admin::context::Context;
 use admin::error::at;
 use admin::files::{image_name, own_name};
-use admin::system::process::{become_io_flusher, thread};
-use admin::system::{host_name, notify};
+use files_gateway::{Gateway, Setup, Task};
 use files_protocol::OWNER_BYTES_MAX;
 use fuser::{Config, InitFlags, MountOption, RequestId, Session, SessionACL};
-use gateway::{Gateway, Setup, Task};
 use reactor::Event;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::Deadline;
+use support_os::process::{become_io_flusher, thread};
+use support_os::{host_name, notify};
 
 const DEVICE: &str = "/dev/fuse";
 /// How long a new mount waits for a leader: longer than one takes to move.
@@ -36,7 +37,6 @@ const STOP_LOOK: Duration = Duration::from_millis(100);
 
 /// What is mounted, where and how.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Settings {
     /// `home`, or `home@monday` for a snapshot.
     pub name: String,
@@ -70,7 +70,7 @@ pub fn mount(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     let label = format!("{}:{} (process {})", host_name(), place.path.display(), std::process::id());
     let client = Client::new(gateway.clone(), root, label.chars().take(OWNER_BYTES_MAX / 4).collect());
     match gateway.block_on(limit, client.join(place.id)) {
-        Err(gateway::Error::TimedOut) => {
+        Err(files_gateway::Error::TimedOut) => {
             let advice = "is `drystone serve` running on some host? `drystone status` says more";
             Err(refused(&format!("no service has led it within {} s; {advice}", limit.as_secs())))
         }

@@ -1,6 +1,6 @@
 //! Signals to programs that wait for an answer.
 
-use gateway::Gateway;
+use files_gateway::Gateway;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;

@@ -1,6 +1,6 @@
 //! The check of a snapshot: its database, and what is written without an owner.
 
-use crate::{Error, Findings, ImageDevice, Setup, Station};
+use crate::{Error, EventLoop, Findings, ImageDevice, Setup};
 use client::{AdminError, ImageHandle, ImageScan, OpenMode, Question, ScanResult};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ pub fn check_volume(
     check: impl FnOnce(Box<dyn volume::Device>) -> Result<Findings, volume::Error>,
     is_cancelled: impl Fn() -> bool + Clone + 'static,
 ) -> Result<Findings, Error> {
-    let (station, goes_on) = (Rc::new(RefCell::new(Station::start(setup)?)), move || !is_cancelled());
+    let (station, goes_on) = (Rc::new(RefCell::new(EventLoop::start(setup)?)), move || !is_cancelled());
     let image = station.borrow_mut().open(snapshot, OpenMode::ReadOnly, &goes_on)?;
     let found = check(ImageDevice::boxed(&station, image, goes_on.clone()));
     let mut found = if goes_on() { found? } else { return Err(Error::Cancelled) };
@@ -40,7 +40,7 @@ pub fn check_volume(
 }
 
 fn scan(
-    station: &mut Station,
+    station: &mut EventLoop,
     image: ImageHandle,
     goes_on: &dyn Fn() -> bool,
 ) -> Result<Option<ScanResult>, Error> {

@@ -151,7 +151,7 @@ impl Gateway {
     /// Where up to `len` bytes are, and how many the file has there.
     async fn map(
         &self,
-        who: &Who,
+        who: &Credentials,
         at: Handle,
         offset: u64,
         len: u32,
@@ -171,7 +171,7 @@ impl Gateway {
 
     pub(crate) async fn read_directly(
         &self,
-        who: &Who,
+        who: &Credentials,
         at: Handle,
         offset: u64,
         len: u32,
@@ -223,7 +223,7 @@ impl Gateway {
 
     pub(crate) async fn write_either_way(
         &self,
-        who: &Who,
+        who: &Credentials,
         at: Handle,
         offset: Option<u64>,
         buf: IoBuf,
@@ -251,7 +251,7 @@ impl Gateway {
 
     /// Asks the leader something in this gateway's own name.
     async fn as_itself(&self, tree: Tree, op: Op) -> Answer {
-        let who = Who { client: Some(ClientId(self.state().hub.id)), ..Who::default() };
+        let who = Credentials { client: Some(ClientId(self.state().hub.id)), ..Credentials::default() };
         self.forward(&who, Handle::root(tree.0), op).await
     }
 
@@ -304,7 +304,7 @@ impl Gateway {
 
     async fn write_directly(
         &self,
-        who: &Who,
+        who: &Credentials,
         at: Handle,
         offset: u64,
         buf: &IoBuf,

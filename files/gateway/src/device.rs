@@ -1,6 +1,6 @@
 //! An image of the cluster as a volume's device.
 
-use crate::Station;
+use crate::EventLoop;
 use client::{ImageHandle, IoError, Op};
 use reactor::IoBuf;
 use std::cell::RefCell;
@@ -15,7 +15,7 @@ const READ: u64 = 1 << 61;
 
 /// See the module.
 pub struct ImageDevice {
-    station: Rc<RefCell<Station>>,
+    station: Rc<RefCell<EventLoop>>,
     image: ImageHandle,
     meanwhile: Box<dyn FnMut() -> bool>,
 }
@@ -23,7 +23,7 @@ pub struct ImageDevice {
 impl ImageDevice {
     /// `meanwhile` is called during each wait, and says whether to go on.
     pub fn boxed(
-        station: &Rc<RefCell<Station>>,
+        station: &Rc<RefCell<EventLoop>>,
         image: ImageHandle,
         meanwhile: impl FnMut() -> bool + 'static,
     ) -> Box<dyn Device> {

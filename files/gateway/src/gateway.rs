@@ -5,7 +5,9 @@ use crate::snapshots::Reader;
 use crate::tasks::{Promise, Task, Tasks, promise};
 use crate::{Answers, Calls, Error, FileSystems, Hub, Setup, Tree};
 use client::{AdminDone, AdminTicket, ClientCore};
-use files_protocol::{self as protocol, Answer, Attr, Call, FileSystem, Files, Handle, Once, Op, Who};
+use files_protocol::{
+    self as protocol, Answer, Attr, Call, Credentials, FileSystem, Files, Handle, IdempotencyKey, Op,
+};
 use reactor::backend::Poster;
 use reactor::{Env, Event, IoBuf, Mono};
 use std::cell::{RefCell, RefMut};
@@ -185,13 +187,13 @@ impl Gateway {
     }
 
     /// As [`Files::write_from`], from a copy of the bytes.
-    pub async fn write(&self, who: &Who, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer {
+    pub async fn write(&self, who: &Credentials, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer {
         let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| protocol::Error::Io)?;
         self.write_either_way(who, at, offset, buf).await
     }
 
     /// For a mount's kernel, which counts on a file that it has just looked up, even if that has lost its name since.
-    async fn call_reviving(&self, who: &Who, at: Handle, op: Op) -> Answer {
+    async fn call_reviving(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
         for _ in 0..REVIVALS_MAX {
             let answer = self.call_in_any_tree(who, at, op.clone()).await;
             if answer != Err(protocol::Error::Stale) || self.forward(who, at, Op::Revive).await.is_err() {
@@ -202,13 +204,13 @@ impl Gateway {
     }
 
     /// Carries a call to its leader as it is.
-    pub(crate) async fn forward(&self, who: &Who, at: Handle, op: Op) -> Answer {
+    pub(crate) async fn forward(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
         let answer = {
             let (mut state, tree, mut who) = (self.state(), (at.image, at.snapshot), who.clone());
             if state.is_stale(tree) {
                 return Err(protocol::Error::Stale);
             }
-            who.once = who.once.or_else(|| Some(Once(state.hub.next_once())));
+            who.once = who.once.or_else(|| Some(IdempotencyKey(state.hub.next_once())));
             state.hub.forward(tree, Call { who, at, op })
         };
         answer.await
@@ -233,7 +235,7 @@ fn follows_lookup(op: &Op) -> bool {
 }
 
 impl Files for Gateway {
-    async fn call(&self, who: &Who, at: Handle, op: Op) -> Answer {
+    async fn call(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
         if who.is_checked && at.snapshot.is_none() && follows_lookup(&op) {
             return self.call_reviving(who, at, op).await;
         }
@@ -242,7 +244,7 @@ impl Files for Gateway {
 
     async fn read(
         &self,
-        who: &Who,
+        who: &Credentials,
         at: Handle,
         offset: u64,
         len: u32,
@@ -250,7 +252,7 @@ impl Files for Gateway {
         self.read_directly(who, at, offset, len.min(protocol::IO_BYTES_MAX as u32)).await
     }
 
-    async fn write_from(&self, who: &Who, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer {
+    async fn write_from(&self, who: &Credentials, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer {
         self.write_either_way(who, at, offset, buf).await
     }
 

@@ -4,7 +4,7 @@
 use crate::mailbox::Knock;
 use crate::route::Route;
 use crate::tasks::{Promise, promise};
-use crate::{AnswerOf, Error, Mailbox, Protocol, Setup, Station};
+use crate::{AnswerOf, Error, EventLoop, Mailbox, Protocol, Setup};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoError};
 use files_protocol::FileSystem;
 use placement::files::{self, FsOptions, Kind, Leader};
@@ -81,7 +81,7 @@ impl Known {
 /// See the module.
 pub struct Hub<P: Protocol> {
     /// Its loop.
-    pub station: Station,
+    pub station: EventLoop,
     pub(crate) setup: Setup,
     pub(crate) known: Known,
     pub(crate) routes: BTreeMap<Tree, Route<P>>,
@@ -103,7 +103,7 @@ pub struct Hub<P: Protocol> {
 impl<P: Protocol> Hub<P> {
     /// Connecting begins with the station's first poll.
     pub fn start(setup: &Setup) -> Result<Self, Error> {
-        let mut station = Station::start_for(setup, P::SLEEPS_ELSEWHERE)?;
+        let mut station = EventLoop::start_for(setup, P::SLEEPS_ELSEWHERE)?;
         let prefixes =
             vec![key::image_name(P::KIND.prefix()), layers::OPTIONS.to_owned(), key::HOLDS.to_owned()];
         let (claim, id) = station.with(|client, env| {

@@ -1,4 +1,4 @@
-//! `gateway`: the file systems of a cluster, for the thread that serves NFS, a mount, or a command.
+//! `files_gateway`: the file systems of a cluster, for the thread that serves NFS, a mount, or a command.
 //!
 //! It finds each file system's leader and carries calls there, again after a takeover (`route`). It reads data, and writes large
 //! ranges, at the primaries itself (`data`). Snapshots it reads in threads of its own (`snapshots`).
@@ -24,12 +24,11 @@ pub use hub::{Hub, Tree};
 pub use mailbox::{Answers, Calls, Mailbox};
 pub use protocol::{AnswerOf, FileSystems, Protocol, Subject};
 pub use route::IN_FLIGHT_MAX;
-pub use station::{Setup, Station};
+pub use station::{EventLoop, Setup};
 pub use tasks::Task;
 
 /// Why a gateway cannot start, or go on.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// Its loop.
     #[error(transparent)]

@@ -40,7 +40,6 @@ pub type Subject = (Option<u64>, u64);
 
 /// That of file systems.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct FileSystems;
 
 impl Protocol for FileSystems {

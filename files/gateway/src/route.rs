@@ -1,7 +1,7 @@
 //! The way to whoever answers for one volume or snapshot, and the calls that wait for it.
 
 use crate::tasks::Promise;
-use crate::{AnswerOf, Mailbox, Protocol, Station, Subject};
+use crate::{AnswerOf, EventLoop, Mailbox, Protocol, Subject};
 use files_protocol::{decode, encode};
 use reactor::session::{Backoff, Identity, Link, Refusal, Stage};
 use reactor::{Event, Mono, frames};
@@ -107,7 +107,7 @@ impl<P: Protocol> Route<P> {
     /// Connects and sends as far as it can. `leader`: where the metadata says that it is.
     pub(crate) fn pump(
         &mut self,
-        station: &mut Station,
+        station: &mut EventLoop,
         leader: Option<SocketAddr>,
         last_id: &mut u64,
         now: Mono,
@@ -160,14 +160,14 @@ impl<P: Protocol> Route<P> {
         self.local.is_none() && self.link.ready().is_none() && !self.is_idle()
     }
 
-    pub(crate) fn close(&mut self, station: &mut Station) {
+    pub(crate) fn close(&mut self, station: &mut EventLoop) {
         if self.link.conn().is_some() {
             station.with(|_, env| self.link.close(env));
         }
     }
 
     /// Takes an event of its connection.
-    pub(crate) fn event(&mut self, station: &mut Station, me: &Identity, event: Event, now: Mono) {
+    pub(crate) fn event(&mut self, station: &mut EventLoop, me: &Identity, event: Event, now: Mono) {
         match event {
             Event::Connected { .. } => drop(station.with(|_, env| self.link.connected(env, me, 0))),
             Event::Closed { .. } => {

@@ -2,9 +2,9 @@
 
 use crate::Tree;
 use crate::gateway::State;
-use crate::{Answers, Calls, Gateway, ImageDevice, Setup, Station};
+use crate::{Answers, Calls, EventLoop, Gateway, ImageDevice, Setup};
 use client::{AdminDone, OpenMode};
-use files::{Asker, Leader, Place, Request};
+use files::{Leader, Place, ReplyTo, Request};
 use files_protocol::*;
 use placement::layers::{self, Snapshot};
 use reactor::Mono;
@@ -44,7 +44,7 @@ fn read(
     (shown, answers): (&OnceLock<Calls>, &Answers),
     stop: &Arc<AtomicBool>,
 ) -> Result<(), crate::Error> {
-    let (station, stop) = (Rc::new(RefCell::new(Station::start(setup)?)), stop.clone());
+    let (station, stop) = (Rc::new(RefCell::new(EventLoop::start(setup)?)), stop.clone());
     let goes_on = move || !stop.load(Ordering::Relaxed);
     let image =
         station.borrow_mut().open(&placement::files::image_name(name), OpenMode::Maintenance, &goes_on)?;
@@ -62,7 +62,7 @@ fn read(
         calls
             .take()
             .into_iter()
-            .for_each(|(id, call)| leader.submit(Request { asker: Asker(0, id), via: 0, call }));
+            .for_each(|(id, call)| leader.submit(Request { asker: ReplyTo(0, id), via: 0, call }));
         let now = station.borrow_mut().now();
         leader.turn(now)?;
         answers.put(leader.answers(Mono(0), Mono(1)).map(|(asker, answer)| (asker.1, answer)).collect());
@@ -165,7 +165,7 @@ impl Gateway {
         ))
     }
 
-    async fn call_snapshot(&self, who: &Who, at: Handle, op: Op) -> Answer {
+    async fn call_snapshot(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
         let tree = (at.image, at.snapshot);
         loop {
             let is_read = self.state().is_read(tree)?;
@@ -184,7 +184,7 @@ impl Gateway {
     }
 
     /// What is asked about `.snapshots` itself. It has the root's owner and permissions.
-    async fn call_directory(&self, who: &Who, at: Handle, op: Op) -> Answer {
+    async fn call_directory(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
         let root = self.forward(who, Handle::root(at.image), Op::Access).await?;
         let all = self.snapshots(at.image).await?;
         let made = |it: &Snapshot| Time((it.created_ms as i64).saturating_mul(1_000_000));
@@ -232,7 +232,7 @@ impl Gateway {
         Ok(Reply { child, ..Reply::new(attr, body) })
     }
 
-    pub(crate) async fn call_in_any_tree(&self, who: &Who, at: Handle, op: Op) -> Answer {
+    pub(crate) async fn call_in_any_tree(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
         let directory = Handle { inode: Inode::SNAPSHOTS, ..Handle::root(at.image) };
         let name = if let Op::Lookup { name } = &op { name.as_slice() } else { &[] };
         let leads_to_directory =

@@ -19,7 +19,6 @@ const ARENA_BYTES: usize = 64 << 20;
 
 /// How to reach the cluster.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Setup {
     /// Control addresses of any of its nodes.
     pub addresses: Vec<SocketAddr>,
@@ -70,14 +69,14 @@ impl Service for Wiring {
 }
 
 /// See the module.
-pub struct Station {
+pub struct EventLoop {
     core: ForeignCore<Wiring>,
     /// Operations for which the client had no room, in order.
     backlog: VecDeque<(ImageHandle, Op, u64)>,
     refused: VecDeque<IoDone>,
 }
 
-impl Station {
+impl EventLoop {
     /// Connecting begins with the first `poll`.
     pub fn start(setup: &Setup) -> Result<Self, Error> {
         Self::start_for(setup, false)

@@ -4,7 +4,8 @@ use crate::handle::{self, Form};
 use crate::rpc::{NOBODY, User};
 use crate::{Host, Peer, Server, Status};
 use files_protocol::{
-    Attr, Body, FileSystem, Files, Handle, IO_BYTES_MAX, Kind, NAME_BYTES_MAX, Op, Reply, SECOND_FORMAT, Who,
+    Attr, Body, Credentials, FileSystem, Files, Handle, IO_BYTES_MAX, Kind, NAME_BYTES_MAX, Op, Reply,
+    SECOND_FORMAT,
 };
 use placement::files::Export;
 use reactor::IoBuf;
@@ -32,7 +33,7 @@ pub(crate) struct Guest<'a, H> {
     server: &'a Server<H>,
     peer: &'a Rc<Peer>,
     record: &'a IoBuf,
-    pub(crate) who: Who,
+    pub(crate) who: Credentials,
     pub(crate) is_read_only: bool,
     /// The request can be made again from its start, so it may end with `Status::DELAY`.
     pub(crate) may_give_up: bool,
@@ -107,7 +108,7 @@ impl<'a, H: Host> Caller<'a, H> {
             false => None,
         };
         let groups = known.as_ref().unwrap_or(&self.user.groups).iter().copied().map(squash).collect();
-        let who = Who { uid, gid, groups, ..Who::default() };
+        let who = Credentials { uid, gid, groups, ..Credentials::default() };
         let is_read_only = export.read_only || file.snapshot.is_some();
         Ok(Guest {
             server: self.server,

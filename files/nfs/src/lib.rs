@@ -1,4 +1,4 @@
-//! `nfs`: NFS versions 3 and 4.1, MOUNT and the portmapper, as functions from a request's bytes to the reply's.
+//! `files_nfs`: NFS versions 3 and 4.1, MOUNT and the portmapper, as functions from a request's bytes to the reply's.
 //!
 //! There is no socket, clock or thread here. Whoever has those cuts a connection's bytes into [`Records`], makes a [`Request`] of
 //! each, and awaits [`Server::answer`] for as many at a time as it likes. It may drop any of these futures. It calls
@@ -102,7 +102,6 @@ impl Request {
 
 /// What a server has done since it began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Counts {
     /// Of NFSv3, and of NFSv4.1.
     pub requests: [u64; 2],

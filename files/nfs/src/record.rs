@@ -12,7 +12,6 @@ pub(crate) const LAST: u32 = 1 << 31;
 
 /// The stream cannot be followed any further.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[non_exhaustive]
 pub enum BadRecord {
     /// See [`RECORD_BYTES_MAX`].
     #[error("a request is longer than {RECORD_BYTES_MAX} bytes")]

@@ -8,7 +8,7 @@
 
 use crate::caller::{Caller, Guest};
 use crate::{Host, Status, digest, octets};
-use files_protocol::{Body, Handle, Inode, Once, Op, Recalled};
+use files_protocol::{Body, Handle, IdempotencyKey, Inode, Op, Recalled};
 use reactor::Mono;
 use std::cell::Cell;
 
@@ -21,7 +21,7 @@ const POLL_MS: u64 = 50;
 
 /// The end of the names of a connection's changes: the client's port, and random bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Tag([u8; size_of::<Once>() - Once::PREFIX_BYTES]);
+pub(crate) struct Tag([u8; size_of::<IdempotencyKey>() - IdempotencyKey::PREFIX_BYTES]);
 
 impl Tag {
     pub(crate) fn new(port: u16, [a, b, c, d]: [u8; 4]) -> Self {
@@ -29,7 +29,7 @@ impl Tag {
         Self([high, low, a, b, c, d])
     }
 
-    fn of(Once([.., high, low, a, b, c, d]): Once) -> Self {
+    fn of(IdempotencyKey([.., high, low, a, b, c, d]): IdempotencyKey) -> Self {
         Self([high, low, a, b, c, d])
     }
 
@@ -38,8 +38,8 @@ impl Tag {
         u16::from_be_bytes([high, low])
     }
 
-    fn put_on(self, mut once: Once) -> Once {
-        once.0.split_at_mut(Once::PREFIX_BYTES).1.copy_from_slice(&self.0);
+    fn put_on(self, mut once: IdempotencyKey) -> IdempotencyKey {
+        once.0.split_at_mut(IdempotencyKey::PREFIX_BYTES).1.copy_from_slice(&self.0);
         once
     }
 }
@@ -124,7 +124,7 @@ impl<H: Host> Caller<'_, H> {
 
         // Release 0.7.0 names a change by this alone. So do we for as long as the client may move to such a service.
         let numbers = [self.xid, procedure, self.user.uid, wire::crc::block_crc(data)].map(u32::to_be_bytes);
-        let untagged = Once(digest(&[&octets(self.peer.host), numbers.as_flattened(), arguments]));
+        let untagged = IdempotencyKey(digest(&[&octets(self.peer.host), numbers.as_flattened(), arguments]));
         let tagged = self.peer.history.tag.put_on(untagged);
 
         let once = if self.peer.history.note_change() {
@@ -144,7 +144,7 @@ impl<H: Host> Caller<'_, H> {
     }
 
     /// The name of the change that a request retransmits, or else its own.
-    async fn original(&self, own: Once, earlier: &[Recalled]) -> Once {
+    async fn original(&self, own: IdempotencyKey, earlier: &[Recalled]) -> IdempotencyKey {
         self.peer.history.note_answer(self.server.now());
         if earlier.iter().any(|change| change.once == own) {
             return own;

@@ -20,7 +20,6 @@ const GROUPS_MAX: u32 = 16;
 
 /// Who a client says that the caller is.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "as in POSIX")]
 pub struct User {
     pub uid: u32,
     pub gid: u32,

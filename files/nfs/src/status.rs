@@ -8,7 +8,6 @@ pub struct Status(pub u32);
 
 macro_rules! statuses {
     ($($name:ident = $number:literal),* $(,)?) => {
-        #[allow(missing_docs, reason = "named as in the RFCs")]
         impl Status { $(pub const $name: Self = Self($number);)* }
     };
 }

@@ -11,7 +11,6 @@ use files_protocol::{
 };
 
 /// The numbers of the procedures.
-#[allow(missing_docs, reason = "named as in the RFC")]
 pub mod procedure {
     pub const GETATTR: u32 = 1;
     pub const SETATTR: u32 = 2;

@@ -67,7 +67,6 @@ impl Time {
 
 /// What sort of file something is. The numbers are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "as in POSIX")]
 pub enum Kind {
     File = 1,
     Directory = 2,
@@ -119,7 +118,6 @@ pub struct Attr {
 
 /// What shows that a file has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "as in `Attr`")]
 pub struct Stamp {
     pub size: u64,
     pub mtime: Time,
@@ -144,7 +142,6 @@ pub enum When {
 
 /// Attributes to be set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "as in `Attr`")]
 pub struct Changes {
     pub mode: Option<u32>,
     pub uid: Option<u32>,

@@ -14,7 +14,8 @@ mod reply;
 pub use attr::{Attr, Changes, Handle, Inode, Kind, Stamp, Time, When};
 pub use error::Error;
 pub use op::{
-    Account, ClientId, Create, Existing, Lock, LockKind, Once, Op, Removal, Renaming, Share, Who, XattrMode,
+    Account, ClientId, Create, Credentials, Existing, IdempotencyKey, Lock, LockKind, Op, Removal, Renaming,
+    Share, XattrMode,
 };
 pub use reply::{Body, Entry, HeldLock, Piece, Quota, Recalled, Reply, Space};
 
@@ -63,7 +64,7 @@ pub const SNAPSHOTS: &[u8] = b".snapshots";
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Call {
     /// Who asks.
-    pub who: Who,
+    pub who: Credentials,
     /// The file or directory that it is about.
     pub at: Handle,
     /// What.
@@ -85,7 +86,6 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 /// A file system as the cluster lists it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct FileSystem {
     /// Its volume.
     pub image: ImageId,
@@ -107,14 +107,20 @@ impl FileSystem {
 #[allow(async_fn_in_trait, reason = "the futures never leave their thread")]
 pub trait Files {
     /// Does an operation. For data there are the next two.
-    async fn call(&self, who: &Who, at: Handle, op: Op) -> Answer;
+    async fn call(&self, who: &Credentials, at: Handle, op: Op) -> Answer;
 
     /// Up to `len` bytes, at most [`IO_BYTES_MAX`]; fewer only at the end of the file.
-    async fn read(&self, who: &Who, at: Handle, offset: u64, len: u32) -> Result<(Attr, IoBuf), Error>;
+    async fn read(
+        &self,
+        who: &Credentials,
+        at: Handle,
+        offset: u64,
+        len: u32,
+    ) -> Result<(Attr, IoBuf), Error>;
 
     /// Writes all the bytes durably, at most [`IO_BYTES_MAX`]. Without an offset they are appended, at most [`LEADER_WRITE_BYTES_MAX`].
     /// It may keep the buffer, which spares large writes a copy.
-    async fn write_from(&self, who: &Who, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer;
+    async fn write_from(&self, who: &Credentials, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer;
 
     /// All that the caller's key may see; `None` until the cluster has answered.
     fn file_systems(&self) -> Option<Rc<[FileSystem]>>;

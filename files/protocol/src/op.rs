@@ -9,10 +9,10 @@ pub struct ClientId(pub u64);
 
 /// The name of a change. If it comes again, it is answered and not made again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Once(pub [u8; 16]);
+pub struct IdempotencyKey(pub [u8; 16]);
 
-impl Once {
-    /// The length of [`Once::prefix`].
+impl IdempotencyKey {
+    /// The length of [`IdempotencyKey::prefix`].
     pub const PREFIX_BYTES: usize = 10;
 
     /// What the names of a request have in common when its client sends it on several connections.
@@ -44,7 +44,7 @@ impl Share {
 
 /// Who asks.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Who {
+pub struct Credentials {
     /// The user; 0 may do anything.
     pub uid: u32,
     /// Its group.
@@ -56,7 +56,7 @@ pub struct Who {
     /// Needed for locks and open files. The request renews its lease, or ends with `Error::Expired`.
     pub client: Option<ClientId>,
     /// Where it is missing, the gateway names the change.
-    pub once: Option<Once>,
+    pub once: Option<IdempotencyKey>,
 }
 
 /// What to do if the name of a new file is taken.
@@ -174,7 +174,6 @@ pub enum Account {
 /// What is done to, or asked about, the file of a [`Call`](crate::Call). The comments say what the [`Reply`](crate::Reply) has beside
 /// that file's attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum Op {
     /// Nothing else.
     GetAttr,
@@ -289,7 +288,7 @@ pub enum Op {
     Format,
     /// `Body::Recalled`: the changes of this file whose names have the same prefix. The caller goes on under one of those names or
     /// under this one, which from now on also stands for such a change that another gateway delivers late.
-    Recall(Once),
+    Recall(IdempotencyKey),
     /// Opens the file as `Op::Open` without checks, and adds to the client's share reservation, which lasts until `Op::Close`.
     /// `Body::ShareConflict` if that of another client is in the way.
     AddShare(Share),
@@ -303,7 +302,7 @@ pub enum Op {
     Mount,
     /// Ensures that a change which has not been made never is. Otherwise `Body::Made(true)`, with the file that it has created or
     /// changed as the child, if that still exists.
-    Cancel(Once),
+    Cancel(IdempotencyKey),
 }
 
 impl Op {

@@ -165,13 +165,13 @@ fn lines<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: &str, messag
 #[test]
 fn every_message_of_release_0_7_0_keeps_its_bytes() {
     use Kind::*;
-    let who = Who {
+    let who = Credentials {
         uid: 2,
         gid: 3,
         groups: vec![4],
         is_checked: true,
         client: Some(ClientId(5)),
-        once: Some(Once([6; 16])),
+        once: Some(IdempotencyKey([6; 16])),
     };
     let reply = Reply {
         attr: ATTR,

@@ -1,6 +1,6 @@
 //! Answers.
 
-use crate::{Account, Attr, ClientId, Inode, Lock, Once, Share, Stamp};
+use crate::{Account, Attr, ClientId, IdempotencyKey, Inode, Lock, Share, Stamp};
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
 
@@ -28,7 +28,6 @@ impl Reply {
 
 /// See [`Op`](crate::Op).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum Body {
     /// Nothing.
     None,
@@ -70,7 +69,7 @@ pub enum Body {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Recalled {
     /// Its name.
-    pub once: Once,
+    pub once: IdempotencyKey,
     /// The leader has run for less than [`RETRANSMISSION_S`](crate::RETRANSMISSION_S) since.
     pub is_recent: bool,
 }

@@ -2,11 +2,11 @@
 
 use super::Deed;
 use super::reading::Reading;
-use crate::admin::Source;
-use crate::admin::disks::LOSSES;
-use crate::admin::join::{Grant, Identity};
 use crate::rates::CAPACITY_HISTORY;
 use crate::restored::LEFT_OUT;
+use crate::txn::Source;
+use crate::txn::disks::LOSSES;
+use crate::txn::join::{Grant, Identity};
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::files::{self, Network};
 use placement::layout;

@@ -2,9 +2,9 @@
 
 use super::Deed;
 use super::reading::Reading;
-use crate::admin::Source;
 use crate::key::{NOTES, SEND_HISTORY, SENDING};
 use crate::note::Note;
+use crate::txn::Source;
 use placement::files::{self, Export, FsOptions};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, Stage, key_of};
 use placement::trouble::STALLED;

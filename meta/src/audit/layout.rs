@@ -2,8 +2,8 @@
 
 use super::Deed;
 use super::reading::Reading;
-use crate::admin::Source;
-use crate::admin::layout::factor;
+use crate::txn::Source;
+use crate::txn::layout::factor;
 use placement::layout::{self, DiskTraits, Level, Location, Spread, Weight};
 use placement::{Pool, key};
 
@@ -40,7 +40,7 @@ impl<S: Source> Reading<'_, S> {
         let Some(new) = self.put::<Spread>(&name) else { return deed };
         let old: Spread = self.before(&name).unwrap_or_default();
         self.claim(&name);
-        let (domain, most) = crate::admin::spread::Domain::of(pool, &new);
+        let (domain, most) = crate::txn::spread::Domain::of(pool, &new);
         let moves = (old.level, old.per_domain) != (new.level, new.per_domain);
         deed.with("classes", (old.classes != new.classes).then(|| new.classes.join(",")))
             .with("primary_class", changed(old.primary_class.as_ref(), new.primary_class.as_ref()))

@@ -2,7 +2,7 @@
 //! nobody has claimed are recorded by name, so a write that is not understood is not left out.
 
 use super::{CUT, Deed};
-use crate::admin::Source;
+use crate::txn::Source;
 use placement::{Pool, key};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,12 +1,12 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::*;
-use crate::admin::change::{PoolChange, change_pool, change_settings};
-use crate::admin::clones::{self, NewClone};
-use crate::admin::join::{self, Applicant, Grant, Identity, Token};
-use crate::admin::snapshots::{self, NewSnapshot};
-use crate::admin::votes::Roster;
-use crate::admin::{self, AdminError, Keys, PoolSpec, disks, generations, images, import, nodes};
+use crate::txn::change::{PoolChange, change_pool, change_settings};
+use crate::txn::clones::{self, NewClone};
+use crate::txn::join::{self, Applicant, Grant, Identity, Token};
+use crate::txn::snapshots::{self, NewSnapshot};
+use crate::txn::votes::Roster;
+use crate::txn::{self, AdminError, Keys, PoolSpec, disks, generations, images, import, nodes};
 use placement::trouble::Job;
 use placement::{DrainScope, Limits, Retired, ScrubDepth, key};
 use serde_json::json;
@@ -71,9 +71,9 @@ impl Store {
             store.apply([put(key::node(NodeId(id.into())), node), put(key::disk(uuid), disk)]);
         }
         let spec = PoolSpec { pg_count: Some(2), ..PoolSpec::new("p", 2) };
-        store.logs("created pool p copies=2 pg_count=2", |keys| Ok(admin::create_pool(keys, &spec)?.1));
+        store.logs("created pool p copies=2 pg_count=2", |keys| Ok(txn::create_pool(keys, &spec)?.1));
         store.logs("created image vm size_bytes=1048576", |keys| {
-            Ok(admin::create_image(keys, "p", "vm", 1 << 20, 0)?.1)
+            Ok(txn::create_image(keys, "p", "vm", 1 << 20, 0)?.1)
         });
         store
     }
@@ -160,11 +160,11 @@ fn an_entry_is_flat_json() {
 fn the_life_of_an_image() {
     let mut store = Store::new();
     store.logs("resized image vm from_bytes=1048576 to_bytes=4096", |keys| {
-        generations::raise(keys, VM, admin::resize_image(keys, "vm", 4096, true)?.1)
+        generations::raise(keys, VM, txn::resize_image(keys, "vm", 4096, true)?.1)
     });
-    store.logs("", |keys| admin::finish_shrink(&keys.get(&key::image(VM))?.unwrap(), Revision(0)));
+    store.logs("", |keys| txn::finish_shrink(&keys.get(&key::image(VM))?.unwrap(), Revision(0)));
     store.logs("limited image vm burst_s=0 bytes_per_second=0 iops=9", |keys| {
-        Ok(admin::limit_image(keys, "vm", Limits { iops: 9, ..Limits::default() })?.1)
+        Ok(txn::limit_image(keys, "vm", Limits { iops: 9, ..Limits::default() })?.1)
     });
     store.logs("labelled image vm set=owner", |keys| {
         Ok(images::change_options(keys, VM, |options| {
@@ -287,7 +287,7 @@ fn pools_nodes_disks_and_settings() {
     let below = |prefix: &str| Write::DeletePrefix { prefix: prefix.into() };
     store.logs_raw("confirmed restore", vec![delete("/restored"), below("/held/"), below("/left-out/")]);
     store.logs("removed image vm", |keys| images::remove(keys, VM));
-    store.logs("removed pool q", |keys| admin::remove_pool(keys, "q"));
+    store.logs("removed pool q", |keys| txn::remove_pool(keys, "q"));
 }
 
 #[test]
@@ -297,10 +297,10 @@ fn the_scrubs_of_one_command_are_one_entry() {
     store.apply(
         pgs.map(|pg| put(key::pg(pg), json!({"epoch": 1, "target": [], "acting": [], "in_sync": []}))),
     );
-    store.logs("asked_scrub pool p depth=light", |keys| admin::want_scrub(keys, pgs[0], ScrubDepth::Light));
-    store.logs("", |keys| admin::want_scrub(keys, pgs[1], ScrubDepth::Light));
+    store.logs("asked_scrub pool p depth=light", |keys| txn::want_scrub(keys, pgs[0], ScrubDepth::Light));
+    store.logs("", |keys| txn::want_scrub(keys, pgs[1], ScrubDepth::Light));
     for _ in 0..2 {
-        store.logs("asked_scrub pool p depth=deep", |keys| admin::want_scrub(keys, pgs[1], ScrubDepth::Deep));
+        store.logs("asked_scrub pool p depth=deep", |keys| txn::want_scrub(keys, pgs[1], ScrubDepth::Deep));
         store.now_ms += SCRUBS_WITHIN_MS;
     }
 }

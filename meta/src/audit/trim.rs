@@ -1,7 +1,7 @@
 //! The log's bound. Entries go from whoever has the most, so a busy key pushes out its own entries and nobody else's.
 
 use super::LOG;
-use crate::admin::Source;
+use crate::txn::Source;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use wire::control::{MetaRequest, Write};

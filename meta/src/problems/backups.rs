@@ -1,10 +1,10 @@
 //! Backups that keep failing.
 
 use super::{ImageProblem, Kind};
-use crate::admin::edit::turn_key;
-use crate::admin::last_word;
 use crate::date::date;
 use crate::sends::{Destination, KILLED};
+use crate::txn::edit::turn_key;
+use crate::txn::last_word;
 use crate::view::View;
 use placement::ImageState;
 use wire::ImageId;

@@ -1,8 +1,8 @@
 //! What endangers pools, disks or the metadata while every placement group may well be clean.
 
-use crate::admin::votes::{Roster, is_dismissed};
-use crate::admin::{last_word, some_of};
 use crate::date::date;
+use crate::txn::votes::{Roster, is_dismissed};
+use crate::txn::{last_word, some_of};
 use crate::view::View;
 use placement::{FailureDomain, Node, PgRecord, Pool};
 use schemars::JsonSchema;

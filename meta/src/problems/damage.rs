@@ -1,7 +1,7 @@
 //! Data that cannot be read, and the images, snapshots and clones that it belongs to.
 
 use super::{ImageProblem, Kind, LostRange};
-use crate::admin::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
+use crate::txn::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::view::View;
 use placement::layers::{Lineage, Snapshot};
 use placement::restored::Damage;

@@ -3,8 +3,8 @@
 //! A volume without a leader is no problem while some service may be about to take it: that is every takeover.
 
 use super::{ImageProblem, Kind};
-use crate::admin::files::split;
-use crate::admin::{first_of, last_word};
+use crate::txn::files::split;
+use crate::txn::{first_of, last_word};
 use crate::view::View;
 use placement::Image;
 use placement::files::{FsOptions, Kind as Holds, Service};

@@ -1,8 +1,8 @@
 //! Work on images that does not get done: schedules, and the jobs of the leader.
 
 use super::{ImageProblem, Kind};
-use crate::admin::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::date::date;
+use crate::txn::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::view::View;
 use placement::layers::SNAPSHOTS_MAX;
 use placement::trouble::{Job, Stall};

@@ -1,7 +1,7 @@
 use super::*;
-use crate::admin::edit::Edit;
-use crate::admin::edit::tests::{BASE, CHILD, DB, VM, cluster, make, read_only, txn, user, with_base};
-use crate::admin::{Source, put};
+use crate::txn::edit::Edit;
+use crate::txn::edit::tests::{BASE, CHILD, DB, VM, cluster, make, read_only, txn, user, with_base};
+use crate::txn::{Source, put};
 use placement::Program;
 use wire::Revision;
 

@@ -9,7 +9,6 @@ use wire::control::KeyValue;
 
 /// See the module.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct FileMap {
     /// Of the file systems and stores that have one.
     pub leaders: BTreeMap<ImageId, Leader>,

@@ -64,7 +64,6 @@ pub struct Span {
 
 /// A work request for the send queue.
 #[derive(Clone, Copy, Debug)]
-#[allow(missing_docs, reason = "each variant says what its fields are")]
 pub enum Work {
     /// SEND with immediate data.
     Message { imm: u32, head: Option<Span>, payload: Option<Span> },

@@ -8,14 +8,14 @@ use super::Backup;
 use crate::Error;
 use crate::disks::{open_as, peek, problem};
 use consensus::GROUP_KEY;
-use control::ControlStatus;
-use control::restored::{LEFT_OUT, spares, without};
+use engine_control::ControlStatus;
+use engine_control::restored::{LEFT_OUT, spares, without};
+use engine_store::{CATALOG_BYTES_MAX, CATALOG_OFFSETS, Catalog};
 use placement::{key, layers, restored};
 use rustix::fs::OFlags;
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use store::{CATALOG_BYTES_MAX, CATALOG_OFFSETS, Catalog};
 use wire::{DiskUuid, ImageId};
 
 /// What needs no room on disks.
@@ -153,7 +153,7 @@ pub fn write(path: &Path, disk: DiskUuid, packed: &[u8]) -> Result<(), Error> {
 pub(super) mod tests {
     use super::*;
     use consensus::Group;
-    use control::restored::{LeftOut, restore};
+    use engine_control::restored::{LeftOut, restore};
     use placement::layers::{Layers, Lineage, Parent, Snapshot, key_of};
     use std::collections::BTreeSet;
     use wire::{ClusterId, GroupId, Layer, PoolId, Revision};
@@ -271,7 +271,7 @@ pub(super) mod tests {
     fn snapshots_give_way_to_images_and_a_file_brings_them_back() {
         let wanted = (0..10_000).filter(|layer| *layer != 7);
         let packed = pack(&state(20, 15_000, wanted.clone()));
-        assert!(packed.len() <= store::CATALOG_BYTES_MAX);
+        assert!(packed.len() <= engine_store::CATALOG_BYTES_MAX);
         let (rebuilt, found, warning) = restored(&unpack(&packed).unwrap(), None);
         assert_eq!(rebuilt.all::<placement::Image>(key::IMAGES).len(), 15_000);
         assert!(

@@ -5,16 +5,16 @@ use super::Backup;
 use crate::Error;
 use crate::disks::OwnDisk;
 use crate::note::{self, Note};
-use admin::deadline::wall_ms;
 use admin::error::at;
-use admin::system::paths::write_durably;
-use admin::system::process::beside;
-use control::{ControlStatus, MetaCopy};
+use engine_control::{ControlStatus, MetaCopy};
 use placement::{Node, key};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
+use support_os::deadline::wall_ms;
+use support_os::paths::write_durably;
+use support_os::process::beside;
 use wire::{DiskUuid, NodeId, SliceId};
 
 /// Age of the newest file when the next one is due.
@@ -161,7 +161,7 @@ fn keep_file(dir: &Path, backup: &Backup) -> Result<Option<PathBuf>, Error> {
     write_private(&path, &backup.encode())?;
     for old in super::rotation::surplus(known, backup) {
         std::fs::remove_file(&old).map_err(failed)?;
-        tracing::info!(target: control::expiry::LOG, "removed {}: newer copies replace it", old.display());
+        tracing::info!(target: engine_control::expiry::LOG, "removed {}: newer copies replace it", old.display());
     }
     Ok(Some(path))
 }

@@ -2,7 +2,7 @@
 //!
 //! A `Backup` is the durable keys as of one revision. The same text lies in the file that `drystone meta backup` writes, in
 //! those that each node keeps in its directory, and, packed, on every disk (`disks`). `keeper` makes the last two while a node
-//! runs. `control::restored` turns them into the first state of a new metadata group.
+//! runs. `engine_control::restored` turns them into the first state of a new metadata group.
 //!
 //! The copy on a disk lies between its superblocks: it is readable when no slice opens, older versions never look there, and
 //! no format changes; objects of a reserved pool would have no bound, but need a slice that opens.
@@ -11,20 +11,20 @@ mod disks;
 mod keeper;
 mod rotation;
 
-pub use control::restored::{Backup, BackupError};
 pub use disks::{offer, pack, read as read_disk, unpack, write as write_disk};
+pub use engine_control::restored::{Backup, BackupError};
 pub use keeper::{Keeper, OpenedAt, kept_in, write_private};
 
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::deadline::wall_ms;
-use control::MetaCopy;
+use engine_control::MetaCopy;
 use placement::key;
+use support_os::deadline::wall_ms;
 
 /// A backup of a cluster as it is now.
 pub fn take(cluster: &mut Cluster, context: &dyn Context) -> Result<Backup, admin::Error> {
     // Any other key sees only a part.
-    admin::operations::Need::Administrator.check(cluster)?;
+    admin::operations::RequiredRole::Administrator.check(cluster)?;
     let (revision, items) = cluster.copy_of("/")?;
     let missing = || admin::Error::not_found("key", key::CLUSTER);
     let backup = Backup::of(&MetaCopy { revision, items }, wall_ms()).ok_or_else(missing)?;

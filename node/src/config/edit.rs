@@ -2,11 +2,11 @@
 
 use super::{ConfigError, ConfigFile, Voter, is_same_path};
 use crate::Error;
-use admin::system::paths::{open_directory_of, write_durably};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use support_os::paths::{open_directory_of, write_durably};
 use toml_edit::{Array, DocumentMut, InlineTable, Item, TableLike, Value};
 
 /// Allows the node to write to its file. A comment, because older versions refuse keys that they do not know.

@@ -3,7 +3,7 @@
 
 use crate::disks::OwnDisk;
 use crate::mapper::Block;
-use control::ControlStatus;
+use engine_control::ControlStatus;
 use placement::layout::DiskTraits;
 use std::fs;
 use std::path::Path;

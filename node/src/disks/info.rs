@@ -4,11 +4,11 @@ use super::pairs::{self, Search};
 use crate::error::DiskProblem;
 use crate::{Error, disks};
 use admin::disk_status::unused_bytes;
-use admin::system::signatures::Signature;
+use engine_store::{DiskSuper, Share, SsdSuper};
 use reactor::backend::{Device, DiskFile};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use store::{DiskSuper, Share, SsdSuper};
+use support_os::signatures::Signature;
 use wire::{ClusterId, DiskUuid, NodeId, SliceId};
 
 /// A device of either kind.

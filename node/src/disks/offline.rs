@@ -4,8 +4,8 @@ use super::pairs::{self, Search};
 use super::{beside, peek, problem};
 use crate::Error;
 use crate::error::DiskProblem;
-use admin::deadline::wait_for;
-use admin::system::signatures::{Disk, Signature};
+use engine_store::Joined;
+use engine_store::check::{CheckOptions, CheckReport, Finding, Severity};
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::OFlags;
 use serde_json::{Value, json};
@@ -14,8 +14,8 @@ use std::io::{ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use store::Joined;
-use store::check::{CheckOptions, CheckReport, Finding, Severity};
+use support_os::deadline::wait_for;
+use support_os::signatures::{Disk, Signature};
 
 /// A disk that is locked for so long is in use. The kernel holds the lock of a node that was killed for a moment longer.
 const LOCK_LIMIT: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// A disk or an SSD as the store reads it.
 pub struct Device(File);
 
-impl store::ReadAt for Device {
+impl engine_store::ReadAt for Device {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
         self.0.read_exact_at(buf, offset)
     }
@@ -89,14 +89,14 @@ pub fn check<'a>(
     // Only who has a disk uses its share, so the SSD is not locked.
     let device = match peek(path) {
         Err(error @ Error::Disk { problem: DiskProblem::IsSsd(_), .. }) => return Err(error),
-        Ok(ref superblock @ store::DiskSuper { fast: Some(ref own), .. }) => {
+        Ok(ref superblock @ engine_store::DiskSuper { fast: Some(ref own), .. }) => {
             fast.iter().try_for_each(|ssd| pairs::check_named(path, own, ssd))?;
             let ssd = pairs::find(path, own, fast.as_slice(), Search::Everywhere)?;
             Joined::new(disk, Device(open(&ssd)?), superblock.clone())
         }
         _ => Joined::alone(disk),
     };
-    let report = store::check::check(
+    let report = engine_store::check::check(
         &device,
         lock.info().size_bytes,
         CheckOptions { cluster: None, verify_data: data },

@@ -1,9 +1,9 @@
 //! Reading what the first MiB of a device has twice: its superblock or an SSD's table, and the catalogue. A bad sector costs the copy
 //! that it lies in, and no more.
 
+use engine_store::{CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog, DiskSuper};
 use std::io;
 use std::os::unix::fs::FileExt;
-use store::{CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog, DiskSuper};
 use wire::{BLOCK_BYTES, DiskUuid};
 
 /// How the magic of a superblock or a table begins, and its length.
@@ -51,8 +51,8 @@ pub(crate) fn catalogs(device: &impl FileExt, disk: DiskUuid) -> [Option<Catalog
 #[cfg(test)]
 mod tests {
     use super::*;
-    use store::DiskPlan;
-    use store::superblock::FIRST_SLICE_BYTES;
+    use engine_store::DiskPlan;
+    use engine_store::superblock::FIRST_SLICE_BYTES;
     use wire::{ClusterId, SliceId};
 
     const DISK: DiskUuid = DiskUuid(7);

@@ -1,8 +1,8 @@
 //! What hosts that use images need: the service for programs that speak NBD, and what makes block devices of images.
 
 use super::{Finding, Host, kernel};
-use admin::system::kernel::{Fitness, fitness, stable};
 use std::process::Command;
+use support_os::kernel::{Fitness, fitness, stable};
 
 /// The service's socket, and the settings of its unit: who has those means to use it.
 const SOCKET: &str = "/run/drystone/nbd.sock";

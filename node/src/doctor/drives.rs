@@ -2,8 +2,8 @@
 
 use super::{Finding, Host};
 use crate::disks;
-use admin::system::signatures::listed;
 use admin::words::shell_word;
+use support_os::signatures::listed;
 
 const CHECK: &str = "NVMe poll queues";
 /// A drive that is polled saves each operation its interrupt.

@@ -2,8 +2,8 @@
 
 use super::{Finding, Host};
 use crate::run::locked_besides_buffers;
-use admin::system::kernel::{parse, stable};
 use admin::units::ByteSize;
+use support_os::kernel::{parse, stable};
 
 /// The oldest kernel whose io_uring has what the loop uses.
 const KERNEL_MIN: (u32, u32) = (6, 1);

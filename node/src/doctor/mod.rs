@@ -17,12 +17,12 @@ mod tree;
 use crate::config::{self, ConfigFile, DEFAULT_BUFFER_BYTES, host_allows_locking};
 use crate::systemd;
 use admin::Failure;
-use admin::system::kernel::text;
 use admin::units::ByteSize;
 use reactor::backend::allowed_cpus;
 use rustix::fs::{Access, access};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
+use support_os::kernel::text;
 
 /// Entries of one directory that are looked at: more than any host has devices, fewer than would take a second.
 const ENTRIES_MAX: usize = 4096;

@@ -13,11 +13,12 @@ use crate::error::DiskProblem;
 use crate::secrets::SecretFile;
 use admin::error::at;
 use admin::links;
-use admin::system::paths::write_durably;
-use admin::system::{notify, procfs};
-use control::{ControlConfig, ControlCore, ControlStatus, DiskLabel, LinksPage, MetaRegion, Problem, Voter};
 use engine::metrics::CoreMetrics;
 use engine::{DataCore, DataCoreConfig, Planted, SliceConfig};
+use engine_control::{
+    ControlConfig, ControlCore, ControlStatus, DiskLabel, LinksPage, MetaRegion, Problem, Voter,
+};
+use engine_store::StoreOptions;
 use net_rdma::Plan;
 use net_tcp::TcpTransport;
 use placement::{Disk, Slice};
@@ -33,7 +34,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
-use store::StoreOptions;
+use support_os::paths::write_durably;
+use support_os::{notify, procfs};
 use wire::access::Keyring;
 use wire::{CONTROL_CORE, CoreId, SliceId};
 
@@ -103,7 +105,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let secrets = SecretFile::open(&config.data_dir, config.cluster, &status)?;
     // Without this a node that has lost its directory would let anybody read its disks.
     if secrets.known.is_none() && status.get().catalogue.is_some_and(|catalogue| catalogue.is_closed()) {
-        return Err(failed(control::ControlError::NoSecret.to_string()));
+        return Err(failed(engine_control::ControlError::NoSecret.to_string()));
     }
     let keyring = Arc::new(Keyring::of(secrets.known.as_ref()));
     let mut plans = Vec::new();
@@ -302,8 +304,8 @@ fn control_config(
         disk_labels: disks.iter().filter_map(label_of).collect(),
         problems: Vec::new(),
         session: None,
-        lease_ttl_ms: control::LEASE_TTL_MS,
-        lease_renew_ms: control::LEASE_RENEW_MS,
+        lease_ttl_ms: engine_control::LEASE_TTL_MS,
+        lease_renew_ms: engine_control::LEASE_RENEW_MS,
         registry,
         status,
         version: env!("CARGO_PKG_VERSION").to_string(),

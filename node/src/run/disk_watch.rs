@@ -5,12 +5,12 @@
 use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
 use admin::disk_status::unused_bytes;
-use admin::system::process::beside;
 use engine::CoreMsg;
 use placement::SsdFailure;
 use reactor::backend::{DiskFile, Poster};
 use std::sync::Arc;
 use std::time::Duration;
+use support_os::process::beside;
 
 /// Pause between two polls.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);

@@ -6,14 +6,14 @@ use super::room::{Answer, Grant, Room};
 use admin::Error;
 use admin::cluster::{Cluster, OpenImage};
 use admin::data::footprint::{Scan, bytes_of};
-use admin::deadline::Deadline;
 use admin::family::Progress;
 use client::{IoError, Op, OpenMode};
-use meta::admin::clones;
+use meta::txn::clones;
 use placement::Image;
 use placement::trouble::Stall;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::OBJECT_BYTES;
 
 /// Objects of one clone in flight.

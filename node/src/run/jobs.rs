@@ -7,17 +7,18 @@ use super::room::Ledger;
 use crate::config::NodeConfig;
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
-use admin::context::{Bar, Stop};
+use admin::context::Bar;
 use admin::data::transfer::Pace;
-use admin::deadline::Deadline;
-use admin::system::process::beside;
 use admin::users::{self, Asked};
-use control::StatusInner;
+use engine_control::StatusInner;
 use placement::trouble::{Job, Stall};
 use placement::{Access, Image, ImageState, key};
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::Deadline;
+use support_os::process::beside;
 use wire::ImageId;
 use wire::control::Write;
 
@@ -119,7 +120,7 @@ impl Work {
         tracing::info!(image = %self.image, job = self.job.name(), ?stall, "what the job waits for has changed");
         let key = self.job.stall_key(self.image);
         let write = match stall {
-            Some(stall) => meta::admin::put(key, &stall)?,
+            Some(stall) => meta::txn::put(key, &stall)?,
             None => Write::Delete { key },
         };
         cluster.txn(Vec::new(), vec![write]).map(drop)

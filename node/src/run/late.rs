@@ -1,7 +1,6 @@
 //! Disks that the node takes while it runs: opened here, outside its loops, because that may wait for the drive.
 
 use crate::{Error, disks};
-use admin::system::process::beside;
 use engine::msg::OpenedDisk;
 use engine::{CoreMsg, SliceConfig};
 use placement::{Disk, Slice};
@@ -11,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
+use support_os::process::beside;
 use wire::{ClusterId, CoreId, NodeId};
 
 /// Disks that are being opened at once. One that hangs holds its thread for as long as it does.
@@ -30,7 +30,7 @@ pub struct LatePlan {
     /// Slices dealt, since the node started.
     pub dealt: Arc<AtomicUsize>,
     /// Gets each disk's copy of the metadata.
-    pub status: Arc<control::ControlStatus>,
+    pub status: Arc<engine_control::ControlStatus>,
     /// Is told where each disk is.
     pub opened: crate::backup::OpenedAt,
 }

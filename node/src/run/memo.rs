@@ -2,7 +2,7 @@
 
 use crate::backup::write_private;
 use crate::config::NodeConfig;
-use control::{DiskLabel, Voter};
+use engine_control::{DiskLabel, Voter};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ impl Memo {
         Self { path: config.data_dir.join("voters.json"), cluster: config.cluster, node: config.id }
     }
 
-    pub fn write(&self, store::DiskLabel { group, revision, voters }: store::DiskLabel) {
+    pub fn write(&self, engine_store::DiskLabel { group, revision, voters }: engine_store::DiskLabel) {
         let contents = Contents { cluster: self.cluster, node: self.node, group, revision, voters };
         if let Err(error) = write_private(&self.path, &serde_json::to_string(&contents).unwrap_or_default()) {
             tracing::warn!(%error, "the node's directory does not remember the voters");

@@ -1,13 +1,13 @@
 //! Keeps the node's budget of memory within what its host and its cgroup allow, which may change while it runs.
 
 use crate::config::NodeConfig;
-use admin::deadline::Deadline;
 use admin::units::ByteSize;
 use engine::MemoryBudget;
 use reactor::backend::{available_memory, release_free_memory};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 
 const LOOK: Duration = Duration::from_secs(1);
 /// Looks after the budget has fallen during which freed memory is given to the kernel: a slice frees 32 MiB for each.

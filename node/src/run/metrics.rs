@@ -195,7 +195,7 @@ mod tests {
     fn every_room_s_families_fit_one_registry() {
         let registry = prometheus::Registry::new();
         // A name may be registered once only: what the control core counts is not a data core's too.
-        control::ControlMetrics::new(&registry, "test").unwrap();
+        engine_control::ControlMetrics::new(&registry, "test").unwrap();
         registry.register(Box::new(LoopCollector::new(vec![(CoreId(0), Arc::default())]).unwrap())).unwrap();
         let data = vec![(CoreId(0), Arc::new(CoreMetrics::new(&[SliceId(7)])))];
         registry.register(Box::new(DataCollector::new(data).unwrap())).unwrap();

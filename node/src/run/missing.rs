@@ -9,12 +9,12 @@ use crate::{Error, disks};
 use admin::cluster::Cluster;
 use admin::context::Unattended;
 use admin::operations::disk::Add;
-use admin::system::process::beside;
 use placement::{Live, Node, key};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use support_os::process::beside;
 use wire::{DiskUuid, NodeId};
 
 /// Pause before a disk is looked for again.
@@ -101,7 +101,7 @@ impl Drives {
 }
 
 fn take(path: &Path, node: NodeId, control: SocketAddr, search: Search) -> Result<(), Error> {
-    let store::DiskSuper { disk, fast, .. } = disks::peek(path)?;
+    let engine_store::DiskSuper { disk, fast, .. } = disks::peek(path)?;
     fast.map(|fast| pairs::find(path, &fast, &[], search)).transpose()?;
     tracing::info!(path = %path.display(), %disk, "a disk that was missing at the start is there");
     Ok(Add { node, disk, path: path.to_owned() }.run(&mut Cluster::at(&[control])?, &Unattended).map(drop)?)

@@ -5,11 +5,11 @@
 
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::deadline::Stopwatch;
-use meta::admin::forecast::Reports;
+use meta::txn::forecast::Reports;
 use placement::{Image, Settings, key, pg_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use support_os::deadline::Stopwatch;
 use wire::{ObjectId, SliceId};
 
 /// Seconds after which a write is taken to be in its slices' reports.

@@ -6,11 +6,11 @@ use crate::Error;
 use crate::config::edit::{self, Document};
 use crate::config::{self, NodeConfig};
 use crate::note::{self, Note, Owner};
-use admin::system::process::beside;
-use control::{Phase, StatusInner, Voter};
+use engine_control::{Phase, StatusInner, Voter};
+use engine_store::DiskLabel;
 use std::path::PathBuf;
 use std::thread::JoinHandle;
-use store::DiskLabel;
+use support_os::process::beside;
 use wire::{ClusterId, GroupId, NodeId, Revision};
 
 /// What the control core says of the node's metadata.

@@ -5,11 +5,11 @@ use crate::config::edit::Document;
 use crate::config::{self, DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT, DEFAULT_HTTP_PORT, Voter};
 use crate::systemd::output_of;
 use crate::{Error, check};
-use admin::system::paths::absolute;
-use meta::admin::join::Identity;
-use meta::admin::some_of;
+use meta::txn::join::Identity;
+use meta::txn::some_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
+use support_os::paths::absolute;
 use wire::{ClusterId, NodeId};
 
 const DEFAULT_DATA_DIR: &str = "/var/lib/drystone";

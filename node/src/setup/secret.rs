@@ -7,8 +7,8 @@ use admin::access::denial_of;
 use admin::cluster::{Cluster, Contact};
 use admin::operations::join::{explained, fetch_secrets};
 use drystone::KeySource;
-use meta::admin::AdminError;
-use meta::admin::join::{JoinError, Token};
+use meta::txn::AdminError;
+use meta::txn::join::{JoinError, Token};
 use placement::access::ACCESS;
 use wire::access::{Denial, Key, NodeSecrets, Policy};
 

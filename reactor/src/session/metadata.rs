@@ -14,7 +14,6 @@ const BYTES_MAX: usize = 512 << 20;
 
 /// What a message comes to.
 #[derive(Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Told {
     /// Nothing that was asked for.
     Nothing,

@@ -2,7 +2,7 @@
 
 use crate::thread::failed;
 use crate::{Gateway, Store};
-use gateway::Setup;
+use files_gateway::Setup;
 use s3_protocol::{Error, Op, Reply};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
@@ -19,7 +19,7 @@ pub struct Client {
 
 impl Client {
     /// Connecting begins with the first call.
-    pub fn connect(setup: &Setup, store: ImageId) -> Result<Self, gateway::Error> {
+    pub fn connect(setup: &Setup, store: ImageId) -> Result<Self, files_gateway::Error> {
         let (runtime, tasks) =
             (Builder::new_current_thread().enable_all().build().map_err(failed)?, LocalSet::new());
         let gateway = Gateway::start(setup, BUFFER_BYTES)?;

@@ -16,7 +16,7 @@ pub use store::Store;
 pub use thread::{Gateway, Stores};
 pub use writer::Writer;
 
-use gateway::{Error, Findings, Setup};
+use files_gateway::{Error, Findings, Setup};
 
 /// Checks `NAME@SNAPSHOT` in this thread, as `s3::check_with_policies` does.
 pub fn check(
@@ -26,5 +26,10 @@ pub fn check(
     is_cancelled: impl Fn() -> bool + Clone + 'static,
 ) -> Result<Findings, Error> {
     let check = |device| s3::check_with_policies(device, visit_policy);
-    gateway::check_volume(setup, &placement::files::Kind::Store.image_name(snapshot), check, is_cancelled)
+    files_gateway::check_volume(
+        setup,
+        &placement::files::Kind::Store.image_name(snapshot),
+        check,
+        is_cancelled,
+    )
 }

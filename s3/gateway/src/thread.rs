@@ -1,8 +1,8 @@
 //! What all stores of a thread share: the hub, the task that drives it, and the memory for data.
 
 use crate::Store;
+use files_gateway::{Hub, Protocol, Setup};
 use futures_util::future::LocalBoxFuture;
-use gateway::{Hub, Protocol, Setup};
 use placement::files::Kind;
 use reactor::backend::CoreError;
 use reactor::{Arena, IoBuf};
@@ -27,7 +27,6 @@ const MEMORY_TRIES: (u32, Duration) = (500, Duration::from_millis(10));
 
 /// The protocol of stores.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Stores;
 
 impl Protocol for Stores {
@@ -92,7 +91,7 @@ pub(crate) fn is_gone(hub: &Hub<Stores>, image: ImageId) -> bool {
     hub.volumes().is_some_and(|all| all.iter().all(|it| it.image != image))
 }
 
-pub(crate) fn failed(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> gateway::Error {
+pub(crate) fn failed(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> files_gateway::Error {
     CoreError::Transport(error.into()).into()
 }
 
@@ -105,7 +104,7 @@ pub struct Gateway {
 
 impl Gateway {
     /// With this much memory for data, which is taken when first used. Nothing happens unless `drive` runs.
-    pub fn start(setup: &Setup, buffer_bytes: usize) -> Result<Self, gateway::Error> {
+    pub fn start(setup: &Setup, buffer_bytes: usize) -> Result<Self, files_gateway::Error> {
         let (hub, arena) = (RefCell::new(Hub::start(setup)?), Arena::new(buffer_bytes).map_err(failed)?);
         Ok(Self {
             thread: Rc::new(Thread { hub, arena, driver: Cell::new(None), left: RefCell::default() }),
@@ -136,7 +135,10 @@ impl Gateway {
     }
 
     /// Runs until the loop fails. `each_turn` is called whenever the hub is woken, also by its station's poster.
-    pub async fn drive(&self, mut each_turn: impl FnMut(&mut Hub<Stores>)) -> Result<(), gateway::Error> {
+    pub async fn drive(
+        &self,
+        mut each_turn: impl FnMut(&mut Hub<Stores>),
+    ) -> Result<(), files_gateway::Error> {
         let events = self.with_hub(|hub| hub.station.event_fd()).map_err(failed)?;
         // SAFETY: the descriptor is owned, so it stays the same for as long as it is registered.
         let events =

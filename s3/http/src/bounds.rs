@@ -6,17 +6,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
+use support_http::bounds::BUFFER_BYTES;
 
-/// A connection's buffer in each direction, and so the longest request line with its headers.
-pub(crate) const BUFFER_BYTES: usize = 64 << 10;
-/// For a TLS handshake, for a request's headers, and for each [`PROGRESS_BYTES`] of its body. An idle connection lasts as long.
-pub(crate) const RECEIVE_TIME: Duration = Duration::from_secs(30);
 /// See [`RECEIVE_TIME`].
 pub(crate) const PROGRESS_BYTES: usize = 4 << 10;
-/// How long a client may leave an answer unread.
-pub(crate) const SEND_TIME: Duration = Duration::from_secs(60);
-/// How long a connection is kept that is only there to deliver an error.
-pub(crate) const LINGER_TIME: Duration = Duration::from_secs(5);
 /// The longest silence towards a client that waits for a copy.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 10_000 });
 /// Longest XML in a request: enough for 10,000 parts with their checksums.

@@ -2,7 +2,6 @@
 
 use crate::bounds::{Held, XML_BYTES_MAX};
 use crate::checksum::Digests;
-use crate::connection::Link;
 use crate::endpoint::Endpoint;
 use crate::failure::{Code, Failure, Result};
 use crate::lock::{hold_name, mode_name};
@@ -15,6 +14,7 @@ use crate::time::Iso;
 use crate::xml::Node;
 use s3_protocol::*;
 use std::rc::Rc;
+use support_http::Link;
 
 /// Documents are named as their subresources are.
 pub(crate) const PUBLIC_BLOCK: &str = "publicAccessBlock";

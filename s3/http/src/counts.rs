@@ -16,7 +16,6 @@ pub struct Counts {
 
 /// [`Counts`] at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Figures {
     /// By operation and status.
     pub requests: Vec<(&'static str, u16, u64)>,

@@ -3,16 +3,13 @@
 use crate::answer::{Answer, Body};
 use crate::bounds::{Held, Memo};
 use crate::call::{Call, PUBLIC_BLOCK, Signer};
-use crate::connection::{Link, Site, Unwelcome};
 use crate::failure::{Code, Result};
 use crate::payload::Inflow;
 use crate::policy::Policy;
 use crate::request::Request;
 use crate::route::{Operation, check_headers, route};
 use crate::signature::Claim;
-use crate::{
-    Counts, Tls, access, bucket, copy, cors, delete, form, list, lock, multipart, read, tags, write,
-};
+use crate::{Counts, access, bucket, copy, cors, delete, form, list, lock, multipart, read, tags, write};
 use hyper::body::Incoming;
 use hyper::{Method, Response};
 use ring::rand::{SystemRandom, generate};
@@ -22,6 +19,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use support_http::Tls;
+use support_http::{Link, RejectReason, Site};
 use tokio::time::{Instant, timeout};
 
 /// No bucket can have this name.
@@ -129,8 +128,8 @@ async fn handle(call: &mut Call, name: &mut &'static str) -> Result<Answer> {
         return Box::pin(call.endpoint.health()).await;
     }
     match call.link.refusal {
-        Some(Unwelcome::Surplus) => return Err(Error::SlowDown.into()),
-        Some(Unwelcome::NotTls) => {
+        Some(RejectReason::Surplus) => return Err(Error::SlowDown.into()),
+        Some(RejectReason::NotTls) => {
             return Err(Code::InvalidRequest.says("this port speaks TLS: use https://"));
         }
         None => {}

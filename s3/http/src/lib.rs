@@ -11,7 +11,6 @@ mod bucket;
 mod call;
 mod checksum;
 mod chunked;
-mod connection;
 mod copy;
 mod cors;
 mod counts;
@@ -33,15 +32,12 @@ mod route;
 mod signature;
 mod tags;
 mod time;
-mod tls;
 mod write;
 mod xml;
 
-pub use connection::{Link, Site, Unwelcome, serve_connection};
 pub use counts::{Counts, Figures};
 pub use endpoint::Endpoint;
 pub use policy::policy_flaw;
-pub use tls::{Tls, TlsError};
 
 /// The decoders of what strangers send, for the fuzzer (`sim/decoders`).
 pub mod internals {

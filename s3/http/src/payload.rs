@@ -1,6 +1,6 @@
 //! A request's body, in whichever framing, checked against all that its headers say.
 
-use crate::bounds::{PROGRESS_BYTES, RECEIVE_TIME};
+use crate::bounds::PROGRESS_BYTES;
 use crate::checksum::{Digests, Sums};
 use crate::chunked::Decoder;
 use crate::failure::{Code, Failure, Result};
@@ -13,6 +13,7 @@ use ring::digest::{Context, SHA256};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::time::Duration;
+use support_http::bounds::RECEIVE_TIME;
 use tokio::time::{Instant, timeout};
 
 /// The body as HTTP delivers it. The first look at it sends `100 Continue`.

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 /// What signs requests. A user may have several, as while one replaces another.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AccessKey {
     /// As clients name it.
     pub id: String,
@@ -99,8 +98,6 @@ pub struct Bucket {
 
 /// A change of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the variants say it")]
 pub enum Setting {
     /// Enables versioning, or suspends it.
     Versioning(bool),

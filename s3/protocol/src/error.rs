@@ -5,8 +5,6 @@ use thiserror::Error;
 
 /// Why a store refuses. A change that is refused has changed nothing, unless the variant says otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the messages say it")]
 pub enum Error {
     #[error("the leader's release does not know this request")]
     Unsupported,

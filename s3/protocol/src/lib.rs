@@ -72,23 +72,22 @@ macro_rules! make {
 }
 
 /// The name of a change. One that comes again under the same name is answered, and not made again.
-pub type Once = [u8; 16];
+pub type IdempotencyKey = [u8; 16];
 
 /// A request on its way to the leader.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Call {
     /// The store's volume.
     pub store: ImageId,
     /// See there.
-    pub once: Once,
+    pub once: IdempotencyKey,
     /// What.
     pub op: Op,
 }
 
 impl Call {
     /// One with these fields.
-    pub fn new(store: ImageId, once: Once, op: Op) -> Self {
+    pub fn new(store: ImageId, once: IdempotencyKey, op: Op) -> Self {
         Self { store, once, op }
     }
 }

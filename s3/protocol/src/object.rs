@@ -68,7 +68,6 @@ impl fmt::Display for Etag {
 
 /// Of a checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "their names")]
 pub enum Algorithm {
     Crc32,
     Crc32c,
@@ -124,7 +123,6 @@ pub struct Details {
 
 /// A change of a version that leaves its data and its time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Change {
     /// Replaces its tags.
     Tags(Vec<Tag>),
@@ -159,7 +157,6 @@ pub struct Entry {
 
 /// Where a version's data lies. Only gateways read it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Content {
     /// The version's number, which `null` has too.
     pub number: u64,
@@ -178,7 +175,6 @@ pub struct Expiry {
 
 /// A version, or a delete marker.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Object {
     /// See there.
     pub entry: Entry,
@@ -192,7 +188,6 @@ pub struct Object {
 
 /// A multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Upload {
     /// Its size is that of its parts so far. Once it is complete, this is the version that it became.
     pub entry: Entry,
@@ -206,7 +201,6 @@ pub struct Upload {
 
 /// A part of an upload, or of the version that it became.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Part {
     /// As the client has numbered it.
     pub number: u32,
@@ -226,7 +220,6 @@ pub struct Part {
 
 /// The value of `If-Match` or `If-None-Match`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Match {
     /// `*`.
     Any,
@@ -246,7 +239,6 @@ impl Match {
 
 /// What has to hold of the version that a change replaces or deletes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Condition {
     /// It is there, and fits.
     pub matches: Option<Match>,

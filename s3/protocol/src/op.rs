@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 /// The first call of every request: all that is needed to judge it. What is not there is left out of the answer.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Begin {
     /// The id of the access key.
     pub access_key: Option<String>,
@@ -23,7 +22,6 @@ pub struct Begin {
 
 /// A key in a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Name {
     /// The bucket.
     pub bucket: BucketId,
@@ -40,7 +38,6 @@ impl Name {
 
 /// What a listing is of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Listed {
     /// The current versions that are no delete markers.
     #[default]
@@ -53,7 +50,6 @@ pub enum Listed {
 
 /// A page of a listing, in the order of the keys' bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Listing {
     /// Of this bucket.
     pub bucket: BucketId,
@@ -71,7 +67,6 @@ pub struct Listing {
 
 /// Where a page of parts begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum PartsFrom {
     /// After the part with this number.
     After(u32),
@@ -85,7 +80,6 @@ pub struct Reservation(pub u64);
 
 /// Bytes that a gateway has written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Extent {
     /// Whose addresses they are.
     pub reservation: Reservation,
@@ -99,7 +93,6 @@ pub struct Extent {
 
 /// The data of an object or a part, durable already.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Data {
     /// See there.
     pub extent: Extent,
@@ -111,8 +104,6 @@ pub struct Data {
 
 /// An operation. Each says what its [`Reply`] is, unless that is `Done`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the variants say it")]
 pub enum Op {
     /// `Begun`.
     Begin(Begin),

@@ -6,7 +6,6 @@ use wire::HoldNumber;
 
 /// How far a leader's garbage had come at a moment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Mark {
     /// The volume's generation. After a rollback addresses mean something else.
     pub generation: u64,
@@ -18,7 +17,6 @@ pub struct Mark {
 
 /// The answer to [`Begin`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Begun {
     /// With its secret.
     pub access_key: Option<AccessKey>,
@@ -49,7 +47,6 @@ impl Begun {
 
 /// The answer to a [`Listing`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Page {
     /// In order.
     pub entries: Vec<Entry>,
@@ -72,7 +69,6 @@ pub struct Stored {
 
 /// What a deletion has done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Deleted {
     /// The version that was named, or the new delete marker.
     pub version: Option<VersionId>,
@@ -82,8 +78,6 @@ pub struct Deleted {
 
 /// See [`Op`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the operations say it")]
 pub enum Reply {
     Done,
     Begun(Box<Begun>),

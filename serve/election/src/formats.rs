@@ -4,8 +4,8 @@
 //! after it was last seen. Such a service may also have left unseen, before this one started or while it was cut off. So nothing is
 //! migrated for a grace period after those times, except for new volumes, which no absent service has ever led.
 
-use crate::record::FIRST_FORMAT;
 use crate::{Bug, Situation};
+use meta::services::FIRST_FORMAT;
 use placement::files::Kind;
 use reactor::Mono;
 use reactor::Planted;

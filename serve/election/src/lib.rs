@@ -1,4 +1,4 @@
-//! `election`: the decisions of `drystone serve`, as a state machine.
+//! `serve_election`: the decisions of `drystone serve`, as a state machine.
 //!
 //! Each service publishes a [`Record`] under a lease, and follows those of the others (`peers`). From them it decides which volumes
 //! it tries to lead (`leaders`), how far those may be migrated (`formats`), and whether it holds the service address (`address`).
@@ -9,12 +9,11 @@ mod formats;
 mod leaders;
 mod peers;
 mod planted;
-mod record;
 
 pub use address::ADDRESS_LIFETIME_S;
 pub use leaders::LEADS_MAX;
+pub use meta::services::{Details, Formats, Gaps, PartFailure, Record};
 pub use planted::Bug;
-pub use record::{Details, Formats, Gaps, PartFailure, Record};
 
 use address::AddressElection;
 use formats::FormatGate;

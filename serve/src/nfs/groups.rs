@@ -1,7 +1,7 @@
 //! The groups that this host knows for a user. A directory service may take long, so a thread asks it.
 
+use files_gateway::Gateway;
 use files_protocol::Files;
-use gateway::Gateway;
 use reactor::Mono;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;

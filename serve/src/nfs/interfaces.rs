@@ -1,9 +1,9 @@
 //! This host's own addresses, by which exports know its mounts while it holds the service address.
 
-use admin::system::netlink::{Reader, Socket};
 use placement::files::Network;
 use std::io;
 use std::net::IpAddr;
+use support_os::netlink::{Reader, Socket};
 
 /// The length of the kernel's `ifaddrmsg`. Filled with zeroes, it asks for the addresses of all families.
 const HEADER_BYTES: usize = 8;

@@ -1,8 +1,8 @@
 //! Telling the host's own rpcbind where our programs are, when it has the portmapper's port.
 
-use nfs::portmap::{SERVED, write_mapping};
-use nfs::xdr::Writer;
-use nfs::{RECORD_BYTES_MAX, Records, rpc};
+use files_nfs::portmap::{SERVED, write_mapping};
+use files_nfs::xdr::Writer;
+use files_nfs::{RECORD_BYTES_MAX, Records, rpc};
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;

@@ -3,10 +3,10 @@
 //! An input is a selector and then blocks: number (u16), length (u16), that many bytes; the rest of a block and
 //! all other blocks are zero. With bit 0 of the selector, checksums are made right before decoding, so that
 //! the fuzzer gets behind them. With bit 7 the input is records of the log instead.
+use engine_store::commit::{self, Record};
+use engine_store::superblock::{DISK_MAGIC, SLICE_MAGIC};
+use engine_store::{CheckOptions, DiskSuper, ReadAt, SliceSuper};
 use std::collections::BTreeMap;
-use store::commit::{self, Record};
-use store::superblock::{DISK_MAGIC, SLICE_MAGIC};
-use store::{CheckOptions, DiskSuper, ReadAt, SliceSuper};
 use wire::{BLOCK_BYTES, block_crc};
 
 /// Blocks of the device.
@@ -82,5 +82,5 @@ pub fn run(bytes: &[u8]) {
         }
     }
     let options = CheckOptions { cluster: None, verify_data: selector & 2 != 0 };
-    let _ = store::check::check(&image, DISK_BYTES, options);
+    let _ = engine_store::check::check(&image, DISK_BYTES, options);
 }

@@ -1,6 +1,6 @@
 //! Requests to the page for people and Prometheus.
 
-use control::http::{Parsed, parse};
+use support_metrics::http::{Parsed, parse};
 
 /// Takes one input: the beginning of a request, and then more of it. What was decided by the beginning stays.
 pub fn run(bytes: &[u8]) {

@@ -1,13 +1,13 @@
 //! Requests of NFS clients, from the stream to the reply. The file system behind them agrees, refuses or never answers, as the
 //! number of the call says.
 
+use files_nfs::rpc::{self, User};
+use files_nfs::xdr::{Reader, Writer};
+use files_nfs::{Host, Peer, RECORD_BYTES_MAX, Records, Request, Server, operation};
 use files_protocol::{
-    Answer, Attr, Body, ClientId, Entry, Error, FileSystem, Files, Handle, HeldLock, Inode, Kind, Lock,
-    LockKind, Once, Op, Recalled, Reply, SECOND_FORMAT, Share, Space, Time, Who,
+    Answer, Attr, Body, ClientId, Credentials, Entry, Error, FileSystem, Files, Handle, HeldLock,
+    IdempotencyKey, Inode, Kind, Lock, LockKind, Op, Recalled, Reply, SECOND_FORMAT, Share, Space, Time,
 };
-use nfs::rpc::{self, User};
-use nfs::xdr::{Reader, Writer};
-use nfs::{Host, Peer, RECORD_BYTES_MAX, Records, Request, Server, operation};
 use placement::files::{Export, FsOptions};
 use reactor::{IoBuf, Mono};
 use std::cell::Cell;
@@ -48,7 +48,7 @@ fn attr(handle: Handle) -> Attr {
 }
 
 impl Files for &World {
-    async fn call(&self, who: &Who, at: Handle, op: Op) -> Answer {
+    async fn call(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
         let fate = self.fate.replace(self.fate.get() >> 8) as u8;
         match fate {
             1 => std::future::pending().await,
@@ -78,9 +78,10 @@ impl Files for &World {
             }
             Op::Cancel(_) => Body::Made(fate != 7),
             Op::Format => Body::Format(SECOND_FORMAT),
-            Op::Recall(once) => {
-                Body::Recalled(vec![Recalled { once: Once(once.0.map(|byte| byte ^ fate)), is_recent: true }])
-            }
+            Op::Recall(once) => Body::Recalled(vec![Recalled {
+                once: IdempotencyKey(once.0.map(|byte| byte ^ fate)),
+                is_recent: true,
+            }]),
             Op::ListShares { after: Inode::ROOT } => Body::Shares(vec![(Inode(3), Share::default())]),
             Op::AddShare(_) | Op::TestShare(_) if fate == 7 => Body::ShareConflict,
             Op::Join { .. } => Body::Joined { kept: true },
@@ -91,11 +92,11 @@ impl Files for &World {
         Ok(Reply { child: Some(child), before: Some(child.stamp()), ..Reply::new(attr(at), body) })
     }
 
-    async fn read(&self, who: &Who, at: Handle, _: u64, len: u32) -> Result<(Attr, IoBuf), Error> {
+    async fn read(&self, who: &Credentials, at: Handle, _: u64, len: u32) -> Result<(Attr, IoBuf), Error> {
         Ok((self.call(who, at, Op::GetAttr).await?.attr, IoBuf::heap(len as usize).unwrap()))
     }
 
-    async fn write_from(&self, who: &Who, at: Handle, _: Option<u64>, _: IoBuf) -> Answer {
+    async fn write_from(&self, who: &Credentials, at: Handle, _: Option<u64>, _: IoBuf) -> Answer {
         self.call(who, at, Op::GetAttr).await
     }
 

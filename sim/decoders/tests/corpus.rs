@@ -17,7 +17,7 @@ fn names_in(dir: &Path) -> BTreeSet<String> {
 #[test]
 fn every_stored_input_is_decoded_or_refused() {
     let mut failed = Vec::new();
-    for (target, run) in decoders::TARGETS {
+    for (target, run) in sim_decoders::TARGETS {
         let dir = corpus().join(target);
         for name in names_in(&dir) {
             let bytes = std::fs::read(dir.join(&name)).unwrap();
@@ -31,7 +31,8 @@ fn every_stored_input_is_decoded_or_refused() {
 
 #[test]
 fn every_target_has_a_corpus_and_a_fuzzer() {
-    let targets: BTreeSet<String> = decoders::TARGETS.iter().map(|(name, _)| (*name).to_owned()).collect();
+    let targets: BTreeSet<String> =
+        sim_decoders::TARGETS.iter().map(|(name, _)| (*name).to_owned()).collect();
     assert_eq!(names_in(&corpus()), targets);
     let fuzzers = names_in(&corpus().join("../fuzz_targets"));
     assert_eq!(fuzzers, targets.iter().map(|name| format!("{name}.rs")).collect());

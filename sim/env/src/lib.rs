@@ -1,4 +1,4 @@
-//! `simenv`: the simulated environment. The traits of `reactor::env` over virtual time and one seed.
+//! `sim_env`: the simulated environment. The traits of `reactor::env` over virtual time and one seed.
 //!
 //! `universe` holds the queue of events and the cores that it feeds; `disk` and `net` are the simulated
 //! devices with their faults; `env` gives a service the environment's traits over them; `trace` hashes what

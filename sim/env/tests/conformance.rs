@@ -1,11 +1,11 @@
 //! The environment conformance suite over the simulated environment: what the simulator shows holds in
 //! production only as far as both pass it.
 
-use conformance::{CorePlan, LIMIT_MS, World, all};
 use reactor::{DiskInfo, Service};
-use simenv::clock::{MS, NodeClock, US};
-use simenv::disk::DiskProfile;
-use simenv::universe::{CoreSpec, Step, Universe};
+use sim_conformance::{CorePlan, LIMIT_MS, World, all};
+use sim_env::clock::{MS, NodeClock, US};
+use sim_env::disk::DiskProfile;
+use sim_env::universe::{CoreSpec, Step, Universe};
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Hosts that a scenario may name.

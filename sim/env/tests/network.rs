@@ -5,7 +5,7 @@ mod probe;
 
 use probe::{Seen, address, closings, frames, pair, probe, run, world};
 use reactor::{CloseReason, ConnId};
-use simenv::clock::{MS, SEC};
+use sim_env::clock::{MS, SEC};
 
 #[test]
 fn same_seed_same_history() {

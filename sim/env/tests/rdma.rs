@@ -4,8 +4,8 @@ mod probe;
 
 use probe::{Seen, Shared, address, closings, frames, mixed, pair, probe, run, world};
 use reactor::CloseReason;
-use simenv::clock::{MS, SEC};
-use simenv::universe::Universe;
+use sim_env::clock::{MS, SEC};
+use sim_env::universe::Universe;
 
 const EIO: CloseReason = CloseReason::Broken(5);
 const ETIMEDOUT: CloseReason = CloseReason::Broken(110);

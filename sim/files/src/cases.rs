@@ -3,7 +3,7 @@
 use crate::cuts;
 use crate::image::{BLOCK, Blocks, Shared, device};
 use crate::world::ask;
-use files::{Asker, Leader, Limits, Now, Place, Request};
+use files::{Leader, Limits, Now, Place, ReplyTo, Request};
 use files_protocol::*;
 use reactor::Mono;
 use wire::{HoldNumber, ImageId};
@@ -17,8 +17,8 @@ struct Volume {
     now: Now,
 }
 
-fn client(id: u64) -> Who {
-    Who { client: Some(ClientId(id)), ..Who::default() }
+fn client(id: u64) -> Credentials {
+    Credentials { client: Some(ClientId(id)), ..Credentials::default() }
 }
 
 fn lead(image: &Shared, now: Now) -> Leader {
@@ -28,9 +28,9 @@ fn lead(image: &Shared, now: Now) -> Leader {
 }
 
 /// The name of one and the same request on a connection.
-fn sent_on(connection: u8) -> Once {
-    let mut once = Once([7; 16]);
-    once.0[Once::PREFIX_BYTES] = connection;
+fn sent_on(connection: u8) -> IdempotencyKey {
+    let mut once = IdempotencyKey([7; 16]);
+    once.0[IdempotencyKey::PREFIX_BYTES] = connection;
     once
 }
 
@@ -67,7 +67,7 @@ impl Volume {
     /// Submits calls for one turn, each through its gateway.
     fn together(&mut self, calls: &[(u64, Call)]) -> Vec<Answer> {
         for (id, (via, call)) in (0..).zip(calls.iter().cloned()) {
-            self.leader.submit(Request { asker: Asker(0, id), via, call });
+            self.leader.submit(Request { asker: ReplyTo(0, id), via, call });
         }
         (0..=calls.len()).for_each(|_| self.turn());
         let mut answers = Vec::from_iter(self.leader.answers(self.now.mono, Mono(u64::MAX)));
@@ -165,16 +165,16 @@ fn share_reservations_need_the_second_format_and_survive_a_leader_of_the_first()
     assert_eq!(volume.call(2, kept, Op::AddShare(EXCLUSIVE)), Ok(Body::None));
 }
 
-fn append(at: Handle, once: Once) -> Call {
+fn append(at: Handle, once: IdempotencyKey) -> Call {
     Call {
-        who: Who { once: Some(once), ..Who::default() },
+        who: Credentials { once: Some(once), ..Credentials::default() },
         at,
         op: Op::Write { offset: None, bytes: vec![1] },
     }
 }
 
-fn recall(at: Handle, once: Once) -> Call {
-    Call { who: Who::default(), at, op: Op::Recall(once) }
+fn recall(at: Handle, once: IdempotencyKey) -> Call {
+    Call { who: Credentials::default(), at, op: Op::Recall(once) }
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn an_original_that_comes_after_its_retransmission_is_not_made_again() {
 fn a_change_is_either_made_or_cancelled_for_good() {
     let mut volume = Volume::new(SECOND_FORMAT);
     let file = volume.create("a");
-    let cancel = |once| Call { who: Who::default(), at: ROOT, op: Op::Cancel(once) };
+    let cancel = |once| Call { who: Credentials::default(), at: ROOT, op: Op::Cancel(once) };
 
     let in_flight =
         volume.together(&[(1, append(file, sent_on(1))), (2, cancel(sent_on(1)))]).remove(1).unwrap();

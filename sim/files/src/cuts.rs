@@ -8,7 +8,7 @@ use crate::work::{LIST, READ};
 use crate::world::ask;
 use files::{Findings, Leader, Now, Place};
 use files_protocol::*;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::{Contents, Database};
 use wire::Layer;
@@ -77,7 +77,7 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
         ask(
             &mut leader,
             Now::default(),
-            Call { who: Who::default(), at: Handle { snapshot: SNAPSHOT, ..at }, op },
+            Call { who: Credentials::default(), at: Handle { snapshot: SNAPSHOT, ..at }, op },
         )
     };
     let (root, mut view) = (Handle::root(place.image), View(BTreeMap::new()));

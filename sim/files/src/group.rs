@@ -37,7 +37,7 @@ pub struct Batch {
 }
 
 pub struct Group {
-    pub who: Who,
+    pub who: Credentials,
     pub top: Handle,
     /// Before the batch.
     pub tree: Tree,
@@ -76,7 +76,7 @@ pub fn fetch(blocks: &Blocks, len: u32, pieces: &[Piece]) -> Verdict<Vec<u8>> {
 }
 
 impl Group {
-    pub fn new(who: Who, top: Handle, tree: Tree, bytes_max: Option<u64>) -> Self {
+    pub fn new(who: Credentials, top: Handle, tree: Tree, bytes_max: Option<u64>) -> Self {
         let (batch, spent_bytes, opened, gone, favourite, reserved, versions) = Default::default();
         Self { who, top, tree, batch, bytes_max, spent_bytes, opened, gone, favourite, reserved, versions }
     }

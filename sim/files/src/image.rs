@@ -3,7 +3,7 @@
 use crate::model::mark_of;
 use crate::world::Counts;
 use placement::files::DATA_AT;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

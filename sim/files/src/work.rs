@@ -4,7 +4,7 @@ use crate::group::Group;
 use crate::image::{BLOCK, Image};
 use crate::model::{CELLS, File, XATTR, pattern};
 use files_protocol::*;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 
 /// Reads all of a file.
 pub const READ: Op = Op::Map { offset: 0, len: u32::MAX };
@@ -50,10 +50,11 @@ impl Work<'_> {
         found.filter(|_| self.rng.below(8) > 0).unwrap_or_else(|| (self.dir(), self.name()))
     }
 
-    fn push_as(&mut self, who: Who, at: Handle, op: Op, direct: Vec<u8>) {
-        let once =
-            Some(Once((u128::from(self.rng.bits()) << 64 | u128::from(self.rng.bits())).to_le_bytes()));
-        self.group.push(Call { who: Who { once, ..who }, at, op }, direct);
+    fn push_as(&mut self, who: Credentials, at: Handle, op: Op, direct: Vec<u8>) {
+        let once = Some(IdempotencyKey(
+            (u128::from(self.rng.bits()) << 64 | u128::from(self.rng.bits())).to_le_bytes(),
+        ));
+        self.group.push(Call { who: Credentials { once, ..who }, at, op }, direct);
     }
 
     fn push(&mut self, at: Handle, op: Op) {
@@ -61,7 +62,7 @@ impl Work<'_> {
     }
 
     fn push_for(&mut self, client: ClientId, at: Handle, op: Op) {
-        self.push_as(Who { client: Some(client), ..self.group.who.clone() }, at, op, Vec::new());
+        self.push_as(Credentials { client: Some(client), ..self.group.who.clone() }, at, op, Vec::new());
     }
 
     /// `is_wary`: there is a new leader, so a cache would look at its file again.
@@ -143,7 +144,7 @@ impl Work<'_> {
             14 if self.group.bytes_max.is_none() => {
                 let (top, bytes) = (self.group.top, self.rng.coin().then_some(1 << 40));
                 let op = Op::SetQuota { account: Account::Tree(top.inode), bytes, files: None };
-                return self.push_as(Who::default(), top, op, Vec::new());
+                return self.push_as(Credentials::default(), top, op, Vec::new());
             }
             _ => return self.xattr(),
         };

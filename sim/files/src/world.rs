@@ -5,10 +5,10 @@ use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::model::{File, Tree, pattern};
 use crate::work::Work;
 use crate::{Simulation, Verdict, cuts};
-use files::{Asker, Bug, Leader, Limits, Now, Place, Request};
+use files::{Bug, Leader, Limits, Now, Place, ReplyTo, Request};
 use files_protocol::*;
 use reactor::Mono;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::Fault;
 use wire::HoldNumber;
@@ -28,11 +28,11 @@ const UNHEARD: u64 = u64::MAX;
 
 /// Has a leader answer a call that needs no file data.
 pub fn ask(leader: &mut Leader, now: Now, call: Call) -> Verdict<Answer> {
-    leader.submit(Request { asker: Asker::default(), via: 0, call });
+    leader.submit(Request { asker: ReplyTo::default(), via: 0, call });
     for _ in 0..TURNS_MAX {
         leader.turn(now)?;
         if let Some((_, answer)) =
-            leader.answers(now.mono, Mono(u64::MAX)).find(|(asker, _)| *asker == Asker::default())
+            leader.answers(now.mono, Mono(u64::MAX)).find(|(asker, _)| *asker == ReplyTo::default())
         {
             return Ok(answer);
         }
@@ -177,25 +177,29 @@ impl World {
         self.image.borrow_mut().now_ms = self.now_ms();
     }
 
-    fn ask(&mut self, who: Who, at: Handle, op: Op) -> Verdict<Reply> {
+    fn ask(&mut self, who: Credentials, at: Handle, op: Op) -> Verdict<Reply> {
         Ok(ask(self.leader.as_mut().ok_or("there is no leader")?, self.now, Call { who, at, op })??)
     }
 
     /// The last one has a quota, as a user or as a tree.
     fn add_group(&mut self, index: usize) -> Verdict {
         let (root, uid) = (Handle::root(Default::default()), 100 + index as u32);
-        let who = Who { uid, gid: uid, ..Who::default() };
+        let who = Credentials { uid, gid: uid, ..Credentials::default() };
         let made =
             self.ask(who.clone(), root, Op::Create(Create::new(&[uid as u8], Kind::Directory, 0o755)))?;
         let (top, has_quota) = (made.child.ok_or("the answer has no child")?.handle, index + 1 == GROUPS);
         let (bytes, files) =
             has_quota.then(|| (self.rng.between(8, 80) * BLOCK, self.rng.between(4, 12))).unzip();
         let account = if self.rng.coin() { Account::User(uid) } else { Account::Tree(top.inode) };
-        self.ask(Who::default(), top, Op::SetQuota { account, bytes, files })?;
+        self.ask(Credentials::default(), top, Op::SetQuota { account, bytes, files })?;
         let all = BTreeMap::from([(top.inode, File::new(top, Kind::Directory, 0o755))]);
         let group = Group::new(who, top, Tree { top: top.inode, files: all, files_max: files }, bytes);
         for client in group.clients().map(Some) {
-            self.ask(Who { client, ..Who::default() }, root, Op::Join { verifier: 0, label: String::new() })?;
+            self.ask(
+                Credentials { client, ..Credentials::default() },
+                root,
+                Op::Join { verifier: 0, label: String::new() },
+            )?;
         }
         self.groups.push(group);
         Ok(())
@@ -238,7 +242,7 @@ impl World {
     }
 
     fn send(&mut self, request: u64, call: Call) {
-        let request = Request { asker: Asker(self.connection, request), via: 0, call };
+        let request = Request { asker: ReplyTo(self.connection, request), via: 0, call };
         self.leader.iter_mut().for_each(|leader| leader.submit(request.clone()));
     }
 
@@ -289,7 +293,7 @@ impl World {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");
         for (request, call) in self.unanswered(index) {
-            former.submit(Request { asker: Asker(self.connection, request), via: 0, call });
+            former.submit(Request { asker: ReplyTo(self.connection, request), via: 0, call });
         }
         if former.turn(self.now).is_ok() {
             let answers = Vec::from_iter(former.answers(self.now.mono, held_until));
@@ -299,7 +303,7 @@ impl World {
         Ok(())
     }
 
-    fn deliver(&mut self, Asker(connection, request): Asker, answer: &Answer) -> Verdict {
+    fn deliver(&mut self, ReplyTo(connection, request): ReplyTo, answer: &Answer) -> Verdict {
         if connection != self.connection || request == UNHEARD {
             return Ok(());
         }
@@ -342,7 +346,7 @@ impl World {
     }
 
     fn send_as(&mut self, client: ClientId, op: Op) {
-        let who = Who { client: Some(client), ..Who::default() };
+        let who = Credentials { client: Some(client), ..Credentials::default() };
         self.send(UNHEARD, Call { who, at: Handle::root(Default::default()), op });
     }
 
@@ -486,7 +490,11 @@ impl World {
     fn remove_below(&mut self, tree: &Tree, dir: &File) -> Verdict {
         for (name, inode) in &dir.entries {
             tree.files.get(inode).into_iter().try_for_each(|file| self.remove_below(tree, file))?;
-            self.ask(Who::default(), dir.handle, Op::Remove { name: name.clone(), what: Removal::Any })?;
+            self.ask(
+                Credentials::default(),
+                dir.handle,
+                Op::Remove { name: name.clone(), what: Removal::Any },
+            )?;
         }
         Ok(())
     }
@@ -512,7 +520,11 @@ impl World {
         if !left.is_empty() {
             self.note("leaks freed after a check");
             let ranges = left.iter().map(|number| (number * BLOCK, BLOCK)).collect();
-            self.ask(Who::default(), Handle::root(Default::default()), Op::Free { generation: 0, ranges })?;
+            self.ask(
+                Credentials::default(),
+                Handle::root(Default::default()),
+                Op::Free { generation: 0, ranges },
+            )?;
             self.idle(10_000)?;
             ensure!(self.image.borrow().blocks.data().next().is_none(), "a leak is not freed");
         }

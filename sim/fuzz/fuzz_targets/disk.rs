@@ -1,3 +1,3 @@
-//! Fuzzes `decoders::disk`.
+//! Fuzzes `sim_decoders::disk`.
 #![no_main]
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::disk::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sim_decoders::disk::run(bytes));

@@ -1,3 +1,3 @@
-//! Fuzzes `decoders::frame`.
+//! Fuzzes `sim_decoders::frame`.
 #![no_main]
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::frame::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sim_decoders::frame::run(bytes));

@@ -1,3 +1,3 @@
-//! Fuzzes `decoders::http`.
+//! Fuzzes `sim_decoders::http`.
 #![no_main]
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::http::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sim_decoders::http::run(bytes));

@@ -1,3 +1,3 @@
-//! Fuzzes `decoders::meta`.
+//! Fuzzes `sim_decoders::meta`.
 #![no_main]
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::meta::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sim_decoders::meta::run(bytes));

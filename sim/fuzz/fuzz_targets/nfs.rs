@@ -1,3 +1,3 @@
-//! Fuzzes `decoders::nfs`.
+//! Fuzzes `sim_decoders::nfs`.
 #![no_main]
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::nfs::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sim_decoders::nfs::run(bytes));

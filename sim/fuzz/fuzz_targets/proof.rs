@@ -1,3 +1,3 @@
-//! Fuzzes `decoders::proof`.
+//! Fuzzes `sim_decoders::proof`.
 #![no_main]
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::proof::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sim_decoders::proof::run(bytes));

@@ -1,3 +1,3 @@
-//! Fuzzes `decoders::rdma`.
+//! Fuzzes `sim_decoders::rdma`.
 #![no_main]
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::rdma::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sim_decoders::rdma::run(bytes));

@@ -1,3 +1,3 @@
-//! Fuzzes `decoders::s3`.
+//! Fuzzes `sim_decoders::s3`.
 #![no_main]
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::s3::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sim_decoders::s3::run(bytes));

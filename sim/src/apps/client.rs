@@ -9,7 +9,7 @@ use crate::options::Options;
 use crate::workload::{Desk, Mode, image_name};
 use client::{AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
 use reactor::{Env, Event, IoBuf, Service, Token};
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
@@ -397,7 +397,7 @@ impl AppClient {
                 let (image, block) = place.unwrap_or_default();
                 self.desk.history.borrow_mut().violations.push(format!(
                     "apps: at {} client {} (process {}) reads image {image} block {block}, which {wrong}",
-                    simenv::trace::stamp(self.desk.now.get()),
+                    sim_env::trace::stamp(self.desk.now.get()),
                     self.number,
                     self.process,
                 ));

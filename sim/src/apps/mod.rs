@@ -13,7 +13,7 @@ pub mod ledger;
 pub mod page;
 pub mod program;
 
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 
 /// What happens in a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

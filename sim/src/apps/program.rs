@@ -1,7 +1,7 @@
 //! Programs: operations of a region that belong together.
 
 use super::{Kind, Mix};
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::VecDeque;
 
 /// A step of a program. Positions are blocks in the region.

@@ -344,7 +344,7 @@ impl History {
                     if let Some(before) = before.filter(|_| place.unit() == BLOCK_BYTES)
                         && (self.is_torn(before, seen) || self.is_torn(seen, before))
                     {
-                        let (client, at, other) = (op.client, simenv::trace::stamp(op.at), before.1);
+                        let (client, at, other) = (op.client, sim_env::trace::stamp(op.at), before.1);
                         self.violations.push(format!(
                             "torn read: client {client} read at {at} {value} from {place}, and {other} from the block before"
                         ));
@@ -356,7 +356,7 @@ impl History {
                 None => self.violations.push(format!(
                     "garbage: client {} read at {} from {place} bytes that no single write put there (they begin {:02x?})",
                     op.client,
-                    simenv::trace::stamp(op.at),
+                    sim_env::trace::stamp(op.at),
                     block.get(..16).unwrap_or(&[]),
                 )),
             }
@@ -390,7 +390,7 @@ pub fn show(ops: &[OpRecord]) -> String {
         };
         out.push_str(&format!(
             "      {} client {} {did} [{}..{end}]\n",
-            simenv::trace::stamp(op.at),
+            sim_env::trace::stamp(op.at),
             op.client,
             op.start
         ));

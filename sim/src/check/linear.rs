@@ -270,7 +270,7 @@ pub fn search(ops: &[OpRecord], may_repeat: MayRepeat<'_>) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simenv::rng::Stream;
+    use sim_env::rng::Stream;
 
     struct Zone {
         value: Value,

@@ -2,8 +2,8 @@
 
 use crate::ambush::Lookout;
 use reactor::MeshMsg;
-use simenv::clock::Nanos;
-use simenv::universe::{HostId, Observer};
+use sim_env::clock::Nanos;
+use sim_env::universe::{HostId, Observer};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -44,7 +44,7 @@ impl Observer for Watcher {
         if known != (header.primary, from) {
             let text = format!(
                 "{}: PG {} epoch {} has two primaries: slice {} on host {}, and slice {} on host {from}",
-                simenv::trace::stamp(at),
+                sim_env::trace::stamp(at),
                 header.pg,
                 header.epoch,
                 known.0,

@@ -1,20 +1,20 @@
 //! Equal replicas: opens copies of all slices beside the running cluster and compares what they hold.
 
 use super::shards::{self, Piece};
+use engine_store::{
+    ListCursor, ObjectData, Presence, SliceGeometry, SliceStore, StoreEvent, StoreOptions, TOKENS_MIN,
+    TokenRange,
+};
 use placement::{PgRecord, Pool, pg_of};
 use reactor::{DiskIndex, Env, Event, Service, Token};
-use simenv::clock::{NodeClock, SEC};
-use simenv::disk::SimDisk;
-use simenv::rng::Stream;
-use simenv::universe::{CoreSpec, Step, Universe};
+use sim_env::clock::{NodeClock, SEC};
+use sim_env::disk::SimDisk;
+use sim_env::rng::Stream;
+use sim_env::universe::{CoreSpec, Step, Universe};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::rc::Rc;
-use store::{
-    ListCursor, ObjectData, Presence, SliceGeometry, SliceStore, StoreEvent, StoreOptions, TOKENS_MIN,
-    TokenRange,
-};
 use wire::{CoreId, Layer, OBJECT_BLOCKS, ObjectId, PgId, PoolId, SliceId, Version, crc::ZERO_BLOCK_CRC};
 
 /// What a slice holds of an object.
@@ -58,7 +58,7 @@ const TOKENS: TokenRange = TokenRange { first: 1, count: TOKENS_MIN };
 /// Opening and reading a copy may take this long.
 const PATIENCE_NS: u64 = 600 * SEC;
 
-fn start_reading(store: &mut SliceStore, object: ObjectId) -> Result<(), store::StoreError> {
+fn start_reading(store: &mut SliceStore, object: ObjectId) -> Result<(), engine_store::StoreError> {
     let held = store.shard_states(object).newest();
     match held.shard {
         Some(shard) => store.read_shard(1, object, shard, held.stripe.version, u32::MAX),
@@ -256,7 +256,7 @@ fn compare_shards(
     record: &PgRecord,
     pool: &Pool,
 ) -> Vec<String> {
-    let Some(mut coder) = pool.code.map(erasure::Coder::new) else { return Vec::new() };
+    let Some(mut coder) = pool.code.map(engine_erasure::Coder::new) else { return Vec::new() };
     if pool.scheme().count(record, record.acting.iter().copied()) < record.acting.len() {
         return vec![format!("PG {pg} is at rest, and its members share or lack a position: {record:?}")];
     }

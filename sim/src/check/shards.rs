@@ -2,7 +2,7 @@
 //! decode to all the others.
 
 use super::replicas::Copy;
-use erasure::Coder;
+use engine_erasure::Coder;
 use wire::layers::blocks;
 use wire::shard::{Marks, Position, Shard};
 use wire::{BLOCK_BYTES, SliceId};

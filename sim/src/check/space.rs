@@ -2,10 +2,10 @@
 //!
 //! The free space map of a store lives in memory and is worked out again at every opening, so a block that is never given
 //! back is lost until then, and one given back too early shows as two users of it. The offline check
-//! (`store::check`) works out the same from the bytes on the disk, with code of its own.
+//! (`engine_store::check`) works out the same from the bytes on the disk, with code of its own.
 
-use simenv::disk::SimDisk;
-use store::{CheckOptions, DiskSuper, Joined, ReadAt, Severity, SliceReport, StoreStats};
+use engine_store::{CheckOptions, DiskSuper, Joined, ReadAt, Severity, SliceReport, StoreStats};
+use sim_env::disk::SimDisk;
 use wire::BLOCK_BYTES;
 
 /// A disk to which nobody writes now, without the damage that was done to it.
@@ -36,7 +36,7 @@ pub fn look_behind(
         Some((ssd, superblock)) => Joined::new(Still(disk), Still(ssd), superblock.clone()),
         None => Joined::alone(Still(disk)),
     };
-    let report = store::check::check(&devices, disk.info().size_bytes, options);
+    let report = engine_store::check::check(&devices, disk.info().size_bytes, options);
     match report.findings.iter().find(|finding| finding.severity() >= Severity::Damage) {
         Some(finding) => Err(format!("space: the offline check finds: {finding}")),
         None => Ok(report.slices),

@@ -11,8 +11,8 @@ use client::{
     ScanResult,
 };
 use reactor::{Env, Event, IoBuf, Service};
-use simenv::rng::Stream;
-use simenv::trace::stamp;
+use sim_env::rng::Stream;
+use sim_env::trace::stamp;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -103,7 +103,7 @@ impl TreeClient {
         mix: Mix,
         desk: Rc<Desk>,
         mut rng: Stream,
-        planted: control::Planted,
+        planted: engine_control::Planted,
     ) -> Self {
         let process = desk.next_process(number);
         let operator = (number == 0).then(|| Operator::new(mix.clone(), rng.fork(), planted));

@@ -10,15 +10,15 @@ use crate::options::Options;
 use crate::workload::{WORK, poisoned};
 use crate::world::{Over, POOL, World};
 use client::{AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, OnNoSpace, Op, OpenMode};
-use control::admin::clones::{self, NewClone};
-use control::admin::snapshots::{self, NewSnapshot};
-use control::admin::{self, AdminError, Keys, images};
+use engine_control::txn::clones::{self, NewClone};
+use engine_control::txn::snapshots::{self, NewSnapshot};
+use engine_control::txn::{self, AdminError, Keys, images};
 use placement::{Image, key};
 use reactor::{Env, Event, Service};
-use simenv::clock::{MS, NodeClock, SEC};
-use simenv::net::NetOptions;
-use simenv::rng::Stream;
-use simenv::universe::CoreSpec;
+use sim_env::clock::{MS, NodeClock, SEC};
+use sim_env::net::NetOptions;
+use sim_env::rng::Stream;
+use sim_env::universe::CoreSpec;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
@@ -59,7 +59,7 @@ impl Options {
         let calm = self.seed % 2 == 1;
         let mut options = self.with_layers();
         (options.nodes, options.disks, options.slices) = (options.nodes.min(4), 1, 1);
-        (options.slice_bytes, options.eager_reuse) = (store::SLICE_BYTES_MIN, false);
+        (options.slice_bytes, options.eager_reuse) = (engine_store::SLICE_BYTES_MIN, false);
         (options.depth, options.op_blocks_max) = (options.depth.min(4), options.op_blocks_max.min(4));
         (options.move_every_ns, options.flags_every_ns, options.safety_ns) = (0, 0, SEC);
         (options.fault_every_ns, options.fault_for_ns, options.gentle) = (3 * SEC, 700 * MS, false);
@@ -328,7 +328,7 @@ impl Script<'_> {
     /// Makes the images; the names of the clones.
     fn prepare(&mut self) -> Result<Vec<String>, Over> {
         for (name, bytes) in [(PLAIN, self.plain_bytes), (GOLD, GOLD_OBJECTS * OBJECT_BYTES as u64)] {
-            self.world.change("ballast", |keys| Ok(admin::create_image(keys, POOL, name, bytes, 0)?.1))?;
+            self.world.change("ballast", |keys| Ok(txn::create_image(keys, POOL, name, bytes, 0)?.1))?;
         }
         self.insist(Action::Write, sparse(GOLD))?;
         self.snapshot(GOLD)?;

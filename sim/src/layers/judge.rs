@@ -7,7 +7,7 @@ use super::Mix;
 use super::model::{Claim, Model, Reset, Span};
 use crate::check::history::{Did, History, OpRecord, Place, Stamp, Value, show};
 use crate::check::linear::{Verdict, search};
-use simenv::trace::stamp;
+use sim_env::trace::stamp;
 use std::collections::BTreeMap;
 use wire::ImageId;
 

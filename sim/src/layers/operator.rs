@@ -8,12 +8,12 @@ use super::{BLOCK, Mix, OTHER_POOL, SECTOR_BLOCKS};
 use crate::admin::Board;
 use crate::check::history::History;
 use crate::world::POOL;
-use control::admin::clones::{self, NewClone};
-use control::admin::snapshots::{self, NewSnapshot};
-use control::admin::{self, Keys, images};
+use engine_control::txn::clones::{self, NewClone};
+use engine_control::txn::snapshots::{self, NewSnapshot};
+use engine_control::txn::{self, Keys, images};
 use placement::layers::{self, Layers, Snapshot, key_of};
 use placement::{Image, ImageState, key};
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::BTreeMap;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, Layer, Revision};
@@ -83,7 +83,7 @@ pub(super) struct Operator {
     pub asking: bool,
     mix: Mix,
     rng: Stream,
-    planted: control::Planted,
+    planted: engine_control::Planted,
     next_at: u64,
 }
 
@@ -96,7 +96,7 @@ fn with_receipt(mut request: MetaRequest, revision: Revision, applied: bool) -> 
 }
 
 impl Operator {
-    pub(super) fn new(mix: Mix, rng: Stream, planted: control::Planted) -> Self {
+    pub(super) fn new(mix: Mix, rng: Stream, planted: engine_control::Planted) -> Self {
         Self { board: Board::default(), asking: false, mix, rng, planted, next_at: 0 }
     }
 
@@ -296,7 +296,7 @@ impl Operator {
                 Some(("rollback", Effect::RollBack((id, source?), Layer(head.0 + 1)), request))
             }
             Kind::Resize if bytes != image.size_bytes => {
-                let (_, request) = admin::resize_image(keys, &image.name, bytes, true).ok()?;
+                let (_, request) = txn::resize_image(keys, &image.name, bytes, true).ok()?;
                 let volume = model.images.get_mut(&id)?;
                 volume.safe_bytes = volume.safe_bytes.min(bytes);
                 Some(match bytes < image.size_bytes {
@@ -311,7 +311,7 @@ impl Operator {
             Kind::Create if listed.len() < IMAGES_MAX - 2 => Some((
                 "image created",
                 Effect::None,
-                admin::create_image(keys, pool, &name, bytes, wall_ms).ok()?.1,
+                txn::create_image(keys, pool, &name, bytes, wall_ms).ok()?.1,
             )),
             Kind::Schedule => schedule(keys, id, rng.below(3) as u32),
             Kind::Trash if removable => {
@@ -344,11 +344,7 @@ fn finish(model: &Model, keys: &Keys) -> Option<Plan> {
     model.listed().find_map(|(id, volume)| {
         let (image, revision) = &volume.record;
         if volume.wiped == *revision {
-            return Some((
-                "shrink finished",
-                Effect::Shrunk(id),
-                admin::finish_shrink(image, *revision).ok()?,
-            ));
+            return Some(("shrink finished", Effect::Shrunk(id), txn::finish_shrink(image, *revision).ok()?));
         }
         let recorded: u64 = keys.get(&key_of(layers::FLATTENING, id)).ok()??;
         Some(match clones::flatten(keys, id, volume.flattened.filter(|done| *done > recorded)?).ok()? {

@@ -36,7 +36,7 @@ impl World {
                 }
             }
         }
-        simenv::trace::set_log_time(self.cluster.universe.now);
+        sim_env::trace::set_log_time(self.cluster.universe.now);
         stacks
     }
 }

@@ -385,7 +385,7 @@ impl<'a> Judge<'a> {
                     let text = format!(
                         "client {} read {key} at {revision} as {shown:.80?}, it was {held:.80?} (call of {})",
                         call.client,
-                        simenv::trace::stamp(call.at)
+                        sim_env::trace::stamp(call.at)
                     );
                     self.wrong_about(key, end, text);
                 }

@@ -7,7 +7,7 @@ use crate::options::Options;
 use crate::workload::{Desk, Mode};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
 use reactor::{Env, Event, Mono, Service, Token};
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;

@@ -36,9 +36,9 @@ pub fn judge(holds: &[Hold], canary: &Canary) -> Judged {
                 judged.violations.push(format!(
                     "lock {key} was taken by client {} at {} while client {} held it until {}",
                     hold.client,
-                    simenv::trace::stamp(hold.from),
+                    sim_env::trace::stamp(hold.from),
                     before.client,
-                    simenv::trace::stamp(before.until),
+                    sim_env::trace::stamp(before.until),
                 ));
             }
             if latest.is_none_or(|before| before.until < hold.until) {

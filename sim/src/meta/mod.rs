@@ -21,9 +21,9 @@ use crate::workload::Mode;
 use crate::world::Seen;
 use canary::Canary;
 use regions::Regions;
-use simenv::clock::{MS, SEC};
-use simenv::rng::Stream;
-use simenv::universe::Step;
+use sim_env::clock::{MS, SEC};
+use sim_env::rng::Stream;
+use sim_env::universe::Step;
 use std::rc::Rc;
 
 /// What a seed decides about this workload: each has its own mix.

@@ -9,9 +9,9 @@ use crate::faults::FaultWeights;
 use crate::options::Options;
 use crate::run::Planted;
 use consensus::planted::Bug;
-use simenv::clock::{MS, SEC};
-use simenv::disk::Contents;
-use simenv::rng::Stream;
+use sim_env::clock::{MS, SEC};
+use sim_env::disk::Contents;
+use sim_env::rng::Stream;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Seeds in which this happens, parts per million.
@@ -94,7 +94,7 @@ impl Regions {
 
     fn take(&mut self, cluster: &mut Cluster, step: Step) {
         if self.verbose {
-            eprintln!("{} regions: {step:?}", simenv::trace::stamp(cluster.universe.now));
+            eprintln!("{} regions: {step:?}", sim_env::trace::stamp(cluster.universe.now));
         }
         match step {
             Step::Off(node) => cluster.power_off(node),

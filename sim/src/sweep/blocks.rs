@@ -2,11 +2,11 @@
 
 use crate::cluster::{Cluster, META_BYTES};
 use consensus::internals::{Geometry, Head, decode_log_block};
-use simenv::disk::SimDisk;
-use simenv::universe::DiskId;
+use engine_store::{CheckOptions, Joined, ReadAt};
+use sim_env::disk::SimDisk;
+use sim_env::universe::DiskId;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use store::{CheckOptions, Joined, ReadAt};
 use wire::BLOCK_BYTES;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -98,7 +98,7 @@ pub(super) fn of_slice(cluster: &Cluster, node: usize) -> BTreeSet<Block> {
         Some(ssd) => Joined::new(recorder(node.disks[0]), recorder(ssd.id), node.layouts[0].clone()),
         None => Joined::alone(recorder(node.disks[0])),
     };
-    store::check::check(
+    engine_store::check::check(
         &devices,
         node.layouts[0].disk_bytes,
         CheckOptions { cluster: None, verify_data: true },

@@ -7,10 +7,10 @@ use super::blocks::{self, Role};
 use super::script::{LATE_WRITES, LIMIT_NS, OBJECT, REST_NS, ROWS, Script};
 use super::{Absence, Case, Layout};
 use crate::world::Over;
-use control::admin::{disks::accept_disk, want_scrub};
+use engine_control::txn::{disks::accept_disk, want_scrub};
 use placement::trouble::{LOST, LostBlocks};
 use placement::{Live, ScrubDepth, key};
-use simenv::disk::Damage;
+use sim_env::disk::Damage;
 use std::collections::BTreeSet;
 
 /// How a case has ended rightly.

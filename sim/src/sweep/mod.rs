@@ -15,7 +15,7 @@ pub use judge::Verdict;
 use crate::run::{Planted, STEPS_MAX, panic_text};
 use crate::world::Over;
 use script::Script;
-use simenv::disk::Damage;
+use sim_env::disk::Damage;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -107,7 +107,7 @@ impl Scene {
         planted: Option<Planted>,
         rest: impl FnOnce(&mut Script) -> Result<T, Over>,
     ) -> Result<T, String> {
-        simenv::steps::begin_run(STEPS_MAX);
+        sim_env::steps::begin_run(STEPS_MAX);
         let ended = catch_unwind(AssertUnwindSafe(|| {
             let mut script = Script::new(self, planted);
             let result = script.before_damage().and_then(|()| rest(&mut script));

@@ -7,10 +7,10 @@ use crate::options::Options;
 use crate::run::Planted;
 use crate::world::{Over, World};
 use client::ClientCore;
-use control::admin::change::change_settings;
-use simenv::clock::{MS, Nanos, SEC};
-use simenv::disk::{Damage, Spindle};
-use simenv::net::NetOptions;
+use engine_control::txn::change::change_settings;
+use sim_env::clock::{MS, Nanos, SEC};
+use sim_env::disk::{Damage, Spindle};
+use sim_env::net::NetOptions;
 use std::cell::RefCell;
 use std::rc::Rc;
 use wire::control::{MetaRequest, Write};
@@ -21,7 +21,7 @@ pub(super) const OBJECT: u64 = OBJECT_BLOCKS as u64;
 /// The rows of an object under 2+1.
 pub(super) const ROWS: u64 = OBJECT / 2;
 /// The objects in the checkpoint: one more than a page has.
-const OLD_OBJECTS: u64 = store::page::SLOTS_PER_PAGE as u64 + 1;
+const OLD_OBJECTS: u64 = engine_store::page::SLOTS_PER_PAGE as u64 + 1;
 /// What is written before the checkpoint, after the first block of each object: whole rows, and an overwrite.
 const OLD_WRITES: [u64; 5] = [1, ROWS, ROWS + 1, OBJECT + ROWS, 2 * OBJECT];
 /// What only the log has: an overwrite, and a new object.

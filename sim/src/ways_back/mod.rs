@@ -11,15 +11,15 @@ use crate::cluster::{CLUSTER, CONTROL_PORT, META_BYTES, NodeState, node_ip};
 use crate::options::Options;
 use crate::world::{Over, World};
 use consensus::region::Beginning;
-use control::MetaCopy;
-use control::admin::disks;
-use control::restored::{self, Backup};
-use control::view::View;
+use engine_control::MetaCopy;
+use engine_control::restored::{self, Backup};
+use engine_control::txn::disks;
+use engine_control::view::View;
 use hands::{Counter, Hands};
 use placement::{Retired, ScrubPlan, key, layers};
-use simenv::clock::{MS, SEC};
-use simenv::disk::Contents;
-use simenv::rng::Stream;
+use sim_env::clock::{MS, SEC};
+use sim_env::disk::Contents;
+use sim_env::rng::Stream;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -420,7 +420,7 @@ impl Run<'_> {
         let (to, lags) = (count(self) * if count(self) < 8 { 8 } else { 2 }, self.rng.coin());
         self.note(if lags { "split that no disk hears of" } else { "split" }, to);
         self.world.cluster.catalogues_lag = lags;
-        self.world.change("split", |keys| Ok(control::split::ask(keys, crate::world::POOL, to)?.1))?;
+        self.world.change("split", |keys| Ok(engine_control::split::ask(keys, crate::world::POOL, to)?.1))?;
         self.tend(|run| Ok((count(run) != to).then(|| "the pool has its old count".to_owned())))?;
         if lags { self.world.pass(12 * SEC) } else { self.rest() }
     }

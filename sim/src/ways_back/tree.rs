@@ -4,13 +4,13 @@ use super::hands::{BLOCK, Blocks, Errand, Failure, Step};
 use super::{LIMIT_NS, Run};
 use crate::world::{Over, POOL};
 use client::OpenMode;
-use control::admin::clones::{self, NewClone};
-use control::admin::snapshots::{self, NewSnapshot};
-use control::admin::{self, AdminError, Keys, images};
-use control::problems::{self, Kind};
+use engine_control::problems::{self, Kind};
+use engine_control::txn::clones::{self, NewClone};
+use engine_control::txn::snapshots::{self, NewSnapshot};
+use engine_control::txn::{self, AdminError, Keys, images};
 use placement::layers::{SNAPSHOTS, Snapshot, key_of};
 use placement::{Image, ImageState, PG_STRIPE_OBJECTS, key};
-use simenv::clock::MS;
+use sim_env::clock::MS;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use wire::control::MetaRequest;
@@ -164,9 +164,8 @@ impl Run<'_> {
 
     pub(super) fn create(&mut self) -> Result<(), Over> {
         let (name, size_blocks) = (self.fresh_name(), window(WINDOWS - 1).end);
-        let made = self.command("image created", |keys| {
-            admin::create_image(keys, POOL, &name, size_blocks * BLOCK, 0)
-        })?;
+        let made = self
+            .command("image created", |keys| txn::create_image(keys, POOL, &name, size_blocks * BLOCK, 0))?;
         self.add(made, Contents { size_blocks, blocks: Blocks::new() }).map(drop)
     }
 
@@ -300,7 +299,7 @@ impl Run<'_> {
         let (full, cut) = (window(WINDOWS - 1).end, window(self.rng.below(WINDOWS)));
         let to = if from < full { full } else { self.rng.between(cut.start + 1, cut.end - 1) };
         let what = if to < from { "shrink" } else { "growth" };
-        if self.command(what, |keys| admin::resize_image(keys, &name, to * BLOCK, true))?.is_none() {
+        if self.command(what, |keys| txn::resize_image(keys, &name, to * BLOCK, true))?.is_none() {
             return Ok(());
         }
         let head = &mut self.volume(id)?.head;
@@ -318,7 +317,7 @@ impl Run<'_> {
         let board = self.world.cluster.board.clone();
         self.world.change("end of a shrink", |keys| {
             let image = keys.get(&key::image(id))?.ok_or_else(|| AdminError::Damaged(key::image(id)))?;
-            admin::finish_shrink(&image, board.borrow().keys[&key::image(id)].mod_revision)
+            txn::finish_shrink(&image, board.borrow().keys[&key::image(id)].mod_revision)
         })
     }
 

@@ -9,10 +9,8 @@ use crate::isolate::Isolation;
 use crate::rig::{POOL, Programs, Rig, RigPlan};
 use crate::verdict::{Comparison, LIMIT, Round, Verdict, median};
 use admin::Error;
-use admin::context::Stop;
-use admin::deadline::{Deadline, Stopwatch};
 use admin::health::ClusterStatus;
-use cli::output::Table;
+use cli_output::Table;
 use demo::fio::{FioJob, FioResult};
 use serde_json::json;
 use std::fmt;
@@ -20,6 +18,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::{Deadline, Stopwatch};
 use wire::OBJECT_BYTES;
 
 const IMAGE: &str = "background";
@@ -284,7 +284,7 @@ impl Measured {
         }
         table.print()?;
         let alone = median(self.alone.clone()) / 1e6;
-        cli::output::line(&format!("recovery without clients: {alone:.0} MB/s"))
+        cli_output::line(&format!("recovery without clients: {alone:.0} MB/s"))
     }
 
     /// Writes every run to a file.

@@ -21,6 +21,12 @@ pub enum ChaosError {
     Impossible(String),
 }
 
+impl From<support_os::Error> for ChaosError {
+    fn from(error: support_os::Error) -> Self {
+        admin::Error::from(error).into()
+    }
+}
+
 impl ChaosError {
     /// A file or stream that failed.
     pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {

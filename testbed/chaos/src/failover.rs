@@ -12,9 +12,9 @@ use crate::rig::{POOL, Programs, Rig, RigPlan};
 use crate::rng::Rng;
 use crate::trials::{Kind, Trial, Trials};
 use crate::writer::{BLOCK, Writer};
-use admin::context::Stop;
-use admin::deadline::Stopwatch;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::Stopwatch;
 
 /// The writer's image: all placement groups of the pool.
 const IMAGE: &str = "failover";

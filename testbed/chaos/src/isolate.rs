@@ -6,11 +6,11 @@
 
 use crate::error::ChaosError;
 use admin::Error;
-use admin::system::process::run_to_end;
 use rustix::process::geteuid;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use support_os::process::run_to_end;
 
 /// Set in the program that runs inside.
 const INSIDE: &str = "DRYSTONE_CHAOS_INSIDE";

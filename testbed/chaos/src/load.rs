@@ -8,7 +8,6 @@ use crate::history::{Access, BLANK, Event, Stamp, UNKNOWN};
 use crate::rng::Rng;
 use admin::Error;
 use admin::cluster::{Cluster, OpenImage};
-use admin::deadline::{Deadline, Stopwatch};
 use client::{IoDone, IoError, Op, OpenMode, Options};
 use reactor::IoBuf;
 use std::collections::BTreeMap;
@@ -17,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
 
 /// Bytes of a block.
 pub const BLOCK: u64 = wire::BLOCK_BYTES as u64;

@@ -28,11 +28,9 @@ mod verify;
 mod writer;
 
 use admin::Error;
-use admin::context::Stop;
-use admin::deadline::Stopwatch;
 use background::BackgroundPlan;
 use clap::{Args, Parser, Subcommand};
-use cli::output::{self, Table};
+use cli_output::{self as output, Table};
 use error::ChaosError;
 use failover::FailoverPlan;
 use harm::Harm;
@@ -42,6 +40,8 @@ use stage::{Form, Surroundings};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::Stopwatch;
 use trials::Kind;
 use wire::shard::Code;
 
@@ -99,7 +99,7 @@ struct RunArgs {
     #[arg(long)]
     short: bool,
     /// On an erasure-coded pool, with as many more nodes as it needs
-    #[arg(long, value_name = "N+K", value_parser = control::admin::codes::parse)]
+    #[arg(long, value_name = "N+K", value_parser = engine_control::txn::codes::parse)]
     ec: Option<Code>,
     /// Seconds for which `oversubscribed` keeps the machine busy
     #[arg(long, value_name = "SECONDS")]
@@ -176,7 +176,7 @@ impl Common {
         if let Isolation::Shared { why } = &isolation {
             eprintln!("chaos: nodes share this machine's loopback, nothing is cut or slowed down: {why}");
         }
-        let stop = cli::global::stop_on_signals().map_err(ChaosError::io("catch signals"))?;
+        let stop = cli_output::stop_on_signals().map_err(ChaosError::io("catch signals"))?;
         let target = std::env::var_os("CARGO_TARGET_DIR").map_or("target".into(), PathBuf::from);
         let out = self.out.clone().unwrap_or_else(|| target.join("chaos"));
         std::fs::create_dir_all(&out).map_err(ChaosError::io(format!("make {}", out.display())))?;

@@ -10,13 +10,13 @@ use crate::rng::Rng;
 use crate::scenario::Scenario;
 use crate::verify::{self, Verify};
 use admin::Error;
-use admin::context::Stop;
-use admin::deadline::{Deadline, Stopwatch};
 use demo::fio::{FioJob, FioResult};
 use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::{Deadline, Stopwatch};
 
 /// The image that clients share, and its size: enough for every placement group, and read back in a moment.
 pub const IMAGE: &str = "shared";

@@ -3,7 +3,7 @@
 use crate::error::ChaosError;
 use admin::Error;
 use clap::ValueEnum;
-use cli::output::Table;
+use cli_output::Table;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt;

@@ -3,13 +3,13 @@
 
 use crate::error::ChaosError;
 use admin::Error;
-use admin::deadline::{Deadline, Stopwatch};
 use demo::fio::{FioJob, Target};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
 
 /// Bytes of a pass.
 pub const IMAGE_BYTES: u64 = 2 << 20;

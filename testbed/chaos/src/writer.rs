@@ -4,7 +4,6 @@
 use crate::error::ChaosError;
 use crate::rng::Rng;
 use admin::cluster::Cluster;
-use admin::deadline::{Deadline, Stopwatch};
 use client::{Op, OpenMode, Options};
 use reactor::IoBuf;
 use std::net::SocketAddr;
@@ -12,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
 
 /// Bytes of a write.
 pub const BLOCK: u64 = wire::BLOCK_BYTES as u64;

@@ -14,7 +14,6 @@ mod s3;
 mod stage;
 mod tally;
 
-use admin::deadline::{Deadline, wall_ms};
 use clap::{Parser, Subcommand};
 use files::promises::{Promises, Protocol};
 use files::targets::{Fuse, Given, Local};
@@ -23,6 +22,7 @@ use runner::{Report, Target};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
+use support_os::deadline::{Deadline, wall_ms};
 use tally::Tally;
 
 /// Rounds leave their data behind, so a long run starts a new cluster after this many.
@@ -119,10 +119,10 @@ fn main() -> ExitCode {
 fn run(cli: &Cli, tally: &mut Tally) -> Checked {
     if matches!(cli.subject, Subject::Fuse | Subject::S3) {
         let beside = std::env::current_exe()?.with_file_name("drystone");
-        system::choose_binary(cli.drystone.clone().unwrap_or(beside));
+        testbed_system::choose_binary(cli.drystone.clone().unwrap_or(beside));
     }
 
-    let stop = cli::global::stop_on_signals()?;
+    let stop = cli_output::stop_on_signals()?;
     let first_seed = cli.seed.unwrap_or_else(wall_ms);
     let deadline = Deadline::after(Duration::from_secs(cli.seconds));
     println!("consistency: from seed {first_seed}");

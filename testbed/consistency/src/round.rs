@@ -3,10 +3,10 @@
 //! Steps decide when the leader dies and when the round ends, so a slow machine does the same work as a fast one.
 
 use crate::history::Time;
-use admin::deadline::Stopwatch;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use support_os::deadline::Stopwatch;
 
 /// The leader is killed when the fastest client has done a share of its steps that is drawn between these.
 const KILL_PERCENT_MIN: u64 = 20;

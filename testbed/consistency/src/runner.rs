@@ -4,11 +4,11 @@ use crate::finding::{Anomaly, Checked};
 use crate::history::{Evidence, Time, lock};
 use crate::round::Round;
 use crate::stage::Stage;
-use admin::context::Stop;
-use admin::deadline::Deadline;
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::Deadline;
 
 /// A round hangs if no client begins a step for this long. It is twice the lease of a lock.
 const HANG_LIMIT: Duration = Duration::from_secs(180);

@@ -9,8 +9,8 @@ use crate::history::Evidence;
 use crate::runner::{Target, Workload};
 use crate::stage::Stage;
 use bucket::Bucket;
-use system::s3::http_client::{S3, small_cluster};
-use system::s3::rig::S3Rig;
+use testbed_system::s3::http_client::{S3, small_cluster};
+use testbed_system::s3::rig::S3Rig;
 
 const GATEWAYS: usize = 2;
 const CLIENTS_PER_GATEWAY: usize = 2;

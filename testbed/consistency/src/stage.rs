@@ -5,7 +5,7 @@ use crate::history::{Event, History, Time, lock};
 use crate::kernel;
 use crate::record::{RECORD_BYTES_MIN, Record};
 use crate::round::Round;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use crate::finding::{Anomaly, Checked};
 use crate::history::Evidence;
 use crate::runner::Report;
-use cli::output::Table;
+use cli_output::Table;
 use std::collections::BTreeMap;
 
 /// A run passes only if each workload has this much.

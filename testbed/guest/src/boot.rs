@@ -3,8 +3,6 @@
 use crate::drives::{self, Drive};
 use crate::error::GuestError;
 use crate::prepare::Tools;
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use std::ffi::OsString;
 use std::fs::File;
@@ -12,6 +10,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
 
 /// Memory.
 const MEMORY: &str = "3G";

@@ -8,7 +8,7 @@ use crate::error::{GuestError, demand};
 use crate::machine::{Host, IMAGE, Machine, Setting, make_initrd, wait_for};
 use crate::prepare::{Tools, complete, install, stamp};
 use crate::program::{self, as_root};
-use cli::output;
+use cli_output as output;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -67,6 +67,12 @@ pub enum GuestError {
     Demand(String),
 }
 
+impl From<support_os::Error> for GuestError {
+    fn from(error: support_os::Error) -> Self {
+        admin::Error::from(error).into()
+    }
+}
+
 impl GuestError {
     /// A file or stream that failed.
     pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {

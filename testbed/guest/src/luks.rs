@@ -8,12 +8,12 @@ use crate::error::{GuestError, demand};
 use crate::follow::Lines;
 use crate::prepare::{Tools, recreate_dir};
 use crate::{machine, program, programs};
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
-use cli::output;
+use cli_output as output;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
 
 /// The test's name, and what it is about.
 pub const NAME: &str = "the_page_on_luks_works_word_by_word";

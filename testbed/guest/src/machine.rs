@@ -4,7 +4,6 @@ use crate::error::{GuestError, demand};
 use crate::prepare::{Tools, recreate_dir};
 use crate::program;
 use crate::programs::Built;
-use admin::deadline::Deadline;
 use demo::fleet::{Fleet, FleetPlan};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -14,6 +13,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 
 /// Longest wait for anything, on a slow machine.
 const LIMIT: Duration = Duration::from_secs(300);

@@ -27,7 +27,7 @@ mod run;
 mod served;
 
 use clap::{Parser, Subcommand};
-use cli::output;
+use cli_output as output;
 use error::GuestError;
 use prepare::Tools;
 use run::{Run, Wanted};

@@ -6,11 +6,11 @@ use crate::error::{GuestError, demand};
 use crate::inside::pattern::Rng;
 use crate::machine::{IMAGE, Machine, Setting, make_initrd, wait_for};
 use crate::prepare::Tools;
-use admin::deadline::Stopwatch;
-use cli::output;
+use cli_output as output;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
+use support_os::deadline::Stopwatch;
 
 /// Rounds of the writer that are waited for after each step: each reads what the last one has written.
 const ROUNDS: u64 = 2;

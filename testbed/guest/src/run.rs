@@ -11,11 +11,11 @@ use crate::prepare::{Tools, install, recreate_dir};
 use crate::programs::{self, Built};
 use crate::served::Served;
 use crate::{inside, luks, program};
-use admin::context::Stop;
-use admin::deadline::{Deadline, Stopwatch};
-use cli::output;
+use cli_output as output;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::{Deadline, Stopwatch};
 
 /// A whole run, all boots together.
 ///
@@ -177,7 +177,7 @@ impl<'a> Run<'a> {
             test_programs: built.tests(&tests_of(None, wanted), &bin)?,
             wanted,
             deadline: Deadline::after(RUN_LIMIT),
-            stop: cli::global::stop_on_signals().map_err(GuestError::io("catch signals"))?,
+            stop: cli_output::stop_on_signals().map_err(GuestError::io("catch signals"))?,
             served: None,
             passed: 0,
             failed: Vec::new(),

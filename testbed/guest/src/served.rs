@@ -5,7 +5,6 @@ use crate::machine::{Running, start};
 use crate::manifest::ORDER;
 use crate::program;
 use admin::cluster::Cluster;
-use admin::deadline::wait_for;
 use demo::fleet::{Fleet, FleetPlan, free_ports};
 use placement::files::{Leader, image_name, leader_key};
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,6 +13,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use support_os::deadline::wait_for;
 
 /// A service's host name is this and its number.
 const HOST: &str = "service";

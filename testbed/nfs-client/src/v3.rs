@@ -5,7 +5,6 @@ use crate::{Call, Connection, Error, File, Reader, Status, Writer, rpc};
 
 /// A file's attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "as in `stat`")]
 pub struct Stat {
     pub kind: u32,
     pub mode: u32,
@@ -30,7 +29,6 @@ impl Stat {
 
 /// A name in a listing.
 #[derive(Clone, Copy, Debug)]
-#[allow(missing_docs, reason = "as in the RFC")]
 pub struct Entry<'a> {
     pub number: u64,
     pub name: &'a [u8],

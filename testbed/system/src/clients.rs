@@ -2,13 +2,13 @@
 
 use crate::pace::Pace;
 use crate::pattern;
-use admin::deadline::Stopwatch;
 use drystone::OpenMode;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use support_os::deadline::Stopwatch;
 
 const BLOCK: u64 = 4096;
 

@@ -4,7 +4,6 @@
 
 use crate::pace::Pace;
 use crate::{LIMIT, TestCluster, pattern};
-use admin::deadline::Deadline;
 use admin::health::ClusterStatus;
 use drystone::OpenMode;
 use std::path::{Path, PathBuf};
@@ -12,6 +11,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
+use support_os::deadline::Deadline;
 
 /// Runs a system tool and demands success; returns what it printed.
 pub fn tool(program: &str, args: &[&str]) -> String {

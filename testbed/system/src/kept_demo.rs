@@ -1,13 +1,13 @@
 //! `drystone demo --keep` as a process, and the check that a demonstration leaves nothing behind.
 
 use crate::{LIMIT, binary, wait_until};
-use admin::deadline::Deadline;
-use admin::system::process::{wait_for_end, wait_readable};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::process::{wait_for_end, wait_readable};
 
 /// The longest silence: fio writes and verifies its part of the image meanwhile, on a machine that may be busy.
 const STEP_LIMIT: Duration = Duration::from_secs(180);

@@ -3,7 +3,6 @@
 //! Nothing here sleeps: every wait is for a condition, with a deadline after which the test fails.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
-#![allow(missing_docs, reason = "only tests use it")]
 
 pub mod api;
 pub mod clients;
@@ -24,15 +23,15 @@ pub mod sending;
 pub mod trees;
 
 use admin::cluster::Cluster;
-use admin::deadline::Deadline;
 use admin::health::ClusterStatus;
-use admin::system::process::{run_to_end, wait_for_end};
 use demo::fleet::{Fleet, FleetPlan};
 use drystone::blocking;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::process::{run_to_end, wait_for_end};
 
 /// Deadline of everything that should take a moment; generous, because the machine may be busy.
 pub const LIMIT: Duration = Duration::from_secs(60);
@@ -175,7 +174,7 @@ impl TestCluster {
         let mut admin = self.admin();
         let reads = [placement::key::image_name(name), placement::key::image(admin.image(name).unwrap().id)];
         admin
-            .change("the image", &reads, |keys| meta::admin::resize_image(keys, name, size_bytes, true))
+            .change("the image", &reads, |keys| meta::txn::resize_image(keys, name, size_bytes, true))
             .unwrap();
     }
 

@@ -1,15 +1,15 @@
 //! A running `drystone attach`, and its clients.
 
 use crate::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
-use attach::proto;
+use attach_nbd::proto;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use vhost_front::{Connection, Front, Signal as Told};
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
+use testbed_vhost_front::{Connection, Front, Signal as Told};
 
 /// The service as a process; killed when dropped.
 pub struct Attached {

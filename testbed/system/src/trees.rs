@@ -1,11 +1,11 @@
 //! Trees of snapshots and clones: short ways to make them, and a model of their contents and space.
 
 use crate::{LIMIT, TestCluster, pattern, said, wait_until};
-use admin::deadline::Deadline;
 use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
+use support_os::deadline::Deadline;
 
 pub const BLOCK: usize = 4096;
 pub const MIB: usize = 1 << 20;

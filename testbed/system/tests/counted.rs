@@ -3,12 +3,12 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
-use admin::deadline::Stopwatch;
 use admin::scrape::Counters;
 use demo::fleet::fleet_counters;
 use drystone::{AdminDone, Client, ImageHandle, IoBuf, Op, OpenMode, Options};
 use std::time::Duration;
-use system::{TestCluster, pattern};
+use support_os::deadline::Stopwatch;
+use testbed_system::{TestCluster, pattern};
 
 const DEPTH: usize = 128;
 const BLOCK: u64 = 4096;

@@ -13,15 +13,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 use admin::cluster::Cluster;
-use admin::deadline::{Deadline, Stopwatch, wall_ms};
-use admin::system::procfs::{cpu_time, resident_bytes};
-use meta::admin::put;
+use meta::txn::put;
 use placement::{Image, NextId, Node, PgRecord, key, layers, layout};
 use serde_json::{Map, Value, json};
 use std::net::SocketAddr;
 use std::process::{Child, Command};
 use std::time::Duration;
-use system::{TestCluster, wait_until};
+use support_os::deadline::{Deadline, Stopwatch, wall_ms};
+use support_os::procfs::{cpu_time, resident_bytes};
+use testbed_system::{TestCluster, wait_until};
 use wire::control::{MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, ImageId, NodeId, SessionId, SliceId};
 
@@ -156,7 +156,7 @@ impl Drop for Service {
 #[allow(clippy::disallowed_methods, reason = "HTTP")]
 fn get(api: SocketAddr, route: &str) -> std::io::Result<String> {
     let stream = std::net::TcpStream::connect(api)?;
-    stream.set_read_timeout(Some(system::LIMIT))?;
+    stream.set_read_timeout(Some(testbed_system::LIMIT))?;
     admin::scrape::ask(stream, "localhost", &format!("/api/v1/{route}"))
 }
 
@@ -213,7 +213,7 @@ fn data_seconds(pid: &u32) -> f64 {
 
 #[test]
 fn ten_thousand_images_and_a_hundred_nodes() {
-    let program = variable("PROGRAM").unwrap_or_else(system::binary);
+    let program = variable("PROGRAM").unwrap_or_else(testbed_system::binary);
     let mut cluster = TestCluster::prepared_as(program.clone(), 3, &[]);
     cluster.fleet.start_all().unwrap();
     let command = |line: &str| {

@@ -3,8 +3,8 @@
 //! It has one queue of `DEPTH` slots. A slot is a request: a header, one block of data, and a status. The first `LARGE_DEPTH`
 //! slots can also make large requests.
 
-use local::Mapping;
-use local::vhost::{HEADER_BYTES, header, receive};
+use attach_devices::Mapping;
+use attach_devices::vhost::{HEADER_BYTES, header, receive};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 /// What a key is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum KeyRole {
     /// Everything.
     Admin,

@@ -26,10 +26,6 @@ fn number(bytes: Bytes) -> u64 {
     u64::from_le_bytes(bytes.first_chunk().copied().unwrap_or_default())
 }
 
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn from_hex<const N: usize>(text: &str) -> Result<[u8; N], KeyError> {
     let digits: Option<Vec<u8>> = text.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect();
     let digits = digits.filter(|digits| digits.len() == 2 * N).ok_or(KeyError::Malformed)?;
@@ -70,7 +66,7 @@ impl Secret {
 
     /// As hexadecimal digits.
     pub fn reveal(&self) -> String {
-        to_hex(&self.0)
+        hex::encode(&self.0)
     }
 
     /// Its public name.
@@ -144,8 +140,8 @@ pub struct Verifier {
 as_text!(Verifier, |all: &Verifier| format!(
     "{}-{}-{}",
     all.id,
-    to_hex(&all.public_key),
-    to_hex(&all.shared_key)
+    hex::encode(&all.public_key),
+    hex::encode(&all.shared_key)
 ));
 
 impl FromStr for Verifier {

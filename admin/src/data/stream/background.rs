@@ -1,10 +1,10 @@
 //! What has to continue while a transfer is blocked in a slow pipe.
 
 use crate::Error;
-use crate::system::process::thread;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_os::process::thread;
 
 /// A thread that repeats a step until this is dropped.
 pub(super) struct Background {

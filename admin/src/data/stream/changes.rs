@@ -4,13 +4,13 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::context::Stop;
 use client::{ImageScan, Question, ScanWindow};
 use placement::Image;
 use placement::layers::Snapshot;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use support_os::Stop;
 use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 
 /// Neighbouring blocks of one kind.
@@ -74,7 +74,8 @@ impl Changes {
         for (pool, image, snapshot) in inherited.chain([(image.pool, image.id, snapshot)]) {
             let scan = ImageScan { pool, image, question: Question::Blocks { snapshot, since } };
             let found = cluster.scan(open, scan, Some(window), || stop.asked());
-            let found = stop.check().and(found)?;
+            stop.check()?;
+            let found = found?;
             for (index, blocks, data) in found.blocks() {
                 let below = changes.masks.entry(index).or_default();
                 *below = (below.0 | blocks, below.1 & !blocks | data);

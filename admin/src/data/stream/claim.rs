@@ -1,15 +1,15 @@
-//! The claim of a command on the target of a stream. `meta::admin::edit::claim` has its transactions.
+//! The claim of a command on the target of a stream. `meta::txn::edit::claim` has its transactions.
 
 use super::format::Header;
 use super::receive::{Sent, Start};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::system::random_u128;
 use crate::users::check_importable;
-use meta::admin::edit::Edit;
-use meta::admin::edit::claim::{self, Arrival, Claimed, Step};
+use meta::txn::edit::Edit;
+use meta::txn::edit::claim::{self, Arrival, Claimed, Step};
 use placement::Image;
 use placement::layers::{self, Layers, Receiving, Stage, key_of};
+use support_os::random_u128;
 
 fn arrival(header: &Header) -> Arrival {
     Arrival {

@@ -4,8 +4,8 @@ use super::changes::{Changes, Extent, Subject};
 use super::send::base_of;
 use crate::Error;
 use crate::cluster::{Cluster, layers};
-use crate::context::Stop;
 use client::OpenMode;
+use support_os::Stop;
 
 /// What has changed from `IMAGE@SNAPSHOT` to `[IMAGE@]SNAPSHOT`, or else to the image as it is now.
 pub fn between(cluster: &mut Cluster, since: &str, until: Option<&str>) -> Result<Vec<Extent>, Error> {
@@ -28,7 +28,7 @@ pub fn between(cluster: &mut Cluster, since: &str, until: Option<&str>) -> Resul
     let mut next = Some(0);
     while let Some(from) = next {
         let changes = Changes::with_inherited(cluster, subject, Some(base), from, &stop)?;
-        for extent in changes.extents(0..cluster.disk_bytes(open), meta::admin::IMAGE_BYTES_MAX) {
+        for extent in changes.extents(0..cluster.disk_bytes(open), meta::txn::IMAGE_BYTES_MAX) {
             match extents.last_mut() {
                 Some(last) if last.offset + last.length == extent.offset && last.data == extent.data => {
                     last.length += extent.length

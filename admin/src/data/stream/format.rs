@@ -2,10 +2,10 @@
 
 use crate::Error;
 use crate::error::StreamError;
-use attach::proto::Fields;
-use meta::admin::IMAGE_BYTES_MAX;
+use meta::txn::IMAGE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
+use wire::fields::Fields;
 use wire::{BLOCK_BYTES, block_crc};
 
 const MAGIC: &[u8; 16] = b"\x89DRYSTONESTREAM\n";

@@ -2,9 +2,7 @@
 
 use super::background::Background;
 use crate::Error;
-use crate::context::Stop;
 use crate::data::transfer::{Polled, STOP_POLL};
-use crate::deadline::Deadline;
 use crate::error::StreamError;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
@@ -15,6 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::Deadline;
 
 /// Precedes each message. Whatever else a login prints is skipped.
 const MARK: &[u8] = b"\x1edrystone ";
@@ -80,7 +80,7 @@ impl Line {
             (Some((_, limit)), _) if self.has_timed_out() => {
                 Error::timed_out("the transfer to make progress", *limit)
             }
-            (_, stopped) => stopped.err().unwrap_or(error),
+            (_, stopped) => stopped.err().map_or(error, Error::from),
         }
     }
 

@@ -8,19 +8,20 @@ use super::send::Outgoing;
 use super::source::{Source, temporary_name};
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use crate::context::{Bar, Step, Stop, Unattended};
+use crate::context::{Bar, Step, Unattended};
 use crate::data::transfer::{OnLost, Pace, Polled};
 use crate::error::{StreamError, doing};
-use crate::system::process::thread;
 use client::OpenMode;
-use meta::admin::forecast::Reports;
-use meta::admin::reads_map;
 use meta::space::available_below;
+use meta::txn::forecast::Reports;
+use meta::txn::reads_map;
 use placement::Image;
 use placement::layers::Snapshot;
 use std::io::{PipeReader, PipeWriter};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::process::thread;
 use wire::PoolId;
 
 /// How often the room in the target's pool is checked.
@@ -90,7 +91,10 @@ fn read_into(
 ) -> Result<(), Error> {
     let mut input = Polled(OwnedFd::from(input).into());
     // The client has to answer its node while the writer scans, or it would stop counting as a user.
-    let mut idle = || pace.stop.check().and_then(|()| cluster.id().map(drop));
+    let mut idle = || {
+        pace.stop.check()?;
+        cluster.id().map(drop)
+    };
     let mut reader = Reader::new(&mut input, &mut idle)?;
     pace.bar.tell(Step::Restart);
 

@@ -7,17 +7,18 @@ use super::source::hold_number;
 use super::{identity, is_of_one_image};
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::context::{Context, Step, Stop};
+use crate::context::{Context, Step};
 use crate::data::transfer::{Moved, Pace, Pipeline};
-use crate::deadline::{Deadline, wall_ms};
 use crate::error::StreamError;
 use crate::words::dated_name;
 use client::{MAX_IO_BYTES, Op, OpenMode};
-use meta::admin::quoted;
+use meta::txn::quoted;
 use placement::layers::{CopyOf, Receiving, Snapshot, Stage};
 use placement::{Image, Pool, key};
 use reactor::IoBuf;
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::{Deadline, wall_ms};
 use wire::Layer;
 
 /// How much work a kill can cost. It also keeps the client known as a user while the source is silent.
@@ -137,7 +138,7 @@ pub fn receive(
 ) -> Result<Received, Error> {
     let (header, name) = (&reader.header.clone(), target.name);
     if header.kind() != placement::files::Kind::of(name) {
-        meta::admin::files::check_same_kind(header.kind(), name)?;
+        meta::txn::files::check_same_kind(header.kind(), name)?;
     }
     let mut claim = claim(cluster, header, target)?;
     let applied = cluster.open(name, OpenMode::Import).and_then(|mut open| {

@@ -9,12 +9,12 @@ use super::line::Line;
 use super::receive::{self, Sent, Target};
 use super::verify::{self, Scope};
 use crate::cluster::{Cluster, Contact};
-use crate::context::{Bar, Stop, Unattended};
+use crate::context::{Bar, Unattended};
 use crate::data::transfer::{LostRange, Pace};
 use crate::error::StreamError;
 use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
-use meta::admin::edit::Edit;
+use meta::txn::edit::Edit;
 use placement::layers::{self, Receiving, Snapshot, Stage, key_of};
 use placement::{Image, ImageState};
 use serde::de::IgnoredAny;
@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;
+use support_os::Stop;
 
 /// Of the requests and their answers.
 pub(super) const VERSION: u32 = 1;
@@ -112,7 +113,7 @@ pub(super) struct Backup {
 
 /// How often a cluster has given data up.
 pub(super) fn losses_of(cluster: &mut Cluster) -> Result<u64, Error> {
-    Ok(cluster.value(meta::admin::disks::LOSSES)?.unwrap_or(0))
+    Ok(cluster.value(meta::txn::disks::LOSSES)?.unwrap_or(0))
 }
 
 /// Serves one sender. A failure is told to the sender.
@@ -237,7 +238,7 @@ impl Receiver<'_> {
         let mut revision_of =
             |key: &str| cluster.get::<IgnoredAny>(key).map(|found| found.map(|(_, revision)| revision));
         let is_unfinished_stale = unfinished.is_some()
-            && revision_of(meta::admin::disks::LOSSES)? > revision_of(&key_of(layers::OPTIONS, image.id))?;
+            && revision_of(meta::txn::disks::LOSSES)? > revision_of(&key_of(layers::OPTIONS, image.id))?;
         Ok(State {
             now_ms,
             is_foreign: !is_copy && !is_new,
@@ -301,7 +302,7 @@ impl Receiver<'_> {
         let is_new = receive::existing(&mut self.cluster, &self.hello.name)?.is_none();
         let pool = if is_new { Some(self.pool()?) } else { self.hello.pool.clone() };
         let (stop, bar) = (self.stop, Bar::hidden());
-        let mut reader = Reader::new(line, &mut || stop.check())?.followed_by_more();
+        let mut reader = Reader::new(line, &mut || Ok(stop.check()?))?.followed_by_more();
         let sent = Some(Sent { source: &self.hello.source, undated, losses: self.losses });
         let target = Target { name: &self.hello.name, pool: pool.as_deref(), sent };
         let pace = Pace { depth: self.hello.depth, bar: &bar, stop, patience: None };

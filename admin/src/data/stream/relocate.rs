@@ -1,4 +1,4 @@
-//! One run of `image move`. `meta::admin::moves` has its first and last transactions.
+//! One run of `image move`. `meta::txn::moves` has its first and last transactions.
 //!
 //! A run streams the source's snapshots into the staging image, the oldest first, and then one that it takes itself. What is left
 //! to do follows from the snapshots of both, so a run continues wherever the last one stopped. The source stays usable until the
@@ -16,8 +16,8 @@ use crate::data::transfer::Pace;
 use crate::error::StreamError;
 use crate::{Error, users};
 use client::OpenMode;
-use meta::admin::edit::{Edit, Purpose};
-use meta::admin::{AdminError, moves};
+use meta::txn::edit::{Edit, Purpose};
+use meta::txn::{AdminError, moves};
 use placement::layers::{self, ImageOptions, Snapshot, Stage};
 use placement::{Image, ImageState};
 use std::collections::BTreeSet;

@@ -4,10 +4,7 @@ use super::line::Line;
 use super::receiver::{Answer, Failure, Request};
 use crate::Error;
 use crate::cluster::Contact;
-use crate::context::Stop;
-use crate::deadline::Deadline;
 use crate::error::StreamError;
-use crate::system::process::wait_for_end;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::File;
@@ -15,6 +12,9 @@ use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use support_os::Stop;
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
 
 /// How long a receiver gets to put aside what has arrived, once the line is closed.
 const ENDING_LIMIT: Duration = Duration::from_secs(15);

@@ -6,14 +6,15 @@ use super::identity;
 use super::source::{Source, temporary_name};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::context::{Bar, Step, Stop};
+use crate::context::{Bar, Step};
 use crate::data::transfer::{LostRange, Moved, OnLost, Pace, Pipeline, data_runs, write_failed};
-use crate::deadline::wall_ms;
-use crate::system::random_u128;
 use placement::Image;
 use placement::layers::Snapshot;
 use serde::Serialize;
 use std::io::{BufWriter, Write};
+use support_os::Stop;
+use support_os::deadline::wall_ms;
+use support_os::random_u128;
 use wire::BLOCK_BYTES;
 
 /// A full stream leaves out zeroes, but has a record after reading this much, so that its receiver sees progress.

@@ -8,17 +8,17 @@ use super::changes::Subject;
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::Context;
-use crate::deadline::wall_ms;
 use crate::error::StreamError;
-use crate::system::random_u128;
 use crate::users::{self, Asked};
 use crate::words::dated_name;
 use client::OpenMode;
-use meta::admin::edit::{Edit, Purpose};
+use meta::txn::edit::{Edit, Purpose};
 use placement::layers::{self, Snapshot};
 use placement::{Access, Hold, Image, key};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use support_os::deadline::wall_ms;
+use support_os::random_u128;
 use wire::{HoldNumber, ImageId};
 
 /// How often, and for how long, the client works that keeps snapshots open.
@@ -170,7 +170,7 @@ impl Source {
                     cluster.close(live.open);
                     return opened.map(|source| Self { is_own: true, ..source });
                 }
-                Err(Error::Plan(meta::admin::AdminError::Layers(why))) => why.to_string(),
+                Err(Error::Plan(meta::txn::AdminError::Layers(why))) => why.to_string(),
                 Err(
                     error @ Error::Admin {
                         source: client::AdminError::NoAnswer { last: wire::Status::NoSpace },

@@ -4,11 +4,11 @@ use super::background::Background;
 use super::remote::Route;
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use crate::deadline::Deadline;
 use crate::error::StreamError;
-use meta::admin::edit::{Edit, sending_key, target_checksum};
-use meta::admin::send_history::{Event, printable};
+use meta::txn::edit::{Edit, sending_key, target_checksum};
+use meta::txn::send_history::{Event, printable};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -92,7 +92,7 @@ fn take_lease(contact: &Contact, image: ImageId, target: &str) -> Result<Backgro
     let begin = move || {
         let cluster = contact.connect()?;
         let number = cluster.own_lease();
-        let process = format!("process {} on {}", std::process::id(), crate::system::host_name());
+        let process = format!("process {} on {}", std::process::id(), support_os::host_name());
         let (mut lease, take) =
             (Lease(cluster, number), Edit::TakeTurn { image, target, process, lease: number });
         let deadline = Deadline::after(TURN_LIMIT);

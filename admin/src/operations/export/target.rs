@@ -3,14 +3,14 @@
 use crate::Error;
 use crate::context::Context;
 use crate::data::transfer::Sink;
-use crate::system::paths::{directory_of, open_directory_of};
-use crate::system::signatures;
 use crate::units::ByteSize;
 use rustix::fs::OFlags;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{ErrorKind, IsTerminal, Seek, SeekFrom};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use support_os::paths::{directory_of, open_directory_of};
+use support_os::signatures;
 use tempfile::NamedTempFile;
 
 /// Where an export goes.

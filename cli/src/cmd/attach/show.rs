@@ -1,11 +1,11 @@
 //! `drystone attach show`: what to paste so that a program uses an image.
 
 use crate::cmd::Global;
-use crate::output;
 use admin::Error;
+use attach_service::service::{MACHINES, SOCKET};
+use attach_service::snippets::{self, Credentials, Server, names, version};
 use clap::{Args, ValueEnum};
-use host::service::{MACHINES, SOCKET};
-use host::snippets::{self, Credentials, Server, names, version};
+use cli_output as output;
 use std::path::PathBuf;
 
 /// Which image, for whom.

@@ -2,7 +2,6 @@
 
 use crate::cmd::{Global, Table, or_dash};
 use admin::disk_status;
-use admin::system::signatures::listed;
 use admin::units::{ByteSize, disk_size};
 use admin::words::shell_word;
 use clap::Args;
@@ -13,6 +12,7 @@ use node::note::{self, DiskLabel, Owner};
 use node::{Error, backup, rescue};
 use std::io::Read;
 use std::path::PathBuf;
+use support_os::signatures::listed;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision};
 
 /// `disk info`.

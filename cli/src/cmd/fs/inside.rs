@@ -5,9 +5,9 @@ use crate::cmd::{Consent, Global, Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::units::ByteSize;
+use admin_volumes::locks;
+use admin_volumes::quota::{self, Whose};
 use clap::{ArgGroup, Args, Subcommand};
-use manage::locks;
-use manage::quota::{self, Whose};
 use std::path::PathBuf;
 
 /// What to do with quotas.

@@ -42,12 +42,12 @@ pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
         let mut command =
             Command::new(std::env::current_exe().map_err(admin::error::doing("find this program"))?);
         command.args(words);
-        return global.done(&fuse::detach(command)?);
+        return global.done(&files_fuse::detach(command)?);
     }
-    let mut settings = fuse::Settings::default();
+    let mut settings = files_fuse::Settings::default();
     (settings.name, settings.at) = (admin::files::own_name(spec).to_owned(), args.dir);
     (settings.read_only, settings.allow_other) = (args.read_only, args.allow_other);
-    fuse::mount(&global.contact(), &settings, global)
+    files_fuse::mount(&global.contact(), &settings, global)
 }
 
 /// Which mount ends.
@@ -61,6 +61,6 @@ pub struct UnmountArgs {
 }
 
 pub(super) fn unmount(global: &Global, args: &UnmountArgs) -> Result<(), Error> {
-    fuse::unmount(&args.dir, args.force)?;
+    files_fuse::unmount(&args.dir, args.force)?;
     global.done(&format!("{} unmounted", args.dir.display()))
 }

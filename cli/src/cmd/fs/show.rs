@@ -6,7 +6,7 @@ use admin::cluster::Cluster;
 use admin::error::Described;
 use admin::files::{Services, ShownFs, export_flags, quota_in_words};
 use admin::units::ByteSize;
-use meta::admin::some_of;
+use meta::txn::some_of;
 use placement::files::{Export, Kind};
 use serde::Serialize;
 use std::collections::BTreeSet;

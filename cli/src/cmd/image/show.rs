@@ -9,8 +9,8 @@ use admin::operations::image::in_words;
 use admin::units::{ByteSize, Seconds, disk_size};
 use admin::usage::{self, ImageSpace, Used};
 use admin::{Error, users};
-use meta::admin::some_of;
 use meta::date::date;
+use meta::txn::some_of;
 use std::collections::BTreeMap;
 use wire::ImageId;
 

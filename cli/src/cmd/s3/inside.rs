@@ -5,15 +5,15 @@ use crate::cmd::{Consent, Global, Table, or_dash, yes_no};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::system::paths::read_text;
 use admin::units::ByteSize;
+use admin_volumes::access_keys::{self, Given};
+use admin_volumes::buckets::{self, BucketInfo};
+use admin_volumes::grants::Grant;
 use clap::{ArgGroup, Args, Subcommand};
-use manage::access_keys::{self, Given};
-use manage::buckets::{self, BucketInfo};
-use manage::grants::Grant;
 use meta::date::date;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
+use support_os::paths::read_text;
 
 /// More of a file is not read: no secret is as long.
 const SECRET_FILE_BYTES_MAX: u64 = 4096;

@@ -13,8 +13,8 @@
 use super::bundle::Bundle;
 use super::decide::begin_hand_over;
 use super::{Leading, PGS_PER_TXN};
-use crate::admin::put;
 use crate::planted::{Bug, Planted};
+use crate::txn::put;
 use crate::view::View;
 use meta::split::{Wait, inheritance, stopped, wait_of};
 use placement::split::{Split, Stage, split_key};

@@ -5,7 +5,7 @@
 use super::merge::{MERGED, Merged, merge, text};
 use super::{Backup, LeftOut};
 use consensus::{GROUP_KEY, Group, VOTERS_KEY};
-use meta::admin::access::strictest;
+use meta::txn::access::strictest;
 use placement::access::{self, ACCESS};
 use placement::restored::{HELD, Known, RESTORED, Restored, Source};
 use placement::{Image, NextId, Node, Pool, key, trouble};

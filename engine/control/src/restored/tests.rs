@@ -178,9 +178,9 @@ fn an_old_file_is_completed_by_the_disks_and_what_was_removed_since_is_damaged()
     let now = after_restore(5, Some(&old), Some(&new));
     assert_eq!(now.images(), ["a", "recovered-2 Erased", "c Erased", "b"]);
     assert_eq!(now.view().image_bytes(ImageId(1)), Some(4 * OBJECT));
-    let mut keys = crate::admin::Keys::default();
+    let mut keys = crate::txn::Keys::default();
     keys.add(MetaReply::Range { revision: now.revision, items: now.items(), more: false }).unwrap();
-    assert!(crate::admin::images::remove(&keys, ImageId(3)).is_ok(), "nothing is left to protect");
+    assert!(crate::txn::images::remove(&keys, ImageId(3)).is_ok(), "nothing is left to protect");
     assert!(now.revision > new.revision && now.view().pgs().is_empty());
     assert!(now.view().nodes().is_empty(), "a node that was removed is not waited for");
     let restored = now.restored().unwrap();

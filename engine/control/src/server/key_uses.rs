@@ -2,7 +2,7 @@
 
 use crate::mirror::Mirror;
 use crate::view::parse;
-use meta::admin::put;
+use meta::txn::put;
 use placement::access::{KEY_USE_EVERY_MS, KeyUse, key_of, use_of};
 use reactor::session::Accepted;
 use reactor::{Mono, WallMs};

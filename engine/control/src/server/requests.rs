@@ -2,16 +2,16 @@
 //! entry of the audit trail that goes with a change.
 //!
 //! A restricted key sends no transaction of its own making, but for those that take and give back an image. It sends an *edit*,
-//! which this node plans from its own copy of the keys (`meta::admin::edit`).
+//! which this node plans from its own copy of the keys (`meta::txn::edit`).
 
 use super::sight::{Sight, sees};
 use super::{Server, Session};
 use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
 use crate::mirror::Mirror;
 use crate::view::{View, parse};
-use meta::admin::join::Grant;
-use meta::admin::{AdminError, edit};
 use meta::rates::ASK_RATES;
+use meta::txn::join::Grant;
+use meta::txn::{AdminError, edit};
 use meta::{audit, pg_count, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
 use placement::{USERS, key};

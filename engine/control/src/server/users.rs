@@ -2,8 +2,8 @@
 //! open images for as long as they have them open.
 
 use super::{Server, Session};
-use crate::admin::NAME_BYTES_MAX;
 use crate::mirror::Mirror;
+use crate::txn::NAME_BYTES_MAX;
 use placement::layers::parse_snapshot_key;
 use placement::split::{NAMED_MAX, OldClient};
 use placement::{Access, Handle, ImageUser, Introduction, Program, USERS, key, user_key};

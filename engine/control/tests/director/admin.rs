@@ -1,10 +1,10 @@
 //! Administrators who act at the same time, and the reconciler.
 
 use super::world::*;
-use control::admin::change::{PoolChange, change_pool};
-use control::admin::votes::{Roster, next_change};
-use control::admin::{self, AdminError, Keys, disks, nodes};
-use control::reconciler::Reconciler;
+use engine_control::reconciler::Reconciler;
+use engine_control::txn::change::{PoolChange, change_pool};
+use engine_control::txn::votes::{Roster, next_change};
+use engine_control::txn::{self, AdminError, Keys, disks, nodes};
 use placement::{DiskRecord, Drain, DrainScope, Retired, Settings, SliceMark, key, layout};
 use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, Revision, SessionId, SliceId};
@@ -80,8 +80,8 @@ fn of_two_commands_that_exclude_each_other_one_fails_and_is_refused_when_planned
     let drain_2: Command = |keys| nodes::drain_node(keys, NodeId(2), DrainScope::Everything, 0);
     let more_copies: Command =
         |keys| Ok(change_pool(keys, "p", &PoolChange { copies: Some(3), ..Default::default() })?.1);
-    let new_image: Command = |keys| Ok(admin::create_image(keys, "p", "i", 4096, 0)?.1);
-    let remove_pool: Command = |keys| admin::remove_pool(keys, "p");
+    let new_image: Command = |keys| Ok(txn::create_image(keys, "p", "i", 4096, 0)?.1);
+    let remove_pool: Command = |keys| txn::remove_pool(keys, "p");
     let pairs = [
         (retire_1, retire_2),
         (drain_1, drain_2),
@@ -237,7 +237,7 @@ fn votes_move_one_at_a_time_and_their_number_falls_only_for_lack_of_nodes() {
 #[test]
 fn an_image_is_removed_only_with_its_record_and_its_name() {
     let mut world = cluster(1, 1, 1);
-    let (image, request) = admin::create_image(&world.keys(), "p", "i", 4096, 0).unwrap();
+    let (image, request) = txn::create_image(&world.keys(), "p", "i", 4096, 0).unwrap();
     assert!(world.applies(&request));
     world.put(&key::image(image.id), &"damaged by hand");
     assert!(matches!(world.view.changed_image(), Some((_, Some(_)))));

@@ -2,10 +2,10 @@
 
 use super::admin::with_disks;
 use super::world::*;
-use control::Planted;
-use control::admin::{AdminError, disks};
-use control::claims::OldCopies;
-use control::director::decide::PgRequest;
+use engine_control::Planted;
+use engine_control::claims::OldCopies;
+use engine_control::director::decide::PgRequest;
+use engine_control::txn::{AdminError, disks};
 use placement::trouble::{LostBlocks, lost_key};
 use placement::{DrainScope, PgRecord, Retired, key};
 use wire::control::MetaRequest;
@@ -89,7 +89,7 @@ fn a_pg_serves_down_to_its_minimum_and_data_positions_lead() {
 /// 2+1 in which one position has an old and a new holder in sync, and then all other members go.
 fn left_with_one_position(planted: Planted) -> World {
     let mut world = cluster(4, 2, 1);
-    world.director = control::director::Director::new(planted);
+    world.director = engine_control::director::Director::new(planted);
     world.director.lead(&world.view, world.now);
     let [first, moved, third] = world.record(PG).target[..] else { panic!("three members") };
     world.stop(third);
@@ -113,7 +113,7 @@ fn the_old_and_the_new_holder_of_a_position_count_once() {
 #[test]
 #[should_panic(expected = "too few positions")]
 fn counting_members_is_seen() {
-    left_with_one_position(Planted::with(control::planted::Bug::MembersCounted));
+    left_with_one_position(Planted::with(engine_control::planted::Bug::MembersCounted));
 }
 
 #[test]

@@ -7,10 +7,10 @@ mod reach;
 mod restored;
 mod world;
 
-use control::Planted;
-use control::director::Director;
+use engine_control::Planted;
+use engine_control::director::Director;
 #[cfg(feature = "planted")]
-use control::director::decide::PgRequest;
+use engine_control::director::decide::PgRequest;
 use placement::{DrainScope, PgRecord, Pool, key};
 #[cfg(feature = "planted")]
 use wire::PgId;
@@ -356,7 +356,7 @@ fn a_removed_pool_is_cleared_away() {
 #[cfg(feature = "planted")]
 #[test]
 fn the_planted_bugs_of_the_director_break_the_invariants() {
-    use control::planted::Bug;
+    use engine_control::planted::Bug;
     for bug in [Bug::DemoteBeforeLeaseExpiry, Bug::PickStalePrimary] {
         let caught = std::panic::catch_unwind(|| {
             let mut world = World::new(3, 3, 1);

@@ -2,9 +2,9 @@
 //! of sync, leaders change, transactions are late and lose races.
 
 use super::world::*;
-use control::Planted;
-use control::director::Director;
-use control::director::decide::PgRequest;
+use engine_control::Planted;
+use engine_control::director::Director;
+use engine_control::director::decide::PgRequest;
 use placement::DrainScope;
 use proptest::prelude::*;
 use std::collections::BTreeSet;

@@ -1,8 +1,8 @@
 //! Members that are alive and that a primary cannot reach.
 
 use super::world::*;
-use control::director::decide::{PgRequest, fulfil};
-use control::director::hold_down::{CALM_MS, HOLD_MS};
+use engine_control::director::decide::{PgRequest, fulfil};
+use engine_control::director::hold_down::{CALM_MS, HOLD_MS};
 use placement::PgRecord;
 use std::collections::BTreeSet;
 use wire::{PgId, SliceId};

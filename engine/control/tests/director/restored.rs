@@ -1,7 +1,7 @@
 //! Metadata that was restored is older than the disks.
 
 use super::*;
-use control::restored::{NotYet, confirm, settle, unheard};
+use engine_control::restored::{NotYet, confirm, settle, unheard};
 use placement::restored::{Held, HeldImage, HeldShards, Known, PgSet, RESTORED, Restored, held_key};
 use placement::{Image, NextId};
 use std::collections::{BTreeMap, BTreeSet};

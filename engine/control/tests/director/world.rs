@@ -1,11 +1,11 @@
 //! The metadata store, the director's view of it, and everybody who acts on it, driven by hand. Every record
 //! written is checked.
 
-use control::Planted;
-use control::director::decide::{PgRequest, finish_hand_over, fulfil};
-use control::director::gone::Gone;
-use control::director::{Director, Plan, put_record};
-use control::view::{PgEntry, View};
+use engine_control::Planted;
+use engine_control::director::decide::{PgRequest, finish_hand_over, fulfil};
+use engine_control::director::gone::Gone;
+use engine_control::director::{Director, Plan, put_record};
+use engine_control::view::{PgEntry, View};
 use placement::{Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,9 +2,9 @@
 //! thing, metadata voter included. (The simulator does the same with faults.)
 #![allow(dead_code, clippy::unwrap_used, clippy::expect_used)] // every test uses its own part
 
-use control::{ControlConfig, ControlCore, ControlStatus, MetaRegion, Planted, StatusInner, Voter};
 use engine::CoreMsg;
 use engine::msg::{Opened, PgReport};
+use engine_control::{ControlConfig, ControlCore, ControlStatus, MetaRegion, Planted, StatusInner, Voter};
 use placement::{Disk, Slice};
 use reactor::*;
 use std::cell::RefCell;
@@ -256,7 +256,7 @@ impl Rig {
             advertise: [127, 0, 0, 1].into(),
             http_listen: Some(http_address(id)),
             metrics_token: None,
-            links: Some(control::LinksPage::new(|| "[]".to_owned())),
+            links: Some(engine_control::LinksPage::new(|| "[]".to_owned())),
             voters: self.voters.clone(),
             meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: 8 << 20 }),
             data_cores: 2,
@@ -265,8 +265,8 @@ impl Rig {
             disk_labels: Vec::new(),
             problems: Vec::new(),
             session: None,
-            lease_ttl_ms: control::LEASE_TTL_MS,
-            lease_renew_ms: control::LEASE_RENEW_MS,
+            lease_ttl_ms: engine_control::LEASE_TTL_MS,
+            lease_renew_ms: engine_control::LEASE_RENEW_MS,
             registry: prometheus::Registry::new(),
             status: Arc::default(),
             version: "test".into(),
@@ -540,9 +540,9 @@ impl Client {
     }
 
     /// Reads what an administrative function needs.
-    pub fn read(&mut self, rig: &mut Rig, prefixes: &[String]) -> control::admin::Keys {
-        let mut keys = control::admin::Keys::default();
-        for request in control::admin::ranges(prefixes) {
+    pub fn read(&mut self, rig: &mut Rig, prefixes: &[String]) -> engine_control::txn::Keys {
+        let mut keys = engine_control::txn::Keys::default();
+        for request in engine_control::txn::ranges(prefixes) {
             keys.add(self.ask(rig, request)).unwrap();
         }
         keys

@@ -23,8 +23,8 @@ use super::{Context, Primary};
 use crate::op::LOCAL;
 use crate::planted::Bug;
 use crate::stripe::Piece;
+use engine_store::{ShardChange, SliceStore, StoreError};
 use reactor::{Frame, IoBuf};
-use store::{ShardChange, SliceStore, StoreError};
 use wire::shard::{Position, Shard, ShardNote, Stripe};
 use wire::{FrameKind, Header, ObjectId, Version};
 

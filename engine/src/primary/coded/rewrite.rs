@@ -17,7 +17,7 @@ use crate::primary::{Context, Primary};
 use crate::slab::Key;
 use crate::stripe::{Decoded, Piece};
 use crate::ticket;
-use erasure::SUM_BYTES;
+use engine_erasure::SUM_BYTES;
 use reactor::invariant::OrBug;
 use wire::ObjectId;
 use wire::frame::FLAG_RECOVERY;
@@ -140,7 +140,7 @@ impl Primary {
         self.take_over(cx, key, FLAG_RECOVERY, state);
     }
 
-    /// What a scrub has found of a coded object: whether a shard `is_bad`, and the sums (`erasure::Weights`) of those that were read.
+    /// What a scrub has found of a coded object: whether a shard `is_bad`, and the sums (`engine_erasure::Weights`) of those that were read.
     /// Returns the errors beside bad shards. Where a row's shards do not fit together and the wrong one cannot be told, data wins.
     pub(crate) fn judge_shards(
         &mut self,
@@ -166,8 +166,8 @@ impl Primary {
                 row_sums.sort_by_key(|(position, _)| *position);
                 row_sums.dedup_by_key(|(position, _)| *position);
                 match cx.shared.coders.of(code).check(&row_sums) {
-                    erasure::Verdict::Agree => continue,
-                    erasure::Verdict::Wrong(position) => {
+                    engine_erasure::Verdict::Agree => continue,
+                    engine_erasure::Verdict::Wrong(position) => {
                         let slices = self.slices_of(self.holders_of(position));
                         tracing::error!(%object, row, position = position.0, ?slices, "scrub: wrong shard");
                         wrong |= 1 << position.0;

@@ -114,7 +114,7 @@ fn with_n_shards_left_an_empty_member_is_filled_and_writes_need_it() {
     c.decide(2, &[2, 3, 4, 5, 6], &[2, 3, 4, 5]);
     let conn = c.connect(2);
     c.store(conn, 3, 0, &pattern(9)[..4]);
-    assert_eq!((c.presence(6, 3), c.presence(6, 4)), (c.presence(2, 3), store::Presence::Absent));
+    assert_eq!((c.presence(6, 3), c.presence(6, 4)), (c.presence(2, 3), engine_store::Presence::Absent));
     c.tell(2, CoreMsg::Settings(Default::default()));
     c.wait("all is there", |c| c.equal(&[2, 6]));
     c.min_copies = 4;

@@ -243,7 +243,7 @@ fn after_a_loss_is_accepted_members_are_recovered_at_once() {
     let (acting, accepted_at) = ([0, 3, 4], Some(Epoch(c.record.epoch.0 + 1)));
     c.record = placement::PgRecord { accepted_at, ..c.next_record(0, &acting, &[0, 3]) };
     c.announce();
-    c.wait("recovered", |c| c.presence(4, 0) != store::Presence::Absent && c.equal(&acting));
+    c.wait("recovered", |c| c.presence(4, 0) != engine_store::Presence::Absent && c.equal(&acting));
     assert_eq!(
         (c.fetch(conn, 0, 0, 16), c.fetch(conn, 0, 16, 1)),
         (Ok(pattern(1)[..16].to_vec()), Err(Status::Corrupt))

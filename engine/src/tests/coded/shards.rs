@@ -98,7 +98,7 @@ fn falsify(c: &mut Cluster, node: usize) {
     };
     let data = [IoBuf::copy_of(&[0xee; BLOCK_BYTES]).unwrap()];
     let (version, mask, crcs) = (stripe.version, 1 << shard.first(), &[block_crc(data[0].as_slice())]);
-    let change = store::ShardChange { object: object(0), version, note, mask, data: &data, crcs };
+    let change = engine_store::ShardChange { object: object(0), version, note, mask, data: &data, crcs };
     store.change_shard(env, Key::NONE.tagged(ticket::NONE), change).unwrap();
     store.flush(env);
     c.pass(10);

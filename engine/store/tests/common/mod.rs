@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
+use engine_store::*;
 use reactor::*;
-use store::*;
 use wire::*;
 
 pub const B: usize = BLOCK_BYTES;
@@ -101,7 +101,7 @@ pub struct TestEnv {
     /// Writes to the first device that begin with a commit block.
     pub commits_on_disk: u64,
     /// With it, time passes.
-    pub head: Option<simenv::disk::Head>,
+    pub head: Option<sim_env::disk::Head>,
     pub time: u64,
     pair: Option<DiskSuper>,
 }
@@ -647,10 +647,12 @@ pub fn features(env: &TestEnv) -> [u64; 2] {
 pub fn check_disk(env: &TestEnv) -> CheckReport {
     let options = CheckOptions { cluster: Some(CLUSTER), verify_data: true };
     match env.pair.clone() {
-        Some(disk) => {
-            store::check::check(&Joined::new(Device(env, 0), Device(env, SSD_AT), disk), env.size, options)
-        }
-        None => store::check::check(env, env.size, options),
+        Some(disk) => engine_store::check::check(
+            &Joined::new(Device(env, 0), Device(env, SSD_AT), disk),
+            env.size,
+            options,
+        ),
+        None => engine_store::check::check(env, env.size, options),
     }
 }
 

@@ -5,7 +5,7 @@ use super::failover::Step;
 use super::state::{Lease, Ranges};
 use crate::caller::{Guest, is_once_only};
 use crate::{Host, Server, Status};
-use files_protocol::{Body, ClientId, Error, Files, Handle, Lock, LockKind, Op, Reply, Who};
+use files_protocol::{Body, ClientId, Credentials, Error, Files, Handle, Lock, LockKind, Op, Reply};
 use wire::ImageId;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,7 +42,7 @@ impl<H: Host> Server<H> {
     /// Waits for as long as the file system has no leader.
     pub async fn do_chore(&self, chore: Chore) {
         let (files, root) = (self.host.files(), Handle::root(chore.image));
-        let who = Who { client: chore.id, ..Who::default() };
+        let who = Credentials { client: chore.id, ..Credentials::default() };
         let result = match chore.work {
             Work::Renew => {
                 let result = files.call(&who, root, Op::Renew).await;
@@ -72,7 +72,7 @@ impl<H: Host> Server<H> {
     }
 
     /// Several may run at once. New locks wait until one has ended, and after that none sends anything.
-    async fn sweep(&self, chore: Chore, who: &Who) -> Result<(), Error> {
+    async fn sweep(&self, chore: Chore, who: &Credentials) -> Result<(), Error> {
         let (files, mut after) = (self.host.files(), 0);
         let goes_on = || self.with_lease(chore, |lease| lease.has_leftovers) == Some(true);
         if goes_on() {
@@ -200,7 +200,7 @@ impl<'a, H: Host> Compound<'a, H> {
         let Member { file, client, lease, .. } = *member;
         let chore =
             Chore { client, id: member.guest.who.client, image: file.image, lease, work: Work::Sweep };
-        let who = Who { client: chore.id, ..Who::default() };
+        let who = Credentials { client: chore.id, ..Credentials::default() };
         let result = Box::pin(self.caller.server.sweep(chore, &who)).await;
         self.judge(member, result.map_err(Status::from))
     }

@@ -27,7 +27,6 @@ use state::StateId;
 use std::cell::RefMut;
 
 /// The numbers of the operations that are served.
-#[allow(missing_docs, reason = "named as in the RFC")]
 pub mod operation {
     pub const ACCESS: u32 = 3;
     pub const CLOSE: u32 = 4;

@@ -7,7 +7,7 @@ use super::{Compound, OPAQUE_BYTES_MAX};
 use crate::rpc::{AUTH_NONE, AUTH_SYS, User};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, RECORD_BYTES_MAX, Server, Status, digest, octets};
-use files_protocol::{ClientId, Once};
+use files_protocol::{ClientId, IdempotencyKey};
 use std::rc::Rc;
 
 const CLIENTS_MAX: usize = 4096;
@@ -50,9 +50,9 @@ pub(super) struct RequestId {
 
 impl RequestId {
     /// The name of a change of the operation with this index.
-    pub(super) fn once(&self, index: u32, step: Step) -> Once {
+    pub(super) fn once(&self, index: u32, step: Step) -> IdempotencyKey {
         let numbers = [self.slot, self.sequence, self.checksum, index, step as u32].map(u32::to_be_bytes);
-        Once(digest(&[&self.session, numbers.as_flattened()]))
+        IdempotencyKey(digest(&[&self.session, numbers.as_flattened()]))
     }
 }
 

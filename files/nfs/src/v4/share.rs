@@ -4,7 +4,7 @@
 use super::lease::{Chore, Member, Work};
 use super::{Compound, State};
 use crate::{Host, Server, Status};
-use files_protocol::{Body, Error, Files, Handle, Inode, Op, Share, Who};
+use files_protocol::{Body, Credentials, Error, Files, Handle, Inode, Op, Share};
 use std::cell::RefCell;
 
 /// An open that the leader may know, and that is not granted yet.
@@ -59,7 +59,7 @@ impl State {
 
 impl<H: Host> Server<H> {
     /// Has the leader keep no more of a file than the client has here.
-    pub(super) async fn release(&self, chore: Chore, who: &Who, file: Handle) -> Result<(), Error> {
+    pub(super) async fn release(&self, chore: Chore, who: &Credentials, file: Handle) -> Result<(), Error> {
         let op = {
             let state = &mut *self.state.borrow_mut();
             let serial = state.next_serial();
@@ -78,7 +78,7 @@ impl<H: Host> Server<H> {
     }
 
     /// Ends the share reservations that a client has not reclaimed.
-    pub(super) async fn sweep_shares(&self, chore: Chore, who: &Who) -> Result<(), Error> {
+    pub(super) async fn sweep_shares(&self, chore: Chore, who: &Credentials) -> Result<(), Error> {
         let root = Handle::root(chore.image);
         let mut after = Inode::ROOT;
         loop {

@@ -4,18 +4,18 @@
 mod meta;
 
 use consensus::codec::{Body, Chunk, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, Verdict};
+use engine_store::{
+    DiskPlan, ShardChange, SliceGeometry, SliceStore, StoreError, StoreEvent, StoreOptions, TOKENS_MIN,
+    TokenRange,
+};
 use reactor::{DiskIndex, DiskInfo, Env, Event, IoBuf, Service, Token};
-use simenv::clock::{NodeClock, SEC, US};
-use simenv::disk::DiskProfile;
-use simenv::universe::{CoreSpec, DiskId, Step, Universe};
+use sim_env::clock::{NodeClock, SEC, US};
+use sim_env::disk::DiskProfile;
+use sim_env::universe::{CoreSpec, DiskId, Step, Universe};
 use std::collections::VecDeque;
 use std::error::Error;
 use std::net::Ipv4Addr;
 use std::path::Path;
-use store::{
-    DiskPlan, ShardChange, SliceGeometry, SliceStore, StoreError, StoreEvent, StoreOptions, TOKENS_MIN,
-    TokenRange,
-};
 use wire::control::{
     Change, Compare, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, VoterAddress, VoterInfo,
     VoterRole, Write,
@@ -522,9 +522,9 @@ fn disks() -> Result<Seeds, Box<dyn Error>> {
     for number in 0..DISK_BLOCKS {
         let Some(disk) = universe.disks.get(disk) else { continue };
         disk.peek(number, &mut block);
-        if let Some(header) = store::commit::decode(&block)
-            && let Some(bytes) =
-                block.get(store::commit::HEADER..store::commit::HEADER + usize::from(header.used))
+        if let Some(header) = engine_store::commit::decode(&block)
+            && let Some(bytes) = block
+                .get(engine_store::commit::HEADER..engine_store::commit::HEADER + usize::from(header.used))
             && !bytes.is_empty()
         {
             records.push([&[0x80], bytes].concat());

@@ -6,8 +6,8 @@
 )]
 
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, IoBuf, Service, Token};
-use simenv::clock::{MS, NodeClock, US};
-use simenv::universe::{CoreSpec, HostId, Step, Universe};
+use sim_env::clock::{MS, NodeClock, US};
+use sim_env::universe::{CoreSpec, HostId, Step, Universe};
 use std::cell::RefCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;

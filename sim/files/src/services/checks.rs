@@ -2,8 +2,8 @@
 
 use super::machine::{LEGACY, Machine, NEIGHBOUR, OWN, Shared};
 use crate::Verdict;
-use election::Record;
 use placement::files::{ADDRESS_HOLDER, leader_key, service_key};
+use serve_election::Record;
 use std::net::IpAddr;
 
 /// Each volume has a leader if it is to have one and some service can lead it.

@@ -3,10 +3,10 @@
 
 use super::PERCENT;
 use super::machine::Environment;
-use election::{Host, LEASE_MS};
 use placement::files::{ADDRESS_HOLDER, service_key};
 use placement::key;
 use serde_json::json;
+use serve_election::{Host, LEASE_MS};
 use wire::control::MetaRequest;
 
 pub fn step(env: &mut Environment<'_>) {

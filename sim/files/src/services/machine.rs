@@ -2,12 +2,12 @@
 
 use super::metadata::Metadata;
 use crate::world::Counts;
-use election::{ADDRESS_LIFETIME_S, Details, Election, Formats, Host, Record, Ticket, Volumes};
 use placement::files::{ADDRESS_HOLDER, Network, S3Service, Service, leader_key};
 use placement::key;
 use reactor::Mono;
 use serde_json::json;
-use simenv::rng::Stream;
+use serve_election::{ADDRESS_LIFETIME_S, Details, Election, Formats, Host, Record, Ticket, Volumes};
+use sim_env::rng::Stream;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use wire::control::{MetaReply, MetaRequest};

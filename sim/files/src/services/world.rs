@@ -4,11 +4,11 @@ use super::machine::{Environment, GRACE_MS, LEGACY, Machine, Message, NEIGHBOUR,
 use super::{PERCENT, checks, legacy};
 use crate::world::Counts;
 use crate::{Simulation, Verdict};
-use election::{Bug, Election, Host, STEP_MS, Volume};
 use placement::files::{ADDRESS, Export, FsOptions, Kind, service_key};
 use reactor::Mono;
 use reactor::Planted;
-use simenv::rng::Stream;
+use serve_election::{Bug, Election, Host, STEP_MS, Volume};
+use sim_env::rng::Stream;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use wire::{ImageId, SessionId};
 

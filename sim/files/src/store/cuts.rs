@@ -4,7 +4,7 @@ use super::model::{Model, Moment, data_of, usage};
 use crate::Verdict;
 use crate::cuts::image_of;
 use crate::image::{Blocks, device, overlap};
-use files::{Asker, Findings, Place};
+use files::{Findings, Place, ReplyTo};
 use reactor::Mono;
 use s3::Leader;
 use s3_protocol::*;
@@ -23,7 +23,7 @@ pub fn call(once: u64, op: Op) -> Call {
 
 /// Has a leader answer a call that changes nothing.
 pub fn ask(leader: &mut Leader, op: &Op, at: &Moment) -> Verdict<Answer> {
-    leader.submit(Asker::default(), call(0, op.clone()));
+    leader.submit(ReplyTo::default(), call(0, op.clone()));
     leader.turn(at.now())?;
     Ok(leader.answers(Mono(0), Mono(1)).last().ok_or("a call gets no answer")?.1)
 }

@@ -5,7 +5,7 @@ use super::model::{Model, Moment, Version, data_of};
 use crate::Verdict;
 use crate::image::{BLOCK, Image, numbers};
 use s3_protocol::*;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::{BTreeSet, VecDeque};
 use volume::Range;
 

@@ -5,7 +5,7 @@ use crate::image::BLOCK;
 use files::Now;
 use files_protocol::{Inode, Time};
 use reactor::Mono;
-use s3::Terms;
+use s3::StoreConfig;
 use s3_protocol::*;
 use std::collections::BTreeMap;
 use volume::Range;
@@ -15,7 +15,7 @@ use volume::Range;
 pub struct Moment {
     pub mono_ms: u64,
     pub date_ms: u64,
-    pub terms: Terms,
+    pub terms: StoreConfig,
 }
 
 impl Moment {
@@ -147,7 +147,7 @@ pub struct Model {
     /// Of all addresses that were given out.
     pub end: u64,
     /// To the changes that may come again.
-    pub replies: BTreeMap<Once, Reply>,
+    pub replies: BTreeMap<IdempotencyKey, Reply>,
     /// Of the newest version.
     pub order: (VersionId, u64),
     pub last_upload: UploadId,

@@ -100,7 +100,6 @@ impl Held {
             }
             Setting::Quota(quota) => self.bucket.quota = quota,
             Setting::Owner(owner) => self.bucket.owner = owner,
-            _ => {}
         }
     }
 }
@@ -188,7 +187,6 @@ impl Model {
         let first = match from {
             PartsFrom::After(number) => parts.partition_point(|it| it.number <= number),
             PartsFrom::Offset(offset) => parts.iter().position(|it| offset < it.offset + it.size)?,
-            _ => return None,
         };
         Some(parts[first..].iter().take(most as usize).cloned().collect())
     }
@@ -297,7 +295,6 @@ impl Model {
                     Change::Tags(tags) => details.tags = tags,
                     Change::Retention(retention, _) => details.retention = retention,
                     Change::LegalHold(is_on) => details.legal_hold = Some(is_on),
-                    _ => {}
                 }
                 Reply::Stored(held.stored(&name.key, *version)?)
             }

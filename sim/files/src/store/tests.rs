@@ -4,9 +4,9 @@ use super::cuts::{call, check};
 use super::model::Moment;
 use crate::cuts::image_of;
 use crate::image::{BLOCK, Blocks, Shared, device};
-use files::{Asker, Place};
+use files::{Place, ReplyTo};
 use reactor::Mono;
-use s3::{Bug, Leader, RunningTime, Terms};
+use s3::{Bug, Leader, RunningTime, StoreConfig};
 use s3_protocol::*;
 use volume::{Contents, Database};
 
@@ -54,7 +54,11 @@ impl Rig {
         let at = Moment {
             mono_ms: 0,
             date_ms: 20_000 * DAY_MS + 1,
-            terms: make!(Terms { may_expire: true, running: Some(RunningTime { at: Mono(0), ms: 0 }), bug }),
+            terms: make!(StoreConfig {
+                may_expire: true,
+                running: Some(RunningTime { at: Mono(0), ms: 0 }),
+                bug
+            }),
         };
         let mut rig = Self::open(&Blocks::default(), at, BucketId(0));
         rig.all([Op::CreateBucket { name: "one".into(), owner: "ann".into(), is_lockable }]);
@@ -73,7 +77,7 @@ impl Rig {
     fn answers(&mut self, ops: impl IntoIterator<Item = Op>) -> Vec<Answer> {
         for op in ops {
             self.once += 1;
-            self.leader.submit(Asker::default(), call(self.once, op));
+            self.leader.submit(ReplyTo::default(), call(self.once, op));
         }
         let mut answers = Vec::new();
         while self.leader.counts().backlog > 0 {

@@ -6,7 +6,7 @@ use super::model::{Held, Model, Version};
 use crate::image::BLOCK;
 use placement::files::{DATA_AT, VOLUME_BYTES};
 use s3_protocol::*;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 
 pub const KEYS: [&str; 20] = [
     "a",

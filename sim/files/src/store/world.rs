@@ -10,12 +10,12 @@ use super::work::{BUCKETS, KEYS, Work};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::Counts;
 use crate::{Simulation, Verdict};
-use files::{Asker, Place};
+use files::{Place, ReplyTo};
 use placement::files::DATA_AT;
 use reactor::Mono;
-use s3::{Bug, Leader, Terms};
+use s3::{Bug, Leader, StoreConfig};
 use s3_protocol::*;
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::collections::BTreeSet;
 use volume::Fault;
 use wire::HoldNumber;
@@ -57,7 +57,7 @@ impl Simulation for World {
         rng.shuffle(&mut keys);
         keys.truncate(rng.weighted((2, 2), &[(2, 5), (1, KEYS.len())]));
         let keep_deleted_ms = rng.weighted((3, 0), &[(1, 2_000), (1, 30_000), (1, 5 * 60_000)]);
-        let terms = make!(Terms { keep_deleted_ms, may_expire: true, bug });
+        let terms = make!(StoreConfig { keep_deleted_ms, may_expire: true, bug });
         let at = Moment { mono_ms: 0, date_ms: 20_000 * DAY_MS + rng.below(DAY_MS), terms };
         let (steps, leader, former, model, gateways, late, is_calm) = Default::default();
         Self { steps, rng, image, at, leader, former, model, gateways, keys, late, is_calm }
@@ -206,7 +206,7 @@ impl World {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");
         let (asked, now) = (call(0, cuts::all_buckets()), self.at.now());
-        former.submit(Asker::default(), asked.clone());
+        former.submit(ReplyTo::default(), asked.clone());
         if former.turn(now).is_ok() {
             for (_, answer) in former.answers(now.mono, held_until) {
                 self.model
@@ -214,7 +214,7 @@ impl World {
                     .map_err(|_| "a former leader tells what is no longer so")?;
             }
             let change = self.next_tally().ok_or("there is no tally")?;
-            former.submit(Asker::default(), change);
+            former.submit(ReplyTo::default(), change);
             ensure!(former.turn(now).is_err(), "a former leader commits");
         }
         Ok(())
@@ -308,7 +308,7 @@ impl World {
     /// Has the model follow a leader's answers. Returns whether that is still alive.
     fn serve(&mut self, leader: &mut Leader, calls: &[Call], answered: &mut Vec<Answered>) -> Verdict<bool> {
         leader.set_terms(self.at.terms);
-        (0..).zip(calls).for_each(|(at, call)| leader.submit(Asker(1, at), call.clone()));
+        (0..).zip(calls).for_each(|(at, call)| leader.submit(ReplyTo(1, at), call.clone()));
         // Those that change nothing may get the first turn to themselves.
         let (now, mut is_alive) = (self.at.now(), true);
         if self.rng.below(100) == 0 {
@@ -316,7 +316,8 @@ impl World {
         }
         for _ in 0..2 {
             is_alive = is_alive && self.survived(leader.turn(now))?.is_some();
-            for (Asker(_, at), answer) in Vec::from_iter(leader.answers(now.mono, now.mono.plus_ms(HOLD_MS)))
+            for (ReplyTo(_, at), answer) in
+                Vec::from_iter(leader.answers(now.mono, now.mono.plus_ms(HOLD_MS)))
             {
                 let call = calls.get(at as usize).ok_or("an answer to nothing")?;
                 let words = [format!("{:?}", call.op), format!("{answer:?}")];

@@ -4,7 +4,6 @@ use super::{Scenario, usual};
 use crate::error::ChaosError;
 use crate::rig::POOL;
 use crate::stage::Stage;
-use admin::deadline::{Deadline, Stopwatch};
 use demo::fio::{FioJob, FioRun};
 use placement::PgRecord;
 use std::collections::BTreeMap;
@@ -12,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
 use wire::PgId;
 
 /// Busy threads beside the cluster, for each CPU.

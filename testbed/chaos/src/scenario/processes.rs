@@ -5,8 +5,8 @@ use crate::error::ChaosError;
 use crate::load::Sharing;
 use crate::rig::POOL;
 use crate::stage::{Form, Setting, Stage};
-use admin::deadline::Deadline;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 
 /// Longest time for the metadata group to take a change while one voter is down.
 const META_LIMIT: Duration = Duration::from_secs(20);

@@ -5,8 +5,8 @@ use crate::finding::{Anomaly, Checked};
 use crate::runner::{Target, Workload};
 use std::path::PathBuf;
 use std::process::Command;
-use system::files::mounted::Mounted;
-use system::files::rig::Rig;
+use testbed_system::files::mounted::Mounted;
+use testbed_system::files::rig::Rig;
 
 const HOSTS: usize = 3;
 const SERVICES: usize = 2;
@@ -50,14 +50,14 @@ pub struct Fuse {
 
 impl Fuse {
     pub fn start() -> Self {
-        let cluster = system::s3::http_client::small_cluster();
+        let cluster = testbed_system::s3::http_client::small_cluster();
         cluster.wait_clean();
         cluster.ok(&["fs", "create", FILE_SYSTEM, "--pool", "p"]);
         let rig = Rig::on(cluster, None, SERVICES);
 
         // As in a container, this mount cannot see the processes that use it.
         let mut contained = Command::new("unshare");
-        contained.args(["--pid", "--kill-child"]).arg(system::binary());
+        contained.args(["--pid", "--kill-child"]).arg(testbed_system::binary());
         contained.env("DRYSTONE_CLUSTER", rig.cluster.fleet.cluster_flag());
 
         let mounts = [

@@ -6,7 +6,7 @@ use crate::finding::Anomaly::{self, *};
 use crate::finding::Checked;
 use crate::history::{Event, Evidence, NEVER, Time};
 use crate::record::{Bytes, Record};
-use simenv::rng::Stream;
+use sim_env::rng::Stream;
 use std::ops::Range;
 
 const A: Record = Record { id: 1, len: 100 };

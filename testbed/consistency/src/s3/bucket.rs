@@ -4,7 +4,7 @@ use crate::finding::{Anomaly, Checked};
 use crate::stage::Client;
 use std::io::{BufReader, Cursor, Read, Write};
 use std::net::TcpStream;
-use system::s3::http_client::{Connection, Request, Response, S3};
+use testbed_system::s3::http_client::{Connection, Request, Response, S3};
 
 pub const OK: u16 = 200;
 pub const NO_CONTENT: u16 = 204;

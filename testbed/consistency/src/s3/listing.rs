@@ -6,7 +6,7 @@ use crate::finding::{Anomaly, Checked};
 use crate::history::{Evidence, History, NEVER};
 use crate::judge::listing::{self, Op, parse_entry};
 use crate::stage::{Client, Stage};
-use system::s3::http_client::escape;
+use testbed_system::s3::http_client::escape;
 
 const STEPS: u64 = 24;
 const KEYS_PER_PAGE: usize = 7;

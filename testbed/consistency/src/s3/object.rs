@@ -10,7 +10,7 @@ use crate::record::Bytes;
 use crate::stage::{Client, Stage};
 use md5::{Digest, Md5};
 use std::sync::Mutex;
-use system::s3::http_client::{Request, Response, hex};
+use testbed_system::s3::http_client::{Request, Response, hex};
 
 const STEPS: u64 = 60;
 const KEY: &str = "key";

@@ -6,16 +6,16 @@ use crate::error::{GuestError, demand};
 use crate::program;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::deadline::Deadline;
 use admin::health::ClusterStatus;
 use admin::scrape::scrape;
-use admin::system::process::last_lines;
 use demo::fleet::{Fleet, FleetPlan};
 use rustix::process::Signal;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::process::last_lines;
 use wire::ClusterId;
 
 /// The pool of all images, and the image.
@@ -192,7 +192,7 @@ impl Nodes {
     /// CPU time of all nodes that run.
     pub fn cpu_time(&self) -> Result<Duration, GuestError> {
         let pids = (0..self.fleet.nodes.len()).filter_map(|index| self.fleet.pid(index));
-        let times = pids.map(|pid| admin::system::procfs::cpu_time(pid).map(|time| time.total()));
+        let times = pids.map(|pid| support_os::procfs::cpu_time(pid).map(|time| time.total()));
         times.sum::<Result<Duration, _>>().map_err(GuestError::io("read the nodes' CPU time"))
     }
 

@@ -9,11 +9,11 @@ use super::fabric::{Fabric, SWITCHES};
 use super::system::LIMIT;
 use super::{Context, rdma};
 use crate::error::{GuestError, demand};
-use admin::deadline::{Deadline, Stopwatch};
-use admin::system::procfs;
 use demo::fio::{FioJob, Target};
 use std::path::Path;
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
+use support_os::procfs;
 
 /// Queue depths at which RDMA and TCP are compared, and how many operations that takes: a number, not a time, or what
 /// nodes do beside them would count for more on a busy machine.

@@ -7,10 +7,10 @@ use super::system::{LIMIT, wait_until};
 use super::{Context, compare, offers, pattern, rdma};
 use crate::error::{GuestError, demand};
 use crate::program;
-use admin::deadline::Deadline;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use support_os::deadline::Deadline;
 use wire::Status;
 
 /// Bytes of each node's disk, a sparse file in memory.

@@ -7,9 +7,9 @@ use super::mapping::{Host, NBD, UBLK};
 use super::system::LIMIT;
 use super::{Context, say};
 use crate::error::GuestError;
-use admin::deadline::Deadline;
 use demo::fio::{FioJob, FioResult, FioRun, Target};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 
 const OPERATIONS: [&str; 2] = ["randwrite", "randread"];
 /// Operations of a run, and of the one that says what it costs fio to start.
@@ -40,7 +40,7 @@ fn end(mut run: FioRun) -> Result<FioResult, GuestError> {
 
 /// CPU microseconds per operation and operations per second, of writes and of reads.
 fn costs(host: &Host, target: &Target) -> Result<Vec<(f64, f64)>, GuestError> {
-    let busy = || admin::system::procfs::busy_time().map_err(GuestError::io("read the machine's CPU time"));
+    let busy = || support_os::procfs::busy_time().map_err(GuestError::io("read the machine's CPU time"));
     let run = |rw, count: u32| -> Result<(Duration, FioResult), GuestError> {
         let before = busy()?;
         let result = end(start(host, target, rw, "4k", &format!("--norandommap --io_size={}k", 4 * count))?)?;

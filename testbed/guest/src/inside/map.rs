@@ -6,12 +6,12 @@ use super::mapping::{Device, Host, IMAGE_BYTES, NBD, Service, UBLK, fio_verifies
 use super::system::{LIMIT, Mount, text, tool, utf8, wait_until};
 use crate::error::{GuestError, demand};
 use crate::program;
-use admin::deadline::Deadline;
-use local::ublk::{Control, State};
+use attach_devices::ublk::{Control, State};
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 
 /// How often the service is killed.
 const KILLS: u32 = 4;
@@ -143,8 +143,7 @@ pub fn an_image_mapped_by_ublk_takes_little_memory_and_is_given_back(
     let shell = |line: String| tool("sh", &["-ec", &line]);
     let load = "--name=full --ioengine=io_uring --direct=1 --rw=randread --iodepth=128 --io_size=4M";
     shell(format!("fio {load} --filename={}", device.path))?;
-    let bytes =
-        admin::system::procfs::resident_bytes(pid).map_err(GuestError::io("see the server's memory"))?;
+    let bytes = support_os::procfs::resident_bytes(pid).map_err(GuestError::io("see the server's memory"))?;
     demand(bytes <= RESIDENT_BYTES_MAX, || format!("the server keeps {bytes} bytes"))?;
     // The first step of `unmap`, which the server may see before the device goes.
     shell(format!("udevadm settle || true; rm {RECORDS}/drystone:*"))?;
@@ -229,7 +228,7 @@ fn abandoned(host: &Host, driver: &str, behind: &mut Service) -> Result<(), Gues
     wait_until("dd to wait for the device", || Ok(read.exists() && text(&stat)?.contains(") D ")))?;
     has(&refused(nodes.command(&["unmap", IMAGE]))?, &["open in dd", "--force"])?;
     nodes.command(&["unmap", "--force", IMAGE])?;
-    let ended = admin::system::process::wait_for_end(&mut reader, Deadline::after(LIMIT))
+    let ended = support_os::process::wait_for_end(&mut reader, Deadline::after(LIMIT))
         .map_err(GuestError::io("wait for dd"))?;
     // The NBD client gives an error, the ublk driver the end of the device.
     let bytes = std::fs::read(&read).map_err(GuestError::io("see what dd has read"))?.len();

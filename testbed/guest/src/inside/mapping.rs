@@ -5,12 +5,12 @@ use super::cluster::{IMAGE, Nodes};
 use super::system::{LIMIT, text, tool, utf8, wait_until};
 use crate::error::{GuestError, demand};
 use crate::machine::Running;
-use admin::deadline::Deadline;
-use admin::system::process::{last_lines, wait_for_end};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use support_os::deadline::Deadline;
+use support_os::process::{last_lines, wait_for_end};
 
 /// Bytes of each node's disk, a sparse file in memory, and of the image.
 const DISK_BYTES: u64 = 384 << 20;

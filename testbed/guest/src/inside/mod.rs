@@ -44,10 +44,10 @@ mod vhost;
 
 use crate::error::{GuestError, demand};
 use crate::manifest::{EXIT, LOG, Manifest, Phase};
-use admin::deadline::Stopwatch;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use support_os::deadline::Stopwatch;
 
 /// A test.
 pub struct Test {

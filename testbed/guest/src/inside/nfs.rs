@@ -31,7 +31,7 @@ fn run_with(context: &Context, test: &str, cluster: &str) -> Result<(), GuestErr
     for (name, text) in SCRIPTS {
         std::fs::write(dir.path().join(name), text).map_err(GuestError::io("write a script"))?;
     }
-    let programs = admin::system::paths::directory_of(&context.manifest.drystone).display();
+    let programs = support_os::paths::directory_of(&context.manifest.drystone).display();
     let mut command = Command::new("timeout");
     command.args([LIMIT_S, "bash"]).arg(dir.path().join("nfs")).arg(&context.share);
     command.args(context.manifest.nfs_ports.iter().map(u16::to_string)).args(test.split(' '));

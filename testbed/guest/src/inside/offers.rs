@@ -1,11 +1,11 @@
 //! A peer of the negotiation for RDMA that does not keep to it, over a plain TCP connection.
 
 use crate::error::{GuestError, demand};
-use admin::deadline::Deadline;
 use net_rdma::{Gid, Offer};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
+use support_os::deadline::Deadline;
 use wire::control::{Hello, Role};
 use wire::frame::{LINK_OFFER, LINK_SWITCH};
 use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, SessionId, Status, block_crc};

@@ -5,13 +5,13 @@ use super::compare::{Cost, Row};
 use super::plain_peer::{PlainPeer, Size};
 use super::{Context, say};
 use crate::error::GuestError;
-use admin::system::procfs;
 use net_rdma::{Offer, RdmaError};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
+use support_os::procfs;
 
 /// Receives of each end: more than the largest depth.
 const RECEIVES: u16 = 64;

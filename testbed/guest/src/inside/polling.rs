@@ -4,15 +4,15 @@ use super::Context;
 use super::drive::Drive;
 use super::system::LIMIT;
 use crate::error::{GuestError, demand};
-use admin::deadline::{Deadline, Stopwatch};
-use conformance::{Disks, Host, Kind, run};
 use reactor::backend::{CoreOptions, CoreStats, DiskFile, ForeignCore, NoTransport, Polling, Transport};
 use reactor::{DiskError, DiskIndex, DiskOp, Env, Event, IoBuf, Service, Token};
+use sim_conformance::{Disks, Host, Kind, run};
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use support_os::deadline::{Deadline, Stopwatch};
 
 /// The ways to wait for a drive.
 const WAYS: [Polling; 2] = [Polling::Never, Polling::Auto];
@@ -164,8 +164,7 @@ pub fn ways_to_a_drive_are_compared(context: &Context) -> Result<(), GuestError>
                 bench.turn_until("operations before measuring", |load| load.done >= 4 * depth)?;
                 let watch = Stopwatch::start();
                 let own = || {
-                    admin::system::procfs::cpu_time(std::process::id())
-                        .map_err(GuestError::io("read CPU time"))
+                    support_os::procfs::cpu_time(std::process::id()).map_err(GuestError::io("read CPU time"))
                 };
                 let (before, cpu) = (bench.core.service().done, own()?.total());
                 let enters = bench.stats.enters.get();

@@ -8,7 +8,6 @@ use super::system::Mount;
 use crate::error::{GuestError, demand};
 use crate::manifest::{ACKED, Ack};
 use admin::cluster::{Cluster, OpenImage};
-use admin::deadline::Deadline;
 use client::{IoDone, Op, OpenMode, Options};
 use reactor::IoBuf;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +16,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use support_os::deadline::Deadline;
 
 /// Blocks of the image.
 const BLOCKS: u64 = 4096;

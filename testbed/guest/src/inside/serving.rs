@@ -7,10 +7,10 @@ use super::load::Load;
 use super::pattern;
 use super::system::{LIMIT, Mount, utf8};
 use crate::error::{GuestError, demand};
-use admin::deadline::Deadline;
 use demo::fio::{FioJob, Target};
 use placement::PG_STRIPE_OBJECTS;
 use std::path::Path;
+use support_os::deadline::Deadline;
 
 /// Size of the image that fio verifies.
 const FIO_BYTES: &str = "4MiB";

@@ -2,10 +2,10 @@
 
 use crate::error::GuestError;
 use crate::program;
-use admin::deadline::Deadline;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+use support_os::deadline::Deadline;
 
 /// Longest wait for anything in the guest, which is about ten times slower than the machine.
 pub const LIMIT: Duration = Duration::from_secs(120);

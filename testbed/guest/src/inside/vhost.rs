@@ -9,7 +9,7 @@ use crate::machine::{start, wait_for};
 use std::fs::File;
 use std::io;
 use std::process::{Command, Stdio};
-use vhost_front::{Connection, Front, LARGE_DEPTH, Layout, MEMORY_BYTES};
+use testbed_vhost_front::{Connection, Front, LARGE_DEPTH, Layout, MEMORY_BYTES};
 
 /// Twice the memory that the limited service may lock, in bytes. Its own buffers fit within that limit.
 const TOO_LARGE_BYTES: usize = 2 << 30;
@@ -45,7 +45,7 @@ fn succeeds(front: &mut Front, connection: &Connection) -> io::Result<bool> {
         if let Some((_, result)) = front.answer() {
             return Ok(result.is_some());
         }
-        if front.wait(connection)? == vhost_front::Signal::Closed {
+        if front.wait(connection)? == testbed_vhost_front::Signal::Closed {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
     }

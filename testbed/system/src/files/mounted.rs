@@ -1,13 +1,13 @@
 //! A mount for tests. Two of them are two hosts: they share nothing but the cluster.
 
 use crate::{LIMIT, TestCluster};
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
 use demo::fleet::send_signal;
 use rustix::process::{Pid, Signal};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
 
 /// Killed and unmounted when dropped.
 pub struct Mounted {

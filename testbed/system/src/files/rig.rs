@@ -2,15 +2,15 @@
 
 use crate::disk_rig::log_file;
 use crate::{LIMIT, TestCluster, wait_until};
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
 use demo::fleet::send_signal;
+use files_gateway::{Gateway, Setup};
 use files_protocol::Handle;
-use gateway::{Gateway, Setup};
 use placement::files::{Leader, SERVICES, image_name, leader_key};
 use rustix::process::{Pid, Signal};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
 
 /// A `drystone serve`. Dropping it kills it.
 pub struct Service {
@@ -169,7 +169,7 @@ impl Drop for Rig {
             let _ = Command::new("umount").args(["--lazy", "--no-canonicalize", dir]).output();
         }
         for service in self.services.iter().filter(|_| std::thread::panicking()) {
-            eprintln!("{}", admin::system::process::last_lines(&self.cluster.dir.path().join(&service.host)));
+            eprintln!("{}", support_os::process::last_lines(&self.cluster.dir.path().join(&service.host)));
         }
     }
 }

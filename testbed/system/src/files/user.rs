@@ -2,8 +2,8 @@
 
 use super::rig::Rig;
 use crate::LIMIT;
+use files_gateway::{Gateway, Setup};
 use files_protocol::*;
-use gateway::{Gateway, Setup};
 use std::net::SocketAddr;
 
 pub struct User {
@@ -25,11 +25,13 @@ impl User {
     }
 
     pub fn call(&self, at: Handle, op: Op) -> Answer {
-        self.gateway.block_on(LIMIT, self.gateway.call(&Who::default(), at, op)).unwrap()
+        self.gateway.block_on(LIMIT, self.gateway.call(&Credentials::default(), at, op)).unwrap()
     }
 
     pub fn write(&self, file: Handle, offset: u64, bytes: &[u8]) -> Answer {
-        self.gateway.block_on(LIMIT, self.gateway.write(&Who::default(), file, Some(offset), bytes)).unwrap()
+        self.gateway
+            .block_on(LIMIT, self.gateway.write(&Credentials::default(), file, Some(offset), bytes))
+            .unwrap()
     }
 
     pub fn put(&self, name: &str, bytes: &[u8]) -> Result<Handle, Error> {
@@ -41,7 +43,7 @@ impl User {
     pub fn get(&self, path: &str) -> Result<Vec<u8>, Error> {
         let step =
             |at, name: &str| Ok(self.call(at, Op::Lookup { name: name.into() })?.child.unwrap().handle);
-        let (file, who) = (path.split('/').try_fold(self.root, step)?, Who::default());
+        let (file, who) = (path.split('/').try_fold(self.root, step)?, Credentials::default());
         let read = self.gateway.block_on(LIMIT, self.gateway.read(&who, file, 0, 1 << 20)).unwrap();
         read.map(|(_, bytes)| bytes.as_slice().to_vec())
     }

@@ -2,7 +2,7 @@
 
 use crate::files::rig::Rig;
 use crate::{TestCluster, wait_until};
-use gateway::Setup;
+use files_gateway::Setup;
 use placement::files::Kind;
 use s3_gateway::{Client, Store};
 use s3_protocol::*;
@@ -139,7 +139,7 @@ impl S3Rig {
     }
 
     pub fn add_key(&self, user: &str) -> AccessKey {
-        let random = admin::system::random_u128().unwrap();
+        let random = support_os::random_u128().unwrap();
         let (id, secret) = (format!("DS{:018X}", random >> 56), format!("{random:040x}"));
         let key = make!(AccessKey { id, secret, user: user.to_owned(), may_create_buckets: true });
         self.client().call::<()>(Op::AddAccessKey(key.clone())).unwrap();

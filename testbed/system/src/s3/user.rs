@@ -1,13 +1,13 @@
 //! Somebody with a shell, who has pasted what `drystone s3 key create` prints, and runs the functions of `s3-clients/scenes`.
 
 use super::rig::S3Rig;
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
 
 const SCENES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/s3-clients/scenes");
 /// Of one scene.

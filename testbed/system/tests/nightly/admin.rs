@@ -3,8 +3,8 @@
 use admin::health::{ClusterStatus, Health};
 use drystone::OpenMode;
 use std::process::{Command, Stdio};
-use system::disk_rig::wait_for_problem;
-use system::{TestCluster, binary, pattern, said, wait_until};
+use testbed_system::disk_rig::wait_for_problem;
+use testbed_system::{TestCluster, binary, pattern, said, wait_until};
 use wire::NodeId;
 
 const IMAGE_BYTES: usize = 40 << 20;
@@ -237,7 +237,7 @@ fn a_dry_run_changes_nothing_and_a_terminal_is_asked() {
             &format!("{} node drain 4 --primaries-only {flag}", binary().display()),
             "/dev/null",
         ]);
-        let result = admin::system::process::run_with_input(
+        let result = support_os::process::run_with_input(
             terminal.env("DRYSTONE_CLUSTER", cluster.fleet.cluster_flag()),
             answer.as_bytes(),
         );

@@ -1,7 +1,7 @@
 //! schemathesis makes up requests from the OpenAPI document, and checks the answers against it.
 
 use std::process::Command;
-use system::api::ApiRig;
+use testbed_system::api::ApiRig;
 
 /// This would have the service connect to a made-up address.
 const OUTWARD: &str = "image/send";

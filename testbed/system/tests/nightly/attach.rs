@@ -1,13 +1,13 @@
 //! Images through `drystone attach`: what happens to those who use them when something else happens.
 
-use admin::deadline::{Deadline, Stopwatch};
 use demo::fleet::send_signal;
 use rustix::process::{Pid, Signal};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use system::nbd::{Attached, Raw, answer, run, spawn};
-use system::{LIMIT, TestCluster, pattern, said, wait_until};
-use vhost_front::{DEPTH, Front};
+use support_os::deadline::{Deadline, Stopwatch};
+use testbed_system::nbd::{Attached, Raw, answer, run, spawn};
+use testbed_system::{LIMIT, TestCluster, pattern, said, wait_until};
+use testbed_vhost_front::{DEPTH, Front};
 
 const MIB: usize = 1 << 20;
 /// The protocol's numbers for errors.

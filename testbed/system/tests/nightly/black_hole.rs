@@ -1,7 +1,7 @@
 //! A switch that drops large packets between hosts with jumbo frames.
 
 use std::process::Command;
-use system::{binary, said, temp_dir};
+use testbed_system::{binary, said, temp_dir};
 
 fn is_named_until_repaired(when: &str) {
     let dir = temp_dir();

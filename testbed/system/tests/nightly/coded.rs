@@ -1,8 +1,8 @@
 //! Every code that fits on 3 to 8 hosts does what `pool create` said of it, as one host after the other is killed.
 
 use admin::health::ClusterStatus;
-use system::restoring::{Contents, compare, fill, make, run};
-use system::{LIMIT, TestCluster, said};
+use testbed_system::restoring::{Contents, compare, fill, make, run};
+use testbed_system::{LIMIT, TestCluster, said};
 
 /// No multiple of an object, so that the last one has short shards.
 const IMAGE_BYTES: usize = (1 << 20) + 12_288;

@@ -2,9 +2,9 @@
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::process::Command;
-use system::hosts::assert_says;
-use system::kept_demo::{Kept, nothing_is_left};
-use system::{binary, said, temp_dir};
+use testbed_system::hosts::assert_says;
+use testbed_system::kept_demo::{Kept, nothing_is_left};
+use testbed_system::{binary, said, temp_dir};
 
 #[test]
 fn the_program_alone_shows_everything_through_nbd() {

@@ -5,14 +5,14 @@ mod clients;
 mod hosts;
 mod network;
 
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
-use files_protocol::{Create, Files, Kind, Op, Who};
+use files_protocol::{Create, Credentials, Files, Kind, Op};
 use std::process::Command;
 use std::time::Duration;
-use system::files::mounted::Mounted;
-use system::files::rig::Rig;
-use system::{LIMIT, TestCluster};
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
+use testbed_system::files::mounted::Mounted;
+use testbed_system::files::rig::Rig;
+use testbed_system::{LIMIT, TestCluster};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../guest/suites");
 /// How long the first leader lives, and the most that a later one does.
@@ -96,7 +96,7 @@ fn the_files_that_sixteen_clients_make_in_one_directory_are_restored_on_another_
             gateway.spawn(async move {
                 for number in (first..count).step_by((CLIENTS * IN_FLIGHT) as usize) {
                     let new = Create::new(number.to_string().as_bytes(), Kind::File, 0o644);
-                    own.call(&Who::default(), root, Op::Create(new)).await.unwrap();
+                    own.call(&Credentials::default(), root, Op::Create(new)).await.unwrap();
                     tell.send(()).unwrap();
                 }
             });

@@ -1,7 +1,7 @@
 //! The same engine in the fio of Debian 13 and in this machine's.
 
 use std::process::Command;
-use system::{TestCluster, binary, said};
+use testbed_system::{TestCluster, binary, said};
 
 const IMAGE_BYTES: usize = 8 << 20;
 const TRIXIE: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/fio-trixie");
@@ -9,7 +9,7 @@ const TRIXIE: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/fio-trixie");
 #[test]
 fn the_fio_of_debian_13_verifies_what_it_writes() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../bench/fio/debian-fio");
-    admin::system::process::run_to_end(Command::new(script).args(["trixie", TRIXIE])).unwrap();
+    support_os::process::run_to_end(Command::new(script).args(["trixie", TRIXIE])).unwrap();
     let cluster = TestCluster::with_image(3, IMAGE_BYTES as u64);
     let run = |fio: &str, args: &str, succeeds: bool| {
         let engine = binary().with_file_name("libdrystone_fio.so");

@@ -4,8 +4,8 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use system::disk_rig::{Loop, Mount, may_mount, need_mounts, tool};
-use system::{DISK_BYTES, TestCluster, binary, failure, temp_dir};
+use testbed_system::disk_rig::{Loop, Mount, may_mount, need_mounts, tool};
+use testbed_system::{DISK_BYTES, TestCluster, binary, failure, temp_dir};
 
 const BYTES: u64 = 512 << 20;
 const CLUSTER: &str = "5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e";
@@ -31,7 +31,7 @@ fn disk(args: &[&str], path: &Path) -> Command {
 
 fn ok(mut command: Command) -> String {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", system::said(&output));
+    assert!(output.status.success(), "{command:?}: {}", testbed_system::said(&output));
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -60,7 +60,7 @@ fn what_real_tools_make_is_known_and_nothing_of_it_is_left_to_them() {
             eprintln!("not tried: {program} is not installed");
             continue;
         };
-        assert!(made.status.success(), "{program}: {}", system::said(&made));
+        assert!(made.status.success(), "{program}: {}", testbed_system::said(&made));
         let flags = ["prepare", "--slices", "2", "--cluster-id", CLUSTER];
         let refusal = failure(disk(&flags, &target));
         assert!(refusal.contains(&format!("{name} at byte")), "{program}: {refusal}");

@@ -3,7 +3,7 @@
 use demo::fleet::free_ports;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, wait_until};
 
 fn log(cluster: &TestCluster, index: usize) -> String {
     std::fs::read_to_string(cluster.fleet.nodes[index].dir.join("log")).unwrap_or_default()
@@ -40,7 +40,7 @@ fn group(cluster: &TestCluster) -> String {
 fn three() -> TestCluster {
     let cluster = TestCluster::with_image(3, 8 << 20);
     let file = cluster.dir.path().join("content");
-    std::fs::write(&file, system::pattern(3, 4 << 20)).unwrap();
+    std::fs::write(&file, testbed_system::pattern(3, 4 << 20)).unwrap();
     cluster.ok(&["image", "import", file.to_str().unwrap(), "full", "--pool", "p"]);
     cluster.ok(&["meta", "put", "/notes/a", "1"]);
     cluster

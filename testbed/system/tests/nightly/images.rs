@@ -1,14 +1,14 @@
 //! Images that are in use, or half imported.
 
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
 use drystone::{IoError, OpenMode, Options, SubmitError, blocking};
 use rustix::fs::{FileType, Mode};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
-use system::{LIMIT, TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
+use testbed_system::{LIMIT, TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
 
 const MIB: usize = 1 << 20;
 

@@ -1,13 +1,13 @@
 //! `image move` killed at each of its steps, held up, and with more snapshots than one transaction takes.
 
-use meta::admin::edit::Edit;
-use meta::admin::edit::claim::Claimed;
+use meta::txn::edit::Edit;
+use meta::txn::edit::claim::Claimed;
 use serde_json::json;
-use system::damage::{await_problems, spoil};
-use system::moving::{Belongings, kill_move, pool_name, two_pools};
-use system::pattern;
-use system::sending::{script, write};
-use system::trees::{BLOCK, MIB, becomes};
+use testbed_system::damage::{await_problems, spoil};
+use testbed_system::moving::{Belongings, kill_move, pool_name, two_pools};
+use testbed_system::pattern;
+use testbed_system::sending::{script, write};
+use testbed_system::trees::{BLOCK, MIB, becomes};
 
 const MOVE: &str = "image move i --pool cold";
 

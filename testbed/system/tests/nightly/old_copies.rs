@@ -1,7 +1,7 @@
 //! Disks and machines that are put back to an earlier state.
 
-use system::put_back::{Copied, IMAGE_BYTES, Part, back_up, cut_power, fill, others, put_back};
-use system::{TestCluster, wait_until};
+use testbed_system::put_back::{Copied, IMAGE_BYTES, Part, back_up, cut_power, fill, others, put_back};
+use testbed_system::{TestCluster, wait_until};
 
 /// A cluster that was written with 1, then 2, then 3. Backups are made before the last two.
 fn written(first: &[(usize, Part)], second: &[(usize, Part)]) -> (TestCluster, Vec<Copied>) {

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use system::hosts::assert_says;
-use system::nbd::{Attached, Raw, serving};
-use system::{TestCluster, binary, pattern, said, sparse_file, temp_dir, wait_until};
+use testbed_system::hosts::assert_says;
+use testbed_system::nbd::{Attached, Raw, serving};
+use testbed_system::{TestCluster, binary, pattern, said, sparse_file, temp_dir, wait_until};
 
 const MIB: usize = 1 << 20;
 /// Enough for objects in many placement groups.

@@ -2,16 +2,16 @@
 
 use crate::old_layouts::install;
 use client::OpenMode;
-use gateway::{ImageDevice, Setup, Station};
+use files_gateway::{EventLoop, ImageDevice, Setup};
 use std::cell::RefCell;
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
 use std::path::PathBuf;
 use std::rc::Rc;
-use system::files::mounted::Mounted;
-use system::s3::http_client::S3;
-use system::s3::rig::S3Rig;
-use system::{TestCluster, binary, pattern, temp_dir, wait_until};
+use testbed_system::files::mounted::Mounted;
+use testbed_system::s3::http_client::S3;
+use testbed_system::s3::rig::S3Rig;
+use testbed_system::{TestCluster, binary, pattern, temp_dir, wait_until};
 
 /// Longer than the restart of a service takes.
 const MIGRATE_SOON: &str = "--migrate-after=15s";
@@ -20,7 +20,7 @@ const MIGRATE_SOON: &str = "--migrate-after=15s";
 fn formats(cluster: &TestCluster, snapshot: &str) -> [u32; 2] {
     [(1, "fs", "home"), (2, "s3", "main")].map(|(kind, group, name)| {
         cluster.run(&format!("{group} snap create {name}@{snapshot}"));
-        let mut station = Station::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap();
+        let mut station = EventLoop::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap();
         let image =
             station.open(&format!("{group}/{name}@{snapshot}"), OpenMode::ReadOnly, &|| true).unwrap();
 

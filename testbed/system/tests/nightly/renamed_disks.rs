@@ -1,7 +1,7 @@
 //! A drive that comes late, under a name that no configuration has. Needs root, for a loop device.
 
-use system::hosts::{Host, isolated, run};
-use system::pattern;
+use testbed_system::hosts::{Host, isolated, run};
+use testbed_system::pattern;
 
 struct Loop(String);
 

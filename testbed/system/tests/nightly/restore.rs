@@ -1,11 +1,11 @@
 //! Metadata from a backup, and from the disks.
 
+use engine_store::{CATALOG_GAP_BYTES, CATALOG_OFFSETS};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use store::{CATALOG_GAP_BYTES, CATALOG_OFFSETS};
-use system::restoring::*;
-use system::{TestCluster, failure, wait_until};
+use testbed_system::restoring::*;
+use testbed_system::{TestCluster, failure, wait_until};
 
 /// Three nodes with a pool of three copies, one of two, and an image in each.
 fn filled() -> (TestCluster, Contents) {

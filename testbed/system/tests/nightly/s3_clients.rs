@@ -1,11 +1,11 @@
 //! S3's clients as they come, and the manual's pages on nginx and MinIO. `deploy/install-tools s3-clients` installs them.
 
-use admin::deadline::Deadline;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
-use system::s3::rig::S3Rig;
-use system::s3::user::{SCENE_LIMIT, Scene, User};
-use system::wait_until;
+use support_os::deadline::Deadline;
+use testbed_system::s3::rig::S3Rig;
+use testbed_system::s3::user::{SCENE_LIMIT, Scene, User};
+use testbed_system::wait_until;
 
 const GATEWAYS: usize = 3;
 /// Between deaths.

@@ -4,10 +4,10 @@ use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
-use system::damage::spoil;
-use system::nbd::run;
-use system::sending::{Failure, MIB, Pair, resume_point, script, snapshots, write};
-use system::{TestCluster, binary, pattern, wait_until};
+use testbed_system::damage::spoil;
+use testbed_system::nbd::run;
+use testbed_system::sending::{Failure, MIB, Pair, resume_point, script, snapshots, write};
+use testbed_system::{TestCluster, binary, pattern, wait_until};
 
 /// Each failure meets a first run, an incremental one and one without a base; twice in a row, with other data.
 fn heals_after(failures: &[Failure]) {
@@ -183,7 +183,7 @@ fn a_target_that_is_full_or_crashes_keeps_its_backups() {
     pair.check_backups();
     // There, an export takes no snapshot.
     let export = pair.there.command(&["image", "export", "i", "/dev/null"]).output().unwrap();
-    assert!(export.status.success() && system::said(&export).contains("its pool is full"));
+    assert!(export.status.success() && testbed_system::said(&export).contains("its pool is full"));
     script(&pair.there, "unset full; unset backfillfull; unset nearfull");
     wait_until("room", || !admin.is_full(pool).unwrap());
     pair.heal("");

@@ -1,17 +1,17 @@
 //! Snapshots and clones in numbers, under load and through failures.
 
-use admin::deadline::Deadline;
 use demo::fio::{FioJob, Target};
 use drystone::OpenMode;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use system::clients::{Clients, verify};
-use system::hosts::assert_says;
-use system::restoring::{lose_metadata, revive, wait_for_catalogues};
-use system::trees::{BLOCK, MIB, becomes, grow_and_fell};
-use system::{LIMIT, TestCluster, binary, pattern, said, temp_dir, wait_until};
+use support_os::deadline::Deadline;
+use testbed_system::clients::{Clients, verify};
+use testbed_system::hosts::assert_says;
+use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
+use testbed_system::trees::{BLOCK, MIB, becomes, grow_and_fell};
+use testbed_system::{LIMIT, TestCluster, binary, pattern, said, temp_dir, wait_until};
 
 #[test]
 fn random_trees_removed_in_random_order_leave_disks_and_metadata_as_before() {

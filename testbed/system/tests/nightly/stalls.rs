@@ -2,8 +2,8 @@
 
 use admin::health::ClusterStatus;
 use std::path::Path;
-use system::disk_rig::{Load, Mount, need_mounts, wait_for_problem};
-use system::{DISK_BYTES, TestCluster, temp_dir, wait_until};
+use testbed_system::disk_rig::{Load, Mount, need_mounts, wait_for_problem};
+use testbed_system::{DISK_BYTES, TestCluster, temp_dir, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 

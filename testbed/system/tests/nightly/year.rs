@@ -3,17 +3,17 @@
 //!
 //! One year, or further ones until `DRYSTONE_YEAR_SECONDS` are over. `DRYSTONE_YEAR_SEED` is that of the first.
 
-use admin::deadline::Deadline;
 use admin::health::{ClusterStatus, Health};
 use admin::state::ClusterState;
-use admin::system::process::wait_for_end;
-use control::admin::disks::is_retired;
+use engine_control::txn::disks::is_retired;
 use placement::key;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
-use system::clients::{Clients, verify};
-use system::{TestCluster, pattern, said, wait_until};
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
+use testbed_system::clients::{Clients, verify};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 use wire::NodeId;
 
 const FORTNIGHTS: u64 = 26;

@@ -3,9 +3,9 @@
 use serde_json::json;
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
-use system::api::{Answer, ApiRig, Service, serve};
-use system::hosts::isolated;
-use system::{TestCluster, failure, said, wait_until};
+use testbed_system::api::{Answer, ApiRig, Service, serve};
+use testbed_system::hosts::isolated;
+use testbed_system::{TestCluster, failure, said, wait_until};
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "as a client would")]
@@ -112,7 +112,7 @@ fn beyond_loopback_it_needs_tls() {
             .success()
     };
     assert!(is_answered() && rig.ok(&format!("console --api {}", service.address)).starts_with("https://"));
-    system::api::Client { address: service.address, key: String::new() }
+    testbed_system::api::Client { address: service.address, key: String::new() }
         .get("status")
         .refuses(400, "invalid", "https://");
     make_certificate();

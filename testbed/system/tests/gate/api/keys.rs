@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use std::net::TcpListener;
-use system::api::{ApiRig, Client};
-use system::{failure, wait_until};
+use testbed_system::api::{ApiRig, Client};
+use testbed_system::{failure, wait_until};
 
 /// A session from a new link of `drystone console`.
 fn log_in(rig: &ApiRig, flags: &str) -> Client {
@@ -126,7 +126,7 @@ fn unknown_keys_do_not_keep_a_known_one_waiting() {
     };
     assert!(threads.filter_map(name).filter(|name| name.starts_with("api-viewer")).count() <= 1 + 2 * 4);
     let statuses = std::collections::BTreeSet::from_iter(
-        flood.into_iter().map(|stream| system::api::Answer::read(stream).status),
+        flood.into_iter().map(|stream| testbed_system::api::Answer::read(stream).status),
     );
     assert_eq!(Vec::from_iter(statuses), [401, 429]);
 }

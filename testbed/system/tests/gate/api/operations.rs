@@ -5,9 +5,9 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::Command;
-use system::api::{ApiRig, Client, timeless};
-use system::hints::mistake_in;
-use system::{binary, pattern, said, wait_until};
+use testbed_system::api::{ApiRig, Client, timeless};
+use testbed_system::hints::mistake_in;
+use testbed_system::{binary, pattern, said, wait_until};
 
 /// The status of each step, its route and its body. A step with `-` in front is only planned.
 const EVERYDAY: &str = r#"
@@ -195,7 +195,7 @@ fn the_printed_command_does_the_same_to_another_cluster() {
         assert_eq!(printed, answered, "{command}");
     }
     for line in ["image ls --all", "snap ls", "set"] {
-        system::wait_until(line, || timeless(&rig.json(line)) == timeless(&twin.json(line)));
+        testbed_system::wait_until(line, || timeless(&rig.json(line)) == timeless(&twin.json(line)));
     }
 }
 
@@ -283,7 +283,7 @@ fn data_flows_through_bodies_and_a_cut_one_leaves_no_image() {
     download.peek(&mut [0]).unwrap();
     api.post(&format!("tasks/own/{}/cancel", api.listed("tasks/own?search=running", "id")[0]), json!({}))
         .ok();
-    let download = system::api::Answer::read(download);
+    let download = testbed_system::api::Answer::read(download);
     assert!(download.status == 200 && !download.is_whole);
 }
 

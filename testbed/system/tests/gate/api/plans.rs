@@ -1,7 +1,7 @@
 //! What happens between a plan and its change.
 
 use serde_json::{Value, json};
-use system::api::ApiRig;
+use testbed_system::api::ApiRig;
 
 #[test]
 fn a_sealed_plan_is_not_carried_out_on_another_image_snapshot_or_size() {

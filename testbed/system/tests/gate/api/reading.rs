@@ -2,8 +2,8 @@
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use system::api::{ApiRig, timeless};
-use system::wait_until;
+use testbed_system::api::{ApiRig, timeless};
+use testbed_system::wait_until;
 
 /// Without the figures that nodes report every second.
 fn steady(value: &Value) -> Value {

@@ -3,15 +3,15 @@
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use std::io::{Read, Write};
-use system::api::{Answer, ApiRig};
-use system::wait_until;
+use testbed_system::api::{Answer, ApiRig};
+use testbed_system::wait_until;
 
 #[test]
 fn a_request_with_the_same_key_takes_effect_once() {
     let rig = ApiRig::closed(1);
     let (api, other) = (rig.admin(), rig.with_key("other"));
     api.post("image/create", json!({"name": "a", "pool": "p", "size": "1M"})).ok();
-    let grow = |who: &system::api::Client, by: &str| {
+    let grow = |who: &testbed_system::api::Client, by: &str| {
         who.send(
             "POST",
             "image/resize?wait=60",

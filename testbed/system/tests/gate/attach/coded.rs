@@ -1,8 +1,8 @@
 //! `drystone attach` knows nothing of erasure codes: NBD works on a coded pool as on any other.
 
 use std::process::Command;
-use system::nbd::{Attached, Raw, run};
-use system::{TestCluster, pattern, said, wait_until};
+use testbed_system::nbd::{Attached, Raw, run};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 
 const MIB: usize = 1 << 20;
 const TRIM: u16 = 4;

@@ -2,9 +2,9 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
-use system::nbd::{Attached, Raw, answer, run};
-use system::{TestCluster, wait_until};
-use vhost_front::Front;
+use testbed_system::nbd::{Attached, Raw, answer, run};
+use testbed_system::{TestCluster, wait_until};
+use testbed_vhost_front::Front;
 
 /// While the service is away another host writes to the image, and gives it back.
 fn lose_the_image(cluster: &TestCluster, served: &mut Attached) {

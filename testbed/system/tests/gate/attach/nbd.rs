@@ -1,9 +1,9 @@
 //! Images through `drystone attach`, with the programs that people use.
 
 use rustix::process;
-use system::nbd::{Attached, Raw, answer, run};
-use system::{TestCluster, failure, pattern, said, wait_until};
-use vhost_front::{ENTRIES, Front, Signal};
+use testbed_system::nbd::{Attached, Raw, answer, run};
+use testbed_system::{TestCluster, failure, pattern, said, wait_until};
+use testbed_vhost_front::{ENTRIES, Front, Signal};
 
 /// All of it on one node and one service.
 #[test]

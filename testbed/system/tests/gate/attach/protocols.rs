@@ -1,15 +1,15 @@
 //! NBD and vhost-user behave as their specifications say.
 
-use admin::deadline::Deadline;
 use drystone::OpenMode;
 use placement::key;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::process::{Child, Command, Stdio};
-use system::nbd::{Attached, Raw, answer, run};
-use system::{LIMIT, TestCluster, binary, failure, pattern, said, wait_until};
-use vhost_front::{Connection, DEPTH, Front};
+use support_os::deadline::Deadline;
+use testbed_system::nbd::{Attached, Raw, answer, run};
+use testbed_system::{LIMIT, TestCluster, binary, failure, pattern, said, wait_until};
+use testbed_vhost_front::{Connection, DEPTH, Front};
 use wire::ImageId;
 
 const MIB: u64 = 1 << 20;
@@ -172,7 +172,7 @@ fn those_who_go_leave_nothing_waiting(served: &Attached) {
             scope.spawn(|| (0..64).try_for_each(|nth| send_write(&mut device, nth * MIB, &[1; 1 << 20])));
         let refused = r#"bytes_total{image="unmapped",op="write"}"#;
         wait_until("the bound", || {
-            served.metric(refused) > Some((attach::limits::WAITING_BYTES_MAX + (8 << 20)) as f64)
+            served.metric(refused) > Some((attach_nbd::limits::WAITING_BYTES_MAX + (8 << 20)) as f64)
         });
         stream.shutdown(Shutdown::Both).unwrap();
         assert!(sender.join().unwrap().is_err(), "the service has taken all");

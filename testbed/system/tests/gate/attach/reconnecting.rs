@@ -1,6 +1,6 @@
 //! Whoever reconnects gets the image and the past that it had, or is refused. And what `drystone map` says of its devices.
 
-use attach::proto::{self, Fields, option};
+use attach_nbd::proto::{self, option};
 use demo::fleet::send_signal;
 use drystone::{IoError, OpenMode, blocking};
 use rustix::process::{Pid, Signal};
@@ -10,9 +10,10 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use system::nbd::{Attached, Raw, answer, run, spawn};
-use system::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
-use vhost_front::Front;
+use testbed_system::nbd::{Attached, Raw, answer, run, spawn};
+use testbed_system::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
+use testbed_vhost_front::Front;
+use wire::fields::Fields;
 
 const OTHER_PAST: &str = "rolled back, made smaller or imported into";
 const OTHER_DISK: &str = "was renamed or removed";

@@ -1,13 +1,13 @@
 //! The service's threads: disks spread over them, and so does the work of one busy disk.
 
 use admin::scrape::data_core_sum;
-use admin::system::procfs::{ThreadUsage, thread_usage};
 use drystone::OpenMode;
 use rustix::process::Signal;
 use std::time::Duration;
-use system::nbd::{Attached, Raw, answer, run, serving};
-use system::{TestCluster, pattern, temp_dir, wait_until};
-use vhost_front::{Connection, DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout};
+use support_os::procfs::{ThreadUsage, thread_usage};
+use testbed_system::nbd::{Attached, Raw, answer, run, serving};
+use testbed_system::{TestCluster, pattern, temp_dir, wait_until};
+use testbed_vhost_front::{Connection, DEPTH, Front, LARGE_DEPTH, LARGE_PAGES, Layout};
 
 const IMAGE_BYTES: u64 = 64 << 20;
 const APART: u64 = IMAGE_BYTES / DEPTH as u64;

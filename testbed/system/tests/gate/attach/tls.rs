@@ -1,15 +1,15 @@
 //! NBD over TCP with TLS and pre-shared keys, with the programs that people use.
 #![allow(clippy::disallowed_methods, reason = "the clients of a service, outside any loop")]
 
-use attach::limits::CONNECTIONS_MAX;
-use attach::proto::{self, option};
+use attach_nbd::limits::CONNECTIONS_MAX;
+use attach_nbd::proto::{self, option};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use system::nbd::{Attached, run};
-use system::{LIMIT, TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
+use testbed_system::nbd::{Attached, run};
+use testbed_system::{LIMIT, TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
 use wire::ClusterId;
 use wire::access::{Key, Secret};
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
-use system::{TestCluster, failure, pattern, temp_dir, wait_until};
+use testbed_system::{TestCluster, failure, pattern, temp_dir, wait_until};
 use wire::{BlockCrcs, FrameKind, Header, Status};
 
 /// Every address where the nodes expect frames.
@@ -146,7 +146,7 @@ fn a_client_names_the_version_of_a_node_that_speaks_another(cluster: &TestCluste
     let between = listener.local_addr().unwrap().to_string();
     // Ends with the test's process.
     std::thread::spawn(move || listener.incoming().flatten().for_each(|client| translate(client, node)));
-    let mut status = Command::new(system::binary());
+    let mut status = Command::new(testbed_system::binary());
     status.args(["--cluster", &between, "status"]);
     let said = failure(status);
     let due = format!("the node at {between} speaks protocol 99, this program 1: update this program");
@@ -194,7 +194,7 @@ fn a_voter_that_answers_garbage_is_left_for_another(cluster: &TestCluster) {
     let (babbler, other) = (Babbler::start(), Babbler::start());
     let disk = cluster.dir.path().join("fourth");
     cluster.prepare_disk(&disk);
-    let mut node = Command::new(system::binary());
+    let mut node = Command::new(testbed_system::binary());
     node.args(["node", "--cluster-id", &cluster.fleet.cluster.to_string(), "--id", "4", "--host", "host4"])
         .args(["--die-with-parent", "--http", "127.0.0.1:0", "--cores", "1", "--cpus", "none"])
         .args(["--control", &free_ports(1).unwrap()[0].to_string()])
@@ -207,7 +207,7 @@ fn a_voter_that_answers_garbage_is_left_for_another(cluster: &TestCluster) {
         .arg(&disk)
         .stdin(std::process::Stdio::null())
         .stdout(std::process::Stdio::null())
-        .stderr(system::disk_rig::log_file(&cluster.dir.path().join("log4")));
+        .stderr(testbed_system::disk_rig::log_file(&cluster.dir.path().join("log4")));
     let mut child = node.spawn().unwrap();
     let up = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
     let count = |one: &Babbler| one.answered.load(std::sync::atomic::Ordering::Relaxed);
@@ -216,7 +216,8 @@ fn a_voter_that_answers_garbage_is_left_for_another(cluster: &TestCluster) {
     // Whom one asks first is drawn: the command line is asked until it has met the babbler, and always answers.
     let both = format!("{},{}", babbler.at, cluster.fleet.nodes[0].control);
     wait_until("somebody to ask the babbler", || {
-        let output = Command::new(system::binary()).args(["--cluster", &both, "status"]).output().unwrap();
+        let output =
+            Command::new(testbed_system::binary()).args(["--cluster", &both, "status"]).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         answered() > 0
     });
@@ -345,7 +346,7 @@ fn disks_that_are_not_the_nodes_own_are_told_apart() {
     restore();
     open_rw(&disk).set_len(100 << 20).unwrap();
     assert!(refused(&mut cluster, 0).contains("truncated"));
-    open_rw(&disk).set_len(system::DISK_BYTES).unwrap();
+    open_rw(&disk).set_len(testbed_system::DISK_BYTES).unwrap();
 
     let other = cluster
         .command(&["disk", "prepare", disk.to_str().unwrap(), "--force"])
@@ -394,7 +395,7 @@ fn another_nodes_disk_is_refused(cluster: &mut TestCluster) {
     // The two are a majority only with the vote of the node that has no disk.
     cluster.fleet.spawn(2).unwrap();
     cluster.start_node(1);
-    system::disk_rig::wait_for_problem(cluster, &["belongs to node 1, this is node 2"]);
+    testbed_system::disk_rig::wait_for_problem(cluster, &["belongs to node 1, this is node 2"]);
 }
 
 fn a_node_that_joins_twice_is_refused_and_the_first_goes_on(cluster: &TestCluster) {
@@ -416,7 +417,7 @@ fn a_node_that_joins_twice_is_refused_and_the_first_goes_on(cluster: &TestCluste
         &id,
     ]);
     let port = free_ports(1).unwrap()[0];
-    let mut twin = Command::new(system::binary());
+    let mut twin = Command::new(testbed_system::binary());
     twin.args(["node", "--cluster-id", &id, "--id", "3", "--host", "impostor", "--die-with-parent"])
         .args(["--control", &port.to_string(), "--http", "127.0.0.1:0", "--cores", "1", "--cpus", "none"])
         .args(["--voter", &format!("1@{}", cluster.fleet.nodes[0].control)])
@@ -436,7 +437,7 @@ fn a_node_of_another_cluster_is_refused_by_the_metadata(cluster: &TestCluster) {
     let other = "00000000000000000000000000000abc";
     let disk_text = disk.to_str().unwrap();
     cluster.ok(&["disk", "prepare", disk_text, "--create", "1G", "--slices", "2", "--cluster-id", other]);
-    let mut node = Command::new(system::binary());
+    let mut node = Command::new(testbed_system::binary());
     node.args(["node", "--cluster-id", other, "--id", "2", "--host", "h2", "--die-with-parent"])
         .args(["--control", &free_ports(1).unwrap()[0].to_string(), "--http", "127.0.0.1:0"])
         .args(["--cores", "1", "--cpus", "none"])
@@ -464,11 +465,11 @@ fn configuration_mistakes_name_the_key() {
     let path = dir.path().join("node.toml");
     let run = |text: &str| {
         std::fs::write(&path, text).unwrap();
-        let mut node = Command::new(system::binary());
+        let mut node = Command::new(testbed_system::binary());
         node.args(["node", "--config", path.to_str().unwrap()]);
         failure(node)
     };
-    let starter = Command::new(system::binary()).args(["node", "--new-config"]).output().unwrap();
+    let starter = Command::new(testbed_system::binary()).args(["node", "--new-config"]).output().unwrap();
     let good = String::from_utf8(starter.stdout).unwrap();
     assert!(run(&good.replace("id = 1\n", "")).contains("node.id is not set"));
     assert!(run(&good.replace("disks = []", "diks = []")).contains("diks"));
@@ -477,7 +478,7 @@ fn configuration_mistakes_name_the_key() {
     let half = &good[..good.find("data_dir").unwrap() + 12];
     assert!(run(half).contains("data_dir"), "{}", run(half));
     std::fs::remove_file(&path).unwrap();
-    let mut node = Command::new(system::binary());
+    let mut node = Command::new(testbed_system::binary());
     node.args(["node", "--config", path.to_str().unwrap()]);
     assert!(failure(node).contains("cannot read configuration file"));
 }

@@ -1,8 +1,8 @@
 //! Nodes that are drained or stopped cleanly while clients work: no error, and how long they wait.
 
 use serde_json::Value;
-use system::clients::{Clients, verify};
-use system::{LIMIT, TestCluster, wait_until};
+use testbed_system::clients::{Clients, verify};
+use testbed_system::{LIMIT, TestCluster, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 

@@ -3,7 +3,7 @@
 use demo::fleet::{Fleet, FleetPlan, free_ports};
 use std::path::PathBuf;
 use std::process::Command;
-use system::{TestCluster, failure, pattern, temp_dir, wait_until};
+use testbed_system::{TestCluster, failure, pattern, temp_dir, wait_until};
 
 const IMAGE_BYTES: usize = 4 << 20;
 
@@ -26,7 +26,7 @@ fn import(cluster: &TestCluster, name: &str, seed: u64) -> Vec<u8> {
 
 fn export(cluster: &TestCluster, name: &str) -> Vec<u8> {
     let output = cluster.command(&["image", "export", name, "-"]).output().unwrap();
-    assert!(output.status.success(), "{}", system::said(&output));
+    assert!(output.status.success(), "{}", testbed_system::said(&output));
     output.stdout
 }
 
@@ -78,10 +78,10 @@ fn a_node_installed_anew_serves_again_under_its_old_number() {
 fn two_clusters_with_one_identity_are_told_apart_by_clients_and_disks() {
     let dir = temp_dir();
     let plan = |name: &str| FleetPlan {
-        binary: system::binary(),
+        binary: testbed_system::binary(),
         dir: dir.path().join(name),
         nodes: 0,
-        disk_bytes: system::DISK_BYTES,
+        disk_bytes: testbed_system::DISK_BYTES,
         slices: 2,
         flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "16MiB"].map(str::to_owned).to_vec(),
         log: "info".into(),
@@ -95,7 +95,7 @@ fn two_clusters_with_one_identity_are_told_apart_by_clients_and_disks() {
         fleet.start_all().unwrap();
     }
     let ask = |addresses: String| {
-        let mut command = Command::new(system::binary());
+        let mut command = Command::new(testbed_system::binary());
         command.args(["image", "ls", "--cluster", &addresses]);
         command
     };
@@ -109,7 +109,7 @@ fn two_clusters_with_one_identity_are_told_apart_by_clients_and_disks() {
     let is_stamped = || node::disks::peek(&disk).unwrap().belongs.is_some();
     wait_until("the disk to know its metadata", is_stamped);
     other.kill(0).unwrap();
-    let mut add = Command::new(system::binary());
+    let mut add = Command::new(testbed_system::binary());
     add.args(["disk", "add", "--node", "1", "--cluster", &a]).arg(&disk);
     assert!(failure(add).contains("founded apart"));
 }

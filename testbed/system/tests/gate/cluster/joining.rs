@@ -1,8 +1,8 @@
 //! `drystone cluster`, without systemd: `make install-test` has that.
 
 use std::os::unix::fs::FileExt;
-use system::hosts::{Host, assert_says, isolated, run};
-use system::{pattern, wait_until};
+use testbed_system::hosts::{Host, assert_says, isolated, run};
+use testbed_system::{pattern, wait_until};
 
 #[test]
 fn one_token_makes_one_three_and_five_voters_and_every_file_names_them() {

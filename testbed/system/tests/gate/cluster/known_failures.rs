@@ -4,8 +4,8 @@ use admin::scrape::scrape;
 use drystone::OpenMode;
 use serde_json::Value;
 use std::process::Stdio;
-use system::clients::{Clients, verify};
-use system::{LIMIT, TestCluster, failure, pattern, wait_until};
+use testbed_system::clients::{Clients, verify};
+use testbed_system::{LIMIT, TestCluster, failure, pattern, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 

@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use system::{TestCluster, binary, pattern};
+use testbed_system::{TestCluster, binary, pattern};
 
 /// What a user may lock in most distributions, in all processes together. A node's buffers have 64 MiB.
 const LIMIT_BYTES: u64 = 8 << 20;
@@ -56,6 +56,6 @@ fn three_nodes_of_a_user_who_may_lock_little_say_so_and_serve() {
         .env("DRYSTONE_CLUSTER", cluster.fleet.cluster_flag())
         .output();
     let listed = listed.unwrap();
-    assert!(listed.status.success(), "{}", system::said(&listed));
+    assert!(listed.status.success(), "{}", testbed_system::said(&listed));
     cluster.fleet.stop_all().unwrap();
 }

@@ -5,9 +5,9 @@
 use admin::health::ClusterStatus;
 use admin::state::ClusterState;
 use placement::{Live, key};
-use system::disk_rig::{Loop, Mount, need_mounts};
-use system::restoring::{run, write};
-use system::{LIMIT, TestCluster, pattern, sparse_copy};
+use testbed_system::disk_rig::{Loop, Mount, need_mounts};
+use testbed_system::restoring::{run, write};
+use testbed_system::{LIMIT, TestCluster, pattern, sparse_copy};
 use wire::{NodeId, SliceId};
 
 const IMAGE_BYTES: usize = 5 << 20;
@@ -27,7 +27,7 @@ impl Rig {
         let mut cluster = TestCluster::prepared_with(1, &["--disk-timeout", "600"]);
         let dir = cluster.dir.path().to_owned();
         let mount = Mount::ext4(&dir.join("mnt"), &dir.join("ext4"), 256 << 20);
-        let slow = Loop::new(&mount.at.join("slow"), system::DISK_BYTES);
+        let slow = Loop::new(&mount.at.join("slow"), testbed_system::DISK_BYTES);
         cluster.prepare_disk(&slow.device);
         cluster.fleet.nodes[0].more_disks.push(slow.device.clone());
         cluster.fleet.add_disk(0, dir.join("second")).unwrap();
@@ -47,7 +47,7 @@ impl Rig {
         let serves = |status: &ClusterStatus| {
             status.is_active() && status.disks.iter().any(|disk| disk.opening_percent.is_some())
         };
-        system::wait_until("an answer", || {
+        testbed_system::wait_until("an answer", || {
             self.cluster.command(&["pool", "ls"]).output().unwrap().status.success()
         });
         ClusterStatus::wait_for(&mut self.cluster.admin(), "service without one disk", LIMIT, serves).unwrap()

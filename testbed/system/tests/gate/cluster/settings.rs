@@ -2,8 +2,8 @@
 
 use drystone::OpenMode;
 use serde_json::Value;
-use system::clients::{Clients, verify};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::clients::{Clients, verify};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 

@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
-use system::{TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
+use testbed_system::{TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))

@@ -1,14 +1,14 @@
 //! Disks, addresses and peers that come late or answer nothing for a while.
 
-use admin::deadline::Deadline;
 use admin::health::ClusterStatus;
-use admin::system::process::wait_for_end;
 use drystone::OpenMode;
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::net::UnixDatagram;
 use std::process::Stdio;
-use system::disk_rig::wait_for_problem;
-use system::{LIMIT, TestCluster, pattern, wait_until};
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
+use testbed_system::disk_rig::wait_for_problem;
+use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
 
 #[test]
 fn a_hang_up_does_not_end_a_node() {

@@ -1,13 +1,13 @@
 //! Three nodes: replication, the death of a node, its return.
 
-use admin::deadline::Stopwatch;
 use drystone::OpenMode;
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use system::clients::{self, Clients};
-use system::{LIMIT, TestCluster, pattern, wait_until};
+use support_os::deadline::Stopwatch;
+use testbed_system::clients::{self, Clients};
+use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
 use wire::{NodeId, SliceId};
 
 const IMAGE_BYTES: u64 = 32 << 20;

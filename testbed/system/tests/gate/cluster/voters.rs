@@ -1,8 +1,8 @@
 //! The nodes that keep the metadata are changed while the cluster serves.
 
 use demo::fleet::free_ports;
-use system::disk_rig::Load;
-use system::{TestCluster, wait_until};
+use testbed_system::disk_rig::Load;
+use testbed_system::{TestCluster, wait_until};
 use wire::control::VoterRole;
 
 const IMAGE_BYTES: u64 = 32 << 20;

@@ -1,13 +1,13 @@
 //! The demonstration: interrupted it must leave no process and no file, kept it must be what it says. (That it succeeds
 //! with all its figures is what `make demo` shows in every CI run.)
 
-use admin::deadline::Deadline;
-use admin::system::process::wait_for_end;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use system::kept_demo::{Kept, nothing_is_left, processes_about};
-use system::{LIMIT, binary, temp_dir, wait_until};
+use support_os::deadline::Deadline;
+use support_os::process::wait_for_end;
+use testbed_system::kept_demo::{Kept, nothing_is_left, processes_about};
+use testbed_system::{LIMIT, binary, temp_dir, wait_until};
 
 /// Starts the demonstration, interrupts it when it prints `at`, and returns its last line.
 fn interrupted_at(at: &str, signal: Signal) -> String {
@@ -46,7 +46,7 @@ fn a_kept_cluster_that_is_ended_in_order_is_no_failure() {
     }
     let link = kept.said.iter().find_map(|line| line.strip_prefix("The page: http://")).unwrap();
     let (address, token) = link.split_once("/#login=").unwrap();
-    let page = system::api::Client { address: address.parse().unwrap(), key: String::new() };
+    let page = testbed_system::api::Client { address: address.parse().unwrap(), key: String::new() };
     assert_eq!(page.post("session/login", serde_json::json!({"token": token})).ok()["may_change"], true);
     assert_eq!(kept.interrupt(), (Some(0), "demo: ok".to_owned()));
     nothing_is_left(dir.path());
@@ -61,7 +61,7 @@ fn how_it_ended_is_the_last_line_and_json_is_alone_on_standard_output() {
     };
     let dir = temp_dir();
     let path = dir.path().join("both");
-    let both = system::disk_rig::log_file(&path);
+    let both = testbed_system::disk_rig::log_file(&path);
     let status = demo(&[]).stdout(both.try_clone().unwrap()).stderr(both).status().unwrap();
     let text = std::fs::read_to_string(&path).unwrap();
     assert_eq!(status.code(), Some(1));
@@ -71,7 +71,7 @@ fn how_it_ended_is_the_last_line_and_json_is_alone_on_standard_output() {
     let output = demo(&["--json"]).output().unwrap();
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(report["error"].as_str().unwrap().contains("--image-size must be at least"), "{report}");
-    assert!(system::said(&output).lines().last().unwrap().starts_with("demo: FAILED: "));
+    assert!(testbed_system::said(&output).lines().last().unwrap().starts_with("demo: FAILED: "));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::process::{Command, Output};
 
 fn doctor(args: &[&str]) -> Output {
-    Command::new(system::binary()).arg("doctor").args(args).output().unwrap()
+    Command::new(testbed_system::binary()).arg("doctor").args(args).output().unwrap()
 }
 
 #[test]

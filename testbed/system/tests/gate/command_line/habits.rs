@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use system::hints::{commands_in, mistake_in};
-use system::{TestCluster, binary, failure, pattern, temp_dir, wait_until};
+use testbed_system::hints::{commands_in, mistake_in};
+use testbed_system::{TestCluster, binary, failure, pattern, temp_dir, wait_until};
 
 const MIB: usize = 1 << 20;
 /// Words after the program's name that are no commands: a placeholder, "on HOST" in the audit trail, and labels in the handshake.

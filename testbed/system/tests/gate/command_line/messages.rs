@@ -1,8 +1,8 @@
 //! Ordinary mistakes around a host: each is answered with its cause.
 
 use std::process::Command;
-use system::hosts::{Host, assert_says, isolated, run};
-use system::{binary, said};
+use testbed_system::hosts::{Host, assert_says, isolated, run};
+use testbed_system::{binary, said};
 
 #[test]
 fn a_node_says_that_it_waits_for_voters_or_for_its_address() {

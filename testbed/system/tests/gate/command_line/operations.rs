@@ -4,9 +4,9 @@ use admin::context::{Context, Unattended};
 use admin::operations::{Request, disk, image, pool, settings};
 use admin::{Error, Failure, Kind};
 use client::OpenMode;
-use meta::admin::change::PoolChange;
-use meta::admin::{AdminError, PoolSpec};
-use system::TestCluster;
+use meta::txn::change::PoolChange;
+use meta::txn::{AdminError, PoolSpec};
+use testbed_system::TestCluster;
 
 fn refusal(cluster: &TestCluster, request: impl Into<Request>) -> Error {
     request.into().run(&mut cluster.admin(), &Unattended).err().expect("it was carried out")

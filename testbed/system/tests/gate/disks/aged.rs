@@ -3,7 +3,7 @@
 use admin::scrape::data_core_sum;
 use drystone::OpenMode;
 use serde_json::Value;
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 const BLOCKS: usize = 1024;
 

@@ -3,8 +3,8 @@
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use system::disk_rig::*;
-use system::{DISK_BYTES, TestCluster};
+use testbed_system::disk_rig::*;
+use testbed_system::{DISK_BYTES, TestCluster};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 /// One of a disk's two slices may have nothing to do: then a probe finds what has become of it.
@@ -40,7 +40,7 @@ fn goes_out(mut cluster: TestCluster, load: Load, disk: &Path, reason: &str) -> 
     load.finish(&cluster);
     let named = |line: &str| line.contains(path) && line.contains(reason);
     // A slice that fails in its node's first seconds is tried again, and is out for good only after that.
-    system::wait_until("the metrics page and `disk ls` to name the disk", || {
+    testbed_system::wait_until("the metrics page and `disk ls` to name the disk", || {
         cluster.metrics(1).lines().any(|line| line.starts_with("drystone_slice_failed{") && named(line))
             && cluster.ok(&["disk", "ls"]).lines().any(|line| line.contains("FAILED") && named(line))
     });
@@ -58,9 +58,9 @@ fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
     // A write past its end makes a file whole again, with holes that are repaired. Only a read past the end shows the cut, and
     // clients read from primaries. So the file is kept short while scrubs read it.
     let file = OpenOptions::new().write(true).open(&disk).unwrap();
-    system::wait_until("a read to find the cut", || {
+    testbed_system::wait_until("a read to find the cut", || {
         let mut scrub = cluster.command(&["pg", "scrub", "--deep", "--pool", "p"]).spawn().unwrap();
-        system::wait_until("the scrub to end", || {
+        testbed_system::wait_until("the scrub to end", || {
             file.set_len(1 << 20).unwrap();
             scrub.try_wait().unwrap().is_some()
         });
@@ -73,7 +73,7 @@ fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
 #[test]
 fn a_disk_that_vanishes_goes_out_and_its_node_serves_from_the_other() {
     need_mounts();
-    let dir = system::temp_dir();
+    let dir = testbed_system::temp_dir();
     let device = Loop::new(&dir.path().join("backing"), DISK_BYTES);
     let cluster =
         cluster_with(|index, c| if index == 1 { device.device.clone() } else { ordinary(index, c) }, PROBED);
@@ -98,7 +98,7 @@ fn an_idle_disk_that_is_cut_short_is_noticed_although_nobody_uses_it() {
 #[test]
 fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other() {
     need_mounts();
-    let dir = system::temp_dir();
+    let dir = testbed_system::temp_dir();
     // Far less than the disk claims to have, and less than the client will write.
     let small = Mount::tmpfs(&dir.path().join("small"), 4 << 20);
     let cluster =
@@ -110,7 +110,7 @@ fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other(
 #[test]
 fn a_disk_that_hangs_goes_out_and_its_node_serves_from_the_other_and_stops_in_order() {
     need_mounts();
-    let dir = system::temp_dir();
+    let dir = testbed_system::temp_dir();
     let mut under = Mount::ext4(&dir.path().join("mnt"), &dir.path().join("ext4"), 256 << 20);
     let device = Loop::new(&under.at.join("backing"), DISK_BYTES);
     let cluster = cluster_with(

@@ -3,8 +3,8 @@
 use drystone::OpenMode;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use system::disk_rig::{Loop, may_mount};
-use system::{DISK_BYTES, TestCluster, pattern, temp_dir, wait_until};
+use testbed_system::disk_rig::{Loop, may_mount};
+use testbed_system::{DISK_BYTES, TestCluster, pattern, temp_dir, wait_until};
 
 const IMAGE_BYTES: u64 = 192 << 20;
 

@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Output};
-use system::{binary, failure, said, temp_dir};
+use testbed_system::{binary, failure, said, temp_dir};
 
 const BYTES: u64 = 300 << 20;
 const OURS: &str = "5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e";

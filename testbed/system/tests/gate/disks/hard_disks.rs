@@ -2,7 +2,7 @@
 
 use placement::layout::disk_key;
 use placement::{Node, key};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 use wire::control::Write;
 
 /// The values of a metric of the first node, one for each slice.

@@ -2,7 +2,7 @@
 
 use drystone::{OpenMode, Options, blocking};
 use placement::{Node, PG_STRIPE_OBJECTS, PgRecord, key};
-use system::{LIMIT, TestCluster, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
 
 /// So far apart that the blocks lie in different placement groups.
 const STRIPE_BYTES: u64 = PG_STRIPE_OBJECTS * wire::OBJECT_BYTES as u64;

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
-use system::clients::Clients;
-use system::hosts::{Host, assert_says, isolated};
-use system::{failure, pattern, sparse_copy, wait_until};
+use testbed_system::clients::Clients;
+use testbed_system::hosts::{Host, assert_says, isolated};
+use testbed_system::{failure, pattern, sparse_copy, wait_until};
 
 const IMAGE_BYTES: u64 = 24 << 20;
 /// An SSD of this many MiB has room for two shares and no more.
@@ -268,7 +268,7 @@ fn adding_a_disk_says_whether_it_is_filled_and_a_dry_run_looks_at_its_ssd() {
 
 #[test]
 fn a_dry_run_refuses_an_ssd_that_is_not_there() {
-    let cluster = system::TestCluster::start(1);
+    let cluster = testbed_system::TestCluster::start(1);
     let [disk, ssd] = ["new", "nowhere"].map(|name| cluster.dir.path().join(name).display().to_string());
     let said =
         cluster.fails(&["disk", "add", &disk, "--create", "1G", "--node", "1", "--fast", &ssd, "--dry-run"]);

@@ -3,8 +3,8 @@
 use demo::fleet::free_ports;
 use std::path::Path;
 use std::process::Command;
-use system::disk_rig::*;
-use system::{DISK_BYTES, TestCluster, failure, sparse_copy, wait_until};
+use testbed_system::disk_rig::*;
+use testbed_system::{DISK_BYTES, TestCluster, failure, sparse_copy, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 
@@ -187,7 +187,7 @@ fn an_older_copy_of_a_disk_is_recovered_and_so_is_the_disk_itself_after_it() {
 
 /// The command line of a node that somebody starts beside the fleet.
 fn stranger(cluster: &TestCluster, dir: &Path, id: u64, host: &str, disk: &Path) -> Command {
-    let mut node = Command::new(system::binary());
+    let mut node = Command::new(testbed_system::binary());
     node.args(["node", "--cluster-id", &cluster.fleet.cluster.to_string(), "--id", &id.to_string()])
         .args([
             "--host",

@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 
 const IMAGE_BYTES: u64 = 8 << 20;
 const BLOCK: usize = 4096;

@@ -5,8 +5,8 @@ mod served;
 use drystone::OpenMode;
 use placement::files::DATA_AT;
 use serde_json::{Value, json};
-use system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 pub(super) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -129,7 +129,7 @@ fn no_file_system_is_made_while_a_node_is_old() {
     let mut admin = cluster.admin();
     let own = admin.list::<placement::Node>(placement::key::NODES).unwrap().remove(0);
     let old = placement::Node { id: wire::NodeId(9), version: "0.4.0".into(), disks: Vec::new(), ..own };
-    admin.txn(Vec::new(), vec![meta::admin::put(placement::key::node(old.id), &old).unwrap()]).unwrap();
+    admin.txn(Vec::new(), vec![meta::txn::put(placement::key::node(old.id), &old).unwrap()]).unwrap();
     let stream = cluster.dir.path().join("stream");
     run(cluster, &format!("image export fs/home@s {} --stream", stream.display()));
     for line in [
@@ -196,7 +196,7 @@ fn a_file_system_never_becomes_a_disk_nor_a_disk_one() {
 #[test]
 fn nbd_serves_no_file_system() {
     let cluster = &with_home();
-    let served = system::nbd::Attached::for_machines(cluster);
+    let served = testbed_system::nbd::Attached::for_machines(cluster);
     let info = |args: &[&str]| std::process::Command::new("nbdinfo").args(args).output().unwrap();
     let uri = |name: &str| format!("nbd+unix:///{name}?socket={}", served.socket.display());
     assert!(info(&[&uri("i")]).status.success() && !info(&[&uri("fs/home")]).status.success());

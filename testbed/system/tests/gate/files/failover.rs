@@ -1,17 +1,17 @@
 //! Leaders that die, hang and stop; full and coded pools; damage; keys; the service address.
 
 use drystone::OpenMode;
+use files_gateway::{EventLoop, ImageDevice, Setup};
 use files_protocol::*;
-use gateway::{ImageDevice, Setup, Station};
 use rustix::process::Signal;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
-use system::files::rig::Rig;
-use system::files::user::User;
-use system::hosts::{isolated, run};
-use system::restoring::{lose_metadata, revive, wait_for_catalogues};
-use system::{LIMIT, TestCluster, pattern, wait_until};
+use testbed_system::files::rig::Rig;
+use testbed_system::files::user::User;
+use testbed_system::hosts::{isolated, run};
+use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
+use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
 
 /// Small ones go through the leader, and large ones to the primaries.
 fn contents(number: u64) -> Vec<u8> {
@@ -29,7 +29,7 @@ fn what_was_answered_is_there_once_after_leaders_die_hang_and_stop() {
         let (gateway, root) = (user.gateway.clone(), user.root);
         let (made, goes_on, running) = (made.clone(), goes_on.clone(), running.clone());
         user.gateway.spawn(async move {
-            let who = Who::default();
+            let who = Credentials::default();
             while goes_on.get() {
                 let number = made.replace(made.get() + 1);
                 let new = Create::new(number.to_string().as_bytes(), Kind::File, 0o644);
@@ -44,7 +44,7 @@ fn what_was_answered_is_there_once_after_leaders_die_hang_and_stop() {
         wait_until("the writers", || user.gateway.turn(Duration::from_millis(5)).map(|()| holds()).unwrap());
     };
     let more = |what: &str| {
-        let (before, began) = (made.get(), admin::deadline::Stopwatch::start());
+        let (before, began) = (made.get(), support_os::deadline::Stopwatch::start());
         until(&|| made.get() >= before + 12);
         eprintln!("{what}: {:?}", began.elapsed());
     };
@@ -159,7 +159,7 @@ fn a_check_frees_what_has_leaked_but_nothing_after_an_error() {
     let change = |statements: &[&str]| {
         cluster.ok(&["fs", "stop", "home"]);
         let station =
-            Rc::new(RefCell::new(Station::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap()));
+            Rc::new(RefCell::new(EventLoop::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap()));
         let image = station.borrow_mut().open("fs/home", OpenMode::TakeOver, &|| true).unwrap();
         let contents = volume::Contents { name: "file system", kind: 1, migrations: &[], schema: "" };
         let mut database =
@@ -214,7 +214,7 @@ fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
     assert_eq!(reader.write(file, 0, &contents(16)), Err(Error::ReadOnly));
 
     // A reader cannot end another's lease by using its name.
-    let who = Who { client: Some(ClientId(7)), ..Who::default() };
+    let who = Credentials { client: Some(ClientId(7)), ..Credentials::default() };
     let ask = |user: &User, op| user.gateway.block_on(LIMIT, user.gateway.call(&who, user.root, op)).unwrap();
     ask(&writer, Op::Join { verifier: 1, label: "writer".into() }).unwrap();
     ask(&reader, Op::Join { verifier: 2, label: "reader".into() }).unwrap();

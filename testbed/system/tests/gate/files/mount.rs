@@ -21,9 +21,9 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, UNIX_EPOCH};
-use system::files::mounted::Mounted;
-use system::files::rig::Rig;
-use system::{pattern, said, wait_until};
+use testbed_system::files::mounted::Mounted;
+use testbed_system::files::rig::Rig;
+use testbed_system::{pattern, said, wait_until};
 
 const MIB: usize = 1 << 20;
 const NOBODY: u32 = 65534;
@@ -358,7 +358,7 @@ fn sqlite_counts_right_from_two_hosts() {
     let (_rig, mounts) = &two_hosts(1);
     let connect = |mount: &Mounted| {
         let database = rusqlite::Connection::open(mount.at("db")).unwrap();
-        database.busy_timeout(system::LIMIT).unwrap();
+        database.busy_timeout(testbed_system::LIMIT).unwrap();
         database
     };
     connect(&mounts[0]).execute_batch("CREATE TABLE t (n); INSERT INTO t VALUES (0)").unwrap();

@@ -3,15 +3,15 @@
 mod addresses;
 mod clients;
 
-use nfs_client::procedure::*;
-use nfs_client::v4::Session;
-use nfs_client::{Call, Connection, Error, File, Reader, Status, rpc, v3};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr};
 use std::process::Command;
-use system::files::rig::Rig;
-use system::{pattern, said, wait_until};
+use testbed_nfs_client::procedure::*;
+use testbed_nfs_client::v4::Session;
+use testbed_nfs_client::{Call, Connection, Error, File, Reader, Status, rpc, v3};
+use testbed_system::files::rig::Rig;
+use testbed_system::{pattern, said, wait_until};
 
 const ALL: (u64, u64) = (0, u64::MAX);
 
@@ -174,9 +174,9 @@ fn a_dead_hosts_locks_end_when_it_mounts_again_or_are_broken() {
     restarted.lock(&mut open, ALL, false).unwrap();
     let (gateway, top) = rig.gateway();
     let ask = |op| {
-        let who = files_protocol::Who::default();
+        let who = files_protocol::Credentials::default();
         gateway
-            .block_on(system::LIMIT, files_protocol::Files::call(&gateway, &who, top, op))
+            .block_on(testbed_system::LIMIT, files_protocol::Files::call(&gateway, &who, top, op))
             .unwrap()
             .unwrap()
     };

@@ -4,19 +4,19 @@
 
 use admin::cluster::Cluster;
 use admin::health::ClusterStatus;
-use admin::system::process::last_lines;
-use meta::admin::edit::Edit;
-use meta::admin::files::{FsChange, Port};
+use meta::txn::edit::Edit;
+use meta::txn::files::{FsChange, Port};
 use placement::files::{FsOptions, SERVICES};
 use serde_json::{Value, json};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use system::disk_rig::log_file;
-use system::files::mounted::Mounted;
-use system::hosts::{Host, assert_says, in_network, isolated, run};
-use system::{TestCluster, libfaketime, wait_until};
+use support_os::process::last_lines;
+use testbed_system::disk_rig::log_file;
+use testbed_system::files::mounted::Mounted;
+use testbed_system::hosts::{Host, assert_says, in_network, isolated, run};
+use testbed_system::{TestCluster, libfaketime, wait_until};
 
 const NEIGHBOUR_MAC: &str = "02:00:00:00:00:fe";
 
@@ -45,7 +45,7 @@ impl Drop for Service {
 /// Waits until the problems in the status, one on each line, are as expected.
 fn wait_for_problems(admin: &mut Cluster, what: &str, holds: impl Fn(&str) -> bool) {
     let is_reached = |status: &ClusterStatus| holds(&status.problems.join("\n"));
-    ClusterStatus::wait_for(admin, what, system::LIMIT, is_reached).unwrap();
+    ClusterStatus::wait_for(admin, what, testbed_system::LIMIT, is_reached).unwrap();
 }
 
 fn wait_for_problem(admin: &mut Cluster, words: &str) {

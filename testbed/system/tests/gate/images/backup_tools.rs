@@ -4,9 +4,9 @@ use super::streams::{export, import, script};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use system::nbd::{Attached, Raw, answer, run};
-use system::{TestCluster, pattern, wait_until};
-use vhost_front::Front;
+use testbed_system::nbd::{Attached, Raw, answer, run};
+use testbed_system::{TestCluster, pattern, wait_until};
+use testbed_vhost_front::Front;
 
 /// A QEMU whose disk `disk` is served at a socket, where the test writes as the guest would. Dropping it is a crash.
 struct Qemu {
@@ -179,7 +179,7 @@ fn a_snapshot_is_served_read_only_beside_its_image() {
     assert!(cluster.fails(&["image", "rename", "i", "j"]).contains("drystone attach"));
 
     let fio = |rw| {
-        system::fio::fio(
+        testbed_system::fio::fio(
             &cluster.fleet.cluster_flag(),
             &["--image=i@s", rw, "--size=4k", "--verify=pattern", "--verify_pattern=1"],
         )

@@ -7,10 +7,10 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use system::disk_rig::{Loop, need_mounts};
-use system::nbd::{Attached, Raw, run};
-use system::sending::{Failure, MIB, Pair, resume_point, script, snapshots, words, write};
-use system::{TestCluster, binary, failure, pattern, said, wait_until};
+use testbed_system::disk_rig::{Loop, need_mounts};
+use testbed_system::nbd::{Attached, Raw, run};
+use testbed_system::sending::{Failure, MIB, Pair, resume_point, script, snapshots, words, write};
+use testbed_system::{TestCluster, binary, failure, pattern, said, wait_until};
 
 /// An export whose reader has taken the first byte, and no more.
 struct Slow(Child, Vec<u8>);
@@ -423,7 +423,7 @@ fn the_last_backup_from_before_a_loss_at_the_source_is_never_pruned() {
     let good = pair.here.export("i");
     let name = snapshots(&pair.there, "i").remove(0);
 
-    pair.here.run(&format!("meta put {} 1", meta::admin::disks::LOSSES));
+    pair.here.run(&format!("meta put {} 1", meta::txn::disks::LOSSES));
     write(&pair.here, "i", 99, 0, MIB);
     assert_says(pair.run("--keep 1").unwrap()["warnings"][0].as_str().unwrap(), &name);
     pair.run("--keep 1").unwrap();

@@ -1,13 +1,13 @@
 //! Nothing expires early: not by a wrong clock, and not by a guess at what was meant.
 
-use control::clock::{CLOCK, Time};
-use control::date::{DAY_S, MONTH_S, date, later};
 use drystone::{OpenMode, Write};
+use engine_control::clock::{CLOCK, Time};
+use engine_control::date::{DAY_S, MONTH_S, date, later};
 use placement::{Successor, key};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
-use system::{TestCluster, binary, libfaketime, said, wait_until};
+use testbed_system::{TestCluster, binary, libfaketime, said, wait_until};
 
 const DAY_MS: u64 = DAY_S * 1000;
 /// The number that stands for the host on which commands are given.

@@ -4,7 +4,7 @@ use drystone::OpenMode;
 use serde_json::Value;
 use std::io::Write;
 use std::process::Stdio;
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))

@@ -3,10 +3,10 @@
 use crate::recovery::damage::read_block;
 use drystone::IoError;
 use serde_json::{Value, json};
-use system::damage::{await_problems, spoil};
-use system::sending::{Pair, script, snapshots, words};
-use system::trees::{BLOCK, MIB};
-use system::{TestCluster, pattern, said};
+use testbed_system::damage::{await_problems, spoil};
+use testbed_system::sending::{Pair, script, snapshots, words};
+use testbed_system::trees::{BLOCK, MIB};
+use testbed_system::{TestCluster, pattern, said};
 
 fn ranges(all: &[(usize, usize)]) -> Value {
     all.iter().map(|(offset, length)| json!({ "offset": offset, "length": length })).collect()

@@ -10,11 +10,11 @@ use std::cell::Cell;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
-use system::damage::places_of;
-use system::moving::{Belongings, kill_move, pool_name, two_pools};
-use system::sending::{Pair, script, snapshots, words};
-use system::trees::{BLOCK, MIB, becomes};
-use system::{TestCluster, pattern, said};
+use testbed_system::damage::places_of;
+use testbed_system::moving::{Belongings, kill_move, pool_name, two_pools};
+use testbed_system::sending::{Pair, script, snapshots, words};
+use testbed_system::trees::{BLOCK, MIB, becomes};
+use testbed_system::{TestCluster, pattern, said};
 
 const MOVE: &str = "image move i --pool cold";
 

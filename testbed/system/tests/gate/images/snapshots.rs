@@ -3,10 +3,10 @@
 use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
-use system::hosts::assert_says;
-use system::restoring::{lose_metadata, revive, wait_for_catalogues};
-use system::trees::{BLOCK, MIB, becomes, grow_and_fell};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::hosts::assert_says;
+use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
+use testbed_system::trees::{BLOCK, MIB, becomes, grow_and_fell};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 /// Image `i` holds pattern 2, and `i@s` pattern 1.
 fn with_snapshot(nodes: u64) -> TestCluster {
@@ -244,8 +244,11 @@ fn a_rebuild_brings_layers_back() {
 fn completion_and_man_pages_know_the_commands() {
     let cluster = TestCluster::prepared(1);
     let script = r#"source <("$0" completion bash); COMP_WORDS=(drystone snap ro) COMP_CWORD=2; _drystone drystone ro snap; echo $COMPREPLY"#;
-    let output =
-        std::process::Command::new("bash").args(["-c", script]).arg(system::binary()).output().unwrap();
+    let output = std::process::Command::new("bash")
+        .args(["-c", script])
+        .arg(testbed_system::binary())
+        .output()
+        .unwrap();
     assert_eq!(output.stdout, b"rollback\n");
     cluster.run(&format!("man {}", cluster.dir.path().display()));
     assert_says(

@@ -3,7 +3,7 @@
 use drystone::OpenMode;
 use std::io::Write;
 use std::process::{Child, Stdio};
-use system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;

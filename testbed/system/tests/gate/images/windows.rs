@@ -5,9 +5,9 @@ use admin::data::stream::diff;
 use admin::operations::export::Export;
 use admin::operations::import::Import;
 use drystone::OpenMode;
-use system::sending::script;
-use system::trees::{BLOCK, MIB};
-use system::{TestCluster, pattern};
+use testbed_system::sending::script;
+use testbed_system::trees::{BLOCK, MIB};
+use testbed_system::{TestCluster, pattern};
 
 #[test]
 fn streams_and_differences_are_the_same_in_small_windows() {

@@ -3,7 +3,7 @@
 use super::MIB;
 use drystone::blocking::{Cluster, Error};
 use drystone::{AdminError, Change, MetaReply, MetaRequest, OpenMode, Options, SubmitError};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 #[test]
 fn calls_from_many_threads_are_done_when_they_return() {

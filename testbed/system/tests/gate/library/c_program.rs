@@ -6,7 +6,7 @@ use drystone::OpenMode;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use system::{TestCluster, pattern, temp_dir, wait_until};
+use testbed_system::{TestCluster, pattern, temp_dir, wait_until};
 
 /// The directory of `libdrystone.so` that belongs to this test binary. Which of the two places cargo has renewed
 /// depends on what else it was told to build: an older one would be tested in vain.

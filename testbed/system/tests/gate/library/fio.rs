@@ -1,12 +1,12 @@
 //! Stock fio through the engine: all directions, several jobs as threads and as processes, its errors.
 
-use system::fio::fio;
-use system::{TestCluster, wait_until};
+use testbed_system::fio::fio;
+use testbed_system::{TestCluster, wait_until};
 
 fn fio_ok(cluster: &TestCluster, args: &[&str]) -> String {
     let output = fio(&cluster.fleet.cluster_flag(), args);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "fio {args:?}: {text}{}", system::said(&output));
+    assert!(output.status.success(), "fio {args:?}: {text}{}", testbed_system::said(&output));
     text
 }
 
@@ -70,7 +70,7 @@ fn a_full_cluster_is_an_error_or_waited_for_as_the_job_says() {
     let refused = (64..192).step_by(4).map(|mib| format!("--offset={mib}m")).find_map(|offset| {
         let output = fio(&flag, &[&write[..], &[&offset, "--size=4m"]].concat());
         (!output.status.success())
-            .then(|| format!("{}{}", String::from_utf8_lossy(&output.stdout), system::said(&output)))
+            .then(|| format!("{}{}", String::from_utf8_lossy(&output.stdout), testbed_system::said(&output)))
     });
     assert!(refused.as_ref().is_some_and(|text| text.contains("No space left")), "{refused:?}");
     // One that waits gets through when the threshold is raised.
@@ -79,7 +79,7 @@ fn a_full_cluster_is_an_error_or_waited_for_as_the_job_says() {
         let waiting = scope.spawn(|| fio(&flag, &waits));
         cluster.ok(&["unset", "full"]);
         let output = waiting.join().unwrap();
-        assert!(output.status.success(), "{}", system::said(&output));
+        assert!(output.status.success(), "{}", testbed_system::said(&output));
     });
 }
 
@@ -95,7 +95,7 @@ fn mistakes_are_explained() {
         (flag.as_str(), ["--image=i", "--bs=1000"], "multiples of 512"),
     ] {
         let output = fio(cluster, &args);
-        let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), system::said(&output));
+        let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), testbed_system::said(&output));
         assert!(text.contains(said), "{args:?}: {text}");
         assert!(!text.contains("panicked"), "{text}");
     }

@@ -2,7 +2,7 @@
 
 use drystone::blocking::Error;
 use drystone::{IoError, OpenMode};
-use system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, wait_until};
 
 #[test]
 fn only_its_holder_changes_an_image_until_another_client_takes_it() {

@@ -3,9 +3,9 @@
 use admin::scrape::data_core_sum;
 use drystone::OpenMode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use system::nbd::{Attached, Raw, serving};
-use system::restoring::run;
-use system::{TestCluster, pattern, temp_dir, wait_until};
+use testbed_system::nbd::{Attached, Raw, serving};
+use testbed_system::restoring::run;
+use testbed_system::{TestCluster, pattern, temp_dir, wait_until};
 
 const OBJECTS: u64 = 64;
 /// Each in a stripe of its own: the host is then a member of some of their PGs, and not the primary of all.

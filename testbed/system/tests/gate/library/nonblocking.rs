@@ -3,7 +3,7 @@
 use super::MIB;
 use drystone::{AdminDone, BLOCK_BYTES, Client, ImageHandle, IoBuf, IoDone, Op, OpenMode, Options};
 use std::time::Duration;
-use system::{TestCluster, pattern};
+use testbed_system::{TestCluster, pattern};
 
 const TURN: Duration = Duration::from_millis(100);
 /// Writes in flight at once.

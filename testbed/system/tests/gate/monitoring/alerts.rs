@@ -1,14 +1,14 @@
 //! What Prometheus is told, and what it makes of it.
 
-use admin::deadline::Deadline;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use system::clients::Clients;
-use system::s3::rig::S3Rig;
-use system::{TestCluster, wait_until};
+use support_os::deadline::Deadline;
+use testbed_system::clients::Clients;
+use testbed_system::s3::rig::S3Rig;
+use testbed_system::{TestCluster, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 /// How long the process is stopped: far longer than a stall, far shorter than a lease.
@@ -87,7 +87,7 @@ fn alerts_fire_and_end_as_their_tests_say() {
     for args in [["check", "config", "scrape.yml"], ["test", "rules", "alerts_test.yml"]] {
         let run = Command::new("promtool").args(args).current_dir(rules()).output();
         let run = run.expect("promtool must be installed: deploy/install-tools");
-        let said = String::from_utf8_lossy(&run.stdout).into_owned() + &system::said(&run);
+        let said = String::from_utf8_lossy(&run.stdout).into_owned() + &testbed_system::said(&run);
         assert!(run.status.success(), "{args:?}: {said}");
     }
 }

@@ -4,7 +4,7 @@ use placement::key;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::process::Stdio;
-use system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, wait_until};
 
 fn images(cluster: &TestCluster) -> Vec<String> {
     cluster.admin().images().unwrap().into_iter().map(|image| image.name).collect()

@@ -4,10 +4,10 @@ use admin::health::{ClusterStatus, Health};
 use drystone::{OpenMode, Write};
 use meta::problems::{ClusterKind, ClusterProblem, Kind};
 use placement::{ScrubRecord, key};
-use system::hints::{commands_in, mistake_in};
-use system::hosts::assert_says;
-use system::restoring::{confirm, lose_metadata, revive, run, wait_for_catalogues};
-use system::{LIMIT, TestCluster, pattern, sparse_file, wait_until};
+use testbed_system::hints::{commands_in, mistake_in};
+use testbed_system::hosts::assert_says;
+use testbed_system::restoring::{confirm, lose_metadata, revive, run, wait_for_catalogues};
+use testbed_system::{LIMIT, TestCluster, pattern, sparse_file, wait_until};
 use wire::{BLOCK_BYTES, OBJECT_BYTES, PgId, PoolId};
 
 fn status_when(cluster: &TestCluster, what: &str, holds: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
@@ -57,7 +57,8 @@ fn overdue_scrubs_are_a_warning_through_a_restart_and_disabled_ones_a_note() {
     assert_eq!(cluster.wait_clean().cluster_problems, []);
 
     run(&cluster, "set noscrub");
-    let record = ScrubRecord { deep_ms: admin::deadline::wall_ms() - QUARTER_MS, ..ScrubRecord::default() };
+    let record =
+        ScrubRecord { deep_ms: support_os::deadline::wall_ms() - QUARTER_MS, ..ScrubRecord::default() };
     let key = key::scrub(PgId { pool: PoolId(1), index: 3 });
     let write = Write::Put { key, value: serde_json::to_string(&record).unwrap(), lease: None };
     cluster.admin().txn(Vec::new(), vec![write]).unwrap();

@@ -1,7 +1,7 @@
 //! `drystone status --links`: which node is connected to which, and over what.
 
 use serde_json::Value;
-use system::{TestCluster, wait_until};
+use testbed_system::{TestCluster, wait_until};
 
 const IMAGE_BYTES: u64 = 8 << 20;
 

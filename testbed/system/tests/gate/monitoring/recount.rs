@@ -5,7 +5,7 @@ use drystone::OpenMode;
 use placement::{NodeStats, key};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 const OBJECT_BYTES: u64 = 128 << 10;
 const IMAGE_BYTES: u64 = 32 << 20;

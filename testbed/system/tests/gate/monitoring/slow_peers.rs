@@ -1,15 +1,15 @@
 //! Peers that are slow, not dead: real sockets beneath the pages' server.
 #![allow(clippy::disallowed_methods, reason = "the peers of a core, outside any loop")]
 
-use admin::deadline::Deadline;
-use control::Http;
 use net_tcp::TcpTransport;
 use reactor::backend::{CoreOptions, ForeignCore};
 use reactor::{CloseReason, Env, Event, Framing, Service, Token};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
-use system::wait_until;
+use support_metrics::http::Http;
+use support_os::deadline::Deadline;
+use testbed_system::wait_until;
 
 const TURN: Option<Duration> = Some(Duration::from_millis(10));
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use system::{TestCluster, pattern, said, wait_until};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()

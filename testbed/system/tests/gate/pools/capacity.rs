@@ -1,9 +1,9 @@
 //! Sizes and space are what the commands say.
 
 use drystone::{OpenMode, Options, blocking};
-use system::hosts::{Host, assert_says, isolated};
-use system::nbd::{Attached, run};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::hosts::{Host, assert_says, isolated};
+use testbed_system::nbd::{Attached, run};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 const MIB: u64 = 1 << 20;
 

@@ -2,11 +2,11 @@
 
 use admin::health::ClusterStatus;
 use serde_json::Value;
-use system::clients::{Clients, verify};
-use system::nbd::{Attached, Raw};
-use system::put_back::{self, Part, back_up, cut_power};
-use system::restoring::*;
-use system::{DISK_BYTES, LIMIT, TestCluster, pattern, said, wait_until};
+use testbed_system::clients::{Clients, verify};
+use testbed_system::nbd::{Attached, Raw};
+use testbed_system::put_back::{self, Part, back_up, cut_power};
+use testbed_system::restoring::*;
+use testbed_system::{DISK_BYTES, LIMIT, TestCluster, pattern, said, wait_until};
 
 const MIB: usize = 1 << 20;
 const IMAGE_BYTES: u64 = 8 << 20;

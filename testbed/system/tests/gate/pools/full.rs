@@ -3,7 +3,7 @@
 use drystone::{IoError, OnNoSpace, OpenMode, Options, blocking};
 use serde_json::Value;
 use std::sync::mpsc::channel;
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -79,7 +79,7 @@ fn a_full_cluster_refuses_new_data_goes_on_with_the_old_and_recovers_when_an_ima
         assert!(is_done.try_recv().is_err(), "it did not wait");
         drop(a);
         cluster.ok(&["image", "rm", "a"]);
-        is_done.recv_timeout(system::LIMIT).unwrap();
+        is_done.recv_timeout(testbed_system::LIMIT).unwrap();
     });
     cluster.wait_clean();
     wait_until("status to be ok", || json(&cluster.ok(&["status", "--json"]))["health"] == "ok");

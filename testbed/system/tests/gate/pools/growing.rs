@@ -3,9 +3,9 @@
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::process::Stdio;
-use system::clients::{Clients, verify};
-use system::restoring::*;
-use system::{TestCluster, wait_until};
+use testbed_system::clients::{Clients, verify};
+use testbed_system::restoring::*;
+use testbed_system::{TestCluster, wait_until};
 
 const IMAGE_BYTES: u64 = 64 << 20;
 

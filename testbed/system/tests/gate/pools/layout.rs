@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use system::hosts::{Host, assert_says, isolated};
-use system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::hosts::{Host, assert_says, isolated};
+use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()

@@ -1,12 +1,12 @@
 //! Discards free everything, and never use up the reserve of a full pool.
 
-use control::admin::snapshots;
 use demo::fleet::{Fleet, FleetPlan};
 use drystone::{IoError, OpenMode, blocking};
+use engine_control::txn::snapshots;
 use placement::gaps::GAPS_KEPT;
 use serde_json::json;
-use system::trees::{BLOCK, MIB, becomes};
-use system::{TestCluster, binary, pattern, temp_dir, wait_until};
+use testbed_system::trees::{BLOCK, MIB, becomes};
+use testbed_system::{TestCluster, binary, pattern, temp_dir, wait_until};
 
 const OBJECT: usize = wire::OBJECT_BYTES;
 

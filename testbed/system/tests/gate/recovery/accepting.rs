@@ -1,14 +1,14 @@
 //! `disk accept` gives up only what no disk within reach has; a full root disk costs a vote and no data; grown disks are named.
 
 use admin::health::{ClusterStatus, Health};
-use admin::system::process::run_to_end;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::{File, OpenOptions};
 use std::path::PathBuf;
 use std::process::Command;
-use system::disk_rig::Mount;
-use system::put_back::{IMAGE_BYTES, Part, back_up, fill, others, put_back};
-use system::{LIMIT, TestCluster, failure, pattern, wait_until};
+use support_os::process::run_to_end;
+use testbed_system::disk_rig::Mount;
+use testbed_system::put_back::{IMAGE_BYTES, Part, back_up, fill, others, put_back};
+use testbed_system::{LIMIT, TestCluster, failure, pattern, wait_until};
 
 fn status_when(cluster: &TestCluster, what: &str, holds: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
     let mut found = None;

@@ -6,8 +6,8 @@ use placement::{NodeStats, key};
 use serde_json::json;
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
-use system::trees::{BLOCK, MIB, becomes};
-use system::{TestCluster, pattern, said, wait_until};
+use testbed_system::trees::{BLOCK, MIB, becomes};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 
 /// Pool `p` with image `i`, which is written in full, and its snapshot `i@s`.
 fn with_snapshot(nodes: u64, data: &[u8]) -> TestCluster {

@@ -4,9 +4,9 @@ use drystone::{IoError, OpenMode};
 use serde_json::json;
 use std::io::Write;
 use std::process::Stdio;
-pub use system::damage::{await_problems, flip};
-use system::trees::{BLOCK, MIB, becomes};
-use system::{TestCluster, pattern, wait_until};
+pub use testbed_system::damage::{await_problems, flip};
+use testbed_system::trees::{BLOCK, MIB, becomes};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 pub fn read_block(cluster: &TestCluster, spec: &str, at: usize) -> Result<Vec<u8>, IoError> {
     let (client, mut block) = (cluster.client(), vec![0; BLOCK]);

@@ -1,7 +1,7 @@
 //! Disks and machines that are put back to an earlier state.
 
-use system::TestCluster;
-use system::put_back::{IMAGE_BYTES, Part, back_up, cut_power, fill, others, put_back};
+use testbed_system::TestCluster;
+use testbed_system::put_back::{IMAGE_BYTES, Part, back_up, cut_power, fill, others, put_back};
 
 #[test]
 fn one_machine_put_back_during_a_power_cut_brings_no_old_data() {

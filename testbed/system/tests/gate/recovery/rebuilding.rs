@@ -1,8 +1,8 @@
 //! `meta rebuild` and `meta restore` take the newest state, and report what is gone.
 
 use drystone::OpenMode;
-use system::restoring::*;
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::restoring::*;
+use testbed_system::{TestCluster, pattern, wait_until};
 
 const MIB: usize = 1 << 20;
 

@@ -3,8 +3,8 @@
 use drystone::OpenMode;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Output;
-use system::restoring::{lose_metadata, run, wait_for_catalogues_of};
-use system::{TestCluster, pattern};
+use testbed_system::restoring::{lose_metadata, run, wait_for_catalogues_of};
+use testbed_system::{TestCluster, pattern};
 
 const MIB: usize = 1 << 20;
 
@@ -101,7 +101,7 @@ fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
         serde_json::from_slice(&rescue(&cluster, &ALL, &["--json"]).stdout).unwrap();
     for node in &cluster.fleet.nodes {
         let disk = std::fs::OpenOptions::new().write(true).open(&node.disk).unwrap();
-        store::CATALOG_OFFSETS.iter().for_each(|at| disk.write_all_at(&[0; 4096], *at).unwrap());
+        engine_store::CATALOG_OFFSETS.iter().for_each(|at| disk.write_all_at(&[0; 4096], *at).unwrap());
     }
     let (output, bytes) = exported(&cluster, &[0, 1, 4, 5], &listed["images"][0]["id"].to_string());
     assert!(bytes == a && said(&output).contains("no disk has a catalogue"), "{}", said(&output));

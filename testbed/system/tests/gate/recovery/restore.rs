@@ -1,7 +1,7 @@
 //! Metadata from a backup, and from the disks.
 
-use system::TestCluster;
-use system::restoring::*;
+use testbed_system::TestCluster;
+use testbed_system::restoring::*;
 
 #[test]
 fn when_all_metadata_is_lost_the_disks_bring_it_back() {

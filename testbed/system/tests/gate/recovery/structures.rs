@@ -3,9 +3,9 @@
 use crate::recovery::damage::assert_has;
 use placement::{Live, Node, key};
 use std::os::unix::fs::FileExt;
-use system::disk_rig::wait_for_problem;
-use system::trees::{BLOCK, MIB};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::disk_rig::wait_for_problem;
+use testbed_system::trees::{BLOCK, MIB};
+use testbed_system::{TestCluster, pattern, wait_until};
 use wire::NodeId;
 
 /// A pool of one PG with the image `i`, and what that holds.

@@ -3,9 +3,9 @@
 
 use super::volumes::{NODE, ok, with_node};
 use files_protocol::*;
-use system::LIMIT;
-use system::files::user::User;
-use system::hosts::assert_says;
+use testbed_system::LIMIT;
+use testbed_system::files::user::User;
+use testbed_system::hosts::assert_says;
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gate/released/18fdcaf");
 
@@ -22,7 +22,7 @@ fn list(user: &User, path: &str, attr: Attr, lines: &mut Vec<String>) {
     };
     let mut bytes = if kind == Kind::Symlink { bytes_of(Op::ReadLink) } else { Vec::new() };
     while kind == Kind::File && (bytes.len() as u64) < attr.size {
-        let who = Who::default();
+        let who = Credentials::default();
         let read = user.gateway.read(&who, handle, bytes.len() as u64, 1 << 20);
         bytes.extend(user.gateway.block_on(LIMIT, read).unwrap().unwrap().1.as_slice());
     }

@@ -17,7 +17,7 @@ mod volumes;
 
 use std::path::Path;
 use std::process::Command;
-use system::TestCluster;
+use testbed_system::TestCluster;
 
 fn opens(build: &str, state: &str) {
     opens_after(build, state, None);
@@ -29,7 +29,7 @@ fn opens_after(build: &str, state: &str, script: Option<&str>) {
     let output = Command::new("unshare")
         .args(["--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child", "bash"])
         .arg(tests.join("opens.sh"))
-        .args([system::binary().as_os_str(), tests.join(build).as_os_str(), state.as_ref()])
+        .args([testbed_system::binary().as_os_str(), tests.join(build).as_os_str(), state.as_ref()])
         .args(script.map(|script| tests.join(script)))
         .output()
         .unwrap();

@@ -1,8 +1,8 @@
 //! A hard disk with an SSD in front, killed while it wrote back. Its pool was split, and its node stands in a rack.
 
 use super::volumes::{ok, with_node};
-use system::hosts::{assert_says, run};
-use system::temp_dir;
+use testbed_system::hosts::{assert_says, run};
+use testbed_system::temp_dir;
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gate/released/fa405c3");
 

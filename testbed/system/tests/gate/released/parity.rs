@@ -3,7 +3,7 @@
 
 use super::stores::{CURL, ENDPOINT};
 use super::volumes::{ok, with_node};
-use system::hosts::{assert_says, run};
+use testbed_system::hosts::{assert_says, run};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gate/released/0936f3a");
 

@@ -2,8 +2,8 @@
 
 use super::volumes::{ok, with_node};
 use std::process::Command;
-use system::hosts::{assert_says, run};
-use system::{temp_dir, wait_until};
+use testbed_system::hosts::{assert_says, run};
+use testbed_system::{temp_dir, wait_until};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gate/released/2c6dbd7");
 pub const ENDPOINT: &str = "http://127.0.0.1:9000";

@@ -8,9 +8,9 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use system::nbd::{Attached, Raw};
-use system::s3::rig::S3Rig;
-use system::{TestCluster, said, wait_until};
+use testbed_system::nbd::{Attached, Raw};
+use testbed_system::s3::rig::S3Rig;
+use testbed_system::{TestCluster, said, wait_until};
 
 type Lines = BTreeSet<String>;
 

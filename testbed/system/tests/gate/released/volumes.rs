@@ -1,8 +1,8 @@
 //! A stored node of one, which was killed together with its service.
 
 use std::process::{Command, Stdio};
-use system::hosts::{isolated, run};
-use system::{binary, temp_dir, wait_until};
+use testbed_system::hosts::{isolated, run};
+use testbed_system::{binary, temp_dir, wait_until};
 
 pub const NODE: &str = "127.0.0.1:7700";
 

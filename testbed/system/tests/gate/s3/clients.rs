@@ -1,7 +1,7 @@
 //! boto3 and rclone as they come. `deploy/install-tools test` installs them.
 
-use system::s3::rig::S3Rig;
-use system::s3::user::User;
+use testbed_system::s3::rig::S3Rig;
+use testbed_system::s3::user::User;
 
 #[test]
 fn boto3_gets_back_what_it_puts_over_http() {

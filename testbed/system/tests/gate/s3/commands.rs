@@ -4,10 +4,10 @@ use s3_protocol::{Details, Error, Name, Op};
 use serde_json::{Value, json};
 use std::net::TcpListener;
 use std::process::Command;
-use system::files::rig::Rig;
-use system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
-use system::s3::rig::{S3Rig, bucket, delete, get, put};
-use system::{TestCluster, pattern, said, wait_until};
+use testbed_system::files::rig::Rig;
+use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
+use testbed_system::s3::rig::{S3Rig, bucket, delete, get, put};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 
 /// One node, with the disk `i` in pool `p`.
 fn small() -> TestCluster {

@@ -5,8 +5,8 @@ use rustix::process::Signal;
 use s3_gateway::Client;
 use s3_protocol::*;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use system::s3::rig::*;
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::s3::rig::*;
+use testbed_system::{TestCluster, pattern, wait_until};
 
 /// Empty, small, and of several pieces.
 fn contents(number: u64) -> Vec<u8> {
@@ -16,7 +16,7 @@ fn contents(number: u64) -> Vec<u8> {
 /// Has four writers put objects into a bucket with versions while `harm` runs. That gets a function which waits for more of them.
 fn write_through(rig: &mut S3Rig, harm: impl FnOnce(&mut S3Rig, &dyn Fn(&str))) {
     let (begun, made, goes_on) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(true));
-    let setup = gateway::Setup::new(rig.cluster.fleet.controls(), "test");
+    let setup = files_gateway::Setup::new(rig.cluster.fleet.controls(), "test");
     let image = rig.cluster.admin().image("s3/main").unwrap().id;
     let write = || {
         Client::connect(&setup, image).unwrap().block_on(async |store| {
@@ -33,7 +33,7 @@ fn write_through(rig: &mut S3Rig, harm: impl FnOnce(&mut S3Rig, &dyn Fn(&str))) 
         });
     };
     let more = |what: &str| {
-        let (before, began) = (made.load(Relaxed), admin::deadline::Stopwatch::start());
+        let (before, began) = (made.load(Relaxed), support_os::deadline::Stopwatch::start());
         wait_until(what, || made.load(Relaxed) >= before + 12);
         eprintln!("{what}: {:?}", began.elapsed());
     };

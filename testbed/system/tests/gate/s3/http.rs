@@ -5,9 +5,9 @@ use rustls::pki_types::pem::PemObject;
 use std::io::BufReader;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use system::s3::http_client::*;
-use system::s3::rig::S3Rig;
-use system::{pattern, wait_until};
+use testbed_system::s3::http_client::*;
+use testbed_system::s3::rig::S3Rig;
+use testbed_system::{pattern, wait_until};
 
 const PART: usize = 5 << 20;
 
@@ -280,12 +280,12 @@ fn a_new_certificate_is_taken_without_a_refusal_or_a_cut_connection() {
     upload.write(s3.put("/box/k").body("before, after").head() + "before");
 
     let key = rig.tls.as_ref().unwrap().1.to_str().unwrap();
-    let expired = system::disk_rig::tool(
+    let expired = testbed_system::disk_rig::tool(
         "openssl",
         &["x509", "-in", cert.to_str().unwrap(), "-key", key, "-days", "-1"],
     );
     std::fs::write(cert, expired).unwrap();
-    system::disk_rig::wait_for_problem(&rig.cluster, &["keeps its old", "has expired"]);
+    testbed_system::disk_rig::wait_for_problem(&rig.cluster, &["keeps its old", "has expired"]);
     assert!(connect(&old).is_some());
 
     rig.make_certificate();

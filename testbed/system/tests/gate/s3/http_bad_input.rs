@@ -2,8 +2,8 @@
 
 use s3_protocol::{AccessKey, Bucket, Op, POLICY, Setting};
 use std::net::Shutdown;
-use system::pattern;
-use system::s3::http_client::*;
+use testbed_system::pattern;
+use testbed_system::s3::http_client::*;
 
 fn raw(s3: &S3, bytes: impl AsRef<[u8]>) -> Response {
     let mut connection = s3.connect();
@@ -160,7 +160,7 @@ fn xml_that_is_huge_deep_or_has_entities_is_refused_and_all_of_it_together_is_bo
     let mut held: Vec<_> = (0..32).map(|_| large.admitted()).collect();
     held.iter_mut().for_each(|connection| connection.write(&large.body[..3 << 20]));
     // An answer comes before the body is whole only to one that is refused.
-    system::wait_until("a refusal", || {
+    testbed_system::wait_until("a refusal", || {
         held.iter().any(|it| {
             rustix::net::recv(
                 it.0.get_ref(),
@@ -284,7 +284,7 @@ fn a_form_from_an_allowed_page_stores_only_what_its_policy_says_also_by_the_buck
     let from =
         |origin, method| browser.request(method, "/").with("host", "box.s3.test").with("origin", origin);
     let asks = |origin| from(origin, "OPTIONS").with("access-control-request-method", "POST").code();
-    system::wait_until("the domain", || asks("https://page.test") == "200");
+    testbed_system::wait_until("the domain", || asks("https://page.test") == "200");
     assert_eq!(asks("https://other.test"), "AccessForbidden");
 
     let conditions = r#"{"bucket": "box"}, ["starts-with", "$key", "in/"], ["content-length-range", 1, 100000],

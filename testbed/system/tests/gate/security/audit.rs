@@ -2,7 +2,7 @@
 
 use drystone::OpenMode;
 use serde_json::{Value, json};
-use system::{TestCluster, pattern, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 use wire::access::{Key, Secret};
 use wire::control::Write;
 
@@ -78,7 +78,7 @@ fn the_log_tells_what_was_done_and_outlives_the_node_that_wrote_it() {
 #[test]
 fn imports_and_what_expires_are_recorded_and_no_client_changes_the_log() {
     let cluster = TestCluster::with_image(1, 1 << 20);
-    let dir = system::temp_dir();
+    let dir = testbed_system::temp_dir();
     let [full, more] = ["full", "more"].map(|name| dir.path().join(name).display().to_string());
     run(
         &cluster,
@@ -118,7 +118,7 @@ fn imports_and_what_expires_are_recorded_and_no_client_changes_the_log() {
 fn entries_name_the_key_and_a_user_is_told_that_it_may_not_read_them() {
     let cluster = TestCluster::start(1);
     assert_eq!(cluster.ok(&["log"]).trim(), "no entries");
-    let (mut admin, dir) = (cluster.admin(), system::temp_dir());
+    let (mut admin, dir) = (cluster.admin(), testbed_system::temp_dir());
     let put = |key: &str, value: Value| Write::Put { key: key.into(), value: value.to_string(), lease: None };
     let mut writes =
         vec![put("/access", json!({"clients": "both"})), put("/secret-change", json!({"step": "asked"}))];
@@ -140,6 +140,6 @@ fn entries_name_the_key_and_a_user_is_told_that_it_may_not_read_them() {
     wait_until("keys to be let in", || with("admin", &["set", "noout"]).output().unwrap().status.success());
     let seen = with("monitor", &["log", "--key", "admin"]).output().unwrap();
     assert!(String::from_utf8_lossy(&seen.stdout).contains("changed the settings (noout)"), "{seen:?}");
-    let said = system::failure(with("user", &["log"]));
+    let said = testbed_system::failure(with("user", &["log"]));
     assert!(said.contains("cannot read the log") && said.contains("does not allow"), "{said}");
 }

@@ -3,7 +3,6 @@
 #![allow(clippy::disallowed_methods, reason = "it speaks to the nodes that it has started, byte by byte")]
 
 use admin::cluster::{Cluster, Contact};
-use admin::deadline::{Deadline, Stopwatch};
 use drystone::{Denial, Hosting, IoError, KeySource, OpenMode, Options, blocking};
 use placement::{Image, PgRecord, key, pg_of};
 use reactor::backend::{CoreOptions, ForeignCore};
@@ -15,7 +14,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use system::{LIMIT, TestCluster, pattern, said, wait_until};
+use support_os::deadline::{Deadline, Stopwatch};
+use testbed_system::{LIMIT, TestCluster, pattern, said, wait_until};
 use wire::access::{Key, SessionClaim};
 use wire::control::{ControlMsg, MetaRequest, Role};
 use wire::{BlockCrcs, FrameKind, Header, HoldNumber, NodeId, ObjectId, Status};
@@ -130,7 +130,7 @@ struct Caller(ForeignCore<Peer>);
 
 impl Caller {
     fn identity(key: Option<Key>) -> Identity<'static> {
-        let claim = SessionClaim(admin::system::random_u128().unwrap() as u64);
+        let claim = SessionClaim(support_os::random_u128().unwrap() as u64);
         Identity { key, claim, ..Identity::new(None, Role::Client, claim.session()) }
     }
 
@@ -456,11 +456,12 @@ fn keys_follow_a_renamed_pool_and_not_its_old_name() {
 #[test]
 fn a_key_that_loses_a_right_is_warned_of_and_its_service_says_why_writes_fail() {
     let closed = Closed::start(false);
-    let (file, dir) = (closed.key("vm", &["--image", "i"]), system::temp_dir());
+    let (file, dir) = (closed.key("vm", &["--image", "i"]), testbed_system::temp_dir());
     let (socket, log) = (dir.path().join("nbd.sock"), dir.path().join("log"));
     let mut command = closed.cluster.command(&["attach", "--socket", socket.to_str().unwrap()]);
     command.env("DRYSTONE_KEY_FILE", file).stderr(std::fs::File::create(&log).unwrap());
-    let service = system::nbd::Attached { child: system::nbd::serving(&mut command), dir, socket };
+    let service =
+        testbed_system::nbd::Attached { child: testbed_system::nbd::serving(&mut command), dir, socket };
     let mut guest = std::process::Command::new("qemu-io");
     guest.args(["-f", "raw", &format!("nbd+unix:///i?socket={}", service.socket.display())]);
     let mut guest = guest.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -489,7 +490,7 @@ fn keys_and_the_secret_change_every_second_under_verified_writes_while_nodes_are
          --verify_fatal=1 --time_based --runtime=12"
     );
     std::thread::scope(|scope| {
-        let fio = scope.spawn(|| system::fio::fio(&flag, &job.split(' ').collect::<Vec<_>>()));
+        let fio = scope.spawn(|| testbed_system::fio::fio(&flag, &job.split(' ').collect::<Vec<_>>()));
         for round in (0..).take_while(|round| *round < 4 || !fio.is_finished()) {
             let second = Deadline::after(Duration::from_secs(1));
             closed.root(&["key", "change", "fio", "--output", file]);

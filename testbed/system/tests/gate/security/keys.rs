@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
-use system::hosts::{Host, assert_says, isolated};
-use system::wait_until;
+use testbed_system::hosts::{Host, assert_says, isolated};
+use testbed_system::wait_until;
 use wire::access::{Key, NodeSecrets};
 
 const SECRET: &str = "var/secret";
@@ -113,7 +113,7 @@ fn keys_are_made_changed_and_removed() {
         let made = host.ok(&format!("key create k --pool p --image vm* --output {file}"));
         assert!(!made.contains("dsk1-") && mode(&client.0, "k") == 0o600, "{made}");
         let printed = host.command("key create all").output().unwrap();
-        assert_says(&system::said(&printed), "all images in all pools");
+        assert_says(&testbed_system::said(&printed), "all images in all pools");
         let all = String::from_utf8(printed.stdout).unwrap();
         assert_eq!(all.parse::<Key>().unwrap().reveal() + "\n", all);
         let many = "--image a ".repeat(65);

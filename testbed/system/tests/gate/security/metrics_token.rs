@@ -5,8 +5,8 @@ use admin::scrape::TOKEN_VARIABLE;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use system::nbd::{self, Attached, run};
-use system::{LIMIT, TestCluster, failure, said, temp_dir, wait_until};
+use testbed_system::nbd::{self, Attached, run};
+use testbed_system::{LIMIT, TestCluster, failure, said, temp_dir, wait_until};
 
 const TOKEN: &str = "6f1d0c5e9b7a42c8d3e0";
 /// More connections than a port takes at a time.

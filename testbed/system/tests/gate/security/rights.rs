@@ -3,23 +3,23 @@
 use admin::cluster::{Cluster, Contact};
 use admin::context::Unattended;
 use admin::data::stream::remote::Route;
-use admin::operations::{self as op, Name, Need, Request};
+use admin::operations::{self as op, Name, Request, RequiredRole};
 use admin::units::{ByteSize, End};
 use admin::{Error, Failure, Kind};
+use admin_volumes::{access_keys, buckets, check, grants, locks, quota};
 use client::OpenMode;
 use drystone::KeySource;
-use manage::{access_keys, buckets, check, grants, locks, quota};
-use meta::admin::edit::Edit;
-use meta::admin::edit::claim::{Arrival, Claimed};
-use meta::admin::join::{Applicant, Identity, Token};
-use meta::admin::{PoolSpec, put};
+use meta::txn::edit::Edit;
+use meta::txn::edit::claim::{Arrival, Claimed};
+use meta::txn::join::{Applicant, Identity, Token};
+use meta::txn::{PoolSpec, put};
 use placement::access::{KeyRecord, KeySecret, key_of};
 use placement::key;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Output;
 use std::time::Duration;
-use system::{TestCluster, binary, pattern, said, wait_until};
+use testbed_system::{TestCluster, binary, pattern, said, wait_until};
 use wire::access::{Key, KeyRole, Rights, Secret};
 use wire::control::{Change, Write};
 use wire::{NodeId, PgId, PoolId};
@@ -252,7 +252,7 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         }
         Name::ChangeStore => {
             let mut settings = op::stores::Settings::default();
-            settings.port = Some(meta::admin::files::Port::FirstFree);
+            settings.port = Some(meta::txn::files::Port::FirstFree);
             op::stores::Change { name: text("vm"), settings }.into()
         }
         Name::StopStore => op::stores::Stop { name: text("vm") }.into(),
@@ -278,7 +278,7 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         Name::UndrainNode => op::node::Undrain { node }.into(),
         Name::SetNodes => op::layout::SetNodes { nodes: vec![text("9")], labels: Default::default() }.into(),
         Name::SetDisks => {
-            let change = meta::admin::layout::DiskChange::Drain;
+            let change = meta::txn::layout::DiskChange::Drain;
             op::layout::SetDisks { disks: vec![text("none")], node: None, change, wait: None }.into()
         }
         Name::DrainDomain => {
@@ -383,7 +383,7 @@ fn every_operation_takes_the_right_key() {
         callers.extend(
             (!matches!(name, Name::Export | Name::SendImage)).then_some(("a read-only", &mut reader)),
         );
-        callers.extend((name.need() == Need::Administrator).then_some(("a user's", &mut user)));
+        callers.extend((name.need() == RequiredRole::Administrator).then_some(("a user's", &mut user)));
         for (whose, caller) in callers {
             let result = run(name, caller);
             assert_eq!(
@@ -402,7 +402,7 @@ fn every_operation_takes_the_right_key() {
     }
     for &name in Name::ALL {
         match name.need() {
-            Need::Administrator => assert_ne!(
+            RequiredRole::Administrator => assert_ne!(
                 run(name, &mut boss.connect()).map_err(|error| error.kind()),
                 Err(Kind::Denied),
                 "{name:?}"
@@ -439,7 +439,7 @@ fn a_user_moves_its_image_within_its_pools_and_repairs_its_backup() {
     let send = || both.run(&["image", "send", "vm", "--as=vm-sent", "--via", &own.via()]).status.success();
     let disk = &cluster.fleet.nodes[0].disk;
     let file = std::fs::File::options().write(true).open(disk).unwrap();
-    let places = || system::damage::places_of(disk, &pattern(1, BYTES));
+    let places = || testbed_system::damage::places_of(disk, &pattern(1, BYTES));
     let before = places();
     assert!(send());
     for at in places().into_iter().filter(|at| !before.contains(at)) {

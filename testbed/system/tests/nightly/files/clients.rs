@@ -2,10 +2,6 @@
 //! NFS 4.1 at the service address.
 
 use super::network::SERVICE_ADDRESS;
-use admin::deadline::Stopwatch;
-use admin::system::process::thread;
-use nfs_client::v4::{Open, Session};
-use nfs_client::{Connection, Error, Status};
 use rustix::fs::{FlockOperation, flock};
 use rustix::net::sockopt;
 use std::fs::File;
@@ -14,8 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use system::files::mounted::Mounted;
-use system::wait_until;
+use support_os::deadline::Stopwatch;
+use support_os::process::thread;
+use testbed_nfs_client::v4::{Open, Session};
+use testbed_nfs_client::{Connection, Error, Status};
+use testbed_system::files::mounted::Mounted;
+use testbed_system::wait_until;
 
 const ALL: (u64, u64) = (0, u64::MAX);
 /// Between two steps of a client.

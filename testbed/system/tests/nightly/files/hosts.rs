@@ -7,9 +7,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use system::files::mounted::Mounted;
-use system::hosts::{isolated, run};
-use system::{pattern, wait_until};
+use testbed_system::files::mounted::Mounted;
+use testbed_system::hosts::{isolated, run};
+use testbed_system::{pattern, wait_until};
 
 const DEATH_PAUSE_MAX: Duration = Duration::from_secs(5);
 const UPGRADE_PAUSE_MAX: Duration = Duration::from_secs(1);

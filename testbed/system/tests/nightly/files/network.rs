@@ -1,14 +1,14 @@
 //! Three hosts on one switch, each with a network of its own, a node and a service. The test and its mounts are a fourth host there.
 
-use admin::deadline::Deadline;
-use admin::system::process::{last_lines, wait_for_end};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::{Child, Stdio};
-use system::files::mounted::Mounted;
-use system::hosts::{Host, in_network, run};
-use system::{LIMIT, wait_until};
+use support_os::deadline::Deadline;
+use support_os::process::{last_lines, wait_for_end};
+use testbed_system::files::mounted::Mounted;
+use testbed_system::hosts::{Host, in_network, run};
+use testbed_system::{LIMIT, wait_until};
 
 pub const SERVICE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50)), 2049);
 

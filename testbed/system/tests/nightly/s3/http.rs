@@ -2,8 +2,8 @@
 
 use std::io::Write;
 use std::time::Duration;
-use system::s3::http_client::*;
-use system::{pattern, wait_until};
+use testbed_system::s3::http_client::*;
+use testbed_system::{pattern, wait_until};
 
 #[test]
 fn clients_that_trickle_or_read_nothing_are_dropped_and_hold_up_nobody() {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
-use system::s3::http_client::small_cluster;
-use system::s3::rig::S3Rig;
+use testbed_system::s3::http_client::small_cluster;
+use testbed_system::s3::rig::S3Rig;
 
 /// A reason, and below it, indented, the tests that fail for it.
 const EXPECTED: &str = include_str!("suite-failures.txt");

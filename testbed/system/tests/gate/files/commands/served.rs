@@ -1,22 +1,22 @@
 //! The commands for file systems, with a service.
 
 use super::{column, json, problems, refused, run};
-use files_protocol::{Body, ClientId, Create, Files, Handle, Kind, Lock, LockKind, Op, Reply, Who};
-use gateway::Gateway;
+use files_gateway::Gateway;
+use files_protocol::{Body, ClientId, Create, Credentials, Files, Handle, Kind, Lock, LockKind, Op, Reply};
 use serde_json::Value;
-use system::files::rig::Rig;
-use system::{LIMIT, TestCluster, pattern, wait_until};
+use testbed_system::files::rig::Rig;
+use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
 
-fn call(gateway: &Gateway, who: &Who, at: Handle, op: Op) -> Reply {
+fn call(gateway: &Gateway, who: &Credentials, at: Handle, op: Op) -> Reply {
     gateway.block_on(LIMIT, gateway.call(who, at, op)).unwrap().unwrap()
 }
 
-fn make(gateway: &Gateway, who: &Who, dir: Handle, name: &str, kind: Kind) -> Handle {
+fn make(gateway: &Gateway, who: &Credentials, dir: Handle, name: &str, kind: Kind) -> Handle {
     call(gateway, who, dir, Op::Create(Create::new(name.as_bytes(), kind, 0o777))).child.unwrap().handle
 }
 
 /// A file of 8 KiB.
-fn file(gateway: &Gateway, who: &Who, dir: Handle, name: &str) -> Handle {
+fn file(gateway: &Gateway, who: &Credentials, dir: Handle, name: &str) -> Handle {
     let file = make(gateway, who, dir, name, Kind::File);
     gateway.block_on(LIMIT, gateway.write(who, file, Some(0), &pattern(1, 8192))).unwrap().unwrap();
     file
@@ -31,9 +31,9 @@ fn a_served_file_system_is_stopped_rolled_back_and_removed() {
     let rig = Rig::start(1);
     let cluster = &rig.cluster;
     let (gateway, root) = rig.gateway();
-    file(&gateway, &Who::default(), root, "kept");
+    file(&gateway, &Credentials::default(), root, "kept");
     run(cluster, "fs snap create home@s");
-    file(&gateway, &Who::default(), root, "later");
+    file(&gateway, &Credentials::default(), root, "later");
     wait_for(cluster, "used_bytes", json!(16384));
     let said = run(cluster, "fs set home --quota 17K; fs export home --to 127.0.0.1");
     assert!(
@@ -44,7 +44,7 @@ fn a_served_file_system_is_stopped_rolled_back_and_removed() {
     assert!(run(cluster, "status").contains("1 file system(s), 1 served; services on "));
 
     run(cluster, "fs unexport home --all");
-    call(&gateway, &Who::default(), root, Op::GetAttr);
+    call(&gateway, &Credentials::default(), root, Op::GetAttr);
     refused(cluster, "fs rm home", "in_use", &format!("process {}", std::process::id()));
     drop(gateway);
     assert_eq!(json(cluster, "fs info home")["state"], "served");
@@ -66,7 +66,7 @@ fn a_served_file_system_is_stopped_rolled_back_and_removed() {
 fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
     let rig = Rig::start(1);
     let (cluster, (gateway, root)) = (&rig.cluster, rig.gateway());
-    let user = &Who { uid: 1000, gid: 100, ..Who::default() };
+    let user = &Credentials { uid: 1000, gid: 100, ..Credentials::default() };
     let locked = file(&gateway, user, make(&gateway, user, root, "d", Kind::Directory), "f");
 
     let set = json(cluster, "fs quota set home --tree /d --bytes 1M");
@@ -80,7 +80,7 @@ fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
     refused(cluster, "fs quota set home --tree /d/f --bytes 1M", "not_found", "no directory");
     refused(cluster, "fs quota set home --user no-such-user --bytes 1M", "not_found", "no user");
 
-    let client = &Who { client: Some(ClientId(7)), ..user.clone() };
+    let client = &Credentials { client: Some(ClientId(7)), ..user.clone() };
     call(&gateway, client, root, Op::Join { verifier: 1, label: "a\u{1b}test".into() });
     let lock = Lock { owner: b"o".to_vec(), pid: 4711, kind: LockKind::Write, first: 5, last: u64::MAX };
     assert_eq!(call(&gateway, client, locked, Op::Lock { lock, reclaim: false }).body, Body::None);

@@ -12,9 +12,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use system::files::mounted::Mounted;
-use system::files::rig::Rig;
-use system::{pattern, wait_until};
+use testbed_system::files::mounted::Mounted;
+use testbed_system::files::rig::Rig;
+use testbed_system::{pattern, wait_until};
 
 /// One directory, as two hosts see it.
 struct Hosts<'a> {

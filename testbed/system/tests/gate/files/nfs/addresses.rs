@@ -1,12 +1,12 @@
 //! The addresses that clients come from, and what answers at those that they go to.
 
 use super::{mounted, refused, session};
-use nfs_client::v4::Session;
-use nfs_client::{Call, Connection, Reader, Status, rpc, v3};
 use std::net::{Ipv6Addr, SocketAddr};
-use system::files::rig::Rig;
-use system::hosts::{isolated, run};
-use system::{TestCluster, wait_until};
+use testbed_nfs_client::v4::Session;
+use testbed_nfs_client::{Call, Connection, Reader, Status, rpc, v3};
+use testbed_system::files::rig::Rig;
+use testbed_system::hosts::{isolated, run};
+use testbed_system::{TestCluster, wait_until};
 
 #[test]
 fn exports_know_a_host_in_both_families_while_it_holds_the_service_address() {

@@ -1,14 +1,14 @@
 //! Several clients at once, and clients that come back at another service.
 
 use super::{ALL, connect, exported, mounted, refused, session};
-use files_protocol::{Files, Op, Who};
-use nfs_client::procedure::*;
-use nfs_client::v4::{Open, Session};
-use nfs_client::{Connection, Error, Status, Writer, operation, v3};
+use files_protocol::{Credentials, Files, Op};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use system::files::rig::Rig;
-use system::files::user::User;
-use system::{LIMIT, wait_until};
+use testbed_nfs_client::procedure::*;
+use testbed_nfs_client::v4::{Open, Session};
+use testbed_nfs_client::{Connection, Error, Status, Writer, operation, v3};
+use testbed_system::files::rig::Rig;
+use testbed_system::files::user::User;
+use testbed_system::{LIMIT, wait_until};
 
 const DENY_WRITE: u32 = 2;
 
@@ -95,7 +95,8 @@ fn a_listing_meets_each_replaced_name_once(rig: &mut Rig) {
 
 fn a_mount_opens_a_file_that_was_removed_after_its_lookup(rig: &mut Rig) {
     let user = User::keyless(rig, "home");
-    let mount = Who { is_checked: true, client: Some(files_protocol::ClientId(1)), ..Who::default() };
+    let mount =
+        Credentials { is_checked: true, client: Some(files_protocol::ClientId(1)), ..Credentials::default() };
     let call = |at, op| user.gateway.block_on(LIMIT, user.gateway.call(&mount, at, op)).unwrap();
     call(user.root, Op::Join { verifier: 1, label: String::new() }).unwrap();
 

@@ -1,0 +1,14 @@
+//! `admin_volumes`: administration of what lies inside a volume, not in the cluster's metadata: a file system's quotas and locks, a
+//! store's access keys, buckets and rights, and the check of both. It asks the volume's leader, as root, so `admin` itself needs
+//! no gateway. Each change is an operation of `admin`'s list: see `admin::operations::leader`.
+
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+pub mod access_keys;
+pub mod buckets;
+pub mod check;
+pub mod grants;
+mod leader;
+pub mod locks;
+pub mod quota;
+mod store;

@@ -1,0 +1,102 @@
+//! Blocking calls to the leader of one store.
+
+use crate::leader::{CALL_LIMIT, check_led, failed, setup, silent};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::files::own_name;
+use meta::txn::AdminError;
+use placement::files::Kind;
+use s3_gateway::Client;
+use s3_protocol::{AccessKey, Begin, Begun, Bucket, Error as Refusal, Op, POLICY, Reply, make};
+use wire::ImageId;
+
+/// See the module.
+pub struct Store {
+    client: Client,
+    /// Its volume.
+    pub(crate) id: ImageId,
+    /// Without `s3/`.
+    pub(crate) name: String,
+    /// What the calls are for, in errors.
+    what: String,
+}
+
+impl Store {
+    /// Of the store that is named, or of the only one. Errors say "cannot `verb` store…".
+    pub(crate) fn to_read(cluster: &mut Cluster, name: Option<&str>, verb: &str) -> Result<Self, Error> {
+        let name = cluster.store_name(name)?;
+        let image = cluster.volume(Kind::Store, &name)?;
+        let what = check_led(cluster, &image, verb)?;
+        let client =
+            Client::connect(&setup(cluster, Kind::Store)?, image.id).map_err(|error| failed(&what, error))?;
+        Ok(Self { client, id: image.id, name: own_name(&image.name).to_owned(), what })
+    }
+
+    /// The same of one that the key may change.
+    pub(crate) fn to_change(cluster: &mut Cluster, name: Option<&str>, verb: &str) -> Result<Self, Error> {
+        let name = cluster.store_name(name)?;
+        cluster.volume_to_change(Kind::Store, &name)?;
+        Self::to_read(cluster, Some(&name), verb)
+    }
+
+    /// One call. `known` has the errors for the refusals that the caller expects.
+    pub(crate) fn ask<T: TryFrom<Reply, Error = Refusal>>(
+        &self,
+        op: Op,
+        known: impl FnOnce(Refusal) -> Option<Error>,
+    ) -> Result<T, Error> {
+        self.client.call(op).map_err(|why| {
+            let what = self.what.clone();
+            known(why).unwrap_or_else(|| match why {
+                Refusal::Denied | Refusal::ReadOnly => AdminError::Denied(what).into(),
+                Refusal::Unavailable => silent(what, CALL_LIMIT),
+                Refusal::NoSpace => Error::NoRoom { what, why: why.to_string() },
+                Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
+                Refusal::Io | Refusal::Unsupported => Error::Inside { what, why: why.to_string() },
+                _ => Error::refused(what, why.to_string()),
+            })
+        })
+    }
+
+    /// One call.
+    pub(crate) fn call<T: TryFrom<Reply, Error = Refusal>>(&self, op: Op) -> Result<T, Error> {
+        self.ask(op, |_| None)
+    }
+
+    /// All of a listing that comes in pages. `next` asks for those after an item. The leader bounds how many it keeps.
+    pub(crate) fn list<T>(&self, next: impl Fn(Option<&T>) -> Op) -> Result<Vec<T>, Error>
+    where
+        Vec<T>: TryFrom<Reply, Error = Refusal>,
+    {
+        let mut all = Vec::new();
+        loop {
+            match self.call::<Vec<T>>(next(all.last()))? {
+                page if page.is_empty() => return Ok(all),
+                page => all.extend(page),
+            }
+        }
+    }
+
+    /// The access keys of one user, or all.
+    pub(crate) fn keys(&self, user: Option<&str>) -> Result<Vec<AccessKey>, Error> {
+        self.list(|last: Option<&AccessKey>| Op::AccessKeys {
+            user: user.map(str::to_owned),
+            after: last.map(|last| last.id.clone()).unwrap_or_default(),
+        })
+    }
+
+    /// Refuses a name that no key has: whoever got it later would get these rights.
+    pub(crate) fn check_user(&self, user: &str) -> Result<(), Error> {
+        if self.keys(Some(user))?.is_empty() { Err(Error::not_found("S3 user", user)) } else { Ok(()) }
+    }
+
+    /// A bucket and its policy.
+    pub(crate) fn bucket(&self, name: &str) -> Result<(Bucket, Option<String>), Error> {
+        let begun: Begun = self.call(Op::Begin(make!(Begin {
+            bucket: Some(name.to_owned()),
+            documents: vec![POLICY.to_owned()]
+        })))?;
+        let policy = begun.document(POLICY).map(str::to_owned);
+        Ok((begun.bucket.ok_or_else(|| Error::not_found("bucket", name))?, policy))
+    }
+}

@@ -1,0 +1,204 @@
+//! What can go wrong with services and devices, and what helps.
+
+use crate::device::{Device, User};
+use admin::words::shell_word;
+use admin::{Failure, Kind};
+use std::io;
+use std::path::{Path, PathBuf};
+use thiserror::Error;
+
+/// Why a service or a device of this host failed.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// The cluster, a file or a program.
+    #[error(transparent)]
+    Admin(#[from] admin::Error),
+    /// An image cannot be mapped or unmapped.
+    #[error(transparent)]
+    Map(#[from] MapError),
+}
+
+impl From<support_os::Error> for Error {
+    fn from(error: support_os::Error) -> Self {
+        admin::Error::from(error).into()
+    }
+}
+
+impl Error {
+    /// See [`admin::Error::Refused`].
+    pub fn refused(what: impl Into<String>, why: impl Into<String>) -> Self {
+        admin::Error::refused(what, why).into()
+    }
+
+    /// See [`admin::Error::Io`].
+    pub fn io(what: impl Into<String>, source: std::io::Error) -> Self {
+        admin::Error::io(what, source).into()
+    }
+}
+
+impl Failure for Error {
+    fn kind(&self) -> Kind {
+        match self {
+            Self::Admin(error) => error.kind(),
+            Self::Map(MapError::NotMapped(_)) => Kind::NotFound,
+            Self::Map(MapError::InUse { .. }) => Kind::InUse,
+            Self::Map(_) => Kind::Failed,
+        }
+    }
+
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Admin(error) => error.hint(),
+            Self::Map(problem) => problem.hint(),
+        }
+    }
+}
+
+/// Why an image cannot be mapped or unmapped.
+#[derive(Debug, Error)]
+pub enum MapError {
+    /// Block devices are root's.
+    #[error("cannot {0}: only root can")]
+    NotRoot(&'static str),
+    /// There is no NBD client in this kernel.
+    #[error("this kernel has no NBD client: {said}")]
+    NoModule {
+        /// What `modprobe` said.
+        said: String,
+    },
+    /// A kernel whose ublk driver is too old, or known to fail.
+    #[error("this kernel's ublk driver is too old, or known to fail")]
+    UnfitKernel,
+    /// The driver needs a program that is there all the time.
+    #[error("`drystone map watch` does not run here, or cannot use the kernel's ublk driver")]
+    NobodyServes,
+    /// A kernel that cannot tell its devices apart.
+    #[error("this kernel's NBD client is too old: Linux 5.14 or later is needed")]
+    OldKernel,
+    /// Nobody listens.
+    #[error("`drystone attach` does not run here: cannot connect to {}: {source}", .socket.display())]
+    NoService {
+        /// Where it should.
+        socket: PathBuf,
+        /// What the system says.
+        source: io::Error,
+    },
+    /// Somebody listens and gives no answer, or a strange one.
+    #[error("no answer from the service at {}: {source}", .socket.display())]
+    NoAnswer {
+        /// Where.
+        socket: PathBuf,
+        /// What is wrong.
+        source: io::Error,
+    },
+    /// The service does not give the image.
+    #[error("cannot use image '{image}': {why}")]
+    Refused {
+        /// Its name.
+        image: String,
+        /// The service's words.
+        why: String,
+    },
+    /// The kernel does not do what it is asked for.
+    #[error("the kernel cannot {what}: {source}")]
+    Kernel {
+        /// What it was asked for.
+        what: String,
+        /// Its answer.
+        source: io::Error,
+    },
+    /// The name of a device's image has gone to another one.
+    #[error("the image of this device was renamed or removed, and another one has the name '{0}'")]
+    NameTaken(String),
+    /// See `fence`.
+    #[error(
+        "the device of image '{0}' is fenced: another host has had the image since it was mapped, or the image was rolled \
+         back, made smaller or imported into"
+    )]
+    Fenced(String),
+    /// No such thing is mapped.
+    #[error("'{0}' is not mapped on this host")]
+    NotMapped(String),
+    /// A device that belongs to somebody else.
+    #[error("{0} is not a device of Drystone")]
+    Foreign(String),
+    /// It would be pulled away from under its users.
+    #[error("'{image}' is in use: {device} is {}", meta::txn::first_of(.users, NAMED_MAX))]
+    InUse {
+        /// The image's name.
+        image: String,
+        /// Its device.
+        device: Device,
+        /// Who uses it.
+        users: Vec<User>,
+    },
+    /// A name that makes no file name.
+    #[error("the name '{0}' is too long for a path below /dev")]
+    LongName(String),
+    /// There is a file where the link should be.
+    #[error("{} is in the way: it is no link", .0.display())]
+    InTheWay(PathBuf),
+    /// The kernel's other driver.
+    #[error("{0}")]
+    Ublk(#[from] attach_devices::ublk::UblkError),
+    /// An image that `drystone map watch` serves, or should.
+    #[error("the image cannot be served: {0}")]
+    Served(String),
+    /// There is one already.
+    #[error("another `drystone map watch` runs on this host")]
+    Watched,
+}
+
+/// Users named in one sentence; the others are counted.
+const NAMED_MAX: usize = 4;
+
+impl MapError {
+    /// What the person can do about it.
+    pub fn hint(&self) -> Option<String> {
+        Some(match self {
+            Self::NotRoot(_) => "run it with sudo".into(),
+            Self::NoModule { .. } => {
+                "`modprobe nbd` must work; some distributions have the module in a package of its own \
+                 (linux-modules-extra, kernel-modules-extra)"
+                    .into()
+            }
+            Self::OldKernel => {
+                "`drystone attach show IMAGE` shows how QEMU and others use it without the kernel".into()
+            }
+            Self::UnfitKernel => "`--driver nbd` works with this kernel".into(),
+            Self::NobodyServes => "systemctl start drystone-map; `modprobe ublk_drv` must work".into(),
+            Self::NoService { .. } => {
+                "start it: systemctl start drystone-attach (docs/attach.md); --socket names another place"
+                    .into()
+            }
+            Self::NoAnswer { .. } => "`drystone status` says whether the cluster serves".into(),
+            Self::Refused { .. } => "`drystone image ls` shows the images, and who has them open".into(),
+            Self::Kernel { .. } => "`dmesg` may say more".into(),
+            Self::NameTaken(_) => {
+                "give the image its name back, or unmap the device: see `drystone map ls`".into()
+            }
+            Self::Fenced(image) => {
+                format!("unmount it, run `drystone unmap {}`, and map it again", shell_word(Path::new(image)))
+            }
+            Self::NotMapped(_) | Self::Foreign(_) => "`drystone map ls` shows what is".into(),
+            Self::InUse { image, users, .. } => {
+                let end = users.iter().find_map(User::how_to_end).unwrap_or_else(|| "end that first".into());
+                let image = shell_word(Path::new(image));
+                format!(
+                    "{end}; `drystone unmap --force {image}` takes it away all the same, and its users get errors"
+                )
+            }
+            Self::LongName(_) => "`drystone attach show` has ways that need no path".into(),
+            Self::InTheWay(path) => {
+                format!("look at it, and remove it if nobody needs it: rm {}", shell_word(path))
+            }
+            Self::Ublk(_) => "`drystone map --driver nbd` does without this driver".into(),
+            Self::Served(_) => {
+                "`journalctl -u drystone-map` may say more; --driver nbd does without it".into()
+            }
+            Self::Watched => {
+                "one is enough: `systemctl status drystone-map`; --replace takes its place".into()
+            }
+        })
+    }
+}

@@ -1,0 +1,102 @@
+//! A device whose image has passed to another host, or got other contents, stays fenced until it is unmapped: what the kernel has
+//! cached of it is stale.
+//!
+//! Storage nodes fence a client, but a restarted service is a new client, and would get the image once it is free again. So each
+//! device has a note of the first hold number that can be its own, and the cluster remembers which hosts have lost an image. A
+//! second note has the generation of the image that the device shows.
+
+use super::Directory;
+use super::export::Export;
+use crate::Error;
+use crate::device::{self, Backend, Device};
+use crate::error::MapError;
+use crate::record::Store;
+use attach_nbd::problem::Problem;
+use attach_nbd::proto::{self, Command, Request};
+use client::{IoError, PreviousHolders};
+use placement::{Hold, key};
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use support_os::host_name;
+use support_os::process::thread;
+use wire::HoldNumber;
+
+impl Directory {
+    /// Who holds an image, or did so last.
+    pub(super) fn hold(&mut self, backend: &Backend) -> Result<Option<Hold>, Error> {
+        let Some(image) = backend.image() else { return Ok(None) };
+        Ok(self.cluster.value(&key::hold(image))?)
+    }
+
+    /// What to note for a device whose image has just been opened. The destination of a migration has yet to get its number.
+    pub(super) fn first_hold(&mut self, backend: &Backend) -> Result<HoldNumber, Error> {
+        Ok(match self.hold(backend)? {
+            Some(hold) if !hold.free && hold.program.host == host_name() => hold.number,
+            other => HoldNumber(other.map_or(0, |hold| hold.number.0) + 1),
+        })
+    }
+
+    /// How often an image's contents were replaced. Those of a snapshot never are.
+    fn generation(&mut self, backend: &Backend) -> Result<u64, Error> {
+        let Some(image) = backend.image() else { return Ok(0) };
+        Ok(self.cluster.value(&key::generation(image))?.unwrap_or(0))
+    }
+
+    /// The generation to note for a device whose image has just been opened: the one that it has shown so far, if any.
+    pub(super) fn shown_generation(&mut self, store: &Store, backend: &Backend) -> Result<u64, Error> {
+        device::find(backend).and(store.generation(backend)).map_or_else(|| self.generation(backend), Ok)
+    }
+
+    /// Whether a device's image has got other contents since it was mapped.
+    pub(super) fn is_replaced(&mut self, store: &Store, backend: &Backend) -> Result<bool, Error> {
+        let Some(noted) = device::find(backend).and(store.generation(backend)) else { return Ok(false) };
+        Ok(self.generation(backend)? != noted)
+    }
+
+    /// Refuses a name that has gone to another image or snapshot. Ask before opening, which would take that image, and after it.
+    pub(super) fn check_name(&mut self, backend: &Backend, name: &str) -> Result<(), Error> {
+        if self.backend(name)? == *backend {
+            Ok(())
+        } else {
+            Err(MapError::NameTaken(name.to_owned()).into())
+        }
+    }
+
+    /// Ask before opening the image, which would take it from a holder that is restarting, and again after it, when the answer
+    /// is final.
+    pub(super) fn is_fenced(&mut self, store: &Store, backend: &Backend) -> Result<bool, Error> {
+        if self.is_replaced(store, backend)? {
+            return Ok(true);
+        }
+        let noted = backend.image().zip(store.first_hold(backend));
+        let Some((image, first)) = noted.filter(|_| device::find(backend).is_some()) else {
+            return Ok(false);
+        };
+        let previous = self.cluster.get::<PreviousHolders>(&PreviousHolders::key(image))?;
+        Ok(previous.is_some_and(|(previous, _)| previous.has_lost(&host_name(), first)))
+    }
+}
+
+/// A connection on which every request fails. Without one they would wait for minutes, and a disconnected device's number would go
+/// to another image while paths still lead to it.
+pub fn dead_end(device: Device) -> Result<Export, Error> {
+    let (connection, ours) = UnixStream::pair().map_err(|source| Error::io("make a socket", source))?;
+    thread("fenced", move || drop(refuse_all(&ours)))?;
+    Ok(Export { connection, size_bytes: device::size_bytes(device), flags: 0 })
+}
+
+/// Ends when the kernel closes its side.
+fn refuse_all(mut stream: &UnixStream) -> io::Result<()> {
+    loop {
+        let (mut head, mut reply) = ([0; proto::REQUEST_BYTES], Vec::new());
+        stream.read_exact(&mut head)?;
+        let request = Request::decode(&head).ok_or(io::ErrorKind::InvalidData)?;
+        match request.command {
+            Command::Disconnect => return Ok(()),
+            Command::Write => _ = io::copy(&mut stream.take(request.len.into()), &mut io::sink())?,
+            _ => {}
+        }
+        proto::put_simple(&mut reply, request.cookie, Problem::Io(IoError::FENCED).errno());
+        stream.write_all(&reply)?;
+    }
+}

@@ -1,0 +1,45 @@
+//! NBD tells an image's size only to new connections, so a running QEMU is made to connect again.
+
+use admin::Error;
+use attach_nbd::proto::{self, answer, option};
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+use wire::fields::Fields;
+
+/// How long the service may take to answer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+/// Length of the service's greeting and of the header of its answer, which ends with the answer's kind and length.
+const ANSWER_BYTES: usize = 18 + 20;
+
+/// Has the service at a socket close, at their next request, the connections that were made before an image grew.
+pub fn run(socket: &Path, image: &str) -> Result<(), Error> {
+    let why = match ask(socket, image) {
+        Ok(Some(answer::ACK)) => return Ok(()),
+Ok(Some(answer::ERR_UNKNOWN)) => {
+            "no NBD client of this host has it open. Mapped devices and vhost-user get a new size by themselves".into()
+        }
+        Ok(Some(answer::ERR_UNSUP)) => {
+            "the service is older than this command; restarting it makes all its clients reconnect".into()
+        }
+        Ok(_) => format!("what listens at {} does not understand the request", socket.display()),
+        Err(error) => {
+            format!("{}: {error}; does the service run? systemctl status drystone-attach", socket.display())
+        }
+    };
+    Err(Error::refused(format!("make the clients of {image} reconnect"), why))
+}
+
+/// The kind of the service's answer.
+fn ask(socket: &Path, image: &str) -> io::Result<Option<u32>> {
+    let mut stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+    let option = [option::RECONNECT, image.len() as u32].map(u32::to_be_bytes).concat();
+    let flags = proto::FIXED_NEWSTYLE.to_be_bytes();
+    stream
+        .write_all(&[&flags[..], &proto::OPTION_MAGIC.to_be_bytes(), &option, image.as_bytes()].concat())?;
+    let mut answer = [0; ANSWER_BYTES];
+    stream.read_exact(&mut answer)?;
+    Ok(answer.last_chunk::<8>().and_then(|end| Fields(end).u32()))
+}

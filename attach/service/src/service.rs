@@ -1,0 +1,214 @@
+//! The service behind `drystone attach`: images for programs that speak NBD, and in `machines` for vhost-user. `pages` is what it
+//! says of itself, and `threads` what it runs on. `socket`, `tokens` and `stored` are how one service follows another.
+
+mod machines;
+mod pages;
+mod socket;
+mod stored;
+mod threads;
+mod tokens;
+
+pub use machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
+
+use crate::threading::Threading;
+use crate::tls::{KeyFile, PskServer};
+use crate::{Error, own_image, process};
+use admin::cluster::Contact;
+use admin::context::Context;
+use admin::scrape::read_token;
+use attach_nbd::limits::ARENA_BYTES;
+use attach_nbd::{Attach, LISTENER};
+use client::{OpenMode, Options, Program};
+use drystone::Hosting;
+use machines::{Machines, Setup};
+use net_rdma::Plan;
+use net_tcp::TcpTransport;
+use pages::{Front, METRICS, PAGES};
+use reactor::Framing;
+use reactor::backend::{CoreError, CoreOptions, ForeignCore};
+use socket::Claimed;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Once};
+use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::notify::{self, Notifier};
+use threads::{Command, Threads};
+
+/// Where clients look for the service.
+pub const SOCKET: &str = "/run/drystone/nbd.sock";
+/// Where virtual machines look for images' sockets.
+pub const MACHINES: &str = "/run/drystone/vhost-user";
+/// The loop's longest sleep: how long a signal may go unseen.
+const TURN: Duration = Duration::from_millis(200);
+/// How long requests in flight may take when the service is told to stop. Clients send again what was not answered.
+const STOP_LIMIT: Duration = Duration::from_secs(10);
+
+/// Where and how images are served.
+#[derive(Debug)]
+pub struct Settings {
+    /// The unix socket at which clients connect.
+    pub socket: PathBuf,
+    /// Where it also listens on TCP.
+    pub listen: Option<SocketAddr>,
+    /// The file of keys, one of which clients over TCP have to prove by TLS.
+    pub tls_psk: Option<PathBuf>,
+    /// The folder for the sockets of vhost-user-blk.
+    pub vhost_user: Option<PathBuf>,
+    /// Where metrics are served.
+    pub metrics: Option<SocketAddr>,
+    /// The file with the token that requests to that address need.
+    pub metrics_token_file: Option<PathBuf>,
+    /// How images are opened.
+    pub mode: OpenMode,
+    /// Take the place of the service that runs at this socket.
+    pub replace: bool,
+    /// How it uses the CPUs.
+    pub threading: Threading,
+    /// Register the memory of virtual machines that use vhost-user for RDMA.
+    pub register_memory: bool,
+}
+
+fn failed(error: &CoreError) -> Error {
+    admin::Error::Client(error.to_string()).into()
+}
+
+/// This process, for people who ask who has an image open.
+fn this_program() -> Program {
+    Program { host: support_os::host_name(), pid: std::process::id(), program: "drystone attach".to_owned() }
+}
+
+/// Where the pages of the service at a socket are: beside it.
+pub fn pages_socket(socket: &Path) -> PathBuf {
+    support_os::paths::with_suffix(socket, ".http")
+}
+
+/// The keys for TLS, and the server that takes them.
+fn tls(args: &Settings) -> Result<Option<(KeyFile, PskServer)>, Error> {
+    let Some(path) = &args.tls_psk else { return Ok(None) };
+    if args.listen.is_none() {
+        return Err(Error::refused("use TLS", "it is for clients over TCP, and there is no --listen"));
+    }
+    let keys = KeyFile::follow(path)?;
+    let server = PskServer::of(&keys).map_err(|why| Error::refused("use TLS", why.to_string()))?;
+    Ok(Some((keys, server)))
+}
+
+fn core_for(front: Front, choice: net_rdma::Choice, spin: Duration) -> Result<ForeignCore<Front>, Error> {
+    let transport = Plan { choice, ..Plan::default() }
+        .transport(TcpTransport::boxed, TcpTransport::beneath)
+        .map_err(|error| admin::Error::Client(error.to_string()))?;
+    let options =
+        CoreOptions { arena_bytes: ARENA_BYTES, registered_bytes_max: 0, spin, ..CoreOptions::default() };
+    ForeignCore::new(options, transport, front).map_err(|error| failed(&error))
+}
+
+/// Serves until the context stops it.
+pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Result<(), Error> {
+    let inherited = stored::take();
+    // Only mapped images need it, and anybody may serve virtual machines.
+    process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
+    let cluster = contact.addresses()?;
+    let stop = context.stop()?;
+    // Before a service that runs is replaced.
+    let (keys, tls) = tls(args)?.unzip();
+    let token = args.metrics.and(args.metrics_token_file.as_deref()).map(read_token).transpose()?;
+
+    let key = drystone::KeySource::default();
+    key.check().map_err(|error| admin::Error::refused("use the key", error.to_string()))?;
+    let exposed = args.listen.filter(|at| tls.is_none() && !at.ip().to_canonical().is_loopback());
+    // Warns at the start, or later: a node's secret counts only once the cluster has named itself.
+    let warning = Arc::new(Once::new());
+    let key_of = move |cluster| {
+        let key = key.now(cluster);
+        if let Some(at) = exposed.filter(|_| key.is_some()) {
+            warning.call_once(|| {
+                tracing::warn!(
+                    "whoever reaches {at} can use all images that this service's key opens: see --tls-psk"
+                );
+            });
+        }
+        key
+    };
+    key_of(None);
+
+    let tokens = tokens::TokenFiles::beside(&args.socket);
+    let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
+    let Settings { mode, threading, register_memory, .. } = *args;
+    let make_core = {
+        let cluster = cluster.clone();
+        let tokens = tokens.clone();
+        move || {
+            let mut service = Attach::new(cluster.clone(), Options::default(), mode);
+            service.client().set_program(this_program());
+            service.client().set_host(drystone::this_host());
+            service.client().set_key(key_of.clone());
+            service.client().set_former(own_image::has_ended());
+            service.set_token_store(tokens.clone());
+            core_for(Front::new(service, token.clone()), choice, threading.spin)
+        }
+    };
+    let mut threads = Threads::start(threading.threads, Arc::new(make_core))?;
+    let core = threads.first();
+
+    // Found by its pages, which no other program's socket has beside it.
+    if let Some(former) = args.replace.then(|| socket::owner(&pages_socket(&args.socket))).flatten() {
+        process::replace(former)?;
+    }
+    let inherited = inherited.and_then(|listener| Claimed::inherit(&args.socket, listener));
+    let (listener, socket) = inherited.map_or_else(|| Claimed::new(&args.socket), Ok)?;
+    stored::keep(&listener);
+    // Images are served without it, too.
+    let pages =
+        Claimed::new(&pages_socket(&args.socket)).inspect_err(|error| tracing::warn!("no pages: {error}"));
+    let (pages, pages_socket) = pages.ok().unzip();
+    let refused =
+        |at: String, error: reactor::NetError| Error::refused(format!("listen at {at}"), error.to_string());
+    core.adopt_listener(listener.into(), Framing::Raw, LISTENER)
+        .map_err(|error| refused(args.socket.display().to_string(), error))?;
+    if let Some(pages) = pages {
+        core.adopt_listener(pages.into(), Framing::Raw, PAGES)
+            .map_err(|error| refused("the socket of its pages".to_owned(), error))?;
+    }
+    if let Some(at) = args.metrics {
+        core.with(|_, env| env.listen(at, Framing::Raw, METRICS))
+            .map_err(|error| refused(at.to_string(), error))?;
+    }
+    let mut places = vec![args.socket.display().to_string()];
+    if let Some(at) = args.listen {
+        let bound = core.with(|front, env| match tls {
+            Some(server) => front.attach.listen_with_tls(env, at, server),
+            None => front.attach.listen(env, at),
+        });
+        places.push(bound.map_err(|error| refused(at.to_string(), error))?.to_string());
+    }
+    let setup = Setup {
+        addresses: cluster,
+        tokens,
+        hosting: Hosting { transport: choice, spin: threading.spin, ..Hosting::default() }.for_event_fd(),
+        workers: threads.workers(),
+        register_memory,
+        stop: Arc::default(),
+    };
+    let machines = args.vhost_user.clone().map(|dir| Machines::start(dir, setup)).transpose()?;
+    Notifier::default().serves(&[]);
+    context.announce(&format!("serving images at {}", places.join(" and ")))?;
+
+    while !stop.asked() {
+        threads.turn()?;
+        if keys.as_ref().is_some_and(KeyFile::has_changed) {
+            threads.tell(|| Command::CloseRevoked);
+        }
+    }
+
+    notify::stopping();
+    drop((socket, pages_socket));
+    machines.iter().for_each(Machines::stop);
+    threads.tell(|| Command::Stop);
+    // This thread may be a worker for the last requests of the others.
+    let deadline = Deadline::after(STOP_LIMIT);
+    while !(deadline.passed() || threads.are_drained() && machines.iter().all(Machines::have_ended)) {
+        threads.turn()?;
+    }
+    Ok(())
+}

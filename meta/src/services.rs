@@ -1,0 +1,200 @@
+//! The record at `/services/SESSION`: that of `placement::files`, and the field `details`, which releases up to 0.7.0 lack and ignore.
+
+use placement::files::{FsOptions, Kind, S3Service, Service, ServiceRecord};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use wire::ImageId;
+
+/// The format that every release can lead.
+pub const FIRST_FORMAT: u32 = 1;
+
+/// The newest volume formats that a service can lead.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Formats {
+    /// Of file systems.
+    pub files: u32,
+    /// Of stores.
+    pub s3: u32,
+}
+
+impl Default for Formats {
+    fn default() -> Self {
+        Self { files: FIRST_FORMAT, s3: FIRST_FORMAT }
+    }
+}
+
+/// What is wrong with a part of a service, such as NFS.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PartFailure {
+    /// It follows "the service on HOST".
+    pub sentence: String,
+    /// Nobody has asked for this part, so its absence is no fault.
+    pub is_optional: bool,
+}
+
+/// What services say of themselves after release 0.7.0.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Details {
+    /// What it can lead.
+    pub formats: Formats,
+    /// The address to which NFS is bound, which may be the wildcard.
+    pub nfs_bound: Option<IpAddr>,
+    /// The same of S3.
+    pub s3_bound: Option<IpAddr>,
+    /// The service address, if it could take that at once: it has a carrier there, and no other machine has the address.
+    pub candidate_for: Option<IpAddr>,
+    /// The ports of its NFS, portmapper, API and metrics.
+    pub ports: Vec<u16>,
+    /// Its parts that do not run, or would not start again.
+    pub part_failures: Vec<PartFailure>,
+    /// Why nothing expires in these stores, which it leads.
+    pub clock_waits: BTreeMap<ImageId, String>,
+}
+
+/// The whole record of a service.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "serde_json::Value")]
+pub struct Record {
+    /// What every release says.
+    #[serde(flatten)]
+    pub service: Service,
+    /// `None`: its release knows no stores.
+    pub s3: Option<S3Service>,
+    /// `None`: its release is 0.7.0 or older.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub details: Option<Details>,
+}
+
+// A flattened struct cannot read numbers that are keys.
+impl TryFrom<serde_json::Value> for Record {
+    type Error = serde_json::Error;
+
+    fn try_from(value: serde_json::Value) -> Result<Self, serde_json::Error> {
+        let details = Deserialize::deserialize(&value["details"])?;
+        let ServiceRecord { service, s3, .. } = value.try_into()?;
+        Ok(Self { service, s3, details })
+    }
+}
+
+/// What is in use, and is not answered by a service at the service address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Gaps {
+    /// A file system is exported, and NFS does not listen there.
+    pub nfs: bool,
+    /// A store has a port, and S3 does not listen there.
+    pub s3: bool,
+    /// The stores whose ports are not open, although S3 listens there.
+    pub ports: usize,
+}
+
+impl Gaps {
+    /// Less is better. Protocols come first, so that no tenant's choice of ports can take NFS from all others.
+    pub fn weight(self) -> impl Ord {
+        (u8::from(self.nfs) + u8::from(self.s3), self.ports)
+    }
+}
+
+/// Whether a socket that is bound to one address takes connections to another. The wildcard of IPv6 takes both families.
+fn covers(bound: IpAddr, address: IpAddr) -> bool {
+    bound.to_canonical() == address || bound.is_unspecified() && (bound.is_ipv6() || address.is_ipv4())
+}
+
+impl Record {
+    /// Whether it competes for volumes of a kind.
+    pub fn may_lead(&self, kind: Kind) -> bool {
+        self.service.may_lead && (kind != Kind::Store || self.s3.is_some())
+    }
+
+    /// The newest format of a kind that it can lead.
+    pub fn format(&self, kind: Kind) -> u32 {
+        let formats = self.details.as_ref().map(|details| details.formats).unwrap_or_default();
+        if kind == Kind::Store { formats.s3 } else { formats.files }
+    }
+
+    fn has_s3(&self) -> bool {
+        self.s3.as_ref().is_some_and(|s3| s3.address.is_some())
+    }
+
+    /// Whether it answers NFS or S3 anywhere.
+    pub fn is_gateway(&self) -> bool {
+        self.service.nfs.is_some() || self.has_s3()
+    }
+
+    /// Whether NFS listens at an address. An older service does not say, and is taken to have the default, the wildcard.
+    pub fn has_nfs_at(&self, address: IpAddr) -> bool {
+        match &self.details {
+            Some(details) => details.nfs_bound.is_some_and(|bound| covers(bound, address)),
+            None => self.service.nfs.is_some(),
+        }
+    }
+
+    /// The same of S3.
+    pub fn has_s3_at(&self, address: IpAddr) -> bool {
+        match &self.details {
+            Some(details) => details.s3_bound.is_some_and(|bound| covers(bound, address)),
+            None => self.has_s3(),
+        }
+    }
+
+    /// What the clients of these volumes would miss if this service had the address.
+    pub fn gaps<'a>(&self, address: IpAddr, volumes: impl Iterator<Item = (ImageId, &'a FsOptions)>) -> Gaps {
+        let mut gaps = Gaps::default();
+        for (image, options) in volumes {
+            gaps.nfs |= !options.exports.is_empty() && !self.has_nfs_at(address);
+            if options.port.is_none() {
+                continue;
+            }
+            match &self.s3 {
+                Some(s3) if self.has_s3_at(address) => gaps.ports += usize::from(!s3.stores.contains(&image)),
+                _ => gaps.s3 = true,
+            }
+        }
+        gaps
+    }
+
+    pub fn is_candidate_for(&self, address: IpAddr) -> bool {
+        self.details.as_ref().is_some_and(|details| details.candidate_for == Some(address))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_releases_read_each_others_records() {
+        let text = r#"{"host":"a","version":"0.7.0","may_lead":true,"failures":{"7":"why"},"s3":{}}"#;
+        let mut record: Record = serde_json::from_str(text).unwrap();
+        assert_eq!([Kind::FileSystem, Kind::Store].map(|kind| record.format(kind)), [1, 1]);
+
+        record.details = Some(Details {
+            formats: Formats { files: 2, s3: 3 },
+            clock_waits: [(ImageId(7), "why".to_owned())].into(),
+            ..Details::default()
+        });
+        let new_text = serde_json::to_string(&record).unwrap();
+        assert_eq!([Kind::FileSystem, Kind::Store].map(|kind| record.format(kind)), [2, 3]);
+        assert_eq!(serde_json::from_str::<Record>(&new_text).unwrap(), record);
+        assert_eq!(
+            serde_json::from_str::<ServiceRecord>(&new_text).unwrap(),
+            serde_json::from_str(text).unwrap()
+        );
+    }
+
+    #[test]
+    fn only_the_wildcard_of_ipv6_covers_both_families() {
+        for (bound, expected) in [
+            ("::", [true, true]),
+            ("0.0.0.0", [true, false]),
+            ("10.0.0.1", [false, false]),
+            ("fd00::9", [false, true]),
+        ] {
+            let covered =
+                ["10.0.0.9", "fd00::9"].map(|ip| covers(bound.parse().unwrap(), ip.parse().unwrap()));
+            assert_eq!(covered, expected, "{bound}");
+        }
+    }
+}

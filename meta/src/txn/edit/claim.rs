@@ -1,0 +1,321 @@
+//! The target of a stream in the metadata. While a command has its claim the image is `importing`, so nobody else can open it,
+//! and that survives a kill. Each step is one transaction, after which `Receiving` says how to continue or undo.
+
+use crate::txn::snapshots::{self, NewSnapshot};
+use crate::txn::{
+    AdminError, Draft, Keys, backups, generations, image_of, images, import, put, resize_image,
+};
+use placement::files::is_volume;
+use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Stage};
+use placement::{Hold, Image, ImageState, key};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use wire::control::{Compare, MetaRequest, Write};
+use wire::{HoldNumber, ImageId, Layer};
+
+/// What is not found when another command has taken the claim.
+pub(in crate::txn) const NOUN: &str = "claim of this import on image";
+
+/// The image and its record, as a step leaves them.
+pub type Claimed = (Image, Receiving);
+
+/// What `image send` says of a stream.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Sent {
+    /// See `Snapshot::sent_from`.
+    pub source: String,
+    /// See `Snapshot::undated`.
+    pub undated: bool,
+    /// See `CopyOf::losses`.
+    pub losses: [u64; 2],
+}
+
+/// The snapshot that a stream brings.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Arrival {
+    /// See `Receiving::stream`.
+    pub stream: String,
+    /// Its name.
+    pub name: String,
+    /// The snapshot that has this name now.
+    pub namesake: Option<Layer>,
+    /// See `Snapshot::origin`.
+    pub origin: String,
+    /// Its length as a disk.
+    pub disk_bytes: u64,
+    /// When it was taken, milliseconds since 1970.
+    pub created_ms: u64,
+    /// It comes by `image send`.
+    pub sent: Option<Sent>,
+}
+
+impl Arrival {
+    fn record(&self, owner: u64, reached_bytes: u64, stage: Stage) -> Receiving {
+        Receiving {
+            owner,
+            stream: self.stream.clone(),
+            snapshot: Some(self.name.clone()),
+            reached_bytes,
+            stage,
+        }
+    }
+}
+
+/// What the owner of a claim does next.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Step {
+    /// Keeps the way back, and brings in what is parked of this stream. What is parked of another one goes.
+    Begin {
+        /// What comes.
+        arrival: Arrival,
+        /// How much of it has come before.
+        reached_bytes: u64,
+        /// The image is rolled back to the stream's base.
+        back_to: Option<Layer>,
+        /// A snapshot of this name keeps its contents.
+        keep_as: Option<String>,
+    },
+    /// The stream is durable up to this byte.
+    Checkpoint(u64),
+    /// All of it is: the image gets its size and its snapshot.
+    Complete(Arrival),
+    /// Parks what has come of an increment, and makes the image what it was.
+    Rewind,
+    /// Somebody has removed what was parked.
+    ForgetParked,
+    /// Removes what is parked.
+    Discard,
+    /// Lets others open the image.
+    Release,
+}
+
+impl Step {
+    /// What `step` needs to know, if the claim is at this stage.
+    pub(super) fn reads(&self, id: ImageId, stage: Stage) -> Vec<String> {
+        let aside =
+            if let Stage::Changing(layer) | Stage::Parked(layer) = stage { layer } else { Layer::BASE };
+        let mut reads = [images::reads_options(id), snapshots::reads(id, aside)].concat();
+        if let Self::Begin { arrival, .. } | Self::Complete(arrival) = self {
+            reads.extend(arrival.namesake.map(|layer| layers::snapshot_key(id, layer)));
+            reads.push(layers::snapshot_name_key(id, &arrival.name));
+        }
+        if let Self::Begin { back_to, keep_as, .. } = self {
+            reads.extend(back_to.map(|base| layers::snapshot_key(id, base)));
+            reads.extend(keep_as.iter().map(|name| layers::snapshot_name_key(id, name)));
+        }
+        reads
+    }
+}
+
+/// Several transactions on one image as one: each is planned from what those before it would leave.
+#[derive(Clone)]
+struct Steps {
+    id: ImageId,
+    now_ms: u64,
+    keys: Keys,
+    compares: Vec<Compare>,
+    writes: BTreeMap<String, Write>,
+}
+
+impl Steps {
+    fn new(keys: &Keys, id: ImageId, now_ms: u64) -> Self {
+        Self { id, now_ms, keys: keys.clone(), compares: Vec::new(), writes: BTreeMap::new() }
+    }
+
+    fn then(&mut self, request: MetaRequest) {
+        self.keys = self.keys.after(&request);
+        let MetaRequest::Txn { mut compares, writes } = request else { return };
+        compares.retain(
+            |compare| !matches!(compare, Compare::ModRevision { key, .. } if self.writes.contains_key(key)),
+        );
+        self.compares.extend(compares);
+        for write in writes {
+            let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) =
+                &write;
+            self.writes.insert(key.clone(), write);
+        }
+    }
+
+    /// Amends a record that an earlier step has written.
+    fn amend(&mut self, key: String, value: &impl Serialize) -> Result<(), AdminError> {
+        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![put(key, value)?] });
+        Ok(())
+    }
+
+    fn image(&self) -> Result<Image, AdminError> {
+        image_of(&self.keys, self.id)
+    }
+
+    /// Makes the image ready, with this length or the one that it has.
+    fn open(&mut self, disk_bytes: Option<u64>) -> Result<(), AdminError> {
+        let image = self.image()?;
+        self.then(import::finish_import(&self.keys, &image, disk_bytes.unwrap_or(image.disk_bytes()))?.1);
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<(), AdminError> {
+        self.amend(key::image(self.id), &Image { removing: true, importing: true, ..self.image()? })
+    }
+
+    fn snapshot(&mut self, name: &str, created_ms: u64) -> Result<Snapshot, AdminError> {
+        let new = NewSnapshot { image: self.id, name: name.to_owned(), period_s: None };
+        let (mut taken, request) = snapshots::create(&self.keys, &[new], created_ms)?;
+        self.then(request);
+        Ok(taken.pop().unwrap_or_default())
+    }
+
+    /// Takes a snapshot that is listed under this name, and that nobody can open or clone.
+    fn set_aside(&mut self, name: &str, owner: u64) -> Result<Layer, AdminError> {
+        let snapshot = self.snapshot(&owner.to_string(), self.now_ms)?;
+        let (key, layer) = (layers::snapshot_name_key(self.id, &snapshot.name), snapshot.lineage.layer);
+        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![Write::Delete { key }] });
+        self.amend(snapshot.key(), &Snapshot { name: name.to_owned(), ..snapshot }).map(|()| layer)
+    }
+
+    /// Removes the snapshot of a stage, if it has one.
+    fn discard(&mut self, record: &mut Receiving) -> Result<(), AdminError> {
+        if let Stage::Changing(layer) | Stage::Parked(layer) = std::mem::take(&mut record.stage) {
+            self.then(snapshots::remove(&self.keys, self.id, layer)?);
+        }
+        Ok(())
+    }
+
+    /// Returns the new snapshot's layer.
+    fn complete(&mut self, arrival: &Arrival) -> Result<Layer, AdminError> {
+        self.open(Some(arrival.disk_bytes))?;
+        self.then(backups::make_room(&self.keys, self.id, &arrival.name)?);
+        let snapshot = self.snapshot(&arrival.name, arrival.created_ms)?;
+        let (origin, layer) = (Some(arrival.origin.clone()), snapshot.lineage.layer);
+        let sent_from = arrival.sent.as_ref().map(|sent| sent.source.clone());
+        let undated = arrival.sent.as_ref().is_some_and(|sent| sent.undated);
+        self.amend(snapshot.key(), &Snapshot { origin, sent_from, undated, ..snapshot })?;
+        self.close().map(|()| layer)
+    }
+
+    /// Records that `image send` has left the image equal to this snapshot.
+    fn note_copy(&mut self, arrival: &Arrival, layer: Layer, hold: HoldNumber) -> Result<(), AdminError> {
+        if let Some(Sent { source, losses, .. }) = arrival.sent.clone() {
+            let copy = Some(CopyOf { losses, source, layer, hold });
+            self.then(
+                images::change_options(&self.keys, self.id, |options| options.copy_of = copy.clone())?.1,
+            );
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, step: &Step, record: &mut Receiving) -> Result<(), AdminError> {
+        let hold = self.keys.get::<Hold>(&key::hold(self.id))?.map_or(HoldNumber(0), |hold| hold.number);
+        match step {
+            Step::Begin { arrival, reached_bytes, back_to, keep_as } => {
+                self.clone().complete(arrival)?;
+                self.open(None)?;
+                if let Some(name) = keep_as {
+                    let kept = self.snapshot(name, self.now_ms)?;
+                    self.note_copy(arrival, kept.lineage.layer, hold)?;
+                }
+                let undo = self.set_aside("import/undo", record.owner)?;
+                // Only tried: without a way back nothing is begun.
+                snapshots::roll_back(&self.keys, self.id, undo)?;
+                if let (Stage::Parked(layer), 1.., _) | (_, _, Some(layer)) =
+                    (record.stage, *reached_bytes, *back_to)
+                {
+                    self.then(snapshots::roll_back(&self.keys, self.id, layer)?);
+                }
+                self.discard(record)?;
+                self.then(generations::raise(&self.keys, self.id, Draft::new(&self.keys).finish())?);
+                *record = arrival.record(record.owner, *reached_bytes, Stage::Changing(undo));
+                self.close()?;
+            }
+            Step::Checkpoint(reached_bytes) => record.reached_bytes = *reached_bytes,
+            Step::Complete(arrival) => {
+                let layer = self.complete(arrival)?;
+                self.note_copy(arrival, layer, hold)?;
+                self.discard(record)?;
+            }
+            Step::Rewind => {
+                let Stage::Changing(undo) = record.stage else { return Ok(()) };
+                self.open(None)?;
+                let parked = (record.reached_bytes > 0)
+                    .then(|| self.set_aside("import/partial", record.owner))
+                    .transpose()?;
+                self.then(snapshots::roll_back(&self.keys, self.id, undo)?);
+                self.discard(record)?;
+                record.stage = parked.map_or(Stage::Whole, Stage::Parked);
+                self.close()?;
+            }
+            Step::ForgetParked => record.stage = Stage::Whole,
+            Step::Discard => self.discard(record)?,
+            Step::Release => self.open(None)?,
+        }
+        Ok(())
+    }
+
+    fn finish(mut self, record: Receiving) -> Result<(Claimed, MetaRequest), AdminError> {
+        let image = self.image()?;
+        let kept = Some(&record).filter(|record| image.importing || record.stage != Stage::Whole);
+        // A leader writes as soon as it has a volume. Then the next stream would not fit.
+        let stops = is_volume(&image.name) && matches!(record.stage, Stage::Filling | Stage::Changing(_));
+        let note = |options: &mut ImageOptions| {
+            options.receiving = kept.cloned();
+            options.fs.stopped |= stops;
+        };
+        self.then(images::change_options(&self.keys, self.id, note)?.1);
+        Ok((
+            (image, record),
+            MetaRequest::Txn { compares: self.compares, writes: self.writes.into_values().collect() },
+        ))
+    }
+}
+
+/// Creates the image of a full stream.
+pub(super) fn create(
+    keys: &Keys,
+    (pool, name): (&str, &str),
+    owner: u64,
+    arrival: &Arrival,
+    now_ms: u64,
+) -> Result<(Claimed, MetaRequest), AdminError> {
+    let (image, request) = import::begin_import(keys, pool, name, arrival.disk_bytes, now_ms)?;
+    let mut steps = Steps::new(keys, image.id, now_ms);
+    steps.then(request);
+    // What would be refused at the end is refused now.
+    steps.clone().complete(arrival)?;
+    steps.finish(arrival.record(owner, 0, Stage::Filling))
+}
+
+/// Claims an image, also from a command that was killed.
+pub(super) fn take(
+    keys: &Keys,
+    id: ImageId,
+    owner: u64,
+    now_ms: u64,
+) -> Result<(Claimed, MetaRequest), AdminError> {
+    let (mut steps, former) = (Steps::new(keys, id, now_ms), images::options_of(keys, id)?.receiving);
+    let now = steps.image()?;
+    if former.is_none() || now.state() != ImageState::Importing {
+        // Changes nothing, and holds only while the image is ready and as it was read.
+        steps.then(resize_image(keys, &now.name, now.disk_bytes(), false)?.1);
+        steps.close()?;
+    }
+    steps.finish(Receiving { owner, ..former.unwrap_or_default() })
+}
+
+/// The record of a claim, unless another command has it by now.
+pub(super) fn own(keys: &Keys, id: ImageId, name: &str, owner: u64) -> Result<Receiving, AdminError> {
+    let record = images::options_of(keys, id)?.receiving.filter(|record| record.owner == owner);
+    record.ok_or_else(|| AdminError::not_found(NOUN, name))
+}
+
+/// One step from this record.
+pub(super) fn step(
+    keys: &Keys,
+    id: ImageId,
+    mut record: Receiving,
+    step: &Step,
+    now_ms: u64,
+) -> Result<(Claimed, MetaRequest), AdminError> {
+    let mut steps = Steps::new(keys, id, now_ms);
+    steps.take(step, &mut record)?;
+    steps.finish(record)
+}

@@ -1,0 +1,206 @@
+//! How many PGs a pool should have.
+//!
+//! A slice holds whole PGs, and a pool is full when its first slice is. With few PGs for each slice, one more or less is a large part of it.
+
+use crate::txn::spread::Domain;
+use crate::view::View;
+use placement::{PG_COUNT_MAX, Pool, Spot, Topology};
+use std::collections::BTreeMap;
+use wire::{Revision, SliceId};
+
+/// Members of PGs that a new pool has on each slice, at least: with ten times the disks, six are left.
+const ROOMY_PER_SLICE: u64 = 64;
+/// Most PGs that a pool gets for that. Their records take a tenth of the default metadata region.
+const ROOMY_MAX: u64 = 4096;
+/// PGs of all pools beyond which a new one gets no room to grow, so that many pools fit into that region.
+const ROOMY_TOTAL_MAX: u64 = 16_384;
+/// Members on each slice that are enough for an even spread.
+const EVEN_PER_SLICE: u64 = 16;
+/// Fewest PGs of a new pool.
+const USUAL_MIN: u64 = 16;
+/// A loss of capacity above this is a fault, in percent.
+const SEVERE_PERCENT: u64 = 25;
+/// One above this is worth a note.
+const NOTABLE_PERCENT: u64 = 15;
+/// From this many slices on, fewer than two members for each are a fault: whatever moves, moves a slice's whole load.
+const MANY_SLICES: usize = 16;
+/// The most that one split multiplies the number by.
+const FACTOR_MAX: u64 = 64;
+
+/// A voter answers a range of this key with `room_bytes`.
+pub const ASK_ROOM: &str = "/ask/room";
+/// Most PGs of a pool on one data core: half of what a core takes.
+pub const PGS_PER_CORE_MAX: usize = 32_768;
+/// Bytes of metadata for a PG and its scrubs, and for each member: more than they take.
+const RECORD_BYTES: (u64, u64) = (400, 100);
+/// The part of that which is written with a PG's first scrub.
+const SCRUB_BYTES: u64 = 200;
+
+/// Bytes of metadata to allow for each PG of a pool.
+pub fn record_bytes(copies: u8) -> u64 {
+    RECORD_BYTES.0 + u64::from(copies) * RECORD_BYTES.1
+}
+
+/// What is left of a region's `free_bytes` when all PGs that were asked for have their records, and have been scrubbed.
+pub fn room_bytes(view: &View, free_bytes: u64) -> u64 {
+    let owed = view.pools().values().filter(|pool| !pool.removing).map(|pool| {
+        let count = view.splits.of(pool.id).map_or(pool.pg_count, |split| split.to);
+        let scrubbed = view.pgs_of_pool(pool.id).map(|(pg, _)| view.scrub(*pg).1 != Revision(0));
+        let (placed, scrubbed) = scrubbed.fold((0, 0), |sums, is| (sums.0 + 1, sums.1 + u64::from(is)));
+        u64::from(count).saturating_sub(placed) * record_bytes(pool.copies)
+            + (placed - scrubbed) * SCRUB_BYTES
+    });
+    free_bytes.saturating_sub(owed.sum())
+}
+
+fn for_each_slice(members: u64, slices: usize, copies: u8) -> u64 {
+    (slices as u64 * members / u64::from(copies.max(1))).next_power_of_two()
+}
+
+/// For a new pool on this many slices, beside pools that have `others` PGs.
+pub fn usual(slices: usize, copies: u8, others: u64) -> u32 {
+    let roomy = for_each_slice(ROOMY_PER_SLICE, slices, copies).min(ROOMY_MAX);
+    let even = for_each_slice(EVEN_PER_SLICE, slices, copies).min(ROOMY_MAX);
+    (if others + roomy <= ROOMY_TOTAL_MAX { roomy } else { even }).max(USUAL_MIN) as u32
+}
+
+/// A pool has too few PGs for its disks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Shortage {
+    /// The slices that it may use.
+    pub slices: usize,
+    /// The part of its capacity that this costs, in percent.
+    pub lost_percent: u64,
+    /// Whether somebody should act.
+    pub is_severe: bool,
+    /// A whole multiple of its number that would do.
+    pub wanted: u32,
+}
+
+impl Shortage {
+    /// Of a pool whose PGs have all been placed in `room`, which is `View::room`.
+    pub fn of(view: &View, room: &Topology, pool: &Pool) -> Option<Self> {
+        let room = room.for_pool(&room.spread(pool.id));
+        let (slices, count) = (room.spots().len(), u64::from(pool.pg_count));
+        let mut loads: BTreeMap<SliceId, u64> = BTreeMap::new();
+        for slice in view.pgs_of_pool(pool.id).flat_map(|(_, entry)| &entry.record.target) {
+            *loads.entry(*slice).or_default() += 1;
+        }
+        let members = count * u64::from(pool.copies);
+        if pool.removing || loads.values().sum::<u64>() != members {
+            return None;
+        }
+        let reach = |(slice, load): (&SliceId, &u64)| {
+            Some((
+                u128::from(room.spot(*slice)?.weighted_bytes()) * u128::from(count) / u128::from(*load),
+                *load,
+            ))
+        };
+        let (reached, load) = loads.iter().map(reach).collect::<Option<Vec<_>>>()?.into_iter().min()?;
+        let ideal = ideal_bytes(&room, pool).max(1);
+        let lost_percent = (ideal.saturating_sub(reached) * 100 / ideal) as u64;
+        // A slice that has many PGs too many is not short of PGs: it waits for placement.
+        let explained = lost_percent.min(100 / load);
+        let is_severe = explained > SEVERE_PERCENT || slices >= MANY_SLICES && members < 2 * slices as u64;
+        let aim =
+            for_each_slice(EVEN_PER_SLICE, slices, pool.copies).max(usual(slices, pool.copies, 0).into());
+        let factor = aim.div_ceil(count).clamp(2, FACTOR_MAX).min(u64::from(PG_COUNT_MAX) / count);
+        let shortage = Self { slices, lost_percent, is_severe, wanted: (count * factor) as u32 };
+        (factor > 1 && (is_severe || explained > NOTABLE_PERCENT)).then_some(shortage)
+    }
+}
+
+/// The bytes that each of an object's members could have in all, with any number of PGs: a host has one member, and a domain its most.
+fn ideal_bytes(room: &Topology, pool: &Pool) -> u128 {
+    let (domain, most) = Domain::of(pool, &room.spread(pool.id));
+    let group = |spot: &Spot| match domain {
+        Domain::Above(level) => (room.label(spot, level), 0),
+        Domain::Host => (None, spot.domain(placement::FailureDomain::Host)),
+        Domain::Disk => (None, spot.domain(placement::FailureDomain::Disk)),
+    };
+    let mut groups: BTreeMap<_, BTreeMap<u32, u128>> = BTreeMap::new();
+    for spot in room.spots() {
+        *groups.entry(group(spot)).or_default().entry(spot.domain(pool.failure_domain)).or_default() +=
+            u128::from(spot.weighted_bytes());
+    }
+    let fits = |bytes: u128| {
+        let takes = |parts: &BTreeMap<u32, u128>| {
+            parts.values().map(|size| bytes.min(*size)).sum::<u128>().min(bytes * u128::from(most))
+        };
+        groups.values().map(takes).sum::<u128>() >= bytes * u128::from(pool.copies)
+    };
+    (0..64).rev().fold(0, |bytes, bit| if fits(bytes | 1 << bit) { bytes | 1 << bit } else { bytes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placing::assigner_of;
+    use placement::key;
+    use serde_json::{Value, json};
+    use wire::control::{Change, KeyValue};
+    use wire::{DiskUuid, NodeId, PgId, PoolId};
+
+    fn put(view: &mut View, key: String, value: Value) {
+        view.apply(&Change::Put(KeyValue {
+            key,
+            value: value.to_string(),
+            mod_revision: Revision(1),
+            lease: None,
+        }));
+    }
+
+    /// A pool of three copies on hosts that have this many slices of this many MiB.
+    fn shortage(hosts: &[(u64, u64)], pgs: u32) -> Option<Shortage> {
+        let mut view = View::default();
+        for (id, (count, mib)) in (1u64..).zip(hosts) {
+            let slice = |at| json!({"id": SliceId(id * 1000 + at), "core": 0, "size_bytes": mib << 20});
+            let disk = json!({"uuid": DiskUuid(id.into()), "slices": Vec::from_iter((0..*count).map(slice))});
+            let node = json!({"id": id, "host": format!("h{id}"), "control": "127.0.0.1:1", "cores": [], "disks": [disk]});
+            put(&mut view, key::node(NodeId(id)), node);
+        }
+        let id = PoolId(1);
+        put(
+            &mut view,
+            key::pool(id),
+            json!({"id": 1, "name": "p", "copies": 3, "min_copies": 2, "pg_count": pgs}),
+        );
+        let pool = view.pools()[&id].clone();
+        let targets = assigner_of(&view, &pool, view.room().into()).unwrap().finish();
+        for (index, target) in (0..).zip(targets) {
+            let record = json!({"epoch": 1, "target": target, "acting": [], "in_sync": []});
+            put(&mut view, key::pg(PgId { pool: id, index }), record);
+        }
+        Shortage::of(&view, &view.room(), &pool)
+    }
+
+    #[test]
+    fn too_few_pgs_are_a_fault_that_the_wanted_number_ends() {
+        let doubled = [(1, 2048), (1, 2048), (1, 2048), (8, 256), (8, 256), (8, 256)];
+        // 97 TiB, three times, fill these hosts to 40 %.
+        let large = [(32, 2 << 20); 11];
+        for (hosts, pgs) in [(&doubled[..], 16), (&large[..], 145)] {
+            let found = shortage(hosts, pgs).unwrap();
+            assert!(found.is_severe && found.wanted.is_multiple_of(pgs), "{found:?}");
+            assert_eq!(shortage(hosts, found.wanted), None);
+        }
+        assert!(shortage(&large, 145).unwrap().lost_percent > 30);
+    }
+
+    #[test]
+    fn the_default_is_enough_for_ten_times_the_disks() {
+        for hosts in [vec![(1, 2048); 3], vec![(8, 256); 3], vec![(8, 256); 5], vec![(16, 256); 3]] {
+            let pgs = usual(hosts.iter().map(|host| host.0 as usize).sum(), 3, 0);
+            assert_eq!((shortage(&hosts, pgs), shortage(&hosts.repeat(10), pgs)), (None, None), "{hosts:?}");
+        }
+        assert_eq!(
+            [usual(3, 3, 0), usual(24, 3, 0), usual(24, 3, 16_000), usual(9999, 3, 0)],
+            [64, 512, 128, 4096]
+        );
+    }
+
+    #[test]
+    fn a_small_host_is_no_shortage_of_pgs() {
+        assert_eq!(shortage(&[(2, 100), (2, 4000), (2, 4000)], 8), None);
+    }
+}

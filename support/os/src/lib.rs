@@ -1,0 +1,33 @@
+//! What programs need of the operating system.
+
+pub mod deadline;
+pub mod error;
+pub mod kernel;
+pub mod netlink;
+pub mod notify;
+pub mod paths;
+pub mod process;
+pub mod procfs;
+pub mod signatures;
+mod stop;
+
+pub use error::Error;
+pub use stop::Stop;
+
+/// 128 random bits.
+pub fn random_u128() -> Result<u128, Error> {
+    random_bytes().map(u128::from_le_bytes)
+}
+
+/// Random bytes that are fit for keys.
+pub fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Error::io("draw random numbers", std::io::Error::other(error.to_string())))?;
+    Ok(bytes)
+}
+
+/// This machine's name, as its clients give it.
+pub fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}

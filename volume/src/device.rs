@@ -1,0 +1,44 @@
+//! What a volume asks of its image.
+
+/// An operation on any bytes. One that fails may have happened, in whole or in part; a block of 4096 bytes is never torn.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Io {
+    /// What was never written reads as zeroes.
+    Read { address: u64, len: usize },
+    /// Durable when it completes.
+    Write { address: u64, bytes: Vec<u8> },
+    /// Whole blocks, at most 32 MiB.
+    Discard { address: u64, len: u64 },
+}
+
+/// Why an operation has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Fault {
+    /// The pool is full.
+    #[error("its pool has no space left")]
+    NoSpace,
+    /// Somebody else has the image, or it is gone.
+    #[error("its image is no longer this service's")]
+    Lost,
+    /// Anything else.
+    #[error("its image cannot be read or written")]
+    Failed,
+}
+
+/// A completed operation.
+#[derive(Debug)]
+pub struct Done {
+    /// As it was submitted.
+    pub tag: u64,
+    /// The bytes of a read; none of other operations.
+    pub result: Result<Vec<u8>, Fault>,
+}
+
+/// An image. Operations that share a block are done in the order of their submission, others in any order.
+pub trait Device {
+    /// Starts an operation.
+    fn submit(&mut self, io: Io, tag: u64);
+
+    /// The next completion. After waiting, `None` means that none will come.
+    fn completed(&mut self, wait: bool) -> Option<Done>;
+}

@@ -1,0 +1,95 @@
+//! `volume`: a SQLite database and the data that it describes, in one thin image. File systems stand on it.
+//!
+//! | from | what |
+//! |---|---|
+//! | 0 | a header block: magic, kind and required format: see `format` |
+//! | 1 MiB | the database's write-ahead log |
+//! | 1 GiB | the database |
+//! | 16 TiB | data. An address is never used twice: see `space` |
+//!
+//! It names no clock, thread or socket: all I/O goes to a [`Device`]. After any [`Error`] a volume is dropped and opened again.
+
+mod chunks;
+mod database;
+mod device;
+mod disk;
+mod format;
+mod replies;
+mod space;
+mod vfs;
+
+pub use database::Database;
+pub use device::{Device, Done, Fault, Io};
+pub use format::{FIRST_FORMAT, Migration};
+pub use replies::{REPLIES_MAX, Replies};
+pub use rusqlite::{Row, params};
+pub use space::{Owner, RESERVATION_BYTES, Range, Space, merged};
+
+/// Why a volume cannot go on.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Its image cannot be read or written.
+    #[error("{0}")]
+    Device(Fault),
+    /// SQLite's own.
+    #[error("its database fails: {0}")]
+    Database(#[from] rusqlite::Error),
+    /// The image holds something else.
+    #[error("its image holds no {0}")]
+    Foreign(&'static str),
+    /// A later release has written it.
+    #[error("it has format {0}, which this release does not know: upgrade")]
+    Format(u32),
+    /// The header says that there is a database.
+    #[error("its database is gone: roll it back to a snapshot, or restore a copy")]
+    Lost,
+    /// All its addresses have been used.
+    #[error("it has used all its addresses: copy its files to a new one")]
+    Exhausted,
+}
+
+/// Why a leader has not done an operation. `E` is the error of its protocol.
+#[derive(Debug)]
+pub enum Fail<E> {
+    /// The operation's answer.
+    Refused(E),
+    /// The leader cannot go on.
+    Broken(Error),
+}
+
+impl<E> Fail<E> {
+    /// The answer, unless the leader cannot go on.
+    pub fn answer<T>(outcome: Result<T, Self>) -> Result<Result<T, E>, Error> {
+        match outcome {
+            Ok(reply) => Ok(Ok(reply)),
+            Err(Self::Refused(error)) => Ok(Err(error)),
+            Err(Self::Broken(error)) => Err(error),
+        }
+    }
+}
+
+// `Copy` tells a protocol's error from a volume's.
+impl<E: Copy> From<E> for Fail<E> {
+    fn from(error: E) -> Self {
+        Self::Refused(error)
+    }
+}
+
+impl<E> From<Error> for Fail<E> {
+    fn from(error: Error) -> Self {
+        Self::Broken(error)
+    }
+}
+
+/// What a volume holds.
+#[derive(Clone, Copy, Debug)]
+pub struct Contents {
+    /// For people.
+    pub name: &'static str,
+    /// In the header.
+    pub kind: u32,
+    /// Makes its tables and first rows, in the first format. It never changes.
+    pub schema: &'static str,
+    /// The steps from there, one for each later format.
+    pub migrations: &'static [Migration],
+}
