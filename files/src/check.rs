@@ -1,20 +1,16 @@
 //! Whether a file system is sound. It reads a snapshot, so it takes as long as it needs and disturbs nobody.
 
 use crate::CONTENTS;
-use crate::extents::blocks;
-use volume::{Contents, Database, Device, Range, Space};
+use volume::{Device, Findings, Soundness};
 
-/// Problems that are named of each kind.
-const NAMED_MAX: u64 = 10;
-
-const FILE_SYSTEM: Soundness = Soundness::new(
-    &CONTENTS,
-    &RULES,
+const FILE_SYSTEM: Soundness = Soundness {
+    contents: &CONTENTS,
+    rules: &RULES,
     // Removed files that are only retained do not count.
-    "SELECT sum(kind != 2), sum(kind = 2), sum(used) FROM inodes
+    counts: "SELECT sum(kind != 2), sum(kind = 2), sum(used) FROM inodes
         WHERE links OR EXISTS (SELECT 1 FROM opens WHERE inode = id AND client != 0)",
-    "SELECT address, address + room, 0 FROM extents",
-);
+    owned_ranges: "SELECT address, address + room, 0 FROM extents",
+};
 
 const RULES: [&str; 14] = [
     "SELECT 'the root is missing' WHERE NOT EXISTS (SELECT 1 FROM inodes WHERE id = 1 AND kind = 2)",
@@ -54,102 +50,7 @@ const RULES: [&str; 14] = [
         WHERE NOT EXISTS (SELECT 1 FROM inodes WHERE id = inode)",
 ];
 
-/// What a check has found.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Findings {
-    /// All but directories.
-    pub files: u64,
-    /// With the root.
-    pub directories: u64,
-    /// What their data takes.
-    pub used_bytes: u64,
-    /// Each in words.
-    pub problems: Vec<String>,
-    /// That of the image, for `Op::Free`.
-    pub generation: u64,
-    /// Address and length of what is written and has no owner. Empty whenever there is a problem.
-    pub leaked: Vec<(u64, u64)>,
-    /// The addresses that were given out and have no owner any more, in order. They never get one again.
-    pub unowned: Vec<Range>,
-}
-
 /// Checks the database of a snapshot. `leaked` and `generation` are the caller's to fill in.
 pub fn check(device: Box<dyn Device>) -> Result<Findings, volume::Error> {
     FILE_SYSTEM.check(device, |_| Ok(()))
-}
-
-/// How one kind of volume is checked.
-#[derive(Clone, Copy, Debug)]
-pub struct Soundness {
-    contents: &'static Contents,
-    rules: &'static [&'static str],
-    counts: &'static str,
-    data: &'static str,
-}
-
-impl Soundness {
-    /// `rules` say what must not be: each query gives the words for one case. `counts` gives the first three numbers of the
-    /// findings, and `data` the start, the end and a 0 for each range of addresses that the contents own.
-    pub const fn new(
-        contents: &'static Contents,
-        rules: &'static [&'static str],
-        counts: &'static str,
-        data: &'static str,
-    ) -> Self {
-        Self { contents, rules, counts, data }
-    }
-
-    /// As [`check`]. `more` reads the database afterwards.
-    pub fn check(
-        &self,
-        device: Box<dyn Device>,
-        more: impl FnOnce(&Database) -> Result<(), volume::Error>,
-    ) -> Result<Findings, volume::Error> {
-        let mut found = Findings::default();
-        match Database::open(device, self.contents, true)
-            .and_then(|db| look(self, &db, &mut found).and_then(|()| more(&db)))
-        {
-            Err(error @ (volume::Error::Device(volume::Fault::Lost) | volume::Error::Format(_))) => {
-                return Err(error);
-            }
-            Err(error) => found.problems.push(error.to_string()),
-            Ok(()) => {}
-        }
-        if !found.problems.is_empty() {
-            found.unowned.clear();
-        }
-        Ok(found)
-    }
-}
-
-fn look(kind: &Soundness, db: &Database, found: &mut Findings) -> Result<(), volume::Error> {
-    let words = |sql: &str| db.all(sql, [], |row| row.get::<_, String>(0));
-    let damage =
-        words(&format!("PRAGMA integrity_check({NAMED_MAX})"))?.into_iter().filter(|said| said != "ok");
-    found.problems.extend(damage.map(|said| format!("its database is damaged: {said}")));
-    for rule in kind.rules {
-        found.problems.extend(words(&format!("{rule} LIMIT {NAMED_MAX}"))?);
-    }
-    (found.files, found.directories, found.used_bytes) =
-        db.one(kind.counts, [], |row| row.try_into())?.unwrap_or_default();
-
-    let (mut at, end, mut shared) = (placement::files::DATA_AT, Space::end(db)?, 0);
-    let mut unowned = |from: u64, to: u64| {
-        found.unowned.extend(Some(blocks(from..from).end..blocks(to..to).start).filter(|it| !it.is_empty()))
-    };
-    // Garbage may be listed twice after a check has freed it.
-    let rest = "SELECT address, address + len, 0 FROM reserved UNION ALL SELECT address, address + len, 1 FROM garbage";
-    let mut live_end = at;
-    db.each(&format!("{} UNION ALL {rest} ORDER BY 1", kind.data), [], |row| {
-        let (start, stop, is_garbage): (u64, u64, bool) = row.try_into()?;
-        shared += u64::from(start < if is_garbage { live_end } else { at } || stop > end);
-        unowned(at, start);
-        (at, live_end) = (at.max(stop), if is_garbage { live_end } else { live_end.max(stop) });
-        Ok(())
-    })?;
-    unowned(at, end);
-    found.problems.extend(
-        (shared > 0).then(|| format!("{shared} ranges of addresses have two owners, or were never reserved")),
-    );
-    Ok(())
 }

@@ -4,10 +4,10 @@
 //! rooms away waits for the file's writes.
 
 use crate::extents::{self, BLOCK, Extent, blocks};
-use crate::leader::ReplyTo;
 use crate::node::{Node, READ, WRITE, is_root};
 use crate::state::{Outcome, STEP_ROWS, State, Step, Stored, require};
 use files_protocol::*;
+use volume::ReplyTo;
 use volume::{Fault, Io, Range, Space};
 
 /// A file that grows gets as much room as it has data, up to this.

@@ -6,14 +6,14 @@
 use crate::node::{Node, is_root};
 use crate::recall::Recalls;
 use crate::retention::Retention;
-use crate::state::{Fail, Limits, Now, Outcome, Place, State, Step, Stored, require};
+use crate::state::{Fail, Outcome, State, Step, Stored, require};
 use crate::{Bug, CONTENTS};
 use files_protocol::*;
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use volume::{Database, Device, Done, Fault, Io, Replies};
+use volume::{Database, Device, Done, Fault, Io, Limits, Now, Replies, ReplyTo, VolumeIdentity};
 
 /// Requests of one turn.
 const TURN_REQUESTS_MAX: usize = 512;
@@ -30,10 +30,6 @@ const MADE: u64 = 1 << 62;
 /// In place of a stored reply: the change must not be made.
 const CANCELLED: u64 = 1 << 61;
 const NEXT_INODE: &str = "next inode";
-
-/// Where an answer goes: a connection, and a request on it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct ReplyTo(pub u64, pub u64);
 
 /// A call, and what is known of who brings it.
 #[derive(Clone, Debug)]
@@ -68,13 +64,23 @@ pub struct Leader {
 
 impl Leader {
     /// Opens a file system, or makes it, and takes over from its last leader.
-    pub fn open(device: Box<dyn Device>, place: Place, now: Now) -> Stored<Self> {
+    pub fn open(device: Box<dyn Device>, place: VolumeIdentity, now: Now) -> Stored<Self> {
+        Self::open_with(device, place, None, now)
+    }
+
+    pub fn open_with(
+        device: Box<dyn Device>,
+        place: VolumeIdentity,
+        bug: Option<Bug>,
+        now: Now,
+    ) -> Stored<Self> {
         let db = Database::open(device, &CONTENTS, place.snapshot.is_some())?;
         let next_inode = db.setting(NEXT_INODE)?.unwrap_or(Inode::SNAPSHOTS.0 + 1);
         let mut state = State {
             db,
             space: volume::Space::default(),
             place,
+            bug,
             limits: Limits::default(),
             now,
             last_time: Time::default(),
@@ -116,7 +122,7 @@ impl Leader {
         state.space = volume::Space::take_over(&state.db)?;
         state.load_members()?;
         state.remove_orphaned_shares()?;
-        if crate::claim_volume(&state.db, &state.place)? {
+        if volume::claim_volume(&state.db, &state.place)? {
             while let Some(client) = state.members.keys().next().copied() {
                 state.expel(client)?;
             }
@@ -221,7 +227,7 @@ impl Leader {
         if state.bug(Bug::DiscardBeforeCommit) {
             state.space.committed(0);
         }
-        state.space.sweep(&state.db, now.ms())?;
+        state.space.sweep(&state.db, now.mono_ms())?;
         self.end_turn()?;
 
         // The answers leave now, so none may still wait for a commit.
@@ -250,7 +256,7 @@ impl Leader {
         let state = &mut self.state;
         self.commits += u64::from(state.db.is_dirty());
         state.db.commit()?;
-        state.space.committed(state.now.ms() + GARBAGE_MS);
+        state.space.committed(state.now.mono_ms() + GARBAGE_MS);
         (state.must_commit, state.has_reserved, self.commit_at) = (false, false, None);
         Ok(())
     }

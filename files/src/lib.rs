@@ -20,10 +20,11 @@ mod retention;
 mod shares;
 mod state;
 
-pub use check::{Findings, Soundness, check};
-pub use leader::{Leader, ReplyTo, Request};
+pub use check::check;
+pub use leader::{Leader, Request};
 pub use planted::Bug;
-pub use state::{Limits, Now, Place, claim_volume};
+// TEMPORARY: use volume::{Findings, Limits, Now, ReplyTo, VolumeIdentity}
+pub use volume::{Findings, Limits, Now, ReplyTo, VolumeIdentity as Place};
 
 /// The newest format that this release can lead.
 pub const FORMAT: u32 = CONTENTS.format();

@@ -37,6 +37,6 @@ impl Bug {
 
 impl crate::state::State {
     pub(crate) fn bug(&self, bug: Bug) -> bool {
-        cfg!(feature = "planted") && self.place.bug == Some(bug)
+        cfg!(feature = "planted") && self.bug == Some(bug)
     }
 }

@@ -9,75 +9,10 @@ use files_protocol::{ClientId, Error, Inode, Reply, Time};
 use reactor::Mono;
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use volume::{Database, Io, Space};
-use wire::{HoldNumber, ImageId, Layer};
+use volume::{Database, Io, Limits, Now, Space, VolumeIdentity};
 
 /// Rows that one step of longer work touches.
 pub(crate) const STEP_ROWS: u64 = 1000;
-
-/// What a leader leads.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Place {
-    /// The volume.
-    pub image: ImageId,
-    /// Or this snapshot of it, which needs no hold and cannot be changed.
-    pub snapshot: Option<Layer>,
-    /// The image's generation.
-    pub generation: u64,
-    /// Differs between clusters.
-    pub cluster: u64,
-    /// The number under which it is held.
-    pub hold: HoldNumber,
-    /// Of the generations of new files.
-    pub seed: u64,
-    /// See there.
-    pub bug: Option<Bug>,
-}
-
-/// Notes who has a volume now. A clone, a copy or a rollback has no use for the replies that it finds, nor for whoever had
-/// anything open: returns whether this is one.
-pub fn claim_volume(db: &Database, place: &Place) -> Result<bool, volume::Error> {
-    let mut is_new = false;
-    for (name, value) in
-        [("cluster", place.cluster >> 1), ("image", place.image.0), ("generation", place.generation)]
-    {
-        if db.setting(name)? != Some(value) {
-            db.set(name, value)?;
-            db.run("DELETE FROM replies", [])?;
-            is_new = true;
-        }
-    }
-    // So that this commit differs from any torn one whose remains lie after it in the log.
-    db.set("hold", place.hold.0).map(|()| is_new)
-}
-
-/// Both clocks.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Now {
-    /// For leases and delays.
-    pub mono: Mono,
-    /// For the times of files.
-    pub wall: Time,
-}
-
-impl Now {
-    pub(crate) fn ms(self) -> u64 {
-        self.mono.0 / 1_000_000
-    }
-}
-
-/// What the cluster says of a file system's space.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Limits {
-    /// Its quota.
-    pub bytes: Option<u64>,
-    /// The same in files.
-    pub files: Option<u64>,
-    /// What its pool can still take, if that is known.
-    pub pool_free_bytes: Option<u64>,
-    /// The pool is full: only the database may still be written, so that files can be removed.
-    pub is_pool_full: bool,
-}
 
 pub(crate) type Fail = volume::Fail<Error>;
 pub(crate) type Outcome<T> = Result<T, Fail>;
@@ -104,7 +39,8 @@ pub(crate) enum Step {
 pub(crate) struct State {
     pub db: Database,
     pub space: Space,
-    pub place: Place,
+    pub place: VolumeIdentity,
+    pub bug: Option<Bug>,
     pub limits: Limits,
     pub now: Now,
     /// The last time that was given to a file.
@@ -139,7 +75,7 @@ impl State {
     /// States an invariant. A planted bug may break it: the simulator has to see those by their effects.
     #[track_caller]
     pub(crate) fn holds(&self, is_true: bool) {
-        reactor::invariant::holds(is_true || self.place.bug.is_some());
+        reactor::invariant::holds(is_true || self.bug.is_some());
     }
 
     pub(crate) fn is_being_written(&self, inode: Inode) -> bool {

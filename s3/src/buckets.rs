@@ -106,7 +106,7 @@ impl Buckets {
             // Without versions a put would replace what is locked.
             holds(!bucket.is_lockable || bucket.versioning == Versioning::Enabled);
 
-            let values = params![bucket.id.0, objects, bytes, uploads, upload_bytes, encode(bucket)];
+            let values = params![bucket.id.0, objects, bytes, uploads, upload_bytes, encode(bucket)?];
             db.run("REPLACE INTO buckets VALUES (?, ?, ?, ?, ?, ?)", values)?;
         }
         Ok(())
@@ -220,7 +220,8 @@ impl State {
                 self.set_document(id, name, text.as_deref())?;
             }
             Setting::Lifecycle { rules, name, text } => {
-                let (stored, sql) = (encode(rules), "SELECT sum(length(rules)) FROM rules WHERE bucket != ?");
+                let (stored, sql) =
+                    (encode(rules)?, "SELECT sum(length(rules)) FROM rules WHERE bucket != ?");
                 let all_bytes = self.db.number(sql, [id.0])?.unwrap_or(0) + stored.len() as u64;
                 require(rules.len() <= RULES_MAX && all_bytes <= ALL_RULES_BYTES_MAX, Error::TooMany)?;
                 self.set_document(id, name, text.as_deref())?;

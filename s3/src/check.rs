@@ -1,13 +1,12 @@
 //! Whether a store is sound.
 
 use crate::rows::record;
-use files::{Findings, Soundness};
 use s3_protocol::{Bucket, POLICY};
-use volume::Device;
+use volume::{Device, Findings, Soundness};
 
-const STORE: Soundness = Soundness::new(
-    &crate::CONTENTS,
-    &[
+const STORE: Soundness = Soundness {
+    contents: &crate::CONTENTS,
+    rules: &[
         "SELECT format('bucket %d counts %d objects, %d bytes, %d uploads and %d bytes of uploads too many', id, sum(objects),
             sum(bytes), sum(uploads), sum(upload_bytes)) FROM (SELECT id, objects, bytes, uploads, upload_bytes FROM buckets
             UNION ALL SELECT bucket, -count(*), -sum(size), 0, 0 FROM objects GROUP BY 1
@@ -32,11 +31,11 @@ const STORE: Soundness = Soundness::new(
             WHERE coalesce((SELECT value FROM settings WHERE name = 'next number'), 1) <= max(coalesce((SELECT max(-rank) FROM objects), 0),
             coalesce((SELECT max(-rank) FROM history), 0), coalesce((SELECT max(rank) FROM uploads), 0))",
     ],
-    "SELECT coalesce(sum(objects), 0), count(*), coalesce(sum(bytes), 0) FROM buckets",
-    "SELECT address, address + (size + 4095) / 4096 * 4096, 0 FROM (SELECT address, size FROM parts
+    counts: "SELECT coalesce(sum(objects), 0), count(*), coalesce(sum(bytes), 0) FROM buckets",
+    owned_ranges: "SELECT address, address + (size + 4095) / 4096 * 4096, 0 FROM (SELECT address, size FROM parts
         UNION ALL SELECT address, size FROM objects WHERE upload IS NULL
         UNION ALL SELECT address, size FROM history WHERE upload IS NULL) WHERE size",
-);
+};
 
 /// Checks the database of a snapshot. `files` counts objects, and `directories` buckets.
 pub fn check(device: Box<dyn Device>) -> Result<Findings, volume::Error> {

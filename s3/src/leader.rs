@@ -7,12 +7,12 @@ use crate::clock::Clock;
 use crate::state::{Fail, KEEP_DELETED_MS_MAX, Kept, NEXT_NUMBER, Outcome, State, StoreConfig};
 use crate::uploads::Whole;
 use crate::{Bug, CONTENTS};
-use files::{Now, Place, ReplyTo};
 use reactor::Mono;
 use reactor::invariant::holds;
 use s3_protocol::*;
 use std::collections::VecDeque;
 use volume::{Database, Device, Fault, Replies, Space};
+use volume::{Now, ReplyTo, VolumeIdentity};
 
 /// What the calls of one turn may cost: one for each, and one more for every ten rows that it may read.
 const TURN_COST_MAX: usize = 1024;
@@ -81,7 +81,7 @@ fn remembered(op: &Op, reply: &Reply) -> Option<u64> {
 
 impl Leader {
     /// Opens a store, or makes it, and takes over from its last leader. `now.wall` is the cluster's date, here and in `turn`.
-    pub fn open(device: Box<dyn Device>, place: Place, terms: StoreConfig, now: Now) -> Kept<Self> {
+    pub fn open(device: Box<dyn Device>, place: VolumeIdentity, terms: StoreConfig, now: Now) -> Kept<Self> {
         let db = Database::open(device, &CONTENTS, false)?;
         db.begin()?;
         let (space, buckets, next) =
@@ -99,7 +99,7 @@ impl Leader {
             numbers: next..next,
         };
         state.load_leases()?;
-        if files::claim_volume(&state.db, &place)? {
+        if volume::claim_volume(&state.db, &place)? {
             state.end_leases(true)?;
         }
         let replies =

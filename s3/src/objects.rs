@@ -24,7 +24,7 @@ impl Before {
 }
 
 fn check_size(details: &Details) -> Result<(), Error> {
-    require(encode(details).len() <= DETAILS_BYTES_MAX, Error::TooLarge)
+    require(encode(details).is_ok_and(|bytes| bytes.len() <= DETAILS_BYTES_MAX), Error::TooLarge)
 }
 
 /// Refuses what no new version or upload may have.

@@ -25,11 +25,11 @@ fn check<T: Debug>(kind: &str, decode: fn(&[u8]) -> Option<T>, encode: fn(&T) ->
 }
 
 fn check_record<T: Record + Debug>(kind: &str) {
-    check::<T>(kind, stored::decode, stored::encode);
+    check::<T>(kind, stored::decode, |record| stored::encode(record).unwrap());
 }
 
 fn check_message<T: Serialize + DeserializeOwned + Debug>(kind: &str) {
-    check::<T>(kind, files_protocol::decode, files_protocol::encode);
+    check::<T>(kind, volume::codec::decode, |message| volume::codec::encode(message).unwrap());
 }
 
 #[test]

@@ -136,9 +136,11 @@ impl State {
         // No number is given out twice.
         holds(content.number < self.numbers.start);
 
-        let facts = (!entry.is_marker).then(|| encode(&(entry.etag, entry.checksum.clone())));
-        let mut details = encode(details);
-        details.extend(item.retained_since_ms.iter().flat_map(encode));
+        let facts = (!entry.is_marker).then(|| encode(&(entry.etag, entry.checksum.clone()))).transpose()?;
+        let mut details = encode(details)?;
+        if let Some(since_ms) = &item.retained_since_ms {
+            details.extend(encode(since_ms)?);
+        }
         let values = params![
             item.bucket.0,
             entry.key.as_bytes(),

@@ -3,11 +3,11 @@
 use crate::Bug;
 use crate::buckets::Buckets;
 use crate::clock::Clock;
-use files::{Limits, Now, Place};
 use reactor::Mono;
 use s3_protocol::*;
 use std::collections::BTreeMap;
 use volume::{Database, Space};
+use volume::{Limits, Now, VolumeIdentity};
 
 /// Rows that one step of longer work touches.
 pub(crate) const STEP_ROWS: u64 = 1000;
@@ -60,7 +60,7 @@ pub(crate) fn int(number: u64) -> i64 {
 pub(crate) struct State {
     pub db: Database,
     pub space: Space,
-    pub place: Place,
+    pub place: VolumeIdentity,
     pub terms: StoreConfig,
     pub now: Now,
     pub clock: Clock,

@@ -16,12 +16,12 @@ pub(crate) trait Record: Sized {
     fn load(stored: Self::Stored) -> Self;
 }
 
-pub(crate) fn encode(value: &impl Record) -> Vec<u8> {
-    files_protocol::encode(&value.store())
+pub(crate) fn encode(value: &impl Record) -> volume::Result<Vec<u8>> {
+    Ok(volume::codec::encode(&value.store())?)
 }
 
 pub(crate) fn decode<T: Record>(bytes: &[u8]) -> Option<T> {
-    files_protocol::decode(bytes).map(T::load)
+    volume::codec::decode(bytes).map(T::load)
 }
 
 /// Declares stored forms, and their conversions field by field.

@@ -78,7 +78,7 @@ impl State {
         self.require_room(bucket, (size, 0), (old_size, 0))?;
         self.adopt(data.extent)?;
         self.free(old.map(|old| (old.address, old.size)))?;
-        let facts = encode(&(make!(Etag { md5: data.md5 }), data.checksum.clone()));
+        let facts = encode(&(make!(Etag { md5: data.md5 }), data.checksum.clone()))?;
         let values = params![upload.0, number, size, address, now_ms, facts];
         self.db.run("REPLACE INTO parts VALUES (?, ?, NULL, ?, ?, ?, ?)", values)?;
         self.update(item, |item| {
@@ -155,7 +155,7 @@ impl State {
             upload.0,
             name.bucket.0,
             self.now_ms(),
-            encode(&(version.entry().clone(), stored.clone()))
+            encode(&(version.entry().clone(), stored.clone()))?
         ];
         self.db.run("INSERT INTO completed VALUES (?, ?, ?, ?)", values)?;
         Ok(stored)

@@ -6,7 +6,6 @@ use crate::locked;
 use client::{AdminError, ImageHandle, OpenMode};
 use files::{Now, Place, ReplyTo};
 use files_gateway::{AnswerOf, Error, EventLoop, ImageDevice, Mailbox, Protocol, Setup};
-use files_protocol::Time;
 use placement::{files::leader_key, key};
 use reactor::backend::Poster;
 use reactor::{Framing, Mono, NetError, Token};
@@ -157,9 +156,9 @@ fn listen(station: &mut EventLoop, first: SocketAddr) -> Result<u16, Error> {
 
 fn clocks(station: &mut EventLoop, board: &Mutex<Board>) -> Now {
     let now = station.now();
-    let wall = locked(board)
-        .date
-        .map(|(at, ms)| Time(ms.saturating_mul(1_000_000).saturating_add(now.mono.since(at)) as i64));
+    let wall = locked(board).date.map(|(at, ms)| {
+        volume::WallTime(ms.saturating_mul(1_000_000).saturating_add(now.mono.since(at)) as i64)
+    });
     Now { wall: wall.unwrap_or(now.wall), ..now }
 }
 

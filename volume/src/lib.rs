@@ -9,21 +9,30 @@
 //!
 //! It names no clock, thread or socket: all I/O goes to a [`Device`]. After any [`Error`] a volume is dropped and opened again.
 
+mod check;
 mod chunks;
+pub mod codec;
 mod database;
 mod device;
 mod disk;
 mod format;
+mod identity;
+mod inputs;
 mod replies;
 mod space;
 mod vfs;
 
+pub use check::{Findings, Soundness};
 pub use database::Database;
 pub use device::{Device, Done, Fault, Io};
 pub use format::{FIRST_FORMAT, Migration};
+pub use identity::{VolumeIdentity, claim_volume};
+pub use inputs::{Limits, Now, ReplyTo, WallTime};
 pub use replies::{REPLIES_MAX, Replies};
 pub use rusqlite::{Row, params};
 pub use space::{Owner, RESERVATION_BYTES, Range, Space, merged};
+
+pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
 /// Why a volume cannot go on.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +55,8 @@ pub enum Error {
     /// All its addresses have been used.
     #[error("it has used all its addresses: copy its files to a new one")]
     Exhausted,
+    #[error(transparent)]
+    Encode(#[from] codec::EncodeError),
 }
 
 /// Why a leader has not done an operation. `E` is the error of its protocol.

@@ -6,7 +6,6 @@ use client::{
 };
 use drystone::{KeySource, TransportChoice};
 use files::Now;
-use files_protocol::Time;
 use net_tcp::TcpTransport;
 use reactor::backend::{CoreError, CoreOptions, ForeignCore, Poster};
 use reactor::{ConnId, Env, Event, Mono, Service};
@@ -175,7 +174,7 @@ impl EventLoop {
     #[allow(clippy::disallowed_methods, reason = "the times of files have nanoseconds")]
     pub fn now(&mut self) -> Now {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Now { mono: self.mono(), wall: Time::new(since.as_secs() as i64, since.subsec_nanos()) }
+        Now { mono: self.mono(), wall: volume::WallTime::new(since.as_secs() as i64, since.subsec_nanos()) }
     }
 
     /// Opens an image, and waits for that. Other results of the client are dropped meanwhile.

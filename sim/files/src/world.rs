@@ -106,7 +106,7 @@ impl Simulation for World {
             late,
             landed,
         ) = Default::default();
-        let now = Now { mono: Mono(0), wall: Time::new(1 << 30, 0) };
+        let now = Now { mono: Mono(0), wall: volume::WallTime::new(1 << 30, 0) };
         Self {
             steps,
             rng,
@@ -172,8 +172,10 @@ impl World {
     }
 
     fn pass(&mut self, ms: u64) {
-        self.now =
-            Now { mono: self.now.mono.plus_ms(ms), wall: Time(self.now.wall.0 + ms as i64 * 1_000_000) };
+        self.now = Now {
+            mono: self.now.mono.plus_ms(ms),
+            wall: volume::WallTime(self.now.wall.0 + ms as i64 * 1_000_000),
+        };
         self.image.borrow_mut().now_ms = self.now_ms();
     }
 
@@ -213,13 +215,9 @@ impl World {
         self.pass(pause_ms);
         self.now.wall.0 -= skew_ms * 1_000_000;
         self.image.borrow_mut().dies_in = (self.rng.below(6) == 0).then(|| self.rng.below(30));
-        let place = Place {
-            hold: HoldNumber(self.image.borrow().hold),
-            seed: self.rng.bits(),
-            bug: self.bug,
-            ..Place::default()
-        };
-        self.leader = self.survived(Leader::open(device(&self.image), place, self.now))?;
+        let place =
+            Place { hold: HoldNumber(self.image.borrow().hold), seed: self.rng.bits(), ..Place::default() };
+        self.leader = self.survived(Leader::open_with(device(&self.image), place, self.bug, self.now))?;
         self.wary.extend(0..GROUPS);
         if self.leader.is_some() && !self.groups.is_empty() {
             cuts::judge(&self.image.borrow().blocks, &self.groups)?;

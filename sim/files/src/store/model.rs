@@ -20,7 +20,7 @@ pub struct Moment {
 
 impl Moment {
     pub fn now(&self) -> Now {
-        Now { mono: Mono(0).plus_ms(self.mono_ms), wall: Time(self.date_ms as i64 * 1_000_000) }
+        Now { mono: Mono(0).plus_ms(self.mono_ms), wall: volume::WallTime(self.date_ms as i64 * 1_000_000) }
     }
 }
 

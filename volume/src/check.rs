@@ -1,0 +1,135 @@
+//! The consistency check of a volume. It reads a snapshot, so it takes as long as it needs and disturbs nobody.
+
+use crate::{Contents, Database, Device, Error, Fault, Range, Result, Space};
+use placement::files::DATA_AT;
+
+/// The most problems that are reported for one rule.
+const PROBLEMS_PER_RULE_MAX: u64 = 10;
+const BLOCK: u64 = wire::BLOCK_BYTES as u64;
+
+/// The result of a check.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Findings {
+    /// The number of inodes other than directories, or of objects.
+    pub files: u64,
+    /// The number of directories including the root, or of buckets.
+    pub directories: u64,
+    pub used_bytes: u64,
+    /// One sentence for each inconsistency.
+    pub problems: Vec<String>,
+    /// The image's generation, which `Op::Free` needs.
+    pub generation: u64,
+    /// The address and length of data that is written and has no owner. It is empty whenever there is a problem.
+    pub leaked: Vec<(u64, u64)>,
+    /// The addresses that were given out and have no owner any more, in order. They never get one again.
+    pub unowned: Vec<Range>,
+}
+
+impl Findings {
+    /// Records the whole blocks within a gap between two owners.
+    fn add_unowned(&mut self, gap: Range) {
+        let start = gap.start.checked_next_multiple_of(BLOCK).unwrap_or(u64::MAX);
+        let end = gap.end - gap.end % BLOCK;
+        if start < end {
+            self.unowned.push(start..end);
+        }
+    }
+}
+
+/// The queries by which one kind of volume is checked.
+#[derive(Clone, Copy, Debug)]
+pub struct Soundness {
+    pub contents: &'static Contents,
+    /// Each query returns one sentence for each violation of its rule.
+    pub rules: &'static [&'static str],
+    /// Returns `files`, `directories` and `used_bytes` of the findings.
+    pub counts: &'static str,
+    /// Returns the start, the end and a 0 ("not garbage") for each range of addresses that the contents own.
+    pub owned_ranges: &'static str,
+}
+
+impl Soundness {
+    /// Checks the database of a snapshot, and then lets `inspect` read it. The caller fills in `leaked` and `generation`.
+    pub fn check(
+        &self,
+        device: Box<dyn Device>,
+        inspect: impl FnOnce(&Database) -> Result,
+    ) -> Result<Findings> {
+        let mut findings = Findings::default();
+        let outcome = Database::open(device, self.contents, true).and_then(|db| {
+            self.check_tables(&db, &mut findings)?;
+            self.check_addresses(&db, &mut findings)?;
+            inspect(&db)
+        });
+
+        match outcome {
+            Ok(()) => {}
+            // These say nothing about the volume's health.
+            Err(error @ (Error::Device(Fault::Lost) | Error::Format(_))) => return Err(error),
+            Err(error) => findings.problems.push(error.to_string()),
+        }
+
+        // Nothing may be freed on the word of a damaged database.
+        if !findings.problems.is_empty() {
+            findings.unowned.clear();
+        }
+        Ok(findings)
+    }
+
+    fn check_tables(&self, db: &Database, findings: &mut Findings) -> Result {
+        let messages_of = |sql: &str| db.all(sql, [], |row| row.get::<_, String>(0));
+
+        for message in messages_of(&format!("PRAGMA integrity_check({PROBLEMS_PER_RULE_MAX})"))? {
+            if message != "ok" {
+                findings.problems.push(format!("its database is damaged: {message}"));
+            }
+        }
+
+        for rule in self.rules {
+            findings.problems.extend(messages_of(&format!("{rule} LIMIT {PROBLEMS_PER_RULE_MAX}"))?);
+        }
+
+        if let Some((files, directories, used_bytes)) = db.one(self.counts, [], |row| row.try_into())? {
+            findings.files = files;
+            findings.directories = directories;
+            findings.used_bytes = used_bytes;
+        }
+        Ok(())
+    }
+
+    /// Walks all owned ranges in order, to find overlaps and gaps.
+    fn check_addresses(&self, db: &Database, findings: &mut Findings) -> Result {
+        let reserved_end = Space::end(db)?;
+        let reserved_and_garbage = "SELECT address, address + len, 0 FROM reserved UNION ALL SELECT address, address + len, 1 FROM garbage";
+        let sql = format!("{} UNION ALL {reserved_and_garbage} ORDER BY 1", self.owned_ranges);
+
+        // The end of all ranges so far, and of those that are not garbage.
+        let mut owned_end = DATA_AT;
+        let mut live_end = DATA_AT;
+        let mut conflicts = 0_u64;
+        db.each(&sql, [], |row| {
+            let (start, end, is_garbage): (u64, u64, bool) = row.try_into()?;
+
+            // Garbage may be listed twice after a check has freed it.
+            let earliest_start = if is_garbage { live_end } else { owned_end };
+            if start < earliest_start || end > reserved_end {
+                conflicts += 1;
+            }
+
+            findings.add_unowned(owned_end..start);
+            owned_end = owned_end.max(end);
+            if !is_garbage {
+                live_end = live_end.max(end);
+            }
+            Ok(())
+        })?;
+        findings.add_unowned(owned_end..reserved_end);
+
+        if conflicts > 0 {
+            findings
+                .problems
+                .push(format!("{conflicts} ranges of addresses have two owners, or were never reserved"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,43 @@
+//! Which volume a leader leads, and how it notices that the database comes from another one.
+
+use crate::{Database, Result};
+use wire::{HoldNumber, ImageId, Layer};
+
+/// The volume that a leader opens, and the hold under which it does so.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct VolumeIdentity {
+    pub image: ImageId,
+    /// The snapshot to open in place of the live image. It needs no hold and cannot be changed.
+    pub snapshot: Option<Layer>,
+    /// The image's generation, which a rollback changes.
+    pub generation: u64,
+    /// A number that differs between clusters.
+    pub cluster: u64,
+    pub hold: HoldNumber,
+    /// A random number, from which the generations of new files are derived.
+    pub seed: u64,
+}
+
+/// Records the identity in the database, and returns whether it has changed, as after a clone, a copy or a rollback.
+/// Such a volume has no use for the stored replies, which are deleted, nor for its former clients, which the caller evicts.
+pub fn claim_volume(db: &Database, identity: &VolumeIdentity) -> Result<bool> {
+    let settings = [
+        // SQLite's integers are signed, so only 63 bits fit.
+        ("cluster", identity.cluster >> 1),
+        ("image", identity.image.0),
+        ("generation", identity.generation),
+    ];
+
+    let mut has_changed = false;
+    for (name, value) in settings {
+        if db.setting(name)? != Some(value) {
+            db.set(name, value)?;
+            db.run("DELETE FROM replies", [])?;
+            has_changed = true;
+        }
+    }
+
+    // This makes the commit differ from any torn one whose remains lie after it in the log.
+    db.set("hold", identity.hold.0)?;
+    Ok(has_changed)
+}
