@@ -1,4 +1,4 @@
-//! Who is let in and who is connected, as commands show it; and what they never show.
+//! Reports the access policy and the connected clients, and redacts secrets from metadata that is shown.
 
 pub(crate) mod key_file;
 
@@ -19,16 +19,16 @@ use wire::access::{Clients, Denial, KeyRole, Rights, SECRET_BYTES, Secret};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{NodeId, Revision};
 
-/// How long a node may take to name its clients, connecting included.
-const NODE_LIMIT: Duration = Duration::from_secs(2);
-/// How long a client may need to take a secret from its file, or to be forgotten when it has ended.
+/// How long a node may take to list its clients, including the time to connect.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client may need to reload its key file, or to be forgotten after it has exited.
+// RENAME: KEY_RELOAD_TIMEOUT
 pub(crate) const TAKING_LIMIT: Duration = Duration::from_secs(2);
-/// Nodes asked at a time.
+/// The most nodes that are queried concurrently.
 const THREADS_MAX: usize = 32;
-/// What stands in the place of a verifier.
+/// The placeholder for a redacted secret or verifier.
 const HIDDEN: &str = "hidden";
 
-/// A random secret.
 pub fn new_secret() -> Result<Secret, Error> {
     Ok(Secret::new(support_os::random_bytes::<SECRET_BYTES>()?))
 }
@@ -38,96 +38,123 @@ pub fn denial_of(error: &Error) -> Option<Denial> {
     if let Error::Admin { source, .. } = error { source.denial() } else { None }
 }
 
-/// Refuses a caller who may not administer keys: it sees none, and would be told that there are none. The node judges the
-/// transaction, whose comparison never holds.
+/// Refuses a caller who may not administer keys. Such a caller sees no keys, and would otherwise be told that none exist.
 pub(crate) fn check_administrator(cluster: &mut Cluster) -> Result<(), Error> {
+    // The node checks the right to this transaction, but never applies it: the comparison cannot hold.
     let never = Compare::ModRevision { key: key::CLUSTER.to_owned(), revision: Revision(0) };
     let writes = vec![Write::Delete { key: KEYS.to_owned() }];
-    cluster.attempt(MetaRequest::Txn { compares: vec![never], writes }).map_err(|error| match error {
-        Error::Admin { source, .. } if source.denial() == Some(Denial::NoRight) => Error::Admin {
+
+    match cluster.attempt(MetaRequest::Txn { compares: vec![never], writes }) {
+        Err(Error::Admin { source, .. }) if source.denial() == Some(Denial::NoRight) => Err(Error::Admin {
             what: "administer keys, which needs root on a node or an administrator's key".into(),
             source,
-        },
-        other => other,
-    })
+        }),
+        result => result,
+    }
 }
 
 /// Whether the cluster has keys that this caller does not see.
 pub fn lacks_keys(cluster: &mut Cluster) -> Result<bool, Error> {
     match check_administrator(cluster) {
+        Ok(()) => Ok(false),
         Err(error) if denial_of(&error).is_some() => Ok(true),
-        checked => checked.map(|()| false),
+        Err(error) => Err(error),
     }
 }
 
-/// A key of the metadata as it may be shown: without verifiers and secrets.
+/// Replaces the secrets and verifiers in a metadata item, so that it may be shown.
+// RENAME: redact_secrets
 pub fn hide_secrets(mut item: KeyValue) -> KeyValue {
-    fn hide(value: &mut Value) {
-        match value {
-            Value::Array(all) => all.iter_mut().for_each(hide),
-            Value::Object(fields) => fields.iter_mut().for_each(|(name, field)| match name.as_str() {
-                "verifier" => *field = HIDDEN.into(),
-                _ => hide(field),
-            }),
-            _ => {}
-        }
-    }
-    let is_below = |prefixes: [&str; 2]| prefixes.iter().any(|prefix| item.key.starts_with(prefix));
-    if is_below([SECRETS, ASK_SECRETS]) {
+    let is_secret = item.key.starts_with(SECRETS) || item.key.starts_with(ASK_SECRETS);
+    let is_credential = item.key.starts_with(KEYS) || item.key.starts_with(key::JOIN_TOKENS);
+
+    if is_secret {
         item.value = Value::from(HIDDEN).to_string();
-    } else if is_below([KEYS, key::JOIN_TOKENS]) && item.value.contains("verifier") {
+    } else if is_credential && item.value.contains("verifier") {
+        // In a value that is not JSON the verifier cannot be located, so all of it is hidden.
         let mut value = serde_json::from_str(&item.value).unwrap_or(Value::from(HIDDEN));
-        hide(&mut value);
+        redact_verifiers(&mut value);
         item.value = value.to_string();
     }
     item
 }
 
-/// What a key allows, in words.
-pub fn rights_in_words(rights: &Rights) -> String {
-    let Rights { role, pools, images, read_only, also_read } = rights;
-    match role {
-        KeyRole::Admin => "everything".to_owned(),
-        KeyRole::Monitor => "sees the cluster's state".to_owned(),
-        _ => {
-            let list =
-                |words: &str, all: &[String]| (!all.is_empty()).then(|| words.to_owned() + &all.join(", "));
-            format!(
-                "{} {} in {}{}",
-                if *read_only { "reads" } else { "reads and changes" },
-                list("", images).unwrap_or("all images".into()),
-                list("pool ", pools).unwrap_or("all pools".into()),
-                list("; reads ", also_read).unwrap_or_default()
-            )
+fn redact_verifiers(value: &mut Value) {
+    match value {
+        Value::Array(elements) => {
+            for element in elements {
+                redact_verifiers(element);
+            }
         }
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                if name == "verifier" {
+                    *field = HIDDEN.into();
+                } else {
+                    redact_verifiers(field);
+                }
+            }
+        }
+        _ => {}
     }
 }
 
-/// Which clients are let in.
+/// Describes what a key allows.
+// RENAME: describe_rights
+pub fn rights_in_words(rights: &Rights) -> String {
+    match rights.role {
+        KeyRole::Admin => "everything".to_owned(),
+        KeyRole::Monitor => "sees the cluster's state".to_owned(),
+        _ => describe_user_rights(rights),
+    }
+}
+
+fn describe_user_rights(rights: &Rights) -> String {
+    let verb = if rights.read_only { "reads" } else { "reads and changes" };
+    let images = if rights.images.is_empty() { "all images".to_owned() } else { rights.images.join(", ") };
+    let pools = if rights.pools.is_empty() {
+        "all pools".to_owned()
+    } else {
+        format!("pool {}", rights.pools.join(", "))
+    };
+
+    let mut text = format!("{verb} {images} in {pools}");
+    if !rights.also_read.is_empty() {
+        text.push_str("; reads ");
+        text.push_str(&rights.also_read.join(", "));
+    }
+    text
+}
+
+/// Which clients the cluster admits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "LetIn")]
+// RENAME: ClientAdmission
 pub enum LetIn {
-    /// Everybody: the cluster has no secret.
+    /// Every client is admitted, because the cluster has no secret.
     Open,
-    /// Those with a key, and those without.
+    /// Clients are admitted with or without a key.
     Both,
-    /// Only those with a key.
+    /// Only clients with a key are admitted.
     Keys,
 }
 
 /// A change of the cluster's secret that is in progress.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Changing")]
+// RENAME: SecretChangeStatus
 pub struct Changing {
-    /// How far it is.
+    /// The step that the change has reached.
     pub step: SecretStep,
-    /// The nodes that it waits for.
+    /// The nodes that have yet to complete this step.
     pub awaited: Vec<NodeId>,
-    /// Those of them that are down.
+    /// The awaited nodes that are down.
     pub down: Vec<NodeId>,
 }
 
 impl Changing {
-    /// Whom it waits for, and what ends that.
+    /// Describes what the change is waiting for, and how to unblock it.
     pub fn waits_for(&self) -> String {
         match (self.down.as_slice(), self.awaited.as_slice()) {
             ([], []) => "the leader of the metadata".to_owned(),
@@ -142,44 +169,51 @@ impl Changing {
     }
 }
 
-/// Who is let in.
+/// The cluster's access policy.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct AccessStatus {
-    /// Which clients.
+    /// Which clients are admitted.
     pub clients: LetIn,
-    /// Data connections are encrypted.
+    /// Whether data connections are encrypted.
     pub encrypt: bool,
-    /// A change of the secret, while it lasts.
+    /// The change of the cluster's secret that is in progress, if any.
     pub secret_change: Option<Changing>,
-    /// The nodes that the last one has left out.
+    /// The nodes that the last change of the secret left out. They have to join again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<NodeId>,
 }
 
 impl AccessStatus {
-    /// From `reads_access`, and the nodes.
+    /// `keys` must hold the prefixes of `reads_access`, and `view` the nodes.
     pub fn of(keys: &Keys, view: &View) -> Self {
-        let policy = view.access.policy.map(|(policy, _)| policy);
-        let secret_change = unfinished_change(keys).ok().flatten().map(|change| {
+        // An unreadable record of the change must not keep the rest of the status from being shown.
+        let mut secret_change = None;
+        if let Ok(Some(change)) = unfinished_change(keys) {
             let awaited = view.awaited_by_secret_change();
             let down = awaited.iter().copied().filter(|node| !view.live().contains_key(node)).collect();
-            Changing { step: change.step, awaited, down }
-        });
+            secret_change = Some(Changing { step: change.step, awaited, down });
+        }
+
+        let policy = view.access.policy.map(|(policy, _)| policy);
         let clients = match policy.map(|policy| policy.clients) {
             None => LetIn::Open,
             Some(Clients::Both) => LetIn::Both,
             Some(Clients::Keys) => LetIn::Keys,
         };
         let encrypt = policy.is_some_and(|policy| policy.encrypt);
+
         Self { clients, encrypt, secret_change, left_out: view.left_out_by_secret_change() }
     }
 
     /// What to do about the nodes that are left out, if there are any.
     pub(crate) fn left_out_note(&self) -> Option<String> {
-        (!self.left_out.is_empty()).then(|| left_out(&self.left_out))
+        if self.left_out.is_empty() {
+            return None;
+        }
+        Some(left_out(&self.left_out))
     }
 
-    /// What `status` says of it.
+    /// The notes that `drystone status` prints about access.
     pub fn notes(&self) -> impl Iterator<Item = String> {
         let notice = match self.clients {
             LetIn::Open => {
@@ -190,15 +224,18 @@ impl AccessStatus {
             }
             LetIn::Keys => None,
         };
-        let waits = |change: &Changing| format!("a change of the secret waits for {}", change.waits_for());
-        notice
-            .map(str::to_owned)
-            .into_iter()
-            .chain(self.secret_change.as_ref().map(waits))
-            .chain(self.left_out_note())
+
+        let mut notes = Vec::new();
+        notes.extend(notice.map(str::to_owned));
+        if let Some(change) = &self.secret_change {
+            notes.push(format!("a change of the secret waits for {}", change.waits_for()));
+        }
+        notes.extend(self.left_out_note());
+        notes.into_iter()
     }
 }
 
+// RENAME: describe_left_out
 pub(crate) fn left_out(nodes: &[NodeId]) -> String {
     format!(
         "node(s) {} are left out of the new secret: on each, run `drystone cluster join HOST --token TOKEN` with a new token",
@@ -208,71 +245,95 @@ pub(crate) fn left_out(nodes: &[NodeId]) -> String {
 
 /// The clients of the nodes that are up.
 #[derive(Clone, Debug, Default)]
+// RENAME: ConnectedClients
 pub struct Callers {
-    /// Each program once for each secret that it uses. This process is among them.
+    /// One entry for each program and secret that it uses, including this process.
     pub connected: Vec<Connected>,
-    /// Nodes that are up, and have not named all of theirs.
+    /// Nodes that are up, but did not list all their clients.
     pub silent: Vec<NodeId>,
-    /// Nodes whose version knows no keys.
+    /// Nodes whose version predates keys.
     pub old: Vec<NodeId>,
-    /// Nodes that are down.
     pub down: Vec<NodeId>,
 }
 
 impl Callers {
     /// Asks every node that is up.
+    // RENAME: query
     pub fn ask(cluster: &mut Cluster) -> Result<Self, Error> {
         let view = cluster.keys(&[key::NODES, key::LIVE].map(str::to_owned))?.view()?;
         let (live, down): (Vec<&Node>, _) =
             view.nodes().values().partition(|node| view.live().contains_key(&node.id));
         let mut callers = Self { down: down.iter().map(|node| node.id).collect(), ..Self::default() };
-        let (contact, mut seen) = (&cluster.contact, BTreeSet::new());
-        for (node, answer) in live.iter().zip(ask_each(&live, THREADS_MAX, |node| ask_node(contact, node))) {
-            let (found, more) = answer.unwrap_or((Vec::new(), true));
-            // One that knows the question names at least who asks.
-            if !node.is_at_least(0, 4) || found.is_empty() && !more {
+
+        let contact = &cluster.contact;
+        let replies = ask_each(&live, THREADS_MAX, |node| query_node(contact, node));
+
+        let mut seen = BTreeSet::new();
+        for (node, reply) in live.iter().zip(replies) {
+            // A failed query counts as an incomplete list, which is reported below.
+            let reply = reply.unwrap_or(NodeClients { clients: Vec::new(), is_complete: false });
+
+            // A node that supports the query lists at least this process.
+            let lacks_query = reply.clients.is_empty() && reply.is_complete;
+            if !node.is_at_least(0, 4) || lacks_query {
                 callers.old.push(node.id);
-            } else if more {
+            } else if !reply.is_complete {
                 callers.silent.push(node.id);
             }
-            callers
-                .connected
-                .extend(found.into_iter().filter(|one| seen.insert((described(one), one.secret))));
+
+            for client in reply.clients {
+                if seen.insert((described(&client), client.secret)) {
+                    callers.connected.push(client);
+                }
+            }
         }
         Ok(callers)
     }
 
-    /// The same, of those with one key.
+    /// Asks every node that is up for the clients that use the key `name`.
     pub(crate) fn with_key(cluster: &mut Cluster, name: &str) -> Result<Self, Error> {
         let mut callers = Self::ask(cluster)?;
-        callers.connected.retain(|one| one.key.as_deref() == Some(name));
+        callers.connected.retain(|client| client.key.as_deref() == Some(name));
         Ok(callers)
     }
 
-    /// Those that fit, without this process.
-    pub fn others(&self, fits: impl Fn(&Connected) -> bool) -> Vec<Connected> {
-        let is_own = |one: &Connected| one.program.as_ref().is_some_and(crate::users::is_own_program);
-        self.connected.iter().filter(|one| fits(one) && !is_own(one)).cloned().collect()
+    /// The clients that match `predicate`, except this process.
+    // RENAME: other_processes
+    pub fn others(&self, predicate: impl Fn(&Connected) -> bool) -> Vec<Connected> {
+        let is_own = |client: &Connected| client.program.as_ref().is_some_and(crate::users::is_own_program);
+        self.connected.iter().filter(|client| predicate(client) && !is_own(client)).cloned().collect()
     }
 
-    /// Says that the list may lack some.
+    /// A note for the user if the list may be incomplete.
+    // RENAME: incomplete_note
     pub fn gap(&self) -> Option<String> {
         let nodes = [&self.silent[..], &self.old].concat();
-        (!nodes.is_empty()).then(|| format!("node(s) {} did not name all their clients", some_of(&nodes)))
+        if nodes.is_empty() {
+            return None;
+        }
+        Some(format!("node(s) {} did not name all their clients", some_of(&nodes)))
     }
 }
 
-fn ask_node(contact: &Contact, node: &Node) -> Result<(Vec<Connected>, bool), Error> {
-    let (items, more) = contact.of_node(node.control, NODE_LIMIT)?.range_part(ASK_CALLERS)?;
-    Ok((items.iter().map(decode).collect::<Result<_, _>>()?, more))
+struct NodeClients {
+    clients: Vec<Connected>,
+    is_complete: bool,
 }
 
-/// A client in words.
+fn query_node(contact: &Contact, node: &Node) -> Result<NodeClients, Error> {
+    let page = contact.of_node(node.control, NODE_TIMEOUT)?.first_page(ASK_CALLERS)?;
+    let clients = page.items.iter().map(decode).collect::<Result<_, _>>()?;
+    Ok(NodeClients { clients, is_complete: !page.has_more })
+}
+
+// RENAME: describe_connected
 pub fn described(client: &Connected) -> String {
     crate::error::client_in_words(client.program.as_ref(), client.address)
 }
 
-/// The first few of some clients.
-pub fn some_clients(all: &[Connected]) -> String {
-    some_of(&Vec::from_iter(all.iter().map(described)))
+/// Describes the first few clients of a list.
+// RENAME: summarize_clients
+pub fn some_clients(clients: &[Connected]) -> String {
+    let descriptions: Vec<String> = clients.iter().map(described).collect();
+    some_of(&descriptions)
 }

@@ -20,8 +20,9 @@ use serde::Serialize;
 use std::time::Duration;
 use support_os::Stop;
 
-/// How the names of scratch images begin, and the label that tells them from a user's. Its value is the name.
+/// The prefix of the names of scratch images.
 const PREFIX: &str = "drystone-bench-";
+/// The label that distinguishes a scratch image from a user's. Its value is the image's name.
 const LABEL: &str = "drystone.bench";
 /// The scratch image takes at most one part in this many of what the pool has available.
 const SPACE_DIVISOR: u64 = 10;
@@ -43,7 +44,7 @@ const WORKLOADS: [Workload; 6] = [
     Workload { direction: Direction::Write, bytes: SMALL_BYTES, depth: 128 },
 ];
 
-/// What is to be measured.
+/// The parameters of a benchmark.
 #[derive(Debug)]
 pub struct Bench {
     /// The pool's name. It may be missing if there is only one.
@@ -54,16 +55,15 @@ pub struct Bench {
     pub size: ByteSize,
 }
 
-/// What was measured.
 #[derive(Debug, Serialize)]
+// RENAME: BenchReport
 pub struct Report {
-    /// The pool's name.
     pub pool: String,
     /// How much of the scratch image was used.
     pub image_bytes: u64,
-    /// In the order of their runs.
+    /// The measurements, in the order in which they ran.
     pub workloads: Vec<Measurement>,
-    /// Of a small write at depth 1. `None` if the nodes' metrics cannot be read.
+    /// The latency breakdown of a small write at depth 1, or `None` if the nodes' metrics cannot be read.
     pub write_breakdown: Option<Breakdown>,
 }
 
@@ -88,21 +88,24 @@ impl Bench {
                 image.name
             ));
         }
-        report.and_then(|report| removed.map(|()| report))
+
+        let report = report?;
+        removed?;
+        Ok(report)
     }
 
     fn find_pool(&self, cluster: &mut Cluster) -> Result<Pool, Error> {
         if let Some(name) = &self.pool {
             return cluster.pool(name);
         }
-        let only = <[Pool; 1]>::try_from(cluster.pools()?).map(|[pool]| pool);
-        only.map_err(|pools| {
-            let why = match pools.len() {
-                0 => "there is none: see `drystone pool create --help`".to_owned(),
-                count => format!("there are {count} pools: name one with --pool"),
-            };
-            Error::refused("measure a pool", why)
-        })
+
+        let mut pools = cluster.pools()?;
+        let why = match pools.len() {
+            1 => return Ok(pools.remove(0)),
+            0 => "there is none: see `drystone pool create --help`".to_owned(),
+            count => format!("there are {count} pools: name one with --pool"),
+        };
+        Err(Error::refused("measure a pool", why))
     }
 
     fn image_bytes(&self, cluster: &mut Cluster, pool: &Pool, context: &dyn Context) -> Result<u64, Error> {
@@ -131,6 +134,7 @@ impl Bench {
                 ByteSize(available)
             )));
         }
+
         Ok(self.size.0.min(room) / LARGE_BYTES * LARGE_BYTES)
     }
 
@@ -155,35 +159,42 @@ impl Bench {
             if context.has_reader() {
                 context.note(&format!("measuring: {workload}"));
             }
-            let before = (workload == SINGLE_WRITE).then(|| NodeTimes::read(cluster));
+
+            let before = if workload == SINGLE_WRITE { Some(NodeTimes::read(cluster)) } else { None };
             let measurement = load.run(workload, self.duration / WORKLOADS.len() as u32)?;
 
             if let Some(before) = before {
-                match before
-                    .and_then(|before| Breakdown::of(&measurement, &before, &NodeTimes::read(cluster)?))
-                {
+                // The measurements are useful without a breakdown, so a failure here is only noted.
+                match before.and_then(|before| Breakdown::since(cluster, &measurement, &before)) {
                     Ok(breakdown) => write_breakdown = Some(breakdown),
                     Err(error) => context.note(&error.to_string()),
                 }
             }
             workloads.push(measurement);
         }
+
         Ok(Report { pool: pool.name.clone(), image_bytes: load.written_bytes(), workloads, write_breakdown })
     }
 }
 
-/// Removes the scratch images of runs that were killed: those whose holder has died. A clone or a renamed one is somebody's.
+/// Removes the scratch images of runs that were killed, which are those whose holder has died. A scratch image that was cloned
+/// or renamed no longer matches its label, and belongs to a user.
 fn remove_leftovers(cluster: &mut Cluster, pool: &Pool, context: &dyn Context) -> Result<(), Error> {
-    for image in
-        cluster.images()?.iter().filter(|image| image.pool == pool.id && image.name.starts_with(PREFIX))
-    {
+    for image in cluster.images()? {
+        if image.pool != pool.id || !image.name.starts_with(PREFIX) {
+            continue;
+        }
+
         let hold = cluster.range(&key::hold(image.id))?;
-        let is_dead = !hold.is_empty() && hold.iter().all(|item| item.key != key::holder_alive(image.id));
-        if is_dead && cluster.options(image.id)?.labels.get(LABEL) == Some(&image.name) {
-            match cluster.forget_image(image) {
-                Ok(()) => context.note(&format!("removed {}, which an earlier run has left", image.name)),
-                Err(error) => context.note(&format!("{} is left from an earlier run: {error}", image.name)),
-            }
+        let holder_is_dead =
+            !hold.is_empty() && hold.iter().all(|item| item.key != key::holder_alive(image.id));
+        if !holder_is_dead || cluster.options(image.id)?.labels.get(LABEL) != Some(&image.name) {
+            continue;
+        }
+
+        match cluster.forget_image(&image) {
+            Ok(()) => context.note(&format!("removed {}, which an earlier run has left", image.name)),
+            Err(error) => context.note(&format!("{} is left from an earlier run: {error}", image.name)),
         }
     }
     Ok(())

@@ -16,29 +16,46 @@ use thiserror::Error;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ByteSize(pub u64);
 
-/// The size of an image that is this long. A file system or a store has none: its image has more addresses than it could ever use.
+/// The size to show for an image of this length. A volume has none, because its image has more addresses than it could ever use.
 pub fn disk_size(image_bytes: u64) -> Option<ByteSize> {
-    (image_bytes != placement::files::VOLUME_BYTES).then_some(ByteSize(image_bytes))
+    if image_bytes == placement::files::VOLUME_BYTES { None } else { Some(ByteSize(image_bytes)) }
 }
 
 /// Why a text is not a size.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SizeError {
-    /// No number in front.
     #[error("'{0}' is not a size: write a number and an optional unit, like 10G, 512MiB or 1048576")]
     NotANumber(String),
-    /// A unit that is not known.
+
     #[error("unknown unit '{0}': use K, M, G, T or P (binary, 1K = 1024), with or without i, B or iB")]
     Unit(String),
-    /// A comma, which may stand before decimals or between thousands.
+
+    /// A comma is ambiguous: it may stand before decimals or between thousands.
     #[error("'{0}' has a comma: write decimals with a point, like 1.5G, and thousands without a separator")]
     Comma(String),
-    /// More than 64 bits.
+
     #[error("'{0}' does not fit 64 bits")]
     TooLarge(String),
 }
 
+/// Further decimals are ignored. Nine keep the arithmetic below 2^50 * 10^9 < 2^80.
+const DECIMALS_MAX: usize = 9;
+
+/// The units that sizes are shown in, each with its power of two.
 const UNITS: [(&str, u32); 6] = [("PiB", 50), ("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)];
+
+/// The power of two that a unit stands for.
+fn unit_shift(unit: &str) -> Result<u32, SizeError> {
+    match unit.to_ascii_lowercase().as_str() {
+        "" | "b" | "byte" | "bytes" => Ok(0),
+        "k" | "ki" | "kb" | "kib" => Ok(10),
+        "m" | "mi" | "mb" | "mib" => Ok(20),
+        "g" | "gi" | "gb" | "gib" => Ok(30),
+        "t" | "ti" | "tb" | "tib" => Ok(40),
+        "p" | "pi" | "pb" | "pib" => Ok(50),
+        _ => Err(SizeError::Unit(unit.to_string())),
+    }
+}
 
 impl FromStr for ByteSize {
     type Err = SizeError;
@@ -48,28 +65,22 @@ impl FromStr for ByteSize {
         if text.contains(',') {
             return Err(SizeError::Comma(text.to_string()));
         }
+
         let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, unit) = text.split_at(split);
-        let shift = match unit.trim().to_ascii_lowercase().as_str() {
-            "" | "b" | "byte" | "bytes" => 0,
-            "k" | "ki" | "kb" | "kib" => 10,
-            "m" | "mi" | "mb" | "mib" => 20,
-            "g" | "gi" | "gb" | "gib" => 30,
-            "t" | "ti" | "tb" | "tib" => 40,
-            "p" | "pi" | "pb" | "pib" => 50,
-            _ => return Err(SizeError::Unit(unit.trim().to_string())),
-        };
+        let shift = unit_shift(unit.trim())?;
+
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let not_a_number = || SizeError::NotANumber(text.to_string());
         let too_large = || SizeError::TooLarge(text.to_string());
         if whole.is_empty() || (number.contains('.') && fraction.is_empty()) || fraction.contains('.') {
             return Err(not_a_number());
         }
+
         let whole: u64 = whole.parse().map_err(|_| too_large())?;
         let mut bytes = whole.checked_mul(1u64 << shift).ok_or_else(too_large)?;
         if !fraction.is_empty() {
-            // At most 9 digits keep the product below 2^50 * 10^9 < 2^80; more say nothing in bytes.
-            let digits = fraction.get(..fraction.len().min(9)).unwrap_or("");
+            let digits = &fraction[..fraction.len().min(DECIMALS_MAX)];
             let value: u64 = digits.parse().map_err(|_| not_a_number())?;
             let part = (u128::from(value) << shift) / 10u128.pow(digits.len() as u32);
             bytes = bytes.checked_add(part as u64).ok_or_else(too_large)?;
@@ -79,17 +90,17 @@ impl FromStr for ByteSize {
 }
 
 impl ByteSize {
-    /// With every byte: `500GiB (536870912000 bytes)`.
+    /// Formats the size with its exact number of bytes: `500GiB (536870912000 bytes)`.
     pub fn exact(self) -> String {
         if self.0 < 1024 { format!("{} bytes", self.0) } else { format!("{self} ({} bytes)", self.0) }
     }
 
-    /// As the length of an image: whole sectors stay as they are, anything else is rounded up to whole blocks.
+    /// Rounds to a valid length of an image: whole sectors stay as they are, and anything else is rounded up to whole blocks.
     pub fn for_image(self) -> Self {
         if self.0.is_multiple_of(wire::SECTOR_BYTES as u64) { self } else { self.in_blocks() }
     }
 
-    /// Rounded up to whole blocks.
+    /// Rounds up to whole blocks. A size that would overflow is left as it is.
     pub fn in_blocks(self) -> Self {
         Self(self.0.checked_next_multiple_of(wire::BLOCK_BYTES as u64).unwrap_or(self.0))
     }
@@ -99,13 +110,14 @@ impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (unit, shift) = UNITS.iter().find(|(_, shift)| self.0 >> shift > 0).copied().unwrap_or(("B", 0));
         let whole = self.0 >> shift;
+
         // Two digits after the point, rounded down, so that nothing is shown larger than it is.
         let rest = self.0 - (whole << shift);
         let hundredths = ((u128::from(rest) * 100) >> shift) as u64;
         match hundredths {
             0 => write!(f, "{whole}{unit}"),
-            h if h % 10 == 0 => write!(f, "{whole}.{}{unit}", h / 10),
-            h => write!(f, "{whole}.{h:02}{unit}"),
+            _ if hundredths.is_multiple_of(10) => write!(f, "{whole}.{}{unit}", hundredths / 10),
+            _ => write!(f, "{whole}.{hundredths:02}{unit}"),
         }
     }
 }
@@ -118,23 +130,29 @@ impl Serialize for ByteSize {
 
 impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor;
-        impl serde::de::Visitor<'_> for Visitor {
-            type Value = ByteSize;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a size in bytes, as a number or as text like \"64MiB\"")
-            }
-            fn visit_u64<E: serde::de::Error>(self, value: u64) -> Result<ByteSize, E> {
-                Ok(ByteSize(value))
-            }
-            fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<ByteSize, E> {
-                u64::try_from(value).map(ByteSize).map_err(|_| E::custom("a size cannot be negative"))
-            }
-            fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<ByteSize, E> {
-                value.parse().map_err(E::custom)
-            }
-        }
-        deserializer.deserialize_any(Visitor)
+        deserializer.deserialize_any(ByteSizeVisitor)
+    }
+}
+
+struct ByteSizeVisitor;
+
+impl serde::de::Visitor<'_> for ByteSizeVisitor {
+    type Value = ByteSize;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a size in bytes, as a number or as text like \"64MiB\"")
+    }
+
+    fn visit_u64<E: serde::de::Error>(self, value: u64) -> Result<ByteSize, E> {
+        Ok(ByteSize(value))
+    }
+
+    fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<ByteSize, E> {
+        u64::try_from(value).map(ByteSize).map_err(|_| E::custom("a size cannot be negative"))
+    }
+
+    fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<ByteSize, E> {
+        value.parse().map_err(E::custom)
     }
 }
 

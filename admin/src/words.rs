@@ -1,19 +1,24 @@
-//! Names and paths as messages have them.
+//! Formats paths for hints, and generates the names of snapshots.
 
 use std::path::Path;
 
-/// A path as a shell wants it.
+/// Quotes a path for a shell.
 pub fn shell_word(path: &Path) -> String {
     meta::txn::quoted(&path.to_string_lossy())
 }
 
-/// The first of `send-20310405-060000`, `send-20310405-060000-2` and so on that is free.
+/// Returns the first free name of `send-20310405-060000`, `send-20310405-060000-2` and so on.
 pub fn dated_name(prefix: &str, ms: u64, is_taken: impl Fn(&str) -> bool) -> String {
-    let date = meta::date::date(ms);
-    let mut parts = date.split(' ').map(|part| part.replace(['-', ':'], ""));
-    let first = format!("{prefix}-{}-{}", parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    let others = (2..).map(|count| format!("{first}-{count}"));
-    std::iter::once(first.clone()).chain(others).find(|name| !is_taken(name)).unwrap_or_default()
+    let digits = meta::date::date(ms).replace(['-', ':'], "");
+    let timestamp = digits.trim_end_matches(" UTC").replace(' ', "-");
+
+    let mut name = format!("{prefix}-{timestamp}");
+    let mut suffix = 1;
+    while is_taken(&name) {
+        suffix += 1;
+        name = format!("{prefix}-{timestamp}-{suffix}");
+    }
+    name
 }
 
 #[cfg(test)]

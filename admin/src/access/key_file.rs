@@ -1,5 +1,5 @@
-//! The file that a new key is written to. It lies complete beside its place before the cluster hears of the key, and takes
-//! that place afterwards: running clients never read a key that opens nothing.
+//! Writes a new key to its file in two steps. The key is staged in a temporary file before the cluster learns of it, and is
+//! renamed into place afterwards, so running clients never read a key that is not valid.
 
 use crate::Error;
 use crate::error::at;
@@ -11,13 +11,14 @@ use support_os::paths::{directory_of, open_directory_of};
 use tempfile::NamedTempFile;
 use wire::access::{Key, NodeSecrets};
 
-/// A longer file is not read: it holds no key.
+/// A longer file cannot be a key file, and is not read.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// What the file holds now.
+/// What a key file holds before it is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+// RENAME: KeyFileContents
 pub enum Contents {
-    /// It is missing or empty.
+    /// The file is missing or empty.
     Nothing,
     /// A client's key.
     Key(Key),
@@ -25,65 +26,91 @@ pub enum Contents {
     Other,
 }
 
-/// See the module.
+/// The destination of a new key.
 pub struct KeyFile {
-    /// With links followed.
+    /// If the file exists, symbolic links in this path are resolved.
     path: PathBuf,
-    before: Option<Metadata>,
+    existing: Option<Metadata>,
     pub contents: Contents,
 }
 
-/// A key that waits beside its place. Dropping it removes it.
-pub struct Staged(NamedTempFile, PathBuf);
+/// A key in a temporary file next to its destination. Dropping it removes that file.
+// RENAME: StagedKey
+pub struct Staged {
+    file: NamedTempFile,
+    destination: PathBuf,
+}
 
 impl KeyFile {
-    /// Looks at it, and changes nothing.
+    /// Examines the file without changing it.
+    // RENAME: inspect
     pub fn at(path: &Path) -> Result<Self, Error> {
-        let before = match std::fs::metadata(path) {
+        let metadata = match std::fs::metadata(path) {
+            Ok(metadata) => metadata,
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok(Self { path: path.to_owned(), before: None, contents: Contents::Nothing });
+                return Ok(Self { path: path.to_owned(), existing: None, contents: Contents::Nothing });
             }
-            found => found.map_err(at("look at", path))?,
+            Err(error) => return Err(at("look at", path)(error)),
         };
-        let contents = match before.len() {
-            _ if !before.is_file() => Contents::Other,
-            0 => Contents::Nothing,
-            1..=FILE_BYTES_MAX => {
-                let bytes = std::fs::read(path).map_err(at("read", path))?;
-                let is_secret = serde_json::from_slice::<NodeSecrets>(&bytes).is_ok();
-                let key = String::from_utf8_lossy(&bytes).parse().ok().filter(|_| !is_secret);
-                key.map_or(Contents::Other, Contents::Key)
-            }
-            _ => Contents::Other,
-        };
-        Ok(Self { path: path.canonicalize().map_err(at("find", path))?, before: Some(before), contents })
+
+        let contents = read_contents(path, &metadata)?;
+        let path = path.canonicalize().map_err(at("find", path))?;
+        Ok(Self { path, existing: Some(metadata), contents })
     }
 
-    /// Writes the key beside it, with its owner and mode, or else for its owner alone.
+    /// Writes the key to a temporary file with the owner and mode of the existing file. Without one, only its owner can read it.
     pub fn stage(&self, key: Key) -> Result<Staged, Error> {
-        let write = || -> io::Result<NamedTempFile> {
-            if self.path.file_name().is_none() || self.path.as_os_str().as_encoded_bytes().ends_with(b"/") {
-                return Err(ErrorKind::IsADirectory.into());
-            }
-            let mut file = tempfile::Builder::new().prefix(".new").tempfile_in(directory_of(&self.path))?;
-            if let Some(before) = &self.before {
-                fchown(&file, Some(before.uid()), Some(before.gid()))?;
-                file.as_file().set_permissions(before.permissions())?;
-            }
-            writeln!(file, "{}", key.reveal())?;
-            file.as_file().sync_all().map(|()| file)
-        };
-        Ok(Staged(write().map_err(at("write", &self.path))?, self.path.clone()))
+        let file = self.write_temporary(key).map_err(at("write", &self.path))?;
+        Ok(Staged { file, destination: self.path.clone() })
+    }
+
+    fn write_temporary(&self, key: Key) -> io::Result<NamedTempFile> {
+        let ends_with_slash = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
+        if self.path.file_name().is_none() || ends_with_slash {
+            return Err(ErrorKind::IsADirectory.into());
+        }
+
+        let mut file = tempfile::Builder::new().prefix(".new").tempfile_in(directory_of(&self.path))?;
+        if let Some(existing) = &self.existing {
+            fchown(&file, Some(existing.uid()), Some(existing.gid()))?;
+            file.as_file().set_permissions(existing.permissions())?;
+        }
+
+        writeln!(file, "{}", key.reveal())?;
+        file.as_file().sync_all()?;
+        Ok(file)
+    }
+}
+
+fn read_contents(path: &Path, metadata: &Metadata) -> Result<Contents, Error> {
+    if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
+        return Ok(Contents::Other);
+    }
+    if metadata.len() == 0 {
+        return Ok(Contents::Nothing);
+    }
+
+    let bytes = std::fs::read(path).map_err(at("read", path))?;
+    if serde_json::from_slice::<NodeSecrets>(&bytes).is_ok() {
+        return Ok(Contents::Other);
+    }
+    match String::from_utf8_lossy(&bytes).parse() {
+        Ok(key) => Ok(Contents::Key(key)),
+        Err(_) => Ok(Contents::Other),
     }
 }
 
 impl Staged {
-    /// Takes the file's place. If that fails, the key stays where it is, since the cluster counts on it.
+    /// Renames the key into place. If that fails, the temporary file is kept, because the cluster already relies on the key.
     pub fn publish(self) -> Result<(), Error> {
-        let Self(file, path) = self;
-        let (_, staged) = file.keep().map_err(|failed| at("write", &path)(failed.error))?;
-        let what = format!("move the new key from {} to {}", staged.display(), path.display());
-        std::fs::rename(&staged, &path).map_err(|source| Error::io(what, source))?;
-        open_directory_of(&path).and_then(|dir| dir.sync_all()).map_err(at("write", &path))
+        let Self { file, destination } = self;
+        let write_failed = at("write", &destination);
+
+        let (_, staged) = file.keep().map_err(|failure| write_failed(failure.error))?;
+        let what = format!("move the new key from {} to {}", staged.display(), destination.display());
+        std::fs::rename(&staged, &destination).map_err(|source| Error::io(what, source))?;
+
+        let directory = open_directory_of(&destination).map_err(write_failed)?;
+        directory.sync_all().map_err(write_failed)
     }
 }

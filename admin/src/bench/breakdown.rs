@@ -9,18 +9,18 @@ use crate::state::ClusterState;
 use serde::Serialize;
 use support_os::process::ask_each;
 
-const WHAT: &str = "tell where a write's time goes";
+const ACTION: &str = "tell where a write's time goes";
 
 /// The mean latency of a write, in parts that add up to it.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Breakdown {
     /// This client's CPU time.
     pub client_us: f64,
-    /// The way to the primary and back, with the wake-ups at both ends.
+    /// The round trip to the primary, including the wake-ups at both ends.
     pub network_us: f64,
-    /// What the primary needs beyond one drive's time: mostly its way to the other members, and the wait for the slowest.
+    /// The primary's time beyond that of one drive: mostly the round trips to the other members, and the wait for the slowest.
     pub node_us: f64,
-    /// From the arrival at a member until its drive has made the write durable.
+    /// The time from the write's arrival at a member until its drive has made it durable.
     pub drive_us: f64,
     /// Writes of other clients, which the nodes' means include.
     pub other_writes: u64,
@@ -28,33 +28,37 @@ pub struct Breakdown {
 
 /// The sum and the count of a histogram, over all cores and slices.
 #[derive(Clone, Copy, Default)]
-struct Total {
+struct HistogramTotal {
     seconds: f64,
     count: f64,
 }
 
-impl Total {
+impl HistogramTotal {
     fn add(&mut self, page: &str, family: &str, op: &str) {
         let label = format!("op=\"{op}\"");
         let lines: Vec<&str> =
             page.lines().filter(|line| line.starts_with(family) && line.contains(&label)).collect();
         let lines = lines.join("\n");
+
         self.seconds += scrape::data_core_sum(&lines, &format!("{family}_sum"));
         self.count += scrape::data_core_sum(&lines, &format!("{family}_count"));
     }
 
     fn mean_us_since(self, before: Self) -> Option<f64> {
         let has_grown = self.count > before.count && self.seconds >= before.seconds;
-        has_grown.then(|| (self.seconds - before.seconds) * 1e6 / (self.count - before.count))
+        if !has_grown {
+            return None;
+        }
+        Some((self.seconds - before.seconds) * 1e6 / (self.count - before.count))
     }
 }
 
-/// What the nodes that are up have counted of writes.
+/// The write latency histograms of the nodes that are up.
 #[derive(Default)]
 pub(super) struct NodeTimes {
     nodes: usize,
-    primaries: Total,
-    slices: Total,
+    primaries: HistogramTotal,
+    slices: HistogramTotal,
 }
 
 impl NodeTimes {
@@ -70,9 +74,10 @@ impl NodeTimes {
             let page = reader.page(address, "/metrics", scrape::LIMIT);
             page.map_err(|error| format!("the metrics at {address} cannot be read: {error}"))
         });
+
         let mut times = Self::default();
         for page in pages {
-            times.add(&page.map_err(|why| Error::refused(WHAT, why))?);
+            times.add(&page.map_err(|why| Error::refused(ACTION, why))?);
         }
         Ok(times)
     }
@@ -85,21 +90,28 @@ impl NodeTimes {
 }
 
 impl Breakdown {
-    pub(super) fn of(writes: &Measurement, before: &NodeTimes, after: &NodeTimes) -> Result<Self, Error> {
-        let means =
-            after.primaries.mean_us_since(before.primaries).zip(after.slices.mean_us_since(before.slices));
-        let Some((primary_us, slice_us)) = means.filter(|_| before.nodes == after.nodes) else {
-            return Err(Error::refused(WHAT, "a node has come or gone meanwhile"));
-        };
+    /// Breaks down the latency of `writes`, from how the nodes' histograms have grown since `before`.
+    pub(super) fn since(
+        cluster: &mut Cluster,
+        writes: &Measurement,
+        before: &NodeTimes,
+    ) -> Result<Self, Error> {
+        let after = NodeTimes::read(cluster)?;
+        let nodes_changed = || Error::refused(ACTION, "a node has come or gone meanwhile");
+        if before.nodes != after.nodes {
+            return Err(nodes_changed());
+        }
 
+        let primary_us = after.primaries.mean_us_since(before.primaries).ok_or_else(nodes_changed)?;
+        let slice_us = after.slices.mean_us_since(before.slices).ok_or_else(nodes_changed)?;
         if primary_us > writes.mean_us {
             return Err(Error::refused(
-                WHAT,
+                ACTION,
                 "slower writes of other clients hide its own in the nodes' metrics",
             ));
         }
 
-        // Each time lies within the one before it.
+        // The times are nested: the drive's lies within the primary's, and the primary's within the client's.
         let drive_us = slice_us.min(primary_us);
         let outside_us = writes.mean_us - primary_us;
         let client_us = writes.client_cpu_us.min(outside_us);

@@ -16,16 +16,13 @@ use support_os::deadline::{Deadline, Stopwatch};
 const WAIT_MAX: Duration = Duration::from_millis(100);
 /// Latencies are counted in buckets that are each a hundredth longer than the last.
 const BUCKET_GROWTH: f64 = 1.01;
-/// These reach from a microsecond to several minutes.
+/// Enough buckets to reach from a microsecond to several minutes.
 const BUCKETS: usize = 2_000;
 
-/// Which way data goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Direction {
-    /// From the cluster.
     Read,
-    /// To the cluster.
     Write,
 }
 
@@ -41,11 +38,10 @@ impl Direction {
 /// One kind of operation. Large ones are sequential, and small ones random.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Workload {
-    /// Reads or writes.
     pub direction: Direction,
-    /// The length of each.
+    /// The length of each operation.
     pub bytes: u64,
-    /// How many are in flight.
+    /// The queue depth.
     pub depth: usize,
 }
 
@@ -55,53 +51,53 @@ impl fmt::Display for Workload {
     }
 }
 
-/// What a workload has reached.
+/// The throughput and the latencies of one workload.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Measurement {
-    /// Which.
     #[serde(flatten)]
     pub workload: Workload,
-    /// How many were completed.
+    /// The number of completed operations.
     pub operations: u64,
-    /// Their rate.
     pub operations_per_second: f64,
-    /// The rate of their bytes.
     pub bytes_per_second: f64,
-    /// Their mean latency.
     pub mean_us: f64,
-    /// Half of them were faster.
     pub p50_us: f64,
-    /// All but a hundredth were faster.
     pub p99_us: f64,
-    /// This thread's CPU time for each.
+    /// This thread's CPU time per operation.
     pub client_cpu_us: f64,
 }
 
-struct Latencies {
+struct LatencyHistogram {
     buckets: Vec<u64>,
     count: u64,
     sum_us: f64,
 }
 
-impl Latencies {
+impl LatencyHistogram {
     fn new() -> Self {
         Self { buckets: vec![0; BUCKETS], count: 0, sum_us: 0.0 }
     }
 
     fn add(&mut self, latency: Duration) {
         let us = latency.as_secs_f64() * 1e6;
-        self.buckets[(us.log(BUCKET_GROWTH).round() as usize).min(BUCKETS - 1)] += 1;
+        let bucket = us.log(BUCKET_GROWTH).round() as usize;
+
+        self.buckets[bucket.min(BUCKETS - 1)] += 1;
         self.count += 1;
         self.sum_us += us;
     }
 
     fn percentile_us(&self, percent: u64) -> f64 {
-        let mut so_far = 0;
-        let below = self.buckets.iter().take_while(|count| {
-            so_far += **count;
-            so_far * 100 < self.count * percent
-        });
-        BUCKET_GROWTH.powi(below.count() as i32)
+        let mut cumulative = 0;
+        let mut bucket = 0;
+        for count in &self.buckets {
+            cumulative += count;
+            if cumulative * 100 >= self.count * percent {
+                break;
+            }
+            bucket += 1;
+        }
+        BUCKET_GROWTH.powi(bucket)
     }
 }
 
@@ -109,7 +105,7 @@ impl Latencies {
 #[derive(Clone, Copy)]
 struct Slot {
     offset: u64,
-    began: Duration,
+    submitted_at: Duration,
 }
 
 pub(super) struct Load<'a> {
@@ -141,13 +137,15 @@ impl<'a> Load<'a> {
     pub(super) fn run(&mut self, workload: Workload, duration: Duration) -> Result<Measurement, Error> {
         let buffers =
             (0..workload.depth).map(|_| self.buffer(workload.bytes)).collect::<Result<Vec<_>, _>>()?;
-        let mut latencies = Latencies::new();
+        let mut latencies = LatencyHistogram::new();
         let cpu_before_us = thread_cpu_us();
         let clock = Stopwatch::start();
 
         let mut slots = Vec::new();
         for (number, buf) in (0..).zip(buffers) {
-            slots.push(Slot { began: clock.elapsed(), offset: self.submit(workload, buf, number)? });
+            let submitted_at = clock.elapsed();
+            let offset = self.submit(workload, buf, number)?;
+            slots.push(Slot { offset, submitted_at });
         }
 
         let mut in_flight = workload.depth;
@@ -158,10 +156,15 @@ impl<'a> Load<'a> {
             done.result.map_err(|cause| Error::image_io(workload.direction.verb(), slot.offset, cause))?;
 
             let now = clock.elapsed();
-            latencies.add(now - slot.began);
-            match done.buf.filter(|_| now < duration) {
-                Some(buf) => *slot = Slot { began: now, offset: self.submit(workload, buf, done.user)? },
-                None => in_flight -= 1,
+            latencies.add(now - slot.submitted_at);
+
+            if now < duration
+                && let Some(buf) = done.buf
+            {
+                let offset = self.submit(workload, buf, done.user)?;
+                *slot = Slot { offset, submitted_at: now };
+            } else {
+                in_flight -= 1;
             }
         }
 
@@ -179,10 +182,13 @@ impl<'a> Load<'a> {
         })
     }
 
-    /// Random bytes, which no drive can compress.
+    /// Allocates a buffer of random bytes, which no drive can compress.
     fn buffer(&mut self, bytes: u64) -> Result<IoBuf, Error> {
         let mut buf = IoBuf::heap(bytes as usize).map_err(|error| Error::Client(error.to_string()))?;
-        self.random.fill(buf.as_mut_slice().unwrap_or_default());
+        // A new buffer is not shared, so it is always writable.
+        if let Some(contents) = buf.as_mut_slice() {
+            self.random.fill(contents);
+        }
         Ok(buf)
     }
 
@@ -193,6 +199,7 @@ impl<'a> Load<'a> {
             Direction::Read => Op::Read { offset, buf },
             Direction::Write => Op::Write { offset, buf },
         };
+
         let submitted = self.client.submit(self.image, op, slot);
         submitted.map_err(|(error, _)| Error::not_submitted(workload.direction.verb(), offset, error))?;
         Ok(offset)
@@ -217,9 +224,12 @@ mod tests {
 
     #[test]
     fn percentiles_are_right_to_a_hundredth() {
-        let mut latencies = Latencies::new();
-        (0..1000).for_each(|us| latencies.add(Duration::from_micros(us)));
+        let mut latencies = LatencyHistogram::new();
+        for us in 0..1000 {
+            latencies.add(Duration::from_micros(us));
+        }
         latencies.add(Duration::from_secs(86_400));
+
         assert!((495.0..505.0).contains(&latencies.percentile_us(50)));
         assert!((980.0..1000.0).contains(&latencies.percentile_us(99)));
     }

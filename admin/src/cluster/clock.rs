@@ -8,23 +8,40 @@ use meta::date::{date, later};
 use support_os::deadline::wall_ms;
 
 impl Cluster {
-    /// The cluster's time.
     pub fn clock(&mut self) -> Result<Reading, Error> {
-        Ok(Reading::of(&self.keys(&Reading::reads())?, wall_ms())?)
+        let keys = self.keys(&Reading::reads())?;
+        Ok(Reading::of(&keys, wall_ms())?)
     }
 }
 
+/// The time during which something is valid, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug)]
+pub struct Validity {
+    pub since_ms: u64,
+    pub expires_ms: Option<u64>,
+}
+
 impl End {
-    /// When something begins that is made now, and when it ends, in milliseconds since 1970.
-    pub fn span(self, now: Reading) -> Result<(u64, Option<u64>), Error> {
+    /// The validity of something that is created now and has this end.
+    pub fn validity(self, now: Reading) -> Result<Validity, Error> {
         match self {
-            Self::Never => Ok((now.date_ms, None)),
-            Self::After(seconds) => Ok((now.date_ms, Some(later(now.date_ms, seconds)))),
-            Self::At(ms) if ms > now.earliest_ms => Ok((now.earliest_ms, Some(ms))),
+            Self::Never => Ok(Validity { since_ms: now.date_ms, expires_ms: None }),
+            Self::After(seconds) => {
+                Ok(Validity { since_ms: now.date_ms, expires_ms: Some(later(now.date_ms, seconds)) })
+            }
+            Self::At(ms) if ms > now.earliest_ms => {
+                Ok(Validity { since_ms: now.earliest_ms, expires_ms: Some(ms) })
+            }
             Self::At(ms) => Err(Error::refused(
                 format!("set an end at {}", date(ms)),
                 format!("that is in the past: the cluster's time is {}", date(now.date_ms)),
             )),
         }
+    }
+
+    // TEMPORARY: use validity
+    pub fn span(self, now: Reading) -> Result<(u64, Option<u64>), Error> {
+        let validity = self.validity(now)?;
+        Ok((validity.since_ms, validity.expires_ms))
     }
 }

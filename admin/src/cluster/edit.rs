@@ -1,6 +1,8 @@
-//! The one way of all transactions about images, and what the caller's key allows.
+//! The single path of all transactions on images. An unrestricted caller plans and commits an edit itself. A caller with a
+//! restricted key has a node do both, and the node checks its rights.
 
-use super::{Cluster, decode, malformed};
+use super::Cluster;
+use super::metadata::{decode, malformed};
 use crate::Error;
 use meta::txn::edit::{Ask, Edit, Planned};
 use meta::txn::{AdminError, put};
@@ -13,38 +15,49 @@ use wire::Revision;
 use wire::access::{KeyRole, Rights};
 use wire::control::{MetaReply, MetaRequest, Write};
 
-/// How often a question that changes nothing is asked while its answer is lost.
-const QUESTION_TRIES: u32 = 5;
+/// How often a read-only query is sent while its reply keeps getting lost.
+const QUERY_TRIES: u32 = 5;
 
-/// A node's reply, and the revision of what it has committed for it.
-type Told<T> = (Revision, Result<T, AdminError>);
+struct NodeReply<T> {
+    /// The revision of what the node has committed for the request.
+    revision: Revision,
+    result: Result<T, AdminError>,
+}
 
-fn typed<T: DeserializeOwned>(result: Value) -> Result<T, Error> {
+fn decode_result<T: DeserializeOwned>(result: Value) -> Result<T, Error> {
     serde_json::from_value(result).map_err(|error| AdminError::Unreadable(error.to_string()).into())
 }
 
-/// What an edit changes, for errors.
+/// Names what an edit changes, for error messages.
 fn changed_by(edit: &Edit) -> &'static str {
-    use Edit::*;
     match edit {
-        Create { .. } | BeginImport { .. } | Clone { .. } | CreateClaimed { .. } => "the list of images",
-        CreateFileSystem { .. } | CreateStore { .. } => "the list of images",
-        RemoveSnapshot { .. } | RenameSnapshot { .. } | Protect { .. } | Prune { .. } => "the snapshot",
-        FileSystem { .. } => "its options",
+        Edit::Create { .. }
+        | Edit::BeginImport { .. }
+        | Edit::Clone { .. }
+        | Edit::CreateClaimed { .. }
+        | Edit::CreateFileSystem { .. }
+        | Edit::CreateStore { .. } => "the list of images",
+        Edit::RemoveSnapshot { .. }
+        | Edit::RenameSnapshot { .. }
+        | Edit::Protect { .. }
+        | Edit::Prune { .. } => "the snapshot",
+        Edit::FileSystem { .. } => "its options",
         _ => "the image",
     }
 }
 
-fn is_lost(error: &Error) -> bool {
+fn is_reply_lost(error: &Error) -> bool {
     matches!(error, Error::Admin { source: client::AdminError::OutcomeUnknown, .. })
 }
 
 impl Cluster {
     /// Whether the caller's key is a user's or a monitor's.
     pub fn is_restricted(&mut self) -> Result<bool, Error> {
-        if let Some((_, rights)) = &self.source {
-            return Ok(rights.role != KeyRole::Admin);
+        if let Some(source) = &self.mirror_source {
+            return Ok(source.rights.role != KeyRole::Admin);
         }
+
+        // The client learns this when it connects, which any request makes it do.
         if !self.was_answered {
             self.item(key::CLUSTER)?;
         }
@@ -53,98 +66,117 @@ impl Cluster {
 
     /// What the caller may do. In an open cluster that is everything.
     pub fn rights(&mut self) -> Result<Rights, Error> {
-        if let Some((_, rights)) = &self.source {
-            return Ok(rights.clone());
+        if let Some(source) = &self.mirror_source {
+            return Ok(source.rights.clone());
         }
-        if self.is_restricted()? { self.question(&Ask::Rights) } else { Ok(Rights::of(KeyRole::Admin)) }
+
+        if self.is_restricted()? { self.query_node(&Ask::Rights) } else { Ok(Rights::of(KeyRole::Admin)) }
     }
 
     /// Whether no image of any pool is hidden from the caller.
     pub fn sees_all_images(&mut self) -> Result<bool, Error> {
         let Rights { role, pools, images, .. } = self.rights()?;
-        Ok(role != KeyRole::User || pools.is_empty() && images.is_empty())
+        Ok(role != KeyRole::User || (pools.is_empty() && images.is_empty()))
     }
 
-    /// Makes an edit, and returns the result that [`Edit`] names.
+    /// Commits an edit. The documentation of each [`Edit`] gives the type of its result.
     pub fn edit<T: DeserializeOwned>(&mut self, edit: Edit) -> Result<T, Error> {
         let what = changed_by(&edit);
-        typed(match self.is_restricted()? {
-            true => self.retry(what, |cluster| cluster.edit_by_node(&edit))?,
-            false => self.change(what, &edit.reads(), |keys| edit.plan(keys, wall_ms()))?,
-        })
+        let result = if self.is_restricted()? {
+            self.retry(what, |cluster| cluster.edit_by_node(&edit))?
+        } else {
+            self.change(what, &edit.reads(), |keys| edit.plan(keys, wall_ms()))?
+        };
+        decode_result(result)
     }
 
-    /// The result or the refusal that an edit would have now. Changes nothing.
+    /// Returns the result or the refusal that an edit would have now, without changing anything.
+    // RENAME: dry_run
     pub fn foresee<T: DeserializeOwned>(&mut self, edit: Edit) -> Result<T, Error> {
-        typed(match self.is_restricted()? {
-            true => self.plan_by_node(&edit)?.result,
-            false => edit.plan(&self.keys(&edit.reads())?, wall_ms())?.0,
-        })
+        if self.is_restricted()? {
+            return decode_result(self.plan_by_node(&edit)?.result);
+        }
+
+        let keys = self.keys(&edit.reads())?;
+        let (result, _request) = edit.plan(&keys, wall_ms())?;
+        decode_result(result)
     }
 
-    /// Refuses what the key has no right to. Whatever else stands in the way is left to the edit itself.
+    /// Fails if the key has no right to an edit. Any other refusal is left to the edit itself.
     pub fn check_right(&mut self, edit: Edit) -> Result<(), Error> {
-        match self.is_restricted()?.then(|| self.plan_by_node(&edit)) {
-            Some(Err(Error::Plan(refusal))) if !matches!(refusal, AdminError::Denied(_)) => Ok(()),
-            planned => planned.transpose().map(drop),
+        if !self.is_restricted()? {
+            return Ok(());
+        }
+
+        match self.plan_by_node(&edit) {
+            Ok(_) => Ok(()),
+            Err(Error::Plan(refusal)) if !matches!(refusal, AdminError::Denied(_)) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 
-    /// As `image`, of one that the key may change.
+    /// Looks an image up, and checks that the key may change it.
     pub fn image_to_change(&mut self, name: &str) -> Result<Image, Error> {
         let image = self.image(name)?;
-        self.check_right(Edit::Nothing { image: image.id }).map(|()| image)
+        self.check_right(Edit::Nothing { image: image.id })?;
+        Ok(image)
     }
 
-    /// One try; `None` if somebody else was faster.
+    /// Has a node plan and commit an edit once. Returns `None` after a conflict with another change.
     fn edit_by_node(&mut self, edit: &Edit) -> Result<Option<Value>, Error> {
         let Planned { result, seal, writes } = self.plan_by_node(edit)?;
-        match self.tell::<Planned>(&Ask::Commit(edit.clone(), seal)) {
-            Ok(Some((revision, Ok(made)))) if made.seal == seal => {
+
+        match self.call_node::<Planned>(&Ask::Commit(edit.clone(), seal)) {
+            Ok(Some(NodeReply { revision, result: Ok(committed) })) if committed.seal == seal => {
                 self.committed = revision;
-                Ok(Some(made.result))
+                Ok(Some(committed.result))
             }
-            // A refusal comes again with the next plan.
+            // If this was a refusal, the next plan is refused too, and reports it.
             Ok(_) => Ok(None),
-            Err(error) if is_lost(&error) => {
+            Err(error) if is_reply_lost(&error) => {
                 let writes = writes.into_iter().map(|(key, value)| match value {
                     Some(value) => Write::Put { key, value, lease: None },
                     None => Write::Delete { key },
                 });
-                Ok(self.was_made(writes.collect())?.then_some(result))
+                if self.confirm_applied(writes.collect())? { Ok(Some(result)) } else { Ok(None) }
             }
             Err(error) => Err(error),
         }
     }
 
-    /// The node plans from its own copy, which may lag. It answers a read only once that has what was read, so a refusal counts
-    /// only after one.
     fn plan_by_node(&mut self, edit: &Edit) -> Result<Planned, Error> {
-        let ask = Ask::Plan(edit.clone());
-        match self.question(&ask) {
+        let request = Ask::Plan(edit.clone());
+        match self.query_node(&request) {
             Err(Error::Plan(refusal)) if !matches!(refusal, AdminError::Denied(_)) => {
-                self.keys(&edit.reads()).and_then(|_| self.question(&ask))
+                // The node plans from its own copy of the metadata, which may lag. It answers a read only once that copy has
+                // caught up, so a refusal is final only after a read.
+                self.keys(&edit.reads())?;
+                self.query_node(&request)
             }
             planned => planned,
         }
     }
 
-    fn question<T: DeserializeOwned>(&mut self, ask: &Ask) -> Result<T, Error> {
-        let mut told = self.tell(ask);
-        for _ in 1..QUESTION_TRIES {
-            if told.as_ref().is_err_and(is_lost) {
-                told = self.tell(ask);
+    /// Sends a request that changes nothing, and may therefore be repeated if its reply is lost.
+    fn query_node<T: DeserializeOwned>(&mut self, request: &Ask) -> Result<T, Error> {
+        let mut tries = 1;
+        loop {
+            match self.call_node(request) {
+                Ok(Some(reply)) => return Ok(reply.result?),
+                Ok(None) => return Err(malformed("ask the node", ASK_EDIT)),
+                Err(error) if is_reply_lost(&error) && tries < QUERY_TRIES => tries += 1,
+                Err(error) => return Err(error),
             }
         }
-        Ok(told?.ok_or_else(|| malformed("ask the node", ASK_EDIT))?.1?)
     }
 
-    /// The node's reply, unless a comparison has failed.
-    fn tell<T: DeserializeOwned>(&mut self, ask: &Ask) -> Result<Option<Told<T>>, Error> {
-        let request = MetaRequest::Txn { compares: Vec::new(), writes: vec![put(ASK_EDIT.to_owned(), ask)?] };
-        match self.meta("change metadata", request)? {
+    /// Sends a request to the node as a write to `ASK_EDIT`. Returns `None` if a comparison has failed.
+    fn call_node<T: DeserializeOwned>(&mut self, request: &Ask) -> Result<Option<NodeReply<T>>, Error> {
+        let writes = vec![put(ASK_EDIT.to_owned(), request)?];
+
+        match self.request("change metadata", MetaRequest::Txn { compares: Vec::new(), writes })? {
             MetaReply::Range { revision, items, .. } if items.len() == 1 => {
-                Ok(Some((revision, decode(&items[0])?)))
+                Ok(Some(NodeReply { revision, result: decode(&items[0])? }))
             }
             MetaReply::CompareFailed { .. } => Ok(None),
             _ => Err(malformed("change metadata", ASK_EDIT)),

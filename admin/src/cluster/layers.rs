@@ -1,7 +1,7 @@
 //! Snapshots and clones as the commands see them: `image@snap`, the transactions of `meta::txn`, and the wait that
 //! completes them.
 
-use super::meanings::Meaning;
+use super::resolved_names::Resolution;
 use crate::Error;
 use crate::cluster::Cluster;
 use meta::txn::edit::Edit;
@@ -13,11 +13,12 @@ use support_os::deadline::Deadline;
 use wire::{ImageId, Layer, Revision};
 
 /// How long all nodes may take to hear of a snapshot: several leases.
-const SETTLE_LIMIT: Duration = Duration::from_secs(60);
-/// The first and the longest pause between two polls of them.
-const SETTLE_PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(100));
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The first pause between two polls of the nodes' progress. Each further one is a quarter longer.
+const SETTLE_PAUSE_MIN: Duration = Duration::from_micros(500);
+const SETTLE_PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The two halves of `image@snap`.
+/// Splits `image@snap` into the names of the image and the snapshot.
 pub fn split(spec: &str) -> Result<(&str, &str), Error> {
     spec.split_once('@').ok_or_else(|| {
         Error::refused(format!("use '{spec}' as a snapshot"), "write IMAGE@SNAPSHOT, like vm1@monday")
@@ -25,38 +26,39 @@ pub fn split(spec: &str) -> Result<(&str, &str), Error> {
 }
 
 impl Cluster {
-    /// What `image` or `image@snap` names.
+    /// Looks up `image` or `image@snap`.
     pub fn resolve(&mut self, spec: &str) -> Result<(Image, Option<Snapshot>), Error> {
-        match spec.contains('@') {
-            true => self.snapshot(spec).map(|(image, snapshot)| (image, Some(snapshot))),
-            false => Ok((self.image(spec)?, None)),
+        if !spec.contains('@') {
+            return Ok((self.image(spec)?, None));
         }
+
+        let (image, snapshot) = self.snapshot(spec)?;
+        Ok((image, Some(snapshot)))
     }
 
-    /// What `image@snap` names.
+    /// Looks up `image@snap`.
     pub fn snapshot(&mut self, spec: &str) -> Result<(Image, Snapshot), Error> {
         let (image, name) = split(spec)?;
         let image = self.image(image)?;
         let snapshot =
             self.snapshot_named(image.id, name)?.ok_or_else(|| Error::not_found("snapshot", spec))?;
-        self.note_meaning(spec, Meaning::Snapshot(snapshot.lineage.layer))?;
+
+        self.record_resolution(spec, Resolution::Snapshot(snapshot.lineage.layer))?;
         Ok((image, snapshot))
     }
 
     /// The name in `name`, `@name` or `image@name`, where the image is known already.
     pub fn snapshot_name_in<'a>(&mut self, image: &Image, spec: &'a str) -> Result<&'a str, Error> {
-        match spec.split_once('@') {
-            Some((other, _)) if !other.is_empty() && self.image(other)?.id != image.id => {
-                Err(Error::refused(
-                    format!("use '{spec}' here"),
-                    format!("it has to be a snapshot of {}", image.name),
-                ))
-            }
-            halves => Ok(halves.map_or(spec, |(_, name)| name)),
+        let Some((image_name, snapshot_name)) = spec.split_once('@') else { return Ok(spec) };
+
+        if !image_name.is_empty() && self.image(image_name)?.id != image.id {
+            let why = format!("it has to be a snapshot of {}", image.name);
+            return Err(Error::refused(format!("use '{spec}' here"), why));
         }
+        Ok(snapshot_name)
     }
 
-    /// An image's snapshot of this name.
+    /// Looks up a visible snapshot by its name.
     pub fn snapshot_named(&mut self, image: ImageId, name: &str) -> Result<Option<Snapshot>, Error> {
         match self.get(&layers::snapshot_name_key(image, name))? {
             Some((layer, _)) => Ok(self.snapshot_at(image, layer)?.filter(|snapshot| !snapshot.hidden)),
@@ -64,7 +66,7 @@ impl Cluster {
         }
     }
 
-    /// A snapshot by its top layer, also a hidden one.
+    /// Looks up a snapshot, visible or hidden, by its top layer.
     pub fn snapshot_at(&mut self, image: ImageId, layer: Layer) -> Result<Option<Snapshot>, Error> {
         self.value(&layers::snapshot_key(image, layer))
     }
@@ -81,23 +83,28 @@ impl Cluster {
 
     /// An image's parent, that one's parent, and so on.
     pub fn ancestors(&mut self, image: ImageId) -> Result<Vec<Parent>, Error> {
-        Ok(clones::ancestors(&self.keys(&[layers::LAYERS.to_owned()])?, image)?)
+        let keys = self.keys(&[layers::LAYERS.to_owned()])?;
+        Ok(clones::ancestors(&keys, image)?)
     }
 
     /// Takes snapshots with these names at one instant. No write that begins afterwards is in them.
     pub fn take_snapshots(&mut self, group: &[(ImageId, &str)]) -> Result<Vec<Snapshot>, Error> {
         let owned = group.iter().map(|&(image, name)| (image, name.to_owned())).collect();
         let taken = self.edit(Edit::Snapshots { group: owned });
+
         if let Err(Error::Plan(AdminError::Exists { .. })) = taken {
-            // The command that took it may have been cut off, and its caller takes this answer for success.
+            // The command that took the snapshot may have been killed before it settled, and a caller that retries treats
+            // `Exists` as success.
             for (image, name) in group {
                 if let Some((_, revision)) = self.get::<Layer>(&layers::snapshot_name_key(*image, name))? {
                     self.settle(revision)?;
                 }
             }
         }
+
         let taken = taken?;
-        self.settle(self.committed()).map(|()| taken)
+        self.settle(self.committed())?;
+        Ok(taken)
     }
 
     /// Removes a snapshot. It stays hidden while clones need it.
@@ -105,26 +112,29 @@ impl Cluster {
         self.edit(Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer })
     }
 
-    /// Records how far a clone is flattened; 0 has the cluster begin. Whether it has no parent any more.
+    /// Records how far a clone is flattened; 0 tells the cluster to begin. Returns whether the clone is free of its parent.
     pub fn flatten(&mut self, image: ImageId, done_bytes: u64) -> Result<bool, Error> {
         self.edit(Edit::Flatten { image, done_bytes })
     }
 
     /// An image's labels and schedule.
     pub fn options(&mut self, image: ImageId) -> Result<ImageOptions, Error> {
-        Ok(images::options_of(&self.keys(&[key_of(layers::OPTIONS, image)])?, image)?)
+        let keys = self.keys(&[key_of(layers::OPTIONS, image)])?;
+        Ok(images::options_of(&keys, image)?)
     }
 
     /// Waits until every node acts on a revision that has changed layers.
     pub fn settle(&mut self, revision: Revision) -> Result<(), Error> {
-        let (deadline, (mut pause, longest)) = (Deadline::after(SETTLE_LIMIT), SETTLE_PAUSES);
+        let deadline = Deadline::after(SETTLE_TIMEOUT);
+        let mut pause = SETTLE_PAUSE_MIN;
+
         while self.keys(&snapshots::reads_settled())?.view()?.settled() < revision {
             if deadline.passed() {
                 let what = "all nodes to confirm the change, which is recorded";
-                return Err(Error::timed_out(what, SETTLE_LIMIT));
+                return Err(Error::timed_out(what, SETTLE_TIMEOUT));
             }
             self.pause(pause)?;
-            pause = longest.min(pause * 5 / 4);
+            pause = SETTLE_PAUSE_MAX.min(pause * 5 / 4);
         }
         Ok(())
     }

@@ -1,9 +1,9 @@
-//! A copy of the metadata for a program that reads it again and again. One client keeps it up to date by a watch; others, on any
-//! thread, read it in place of the nodes. It has what the first one's key sees.
+//! A local copy of the metadata, for programs that read it often. One client keeps it up to date through a watch, and others, on
+//! any thread, read it instead of asking the nodes. It holds what the key of the watching client may see.
 
-use super::{Cluster, FOLLOW_LIMIT, TURN};
+use super::{CATCH_UP_TIMEOUT, Cluster, POLL_INTERVAL};
 use crate::Error;
-use client::AdminDone;
+use client::{AdminDone, AdminTicket};
 use placement::{USERS, access, key, layers, users_of};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,8 +13,8 @@ use wire::ImageId;
 use wire::access::Rights;
 use wire::control::{Change, KeyValue};
 
-/// What changes when somebody acts, or a node comes or goes. Reports change all the time.
-const EVENTFUL: [&str; 8] = [
+/// The prefixes that change only when somebody acts, or a node comes or goes. Reports are left out: they change all the time.
+const EVENT_PREFIXES: [&str; 8] = [
     key::IMAGES,
     layers::LAYERS,
     layers::SNAPSHOTS,
@@ -28,31 +28,43 @@ const EVENTFUL: [&str; 8] = [
 const LAG_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
-struct Contents {
+struct MirrorState {
     items: BTreeMap<String, KeyValue>,
     events: u64,
     is_filled: bool,
 }
 
-/// See the module. Clones are the same copy.
+/// A mirror that a client keeps up to date, and the watch that delivers the changes.
+pub(super) struct MirrorFeed {
+    ticket: AdminTicket,
+    mirror: Mirror,
+}
+
+/// A mirror that a client reads instead of asking the nodes, and the rights of the key that fills it.
+pub(super) struct MirrorSource {
+    pub mirror: Mirror,
+    pub rights: Rights,
+}
+
+/// A shared handle to a local copy of the metadata.
 #[derive(Clone, Default)]
-pub struct Mirror(Arc<Mutex<Contents>>);
+pub struct Mirror(Arc<Mutex<MirrorState>>);
 
 impl Mirror {
-    fn contents(&self) -> MutexGuard<'_, Contents> {
+    fn contents(&self) -> MutexGuard<'_, MirrorState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a prefix is one of stored keys, not a question to a node.
+    /// Whether a prefix names stored keys. The other prefixes are queries that a node answers.
     pub(super) fn holds(prefix: &str) -> bool {
         !prefix.starts_with(access::ASK) && !prefix.starts_with(USERS)
     }
 
-    /// The first keys with a prefix.
-    pub fn below(&self, prefix: &str, most: usize) -> Vec<KeyValue> {
+    /// Returns the first `limit` keys with a prefix.
+    pub fn below(&self, prefix: &str, limit: usize) -> Vec<KeyValue> {
         let contents = self.contents();
         let items = contents.items.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
-        items.take(most).map(|(_, item)| item.clone()).collect()
+        items.take(limit).map(|(_, item)| item.clone()).collect()
     }
 
     /// A number that grows when images, pools, nodes or keys change.
@@ -67,7 +79,10 @@ impl Mirror {
                 Change::Put(item) => (item.key.clone(), Some(item)),
                 Change::Delete { key } => (key, None),
             };
-            contents.events += u64::from(EVENTFUL.iter().any(|prefix| name.starts_with(prefix)));
+
+            if EVENT_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+                contents.events += 1;
+            }
             match item {
                 Some(item) => contents.items.insert(name, item),
                 None => contents.items.remove(&name),
@@ -78,53 +93,61 @@ impl Mirror {
 }
 
 impl Cluster {
-    /// What the client has to say, apart from the news for its mirror.
+    /// Returns the client's next completion. Changes for the mirror are applied on the way, and not returned.
     pub(super) fn next_admin(&mut self) -> Option<AdminDone> {
         loop {
-            match (self.client.next_admin()?, &self.feeds) {
-                (AdminDone::Watch { ticket, changes, .. }, Some((own, mirror))) if ticket == *own => {
-                    mirror.apply(changes)
+            match (self.client.next_admin()?, &self.mirror_feed) {
+                (AdminDone::Watch { ticket, changes, .. }, Some(feed)) if ticket == feed.ticket => {
+                    feed.mirror.apply(changes)
                 }
                 (done, _) => return Some(done),
             }
         }
     }
 
-    /// Copies the keys with these prefixes, in place of an earlier copy. It stays up to date while this client works.
+    /// Mirrors the keys with these prefixes, replacing any earlier mirror. It stays up to date while this client is polled.
+    // RENAME: start_mirror
     pub fn follow(&mut self, prefixes: &[&str]) -> Result<Mirror, Error> {
-        let (mirror, deadline) = (Mirror::default(), Deadline::after(FOLLOW_LIMIT));
-        self.feeds = Some((self.client.watch(prefixes), mirror.clone()));
+        let mirror = Mirror::default();
+        let deadline = Deadline::after(CATCH_UP_TIMEOUT);
+        let ticket = self.client.watch(prefixes);
+        self.mirror_feed = Some(MirrorFeed { ticket, mirror: mirror.clone() });
+
         while !mirror.contents().is_filled {
             if deadline.passed() {
-                return Err(Error::timed_out("a copy of the metadata", FOLLOW_LIMIT));
+                return Err(Error::timed_out("a copy of the metadata", CATCH_UP_TIMEOUT));
             }
-            self.keep_up(TURN)?;
+            self.keep_up(POLL_INTERVAL)?;
         }
         Ok(mirror)
     }
 
-    /// Takes the news that come within this time, or the first of them.
+    /// Waits at most `wait` for changes, and applies those that have arrived.
+    // RENAME: poll_mirror
     pub fn keep_up(&mut self, wait: Duration) -> Result<(), Error> {
-        self.turn(wait)?;
+        self.poll(wait)?;
         while self.next_admin().is_some() {}
         Ok(())
     }
 
-    /// Returns when the copy has all that was committed before the call. That also shows that the key holds, and the voters answer.
+    /// Waits until the mirror has all that was committed before the call. Success also shows that the key is still valid, and that
+    /// the voters answer.
     pub fn catch_up(&mut self) -> Result<(), Error> {
-        let (wanted, deadline) = (self.first_keys(key::CLUSTER, 1)?.0, Deadline::after(FOLLOW_LIMIT));
-        // A node answers this from its own copy, after it has sent that copy's changes.
-        while self.first_keys(&users_of(ImageId(0)), 1)?.0 < wanted {
+        let wanted = self.read_page(key::CLUSTER, 1)?.revision;
+        let deadline = Deadline::after(CATCH_UP_TIMEOUT);
+
+        // A node answers this query from its own copy, after it has sent that copy's changes.
+        while self.read_page(&users_of(ImageId(0)), 1)?.revision < wanted {
             if deadline.passed() {
-                return Err(Error::timed_out("a node's copy of the metadata", FOLLOW_LIMIT));
+                return Err(Error::timed_out("a node's copy of the metadata", CATCH_UP_TIMEOUT));
             }
             self.pause(LAG_PAUSE)?;
         }
         Ok(())
     }
 
-    /// From now on it reads a copy of all keys, which was made with these rights. Such a client is not for changes.
+    /// Serves later reads from a mirror of all keys, which is filled with `rights`. The client must then make no changes.
     pub fn read_from(&mut self, mirror: Mirror, rights: Rights) {
-        self.source = Some((mirror, rights));
+        self.mirror_source = Some(MirrorSource { mirror, rights });
     }
 }

@@ -1,7 +1,7 @@
-//! What the name of an image means. Names are unique in a cluster, so `pool/image` only adds a check of the pool. `fs/name` is a
-//! file system and `s3/name` a store; where there is none, it may be a disk in a pool that is called so.
+//! Resolves the names of images. Names are unique in a cluster, so `pool/image` only adds a check of the pool. `fs/name` is a
+//! file system and `s3/name` a store; if no such volume exists, the name may be that of a disk in a pool called `fs` or `s3`.
 
-use super::meanings::Meaning;
+use super::resolved_names::Resolution;
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
 use meta::txn::files::{check_same_kind, split};
@@ -10,7 +10,7 @@ use placement::layers::{self, ImageOptions, TRASH};
 use placement::{Image, Pool, key};
 use wire::{ImageId, PoolId};
 
-/// The pool and the name of an image that is to be made, from its name and the flag for its pool.
+/// Returns the pool and the bare name of a new image, from `[pool/]name` and the value of `--pool`.
 pub fn new_image<'a>(name: &'a str, flag: Option<&'a str>) -> Result<(Option<&'a str>, &'a str), Error> {
     match (name.split_once('/'), flag) {
         (Some((pool, _)), Some(flag)) if pool != flag => Err(Error::refused(
@@ -22,69 +22,99 @@ pub fn new_image<'a>(name: &'a str, flag: Option<&'a str>) -> Result<(Option<&'a
     }
 }
 
-/// Says so if the image that was not found is in the trash.
+/// Turns `NotFound` into `InTrash` if the missing image is in the trash. Any other error is returned as it is.
 pub fn look_in_trash(contact: &Contact, error: Error) -> Error {
     let Error::NotFound { kind: noun, name } = &error else { return error };
     let kind = Kind::ALL.iter().find(|kind| kind.noun() == *noun);
     if kind.is_none() && *noun != "image" {
         return error;
     }
-    let name = name.split('@').next().and_then(|image| image.rsplit('/').next()).unwrap_or(name);
-    let name = &kind.map_or(name.to_owned(), |kind| kind.image_name(name));
-    let all = contact.connect().and_then(|mut cluster| cluster.list::<ImageOptions>(layers::OPTIONS));
-    let had_it =
-        |options: &&ImageOptions| options.trashed.as_ref().is_some_and(|trashed| trashed.name == *name);
-    match all.iter().flatten().rfind(had_it) {
-        Some(options) => Error::InTrash { name: name.to_owned(), entry: format!("{TRASH}{}", options.image) },
-        None => error,
+
+    let without_snapshot = name.split('@').next().unwrap_or(name);
+    let bare_name = without_snapshot.rsplit('/').next().unwrap_or(without_snapshot);
+    let name = match kind {
+        Some(kind) => kind.image_name(bare_name),
+        None => bare_name.to_owned(),
+    };
+
+    match find_in_trash(contact, &name) {
+        Ok(Some(image)) => Error::InTrash { name, entry: format!("{TRASH}{image}") },
+        // The search only improves a message, so its own failure must not replace the original error.
+        Ok(None) | Err(_) => error,
     }
 }
 
+fn find_in_trash(contact: &Contact, former_name: &str) -> Result<Option<ImageId>, Error> {
+    let all_options: Vec<ImageOptions> = contact.connect()?.list(layers::OPTIONS)?;
+    for options in all_options.iter().rev() {
+        if options.trashed.as_ref().is_some_and(|trashed| trashed.name == former_name) {
+            return Ok(Some(options.image));
+        }
+    }
+    Ok(None)
+}
+
 impl Cluster {
-    /// A pool by name.
     pub fn pool(&mut self, name: &str) -> Result<Pool, Error> {
         let found = self.pools()?.into_iter().find(|pool| pool.name == name);
         found.ok_or_else(|| Error::not_found("pool", name))
     }
 
-    /// The pool of an image.
     pub fn pool_of(&mut self, image: &Image) -> Result<Pool, Error> {
         self.value(&key::pool(image.pool))?.ok_or_else(|| Error::not_found("pool", image.pool))
     }
 
-    /// An image by `name`, `pool/name` or `trash/number`.
+    /// Looks an image up by `name`, `pool/name` or `trash/number`.
     pub fn image(&mut self, name: &str) -> Result<Image, Error> {
         if name.contains('@') {
             let why = "it names a snapshot: see `drystone snap --help`";
             return Err(Error::refused(format!("use '{name}' as an image"), why));
         }
+
         let missing = || Error::not_found("image", name);
         if let Some((id, _)) = self.get::<ImageId>(&key::image_name(name))? {
             let image: Image = self.value(&key::image(id))?.ok_or_else(missing)?;
-            self.note_meaning(name, Meaning::Image { id, disk_bytes: image.disk_bytes() })?;
+            self.record_resolution(name, Resolution::Image { id, disk_bytes: image.disk_bytes() })?;
             return Ok(image);
         }
-        if let Some((kind, own)) = split(name)
+
+        if let Some((kind, volume_name)) = split(name)
             && self.means_volume(name)?
         {
-            return Err(Error::not_found(kind.noun(), own));
+            return Err(Error::not_found(kind.noun(), volume_name));
         }
-        let is_own_name = |own: &str| !split(own).map_or(own, |(_, own)| own).contains('/');
-        let (pool, own) = name.split_once('/').filter(|(_, own)| is_own_name(own)).ok_or_else(missing)?;
-        let image = self
-            .image(own)
-            .map_err(|error| if matches!(error, Error::NotFound { .. }) { missing() } else { error })?;
-        self.check_pool(&image, pool, name).map(|()| image)
+        self.image_in_pool(name)
     }
 
-    /// Whether a name can only be that of a volume, or is that of one.
+    /// Looks up `pool/name`, where `name` may have the prefix of a volume, but no second pool.
+    fn image_in_pool(&mut self, spec: &str) -> Result<Image, Error> {
+        let missing = || Error::not_found("image", spec);
+        let (pool, name) = spec.split_once('/').ok_or_else(missing)?;
+        let bare_name = split(name).map_or(name, |(_, volume_name)| volume_name);
+        if bare_name.contains('/') {
+            return Err(missing());
+        }
+
+        let image = match self.image(name) {
+            Err(Error::NotFound { .. }) => return Err(missing()),
+            result => result?,
+        };
+        self.check_pool(&image, pool, spec)?;
+        Ok(image)
+    }
+
+    /// Whether `name` refers to a volume, because that volume exists or because no pool is named like its prefix.
     pub(crate) fn means_volume(&mut self, name: &str) -> Result<bool, Error> {
         let Some(kind) = Kind::of(name) else { return Ok(false) };
-        Ok(self.value::<PoolId>(&key::pool_name(kind.prefix().trim_end_matches('/')))?.is_none()
-            || self.value::<ImageId>(&key::image_name(name))?.is_some())
+
+        let pool_name = kind.prefix().trim_end_matches('/');
+        if self.value::<PoolId>(&key::pool_name(pool_name))?.is_none() {
+            return Ok(true);
+        }
+        Ok(self.value::<ImageId>(&key::image_name(name))?.is_some())
     }
 
-    /// As [`new_image`], of one that has to be of the same kind as another.
+    /// Like [`new_image`], for an image that has to be of the same kind as `source`.
     pub(crate) fn new_image_like<'a>(
         &mut self,
         source: &Image,
@@ -92,9 +122,10 @@ impl Cluster {
         flag: Option<&'a str>,
     ) -> Result<(Option<&'a str>, &'a str), Error> {
         let kind = self.kind_of(source)?;
-        let is_whole = is_volume(name) && kind.is_some() || self.means_volume(name)?;
-        let (pool, name) = if is_whole { (flag, name) } else { new_image(name, flag)? };
-        // What else is wrong with a name is said where the image is made.
+        let names_volume = (is_volume(name) && kind.is_some()) || self.means_volume(name)?;
+        let (pool, name) = if names_volume { (flag, name) } else { new_image(name, flag)? };
+
+        // Other faults of the name are reported when the image is created.
         if kind != Kind::of(name) {
             check_same_kind(kind, name)?;
         }
@@ -102,27 +133,37 @@ impl Cluster {
     }
 
     fn check_pool(&mut self, image: &Image, pool: &str, name: &str) -> Result<(), Error> {
-        match self.get::<Pool>(&key::pool(image.pool))? {
-            Some((own, _)) if own.name != pool => Err(Error::refused(
-                format!("use '{name}'"),
-                format!("image {} is in pool {}", image.name, own.name),
-            )),
-            _ => Ok(()),
+        if let Some(actual) = self.value::<Pool>(&key::pool(image.pool))?
+            && actual.name != pool
+        {
+            let why = format!("image {} is in pool {}", image.name, actual.name);
+            return Err(Error::refused(format!("use '{name}'"), why));
         }
+        Ok(())
     }
 
-    /// `image` or `image@snapshot`, as clients name it.
+    /// Strips the pool from `[pool/]image[@snapshot]`, which gives the name that clients open.
     pub fn without_pool(&mut self, spec: &str) -> Result<String, Error> {
         let (image, snapshot) = spec.split_at(spec.find('@').unwrap_or(spec.len()));
-        Ok(if image.contains('/') { self.image(image)?.name + snapshot } else { spec.to_owned() })
+        if !image.contains('/') {
+            return Ok(spec.to_owned());
+        }
+        Ok(self.image(image)?.name + snapshot)
     }
 
-    /// A new name for an image, which stays in its pool.
+    /// Strips the pool from an image's new name. It must be the pool that the image is in.
     pub fn name_in_pool_of<'a>(&mut self, image: &Image, name: &'a str) -> Result<&'a str, Error> {
-        match name.split_once('/') {
-            _ if is_volume(name) && self.kind_of(image)?.is_some() => Ok(name),
-            Some((pool, own)) if self.pool(pool).is_ok() => self.check_pool(image, pool, name).map(|()| own),
-            _ => Ok(name),
+        if is_volume(name) && self.kind_of(image)?.is_some() {
+            return Ok(name);
         }
+
+        // A prefix that cannot be looked up as a pool stays in the name, which the rename then validates.
+        if let Some((pool, bare_name)) = name.split_once('/')
+            && self.pool(pool).is_ok()
+        {
+            self.check_pool(image, pool, name)?;
+            return Ok(bare_name);
+        }
+        Ok(name)
     }
 }

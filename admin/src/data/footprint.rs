@@ -11,56 +11,60 @@ use support_os::deadline::{Deadline, Stopwatch};
 use wire::layers::Question;
 use wire::{BLOCK_BYTES, ImageId, Layer, PoolId};
 
-/// Images that store more, with their ancestors, are not listed: the list takes 1/4096 of that as memory.
+/// An image that stores more, together with its ancestors, is not listed. The list takes 1/4096 of the stored bytes as memory.
 const LISTED_BYTES_MAX: u64 = 512 << 30;
 
-/// By an object's index, the mask of its blocks that hold data. An object stays listed when all its data is covered.
+/// Maps an object's index to the mask of its blocks that hold data. An object stays listed when higher layers hide all its data.
+// RENAME: BlockMasks
 pub type Masks = BTreeMap<u64, u32>;
 
-/// The bytes of such blocks.
+/// The size of the blocks in a mask.
 pub fn bytes_of(mask: u32) -> u64 {
     u64::from(mask.count_ones()) * BLOCK_BYTES as u64
 }
 
-/// The bytes of all of them.
 pub fn sum_bytes(masks: Masks) -> u64 {
     masks.into_values().map(bytes_of).sum()
 }
 
-/// Asks for an image's blocks. Each answer is `None` if they are too many to list.
+/// Queries an image's blocks. Each method returns `None` if there are too many to list.
+// RENAME: FootprintScan
 pub struct Scan<'a> {
-    /// Nothing else may be in flight on it.
+    /// Nothing else may be in flight on this connection.
     pub cluster: &'a mut Cluster,
     /// Any open image.
     pub via: OpenImage,
     /// Longest wait for one answer; `None` waits until the cluster serves again.
+    // RENAME: timeout
     pub patience: Option<Duration>,
-    /// Ends it early.
     pub stop: &'a Stop,
     /// Nodes answer at full speed. After each answer the scan rests this many times as long as that took.
     pub rest_factor: u32,
 }
 
 impl Scan<'_> {
-    /// What an image or one of its snapshots reads, inherited or not.
+    /// The blocks that an image or one of its snapshots reads, including inherited ones.
     pub fn readable(&mut self, image: &Image, snapshot: Option<Layer>) -> Result<Option<Masks>, Error> {
         let mut budget = LISTED_BYTES_MAX;
         let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
-        let own = self.blocks(image.pool, image.id, snapshot, u64::MAX, &mut budget)?;
-        Ok(own.map(|own| {
-            overlay(&mut masks, &own);
-            masks
-        }))
+        let Some(own) = self.blocks(image.pool, image.id, snapshot, u64::MAX, &mut budget)? else {
+            return Ok(None);
+        };
+
+        overlay(&mut masks, &own);
+        Ok(Some(masks))
     }
 
     /// What flattening a clone has to copy: the inherited blocks that its oldest snapshot, or else the clone itself, lacks.
     pub fn left_to_flatten(&mut self, image: &Image) -> Result<Option<Masks>, Error> {
         let mut budget = LISTED_BYTES_MAX;
         let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
+
         let oldest = self.cluster.snapshots(image.id)?.first().map(|snapshot| snapshot.lineage.layer);
-        let own = self.blocks(image.pool, image.id, oldest, u64::MAX, &mut budget)?;
-        for (index, present, _) in own.iter().flat_map(ScanResult::blocks) {
-            masks.entry(index).and_modify(|mask| *mask &= !present);
+        if let Some(own) = self.blocks(image.pool, image.id, oldest, u64::MAX, &mut budget)? {
+            for (index, present, _) in own.blocks() {
+                masks.entry(index).and_modify(|mask| *mask &= !present);
+            }
         }
         Ok(Some(masks))
     }
@@ -70,14 +74,14 @@ impl Scan<'_> {
         let mut budget = LISTED_BYTES_MAX;
         let Some(inherited) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
         let space =
-            self.ask(ImageScan { pool: image.pool, image: image.id, question: Question::Space })?.space();
+            self.query(ImageScan { pool: image.pool, image: image.id, question: Question::Space })?.space();
 
         Ok(Some(space.used_bytes() - space.garbage_bytes + sum_bytes(inherited)))
     }
 
     fn inherited(&mut self, image: ImageId, budget: &mut u64) -> Result<Option<Masks>, Error> {
         let mut masks = Masks::new();
-        // The oldest first: when an ancestor is flattened meanwhile, data moves to one that is yet to be asked.
+        // The oldest ancestor comes first: if one is flattened meanwhile, its data moves to an image that is yet to be scanned.
         for parent in self.cluster.ancestors(image)?.iter().rev() {
             match self.blocks(parent.pool, parent.image, Some(parent.layer), parent.size_bytes, budget)? {
                 Some(found) => overlay(&mut masks, &found),
@@ -87,7 +91,7 @@ impl Scan<'_> {
         Ok(Some(masks))
     }
 
-    /// The blocks of one view, which has at most `size_bytes`, unless they exceed the budget.
+    /// Lists the blocks of an image or snapshot of at most `size_bytes`, and charges them to `budget`. Returns `None` if they exceed it.
     fn blocks(
         &mut self,
         pool: PoolId,
@@ -97,31 +101,37 @@ impl Scan<'_> {
         budget: &mut u64,
     ) -> Result<Option<ScanResult>, Error> {
         let stored_bytes =
-            self.ask(ImageScan { pool, image, question: Question::Space })?.space().used_bytes();
+            self.query(ImageScan { pool, image, question: Question::Space })?.space().used_bytes();
         let Some(left) = budget.checked_sub(stored_bytes.min(size_bytes)) else { return Ok(None) };
         *budget = left;
-        match self.ask(ImageScan { pool, image, question: Question::Blocks { snapshot, since: None } }) {
+
+        match self.query(ImageScan { pool, image, question: Question::Blocks { snapshot, since: None } }) {
             Err(Error::Scan(IoError::TOO_MANY_FINDINGS)) => Ok(None),
             found => found.map(Some),
         }
     }
 
-    fn ask(&mut self, scan: ImageScan) -> Result<ScanResult, Error> {
-        let (deadline, watch, stop) = (self.patience.map(Deadline::after), Stopwatch::start(), self.stop);
-        let gives_up = || stop.asked() || deadline.is_some_and(|deadline| deadline.passed());
-        let found = self.cluster.scan(self.via, scan, None, gives_up);
-        stop.check()?;
-        let found = found?;
-        self.cluster.pause(watch.elapsed() * self.rest_factor).map(|()| found)
+    fn query(&mut self, scan: ImageScan) -> Result<ScanResult, Error> {
+        let deadline = self.patience.map(Deadline::after);
+        let stopwatch = Stopwatch::start();
+        let should_abort = || self.stop.asked() || deadline.is_some_and(|deadline| deadline.passed());
+
+        let result = self.cluster.scan(self.via, scan, None, should_abort);
+        // A cancelled scan fails as timed out, so the cancellation is reported first.
+        self.stop.check()?;
+        let result = result?;
+
+        self.cluster.pause(stopwatch.elapsed() * self.rest_factor)?;
+        Ok(result)
     }
 }
 
-/// Lays the blocks of a higher layer over them.
+/// Lays the blocks of a higher layer over `masks`.
 pub(crate) fn overlay(masks: &mut Masks, above: &ScanResult) {
     for (index, present, data) in above.blocks() {
         if data != 0 || masks.contains_key(&index) {
             let mask = masks.entry(index).or_default();
-            *mask = *mask & !present | data;
+            *mask = (*mask & !present) | data;
         }
     }
 }

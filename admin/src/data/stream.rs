@@ -4,30 +4,33 @@
 //! |---|---|
 //! | export | `source` holds one instant, `changes` finds the blocks, `send` reads them, `format` has the bytes. `diff` only lists the blocks |
 //! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole |
-//! | `image send` | `replicate` decides what to send and `keep` what to prune. `remote` asks the `receiver` over a `line`. `verify` finds lost blocks there, and `turn` records the run |
+//! | `image send` | `replicate` decides what to send and `retention` what to prune. `remote` calls the `receiver` over a `channel`. `verify` finds lost blocks there, and `lease` serialises and records the runs |
 //! | `image move` | `relocate` streams each snapshot into a staging image, through a `pipe` |
 
-mod background;
 pub mod changes;
+mod channel;
 mod claim;
 pub mod diff;
 pub mod format;
-pub mod keep;
-mod line;
+mod lease;
+mod periodic;
 mod pipe;
 pub mod receive;
 pub mod receiver;
 pub mod relocate;
 pub mod remote;
 pub mod replicate;
+pub mod retention;
 pub mod send;
 pub mod source;
-mod turn;
 mod verify;
+
+// TEMPORARY: use retention
+pub use retention as keep;
 
 use meta::txn::backups::identity;
 
-/// Whether two identities are those of snapshots of one image.
-fn is_of_one_image(one: &str, other: &str) -> bool {
+/// Whether two snapshot identities belong to the same image. An identity begins with `CLUSTER:IMAGE:`.
+fn is_same_image(one: &str, other: &str) -> bool {
     one.split(':').take(2).eq(other.split(':').take(2))
 }

@@ -18,9 +18,10 @@ use rustix::io::Errno;
 use schemars::JsonSchema;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::time::Duration;
 use support_os::Stop;
-use support_os::deadline::Deadline;
+use support_os::deadline::{Deadline, Stopwatch};
 use support_os::signatures::is_zero;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
@@ -29,18 +30,19 @@ pub const CHUNK_BYTES: u64 = 8 * OBJECT_BYTES as u64;
 /// Requests of 1 MiB that a transfer keeps in flight.
 pub const DEFAULT_DEPTH: u16 = 16;
 /// How long a failed transfer waits for what it has in flight.
-const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Objects removed by one request: as many as the client takes at once.
 const DELETE_OBJECTS: u64 = client::MAX_IO_BYTES / OBJECT_BYTES as u64;
 
-/// How often a transfer that waits for the cluster looks whether it is to stop.
-const STOP_LOOK: Duration = Duration::from_millis(200);
+/// How often a transfer that is waiting checks for cancellation.
+const STOP_CHECK_EVERY: Duration = Duration::from_millis(200);
 
-/// The same for a pipe.
-pub(crate) const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: STOP_LOOK.subsec_nanos() as _ };
+/// `STOP_CHECK_EVERY` as a timeout for `poll`.
+pub(crate) const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: STOP_CHECK_EVERY.subsec_nanos() as _ };
 
-/// Reads from a file or pipe, and interrupts each long wait, so that the reader can look whether it is to stop: after a signal
-/// the system continues with a read by itself.
+/// A reader of a file or pipe that returns `Interrupted` after each long wait, so that its caller can check for cancellation.
+/// A signal alone does not achieve that, because the kernel restarts the read.
+// RENAME: InterruptibleReader
 pub struct Polled(pub File);
 
 impl Read for Polled {
@@ -54,19 +56,19 @@ impl Read for Polled {
 
 /// How a transfer runs.
 #[derive(Clone, Copy)]
+// RENAME: TransferOptions
 pub struct Pace<'a> {
     /// Requests in flight.
     pub depth: usize,
-    /// Shows how far it is.
     pub bar: &'a Bar,
-    /// Ends it early.
     pub stop: &'a Stop,
     /// Longest wait for any request to complete; `None` waits until the cluster serves again.
+    // RENAME: timeout
     pub patience: Option<Duration>,
 }
 
 impl<'a> Pace<'a> {
-    /// The usual one.
+    /// Uses the default depth, and no timeout.
     pub fn new(bar: &'a Bar, stop: &'a Stop) -> Self {
         Self { depth: DEFAULT_DEPTH.into(), bar, stop, patience: None }
     }
@@ -79,6 +81,7 @@ pub(crate) struct Pipeline<'a> {
     pub pace: Pace<'a>,
     in_flight: usize,
     spare: Vec<IoBuf>,
+    /// The action to name in errors.
     what: &'static str,
 }
 
@@ -91,40 +94,39 @@ impl<'a> Pipeline<'a> {
     /// Does the work, and then waits for what a failure has left in flight.
     pub fn run<T>(mut self, work: impl FnOnce(&mut Self) -> Result<T, Error>) -> Result<T, Error> {
         let result = work(&mut self);
-        self.settle().and(result)
+        self.settle()?;
+        result
     }
 
     fn buffer(&mut self, len: u64) -> Result<IoBuf, Error> {
-        match self.spare.pop_if(|_| len == CHUNK_BYTES) {
-            Some(buf) => Ok(buf),
-            None => IoBuf::heap(len as usize).map_err(|error| self.failed(0, &error.to_string())),
+        if len == CHUNK_BYTES
+            && let Some(buf) = self.spare.pop()
+        {
+            return Ok(buf);
         }
+        IoBuf::heap(len as usize).map_err(|error| self.failed(0, &error.to_string()))
     }
 
     pub fn failed(&self, offset: u64, why: &str) -> Error {
         Error::ImageIo { what: self.what, offset, why: why.to_string(), cause: None }
     }
 
-    /// Submits, waiting for a completion when there is no room. `offset` comes back with the completion.
-    pub fn submit(
-        &mut self,
-        mut op: Op,
-        offset: u64,
-        done: &mut impl FnMut(u64, IoDone) -> Result<Option<IoBuf>, Error>,
-    ) -> Result<(), Error> {
+    /// Submits an operation, first waiting for completions if the queue is full. `offset` is the position to name if it fails.
+    pub fn submit(&mut self, mut op: Op, offset: u64) -> Result<(), Error> {
         self.pace.stop.check()?;
         while self.in_flight >= self.pace.depth {
-            self.reap(done)?;
+            self.reap()?;
         }
+
         loop {
             match self.cluster.submit(self.image, op, offset) {
                 Ok(()) => {
                     self.in_flight += 1;
                     return Ok(());
                 }
-                Err((SubmitError::Busy, back)) if self.in_flight > 0 => {
-                    op = back;
-                    self.reap(done)?;
+                Err((SubmitError::Busy, refused)) if self.in_flight > 0 => {
+                    op = refused;
+                    self.reap()?;
                 }
                 Err((error, _)) => return Err(Error::not_submitted(self.what, offset, error)),
             }
@@ -132,51 +134,42 @@ impl<'a> Pipeline<'a> {
     }
 
     fn next_io(&mut self) -> Result<IoDone, Error> {
-        let patience = self.pace.patience.map(|limit| (limit, Deadline::after(limit)));
+        let stopwatch = Stopwatch::start();
         loop {
-            if let Some(io) = self.cluster.next_io_until(Deadline::after(STOP_LOOK))? {
+            if let Some(io) = self.cluster.next_io_until(Deadline::after(STOP_CHECK_EVERY))? {
                 return Ok(io);
             }
+
             self.pace.stop.check()?;
-            if let Some((limit, _)) = patience.filter(|(_, deadline)| deadline.passed()) {
-                let what = "the cluster to serve the image".to_owned();
-                return Err(Error::timed_out(what, limit));
+            if let Some(timeout) = self.pace.patience
+                && stopwatch.elapsed() >= timeout
+            {
+                return Err(Error::timed_out("the cluster to serve the image", timeout));
             }
         }
     }
 
-    fn reap(
-        &mut self,
-        done: &mut impl FnMut(u64, IoDone) -> Result<Option<IoBuf>, Error>,
-    ) -> Result<(), Error> {
+    /// Waits for one completion, and returns its result.
+    fn reap(&mut self) -> Result<(), Error> {
         let io = self.next_io()?;
         self.in_flight = self.in_flight.saturating_sub(1);
-        if let Err(error) = io.result {
-            return Err(Error::image_io(self.what, io.user, error));
-        }
-        let offset = io.user;
-        if let Some(buf) = done(offset, io)? {
-            self.spare.push(buf);
-        }
-        Ok(())
+        io.result.map_err(|cause| Error::image_io(self.what, io.user, cause))
     }
 
-    /// After a failure: lets what is in flight end, so that it cannot be taken for a later transfer's.
-    /// Bounded, because operations are tried for ever while the cluster cannot serve.
+    /// Discards the completions that a failure has left in flight, so that a later transfer cannot mistake them for its own.
+    /// The wait is bounded, because operations are retried for ever while the cluster cannot serve.
     pub fn settle(&mut self) -> Result<(), Error> {
-        let deadline = Deadline::after(SETTLE_LIMIT);
+        let deadline = Deadline::after(SETTLE_TIMEOUT);
         while self.in_flight > 0 && self.cluster.next_io_until(deadline)?.is_some() {
             self.in_flight -= 1;
         }
         Ok(())
     }
 
-    pub fn drain(
-        &mut self,
-        done: &mut impl FnMut(u64, IoDone) -> Result<Option<IoBuf>, Error>,
-    ) -> Result<(), Error> {
+    /// Waits until all operations have succeeded, or one has failed.
+    pub fn drain(&mut self) -> Result<(), Error> {
         while self.in_flight > 0 {
-            self.reap(done)?;
+            self.reap()?;
         }
         Ok(())
     }
@@ -188,6 +181,7 @@ pub fn write_failed(source: std::io::Error) -> Error {
 }
 
 /// Where imported bytes come from.
+// RENAME: ImportSource
 pub enum Source {
     /// A regular file, whose holes are skipped.
     Sparse(File),
@@ -195,8 +189,10 @@ pub enum Source {
     Stream(Box<dyn Read>),
 }
 
-/// What was moved.
+/// How much data a transfer has moved.
 #[derive(Clone, Copy, Default, Debug, serde::Serialize, JsonSchema)]
+#[schemars(rename = "Moved")]
+// RENAME: TransferStats
 pub struct Moved {
     /// Bytes read from the source.
     pub total_bytes: u64,
@@ -205,7 +201,8 @@ pub struct Moved {
 }
 
 impl Moved {
-    /// For a person.
+    /// Summarises the transfer for the user.
+    // RENAME: summary
     pub fn sentence(self, what: &str) -> String {
         format!("{what}: {}, of which {} are not zero", ByteSize(self.total_bytes), ByteSize(self.data_bytes))
     }
@@ -213,8 +210,9 @@ impl Moved {
 
 /// What to do when the source continues past the image's end.
 #[derive(Clone, Copy, Debug)]
+// RENAME: OnOverflow
 pub enum Beyond<'a> {
-    /// It is an error: the size was given, or is the source's.
+    /// The import fails, because the size was given or is that of the source.
     Refuse,
     /// The image, which is being imported, is made larger: the source does not say how long it is.
     Grow(&'a Image),
@@ -222,11 +220,9 @@ pub enum Beyond<'a> {
 
 /// What is to be imported.
 pub struct Import<'a> {
-    /// Where the bytes come from.
     pub source: Source,
-    /// How many there must be; `None` takes the end of the source for the end of the data.
+    /// The length that the source must have. With `None`, any length is accepted.
     pub expect: Option<u64>,
-    /// What to do when there are more than fit.
     pub beyond: Beyond<'a>,
 }
 
@@ -237,17 +233,17 @@ pub fn import(
     import: Import<'_>,
     pace: Pace<'_>,
 ) -> Result<Moved, Error> {
-    Pipeline::new(cluster, image, "write the image", pace).run(|pipeline| import_through(pipeline, import))
+    Pipeline::new(cluster, image, "write the image", pace).run(|pipeline| run_import(pipeline, import))
 }
 
-/// Makes the image so large that `need` bytes fit, and at least twice as large as it was: few changes of its
-/// record, and never much more to remove than was written.
-fn grow(pipeline: &mut Pipeline<'_>, image: &Image, need: u64) -> Result<(), Error> {
-    let size = need.max(pipeline.image.size_bytes.saturating_mul(2)).next_multiple_of(CHUNK_BYTES);
+/// Enlarges the image so that `needed_bytes` fit. It at least doubles, so its record changes rarely, and there is never much
+/// more to remove afterwards than was written.
+fn grow(pipeline: &mut Pipeline<'_>, image: &Image, needed_bytes: u64) -> Result<(), Error> {
+    let size = needed_bytes.max(pipeline.image.size_bytes.saturating_mul(2)).next_multiple_of(CHUNK_BYTES);
     pipeline.cluster.grow_import(image, &mut pipeline.image, size)
 }
 
-/// Fails when a source has not given what it was to give.
+/// Fails if a source did not have the expected length.
 fn check_length(got: u64, expect: Option<u64>) -> Result<(), Error> {
     match expect {
         Some(expect) if got != expect => {
@@ -257,73 +253,103 @@ fn check_length(got: u64, expect: Option<u64>) -> Result<(), Error> {
     }
 }
 
-fn import_through(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<Moved, Error> {
-    let Import { mut source, expect, beyond } = import;
-    let read_failed = |error| Error::io("read the source", error);
-    let Pace { stop, bar, .. } = pipeline.pace;
-    let mut moved = Moved::default();
-    let mut give_back = |_: u64, io: IoDone| Ok(io.buf);
-    let mut at = 0;
-    loop {
-        if let Source::Sparse(file) = &mut source {
-            let data = next_data(file, at).map_err(read_failed)?;
-            // Chunks stay on their grid, so that requests are whole objects.
-            at = data.map_or(u64::MAX, |data| data - data % CHUNK_BYTES);
-            if at == u64::MAX {
-                break;
-            }
-            file.seek(SeekFrom::Start(at)).map_err(read_failed)?;
+fn read_failed(source: std::io::Error) -> Error {
+    Error::io("read the source", source)
+}
+
+impl Source {
+    /// Skips holes from `offset` on, and returns the offset of the next chunk to read, or `None` if only holes are left.
+    fn seek_next_chunk(&mut self, offset: u64) -> std::io::Result<Option<u64>> {
+        let Self::Sparse(file) = self else { return Ok(Some(offset)) };
+        let Some(data) = next_data(file, offset)? else { return Ok(None) };
+
+        // Chunks stay aligned, so that requests cover whole objects.
+        let chunk = data - data % CHUNK_BYTES;
+        file.seek(SeekFrom::Start(chunk))?;
+        Ok(Some(chunk))
+    }
+
+    fn reader(&mut self) -> &mut dyn Read {
+        match self {
+            Self::Sparse(file) => file,
+            Self::Stream(stream) => stream,
         }
+    }
+}
+
+fn run_import(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<Moved, Error> {
+    let Import { mut source, expect, beyond } = import;
+    let mut moved = Moved::default();
+
+    while let Some(offset) = source.seek_next_chunk(moved.total_bytes).map_err(read_failed)? {
         let mut buf = pipeline.buffer(CHUNK_BYTES)?;
-        let Some(bytes) = buf.as_mut_slice() else { return Err(pipeline.failed(at, "buffer is shared")) };
-        let got = match &mut source {
-            Source::Sparse(file) => read_full(file, bytes, stop)?,
-            Source::Stream(stream) => read_full(stream, bytes, stop)?,
-        };
-        if got == 0 {
+        let Some(bytes) = buf.as_mut_slice() else { return Err(pipeline.failed(offset, "buffer is shared")) };
+        let len = read_full(source.reader(), bytes, pipeline.pace.stop)?;
+        if len == 0 {
             break;
         }
-        let size = pipeline.image.size_bytes;
-        match beyond {
-            _ if at + got as u64 <= size => {}
-            Beyond::Grow(image) => grow(pipeline, image, at + got as u64)?,
-            Beyond::Refuse => {
-                return Err(Error::refused(
-                    "import",
-                    format!("the source is longer than the image ({size} bytes): give a larger --size"),
-                ));
-            }
-        }
-        // The last block of a source that is no multiple of a block is filled with zeroes.
-        let len = got.next_multiple_of(BLOCK_BYTES);
-        if let Some(rest) = bytes.get_mut(got..len) {
-            rest.fill(0);
-        }
-        moved.total_bytes = at + got as u64;
-        for (from, len) in data_runs(bytes.get(..len).unwrap_or(&[])) {
-            moved.data_bytes += len as u64;
-            let offset = at + from as u64;
-            pipeline.submit(Op::Write { offset, buf: buf.slice(from, len) }, offset, &mut |_, _| Ok(None))?;
-        }
-        if buf.is_unique() {
-            pipeline.spare.push(buf);
-        }
-        at += got as u64;
-        bar.tell(Step::Position(at));
-        if got < CHUNK_BYTES as usize {
+
+        let end = offset + len as u64;
+        ensure_size(pipeline, end, beyond)?;
+
+        // A source that ends within a block is padded with zeroes.
+        let padded_len = len.next_multiple_of(BLOCK_BYTES);
+        bytes[len..padded_len].fill(0);
+        moved.data_bytes += submit_chunk(pipeline, offset, buf, padded_len)?;
+        moved.total_bytes = end;
+
+        pipeline.pace.bar.tell(Step::Position(end));
+        if len < CHUNK_BYTES as usize {
             break;
         }
     }
+
     let length = match &source {
-        // It may have been cut or written on meanwhile.
+        // The file may have been truncated or extended meanwhile.
         Source::Sparse(file) => file.metadata().map_err(read_failed)?.len(),
         Source::Stream(_) => moved.total_bytes,
     };
     check_length(length, expect)?;
-    pipeline.drain(&mut give_back)?;
-    pipeline.submit(Op::Flush, 0, &mut give_back)?;
-    pipeline.drain(&mut give_back)?;
+
+    pipeline.drain()?;
+    pipeline.submit(Op::Flush, 0)?;
+    pipeline.drain()?;
     Ok(moved)
+}
+
+fn ensure_size(pipeline: &mut Pipeline<'_>, needed_bytes: u64, beyond: Beyond<'_>) -> Result<(), Error> {
+    let size = pipeline.image.size_bytes;
+    if needed_bytes <= size {
+        return Ok(());
+    }
+
+    match beyond {
+        Beyond::Grow(image) => grow(pipeline, image, needed_bytes),
+        Beyond::Refuse => Err(Error::refused(
+            "import",
+            format!("the source is longer than the image ({size} bytes): give a larger --size"),
+        )),
+    }
+}
+
+/// Submits writes for the non-zero blocks among the first `len` bytes of `buf`, and returns their total length.
+fn submit_chunk(
+    pipeline: &mut Pipeline<'_>,
+    chunk_offset: u64,
+    buf: IoBuf,
+    len: usize,
+) -> Result<u64, Error> {
+    let mut data_bytes = 0;
+    for run in data_runs(&buf.as_slice()[..len]) {
+        let offset = chunk_offset + run.start as u64;
+        pipeline.submit(Op::Write { offset, buf: buf.slice(run.start, run.len()) }, offset)?;
+        data_bytes += run.len() as u64;
+    }
+
+    if buf.is_unique() {
+        pipeline.spare.push(buf);
+    }
+    Ok(data_bytes)
 }
 
 /// Where exported bytes go.
@@ -334,6 +360,19 @@ pub enum Sink {
     Stream(Box<dyn Write>),
 }
 
+impl Sink {
+    fn finish(&mut self, total_bytes: u64) -> std::io::Result<()> {
+        match self {
+            Self::Sparse(file) => {
+                // The file may end with a hole, which no write has created.
+                file.set_len(total_bytes)?;
+                file.sync_all()
+            }
+            Self::Stream(stream) => stream.flush(),
+        }
+    }
+}
+
 /// Copies a whole image to a sink.
 pub fn export(
     cluster: &mut Cluster,
@@ -342,31 +381,29 @@ pub fn export(
     on_lost: &mut OnLost,
     pace: Pace<'_>,
 ) -> Result<Moved, Error> {
-    Pipeline::new(cluster, image, "read the image", pace)
-        .run(|pipeline| export_through(pipeline, sink, on_lost))
+    Pipeline::new(cluster, image, "read the image", pace).run(|pipeline| run_export(pipeline, sink, on_lost))
 }
 
-fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink, on_lost: &mut OnLost) -> Result<Moved, Error> {
+fn run_export(pipeline: &mut Pipeline<'_>, mut sink: Sink, on_lost: &mut OnLost) -> Result<Moved, Error> {
     let image = pipeline.image;
     let mut moved = Moved { total_bytes: image.size_bytes, data_bytes: 0 };
     let disk_bytes = pipeline.cluster.disk_bytes(image);
     let chunks = (0..image.size_bytes)
         .step_by(CHUNK_BYTES as usize)
-        .map(|at| (at, CHUNK_BYTES.min(image.size_bytes - at)));
-    pipeline.read_in_order(chunks, on_lost, |at, bytes| {
+        .map(|offset| offset..image.size_bytes.min(offset + CHUNK_BYTES));
+
+    pipeline.read_in_order(chunks, on_lost, |offset, bytes| {
         // The library and older clients can write to the rest of the last block: it is left out only if nobody has.
-        let bytes = match bytes.split_at_checked(disk_bytes.saturating_sub(at) as usize) {
+        let bytes = match bytes.split_at_checked(disk_bytes.saturating_sub(offset) as usize) {
             Some((disk, padding)) if is_zero(padding) => disk,
             _ => bytes,
         };
-        moved.total_bytes = at + bytes.len() as u64;
-        write_chunk(&mut sink, at, bytes).map(|data| moved.data_bytes += data)
+        moved.total_bytes = offset + bytes.len() as u64;
+        moved.data_bytes += write_chunk(&mut sink, offset, bytes)?;
+        Ok(())
     })?;
-    match &mut sink {
-        Sink::Sparse(file) => file.set_len(moved.total_bytes).and_then(|()| file.sync_all()),
-        Sink::Stream(stream) => stream.flush(),
-    }
-    .map_err(write_failed)?;
+
+    sink.finish(moved.total_bytes).map_err(write_failed)?;
     Ok(moved)
 }
 
@@ -379,83 +416,92 @@ pub fn wipe(
     pace: Pace<'_>,
 ) -> Result<(), Error> {
     Pipeline::new(cluster, image, "remove data of the image", pace)
-        .run(|pipeline| wipe_through(pipeline, from, to))
+        .run(|pipeline| run_wipe(pipeline, from, to))
 }
 
-fn wipe_through(pipeline: &mut Pipeline<'_>, from: u64, to: u64) -> Result<(), Error> {
-    let bar = pipeline.pace.bar;
-    let object = OBJECT_BYTES as u64;
-    let mut count = |_: u64, _: IoDone| Ok(None);
-    let first = from.div_ceil(object);
-    let head_end = (first * object).min(to);
+fn run_wipe(pipeline: &mut Pipeline<'_>, from: u64, to: u64) -> Result<(), Error> {
+    const OBJECT: u64 = OBJECT_BYTES as u64;
+
+    // An object that begins before the range cannot be deleted, so its part within the range is zeroed.
+    let first_object = from.div_ceil(OBJECT);
+    let head_end = (first_object * OBJECT).min(to);
     if from < head_end {
-        pipeline.submit(Op::WriteZeroes { offset: from, len: head_end - from }, from, &mut count)?;
+        pipeline.submit(Op::WriteZeroes { offset: from, len: head_end - from }, from)?;
     }
-    let end = to.div_ceil(object);
-    let mut at = first;
-    while at < end {
-        let step = DELETE_OBJECTS.min(end - at);
-        pipeline.submit(Op::DeleteObjects { first: at, count: step }, at * object, &mut count)?;
-        at += step;
-        bar.tell(Step::Position((at * object).min(to) - from));
+
+    let end_object = to.div_ceil(OBJECT);
+    let mut index = first_object;
+    while index < end_object {
+        let count = DELETE_OBJECTS.min(end_object - index);
+        pipeline.submit(Op::DeleteObjects { first: index, count }, index * OBJECT)?;
+        index += count;
+        pipeline.pace.bar.tell(Step::Position((index * OBJECT).min(to) - from));
     }
-    pipeline.drain(&mut count)
+    pipeline.drain()
 }
 
-/// The first byte at or after `at` that is not in a hole, or `None` after the last data.
-fn next_data(file: &File, at: u64) -> std::io::Result<Option<u64>> {
-    match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(at)) {
+/// The first byte at or after `offset` that is not in a hole, or `None` after the last data.
+fn next_data(file: &File, offset: u64) -> std::io::Result<Option<u64>> {
+    match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(offset)) {
         Ok(data) => Ok(Some(data)),
         Err(Errno::NXIO) => Ok(None),
-        // A file system without holes: everything is data.
-        Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok((at < file.metadata()?.len()).then_some(at)),
+        // This file system knows no holes, so everything is data.
+        Err(Errno::INVAL | Errno::OPNOTSUPP) => {
+            if offset < file.metadata()?.len() {
+                Ok(Some(offset))
+            } else {
+                Ok(None)
+            }
+        }
         Err(error) => Err(error.into()),
     }
 }
 
 /// Reads until the buffer is full or the source ends; a pipe delivers in pieces of its own choosing.
 pub fn read_full(source: &mut dyn Read, buf: &mut [u8], stop: &Stop) -> Result<usize, Error> {
-    let mut got = 0;
-    while let Some(rest) = buf.get_mut(got..).filter(|rest| !rest.is_empty()) {
+    let mut filled = 0;
+    while filled < buf.len() {
         stop.check()?;
-        match source.read(rest) {
+        match source.read(&mut buf[filled..]) {
             Ok(0) => break,
-            Ok(bytes) => got += bytes,
+            Ok(count) => filled += count,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(source) => return Err(Error::io("read the source", source)),
+            Err(error) => return Err(read_failed(error)),
         }
     }
-    Ok(got)
+    Ok(filled)
 }
 
 /// Writes a chunk at its place, leaving out zeroes where the sink can have holes. Returns the bytes that
 /// were not zero.
-fn write_chunk(sink: &mut Sink, at: u64, bytes: &[u8]) -> std::io::Result<u64> {
-    let mut data = 0;
-    for (from, len) in data_runs(bytes) {
-        data += len as u64;
+fn write_chunk(sink: &mut Sink, offset: u64, bytes: &[u8]) -> std::io::Result<u64> {
+    let mut data_bytes = 0;
+    for run in data_runs(bytes) {
+        data_bytes += run.len() as u64;
         if let Sink::Sparse(file) = sink {
-            file.seek(SeekFrom::Start(at + from as u64))?;
-            file.write_all(bytes.get(from..from + len).unwrap_or(&[]))?;
+            file.seek(SeekFrom::Start(offset + run.start as u64))?;
+            file.write_all(&bytes[run])?;
         }
     }
+
     if let Sink::Stream(stream) = sink {
         stream.write_all(bytes)?;
     }
-    Ok(data)
+    Ok(data_bytes)
 }
 
-/// The runs of blocks that are not all zero: (start, length).
-pub(crate) fn data_runs(bytes: &[u8]) -> Vec<(usize, usize)> {
-    let mut runs: Vec<(usize, usize)> = Vec::new();
+/// The byte ranges of the runs of blocks that are not all zero.
+pub(crate) fn data_runs(bytes: &[u8]) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
     for (index, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
         if is_zero(block) {
             continue;
         }
-        let at = index * BLOCK_BYTES;
+
+        let offset = index * BLOCK_BYTES;
         match runs.last_mut() {
-            Some((from, len)) if *from + *len == at => *len += block.len(),
-            _ => runs.push((at, block.len())),
+            Some(last) if last.end == offset => last.end += block.len(),
+            _ => runs.push(offset..offset + block.len()),
         }
     }
     runs
@@ -472,7 +518,7 @@ mod tests {
         bytes[BLOCK_BYTES + 4095] = 1;
         bytes[2 * BLOCK_BYTES] = 1;
         bytes[5 * BLOCK_BYTES + 7] = 1;
-        assert_eq!(data_runs(&bytes), [(BLOCK_BYTES, 2 * BLOCK_BYTES), (5 * BLOCK_BYTES, BLOCK_BYTES)]);
+        assert_eq!(data_runs(&bytes), [BLOCK_BYTES..3 * BLOCK_BYTES, 5 * BLOCK_BYTES..6 * BLOCK_BYTES]);
     }
 
     #[test]

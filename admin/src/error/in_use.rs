@@ -1,4 +1,4 @@
-//! Who has an image open, and which nodes could not be asked, in words.
+//! Describes who has an image open, and which nodes could not be asked.
 
 use crate::units::rounded;
 use placement::{ImageUser, Program};
@@ -9,33 +9,37 @@ use std::net::SocketAddr;
 use support_os::deadline::wall_ms;
 use wire::NodeId;
 
-/// Why a node did not say who has images open there.
+/// Why a node did not report which of its clients have images open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "Silence")]
+// RENAME: NoReplyReason
 pub enum Silence {
-    /// Its lease has ended, and nothing listens there: its clients have found another node.
+    /// The node's lease has expired and nothing listens at its address, so its clients have moved to another node.
     Gone,
-    /// Its lease has ended, and it does not answer: its clients find another node within `MOVING_LIMIT`.
+    /// The node's lease has expired and it does not answer. Its clients move to another node shortly.
     Down,
-    /// It is up and does not answer from here.
+    /// The node is up, but does not answer this host.
     Unreachable,
-    /// Its version does not know the question.
+    /// The node's version does not support the query.
     Old,
-    /// The caller did not want to know.
+    /// The node was not asked.
     Skipped,
 }
 
-/// A node that did not say it.
+/// A node that did not report which of its clients have images open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Silent")]
+// RENAME: SilentNode
 pub struct Silent {
-    /// The node.
+    /// The node's number.
     pub node: NodeId,
-    /// Why.
+    /// Why its report is missing.
     pub why: Silence,
 }
 
 impl Silent {
-    /// Whether clients may stay connected to the node that nobody else sees.
+    /// Whether the node may have clients that no other node reports.
     pub fn may_hide_users(&self) -> bool {
         matches!(self.why, Silence::Unreachable | Silence::Old | Silence::Skipped)
     }
@@ -54,23 +58,27 @@ impl fmt::Display for Silent {
     }
 }
 
-/// What the client of a service says of itself.
+/// The program name that the client of a service reports.
 pub const SERVICE_PROGRAM: &str = "drystone serve";
 
 /// Whether a user is a service, not a mount or a command.
 pub fn is_service(user: &ImageUser) -> bool {
-    user.program.as_ref().is_some_and(|said| said.program == SERVICE_PROGRAM)
+    user.program.as_ref().is_some_and(|process| process.program == SERVICE_PROGRAM)
 }
 
-/// A client, by what it has said of itself.
+/// Describes a client by what it has reported about itself.
+// RENAME: describe_client
 pub(crate) fn client_in_words(program: Option<&Program>, address: SocketAddr) -> String {
     match program {
-        Some(own) => format!("{} (process {} on {}, {})", own.program, own.pid, own.host, address.ip()),
+        Some(process) => {
+            format!("{} (process {} on {}, {})", process.program, process.pid, process.host, address.ip())
+        }
         None => format!("a client at {address}"),
     }
 }
 
-/// A user in words.
+/// Displays who has an image open, and for how long.
+// RENAME: DisplayUser
 pub struct Described<'a>(pub &'a ImageUser);
 
 impl fmt::Display for Described<'_> {
@@ -84,17 +92,16 @@ impl fmt::Display for Described<'_> {
 /// Why a command that would pull an image away from its users is refused.
 #[derive(Clone, Debug)]
 pub struct InUse {
-    /// The image.
     pub image: String,
-    /// Who has it open.
+    /// The clients that have the image open.
     pub users: Vec<ImageUser>,
     /// Nodes whose clients are not known.
     pub silent: Vec<Silent>,
-    /// The command has `--force`.
+    /// Whether the command offers `--force`.
     pub may_force: bool,
 }
 
-/// Users named in a message; more are counted.
+/// The most users that a message names. Further ones are only counted.
 const NAMED_MAX: usize = 5;
 
 impl fmt::Display for InUse {
@@ -107,6 +114,7 @@ impl fmt::Display for InUse {
         if self.users.len() > NAMED_MAX {
             write!(f, "; and {} more", self.users.len() - NAMED_MAX)?;
         }
+
         let silent: Vec<String> = self.silent.iter().map(Silent::to_string).collect();
         if !silent.is_empty() {
             let between = if named.is_empty() { "it may be open: " } else { "; " };

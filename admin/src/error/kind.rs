@@ -1,9 +1,9 @@
-//! Why something failed, for programs.
+//! Classifies errors for programs.
 
 use super::Error;
-use client::{AdminError as Asking, IoError};
+use client::{AdminError as RequestError, IoError};
 use meta::split::SplitRefusal;
-use meta::txn::AdminError as Planning;
+use meta::txn::AdminError as PlanError;
 use meta::txn::access::AccessRefusal;
 use meta::txn::files::FilesRefusal;
 use meta::txn::layout::LayoutRefusal;
@@ -11,7 +11,7 @@ use meta::txn::snapshots::LayerError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What a program can act on. docs/errors.md says what each means.
+/// The category of a failure, for programs to act on. Treat an unknown one as `failed`. docs/errors.md explains each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ErrorKind")]
 #[serde(rename_all = "snake_case")]
@@ -50,48 +50,56 @@ pub(super) fn of(error: &Error) -> Kind {
         | Error::NotJson { .. }
         | Error::NoCluster
         | Error::Address { .. } => Kind::Invalid,
-        Error::Admin { source, .. } => match source {
-            Asking::NotFound => Kind::NotFound,
-            Asking::Held { .. } | Asking::Fenced => Kind::InUse,
-            Asking::NoAnswer { last: wire::Status::NoSpace } => Kind::Full,
-            Asking::NoAnswer { last: wire::Status::Invalid } => Kind::Invalid,
-            Asking::Unreachable { .. }
-            | Asking::NoAnswer { .. }
-            | Asking::OutcomeUnknown
-            | Asking::Refused { .. } => Kind::Unreachable,
-            Asking::Removing | Asking::Importing => Kind::Busy,
-            Asking::CannotHold => Kind::OldNode,
-            Asking::ReadOnly | Asking::TooLarge => Kind::Invalid,
-            _ => Kind::Failed,
-        },
-        Error::Plan(refusal) => match refusal {
-            Planning::NotFound { .. } => Kind::NotFound,
-            Planning::Denied(_) => Kind::Denied,
-            Planning::Exists { .. } => Kind::Exists,
-            Planning::NotEmpty { .. }
-            | Planning::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,
-            Planning::Layers(LayerError::Protected(_)) => Kind::Protected,
-            Planning::TooFull { .. } | Planning::Layers(LayerError::TooManySnapshots(_)) => Kind::Full,
-            Planning::Removing { .. }
-            | Planning::Importing { .. }
-            | Planning::Shrinking { .. }
-            | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
-            Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
-            Planning::Files(FilesRefusal::OldNode(..) | FilesRefusal::KnowsNoStores(..)) => Kind::OldNode,
-            Planning::Files(FilesRefusal::PortTaken(_)) => Kind::InUse,
-            Planning::Code(meta::txn::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
-            Planning::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
-            Planning::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
-            Planning::Access(AccessRefusal::OldNodes(_)) => Kind::OldNode,
-            Planning::Access(AccessRefusal::TooManyKeys) => Kind::Full,
-            Planning::Layout(LayoutRefusal::OldNode(..)) => Kind::OldNode,
-            Planning::Layout(LayoutRefusal::TooFull { .. }) => Kind::Full,
-            Planning::Split(SplitRefusal::OldNode(..)) => Kind::OldNode,
-            Planning::Split(SplitRefusal::Busy { .. } | SplitRefusal::Restored) => Kind::Busy,
-            Planning::Store(_) => Kind::Unreachable,
-            Planning::Damaged(_) | Planning::Unreadable(_) => Kind::Failed,
-            _ => Kind::Invalid,
-        },
+        Error::Admin { source, .. } => of_request(source),
+        Error::Plan(refusal) => of_plan(refusal),
         _ => Kind::Failed,
+    }
+}
+
+fn of_request(error: &RequestError) -> Kind {
+    match error {
+        RequestError::NotFound => Kind::NotFound,
+        RequestError::Held { .. } | RequestError::Fenced => Kind::InUse,
+        RequestError::NoAnswer { last: wire::Status::NoSpace } => Kind::Full,
+        RequestError::NoAnswer { last: wire::Status::Invalid } => Kind::Invalid,
+        RequestError::Unreachable { .. }
+        | RequestError::NoAnswer { .. }
+        | RequestError::OutcomeUnknown
+        | RequestError::Refused { .. } => Kind::Unreachable,
+        RequestError::Removing | RequestError::Importing => Kind::Busy,
+        RequestError::CannotHold => Kind::OldNode,
+        RequestError::ReadOnly | RequestError::TooLarge => Kind::Invalid,
+        _ => Kind::Failed,
+    }
+}
+
+fn of_plan(refusal: &PlanError) -> Kind {
+    match refusal {
+        PlanError::NotFound { .. } => Kind::NotFound,
+        PlanError::Denied(_) => Kind::Denied,
+        PlanError::Exists { .. } => Kind::Exists,
+        PlanError::NotEmpty { .. }
+        | PlanError::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,
+        PlanError::Layers(LayerError::Protected(_)) => Kind::Protected,
+        PlanError::TooFull { .. } | PlanError::Layers(LayerError::TooManySnapshots(_)) => Kind::Full,
+        PlanError::Removing { .. }
+        | PlanError::Importing { .. }
+        | PlanError::Shrinking { .. }
+        | PlanError::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
+        PlanError::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
+        PlanError::Files(FilesRefusal::OldNode(..) | FilesRefusal::KnowsNoStores(..)) => Kind::OldNode,
+        PlanError::Files(FilesRefusal::PortTaken(_)) => Kind::InUse,
+        PlanError::Code(meta::txn::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
+        PlanError::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
+        PlanError::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
+        PlanError::Access(AccessRefusal::OldNodes(_)) => Kind::OldNode,
+        PlanError::Access(AccessRefusal::TooManyKeys) => Kind::Full,
+        PlanError::Layout(LayoutRefusal::OldNode(..)) => Kind::OldNode,
+        PlanError::Layout(LayoutRefusal::TooFull { .. }) => Kind::Full,
+        PlanError::Split(SplitRefusal::OldNode(..)) => Kind::OldNode,
+        PlanError::Split(SplitRefusal::Busy { .. } | SplitRefusal::Restored) => Kind::Busy,
+        PlanError::Store(_) => Kind::Unreachable,
+        PlanError::Damaged(_) | PlanError::Unreadable(_) => Kind::Failed,
+        _ => Kind::Invalid,
     }
 }

@@ -5,112 +5,107 @@ use crate::words::dated_name;
 use meta::txn::quoted;
 use thiserror::Error;
 
-/// See the module.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StreamError {
-    /// It does not begin like one.
     #[error("the source is not a stream")]
     NotAStream,
-    /// It has this version.
+
     #[error("the stream has format {0}, which this program does not know: update it")]
     Version(u64),
-    /// It ends after this many bytes.
+
     #[error("the stream is truncated after {0} bytes")]
     Truncated(u64),
-    /// A checksum that ends here is wrong.
+
     #[error("the stream was altered: a checksum does not match before byte {0}")]
     Altered(u64),
-    /// The record that ends here has no place in a stream.
+
     #[error("the stream has an invalid record before byte {0}")]
     Invalid(u64),
-    /// More follows.
+
     #[error("the source has more after the stream's end at byte {0}: import one stream at a time")]
     Trailing(u64),
-    /// The target lacks this snapshot.
+
     #[error(
         "the stream builds on snapshot {0:?}, which the target does not have: import the streams in order"
     )]
     NoBase(String),
-    /// The target has another snapshot of this name.
+
     #[error("the stream belongs to another chain: the target's snapshot {0:?} only has the name of its base")]
     Foreign(String),
-    /// The target has its snapshot, under this name.
+
     #[error("the stream was imported already, as snapshot {0:?}")]
     Repeated(String),
+
     /// The target was written or resized.
     #[error("image {image} has changed since snapshot {snapshot:?}")]
     Diverged {
-        /// The target.
         image: String,
-        /// The snapshot that it should be equal to.
+        /// The snapshot that the image should be equal to.
         snapshot: String,
     },
-    /// A full stream meets an image of this name.
+
     #[error("a full stream makes a new image, and {0:?} exists")]
     Exists(String),
-    /// A full stream without a place.
+
     #[error("a full stream makes a new image: say with --pool where")]
     NoPool,
-    /// It is resumed too late.
+
     #[error(
         "the stream resumes at byte {from}, but the target has it only up to byte {reached}: export it again, as `drystone image export … --resume {reached}`"
     )]
-    Gap {
-        /// Where it begins in the image.
-        from: u64,
-        /// Where it would have to.
-        reached: u64,
-    },
-    /// There is nothing to abort in this image.
+    Gap { from: u64, reached: u64 },
+
     #[error("no import of a stream into {0:?} was cut off")]
     NotReceiving(String),
-    /// This snapshot was taken away from its reader.
+
     #[error("snapshot {0} was removed while it was read")]
     SnapshotRemoved(String),
+
     /// This image was read without a snapshot, and somebody began to write it.
     #[error("image {0} was opened for writing during the export, which is therefore not of one instant")]
     Disturbed(String),
+
     /// The target's image of this name may hold somebody else's data.
     #[error(
         "the target's image {0:?} shares no snapshot with the source, and is not known to be an unused copy of it"
     )]
     Unrelated(String),
-    /// This process sends the same image to the same target.
+
+    /// The named process is sending the same image to the same target.
     #[error("the image is being sent there already, by {0}")]
     Running(String),
+
     /// This backup has lost blocks, and was not repaired.
     #[error("backup {0:?} has lost blocks on the target, which this run could not repair")]
     Damaged(String),
+
     /// The move of this image cannot trust its staging image.
     #[error("the cluster has lost data since the move of image {0} began, so its copy may be wrong")]
     StagingDamaged(String),
-    /// The other end is gone, or is no receiver.
+
+    /// The peer is gone, or does not speak the protocol.
     #[error("the line to the other end {0}")]
-    Line(String),
+    Channel(String),
+
     /// The receiver has failed.
     #[error("on the target: {message}")]
-    Target {
-        /// Its error's kind.
-        kind: Kind,
-        /// Its message.
-        message: String,
-        /// Its hint.
-        hint: Option<String>,
-    },
+    Target { kind: Kind, message: String, hint: Option<String> },
 }
 
 impl StreamError {
-    /// What the person can do about it.
     pub fn hint(&self) -> Option<String> {
-        Some(match self {
-            Self::NotAStream => "`drystone image export … --stream` makes one; `drystone image import … --pool POOL` takes a raw disk".into(),
+        let hint = match self {
+            Self::NotAStream => "`drystone image export … --stream` makes one; \
+             `drystone image import … --pool POOL` takes a raw disk"
+                .into(),
             Self::Truncated(_) | Self::Altered(_) => "repeat the transfer".into(),
             Self::NoBase(_) | Self::Foreign(_) => {
                 "`drystone snap ls` shows which snapshots the target has".into()
             }
             Self::Diverged { image, snapshot } => {
-                let kept = dated_name("changed", support_os::deadline::wall_ms(), |_| false);
-                let [kept, base] = [&kept, snapshot].map(|name| meta::txn::last_word(&format!("{image}@{name}")));
+                let new_name = dated_name("changed", support_os::deadline::wall_ms(), |_| false);
+                let kept = meta::txn::last_word(&format!("{image}@{new_name}"));
+                let base = meta::txn::last_word(&format!("{image}@{snapshot}"));
                 format!(
                     "`drystone snap create {kept}` keeps those changes. After that, `drystone snap rollback {base}`, and repeat the command"
                 )
@@ -127,25 +122,28 @@ impl StreamError {
                     quoted(&format!("{name}-copy"))
                 )
             }
-            Self::Damaged(_) => "see `drystone status` on the target. Sending a new snapshot makes a whole backup".into(),
+            Self::Damaged(_) => {
+                "see `drystone status` on the target. Sending a new snapshot makes a whole backup".into()
+            }
             Self::StagingDamaged(name) => format!(
                 "see `drystone status`. If the image is whole, run `drystone image move --abort {}`, and move it again",
                 meta::txn::last_word(name)
             ),
             Self::Running(_) => "wait for that run to end".into(),
-            Self::Line(_) => {
-                "repeat the command, which continues where it stopped. --via must reach drystone 0.4.0 or later"
-                    .into()
-            }
+            Self::Channel(_) => "repeat the command, which continues where it stopped. \
+                 --via must reach drystone 0.4.0 or later"
+                .into(),
             Self::Target { kind: Kind::Denied, .. } => {
-                "with --to, the target's key is given by --to-key-file; with --via it is looked for on that host".into()
+                "with --to, the target's key is given by --to-key-file; \
+                 with --via it is looked for on that host"
+                    .into()
             }
             Self::Target { hint, .. } => format!("on the target: {}", hint.as_ref()?),
             _ => return None,
-        })
+        };
+        Some(hint)
     }
 
-    /// What it is for programs.
     pub fn kind(&self) -> Kind {
         match self {
             Self::Exists(_) | Self::Repeated(_) | Self::Unrelated(_) => Kind::Exists,
@@ -153,7 +151,7 @@ impl StreamError {
             Self::Disturbed(_) => Kind::InUse,
             Self::Running(_) => Kind::Busy,
             Self::Damaged(_) | Self::StagingDamaged(_) => Kind::Failed,
-            Self::Line(_) => Kind::Unreachable,
+            Self::Channel(_) => Kind::Unreachable,
             Self::Target { kind, .. } => *kind,
             _ => Kind::Invalid,
         }

@@ -3,60 +3,62 @@
 use super::Kind;
 use thiserror::Error;
 
-/// See the module.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum VotersProblem {
-    /// One change at a time.
     #[error("another change of the voters is in progress")]
     InProgress,
-    /// Its new voters vote.
+
+    /// The change can no longer be cancelled.
     #[error("the new voters vote already: it can only be completed, which takes a moment")]
     TooLate,
-    /// There is none.
+
     #[error("no change is in progress")]
     NothingToCancel,
-    /// An even number, none, or too many.
+
     #[error("a metadata group has 1, 3, 5 or 7 voters, no other number")]
     Count,
-    /// Most of those that would be left are down.
+
     #[error("too few of the voters that would be left can be reached: the group would stop")]
     Quorum,
-    /// A node that votes cannot be added.
+
     #[error("a node that is to be added votes already")]
     AlreadyVoter,
-    /// A node that does not vote cannot be removed.
+
     #[error("a node that is to be removed is no voter")]
     NoVoter,
-    /// Never registered.
+
     #[error("the cluster does not know node {0}")]
     UnknownNode(wire::NodeId),
-    /// Its lease has ended.
+
     #[error("node {0} is down")]
     NodeDown(wire::NodeId),
-    /// It would give the vote away again.
+
+    /// A drained node would give its vote away again.
     #[error("node {0} is drained of everything")]
     NodeDrained(wire::NodeId),
-    /// Somebody has cancelled it.
+
     #[error("the change was cancelled")]
     Cancelled,
-    /// It continues.
+
+    /// The wait has timed out, but the change continues.
     #[error("it is not complete after {seconds} s{}", learner_text(.learner))]
+    // RENAME: TimedOut
     TakesLong {
-        /// How long was waited.
         seconds: u64,
-        /// A node that has not caught up, by how many entries, and whether it can be heard.
+        /// A node that has not caught up, how many log entries it is behind, and whether the leader hears it.
         learner: Option<(wire::NodeId, u64, bool)>,
     },
-    /// Something else.
+
     #[error("{0}")]
     Other(wire::Status),
 }
 
 fn learner_text(learner: &Option<(wire::NodeId, u64, bool)>) -> String {
-    match learner {
-        Some((node, behind, true)) => format!(": node {node} is {behind} log entries behind"),
-        Some((node, _, false)) => format!(": the leader does not hear node {node}"),
-        None => String::new(),
+    let Some((node, behind, is_heard)) = *learner else { return String::new() };
+    if is_heard {
+        format!(": node {node} is {behind} log entries behind")
+    } else {
+        format!(": the leader does not hear node {node}")
     }
 }
 

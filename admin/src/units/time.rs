@@ -1,13 +1,15 @@
-//! Times as people write them: lengths, ends and times of day.
+//! Parses and formats durations, expiry times and times of day.
 //!
 //! [`Seconds`] is for waits, where a wrong reading does no harm. [`Lifetime`] is for times after which data is destroyed: it refuses
 //! what could mean something longer.
 
+use jiff::civil::Time;
 use meta::date::{self, DAY_S, HOUR_S, MONTH_S, WEEK_S, YEAR_S};
 use std::fmt;
 use std::str::FromStr;
 
-/// The longest length.
+const MINUTE_S: u64 = 60;
+/// The longest duration that is accepted.
 const LENGTH_MAX_S: u64 = 100 * YEAR_S;
 /// The largest number without a unit. A larger one is probably a point in time.
 const BARE_MAX_S: u64 = 366 * DAY_S;
@@ -16,21 +18,33 @@ const BARE_MAX_S: u64 = 366 * DAY_S;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Seconds(pub u64);
 
-/// The numbers of a length with their units: `1h 30m` has two.
-fn terms(text: &str) -> impl Iterator<Item = (&str, &str)> {
+/// One part of a duration. `1h 30m` has two.
+struct Term<'a> {
+    number: &'a str,
+    unit: &'a str,
+}
+
+fn terms(text: &str) -> Vec<Term<'_>> {
     let in_number = |c: char| c.is_ascii_digit() || c == '.';
+    let mut terms = Vec::new();
     let mut rest = text.trim();
-    std::iter::from_fn(move || {
-        let (number, tail) = rest.split_at(rest.find(|c| !in_number(c)).unwrap_or(rest.len()));
-        let (unit, tail) = tail.split_at(tail.find(in_number).unwrap_or(tail.len()));
-        (!std::mem::replace(&mut rest, tail).is_empty()).then_some((number, unit.trim()))
-    })
+
+    while !rest.is_empty() {
+        let number_len = rest.find(|c| !in_number(c)).unwrap_or(rest.len());
+        let (number, after_number) = rest.split_at(number_len);
+        let unit_len = after_number.find(in_number).unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_len);
+
+        terms.push(Term { number, unit: unit.trim() });
+        rest = after_unit;
+    }
+    terms
 }
 
 impl FromStr for Seconds {
     type Err = String;
 
-    /// `90`, `90s`, `10 min`, `1.5h`, `1h30m`, `2d`, `1w`, `3mo`, `1y`.
+    /// Accepts forms like `90`, `90s`, `10 min`, `1.5h`, `1h30m`, `2d`, `1w`, `3mo` and `1y`.
     fn from_str(text: &str) -> Result<Self, String> {
         let bad = || {
             format!("'{text}' is no time from 1 second to 100 years: write 90s, 10m, 2h, 7d, 4w, 3mo or 1y")
@@ -38,13 +52,14 @@ impl FromStr for Seconds {
         if text.contains(',') {
             return Err(format!("'{text}' has a comma: write decimals with a point, like 1.5h"));
         }
+
         let mut sum = 0.0;
-        for (digits, unit) in terms(text) {
+        for Term { number: digits, unit } in terms(text) {
             let number: f64 = digits.parse().map_err(|_| bad())?;
             let unit_s = match unit.to_lowercase().as_str() {
                 "" if digits == text.trim() && number <= BARE_MAX_S as f64 => 1,
                 "s" | "sec" | "second" | "seconds" => 1,
-                "m" | "min" | "minute" | "minutes" => 60,
+                "m" | "min" | "minute" | "minutes" => MINUTE_S,
                 "h" | "hour" | "hours" => HOUR_S,
                 "d" | "day" | "days" => DAY_S,
                 "w" | "week" | "weeks" => WEEK_S,
@@ -54,18 +69,21 @@ impl FromStr for Seconds {
             };
             sum += number * unit_s as f64;
         }
+
         if (1.0..=LENGTH_MAX_S as f64).contains(&sum) { Ok(Self(sum as u64)) } else { Err(bad()) }
     }
 }
 
 impl fmt::Display for Seconds {
-    /// Whole months or years, or else the two largest units.
+    /// Shows whole months or years, or else the two largest units.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(months) = date::months(self.0) {
-            let (count, unit) =
-                if months.is_multiple_of(12) { (months / 12, "year") } else { (months, "month") };
-            return write!(f, "{count} {unit}{}", if count == 1 { "" } else { "s" });
+            if months.is_multiple_of(12) {
+                return write_count(f, months / 12, "year");
+            }
+            return write_count(f, months, "month");
         }
+
         let all = [
             (self.0 / DAY_S, "d"),
             (self.0 / HOUR_S % 24, "h"),
@@ -75,11 +93,19 @@ impl fmt::Display for Seconds {
         let mut parts = all.into_iter().skip_while(|(count, _)| *count == 0);
         let (count, unit) = parts.next().unwrap_or((0, "s"));
         write!(f, "{count} {unit}")?;
-        parts
-            .next()
-            .filter(|(count, _)| *count > 0)
-            .map_or(Ok(()), |(count, unit)| write!(f, " {count} {unit}"))
+
+        if let Some((count, unit)) = parts.next()
+            && count > 0
+        {
+            write!(f, " {count} {unit}")?;
+        }
+        Ok(())
     }
+}
+
+fn write_count(f: &mut fmt::Formatter<'_>, count: u64, unit: &str) -> fmt::Result {
+    let plural = if count == 1 { "" } else { "s" };
+    write!(f, "{count} {unit}{plural}")
 }
 
 /// A length of time after which data is destroyed, in seconds.
@@ -91,8 +117,9 @@ impl FromStr for Lifetime {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let Seconds(seconds) = text.parse()?;
+
         let mut after_hours = false;
-        for (number, unit) in terms(text) {
+        for Term { number, unit } in terms(text) {
             let choice = match unit {
                 "" if seconds < HOUR_S => {
                     format!("{number}d for days, {number}h for hours or {number}s for seconds")
@@ -110,16 +137,18 @@ impl FromStr for Lifetime {
     }
 }
 
-/// Whether digits are a day of this century, like 20310405. No whole number of hours in seconds is one.
+/// Whether the digits read as a date of this century, like 20310405. No whole number of hours, given in seconds, does.
 fn is_day(digits: &str) -> bool {
-    let day = || parse_date(&format!("{}-{}-{}", digits.get(..4)?, digits.get(4..6)?, digits.get(6..)?));
-    digits.len() == 8 && digits.starts_with("20") && day().is_some()
+    if digits.len() != 8 || !digits.is_ascii() || !digits.starts_with("20") {
+        return false;
+    }
+    parse_day_ms(&format!("{}-{}-{}", &digits[..4], &digits[4..6], &digits[6..])).is_some()
 }
 
-/// When something ends.
+/// When something expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+// RENAME: Expiry
 pub enum End {
-    /// It does not.
     #[default]
     Never,
     /// After this many seconds.
@@ -129,54 +158,106 @@ pub enum End {
 }
 
 impl End {
-    /// Of data: `never`, a date or a [`Lifetime`].
+    /// Parses the expiry of data: `never`, a date or a [`Lifetime`].
     pub fn of_data(text: &str) -> Result<Self, String> {
-        Self::fixed(text).unwrap_or_else(|| text.parse().map(|Lifetime(seconds)| Self::After(seconds)))
+        if let Some(expiry) = Self::parse_absolute(text)? {
+            return Ok(expiry);
+        }
+
+        let Lifetime(seconds) = text.parse()?;
+        Ok(Self::After(seconds))
     }
 
-    /// Of something that is easy to get again: `never`, a date or [`Seconds`].
+    /// Parses the expiry of something that is easy to get again: `never`, a date or [`Seconds`].
     pub fn of_permission(text: &str) -> Result<Self, String> {
-        Self::fixed(text).unwrap_or_else(|| text.parse().map(|Seconds(seconds)| Self::After(seconds)))
+        if let Some(expiry) = Self::parse_absolute(text)? {
+            return Ok(expiry);
+        }
+
+        let Seconds(seconds) = text.parse()?;
+        Ok(Self::After(seconds))
     }
 
-    /// `None` for a length.
-    fn fixed(text: &str) -> Option<Result<Self, String>> {
+    /// Parses `never` or a date. Returns `None` for text that may be a duration.
+    fn parse_absolute(text: &str) -> Result<Option<Self>, String> {
         let text = text.trim();
         if text.eq_ignore_ascii_case("never") {
-            return Some(Ok(Self::Never));
+            return Ok(Some(Self::Never));
         }
-        let bad = || {
-            format!(
+        if !looks_like_date(text) {
+            return Ok(None);
+        }
+
+        match parse_date(text) {
+            Some(ms) => Ok(Some(Self::At(ms))),
+            None => Err(format!(
                 "'{text}' is no date: write 2031-04-05, or add a time with its zone, like '2031-04-05 18:00 UTC' or \
                  2031-04-05T18:00+02:00"
-            )
-        };
-        let is_date = text.starts_with(|c: char| c.is_ascii_digit())
-            && (text.contains(['-', '/'])
-                || text.matches('.').count() > 1 && !text.contains(char::is_alphabetic));
-        is_date.then(|| parse_date(text).map(Self::At).ok_or_else(bad))
+            )),
+        }
     }
 }
 
-/// A day without a time lasts to its end, in UTC.
+/// Also recognises notations that are not accepted, like `4/5/31` and `5.4.2031`, so that they get the message about dates.
+fn looks_like_date(text: &str) -> bool {
+    let is_dotted = text.matches('.').count() > 1 && !text.contains(char::is_alphabetic);
+    text.starts_with(|c: char| c.is_ascii_digit()) && (text.contains(['-', '/']) || is_dotted)
+}
+
+/// Returns milliseconds since 1970. A day without a time means the end of that day in UTC.
 fn parse_date(text: &str) -> Option<u64> {
-    let (day, time) = text.split_once(['T', ' ']).unwrap_or((text, "23:59:59Z"));
-    let mut parts = day.splitn(3, '-');
-    let day_ms = date::day_begin_ms(
-        parts.next()?.parse().ok()?,
-        parts.next()?.parse().ok()?,
-        parts.next()?.parse().ok()?,
-    )?;
-    let (time, zone) = time.split_at(time.find(['Z', 'U', '+', '-'])?);
-    let ms = |text: &str| text.parse().ok().map(|TimeOfDay(seconds)| u64::from(seconds) * 1000);
-    let local_ms = day_ms + ms(time)?;
-    let offset_ms = |text: &str| ms(text).or_else(|| ms(&format!("{}:{}", text.get(..2)?, text.get(2..)?)));
+    let (day, time_and_zone) = text.split_once(['T', ' ']).unwrap_or((text, "23:59:59Z"));
+    let zone_start = time_and_zone.find(['Z', 'U', '+', '-'])?;
+    let (time, zone) = time_and_zone.split_at(zone_start);
+
+    let local_ms = parse_day_ms(day)? + parse_time_ms(time)?;
+    if zone == "Z" || zone == "UTC" {
+        return Some(local_ms);
+    }
     match zone.split_at(1) {
-        ("Z", "") | ("U", "TC") => Some(local_ms),
-        ("+", offset) => local_ms.checked_sub(offset_ms(offset)?),
-        ("-", offset) => Some(local_ms + offset_ms(offset)?),
+        ("+", offset) => local_ms.checked_sub(parse_offset_ms(offset)?),
+        ("-", offset) => Some(local_ms + parse_offset_ms(offset)?),
         _ => None,
     }
+}
+
+/// Returns the start of the day `YEAR-MONTH-DAY`.
+fn parse_day_ms(text: &str) -> Option<u64> {
+    let mut parts = text.splitn(3, '-');
+    let year = parts.next()?.parse().ok()?;
+    let month = parts.next()?.parse().ok()?;
+    let day = parts.next()?.parse().ok()?;
+    date::day_begin_ms(year, month, day)
+}
+
+fn parse_time_ms(text: &str) -> Option<u64> {
+    let TimeOfDay(seconds) = parse_time_of_day(text)?;
+    Some(u64::from(seconds) * 1000)
+}
+
+/// Parses a zone's offset without its sign: `02:00` or `0200`.
+fn parse_offset_ms(text: &str) -> Option<u64> {
+    if let Some(ms) = parse_time_ms(text) {
+        return Some(ms);
+    }
+
+    let (hours, minutes) = text.split_at_checked(2)?;
+    parse_time_ms(&format!("{hours}:{minutes}"))
+}
+
+fn parse_time_of_day(text: &str) -> Option<TimeOfDay> {
+    let mut fields = Vec::new();
+    for field in text.trim().split(':') {
+        let unsigned: u8 = field.parse().ok()?;
+        fields.push(i8::try_from(unsigned).ok()?);
+    }
+
+    let time = match fields[..] {
+        [hour, minute] => Time::new(hour, minute, 0, 0).ok()?,
+        [hour, minute, second] => Time::new(hour, minute, second, 0).ok()?,
+        _ => return None,
+    };
+    Some(TimeOfDay(time.duration_since(Time::midnight()).as_secs() as u32))
 }
 
 /// Seconds after midnight.
@@ -186,15 +267,10 @@ pub struct TimeOfDay(pub u32);
 impl FromStr for TimeOfDay {
     type Err = String;
 
-    /// `2:30`, `02:30:15`.
+    /// Accepts forms like `2:30` and `02:30:15`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let parts: Option<Vec<u32>> = text.trim().split(':').map(|part| part.parse().ok()).collect();
-        match parts.as_deref() {
-            Some(&[hour @ 0..24, minute @ 0..60, ref rest @ ..]) if matches!(rest, [] | [0..60]) => {
-                Ok(Self(hour * 3_600 + minute * 60 + rest.first().unwrap_or(&0)))
-            }
-            _ => Err(format!("'{text}' is no time of day: write one from 00:00 to 23:59")),
-        }
+        parse_time_of_day(text)
+            .ok_or_else(|| format!("'{text}' is no time of day: write one from 00:00 to 23:59"))
     }
 }
 
@@ -208,17 +284,22 @@ impl fmt::Display for TimeOfDay {
     }
 }
 
-/// A time that has passed, in one unit. `days` is the word for the largest.
+/// Formats an elapsed time in the largest unit of which it has at least two. `days` is the word to use for days.
+// RENAME: format_elapsed
 pub fn rounded(seconds: u64, days: &str) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / HOUR_S),
-        _ => format!("{} {days}", seconds / DAY_S),
+    if seconds < 2 * MINUTE_S {
+        format!("{seconds} s")
+    } else if seconds < 2 * HOUR_S {
+        format!("{} min", seconds / MINUTE_S)
+    } else if seconds < 2 * DAY_S {
+        format!("{} h", seconds / HOUR_S)
+    } else {
+        format!("{} {days}", seconds / DAY_S)
     }
 }
 
-/// Microseconds as milliseconds.
+/// Formats microseconds as milliseconds.
+// RENAME: format_millis
 pub fn millis(us: u64) -> String {
     if us >= 10_000 { format!("{} ms", us / 1000) } else { format!("{:.1} ms", us as f64 / 1000.0) }
 }

@@ -8,29 +8,32 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Text, or the digits of a number.
+/// A JSON string, or a JSON number as its digits.
 #[derive(Clone, Debug)]
+// RENAME: TextOrNumber
 pub struct Typed(pub String);
 
 impl<'de> Deserialize<'de> for Typed {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl Visitor<'_> for Text {
-            type Value = Typed;
+        deserializer.deserialize_any(TextVisitor)
+    }
+}
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("text, or a whole number that is not negative")
-            }
+struct TextVisitor;
 
-            fn visit_u64<E: Error>(self, value: u64) -> Result<Typed, E> {
-                Ok(Typed(value.to_string()))
-            }
+impl Visitor<'_> for TextVisitor {
+    type Value = Typed;
 
-            fn visit_str<E: Error>(self, value: &str) -> Result<Typed, E> {
-                Ok(Typed(value.to_owned()))
-            }
-        }
-        deserializer.deserialize_any(Text)
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("text, or a whole number that is not negative")
+    }
+
+    fn visit_u64<E: Error>(self, value: u64) -> Result<Typed, E> {
+        Ok(Typed(value.to_string()))
+    }
+
+    fn visit_str<E: Error>(self, value: &str) -> Result<Typed, E> {
+        Ok(Typed(value.to_owned()))
     }
 }
 
@@ -66,7 +69,7 @@ impl JsonSchema for ByteSize {
     }
 }
 
-/// Reads a type from JSON by its `FromStr`.
+/// Implements `Deserialize` and `JsonSchema` for a type through its `FromStr`.
 macro_rules! from_text {
     ($type:ty) => {
         impl<'de> serde::Deserialize<'de> for $type {
@@ -98,15 +101,17 @@ from_text!(Lifetime);
 from_text!(TimeOfDay);
 
 pub(crate) fn end_of_data<'de, D: Deserializer<'de>>(deserializer: D) -> Result<End, D::Error> {
-    End::of_data(&Typed::deserialize(deserializer)?.0).map_err(Error::custom)
+    let Typed(text) = Typed::deserialize(deserializer)?;
+    End::of_data(&text).map_err(Error::custom)
 }
 
 pub(crate) fn end_of_permission<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<End>, D::Error> {
-    let text = Option::<Typed>::deserialize(deserializer)?;
-    text.map(|text| End::of_permission(&text.0)).transpose().map_err(Error::custom)
+    let Some(Typed(text)) = Option::<Typed>::deserialize(deserializer)? else { return Ok(None) };
+    let expiry = End::of_permission(&text).map_err(Error::custom)?;
+    Ok(Some(expiry))
 }
 
-/// Labels, from an object.
+/// Reads labels from a JSON object, as pairs of name and value.
 pub(crate) fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, String)>, D::Error> {
     BTreeMap::<String, String>::deserialize(deserializer).map(Vec::from_iter)
 }

@@ -1,46 +1,66 @@
-//! The kernel's version, and what its ublk driver is good for.
+//! The kernel's version, and how far its ublk driver can be used.
 
 use std::path::Path;
 
-/// A file's text without the newline, if it can be read.
+/// Major, minor and patch number. As a tuple it compares in the order of releases.
+pub type KernelVersion = (u32, u32, u32);
+
+/// The trimmed text of a file below `root`, or `None` if it cannot be read: which files exist depends on the kernel.
+// RENAME: read_trimmed
 pub fn text(root: &Path, path: &str) -> Option<String> {
-    std::fs::read_to_string(root.join(path)).ok().map(|text| text.trim().to_owned())
+    let contents = std::fs::read_to_string(root.join(path)).ok()?;
+    Some(contents.trim().to_owned())
 }
 
-/// The first two numbers of a release.
+/// Parses the major and minor number of a release.
+// RENAME: parse_release
 pub fn parse(release: &str) -> Option<(u32, u32)> {
     let mut parts = release.split(|c: char| !c.is_ascii_digit());
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+    let major = parts.next()?.parse().ok()?;
+    let minor = parts.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
-/// The stable release that a kernel was made from. Debian's and Ubuntu's names for theirs stay at `6.1.0`, and they say it
-/// elsewhere.
-pub fn stable(root: &Path) -> Option<(u32, u32, u32)> {
+/// The upstream stable release that the running kernel was built from. Debian and Ubuntu keep names like `6.1.0` for their
+/// kernels, and give the real release in other files.
+// RENAME: upstream_version
+pub fn stable(root: &Path) -> Option<KernelVersion> {
     let name = text(root, "proc/sys/kernel/osrelease")?;
-    let debian =
-        text(root, "proc/sys/kernel/version").and_then(|text| Some(text.split_once("Debian ")?.1.to_owned()));
-    let ubuntu = || Some(text(root, "proc/version_signature")?.split_whitespace().last()?.to_owned());
-    let release = debian.or_else(ubuntu).unwrap_or(name);
+    let release = debian_release(root).or_else(|| ubuntu_release(root)).unwrap_or(name);
+
     let (major, minor) = parse(&release)?;
     let patch = release.split(|c: char| !c.is_ascii_digit()).nth(2)?.parse().ok()?;
     Some((major, minor, patch))
 }
 
-/// What a kernel's driver is good for.
+fn debian_release(root: &Path) -> Option<String> {
+    let version = text(root, "proc/sys/kernel/version")?;
+    let (_, release) = version.split_once("Debian ")?;
+    Some(release.to_owned())
+}
+
+fn ubuntu_release(root: &Path) -> Option<String> {
+    let signature = text(root, "proc/version_signature")?;
+    Some(signature.split_whitespace().last()?.to_owned())
+}
+
+/// How far a kernel's ublk driver can be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+// RENAME: UblkSupport
 pub enum Fitness {
-    /// Everything.
+    // RENAME: Full
     Good,
-    /// Everything but telling a device's new size while it is in use.
+    /// The driver works, but cannot resize a device that is in use.
     FixedSize,
-    /// Nothing: it is too old, or known to fail.
+    /// The driver is too old, or known to fail.
+    // RENAME: Unusable
     Unfit,
 }
 
-/// What the driver of this kernel version is good for.
-pub fn fitness((major, minor, patch): (u32, u32, u32)) -> Fitness {
+// RENAME: ublk_support
+pub fn fitness((major, minor, patch): KernelVersion) -> Fitness {
     match (major, minor) {
-        // Known for anything from refused devices to a panic.
+        // These releases have faults that range from refused devices to a panic.
         (6, 17) => Fitness::Unfit,
         (6, 18) if patch <= 4 => Fitness::Unfit,
         version if version >= (6, 16) => Fitness::Good,
@@ -58,7 +78,9 @@ mod tests {
         assert_eq!(fitness((6, 1, 100)), Fitness::Unfit);
         assert_eq!(fitness((6, 12, 0)), Fitness::FixedSize);
         assert_eq!(fitness((6, 16, 0)), Fitness::Good);
-        assert_eq!((fitness((6, 17, 9)), fitness((6, 18, 4))), (Fitness::Unfit, Fitness::Unfit));
-        assert_eq!((fitness((6, 18, 5)), fitness((7, 0, 0))), (Fitness::Good, Fitness::Good));
+        assert_eq!(fitness((6, 17, 9)), Fitness::Unfit);
+        assert_eq!(fitness((6, 18, 4)), Fitness::Unfit);
+        assert_eq!(fitness((6, 18, 5)), Fitness::Good);
+        assert_eq!(fitness((7, 0, 0)), Fitness::Good);
     }
 }

@@ -14,12 +14,11 @@ mod stop;
 pub use error::Error;
 pub use stop::Stop;
 
-/// 128 random bits.
 pub fn random_u128() -> Result<u128, Error> {
     random_bytes().map(u128::from_le_bytes)
 }
 
-/// Random bytes that are fit for keys.
+/// Cryptographically secure random bytes.
 pub fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
@@ -27,7 +26,7 @@ pub fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     Ok(bytes)
 }
 
-/// This machine's name, as its clients give it.
+/// This machine's name, as its clients report it. It is empty if `/proc` cannot be read, which is no reason for a program to fail.
 pub fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }

@@ -7,34 +7,38 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// The text of a small file that a person has written. Errors repeat nothing of it: it may be a secret.
+/// Reads a small text file that a user has written. Errors never quote its contents, which may be a secret.
 pub fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
-    let file = path.metadata()?;
-    if !file.is_file() {
+    let metadata = path.metadata()?;
+    if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    if file.len() > bytes_max {
+    if metadata.len() > bytes_max {
         return Err(io::Error::other(format!("it has more than {bytes_max} bytes")));
     }
+
     String::from_utf8(std::fs::read(path)?).map_err(|_| io::Error::other("it is not text in UTF-8"))
 }
 
 /// The directory that holds a file.
 pub fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
 }
 
-/// Opens it, to sync or lock it.
+/// Opens the directory that holds a file, in order to sync or lock it.
 pub fn open_directory_of(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).open(directory_of(path))
 }
 
-/// A path as the node's process understands it.
+/// Makes a path absolute, so that it means the same to the node's process.
 pub fn absolute(path: &Path) -> Result<PathBuf, Error> {
     std::path::absolute(path).map_err(at("find", path))
 }
 
-/// A path with something appended to its last part.
+/// Appends `suffix` to the last component of a path.
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut path = path.as_os_str().to_owned();
     path.push(suffix);
@@ -42,9 +46,11 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Writes a file so that a reader sees all of it or nothing. It need not survive a power cut.
+// RENAME: write_atomically
 pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let part = with_suffix(path, ".part");
-    std::fs::write(&part, bytes).and_then(|()| std::fs::rename(&part, path))
+    std::fs::write(&part, bytes)?;
+    std::fs::rename(&part, path)
 }
 
 /// Replaces a file atomically and durably. The umask applies to `mode`; `prepare` may set owner and mode after that.
@@ -54,12 +60,14 @@ pub fn write_durably(
     mode: u32,
     prepare: impl FnOnce(&File) -> io::Result<()>,
 ) -> io::Result<()> {
-    // Opened here, since the library would hide the error's number, which callers match on.
+    // The file is opened here, because `tempfile` would hide the error number, which callers match on.
     let create = |name: &Path| OpenOptions::new().write(true).create_new(true).mode(mode).open(name);
     let mut file = tempfile::Builder::new().prefix(".new").make_in(directory_of(path), create)?;
     prepare(file.as_file())?;
+
     file.as_file_mut().write_all(bytes)?;
     file.as_file().sync_all()?;
+
     file.persist(path)?;
     open_directory_of(path)?.sync_all()
 }

@@ -13,15 +13,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
-/// Waits for a child's end without a busy loop: its pidfd becomes readable then.
+/// Waits on a child's pidfd until it exits. Returns `None` if the deadline passes first.
+// RENAME: wait_for_exit
 pub fn wait_for_end(
     child: &mut Child,
     deadline: Deadline,
 ) -> std::io::Result<Option<std::process::ExitStatus>> {
-    // One that was reaped has no pidfd, and its number may be another process's by now.
+    // A child that was reaped has no pidfd, and its pid may belong to another process by now.
     if let Some(status) = child.try_wait()? {
         return Ok(Some(status));
     }
+
     let pid = Pid::from_raw(child.id() as i32).ok_or(std::io::ErrorKind::NotFound)?;
     let fd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;
     loop {
@@ -44,38 +46,42 @@ pub fn wait_readable(fd: &impl std::os::fd::AsFd, limit: Duration) -> std::io::R
     }
 }
 
-/// Runs a program to its end; a failure carries what it said.
+/// Runs a program, and returns its standard output. If it fails, the error includes its standard error.
 pub fn run_to_end(command: &mut Command) -> Result<Vec<u8>, Error> {
     run_with_input(command, &[])
 }
 
-/// The same with something to read, which the program takes before it says anything long.
+/// Like [`run_to_end`], with standard input. The program must read that before it writes much, or both sides block.
 pub fn run_with_input(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Error> {
     let program = Path::new(command.get_program()).display().to_string();
     let failed = |error: std::io::Error| Error::Program {
         program: program.clone(),
         why: format!("cannot be started: {error}"),
     };
+
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that has ended already says why below.
+        // If the child has exited already, its status below gives the better reason.
         let _ = stdin.write_all(input);
     }
+
     let output = child.wait_with_output().map_err(failed)?;
     if output.status.success() {
         return Ok(output.stdout);
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(Error::Program { program, why: format!("ended with {}: {}", output.status, said.trim()) })
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(Error::Program { program, why: format!("ended with {}: {}", output.status, stderr.trim()) })
 }
 
-/// The end of a log, for error messages.
+/// The end of a log, to add to an error message. An unreadable log gives no text, so that it does not hide that error.
 pub fn last_lines(path: &Path) -> String {
     const LINES: usize = 12;
+
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    lines.get(lines.len().saturating_sub(LINES)..).unwrap_or(&[]).join("\n")
+    lines[lines.len().saturating_sub(LINES)..].join("\n")
 }
 
 /// Keeps this thread, and those that it starts, from waiting for the disks or files that they serve when they ask for memory.
@@ -85,7 +91,8 @@ pub fn become_io_flusher() -> Result<(), String> {
     })
 }
 
-/// Starts a thread.
+/// Starts a named thread.
+// RENAME: spawn_thread
 pub fn thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -93,7 +100,8 @@ pub fn thread<T: Send + 'static>(
     Builder::new().name(name.into()).spawn(work).map_err(doing(format!("start thread {name}")))
 }
 
-/// The same, but a failure is only logged.
+/// Starts a named thread, and only logs a failure to do so.
+// RENAME: spawn_or_log
 pub fn beside<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -101,26 +109,38 @@ pub fn beside<T: Send + 'static>(
     thread(name, work).inspect_err(|error| tracing::error!("{error}")).ok()
 }
 
-/// Asks up to `at_once` of these at the same time, so that one that does not answer costs its own time only. The answers keep
-/// their order.
-pub fn ask_each<T: Sync, A: Send>(all: &[T], at_once: usize, ask: impl Fn(&T) -> A + Sync) -> Vec<A> {
-    let next = AtomicUsize::new(0);
+/// Applies `map` to all items on up to `threads_max` threads, so that a slow item does not hold up the others. The results are
+/// in the order of the items.
+// RENAME: parallel_map
+pub fn ask_each<T: Sync, R: Send>(items: &[T], threads_max: usize, map: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    let next_index = AtomicUsize::new(0);
     let work = || {
-        let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        Vec::from_iter(taken.map_while(|at| Some((at, ask(all.get(at)?)))))
+        let mut results = Vec::new();
+        loop {
+            let index = next_index.fetch_add(1, Ordering::Relaxed);
+            let Some(item) = items.get(index) else { return results };
+            results.push((index, map(item)));
+        }
     };
-    let mut answers = std::thread::scope(|scope| {
-        // This thread takes part, so all are asked even if no other can be started.
-        let start = |_| Builder::new().name("ask".into()).spawn_scoped(scope, work).ok();
-        let others: Vec<_> = (1..all.len().min(at_once)).filter_map(start).collect();
-        let mut answers = work();
-        answers.extend(
-            others.into_iter().flat_map(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic))),
-        );
-        answers
+
+    let mut results = std::thread::scope(|scope| {
+        // This thread takes part, so all items are done even if no worker can be started.
+        let mut workers = Vec::new();
+        for _ in 1..items.len().min(threads_max) {
+            if let Ok(worker) = Builder::new().name("ask".into()).spawn_scoped(scope, work) {
+                workers.push(worker);
+            }
+        }
+
+        let mut results = work();
+        for worker in workers {
+            results.extend(worker.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        }
+        results
     });
-    answers.sort_by_key(|(at, _)| *at);
-    answers.into_iter().map(|(_, answer)| answer).collect()
+
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 #[cfg(test)]

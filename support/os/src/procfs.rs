@@ -2,76 +2,99 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 /// Ticks per second of the times in `/proc/PID/stat`: a fixed part of the kernel's user interface on
 /// every architecture that this runs on.
 const TICKS_PER_SECOND: u64 = 100;
 
+// The fields of `/proc/PID/stat`, named and numbered as in proc(5).
+const STATE: usize = 3;
+const PGRP: usize = 5;
+const TPGID: usize = 8;
+const MINFLT: usize = 10;
+const UTIME: usize = 14;
+const STIME: usize = 15;
+const CUTIME: usize = 16;
+const CSTIME: usize = 17;
+
 /// Whether this process may read its terminal: one in the background would be stopped by that.
 pub fn is_in_foreground() -> bool {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let field = |at: usize| stat.rsplit(')').next()?.split_whitespace().nth(at);
-    // Its process group, and the terminal's.
-    field(2) == field(5)
+    // Without `/proc` there is no way to tell, and the foreground is the usual case.
+    let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else { return true };
+    stat_text(&stat, PGRP) == stat_text(&stat, TPGID)
 }
 
-/// The kernel writes blanks and backslashes in paths as three octal digits.
+/// Decodes a path from `/proc`, where the kernel writes blanks and backslashes as a backslash and three octal digits.
+// RENAME: unescape
 pub fn unescaped(text: &str) -> String {
     let mut out = Vec::new();
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
-        let digits = after.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()).filter(|_| *first == b'\\') {
-            Some(byte) => {
-                out.push(byte);
-                rest = after.get(3..).unwrap_or_default();
-            }
-            None => {
-                out.push(*first);
-                rest = after;
-            }
+        if *first == b'\\'
+            && let Some((digits, after_digits)) = after.split_at_checked(3)
+            && let Some(byte) = parse_octal(digits)
+        {
+            out.push(byte);
+            rest = after_digits;
+        } else {
+            out.push(*first);
+            rest = after;
         }
     }
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// CPU time.
+fn parse_octal(digits: &[u8]) -> Option<u8> {
+    let digits = std::str::from_utf8(digits).ok()?;
+    u8::from_str_radix(digits, 8).ok()
+}
+
+/// The CPU time of a process, in user mode and in the kernel together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CpuTime {
-    /// In user mode and in the kernel, all threads (io_uring's workers too), ended ones included.
+    /// The time of all its threads, including io_uring's workers and threads that have exited.
     pub own: Duration,
-    /// The same of children that were waited for.
+    /// The time of the children that it has waited for.
     pub children: Duration,
 }
 
 impl CpuTime {
-    /// Both.
     pub fn total(&self) -> Duration {
         self.own + self.children
     }
 }
 
-fn bad(pid: u32) -> io::Error {
+fn malformed(pid: u32) -> io::Error {
     io::Error::other(format!("/proc/{pid}/stat has an unknown form"))
 }
 
 /// CPU time of a process so far. Also answers for one that has ended and not been waited for.
 pub fn cpu_time(pid: u32) -> io::Result<CpuTime> {
-    parse_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat"))?).ok_or_else(|| bad(pid))
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    parse_stat(&stat).ok_or_else(|| malformed(pid))
 }
 
-/// A numeric field of a `stat` file, by its number in proc(5).
-fn stat_field(text: &str, field: usize) -> Option<u64> {
-    // The name, in parentheses, may contain anything: fields are counted after the last one, from the third on.
-    text.rsplit_once(')')?.1.split_whitespace().nth(field - 3)?.parse().ok()
+/// A field of a `stat` file, by its number in proc(5).
+fn stat_text(stat: &str, field: usize) -> Option<&str> {
+    // The command's name, in parentheses, may contain anything, so fields are counted from the last closing parenthesis.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name.split_whitespace().nth(field - STATE)
 }
 
-fn parse_stat(text: &str) -> Option<CpuTime> {
-    // utime, stime, cutime and cstime are fields 14 to 17.
-    let ticks = |field| stat_field(text, field);
-    let time = |ticks: u64| Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND);
-    Some(CpuTime { own: time(ticks(14)? + ticks(15)?), children: time(ticks(16)? + ticks(17)?) })
+fn stat_number(stat: &str, field: usize) -> Option<u64> {
+    stat_text(stat, field)?.parse().ok()
+}
+
+fn ticks_to_duration(ticks: u64) -> Duration {
+    Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
+}
+
+fn parse_stat(stat: &str) -> Option<CpuTime> {
+    let own = stat_number(stat, UTIME)? + stat_number(stat, STIME)?;
+    let children = stat_number(stat, CUTIME)? + stat_number(stat, CSTIME)?;
+    Some(CpuTime { own: ticks_to_duration(own), children: ticks_to_duration(children) })
 }
 
 /// What a thread has used.
@@ -84,7 +107,7 @@ pub struct ThreadUsage {
 }
 
 impl ThreadUsage {
-    /// What has come since an earlier reading, if the thread existed then.
+    /// The usage since an earlier reading, or all of it if the thread did not exist then.
     pub fn since(&self, earlier: Option<&Self>) -> Self {
         let earlier = earlier.copied().unwrap_or_default();
         Self {
@@ -96,17 +119,25 @@ impl ThreadUsage {
 
 /// The threads of a process, by their numbers. Those that end meanwhile are left out.
 pub fn thread_usage(pid: u32) -> io::Result<BTreeMap<u32, ThreadUsage>> {
-    const MINFLT: usize = 10;
+    let mut threads = BTreeMap::new();
+    for task in std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
+        if let Ok(tid) = task.file_name().to_string_lossy().parse()
+            && let Some(usage) = read_thread_usage(&task.path())
+        {
+            threads.insert(tid, usage);
+        }
+    }
 
-    let usage = |task: std::fs::DirEntry| {
-        let read = |name| std::fs::read_to_string(task.path().join(name)).ok();
-        let cpu = Duration::from_nanos(read("schedstat")?.split_whitespace().next()?.parse().ok()?);
-        let page_faults = stat_field(&read("stat")?, MINFLT)?;
-        Some((task.file_name().to_str()?.parse().ok()?, ThreadUsage { cpu, page_faults }))
-    };
-    let threads: BTreeMap<_, _> =
-        std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().filter_map(usage).collect();
-    if threads.is_empty() { Err(bad(pid)) } else { Ok(threads) }
+    if threads.is_empty() { Err(malformed(pid)) } else { Ok(threads) }
+}
+
+/// Returns `None` if the thread has exited.
+fn read_thread_usage(task: &Path) -> Option<ThreadUsage> {
+    let schedstat = std::fs::read_to_string(task.join("schedstat")).ok()?;
+    let cpu_ns = schedstat.split_whitespace().next()?.parse().ok()?;
+
+    let stat = std::fs::read_to_string(task.join("stat")).ok()?;
+    Some(ThreadUsage { cpu: Duration::from_nanos(cpu_ns), page_faults: stat_number(&stat, MINFLT)? })
 }
 
 /// CPU time that the whole machine has been at work: all processes, the kernel's own threads and its interrupts.
@@ -116,37 +147,42 @@ pub fn busy_time() -> io::Result<Duration> {
 }
 
 fn parse_busy(text: &str) -> Option<Duration> {
-    // user, nice, system, idle, iowait, irq, softirq, steal; time of guests is in user already.
     let fields = text.lines().next()?.strip_prefix("cpu ")?.split_whitespace();
     let ticks: Vec<u64> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
-    let [user, nice, system, _idle, _waiting, irq, softirq, ..] = ticks.as_slice() else { return None };
-    Some(Duration::from_millis((user + nice + system + irq + softirq) * 1000 / TICKS_PER_SECOND))
+
+    // The time of guests is part of `user` already.
+    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = ticks.as_slice() else { return None };
+    Some(ticks_to_duration(user + nice + system + irq + softirq))
 }
 
 /// Resident memory in bytes.
 pub fn resident_bytes(pid: u32) -> io::Result<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = text
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))
-        .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    kib.map(|kib| kib * 1024).ok_or_else(|| bad(pid))
+    let kib = parse_resident_kib(&text).ok_or_else(|| malformed(pid))?;
+    Ok(kib * 1024)
+}
+
+fn parse_resident_kib(status: &str) -> Option<u64> {
+    let value = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    value.split_whitespace().next()?.parse().ok()
 }
 
 /// Whether the kernel ignores this process's limit on locked memory: it has CAP_IPC_LOCK, and not only within a user
 /// namespace of its own.
 pub fn locks_without_limit() -> bool {
+    // If a file cannot be read, the limit is assumed to apply.
     let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
     may_lock(&read("status"), &read("uid_map"))
 }
 
 fn may_lock(status: &str, uid_map: &str) -> bool {
     const CAP_IPC_LOCK: u64 = 1 << 14;
-    // The first user namespace maps every number to itself.
-    let is_first = uid_map.split_whitespace().eq(["0", "0", "4294967295"]);
+
+    // The initial user namespace maps every uid to itself.
+    let is_initial_namespace = uid_map.split_whitespace().eq(["0", "0", "4294967295"]);
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let bits = effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
-    is_first && bits.is_some_and(|bits| bits & CAP_IPC_LOCK != 0)
+    is_initial_namespace && bits.is_some_and(|bits| bits & CAP_IPC_LOCK != 0)
 }
 
 #[cfg(test)]

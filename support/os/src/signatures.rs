@@ -1,9 +1,9 @@
-//! What others keep on disks: file systems, volumes and partition tables, told by the magic numbers at their places.
+//! Recognises file systems, volumes and partition tables on a disk by their magic numbers.
 //!
-//! The table is our own, so that nothing has to be installed for it. It is there for names: a disk counts as blank only
-//! when its first and last MiB hold nothing but zeroes as well, so what the table does not know is not taken either.
+//! The table is built in, so that nothing has to be installed. It serves to name what is found: a disk counts as blank only if
+//! its first and last MiB are all zeroes too, so a format that the table lacks is not overwritten either.
 
-use Place::{End, Start};
+use MagicOffset::{End, Start};
 use serde::Serialize;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 
 /// Where a magic number lies.
 #[derive(Clone, Copy)]
-enum Place {
+enum MagicOffset {
     /// This many bytes from the disk's start.
     Start(u64),
     /// This many bytes before the last multiple of `align` on the disk.
@@ -34,63 +34,78 @@ const BTRFS: &str = "btrfs";
 const MD_MAGIC: &[u8] = b"\xfc\x4e\x2b\xa9";
 const LVM_TYPE: &[u8] = b"LVM2 001";
 
-/// Names, places and magic numbers.
-const KNOWN: &[(&str, Place, &[u8])] = &[
-    (GPT, Start(512), b"EFI PART"),
-    (GPT, Start(4 * KIB), b"EFI PART"),
-    (GPT, End { align: 512, back: 512 }, b"EFI PART"),
-    (GPT, End { align: 4 * KIB, back: 4 * KIB }, b"EFI PART"),
-    (LUKS, Start(0), b"LUKS\xba\xbe"),
-    (LUKS, Start(16 * KIB), b"SKUL\xba\xbe"),
-    ("BitLocker encryption", Start(3), b"-FVE-FS-"),
-    ("LVM physical volume", Start(24), LVM_TYPE),
-    ("LVM physical volume", Start(512 + 24), LVM_TYPE),
-    ("LVM physical volume", Start(1024 + 24), LVM_TYPE),
-    ("LVM physical volume", Start(1536 + 24), LVM_TYPE),
-    (MD, Start(0), MD_MAGIC),
-    (MD, Start(4 * KIB), MD_MAGIC),
-    (MD, End { align: 4 * KIB, back: 8 * KIB }, MD_MAGIC),
-    (MD, End { align: 64 * KIB, back: 64 * KIB }, MD_MAGIC),
-    ("Intel RAID member", End { align: 512, back: 1024 }, b"Intel Raid ISM Cfg Sig. "),
-    ("DDF RAID member", End { align: 512, back: 512 }, b"\xde\x11\xde\x11"),
-    ("bcache", Start(4 * KIB + 24), b"\xc6\x85\x73\xf6\x4e\x1a\x45\xca\x82\x65\xf5\x7f\x48\xba\x6d\x81"),
-    ("bcachefs", Start(4 * KIB + 24), b"\xc6\x85\x73\xf6\x66\xce\x90\xa9\xd9\x6a\x60\xcf\x80\x3d\xf7\xef"),
-    ("Ceph OSD", Start(0), b"bluestore block device"),
-    ("Oracle ASM disk", Start(32), b"ORCLDISK"),
-    ("Stratis member", Start(512), b"!Stra0tis\x86\xff\x02^\x41rh"),
-    ("VMware volume", Start(MIB), b"\x0d\xd0\x01\xc0"),
-    ("VMware file system", Start(2 * MIB), b"\x5e\xf1\xab\x2f"),
-    (BTRFS, Start(64 * KIB + 64), b"_BHRfS_M"),
-    (BTRFS, Start(64 * MIB + 64), b"_BHRfS_M"),
-    (BTRFS, Start((256 << 30) + 64), b"_BHRfS_M"),
-    ("XFS", Start(0), b"XFSB"),
-    ("ext2, ext3 or ext4", Start(KIB + 56), b"\x53\xef"),
-    ("swap space", Start(4 * KIB - 10), b"SWAPSPACE2"),
-    ("swap space", Start(64 * KIB - 10), b"SWAPSPACE2"),
-    ("NTFS", Start(3), b"NTFS    "),
-    ("ReFS", Start(3), b"ReFS"),
-    ("exFAT", Start(3), b"EXFAT   "),
-    ("FAT", Start(54), b"FAT1"),
-    ("FAT", Start(82), b"FAT32"),
-    ("APFS", Start(32), b"NXSB"),
-    ("HFS+", Start(KIB), b"H+"),
-    ("F2FS", Start(KIB), b"\x10\x20\xf5\xf2"),
-    ("NILFS2", Start(KIB + 6), b"\x34\x34"),
-    ("EROFS", Start(KIB), b"\xe2\xe1\xf5\xe0"),
-    ("OCFS2", Start(8 * KIB), b"OCFSV2"),
-    ("GFS2", Start(64 * KIB), b"\x01\x16\x19\x70"),
-    ("JFS", Start(32 * KIB), b"JFS1"),
-    ("ReiserFS", Start(64 * KIB + 52), b"ReIsEr"),
-    ("ISO 9660", Start(32 * KIB + 1), b"CD001"),
-    ("UDF", Start(32 * KIB + 1), b"BEA01"),
-    ("SquashFS", Start(0), b"hsqs"),
-    ("qcow2 image", Start(0), b"QFI\xfb"),
-];
-/// Also the end of many file systems' first sector: a table only where nothing else was found.
-const BOOT_SECTOR: (&str, Place, &[u8]) = (DOS, Start(510), b"\x55\xaa");
+/// The magic number of a format.
+struct Magic {
+    what: &'static str,
+    position: MagicOffset,
+    bytes: &'static [u8],
+}
 
-/// ZFS has four labels, the second half of each a ring of blocks with this number, in the byte order of their writer.
-const ZFS_LABELS: [Place; 4] = [
+const fn magic(what: &'static str, position: MagicOffset, bytes: &'static [u8]) -> Magic {
+    Magic { what, position, bytes }
+}
+
+const KNOWN: &[Magic] = &[
+    magic(GPT, Start(512), b"EFI PART"),
+    magic(GPT, Start(4 * KIB), b"EFI PART"),
+    magic(GPT, End { align: 512, back: 512 }, b"EFI PART"),
+    magic(GPT, End { align: 4 * KIB, back: 4 * KIB }, b"EFI PART"),
+    magic(LUKS, Start(0), b"LUKS\xba\xbe"),
+    magic(LUKS, Start(16 * KIB), b"SKUL\xba\xbe"),
+    magic("BitLocker encryption", Start(3), b"-FVE-FS-"),
+    magic("LVM physical volume", Start(24), LVM_TYPE),
+    magic("LVM physical volume", Start(512 + 24), LVM_TYPE),
+    magic("LVM physical volume", Start(1024 + 24), LVM_TYPE),
+    magic("LVM physical volume", Start(1536 + 24), LVM_TYPE),
+    magic(MD, Start(0), MD_MAGIC),
+    magic(MD, Start(4 * KIB), MD_MAGIC),
+    magic(MD, End { align: 4 * KIB, back: 8 * KIB }, MD_MAGIC),
+    magic(MD, End { align: 64 * KIB, back: 64 * KIB }, MD_MAGIC),
+    magic("Intel RAID member", End { align: 512, back: 1024 }, b"Intel Raid ISM Cfg Sig. "),
+    magic("DDF RAID member", End { align: 512, back: 512 }, b"\xde\x11\xde\x11"),
+    magic("bcache", Start(4 * KIB + 24), b"\xc6\x85\x73\xf6\x4e\x1a\x45\xca\x82\x65\xf5\x7f\x48\xba\x6d\x81"),
+    magic(
+        "bcachefs",
+        Start(4 * KIB + 24),
+        b"\xc6\x85\x73\xf6\x66\xce\x90\xa9\xd9\x6a\x60\xcf\x80\x3d\xf7\xef",
+    ),
+    magic("Ceph OSD", Start(0), b"bluestore block device"),
+    magic("Oracle ASM disk", Start(32), b"ORCLDISK"),
+    magic("Stratis member", Start(512), b"!Stra0tis\x86\xff\x02^\x41rh"),
+    magic("VMware volume", Start(MIB), b"\x0d\xd0\x01\xc0"),
+    magic("VMware file system", Start(2 * MIB), b"\x5e\xf1\xab\x2f"),
+    magic(BTRFS, Start(64 * KIB + 64), b"_BHRfS_M"),
+    magic(BTRFS, Start(64 * MIB + 64), b"_BHRfS_M"),
+    magic(BTRFS, Start((256 << 30) + 64), b"_BHRfS_M"),
+    magic("XFS", Start(0), b"XFSB"),
+    magic("ext2, ext3 or ext4", Start(KIB + 56), b"\x53\xef"),
+    magic("swap space", Start(4 * KIB - 10), b"SWAPSPACE2"),
+    magic("swap space", Start(64 * KIB - 10), b"SWAPSPACE2"),
+    magic("NTFS", Start(3), b"NTFS    "),
+    magic("ReFS", Start(3), b"ReFS"),
+    magic("exFAT", Start(3), b"EXFAT   "),
+    magic("FAT", Start(54), b"FAT1"),
+    magic("FAT", Start(82), b"FAT32"),
+    magic("APFS", Start(32), b"NXSB"),
+    magic("HFS+", Start(KIB), b"H+"),
+    magic("F2FS", Start(KIB), b"\x10\x20\xf5\xf2"),
+    magic("NILFS2", Start(KIB + 6), b"\x34\x34"),
+    magic("EROFS", Start(KIB), b"\xe2\xe1\xf5\xe0"),
+    magic("OCFS2", Start(8 * KIB), b"OCFSV2"),
+    magic("GFS2", Start(64 * KIB), b"\x01\x16\x19\x70"),
+    magic("JFS", Start(32 * KIB), b"JFS1"),
+    magic("ReiserFS", Start(64 * KIB + 52), b"ReIsEr"),
+    magic("ISO 9660", Start(32 * KIB + 1), b"CD001"),
+    magic("UDF", Start(32 * KIB + 1), b"BEA01"),
+    magic("SquashFS", Start(0), b"hsqs"),
+    magic("qcow2 image", Start(0), b"QFI\xfb"),
+];
+
+/// The first sector of many file systems ends like this too, so it counts as a partition table only if nothing else is found.
+const BOOT_SECTOR: Magic = magic(DOS, Start(510), b"\x55\xaa");
+
+/// ZFS has four labels. The second half of each is a ring of uberblocks, which begin with the magic in their writer's byte order.
+const ZFS_LABELS: [MagicOffset; 4] = [
     Start(0),
     Start(256 * KIB),
     End { align: 256 * KIB, back: 512 * KIB },
@@ -100,9 +115,9 @@ const ZFS_RING: std::ops::Range<u64> = 128 * KIB..256 * KIB;
 const ZFS_BLOCK: usize = 1 << 10;
 const ZFS_MAGIC: u64 = 0x00ba_b10c;
 
-impl Place {
-    /// The first byte, on a disk of this size.
-    fn on(self, bytes: u64) -> Option<u64> {
+impl MagicOffset {
+    /// The offset on a disk of this size, or `None` if it would lie before the disk's start.
+    fn resolve(self, bytes: u64) -> Option<u64> {
         match self {
             Start(at) => Some(at),
             End { align, back } => (bytes - bytes % align).checked_sub(back),
@@ -110,12 +125,12 @@ impl Place {
     }
 }
 
-/// Something of others on a disk.
+/// Foreign data that was found on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Signature {
-    /// What it is.
+    /// The name of the format.
     pub what: &'static str,
-    /// Where it was recognised.
+    /// The offset at which it was recognised.
     pub at: u64,
 }
 
@@ -137,7 +152,8 @@ impl fmt::Display for Signature {
     }
 }
 
-/// For a sentence: the first of each kind.
+/// Lists the first signature of each format, for a message.
+// RENAME: describe_signatures
 pub fn listed(found: &[Signature]) -> String {
     let mut first = Vec::<Signature>::new();
     for signature in found {
@@ -153,27 +169,38 @@ pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK_BYTES).all(|block| [0; BLOCK_BYTES].starts_with(block))
 }
 
-/// An open block device or file, with its size to the byte.
+/// The first or the last MiB of a disk.
+struct Edge {
+    offset: u64,
+    bytes: Vec<u8>,
+}
+
+/// An open block device or file, with its exact size.
 pub struct Disk<'a> {
     file: &'a File,
     bytes: u64,
 }
 
 impl<'a> Disk<'a> {
-    /// Finds out the size.
     pub fn new(mut file: &'a File) -> io::Result<Self> {
         let bytes = io::Seek::seek(&mut file, io::SeekFrom::End(0))?;
         Ok(Self { file, bytes })
     }
 
-    /// What others have left: known signatures, or else the first byte that is not zero in the first and last MiB.
-    /// Nothing on a blank disk.
+    /// Finds foreign data: known signatures, or else the first non-zero byte in each of the first and last MiB. A blank disk has none.
+    // RENAME: find_foreign
     pub fn foreign(&self) -> io::Result<Vec<Signature>> {
         let mut found = self.known()?;
-        if found.is_empty() {
-            for (at, bytes) in self.edges()?.into_iter().filter(|(_, bytes)| !is_zero(bytes)) {
-                let data = bytes.iter().position(|byte| *byte != 0);
-                found.extend(data.map(|first| Signature { what: "unknown data", at: at + first as u64 }));
+        if !found.is_empty() {
+            return Ok(found);
+        }
+
+        for edge in self.edges()? {
+            // `is_zero` is much faster than the search, and most edges are blank.
+            if !is_zero(&edge.bytes)
+                && let Some(first) = edge.bytes.iter().position(|byte| *byte != 0)
+            {
+                found.push(Signature { what: "unknown data", at: edge.offset + first as u64 });
             }
         }
         Ok(found)
@@ -182,18 +209,20 @@ impl<'a> Disk<'a> {
     /// Makes the disk blank: zeroes over every known signature and over the first and last MiB.
     pub fn erase(&self) -> io::Result<()> {
         self.forget(&self.known()?)?;
-        for (at, bytes) in self.edges()? {
+
+        for Edge { offset, bytes } in self.edges()? {
             // Zeroes are left alone: they may be holes in a file.
-            for (nth, piece) in bytes.chunks(BLOCK_BYTES).enumerate() {
+            for (index, piece) in bytes.chunks(BLOCK_BYTES).enumerate() {
                 if !is_zero(piece) {
-                    self.file.write_all_at(&vec![0; piece.len()], at + (nth * BLOCK_BYTES) as u64)?;
+                    self.file.write_all_at(&vec![0; piece.len()], offset + (index * BLOCK_BYTES) as u64)?;
                 }
             }
         }
         self.file.sync_all()
     }
 
-    /// Writes zeroes over the blocks in which these begin.
+    /// Writes zeroes over the blocks in which these signatures begin.
+    // RENAME: wipe_signatures
     pub fn forget(&self, found: &[Signature]) -> io::Result<()> {
         let block = BLOCK_BYTES as u64;
         for Signature { at, .. } in found {
@@ -205,49 +234,53 @@ impl<'a> Disk<'a> {
     }
 
     /// Known signatures, wherever they are.
+    // RENAME: find_known
     pub fn known(&self) -> io::Result<Vec<Signature>> {
         let mut found = Vec::<Signature>::new();
-        for (what, place, magic) in KNOWN {
-            if let Some(at) = self.holds(*place, magic)? {
-                found.push(Signature { what, at });
-            }
+        for magic in KNOWN {
+            found.extend(self.probe(magic)?);
         }
         for label in ZFS_LABELS {
-            found.extend(self.zfs_blocks(label)?);
+            found.extend(self.zfs_uberblocks(label)?);
         }
-        let (what, place, magic) = BOOT_SECTOR;
-        if found.is_empty()
-            && let Some(at) = self.holds(place, magic)?
-        {
-            found.push(Signature { what, at });
+
+        if found.is_empty() {
+            found.extend(self.probe(&BOOT_SECTOR)?);
         }
         Ok(found)
     }
 
-    fn zfs_blocks(&self, label: Place) -> io::Result<Vec<Signature>> {
-        let Some(label) = label.on(self.bytes) else { return Ok(Vec::new()) };
+    fn zfs_uberblocks(&self, label: MagicOffset) -> io::Result<Vec<Signature>> {
+        let Some(label) = label.resolve(self.bytes) else { return Ok(Vec::new()) };
         let start = label + ZFS_RING.start;
         let ring = self.read(start, (ZFS_RING.end - ZFS_RING.start) as usize)?;
-        let is_block = |block: &[u8]| {
-            [ZFS_MAGIC.to_le_bytes(), ZFS_MAGIC.to_be_bytes()].iter().any(|magic| block.starts_with(magic))
-        };
-        let blocks = ring.chunks(ZFS_BLOCK).enumerate().filter(|(_, block)| is_block(block));
-        Ok(blocks.map(|(nth, _)| Signature { what: ZFS, at: start + (nth * ZFS_BLOCK) as u64 }).collect())
+
+        let mut found = Vec::new();
+        for (index, block) in ring.chunks(ZFS_BLOCK).enumerate() {
+            if block.starts_with(&ZFS_MAGIC.to_le_bytes()) || block.starts_with(&ZFS_MAGIC.to_be_bytes()) {
+                found.push(Signature { what: ZFS, at: start + (index * ZFS_BLOCK) as u64 });
+            }
+        }
+        Ok(found)
     }
 
-    /// Where the magic number is, if it is there.
-    fn holds(&self, place: Place, magic: &[u8]) -> io::Result<Option<u64>> {
-        let Some(at) = place.on(self.bytes) else { return Ok(None) };
-        Ok((self.read(at, magic.len())? == magic).then_some(at))
+    fn probe(&self, magic: &Magic) -> io::Result<Option<Signature>> {
+        let Some(at) = magic.position.resolve(self.bytes) else { return Ok(None) };
+        if self.read(at, magic.bytes.len())? != magic.bytes {
+            return Ok(None);
+        }
+        Ok(Some(Signature { what: magic.what, at }))
     }
 
-    /// The disk's first and last bytes, and where they begin.
-    fn edges(&self) -> io::Result<[(u64, Vec<u8>); 2]> {
-        let last = self.bytes.saturating_sub(EDGE_BYTES).max(EDGE_BYTES.min(self.bytes));
-        Ok([(0, self.read(0, EDGE_BYTES as usize)?), (last, self.read(last, EDGE_BYTES as usize)?)])
+    /// Reads both edges. On a small disk the second is shortened, so that they do not overlap.
+    fn edges(&self) -> io::Result<[Edge; 2]> {
+        let tail_offset = self.bytes.saturating_sub(EDGE_BYTES).max(EDGE_BYTES.min(self.bytes));
+        let head = Edge { offset: 0, bytes: self.read(0, EDGE_BYTES as usize)? };
+        let tail = Edge { offset: tail_offset, bytes: self.read(tail_offset, EDGE_BYTES as usize)? };
+        Ok([head, tail])
     }
 
-    /// As many bytes as there are.
+    /// Reads up to `len` bytes, stopping at the disk's end.
     fn read(&self, at: u64, len: usize) -> io::Result<Vec<u8>> {
         let len = (len as u64).min(self.bytes.saturating_sub(at)) as usize;
         let mut bytes = vec![0; len];
@@ -271,11 +304,11 @@ mod tests {
 
     #[test]
     fn every_known_signature_is_named_and_erased() {
-        for (what, place, magic) in KNOWN.iter().chain([&BOOT_SECTOR]) {
-            let at = place.on(BYTES).unwrap();
+        for Magic { what, position, bytes: magic } in KNOWN.iter().chain([&BOOT_SECTOR]) {
+            let at = position.resolve(BYTES).unwrap();
             let file = sparse(BYTES.max(at + 4096));
             let disk = Disk::new(&file).unwrap();
-            let at = place.on(disk.bytes).unwrap();
+            let at = position.resolve(disk.bytes).unwrap();
             file.write_all_at(magic, at).unwrap();
             assert_eq!(disk.foreign().unwrap(), [Signature { what, at }]);
             disk.erase().unwrap();
@@ -290,7 +323,7 @@ mod tests {
         {
             let file = sparse(BYTES);
             let disk = Disk::new(&file).unwrap();
-            let at = label.on(BYTES).unwrap() + 128 * KIB + 77 * KIB;
+            let at = label.resolve(BYTES).unwrap() + 128 * KIB + 77 * KIB;
             file.write_all_at(magic, at).unwrap();
             assert_eq!(disk.foreign().unwrap(), [Signature { what: ZFS, at }]);
             disk.erase().unwrap();

@@ -4,32 +4,34 @@ use crate::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether work was asked to stop. Clones see the same flag.
+/// A cancellation token. Clones share the same flag.
 #[derive(Clone, Debug)]
 pub struct Stop(Arc<AtomicBool>);
 
 impl Stop {
-    /// One that is asked for by setting this flag.
+    /// Creates a token that is cancelled by setting `flag`, as a signal handler does.
+    // RENAME: from_flag
     pub fn by(flag: Arc<AtomicBool>) -> Self {
         Self(flag)
     }
 
-    /// Only `ask` asks for it.
+    /// Creates a token that no signal cancels.
     pub fn never() -> Self {
         Self(Arc::new(AtomicBool::new(false)))
     }
 
-    /// Asks for it from within the process.
+    /// Requests the stop from within the process.
+    // RENAME: request
     pub fn ask(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it was asked for.
+    // RENAME: is_requested
     pub fn asked(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// An error once it was asked for.
+    /// Fails with [`Error::Interrupted`] once a stop was requested.
     pub fn check(&self) -> Result<(), Error> {
         if self.asked() { Err(Error::Interrupted) } else { Ok(()) }
     }

@@ -4,7 +4,7 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use client::{ImageScan, Question, ScanWindow};
+use client::{ImageScan, Question, ScanResult, ScanWindow};
 use placement::Image;
 use placement::layers::Snapshot;
 use serde::Serialize;
@@ -13,140 +13,181 @@ use std::ops::Range;
 use support_os::Stop;
 use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 
-/// Neighbouring blocks of one kind.
+/// A run of adjacent blocks that either all hold data or all read as zeroes. Offset and length are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Extent {
-    /// Bytes from the start of the image.
     pub offset: u64,
-    /// Bytes.
     pub length: u64,
-    /// Whether they are stored. The others read as zeroes.
+    /// Whether the blocks are stored. If not, they read as zeroes.
     pub data: bool,
 }
 
-/// One window of the list.
+/// Bit masks over the blocks of one object.
+#[derive(Clone, Copy, Default)]
+struct ObjectMasks {
+    changed: u32,
+    /// The changed blocks that hold data.
+    data: u32,
+}
+
+impl ObjectMasks {
+    /// One extent for each changed block of the object at `index`.
+    fn blocks(self, index: u64) -> impl Iterator<Item = Extent> {
+        wire::layers::blocks(self.changed).map(move |block| Extent {
+            offset: index * OBJECT_BYTES as u64 + (block * BLOCK_BYTES) as u64,
+            length: BLOCK_BYTES as u64,
+            data: self.data & (1 << block) != 0,
+        })
+    }
+}
+
+/// One window of the list of changed blocks.
 #[derive(Default)]
-pub struct Changes {
-    /// By object: a mask of blocks, and of those among them that hold data.
-    masks: BTreeMap<u64, (u32, u32)>,
+pub struct ChangedBlocks {
+    /// The key is the object's index.
+    masks: BTreeMap<u64, ObjectMasks>,
     /// The byte at which the next window begins, if there is one.
     pub next: Option<u64>,
 }
 
 /// A snapshot, or an image as it is now.
 #[derive(Clone, Copy)]
-pub struct Subject<'a> {
-    /// The image.
+pub struct ImageView<'a> {
     pub image: &'a Image,
-    /// Which snapshot.
     pub snapshot: Option<Layer>,
-    /// A handle of it.
     pub open: OpenImage,
 }
 
-impl Subject<'_> {
+impl ImageView<'_> {
     /// Whether an image has the size and the blocks of one of its snapshots.
     pub fn is_equal_to(self, cluster: &mut Cluster, snapshot: &Snapshot, stop: &Stop) -> Result<bool, Error> {
-        let changes = Changes::find(cluster, self, Some(snapshot.lineage.layer), 0, stop)?;
+        let changes = ChangedBlocks::find(cluster, self, Some(snapshot.lineage.layer), 0, stop)?;
         // A window begins with the first difference, so no later one is needed.
         let first = changes.extents(0..self.image.size_bytes, OBJECT_BYTES as u64).next();
         Ok(first.is_none() && self.image.disk_bytes() == snapshot.disk_bytes)
     }
 }
 
-impl Changes {
-    /// The window from this byte on, of the blocks that may differ from another snapshot of the image. Without one, of all that
-    /// it or its ancestors have. Nothing may be in flight.
+impl ChangedBlocks {
+    /// Lists the window from byte `from` on of the blocks that may differ from the snapshot `since`. Without `since`, lists all
+    /// blocks of the image and its ancestors. Nothing may be in flight.
     pub fn find(
         cluster: &mut Cluster,
-        subject: Subject<'_>,
+        view: ImageView<'_>,
         since: Option<Layer>,
         from: u64,
         stop: &Stop,
     ) -> Result<Self, Error> {
-        let Subject { image, snapshot, open } = subject;
+        let ImageView { image, snapshot, open } = view;
         let window = ScanWindow::new(from / OBJECT_BYTES as u64, cluster.window_objects);
-        let ancestors = if since.is_none() { cluster.ancestors(image.id)? } else { Vec::new() };
-        // The oldest first: a flatten that runs meanwhile moves blocks to those that are asked later.
-        let inherited = ancestors.iter().rev().map(|parent| (parent.pool, parent.image, Some(parent.layer)));
+
+        let mut scans = Vec::new();
+        if since.is_none() {
+            // The oldest ancestor comes first: a concurrent flatten moves blocks to images that are scanned later.
+            for parent in cluster.ancestors(image.id)?.iter().rev() {
+                let question = Question::Blocks { snapshot: Some(parent.layer), since };
+                scans.push(ImageScan { pool: parent.pool, image: parent.image, question });
+            }
+        }
+        scans.push(ImageScan {
+            pool: image.pool,
+            image: image.id,
+            question: Question::Blocks { snapshot, since },
+        });
 
         let mut changes = Self::default();
-        for (pool, image, snapshot) in inherited.chain([(image.pool, image.id, snapshot)]) {
-            let scan = ImageScan { pool, image, question: Question::Blocks { snapshot, since } };
-            let found = cluster.scan(open, scan, Some(window), || stop.asked());
+        for scan in scans {
+            let result = cluster.scan(open, scan, Some(window), || stop.asked());
+            // A cancelled scan fails as timed out, so the cancellation is reported first.
             stop.check()?;
-            let found = found?;
-            for (index, blocks, data) in found.blocks() {
-                let below = changes.masks.entry(index).or_default();
-                *below = (below.0 | blocks, below.1 & !blocks | data);
-            }
-
-            let surplus = changes.masks.keys().nth(cluster.window_objects.max(1)).copied();
-            let next_object = found.next_object().into_iter().chain(surplus).min();
-            changes.end_by(next_object.map(|index| index * OBJECT_BYTES as u64));
+            changes.overlay(&result?, cluster.window_objects);
         }
         Ok(changes)
     }
 
-    /// As `find`, and counts inherited blocks as data: a difference has those where the other snapshot has written over a
+    /// Adds the scan of a higher layer, and keeps the window within `objects_max`.
+    fn overlay(&mut self, above: &ScanResult, objects_max: usize) {
+        for (index, changed, data) in above.blocks() {
+            let masks = self.masks.entry(index).or_default();
+            masks.changed |= changed;
+            masks.data = (masks.data & !changed) | data;
+        }
+
+        if let Some(unscanned) = above.next_object() {
+            self.truncate(unscanned * OBJECT_BYTES as u64);
+        }
+        if let Some(&surplus) = self.masks.keys().nth(objects_max.max(1)) {
+            self.truncate(surplus * OBJECT_BYTES as u64);
+        }
+        // This scan may also have added objects past the end that an earlier one has set.
+        if let Some(end) = self.next {
+            self.truncate(end);
+        }
+    }
+
+    /// Like `find`, but counts inherited blocks as data. A difference has such blocks where `since` had overwritten data of the
     /// clone's parent.
     pub fn with_inherited(
         cluster: &mut Cluster,
-        subject: Subject<'_>,
+        view: ImageView<'_>,
         since: Option<Layer>,
         from: u64,
         stop: &Stop,
     ) -> Result<Self, Error> {
-        let mut changes = Self::find(cluster, subject, since, from, stop)?;
-        if since.is_some()
-            && changes.masks.values().any(|(blocks, data)| blocks != data)
-            && !cluster.ancestors(subject.image.id)?.is_empty()
-        {
-            let all = Self::find(cluster, subject, None, from, stop)?;
-            changes.end_by(all.next);
-            for (index, (_, stored)) in all.masks {
-                changes.masks.entry(index).and_modify(|(blocks, data)| *data = *blocks & stored);
+        let mut changes = Self::find(cluster, view, since, from, stop)?;
+        let may_inherit = since.is_some() && changes.masks.values().any(|masks| masks.changed != masks.data);
+        if !may_inherit || cluster.ancestors(view.image.id)?.is_empty() {
+            return Ok(changes);
+        }
+
+        let readable = Self::find(cluster, view, None, from, stop)?;
+        if let Some(end) = readable.next {
+            changes.truncate(end);
+        }
+        for (index, stored) in readable.masks {
+            if let Some(masks) = changes.masks.get_mut(&index) {
+                masks.data = masks.changed & stored.data;
             }
         }
         Ok(changes)
     }
 
-    /// The blocks of these ranges, as data.
+    /// Lists all blocks of these byte ranges as data.
     pub fn of_ranges(ranges: impl Iterator<Item = Range<u64>>) -> Self {
         let mut changes = Self::default();
         for offset in ranges.flat_map(|range| range.step_by(BLOCK_BYTES)) {
-            let (blocks, data) = changes.masks.entry(offset / OBJECT_BYTES as u64).or_default();
-            *blocks |= 1 << (offset % OBJECT_BYTES as u64 / BLOCK_BYTES as u64);
-            *data = *blocks;
+            let block = offset % OBJECT_BYTES as u64 / BLOCK_BYTES as u64;
+            let masks = changes.masks.entry(offset / OBJECT_BYTES as u64).or_default();
+            masks.changed |= 1 << block;
+            masks.data = masks.changed;
         }
         changes
     }
 
-    /// A window that is made of several scans reaches only as far as the shortest.
-    fn end_by(&mut self, next: Option<u64>) {
-        self.next = self.next.into_iter().chain(next).min();
-        if let Some(next) = self.next {
-            self.masks.split_off(&(next / OBJECT_BYTES as u64));
-        }
+    /// Ends the window at byte `end`, unless it ends earlier. A window made of several scans reaches only as far as the shortest.
+    fn truncate(&mut self, end: u64) {
+        let end = self.next.map_or(end, |earlier| earlier.min(end));
+        self.next = Some(end);
+        self.masks.split_off(&(end / OBJECT_BYTES as u64));
     }
 
-    /// What lies within a range, in order. No extent crosses a multiple of `grid`, which is whole objects.
+    /// The extents within a byte range, in order. None crosses a multiple of `grid`, which must be a multiple of the object size.
     pub fn extents(&self, within: Range<u64>, grid: u64) -> impl Iterator<Item = Extent> {
         let Range { start, end } = within;
-        let of_object = move |(index, &(blocks, data)): (&u64, &(u32, u32))| {
-            let first = index * OBJECT_BYTES as u64;
-            wire::layers::blocks(blocks)
-                .map(move |block| (first + (block * BLOCK_BYTES) as u64, data >> block & 1 == 1))
-        };
-        let blocks = self
+        let objects = start / OBJECT_BYTES as u64..end.max(start).div_ceil(OBJECT_BYTES as u64);
+        let mut blocks = self
             .masks
-            .range(start / OBJECT_BYTES as u64..end.max(start).div_ceil(OBJECT_BYTES as u64))
-            .flat_map(of_object);
-        let mut blocks = blocks.filter(move |(offset, _)| (start..end).contains(offset)).peekable();
+            .range(objects)
+            .flat_map(|(index, masks)| masks.blocks(*index))
+            .filter(move |block| (start..end).contains(&block.offset))
+            .peekable();
+
         std::iter::from_fn(move || {
-            let (offset, data) = blocks.next()?;
-            let mut next = offset + BLOCK_BYTES as u64;
-            while !next.is_multiple_of(grid) && blocks.next_if_eq(&(next, data)).is_some() {
+            let Extent { offset, length, data } = blocks.next()?;
+            let mut next = offset + length;
+            while !next.is_multiple_of(grid)
+                && blocks.next_if(|block| block.offset == next && block.data == data).is_some()
+            {
                 next += BLOCK_BYTES as u64;
             }
             Some(Extent { offset, length: next.min(end) - offset, data })

@@ -1,7 +1,7 @@
 //! The claim of a command on the target of a stream. `meta::txn::edit::claim` has its transactions.
 
 use super::format::Header;
-use super::receive::{Sent, Start};
+use super::receive::{Preparation, SendInfo};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::users::check_importable;
@@ -18,83 +18,103 @@ fn arrival(header: &Header) -> Arrival {
         origin: header.snapshot.id.clone(),
         disk_bytes: header.disk_bytes,
         created_ms: header.created_ms,
-        ..Arrival::default()
+        namesake: None,
+        sent: None,
     }
 }
 
-/// The sole right to change an image.
+/// The exclusive right to change an image.
 pub struct Claim {
     pub image: Image,
     pub record: Receiving,
 }
 
 impl Claim {
-    fn by(cluster: &mut Cluster, edit: Edit) -> Result<Self, Error> {
-        cluster.edit(edit).map(|(image, record): Claimed| Self { image, record })
+    fn commit(cluster: &mut Cluster, edit: Edit) -> Result<Self, Error> {
+        let (image, record): Claimed = cluster.edit(edit)?;
+        Ok(Self { image, record })
     }
 
     /// Creates the image of a full stream.
     pub fn create(cluster: &mut Cluster, name: &str, pool: &str, header: &Header) -> Result<Self, Error> {
-        let (pool, name, owner) = (pool.to_owned(), name.to_owned(), random_u128()? as u64);
-        Self::by(cluster, Edit::CreateClaimed { pool, name, owner, arrival: arrival(header) })
+        let create = Edit::CreateClaimed {
+            pool: pool.to_owned(),
+            name: name.to_owned(),
+            owner: random_u128()? as u64,
+            arrival: arrival(header),
+        };
+        Self::commit(cluster, create)
     }
 
-    /// Claims an image that nobody has open, also from a command that was killed. Unless it is new, it is whole afterwards.
+    /// Claims an image that nobody has open, taking over from a killed command if need be. A half-applied incremental stream is
+    /// rolled back, so only an image that is still new can be incomplete afterwards.
     pub fn take(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
         let take = Edit::Claim { image: image.id, name: image.name.clone(), owner: random_u128()? as u64 };
         check_importable(cluster, image)?;
-        let mut claim = Self::by(cluster, take)?;
-        // Somebody may have opened it in between.
+        let mut claim = Self::commit(cluster, take)?;
+
+        // Somebody may have opened the image between the check and the claim.
         if let Err(error) = check_importable(cluster, image) {
-            return claim.release(cluster).and(Err(error));
+            claim.release(cluster)?;
+            return Err(error);
         }
         claim.settle(cluster)?;
-        // `snap purge` removes what is parked, too.
+
+        // `snap purge` also removes a parked snapshot.
         if let Stage::Parked(layer) = claim.record.stage
             && cluster.snapshot_at(image.id, layer)?.is_none_or(|parked| parked.hidden)
         {
             claim.step(cluster, Step::ForgetParked)?;
         }
-        claim.rewind(cluster).map(|()| claim)
+
+        claim.rewind(cluster)?;
+        Ok(claim)
     }
 
-    /// One transaction, unless another command has the claim by now.
+    /// Commits one step. It fails if another command has taken the claim over.
     fn step(&mut self, cluster: &mut Cluster, step: Step) -> Result<(), Error> {
-        let (image, name, Receiving { owner, stage, .. }) =
-            (self.image.id, self.image.name.clone(), &self.record);
-        *self = Self::by(cluster, Edit::Receive { image, name, owner: *owner, stage: *stage, step })?;
+        let edit = Edit::Receive {
+            image: self.image.id,
+            name: self.image.name.clone(),
+            owner: self.record.owner,
+            stage: self.record.stage,
+            step,
+        };
+        *self = Self::commit(cluster, edit)?;
         Ok(())
     }
 
-    /// What a stream brings to this image.
+    /// Describes the snapshot that a stream adds to this image.
     fn arrival(
         &self,
         cluster: &mut Cluster,
         header: &Header,
-        sent: Option<Sent<'_>>,
+        sent: Option<SendInfo<'_>>,
     ) -> Result<Arrival, Error> {
         let namesake = cluster.snapshot_named(self.image.id, &header.snapshot.name)?;
-        let sent = sent.map(|Sent { source, undated, losses }| claim::Sent {
-            source: source.to_owned(),
-            undated,
-            losses,
+        let sent = sent.map(|info| claim::Sent {
+            source: info.source.to_owned(),
+            undated: info.undated,
+            losses: info.losses,
         });
         Ok(Arrival { namesake: namesake.map(|snapshot| snapshot.lineage.layer), sent, ..arrival(header) })
     }
 
     /// Waits until all nodes act on the image's last snapshot or rollback.
     pub fn settle(&self, cluster: &mut Cluster) -> Result<(), Error> {
-        let changed = cluster.get::<Layers>(&key_of(layers::LAYERS, self.image.id))?;
-        changed.map_or(Ok(()), |(_, revision)| cluster.settle(revision))
+        if let Some((_, revision)) = cluster.get::<Layers>(&key_of(layers::LAYERS, self.image.id))? {
+            cluster.settle(revision)?;
+        }
+        Ok(())
     }
 
-    /// Up to which byte of the image this stream has been received.
+    /// The offset in the image up to which this stream has been received.
     pub fn reached(&self, header: &Header) -> u64 {
-        self.reached_of(&header.key())
+        self.reached_by_key(&header.key())
     }
 
-    /// The same of the stream with this key.
-    pub fn reached_of(&self, key: &str) -> u64 {
+    /// Like `reached`, for the stream with this [`Header::key`].
+    pub fn reached_by_key(&self, key: &str) -> u64 {
         if self.record.stage != Stage::Whole && self.record.stream == key {
             self.record.reached_bytes
         } else {
@@ -102,17 +122,21 @@ impl Claim {
         }
     }
 
-    /// Keeps the way back, and brings in what is parked of this stream. What is parked of another one goes.
+    /// Saves the state to roll back to, and resumes from what is parked of this stream. Parked data of another stream is discarded.
     pub fn begin(
         &mut self,
         cluster: &mut Cluster,
         header: &Header,
-        start: &Start,
-        sent: Option<Sent<'_>>,
+        preparation: &Preparation,
+        sent: Option<SendInfo<'_>>,
     ) -> Result<(), Error> {
-        let (arrival, reached_bytes) = (self.arrival(cluster, header, sent)?, self.reached(header));
-        let (back_to, keep_as) = (start.back_to, start.keep_as.clone());
-        self.step(cluster, Step::Begin { arrival, reached_bytes, back_to, keep_as })?;
+        let begin = Step::Begin {
+            arrival: self.arrival(cluster, header, sent)?,
+            reached_bytes: self.reached(header),
+            back_to: preparation.back_to,
+            keep_as: preparation.keep_as.clone(),
+        };
+        self.step(cluster, begin)?;
         self.settle(cluster)
     }
 
@@ -121,18 +145,18 @@ impl Claim {
         self.step(cluster, Step::Checkpoint(reached_bytes))
     }
 
-    /// All of the stream is durable: the image gets its size and its snapshot.
+    /// Gives the image its final size and its snapshot. All of the stream must be durable.
     pub fn complete(
         &mut self,
         cluster: &mut Cluster,
         header: &Header,
-        sent: Option<Sent<'_>>,
+        sent: Option<SendInfo<'_>>,
     ) -> Result<(), Error> {
         let arrival = self.arrival(cluster, header, sent)?;
         self.step(cluster, Step::Complete(arrival))
     }
 
-    /// Parks what has come of an increment, and makes the image what it was. No write may be in flight.
+    /// Parks what has arrived of an incremental stream in a snapshot, and rolls the image back. No write may be in flight.
     pub fn rewind(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
         let Stage::Changing(_) = self.record.stage else { return Ok(()) };
         self.step(cluster, Step::Rewind)?;
@@ -141,9 +165,12 @@ impl Claim {
 
     /// Gives up what was received: the parked snapshot, or the whole of a new image.
     pub fn abandon(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
-        let (image, name, owner) = (self.image.id, self.image.name.clone(), self.record.owner);
         match self.record.stage {
-            Stage::Filling => cluster.edit(Edit::RemoveClaimed { image, name, owner }),
+            Stage::Filling => cluster.edit(Edit::RemoveClaimed {
+                image: self.image.id,
+                name: self.image.name.clone(),
+                owner: self.record.owner,
+            }),
             Stage::Parked(_) => self.step(cluster, Step::Discard),
             Stage::Whole | Stage::Changing(_) => Ok(()),
         }

@@ -1,33 +1,40 @@
-//! What an incremental stream would hold, for people who only want to know where it lies.
+//! Lists the extents that an incremental stream would hold, without reading them.
 
-use super::changes::{Changes, Extent, Subject};
+use super::changes::{ChangedBlocks, Extent, ImageView};
 use super::send::base_of;
 use crate::Error;
 use crate::cluster::{Cluster, layers};
 use client::OpenMode;
 use support_os::Stop;
 
-/// What has changed from `IMAGE@SNAPSHOT` to `[IMAGE@]SNAPSHOT`, or else to the image as it is now.
+/// Expands the end of a comparison to `IMAGE` or `IMAGE@SNAPSHOT`.
+fn expand_spec(image: &str, until: Option<&str>) -> String {
+    let name = until.unwrap_or(image);
+    let is_bare_snapshot = name.starts_with('@') || !name.contains(['@', '/']);
+    if name != image && is_bare_snapshot {
+        format!("{image}@{}", name.trim_start_matches('@'))
+    } else {
+        name.to_owned()
+    }
+}
+
+/// Lists the changes from `IMAGE@SNAPSHOT` to `[IMAGE@]SNAPSHOT`, or else to the image as it is now.
 pub fn between(cluster: &mut Cluster, since: &str, until: Option<&str>) -> Result<Vec<Extent>, Error> {
-    let of = layers::split(since)?.0;
-    let until = &match until.unwrap_or(of) {
-        name if name == of => name.to_owned(),
-        name if name.starts_with('@') || !name.contains(['@', '/']) => {
-            format!("{of}@{}", name.trim_start_matches('@'))
-        }
-        spec => spec.to_owned(),
-    };
+    let (image_name, _) = layers::split(since)?;
+    let until = &expand_spec(image_name, until);
     let (image, snapshot) = cluster.resolve(until)?;
     let base = base_of(cluster, &image, since)?.lineage.layer;
-    // Open, so that it stays during the scan.
+
+    // Holding the base open keeps it from being removed during the scan.
     cluster.open(since, OpenMode::ReadOnly)?;
-    let (open, stop) = (cluster.open(until, OpenMode::ReadOnly)?, Stop::never());
-    let subject = Subject { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };
+    let open = cluster.open(until, OpenMode::ReadOnly)?;
+    let stop = Stop::never();
+    let view = ImageView { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };
 
     let mut extents: Vec<Extent> = Vec::new();
     let mut next = Some(0);
     while let Some(from) = next {
-        let changes = Changes::with_inherited(cluster, subject, Some(base), from, &stop)?;
+        let changes = ChangedBlocks::with_inherited(cluster, view, Some(base), from, &stop)?;
         for extent in changes.extents(0..cluster.disk_bytes(open), meta::txn::IMAGE_BYTES_MAX) {
             match extents.last_mut() {
                 Some(last) if last.offset + last.length == extent.offset && last.data == extent.data => {

@@ -1,24 +1,27 @@
-//! A stream's bytes: the magic, then records. Each checksum of a head covers the one before, so no record can be lost or moved.
+//! The stream format: the magic, then records. The checksum of each record's head covers that of the previous head, so a
+//! missing or reordered record is detected.
 
 use crate::Error;
 use crate::error::StreamError;
 use meta::txn::IMAGE_BYTES_MAX;
+use placement::files::Kind;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
 use wire::fields::Fields;
 use wire::{BLOCK_BYTES, block_crc};
 
 const MAGIC: &[u8; 16] = b"\x89DRYSTONESTREAM\n";
-/// This many bytes of the magic may be wrong in what is refused as a damaged stream, not taken for a raw disk.
+/// A source with at most this many wrong bytes in the magic is refused as a damaged stream, instead of imported as a raw disk.
 const MAGIC_FLAWS_MAX: usize = 4;
 const VERSION: u64 = 1;
-/// Kind, length, offset, the payload's checksum, its own.
+/// A record's head has its kind (u32), length (u32), offset (u64), payload checksum (u32) and chained checksum (u32), big-endian.
 const HEAD_BYTES: usize = 24;
 /// The longest record.
 pub const RECORD_BYTES_MAX: u64 = 1 << 20;
 /// The longest identity of a snapshot: it goes into the metadata.
 const IDENTITY_BYTES_MAX: usize = 128;
 
+// The kinds of records. `BEGIN` has the format's version as its offset, and the header in JSON as its payload.
 const BEGIN: u32 = 1;
 const DATA: u32 = 2;
 const ZERO: u32 = 3;
@@ -26,39 +29,40 @@ const END: u32 = 4;
 
 /// A snapshot as a stream names it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Point {
-    /// What it is recognised by.
+pub struct SnapshotRef {
+    /// The snapshot's identity, which is the same in every cluster that has a copy.
     pub id: String,
-    /// Its name.
     pub name: String,
 }
 
-/// What a stream says first.
+/// The first record of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Header {
-    /// What it builds on; `None`: zeroes.
-    pub base: Option<Point>,
-    /// What it leads to.
-    pub snapshot: Point,
-    /// That one's length as a disk.
+    /// The snapshot that the stream builds on. A full stream has none, and builds on zeroes.
+    pub base: Option<SnapshotRef>,
+    /// The snapshot that applying the stream produces.
+    pub snapshot: SnapshotRef,
+    /// The snapshot's length as a disk.
     pub disk_bytes: u64,
-    /// When it was taken, milliseconds since 1970.
+    /// When the snapshot was taken, in milliseconds since 1970.
     pub created_ms: u64,
     /// The image before this byte is left out: an earlier transfer has brought it.
     pub from: u64,
-    /// It is a volume's, not a disk's.
+    /// Whether the image is a volume of either kind, not a disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub file_system: bool,
-    /// That volume is a store.
+    /// Whether that volume is a store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub store: bool,
 }
 
 impl Header {
-    /// What its image holds. `None`: it is a disk.
-    pub fn kind(&self) -> Option<placement::files::Kind> {
-        use placement::files::Kind;
-        self.file_system.then_some(if self.store { Kind::Store } else { Kind::FileSystem })
+    /// The kind of the volume, or `None` for a disk.
+    pub fn kind(&self) -> Option<Kind> {
+        if !self.file_system {
+            return None;
+        }
+        Some(if self.store { Kind::Store } else { Kind::FileSystem })
     }
 
     /// The snapshot's size in whole blocks.
@@ -66,12 +70,12 @@ impl Header {
         self.disk_bytes.next_multiple_of(BLOCK_BYTES as u64)
     }
 
-    /// Whether it builds on its own snapshot, whose copy it repairs.
+    /// Whether the stream builds on its own snapshot, in order to repair a copy of it.
     pub fn is_repair(&self) -> bool {
         self.base.as_ref().is_some_and(|base| base.id == self.snapshot.id)
     }
 
-    /// What all transfers of this stream have in common.
+    /// Identifies the stream across resumed transfers.
     pub fn key(&self) -> String {
         key_of(self.base.as_ref().map(|base| base.id.as_str()), &self.snapshot.id)
     }
@@ -82,189 +86,247 @@ pub fn key_of(base: Option<&str>, snapshot: &str) -> String {
     format!("{}..{snapshot}", base.unwrap_or_default())
 }
 
-/// Whole blocks of the snapshot.
+/// A range of whole blocks of the snapshot. Offset and length are in bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// Where in the image.
     pub offset: u64,
-    /// Bytes.
     pub len: u64,
-    /// Their content; empty for zeroes.
+    /// The contents of the range, or nothing if it is all zeroes.
     pub data: Vec<u8>,
 }
 
 /// Whether a source that begins like this is a stream, sound or not.
 pub fn is_stream(start: &[u8]) -> bool {
-    let same = start.iter().zip(MAGIC).filter(|(one, other)| one == other).count();
-    same + MAGIC_FLAWS_MAX >= MAGIC.len() || (same > 0 && same == start.len())
+    let matching = start.iter().zip(MAGIC).filter(|(actual, expected)| actual == expected).count();
+    let is_truncated_magic = matching > 0 && matching == start.len();
+    matching + MAGIC_FLAWS_MAX >= MAGIC.len() || is_truncated_magic
 }
 
 /// The length of a stream with this many records and bytes of data.
-pub fn length_of(header: &Header, records: u64, data_bytes: u64) -> u64 {
-    let start = MAGIC.len() + serde_json::to_vec(header).map_or(0, |text| text.len());
-    start as u64 + (records + 2) * HEAD_BYTES as u64 + data_bytes
+pub fn length_of(header: &Header, records: u64, data_bytes: u64) -> Result<u64, Error> {
+    const BEGIN_AND_END: u64 = 2;
+
+    let preamble_bytes = MAGIC.len() + serde_json::to_vec(header)?.len();
+    Ok(preamble_bytes as u64 + (records + BEGIN_AND_END) * HEAD_BYTES as u64 + data_bytes)
 }
 
 /// What a whole stream holds.
 #[derive(Debug, Default, Serialize)]
+// RENAME: StreamSummary
 pub struct Summary {
-    /// What it says first.
     #[serde(flatten)]
     pub header: Header,
-    /// Its own length.
+    /// The length of the stream itself.
     pub stream_bytes: u64,
-    /// The data that it writes.
+    /// The bytes of data that the stream writes.
     pub data_bytes: u64,
-    /// The ranges that it makes zeroes.
+    /// The bytes that the stream sets to zero.
     pub zero_bytes: u64,
 }
 
 /// Reads a stream to its end, and verifies all of it.
 pub fn verify(source: &mut dyn Read, idle: Idle<'_>) -> Result<Summary, Error> {
-    let (mut reader, mut summary) = (Reader::new(source, idle)?, Summary::default());
-    while let Some(Record { len, data, .. }) = reader.record(idle)? {
-        *if data.is_empty() { &mut summary.zero_bytes } else { &mut summary.data_bytes } += len;
+    let mut reader = Reader::new(source, idle)?;
+    let mut data_bytes = 0;
+    let mut zero_bytes = 0;
+
+    while let Some(record) = reader.next_record(idle)? {
+        if record.data.is_empty() {
+            zero_bytes += record.len;
+        } else {
+            data_bytes += record.len;
+        }
     }
-    Ok(Summary { header: reader.header, stream_bytes: reader.taken, ..summary })
+    Ok(Summary { header: reader.header, stream_bytes: reader.position, data_bytes, zero_bytes })
 }
 
-fn chained(previous: u32, fields: &[u8]) -> u32 {
+fn chained_crc(previous: u32, fields: &[u8]) -> u32 {
     block_crc(&[&previous.to_be_bytes(), fields].concat())
 }
 
-/// Makes a stream. Ranges come in ascending order.
+/// Encodes a stream. Ranges must be written in ascending order.
 pub struct Writer<W> {
     out: W,
     chain: u32,
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins it.
+    /// Writes the magic and the header.
     pub fn new(mut out: W, header: &Header) -> io::Result<Self> {
         out.write_all(MAGIC)?;
-        let (mut writer, text) = (Self { out, chain: 0 }, serde_json::to_vec(header)?);
-        writer.put(BEGIN, VERSION, text.len(), &text).map(|()| writer)
+
+        let json = serde_json::to_vec(header)?;
+        let mut writer = Self { out, chain: 0 };
+        writer.write_record(BEGIN, VERSION, json.len(), &json)?;
+        Ok(writer)
     }
 
-    /// Adds blocks.
-    pub fn data(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.put(DATA, offset, data.len(), data)
+    pub fn write_data(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.write_record(DATA, offset, data.len(), data)
     }
 
-    /// Adds blocks of zeroes.
-    pub fn zeroes(&mut self, offset: u64, len: usize) -> io::Result<()> {
-        self.put(ZERO, offset, len, &[])
+    pub fn write_zeroes(&mut self, offset: u64, len: usize) -> io::Result<()> {
+        self.write_record(ZERO, offset, len, &[])
     }
 
-    /// Passes on what has been added.
     pub fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
 
-    /// Ends it.
+    /// Writes the end record, and flushes.
     pub fn finish(mut self) -> io::Result<()> {
-        self.put(END, 0, 0, &[]).and_then(|()| self.out.flush())
+        self.write_record(END, 0, 0, &[])?;
+        self.out.flush()
     }
 
-    fn put(&mut self, kind: u32, offset: u64, len: usize, payload: &[u8]) -> io::Result<()> {
-        let [kind, len, crc] = [kind, len as u32, block_crc(payload)].map(u32::to_be_bytes);
-        let fields = [&kind[..], &len, &offset.to_be_bytes(), &crc].concat();
-        self.chain = chained(self.chain, &fields);
-        [&fields[..], &self.chain.to_be_bytes(), payload].iter().try_for_each(|part| self.out.write_all(part))
+    fn write_record(&mut self, kind: u32, offset: u64, len: usize, payload: &[u8]) -> io::Result<()> {
+        let mut fields = Vec::with_capacity(HEAD_BYTES);
+        fields.extend_from_slice(&kind.to_be_bytes());
+        fields.extend_from_slice(&(len as u32).to_be_bytes());
+        fields.extend_from_slice(&offset.to_be_bytes());
+        fields.extend_from_slice(&block_crc(payload).to_be_bytes());
+        self.chain = chained_crc(self.chain, &fields);
+
+        self.out.write_all(&fields)?;
+        self.out.write_all(&self.chain.to_be_bytes())?;
+        self.out.write_all(payload)
     }
 }
 
-/// Called before each read of the source, however slow that is.
+/// A callback that runs before each read of the source, so that the caller can do its periodic work while the source is slow.
 pub type Idle<'a> = &'a mut dyn FnMut() -> Result<(), Error>;
 
-/// Takes a stream apart. It hands out only what it has verified.
+/// Decodes a stream. It returns only what it has verified.
 pub struct Reader<'a> {
     source: &'a mut dyn Read,
-    /// What the stream is.
     pub header: Header,
     chain: u32,
-    taken: u64,
+    /// The bytes read from the source so far.
+    position: u64,
     /// The end of the last record in the image.
     reached: u64,
-    /// The source has to end with the stream.
-    is_all: bool,
+    /// Whether the source has to end where the stream does.
+    expects_eof: bool,
 }
 
 impl<'a> Reader<'a> {
     /// Reads the header.
     pub fn new(source: &'a mut dyn Read, idle: Idle<'_>) -> Result<Self, Error> {
         let mut reader =
-            Self { source, header: Header::default(), chain: 0, taken: 0, reached: 0, is_all: true };
-        match reader.take(MAGIC.len(), idle)? {
-            magic if magic == MAGIC => {}
-            magic if is_stream(&magic) => return Err(StreamError::Altered(reader.taken).into()),
-            _ => return Err(StreamError::NotAStream.into()),
+            Self { source, header: Header::default(), chain: 0, position: 0, reached: 0, expects_eof: true };
+
+        reader.read_magic(idle)?;
+        reader.header = reader.read_header(idle)?;
+        reader.reached = reader.header.from;
+        Ok(reader)
+    }
+
+    fn read_magic(&mut self, idle: Idle<'_>) -> Result<(), Error> {
+        let magic = self.read_bytes(MAGIC.len(), idle)?;
+        if magic == MAGIC {
+            Ok(())
+        } else if is_stream(&magic) {
+            Err(StreamError::Altered(self.position).into())
+        } else {
+            Err(StreamError::NotAStream.into())
         }
-        let header = match reader.any_record(idle)? {
-            (BEGIN, Record { offset: VERSION, data, .. }) => serde_json::from_slice::<Header>(&data).ok(),
-            (BEGIN, Record { offset, .. }) => return Err(StreamError::Version(offset).into()),
-            _ => None,
-        };
-        let header = header.filter(|header| {
-            header.disk_bytes <= IMAGE_BYTES_MAX && header.snapshot.id.len() <= IDENTITY_BYTES_MAX
-        });
-        let header = header.ok_or(StreamError::Invalid(reader.taken))?;
-        Ok(Self { reached: header.from, header, ..reader })
     }
 
-    /// Leaves what follows the stream in the source.
-    pub fn followed_by_more(self) -> Self {
-        Self { is_all: false, ..self }
+    fn read_header(&mut self, idle: Idle<'_>) -> Result<Header, Error> {
+        let (kind, record) = self.read_record(idle)?;
+        let invalid = || Error::from(StreamError::Invalid(self.position));
+        if kind != BEGIN {
+            return Err(invalid());
+        }
+        if record.offset != VERSION {
+            return Err(StreamError::Version(record.offset).into());
+        }
+
+        let header: Header = serde_json::from_slice(&record.data).map_err(|_| invalid())?;
+        if header.disk_bytes > IMAGE_BYTES_MAX || header.snapshot.id.len() > IDENTITY_BYTES_MAX {
+            return Err(invalid());
+        }
+        Ok(header)
     }
 
-    /// The next blocks, or `None` at the end of a complete stream.
-    pub fn record(&mut self, idle: Idle<'_>) -> Result<Option<Record>, Error> {
-        let (kind, record) = self.any_record(idle)?;
-        let (taken, end) = (self.taken, record.offset.saturating_add(record.len));
-        let fits = (self.reached..end).contains(&record.offset)
-            && end <= self.header.size_bytes()
-            && (record.offset | end).is_multiple_of(BLOCK_BYTES as u64);
+    /// Allows bytes after the stream's end, and leaves them in the source.
+    pub fn allow_trailing(self) -> Self {
+        Self { expects_eof: false, ..self }
+    }
+
+    /// Returns the next range, or `None` at the end of a complete stream.
+    pub fn next_record(&mut self, idle: Idle<'_>) -> Result<Option<Record>, Error> {
+        let (kind, record) = self.read_record(idle)?;
         match kind {
-            DATA | ZERO if fits => {
-                self.reached = end;
+            DATA | ZERO if self.is_valid_range(&record) => {
+                self.reached = record.offset + record.len;
                 Ok(Some(record))
             }
-            END if !self.is_all => Ok(None),
-            END => match self.take(1, idle) {
-                Err(Error::Stream(StreamError::Truncated(_))) => Ok(None),
-                more => more.and(Err(StreamError::Trailing(taken).into())),
-            },
-            _ => Err(StreamError::Invalid(taken).into()),
+            END => {
+                if self.expects_eof {
+                    self.check_eof(idle)?;
+                }
+                Ok(None)
+            }
+            _ => Err(StreamError::Invalid(self.position).into()),
         }
     }
 
-    fn any_record(&mut self, idle: Idle<'_>) -> Result<(u32, Record), Error> {
-        let head = self.take(HEAD_BYTES, idle)?;
-        let (fields, sum) = head.split_at(HEAD_BYTES - size_of::<u32>());
-        self.chain = chained(self.chain, fields);
-        if sum != self.chain.to_be_bytes() {
-            return Err(StreamError::Altered(self.taken).into());
+    /// A range must consist of whole blocks, follow the previous one, and lie within the image.
+    fn is_valid_range(&self, record: &Record) -> bool {
+        let end = record.offset.saturating_add(record.len);
+        let is_aligned =
+            record.offset.is_multiple_of(BLOCK_BYTES as u64) && end.is_multiple_of(BLOCK_BYTES as u64);
+        is_aligned && (self.reached..end).contains(&record.offset) && end <= self.header.size_bytes()
+    }
+
+    fn check_eof(&mut self, idle: Idle<'_>) -> Result<(), Error> {
+        let stream_end = self.position;
+        match self.read_bytes(1, idle) {
+            Ok(_) => Err(StreamError::Trailing(stream_end).into()),
+            Err(Error::Stream(StreamError::Truncated(_))) => Ok(()),
+            Err(error) => Err(error),
         }
+    }
+
+    /// Reads a record of any kind, verifies its checksums, and returns it with its kind.
+    fn read_record(&mut self, idle: Idle<'_>) -> Result<(u32, Record), Error> {
+        let head = self.read_bytes(HEAD_BYTES, idle)?;
+        let (fields, checksum) = head.split_at(HEAD_BYTES - size_of::<u32>());
+        self.chain = chained_crc(self.chain, fields);
+        if checksum != self.chain.to_be_bytes() {
+            return Err(StreamError::Altered(self.position).into());
+        }
+
         let mut fields = Fields(fields);
-        let (Some(kind), Some(len @ ..=RECORD_BYTES_MAX), Some(offset)) =
-            (fields.u32(), fields.u32().map(u64::from), fields.u64())
-        else {
-            return Err(StreamError::Invalid(self.taken).into());
-        };
-        let data = self.take(if kind == ZERO { 0 } else { len as usize }, idle)?;
+        let invalid = || Error::from(StreamError::Invalid(self.position));
+        let kind = fields.u32().ok_or_else(invalid)?;
+        let len = u64::from(fields.u32().ok_or_else(invalid)?);
+        let offset = fields.u64().ok_or_else(invalid)?;
+        if len > RECORD_BYTES_MAX {
+            return Err(invalid());
+        }
+
+        let payload_len = if kind == ZERO { 0 } else { len as usize };
+        let data = self.read_bytes(payload_len, idle)?;
         if fields.u32() != Some(block_crc(&data)) {
-            return Err(StreamError::Altered(self.taken).into());
+            return Err(StreamError::Altered(self.position).into());
         }
         Ok((kind, Record { offset, len, data }))
     }
 
-    fn take(&mut self, len: usize, idle: Idle<'_>) -> Result<Vec<u8>, Error> {
-        let (mut bytes, start) = (vec![0; len], self.taken);
-        while let Some(rest @ [_, ..]) = bytes.get_mut((self.taken - start) as usize..) {
+    fn read_bytes(&mut self, len: usize, idle: Idle<'_>) -> Result<Vec<u8>, Error> {
+        let mut bytes = vec![0; len];
+        let mut filled = 0;
+
+        while filled < len {
             idle()?;
-            match self.source.read(rest) {
-                Ok(0) => return Err(StreamError::Truncated(self.taken).into()),
-                Ok(got) => self.taken += got as u64,
+            match self.source.read(&mut bytes[filled..]) {
+                Ok(0) => return Err(StreamError::Truncated(self.position).into()),
+                Ok(count) => {
+                    filled += count;
+                    self.position += count as u64;
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(source) => return Err(Error::io("read the stream", source)),
             }
@@ -290,10 +352,12 @@ mod tests {
         let mut pieces = Vec::new();
         for Record { offset, len, data } in records {
             pieces.push(std::mem::take(&mut writer.out));
-            writer.put(if data.is_empty() { ZERO } else { DATA }, *offset, *len as usize, data).unwrap();
+            writer
+                .write_record(if data.is_empty() { ZERO } else { DATA }, *offset, *len as usize, data)
+                .unwrap();
         }
         pieces.push(std::mem::take(&mut writer.out));
-        writer.put(END, 0, 0, &[]).unwrap();
+        writer.write_record(END, 0, 0, &[]).unwrap();
         pieces.push(writer.out);
         pieces
     }
@@ -301,15 +365,17 @@ mod tests {
     fn decode(mut bytes: &[u8]) -> (Vec<Record>, Option<StreamError>) {
         let mut records = Vec::new();
         let ended = Reader::new(&mut bytes, &mut || Ok(())).and_then(|mut reader| {
-            while let Some(record) = reader.record(&mut || Ok(()))? {
+            while let Some(record) = reader.next_record(&mut || Ok(()))? {
                 records.push(record);
             }
             Ok(())
         });
-        (
-            records,
-            ended.err().map(|error| if let Error::Stream(error) = error { error } else { panic!("{error}") }),
-        )
+
+        match ended {
+            Ok(()) => (records, None),
+            Err(Error::Stream(error)) => (records, Some(error)),
+            Err(other) => panic!("{other}"),
+        }
     }
 
     proptest! {
@@ -327,7 +393,9 @@ mod tests {
             let records: Vec<Record> = (0..).zip(runs).map(record).collect();
             let sound = encode(&records);
             prop_assert_eq!(decode(&sound.concat()), (records.clone(), None));
-            let (piece, mut damaged) = (piece.index(sound.len()), vec![sound.clone(); 5]);
+
+            let piece = piece.index(sound.len());
+            let mut damaged = vec![sound.clone(); 5];
             *at.get_mut(&mut damaged[0][piece]) ^= flip;
             prop_assert!(is_stream(&damaged[0].concat()));
             damaged[1].truncate(piece + 1);
@@ -335,6 +403,7 @@ mod tests {
             damaged[2].remove(piece);
             damaged[3].insert(piece, sound[piece].clone());
             damaged[4].swap(piece, (piece + 1) % sound.len());
+
             for (how, pieces) in damaged.iter().enumerate() {
                 let (got, error) = decode(&pieces.concat());
                 prop_assert!(error.is_some() && records.starts_with(&got), "damage {}", how);

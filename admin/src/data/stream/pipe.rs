@@ -1,8 +1,8 @@
 //! A stream from one image of a cluster into another. A thread with a client of its own writes it into a pipe.
 
-use super::background::Background;
 use super::claim::Claim;
 use super::format::Reader;
+use super::periodic::PeriodicThread;
 use super::receive;
 use super::send::Outgoing;
 use super::source::{Source, temporary_name};
@@ -27,18 +27,19 @@ use wire::PoolId;
 /// How often the room in the target's pool is checked.
 const ROOM_CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// What is to be copied.
+/// A snapshot to copy within one cluster.
 #[derive(Clone)]
 pub(super) struct LocalStream {
     pub image: Image,
     pub snapshot: Snapshot,
     pub base: Option<Snapshot>,
-    /// The byte of the image up to which the target has it already.
+    /// The offset in the image up to which the target has the stream already.
     pub from: u64,
 }
 
 impl LocalStream {
-    /// Applies it to a claimed image. The new snapshot gets a temporary name. It fails at `backfillfull`: the rest is for clients.
+    /// Applies the stream to a claimed image. The new snapshot gets a temporary name. The copy fails when the pool reaches
+    /// `backfillfull`, because the remaining space is reserved for clients.
     pub fn apply(&self, cluster: &mut Cluster, claim: &mut Claim, pace: Pace<'_>) -> Result<(), Error> {
         let no_room = || Error::NoRoom {
             what: format!("copy image {}", self.image.name),
@@ -47,6 +48,7 @@ impl LocalStream {
         if is_backfillfull(cluster, claim.image.pool)? {
             return Err(no_room());
         }
+
         let stop_writer = Stop::never();
         let _watcher = watch_room(cluster.contact.clone(), claim.image.pool, stop_writer.clone())?;
 
@@ -63,6 +65,7 @@ impl LocalStream {
         stop_writer.ask();
         let written = writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 
+        // A truncated stream only means that the writer has stopped, so its reason is reported instead.
         match applied {
             Err(Error::Stream(StreamError::Truncated(_))) if is_full => Err(no_room()),
             Err(Error::Stream(StreamError::Truncated(_))) => written.and(applied),
@@ -79,7 +82,8 @@ impl LocalStream {
             stream.header.snapshot.name = temporary_name("move")?;
             stream.write(cluster, &mut output, &mut OnLost::Fail, Pace::new(&Bar::hidden(), stop))
         });
-        source.close(&Unattended, cluster, written).map(drop)
+        source.finish(&Unattended, cluster, written)?;
+        Ok(())
     }
 }
 
@@ -101,19 +105,26 @@ fn read_into(
     let mut open = cluster.open_exactly(&claim.image, OpenMode::Import)?;
     let applied = receive::apply(cluster, claim, &mut open, &mut reader, None, pace);
     cluster.close(open);
-    applied.map(drop)
+
+    applied?;
+    Ok(())
 }
 
 /// Asks for a stop when the pool has no room left.
-fn watch_room(contact: Contact, pool: PoolId, stop: Stop) -> Result<Background, Error> {
+fn watch_room(contact: Contact, pool: PoolId, stop: Stop) -> Result<PeriodicThread, Error> {
     // The watcher connects when it first asks: most streams are short.
     let step = move |watcher: &mut Option<Cluster>| {
-        *watcher = watcher.take().or_else(|| contact.connect().ok());
-        if watcher.as_mut().is_some_and(|watcher| matches!(is_backfillfull(watcher, pool), Ok(true))) {
+        // The check is only a precaution, so one that fails is just repeated at the next step.
+        if watcher.is_none() {
+            *watcher = contact.connect().ok();
+        }
+        if let Some(cluster) = watcher
+            && let Ok(true) = is_backfillfull(cluster, pool)
+        {
             stop.ask();
         }
     };
-    Background::start("room", ROOM_CHECK_EVERY, || Ok(None), step)
+    PeriodicThread::start("room", ROOM_CHECK_EVERY, || Ok(None), step)
 }
 
 fn is_backfillfull(cluster: &mut Cluster, pool: PoolId) -> Result<bool, Error> {
@@ -122,6 +133,6 @@ fn is_backfillfull(cluster: &mut Cluster, pool: PoolId) -> Result<bool, Error> {
     let reports = Reports::of(&keys)?;
 
     let percent = view.settings().backfillfull_percent;
-    Ok(view.pools().get(&pool).and_then(|pool| available_below(percent, view, pool, reports.slices()))
-        == Some(0))
+    let Some(pool) = view.pools().get(&pool) else { return Ok(false) };
+    Ok(available_below(percent, view, pool, reports.slices()) == Some(0))
 }

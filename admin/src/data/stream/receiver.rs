@@ -3,11 +3,11 @@
 //! Names come in the requests and never as arguments, so no shell sees them. The receiver decides what may be changed or
 //! removed on its side, whatever the sender asks for.
 
-use super::format::{Point, Reader};
+use super::channel::Channel;
+use super::format::{Reader, SnapshotRef};
 use super::identity;
-use super::line::Line;
-use super::receive::{self, Sent, Target};
-use super::verify::{self, Scope};
+use super::receive::{self, SendInfo, Target};
+use super::verify::{self, VerifyScope};
 use crate::cluster::{Cluster, Contact};
 use crate::context::{Bar, Unattended};
 use crate::data::transfer::{LostRange, Pace};
@@ -25,61 +25,67 @@ use std::fs::File;
 use std::time::Duration;
 use support_os::Stop;
 
-/// Of the requests and their answers.
+/// The version of the protocol between sender and receiver.
 pub(super) const VERSION: u32 = 1;
 
-/// What a sender says first. The answer is the identity of the target's cluster.
+/// The sender's first message. The reply is the identity of the target's cluster.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Hello {
     pub version: u32,
     /// The image on the target.
     pub name: String,
-    /// See `Snapshot::sent_from`.
+    /// The identity of the source image, which is stored as `Snapshot::sent_from`.
     pub source: String,
     /// The pool that a new image is to be in.
     pub pool: Option<String>,
     /// The name of the source's pool.
     pub source_pool: String,
-    /// See `losses_of`.
+    /// How often the source's cluster has given data up.
     pub losses: u64,
     pub timeout_s: u64,
     pub depth: usize,
 }
 
-/// What it asks after that.
+/// The sender's messages after [`Hello`].
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Request {
-    /// For the `State`.
+    /// Returns the [`TargetState`].
     Inspect,
-    /// Whether a stream with this base would be taken.
-    Check { base: Option<Point> },
-    /// To import the stream that follows.
+    /// Checks that a stream with this base would be accepted.
+    Check { base: Option<SnapshotRef> },
+    /// Imports the stream that follows this message.
     Receive { undated: bool },
-    /// For the lost ranges of the backup with this identity: those that the cluster knows of, and any among the blocks that it
-    /// does not share with the backups that are `going`. With `all`, every block is read.
+    /// Returns the lost ranges of the backup `id`: those that the cluster knows of, and any among the blocks that it does not share
+    /// with the backups in `going`, which are about to be pruned. With `all`, every block is read.
     Verify { id: String, going: BTreeSet<String>, all: bool },
-    /// To give up an import that was cut off.
+    /// Abandons an interrupted import.
     Abort,
-    /// To remove the backups with these identities. The answer has the names of those that are gone.
+    /// Removes the backups with these identities, and returns the names of those that were removed.
     Prune { ids: BTreeSet<String> },
 }
 
-/// The answer to each.
-pub(super) type Answer<T> = Result<T, Failure>;
+/// How much of a backup is read in order to verify it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum VerifyMode {
+    /// Only objects with known damage, and the blocks that it does not share with the backups to be pruned.
+    Partial,
+    Full,
+}
 
-/// An error as it crosses the line.
+pub(super) type Reply<T> = Result<T, RemoteError>;
+
+/// An error as it crosses the channel.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Failure {
+pub(super) struct RemoteError {
     pub kind: Kind,
     pub message: String,
     pub hint: Option<String>,
 }
 
-/// What the target has.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct State {
-    /// The time by its cluster.
+pub(super) struct TargetState {
+    /// The time in the target's cluster.
     pub now_ms: u64,
     /// There is an image of that name, and `image send` did not leave it as a copy of this source.
     pub is_foreign: bool,
@@ -88,11 +94,11 @@ pub(super) struct State {
     /// The name of the last backup from before the source gave data up. The next stream protects it.
     #[serde(default)]
     pub before_loss: Option<String>,
-    /// The oldest first.
+    /// The image's snapshots, the oldest first.
     pub snapshots: Vec<Backup>,
     /// An import that was cut off.
     pub unfinished: Option<Receiving>,
-    /// The target has given data up since then, so what has arrived of it cannot be trusted.
+    /// The target has given data up since that import, so what has arrived of it cannot be trusted.
     #[serde(default)]
     pub is_unfinished_stale: bool,
     /// The receiver knows `Request::Verify`, and takes streams that repair. Older ones do not.
@@ -104,31 +110,33 @@ pub(super) struct State {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Backup {
     #[serde(flatten)]
-    pub point: Point,
-    /// When it was taken, if that can be trusted.
+    pub snapshot: SnapshotRef,
+    /// When the snapshot was taken, if that time can be trusted.
     pub time_ms: Option<u64>,
-    /// It came from this source by `image send`, and is not protected.
-    pub may_go: bool,
+    /// Whether the snapshot came from this source by `image send`, and is not protected.
+    #[serde(rename = "may_go")]
+    pub is_prunable: bool,
 }
 
 /// How often a cluster has given data up.
-pub(super) fn losses_of(cluster: &mut Cluster) -> Result<u64, Error> {
+pub(super) fn loss_count(cluster: &mut Cluster) -> Result<u64, Error> {
     Ok(cluster.value(meta::txn::disks::LOSSES)?.unwrap_or(0))
 }
 
-/// Serves one sender. A failure is told to the sender.
+/// Serves one sender, and reports any failure to it.
 pub fn serve(contact: &Contact, input: File, output: File, stop: &Stop) -> Result<(), Error> {
-    let mut line = Line::new(input, output, stop);
-    let Err(error) = session(contact, &mut line, stop) else { return Ok(()) };
-    let error = line.cause(error);
-    let failure = Failure { kind: error.kind(), message: error.to_string(), hint: error.hint() };
-    // The sender reports it, if it is still there.
-    let _ = line.say(&Answer::<()>::Err(failure));
+    let mut channel = Channel::new(input, output, stop);
+    let Err(error) = run_session(contact, &mut channel, stop) else { return Ok(()) };
+
+    let error = channel.root_cause(error);
+    let failure = RemoteError { kind: error.kind(), message: error.to_string(), hint: error.hint() };
+    // If this fails, the sender is gone, and there is nobody left to report to.
+    let _ = channel.send_message(&Reply::<()>::Err(failure));
     Err(Error::Reported)
 }
 
-fn session(contact: &Contact, line: &mut Line, stop: &Stop) -> Result<(), Error> {
-    let Some(hello) = line.hear::<Hello>()? else { return Ok(()) };
+fn run_session(contact: &Contact, channel: &mut Channel, stop: &Stop) -> Result<(), Error> {
+    let Some(hello) = channel.receive_message::<Hello>()? else { return Ok(()) };
     if hello.version != VERSION {
         let why = format!(
             "the sender speaks version {}, this program {VERSION}: update the older one",
@@ -136,53 +144,68 @@ fn session(contact: &Contact, line: &mut Line, stop: &Stop) -> Result<(), Error>
         );
         return Err(Error::refused("receive", why));
     }
-    line.limit_silence(Duration::from_secs(hello.timeout_s))?;
+
+    channel.start_watchdog(Duration::from_secs(hello.timeout_s))?;
     let mut cluster = contact.connect()?;
-    let losses = [hello.losses, losses_of(&mut cluster)?];
+    let losses = [hello.losses, loss_count(&mut cluster)?];
     let mut receiver = Receiver { cluster, hello, losses, stop };
-    let mut answer = json!(receiver.cluster.id()?.to_string());
+
+    let mut reply = json!(receiver.cluster.id()?.to_string());
     loop {
-        line.say(&Answer::Ok(answer)).map_err(|error| StreamError::Line(format!("has failed: {error}")))?;
-        let Some(request) = line.hear()? else { return Ok(()) };
-        answer = receiver.answer(request, line)?;
+        channel
+            .send_message(&Reply::Ok(reply))
+            .map_err(|error| StreamError::Channel(format!("has failed: {error}")))?;
+        let Some(request) = channel.receive_message()? else { return Ok(()) };
+        reply = receiver.handle(request, channel)?;
     }
 }
 
 /// The visible snapshots of an image.
-pub(super) struct Snapshots {
-    /// The last of each identity, the oldest first.
+pub(super) struct VisibleSnapshots {
+    /// The last snapshot of each identity, the oldest first.
     pub current: Vec<Snapshot>,
     /// Damaged backups whose place a repaired one has taken.
     pub superseded: Vec<Snapshot>,
 }
 
-impl Snapshots {
-    pub fn of(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
-        let own = cluster.id()?;
+impl VisibleSnapshots {
+    pub fn read(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
+        let cluster_id = cluster.id()?;
         let newest_first = cluster.snapshots(image.id)?.into_iter().rev().filter(|snapshot| !snapshot.hidden);
 
         let mut seen = BTreeSet::new();
         let (mut current, superseded): (Vec<_>, _) =
-            newest_first.partition(|snapshot| seen.insert(identity(own, snapshot)));
+            newest_first.partition(|snapshot| seen.insert(identity(cluster_id, snapshot)));
         current.reverse();
         Ok(Self { current, superseded })
     }
 }
 
+/// Whether the cluster has given data up since the last change of the image's options, which hold an import's checkpoint.
+fn has_loss_since_checkpoint(cluster: &mut Cluster, image: &Image) -> Result<bool, Error> {
+    let loss = cluster.get::<IgnoredAny>(meta::txn::disks::LOSSES)?;
+    let checkpoint = cluster.get::<IgnoredAny>(&key_of(layers::OPTIONS, image.id))?;
+    Ok(loss.map(|(_, revision)| revision) > checkpoint.map(|(_, revision)| revision))
+}
+
 struct Receiver<'a> {
     cluster: Cluster,
     hello: Hello,
+    /// How often the source's cluster and this one have given data up, in that order.
     losses: [u64; 2],
     stop: &'a Stop,
 }
 
 impl Receiver<'_> {
-    fn answer(&mut self, request: Request, line: &mut Line) -> Result<Value, Error> {
+    fn handle(&mut self, request: Request, channel: &mut Channel) -> Result<Value, Error> {
         Ok(match request {
             Request::Inspect => json!(self.inspect()?),
             Request::Check { base } => json!(self.check(base.as_ref())?),
-            Request::Receive { undated } => json!(self.receive(line, undated)?),
-            Request::Verify { id, going, all } => json!(self.verify(line, &id, &going, all)?),
+            Request::Receive { undated } => json!(self.receive(channel, undated)?),
+            Request::Verify { id, going, all } => {
+                let mode = if all { VerifyMode::Full } else { VerifyMode::Partial };
+                json!(self.verify(channel, &id, &going, mode)?)
+            }
             Request::Abort => json!(receive::abort(&mut self.cluster, &self.hello.name)?),
             Request::Prune { ids } => json!(self.prune(&ids)?),
         })
@@ -193,8 +216,11 @@ impl Receiver<'_> {
         let pools: Vec<String> =
             self.cluster.pools()?.into_iter().filter(|pool| !pool.removing).map(|pool| pool.name).collect();
         let wanted = self.hello.pool.as_ref().unwrap_or(&self.hello.source_pool);
+        if pools.contains(wanted) {
+            return Ok(wanted.clone());
+        }
+
         match (&self.hello.pool, &pools[..]) {
-            _ if pools.contains(wanted) => Ok(wanted.clone()),
             (Some(_), _) => Err(Error::not_found("pool", wanted.clone())),
             (None, [only]) => Ok(only.clone()),
             (None, _) => Err(StreamError::NoPool.into()),
@@ -210,36 +236,41 @@ impl Receiver<'_> {
             return Ok(None);
         }
 
-        let mut backups = Snapshots::of(&mut self.cluster, &image)?.current.into_iter();
+        let mut backups = VisibleSnapshots::read(&mut self.cluster, &image)?.current.into_iter();
         Ok(backups.rfind(|backup| backup.sent_from.as_ref() == Some(&copy.source)))
     }
 
-    fn inspect(&mut self) -> Result<State, Error> {
+    fn inspect(&mut self) -> Result<TargetState, Error> {
         let now_ms = self.cluster.clock()?.date_ms;
         let Some(image) = receive::existing(&mut self.cluster, &self.hello.name)? else {
-            return self.pool().map(|_| State { now_ms, can_repair: true, ..State::default() });
+            // The run fails early if no pool can take the new image.
+            self.pool()?;
+            return Ok(TargetState { now_ms, can_repair: true, ..TargetState::default() });
         };
+
         let before_loss = self.backup_before_loss()?.map(|backup| backup.name);
-        let (cluster, source) = (&mut self.cluster, &self.hello.source);
-        let (own, unfinished) = (cluster.id()?, receive::unfinished(cluster, &image.name)?);
+        let cluster = &mut self.cluster;
+        let source = &self.hello.source;
+        let cluster_id = cluster.id()?;
+        let unfinished = receive::unfinished(cluster, &image.name)?;
+
         let copy = cluster.options(image.id)?.copy_of;
         let is_copy = copy.as_ref().is_some_and(|copy| copy.source == *source);
         let needs_all = is_copy && copy.is_some_and(|copy| copy.losses != self.losses);
         let is_new = unfinished.as_ref().is_some_and(|record| record.stage == Stage::Filling);
-        let listed = |snapshot: Snapshot| Backup {
-            time_ms: Some(snapshot.created_ms).filter(|_| !snapshot.undated),
-            may_go: snapshot.sent_from.as_ref() == Some(source)
-                && !snapshot.protected
-                && before_loss.as_ref() != Some(&snapshot.name),
-            point: Point { id: identity(own, &snapshot), name: snapshot.name },
-        };
-        let snapshots = Snapshots::of(cluster, &image)?.current.into_iter().map(listed).collect();
 
-        let mut revision_of =
-            |key: &str| cluster.get::<IgnoredAny>(key).map(|found| found.map(|(_, revision)| revision));
-        let is_unfinished_stale = unfinished.is_some()
-            && revision_of(meta::txn::disks::LOSSES)? > revision_of(&key_of(layers::OPTIONS, image.id))?;
-        Ok(State {
+        let mut snapshots = Vec::new();
+        for snapshot in VisibleSnapshots::read(cluster, &image)?.current {
+            let is_protected = snapshot.protected || before_loss.as_ref() == Some(&snapshot.name);
+            snapshots.push(Backup {
+                time_ms: if snapshot.undated { None } else { Some(snapshot.created_ms) },
+                is_prunable: snapshot.sent_from.as_ref() == Some(source) && !is_protected,
+                snapshot: SnapshotRef { id: identity(cluster_id, &snapshot), name: snapshot.name },
+            });
+        }
+
+        let is_unfinished_stale = unfinished.is_some() && has_loss_since_checkpoint(cluster, &image)?;
+        Ok(TargetState {
             now_ms,
             is_foreign: !is_copy && !is_new,
             needs_all,
@@ -253,45 +284,49 @@ impl Receiver<'_> {
 
     fn verify(
         &mut self,
-        line: &mut Line,
+        channel: &mut Channel,
         id: &str,
         going: &BTreeSet<String>,
-        all: bool,
+        mode: VerifyMode,
     ) -> Result<Vec<LostRange>, Error> {
         let cluster = &mut self.cluster;
-        let own = cluster.id()?;
+        let cluster_id = cluster.id()?;
         let image = cluster.image(&self.hello.name)?;
-        let mut snapshots = Snapshots::of(cluster, &image)?.current;
-        let backup = snapshots.iter().find(|snapshot| identity(own, snapshot) == id).cloned();
-        let backup = backup.ok_or_else(|| Error::Changed { what: format!("image {}", image.name) })?;
-        snapshots.retain(|snapshot| going.contains(&identity(own, snapshot)));
 
-        let mut scopes = Scope::not_shared(&backup, &snapshots);
+        let mut snapshots = VisibleSnapshots::read(cluster, &image)?.current;
+        let backup = snapshots.iter().find(|snapshot| identity(cluster_id, snapshot) == id).cloned();
+        let backup = backup.ok_or_else(|| Error::Changed { what: format!("image {}", image.name) })?;
+        snapshots.retain(|snapshot| going.contains(&identity(cluster_id, snapshot)));
+
+        let mut scopes = VerifyScope::not_shared(&backup, &snapshots);
         match verify::damaged_objects(cluster, &image)? {
-            Some(indexes) if !all => scopes.push(Scope::Objects(indexes)),
-            _ => scopes = vec![Scope::Since(None)],
+            Some(indexes) if mode == VerifyMode::Partial => scopes.push(VerifyScope::Objects(indexes)),
+            _ => scopes = vec![VerifyScope::Since(None)],
         }
 
         let bar = Bar::hidden();
         let pace = Pace { depth: self.hello.depth, ..Pace::new(&bar, self.stop) };
-        verify::lost_ranges(cluster, &image, &backup, &scopes, pace, &mut || line.keep_alive())
+        verify::lost_ranges(cluster, &image, &backup, &scopes, pace, &mut || channel.keep_alive())
     }
 
-    fn check(&mut self, base: Option<&Point>) -> Result<(), Error> {
+    fn check(&mut self, base: Option<&SnapshotRef>) -> Result<(), Error> {
         let cluster = &mut self.cluster;
         let Some(image) = receive::existing(cluster, &self.hello.name)? else { return Ok(()) };
         users::check_importable(cluster, &image)?;
+
         if image.state() == ImageState::Ready {
             let open = cluster.open_exactly(&image, OpenMode::Maintenance)?;
-            receive::start(cluster, &image, open, base, Some(&self.hello.source), self.stop)?;
+            receive::plan_preparation(cluster, &image, open, base, Some(&self.hello.source), self.stop)?;
             cluster.close(open);
         }
         Ok(())
     }
 
     /// Returns the name of a snapshot that keeps what the image held before, if one had to be taken.
-    fn receive(&mut self, line: &mut Line, undated: bool) -> Result<Option<String>, Error> {
-        if let Some(backup) = self.backup_before_loss()?.filter(|backup| !backup.protected) {
+    fn receive(&mut self, channel: &mut Channel, undated: bool) -> Result<Option<String>, Error> {
+        if let Some(backup) = self.backup_before_loss()?
+            && !backup.protected
+        {
             self.cluster.edit::<()>(Edit::Protect {
                 image: backup.image,
                 layer: backup.lineage.layer,
@@ -301,39 +336,41 @@ impl Receiver<'_> {
 
         let is_new = receive::existing(&mut self.cluster, &self.hello.name)?.is_none();
         let pool = if is_new { Some(self.pool()?) } else { self.hello.pool.clone() };
-        let (stop, bar) = (self.stop, Bar::hidden());
-        let mut reader = Reader::new(line, &mut || Ok(stop.check()?))?.followed_by_more();
-        let sent = Some(Sent { source: &self.hello.source, undated, losses: self.losses });
+
+        let stop = self.stop;
+        let bar = Bar::hidden();
+        let mut reader = Reader::new(channel, &mut || Ok(stop.check()?))?.allow_trailing();
+        let sent = Some(SendInfo { source: &self.hello.source, undated, losses: self.losses });
         let target = Target { name: &self.hello.name, pool: pool.as_deref(), sent };
         let pace = Pace { depth: self.hello.depth, bar: &bar, stop, patience: None };
         let received = receive::receive(&Unattended, &mut self.cluster, &mut reader, target, pace)?;
 
-        // After every stream: an earlier run may have been killed here, or have met a reader.
+        // This runs after every stream, not only after a repair: an earlier run may have been killed here, or have met a reader.
         let image = self.cluster.image(&self.hello.name)?;
-        let superseded = Snapshots::of(&mut self.cluster, &image)?.superseded;
+        let superseded = VisibleSnapshots::read(&mut self.cluster, &image)?.superseded;
         self.remove(superseded)?;
         Ok(received.kept_as)
     }
 
     fn prune(&mut self, ids: &BTreeSet<String>) -> Result<Vec<String>, Error> {
-        let own = self.cluster.id()?;
+        let cluster_id = self.cluster.id()?;
         let image = self.cluster.image(&self.hello.name)?;
         let mut going = self.cluster.snapshots(image.id)?;
-        going.retain(|snapshot| !snapshot.hidden && ids.contains(&identity(own, snapshot)));
+        going.retain(|snapshot| !snapshot.hidden && ids.contains(&identity(cluster_id, snapshot)));
         self.remove(going)
     }
 
-    /// Removes those of these backups that may go, and returns their names.
+    /// Removes those of these backups that may be pruned and that nobody reads, and returns their names.
     fn remove(&mut self, going: Vec<Snapshot>) -> Result<Vec<String>, Error> {
         let cluster = &mut self.cluster;
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         for snapshot in users::unread(cluster, going)? {
             let source = self.hello.source.clone();
             let prune = Edit::Prune { image: snapshot.image, layer: snapshot.lineage.layer, source };
             if cluster.edit(prune)? {
-                gone.push(snapshot.name);
+                removed.push(snapshot.name);
             }
         }
-        Ok(gone)
+        Ok(removed)
     }
 }

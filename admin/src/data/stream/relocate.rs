@@ -4,13 +4,13 @@
 //! to do follows from the snapshots of both, so a run continues wherever the last one stopped. The source stays usable until the
 //! end. Then it is claimed, and gives way only if it still equals what was copied last.
 
-use super::changes::Subject;
+use super::changes::ImageView;
 use super::claim::Claim;
 use super::identity;
 use super::pipe::LocalStream;
-use super::receiver::{Snapshots, losses_of};
-use super::source::{take_marked, temporary_name};
-use super::verify::{self, Scope};
+use super::receiver::{VisibleSnapshots, loss_count};
+use super::source::{take_snapshot_for, temporary_name};
+use super::verify::{self, VerifyScope};
 use crate::cluster::Cluster;
 use crate::data::transfer::Pace;
 use crate::error::StreamError;
@@ -28,20 +28,21 @@ const ROUNDS_MAX: usize = 3;
 
 /// The staging image of an unfinished move.
 pub fn staging_of(cluster: &mut Cluster, source: ImageId) -> Result<Option<Image>, Error> {
-    let all: Vec<ImageOptions> = cluster.list(layers::OPTIONS)?;
-    let found = all.iter().find(|options| options.staging.is_some_and(|staging| staging.source == source));
-    found.map(|options| cluster.image_by_id(options.image)).transpose()
+    for options in cluster.list::<ImageOptions>(layers::OPTIONS)? {
+        if options.staging.is_some_and(|staging| staging.source == source) {
+            return Ok(Some(cluster.image_by_id(options.image)?));
+        }
+    }
+    Ok(None)
 }
 
 /// Refuses to do something to a staging image.
 pub(super) fn check_not_staging(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<(), Error> {
-    match cluster.options(image.id)?.staging {
-        Some(_) => Err(Error::refused(
-            format!("{verb} image {}", image.name),
-            "it is the copy of an unfinished move",
-        )),
-        None => Ok(()),
+    if cluster.options(image.id)?.staging.is_some() {
+        let what = format!("{verb} image {}", image.name);
+        return Err(Error::refused(what, "it is the copy of an unfinished move"));
     }
+    Ok(())
 }
 
 /// Refuses an image that is open, or that has snapshots which a move cannot take along.
@@ -51,7 +52,7 @@ pub fn check_movable(cluster: &mut Cluster, image: &Image) -> Result<(), Error> 
     if cluster.options(image.id)?.receiving.is_some_and(|record| record.stage != Stage::Whole) {
         return Err(AdminError::Importing { name: image.name.clone() }.into());
     }
-    if let Some(damaged) = Snapshots::of(cluster, image)?.superseded.first() {
+    if let Some(damaged) = VisibleSnapshots::read(cluster, image)?.superseded.first() {
         let why =
             format!("snapshot {} is a damaged backup that has been replaced: remove it first", damaged.name);
         return Err(Error::refused(what, why));
@@ -67,8 +68,10 @@ pub fn check_idle(cluster: &mut Cluster, staging: &Image, what: &str) -> Result<
 
 /// Removes what an unfinished move has made, and returns whether there was anything. The source may be gone.
 pub fn abort(cluster: &mut Cluster, source: ImageId) -> Result<bool, Error> {
-    let staging = staging_of(cluster, source)?;
-    let claim = staging.map(|staging| claim_staging(cluster, &staging)).transpose()?;
+    let claim = match staging_of(cluster, source)? {
+        Some(staging) => Some(claim_staging(cluster, &staging)?),
+        None => None,
+    };
 
     let mut taken = Vec::new();
     if cluster.value::<Image>(&placement::key::image(source))?.is_some() {
@@ -82,7 +85,7 @@ pub fn abort(cluster: &mut Cluster, source: ImageId) -> Result<bool, Error> {
         cluster.remove_snapshot(snapshot)?;
     }
 
-    // It goes last, because it is what `status` shows of the move.
+    // The staging image is removed last, because `status` shows the move for as long as it exists.
     let Some(Claim { image, record }) = claim else { return Ok(!taken.is_empty()) };
     cluster.edit::<()>(Edit::RemoveClaimed { image: image.id, name: image.name, owner: record.owner })?;
     Ok(true)
@@ -113,12 +116,12 @@ pub fn run(cluster: &mut Cluster, source: ImageId, staging: &Image, pace: Pace<'
     let claim = claim_staging(cluster, staging)?;
     // Other runs and `status` know by this handle that the move is at work, also between two streams.
     let open = cluster.open_exactly(staging, OpenMode::Import)?;
-    let moved = Run { cluster, source, staging: claim, last_copied: None, pace }.all();
+    let moved = ImageMove { cluster, source, staging: claim, last_copied: None, pace }.run();
     cluster.close(open);
     moved
 }
 
-struct Run<'a> {
+struct ImageMove<'a> {
     cluster: &'a mut Cluster,
     source: ImageId,
     staging: Claim,
@@ -127,32 +130,38 @@ struct Run<'a> {
     pace: Pace<'a>,
 }
 
-impl Run<'_> {
-    fn all(&mut self) -> Result<(), Error> {
+impl ImageMove<'_> {
+    fn run(&mut self) -> Result<(), Error> {
         release_source(self.cluster, self.source)?;
         self.check_losses()?;
-        // Before a further snapshot is taken, so that runs which fail do not pile them up.
+        // Existing snapshots are copied before another is taken, so that failing runs do not pile them up.
         self.copy_snapshots()?;
 
         for _ in 0..ROUNDS_MAX {
             let purpose = Purpose::Send { target: moves::TARGET.to_owned(), undated: false };
             let now_ms = self.cluster.clock()?.date_ms;
-            take_marked(self.cluster, self.source, temporary_name("move")?, now_ms, purpose)?;
+            take_snapshot_for(self.cluster, self.source, temporary_name("move")?, now_ms, purpose)?;
             self.copy_snapshots()?;
             self.verify_staging()?;
 
             let source = self.source()?;
             check_movable(self.cluster, &source)?;
             let mut claim = Claim::take(self.cluster, &source)?;
-            match self.switch_over(&claim) {
-                Ok(true) => return Ok(()),
-                unmoved => unmoved.and(claim.release(self.cluster))?,
+            let switched = self.switch_over(&claim);
+            if let Ok(true) = switched {
+                return Ok(());
             }
+
+            // The claim is also released after a failure, whose error takes precedence.
+            let released = claim.release(self.cluster);
+            switched?;
+            released?;
         }
+
         Err(Error::Changed { what: format!("image {}", self.source()?.name) })
     }
 
-    /// As it is now: it may be renamed or resized during the move.
+    /// Reads the source's current record, because it may be renamed or resized during the move.
     fn source(&mut self) -> Result<Image, Error> {
         self.cluster.image_by_id(self.source)
     }
@@ -176,27 +185,27 @@ impl Run<'_> {
     /// Gets ready for the next stream if this one has failed only because one of its snapshots was removed.
     fn recover(&mut self, stream: &LocalStream, error: Error) -> Result<(), Error> {
         if error.is_lost_block() && moves::is_own(&stream.snapshot) {
-            // It would fail every later run, also after the block has been written again.
+            // This snapshot would fail every later run, even after the block has been written again.
             self.cluster.remove_snapshot(&stream.snapshot)?;
             return Err(error);
         }
 
         for used in stream.base.iter().chain([&stream.snapshot]) {
-            let now = self.cluster.snapshot_at(self.source, used.lineage.layer)?;
-            if now.is_none_or(|now| now.hidden) && !self.cluster.is_busy() {
+            let current = self.cluster.snapshot_at(self.source, used.lineage.layer)?;
+            if current.is_none_or(|current| current.hidden) && !self.cluster.is_busy() {
                 return self.staging.rewind(self.cluster);
             }
         }
         Err(error)
     }
 
-    /// That of the oldest snapshot below this layer which has no copy.
+    /// Returns the stream of the oldest snapshot below this layer that has no copy yet.
     fn next_stream(&mut self, below: Layer) -> Result<Option<LocalStream>, Error> {
-        let own = self.cluster.id()?;
+        let cluster_id = self.cluster.id()?;
         let copies: BTreeSet<String> = self.copies()?.into_iter().filter_map(|copy| copy.origin).collect();
         let originals = self.cluster.snapshots(self.source)?.into_iter().filter(moves::is_copied);
         let (copied, missing): (Vec<_>, Vec<_>) =
-            originals.partition(|original| copies.contains(&identity(own, original)));
+            originals.partition(|original| copies.contains(&identity(cluster_id, original)));
         let Some(snapshot) = missing.into_iter().find(|snapshot| snapshot.lineage.layer < below) else {
             return Ok(None);
         };
@@ -205,9 +214,9 @@ impl Run<'_> {
         let ancestor = copied.iter().rfind(|base| snapshot.lineage.has(base.lineage.layer));
         let base = ancestor.or(copied.last()).cloned();
 
-        let base_id = base.as_ref().map(|base| identity(own, base));
-        let from =
-            self.staging.reached_of(&super::format::key_of(base_id.as_deref(), &identity(own, &snapshot)));
+        let base_id = base.as_ref().map(|base| identity(cluster_id, base));
+        let stream_key = super::format::key_of(base_id.as_deref(), &identity(cluster_id, &snapshot));
+        let from = self.staging.reached_by_key(&stream_key);
         Ok(Some(LocalStream { image: self.source()?, snapshot, base, from }))
     }
 
@@ -218,10 +227,10 @@ impl Run<'_> {
         Ok(all)
     }
 
-    /// Data that a person has given up may read as an older state, which no checksum shows.
+    /// Fails if data was given up since the move began. Such data may read as an older state, which no checksum reveals.
     fn check_losses(&mut self) -> Result<(), Error> {
-        let at_first = self.cluster.options(self.staging.image.id)?.staging.map(|staging| staging.losses);
-        if at_first != Some(losses_of(self.cluster)?) {
+        let at_start = self.cluster.options(self.staging.image.id)?.staging.map(|staging| staging.losses);
+        if at_start != Some(loss_count(self.cluster)?) {
             return Err(StreamError::StagingDamaged(self.source()?.name).into());
         }
         Ok(())
@@ -231,7 +240,9 @@ impl Run<'_> {
     fn verify_staging(&mut self) -> Result<(), Error> {
         let mut previous = None;
         for copy in self.copies()? {
-            let scopes = [Scope::Since(previous.replace(copy.lineage.layer))];
+            let scopes = [VerifyScope::Since(previous)];
+            previous = Some(copy.lineage.layer);
+
             let lost = verify::lost_ranges(
                 self.cluster,
                 &self.staging.image,
@@ -255,7 +266,7 @@ impl Run<'_> {
         let image = &source.image;
         let open = self.cluster.open_exactly(image, OpenMode::Maintenance)?;
         let is_equal =
-            Subject { image, snapshot: None, open }.is_equal_to(self.cluster, last_copied, self.pace.stop);
+            ImageView { image, snapshot: None, open }.is_equal_to(self.cluster, last_copied, self.pace.stop);
         self.cluster.close(open);
         if !is_equal? {
             return Ok(false);

@@ -1,7 +1,7 @@
 //! The sender's view of its receiver. That is always a child process, so both routes take the same path.
 
-use super::line::Line;
-use super::receiver::{Answer, Failure, Request};
+use super::channel::Channel;
+use super::receiver::{RemoteError, Reply, Request};
 use crate::Error;
 use crate::cluster::Contact;
 use crate::error::StreamError;
@@ -16,10 +16,10 @@ use support_os::Stop;
 use support_os::deadline::Deadline;
 use support_os::process::wait_for_end;
 
-/// How long a receiver gets to put aside what has arrived, once the line is closed.
-const ENDING_LIMIT: Duration = Duration::from_secs(15);
-/// How long its exit status is waited for when it has fallen silent.
-const STATUS_LIMIT: Duration = Duration::from_secs(1);
+/// How long a receiver gets to park what has arrived, once the channel is closed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long to wait for the exit status of a receiver that has fallen silent.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the target is reached.
 #[derive(Clone, Debug)]
@@ -37,8 +37,9 @@ impl Route {
                 let mut command = Command::new(std::env::current_exe()?);
                 command.args(["image", "receive"]).env("DRYSTONE_CLUSTER", addresses);
                 command.env("DRYSTONE_KEY_FILE", key_file.as_deref().unwrap_or("none".as_ref()));
-                command
-                    .envs(contact.transport.map(|transport| ("DRYSTONE_TRANSPORT", transport.to_string())));
+                if let Some(transport) = contact.transport {
+                    command.env("DRYSTONE_TRANSPORT", transport.to_string());
+                }
                 command
             }
             Self::Via(prefix) => {
@@ -56,81 +57,103 @@ impl Route {
     }
 }
 
-/// A child that is waited for, and killed if it does not end.
-struct Process {
+/// A child process. Dropping it waits for its exit, and kills it if that takes too long.
+struct ChildGuard {
     child: Child,
-    limit: Duration,
+    exit_timeout: Duration,
 }
 
-impl Drop for Process {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        if !matches!(wait_for_end(&mut self.child, Deadline::after(self.limit)), Ok(Some(_))) {
-            let _ = self.child.kill().and_then(|()| self.child.wait());
+        if let Ok(Some(_)) = wait_for_end(&mut self.child, Deadline::after(self.exit_timeout)) {
+            return;
+        }
+
+        // Nothing more can be done about a child that cannot be killed or reaped.
+        if self.child.kill().is_ok() {
+            let _ = self.child.wait();
         }
     }
 }
 
-/// A receiver. The line is dropped first, which ends it.
-pub(super) struct Remote {
-    line: Line,
-    process: Process,
+/// A running receiver. The order of the fields matters: the channel is dropped first, which makes the process exit.
+pub(super) struct RemoteReceiver {
+    channel: Channel,
+    process: ChildGuard,
 }
 
-impl Remote {
+impl RemoteReceiver {
     pub fn start(contact: &Contact, route: &Route, timeout: Duration, stop: &Stop) -> Result<Self, Error> {
-        let spawn = || {
-            let mut child = route.command(contact)?.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-            let pipes = child.stdout.take().map(OwnedFd::from).zip(child.stdin.take().map(OwnedFd::from));
-            let process = Process { child, limit: ENDING_LIMIT };
-            let (input, output) = pipes.ok_or(std::io::ErrorKind::BrokenPipe)?;
-            rustix::io::ioctl_fionbio(&output, true)?;
-            Ok(Self { line: Line::new(File::from(input), File::from(output), stop), process })
-        };
-        let mut remote = spawn().map_err(|source| Error::io("start the receiver", source))?;
-        remote.line.limit_silence(timeout).map(|()| remote)
+        let mut remote =
+            Self::spawn(contact, route, stop).map_err(|source| Error::io("start the receiver", source))?;
+        remote.channel.start_watchdog(timeout)?;
+        Ok(remote)
     }
 
-    /// Sends a message and waits for its answer.
-    pub fn ask<T: DeserializeOwned>(&mut self, message: &impl Serialize) -> Result<T, Error> {
-        // If that fails, the answer or its absence says why.
-        let _ = self.line.say(message);
-        self.answer()
+    fn spawn(contact: &Contact, route: &Route, stop: &Stop) -> std::io::Result<Self> {
+        let mut child = route.command(contact)?.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let stdout = child.stdout.take();
+        let stdin = child.stdin.take();
+        let process = ChildGuard { child, exit_timeout: EXIT_TIMEOUT };
+
+        let input = OwnedFd::from(stdout.ok_or(std::io::ErrorKind::BrokenPipe)?);
+        let output = OwnedFd::from(stdin.ok_or(std::io::ErrorKind::BrokenPipe)?);
+        rustix::io::ioctl_fionbio(&output, true)?;
+        Ok(Self { channel: Channel::new(File::from(input), File::from(output), stop), process })
     }
 
-    /// Has a stream imported. Returns what `write` does, and the receiver's answer.
-    pub fn import<T>(
+    /// Sends a message and waits for its reply.
+    pub fn call<T: DeserializeOwned>(&mut self, message: &impl Serialize) -> Result<T, Error> {
+        self.send(message);
+        self.read_reply()
+    }
+
+    fn send(&mut self, message: &impl Serialize) {
+        // If sending fails, the reply or its absence gives a better reason than the write error does.
+        let _ = self.channel.send_message(message);
+    }
+
+    /// Sends a request followed by the stream that `write` produces. Returns the result of `write`, and the receiver's reply.
+    pub fn call_with_stream<T>(
         &mut self,
-        undated: bool,
+        request: &Request,
         write: impl FnOnce(&mut dyn Write) -> Result<T, Error>,
     ) -> Result<(T, Option<String>), Error> {
-        let _ = self.line.say(&Request::Receive { undated });
-        match write(&mut self.line) {
-            Ok(value) => Ok((value, self.answer()?)),
-            Err(error @ Error::Io { .. }) => self.answer::<()>().and(Err(error)),
+        self.send(request);
+
+        match write(&mut self.channel) {
+            Ok(value) => Ok((value, self.read_reply()?)),
+            Err(error @ Error::Io { .. }) => {
+                // A write usually fails because the receiver has, so its error takes precedence.
+                self.read_reply::<()>()?;
+                Err(error)
+            }
             Err(error) => Err(error),
         }
     }
 
-    fn answer<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
-        match self.line.hear::<Answer<T>>()? {
+    fn read_reply<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
+        match self.channel.receive_message::<Reply<T>>()? {
             Some(Ok(value)) => Ok(value),
-            Some(Err(Failure { kind, message, hint })) => {
+            Some(Err(RemoteError { kind, message, hint })) => {
                 Err(StreamError::Target { kind, message, hint }.into())
             }
             None => {
-                let status =
-                    wait_for_end(&mut self.process.child, Deadline::after(STATUS_LIMIT)).ok().flatten();
-                let status = status.map_or(String::new(), |status| format!(" ({status})"));
-                Err(StreamError::Line(format!("was closed{status}")).into())
+                // The exit status only adds detail to the message.
+                let status = match wait_for_end(&mut self.process.child, Deadline::after(STATUS_TIMEOUT)) {
+                    Ok(Some(status)) => format!(" ({status})"),
+                    Ok(None) | Err(_) => String::new(),
+                };
+                Err(StreamError::Channel(format!("was closed{status}")).into())
             }
         }
     }
 
-    /// Ends the receiver after a failure, and returns the cause of that.
+    /// Ends the receiver after a failure, and returns the failure's root cause.
     pub fn fail(mut self, error: Error) -> Error {
-        if self.line.has_timed_out() {
-            self.process.limit = STATUS_LIMIT;
+        if self.channel.has_timed_out() {
+            self.process.exit_timeout = STATUS_TIMEOUT;
         }
-        self.line.cause(error)
+        self.channel.root_cause(error)
     }
 }

@@ -1,7 +1,7 @@
-//! A snapshot becomes a stream. The scan says where to read; what is data and what is zeroes comes from the bytes.
+//! Turns a snapshot into a stream. A scan says where to read, and the bytes that are read decide what is data and what is zeroes.
 
-use super::changes::{Changes, Extent};
-use super::format::{Header, Point, RECORD_BYTES_MAX, Writer, length_of};
+use super::changes::{ChangedBlocks, Extent};
+use super::format::{Header, RECORD_BYTES_MAX, SnapshotRef, Writer, length_of};
 use super::identity;
 use super::source::{Source, temporary_name};
 use crate::Error;
@@ -23,7 +23,8 @@ const SILENT_BYTES_MAX: u64 = 256 << 20;
 /// The snapshot of this image that `name`, `@name` or `image@name` means.
 pub fn base_of(cluster: &mut Cluster, image: &Image, since: &str) -> Result<Snapshot, Error> {
     let name = cluster.snapshot_name_in(image, since)?;
-    Ok(cluster.snapshot(&format!("{}@{name}", image.name))?.1)
+    let (_, snapshot) = cluster.snapshot(&format!("{}@{name}", image.name))?;
+    Ok(snapshot)
 }
 
 /// An identity that no snapshot has, so that no later stream builds on it.
@@ -34,20 +35,20 @@ fn unique_identity(cluster: &mut Cluster, image: &Image) -> Result<String, Error
 /// How large a stream will be at most. Stored blocks that hold only zeroes make it smaller.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Estimate {
-    /// The whole of it.
+    /// The length of the whole stream.
     pub stream_bytes: u64,
-    /// The data in it.
+    /// The bytes of image data in the stream.
     pub data_bytes: u64,
 }
 
 /// A stream that is ready to be written.
+// RENAME: OutgoingStream
 pub struct Outgoing<'a> {
-    /// What it says first.
     pub header: Header,
     source: &'a Source,
     base: Option<&'a Snapshot>,
-    /// The first window of its blocks.
-    first: Changes,
+    /// The first window of the stream's blocks.
+    first_window: ChangedBlocks,
 }
 
 impl<'a> Outgoing<'a> {
@@ -60,7 +61,7 @@ impl<'a> Outgoing<'a> {
         stop: &Stop,
     ) -> Result<Self, Error> {
         let mut stream = Self::empty(cluster, source, base, from)?;
-        stream.first = stream.window(cluster, from, stop)?;
+        stream.first_window = stream.window(cluster, from, stop)?;
         Ok(stream)
     }
 
@@ -72,7 +73,7 @@ impl<'a> Outgoing<'a> {
         let within_image = |range: &LostRange| {
             range.offset..range.offset.saturating_add(range.length).min(source.open.size_bytes)
         };
-        stream.first = Changes::of_ranges(lost.iter().map(within_image));
+        stream.first_window = ChangedBlocks::of_ranges(lost.iter().map(within_image));
         Ok(stream)
     }
 
@@ -83,39 +84,52 @@ impl<'a> Outgoing<'a> {
         from: u64,
     ) -> Result<Self, Error> {
         let image = &source.image;
-        let own = cluster.id()?;
-        let point = |snapshot: &Snapshot| Point { id: identity(own, snapshot), name: snapshot.name.clone() };
-        let (snapshot, created_ms) = match &source.snapshot {
-            Some(snapshot) => (point(snapshot), snapshot.created_ms),
-            None => {
-                (Point { id: unique_identity(cluster, image)?, name: temporary_name("export")? }, wall_ms())
-            }
+        let cluster_id = cluster.id()?;
+        let reference = |snapshot: &Snapshot| SnapshotRef {
+            id: identity(cluster_id, snapshot),
+            name: snapshot.name.clone(),
         };
-        let (disk_bytes, from) = (cluster.disk_bytes(source.open), from - from % BLOCK_BYTES as u64);
+
+        let (snapshot, created_ms) = match &source.snapshot {
+            Some(snapshot) => (reference(snapshot), snapshot.created_ms),
+            None => (
+                SnapshotRef { id: unique_identity(cluster, image)?, name: temporary_name("export")? },
+                wall_ms(),
+            ),
+        };
+
+        let disk_bytes = cluster.disk_bytes(source.open);
         let kind = cluster.kind_of(image)?;
-        let (file_system, store) = (kind.is_some(), kind == Some(placement::files::Kind::Store));
-        let header =
-            Header { base: base.map(point), snapshot, disk_bytes, created_ms, from, file_system, store };
-        Ok(Self { header, source, base, first: Changes::default() })
+        let header = Header {
+            base: base.map(reference),
+            snapshot,
+            disk_bytes,
+            created_ms,
+            from: from - from % BLOCK_BYTES as u64,
+            file_system: kind.is_some(),
+            store: kind == Some(placement::files::Kind::Store),
+        };
+        Ok(Self { header, source, base, first_window: ChangedBlocks::default() })
     }
 
-    /// Gives it an identity of its own. A stream that may have zeroes for lost blocks must not pass for its snapshot.
+    /// Gives the stream an identity of its own. One that may have zeroes for lost blocks must not pass for its snapshot.
     pub fn detach(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
         self.header.snapshot.id = unique_identity(cluster, &self.source.image)?;
         Ok(())
     }
 
-    fn window(&self, cluster: &mut Cluster, from: u64, stop: &Stop) -> Result<Changes, Error> {
+    fn window(&self, cluster: &mut Cluster, from: u64, stop: &Stop) -> Result<ChangedBlocks, Error> {
         let since = self.base.map(|base| base.lineage.layer);
-        let changes = Changes::with_inherited(cluster, self.source.subject(), since, from, stop)?;
-        self.check_names(cluster).map(|()| changes)
+        let changes = ChangedBlocks::with_inherited(cluster, self.source.view(), since, from, stop)?;
+        self.check_names(cluster)?;
+        Ok(changes)
     }
 
-    /// Each snapshot still has its name: so the right one is open, and no layer was merged under a scan.
+    /// Checks that each snapshot still has its name. This shows that the right one is open, and that no layer was merged during a scan.
     fn check_names(&self, cluster: &mut Cluster) -> Result<(), Error> {
-        for asked in self.base.into_iter().chain(&self.source.snapshot) {
-            if base_of(cluster, &self.source.image, &asked.name)?.key() != asked.key() {
-                return Err(Error::Changed { what: format!("snapshot {}", asked.name) });
+        for expected in self.base.into_iter().chain(&self.source.snapshot) {
+            if base_of(cluster, &self.source.image, &expected.name)?.key() != expected.key() {
+                return Err(Error::Changed { what: format!("snapshot {}", expected.name) });
             }
         }
         Ok(())
@@ -125,11 +139,11 @@ impl<'a> Outgoing<'a> {
         &self,
         cluster: &mut Cluster,
         stop: &Stop,
-        mut visit: impl FnMut(&mut Cluster, &Changes) -> Result<(), Error>,
+        mut visit: impl FnMut(&mut Cluster, &ChangedBlocks) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        visit(cluster, &self.first)?;
+        visit(cluster, &self.first_window)?;
 
-        let mut next = self.first.next;
+        let mut next = self.first_window.next;
         while let Some(from) = next {
             let window = self.window(cluster, from, stop)?;
             visit(cluster, &window)?;
@@ -138,15 +152,15 @@ impl<'a> Outgoing<'a> {
         Ok(())
     }
 
-    fn extents(&self, window: &Changes) -> impl Iterator<Item = Extent> {
+    fn extents(&self, window: &ChangedBlocks) -> impl Iterator<Item = Extent> {
         window.extents(self.header.from..self.source.open.size_bytes, RECORD_BYTES_MAX)
     }
 
-    fn data_bytes(&self, window: &Changes) -> u64 {
+    fn data_bytes(&self, window: &ChangedBlocks) -> u64 {
         self.extents(window).filter(|extent| extent.data).map(|extent| extent.length).sum()
     }
 
-    /// Its size, from scans alone.
+    /// Estimates the stream's size from scans alone.
     pub fn estimate(&self, cluster: &mut Cluster, stop: &Stop) -> Result<Estimate, Error> {
         let mut records = 0;
         let mut data_bytes = 0;
@@ -155,10 +169,11 @@ impl<'a> Outgoing<'a> {
             data_bytes += self.data_bytes(window);
             Ok(())
         })?;
-        Ok(Estimate { stream_bytes: length_of(&self.header, records, data_bytes), data_bytes })
+
+        Ok(Estimate { stream_bytes: length_of(&self.header, records, data_bytes)?, data_bytes })
     }
 
-    /// Writes it. The bar counts its data.
+    /// Writes the stream. The progress bar counts its bytes of data.
     pub fn write(
         &self,
         cluster: &mut Cluster,
@@ -169,29 +184,12 @@ impl<'a> Outgoing<'a> {
         let bar = pace.bar;
         bar.tell(Step::Restart);
 
-        let mut writer = Writer::new(BufWriter::new(out), &self.header).map_err(write_failed)?;
-        let mut moved = Moved::default();
-        let mut silent_bytes = 0;
-        let mut encode = |offset: u64, bytes: &[u8]| {
-            moved.total_bytes += bytes.len() as u64;
-            silent_bytes += bytes.len() as u64;
-            let (is_due, mut at) = (silent_bytes >= SILENT_BYTES_MAX, 0);
-            for (from, len) in data_runs(bytes).into_iter().chain([(bytes.len(), 0)]) {
-                if at < from && (self.header.base.is_some() || is_due) {
-                    writer.zeroes(offset + at as u64, from - at)?;
-                }
-                at = from + len;
-                if len > 0 {
-                    writer.data(offset + from as u64, &bytes[from..at])?;
-                }
-                moved.data_bytes += len as u64;
-            }
-            if is_due {
-                silent_bytes = 0;
-                writer.flush()?;
-            }
-            bar.tell(Step::Position(moved.data_bytes));
-            Ok(())
+        let mut encoder = Encoder {
+            writer: Writer::new(BufWriter::new(out), &self.header).map_err(write_failed)?,
+            is_incremental: self.header.base.is_some(),
+            unflushed_bytes: 0,
+            moved: Moved::default(),
+            bar,
         };
 
         let hidden = Bar::hidden();
@@ -200,10 +198,55 @@ impl<'a> Outgoing<'a> {
             listed_bytes += self.data_bytes(window);
             bar.tell(Step::Length(listed_bytes));
 
-            let ranges = self.extents(window).map(|extent| (extent.offset, extent.length));
-            Pipeline::new(cluster, self.source.open, "read the snapshot", Pace { bar: &hidden, ..pace })
-                .run(|pipeline| pipeline.read_in_order(ranges, on_lost, &mut encode))
+            let ranges = self.extents(window).map(|extent| extent.offset..extent.offset + extent.length);
+            Pipeline::new(cluster, self.source.open, "read the snapshot", Pace { bar: &hidden, ..pace }).run(
+                |pipeline| {
+                    pipeline.read_in_order(ranges, on_lost, |offset, bytes| encoder.encode(offset, bytes))
+                },
+            )
         })?;
-        writer.finish().map_err(write_failed).map(|()| moved)
+
+        encoder.writer.finish().map_err(write_failed)?;
+        Ok(encoder.moved)
+    }
+}
+
+/// Splits what is read into records of data and of zeroes.
+struct Encoder<'a, W> {
+    writer: Writer<W>,
+    /// An incremental stream needs records for zeroes, because they may replace data of its base.
+    is_incremental: bool,
+    /// The bytes that were read since the last flush.
+    unflushed_bytes: u64,
+    moved: Moved,
+    bar: &'a Bar,
+}
+
+impl<W: Write> Encoder<'_, W> {
+    fn encode(&mut self, offset: u64, bytes: &[u8]) -> std::io::Result<()> {
+        self.moved.total_bytes += bytes.len() as u64;
+        self.unflushed_bytes += bytes.len() as u64;
+        let is_flush_due = self.unflushed_bytes >= SILENT_BYTES_MAX;
+        let sends_zeroes = self.is_incremental || is_flush_due;
+
+        let mut position = 0;
+        for run in data_runs(bytes) {
+            if sends_zeroes && position < run.start {
+                self.writer.write_zeroes(offset + position as u64, run.start - position)?;
+            }
+            self.writer.write_data(offset + run.start as u64, &bytes[run.clone()])?;
+            self.moved.data_bytes += run.len() as u64;
+            position = run.end;
+        }
+        if sends_zeroes && position < bytes.len() {
+            self.writer.write_zeroes(offset + position as u64, bytes.len() - position)?;
+        }
+
+        if is_flush_due {
+            self.unflushed_bytes = 0;
+            self.writer.flush()?;
+        }
+        self.bar.tell(Step::Position(self.moved.data_bytes));
+        Ok(())
     }
 }

@@ -1,12 +1,12 @@
-//! What an export reads: an image at one instant, which stays while it is read.
+//! The source of an export: an image at one instant, which is kept from being removed while it is read.
 //!
 //! That is a snapshot, a temporary one if none is named. The image itself is read only where a snapshot cannot be taken or
 //! would do harm, and then it is watched for writers.
 
-use super::background::Background;
-use super::changes::Subject;
+use super::changes::ImageView;
+use super::periodic::PeriodicThread;
 use crate::Error;
-use crate::cluster::{Cluster, OpenImage};
+use crate::cluster::{Cluster, Contact, OpenImage};
 use crate::context::Context;
 use crate::error::StreamError;
 use crate::users::{self, Asked};
@@ -21,13 +21,15 @@ use support_os::deadline::wall_ms;
 use support_os::random_u128;
 use wire::{HoldNumber, ImageId};
 
-/// How often, and for how long, the client works that keeps snapshots open.
-const KEEP_OPEN: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(2));
+/// How often the client that holds snapshots open is polled.
+const HOLDER_POLL_EVERY: Duration = Duration::from_millis(50);
+/// How long each of those polls lasts.
+const HOLDER_POLL_TIME: Duration = Duration::from_millis(2);
 /// How often the nodes are asked who writes an image that is read without a snapshot.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 /// Takes a snapshot whose record says what it is for.
-pub fn take_marked(
+pub fn take_snapshot_for(
     cluster: &mut Cluster,
     image: ImageId,
     name: String,
@@ -35,16 +37,19 @@ pub fn take_marked(
     purpose: Purpose,
 ) -> Result<Snapshot, Error> {
     let taken = cluster.edit(Edit::SnapshotFor { image, name, created_ms, purpose })?;
-    cluster.settle(cluster.committed()).map(|()| taken)
+    cluster.settle(cluster.committed())?;
+    Ok(taken)
 }
 
 /// Takes a snapshot for this command alone. The cluster removes it if the command does not.
 pub fn take_temporary(cluster: &mut Cluster, image: ImageId, purpose: &str) -> Result<Snapshot, Error> {
-    take_marked(cluster, image, temporary_name(purpose)?, wall_ms(), Purpose::Temporary)
+    take_snapshot_for(cluster, image, temporary_name(purpose)?, wall_ms(), Purpose::Temporary)
 }
 
 pub(super) fn temporary_name(purpose: &str) -> Result<String, Error> {
-    Ok(format!("{}-{:06x}", dated_name(purpose, wall_ms(), |_| false), random_u128()? as u32 >> 8))
+    let dated = dated_name(purpose, wall_ms(), |_| false);
+    let random_24_bits = (random_u128()? as u32) >> 8;
+    Ok(format!("{dated}-{random_24_bits:06x}"))
 }
 
 /// The number under which an image was last held. Attaching it for writing raises that.
@@ -52,9 +57,9 @@ pub(super) fn hold_number(cluster: &mut Cluster, image: ImageId) -> Result<HoldN
     Ok(cluster.value::<Hold>(&key::hold(image))?.map_or(HoldNumber(0), |hold| hold.number))
 }
 
-/// Whether somebody has an image open for writing.
+/// Whether somebody has an image open for writing. Observations are combined by `max`, so the order of the variants matters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Written {
+enum WriterStatus {
     No,
     /// A node could not be asked.
     Unknown,
@@ -63,43 +68,144 @@ enum Written {
     Yes,
 }
 
-impl Written {
-    fn ask(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+impl WriterStatus {
+    fn query(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         if !cluster.range(&key::holder_alive(image))?.is_empty() {
             return Ok(Self::Yes);
         }
+
         let found = users::ask(cluster, Some(image), Asked::Live)?;
-        let of_users =
-            found.of(image).filter(|user| !users::is_this_process(user)).map(|user| match user.access {
+        let mut status = Self::No;
+        for user in found.of(image).filter(|user| !users::is_this_process(user)) {
+            let of_user = match user.access {
                 Some(Access::Write) => Self::Yes,
                 Some(Access::Read | Access::Snapshots) => Self::No,
                 None => Self::Perhaps,
-            });
-        let of_nodes = found.silent.iter().filter(|node| node.may_hide_users()).map(|_| Self::Unknown);
-        Ok(of_users.chain(of_nodes).max().unwrap_or(Self::No))
+            };
+            status = status.max(of_user);
+        }
+
+        if found.silent.iter().any(|node| node.may_hide_users()) {
+            status = status.max(Self::Unknown);
+        }
+        Ok(status)
     }
 }
 
 /// What is known of the writers of an image that is read without a snapshot.
-struct Watch {
+struct WriterWatch {
     hold: HoldNumber,
-    written: Arc<Mutex<Written>>,
-    /// A snapshot could have been taken.
+    written: Arc<Mutex<WriterStatus>>,
+    /// Whether a snapshot could have been taken. If so, a writer fails the export, because repeating it then takes one.
     by_choice: bool,
 }
 
-/// See the module. To be ended with `close`.
+impl WriterWatch {
+    /// Starts the thread that keeps asking for writers.
+    fn spawn(&self, contact: Contact, image: ImageId) -> Result<PeriodicThread, Error> {
+        let written = self.written.clone();
+
+        // The watcher connects only when it first asks, because most exports of this kind are short. If it fails to connect or to
+        // ask, the status is unknown, which the export reports.
+        let step = move |watcher: &mut Option<Cluster>| {
+            if watcher.is_none() {
+                *watcher = contact.connect().ok();
+            }
+            let current = match watcher {
+                Some(cluster) => WriterStatus::query(cluster, image).unwrap_or(WriterStatus::Unknown),
+                None => WriterStatus::Unknown,
+            };
+
+            let mut worst = written.lock().unwrap_or_else(PoisonError::into_inner);
+            *worst = current.max(*worst);
+        };
+        PeriodicThread::start("watcher", WATCH_EVERY, || Ok(None), step)
+    }
+
+    /// Returns whether the image is known not to have been written since the watch began, and warns otherwise.
+    fn check_unwritten(
+        &self,
+        context: &dyn Context,
+        cluster: &mut Cluster,
+        image: &Image,
+    ) -> Result<bool, Error> {
+        let meanwhile = *self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = if hold_number(cluster, image.id)? == self.hold {
+            meanwhile.max(WriterStatus::query(cluster, image.id)?)
+        } else {
+            WriterStatus::Yes
+        };
+
+        let name = &image.name;
+        let doubt = match written {
+            WriterStatus::No => return Ok(true),
+            WriterStatus::Yes if self.by_choice => return Err(StreamError::Disturbed(name.clone()).into()),
+            WriterStatus::Yes => "was open for writing",
+            WriterStatus::Perhaps | WriterStatus::Unknown => "may have been open for writing",
+        };
+        context.note(&format!("warning: image {name} {doubt}: the export may not be of one instant"));
+        Ok(false)
+    }
+}
+
+/// Holds snapshots open with a client on its own thread, which can move to another node even while the caller is blocked on a pipe.
+fn hold_open(contact: Contact, specs: Vec<String>) -> Result<PeriodicThread, Error> {
+    let init = move || {
+        let mut holder = contact.connect()?;
+        for spec in &specs {
+            holder.open(spec, OpenMode::ReadOnly)?;
+        }
+        Ok(holder)
+    };
+    let step = |holder: &mut Cluster| {
+        // The next step polls again. If the snapshot is removed meanwhile, the reads fail and report that.
+        let _ = holder.pause(HOLDER_POLL_TIME);
+    };
+    PeriodicThread::start("reader", HOLDER_POLL_EVERY, init, step)
+}
+
+/// Returns why a snapshot was refused, if the export can go on without one. Any other error is passed on.
+fn refusal_reason(error: Error) -> Result<String, Error> {
+    match error {
+        Error::Plan(meta::txn::AdminError::Layers(why)) => Ok(why.to_string()),
+        Error::Admin { source: client::AdminError::NoAnswer { last: wire::Status::NoSpace }, .. } => {
+            Ok(error.to_string())
+        }
+        _ => Err(error),
+    }
+}
+
+/// Whether a snapshot is known to be gone while its image still exists. This only serves to explain another error, so a failed
+/// lookup counts as no.
+fn was_removed(cluster: &mut Cluster, image: ImageId, snapshot: &Snapshot) -> bool {
+    if cluster.image_by_id(image).is_err() {
+        return false;
+    }
+    match cluster.snapshot_at(image, snapshot.lineage.layer) {
+        Ok(Some(current)) => current.hidden,
+        Ok(None) => true,
+        Err(_) => false,
+    }
+}
+
+/// The result of reading a [`Source`].
+pub struct ReadOutcome<T> {
+    pub value: T,
+    /// Whether the data is known to be of one instant.
+    pub is_consistent: bool,
+}
+
+/// An image or snapshot that is open for an export. It must be ended with `finish`.
+// RENAME: ExportSource
 pub struct Source {
-    /// The image.
     pub image: Image,
-    /// What is read, unless it is the image itself.
+    /// The snapshot that is read, or `None` if it is the image itself.
     pub snapshot: Option<Snapshot>,
-    /// A handle of it.
     pub open: OpenImage,
-    /// This command has taken the snapshot, and removes it.
-    is_own: bool,
-    background: Option<Background>,
-    watch: Option<Watch>,
+    /// Whether this command has taken the snapshot, and therefore removes it.
+    owns_snapshot: bool,
+    background: Option<PeriodicThread>,
+    watch: Option<WriterWatch>,
 }
 
 impl Source {
@@ -111,25 +217,31 @@ impl Source {
         base: Option<&Snapshot>,
     ) -> Result<Self, Error> {
         let spec = |snapshot: &Snapshot| format!("{}@{}", image.name, snapshot.name);
-        let (own, specs) =
-            (cluster.contact.clone(), base.into_iter().chain([snapshot]).map(spec).collect::<Vec<_>>());
-        // A client of its own is the reader: it finds another node even while this thread waits for a pipe.
-        let begin = move || {
-            let mut reader = own.connect()?;
-            specs.iter().try_for_each(|spec| reader.open(spec, OpenMode::ReadOnly).map(drop))?;
-            Ok(reader)
-        };
-        let background =
-            Background::start("reader", KEEP_OPEN.0, begin, |reader| drop(reader.pause(KEEP_OPEN.1)))?;
+        let specs = base.into_iter().chain([snapshot]).map(spec).collect();
+        let holder = hold_open(cluster.contact.clone(), specs)?;
+
         let open = cluster.open(&spec(snapshot), OpenMode::Maintenance)?;
-        let (image, snapshot) = (image.clone(), Some(snapshot.clone()));
-        Ok(Self { image, snapshot, open, is_own: false, background: Some(background), watch: None })
+        Ok(Self {
+            image: image.clone(),
+            snapshot: Some(snapshot.clone()),
+            open,
+            owns_snapshot: false,
+            background: Some(holder),
+            watch: None,
+        })
     }
 
     /// Opens an image as it is, for an estimate: it may change meanwhile.
     pub fn unguarded(cluster: &mut Cluster, image: &Image) -> Result<Self, Error> {
         let open = cluster.open_exactly(image, OpenMode::ReadOnly)?;
-        Ok(Self { image: image.clone(), snapshot: None, open, is_own: false, background: None, watch: None })
+        Ok(Self {
+            image: image.clone(),
+            snapshot: None,
+            open,
+            owns_snapshot: false,
+            background: None,
+            watch: None,
+        })
     }
 
     /// Opens an image as it is at this instant, and notes what is unusual about that.
@@ -139,9 +251,11 @@ impl Source {
         image: &Image,
         base: Option<&Snapshot>,
     ) -> Result<Self, Error> {
-        let (live, name) = (Self::unguarded(cluster, image)?, &image.name);
+        let live = Self::unguarded(cluster, image)?;
+        let name = &image.name;
+
         if let Some(trashed) = cluster.options(image.id)?.trashed {
-            // Nobody can write it there.
+            // Nobody can write an image in the trash, so it needs neither a snapshot nor a watch.
             if let Some(ms) = trashed.expires_ms {
                 context.note(&format!(
                     "note: it is removed at {}, also during this export: `drystone trash restore {name}` keeps it",
@@ -150,10 +264,13 @@ impl Source {
             }
             return Ok(live);
         }
+
         let hold = hold_number(cluster, image.id)?;
-        // A cluster with keys cannot go back that far anyway.
-        let is_first = !cluster.is_restricted()? && cluster.range_part(layers::LAYERS)?.0.is_empty();
-        let by_choice = is_first && Written::ask(cluster, image.id)? < Written::Perhaps;
+        // The first snapshot rules out a downgrade, so it is avoided. A cluster with keys cannot be downgraded that far anyway.
+        let is_first_snapshot =
+            !cluster.is_restricted()? && cluster.first_page(layers::LAYERS)?.items.is_empty();
+        let by_choice = is_first_snapshot && WriterStatus::query(cluster, image.id)? < WriterStatus::Perhaps;
+
         let why_not = if by_choice {
             "nobody writes it, and the cluster's first snapshot rules out a downgrade below 0.3.0".to_owned()
         } else if cluster.is_full(image.pool)? {
@@ -161,84 +278,70 @@ impl Source {
         } else {
             match take_temporary(cluster, image.id, "export") {
                 Ok(snapshot) => {
-                    if is_first {
+                    if is_first_snapshot {
                         context.note(&format!(
                             "note: image {name} is in use, so the export took the cluster's first snapshot, which rules out a downgrade below 0.3.0"
                         ));
                     }
                     let opened = Self::of_snapshot(cluster, image, &snapshot, base);
                     cluster.close(live.open);
-                    return opened.map(|source| Self { is_own: true, ..source });
+                    return Ok(Self { owns_snapshot: true, ..opened? });
                 }
-                Err(Error::Plan(meta::txn::AdminError::Layers(why))) => why.to_string(),
-                Err(
-                    error @ Error::Admin {
-                        source: client::AdminError::NoAnswer { last: wire::Status::NoSpace },
-                        ..
-                    },
-                ) => error.to_string(),
-                Err(error) => return Err(error),
+                Err(error) => refusal_reason(error)?,
             }
         };
         context.note(&format!("note: image {name} is read without a snapshot: {why_not}"));
-        let at_first = if by_choice { Written::No } else { Written::ask(cluster, image.id)? };
-        let (id, written) = (image.id, Arc::new(Mutex::new(at_first)));
-        let (own, seen) = (cluster.contact.clone(), written.clone());
-        // The watcher connects when it first asks: most exports of this kind are short.
-        let step = move |watcher: &mut Option<Cluster>| {
-            *watcher = watcher.take().or_else(|| own.connect().ok());
-            let now = watcher.as_mut().and_then(|watcher| Written::ask(watcher, id).ok());
-            let mut most = seen.lock().unwrap_or_else(PoisonError::into_inner);
-            *most = now.unwrap_or(Written::Unknown).max(*most);
-        };
-        let background = Some(Background::start("watcher", WATCH_EVERY, || Ok(None), step)?);
-        Ok(Self { background, watch: Some(Watch { hold, written, by_choice }), ..live })
+
+        let initial = if by_choice { WriterStatus::No } else { WriterStatus::query(cluster, image.id)? };
+        let watch = WriterWatch { hold, written: Arc::new(Mutex::new(initial)), by_choice };
+        let watcher = watch.spawn(cluster.contact.clone(), image.id)?;
+        Ok(Self { background: Some(watcher), watch: Some(watch), ..live })
     }
 
-    /// What a scan asks about.
-    pub fn subject(&self) -> Subject<'_> {
+    pub fn view(&self) -> ImageView<'_> {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.lineage.layer);
-        Subject { image: &self.image, snapshot, open: self.open }
+        ImageView { image: &self.image, snapshot, open: self.open }
     }
 
-    /// Ends the reading that has led to this result. Adds whether what was read is known to be of one instant.
-    pub fn close<T>(
+    /// Closes the source, and removes its temporary snapshot. `result` is what reading the source has led to.
+    pub fn finish<T>(
         mut self,
         context: &dyn Context,
         cluster: &mut Cluster,
-        mut result: Result<T, Error>,
-    ) -> Result<(T, bool), Error> {
+        result: Result<T, Error>,
+    ) -> Result<ReadOutcome<T>, Error> {
         self.background = None;
         cluster.close(self.open);
-        let (id, name) = (self.image.id, &self.image.name);
+
         if let Some(snapshot) = &self.snapshot {
-            if matches!(result, Err(Error::ImageIo { .. } | Error::Scan(_)))
-                && cluster.image_by_id(id).is_ok()
-                && cluster
-                    .snapshot_at(id, snapshot.lineage.layer)
-                    .is_ok_and(|now| now.is_none_or(|now| now.hidden))
-            {
-                result = Err(StreamError::SnapshotRemoved(format!("{name}@{}", snapshot.name)).into());
-            } else if self.is_own
+            let spec = format!("{}@{}", self.image.name, snapshot.name);
+            let read_failed = matches!(result, Err(Error::ImageIo { .. } | Error::Scan(_)));
+            if read_failed && was_removed(cluster, self.image.id, snapshot) {
+                return Err(StreamError::SnapshotRemoved(spec).into());
+            }
+            if self.owns_snapshot
                 && let Err(error) = cluster.remove_snapshot(snapshot)
             {
-                tracing::info!("snapshot {name}@{} is left to the cluster: {error}", snapshot.name);
+                tracing::info!("snapshot {spec} is left to the cluster: {error}");
             }
         }
+
         let value = result?;
-        let Some(Watch { hold, written, by_choice }) = &self.watch else { return Ok((value, true)) };
-        let meanwhile = *written.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = match hold_number(cluster, id)? == *hold {
-            true => meanwhile.max(Written::ask(cluster, id)?),
-            false => Written::Yes,
+        let is_consistent = match &self.watch {
+            Some(watch) => watch.check_unwritten(context, cluster, &self.image)?,
+            None => true,
         };
-        let doubt = match written {
-            Written::No => return Ok((value, true)),
-            Written::Yes if *by_choice => return Err(StreamError::Disturbed(name.clone()).into()),
-            Written::Yes => "was open for writing",
-            Written::Perhaps | Written::Unknown => "may have been open for writing",
-        };
-        context.note(&format!("warning: image {name} {doubt}: the export may not be of one instant"));
-        Ok((value, false))
+        Ok(ReadOutcome { value, is_consistent })
+    }
+
+    // TEMPORARY: use finish
+    pub fn close<T>(
+        self,
+        context: &dyn Context,
+        cluster: &mut Cluster,
+        result: Result<T, Error>,
+    ) -> Result<(T, bool), Error> {
+        let outcome = self.finish(context, cluster, result)?;
+        Ok((outcome.value, outcome.is_consistent))
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the lost blocks of a snapshot by reading it. The cluster's records only say where to look.
 
-use super::changes::{Changes, Subject};
+use super::changes::{ChangedBlocks, ImageView};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::data::transfer::{CHUNK_BYTES, LostRange, OnLost, Pace, Pipeline};
@@ -13,29 +13,31 @@ use std::collections::BTreeSet;
 use wire::{Layer, OBJECT_BYTES};
 
 /// Blocks of a snapshot that are to be read.
-pub(super) enum Scope {
-    /// Those of the objects with these indexes.
+pub(super) enum VerifyScope {
+    /// The blocks of the objects with these indexes.
     Objects(BTreeSet<u64>),
-    /// Those that it does not share with another snapshot; without one, all.
+    /// The blocks that the snapshot does not share with another one, or all its blocks if none is given.
     Since(Option<Layer>),
 }
 
-impl Scope {
-    /// What has to be read before these snapshots give way to one that is kept. A lost block that both have is no reason to keep
-    /// the other.
+impl VerifyScope {
+    /// The blocks of `kept` that must be readable before the snapshots in `going` are pruned. A lost block that they share with
+    /// `kept` is no reason to keep them.
     pub fn not_shared(kept: &Snapshot, going: &[Snapshot]) -> Vec<Self> {
         let layers = going.iter().map(|snapshot| snapshot.lineage.layer);
         let (ancestors, others): (Vec<Layer>, Vec<Layer>) =
             layers.partition(|layer| kept.lineage.has(*layer));
-        // What differs from any ancestor differs from the oldest.
-        ancestors.into_iter().min().into_iter().chain(others).map(|layer| Self::Since(Some(layer))).collect()
+
+        // What differs from any ancestor also differs from the oldest.
+        let oldest_ancestor = ancestors.into_iter().min();
+        oldest_ancestor.into_iter().chain(others).map(|layer| Self::Since(Some(layer))).collect()
     }
 }
 
-/// The objects of an image that are known to have lost blocks. `None`: any may have.
+/// The objects of an image that are known to have lost blocks, or `None` if any object may have.
 pub(super) fn damaged_objects(cluster: &mut Cluster, image: &Image) -> Result<Option<BTreeSet<u64>>, Error> {
     match cluster.foresee(Edit::FindDamage { image: image.id }) {
-        // An older node does not know the question of a restricted key.
+        // An older node cannot answer this query for a restricted key.
         Err(Error::Plan(AdminError::Unreadable(_))) => Ok(None),
         found => found,
     }
@@ -46,52 +48,57 @@ pub(super) fn lost_ranges(
     cluster: &mut Cluster,
     image: &Image,
     snapshot: &Snapshot,
-    scopes: &[Scope],
+    scopes: &[VerifyScope],
     pace: Pace<'_>,
     progress: &mut dyn FnMut() -> std::io::Result<()>,
 ) -> Result<Vec<LostRange>, Error> {
     let open = cluster.open(&format!("{}@{}", image.name, snapshot.name), OpenMode::Maintenance)?;
-    let subject = Subject { image, snapshot: Some(snapshot.lineage.layer), open };
-    let mut on_lost = OnLost::Skip(Vec::new());
-    let read =
-        scopes.iter().try_for_each(|scope| read(cluster, subject, scope, &mut on_lost, pace, progress));
+    let view = ImageView { image, snapshot: Some(snapshot.lineage.layer), open };
+    let lost = read_scopes(cluster, view, scopes, pace, progress);
     cluster.close(open);
-    read?;
 
-    // Scopes may overlap.
-    let mut lost = on_lost.into_ranges();
-    lost.sort_by_key(|range| range.offset);
-    lost.dedup_by(|next, kept| {
+    Ok(coalesce(lost?))
+}
+
+/// Sorts ranges, and merges those that touch or overlap, as the ranges of different scopes may.
+fn coalesce(mut ranges: Vec<LostRange>) -> Vec<LostRange> {
+    ranges.sort_by_key(|range| range.offset);
+    ranges.dedup_by(|next, kept| {
         let touches = next.offset <= kept.offset + kept.length;
         if touches {
             kept.length = kept.length.max(next.offset + next.length - kept.offset);
         }
         touches
     });
-    Ok(lost)
+    ranges
 }
 
-fn read(
+fn read_scopes(
     cluster: &mut Cluster,
-    subject: Subject<'_>,
-    scope: &Scope,
-    on_lost: &mut OnLost,
+    view: ImageView<'_>,
+    scopes: &[VerifyScope],
     pace: Pace<'_>,
     progress: &mut dyn FnMut() -> std::io::Result<()>,
-) -> Result<(), Error> {
-    let bytes_of = |index: &u64| index * OBJECT_BYTES as u64..(index + 1) * OBJECT_BYTES as u64;
-    let mut next = Some(0);
-    while let Some(from) = next {
-        let window = match scope {
-            Scope::Objects(indexes) => Changes::of_ranges(indexes.iter().map(bytes_of)),
-            Scope::Since(since) => Changes::with_inherited(cluster, subject, *since, from, pace.stop)?,
-        };
+) -> Result<Vec<LostRange>, Error> {
+    let object_range = |index: &u64| index * OBJECT_BYTES as u64..(index + 1) * OBJECT_BYTES as u64;
+    let mut on_lost = OnLost::Skip(Vec::new());
 
-        let stored = window.extents(0..subject.open.size_bytes, CHUNK_BYTES).filter(|extent| extent.data);
-        let ranges = stored.map(|extent| (extent.offset, extent.length));
-        Pipeline::new(cluster, subject.open, "verify the snapshot", pace)
-            .run(|pipeline| pipeline.read_in_order(ranges, on_lost, |_, _| progress()))?;
-        next = window.next;
+    for scope in scopes {
+        let mut next = Some(0);
+        while let Some(from) = next {
+            let window = match scope {
+                VerifyScope::Objects(indexes) => ChangedBlocks::of_ranges(indexes.iter().map(object_range)),
+                VerifyScope::Since(since) => {
+                    ChangedBlocks::with_inherited(cluster, view, *since, from, pace.stop)?
+                }
+            };
+
+            let stored = window.extents(0..view.open.size_bytes, CHUNK_BYTES).filter(|extent| extent.data);
+            let ranges = stored.map(|extent| extent.offset..extent.offset + extent.length);
+            Pipeline::new(cluster, view.open, "verify the snapshot", pace)
+                .run(|pipeline| pipeline.read_in_order(ranges, &mut on_lost, |_, _| progress()))?;
+            next = window.next;
+        }
     }
-    Ok(())
+    Ok(on_lost.into_ranges())
 }

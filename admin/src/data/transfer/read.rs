@@ -7,21 +7,21 @@ use client::{Op, SubmitError};
 use meta::problems::LostRange;
 use reactor::IoBuf;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
-/// Separate lost ranges that one transfer lists. As JSON they have to fit into a message of `image send`.
+/// The most lost ranges that one transfer lists. As JSON they have to fit into a message of `image send`.
 const LOST_RANGES_MAX: usize = 1_000_000;
 
 /// What a transfer does about a lost block.
 pub enum OnLost {
-    /// It fails.
     Fail,
-    /// It takes zeroes, and adds the block to this list.
+    /// The transfer substitutes zeroes, and adds the block to this list.
     Skip(Vec<LostRange>),
 }
 
 impl OnLost {
-    /// What was skipped.
+    /// The ranges that were skipped.
     pub fn into_ranges(self) -> Vec<LostRange> {
         match self {
             Self::Fail => Vec::new(),
@@ -29,7 +29,7 @@ impl OnLost {
         }
     }
 
-    fn list_block(&mut self, offset: u64) -> Result<(), Error> {
+    fn record_block(&mut self, offset: u64) -> Result<(), Error> {
         let Self::Skip(ranges) = self else { return Ok(()) };
         match ranges.last_mut() {
             Some(last) if last.offset + last.length == offset => last.length += BLOCK_BYTES as u64,
@@ -56,13 +56,13 @@ enum Slot {
 
 /// The ranges between the one that is delivered next and the last that was asked for, by offset.
 #[derive(Default)]
-struct Window {
+struct ReorderWindow {
     slots: BTreeMap<u64, Slot>,
-    /// The lengths of the pending ones that are not in flight.
+    /// The lengths of the pending ranges that have not been submitted yet, by offset.
     queued: BTreeMap<u64, u64>,
 }
 
-impl Window {
+impl ReorderWindow {
     fn queue(&mut self, offset: u64, len: u64) {
         self.slots.insert(offset, Slot::Pending(len));
         self.queued.insert(offset, len);
@@ -71,36 +71,48 @@ impl Window {
     /// Narrows a failed read down: first to the size of objects, then to blocks.
     fn split(&mut self, offset: u64) {
         let Some(Slot::Pending(len)) = self.slots.insert(offset, Slot::LostBlock) else { return };
-        let Some(step) = [OBJECT_BYTES, BLOCK_BYTES].into_iter().find(|step| (*step as u64) < len) else {
+        let step = if len > OBJECT_BYTES as u64 {
+            OBJECT_BYTES
+        } else if len > BLOCK_BYTES as u64 {
+            BLOCK_BYTES
+        } else {
+            // A single block has failed, and stays marked as lost.
             return;
         };
+
         for at in (0..len).step_by(step) {
             self.queue(offset + at, (len - at).min(step as u64));
         }
     }
 
     fn pop_finished(&mut self) -> Option<(u64, Slot)> {
-        let first = self.slots.first_entry().filter(|first| !matches!(first.get(), Slot::Pending(_)))?;
+        let first = self.slots.first_entry()?;
+        if let Slot::Pending(_) = first.get() {
+            return None;
+        }
         Some(first.remove_entry())
     }
 }
 
 impl Pipeline<'_> {
-    /// Reads ascending ranges of whole blocks and at most `CHUNK_BYTES`, given by offset and length, and writes them out in that
-    /// order. One with lost blocks comes in pieces.
+    /// Reads ascending byte ranges, each of whole blocks and at most `CHUNK_BYTES`, and passes them to `write` in that order.
+    /// A range with lost blocks is passed in pieces.
     pub fn read_in_order(
         &mut self,
-        ranges: impl Iterator<Item = (u64, u64)>,
+        ranges: impl Iterator<Item = Range<u64>>,
         on_lost: &mut OnLost,
         mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
         let mut ranges = ranges.fuse();
-        let mut window = Window::default();
+        let mut window = ReorderWindow::default();
+
         loop {
             self.pace.stop.check()?;
+
             // Splitting adds no bytes, so the window never holds more than `depth` chunks.
-            for (offset, len) in ranges.by_ref().take(self.pace.depth.saturating_sub(window.slots.len())) {
-                window.queue(offset, len);
+            let free_slots = self.pace.depth.saturating_sub(window.slots.len());
+            for range in ranges.by_ref().take(free_slots) {
+                window.queue(range.start, range.end - range.start);
             }
             if window.slots.is_empty() {
                 return Ok(());
@@ -111,10 +123,11 @@ impl Pipeline<'_> {
 
             while let Some((offset, slot)) = window.pop_finished() {
                 let Slot::Read(buf) = slot else {
-                    on_lost.list_block(offset)?;
+                    on_lost.record_block(offset)?;
                     write(offset, &[0; BLOCK_BYTES]).map_err(write_failed)?;
                     continue;
                 };
+
                 write(offset, buf.as_slice()).map_err(write_failed)?;
                 self.pace.bar.tell(Step::Position(offset + buf.len() as u64));
                 if buf.len() == CHUNK_BYTES as usize {
@@ -125,7 +138,7 @@ impl Pipeline<'_> {
     }
 
     /// Submits as many of the queued reads as the client takes.
-    fn submit_reads(&mut self, window: &mut Window) -> Result<(), Error> {
+    fn submit_reads(&mut self, window: &mut ReorderWindow) -> Result<(), Error> {
         while let Some((&offset, &len)) = window.queued.first_key_value() {
             let buf = self.buffer(len)?;
             match self.cluster.submit(self.image, Op::Read { offset, buf }, offset) {
@@ -138,7 +151,7 @@ impl Pipeline<'_> {
         Ok(())
     }
 
-    fn reap_read(&mut self, window: &mut Window, on_lost: &OnLost) -> Result<(), Error> {
+    fn reap_read(&mut self, window: &mut ReorderWindow, on_lost: &OnLost) -> Result<(), Error> {
         let io = self.next_io()?;
         self.in_flight = self.in_flight.saturating_sub(1);
 

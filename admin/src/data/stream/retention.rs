@@ -3,17 +3,18 @@
 use meta::date::Period;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is to be kept. Without any rule, that is everything.
+/// The rules for which backups to keep. Without any rule, all are kept.
 #[derive(Clone, Debug, Default)]
+// RENAME: RetentionPolicy
 pub struct Keep {
-    /// This many of the newest backups.
+    /// How many of the newest backups are kept.
     pub last: u32,
-    /// By the length of a period in seconds: the first backup in each of this many of the last periods that have one.
+    /// Maps the length of a period, in seconds, to a count. The first backup is kept in that many of the last periods that have one.
     pub periods: BTreeMap<u64, u32>,
 }
 
 impl Keep {
-    /// The places of the backups that no rule keeps, given their times in the order of their arrival. The newest stays.
+    /// Returns the indexes of the backups that no rule keeps, given their times in order of arrival. The newest is always kept.
     ///
     /// A time is `None` if it cannot be trusted. Such a backup begins no period and so displaces no other. It stays as long
     /// as any period reaches back to it.
@@ -22,28 +23,49 @@ impl Keep {
         if self.last == 0 && periods.is_empty() {
             return Vec::new();
         }
-        // A time that goes back is not trusted either.
-        let mut latest = 0;
-        let mut in_order = |ms: &u64| {
-            latest = latest.max(*ms);
-            latest == *ms
-        };
-        let times: Vec<Option<u64>> = times.iter().map(|time| time.filter(&mut in_order)).collect();
+
+        let times = distrust_backward_times(times);
         let mut kept: BTreeSet<usize> = (0..times.len()).rev().take(self.last.max(1) as usize).collect();
         for (&seconds, &count) in periods {
-            let period = Period { seconds, at_s: 0 };
-            let mut firsts: Vec<(usize, u64)> = times
-                .iter()
-                .enumerate()
-                .filter_map(|(at, time)| Some((at, period.begin_ms((*time)?))))
-                .collect();
-            firsts.dedup_by_key(|(_, begin_ms)| *begin_ms);
-            let oldest = firsts.iter().rev().nth(count as usize - 1).map_or(0, |(at, _)| *at);
-            kept.extend(firsts.iter().map(|(at, _)| *at).filter(|at| *at >= oldest));
-            kept.extend((oldest..times.len()).filter(|at| times[*at].is_none()));
+            let firsts = first_of_each_period(&times, Period { seconds, at_s: 0 });
+            // While there are fewer periods than the rule keeps, it reaches back to the very first backup.
+            let oldest = firsts.iter().rev().nth(count as usize - 1).copied().unwrap_or(0);
+
+            kept.extend(firsts.into_iter().filter(|index| *index >= oldest));
+            kept.extend((oldest..times.len()).filter(|index| times[*index].is_none()));
         }
-        (0..times.len()).filter(|at| !kept.contains(at)).collect()
+
+        (0..times.len()).filter(|index| !kept.contains(index)).collect()
     }
+}
+
+/// Replaces each time that lies before that of an earlier backup with `None`.
+fn distrust_backward_times(times: &[Option<u64>]) -> Vec<Option<u64>> {
+    let mut trusted = times.to_vec();
+    let mut latest_ms = 0;
+    for time in &mut trusted {
+        match *time {
+            Some(ms) if ms >= latest_ms => latest_ms = ms,
+            _ => *time = None,
+        }
+    }
+    trusted
+}
+
+/// Returns the index of the first backup in each period that has one.
+fn first_of_each_period(times: &[Option<u64>], period: Period) -> Vec<usize> {
+    let mut firsts = Vec::new();
+    let mut previous_begin_ms = None;
+    for (index, time) in times.iter().enumerate() {
+        let Some(ms) = *time else { continue };
+
+        let begin_ms = Some(period.begin_ms(ms));
+        if begin_ms != previous_begin_ms {
+            firsts.push(index);
+            previous_begin_ms = begin_ms;
+        }
+    }
+    firsts
 }
 
 #[cfg(test)]
@@ -51,7 +73,7 @@ mod tests {
     use super::*;
     use meta::date::{DAY_S, MONTH_S, WEEK_S};
 
-    /// The days, counted from 1970, whose backups are left after a run and its pruning on each of these.
+    /// Backs up and prunes on each of `nights`, and returns the days, counted from 1970, whose backups are left.
     fn left(keep: &Keep, nights: impl Iterator<Item = (u64, Option<u64>)>) -> Vec<u64> {
         let mut backups = Vec::new();
         for (day, dated) in nights {
@@ -84,6 +106,7 @@ mod tests {
             let after = left(&usual(), (0..110).map(|day| (day, if day < 100 { Some(day) } else { wrong })));
             assert_eq!(after, [before.clone(), (100..110).collect()].concat());
         }
+
         // They go when the longest period has passed them.
         let later =
             left(&usual(), (0..300).map(|day| (day, Some(day).filter(|day| !(100..110).contains(day)))));

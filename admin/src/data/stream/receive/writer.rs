@@ -1,0 +1,149 @@
+//! Writes the records of a stream into an image, erases the stale data between them, and records checkpoints.
+
+use crate::Error;
+use crate::cluster::{Cluster, OpenImage};
+use crate::context::Step;
+use crate::data::stream::changes::{ChangedBlocks, Extent, ImageView};
+use crate::data::stream::claim::Claim;
+use crate::data::stream::format::{Reader, Record};
+use crate::data::transfer::{Moved, Pace, Pipeline};
+use client::{MAX_IO_BYTES, Op};
+use reactor::IoBuf;
+use std::time::Duration;
+use support_os::deadline::Deadline;
+
+/// Bounds the work that a kill can cost. Checkpoints also keep the client known as a user while the source is silent.
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
+
+/// Writes all records. From byte `stale_from` on, whatever the image holds and the stream does not write is erased.
+pub(super) fn write_records(
+    cluster: &mut Cluster,
+    claim: &mut Claim,
+    open: OpenImage,
+    reader: &mut Reader<'_>,
+    stale_from: u64,
+    pace: Pace<'_>,
+) -> Result<Moved, Error> {
+    let reached = claim.reached(&reader.header);
+    let stored = if stale_from < claim.image.size_bytes {
+        let view = ImageView { image: &claim.image, snapshot: None, open };
+        ChangedBlocks::find(cluster, view, None, stale_from.max(reached), pace.stop)?
+    } else {
+        ChangedBlocks::default()
+    };
+
+    let mut writer = RecordWriter {
+        pipeline: Pipeline::new(cluster, open, "write the image", pace),
+        claim,
+        reached,
+        next_checkpoint: Deadline::after(CHECKPOINT_EVERY),
+        stored,
+        stale_from,
+    };
+    let moved = writer.write_all(reader);
+    writer.pipeline.settle()?;
+    moved
+}
+
+struct RecordWriter<'a> {
+    pipeline: Pipeline<'a>,
+    claim: &'a mut Claim,
+    /// Everything before this offset in the image has been submitted.
+    reached: u64,
+    next_checkpoint: Deadline,
+    /// A window of what the image held before. From `stale_from` on, only what the stream writes may stay.
+    stored: ChangedBlocks,
+    stale_from: u64,
+}
+
+impl RecordWriter<'_> {
+    fn write_all(&mut self, reader: &mut Reader<'_>) -> Result<Moved, Error> {
+        let mut moved = Moved::default();
+        while let Some(record) = self.next_record(reader)? {
+            self.tick()?;
+            if record.offset + record.len <= self.reached {
+                // An earlier transfer has written this record.
+                continue;
+            }
+
+            self.erase_until(record.offset)?;
+            self.submit(&record)?;
+            moved.total_bytes += record.len;
+            moved.data_bytes += record.data.len() as u64;
+
+            // A volume's data lies terabytes after its database, so an offset says nothing about its progress.
+            let progress = if reader.header.file_system { moved.total_bytes } else { self.reached };
+            self.pipeline.pace.bar.tell(Step::Position(progress));
+        }
+
+        self.checkpoint()?;
+        self.erase_until(self.claim.image.size_bytes)?;
+        self.pipeline.drain()?;
+        Ok(moved)
+    }
+
+    fn next_record(&mut self, reader: &mut Reader<'_>) -> Result<Option<Record>, Error> {
+        let result = reader.next_record(&mut || self.tick());
+
+        // What came before a fault of the stream is kept. After a failed write there must be no checkpoint, because that write
+        // leaves a hole before `reached`.
+        if let Err(Error::Stream(_)) = result {
+            self.checkpoint()?;
+        }
+        result
+    }
+
+    fn submit(&mut self, record: &Record) -> Result<(), Error> {
+        let offset = record.offset;
+        let op = if record.data.is_empty() {
+            Op::WriteZeroes { offset, len: record.len }
+        } else {
+            let buf = IoBuf::copy_of(&record.data)
+                .map_err(|error| self.pipeline.failed(offset, &error.to_string()))?;
+            Op::Write { offset, buf }
+        };
+
+        self.pipeline.submit(op, offset)?;
+        self.reached = offset + record.len;
+        Ok(())
+    }
+
+    /// Erases the stale data between the last record and this byte.
+    fn erase_until(&mut self, end: u64) -> Result<(), Error> {
+        let start = self.reached.max(self.stale_from);
+        loop {
+            let stale = self.stored.extents(start..end, MAX_IO_BYTES);
+            for Extent { offset, length: len, .. } in stale.filter(|extent| extent.data) {
+                self.pipeline.submit(Op::WriteZeroes { offset, len }, offset)?;
+            }
+
+            let Some(next) = self.stored.next else { return Ok(()) };
+            if next >= end || start >= end {
+                return Ok(());
+            }
+
+            // Records ascend, so all that a scan finds from `start` on was there before the stream.
+            self.pipeline.drain()?;
+            let view = ImageView { image: &self.claim.image, snapshot: None, open: self.pipeline.image };
+            self.stored = ChangedBlocks::find(
+                self.pipeline.cluster,
+                view,
+                None,
+                next.max(start),
+                self.pipeline.pace.stop,
+            )?;
+        }
+    }
+
+    fn tick(&mut self) -> Result<(), Error> {
+        self.pipeline.pace.stop.check()?;
+        if self.next_checkpoint.passed() { self.checkpoint() } else { Ok(()) }
+    }
+
+    fn checkpoint(&mut self) -> Result<(), Error> {
+        self.pipeline.drain()?;
+        self.claim.checkpoint(self.pipeline.cluster, self.reached)?;
+        self.next_checkpoint = Deadline::after(CHECKPOINT_EVERY);
+        Ok(())
+    }
+}
