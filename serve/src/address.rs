@@ -6,15 +6,17 @@ use neighbours::{MacAddress, NeighbourSocket};
 use placement::files::Network;
 use serve_election::ADDRESS_LIFETIME_S;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use support_os::netlink::{Attributes, Reader, Socket, u32_at};
 
 /// The size of `struct ifinfomsg`, and the offset of its flags.
 const IFINFOMSG_BYTES: usize = 16;
 const IFI_FLAGS_AT: usize = 8;
+/// The size of `struct ifaddrmsg`.
+const IFADDRMSG_BYTES: usize = 8;
 
 /// Sends one request to the kernel's routing, and returns the bodies of its answers.
-fn ask(kind: u16, flags: libc::c_int, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+fn rtnetlink_request(kind: u16, flags: libc::c_int, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     Socket::routing()?.exchange(kind, flags as u16, body)
 }
 
@@ -27,10 +29,20 @@ fn octets(ip: IpAddr) -> Vec<u8> {
 
 /// The length of the prefix that has only this address.
 fn host_bits(ip: IpAddr) -> u8 {
-    if ip.is_ipv4() { 32 } else { 128 }
+    if ip.is_ipv4() { Ipv4Addr::BITS as u8 } else { Ipv6Addr::BITS as u8 }
 }
 
-/// A `struct ifaddrmsg`.
+/// Encodes a `struct ifinfomsg` that has only `ifi_index`.
+fn ifinfomsg(interface: u32) -> Vec<u8> {
+    [[0; 4], interface.to_ne_bytes(), [0; 4], [0; 4]].concat()
+}
+
+/// Encodes a `struct ifa_cacheinfo`, without the two timestamps that the kernel sets.
+fn ifa_cacheinfo(preferred_s: u32, valid_s: u32) -> Vec<u8> {
+    [preferred_s, valid_s, 0, 0].map(u32::to_ne_bytes).concat()
+}
+
+/// Encodes a `struct ifaddrmsg`.
 fn ifaddrmsg(ip: IpAddr, bits: u8, flags: u32, interface: u32) -> Vec<u8> {
     let family = if ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     [[family as u8, bits, flags as u8, libc::RT_SCOPE_UNIVERSE], interface.to_ne_bytes()].concat()
@@ -46,7 +58,9 @@ struct HostAddress {
 
 impl HostAddress {
     fn parse(body: &[u8]) -> Option<Self> {
-        let (&[_, bits, flags, _, interface @ ..], attributes) = body.split_first_chunk::<8>()?;
+        let (&[_, bits, flags, _, interface @ ..], attributes) =
+            body.split_first_chunk::<IFADDRMSG_BYTES>()?;
+
         let bytes = Reader(attributes).get(libc::IFA_LOCAL).or(Reader(attributes).get(libc::IFA_ADDRESS))?;
         let ip = match <[u8; 4]>::try_from(bytes) {
             Ok(v4) => v4.into(),
@@ -65,7 +79,7 @@ impl HostAddress {
 
 /// The interfaces that have an address of their own in the same network.
 fn interfaces_for(wanted: Network) -> io::Result<Vec<u32>> {
-    let listed = ask(libc::RTM_GETADDR, libc::NLM_F_DUMP, &ifaddrmsg(wanted.address, 0, 0, 0))?;
+    let listed = rtnetlink_request(libc::RTM_GETADDR, libc::NLM_F_DUMP, &ifaddrmsg(wanted.address, 0, 0, 0))?;
 
     let mut interfaces = Vec::new();
     for own in listed.iter().filter_map(|body| HostAddress::parse(body)) {
@@ -93,8 +107,7 @@ struct Assignment {
 impl Assignment {
     /// Fails unless the interface has a carrier: the kernel itself keeps addresses on a dead link.
     fn new(ip: IpAddr, interface: u32) -> io::Result<Self> {
-        let ifinfomsg = [[0; 4], interface.to_ne_bytes(), [0; 4], [0; 4]].concat();
-        let link = ask(libc::RTM_GETLINK, 0, &ifinfomsg)?.concat();
+        let link = rtnetlink_request(libc::RTM_GETLINK, 0, &ifinfomsg(interface))?.concat();
         let flags = u32_at(&link, IFI_FLAGS_AT).ok_or(io::ErrorKind::InvalidData)? as libc::c_int;
         let attributes = Reader(link.get(IFINFOMSG_BYTES..).ok_or(io::ErrorKind::InvalidData)?);
 
@@ -115,16 +128,18 @@ impl Assignment {
         Ok(Self { ip, interface, mac })
     }
 
-    fn message(&self, more: Attributes) -> Vec<u8> {
+    /// The body of a request to add or delete the address.
+    fn message(&self, attributes: Attributes) -> Vec<u8> {
         // Duplicate detection would delay each takeover, and would fail while the last holder's kernel still answers.
         let flags = if self.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 };
         let head = ifaddrmsg(self.ip, host_bits(self.ip), flags, self.interface);
         let ip = octets(self.ip);
-        more.bytes(libc::IFA_LOCAL, &ip).bytes(libc::IFA_ADDRESS, &ip).after(&head)
+        attributes.bytes(libc::IFA_LOCAL, &ip).bytes(libc::IFA_ADDRESS, &ip).after(&head)
     }
 
-    fn neighbours(&self) -> io::Result<Option<NeighbourSocket>> {
-        self.mac.map(|mac| NeighbourSocket::open(self.ip, self.interface, mac)).transpose()
+    fn open_neighbour_socket(&self) -> io::Result<Option<NeighbourSocket>> {
+        let Some(mac) = self.mac else { return Ok(None) };
+        NeighbourSocket::open(self.ip, self.interface, mac).map(Some)
     }
 }
 
@@ -141,6 +156,8 @@ impl ServiceAddress {
     pub(crate) fn select_link(&mut self, wanted: Network) -> io::Result<()> {
         let found = self.find_link(wanted);
         let selected = found.as_ref().ok().copied();
+
+        // Probes on one interface say nothing about another.
         if selected != self.selected {
             self.selected = selected;
             self.probing = None;
@@ -169,9 +186,13 @@ impl ServiceAddress {
 
     pub(crate) fn send_probe(&mut self) -> io::Result<()> {
         if self.probing.is_none() {
-            self.probing = self.selected()?.neighbours()?;
+            self.probing = self.selected()?.open_neighbour_socket()?;
         }
-        self.probing.as_mut().map_or(Ok(()), NeighbourSocket::probe)
+
+        match &mut self.probing {
+            Some(socket) => socket.probe(),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn finish_probes(&mut self) -> io::Result<()> {
@@ -182,14 +203,15 @@ impl ServiceAddress {
         }
     }
 
-    /// Adds it, or renews its lifetime.
+    /// Adds the address, or renews its lifetime.
     pub(crate) fn add(&mut self) -> io::Result<()> {
         let assignment = self.selected()?;
+
         // A deprecated IPv6 address is not chosen as the source of this host's own connections, which would break when it moves.
         let preferred_s = if assignment.ip.is_ipv6() { 0 } else { ADDRESS_LIFETIME_S };
-        let lifetimes = [preferred_s, ADDRESS_LIFETIME_S, 0, 0].map(u32::to_ne_bytes).concat();
+        let lifetimes = ifa_cacheinfo(preferred_s, ADDRESS_LIFETIME_S);
         let body = assignment.message(Attributes::default().bytes(libc::IFA_CACHEINFO, &lifetimes));
-        ask(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_REPLACE, &body)?;
+        rtnetlink_request(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_REPLACE, &body)?;
 
         if self.added.replace(assignment).is_none() {
             tracing::info!("at the service address {}", assignment.ip);
@@ -198,13 +220,16 @@ impl ServiceAddress {
     }
 
     pub(crate) fn announce(&self) -> io::Result<()> {
-        self.selected()?.neighbours()?.map_or(Ok(()), |socket| socket.announce())
+        match self.selected()?.open_neighbour_socket()? {
+            Some(socket) => socket.announce(),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn remove(&mut self) {
         if let Some(added) = self.added.take() {
-            // If this fails, its lifetime ends it.
-            let _ = ask(libc::RTM_DELADDR, 0, &added.message(Attributes::default()));
+            // If this fails, the kernel removes the address when its lifetime ends.
+            let _ = rtnetlink_request(libc::RTM_DELADDR, 0, &added.message(Attributes::default()));
             tracing::info!("no longer at the service address {}", added.ip);
         }
     }

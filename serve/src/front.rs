@@ -1,177 +1,267 @@
-//! A leader's connections: who is let in, what each may ask, and the way back for answers.
+//! The connections of gateways to one leader: authentication, the check of each call's rights, and the way back for answers.
 
 use crate::lead::{CallOf, Lead, Origin};
-use files::ReplyTo;
-use files_gateway::{AnswerOf, EventLoop, IN_FLIGHT_MAX, Protocol};
-use files_protocol::{decode, encode};
 use reactor::session::{Accepted, Gate, Heard, Identity};
-use reactor::{ConnId, Env, Event, Frame, frames};
+use reactor::{CloseReason, ConnId, Env, Event, Frame, frames};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use volume::ReplyTo;
+use volume::codec::decode;
+use volume_client::{AnswerOf, EventLoop, IN_FLIGHT_MAX, Protocol, send_message};
 use wire::access::{Caller, Keyring, Right};
 use wire::control::Role;
-use wire::{FrameKind, Header, ImageId};
+use wire::{FrameKind, ImageId};
 
-/// Gateways of one volume.
+/// The most gateways of one volume.
 const CONNECTIONS_MAX: usize = 4096;
 /// The bit of a call's version that tells the kinds of volumes apart.
-const KIND: u8 = 128;
+const VERSION_KIND_BIT: u8 = 0x80;
 
-/// What decides who is let in.
+/// The keys that may connect to a leader, and the names by which their rights refer to its volume.
 #[derive(Clone, PartialEq, Default)]
 pub(crate) struct Admission {
     pub keyring: Arc<Keyring>,
-    /// The names that rights go by.
     pub pool: String,
     pub image: String,
 }
 
-struct Peer {
-    accepted: Accepted,
-    unanswered: usize,
+impl Admission {
+    fn right_of(&self, accepted: &Accepted) -> Right {
+        match accepted.caller() {
+            Caller::Key(key) => key.rights.to_image(&self.pool, &self.image),
+            Caller::Token => Right::None,
+            Caller::Keyless | Caller::Node => Right::Write,
+        }
+    }
 }
 
-/// What the leader has to hear of.
+struct GatewayConnection {
+    accepted: Accepted,
+    calls_in_flight: usize,
+}
+
+// RENAME: FrontendEvent
 pub(crate) enum News<C> {
     Call(Origin, C),
-    /// A connection has ended.
+    /// The connection with this number has ended.
+    // RENAME: Disconnected
     Gone(u64),
 }
 
+enum CallVerdict<P: Protocol> {
+    Accept(P::Call),
+    Refuse(P::Error),
+    /// The call is for another volume, whose leader has had this port before.
+    Misdirected,
+}
+
+// RENAME: Frontend
 pub(crate) struct Front<L: Lead> {
     image: ImageId,
-    me: Identity<'static>,
+    identity: Identity<'static>,
     gate: Gate,
     admission: Admission,
-    peers: BTreeMap<ConnId, Peer>,
+    connections: BTreeMap<ConnId, GatewayConnection>,
+    /// What the leader has yet to take, in order.
+    // RENAME: events
     pub news: Vec<News<CallOf<L>>>,
 }
 
 impl<L: Lead> Front<L> {
-    pub(crate) fn new(image: ImageId, station: &EventLoop, admission: Admission) -> Self {
-        let plain = Identity::new(station.client().cluster(), Role::Client, station.client().session());
-        let (me, gate) = (Identity { encrypts: true, ..plain }, Gate::new(admission.keyring.clone()));
-        Self { image, me, gate, admission, peers: BTreeMap::new(), news: Vec::new() }
+    pub(crate) fn new(image: ImageId, event_loop: &EventLoop, admission: Admission) -> Self {
+        let client = event_loop.client();
+        Self {
+            image,
+            identity: Identity {
+                encrypts: true,
+                ..Identity::new(client.cluster(), Role::Client, client.session())
+            },
+            gate: Gate::new(admission.keyring.clone()),
+            admission,
+            connections: BTreeMap::new(),
+            news: Vec::new(),
+        }
     }
 
-    /// Takes the events that have come, and closes the connections that may not stay.
-    pub(crate) fn pump(&mut self, station: &mut EventLoop, changed: Option<Admission>) {
-        if let Some(admission) = changed {
-            (self.gate.keyring, self.admission) = (admission.keyring.clone(), admission);
-            let out = self
-                .peers
-                .iter_mut()
-                .filter_map(|(conn, peer)| (!self.gate.review(&mut peer.accepted)).then_some(*conn));
-            out.collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|conn| station.with(|_, env| self.close(env, conn, false)));
+    /// Applies a new admission, if there is one, and handles the events that have arrived.
+    // RENAME: handle_events
+    pub(crate) fn pump(&mut self, event_loop: &mut EventLoop, new_admission: Option<Admission>) {
+        if let Some(admission) = new_admission {
+            self.set_admission(event_loop, admission);
         }
-        while let Some(event) = station.next_event() {
+
+        while let Some(event) = event_loop.next_event() {
+            // Messages from other threads only wake the loop.
             if !matches!(event, Event::Mesh { .. }) {
-                station.with(|_, env| self.event(env, event));
+                event_loop.with(|_, env| self.on_event(env, event));
             }
         }
     }
 
-    /// Closes connections that never said hello.
-    pub(crate) fn tick(&mut self, env: &mut dyn Env) {
-        let overdue = self.peers.iter().filter(|(_, peer)| peer.accepted.is_overdue(env.now()));
-        for conn in Vec::from_iter(overdue.map(|(conn, _)| *conn)) {
-            self.close(env, conn, false);
+    fn set_admission(&mut self, event_loop: &mut EventLoop, admission: Admission) {
+        self.gate.keyring = admission.keyring.clone();
+        self.admission = admission;
+
+        let mut revoked = Vec::new();
+        for (conn, connection) in &mut self.connections {
+            if !self.gate.review(&mut connection.accepted) {
+                revoked.push(*conn);
+            }
         }
+
+        for conn in revoked {
+            event_loop.with(|_, env| self.close(env, conn));
+        }
+    }
+
+    /// Closes the connections whose handshake has timed out, and logs the latest denial.
+    pub(crate) fn tick(&mut self, env: &mut dyn Env) {
+        for conn in self.connections_where(|accepted| accepted.is_overdue(env.now())) {
+            self.close(env, conn);
+        }
+
         if let Some((denial, from)) = std::mem::take(&mut self.gate.denials).last {
             tracing::warn!(%from, "a gateway of {} was refused: {denial}", self.admission.image);
         }
     }
 
-    fn close(&mut self, env: &mut dyn Env, conn: ConnId, after_flush: bool) {
-        if let Some(peer) = self.peers.remove(&conn) {
-            self.gate.closed(&peer.accepted, reactor::CloseReason::Local);
-            self.news.push(News::Gone(conn.0));
-            env.close(conn, after_flush);
+    fn connections_where(&self, predicate: impl Fn(&Accepted) -> bool) -> Vec<ConnId> {
+        let matching = self.connections.iter().filter(|(_, connection)| predicate(&connection.accepted));
+        matching.map(|(conn, _)| *conn).collect()
+    }
+
+    /// Returns whether the connection was known.
+    fn remove(&mut self, conn: ConnId) -> bool {
+        let Some(connection) = self.connections.remove(&conn) else { return false };
+        self.gate.closed(&connection.accepted, CloseReason::Local);
+        self.news.push(News::Gone(conn.0));
+        true
+    }
+
+    fn close(&mut self, env: &mut dyn Env, conn: ConnId) {
+        if self.remove(conn) {
+            env.close(conn, false);
         }
     }
 
-    fn event(&mut self, env: &mut dyn Env, event: Event) {
+    fn close_after_flush(&mut self, env: &mut dyn Env, conn: ConnId) {
+        if self.remove(conn) {
+            env.close(conn, true);
+        }
+    }
+
+    fn on_event(&mut self, env: &mut dyn Env, event: Event) {
         match event {
-            Event::Accepted { conn, .. } if self.peers.len() >= CONNECTIONS_MAX => env.close(conn, false),
-            Event::Accepted { conn, from, .. } => {
-                let (accepted, surplus) = self.gate.accept(env, conn, from);
-                self.peers.insert(conn, Peer { accepted, unanswered: 0 });
-                surplus.into_iter().for_each(|conn| self.close(env, conn, false));
-            }
-            Event::Frame { conn, frame } => self.frame(env, conn, &frame),
-            Event::Closed { conn, .. } => self.close(env, conn, false),
+            Event::Accepted { conn, from, .. } => self.accept(env, conn, from),
+            Event::Frame { conn, frame } => self.on_frame(env, conn, &frame),
+            Event::Closed { conn, .. } => self.close(env, conn),
             _ => {}
         }
     }
 
-    fn greet(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
-        let Some(Peer { accepted, .. }) = self.peers.get_mut(&conn) else { return };
-        let is_in = match self.gate.hear(env, accepted, &self.me, frame) {
+    fn accept(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
+        if self.connections.len() >= CONNECTIONS_MAX {
+            env.close(conn, false);
+            return;
+        }
+
+        let (accepted, evicted) = self.gate.accept(env, conn, from);
+        self.connections.insert(conn, GatewayConnection { accepted, calls_in_flight: 0 });
+        if let Some(evicted) = evicted {
+            self.close(env, evicted);
+        }
+    }
+
+    fn on_handshake_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
+        let Some(GatewayConnection { accepted, .. }) = self.connections.get_mut(&conn) else { return };
+
+        let is_admitted = match self.gate.hear(env, accepted, &self.identity, frame) {
             Heard::More => return,
             Heard::Refused | Heard::Garbage => false,
-            Heard::Hello(greeting, status) => self.gate.answer(env, accepted, &self.me, &greeting, 0, status),
+            Heard::Hello(greeting, status) => {
+                // Only nodes have incarnations.
+                let incarnation = 0;
+                self.gate.answer(env, accepted, &self.identity, &greeting, incarnation, status)
+            }
         };
-        if !is_in {
-            return self.close(env, conn, true);
+        if !is_admitted {
+            self.close_after_flush(env, conn);
+            return;
         }
-        // What is left on its older connections comes again on this one, and must not come later.
+
+        // The gateway sends its pending calls again on this connection. Their copies on its older ones must not arrive later.
         let session = accepted.session();
-        let older =
-            self.peers.iter().filter(|(other, peer)| **other != conn && peer.accepted.session() == session);
-        for conn in Vec::from_iter(older.map(|(conn, _)| *conn)) {
-            self.close(env, conn, false);
+        for other in self.connections_where(|accepted| accepted.session() == session) {
+            if other != conn {
+                self.close(env, other);
+            }
         }
     }
 
-    fn frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
-        let Some(peer) = self.peers.get_mut(&conn) else { return };
-        if peer.accepted.role().is_none() {
-            return self.greet(env, conn, frame);
+    fn on_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
+        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        if connection.accepted.role().is_none() {
+            self.on_handshake_frame(env, conn, frame);
+            return;
         }
-        peer.unanswered += 1;
-        let is_call = frame.header.kind == FrameKind::Control && peer.unanswered <= IN_FLIGHT_MAX;
-        let Some(bytes) = frames::bytes_of(frame).filter(|_| is_call) else {
-            return self.close(env, conn, false);
+
+        connection.calls_in_flight += 1;
+        if frame.header.kind != FrameKind::Control || connection.calls_in_flight > IN_FLIGHT_MAX {
+            self.close(env, conn);
+            return;
+        }
+        let Some(bytes) = frames::bytes_of(frame) else {
+            self.close(env, conn);
+            return;
         };
-        let right = match peer.accepted.caller() {
-            Caller::Key(key) => key.rights.to_image(&self.admission.pool, &self.admission.image),
-            Caller::Token => Right::None,
-            Caller::Keyless | Caller::Node => Right::Write,
-        };
-        let (asker, via) = (ReplyTo(conn.0, frame.header.request), peer.accepted.session().0);
-        let call = decode::<(u8, CallOf<L>)>(bytes).filter(|(version, _)| *version == L::Protocol::VERSION);
-        let refusal = match call.map(|(_, call)| (L::needs(&call), call)) {
-            // This port has had another volume.
-            Some(((image, _), _)) if image != self.image => return self.close(env, conn, false),
-            None if bytes.first().is_some_and(|version| version & KIND != L::Protocol::VERSION & KIND) => {
-                return self.close(env, conn, false);
+
+        let right = self.admission.right_of(&connection.accepted);
+        let session = connection.accepted.session();
+        let reply_to = ReplyTo(conn.0, frame.header.request);
+        match self.check_call(bytes, right) {
+            CallVerdict::Accept(call) => {
+                let origin = Origin { asker: reply_to, via: session.0, is_reader: right < Right::Write };
+                self.news.push(News::Call(origin, call));
             }
-            _ if right < Right::Read => L::Protocol::DENIED,
-            Some(((_, true), _)) if right < Right::Write => L::Protocol::READ_ONLY,
-            Some((_, call)) => {
-                return self
-                    .news
-                    .push(News::Call(Origin { asker, via, is_reader: right < Right::Write }, call));
-            }
-            None => L::Protocol::UNSUPPORTED,
-        };
-        self.answer(env, asker, &Err(refusal));
+            CallVerdict::Refuse(error) => self.answer(env, reply_to, &Err(error)),
+            CallVerdict::Misdirected => self.close(env, conn),
+        }
     }
 
-    pub(crate) fn answer(
-        &mut self,
-        env: &mut dyn Env,
-        ReplyTo(conn, id): ReplyTo,
-        answer: &AnswerOf<L::Protocol>,
-    ) {
-        let conn = ConnId(conn);
-        let Some(peer) = self.peers.get_mut(&conn) else { return };
-        peer.unanswered = peer.unanswered.saturating_sub(1);
-        let frame = frames::attach(Header::new(FrameKind::Control, id), &encode(answer));
-        if frame.is_none_or(|frame| env.send(conn, frame).is_err()) {
-            self.close(env, conn, false);
+    /// A misdirected call is never refused, since the gateway would take that for the answer of its own leader.
+    fn check_call(&self, bytes: &[u8], right: Right) -> CallVerdict<L::Protocol> {
+        let own_kind = L::Protocol::VERSION & VERSION_KIND_BIT;
+        if bytes.first().is_some_and(|version| version & VERSION_KIND_BIT != own_kind) {
+            return CallVerdict::Misdirected;
+        }
+
+        let call = match decode::<(u8, CallOf<L>)>(bytes) {
+            Some((version, call)) if version == L::Protocol::VERSION => call,
+            _ if right < Right::Read => return CallVerdict::Refuse(L::Protocol::DENIED),
+            _ => return CallVerdict::Refuse(L::Protocol::UNSUPPORTED),
+        };
+
+        let (image, is_write) = L::needs(&call);
+        if image != self.image {
+            CallVerdict::Misdirected
+        } else if right < Right::Read {
+            CallVerdict::Refuse(L::Protocol::DENIED)
+        } else if is_write && right < Right::Write {
+            CallVerdict::Refuse(L::Protocol::READ_ONLY)
+        } else {
+            CallVerdict::Accept(call)
+        }
+    }
+
+    /// Sends an answer, unless its connection has ended.
+    pub(crate) fn answer(&mut self, env: &mut dyn Env, reply_to: ReplyTo, answer: &AnswerOf<L::Protocol>) {
+        let conn = ConnId(reply_to.connection());
+        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        connection.calls_in_flight = connection.calls_in_flight.saturating_sub(1);
+
+        if !send_message(env, conn, reply_to.request(), answer) {
+            self.close(env, conn);
         }
     }
 }

@@ -1,20 +1,21 @@
 //! `serve`: the service behind `drystone serve`.
 //!
-//! The calling thread follows the metadata, and drives the crate `election` (`supervisor`). Each file system or store that it leads has
-//! a thread (`leading`, `lead`), to which gateways connect (`front`). One more thread is the gateway for NFS (`exporting`, `nfs`), and
-//! several are for S3 (`answering`). One answers the API (the crate `api`). `parts` keeps those three running.
+//! The calling thread follows the metadata, and drives the crate `serve_election` (`supervisor`). Each file system or store that it leads has
+//! a thread (`leading`, `lead`), to which gateways connect (`front`). One more thread is the gateway for NFS (`nfs_server`, `nfs`), and
+//! several are for S3 (`s3_server`, `s3_worker`). One answers the API (the crate `api`). `parts` keeps those three running.
 //! `address` is the address that moves between services.
 
 mod address;
-mod answering;
-mod exporting;
 mod front;
 mod lead;
 mod leading;
 mod metrics;
 mod nfs;
+mod nfs_server;
 mod parts;
 mod readings;
+mod s3_server;
+mod s3_worker;
 mod supervisor;
 
 use admin::Error;
@@ -25,34 +26,37 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use volume_client::Setup;
 
-/// Longer than a host takes to reboot.
+const NFS_PORT: u16 = 2049;
+const PMAP_PORT: u16 = 111;
+/// The default of `Settings::migrate_after`, which is longer than a host takes to reboot.
 const MIGRATE_AFTER: Duration = Duration::from_secs(10 * 60);
 
-/// Where the service listens.
+/// The configuration of a service. NFS, S3, the API and metrics each run only if they have an address.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// For NFS clients.
+    /// The address for NFS clients.
     pub nfs: Option<SocketAddr>,
-    /// For NFSv3 clients that ask for that port.
+    /// The address of the portmapper, which NFSv3 clients ask for the port of NFS.
     pub portmap: Option<SocketAddr>,
-    /// For gateways; each file system that it leads takes the next free port. By default the address that routes to the cluster.
+    /// The address for gateways. Each leader takes the next free port. The default is the address that routes to the cluster.
     pub listen: Option<SocketAddr>,
-    /// For Prometheus.
+    /// The address for Prometheus.
     pub metrics: Option<SocketAddr>,
-    /// The file with the token that requests to that address need.
+    /// The file with the token that requests for metrics need.
     pub metrics_token_file: Option<PathBuf>,
-    /// What this host is called.
+    /// The name under which the service is listed, if it is not the host's own.
     pub host: Option<String>,
-    /// For S3 clients, at the port of each store.
+    /// The address for S3 clients. Each store has its own port.
     pub s3: Option<IpAddr>,
-    /// The certificate for them, with its chain. Without one S3 has no TLS. It is read again when it changes.
+    /// The certificate for S3, with its chain. Without one S3 has no TLS. It is read again when it changes.
     pub s3_cert: Option<PathBuf>,
-    /// Its private key.
+    /// The certificate's private key.
     pub s3_key: Option<PathBuf>,
-    /// The threads that answer them. By default one for each core, and at most 8.
+    /// The number of threads that serve S3. The default is one for each core, and at most 8.
     pub s3_threads: Option<usize>,
-    /// For the API and its page.
+    /// The settings of the API and its page.
     pub api: Option<api::Settings>,
     /// How long no older service must have been seen before a volume is migrated to a newer format.
     pub migrate_after: Duration,
@@ -60,21 +64,19 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        let has_v6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
-        let all = |port| {
-            Some(SocketAddr::new(
-                if has_v6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() },
-                port,
-            ))
-        };
+        // The wildcard of IPv6 accepts both families.
+        let has_ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
+        let wildcard: IpAddr =
+            if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+
         Self {
-            nfs: all(2049),
-            portmap: all(111),
+            nfs: Some(SocketAddr::new(wildcard, NFS_PORT)),
+            portmap: Some(SocketAddr::new(wildcard, PMAP_PORT)),
             listen: None,
             metrics: None,
             metrics_token_file: None,
             host: None,
-            s3: all(0).map(|at| at.ip()),
+            s3: Some(wildcard),
             s3_cert: None,
             s3_key: None,
             s3_threads: None,
@@ -86,20 +88,34 @@ impl Default for Settings {
 
 /// Serves until the context stops it.
 pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> Result<(), Error> {
-    // A host may mount its own service.
-    support_os::process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
-    // The usual soft limit is lower than the connections that clients may have.
-    let most = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
-    let mut setup = files_gateway::Setup::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
-    (setup.transport, setup.key) = (contact.transport.unwrap_or(setup.transport), contact.key.clone());
+    // A host may mount its own service, whose allocations must then not wait for the writeback of that mount.
+    if let Err(why) = support_os::process::become_io_flusher() {
+        tracing::info!("{why}");
+    }
+    raise_open_file_limit();
+
+    let mut setup = Setup::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
+    setup.key = contact.key.clone();
+    if let Some(transport) = contact.transport {
+        setup.transport = transport;
+    }
+
     supervisor::run(setup, contact, settings, context)
 }
 
-fn failed(error: impl ToString) -> Error {
+/// The usual soft limit is lower than the number of connections that clients may have.
+fn raise_open_file_limit() {
+    let hard_limit = getrlimit(Resource::Nofile).maximum;
+
+    // If this fails the service still works, with fewer connections.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit });
+}
+
+fn client_error(error: impl ToString) -> Error {
     Error::Client(error.to_string())
 }
 
+/// Ignores poisoning, so that the supervisor outlives a thread that has panicked.
 fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,12 +1,11 @@
 //! The parts of a service that listen: NFS, S3, the API and metrics. One that cannot start, or that ends, is reported and tried again.
 
-use crate::answering::Answering;
-use crate::exporting::Exporting;
-use crate::{Settings, failed};
+use crate::nfs_server::NfsServer;
+use crate::s3_server::S3Server;
+use crate::{Settings, client_error};
 use admin::Error;
 use admin::cluster::Contact;
 use admin::files::ReservedPorts;
-use files_gateway::{EventLoop, Setup};
 use meta::view::View;
 use placement::files::FsOptions;
 use reactor::{Framing, Mono, Token};
@@ -16,6 +15,7 @@ use std::net::SocketAddr;
 use std::thread::JoinHandle;
 use support_http::Tls;
 use support_metrics::http::Http;
+use volume_client::{EventLoop, Setup};
 use wire::ImageId;
 
 /// How often missing parts are started and certificates are read, in milliseconds.
@@ -27,13 +27,17 @@ pub(crate) type PartThread = JoinHandle<Result<(), Error>>;
 pub(crate) fn join_all(threads: impl IntoIterator<Item = PartThread>) -> Result<(), Error> {
     let mut result = Ok(());
     for thread in threads {
-        result = result.and(thread.join().unwrap_or_else(|_| Err(failed("a thread has panicked"))));
+        let outcome = thread.join().unwrap_or_else(|_| Err(client_error("a thread has panicked")));
+        result = result.and(outcome);
     }
     result
 }
 
+/// A server that is restarted whenever it is not running, and its latest failure.
 pub(crate) struct Part<T> {
     name: &'static str,
+    /// The part runs by default, and nobody has asked for it.
+    is_optional: bool,
     pub running: Option<T>,
     /// The threads of its last run. It starts again only when they have ended.
     draining: Vec<PartThread>,
@@ -42,7 +46,7 @@ pub(crate) struct Part<T> {
 
 impl<T> Part<T> {
     fn new(name: &'static str) -> Self {
-        Self { name, running: None, draining: Vec::new(), failure: None }
+        Self { name, is_optional: false, running: None, draining: Vec::new(), failure: None }
     }
 
     fn report(&mut self, sentence: String) {
@@ -60,8 +64,14 @@ impl<T> Part<T> {
         if self.running.is_some() || !self.draining.iter().all(JoinHandle::is_finished) {
             return;
         }
-        // The error of the last run is on record for one pause.
-        match join_all(self.draining.drain(..)).and_then(|()| start()) {
+
+        // The error of the last run stays on record until the next attempt.
+        if let Err(error) = join_all(self.draining.drain(..)) {
+            self.fail(error);
+            return;
+        }
+
+        match start() {
             Ok(running) => {
                 self.running = Some(running);
                 if self.failure.take().is_some() {
@@ -73,7 +83,9 @@ impl<T> Part<T> {
     }
 
     fn stop(&mut self, stop: fn(T) -> Vec<PartThread>) {
-        self.draining.extend(self.running.take().into_iter().flat_map(stop));
+        if let Some(server) = self.running.take() {
+            self.draining.extend(stop(server));
+        }
     }
 
     fn reap(&mut self, has_ended: fn(&T) -> bool, stop: fn(T) -> Vec<PartThread>) {
@@ -84,29 +96,30 @@ impl<T> Part<T> {
     }
 
     /// Files that cannot be used are reported while the old certificate still serves, since the next start would fail.
-    fn reload(&mut self, now_s: u64, tls: fn(&T) -> Option<&Tls>) {
-        match self.running.as_ref().and_then(tls).map(|tls| tls.reload(now_s)) {
-            Some(Ok(is_new)) => {
+    fn reload_certificate(&mut self, now_s: u64, tls_of: fn(&T) -> Option<&Tls>) {
+        let Some(tls) = self.running.as_ref().and_then(tls_of) else { return };
+
+        match tls.reload(now_s) {
+            Ok(is_new) => {
                 self.failure = None;
                 if is_new {
                     tracing::info!("{} has a new certificate", self.name);
                 }
             }
-            Some(Err(why)) => {
-                self.report(format!("keeps its old {} certificate until it restarts: {why}", self.name))
+            Err(why) => {
+                self.report(format!("keeps its old {} certificate until it restarts: {why}", self.name));
             }
-            None => {}
         }
     }
 
-    fn failure(&self, is_optional: bool) -> Option<PartFailure> {
-        Some(PartFailure { sentence: self.failure.clone()?, is_optional })
+    fn failure(&self) -> Option<PartFailure> {
+        Some(PartFailure { sentence: self.failure.clone()?, is_optional: self.is_optional })
     }
 }
 
 pub(crate) struct Parts {
-    pub nfs: Part<Exporting>,
-    pub s3: Part<Answering>,
+    pub nfs: Part<NfsServer>,
+    pub s3: Part<S3Server>,
     pub api: Part<api::Server>,
     pub metrics: Part<Http>,
     contact: Contact,
@@ -114,26 +127,32 @@ pub(crate) struct Parts {
     retry_at: Mono,
 }
 
-fn start_metrics(station: &mut EventLoop, at: SocketAddr, settings: &Settings) -> Result<Http, Error> {
+fn start_metrics(
+    event_loop: &mut EventLoop,
+    address: SocketAddr,
+    settings: &Settings,
+) -> Result<Http, Error> {
     // The token comes first: without it the port must stay closed.
     let token = settings.metrics_token_file.as_deref().map(admin::scrape::read_token).transpose()?;
-    let bound = station.with(|_, env| env.listen(at, Framing::Raw, Token(0)));
-    bound.map_err(|error| Error::refused(format!("listen at {at}"), error.to_string()))?;
+
+    let bound = event_loop.with(|_, env| env.listen(address, Framing::Raw, Token(0)));
+    bound.map_err(|error| Error::refused(format!("listen at {address}"), error.to_string()))?;
     Ok(Http::new(token))
 }
 
+/// Whether two sockets cannot both be bound.
+fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
+    let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() == b.port() && (a.ip() == b.ip() || has_wildcard)
+}
+
 /// A part that kept trying a node's address would get it while that node restarts.
-fn check_not_a_nodes(view: &View, at: SocketAddr) -> Result<(), Error> {
-    let overlaps = |own: &SocketAddr| {
-        own.port() == at.port()
-            && (own.ip() == at.ip() || own.ip().is_unspecified() || at.ip().is_unspecified())
-    };
+fn check_no_node_conflict(view: &View, address: SocketAddr) -> Result<(), Error> {
     for node in view.nodes().values() {
-        if node.cores.iter().chain(&node.http).chain([&node.control]).any(overlaps) {
-            return Err(Error::refused(
-                format!("listen at {at}"),
-                format!("node {} needs that port", node.id),
-            ));
+        let mut node_addresses = node.cores.iter().chain(&node.http).chain([&node.control]);
+        if node_addresses.any(|used| addresses_conflict(*used, address)) {
+            let why = format!("node {} needs that port", node.id);
+            return Err(Error::refused(format!("listen at {address}"), why));
         }
     }
     Ok(())
@@ -146,13 +165,16 @@ fn stop_api(server: api::Server) -> Vec<PartThread> {
 impl Parts {
     /// Refuses flags that no retry can make right.
     pub(crate) fn new(contact: &Contact, settings: &Settings) -> Result<Self, Error> {
+        let mut api_part = Part::new("API");
         if let Some(api) = &settings.api {
             api.check()?;
+            api_part.is_optional = api.listen.is_none() && api.certificate.is_none();
         }
+
         Ok(Self {
             nfs: Part::new("NFS"),
             s3: Part::new("S3"),
-            api: Part::new("API"),
+            api: api_part,
             metrics: Part::new("metrics"),
             contact: contact.clone(),
             settings: settings.clone(),
@@ -160,75 +182,80 @@ impl Parts {
         })
     }
 
-    pub(crate) fn maintain(&mut self, station: &mut EventLoop, setup: &Setup, view: &View) {
-        self.nfs.reap(Exporting::has_ended, Exporting::stop);
-        self.s3.reap(Answering::has_ended, Answering::stop);
+    /// Notices the parts that have ended. Periodically it also reloads certificates, and starts the parts that do not run.
+    pub(crate) fn maintain(&mut self, event_loop: &mut EventLoop, setup: &Setup, view: &View) {
+        self.nfs.reap(NfsServer::has_ended, NfsServer::stop);
+        self.s3.reap(S3Server::has_ended, S3Server::stop);
         self.api.reap(api::Server::has_ended, stop_api);
 
-        let now = station.mono();
+        let now = event_loop.mono();
         if now < self.retry_at {
             return;
         }
         self.retry_at = now.plus_ms(RETRY_MS);
-        let now_s = support_os::deadline::wall_ms() / 1000;
-        self.s3.reload(now_s, |s3| s3.tls.as_ref());
-        self.api.reload(now_s, api::Server::tls);
 
+        let now_s = support_os::deadline::wall_ms() / 1000;
+        self.s3.reload_certificate(now_s, |s3| s3.tls.as_ref());
+        self.api.reload_certificate(now_s, api::Server::tls);
+
+        self.start_missing(event_loop, setup, view);
+    }
+
+    fn start_missing(&mut self, event_loop: &mut EventLoop, setup: &Setup, view: &View) {
         let settings = &self.settings;
-        if let Some(at) = settings.nfs {
+
+        if let Some(address) = settings.nfs {
             self.nfs.ensure_started(|| {
-                check_not_a_nodes(view, at)?;
-                Exporting::start(setup.clone(), at, settings.portmap)
+                check_no_node_conflict(view, address)?;
+                NfsServer::start(setup.clone(), address, settings.portmap)
             });
         }
+
         if let Some(ip) = settings.s3 {
-            self.s3.ensure_started(|| Answering::new(ip, settings));
+            self.s3.ensure_started(|| S3Server::new(ip, settings));
         }
+
         if let Some(api) = &settings.api {
             self.api.ensure_started(|| {
-                check_not_a_nodes(view, api.address())?;
+                check_no_node_conflict(view, api.address())?;
                 api::Server::start(&self.contact, api)
             });
         }
-        if let Some(at) = settings.metrics {
+
+        if let Some(address) = settings.metrics {
             self.metrics.ensure_started(|| {
-                check_not_a_nodes(view, at)?;
-                start_metrics(station, at, settings)
+                check_no_node_conflict(view, address)?;
+                start_metrics(event_loop, address, settings)
             });
         }
     }
 
-    pub(crate) fn follow_stores(
+    pub(crate) fn reconcile_stores(
         &mut self,
         stores: &BTreeMap<ImageId, FsOptions>,
         reserved: &ReservedPorts,
         setup: &Setup,
     ) {
         if let Some(s3) = &mut self.s3.running
-            && let Err(error) = s3.follow(stores, reserved, setup)
+            && let Err(error) = s3.reconcile(stores, reserved, setup)
         {
-            self.s3.stop(Answering::stop);
+            self.s3.stop(S3Server::stop);
             self.s3.fail(error);
         }
     }
 
-    /// Also those of parts that do not run: a store must not take them meanwhile.
+    /// The configured ports, including those of parts that do not run: a store must not take them meanwhile.
     pub(crate) fn ports(&self) -> Vec<u16> {
         let Settings { nfs, portmap, metrics, api, .. } = &self.settings;
-        let all = [*nfs, nfs.and(*portmap), *metrics, api.as_ref().map(api::Settings::address)];
-        all.into_iter().flatten().map(|at| at.port()).collect()
+        let portmap = if nfs.is_some() { *portmap } else { None };
+        let api = api.as_ref().map(api::Settings::address);
+
+        [*nfs, portmap, *metrics, api].into_iter().flatten().map(|address| address.port()).collect()
     }
 
     pub(crate) fn failures(&self) -> Vec<PartFailure> {
-        let is_api_default =
-            self.settings.api.as_ref().is_some_and(|api| api.listen.is_none() && api.certificate.is_none());
-        let all = [
-            self.nfs.failure(false),
-            self.s3.failure(false),
-            self.api.failure(is_api_default),
-            self.metrics.failure(false),
-        ];
-        all.into_iter().flatten().collect()
+        let failures = [self.nfs.failure(), self.s3.failure(), self.api.failure(), self.metrics.failure()];
+        failures.into_iter().flatten().collect()
     }
 
     pub(crate) fn close_api(&mut self) {
@@ -237,8 +264,8 @@ impl Parts {
 
     /// Closes S3's ports, and waits until NFS has closed its connections.
     pub(crate) fn close_gateways(&mut self) -> Result<(), Error> {
-        self.s3.stop(Answering::stop);
-        self.nfs.stop(Exporting::stop);
+        self.s3.stop(S3Server::stop);
+        self.nfs.stop(NfsServer::stop);
         join_all(self.nfs.draining.drain(..))
     }
 

@@ -1,23 +1,24 @@
-//! What a service reads of the cluster from time to time, since no watch tells it: the pools' space, and the date.
+//! What a service polls from the metadata, since no watch reports it: the pools' space, and the cluster's date.
 
 use client::AdminTicket;
-use files_gateway::EventLoop;
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, Reading, Time};
 use meta::txn::{Keys, forecast::Reports};
 use reactor::Mono;
 use s3::RunningTime;
 use std::collections::{BTreeMap, BTreeSet};
+use volume::Now;
+use volume_client::EventLoop;
 use wire::control::{MetaReply, MetaRequest};
 
-/// The cluster's date.
+/// One reading of the cluster's clock.
 #[derive(Clone, Copy)]
-pub(crate) struct Date {
-    /// A moment, and the milliseconds since 1970 then.
-    pub at: (Mono, u64),
-    /// Its running time then, once it has stored one.
+pub(crate) struct ClusterDate {
+    pub read_at: Mono,
+    /// Milliseconds since 1970.
+    pub date_ms: u64,
+    /// The cluster's running time, once it has stored one.
     pub running: Option<RunningTime>,
-    /// This host's clock agrees.
-    pub is_sure: bool,
+    pub matches_host_clock: bool,
 }
 
 /// The running time at a date. What the cluster has stored is up to an interval old, and only the date tells by how much. A date that
@@ -29,44 +30,67 @@ fn running_ms(stored: Time, date_ms: u64) -> u64 {
     stored.running_ms.saturating_add(date_ms).saturating_sub(stored.date_ms)
 }
 
-/// See the module.
-pub(crate) struct Readings {
-    pub reports: Reports,
-    pub date: Option<Date>,
-    /// The last round of requests: when it began, those without an answer yet, and the answers.
-    round: Option<(Mono, BTreeSet<AdminTicket>, Keys)>,
+/// The requests of one poll, and their replies so far.
+struct PollRound {
+    started_at: Mono,
+    pending: BTreeSet<AdminTicket>,
+    keys: Keys,
 }
 
-impl Readings {
+/// The latest readings. A round that fails, or whose records cannot be parsed, leaves them as they are until the next one.
+pub(crate) struct ClusterReadings {
+    pub reports: Reports,
+    pub date: Option<ClusterDate>,
+    round: Option<PollRound>,
+}
+
+impl ClusterReadings {
     pub(crate) fn new() -> Self {
         Self { reports: Reports(BTreeMap::new()), date: None, round: None }
     }
 
-    /// Reads again, if the last time is this long ago.
-    pub(crate) fn refresh(&mut self, station: &mut EventLoop, now: Mono, age_ms: u64) {
-        if self.round.as_ref().is_none_or(|(at, ..)| at.plus_ms(age_ms) <= now) {
-            let ask = |prefix| {
-                station.with(|client, env| client.meta(env, MetaRequest::Range { prefix, limit: u32::MAX }))
-            };
-            self.round = Some((now, Reading::reads().into_iter().map(ask).collect(), Keys::default()));
+    /// Starts a round, unless the last one began less than `interval_ms` ago.
+    pub(crate) fn refresh(&mut self, event_loop: &mut EventLoop, now: Mono, interval_ms: u64) {
+        if self.round.as_ref().is_some_and(|round| now < round.started_at.plus_ms(interval_ms)) {
+            return;
+        }
+
+        let mut pending = BTreeSet::new();
+        for prefix in Reading::reads() {
+            let request = MetaRequest::Range { prefix, limit: u32::MAX };
+            pending.insert(event_loop.with(|client, env| client.meta(env, request)));
+        }
+        self.round = Some(PollRound { started_at: now, pending, keys: Keys::default() });
+    }
+
+    /// Takes a reply of the metadata. Those to other requests are ignored.
+    pub(crate) fn on_reply(&mut self, event_loop: &mut EventLoop, ticket: AdminTicket, reply: MetaReply) {
+        let Some(round) = &mut self.round else { return };
+        if !round.pending.contains(&ticket) {
+            return;
+        }
+
+        // An unusable reply stays pending, so that the round never completes.
+        if round.keys.add(reply).is_err() {
+            return;
+        }
+        round.pending.remove(&ticket);
+
+        if round.pending.is_empty() {
+            let keys = std::mem::take(&mut round.keys);
+            self.update(&keys, event_loop.now());
         }
     }
 
-    /// Takes any reply of the metadata.
-    pub(crate) fn hear(&mut self, station: &mut EventLoop, ticket: AdminTicket, reply: MetaReply) {
-        let Some((_, open, keys)) = self.round.as_mut().filter(|(_, open, _)| open.contains(&ticket)) else {
-            return;
-        };
-        if keys.add(reply).is_err() || !open.remove(&ticket) || !open.is_empty() {
-            return;
-        }
-        let (keys, now) = (std::mem::take(keys), station.now());
-        let own_ms = now.wall.0.max(0) as u64 / 1_000_000;
-        if let (Ok(reports), Ok(Reading { date_ms, .. })) = (Reports::of(&keys), Reading::of(&keys, own_ms)) {
-            let Ok(stored) = keys.get::<Time>(CLOCK) else { return };
-            let running = stored.map(|stored| RunningTime { at: now.mono, ms: running_ms(stored, date_ms) });
-            self.reports = reports;
-            self.date = Some(Date { at: (now.mono, date_ms), running, is_sure: date_ms == own_ms });
-        }
+    fn update(&mut self, keys: &Keys, now: Now) {
+        let host_ms = now.wall_ms();
+        let Ok(reports) = Reports::of(keys) else { return };
+        let Ok(Reading { date_ms, .. }) = Reading::of(keys, host_ms) else { return };
+        let Ok(stored) = keys.get::<Time>(CLOCK) else { return };
+
+        let running = stored.map(|stored| RunningTime { at: now.mono, ms: running_ms(stored, date_ms) });
+        self.reports = reports;
+        self.date =
+            Some(ClusterDate { read_at: now.mono, date_ms, running, matches_host_clock: date_ms == host_ms });
     }
 }

@@ -1,46 +1,50 @@
-//! The thread that follows the metadata. It tells the state machine of `election` what happens, and carries out its decisions.
+//! The thread that follows the metadata. It tells the state machine of `serve_election` what happens, and carries out its decisions.
 
 use crate::address::ServiceAddress;
-use crate::answering::Answering;
 use crate::front::Admission;
 use crate::leading::{Board, Leading, Plan};
-use crate::metrics::Shown;
+use crate::metrics::{MetricsSnapshot, VolumeStats};
 use crate::parts::Parts;
-use crate::readings::Readings;
-use crate::{Settings, failed, locked};
+use crate::readings::ClusterReadings;
+use crate::{Settings, client_error, locked};
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
 use admin::files::ReservedPorts;
 use client::{AdminDone, AdminError, AdminTicket};
-use files::Limits;
-use files_gateway::{EventLoop, Setup};
 use meta::view::View;
-use placement::files::{self as records, FsOptions, Kind, Network, Service};
+use placement::files::{self as records, FsOptions, Kind, Network, S3Service, Service};
 use placement::{Image, ImageState, access, key, layers};
 use reactor::backend::available_memory;
-use reactor::{Event, Mono, Planted};
+use reactor::{ConnId, Env, Event, Mono, Planted};
 use serve_election::{Details, Election, Formats, Host, RENEW_MS, Record, STEP_MS, Ticket, Volume, Volumes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use support_metrics::http::Wanted;
+use support_metrics::http::{Http, Wanted};
 use support_os::notify::{self, Notifier};
+use volume::Limits;
+use volume_client::{EventLoop, Setup};
 use wire::access::Keyring;
-use wire::control::MetaRequest;
+use wire::control::{Change, MetaReply, MetaRequest};
 use wire::subscription::key_and_item;
-use wire::{ImageId, Status};
+use wire::{ImageId, PoolId, Status};
 
 /// How often the pools' space is read, in milliseconds.
-const SPACE_MS: u64 = 3_000;
+const SPACE_POLL_MS: u64 = 3_000;
 /// How often a service that leads nothing reads the date.
-const DATE_MS: u64 = 60_000;
-/// The caches of all leaders together get this part of the memory. A node on the same host counts on half of it.
-const CACHE_SHARE: u64 = 8;
+const DATE_POLL_MS: u64 = 60_000;
+/// The caches of all leaders together get the memory divided by this. A node on the same host counts on half of the memory.
+const CACHE_DIVISOR: u64 = 8;
 
-const WATCHED: [&str; 12] = [
+const HTTP_OK: u16 = 200;
+const HTTP_NOT_FOUND: u16 = 404;
+const HTTP_INTERNAL_SERVER_ERROR: u16 = 500;
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+const WATCHED_PREFIXES: [&str; 12] = [
     key::IMAGES,
     key::HOLDS,
     key::POOLS,
@@ -55,20 +59,26 @@ const WATCHED: [&str; 12] = [
     records::ADDRESS,
 ];
 
+struct LeaderInputs {
+    admission: Admission,
+    shared: Board,
+}
+
 struct Supervisor {
-    station: EventLoop,
+    event_loop: EventLoop,
     setup: Setup,
     host: String,
     listen: Option<SocketAddr>,
     /// The address of this host that has last routed to the cluster.
     routed_ip: Option<IpAddr>,
     view: View,
-    has_heard: bool,
-    /// `None` while it may not lead.
+    /// The watch has delivered its first changes.
+    has_metadata: bool,
+    /// `None` while this service may not lead.
     keyring: Option<Arc<Keyring>>,
-    readings: Readings,
+    readings: ClusterReadings,
     parts: Parts,
-    leading: BTreeMap<ImageId, Leading>,
+    leaders: BTreeMap<ImageId, Leading>,
     cache_budget_bytes: u64,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
@@ -84,41 +94,46 @@ pub(crate) fn run(
 ) -> Result<(), Error> {
     let stop = context.stop()?;
     let mut parts = Parts::new(contact, settings)?;
-    let mut station = EventLoop::start(&setup).map_err(failed)?;
-    station.with(|client, env| client.watch(env, WATCHED.map(str::to_owned).to_vec()));
-    parts.maintain(&mut station, &setup, &View::default());
+    let mut event_loop = EventLoop::start(&setup).map_err(client_error)?;
+    event_loop.with(|client, env| client.watch(env, WATCHED_PREFIXES.map(str::to_owned).to_vec()));
+    parts.maintain(&mut event_loop, &setup, &View::default());
 
     Notifier::default().serves(&[]);
-    let mut result = context.announce(&greeting(&parts));
+    let mut result = context.announce(&startup_message(&parts));
 
     let migrate_after_ms = settings.migrate_after.as_millis() as u64;
-    let mut election = Election::new(station.client().session(), migrate_after_ms, Planted::none());
+    let mut election = Election::new(event_loop.client().session(), migrate_after_ms, Planted::none());
+
+    // Where the size of the memory is unknown, it sets no bound.
+    let memory_bytes = available_memory(Path::new("/")).unwrap_or(u64::MAX);
     let mut supervisor = Supervisor {
-        station,
+        event_loop,
         setup,
         host: settings.host.clone().unwrap_or_else(support_os::host_name),
         listen: settings.listen,
         routed_ip: None,
         view: View::default(),
-        has_heard: false,
+        has_metadata: false,
         keyring: None,
-        readings: Readings::new(),
+        readings: ClusterReadings::new(),
         parts,
-        leading: BTreeMap::new(),
-        cache_budget_bytes: available_memory(Path::new("/")).unwrap_or(u64::MAX) / CACHE_SHARE,
+        leaders: BTreeMap::new(),
+        cache_budget_bytes: memory_bytes / CACHE_DIVISOR,
         address: ServiceAddress::default(),
         renewals: BTreeSet::new(),
         refresh_at: Mono(0),
     };
+
     while result.is_ok() && !stop.asked() {
         result = supervisor.turn(&mut election);
     }
 
     notify::stopping();
-    result.and(supervisor.leave(&mut election))
+    let handover = supervisor.leave(&mut election);
+    result.and(handover)
 }
 
-fn greeting(parts: &Parts) -> String {
+fn startup_message(parts: &Parts) -> String {
     let mut text = "serving file systems".to_owned();
     if let Some(nfs) = &parts.nfs.running {
         text += &format!(", and NFS at {}", nfs.address);
@@ -130,13 +145,36 @@ fn greeting(parts: &Parts) -> String {
 }
 
 /// The address of this host that routes to another. Nothing is sent.
-fn source_for(to: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+fn source_address_for(destination: SocketAddr) -> std::io::Result<IpAddr> {
+    let wildcard: IpAddr =
+        if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+
+    let socket = UdpSocket::bind((wildcard, 0))?;
+    socket.connect(destination)?;
+    Ok(socket.local_addr()?.ip())
 }
 
-fn is_refusal(error: &AdminError) -> bool {
+fn answer_metrics_request(
+    http: &mut Http,
+    env: &mut dyn Env,
+    conn: ConnId,
+    bytes: &[u8],
+    page: Result<String, prometheus::Error>,
+) {
+    let Some(wanted) = http.bytes(env, conn, bytes) else { return };
+
+    match (wanted, page) {
+        (Wanted::Metrics, Ok(page)) => http.answer(env, conn, HTTP_OK, PROMETHEUS_TEXT, &page),
+        (Wanted::Metrics, Err(why)) => {
+            http.answer(env, conn, HTTP_INTERNAL_SERVER_ERROR, "text/plain", &why.to_string())
+        }
+        (Wanted::Health, _) => http.answer(env, conn, HTTP_OK, "text/plain", wire::pages::HEALTHY.1),
+        _ => http.answer(env, conn, HTTP_NOT_FOUND, "text/plain", "nodes have this page\n"),
+    }
+}
+
+/// Whether the service's key is gone, or the metadata was rebuilt. Only a restart can help then.
+fn is_permanent_rejection(error: &AdminError) -> bool {
     error.denial().is_some()
         || matches!(error, AdminError::Refused { status: Status::OtherGroup | Status::WrongCluster, .. })
 }
@@ -145,142 +183,178 @@ impl Supervisor {
     fn turn(&mut self, election: &mut Election) -> Result<(), Error> {
         self.poll(election)?;
         self.refresh();
-        self.parts.maintain(&mut self.station, &self.setup, &self.view);
+        self.parts.maintain(&mut self.event_loop, &self.setup, &self.view);
 
         let volumes = self.volumes();
-        self.follow_stores(&volumes);
+        self.reconcile_stores(&volumes);
 
         // Starting a part takes time, and the lease must be judged by the time after that.
-        let now = self.station.mono();
+        let now = self.event_loop.mono();
         self.reap_leaders(now, election);
-        election.step(now, self.has_heard.then(|| self.record()), &volumes, self);
+
+        let record = if self.has_metadata { Some(self.record()) } else { None };
+        election.step(now, record, &volumes, self);
         self.update_leaders(election);
         Ok(())
     }
 
     fn poll(&mut self, election: &mut Election) -> Result<(), Error> {
-        self.station.poll(Duration::from_millis(STEP_MS)).map_err(failed)?;
-        while let Some(done) = self.station.next_admin() {
-            self.hear(done, election)?;
+        self.event_loop.poll(Duration::from_millis(STEP_MS)).map_err(client_error)?;
+
+        while let Some(done) = self.event_loop.next_admin() {
+            match done {
+                AdminDone::Watch { changes, .. } => self.on_changes(&changes, election),
+                AdminDone::Meta { ticket, result } => self.on_reply(ticket, result, election)?,
+                AdminDone::Opened { .. } => {}
+            }
         }
-        while let Some(event) = self.station.next_event() {
-            self.show(event);
+
+        while let Some(event) = self.event_loop.next_event() {
+            self.on_metrics_event(event);
         }
         Ok(())
     }
 
-    fn hear(&mut self, done: AdminDone, election: &mut Election) -> Result<(), Error> {
-        match done {
-            AdminDone::Watch { changes, .. } => {
-                for change in &changes {
-                    self.view.apply(change);
-                    let (name, item) = key_and_item(change);
-                    election.on_change(name, item);
-                }
-                if !self.has_heard {
-                    // The first record needs the address that routes to the cluster.
-                    self.refresh_at = Mono(0);
-                }
-                self.has_heard = true;
-                self.read_keyring();
-            }
-            AdminDone::Meta { ticket, result } => {
-                let is_renewal = self.renewals.remove(&ticket);
-                match result {
-                    Ok(reply) => {
-                        election.on_reply(self.station.mono(), Ticket(ticket.0), &reply);
-                        self.readings.hear(&mut self.station, ticket, reply);
-                    }
-                    // For good: its key is gone, or the metadata was rebuilt. Only a new start can help.
-                    Err(source) if is_renewal && is_refusal(&source) => {
-                        return Err(Error::Admin { what: "stay in the cluster".to_owned(), source });
-                    }
-                    Err(_) => {}
-                }
-            }
-            AdminDone::Opened { .. } => {}
+    fn on_changes(&mut self, changes: &[Change], election: &mut Election) {
+        for change in changes {
+            self.view.apply(change);
+            let (name, item) = key_and_item(change);
+            election.on_change(name, item);
         }
-        Ok(())
+
+        if !self.has_metadata {
+            self.has_metadata = true;
+            // The first record needs the address that routes to the cluster.
+            self.refresh_at = Mono(0);
+        }
+        self.update_keyring();
     }
 
-    /// In a cluster with keys a leader needs the cluster's secret, to check who calls with it.
-    fn read_keyring(&mut self) {
-        let secrets =
-            self.station.client().cluster().and_then(|cluster| self.setup.key.node_secrets(cluster));
+    fn on_reply(
+        &mut self,
+        ticket: AdminTicket,
+        result: Result<MetaReply, AdminError>,
+        election: &mut Election,
+    ) -> Result<(), Error> {
+        let is_renewal = self.renewals.remove(&ticket);
+        match result {
+            Ok(reply) => {
+                election.on_reply(self.event_loop.mono(), Ticket(ticket.0), &reply);
+                self.readings.on_reply(&mut self.event_loop, ticket, reply);
+                Ok(())
+            }
+            Err(source) if is_renewal && is_permanent_rejection(&source) => {
+                Err(Error::Admin { what: "stay in the cluster".to_owned(), source })
+            }
+            // The election and the readings repeat their requests periodically.
+            Err(_) => Ok(()),
+        }
+    }
+
+    fn update_keyring(&mut self) {
+        let keyring = self.load_keyring();
+        if self.keyring.as_deref() != keyring.as_ref() {
+            self.keyring = keyring.map(Arc::new);
+        }
+    }
+
+    /// Returns `None` if this service may not lead. In a cluster with keys a leader needs the cluster's secret to authenticate callers.
+    fn load_keyring(&self) -> Option<Keyring> {
+        let client = self.event_loop.client();
+        let secrets = client.cluster().and_then(|cluster| self.setup.key.node_secrets(cluster));
         let mut keyring = Keyring::of(secrets.as_ref());
-        if secrets.is_some() {
-            keyring.accepted = self.view.access.secrets().chain(keyring.accepted).collect();
-            keyring.policy = self.view.access.policy.map_or(keyring.policy, |(policy, _)| policy);
-            keyring.is_complete = true;
+
+        if secrets.is_none() {
+            let is_keyless_cluster = self.view.access.policy.is_none() && !client.is_restricted();
+            return if is_keyless_cluster { Some(keyring) } else { None };
         }
-        let may_lead =
-            secrets.is_some() || self.view.access.policy.is_none() && !self.station.client().is_restricted();
-        if self.keyring.as_deref() != may_lead.then_some(&keyring) {
-            self.keyring = may_lead.then(|| Arc::new(keyring));
+
+        keyring.accepted = self.view.access.secrets().chain(keyring.accepted).collect();
+        if let Some((policy, _)) = self.view.access.policy {
+            keyring.policy = policy;
         }
+        keyring.is_complete = true;
+        Some(keyring)
     }
 
-    /// Reads what no watch tells.
+    /// Polls what no watch reports.
     fn refresh(&mut self) {
-        let now = self.station.mono();
+        let now = self.event_loop.mono();
         if now < self.refresh_at {
             return;
         }
         self.refresh_at = now.plus_ms(RENEW_MS);
 
-        if let Some(http) = &mut self.parts.metrics.running {
-            self.station.with(|_, env| http.on_tick(env));
-        }
-        if !self.has_heard {
+        self.with_metrics_server(|http, env| http.on_tick(env));
+        if !self.has_metadata {
             return;
         }
-        self.read_keyring();
-        self.routed_ip = self.station.client().connected_to().and_then(source_for).or(self.routed_ip);
+        self.update_keyring();
+
+        // While there is no route, the last address stays.
+        if let Some(node) = self.event_loop.client().connected_to()
+            && let Ok(ip) = source_address_for(node)
+        {
+            self.routed_ip = Some(ip);
+        }
 
         // A service has to know the date before it can take over a store.
         let may_lead_store = self.keyring.is_some() && self.view.volumes(Kind::Store).next().is_some();
-        if !self.leading.is_empty() || may_lead_store {
-            let is_urgent = !self.leading.is_empty() || self.readings.date.is_none();
-            self.readings.refresh(&mut self.station, now, if is_urgent { SPACE_MS } else { DATE_MS });
+        if !self.leaders.is_empty() || may_lead_store {
+            let is_urgent = !self.leaders.is_empty() || self.readings.date.is_none();
+            let interval_ms = if is_urgent { SPACE_POLL_MS } else { DATE_POLL_MS };
+            self.readings.refresh(&mut self.event_loop, now, interval_ms);
         }
     }
 
-    /// The address of this host that routes to the cluster, in place of one that stands for all.
-    fn reachable(&self, bound: Option<IpAddr>) -> Option<IpAddr> {
-        bound.filter(|ip| !ip.is_unspecified()).or(self.routed_ip)
+    /// The address that others are told for a socket. A wildcard is replaced by the address that routes to the cluster.
+    fn advertised_ip(&self, bound: IpAddr) -> Option<IpAddr> {
+        if bound.is_unspecified() { self.routed_ip } else { Some(bound) }
+    }
+
+    fn advertised_address(&self, bound: SocketAddr) -> Option<SocketAddr> {
+        let ip = self.advertised_ip(bound.ip())?;
+        Some(SocketAddr::new(ip, bound.port()))
     }
 
     /// What this service knows of itself. The election adds its own failures.
     fn record(&self) -> Record {
-        let nfs = self.parts.nfs.running.as_ref().map(|it| it.address);
+        let nfs = self.parts.nfs.running.as_ref();
         let s3 = self.parts.s3.running.as_ref();
+
         let service = Service {
             host: self.host.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
-            nfs: nfs.and_then(|at| Some(SocketAddr::new(self.reachable(Some(at.ip()))?, at.port()))),
+            nfs: nfs.and_then(|server| self.advertised_address(server.address)),
             may_lead: self.keyring.is_some(),
             failures: BTreeMap::new(),
             address_failure: None,
         };
         let details = Details {
             formats: Formats { files: files::FORMAT, s3: s3::FORMAT },
-            nfs_bound: nfs.map(|at| at.ip()),
-            s3_bound: s3.map(|it| it.ip),
+            nfs_bound: nfs.map(|server| server.address.ip()),
+            s3_bound: s3.map(|server| server.ip),
             candidate_for: None,
             ports: self.parts.ports(),
             part_failures: self.parts.failures(),
             clock_waits: self.clock_waits(),
         };
-        let s3 = s3.map(|it| it.record(self.reachable(Some(it.ip)))).unwrap_or_default();
+
+        // A record without this part would say that the service's release cannot lead stores.
+        let s3 = match s3 {
+            Some(server) => server.record(self.advertised_ip(server.ip)),
+            None => S3Service::default(),
+        };
         Record { service, s3: Some(s3), details: Some(details) }
     }
 
+    /// The stores in which nothing expires at present, each with the reason.
     fn clock_waits(&self) -> BTreeMap<ImageId, String> {
         let mut waits = BTreeMap::new();
-        for (image, leader) in &self.leading {
-            let board = locked(&leader.board);
+        for (image, leader) in &self.leaders {
+            let shared = locked(&leader.board);
             let is_store = Kind::of(&leader.admission.image) == Some(Kind::Store);
-            if is_store && board.figures.is_some() && !board.terms.may_expire {
+            if is_store && shared.figures.is_some() && !shared.terms.may_expire {
                 waits.insert(*image, "the wall clock differs from the cluster's date".to_owned());
             }
         }
@@ -288,63 +362,101 @@ impl Supervisor {
     }
 
     fn options(&self, image: ImageId) -> FsOptions {
-        self.view.layers().options.get(&image).map(|it| it.fs.clone()).unwrap_or_default()
+        match self.view.layers().options.get(&image) {
+            Some(options) => options.fs.clone(),
+            None => FsOptions::default(),
+        }
     }
 
     fn volumes(&self) -> Volumes {
-        let is_able = self.keyring.is_some() && self.routed_ip.is_some();
-        let ready = self.view.image_records().values().filter(|it| it.state() == ImageState::Ready);
-        let volume = |image: &Image| {
-            let kind = Kind::of(&image.name)?;
-            let has_date = kind != Kind::Store || self.readings.date.is_some();
-            let can_lead = is_able && has_date && self.view.pools().contains_key(&image.pool);
-            Some((image.id, Volume { kind, options: self.options(image.id), can_lead }))
-        };
-        ready.filter_map(volume).collect()
+        let can_accept_gateways = self.keyring.is_some() && self.routed_ip.is_some();
+
+        let mut volumes = Volumes::new();
+        for image in self.view.image_records().values() {
+            let Some(kind) = Kind::of(&image.name) else { continue };
+            if image.state() != ImageState::Ready {
+                continue;
+            }
+
+            let lacks_date = kind == Kind::Store && self.readings.date.is_none();
+            let can_lead = can_accept_gateways && !lacks_date && self.view.pools().contains_key(&image.pool);
+            volumes.insert(image.id, Volume { kind, options: self.options(image.id), can_lead });
+        }
+        volumes
     }
 
-    fn follow_stores(&mut self, volumes: &Volumes) {
-        let stores = volumes.iter().filter(|(_, volume)| volume.kind == Kind::Store);
-        let stores = stores.map(|(image, volume)| (*image, volume.options.clone())).collect();
+    fn reconcile_stores(&mut self, volumes: &Volumes) {
+        let mut stores = BTreeMap::new();
+        for (image, volume) in volumes {
+            if volume.kind == Kind::Store {
+                stores.insert(*image, volume.options.clone());
+            }
+        }
+
         let reserved = ReservedPorts::new(self.view.nodes().values(), self.parts.ports());
-        self.parts.follow_stores(&stores, &reserved, &self.setup);
+        self.parts.reconcile_stores(&stores, &reserved, &self.setup);
     }
 
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
-        let (full, pool) = (self.view.full(), self.view.pools().get(&image.pool));
-        let mut pgs = self.view.pgs_of_pool(image.pool);
-        let is_pool_full =
-            !full.is_empty() && pgs.any(|(_, pg)| pg.record.acting.iter().any(|slice| full.contains(slice)));
-        let slices = self.readings.reports.0.values().flat_map(|stats| &stats.slices);
-        let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
-        let pool_free_bytes = pool.and_then(|pool| meta::space::available(&self.view, pool, slices));
-        Limits { bytes: options.quota_bytes, files: options.quota_files, pool_free_bytes, is_pool_full }
+        Limits {
+            bytes: options.quota_bytes,
+            files: options.quota_files,
+            pool_free_bytes: self.pool_free_bytes(image.pool),
+            is_pool_full: self.is_pool_full(image.pool),
+        }
     }
 
-    /// What the leader of a volume has to know. The board allows no migration until `update_leaders` has seen it.
-    fn leader_config(&self, volume: ImageId) -> Option<(Admission, Board)> {
+    fn is_pool_full(&self, pool: PoolId) -> bool {
+        let full_slices = self.view.full();
+        if full_slices.is_empty() {
+            return false;
+        }
+
+        let mut acting_slices = self.view.pgs_of_pool(pool).flat_map(|(_, pg)| pg.record.acting.iter());
+        acting_slices.any(|slice| full_slices.contains(slice))
+    }
+
+    fn pool_free_bytes(&self, pool: PoolId) -> Option<u64> {
+        let pool = self.view.pools().get(&pool)?;
+
+        // A slice whose name cannot be parsed counts as one that has not reported.
+        let reported = self.readings.reports.0.values().flat_map(|report| &report.slices);
+        let slices = reported.filter_map(|(name, stats)| Some((name.parse().ok()?, stats)));
+        meta::space::available(&self.view, pool, slices)
+    }
+
+    /// What the leader of a volume has to know. It allows no migration until `update_leaders` has set the format.
+    fn leader_inputs(&self, volume: ImageId) -> Option<LeaderInputs> {
         let image = self.view.image_records().get(&volume)?;
         let pool = self.view.pools().get(&image.pool)?.name.clone();
         let admission = Admission { keyring: self.keyring.clone()?, pool, image: image.name.clone() };
 
         let options = self.options(volume);
         let date = if Kind::of(&image.name)? == Kind::Store { Some(self.readings.date?) } else { None };
-        let terms = s3_protocol::make!(s3::StoreConfig {
+        let config = s3::StoreConfig {
             limits: self.limits(image, &options),
             keep_deleted_ms: options.keep_deleted_s.unwrap_or(records::KEEP_DELETED_S).saturating_mul(1000),
-            may_expire: date.is_some_and(|it| it.is_sure),
-            running: date.and_then(|it| it.running),
-        });
-        let cache_bytes = self.cache_budget_bytes / self.leading.len().max(1) as u64;
-        Some((admission, Board { terms, cache_bytes, date: date.map(|it| it.at), ..Board::default() }))
+            may_expire: date.is_some_and(|date| date.matches_host_clock),
+            running: date.and_then(|date| date.running),
+            bug: None,
+        };
+
+        let shared = Board {
+            terms: config,
+            cache_bytes: self.cache_budget_bytes / self.leaders.len().max(1) as u64,
+            date: date.map(|date| (date.read_at, date.date_ms)),
+            ..Board::default()
+        };
+        Some(LeaderInputs { admission, shared })
     }
 
     fn reap_leaders(&mut self, now: Mono, election: &mut Election) {
-        for (image, leader) in std::mem::take(&mut self.leading) {
+        for (image, leader) in std::mem::take(&mut self.leaders) {
             if !leader.thread.is_finished() {
-                self.leading.insert(image, leader);
+                self.leaders.insert(image, leader);
                 continue;
             }
+
             let result = leader.thread.join().unwrap_or_else(|_| Err("its thread has panicked".to_owned()));
             if let Err(why) = &result
                 && election.failure(image) != Some(why)
@@ -356,88 +468,110 @@ impl Supervisor {
     }
 
     fn update_leaders(&mut self, election: &Election) {
-        let configs = Vec::from_iter(self.leading.keys().map(|image| self.leader_config(*image)));
-        for ((image, leader), config) in self.leading.iter_mut().zip(configs) {
-            let Some((admission, latest)) = config else { continue };
-            let mut board = locked(&leader.board);
-            board.terms = latest.terms;
-            board.date = latest.date;
-            board.cache_bytes = latest.cache_bytes;
-            board.format = election.format(*image);
-            board.is_unpublished = !election.has_leader(*image);
+        let images: Vec<ImageId> = self.leaders.keys().copied().collect();
+        for image in &images {
+            let Some(LeaderInputs { admission, shared: latest }) = self.leader_inputs(*image) else {
+                continue;
+            };
+            let Some(leader) = self.leaders.get_mut(image) else { continue };
+
+            let mut shared = locked(&leader.board);
+            shared.terms = latest.terms;
+            shared.date = latest.date;
+            shared.cache_bytes = latest.cache_bytes;
+            shared.format = election.format(*image);
+            shared.is_unpublished = !election.has_leader(*image);
 
             if admission != leader.admission {
-                board.admission = Some(admission.clone());
+                shared.admission = Some(admission.clone());
                 leader.admission = admission;
             }
         }
     }
 
-    fn page(&self) -> Result<String, prometheus::Error> {
-        let counts = self.parts.nfs.running.as_ref().map(|it| locked(&it.counts));
-        let s3 = self.parts.s3.running.as_ref();
-        let name = |image| self.view.image_records().get(&image).map(|it| admin::files::own_name(&it.name));
-        let of = |kind| {
-            let own = self.leading.iter().filter(|(_, it)| Kind::of(&it.admission.image) == Some(kind));
-            own.filter_map(|(image, it)| name(*image).zip(locked(&it.board).figures)).collect()
-        };
-        let shown = Shown {
-            file_systems: of(Kind::FileSystem),
-            stores: of(Kind::Store),
-            ports: s3
-                .into_iter()
-                .flat_map(Answering::figures)
-                .filter_map(|(image, it)| Some((name(image)?, it)))
-                .collect(),
-            nfs: counts.as_deref(),
-            s3_connections: s3.map(|it| it.connections() as u64),
-            certificate_expires_s: s3.and_then(|it| it.tls.as_ref()?.expires_s()),
-        };
-        shown.page()
+    fn volume_name(&self, image: ImageId) -> Option<&str> {
+        let record = self.view.image_records().get(&image)?;
+        Some(admin::files::own_name(&record.name))
     }
 
-    fn show(&mut self, event: Event) {
-        let page = matches!(event, Event::Bytes { .. }).then(|| self.page());
-        let Some(http) = &mut self.parts.metrics.running else { return };
-        self.station.with(|_, env| match (event, page) {
-            (Event::Accepted { conn, .. }, _) => http.accept(env, conn),
-            (Event::Closed { conn, .. }, _) => drop(http.closed(conn)),
-            (Event::Bytes { conn, bytes }, Some(page)) => match http.bytes(env, conn, bytes.as_slice()) {
-                Some(Wanted::Metrics) => match page {
-                    Ok(page) => {
-                        http.answer(env, conn, 200, "text/plain; version=0.0.4; charset=utf-8", &page)
-                    }
-                    Err(why) => http.answer(env, conn, 500, "text/plain", &why.to_string()),
-                },
-                Some(Wanted::Health) => http.answer(env, conn, 200, "text/plain", wire::pages::HEALTHY.1),
-                Some(_) => http.answer(env, conn, 404, "text/plain", "nodes have this page\n"),
-                None => {}
-            },
+    fn collect_metrics(&self) -> MetricsSnapshot<'_> {
+        let mut metrics = MetricsSnapshot::default();
+
+        for (image, leader) in &self.leaders {
+            let Some(name) = self.volume_name(*image) else { continue };
+            let Some(stats) = locked(&leader.board).figures else { continue };
+
+            if Kind::of(&leader.admission.image) == Some(Kind::Store) {
+                metrics.stores.push(VolumeStats { name, stats });
+            } else {
+                metrics.file_systems.push(VolumeStats { name, stats });
+            }
+        }
+
+        if let Some(nfs) = &self.parts.nfs.running {
+            metrics.nfs = Some(*locked(&nfs.stats));
+        }
+
+        if let Some(s3) = &self.parts.s3.running {
+            for (image, stats) in s3.stats_by_store() {
+                if let Some(name) = self.volume_name(image) {
+                    metrics.ports.push(VolumeStats { name, stats });
+                }
+            }
+            metrics.s3_connections = Some(s3.connections() as u64);
+            metrics.certificate_expires_s = s3.tls.as_ref().and_then(|tls| tls.expires_s());
+        }
+        metrics
+    }
+
+    fn with_metrics_server(&mut self, call: impl FnOnce(&mut Http, &mut dyn Env)) {
+        if let Some(http) = &mut self.parts.metrics.running {
+            self.event_loop.with(|_, env| call(http, env));
+        }
+    }
+
+    /// The port for metrics is the only one that this thread listens at.
+    fn on_metrics_event(&mut self, event: Event) {
+        match event {
+            Event::Accepted { conn, .. } => self.with_metrics_server(|http, env| http.accept(env, conn)),
+            Event::Closed { conn, .. } => self.with_metrics_server(|http, _| {
+                http.closed(conn);
+            }),
+            Event::Bytes { conn, bytes } => {
+                let page = self.collect_metrics().encode();
+                self.with_metrics_server(|http, env| {
+                    answer_metrics_request(http, env, conn, bytes.as_slice(), page)
+                });
+            }
             _ => {}
-        });
+        }
     }
 
     /// Gives everything to the others. Clients' connections end when the address is elsewhere, so that they find it there.
     fn leave(mut self, election: &mut Election) -> Result<(), Error> {
         self.parts.close_api();
-        election.leave(self.station.mono(), &mut self);
-        while !election.has_left(self.station.mono()) {
+        election.leave(self.event_loop.mono(), &mut self);
+        while !election.has_left(self.event_loop.mono()) {
             self.poll(election)?;
         }
 
-        let result = self.parts.close_gateways();
+        let closed = self.parts.close_gateways();
         self.address.remove();
-        for leader in self.leading.into_values() {
-            drop(leader.thread.join());
+
+        for leader in self.leaders.into_values() {
+            // Another service takes over however this leader has ended.
+            let _ = leader.thread.join();
         }
-        result.and(self.parts.drain())
+
+        let drained = self.parts.drain();
+        closed.and(drained)
     }
 }
 
 impl Host for Supervisor {
     fn send(&mut self, request: MetaRequest) -> Ticket {
         let is_renewal = matches!(request, MetaRequest::LeaseKeep { .. });
-        let ticket = self.station.with(|client, env| client.meta(env, request));
+        let ticket = self.event_loop.with(|client, env| client.meta(env, request));
         if is_renewal {
             self.renewals.insert(ticket);
         }
@@ -445,8 +579,15 @@ impl Host for Supervisor {
     }
 
     fn start_leader(&mut self, image: ImageId) -> Result<(), String> {
-        let (admission, board) = self.leader_config(image).ok_or("its records are incomplete")?;
-        let ip = self.reachable(self.listen.map(|at| at.ip())).ok_or("no address routes to the cluster")?;
+        let LeaderInputs { admission, shared } =
+            self.leader_inputs(image).ok_or("its records are incomplete")?;
+
+        let ip = match self.listen {
+            Some(address) => self.advertised_ip(address.ip()),
+            None => self.routed_ip,
+        };
+        let ip = ip.ok_or("no address routes to the cluster")?;
+
         // The reactor would listen at an address that this host does not have, and no gateway could reach the leader.
         UdpSocket::bind((ip, 0)).map_err(|error| format!("cannot listen at {ip}: {error}"))?;
 
@@ -456,18 +597,18 @@ impl Host for Supervisor {
 
         // A gateway that starts later reaches this leader over the network, as those of other hosts do.
         let started = if kind == Some(Kind::Store) {
-            let nears = self.parts.s3.running.iter().flat_map(|it| it.nears.clone());
-            Leading::start::<s3::Leader>(plan, board, nears.collect())
+            let gateways = self.parts.s3.running.iter().flat_map(|server| server.gateways.clone());
+            Leading::start::<s3::Leader>(plan, shared, gateways.collect())
         } else {
-            let nears = self.parts.nfs.running.iter().map(|it| it.near.clone());
-            Leading::start::<files::Leader>(plan, board, nears.collect())
+            let gateways = self.parts.nfs.running.iter().map(|server| server.gateway.clone());
+            Leading::start::<files::Leader>(plan, shared, gateways.collect())
         };
-        self.leading.insert(image, started.map_err(|error| error.to_string())?);
+        self.leaders.insert(image, started.map_err(|error| error.to_string())?);
         Ok(())
     }
 
     fn stop_leader(&mut self, image: ImageId) {
-        if let Some(leader) = self.leading.get(&image) {
+        if let Some(leader) = self.leaders.get(&image) {
             leader.stop.ask();
         }
     }

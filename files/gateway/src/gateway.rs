@@ -1,12 +1,12 @@
-//! The turn of a gateway of file systems.
+//! The gateway's loop, its tasks and timers, and the entry points for calls.
 
-use crate::data::Opened;
-use crate::snapshots::Reader;
-use crate::tasks::{Promise, Task, Tasks, promise};
-use crate::{Answers, Calls, Error, FileSystems, Hub, Setup, Tree};
-use client::{AdminDone, AdminTicket, ClientCore};
+use crate::FileSystems;
+use crate::images::ImageState;
+use crate::protocol::volume_of;
+use crate::snapshot_reader::SnapshotReader;
+use client::{AdminDone, AdminError, AdminTicket, ClientCore};
 use files_protocol::{
-    self as protocol, Answer, Attr, Call, Credentials, FileSystem, Files, Handle, IdempotencyKey, Op,
+    Answer, Attr, Call, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, IdempotencyKey, Op,
 };
 use reactor::backend::Poster;
 use reactor::{Env, Event, IoBuf, Mono};
@@ -15,203 +15,296 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use wire::{ClusterId, ImageId};
+use volume_client::{
+    AnswerMailbox, CallMailbox, Executor, Hub, METADATA_PING_MS, Promise, Setup, TaskId, VolumeInfo,
+    VolumeRef, promise,
+};
+use wire::{ClusterId, ImageId, SessionId};
 
-/// How often what is idle is closed, in milliseconds.
-const TIDY_MS: u64 = 500;
-
-/// How often a file is revived for one call. A takeover, or the close of another client, hides it again.
+/// How often idle images and snapshot readers are closed.
+const CLEANUP_INTERVAL_MS: u64 = 500;
+/// How often a file is revived for one call. A takeover, or a close by another client, makes it stale again.
 const REVIVALS_MAX: usize = 8;
 
-pub(crate) struct State {
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TimerKey {
+    deadline: Mono,
+    id: u64,
+}
+
+/// The catalog's volumes as [`Files::file_systems`] returns them. NFS needs them for each request, so they are converted only once.
+struct FileSystemList {
+    source: Rc<[VolumeInfo]>,
+    file_systems: Rc<[FileSystem]>,
+}
+
+pub(crate) struct GatewayState {
     pub hub: Hub<FileSystems>,
-    pub opened: BTreeMap<Tree, Opened>,
-    pub readers: BTreeMap<Tree, Reader>,
-    sleepers: BTreeMap<(Mono, u64), Promise<()>>,
-    tidy_at: Mono,
+    pub images: BTreeMap<VolumeRef, ImageState>,
+    pub readers: BTreeMap<VolumeRef, SnapshotReader>,
+    timers: BTreeMap<TimerKey, Promise<()>>,
+    list: Option<FileSystemList>,
+    next_cleanup: Mono,
 }
 
-/// Whether a tree is gone for good, or is no longer what a mount has opened.
-fn is_stale(hub: &Hub<FileSystems>, opened: &BTreeMap<Tree, Opened>, tree: Tree) -> bool {
-    let client = hub.station.client();
-    match opened.get(&tree).or(opened.get(&(tree.0, None))).and_then(Opened::pinned) {
-        Some(image) => {
-            let now = hub.known.generations.get(&tree.0).copied();
-            let is_replaced = client.snapshot_of(image).is_none() && now > client.generation_of(image);
-            is_replaced || client.info(image).is_none_or(|info| info.removed)
-        }
-        None => hub.known.all.is_some() && hub.known.find(tree.0).is_none(),
-    }
+/// Whether a volume is gone for good, or has been rolled back since a mount opened it.
+fn is_stale(hub: &Hub<FileSystems>, images: &BTreeMap<VolumeRef, ImageState>, volume: VolumeRef) -> bool {
+    let state = images.get(&volume).or_else(|| images.get(&VolumeRef::live(volume.image)));
+    let Some(image) = state.and_then(ImageState::pinned_handle) else {
+        return hub.catalog().is_gone(volume.image);
+    };
+
+    let client = hub.event_loop.client();
+    let is_live = client.snapshot_of(image).is_none();
+    let is_rolled_back = is_live && hub.catalog().generation(volume.image) > client.generation_of(image);
+    is_rolled_back || client.info(image).is_none_or(|info| info.removed)
 }
 
-impl State {
-    pub(crate) fn is_stale(&self, tree: Tree) -> bool {
-        is_stale(&self.hub, &self.opened, tree)
-    }
+impl GatewayState {
+    /// Sends the queued calls, sleeps for at most `timeout`, and handles what has arrived.
+    fn poll(&mut self, timeout: Duration) -> Result<(), volume_client::Error> {
+        let now = self.hub.event_loop.mono();
+        let until_deadline = Duration::from_nanos(self.next_deadline().since(now));
+        let timeout = self.hub.flush(now).min(until_deadline).min(timeout);
+        self.hub.event_loop.poll(timeout)?;
 
-    fn take_news(&mut self, now: Mono) {
-        let has_changed = self.hub.take_news(now);
-        while let Some(first) = self.sleepers.first_entry().filter(|first| first.key().0 <= now) {
-            first.remove().keep(());
+        let now = self.hub.event_loop.mono();
+        let has_metadata_changed = self.hub.dispatch(now);
+        self.fire_timers(now);
+
+        if has_metadata_changed {
+            self.refresh_list();
         }
-        if has_changed || now >= self.tidy_at {
-            self.tidy_at = now.plus_ms(TIDY_MS);
-            self.sleepers.retain(|_, promise| promise.is_wanted());
-            self.hub.tidy(|hub, tree| is_stale(hub, &self.opened, tree), protocol::Error::Stale);
-            self.tidy_readers(now);
-            self.tidy_opened(now);
+        if has_metadata_changed || now >= self.next_cleanup {
+            self.clean_up(now);
         }
-    }
-
-    /// Sends what can be sent. Returns how long the loop may sleep.
-    fn pump(&mut self, now: Mono) -> Duration {
-        let first = self.sleepers.keys().next().map_or(self.tidy_at, |(at, _)| self.tidy_at.min(*at));
-        self.hub.pump(now).min(Duration::from_nanos(first.since(now)))
-    }
-}
-
-/// See the crate. Clones are the same gateway.
-#[derive(Clone)]
-pub struct Gateway(Rc<(RefCell<State>, Tasks)>);
-
-impl Gateway {
-    /// Connecting begins with the first turn.
-    pub fn start(setup: &Setup) -> Result<Self, Error> {
-        let (opened, readers, sleepers, tidy_at) = Default::default();
-        let state = State { hub: Hub::start(setup)?, opened, readers, sleepers, tidy_at };
-        Ok(Self(Rc::new((RefCell::new(state), Tasks::default()))))
-    }
-
-    /// Never held across an `await`.
-    pub(crate) fn state(&self) -> RefMut<'_, State> {
-        self.0.0.borrow_mut()
-    }
-
-    /// Runs the tasks that are ready, sleeps at most this long, and runs those that are ready then. Not from inside a task.
-    pub fn turn(&self, wait: Duration) -> Result<(), Error> {
-        let has_run = self.0.1.run();
-        {
-            let mut state = self.state();
-            let now = state.hub.station.mono();
-            // The owner may have something to do after a task.
-            let wait = state.pump(now).min(if has_run || !state.hub.events.is_empty() {
-                Duration::ZERO
-            } else {
-                wait
-            });
-            state.hub.station.poll(wait)?;
-            let now = state.hub.station.mono();
-            state.take_news(now);
-        }
-        self.0.1.run();
         Ok(())
     }
 
-    /// The next event of the owner's listeners and their connections, or message of the poster.
-    pub fn next_event(&self) -> Option<Event> {
-        self.state().hub.events.pop_front()
-    }
-
-    /// Calls the environment.
-    pub fn with_env<R>(&self, call: impl FnOnce(&mut dyn Env) -> R) -> R {
-        self.state().hub.station.with(|_, env| call(env))
-    }
-
-    /// Sends messages from other threads.
-    pub fn poster(&self) -> Poster {
-        self.state().hub.station.poster()
-    }
-
-    /// Tasks first run in the order of spawning.
-    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> Task {
-        self.0.1.spawn(Box::pin(task))
-    }
-
-    /// Drops a task, unless it has ended.
-    pub fn cancel(&self, task: Task) {
-        self.0.1.cancel(task);
-    }
-
-    /// Waits for this many milliseconds.
-    pub async fn sleep(&self, ms: u64) {
-        let (promise, woken) = promise();
-        let place = (self.now().plus_ms(ms), self.state().hub.next_id());
-        self.state().sleepers.insert(place, promise);
-        woken.await;
-    }
-
-    /// Takes turns until a future is ready.
-    pub fn block_on<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Result<T, Error> {
-        let (mut future, end) = (std::pin::pin!(future), self.now().plus_ms(limit.as_millis() as u64));
-        loop {
-            if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-                return Ok(value);
-            }
-            let left = Some(end.since(self.now())).filter(|left| *left > 0).ok_or(Error::TimedOut)?;
-            self.turn(Duration::from_nanos(left))?;
+    fn next_deadline(&self) -> Mono {
+        match self.timers.keys().next() {
+            Some(timer) => timer.deadline.min(self.next_cleanup),
+            None => self.next_cleanup,
         }
     }
 
-    /// Whether what `open` has given is no snapshot.
+    fn fire_timers(&mut self, now: Mono) {
+        while let Some(timer) = self.timers.first_entry()
+            && timer.key().deadline <= now
+        {
+            timer.remove().resolve(());
+        }
+    }
+
+    fn refresh_list(&mut self) {
+        let Some(volumes) = self.hub.catalog().volumes() else { return };
+        if self.list.as_ref().is_some_and(|list| Rc::ptr_eq(&list.source, volumes)) {
+            return;
+        }
+
+        let file_systems = volumes
+            .iter()
+            .map(|volume| FileSystem::new(volume.image, &volume.name, volume.options.clone()))
+            .collect();
+        self.list = Some(FileSystemList { source: volumes.clone(), file_systems });
+    }
+
+    fn clean_up(&mut self, now: Mono) {
+        self.next_cleanup = now.plus_ms(CLEANUP_INTERVAL_MS);
+
+        self.timers.retain(|_, promise| promise.is_awaited());
+        self.hub.prune_routes(|hub, volume| is_stale(hub, &self.images, volume), Error::Stale);
+        self.stop_idle_readers(now);
+        self.close_idle_images(now);
+    }
+}
+
+struct GatewayInner {
+    state: RefCell<GatewayState>,
+    executor: Executor,
+}
+
+/// One thread's access to all file systems of a cluster. Clones refer to the same gateway.
+#[derive(Clone)]
+pub struct Gateway {
+    inner: Rc<GatewayInner>,
+}
+
+impl Gateway {
+    /// Creates the gateway. It connects to the cluster in its first turn.
+    pub fn start(setup: &Setup) -> Result<Self, volume_client::Error> {
+        let state = GatewayState {
+            hub: Hub::start(setup)?,
+            images: BTreeMap::new(),
+            readers: BTreeMap::new(),
+            timers: BTreeMap::new(),
+            list: None,
+            next_cleanup: Mono(0),
+        };
+        let inner = GatewayInner { state: RefCell::new(state), executor: Executor::default() };
+        Ok(Self { inner: Rc::new(inner) })
+    }
+
+    /// The borrow must never be held across an `await`.
+    pub(crate) fn state(&self) -> RefMut<'_, GatewayState> {
+        self.inner.state.borrow_mut()
+    }
+
+    /// Runs the tasks that are ready, sleeps for at most `timeout`, and runs those that are ready then. Tasks must not call it.
+    pub fn turn(&self, timeout: Duration) -> Result<(), volume_client::Error> {
+        let has_run = self.inner.executor.run_until_stalled();
+
+        let owner_may_have_work = has_run || self.state().hub.has_events();
+        let timeout = if owner_may_have_work { Duration::ZERO } else { timeout };
+        self.state().poll(timeout)?;
+
+        self.inner.executor.run_until_stalled();
+        Ok(())
+    }
+
+    /// Takes turns until a future is ready.
+    pub fn block_on<T>(
+        &self,
+        timeout: Duration,
+        future: impl Future<Output = T>,
+    ) -> Result<T, volume_client::Error> {
+        let mut future = std::pin::pin!(future);
+        let deadline = self.now().plus_ms(timeout.as_millis() as u64);
+
+        // The future is polled after every turn, so it needs no waker.
+        let mut context = Context::from_waker(Waker::noop());
+        loop {
+            if let Poll::Ready(value) = future.as_mut().poll(&mut context) {
+                return Ok(value);
+            }
+
+            let remaining = Duration::from_nanos(deadline.since(self.now()));
+            if remaining.is_zero() {
+                return Err(volume_client::Error::TimedOut);
+            }
+            self.turn(remaining)?;
+        }
+    }
+
+    /// The next event of the owner's listeners and their connections, or message from another thread.
+    pub fn next_event(&self) -> Option<Event> {
+        self.state().hub.next_event()
+    }
+
+    /// Lends the reactor's environment.
+    pub fn with_env<R>(&self, call: impl FnOnce(&mut dyn Env) -> R) -> R {
+        self.state().hub.event_loop.with(|_, env| call(env))
+    }
+
+    /// A handle with which other threads send messages to `next_event`.
+    pub fn poster(&self) -> Poster {
+        self.state().hub.event_loop.poster()
+    }
+
+    /// Tasks are first polled in the order in which they were spawned.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> TaskId {
+        self.inner.executor.spawn(Box::pin(task))
+    }
+
+    /// Drops a task, unless it has ended.
+    pub fn cancel(&self, task: TaskId) {
+        self.inner.executor.cancel(task);
+    }
+
+    pub async fn sleep(&self, ms: u64) {
+        let deadline = self.now().plus_ms(ms);
+        let id = self.state().hub.next_id();
+
+        let (promise, elapsed) = promise();
+        self.state().timers.insert(TimerKey { deadline, id }, promise);
+        elapsed.await;
+    }
+
+    /// Completes when the nodes reject this gateway for good, as after a rebuild of the metadata.
+    // RENAME: wait_for_rejection
+    pub async fn cast_out(&self) -> AdminError {
+        loop {
+            if let Some(error) = self.state().hub.rejection() {
+                return error.clone();
+            }
+            self.sleep(METADATA_PING_MS).await;
+        }
+    }
+
+    /// Whether a root that `open` has returned is that of a live file system.
     pub fn is_writable(&self, root: Handle) -> bool {
         root.snapshot.is_none()
     }
 
-    /// The cluster, once a node has answered.
+    /// The cluster's id, once a node has answered.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.state().hub.station.client().cluster()
+        self.state().hub.event_loop.client().cluster()
     }
 
-    /// What leaders know it by.
-    pub fn session(&self) -> wire::SessionId {
+    /// The session by which leaders know this gateway.
+    pub fn session(&self) -> SessionId {
         self.state().hub.session()
     }
 
-    /// Where leaders of this process put their answers.
-    pub fn answers(&self) -> Answers {
-        self.state().hub.answers.clone()
+    /// The mailbox in which leaders of this process put their answers.
+    pub fn local_answers(&self) -> AnswerMailbox<FileSystems> {
+        self.state().hub.local_answers()
     }
 
-    /// A file system has a leader in this process, or no longer has.
-    pub fn set_local(&self, image: ImageId, leader: Option<Calls>) {
-        self.state().hub.set_local(image, leader);
+    /// Sends a file system's calls to a leader in this process, or with `None` over the network again.
+    pub fn set_local_leader(&self, image: ImageId, leader: Option<CallMailbox<FileSystems>>) {
+        self.state().hub.set_local_leader(VolumeRef::live(image), leader);
     }
 
-    /// Asks the client for something, and waits for the result.
+    /// Starts the client's `open` or `meta`, and waits for the result.
     pub(crate) async fn admin(
         &self,
-        ask: impl FnOnce(&mut ClientCore, &mut dyn Env) -> AdminTicket,
+        request: impl FnOnce(&mut ClientCore, &mut dyn Env) -> AdminTicket,
     ) -> AdminDone {
-        let done = self.state().hub.admin(ask);
+        let done = self.state().hub.submit_admin(request);
         done.await
     }
 
-    /// As [`Files::write_from`], from a copy of the bytes.
-    pub async fn write(&self, who: &Credentials, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer {
-        let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| protocol::Error::Io)?;
-        self.write_either_way(who, at, offset, buf).await
+    /// Works like [`Files::write_from`], on a copy of the bytes.
+    pub async fn write(
+        &self,
+        credentials: &Credentials,
+        file: Handle,
+        offset: Option<u64>,
+        bytes: &[u8],
+    ) -> Answer {
+        let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| Error::Io)?;
+        self.write_buffer(credentials, file, offset, buf).await
     }
 
-    /// For a mount's kernel, which counts on a file that it has just looked up, even if that has lost its name since.
-    async fn call_reviving(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
+    /// A mount's kernel relies on a file that it has just looked up, even if another client has unlinked it since.
+    async fn call_reviving(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
         for _ in 0..REVIVALS_MAX {
-            let answer = self.call_in_any_tree(who, at, op.clone()).await;
-            if answer != Err(protocol::Error::Stale) || self.forward(who, at, Op::Revive).await.is_err() {
+            let answer = self.route_call(credentials, handle, op.clone()).await;
+            if answer != Err(Error::Stale) {
                 return answer;
             }
+            if self.forward(credentials, handle, Op::Revive).await.is_err() {
+                break;
+            }
         }
-        Err(protocol::Error::Stale)
+        Err(Error::Stale)
     }
 
-    /// Carries a call to its leader as it is.
-    pub(crate) async fn forward(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
+    /// Carries a call to its leader, with an idempotency key if it has none yet.
+    pub(crate) async fn forward(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
+        let volume = volume_of(handle);
         let answer = {
-            let (mut state, tree, mut who) = (self.state(), (at.image, at.snapshot), who.clone());
-            if state.is_stale(tree) {
-                return Err(protocol::Error::Stale);
+            let mut state = self.state();
+            if is_stale(&state.hub, &state.images, volume) {
+                return Err(Error::Stale);
             }
-            who.once = who.once.or_else(|| Some(IdempotencyKey(state.hub.next_once())));
-            state.hub.forward(tree, Call { who, at, op })
+
+            let mut call = Call { who: credentials.clone(), at: handle, op };
+            if call.who.once.is_none() {
+                call.who.once = Some(IdempotencyKey(state.hub.next_idempotency_key()));
+            }
+            state.hub.forward(volume, call)
         };
         answer.await
     }
@@ -235,32 +328,38 @@ fn follows_lookup(op: &Op) -> bool {
 }
 
 impl Files for Gateway {
-    async fn call(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
-        if who.is_checked && at.snapshot.is_none() && follows_lookup(&op) {
-            return self.call_reviving(who, at, op).await;
+    async fn call(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
+        if credentials.is_checked && handle.snapshot.is_none() && follows_lookup(&op) {
+            return self.call_reviving(credentials, handle, op).await;
         }
-        self.call_in_any_tree(who, at, op).await
+        self.route_call(credentials, handle, op).await
     }
 
     async fn read(
         &self,
-        who: &Credentials,
-        at: Handle,
+        credentials: &Credentials,
+        file: Handle,
         offset: u64,
         len: u32,
-    ) -> Result<(Attr, IoBuf), protocol::Error> {
-        self.read_directly(who, at, offset, len.min(protocol::IO_BYTES_MAX as u32)).await
+    ) -> Result<(Attr, IoBuf), Error> {
+        self.read_direct(credentials, file, offset, len.min(IO_BYTES_MAX as u32)).await
     }
 
-    async fn write_from(&self, who: &Credentials, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer {
-        self.write_either_way(who, at, offset, buf).await
+    async fn write_from(
+        &self,
+        credentials: &Credentials,
+        file: Handle,
+        offset: Option<u64>,
+        buf: IoBuf,
+    ) -> Answer {
+        self.write_buffer(credentials, file, offset, buf).await
     }
 
     fn file_systems(&self) -> Option<Rc<[FileSystem]>> {
-        self.state().hub.known.all.clone()
+        self.state().list.as_ref().map(|list| list.file_systems.clone())
     }
 
     fn now(&self) -> Mono {
-        self.state().hub.station.mono()
+        self.state().hub.event_loop.mono()
     }
 }

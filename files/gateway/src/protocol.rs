@@ -1,45 +1,14 @@
-//! What differs between the kinds of volumes on the way to their leaders.
+//! The protocol of file systems, as the hub needs it.
 
-use files_protocol::{Answer, Body, Call, Create, Error, Op, Reply};
+use files_protocol::{Answer, Body, Call, Create, Error, Handle, Op, Reply};
 use placement::files::Kind;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use volume_client::{Protocol, Replay, ReplayKey, VolumeRef, WaitMode};
 
-/// The messages between gateways and the leaders of one kind.
-pub trait Protocol: 'static {
-    /// A request.
-    type Call: Clone + Serialize + DeserializeOwned + Send;
-    /// What it gives.
-    type Reply: Serialize + DeserializeOwned + Send;
-    /// Why it is refused.
-    type Error: Copy + Serialize + DeserializeOwned + Send;
+/// The permissions were checked when the file was first opened.
+const REOPEN: Op = Op::Open { read: false, write: false };
 
-    /// Of the volumes.
-    const KIND: Kind;
-    /// Goes before each call. No two kinds have the same.
-    const VERSION: u8;
-    /// The other side's release does not know the message.
-    const UNSUPPORTED: Self::Error;
-    /// The cluster's key gives no right to the volume.
-    const DENIED: Self::Error;
-    /// It gives none to change it.
-    const READ_ONLY: Self::Error;
-    /// Its gateways sleep in another loop than their station's.
-    const SLEEPS_ELSEWHERE: bool = false;
-
-    /// If a leader answers a call before it is durable: what the next leader is told. Only the last call of each subject is.
-    fn to_repeat(_call: Self::Call, _answer: &AnswerOf<Self>) -> Option<(Subject, Self::Call)> {
-        None
-    }
-}
-
-/// What comes back.
-pub type AnswerOf<P> = Result<<P as Protocol>::Reply, <P as Protocol>::Error>;
-/// Who has asked, and about what.
-pub type Subject = (Option<u64>, u64);
-
-/// That of file systems.
 #[derive(Clone, Copy, Debug)]
+// RENAME: FilesProtocol
 pub struct FileSystems;
 
 impl Protocol for FileSystems {
@@ -52,17 +21,28 @@ impl Protocol for FileSystems {
     const UNSUPPORTED: Error = Error::Unsupported;
     const DENIED: Error = Error::Denied;
     const READ_ONLY: Error = Error::ReadOnly;
+    const WAIT_MODE: WaitMode = WaitMode::Poll;
 
-    /// Opens and closes. A close before the last call could destroy a file without a name.
-    fn to_repeat(call: Call, answer: &Answer) -> Option<(Subject, Call)> {
-        let (reply, open) = (answer.as_ref().ok()?, Op::Open { read: false, write: false });
-        let (at, op) = match call.op {
-            Op::Open { .. } => (call.at, open),
-            op @ (Op::AddShare(_) | Op::DowngradeShare(_)) if reply.body == Body::None => (call.at, op),
-            Op::Close => (call.at, Op::Close),
-            Op::Create(Create { open: true, .. }) => (reply.child?.handle, open),
+    /// Opens and closes are replayed, and only a client's last one for each file: an earlier close could destroy an unlinked file
+    /// that is open again.
+    fn replay_of(call: Call, answer: &Answer) -> Option<Replay<Call>> {
+        let Ok(reply) = answer else { return None };
+
+        let replayed = match call.op {
+            Op::Open { .. } => Call { op: REOPEN, ..call },
+            Op::Create(Create { open: true, .. }) => Call { at: reply.child?.handle, op: REOPEN, ..call },
+            Op::AddShare(_) | Op::DowngradeShare(_) if reply.body == Body::None => call,
+            Op::Close => call,
             _ => return None,
         };
-        Some(((call.who.client.map(|client| client.0), at.inode.0), Call { who: call.who, at, op }))
+
+        let client = replayed.who.client.map(|client| client.0);
+        let key = ReplayKey { client, resource: replayed.at.inode.0 };
+        Some(Replay { key, call: replayed })
     }
+}
+
+/// The file system or snapshot that a file is in.
+pub(crate) fn volume_of(handle: Handle) -> VolumeRef {
+    VolumeRef { image: handle.image, snapshot: handle.snapshot }
 }

@@ -1,253 +1,216 @@
-//! Snapshots: the directory `.snapshots`, and the threads that read them. They need no leader, as nothing in them changes.
+//! The directory `.snapshots`, which the gateway synthesises from the metadata, and the routing of calls into snapshots.
 
-use crate::Tree;
-use crate::gateway::State;
-use crate::{Answers, Calls, EventLoop, Gateway, ImageDevice, Setup};
-use client::{AdminDone, OpenMode};
-use files::{Leader, Place, ReplyTo, Request};
-use files_protocol::*;
+use crate::Gateway;
+use crate::images::RETRY_DELAY_MS;
+use crate::protocol::volume_of;
+use crate::snapshot_reader::ReaderStatus;
+use client::AdminDone;
+use files_protocol::{
+    Answer, Attr, Body, Credentials, ENTRIES_MAX, Entry, Error, Files, Handle, Inode, Op, Reply, SNAPSHOTS,
+    Time,
+};
 use placement::layers::{self, Snapshot};
-use reactor::Mono;
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::thread::JoinHandle;
-use std::time::Duration;
+use volume_client::VolumeRef;
 use wire::ImageId;
 use wire::control::{MetaReply, MetaRequest};
 
-/// Snapshots that one gateway reads at a time. Beyond that the one that is idle longest is closed.
-const READERS_MAX: usize = 16;
-/// One is closed after this long without a call, in milliseconds.
-const IDLE_MS: u64 = 30_000;
-/// The first cookie.
-const COOKIES: u64 = 3;
+/// All lower cookies stand for the start of a listing.
+const FIRST_COOKIE: u64 = 3;
+/// How often a call checks whether its snapshot's reader has started.
+const READER_POLL_MS: u64 = 5;
+const NS_PER_MS: i64 = 1_000_000;
 
-/// A thread that answers for a snapshot. It ends when this is dropped.
-pub(crate) struct Reader {
-    thread: JoinHandle<()>,
-    calls: Arc<OnceLock<Calls>>,
-    is_linked: bool,
-    stop: Arc<AtomicBool>,
-    used_at: Mono,
+// The bits of `Body::Access`, named as in access(2).
+const R_OK: u8 = 4;
+const X_OK: u8 = 1;
+const READ_ONLY_MODE: u32 = 0o555;
+
+fn creation_time(snapshot: &Snapshot) -> Time {
+    Time((snapshot.created_ms as i64).saturating_mul(NS_PER_MS))
 }
 
-impl Drop for Reader {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+/// The contents of `.snapshots`. The directory has the owner and the permissions of the file system's root.
+struct SnapshotDirectory {
+    handle: Handle,
+    root: Attr,
+    snapshots: Vec<Snapshot>,
+}
+
+impl SnapshotDirectory {
+    fn attr(&self) -> Attr {
+        let mtime = self.mtime();
+        Attr {
+            handle: Handle { generation: 0, ..self.handle },
+            links: 2 + self.snapshots.len() as u32,
+            mode: self.root.mode & READ_ONLY_MODE,
+            mtime,
+            ctime: mtime,
+            ..self.root
+        }
+    }
+
+    /// The time of the newest snapshot, plus a hash of the list below the millisecond. So clients also notice removals and renames.
+    fn mtime(&self) -> Time {
+        let mut hash = 0;
+        for snapshot in &self.snapshots {
+            hash = wire::block_crc(format!("{hash} {} {}", snapshot.created_ms, snapshot.name).as_bytes());
+        }
+
+        let newest = self.snapshots.iter().map(creation_time).max().unwrap_or(Time(0));
+        Time(newest.0.saturating_add(i64::from(hash) % NS_PER_MS))
+    }
+
+    fn root_of(&self, snapshot: &Snapshot) -> Handle {
+        Handle { snapshot: Some(snapshot.lineage.layer), ..Handle::root(self.handle.image) }
+    }
+
+    fn lookup(&self, name: &[u8]) -> Option<Handle> {
+        let snapshot = self.snapshots.iter().find(|snapshot| snapshot.name.as_bytes() == name)?;
+        Some(self.root_of(snapshot))
+    }
+
+    /// A listing opens no snapshot: its entries have the attributes of the live root, with their own time.
+    fn list(&self, after_cookie: u64, limit: u32) -> Body {
+        let limit = limit.clamp(1, ENTRIES_MAX) as usize;
+
+        let mut entries = Vec::new();
+        for snapshot in &self.snapshots {
+            let cookie = FIRST_COOKIE + u64::from(snapshot.lineage.layer.0);
+            if cookie <= after_cookie {
+                continue;
+            }
+            if entries.len() == limit {
+                return Body::Entries { entries, is_end: false };
+            }
+
+            let created = creation_time(snapshot);
+            let attr = Attr { handle: self.root_of(snapshot), mtime: created, ctime: created, ..self.root };
+            entries.push(Entry { cookie, name: snapshot.name.clone().into(), attr });
+        }
+        Body::Entries { entries, is_end: true }
     }
 }
 
-fn read(
-    (setup, name, tree): (&Setup, &str, Tree),
-    (shown, answers): (&OnceLock<Calls>, &Answers),
-    stop: &Arc<AtomicBool>,
-) -> Result<(), crate::Error> {
-    let (station, stop) = (Rc::new(RefCell::new(EventLoop::start(setup)?)), stop.clone());
-    let goes_on = move || !stop.load(Ordering::Relaxed);
-    let image =
-        station.borrow_mut().open(&placement::files::image_name(name), OpenMode::Maintenance, &goes_on)?;
-    let is_there = || {
-        let station = station.borrow();
-        let info = station.client().info(image).filter(|info| !info.removed);
-        info.is_some_and(|info| (info.id, station.client().snapshot_of(image)) == tree)
-    };
-    let (place, now) =
-        (Place { image: tree.0, snapshot: tree.1, ..Place::default() }, station.borrow_mut().now());
-    let mut leader = Leader::open(ImageDevice::boxed(&station, image, goes_on.clone()), place, now)?;
-    let calls = shown.get_or_init(|| Calls::new(station.borrow().poster()));
-    while goes_on() && is_there() {
-        while station.borrow_mut().next_event().is_some() {}
-        calls
-            .take()
-            .into_iter()
-            .for_each(|(id, call)| leader.submit(Request { asker: ReplyTo(0, id), via: 0, call }));
-        let now = station.borrow_mut().now();
-        leader.turn(now)?;
-        answers.put(leader.answers(Mono(0), Mono(1)).map(|(asker, answer)| (asker.1, answer)).collect());
-        // What has come while the database waited has woken nobody.
-        let wait = if calls.is_empty() { leader.due().since(now.mono) } else { 0 };
-        station.borrow_mut().poll(Duration::from_nanos(wait))?;
-    }
-    Ok(())
-}
-
-impl State {
-    fn start_reader(&mut self, tree: Tree, name: String) -> Result<(), Error> {
-        let idle = self
-            .readers
-            .iter()
-            .filter(|(tree, _)| self.hub.routes.get(tree).is_none_or(|route| route.is_idle()));
-        if self.readers.len() >= READERS_MAX {
-            let Some(oldest) = idle.min_by_key(|(_, it)| it.used_at).map(|(tree, _)| *tree) else {
-                return Ok(());
-            };
-            self.end_reader(oldest);
-        }
-        let (calls, stop) = (Arc::<OnceLock<Calls>>::default(), Arc::<AtomicBool>::default());
-        let (setup, answers, shown, stops) =
-            (self.hub.setup.clone(), self.hub.answers.clone(), calls.clone(), stop.clone());
-        let work = move || match read((&setup, &name, tree), (&shown, &answers), &stops) {
-            Ok(())
-            | Err(
-                crate::Error::Cancelled | crate::Error::Volume(volume::Error::Device(volume::Fault::Lost)),
-            ) => {}
-            Err(error) => tracing::warn!("snapshot {name} cannot be read: {error}"),
-        };
-        #[allow(clippy::disallowed_methods, reason = "SQLite blocks")]
-        let thread =
-            std::thread::Builder::new().name("snapshot".into()).spawn(work).map_err(|_| Error::Io)?;
-        self.readers
-            .insert(tree, Reader { thread, calls, is_linked: false, stop, used_at: self.hub.station.mono() });
-        Ok(())
-    }
-
-    /// Returns why its calls have failed.
-    fn end_reader(&mut self, tree: Tree) -> Error {
-        let ended = self.readers.remove(&tree).filter(|reader| reader.thread.is_finished());
-        let error =
-            if ended.is_some_and(|reader| reader.calls.get().is_none()) { Error::Io } else { Error::Stale };
-        self.hub.end_route(tree, error);
-        error
-    }
-
-    pub(crate) fn tidy_readers(&mut self, now: Mono) {
-        let is_idle = |tree| self.hub.routes.get(tree).is_none_or(|route| route.is_idle());
-        let is_over = |(tree, it): &(_, &Reader)| {
-            it.thread.is_finished() || is_idle(*tree) && it.used_at.plus_ms(IDLE_MS) < now
-        };
-        for tree in self.readers.iter().filter(is_over).map(|(tree, _)| *tree).collect::<Vec<_>>() {
-            self.end_reader(tree);
-        }
-    }
-
-    /// Whether a snapshot's thread takes calls; `None` if it has none.
-    fn is_read(&mut self, tree: Tree) -> Result<Option<bool>, Error> {
-        let Some(reader) = self.readers.get_mut(&tree) else { return Ok(None) };
-        if reader.thread.is_finished() {
-            return Err(self.end_reader(tree));
-        }
-        reader.used_at = self.hub.station.mono();
-        if let Some(calls) = reader.calls.get().filter(|_| !reader.is_linked) {
-            self.hub.routes.entry(tree).or_default().set_local(Some(calls.clone()));
-            reader.is_linked = true;
-        }
-        Ok(Some(reader.is_linked))
-    }
+/// Whether a call looks up `.snapshots`: by its name in the live root, or as the parent of a snapshot's root.
+fn is_lookup_of_directory(handle: Handle, op: &Op) -> bool {
+    let Op::Lookup { name } = op else { return false };
+    let directory_name = if handle.snapshot.is_some() { b".." } else { SNAPSHOTS };
+    handle.inode == Inode::ROOT && name == directory_name
 }
 
 impl Gateway {
-    /// Those that users see, the oldest first.
-    async fn snapshots(&self, image: ImageId) -> Result<Vec<Snapshot>, Error> {
-        let request =
-            MetaRequest::Range { prefix: layers::key_of(layers::SNAPSHOTS, image), limit: u32::MAX };
-        let AdminDone::Meta { result: Ok(MetaReply::Range { items, .. }), .. } =
-            self.admin(|client, env| client.meta(env, request)).await
-        else {
-            return Err(Error::Io);
-        };
-        let all = items.iter().filter_map(|item| serde_json::from_str::<Snapshot>(&item.value).ok());
-        Ok(all.filter(|it| !it.hidden && !it.temporary).collect())
-    }
-
-    /// `NAME`, or `NAME@SNAPSHOT`.
-    pub(crate) async fn name_of(&self, (image, layer): Tree) -> Result<String, Error> {
-        let snapshots = if layer.is_some() { self.snapshots(image).await? } else { Vec::new() };
-        while self.file_systems().is_none() {
-            self.sleep(20).await;
+    /// Sends a call to whoever answers for its file: the leader, a snapshot's reader, or the gateway itself.
+    pub(crate) async fn route_call(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
+        if is_lookup_of_directory(handle, &op) {
+            self.look_up_directory(credentials, handle).await
+        } else if handle.snapshot.is_some() {
+            self.call_snapshot(credentials, handle, op).await
+        } else if handle.inode == Inode::SNAPSHOTS {
+            self.call_directory(credentials, handle, op).await
+        } else {
+            self.forward(credentials, handle, op).await
         }
-        let name = self.state().hub.known.find(image).ok_or(Error::Stale)?.name.clone();
-        let Some(layer) = layer else { return Ok(name) };
-        Ok(format!(
-            "{name}@{}",
-            snapshots.iter().find(|it| it.lineage.layer == layer).ok_or(Error::Stale)?.name
-        ))
     }
 
-    async fn call_snapshot(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
-        let tree = (at.image, at.snapshot);
+    async fn look_up_directory(&self, credentials: &Credentials, root: Handle) -> Answer {
+        let root_reply = match root.snapshot {
+            Some(_) => self.call_snapshot(credentials, root, Op::GetAttr).await?,
+            None => self.forward(credentials, root, Op::GetAttr).await?,
+        };
+
+        let directory = Handle { inode: Inode::SNAPSHOTS, ..Handle::root(root.image) };
+        let directory_reply = self.call_directory(credentials, directory, Op::GetAttr).await?;
+        Ok(Reply { child: Some(directory_reply.attr), ..root_reply })
+    }
+
+    async fn call_snapshot(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
+        let snapshot = volume_of(handle);
         loop {
-            let is_read = self.state().is_read(tree)?;
-            match is_read {
-                Some(true) => return self.forward(who, at, op).await,
-                Some(false) => {}
-                None => {
-                    let name = self.name_of(tree).await?;
-                    if !self.state().readers.contains_key(&tree) {
-                        self.state().start_reader(tree, name)?;
-                    }
+            let status = self.state().poll_reader(snapshot)?;
+            match status {
+                ReaderStatus::Ready => return self.forward(credentials, handle, op).await,
+                ReaderStatus::Starting => {}
+                ReaderStatus::Absent => {
+                    let name = self.name_of(snapshot).await?;
+                    self.state().start_reader(snapshot, name)?;
                 }
             }
-            self.sleep(5).await;
+            self.sleep(READER_POLL_MS).await;
         }
     }
 
-    /// What is asked about `.snapshots` itself. It has the root's owner and permissions.
-    async fn call_directory(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
-        let root = self.forward(who, Handle::root(at.image), Op::Access).await?;
-        let all = self.snapshots(at.image).await?;
-        let made = |it: &Snapshot| Time((it.created_ms as i64).saturating_mul(1_000_000));
-        // It differs whenever the list does.
-        let mark = all
-            .iter()
-            .fold(0, |mark, it| wire::block_crc(format!("{mark} {} {}", it.created_ms, it.name).as_bytes()));
-        let mtime = Time(
-            all.iter().map(made).max().unwrap_or_default().0.saturating_add(i64::from(mark % 1_000_000)),
-        );
-        let (handle, links) = (Handle { generation: 0, ..at }, 2 + all.len() as u32);
-        let attr = Attr { handle, links, mode: root.attr.mode & 0o555, mtime, ctime: mtime, ..root.attr };
-        let root_of = |it: &Snapshot| Handle { snapshot: Some(it.lineage.layer), ..Handle::root(at.image) };
-        let access = if let Body::Access(access) = root.body { access & 5 } else { 0 };
-        let (child, body) = match op {
-            Op::GetAttr => (None, Body::None),
-            Op::Access => (None, Body::Access(access)),
-            Op::Space => (None, self.forward(who, root.attr.handle, Op::Space).await?.body),
-            Op::Lookup { .. } if access & 1 == 0 => return Err(Error::Denied),
-            Op::List { .. } if access & 4 == 0 => return Err(Error::Denied),
-            Op::Lookup { name } if name == b"." => (Some(attr), Body::None),
-            Op::Lookup { name } if name == b".." => (Some(root.attr), Body::None),
-            Op::Lookup { name } => {
-                let found = all.iter().find(|it| it.name.as_bytes() == name).ok_or(Error::NotFound)?;
-                (Some(self.call_snapshot(who, root_of(found), Op::GetAttr).await?.attr), Body::None)
-            }
-            // A listing opens no snapshot: its entries have the root's attributes, and their own time.
-            Op::List { cookie, most } => {
-                let entry = |it: &Snapshot| {
-                    let attr = Attr { handle: root_of(it), mtime: made(it), ctime: made(it), ..root.attr };
-                    Entry {
-                        cookie: COOKIES + u64::from(it.lineage.layer.0),
-                        name: it.name.clone().into(),
-                        attr,
-                    }
-                };
-                let mut rest = all.iter().map(entry).filter(|entry| entry.cookie > cookie);
-                let entries = rest.by_ref().take(most.clamp(1, ENTRIES_MAX) as usize).collect();
-                (Some(root.attr), Body::Entries { entries, is_end: rest.next().is_none() })
-            }
-            Op::ListXattrs => (None, Body::Bytes(Vec::new())),
-            Op::GetXattr { .. } => return Err(Error::NoAttribute),
-            op => return Err(if op.changes() { Error::ReadOnly } else { Error::IsDirectory }),
+    /// Answers a call about `.snapshots` itself.
+    async fn call_directory(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
+        let root = self.forward(credentials, Handle::root(handle.image), Op::Access).await?;
+        let access = match root.body {
+            Body::Access(access) => access & (R_OK | X_OK),
+            _ => 0,
         };
-        Ok(Reply { child, ..Reply::new(attr, body) })
+
+        let snapshots = self.visible_snapshots(handle.image).await?;
+        let directory = SnapshotDirectory { handle, root: root.attr, snapshots };
+
+        let mut reply = Reply::new(directory.attr(), Body::None);
+        match op {
+            Op::GetAttr => {}
+            Op::Access => reply.body = Body::Access(access),
+            Op::Space => reply.body = self.forward(credentials, root.attr.handle, Op::Space).await?.body,
+
+            Op::Lookup { .. } if access & X_OK == 0 => return Err(Error::Denied),
+            Op::Lookup { name } if name == b"." => reply.child = Some(reply.attr),
+            Op::Lookup { name } if name == b".." => reply.child = Some(root.attr),
+            Op::Lookup { name } => {
+                let snapshot_root = directory.lookup(&name).ok_or(Error::NotFound)?;
+                reply.child = Some(self.call_snapshot(credentials, snapshot_root, Op::GetAttr).await?.attr);
+            }
+
+            Op::List { .. } if access & R_OK == 0 => return Err(Error::Denied),
+            Op::List { cookie, most: limit } => {
+                reply.child = Some(root.attr);
+                reply.body = directory.list(cookie, limit);
+            }
+
+            Op::ListXattrs => reply.body = Body::Bytes(Vec::new()),
+            Op::GetXattr { .. } => return Err(Error::NoAttribute),
+            op if op.changes() => return Err(Error::ReadOnly),
+            _ => return Err(Error::IsDirectory),
+        }
+        Ok(reply)
     }
 
-    pub(crate) async fn call_in_any_tree(&self, who: &Credentials, at: Handle, op: Op) -> Answer {
-        let directory = Handle { inode: Inode::SNAPSHOTS, ..Handle::root(at.image) };
-        let name = if let Op::Lookup { name } = &op { name.as_slice() } else { &[] };
-        let leads_to_directory =
-            at.inode == Inode::ROOT && name == if at.snapshot.is_some() { b".." } else { SNAPSHOTS };
-        match at.snapshot {
-            _ if leads_to_directory => {
-                let own = match at.snapshot {
-                    Some(_) => self.call_snapshot(who, at, Op::GetAttr).await?,
-                    None => self.forward(who, at, Op::GetAttr).await?,
-                };
-                Ok(Reply { child: Some(self.call_directory(who, directory, Op::GetAttr).await?.attr), ..own })
-            }
-            Some(_) => self.call_snapshot(who, at, op).await,
-            None if at.inode == Inode::SNAPSHOTS => self.call_directory(who, at, op).await,
-            None => self.forward(who, at, op).await,
+    /// The snapshots that users see, the oldest first. A record that cannot be read is left out, so that it does not hide the rest.
+    async fn visible_snapshots(&self, image: ImageId) -> Result<Vec<Snapshot>, Error> {
+        let request =
+            MetaRequest::Range { prefix: layers::key_of(layers::SNAPSHOTS, image), limit: u32::MAX };
+        let done = self.admin(|client, env| client.meta(env, request)).await;
+        let AdminDone::Meta { result: Ok(MetaReply::Range { items, .. }), .. } = done else {
+            return Err(Error::Io);
+        };
+
+        let snapshots = items.iter().filter_map(|item| serde_json::from_str::<Snapshot>(&item.value).ok());
+        Ok(snapshots.filter(|snapshot| !snapshot.hidden && !snapshot.temporary).collect())
+    }
+
+    /// Returns `NAME` or `NAME@SNAPSHOT`.
+    pub(crate) async fn name_of(&self, volume: VolumeRef) -> Result<String, Error> {
+        let Some(layer) = volume.snapshot else {
+            return self.file_system_name(volume.image).await;
+        };
+
+        let snapshots = self.visible_snapshots(volume.image).await?;
+        let name = self.file_system_name(volume.image).await?;
+        let snapshot =
+            snapshots.iter().find(|snapshot| snapshot.lineage.layer == layer).ok_or(Error::Stale)?;
+        Ok(format!("{name}@{}", snapshot.name))
+    }
+
+    async fn file_system_name(&self, image: ImageId) -> Result<String, Error> {
+        while self.file_systems().is_none() {
+            self.sleep(RETRY_DELAY_MS).await;
         }
+
+        let state = self.state();
+        let volume = state.hub.catalog().find(image).ok_or(Error::Stale)?;
+        Ok(volume.name.clone())
     }
 }

@@ -1,4 +1,4 @@
-//! How a file is named, and what is known of it.
+//! File handles and attributes.
 
 use serde::{Deserialize, Serialize};
 use wire::{ImageId, Layer};
@@ -10,7 +10,7 @@ pub struct Inode(pub u64);
 impl Inode {
     /// The root directory.
     pub const ROOT: Self = Self(1);
-    /// The directory of snapshots, which gateways make up.
+    /// The directory of snapshots. Gateways synthesise it, so no leader has it.
     pub const SNAPSHOTS: Self = Self(2);
     /// Every number fits into this many bits.
     pub const BITS: u32 = 40;
@@ -19,13 +19,12 @@ impl Inode {
 /// A file anywhere in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Handle {
-    /// Its file system.
+    /// The image of the file's file system.
     pub image: ImageId,
     /// The snapshot that it is in, if any.
     pub snapshot: Option<Layer>,
-    /// Its number.
     pub inode: Inode,
-    /// Drawn when the file was made. 0 stands for any.
+    /// A random number that tells the file from others that have had its inode number. 0 matches any.
     pub generation: u32,
 }
 
@@ -36,14 +35,22 @@ impl Handle {
     }
 
     /// A number that no other file of the file system and its snapshots has. Outside snapshots it is the inode's.
+    // RENAME: file_id
     pub fn number(&self) -> u64 {
-        self.snapshot.map_or(0, |layer| (u64::from(layer.0) + 1) << Inode::BITS) | self.inode.0
+        let prefix = match self.snapshot {
+            Some(layer) => u64::from(layer.0) + 1,
+            None => 0,
+        };
+        (prefix << Inode::BITS) | self.inode.0
     }
 
-    /// The file with that number, of any generation.
+    /// The inverse of [`Handle::number`]. The handle matches any generation.
+    // RENAME: from_file_id
     pub fn of_number(image: ImageId, number: u64) -> Self {
-        let snapshot = ((number >> Inode::BITS) as u32).checked_sub(1).map(Layer);
-        Self { image, snapshot, inode: Inode(number & ((1 << Inode::BITS) - 1)), generation: 0 }
+        let prefix = (number >> Inode::BITS) as u32;
+        let snapshot = prefix.checked_sub(1).map(Layer);
+        let inode = Inode(number & ((1 << Inode::BITS) - 1));
+        Self { image, snapshot, inode, generation: 0 }
     }
 }
 
@@ -54,19 +61,20 @@ pub struct Time(pub i64);
 const NS_PER_S: i64 = 1_000_000_000;
 
 impl Time {
-    /// The nearest that can be kept.
+    /// Saturates outside the range of the type.
     pub fn new(seconds: i64, nanoseconds: u32) -> Self {
         Self(seconds.saturating_mul(NS_PER_S).saturating_add(nanoseconds.into()))
     }
 
-    /// Seconds, and the nanoseconds after them.
+    /// Splits the time into seconds and nanoseconds, as in a `timespec`.
     pub fn parts(self) -> (i64, u32) {
         (self.0.div_euclid(NS_PER_S), self.0.rem_euclid(NS_PER_S) as u32)
     }
 }
 
-/// What sort of file something is. The numbers are stored.
+/// The type of a file. The numbers are stored in the database, and are also those of NFS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: FileKind
 pub enum Kind {
     File = 1,
     Directory = 2,
@@ -78,37 +86,38 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// By its number, which is also that of NFS.
+    const ALL: [Self; 7] = [
+        Self::File,
+        Self::Directory,
+        Self::BlockDevice,
+        Self::CharDevice,
+        Self::Symlink,
+        Self::Socket,
+        Self::Fifo,
+    ];
+
     pub fn from_number(number: u32) -> Option<Self> {
-        use Kind::*;
-        [File, Directory, BlockDevice, CharDevice, Symlink, Socket, Fifo]
-            .into_iter()
-            .find(|it| *it as u32 == number)
+        Self::ALL.into_iter().find(|kind| *kind as u32 == number)
     }
 }
 
-/// What `stat` says.
+/// The attributes of a file, as `stat` returns them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attr {
-    /// Which file.
     pub handle: Handle,
-    /// Its sort.
     pub kind: Kind,
-    /// The twelve bits of permission.
+    /// The twelve permission bits, without the file's type.
     pub mode: u32,
-    /// Its names. A directory has two, and one for each directory in it.
+    /// The number of hard links. A directory has two, and one more for each subdirectory.
     pub links: u32,
-    /// Its owner.
     pub uid: u32,
-    /// Its group.
     pub gid: u32,
-    /// Its length.
     pub size: u64,
-    /// What its data takes, in whole blocks.
+    /// The space that the file's data takes, in whole blocks.
     pub used_bytes: u64,
     /// Major and minor number of a device.
     pub device: (u32, u32),
-    /// Changes only when it is set.
+    /// Reads do not update the access time: it changes only when it is set.
     pub atime: Time,
     /// The last change of its contents.
     pub mtime: Time,
@@ -116,8 +125,9 @@ pub struct Attr {
     pub ctime: Time,
 }
 
-/// What shows that a file has changed.
+/// The attributes by which a client's cache notices that a file has changed, like `wcc_attr` in NFSv3.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: ChangeStamp
 pub struct Stamp {
     pub size: u64,
     pub mtime: Time,
@@ -125,23 +135,23 @@ pub struct Stamp {
 }
 
 impl Attr {
-    /// See [`Stamp`].
     pub fn stamp(&self) -> Stamp {
         Stamp { size: self.size, mtime: self.mtime, ctime: self.ctime }
     }
 }
 
-/// A time to be set.
+/// The new value of a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: SetTime
 pub enum When {
-    /// The leader's.
+    /// The current time at the leader.
     Now,
-    /// This one.
     At(Time),
 }
 
-/// Attributes to be set.
+/// The attributes to set. `None` leaves one as it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: AttrChanges
 pub struct Changes {
     pub mode: Option<u32>,
     pub uid: Option<u32>,

@@ -1,4 +1,4 @@
-//! Why a file system refuses.
+//! The errors of file systems.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -51,7 +51,7 @@ pub enum Error {
     /// `ENOTEMPTY`.
     #[error("directory not empty")]
     NotEmpty,
-    /// `EDQUOT`: that of a user, group or tree.
+    /// `EDQUOT`: a user, group or tree has reached its quota.
     #[error("quota exceeded")]
     Quota,
     /// `ESTALE`: the file, its snapshot or its file system is gone.
@@ -60,28 +60,28 @@ pub enum Error {
     /// `ENODATA`.
     #[error("no such extended attribute")]
     NoAttribute,
-    /// `ENXIO`: no data or hole from there on.
+    /// `ENXIO`: there is no data or hole at or after the offset.
     #[error("past the end of the file")]
     PastTheEnd,
     /// `ENOLCK`: a bound on locks, open files or clients is reached.
     #[error("too many locks, open files or clients")]
     TooMany,
-    /// The file has not got the `ctime` that the caller expects.
+    /// The file's `ctime` is not the one that the caller expects.
     #[error("the file has changed meanwhile")]
     Changed,
     /// The client has not joined, its lease has ended, or it has joined through another gateway since. After `Op::Join` it can go on.
     #[error("the client's lease has ended")]
     Expired,
-    /// The client has not got the lock that it reclaims.
+    /// The client does not hold the lock that it reclaims.
     #[error("the lock is lost")]
     NotHeld,
-    /// Between gateway and leader: the addresses are not the gateway's.
+    /// The addresses are not reserved for this gateway. Only gateways see this error.
     #[error("the space is no longer reserved")]
     NotReserved,
     /// The leader cannot read the request: it runs another release.
     #[error("not supported by the file system's leader")]
     Unsupported,
-    /// `Op::Cancel` has come first. The change can be made under another name.
+    /// `Op::Cancel` has arrived first. The change can be made under another idempotency key.
     #[error("the change was cancelled")]
     Cancelled,
 }

@@ -26,8 +26,9 @@ use serde::{Deserialize, Serialize};
 use std::rc::Rc;
 use wire::ImageId;
 
-/// Of the messages between gateways and leaders.
+/// The version of the messages between gateways and leaders.
 pub const VERSION: u8 = 1;
+
 /// Longest name in a directory, and of an extended attribute.
 pub const NAME_BYTES_MAX: usize = 255;
 /// Longest target of a symbolic link.
@@ -46,40 +47,41 @@ pub const XATTR_BYTES_MAX: usize = 64 << 10;
 pub const ENTRIES_MAX: u32 = 1000;
 /// Longest name of a lock's owner, and longest label of a client.
 pub const OWNER_BYTES_MAX: usize = 1024;
+
 /// How long the locks and open files of a silent client last, in seconds.
 pub const LEASE_S: u64 = 90;
-/// How long the addresses of a [`Body::Map`] hold what they held, in milliseconds.
+/// How long the data at the addresses of a [`Body::Map`] stays there, in milliseconds.
 pub const MAP_VALID_MS: u64 = 2_000;
 /// How long a removed file can be revived, in milliseconds.
 pub const RETENTION_MS: u64 = 5_000;
 /// How long a client takes at most to send a change again on another connection, in seconds.
 pub const RETRANSMISSION_S: u64 = 120;
+
 /// A volume gets this format when no service of release 0.7.0 is left. Until then `Op::Recall` and the operations on share
 /// reservations are `Error::Unsupported`.
 pub const SECOND_FORMAT: u32 = 2;
-/// The hidden directory of snapshots, in the root.
+/// The name of the hidden directory of snapshots, which is in the root.
 pub const SNAPSHOTS: &[u8] = b".snapshots";
 
 /// A request on its way to the leader.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Call {
-    /// Who asks.
+    // RENAME: credentials
     pub who: Credentials,
-    /// The file or directory that it is about.
+    /// The file or directory that the operation acts on.
+    // RENAME: handle
     pub at: Handle,
-    /// What.
     pub op: Op,
 }
 
-/// What comes back.
 pub type Answer = Result<Reply, Error>;
 
-/// A message as bytes.
+// TEMPORARY: use volume::codec::encode
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(message, Vec::with_capacity(256)).unwrap_or_default()
 }
 
-/// `None`: the bytes are no such message.
+// TEMPORARY: use volume::codec::decode
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
@@ -87,16 +89,14 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// A file system as the cluster lists it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileSystem {
-    /// Its volume.
     pub image: ImageId,
-    /// Without `fs/`.
+    /// The name of its image, without the prefix `fs/`.
     pub name: String,
     /// Its exports and quota.
     pub options: FsOptions,
 }
 
 impl FileSystem {
-    /// One with these options.
     pub fn new(image: ImageId, name: &str, options: FsOptions) -> Self {
         Self { image, name: name.to_owned(), options }
     }
@@ -106,25 +106,31 @@ impl FileSystem {
 /// wait. Calls reach the leader in the order in which they were first polled.
 #[allow(async_fn_in_trait, reason = "the futures never leave their thread")]
 pub trait Files {
-    /// Does an operation. For data there are the next two.
-    async fn call(&self, who: &Credentials, at: Handle, op: Op) -> Answer;
+    /// Performs an operation. File data goes through `read` and `write_from`.
+    async fn call(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer;
 
-    /// Up to `len` bytes, at most [`IO_BYTES_MAX`]; fewer only at the end of the file.
+    /// Reads `len` bytes, at most [`IO_BYTES_MAX`]. It returns fewer only at the end of the file.
     async fn read(
         &self,
-        who: &Credentials,
-        at: Handle,
+        credentials: &Credentials,
+        handle: Handle,
         offset: u64,
         len: u32,
     ) -> Result<(Attr, IoBuf), Error>;
 
     /// Writes all the bytes durably, at most [`IO_BYTES_MAX`]. Without an offset they are appended, at most [`LEADER_WRITE_BYTES_MAX`].
     /// It may keep the buffer, which spares large writes a copy.
-    async fn write_from(&self, who: &Credentials, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer;
+    async fn write_from(
+        &self,
+        credentials: &Credentials,
+        handle: Handle,
+        offset: Option<u64>,
+        buf: IoBuf,
+    ) -> Answer;
 
-    /// All that the caller's key may see; `None` until the cluster has answered.
+    /// The file systems that the caller's key may see, or `None` until the cluster has answered.
     fn file_systems(&self) -> Option<Rc<[FileSystem]>>;
 
-    /// The thread's clock.
+    /// Reads the thread's monotonic clock.
     fn now(&self) -> Mono;
 }

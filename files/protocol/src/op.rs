@@ -3,11 +3,11 @@
 use crate::{Changes, Handle, Inode, Kind, Time};
 use serde::{Deserialize, Serialize};
 
-/// Somebody who holds locks, open files or reserved space under a lease: a mount, an NFSv4.1 client, a gateway.
+/// A holder of locks, open files or reserved space under a lease: a mount, an NFSv4.1 client or a gateway.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 
-/// The name of a change. If it comes again, it is answered and not made again.
+/// Identifies a change. A call that repeats a key gets the stored reply, and changes nothing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct IdempotencyKey(pub [u8; 16]);
 
@@ -15,7 +15,7 @@ impl IdempotencyKey {
     /// The length of [`IdempotencyKey::prefix`].
     pub const PREFIX_BYTES: usize = 10;
 
-    /// What the names of a request have in common when its client sends it on several connections.
+    /// The part that the keys of one request have in common when its client sends it on several connections.
     pub fn prefix(&self) -> &[u8] {
         self.0.split_at(Self::PREFIX_BYTES).0
     }
@@ -36,198 +36,212 @@ impl Share {
         self.deny & other.access != 0 || self.access & other.deny != 0
     }
 
-    /// The bits of both.
     pub fn union(self, other: Self) -> Self {
         Self { access: self.access | other.access, deny: self.deny | other.deny }
     }
 }
 
-/// Who asks.
+/// The identity of a caller.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Credentials {
-    /// The user; 0 may do anything.
+    /// User 0 may do anything.
     pub uid: u32,
-    /// Its group.
     pub gid: u32,
-    /// Its further groups.
+    /// The supplementary groups.
     pub groups: Vec<u32>,
-    /// A kernel has checked the permissions, and sees to the set-user-ID bits.
+    /// A kernel has checked the permissions already, and clears the set-user-ID bits itself.
+    // RENAME: is_kernel_checked
     pub is_checked: bool,
-    /// Needed for locks and open files. The request renews its lease, or ends with `Error::Expired`.
+    /// Locks and open files need a client. The request renews its lease, or fails with `Error::Expired`.
     pub client: Option<ClientId>,
-    /// Where it is missing, the gateway names the change.
+    /// If the caller has no key for its change, the gateway generates one.
+    // RENAME: idempotency_key
     pub once: Option<IdempotencyKey>,
 }
 
 /// What to do if the name of a new file is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: IfExists
 pub enum Existing {
-    /// `Error::Exists`.
+    /// Fail with `Error::Exists`.
     Refuse,
-    /// A regular file is used, and gets the size of the changes if that is 0. Anything else is `Error::Exists`.
+    /// Use a regular file, and truncate it if the request sets the size to 0. Any other type fails with `Error::Exists`.
     Use,
-    /// It is used if it was made with this number, and has not been changed since.
+    /// Use the file if it was created with this verifier and has not changed since, as for an exclusive create of NFS.
     Verifier(u64),
 }
 
-/// A new file of any kind.
+/// The arguments for creating a file of any type.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Create {
-    /// Its name.
     #[serde(with = "serde_bytes")]
     pub name: Vec<u8>,
-    /// Its sort.
     pub kind: Kind,
-    /// Its mode, and whatever else is to be set.
+    /// The mode, and any other initial attributes.
     pub changes: Changes,
-    /// Of a device.
+    /// The major and minor number, for a device.
     pub device: (u32, u32),
-    /// Of a symbolic link.
+    /// The target, for a symbolic link.
     #[serde(with = "serde_bytes")]
     pub target: Vec<u8>,
-    /// See there.
     pub existing: Existing,
-    /// The client has it open then, as after `Op::Open`. No permission to read or write an existing file is checked.
+    /// Also opens the file for the client, as `Op::Open` does. No permission to read or write an existing file is checked.
     pub open: bool,
 }
 
 impl Create {
-    /// With this mode, refused if the name is taken.
+    /// A request that sets only the mode, and fails if the name is taken.
     pub fn new(name: &[u8], kind: Kind, mode: u32) -> Self {
-        let changes = Changes { mode: Some(mode), ..Changes::default() };
-        let (name, target) = (name.to_vec(), Vec::new());
-        Self { name, kind, changes, device: (0, 0), target, existing: Existing::Refuse, open: false }
+        Self {
+            name: name.to_vec(),
+            kind,
+            changes: Changes { mode: Some(mode), ..Changes::default() },
+            device: (0, 0),
+            target: Vec::new(),
+            existing: Existing::Refuse,
+            open: false,
+        }
     }
 }
 
-/// What a removal may meet.
+/// The types of file that a removal accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: RemoveMode
 pub enum Removal {
-    /// Anything but a directory.
+    /// Anything but a directory, as `unlink` does.
     File,
-    /// An empty directory.
+    /// An empty directory, as `rmdir` does.
     Directory,
-    /// Either.
+    /// A file or an empty directory, as `REMOVE` of NFSv4 does.
     Any,
 }
 
 /// What happens to a file that has the new name already.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: RenameMode
 pub enum Renaming {
-    /// It loses it.
+    /// The file is unlinked.
     Replace,
-    /// `Error::Exists`.
+    /// The rename fails with `Error::Exists`.
     NoReplace,
-    /// It gets the old name.
+    /// The two files exchange their names.
     Exchange,
 }
 
 /// Whether an extended attribute may be there already.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum XattrMode {
-    /// Either way.
     Any,
-    /// It must not.
+    /// The attribute must not exist, as with `XATTR_CREATE`.
     Create,
-    /// It must.
+    /// The attribute must exist, as with `XATTR_REPLACE`.
     Replace,
 }
 
-/// What a lock allows its owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LockKind {
-    /// Shared.
+    /// A shared lock, like `F_RDLCK`.
     Read,
-    /// Exclusive.
+    /// An exclusive lock, like `F_WRLCK`.
     Write,
-    /// Nothing: the range is unlocked.
+    /// Unlocks the range, like `F_UNLCK`.
     None,
 }
 
 /// An advisory lock on a range of bytes. `flock` is one on all of them, as over NFS.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lock {
-    /// Whose it is, within its client.
+    /// Identifies the lock's owner within its client.
     #[serde(with = "serde_bytes")]
     pub owner: Vec<u8>,
-    /// The owner's process, for people; 0 if unknown.
+    /// The owner's process, or 0 if that is unknown. It is only displayed.
     pub pid: u32,
-    /// See there.
     pub kind: LockKind,
-    /// Its first byte.
+    /// The offset of the first locked byte.
     pub first: u64,
-    /// Its last byte; `u64::MAX` for all that follow.
+    /// The offset of the last locked byte. `u64::MAX` locks all that follow.
     pub last: u64,
 }
 
-/// Whose files are counted together.
+/// A set of files that a quota applies to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Account {
-    /// A user's.
     User(u32),
-    /// A group's.
     Group(u32),
-    /// Those below a directory, but not those below a further directory with a quota.
+    /// The files below a directory, except those below a further directory with a quota.
     Tree(Inode),
 }
 
-/// What is done to, or asked about, the file of a [`Call`](crate::Call). The comments say what the [`Reply`](crate::Reply) has beside
-/// that file's attributes.
+/// An operation on the file of a [`Call`](crate::Call). Every [`Reply`](crate::Reply) has that file's attributes, and the
+/// comments say what else it returns.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Op {
-    /// Nothing else.
     GetAttr,
-    /// `Error::Changed` unless the file has this `ctime`, if one is given.
-    SetAttr { changes: Changes, ctime: Option<Time> },
-    /// `child`. `.` and `..` are names, too.
+    /// If `ctime` is given and is not the file's, this fails with `Error::Changed`.
+    SetAttr {
+        changes: Changes,
+        ctime: Option<Time>,
+    },
+    /// Returns the file as `child`. The name may be `.` or `..`.
     Lookup {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
-    /// `Body::Access`.
+    /// Returns the caller's permissions as `Body::Access`.
     Access,
-    /// `Body::Bytes`.
+    /// Returns the target as `Body::Bytes`.
     ReadLink,
-    /// `Body::Entries`: at most this many after a cookie, without `.` and `..`. All cookies below 3 stand for the start. `child` is
-    /// the directory's parent.
-    List { cookie: u64, most: u32 },
-    /// `child`, and `Body::Made`.
+    /// Returns the entries after a cookie as `Body::Entries`, without `.` and `..`, and the directory's parent as `child`. All
+    /// cookies below 3 stand for the start.
+    List {
+        cookie: u64,
+        // RENAME: limit
+        most: u32,
+    },
+    /// Returns the file as `child`, and whether it is new as `Body::Made`.
     Create(Create),
-    /// Gives `file` a further name in this directory; `child`.
+    /// Adds a hard link to `file` in this directory, and returns the file as `child`.
     Link {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         file: Handle,
     },
-    /// Takes a name out of this directory.
+    /// Removes an entry from this directory.
     Remove {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
+        // RENAME: mode
         what: Removal,
     },
-    /// `target`.
+    /// Moves an entry of this directory into the directory `to`, which it returns as `target`.
     Rename {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         to: Handle,
         #[serde(with = "serde_bytes")]
         to_name: Vec<u8>,
+        // RENAME: mode
         how: Renaming,
     },
-    /// Makes a hole, and keeps the size.
-    Punch { offset: u64, len: u64 },
-    /// `Body::Offset`: the next hole or data from there on.
-    Seek { offset: u64, hole: bool },
-    /// `Body::Space`.
+    /// Punches a hole, and keeps the file's size.
+    Punch {
+        offset: u64,
+        len: u64,
+    },
+    /// Returns the next hole or data at or after the offset as `Body::Offset`.
+    Seek {
+        offset: u64,
+        hole: bool,
+    },
+    /// Returns `Body::Space`.
     Space,
-    /// `Body::Bytes`.
+    /// Returns the value as `Body::Bytes`.
     GetXattr {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
-    /// `Body::Bytes`: the names, each with a zero byte after it.
+    /// Returns the names as `Body::Bytes`, each followed by a zero byte.
     ListXattrs,
-    /// Sets one.
     SetXattr {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
@@ -235,78 +249,114 @@ pub enum Op {
         value: Vec<u8>,
         mode: XattrMode,
     },
-    /// Removes one.
     RemoveXattr {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
-    /// Checks these permissions by the mode alone, and notes that the client has the regular file open: it outlives its last name
-    /// then. Opens are not counted.
-    Open { read: bool, write: bool },
-    /// The client has it open no longer. Its locks stay. The attributes are the root's.
+    /// Checks these permissions by the mode alone, and records that the client has the regular file open, so that it outlives
+    /// its last link. Opens are not counted.
+    Open {
+        read: bool,
+        write: bool,
+    },
+    /// Records that the client no longer has the file open. Its locks stay. The reply has the attributes of the root.
     Close,
-    /// Takes, changes or ends a lock without waiting; `Body::Conflict` if that is in the way. A reclaim changes nothing, and
-    /// ends with `Error::NotHeld` unless the owner has the lock.
-    Lock { lock: Lock, reclaim: bool },
-    /// `Body::Conflict`, if there would be one. It needs no client.
+    /// Takes, changes or releases a lock without waiting. Returns `Body::Conflict` if another lock prevents that. A reclaim
+    /// changes nothing, and fails with `Error::NotHeld` unless the owner has the lock.
+    Lock {
+        lock: Lock,
+        reclaim: bool,
+    },
+    /// Returns `Body::Conflict` if taking the lock would. It needs no client.
     TestLock(Lock),
-    /// The client begins its lease, or continues it through this gateway. With another verifier than before it has restarted, and
-    /// loses what it held. The label says who it is, for people. `Body::Joined`.
-    Join { verifier: u64, label: String },
-    /// Nothing but the renewal of the lease. Due after a third of it.
+    /// Begins the client's lease, or continues it through this gateway, and returns `Body::Joined`. A client with a new
+    /// verifier has restarted, and loses what it held. The label is only displayed.
+    Join {
+        verifier: u64,
+        label: String,
+    },
+    /// Only renews the client's lease, which is due after a third of its duration.
     Renew,
-    /// The client gives up all that it holds.
+    /// Releases all that the client holds.
     Leave,
-    /// `Body::Locks`: those after this number.
-    ListLocks { after: u64 },
-    /// Ends a client's lease. For root.
+    /// Returns the locks after this number as `Body::Locks`.
+    ListLocks {
+        after: u64,
+    },
+    /// Ends a client's lease. Only root may do so.
+    // RENAME: Evict
     Expel(ClientId),
-    /// `Body::Quotas`: those after this account.
-    ListQuotas { after: Option<Account> },
-    /// For root. The tree's directory is that of the call. `Body::Quotas` with this one, when all its files are counted.
-    SetQuota { account: Account, bytes: Option<u64>, files: Option<u64> },
-    /// For root: discards ranges of the volume that a check has found without an owner in a snapshot of this generation.
-    Free { generation: u64, ranges: Vec<(u64, u64)> },
-    /// For gateways. `Body::Map`: where the bytes of a read are.
-    Map { offset: u64, len: u32 },
-    /// For gateways. Without an offset the bytes are appended.
+    /// Returns the accounts after this one as `Body::Quotas`.
+    ListQuotas {
+        after: Option<Account>,
+    },
+    /// Sets a quota, and returns it as `Body::Quotas` once all its files are counted. A tree's directory is the file of the
+    /// call. Only root may do so.
+    SetQuota {
+        account: Account,
+        bytes: Option<u64>,
+        files: Option<u64>,
+    },
+    /// Discards ranges of the volume, each an address and a length, that a check has found without an owner in a snapshot of
+    /// this generation. Only root may do so.
+    Free {
+        generation: u64,
+        ranges: Vec<(u64, u64)>,
+    },
+    /// Returns where a range of the file lies in the volume as `Body::Map`. Only gateways send it.
+    Map {
+        offset: u64,
+        len: u32,
+    },
+    /// Writes through the leader. Without an offset the bytes are appended. Only gateways send it.
     Write {
         offset: Option<u64>,
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
-    /// For gateways. `Body::Reserved`: addresses that the client may write itself.
+    /// Returns addresses that a gateway may write itself as `Body::Reserved`.
     Reserve,
-    /// For gateways. What `owner` has written at a reserved address replaces this range of the file.
-    Adopt { offset: u64, len: u32, address: u64, owner: ClientId },
-    /// For gateways. The client will not use these reserved addresses.
-    Abandon { address: u64, len: u64 },
-    /// For gateways. A file that has lost its last name within [`RETENTION_MS`](crate::RETENTION_MS) stops being stale for the
-    /// rest of that time, so that it can still be opened. It stays stale if its quota or the pool needs the space.
+    /// Replaces a range of the file with what the gateway `owner` has written at a reserved address.
+    Adopt {
+        offset: u64,
+        len: u32,
+        address: u64,
+        owner: ClientId,
+    },
+    /// Gives back reserved addresses that a gateway will not use.
+    Abandon {
+        address: u64,
+        len: u64,
+    },
+    /// A file that has lost its last link within [`RETENTION_MS`](crate::RETENTION_MS) stops being stale for the rest of that
+    /// time, so that it can still be opened. It stays stale if its quota or the pool needs the space. Only gateways send it.
     Revive,
-    /// `Body::Format`.
+    /// Returns `Body::Format`.
     Format,
-    /// `Body::Recalled`: the changes of this file whose names have the same prefix. The caller goes on under one of those names or
-    /// under this one, which from now on also stands for such a change that another gateway delivers late.
+    /// Returns the changes of this file whose keys have the same prefix as `Body::Recalled`. The caller continues under one of
+    /// those keys or under this one, which from now on also stands for such a change that another gateway delivers late.
     Recall(IdempotencyKey),
-    /// Opens the file as `Op::Open` without checks, and adds to the client's share reservation, which lasts until `Op::Close`.
-    /// `Body::ShareConflict` if that of another client is in the way.
+    /// Opens the file as `Op::Open` does but without checks, and adds to the client's share reservation, which lasts until
+    /// `Op::Close`. Returns `Body::ShareConflict` if another client's reservation prevents that.
     AddShare(Share),
     /// The client keeps only these bits of its share reservation.
     DowngradeShare(Share),
-    /// `Body::ShareConflict`, if there would be one.
+    /// Returns `Body::ShareConflict` if `Op::AddShare` would.
     TestShare(Share),
-    /// `Body::Shares`: the client's own, after this file.
-    ListShares { after: Inode },
+    /// Returns the client's own share reservations after this file as `Body::Shares`.
+    ListShares {
+        after: Inode,
+    },
     /// A client mounts through this gateway. What the gateway delivers from now on is not late for an earlier `Op::Recall`.
     Mount,
-    /// Ensures that a change which has not been made never is. Otherwise `Body::Made(true)`, with the file that it has created or
-    /// changed as the child, if that still exists.
+    /// Ensures that a change which has not been made never is. If it has been made, this returns `Body::Made(true)`, and the
+    /// file that it has created or changed as `child`, if that still exists.
     Cancel(IdempotencyKey),
 }
 
 impl Op {
-    /// Whether it changes files or quotas. Read-only exports, keys and snapshots refuse these.
+    /// Whether the operation changes files or quotas. Read-only exports, keys and snapshots refuse these.
+    // RENAME: is_write
     pub fn changes(&self) -> bool {
         match self {
             Self::SetAttr { .. }

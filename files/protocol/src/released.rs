@@ -6,6 +6,7 @@ use crate::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
+use volume::codec::{decode, encode};
 use wire::{HoldNumber, ImageId, Layer};
 
 const FILE: Handle = Handle { image: ImageId(300), snapshot: Some(Layer(2)), inode: Inode(3), generation: 4 };
@@ -154,18 +155,18 @@ fn errors() -> Vec<Error> {
 
 /// A line for each message, which also has to be read back as it was.
 fn lines<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: &str, messages: &[T]) -> Vec<String> {
-    let line = |message: &T| {
-        let bytes = encode(message);
+    let mut lines = Vec::new();
+    for message in messages {
+        let bytes = encode(message).unwrap();
         assert_eq!(decode::<T>(&bytes).as_ref(), Some(message));
-        format!("{kind} {bytes:02x?}")
-    };
-    messages.iter().map(line).collect()
+        lines.push(format!("{kind} {bytes:02x?}"));
+    }
+    lines
 }
 
 #[test]
 fn every_message_of_release_0_7_0_keeps_its_bytes() {
-    use Kind::*;
-    let who = Credentials {
+    let caller = Credentials {
         uid: 2,
         gid: 3,
         groups: vec![4],
@@ -182,12 +183,23 @@ fn every_message_of_release_0_7_0_keeps_its_bytes() {
     };
 
     let all = [
-        lines("Call", &[(VERSION, Call { who, at: FILE, op: Op::Access })]),
+        lines("Call", &[(VERSION, Call { who: caller, at: FILE, op: Op::Access })]),
         lines::<Answer>("Answer", &[Ok(reply), Err(Error::Stale)]),
         lines("Op", &operations()),
         lines("Body", &bodies()),
         lines("Error", &errors()),
-        lines("Kind", &[File, Directory, BlockDevice, CharDevice, Symlink, Socket, Fifo]),
+        lines(
+            "Kind",
+            &[
+                Kind::File,
+                Kind::Directory,
+                Kind::BlockDevice,
+                Kind::CharDevice,
+                Kind::Symlink,
+                Kind::Socket,
+                Kind::Fifo,
+            ],
+        ),
         lines("Existing", &[Existing::Refuse, Existing::Use, Existing::Verifier(1)]),
         lines("Removal", &[Removal::File, Removal::Directory, Removal::Any]),
         lines("Renaming", &[Renaming::Replace, Renaming::NoReplace, Renaming::Exchange]),

@@ -1,35 +1,35 @@
 //! `s3_gateway`: the stores of a cluster, for one thread that runs Tokio with a `LocalSet`.
 //!
-//! A [`Gateway`] drives the thread's client of images, and carries calls to the leaders. A [`Writer`] and a [`Reader`] move an
-//! object's data at the primaries, in pieces from one arena. `space` has the store's image and reservations.
+//! A [`Gateway`] drives the thread's hub, through which a [`Store`] calls its leader. A [`Writer`] and a [`Reader`] move an object's
+//! data to and from the primaries of the store's image (`image`), in chunks from one arena (`buffers`). New data goes to addresses
+//! that the thread has reserved (`reservations`).
 
 mod blocking;
+mod buffers;
+mod gateway;
+mod image;
 mod reader;
-mod space;
+mod reservations;
 mod store;
-mod thread;
 mod writer;
 
 pub use blocking::Client;
+pub use gateway::{Gateway, Stores};
 pub use reader::{Piece, Reader};
 pub use store::Store;
-pub use thread::{Gateway, Stores};
+pub use volume_client::Setup;
 pub use writer::Writer;
 
-use files_gateway::{Error, Findings, Setup};
+use placement::files::Kind;
+use volume::Findings;
 
-/// Checks `NAME@SNAPSHOT` in this thread, as `s3::check_with_policies` does.
+/// Checks the store's snapshot `NAME@SNAPSHOT` in the calling thread, as `s3::check_with_policies` does.
 pub fn check(
     setup: &Setup,
     snapshot: &str,
     visit_policy: &mut dyn FnMut(&str, &str),
     is_cancelled: impl Fn() -> bool + Clone + 'static,
-) -> Result<Findings, Error> {
-    let check = |device| s3::check_with_policies(device, visit_policy);
-    files_gateway::check_volume(
-        setup,
-        &placement::files::Kind::Store.image_name(snapshot),
-        check,
-        is_cancelled,
-    )
+) -> Result<Findings, volume_client::Error> {
+    let check_database = |device| s3::check_with_policies(device, visit_policy);
+    volume_client::check_volume(setup, &Kind::Store.image_name(snapshot), check_database, is_cancelled)
 }

@@ -1,25 +1,29 @@
-//! A version's data on its way from the primaries.
+//! Reads a version's data from the primaries.
 //!
-//! Addresses are never used twice, and freed ones read as zeroes. So only after a block of zeroes need the leader be asked whether
-//! the data is still there. No clock decides.
+//! Addresses are never used twice, and freed ones read as zeroes. So the leader has to be asked whether the data is still there only
+//! after a block of zeroes, and no clock is involved.
 
 use crate::Store;
-use crate::store::patiently;
+use crate::image::{IoDirection, IoOutcome};
+use crate::store::{join, with_timeout};
 use reactor::IoBuf;
-use s3_protocol::*;
+use s3_protocol::{Begun, Error, Mark, Name, Op, PAGE_MAX, PART_BYTES_MIN, Part, PartsFrom, UploadId};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
 use volume::Range;
-
-const BLOCK: usize = wire::BLOCK_BYTES;
+use wire::BLOCK_BYTES;
 
 /// Some bytes of an object.
-pub struct Piece(IoBuf, usize);
+// RENAME: ObjectChunk
+pub struct Piece {
+    buf: IoBuf,
+    consumed: usize,
+}
 
 impl AsRef<[u8]> for Piece {
     fn as_ref(&self) -> &[u8] {
-        self.0.as_slice().get(self.1..).unwrap_or_default()
+        self.buf.as_slice().get(self.consumed..).unwrap_or(&[])
     }
 }
 
@@ -33,108 +37,158 @@ impl bytes::Buf for Piece {
     }
 
     fn advance(&mut self, count: usize) {
-        self.1 += count;
+        self.consumed += count;
     }
 }
 
-struct Source {
+/// The version that is read, as it was when the leader found it.
+struct SourceVersion {
     store: Store,
     name: Name,
     number: u64,
     mark: Mark,
 }
 
-impl Source {
-    async fn read(self: Rc<Self>, address: u64, buf: IoBuf) -> Result<Piece, Error> {
-        let Self { store, name, number, mark } = &*self;
-        while !store
-            .transfer(store.image(mark.generation, false).await?.ok_or(Error::Freed)?, address, &buf, false)
-            .await?
-        {}
-        let (first, rest) = buf.as_slice().split_at(buf.len().min(BLOCK - address as usize % BLOCK));
-        if [first].into_iter().chain(rest.chunks(BLOCK)).any(is_zero) {
-            store.call::<()>(Op::IsIntact { name: name.clone(), number: *number, mark: *mark }).await?;
+impl SourceVersion {
+    async fn read_chunk(self: Rc<Self>, address: u64, buf: IoBuf) -> Result<Piece, Error> {
+        let store = &self.store;
+        loop {
+            let image =
+                store.ensure_open(self.mark.generation, IoDirection::Read).await?.ok_or(Error::Freed)?;
+            if store.transfer(IoDirection::Read, image, address, &buf).await? == IoOutcome::Done {
+                break;
+            }
         }
-        Ok(Piece(buf, 0))
+
+        if has_zero_block(address, buf.as_slice()) {
+            let op = Op::IsIntact { name: self.name.clone(), number: self.number, mark: self.mark };
+            store.call::<()>(op).await?;
+        }
+        Ok(Piece { buf, consumed: 0 })
     }
 }
 
-fn is_zero(block: &[u8]) -> bool {
-    [0; BLOCK].starts_with(block)
+/// Whether all that was read of any one block of the volume is zeroes.
+fn has_zero_block(address: u64, data: &[u8]) -> bool {
+    let rest_of_first_block = BLOCK_BYTES - address as usize % BLOCK_BYTES;
+    let (head, aligned) = data.split_at(data.len().min(rest_of_first_block));
+    is_zero(head) || aligned.chunks(BLOCK_BYTES).any(is_zero)
 }
 
-/// See the module.
+fn is_zero(block: &[u8]) -> bool {
+    [0; BLOCK_BYTES].starts_with(block)
+}
+
+/// The bytes of a multipart object whose addresses have not been looked up yet.
+struct UnmappedRange {
+    upload: UploadId,
+    range: Range,
+}
+
+/// Reads a range of an object in order, with read-ahead.
+// RENAME: ObjectReader
 pub struct Reader {
-    source: Rc<Source>,
-    /// The upload whose parts are still to be looked up, and the bytes that are wanted of them.
-    unmapped: Option<(UploadId, Range)>,
-    /// The addresses that are still to be read.
+    source: Rc<SourceVersion>,
+    unmapped: Option<UnmappedRange>,
+    /// The addresses that are still to be read. No range is empty.
     addresses: VecDeque<Range>,
     in_flight: VecDeque<JoinHandle<Result<Piece, Error>>>,
 }
 
 impl Store {
-    /// For these bytes of `begun.object`.
-    pub fn reader(&self, begun: &Begun, range: Range) -> Result<Reader, Error> {
-        let (bucket, object) = begun.bucket.as_ref().zip(begun.object.as_ref()).ok_or(Error::NoSuchKey)?;
+    /// Returns a reader for these bytes of the object that the leader has found.
+    pub fn reader(&self, lookup: &Begun, range: Range) -> Result<Reader, Error> {
+        let bucket = lookup.bucket.as_ref().ok_or(Error::NoSuchKey)?;
+        let object = lookup.object.as_ref().ok_or(Error::NoSuchKey)?;
         if range.end > object.entry.size {
             return Err(Error::Invalid);
         }
-        let (name, Content { number, address, .. }) =
-            (Name::new(bucket.id, &object.entry.key), object.content);
-        let wanted = Some(range).filter(|range| !range.is_empty());
-        let whole = wanted.iter().filter(|_| object.entry.upload.is_none());
-        Ok(Reader {
-            source: Rc::new(Source { store: self.clone(), name, number, mark: begun.mark }),
-            addresses: whole.map(|range| address + range.start..address + range.end).collect(),
-            unmapped: object.entry.upload.zip(wanted),
+
+        let source = SourceVersion {
+            store: self.clone(),
+            name: Name::new(bucket.id, &object.entry.key),
+            number: object.content.number,
+            mark: lookup.mark,
+        };
+        let mut reader = Reader {
+            source: Rc::new(source),
+            unmapped: None,
+            addresses: VecDeque::new(),
             in_flight: VecDeque::new(),
-        })
+        };
+
+        if let Some(upload) = object.entry.upload {
+            reader.unmapped = Some(UnmappedRange { upload, range });
+        } else if !range.is_empty() {
+            let base = object.content.address;
+            reader.addresses.push_back(base + range.start..base + range.end);
+        }
+        Ok(reader)
     }
 }
 
 impl Reader {
-    /// Looks up all parts at once: those of a version that is deleted meanwhile are not listed for long.
-    async fn map(&mut self) -> Result<(), Error> {
-        while let Some((upload, wanted)) = self.unmapped.as_mut().filter(|(_, wanted)| !wanted.is_empty()) {
-            let most = ((wanted.end - wanted.start) / PART_BYTES_MIN + 2).min(PAGE_MAX.into()) as u32;
-            let (op, start) =
-                (Op::Parts { upload: *upload, from: PartsFrom::Offset(wanted.start), most }, wanted.start);
+    /// Returns the next bytes, or `None` after the last. After an error, further bytes must not be taken for the object's.
+    pub async fn next(&mut self) -> Result<Option<Piece>, Error> {
+        self.map_parts().await?;
+        self.read_ahead().await?;
+
+        // The task leaves the queue only when it has ended, so that no chunk is lost if this future is dropped.
+        let Some(oldest) = self.in_flight.front_mut() else { return Ok(None) };
+        let chunk = join(oldest).await;
+        self.in_flight.pop_front();
+        chunk.map(Some)
+    }
+
+    /// Looks up all parts at once, since those of a version that is deleted meanwhile are not listed for long.
+    async fn map_parts(&mut self) -> Result<(), Error> {
+        let Some(UnmappedRange { upload, range }) = &mut self.unmapped else { return Ok(()) };
+
+        while !range.is_empty() {
+            // The range may begin within one part, and end within another.
+            let parts_max = (range.end - range.start) / PART_BYTES_MIN + 2;
+            let limit = parts_max.min(PAGE_MAX.into()) as u32;
+
+            let page_start = range.start;
+            let op = Op::Parts { upload: *upload, from: PartsFrom::Offset(page_start), most: limit };
             for part in self.source.store.call::<Vec<Part>>(op).await? {
-                let end = wanted.end.min(part.offset + part.size);
-                if (part.offset..end).contains(&wanted.start) {
-                    self.addresses.push_back(
-                        part.address + wanted.start - part.offset..part.address + end - part.offset,
-                    );
-                    wanted.start = end;
+                let end = range.end.min(part.offset + part.size);
+                if (part.offset..end).contains(&range.start) {
+                    let address = part.address + (range.start - part.offset);
+                    self.addresses.push_back(address..address + (end - range.start));
+                    range.start = end;
                 }
             }
-            if wanted.start == start {
+
+            if range.start == page_start {
                 return Err(Error::Freed);
             }
         }
         Ok(())
     }
 
-    /// The next bytes, or `None` after the last. After an error the rest must not be taken for the object's.
-    pub async fn next(&mut self) -> Result<Option<Piece>, Error> {
-        self.map().await?;
-        let thread = &self.source.store.0.thread;
-        while let (Some(range), (len, most)) = (self.addresses.front_mut(), thread.share())
-            && self.in_flight.len() < most
-        {
-            let (start, end) =
-                (range.start, range.end.min((range.start + len) / BLOCK as u64 * BLOCK as u64));
-            let buf = thread.buffer(end - start).await?;
+    /// Starts reads until the window is full.
+    async fn read_ahead(&mut self) -> Result<(), Error> {
+        let buffers = &self.source.store.thread().buffers;
+
+        while let Some(range) = self.addresses.front_mut() {
+            let window = buffers.window();
+            if self.in_flight.len() >= window.chunks_in_flight {
+                break;
+            }
+
+            // Chunks end at the borders of blocks, so that no block is read twice.
+            let start = range.start;
+            let chunk_end = start + window.chunk_bytes;
+            let end = range.end.min(chunk_end - chunk_end % BLOCK_BYTES as u64);
+            let buf = buffers.allocate(end - start).await?;
+
             range.start = end;
             if range.is_empty() {
                 self.addresses.pop_front();
             }
-            self.in_flight.push_back(spawn_local(patiently(self.source.clone().read(start, buf))));
+            self.in_flight.push_back(spawn_local(with_timeout(self.source.clone().read_chunk(start, buf))));
         }
-        let Some(oldest) = self.in_flight.front_mut() else { return Ok(None) };
-        let piece = oldest.await.unwrap_or(Err(Error::Io));
-        self.in_flight.pop_front();
-        piece.map(Some)
+        Ok(())
     }
 }

@@ -1,102 +1,132 @@
-//! One store: calls to its leader, and operations on its image.
+//! One store as a thread sees it: calls to its leader, and its periodic maintenance.
 
-use crate::space::Space;
-use crate::thread::{Thread, is_gone};
-use client::{ImageHandle, IoError};
-use reactor::IoBuf;
-use s3_protocol::*;
-use std::ptr::NonNull;
+use crate::gateway::ThreadState;
+use crate::image::ImageState;
+use crate::reservations::Reservations;
+use s3_protocol::{Answer, Call, Error, Op, PAGE_MAX, PARTS_MAX, Part, PartsFrom, Reply, UploadId};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::Instant;
+use volume_client::VolumeRef;
 use wire::ImageId;
 
-/// How long anything waits for the cluster: several takeovers, and less than clients wait.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// The pause before something is tried again.
-pub(crate) const AGAIN: Duration = Duration::from_millis(20);
+/// How long anything waits for the cluster. It is enough for several takeovers, and less than S3's clients wait.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The image and the shared reservations are released after this long without use.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) struct Inner {
-    pub thread: Rc<Thread>,
-    pub image: ImageId,
-    pub space: Space,
+pub(crate) struct StoreState {
+    pub thread: Rc<ThreadState>,
+    pub image_id: ImageId,
+    pub image: ImageState,
+    pub reservations: Reservations,
+    /// Transfers set this flag, and maintenance turns it into `last_used`. So they need not read the clock.
+    was_used: Cell<bool>,
+    last_used: Cell<Option<Instant>>,
 }
 
-/// See the module. Clones are the same store.
+/// A handle of one store. Clones refer to the same state.
 #[derive(Clone)]
-pub struct Store(pub(crate) Rc<Inner>);
-
-/// `Unavailable` if it takes too long.
-pub(crate) async fn patiently<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    tokio::time::timeout(PATIENCE, work).await.unwrap_or(Err(Error::Unavailable))
+pub struct Store {
+    pub(crate) state: Rc<StoreState>,
 }
 
-/// Runs in a task of its own, so that it goes on if the caller is dropped.
-pub(crate) fn apart<T: 'static>(
-    work: impl Future<Output = Result<T, Error>> + 'static,
-) -> impl Future<Output = Result<T, Error>> + Unpin {
-    use futures_util::FutureExt;
-    tokio::task::spawn_local(work).map(|ended| ended.unwrap_or(Err(Error::Io)))
+/// Fails with `Unavailable` if the work takes longer than [`CLUSTER_TIMEOUT`].
+pub(crate) async fn with_timeout<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    tokio::time::timeout(CLUSTER_TIMEOUT, work).await.unwrap_or(Err(Error::Unavailable))
+}
+
+/// Waits for a task. One that has panicked counts as an I/O error.
+pub(crate) async fn join<T>(task: &mut JoinHandle<Result<T, Error>>) -> Result<T, Error> {
+    task.await.unwrap_or(Err(Error::Io))
 }
 
 impl Store {
-    pub(crate) fn new(thread: Rc<Thread>, image: ImageId) -> Self {
-        Self(Rc::new(Inner { thread, image, space: Space::default() }))
+    pub(crate) fn new(thread: Rc<ThreadState>, image_id: ImageId) -> Self {
+        let state = StoreState {
+            thread,
+            image_id,
+            image: ImageState::default(),
+            reservations: Reservations::default(),
+            was_used: Cell::new(false),
+            last_used: Cell::new(None),
+        };
+        Self { state: Rc::new(state) }
     }
 
-    pub(crate) async fn ask(&self, op: Op) -> Answer {
-        let image = self.0.image;
-        let answer = self.0.thread.with_hub(|hub| {
-            let call = Call::new(image, hub.next_once(), op);
-            (!is_gone(hub, image)).then(|| hub.forward((image, None), call))
-        });
-        patiently(answer.ok_or(Error::NoSuchStore)?).await
+    pub(crate) fn thread(&self) -> &ThreadState {
+        &self.state.thread
     }
 
-    /// Waits through takeovers, and after 30 s gives `Unavailable`. `T` is what the operation says.
+    /// Calls the leader. It waits through takeovers, and fails with `Unavailable` after 30 s. [`Op`] documents the right `T`.
     pub async fn call<T: TryFrom<Reply, Error = Error>>(&self, op: Op) -> Result<T, Error> {
-        self.ask(op).await?.try_into()
+        self.call_untyped(op).await?.try_into()
     }
 
-    /// All parts of an upload, or of the version that it became.
+    pub(crate) async fn call_untyped(&self, op: Op) -> Answer {
+        let image = self.state.image_id;
+        let answer = self.thread().with_hub(|hub| {
+            let call = Call::new(image, hub.next_idempotency_key(), op);
+            if hub.catalog().is_gone(image) {
+                return Err(Error::NoSuchStore);
+            }
+            Ok(hub.forward(VolumeRef::live(image), call))
+        })?;
+        with_timeout(answer).await
+    }
+
+    /// Lists all parts of an upload, or of the version that it became.
     pub async fn parts(&self, upload: UploadId) -> Result<Vec<Part>, Error> {
-        let mut all: Vec<Part> = Vec::new();
+        let mut parts: Vec<Part> = Vec::new();
         loop {
-            let from = PartsFrom::After(all.last().map_or(0, |part| part.number));
+            let from = PartsFrom::After(parts.last().map_or(0, |part| part.number));
             let page: Vec<Part> = self.call(Op::Parts { upload, from, most: PAGE_MAX }).await?;
-            let is_last = page.len() < PAGE_MAX as usize || all.len() >= PARTS_MAX as usize;
-            all.extend(page);
-            if is_last {
-                return Ok(all);
+
+            let is_last_page = page.len() < PAGE_MAX as usize || parts.len() >= PARTS_MAX as usize;
+            parts.extend(page);
+            if is_last_page {
+                return Ok(parts);
             }
         }
     }
 
-    /// Reads into a buffer or writes it. `false`: the image has been fenced, and is closed now.
-    pub(crate) async fn transfer(
-        &self,
-        image: ImageHandle,
-        offset: u64,
-        memory: &IoBuf,
-        writes: bool,
-    ) -> Result<bool, Error> {
-        // Transports know only their own arena, and take all other memory as a user's.
-        // SAFETY: the hub keeps `memory` until the operation has ended, and nobody else touches it before.
-        let buf = unsafe { IoBuf::foreign(NonNull::new(memory.as_ptr()).ok_or(Error::Io)?, memory.len()) };
-        let op = if writes { client::Op::Write { offset, buf } } else { client::Op::Read { offset, buf } };
-        match self.0.thread.with_hub(|hub| hub.io(image, op, memory)).await {
-            Ok(()) => Ok(true),
-            Err(IoError::FENCED) => {
-                self.close(image);
-                tokio::time::sleep(AGAIN).await;
-                Ok(false)
-            }
-            Err(IoError::NoSpace) => Err(Error::NoSpace),
-            Err(IoError::DENIED) => Err(Error::Denied),
-            Err(IoError::ImageRemoved | IoError::NotFound) => Err(Error::NoSuchStore),
-            Err(error) => {
-                tracing::warn!(image = %self.0.image, offset, "an object's data cannot be reached: {error}");
-                Err(Error::Io)
-            }
+    pub(crate) fn has_clones(&self) -> bool {
+        Rc::strong_count(&self.state) > 1
+    }
+
+    pub(crate) fn mark_used(&self) {
+        self.state.was_used.set(true);
+    }
+
+    /// Closes the image, and gives back the rest of the shared reservations.
+    pub(crate) async fn release(&self) {
+        if let Some(image) = self.state.image.handle() {
+            self.close_image(image);
         }
+        self.abandon_shared_reservations().await;
+    }
+
+    /// Spawns a task that releases an idle or stopped store, and renews reservations that are due.
+    pub(crate) fn spawn_maintenance(&self, now: Instant) {
+        let state = &self.state;
+        if state.was_used.take() || state.last_used.get().is_none() {
+            state.last_used.set(Some(now));
+        }
+        let is_idle = state.last_used.get().is_some_and(|last_used| last_used + IDLE_TIMEOUT < now);
+        let should_renew = state.reservations.take_due_renewal(now);
+
+        let store = self.clone();
+        spawn_local(async move {
+            // A stopped store may be rolled back, which waits for all who have its image open.
+            if is_idle || store.thread().name_if_running(store.state.image_id).is_none() {
+                store.release().await;
+            }
+            if should_renew {
+                // A lease outlasts several failed renewals, and a writer learns of its loss when it commits.
+                let _ = store.renew_reservations().await;
+            }
+        });
     }
 }

@@ -1,139 +1,207 @@
-//! An object's or a part's data on its way to the primaries. It counts once the leader has adopted its addresses.
+//! Writes the data of an object or a part to the primaries. The data becomes visible when the leader adopts its addresses.
 
 use crate::Store;
-use crate::space::Lot;
-use crate::store::patiently;
+use crate::image::{IoDirection, IoOutcome};
+use crate::reservations::{Allocation, ReservationLease};
+use crate::store::{join, with_timeout};
 use reactor::IoBuf;
-use s3_protocol::*;
+use s3_protocol::{Error, Extent, Op, PART_BYTES_MAX, Reply};
 use std::collections::VecDeque;
+use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
+use wire::BLOCK_BYTES;
 
-const BLOCK: usize = wire::BLOCK_BYTES;
+/// A buffer that is being filled.
+struct PartialChunk {
+    buf: IoBuf,
+    filled: usize,
+}
 
-/// See the module. Dropping it gives the addresses back.
+impl PartialChunk {
+    fn unfilled(&mut self) -> Option<&mut [u8]> {
+        self.buf.as_mut_slice()?.get_mut(self.filled..)
+    }
+
+    /// Copies as many bytes as fit, and returns the rest.
+    fn append<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], Error> {
+        let unfilled = self.unfilled().ok_or(Error::Io)?;
+        let len = unfilled.len().min(bytes.len());
+
+        unfilled[..len].copy_from_slice(&bytes[..len]);
+        self.filled += len;
+        Ok(&bytes[len..])
+    }
+
+    /// Returns the data, padded with zeroes to whole blocks.
+    fn into_blocks(mut self) -> IoBuf {
+        self.buf.truncate(self.filled.next_multiple_of(BLOCK_BYTES));
+        if let Some(padding) = self.unfilled() {
+            padding.fill(0);
+        }
+        self.buf
+    }
+}
+
+/// Writes one object or part. Dropping it before a successful `commit` gives its addresses back.
+// RENAME: ObjectWriter
 pub struct Writer {
     store: Store,
-    /// There is none without data.
-    lot: Option<Lot>,
+    /// `None` for an empty object, and after the commit.
+    allocation: Option<Allocation>,
     bytes_max: u64,
     /// The bytes that are written or in flight.
-    sent: u64,
-    /// The next piece, and how much of it is filled.
-    piece: Option<(IoBuf, usize)>,
+    submitted_bytes: u64,
+    chunk: Option<PartialChunk>,
     in_flight: VecDeque<JoinHandle<Result<(), Error>>>,
-    /// A piece is missing.
-    failure: Option<Error>,
+    /// Once a chunk is missing, the object can never be committed.
+    first_error: Option<Error>,
 }
 
 impl Store {
-    /// For at most this many bytes.
+    /// Returns a writer for at most this many bytes.
     pub async fn writer(&self, bytes_max: u64) -> Result<Writer, Error> {
-        let lot = match bytes_max {
+        let allocation = match bytes_max {
             0 => None,
             1..=PART_BYTES_MAX => Some(self.allocate(bytes_max).await?),
             _ => return Err(Error::TooLarge),
         };
+
         Ok(Writer {
             store: self.clone(),
-            lot,
+            allocation,
             bytes_max,
-            sent: 0,
-            piece: None,
+            submitted_bytes: 0,
+            chunk: None,
             in_flight: VecDeque::new(),
-            failure: None,
+            first_error: None,
         })
     }
 }
 
-impl Writer {
-    /// Waits until at most this many pieces are in flight.
-    async fn settle(&mut self, most: usize) -> Result<(), Error> {
-        while self.in_flight.len() > most
-            && let Some(oldest) = self.in_flight.front_mut()
-        {
-            self.failure = self.failure.or(oldest.await.unwrap_or(Err(Error::Io)).err());
-            self.in_flight.pop_front();
+/// Reservations outlive leaders, so a chunk that is fenced is written again under the next leader's hold number.
+async fn write_chunk(
+    store: Store,
+    lease: Rc<ReservationLease>,
+    address: u64,
+    buf: IoBuf,
+) -> Result<(), Error> {
+    loop {
+        let Some(image) = store.ensure_open(lease.generation, IoDirection::Write).await? else {
+            lease.is_lost.set(true);
+            return Err(Error::ReservationLost);
+        };
+        if lease.is_lost.get() {
+            return Err(Error::ReservationLost);
         }
-        self.failure.map_or(Ok(()), Err)
-    }
 
-    /// Starts writing the piece, in whole blocks.
-    fn send(&mut self) {
-        let (Some((mut buf, filled)), Some((lease, range))) = (self.piece.take(), &self.lot) else { return };
-        buf.truncate(filled.next_multiple_of(BLOCK));
-        buf.as_mut_slice().and_then(|all| all.get_mut(filled..)).into_iter().for_each(|rest| rest.fill(0));
-        let (store, lease, address) = (self.store.clone(), lease.clone(), range.start + self.sent);
-        self.sent += filled as u64;
-        self.in_flight.push_back(spawn_local(patiently(async move {
-            // Reservations outlive leaders: the piece is written again under the new one's number.
-            while !store.transfer(store.image_for(&lease).await?, address, &buf, true).await? {}
-            Ok(())
-        })));
+        if store.transfer(IoDirection::Write, image, address, &buf).await? == IoOutcome::Done {
+            return Ok(());
+        }
     }
+}
 
+impl Writer {
     /// Copies the next bytes. It waits only while too much is in flight.
     pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
-        let filled = self.piece.as_ref().map_or(0, |(_, filled)| *filled);
-        if self.sent + (filled + bytes.len()) as u64 > self.bytes_max {
+        let buffered = self.chunk.as_ref().map_or(0, |chunk| chunk.filled);
+        if self.submitted_bytes + (buffered + bytes.len()) as u64 > self.bytes_max {
             return Err(Error::TooLarge);
         }
+
         while !bytes.is_empty() {
-            if self.piece.is_none() {
-                self.settle(self.store.0.thread.share().1).await?;
-                let len = self
-                    .store
-                    .0
-                    .thread
-                    .share()
-                    .0
-                    .min((self.bytes_max - self.sent).next_multiple_of(BLOCK as u64));
-                self.piece = Some((self.store.0.thread.buffer(len).await?, 0));
-            }
-            let (buf, filled) = self.piece.as_mut().ok_or(Error::Io)?;
-            let room = buf.as_mut_slice().and_then(|all| all.get_mut(*filled..)).ok_or(Error::Io)?;
-            *filled += std::io::Read::read(&mut bytes, room).map_err(|_| Error::Io)?;
-            if *filled == buf.len() {
-                self.send();
+            let chunk = match &mut self.chunk {
+                Some(chunk) => chunk,
+                None => self.start_chunk().await?,
+            };
+
+            bytes = chunk.append(bytes)?;
+            if chunk.filled == chunk.buf.len() {
+                self.submit_chunk();
             }
         }
         Ok(())
     }
 
-    /// Waits until all is durable, and then makes the call that adopts it.
+    /// Waits until all data is durable, and then makes the call by which the leader adopts it.
     pub async fn commit<T: TryFrom<Reply, Error = Error>>(
         mut self,
-        op: impl FnOnce(Extent) -> Op,
+        make_op: impl FnOnce(Extent) -> Op,
     ) -> Result<T, Error> {
-        self.send();
-        self.settle(0).await?;
-        let extent = self.lot.as_ref().map_or_else(Extent::default, |(lease, range)| {
-            make!(Extent {
-                reservation: lease.id,
-                address: range.start,
-                size: self.sent,
-                span: range.end - range.start
-            })
-        });
-        let answer = self.store.call(op(extent)).await;
-        match (&answer, &self.lot) {
-            (Ok(_), _) => self.lot = None,
-            (Err(Error::ReservationLost), Some((lease, _))) => lease.is_lost.set(true),
-            _ => {}
+        self.submit_chunk();
+        self.drain_to(0).await?;
+
+        let extent = match &self.allocation {
+            Some(allocation) => allocation.to_extent(self.submitted_bytes),
+            None => Extent::default(),
+        };
+        let answer = self.store.call(make_op(extent)).await;
+
+        if answer.is_ok() {
+            self.allocation = None;
+        } else if let Err(Error::ReservationLost) = answer
+            && let Some(allocation) = &self.allocation
+        {
+            allocation.lease.is_lost.set(true);
         }
         answer
+    }
+
+    async fn start_chunk(&mut self) -> Result<&mut PartialChunk, Error> {
+        let limit = self.store.thread().buffers.window().chunks_in_flight;
+        self.drain_to(limit).await?;
+
+        // The window may have changed during the wait.
+        let buffers = &self.store.thread().buffers;
+        let remaining = (self.bytes_max - self.submitted_bytes).next_multiple_of(BLOCK_BYTES as u64);
+        let buf = buffers.allocate(buffers.window().chunk_bytes.min(remaining)).await?;
+        Ok(self.chunk.insert(PartialChunk { buf, filled: 0 }))
+    }
+
+    fn submit_chunk(&mut self) {
+        let Some(chunk) = self.chunk.take() else { return };
+        let Some(allocation) = &self.allocation else { return };
+
+        let address = allocation.range.start + self.submitted_bytes;
+        self.submitted_bytes += chunk.filled as u64;
+
+        let write = write_chunk(self.store.clone(), allocation.lease.clone(), address, chunk.into_blocks());
+        self.in_flight.push_back(spawn_local(with_timeout(write)));
+    }
+
+    /// Waits until at most `limit` chunks are in flight.
+    async fn drain_to(&mut self, limit: usize) -> Result<(), Error> {
+        // A task leaves the queue only when it has ended, so that `drop` can wait for all that have not.
+        while self.in_flight.len() > limit
+            && let Some(oldest) = self.in_flight.front_mut()
+        {
+            if let Err(error) = join(oldest).await {
+                self.first_error.get_or_insert(error);
+            }
+            self.in_flight.pop_front();
+        }
+
+        match self.first_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        let Some(lot) = self.lot.take() else { return };
-        let (store, sent, in_flight) = (self.store.clone(), self.sent, std::mem::take(&mut self.in_flight));
-        // The leader frees only what is still reserved, so this is right even if the call to adopt it has got through.
-        self.store.0.thread.leave(async move {
-            for piece in in_flight {
-                let _ = piece.await;
+        let Some(allocation) = self.allocation.take() else { return };
+        let store = self.store.clone();
+        let written_bytes = self.submitted_bytes;
+        let in_flight = std::mem::take(&mut self.in_flight);
+
+        self.store.thread().spawn_deferred(async move {
+            // A write that landed after the discard would leak its space. Whether it succeeds no longer matters.
+            for write in in_flight {
+                let _ = write.await;
             }
-            let _ = store.abandon(lot, sent).await;
+
+            // The leader frees only what is still reserved, so this is right even if the call to adopt the data has got through.
+            store.abandon(allocation, written_bytes).await;
         });
     }
 }

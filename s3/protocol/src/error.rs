@@ -1,4 +1,4 @@
-//! Why a store refuses.
+//! The errors of stores.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

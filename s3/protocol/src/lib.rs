@@ -22,10 +22,15 @@ pub use op::{Begin, Data, Extent, Listed, Listing, Name, Op, PartsFrom, Reservat
 pub use reply::{Begun, Deleted, Mark, Page, Reply, Stored};
 
 use serde::{Deserialize, Serialize};
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 use wire::ImageId;
 
-/// Of the messages between gateways and leaders. A file system's leader does not know it.
+/// The version of the messages between gateways and leaders. Its highest bit tells them from those of file systems.
 pub const VERSION: u8 = 129;
+
+/// The lengths that S3 allows for the name of a bucket.
+const BUCKET_NAME_BYTES: RangeInclusive<usize> = 3..=63;
 /// Longest key of an object.
 pub const KEY_BYTES_MAX: usize = 1024;
 /// Largest part, and largest object that is put at once.
@@ -38,28 +43,28 @@ pub const PARTS_MAX: u32 = 10_000;
 pub const OBJECT_BYTES_MAX: u64 = 5 << 40;
 /// Most entries, parts, buckets or access keys in one answer.
 pub const PAGE_MAX: u32 = 1000;
-/// Buckets of one store.
+/// Most buckets in one store.
 pub const BUCKETS_MAX: usize = 10_000;
-/// Access keys of one store.
+/// Most access keys in one store.
 pub const ACCESS_KEYS_MAX: u64 = 100_000;
 /// Longest name of a user or a document, and longest id or secret of an access key.
 pub const NAME_BYTES_MAX: usize = 128;
-/// Documents of one bucket.
+/// Most documents of one bucket. A document is a text that only gateways interpret, such as a policy.
 pub const DOCUMENTS_MAX: u64 = 16;
 /// Longest document.
 pub const DOCUMENT_BYTES_MAX: usize = 256 << 10;
-/// Lifecycle rules of one bucket.
+/// Most lifecycle rules of one bucket.
 pub const RULES_MAX: usize = 1000;
 /// The most that the headers and tags of an object may take.
 pub const DETAILS_BYTES_MAX: usize = 32 << 10;
+
 /// How long the reservations of a silent gateway last.
 pub const LEASE_MS: u64 = 10 * 60 * 1000;
-/// A day.
 pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// The document that holds a bucket's policy, as JSON.
+/// The name of the document that holds a bucket's policy, as JSON.
 pub const POLICY: &str = "policy";
 
-/// Makes one of this crate's records. The fields that are not named get their default.
+// TEMPORARY: use struct literals
 #[macro_export]
 macro_rules! make {
     ($record:ty { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
@@ -71,7 +76,7 @@ macro_rules! make {
     (@ $field:ident $value:expr) => { $value };
 }
 
-/// The name of a change. One that comes again under the same name is answered, and not made again.
+/// Identifies a change. A call that repeats a key gets the stored reply, and changes nothing.
 pub type IdempotencyKey = [u8; 16];
 
 /// A request on its way to the leader.
@@ -79,28 +84,28 @@ pub type IdempotencyKey = [u8; 16];
 pub struct Call {
     /// The store's volume.
     pub store: ImageId,
-    /// See there.
+    // RENAME: idempotency_key
     pub once: IdempotencyKey,
-    /// What.
     pub op: Op,
 }
 
 impl Call {
-    /// One with these fields.
-    pub fn new(store: ImageId, once: IdempotencyKey, op: Op) -> Self {
-        Self { store, once, op }
+    pub fn new(store: ImageId, key: IdempotencyKey, op: Op) -> Self {
+        Self { store, once: key, op }
     }
 }
 
-/// What comes back.
 pub type Answer = Result<Reply, Error>;
 
 /// Whether S3 allows this name for a bucket.
 pub fn is_bucket_name(name: &str) -> bool {
-    let is_label = |label: &str| {
-        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        !label.is_empty() && label.bytes().all(is_allowed) && !label.starts_with('-') && !label.ends_with('-')
-    };
-    let is_address = name.parse::<std::net::Ipv4Addr>().is_ok();
-    (3..=63).contains(&name.len()) && name.split('.').all(is_label) && !is_address
+    let is_address = name.parse::<Ipv4Addr>().is_ok();
+    BUCKET_NAME_BYTES.contains(&name.len()) && name.split('.').all(is_dns_label) && !is_address
+}
+
+fn is_dns_label(label: &str) -> bool {
+    if label.is_empty() || label.starts_with('-') || label.ends_with('-') {
+        return false;
+    }
+    label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
 }

@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
+/// The numbers of versions and uploads that a client may name.
+const VALID_IDS: std::ops::Range<u64> = 1..1 << 60;
+
 /// A name and a value.
 pub type Tag = (String, String);
 
@@ -17,7 +20,7 @@ pub struct VersionId(pub u64);
 pub struct UploadId(pub u64);
 
 impl VersionId {
-    /// What is put while versioning is not enabled.
+    /// The version of objects that are put while versioning is not enabled.
     pub const NULL: Self = Self(0);
 }
 
@@ -37,7 +40,12 @@ impl FromStr for VersionId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        if text == "null" { Ok(Self::NULL) } else { text.parse().map(|UploadId(number)| Self(number)) }
+        if text == "null" {
+            return Ok(Self::NULL);
+        }
+
+        let UploadId(number) = text.parse()?;
+        Ok(Self(number))
     }
 }
 
@@ -45,28 +53,36 @@ impl FromStr for UploadId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let number = u64::from_str_radix(text, 16).ok().filter(|number| (1..1 << 60).contains(number));
-        number.map(Self).filter(|id| id.to_string() == text).ok_or(Error::Invalid)
+        let number = u64::from_str_radix(text, 16).map_err(|_| Error::Invalid)?;
+        let id = Self(number);
+
+        // Each id has only one spelling.
+        if !VALID_IDS.contains(&number) || id.to_string() != text {
+            return Err(Error::Invalid);
+        }
+        Ok(id)
     }
 }
 
 /// The MD5 of the data, or of the MD5s of its parts. Its text has no quotes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Etag {
-    /// The digest.
     pub md5: [u8; 16],
-    /// 0: it was put at once.
+    /// The number of parts, or 0 for an object that was put at once.
     pub parts: u32,
 }
 
 impl fmt::Display for Etag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", u128::from_be_bytes(self.md5))?;
-        if self.parts > 0 { write!(f, "-{}", self.parts) } else { Ok(()) }
+        if self.parts > 0 {
+            write!(f, "-{}", self.parts)?;
+        }
+        Ok(())
     }
 }
 
-/// Of a checksum.
+/// The algorithm of a [`Checksum`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Algorithm {
     Crc32,
@@ -80,11 +96,10 @@ pub enum Algorithm {
 /// The checksum that a client has asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Checksum {
-    /// See there.
     pub algorithm: Algorithm,
-    /// It is over the checksums of the parts, and not over the data.
+    /// The checksum covers the checksums of the parts, and not the data.
     pub is_composite: bool,
-    /// Big-endian. An upload has none yet.
+    /// The value is big-endian. It is empty while an upload is incomplete.
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
 }
@@ -92,37 +107,34 @@ pub struct Checksum {
 /// Who can end a retention early.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum LockMode {
-    /// Whoever has the right to bypass it.
+    /// Users with the right to bypass governance can.
     #[default]
     Governance,
-    /// No user of S3.
+    /// No user of S3 can.
     Compliance,
 }
 
-/// A version cannot be deleted before a time.
+/// Protects a version from deletion until a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Retention {
-    /// See there.
     pub mode: LockMode,
-    /// That time.
     pub until_ms: u64,
 }
 
-/// What a client says about an object besides its data.
+/// The metadata that a client supplies for an object.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Details {
-    /// The headers that come back with it, by their names in lower case.
+    /// The headers that are returned with the object. Their names are in lower case.
     pub headers: Vec<(String, Vec<u8>)>,
-    /// Its tags.
     pub tags: Vec<Tag>,
-    /// See there.
     pub retention: Option<Retention>,
-    /// `None`: it was never set.
+    /// `None` if a legal hold was never set.
     pub legal_hold: Option<bool>,
 }
 
-/// A change of a version that leaves its data and its time.
+/// A change of a version's metadata. Its data and its modification time stay.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: VersionChange
 pub enum Change {
     /// Replaces its tags.
     Tags(Vec<Tag>),
@@ -132,42 +144,37 @@ pub enum Change {
     LegalHold(bool),
 }
 
-/// A line of a listing.
+/// A version, delete marker or upload, as a listing shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its key.
     pub key: String,
-    /// See there.
     pub version: VersionId,
-    /// Of an upload, or of the upload that a version was.
+    /// The id of the upload, or of the upload that created this version.
     pub upload: Option<UploadId>,
     /// No version of its key is newer.
     pub is_latest: bool,
-    /// It is a delete marker.
+    /// The entry is a delete marker.
     pub is_marker: bool,
-    /// Its bytes.
     pub size: u64,
-    /// When it was put, or when an upload began.
+    /// When the version was put, or when the upload began.
     pub modified_ms: u64,
-    /// See there.
     pub etag: Etag,
-    /// See there.
     pub checksum: Option<Checksum>,
 }
 
 /// Where a version's data lies. Only gateways read it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: DataLocation
 pub struct Content {
-    /// The version's number, which `null` has too.
+    /// The version's internal number. The version `null` has one too.
     pub number: u64,
-    /// Unless it has parts.
+    /// The address of the data in the volume, unless the version has parts.
     pub address: u64,
 }
 
 /// When lifecycle will delete a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Expiry {
-    /// The time.
     pub at_ms: u64,
     /// The rule's id.
     pub rule: String,
@@ -176,59 +183,52 @@ pub struct Expiry {
 /// A version, or a delete marker.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Object {
-    /// See there.
     pub entry: Entry,
-    /// See there.
     pub details: Details,
-    /// See there.
     pub content: Content,
-    /// See there.
     pub expiry: Option<Expiry>,
 }
 
 /// A multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Upload {
-    /// Its size is that of its parts so far. Once it is complete, this is the version that it became.
+    /// The entry's size is that of the parts so far. Once the upload is complete, this is the version that it became.
     pub entry: Entry,
-    /// Those of the object to come.
+    /// The metadata that the object will get.
     pub details: Details,
-    /// When it will be aborted, if a rule says so.
+    /// When a lifecycle rule will abort the upload.
     pub expiry: Option<Expiry>,
-    /// It is complete. That is remembered for a day.
+    /// The result of the upload's completion, which is remembered for a day.
     pub outcome: Option<Stored>,
 }
 
 /// A part of an upload, or of the version that it became.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Part {
-    /// As the client has numbered it.
+    /// The number that the client has given the part.
     pub number: u32,
-    /// Where it begins in the version.
+    /// The position of the part's first byte in the version.
     pub offset: u64,
-    /// Its bytes.
     pub size: u64,
-    /// Where they lie. A part that replaces it has another address.
+    /// The address of the data in the volume. A part that replaces this one has another address.
     pub address: u64,
-    /// When it was put.
     pub modified_ms: u64,
-    /// See there.
     pub etag: Etag,
-    /// See there.
     pub checksum: Option<Checksum>,
 }
 
 /// The value of `If-Match` or `If-None-Match`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: EtagMatch
 pub enum Match {
-    /// `*`.
+    /// The wildcard `*`.
     Any,
     /// One of these ETags, without quotes.
     OneOf(Vec<String>),
 }
 
 impl Match {
-    /// Whether a version with this ETag is meant.
+    // RENAME: matches
     pub fn fits(&self, etag: Etag) -> bool {
         match self {
             Self::Any => true,
@@ -237,28 +237,29 @@ impl Match {
     }
 }
 
-/// What has to hold of the version that a change replaces or deletes.
+/// The preconditions on the version that a change replaces or deletes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Condition {
-    /// It is there, and fits.
+    /// `If-Match`: the version exists, and its ETag matches.
     pub matches: Option<Match>,
-    /// It is not there, or does not fit.
+    /// `If-None-Match`: the version does not exist, or its ETag does not match.
     pub matches_not: Option<Match>,
-    /// It has this size.
+    /// The version has this size.
     pub size: Option<u64>,
-    /// It was put in this second since 1970.
+    /// The version was put in this second since 1970.
     pub modified_s: Option<u64>,
 }
 
 impl Condition {
-    /// `NoSuchKey` if it needs a version and there is none. A delete marker is none.
-    pub fn check(&self, found: Option<&Entry>) -> Result<(), Error> {
-        let Some(entry) = found.filter(|entry| !entry.is_marker) else {
-            let needs_one = self.matches.is_some() || self.size.is_some() || self.modified_s.is_some();
-            return if needs_one { Err(Error::NoSuchKey) } else { Ok(()) };
+    /// Fails with `NoSuchKey` if the condition needs a version and there is none. A delete marker counts as none.
+    pub fn check(&self, current: Option<&Entry>) -> Result<(), Error> {
+        let Some(entry) = current.filter(|entry| !entry.is_marker) else {
+            let needs_version = self.matches.is_some() || self.size.is_some() || self.modified_s.is_some();
+            return if needs_version { Err(Error::NoSuchKey) } else { Ok(()) };
         };
-        let holds = self.matches.as_ref().is_none_or(|it| it.fits(entry.etag))
-            && self.matches_not.as_ref().is_none_or(|it| !it.fits(entry.etag))
+
+        let holds = self.matches.as_ref().is_none_or(|etags| etags.fits(entry.etag))
+            && self.matches_not.as_ref().is_none_or(|etags| !etags.fits(entry.etag))
             && self.size.is_none_or(|size| size == entry.size)
             && self.modified_s.is_none_or(|second| second == entry.modified_ms / 1000);
         if holds { Ok(()) } else { Err(Error::PreconditionFailed) }

@@ -1,20 +1,24 @@
-//! What can be asked.
+//! Requests.
 
-use crate::*;
+use crate::{
+    AccessKey, BucketId, Change, Checksum, Condition, Details, Etag, Mark, Setting, UploadId, VersionId,
+};
 use serde::{Deserialize, Serialize};
 
-/// The first call of every request: all that is needed to judge it. What is not there is left out of the answer.
+/// The first call of every request. It looks up all that is needed to authorise the request. What does not exist is left out of
+/// the reply.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: BeginRequest
 pub struct Begin {
     /// The id of the access key.
     pub access_key: Option<String>,
     /// The name of the bucket.
     pub bucket: Option<String>,
-    /// The names of its documents that are wanted.
+    /// The names of the bucket's documents to return.
     pub documents: Vec<String>,
     /// The key of the object.
     pub key: Option<String>,
-    /// Its version, if not the latest.
+    /// The object's version, or `None` for the latest.
     pub version: Option<VersionId>,
     /// An upload of that key.
     pub upload: Option<UploadId>,
@@ -22,46 +26,46 @@ pub struct Begin {
 
 /// A key in a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: ObjectName
 pub struct Name {
-    /// The bucket.
     pub bucket: BucketId,
-    /// The key.
     pub key: String,
 }
 
 impl Name {
-    /// One with these fields.
     pub fn new(bucket: BucketId, key: impl Into<String>) -> Self {
         Self { bucket, key: key.into() }
     }
 }
 
-/// What a listing is of.
+/// What a listing contains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: ListScope
 pub enum Listed {
     /// The current versions that are no delete markers.
     #[default]
     Objects,
-    /// All versions, the newest of a key first. With a version, the key `after` goes on after it.
+    /// All versions, the newest of a key first. With an id, the listing continues after that version of the key `after`.
     Versions(Option<VersionId>),
-    /// Uploads, the oldest of a key first. With an upload, the key `after` goes on after it.
+    /// Uploads, the oldest of a key first. With an id, the listing continues after that upload of the key `after`.
     Uploads(Option<UploadId>),
 }
 
-/// A page of a listing, in the order of the keys' bytes.
+/// Asks for one page of a listing, in the order of the keys' bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: ListQuery
 pub struct Listing {
-    /// Of this bucket.
     pub bucket: BucketId,
-    /// See there.
+    // RENAME: scope
     pub what: Listed,
-    /// Only keys that begin so.
+    /// Only keys with this prefix are listed.
     pub prefix: String,
-    /// Unless it is empty: keys that have it after the prefix are listed once, up to it.
+    /// Keys that have the delimiter after the prefix are rolled up into common prefixes, unless it is empty.
     pub delimiter: String,
-    /// Only what sorts after this.
+    /// Only keys that sort after this one are listed.
     pub after: String,
-    /// Entries and prefixes together. Pages of long keys have fewer.
+    /// The most entries and common prefixes together. Pages of long keys have fewer.
+    // RENAME: limit
     pub most: u32,
 }
 
@@ -74,57 +78,84 @@ pub enum PartsFrom {
     Offset(u64),
 }
 
-/// Addresses that one gateway may write to. The gateway draws the number at random.
+/// Identifies a range of addresses that one gateway may write to. The gateway draws the number at random.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+// RENAME: ReservationId
 pub struct Reservation(pub u64);
 
 /// Bytes that a gateway has written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Extent {
-    /// Whose addresses they are.
+    /// The reservation that the addresses come from.
     pub reservation: Reservation,
-    /// The first.
     pub address: u64,
-    /// How many bytes.
+    /// The number of bytes that were written.
     pub size: u64,
-    /// The addresses that the reservation loses with them: whole blocks.
+    /// The length of the range that is taken out of the reservation, in whole blocks.
     pub span: u64,
 }
 
 /// The data of an object or a part, durable already.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: ObjectData
 pub struct Data {
-    /// See there.
     pub extent: Extent,
-    /// Its digest.
     pub md5: [u8; 16],
-    /// See there.
     pub checksum: Option<Checksum>,
 }
 
-/// An operation. Each says what its [`Reply`] is, unless that is `Done`.
+/// An operation on a store. The comments name the variant of [`Reply`](crate::Reply) that it returns, unless that is `Done`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Op {
-    /// `Begun`.
+    /// Returns `Reply::Begun`.
     Begin(Begin),
-    /// `Page`.
+    /// Returns `Reply::Page`.
     List(Listing),
-    /// `Stored`: a new version.
-    Put { name: Name, data: Data, details: Details, condition: Condition },
-    /// `Deleted`. Without a version the bucket's versioning says what that means. What is not there counts as deleted,
-    /// unless the condition needs it.
-    Delete { name: Name, version: Option<VersionId>, condition: Condition, bypasses_governance: bool },
-    /// `Stored`: the version that was changed.
-    Change { name: Name, version: Option<VersionId>, change: Change },
+    /// Creates a version, and returns `Reply::Stored`.
+    Put {
+        name: Name,
+        data: Data,
+        details: Details,
+        condition: Condition,
+    },
+    /// Returns `Reply::Deleted`. Without a version, the effect depends on the bucket's versioning. What does not exist counts
+    /// as deleted, unless the condition needs it.
+    Delete {
+        name: Name,
+        version: Option<VersionId>,
+        condition: Condition,
+        bypasses_governance: bool,
+    },
+    /// Changes a version's metadata, and returns `Reply::Stored`.
+    Change {
+        name: Name,
+        version: Option<VersionId>,
+        change: Change,
+    },
 
-    /// `Upload`. The checksum has no value.
-    CreateUpload { name: Name, details: Details, checksum: Option<Checksum> },
+    /// Returns `Reply::Upload`. The checksum has no value yet.
+    CreateUpload {
+        name: Name,
+        details: Details,
+        checksum: Option<Checksum>,
+    },
     /// Adds or replaces a part.
-    PutPart { name: Name, upload: UploadId, number: u32, data: Data },
-    /// `Parts` of an upload or of the version that it became, in order. None if it is gone.
-    Parts { upload: UploadId, from: PartsFrom, most: u32 },
-    /// `Stored`. The parts are named by number and address, in order; the others become garbage. An upload that is complete with
-    /// this ETag gives the same answer again.
+    PutPart {
+        name: Name,
+        upload: UploadId,
+        number: u32,
+        data: Data,
+    },
+    /// Returns the parts of an upload, or of the version that it became, in order as `Reply::Parts`. There are none if it is
+    /// gone.
+    Parts {
+        upload: UploadId,
+        from: PartsFrom,
+        // RENAME: limit
+        most: u32,
+    },
+    /// Completes an upload, and returns `Reply::Stored`. The parts are named by number and address, in order; the others become
+    /// garbage. An upload that is already complete with this ETag gives the same reply again.
     Complete {
         name: Name,
         upload: UploadId,
@@ -133,41 +164,73 @@ pub enum Op {
         checksum: Option<Checksum>,
         condition: Condition,
     },
-    /// An upload that is complete is no upload.
-    Abort { name: Name, upload: UploadId },
+    /// Aborts an upload. One that is complete counts as not found.
+    Abort {
+        name: Name,
+        upload: UploadId,
+    },
 
-    /// `Buckets` in the order of their names: those of one owner, or all.
-    Buckets { owner: Option<String>, prefix: String, after: String, most: u32 },
-    /// With object lock it has versioning too.
-    CreateBucket { name: String, owner: String, is_lockable: bool },
-    /// Its uploads go with it, and so do its objects if the flag says so, unless it has object lock.
-    DeleteBucket { bucket: BucketId, with_objects: bool },
-    /// See there.
-    SetBucket { bucket: BucketId, setting: Setting },
+    /// Returns the buckets of one owner, or all, in the order of their names as `Reply::Buckets`.
+    Buckets {
+        owner: Option<String>,
+        prefix: String,
+        after: String,
+        // RENAME: limit
+        most: u32,
+    },
+    /// A bucket with object lock has versioning too.
+    CreateBucket {
+        name: String,
+        owner: String,
+        is_lockable: bool,
+    },
+    /// Also deletes the bucket's uploads. With `with_objects` it deletes the objects too, unless the bucket has object lock.
+    DeleteBucket {
+        bucket: BucketId,
+        with_objects: bool,
+    },
+    SetBucket {
+        bucket: BucketId,
+        setting: Setting,
+    },
 
-    /// `AccessKeys` in the order of their ids: those of one user, or all.
-    AccessKeys { user: Option<String>, after: String },
-    /// Its id has to be new.
+    /// Returns the keys of one user, or all, in the order of their ids as `Reply::AccessKeys`.
+    AccessKeys {
+        user: Option<String>,
+        after: String,
+    },
+    /// The key's id has to be new.
     AddAccessKey(AccessKey),
-    /// By its id. No request that begins afterwards finds it.
+    /// Removes the key with this id. No request that begins afterwards finds it.
     RemoveAccessKey(String),
-    /// `Usage` of the whole store.
+    /// Returns the usage of the whole store as `Reply::Usage`.
     Usage,
     /// Makes garbage of addresses and lengths that a check of this generation of the volume has found without an owner.
-    Free { generation: u64, ranges: Vec<(u64, u64)> },
+    Free {
+        generation: u64,
+        ranges: Vec<(u64, u64)>,
+    },
 
-    /// `Reserved`. Gateways make this call and the next three themselves.
-    Reserve { reservation: Reservation, len: u64 },
-    /// `Renewed`.
+    /// Returns `Reply::Reserved`. Gateways make this call and the next three themselves.
+    Reserve {
+        reservation: Reservation,
+        len: u64,
+    },
+    /// Renews the leases of these reservations, and returns `Reply::Renewed`.
     Renew(Vec<Reservation>),
     /// Gives up addresses, if they are still reserved. What was written there becomes garbage.
     Abandon(Extent),
-    /// `Freed` unless all of a version's data is where it was when it was found with this mark.
-    IsIntact { name: Name, number: u64, mark: Mark },
+    /// Fails with `Error::Freed` unless all of a version's data is still where it was when it was looked up with this mark.
+    IsIntact {
+        name: Name,
+        number: u64,
+        mark: Mark,
+    },
 }
 
 impl Op {
-    /// Whether it needs the right to write.
+    /// Whether the operation needs the right to write.
+    // RENAME: is_write
     pub fn changes(&self) -> bool {
         !matches!(
             self,

@@ -1,32 +1,35 @@
-//! What comes back.
+//! Replies.
 
-use crate::*;
+use crate::{
+    AccessKey, Bucket, Entry, Error, Expiry, Listed, Object, Part, Reservation, Upload, UploadId, Usage,
+    VersionId,
+};
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
 
-/// How far a leader's garbage had come at a moment.
+/// The position of a leader's garbage list at one moment. With it, a reader can ask whether data has been freed since.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: GarbageMark
 pub struct Mark {
     /// The volume's generation. After a rollback addresses mean something else.
     pub generation: u64,
-    /// The leader's hold.
+    /// The leader's hold number.
     pub hold: HoldNumber,
-    /// The number of its next row of garbage.
+    /// The number that the next row of garbage will get.
     pub garbage: u64,
 }
 
-/// The answer to [`Begin`].
+/// The reply to [`Op::Begin`](crate::Op).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: BeginReply
 pub struct Begun {
-    /// With its secret.
+    /// The access key, with its secret.
     pub access_key: Option<AccessKey>,
-    /// See there.
     pub bucket: Option<Bucket>,
-    /// Names and texts.
+    /// The name and the text of each document that was found.
     pub documents: Vec<(String, String)>,
-    /// It may be a delete marker.
+    /// The version, which may be a delete marker.
     pub object: Option<Object>,
-    /// See there.
     pub upload: Option<Upload>,
     /// The bytes that the quotas of the bucket and the store still allow, besides what a new version replaces.
     pub room_bytes: Option<u64>,
@@ -34,49 +37,49 @@ pub struct Begun {
     pub is_pool_full: bool,
     /// The cluster's date. Signatures and locks are judged by it.
     pub now_ms: u64,
-    /// For reading the object.
+    /// A reader of the object needs this mark.
     pub mark: Mark,
 }
 
 impl Begun {
-    /// The document of this name.
     pub fn document(&self, name: &str) -> Option<&str> {
-        self.documents.iter().find(|(own, _)| own == name).map(|(_, text)| text.as_str())
+        let (_, text) = self.documents.iter().find(|(candidate, _)| candidate == name)?;
+        Some(text)
     }
 }
 
-/// The answer to a [`Listing`].
+/// One page of a listing, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: ListPage
 pub struct Page {
-    /// In order.
     pub entries: Vec<Entry>,
-    /// What stands for all keys that begin so, in order.
+    /// The common prefixes, each of which stands for all keys that begin with it.
     pub prefixes: Vec<String>,
-    /// There is more: `after` and `what` of the next page.
+    /// The key and the scope with which to ask for the next page, if there is one.
     pub next: Option<(String, Listed)>,
 }
 
-/// A version that was made or changed.
+/// A version that was created or changed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: StoredVersion
 pub struct Stored {
-    /// See there.
     pub version: VersionId,
-    /// When it was put.
+    /// When the version was put.
     pub modified_ms: u64,
-    /// See there.
     pub expiry: Option<Expiry>,
 }
 
-/// What a deletion has done.
+/// The result of a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: DeletedVersion
 pub struct Deleted {
     /// The version that was named, or the new delete marker.
     pub version: Option<VersionId>,
-    /// That is a delete marker.
+    /// That version is a delete marker.
     pub is_marker: bool,
 }
 
-/// See [`Op`].
+/// The result of an [`Op`](crate::Op) that has succeeded.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reply {
     Done,
@@ -89,19 +92,20 @@ pub enum Reply {
     Buckets(Vec<Bucket>),
     AccessKeys(Vec<AccessKey>),
     Usage(Usage),
-    /// Data is written under the mark's hold.
+    /// The gateway writes to these addresses under the mark's hold number.
     Reserved {
         address: u64,
         mark: Mark,
     },
-    /// Those that are gone.
+    /// All reservations were renewed, except for those in `lost`, which have ended.
     Renewed {
         lost: Vec<Reservation>,
         mark: Mark,
     },
 }
 
-macro_rules! replies {
+/// Converts a reply into the type that its operation returns. Any other variant comes from a leader of another release.
+macro_rules! impl_try_from_reply {
     ($($kind:ty: $pattern:pat => $value:expr,)*) => {$(
         impl TryFrom<Reply> for $kind {
             type Error = Error;
@@ -116,15 +120,15 @@ macro_rules! replies {
     )*};
 }
 
-replies! {
+impl_try_from_reply! {
     (): Reply::Done => (),
-    Begun: Reply::Begun(it) => *it,
-    Page: Reply::Page(it) => it,
-    Stored: Reply::Stored(it) => it,
-    Deleted: Reply::Deleted(it) => it,
-    UploadId: Reply::Upload(it) => it,
-    Vec<Part>: Reply::Parts(it) => it,
-    Vec<Bucket>: Reply::Buckets(it) => it,
-    Vec<AccessKey>: Reply::AccessKeys(it) => it,
-    Usage: Reply::Usage(it) => it,
+    Begun: Reply::Begun(reply) => *reply,
+    Page: Reply::Page(page) => page,
+    Stored: Reply::Stored(version) => version,
+    Deleted: Reply::Deleted(version) => version,
+    UploadId: Reply::Upload(id) => id,
+    Vec<Part>: Reply::Parts(parts) => parts,
+    Vec<Bucket>: Reply::Buckets(buckets) => buckets,
+    Vec<AccessKey>: Reply::AccessKeys(keys) => keys,
+    Usage: Reply::Usage(usage) => usage,
 }

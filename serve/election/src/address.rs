@@ -7,7 +7,7 @@
 //! lag. The proof is the reply to a claim, if the lease has not lapsed and no release was sent since that claim.
 
 use crate::peers::Peers;
-use crate::{Bug, HAND_OVER_MS, Host, LEASE_MS, RENEW_MS, Record, Situation, Ticket};
+use crate::{Bug, HAND_OVER_MS, Host, LEASE_MS, RENEW_MS, Record, StepContext, Ticket};
 use placement::files::{ADDRESS_HOLDER, Network};
 use reactor::Mono;
 use std::collections::BTreeMap;
@@ -41,6 +41,32 @@ struct Candidacy {
     retry_at: Mono,
 }
 
+impl Candidacy {
+    fn unverified() -> Self {
+        Self { has_link: true, ..Self::default() }
+    }
+
+    fn verified() -> Self {
+        Self { is_verified: true, ..Self::unverified() }
+    }
+
+    /// Sends the next probe, or evaluates the series after its last one.
+    fn probe(&mut self, now: Mono, host: &mut dyn Host) {
+        let is_complete = self.probes_sent == PROBES;
+        let result = if is_complete { host.finish_probes() } else { host.send_probe() };
+
+        match result {
+            Ok(()) if is_complete => *self = Self::verified(),
+            Ok(()) => self.probes_sent += 1,
+            Err(why) => {
+                self.probes_sent = 0;
+                self.failure = Some(why);
+                self.retry_at = now.plus_ms(PROBE_RETRY_MS);
+            }
+        }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct AddressElection {
     address: Option<IpAddr>,
@@ -61,7 +87,8 @@ impl AddressElection {
 
     /// A service that has failed to add the address still tries when that is free, but no other gives way to it.
     pub(crate) fn candidate_for(&self) -> Option<IpAddr> {
-        self.address.filter(|_| self.candidacy.is_verified && self.candidacy.failure.is_none())
+        let is_candidate = self.candidacy.is_verified && self.candidacy.failure.is_none();
+        if is_candidate { self.address } else { None }
     }
 
     pub(crate) fn is_added(&self) -> bool {
@@ -69,7 +96,9 @@ impl AddressElection {
     }
 
     pub(crate) fn on_applied(&mut self, ticket: Ticket) {
-        self.is_granted |= self.claims.remove(&ticket).is_some();
+        if self.claims.remove(&ticket).is_some() {
+            self.is_granted = true;
+        }
     }
 
     pub(crate) fn revoke_grant(&mut self) {
@@ -81,62 +110,63 @@ impl AddressElection {
         self.revoke_grant();
     }
 
-    pub(crate) fn step(&mut self, situation: &Situation<'_>, host: &mut dyn Host) {
-        let wanted = situation.peers.address.filter(|_| situation.own.is_gateway());
+    pub(crate) fn step(&mut self, context: &StepContext<'_>, host: &mut dyn Host) {
+        let wanted = if context.own.is_gateway() { context.peers.address } else { None };
         let address = wanted.map(|network| network.address);
         if address != self.address {
             self.remove(host);
             *self = Self { address, ..Self::default() };
         }
+
         if let Some(wanted) = wanted {
-            self.check_link(wanted, situation, host);
-            self.verify(wanted.address, situation, host);
+            self.check_link(wanted, context, host);
+            self.verify(wanted.address, context, host);
         }
 
-        let gives_way = self.compare_with_candidates(situation);
-        if gives_way || !self.candidacy.is_verified || situation.now < self.candidacy.retry_at {
+        let should_yield = self.compare_with_candidates(context);
+        if should_yield || !self.candidacy.is_verified || context.now < self.candidacy.retry_at {
             self.remove(host);
-            if self.is_granted || situation.is_tick {
-                self.release(situation.peers, host);
+            if self.is_granted || context.is_tick {
+                self.release(context.peers, host);
             }
             return;
         }
 
-        if situation.planted.has(Bug::WatchGrantsAddress) {
-            self.is_granted = situation.has_lease && situation.peers.own_claim().is_some();
+        if context.planted.has(Bug::WatchGrantsAddress) {
+            self.is_granted = context.has_lease && context.peers.own_claim().is_some();
         }
-        self.claim(situation, host);
+        self.claim(context, host);
         if !self.is_granted {
             self.remove(host);
-        } else if situation.is_tick || !self.is_added() {
-            self.hold(situation, host);
+        } else if context.is_tick || !self.is_added() {
+            self.hold(context, host);
         }
     }
 
-    fn check_link(&mut self, wanted: Network, situation: &Situation<'_>, host: &mut dyn Host) {
-        if situation.planted.has(Bug::CarrierIgnored) && self.is_added() {
+    fn check_link(&mut self, wanted: Network, context: &StepContext<'_>, host: &mut dyn Host) {
+        if context.planted.has(Bug::CarrierIgnored) && self.is_added() {
             return;
         }
-        if !situation.is_tick {
+        if !context.is_tick {
             return;
         }
+
         match host.select_link(wanted) {
             Ok(()) if self.candidacy.has_link => {}
-            Ok(()) => self.candidacy = Candidacy { has_link: true, ..Candidacy::default() },
+            Ok(()) => self.candidacy = Candidacy::unverified(),
             Err(why) => self.candidacy = Candidacy { failure: Some(why), ..Candidacy::default() },
         }
     }
 
     /// Another candidate's word is enough, so a takeover neither waits for probes nor takes the last holder for a stranger.
-    fn verify(&mut self, address: IpAddr, situation: &Situation<'_>, host: &mut dyn Host) {
-        let Situation { now, peers, .. } = *situation;
+    fn verify(&mut self, address: IpAddr, context: &StepContext<'_>, host: &mut dyn Host) {
+        let StepContext { now, peers, .. } = *context;
         let candidacy = &mut self.candidacy;
         if !candidacy.has_link || candidacy.is_verified {
             return;
         }
-        let verified = Candidacy { has_link: true, is_verified: true, ..Candidacy::default() };
-        if situation.planted.has(Bug::ProbesSkipped) {
-            *candidacy = verified;
+        if context.planted.has(Bug::ProbesSkipped) {
+            *candidacy = Candidacy::verified();
             return;
         }
 
@@ -144,63 +174,50 @@ impl AddressElection {
         if is_vouched_for || peers.claim.is_some() {
             // The holder may have answered, so these probes prove nothing.
             let _ = host.finish_probes();
-            *candidacy = Candidacy { is_verified: is_vouched_for, ..verified };
-            if !is_vouched_for {
-                // A holder that stops goes on answering during its handover.
-                candidacy.retry_at = now.plus_ms(HAND_OVER_MS + RENEW_MS);
-            }
-            return;
-        }
-        if !situation.is_tick || now < candidacy.retry_at {
-            return;
-        }
 
-        let is_last = candidacy.probes_sent == PROBES;
-        let result = if is_last { host.finish_probes() } else { host.send_probe() };
-        match result {
-            Ok(()) if is_last => *candidacy = verified,
-            Ok(()) => candidacy.probes_sent += 1,
-            Err(why) => {
-                candidacy.probes_sent = 0;
-                candidacy.failure = Some(why);
-                candidacy.retry_at = now.plus_ms(PROBE_RETRY_MS);
+            if is_vouched_for {
+                *candidacy = Candidacy::verified();
+            } else {
+                // A holder that stops goes on answering during its handover.
+                let retry_at = now.plus_ms(HAND_OVER_MS + RENEW_MS);
+                *candidacy = Candidacy { retry_at, ..Candidacy::unverified() };
             }
+        } else if context.is_tick && now >= candidacy.retry_at {
+            candidacy.probe(now, host);
         }
     }
 
     /// Returns whether to leave the address to a candidate that answers more.
-    fn compare_with_candidates(&mut self, situation: &Situation<'_>) -> bool {
+    fn compare_with_candidates(&mut self, context: &StepContext<'_>) -> bool {
         let Some(address) = self.address else { return false };
-        if situation.planted.has(Bug::NeverYields) && self.is_added() {
+        if context.planted.has(Bug::NeverYields) && self.is_added() {
             return false;
         }
-        let weight = |record: &Record| {
-            record.gaps(address, situation.volumes.iter().map(|(image, it)| (*image, &it.options))).weight()
-        };
 
-        let own = weight(situation.own);
-        if !situation
-            .peers
-            .others
-            .values()
-            .any(|other| other.is_candidate_for(address) && weight(other) < own)
-        {
+        let gaps_of = |record: &Record| {
+            let volumes = context.volumes.iter().map(|(image, volume)| (*image, &volume.options));
+            record.gaps(address, volumes).weight()
+        };
+        let own_gaps = gaps_of(context.own);
+        let mut rivals = context.peers.others.values().filter(|other| other.is_candidate_for(address));
+        if !rivals.any(|rival| gaps_of(rival) < own_gaps) {
             self.outranked_since = None;
             return false;
         }
-        let since = *self.outranked_since.get_or_insert(situation.now);
-        !self.is_added() || situation.now >= since.plus_ms(YIELD_AFTER_MS)
+
+        let since = *self.outranked_since.get_or_insert(context.now);
+        !self.is_added() || context.now >= since.plus_ms(YIELD_AFTER_MS)
     }
 
     /// An own claim without a grant is written again. Its new revision also defeats a release that is still in flight.
-    fn claim(&mut self, situation: &Situation<'_>, host: &mut dyn Host) {
-        let Situation { now, peers, .. } = *situation;
+    fn claim(&mut self, context: &StepContext<'_>, host: &mut dyn Host) {
+        let StepContext { now, peers, .. } = *context;
         let revision = match peers.own_claim() {
             None if peers.claim.is_none() => Revision(0),
             Some(revision) if !self.is_granted => revision,
             _ => return,
         };
-        if !situation.has_lease || now < self.claim_at {
+        if !context.has_lease || now < self.claim_at {
             return;
         }
 
@@ -210,6 +227,7 @@ impl AddressElection {
             compares: vec![Compare::ModRevision { key: key.clone(), revision }],
             writes: vec![Write::Put { key, value, lease: Some(peers.session.0) }],
         });
+
         self.claims.retain(|_, sent| now < sent.plus_ms(LEASE_MS));
         self.claims.insert(ticket, now);
         self.claim_at = now.plus_ms(RENEW_MS);
@@ -227,9 +245,13 @@ impl AddressElection {
         }
     }
 
-    fn hold(&mut self, situation: &Situation<'_>, host: &mut dyn Host) {
+    fn hold(&mut self, context: &StepContext<'_>, host: &mut dyn Host) {
         assert!(self.candidacy.has_link, "an address is verified only on a selected link");
-        let announcements = if situation.planted.has(Bug::AnnouncedOnce) { 1 } else { ANNOUNCEMENTS };
+
+        let mut announcements = ANNOUNCEMENTS;
+        if context.planted.has(Bug::AnnouncedOnce) {
+            announcements = 1;
+        }
 
         self.renewals += 1;
         let mut result = host.add_address();
@@ -238,17 +260,18 @@ impl AddressElection {
         }
 
         if result.is_err() {
-            self.candidacy.retry_at = situation.now.plus_ms(ADD_RETRY_MS);
+            self.candidacy.retry_at = context.now.plus_ms(ADD_RETRY_MS);
             self.remove(host);
-            self.release(situation.peers, host);
+            self.release(context.peers, host);
         }
-        if !situation.planted.has(Bug::FailedCandidateStays) {
+        if !context.planted.has(Bug::FailedCandidateStays) {
             self.candidacy.failure = result.err();
         }
     }
 
     fn remove(&mut self, host: &mut dyn Host) {
-        if std::mem::take(&mut self.renewals) > 0 {
+        if self.is_added() {
+            self.renewals = 0;
             host.remove_address();
         }
     }

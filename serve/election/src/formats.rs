@@ -4,11 +4,10 @@
 //! after it was last seen. Such a service may also have left unseen, before this one started or while it was cut off. So nothing is
 //! migrated for a grace period after those times, except for new volumes, which no absent service has ever led.
 
-use crate::{Bug, Situation};
+use crate::{Bug, StepContext};
 use meta::services::FIRST_FORMAT;
 use placement::files::Kind;
-use reactor::Mono;
-use reactor::Planted;
+use reactor::{Mono, Planted};
 use std::collections::BTreeMap;
 use wire::ImageId;
 
@@ -36,22 +35,34 @@ impl FormatGate {
         }
     }
 
-    pub(crate) fn step(&mut self, situation: &Situation<'_>) {
-        let Situation { now, own, peers, volumes, .. } = *situation;
+    pub(crate) fn step(&mut self, context: &StepContext<'_>) {
+        self.update_limits(context);
+        self.update_allowed(context);
+    }
+
+    fn update_limits(&mut self, context: &StepContext<'_>) {
+        let StepContext { now, peers, .. } = *context;
         let grace_end = now.plus_ms(self.grace_ms);
 
         self.limits.retain(|_, until| now < *until);
-        if situation.planted.has(Bug::RestartOverlooked) {
+        if context.planted.has(Bug::RestartOverlooked) {
             self.limits.clear();
         }
+
         for kind in Kind::ALL {
             for other in peers.others.values().filter(|other| other.may_lead(*kind)) {
                 self.limits.insert((*kind, other.format(*kind)), grace_end);
             }
         }
+    }
+
+    fn update_allowed(&mut self, context: &StepContext<'_>) {
+        let StepContext { now, own, peers, volumes, .. } = *context;
+        let grace_end = now.plus_ms(self.grace_ms);
 
         self.new_until.retain(|image, until| now < *until && volumes.contains_key(image));
         self.allowed.clear();
+
         for (image, volume) in volumes {
             if !peers.was_ever_held(*image) {
                 self.new_until.insert(*image, grace_end);
@@ -90,7 +101,7 @@ mod tests {
     /// The formats of both volumes, at a service that can lead 4 and 5.
     fn allowed(gate: &mut FormatGate, peers: &Peers, now_ms: u64) -> [u32; 2] {
         let volume = |(image, kind)| (image, Volume { kind, options: Default::default(), can_lead: true });
-        gate.step(&Situation {
+        gate.step(&StepContext {
             now: Mono(0).plus_ms(now_ms),
             is_tick: true,
             has_lease: true,

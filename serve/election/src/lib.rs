@@ -20,8 +20,7 @@ use formats::FormatGate;
 use leaders::LeaderElection;
 use peers::Peers;
 use placement::files::{FsOptions, Kind, Network, service_key};
-use reactor::Mono;
-use reactor::Planted;
+use reactor::{Mono, Planted};
 use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
 use wire::{ImageId, SessionId};
@@ -35,7 +34,7 @@ pub const STEP_MS: u64 = 100;
 /// How long a service that stops waits for another to take its address.
 const HAND_OVER_MS: u64 = 500;
 
-/// Names a request to the metadata.
+/// Identifies a request to the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ticket(pub u64);
 
@@ -64,11 +63,9 @@ pub trait Host {
 /// A file system or a store.
 #[derive(Clone, Debug)]
 pub struct Volume {
-    /// Which of the two.
     pub kind: Kind,
-    /// What is set for it.
     pub options: FsOptions,
-    /// This service has all that it needs to lead it.
+    /// This service has all that it needs to lead the volume.
     pub can_lead: bool,
 }
 
@@ -76,7 +73,7 @@ pub struct Volume {
 pub type Volumes = BTreeMap<ImageId, Volume>;
 
 /// What all decisions of one step are based on.
-struct Situation<'a> {
+struct StepContext<'a> {
     now: Mono,
     /// This step renews the lease.
     is_tick: bool,
@@ -133,7 +130,10 @@ impl Election {
 
         match (self.renewals.remove(&ticket), reply) {
             (Some(sent), MetaReply::Lease { ttl_ms: 1.. }) => {
-                let start = if self.planted.has(Bug::LeaseCountedFromReply) { now } else { sent };
+                let mut start = sent;
+                if self.planted.has(Bug::LeaseCountedFromReply) {
+                    start = now;
+                }
                 self.lease_until = self.lease_until.max(start.plus_ms(LEASE_MS));
             }
             (None, MetaReply::Applied { .. }) => self.address.on_applied(ticket),
@@ -151,13 +151,14 @@ impl Election {
         if now < self.lease_until {
             return;
         }
+
         self.formats.on_lapse(now, self.planted);
         if !self.planted.has(Bug::AddressOutlivesLease) {
             self.address.forget_claims();
         }
     }
 
-    /// Decides. `own` is what the service knows of itself; `None` until it has read the metadata.
+    /// Makes all decisions that are due. `own` is what the service knows of itself, or `None` until it has read the metadata.
     pub fn step(&mut self, now: Mono, own: Option<Record>, volumes: &Volumes, host: &mut dyn Host) {
         if self.leave_by.is_some() {
             return;
@@ -173,8 +174,9 @@ impl Election {
             self.formats.on_lapse(now, self.planted);
             return;
         };
+
         let has_lease = now < self.lease_until;
-        let situation = Situation {
+        let context = StepContext {
             now,
             is_tick,
             has_lease,
@@ -183,9 +185,9 @@ impl Election {
             volumes,
             planted: self.planted,
         };
-        self.formats.step(&situation);
-        self.leaders.step(&situation, host);
-        self.address.step(&situation, host);
+        self.formats.step(&context);
+        self.leaders.step(&context, host);
+        self.address.step(&context, host);
 
         if is_tick && has_lease {
             self.publish(own, host);
@@ -244,9 +246,11 @@ impl Election {
 
     /// Whether the handover is done, or has taken too long.
     pub fn has_left(&self, now: Mono) -> bool {
-        let has_heir = self.peers.others.values().any(Record::is_gateway);
+        let has_successor = self.peers.others.values().any(Record::is_gateway);
         let is_taken = self.peers.claim.is_some() && self.peers.own_claim().is_none();
-        let is_done = self.peers.published.is_none() && (!self.address.is_added() || !has_heir || is_taken);
+        let is_address_handed_over = !self.address.is_added() || !has_successor || is_taken;
+
+        let is_done = self.peers.published.is_none() && is_address_handed_over;
         self.leave_by.is_some_and(|deadline| is_done || now >= deadline)
     }
 }

@@ -12,7 +12,7 @@ pub(crate) struct Peers {
     pub session: SessionId,
     /// This service's own record.
     pub published: Option<Record>,
-    /// Those of the other services, by key.
+    /// The records of the other services, by key.
     pub others: BTreeMap<String, Record>,
     pub leader_hosts: BTreeMap<ImageId, String>,
     pub address: Option<Network>,
@@ -21,11 +21,12 @@ pub(crate) struct Peers {
     hold_keys: BTreeSet<String>,
 }
 
+/// A record that this release cannot read counts as absent.
 fn parse<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<T> {
     serde_json::from_str(&item?.value).ok()
 }
 
-fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     match value {
         Some(value) => map.insert(key, value),
         None => map.remove(&key),
@@ -47,7 +48,7 @@ impl Peers {
 
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) {
         if let Some(image) = files::parse_leader_key(name) {
-            set(&mut self.leader_hosts, image, parse::<Leader>(item).map(|leader| leader.host));
+            insert_or_remove(&mut self.leader_hosts, image, parse::<Leader>(item).map(|leader| leader.host));
         } else if name.starts_with(key::HOLDS) {
             match item {
                 Some(_) => self.hold_keys.insert(name.to_owned()),
@@ -60,7 +61,7 @@ impl Peers {
         } else if name == files::service_key(self.session) {
             self.published = parse(item);
         } else if name.starts_with(files::SERVICES) {
-            set(&mut self.others, name.to_owned(), parse(item));
+            insert_or_remove(&mut self.others, name.to_owned(), parse(item));
         }
     }
 
@@ -75,6 +76,7 @@ impl Peers {
     /// The revision of the claim on the address, if it is this service's.
     pub(crate) fn own_claim(&self) -> Option<Revision> {
         let claim = self.claim.as_ref()?;
-        (parse(Some(claim)) == Some(self.session)).then_some(claim.mod_revision)
+        let holder: SessionId = parse(Some(claim))?;
+        if holder == self.session { Some(claim.mod_revision) } else { None }
     }
 }

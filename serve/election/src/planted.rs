@@ -1,6 +1,6 @@
 //! Deliberate bugs, for proving that the simulator sees them.
 
-/// One that `reactor::Planted` can switch on.
+/// A bug that `reactor::Planted` can switch on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// The lease is counted from the arrival of a renewal's reply.
@@ -30,7 +30,6 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All of them.
     pub const ALL: &[Self] = &[
         Self::LeaseCountedFromReply,
         Self::AddressOutlivesLease,

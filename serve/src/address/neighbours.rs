@@ -16,16 +16,20 @@ const ND_NEIGHBOR_ADVERT: u8 = 136;
 const ND_NA_FLAG_OVERRIDE: u8 = 0x20;
 const ND_OPT_SOURCE_LINKADDR: u8 = 1;
 const ND_OPT_TARGET_LINKADDR: u8 = 2;
+/// The bytes before a message's target: type, code, checksum and flags.
+const ND_HEADER_BYTES: usize = 8;
+/// The length of an option with an Ethernet address, in units.
+const ND_OPT_LINKADDR_UNITS: u8 = 1;
 /// The unit of an option's length.
 const ND_OPT_UNIT_BYTES: usize = 8;
-/// Neighbours drop messages with any other.
+/// Neighbours drop messages with any other hop limit.
 const ND_HOP_LIMIT: libc::c_int = 255;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// An address's solicited-node group is this prefix with its own last 24 bits.
 const SOLICITED_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
 const SOLICITED_MASK: u128 = 0xff_ffff;
 
-/// Packets that are read at once: more than a socket's buffer holds.
+/// The most packets that are read at once, which is more than a socket's buffer holds.
 const PACKETS_MAX: usize = 4096;
 const PACKET_BYTES_MAX: usize = 1500;
 
@@ -53,11 +57,16 @@ fn arp_owner(packet: &[u8], ip: Ipv4Addr) -> Option<MacAddress> {
 
 /// The machine that a neighbour advertisement names for this address. The answer to a multicast always names one.
 fn advertised_owner(packet: &[u8], ip: Ipv6Addr) -> Option<MacAddress> {
-    let ([ND_NEIGHBOR_ADVERT, ..], rest) = packet.split_first_chunk::<8>()? else { return None };
+    let ([ND_NEIGHBOR_ADVERT, ..], rest) = packet.split_first_chunk::<ND_HEADER_BYTES>()? else {
+        return None;
+    };
     let mut options = rest.strip_prefix(&ip.octets())?;
+
     loop {
         match options {
-            [ND_OPT_TARGET_LINKADDR, 1, mac @ ..] => return mac.first_chunk().copied().map(MacAddress),
+            [ND_OPT_TARGET_LINKADDR, ND_OPT_LINKADDR_UNITS, mac @ ..] => {
+                return mac.first_chunk().copied().map(MacAddress);
+            }
             [_, units @ 1..=u8::MAX, ..] => {
                 options = options.get(usize::from(*units) * ND_OPT_UNIT_BYTES..)?
             }
@@ -84,24 +93,30 @@ fn arp_broadcast(interface: u32) -> libc::sockaddr_ll {
 
 fn open_arp(interface: u32) -> io::Result<OwnedFd> {
     let socket = net::socket_with(AddressFamily::PACKET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
-    let at = arp_broadcast(interface);
+
+    let address = arp_broadcast(interface);
     // SAFETY: the pointer is valid for the length that goes with it.
-    let returned = unsafe { libc::bind(socket.as_raw_fd(), (&raw const at).cast(), size_of_val(&at) as u32) };
-    os_result(returned as isize).map(|()| socket)
+    let returned =
+        unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), size_of_val(&address) as u32) };
+    os_result(returned as isize)?;
+    Ok(socket)
 }
 
 fn open_icmpv6() -> io::Result<OwnedFd> {
     let socket =
         net::socket_with(AddressFamily::INET6, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::ICMPV6))?;
-    for (option, value) in [(libc::IPV6_MULTICAST_HOPS, ND_HOP_LIMIT), (libc::IPV6_MULTICAST_LOOP, 0)] {
-        let len = size_of_val(&value) as u32;
-        // SAFETY: the pointer is valid for the length that goes with it.
-        let returned = unsafe {
-            libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IPV6, option, (&raw const value).cast(), len)
-        };
-        os_result(returned as isize)?;
-    }
+    set_ipv6_option(&socket, libc::IPV6_MULTICAST_HOPS, ND_HOP_LIMIT)?;
+    set_ipv6_option(&socket, libc::IPV6_MULTICAST_LOOP, 0)?;
     Ok(socket)
+}
+
+fn set_ipv6_option(socket: &OwnedFd, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
+    let len = size_of_val(&value) as u32;
+    // SAFETY: the pointer is valid for the length that goes with it.
+    let returned = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IPV6, option, (&raw const value).cast(), len)
+    };
+    os_result(returned as isize)
 }
 
 /// Talks about one address to the neighbours of one interface.
@@ -159,11 +174,14 @@ impl NeighbourSocket {
                 Err(Errno::AGAIN) => break,
                 received => received?,
             };
+
             let owner = match self.ip {
                 IpAddr::V4(ip) => arp_owner(&buffer[..len], ip),
                 IpAddr::V6(ip) => advertised_owner(&buffer[..len], ip),
             };
-            self.owner = self.owner.or(owner.filter(|mac| *mac != self.mac));
+            if self.owner.is_none() && owner != Some(self.mac) {
+                self.owner = owner;
+            }
         }
         Ok(())
     }
@@ -172,6 +190,7 @@ impl NeighbourSocket {
         let packet =
             [&ARP_HEADER[..], &ARP_REQUEST, &self.mac.0, &sender.octets(), &[0; MAC_BYTES], &target.octets()]
                 .concat();
+
         let to = arp_broadcast(self.interface);
         let to_len = size_of_val(&to) as u32;
         let fd = self.socket.as_raw_fd();
@@ -191,13 +210,10 @@ impl NeighbourSocket {
         option: u8,
     ) -> io::Result<()> {
         let header = [kind, 0, 0, 0, flags, 0, 0, 0];
-        let packet = [&header[..], &target.octets(), &[option, 1], &self.mac.0].concat();
-        net::sendto(
-            &self.socket,
-            &packet,
-            SendFlags::empty(),
-            &SocketAddrV6::new(group, 0, 0, self.interface),
-        )?;
+        let packet = [&header[..], &target.octets(), &[option, ND_OPT_LINKADDR_UNITS], &self.mac.0].concat();
+
+        let destination = SocketAddrV6::new(group, 0, 0, self.interface);
+        net::sendto(&self.socket, &packet, SendFlags::empty(), &destination)?;
         Ok(())
     }
 }

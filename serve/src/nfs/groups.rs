@@ -1,98 +1,145 @@
-//! The groups that this host knows for a user. A directory service may take long, so a thread asks it.
+//! A cache of the groups that this host knows for each user. A directory service may be slow, so a thread does the lookups.
 
 use files_gateway::Gateway;
 use files_protocol::Files;
 use reactor::Mono;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
+use std::mem::MaybeUninit;
 use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
+use std::task::Poll;
 
-/// Users that are remembered.
-const USERS_MAX: usize = 4096;
-/// Users that wait for the thread.
-const QUESTIONS_MAX: usize = 256;
-/// Groups of one user. Every request carries them to the leader.
+const CACHED_USERS_MAX: usize = 4096;
+const QUEUED_LOOKUPS_MAX: usize = 256;
+/// The most groups of one user. Every request carries them to the leader.
 const GROUPS_MAX: usize = 1024;
-/// After this time a user is looked up again; meanwhile the old answer counts.
-const FRESH_MS: u64 = 60_000;
-/// How long requests wait for a user's first answer.
-const PATIENCE_MS: u64 = 2_000;
+/// After this time a user is looked up again. The old result is used until the new one arrives.
+const REFRESH_AFTER_MS: u64 = 60_000;
+/// How long requests wait for a user's first result.
+const LOOKUP_TIMEOUT_MS: u64 = 2_000;
 const POLL_MS: u64 = 2;
-/// Room for a user's entry.
-const ENTRY_BYTES: usize = 64 << 10;
+/// The room for the strings of a `struct passwd`.
+const PASSWD_BUFFER_BYTES: usize = 64 << 10;
 
-type Found = Option<Vec<u32>>;
-
-struct Known {
-    asked: Mono,
-    /// `None` until the first answer.
-    found: Option<Found>,
+struct CacheEntry {
+    requested_at: Mono,
+    /// At least one lookup has ended.
+    is_resolved: bool,
+    groups: Option<Vec<u32>>,
 }
 
-struct Thread {
-    questions: SyncSender<u32>,
-    answers: Receiver<(u32, Found)>,
+struct LookupResult {
+    uid: u32,
+    groups: Option<Vec<u32>>,
+}
+
+struct Resolver {
+    requests: SyncSender<u32>,
+    results: Receiver<LookupResult>,
+}
+
+impl Resolver {
+    /// The thread ends when the resolver is dropped. Nobody joins it, since a directory service that hangs would hold up the stop.
+    fn start() -> std::io::Result<Self> {
+        let (requests, request_receiver) = sync_channel(QUEUED_LOOKUPS_MAX);
+        let (result_sender, results) = channel();
+
+        std::thread::Builder::new().name("groups".to_owned()).spawn(move || {
+            for uid in request_receiver {
+                let result = LookupResult { uid, groups: look_up_groups(uid) };
+                if result_sender.send(result).is_err() {
+                    break;
+                }
+            }
+        })?;
+        Ok(Self { requests, results })
+    }
 }
 
 #[derive(Default)]
-pub(super) struct Groups {
-    users: RefCell<BTreeMap<u32, Known>>,
-    /// Started by the first question.
-    thread: OnceCell<Option<Thread>>,
+pub(super) struct GroupCache {
+    entries: RefCell<BTreeMap<u32, CacheEntry>>,
+    /// The first lookup starts the resolver.
+    resolver: OnceCell<std::io::Result<Resolver>>,
 }
 
-impl Groups {
-    pub(super) async fn of(&self, gateway: &Gateway, uid: u32) -> Found {
-        let thread = self.thread.get_or_init(start).as_ref()?;
+impl GroupCache {
+    /// Returns `None` if the host does not know the user, or cannot find out in time.
+    pub(super) async fn resolve(&self, gateway: &Gateway, uid: u32) -> Option<Vec<u32>> {
+        let Ok(resolver) = self.resolver.get_or_init(Resolver::start) else { return None };
+
         loop {
-            match self.look(thread, uid, gateway.now()) {
-                Some(found) => return found,
-                None => gateway.sleep(POLL_MS).await,
+            let now = gateway.now();
+            self.collect_results(resolver);
+            self.request_if_stale(resolver, uid, now);
+
+            match self.cached_groups(uid, now) {
+                Poll::Ready(groups) => return groups,
+                Poll::Pending => gateway.sleep(POLL_MS).await,
             }
         }
     }
 
-    /// `None`: an answer is worth waiting for.
-    fn look(&self, thread: &Thread, uid: u32, now: Mono) -> Option<Found> {
-        let mut users = self.users.borrow_mut();
-        for (uid, found) in thread.answers.try_iter() {
-            users.entry(uid).and_modify(|known| known.found = Some(found));
+    fn collect_results(&self, resolver: &Resolver) {
+        let mut entries = self.entries.borrow_mut();
+        for result in resolver.results.try_iter() {
+            if let Some(entry) = entries.get_mut(&result.uid) {
+                entry.is_resolved = true;
+                entry.groups = result.groups;
+            }
         }
-        if users.get(&uid).is_none_or(|known| now >= known.asked.plus_ms(FRESH_MS))
-            && thread.questions.try_send(uid).is_ok()
+    }
+
+    fn request_if_stale(&self, resolver: &Resolver, uid: u32, now: Mono) {
+        let mut entries = self.entries.borrow_mut();
+        if entries.get(&uid).is_some_and(|entry| now < entry.requested_at.plus_ms(REFRESH_AFTER_MS)) {
+            return;
+        }
+
+        // If the queue is full, the user's next request tries again.
+        if resolver.requests.try_send(uid).is_err() {
+            return;
+        }
+
+        if entries.len() >= CACHED_USERS_MAX
+            && let Some((&oldest, _)) = entries.iter().min_by_key(|(_, entry)| entry.requested_at)
         {
-            if users.len() >= USERS_MAX
-                && let Some((&oldest, _)) = users.iter().min_by_key(|(_, known)| known.asked)
-            {
-                users.remove(&oldest);
-            }
-            users.entry(uid).or_insert(Known { asked: now, found: None }).asked = now;
+            entries.remove(&oldest);
         }
-        match users.get(&uid) {
-            Some(Known { found: None, asked }) if now < asked.plus_ms(PATIENCE_MS) => None,
-            known => Some(known.and_then(|known| known.found.clone()?)),
+
+        let entry =
+            entries.entry(uid).or_insert(CacheEntry { requested_at: now, is_resolved: false, groups: None });
+        entry.requested_at = now;
+    }
+
+    /// Returns `Pending` while the first result is worth waiting for.
+    fn cached_groups(&self, uid: u32, now: Mono) -> Poll<Option<Vec<u32>>> {
+        let entries = self.entries.borrow();
+        let Some(entry) = entries.get(&uid) else { return Poll::Ready(None) };
+
+        if !entry.is_resolved && now < entry.requested_at.plus_ms(LOOKUP_TIMEOUT_MS) {
+            return Poll::Pending;
         }
+        Poll::Ready(entry.groups.clone())
     }
 }
 
-/// The thread ends when its questions do. Nobody waits for that: a directory service that hangs would hold up the stop.
-fn start() -> Option<Thread> {
-    let ((questions, asked), (answer, answers)) = (sync_channel(QUESTIONS_MAX), channel());
-    let work = move || asked.into_iter().try_for_each(|uid| answer.send((uid, look_up(uid))));
-    std::thread::Builder::new().name("groups".to_owned()).spawn(work).ok()?;
-    Some(Thread { questions, answers })
-}
-
-fn look_up(uid: u32) -> Found {
-    let mut text = vec![0; ENTRY_BYTES];
-    let (mut entry, mut found) = (std::mem::MaybeUninit::<libc::passwd>::uninit(), std::ptr::null_mut());
+fn look_up_groups(uid: u32) -> Option<Vec<u32>> {
+    let mut strings = vec![0; PASSWD_BUFFER_BYTES];
+    let mut passwd = MaybeUninit::<libc::passwd>::uninit();
+    let mut result = std::ptr::null_mut();
     // SAFETY: all pointers are to live memory of the sizes that are given.
-    unsafe { libc::getpwuid_r(uid, entry.as_mut_ptr(), text.as_mut_ptr(), text.len(), &raw mut found) };
-    // SAFETY: it is null, or points to `entry`, which is filled then.
-    let user = unsafe { found.as_ref() }?;
-    let (mut groups, mut count) = (vec![user.pw_gid; GROUPS_MAX], GROUPS_MAX as libc::c_int);
-    // SAFETY: the name lies in `text`, and `count` says how much room there is. Of more groups the first are stored.
+    unsafe {
+        libc::getpwuid_r(uid, passwd.as_mut_ptr(), strings.as_mut_ptr(), strings.len(), &raw mut result)
+    };
+    // SAFETY: `result` is null, or points to `passwd`, which is initialised then.
+    let user = unsafe { result.as_ref() }?;
+
+    let mut groups = vec![user.pw_gid; GROUPS_MAX];
+    let mut count = GROUPS_MAX as libc::c_int;
+    // SAFETY: the name lies in `strings`, and `count` says how much room there is. Groups beyond that are left out.
     unsafe { libc::getgrouplist(user.pw_name, user.pw_gid, groups.as_mut_ptr(), &raw mut count) };
+
     groups.truncate(usize::try_from(count).ok()?);
     groups.shrink_to_fit();
     Some(groups)

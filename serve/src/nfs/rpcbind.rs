@@ -1,4 +1,4 @@
-//! Telling the host's own rpcbind where our programs are, when it has the portmapper's port.
+//! Registers the service's RPC programs with the host's own rpcbind (RFC 1833), when that has the portmapper's port.
 
 use files_nfs::portmap::{SERVED, write_mapping};
 use files_nfs::xdr::Writer;
@@ -8,58 +8,94 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-const PORT: u16 = 111;
-/// It takes registrations only here, not by TCP.
-const SOCKET: &str = "/run/rpcbind.sock";
-const PATIENCE: Duration = Duration::from_secs(1);
-const SET: u32 = 1;
-const UNSET: u32 = 2;
-const DUMP: u32 = 4;
+const RPCB_PORT: u16 = 111;
+const RPCBVERS: u32 = 3;
+const RPCBPROC_SET: u32 = 1;
+const RPCBPROC_UNSET: u32 = 2;
+const RPCBPROC_DUMP: u32 = 4;
+const XDR_TRUE: [u8; 4] = 1u32.to_be_bytes();
 
-/// What rpcbind lists for us, until this is dropped.
-pub(super) struct Registration(Vec<Vec<u8>>);
+/// rpcbind accepts registrations only on this socket, and not by TCP.
+const SOCKET_PATH: &str = "/run/rpcbind.sock";
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_BUFFER_BYTES: usize = 4096;
+/// Each connection carries only one call.
+const XID: u32 = 1;
 
-/// Leaves alone what another NFS server has registered.
+/// The mappings that rpcbind lists for this service, in XDR. Dropping it unregisters them.
+pub(super) struct Registration {
+    mappings: Vec<Vec<u8>>,
+}
+
+/// Fails, and replaces nothing, if another NFS server is registered.
 pub(super) fn register(portmap: SocketAddr, nfs: SocketAddr) -> io::Result<Registration> {
-    if portmap.port() != PORT {
+    if portmap.port() != RPCB_PORT {
         return Err(io::Error::other("that has another port"));
     }
-    let also_v4 = nfs.is_ipv6() && nfs.ip().is_unspecified();
-    let addresses = [Some(nfs), also_v4.then(|| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), nfs.port()))];
-    let mut made = Registration(Vec::new());
-    for (at, program) in addresses.into_iter().flatten().flat_map(|at| SERVED.map(|program| (at, program))) {
-        let mapping = write_mapping(&mut Writer::new(), program, at).to_vec();
-        // An earlier run that was killed has left the same.
-        let is_listed = ask(SET, &mapping)? == 1u32.to_be_bytes()
-            || ask(DUMP, &[])?.windows(mapping.len()).any(|listed| listed == mapping);
-        if !is_listed {
-            return Err(io::Error::other("it refuses, or lists another NFS server"));
-        }
-        made.0.push(mapping);
+
+    // The wildcard of IPv6 also accepts IPv4, which rpcbind lists separately.
+    let mut addresses = vec![nfs];
+    if nfs.is_ipv6() && nfs.ip().is_unspecified() {
+        addresses.push(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), nfs.port()));
     }
-    Ok(made)
+
+    let mut registration = Registration { mappings: Vec::new() };
+    for address in addresses {
+        for program in SERVED {
+            let mapping = write_mapping(&mut Writer::new(), program, address).to_vec();
+            set_mapping(&mapping)?;
+            registration.mappings.push(mapping);
+        }
+    }
+    Ok(registration)
+}
+
+fn set_mapping(mapping: &[u8]) -> io::Result<()> {
+    if call(RPCBPROC_SET, mapping)? == XDR_TRUE {
+        return Ok(());
+    }
+
+    // An earlier run that was killed may have left the same mapping.
+    let listing = call(RPCBPROC_DUMP, &[])?;
+    if listing.windows(mapping.len()).any(|listed| listed == mapping) {
+        return Ok(());
+    }
+    Err(io::Error::other("it refuses, or lists another NFS server"))
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        if let Err(error) = self.0.iter().try_for_each(|mapping| ask(UNSET, mapping).map(drop)) {
-            tracing::debug!("the host's rpcbind may still list this service: {error}");
+        for mapping in &self.mappings {
+            if let Err(error) = call(RPCBPROC_UNSET, mapping) {
+                tracing::debug!("the host's rpcbind may still list this service: {error}");
+                return;
+            }
         }
     }
 }
 
-fn ask(procedure: u32, mapping: &[u8]) -> io::Result<Vec<u8>> {
-    let mut socket = UnixStream::connect(SOCKET)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    socket.write_all(&rpc::call(1, [rpc::PORTMAP, 3, procedure], None, |out| {
-        _ = out.raw(mapping).bytes(b"")
-    }))?;
-    let (mut records, mut buffer) = (Records::default(), [0; 4096]);
+/// Calls a procedure of rpcbind, and returns its results in XDR.
+fn call(procedure: u32, mapping: &[u8]) -> io::Result<Vec<u8>> {
+    let request = rpc::call(XID, [rpc::PORTMAP, RPCBVERS, procedure], None, |out| {
+        // The last field of a `struct rpcb` is its owner, which rpcbind fills in itself.
+        out.raw(mapping).bytes(b"");
+    });
+
+    let mut socket = UnixStream::connect(SOCKET_PATH)?;
+    socket.set_read_timeout(Some(READ_TIMEOUT))?;
+    socket.write_all(&request)?;
+
+    let mut records = Records::default();
+    let mut buffer = [0; READ_BUFFER_BYTES];
     loop {
         let len = socket.read(&mut buffer)?;
-        let mut came = buffer.get(..len).filter(|_| len > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
-        if let Some(reply) = records.take(&mut came, RECORD_BYTES_MAX).map_err(io::Error::other)? {
-            return Ok(rpc::results(1, &reply).ok_or(io::ErrorKind::InvalidData)?.0.to_vec());
+        if len == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
+        if let Some(reply) = records.take(&mut &buffer[..len], RECORD_BYTES_MAX).map_err(io::Error::other)? {
+            let results = rpc::results(XID, &reply).ok_or(io::ErrorKind::InvalidData)?;
+            return Ok(results.0.to_vec());
         }
     }
 }

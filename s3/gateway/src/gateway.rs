@@ -1,0 +1,186 @@
+//! What all stores of a thread share, and the task that drives their hub from within Tokio.
+
+use crate::Store;
+use crate::buffers::BufferPool;
+use futures_util::future::LocalBoxFuture;
+use placement::files::Kind;
+use s3_protocol::{Call, Error, Reply};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::io::{Interest, unix::AsyncFd};
+use tokio::task::spawn_local;
+use tokio::time::{Instant, Sleep, sleep};
+use volume_client::{Hub, Protocol, Setup, WaitMode};
+use wire::ImageId;
+
+/// How often idle images are closed, and reservations are checked for renewal.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The protocol of stores, as the hub needs it.
+#[derive(Clone, Copy, Debug)]
+// RENAME: StoreProtocol
+pub struct Stores;
+
+impl Protocol for Stores {
+    type Call = Call;
+    type Reply = Reply;
+    type Error = Error;
+
+    const KIND: Kind = Kind::Store;
+    const VERSION: u8 = s3_protocol::VERSION;
+    const UNSUPPORTED: Error = Error::Unsupported;
+    const DENIED: Error = Error::Denied;
+    const READ_ONLY: Error = Error::ReadOnly;
+    const WAIT_MODE: WaitMode = WaitMode::EventFd;
+}
+
+pub(crate) struct ThreadState {
+    hub: RefCell<Hub<Stores>>,
+    pub buffers: BufferPool,
+    /// The waker of the task that drives the hub, while that sleeps.
+    driver: Cell<Option<Waker>>,
+    /// The tasks that the driver is to spawn.
+    deferred: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
+}
+
+impl ThreadState {
+    fn wake_driver(&self) {
+        if let Some(waker) = self.driver.take() {
+            waker.wake();
+        }
+    }
+
+    /// Lends the hub. What is submitted to it goes out in one batch, after the other ready tasks have run.
+    pub(crate) fn with_hub<R>(&self, call: impl FnOnce(&mut Hub<Stores>) -> R) -> R {
+        self.wake_driver();
+        call(&mut self.hub.borrow_mut())
+    }
+
+    /// Has the driver spawn a task. This is for destructors, which may run when the runtime is gone.
+    pub(crate) fn spawn_deferred(&self, task: impl Future<Output = ()> + 'static) {
+        self.deferred.borrow_mut().push(Box::pin(task));
+        self.wake_driver();
+    }
+
+    /// The name of a store, unless it is unknown or stopped.
+    pub(crate) fn name_if_running(&self, image: ImageId) -> Option<String> {
+        self.hub.borrow().catalog().find_running(image).map(|store| store.name.clone())
+    }
+}
+
+/// One thread's access to all stores of a cluster. Clones refer to the same gateway.
+#[derive(Clone)]
+pub struct Gateway {
+    thread: Rc<ThreadState>,
+    stores: Rc<RefCell<BTreeMap<ImageId, Store>>>,
+}
+
+impl Gateway {
+    /// Creates a gateway with this much memory for data, which is allocated when first used. Nothing happens unless `drive` runs.
+    pub fn start(setup: &Setup, buffer_bytes: usize) -> Result<Self, volume_client::Error> {
+        let thread = ThreadState {
+            hub: RefCell::new(Hub::start(setup)?),
+            buffers: BufferPool::new(buffer_bytes)?,
+            driver: Cell::new(None),
+            deferred: RefCell::default(),
+        };
+        Ok(Self { thread: Rc::new(thread), stores: Rc::default() })
+    }
+
+    pub fn store(&self, image: ImageId) -> Store {
+        let mut stores = self.stores.borrow_mut();
+        stores.entry(image).or_insert_with(|| Store::new(self.thread.clone(), image)).clone()
+    }
+
+    pub fn with_hub<R>(&self, call: impl FnOnce(&mut Hub<Stores>) -> R) -> R {
+        self.thread.with_hub(call)
+    }
+
+    /// Closes all images and gives back the unused addresses, as before an orderly shutdown.
+    pub async fn release(&self) {
+        let stores: Vec<Store> = self.stores.borrow().values().cloned().collect();
+        for store in stores {
+            store.release().await;
+        }
+    }
+
+    /// Drives the hub until its event loop fails. `each_turn` is called whenever the hub is woken, also by another thread.
+    pub async fn drive(
+        &self,
+        mut each_turn: impl FnMut(&mut Hub<Stores>),
+    ) -> Result<(), volume_client::Error> {
+        let event_fd = self.register_event_fd()?;
+        let mut timer = pin!(sleep(MAINTENANCE_INTERVAL));
+        let mut next_maintenance = Instant::now();
+
+        std::future::poll_fn(|context| {
+            // Tokio registers the waker only when a poll is pending.
+            while let Poll::Ready(Ok(mut readiness)) = event_fd.poll_read_ready(context) {
+                readiness.clear_ready();
+            }
+
+            for task in self.thread.deferred.take() {
+                spawn_local(task);
+            }
+
+            let now = Instant::now();
+            let mut hub = self.thread.hub.borrow_mut();
+            each_turn(&mut hub);
+
+            let mono = hub.event_loop.mono();
+            let hub_timeout = hub.flush(mono);
+            let loop_timeout = hub.event_loop.step()?;
+            let has_metadata_changed = hub.dispatch(mono);
+
+            if has_metadata_changed || now >= next_maintenance {
+                next_maintenance = now + MAINTENANCE_INTERVAL;
+                self.maintain(&mut hub, now);
+            }
+
+            let timeout = hub_timeout.min(loop_timeout).min(MAINTENANCE_INTERVAL);
+            if timeout.is_zero() {
+                context.waker().wake_by_ref();
+            } else {
+                wake_no_later_than(next_maintenance.min(now + timeout), timer.as_mut(), context);
+            }
+
+            self.thread.driver.set(Some(context.waker().clone()));
+            Poll::Pending
+        })
+        .await
+    }
+
+    fn register_event_fd(&self) -> Result<AsyncFd<OwnedFd>, volume_client::Error> {
+        let fd = self.with_hub(|hub| hub.event_loop.event_fd()).map_err(volume_client::Error::transport)?;
+
+        // SAFETY: the descriptor is owned, so it stays the same for as long as it is registered.
+        let registered = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
+        registered.map_err(volume_client::Error::transport)
+    }
+
+    fn maintain(&self, hub: &mut Hub<Stores>, now: Instant) {
+        hub.prune_routes(|hub, volume| hub.catalog().is_gone(volume.image), Error::NoSuchStore);
+
+        self.stores.borrow_mut().retain(|image, store| {
+            // This is read first, since the maintenance task holds a clone too.
+            let has_users = store.has_clones();
+            store.spawn_maintenance(now);
+            has_users || !hub.catalog().is_gone(*image)
+        });
+    }
+}
+
+fn wake_no_later_than(deadline: Instant, mut timer: Pin<&mut Sleep>, context: &mut Context<'_>) {
+    // A reset is not free, so a timer that will fire too early is left alone.
+    if deadline < timer.deadline() || timer.is_elapsed() {
+        timer.as_mut().reset(deadline);
+    }
+    if timer.poll(context).is_ready() {
+        context.waker().wake_by_ref();
+    }
+}

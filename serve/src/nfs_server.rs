@@ -1,0 +1,101 @@
+//! The thread that is the gateway for NFS.
+
+use crate::leading::Near;
+use crate::nfs::{NfsListener, NfsStats};
+use crate::parts::{PartThread, join_all};
+use crate::{client_error, locked};
+use admin::Error;
+use files_gateway::{FileSystems, Gateway};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+use support_os::Stop;
+use volume_client::Setup;
+
+/// The loop's longest sleep.
+const POLL_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The supervisor's handle of the thread.
+pub(crate) struct NfsServer {
+    pub gateway: Near<FileSystems>,
+    pub address: SocketAddr,
+    pub stats: Arc<Mutex<NfsStats>>,
+    stop: Stop,
+    thread: PartThread,
+}
+
+impl NfsServer {
+    /// Starts the thread, and waits until it listens.
+    pub(crate) fn start(
+        setup: Setup,
+        address: SocketAddr,
+        portmap: Option<SocketAddr>,
+    ) -> Result<Self, Error> {
+        let stop = Stop::never();
+        let stats = Arc::new(Mutex::new(NfsStats::default()));
+        let (ready_sender, ready) = mpsc::channel();
+
+        let worker = NfsThread { setup, address, portmap, stats: stats.clone(), stop: stop.clone() };
+        let thread = support_os::process::thread("nfs", move || worker.run(&ready_sender))?;
+
+        let Ok(NfsReady { gateway, address }) = ready.recv() else {
+            join_all([thread])?;
+            return Err(client_error("NFS has not started"));
+        };
+        Ok(Self { gateway, address, stats, stop, thread })
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    /// Asks the thread to close all connections and end.
+    pub(crate) fn stop(self) -> Vec<PartThread> {
+        self.stop.ask();
+
+        // No call has the id 0, so this answer only wakes the thread.
+        self.gateway.answers.put(vec![(0, Err(files_protocol::Error::Io))]);
+        vec![self.thread]
+    }
+}
+
+struct NfsReady {
+    gateway: Near<FileSystems>,
+    address: SocketAddr,
+}
+
+struct NfsThread {
+    setup: Setup,
+    address: SocketAddr,
+    portmap: Option<SocketAddr>,
+    stats: Arc<Mutex<NfsStats>>,
+    stop: Stop,
+}
+
+impl NfsThread {
+    fn run(self, ready: &mpsc::Sender<NfsReady>) -> Result<(), Error> {
+        let gateway = Gateway::start(&self.setup).map_err(client_error)?;
+        let mut listener = NfsListener::bind(&gateway, self.address, self.portmap)?;
+
+        let local = Near::new(gateway.poster(), gateway.local_answers(), gateway.session());
+        ready.send(NfsReady { gateway: local.clone(), address: listener.address() }).map_err(client_error)?;
+
+        while !self.stop.asked() {
+            for (image, leader) in local.leaders.take() {
+                gateway.set_local_leader(image, leader);
+            }
+
+            gateway.turn(POLL_TIMEOUT).map_err(client_error)?;
+            while let Some(event) = gateway.next_event() {
+                listener.on_event(event);
+            }
+            listener.flush();
+
+            *locked(&self.stats) = listener.stats();
+        }
+
+        // The last turn carries out the closes.
+        listener.stop();
+        gateway.turn(Duration::ZERO).map_err(client_error)
+    }
+}

@@ -1,0 +1,203 @@
+//! The S3 part of a service: a port for each store, and the workers that serve those ports.
+
+use crate::leading::Near;
+use crate::parts::PartThread;
+use crate::s3_worker::{
+    CONNECTIONS_MAX, PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections,
+};
+use crate::{Settings, client_error};
+use admin::Error;
+use admin::files::ReservedPorts;
+use placement::files::{FsOptions, ListenFailure, S3Service};
+use s3_gateway::Stores;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::sync::{Arc, mpsc};
+use support_http::Tls;
+use tokio::sync::watch;
+use volume_client::Setup;
+use wire::ImageId;
+
+/// The memory for objects' data, for all workers together.
+const BUFFER_BYTES: usize = 384 << 20;
+const DEFAULT_WORKERS_MAX: usize = 8;
+const WORKERS_MAX: usize = 64;
+const LISTEN_BACKLOG: i32 = 4 * CONNECTIONS_MAX as i32;
+
+/// Dropping it ends the accept loop, and asks the port's connections to close.
+struct StorePort {
+    number: u16,
+    listener: TcpListener,
+    context: Arc<PortContext>,
+    _shutdown: watch::Sender<()>,
+}
+
+pub(crate) struct S3Server {
+    pub ip: IpAddr,
+    pub tls: Option<Tls>,
+    /// The gateway of each worker.
+    pub gateways: Vec<Near<Stores>>,
+    /// Why a store's port is not open.
+    failures: BTreeMap<ImageId, String>,
+    ports: BTreeMap<ImageId, StorePort>,
+    worker_count: usize,
+    workers: Vec<WorkerHandle>,
+    threads: Vec<PartThread>,
+}
+
+fn load_tls(settings: &Settings) -> Result<Option<Tls>, String> {
+    match (&settings.s3_cert, &settings.s3_key) {
+        (None, None) => Ok(None),
+        (Some(cert), Some(key)) => Tls::load(cert, key).map(Some).map_err(|why| why.to_string()),
+        _ => Err("it needs both a certificate and its key".to_owned()),
+    }
+}
+
+impl S3Server {
+    /// The workers start only with the first store.
+    pub(crate) fn new(ip: IpAddr, settings: &Settings) -> Result<Self, Error> {
+        let tls = load_tls(settings).map_err(|why| Error::refused("answer S3 with TLS", why))?;
+
+        // Where the number of cores is unknown, one worker is safe.
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let worker_count = settings.s3_threads.unwrap_or(cores.min(DEFAULT_WORKERS_MAX));
+
+        Ok(Self {
+            ip,
+            tls,
+            gateways: Vec::new(),
+            failures: BTreeMap::new(),
+            ports: BTreeMap::new(),
+            worker_count: worker_count.clamp(1, WORKERS_MAX),
+            workers: Vec::new(),
+            threads: Vec::new(),
+        })
+    }
+
+    fn start_worker(&mut self, setup: Setup) -> Result<(), Error> {
+        let (worker, handle) = S3Worker::new();
+        self.workers.push(handle);
+
+        let buffer_bytes = BUFFER_BYTES / self.worker_count;
+        let (ready_sender, ready) = mpsc::channel();
+        let thread =
+            support_os::process::thread("s3", move || worker.run(&setup, buffer_bytes, &ready_sender))?;
+        self.threads.push(thread);
+
+        let gateway = ready.recv().map_err(|_| client_error("its thread has ended"))?;
+        self.gateways.push(gateway);
+        Ok(())
+    }
+
+    /// Opens and closes ports, so that exactly these stores are served. A stopped store keeps its port, so that its clients wait.
+    pub(crate) fn reconcile(
+        &mut self,
+        stores: &BTreeMap<ImageId, FsOptions>,
+        reserved: &ReservedPorts,
+        setup: &Setup,
+    ) -> Result<(), Error> {
+        while !stores.is_empty() && self.threads.len() < self.worker_count {
+            self.start_worker(setup.clone())?;
+        }
+
+        self.ports
+            .retain(|image, port| stores.get(image).is_some_and(|options| options.port == Some(port.number)));
+
+        let previous_failures = std::mem::take(&mut self.failures);
+        for (&image, options) in stores {
+            let Some(number) = options.port else { continue };
+
+            if let Err(why) = self.reconcile_port(image, number, &options.domains, reserved) {
+                let failure = ListenFailure::new(SocketAddr::new(self.ip, number), &why).to_string();
+                if previous_failures.get(&image) != Some(&failure) {
+                    tracing::warn!("S3: {failure}");
+                }
+                self.failures.insert(image, failure);
+            }
+        }
+        Ok(())
+    }
+
+    fn reconcile_port(
+        &mut self,
+        image: ImageId,
+        number: u16,
+        domains: &[String],
+        reserved: &ReservedPorts,
+    ) -> Result<(), String> {
+        if let Some(why) = reserved.objection(number) {
+            self.ports.remove(&image);
+            return Err(why.to_owned());
+        }
+
+        if self.ports.get(&image).is_some_and(|port| port.context.domains == domains) {
+            return Ok(());
+        }
+        self.open_port(image, number, domains).map_err(|error| error.to_string())
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "these connections are Tokio's")]
+    fn open_port(&mut self, image: ImageId, number: u16, domains: &[String]) -> std::io::Result<()> {
+        // When only the domains change, the socket and the counters are kept.
+        let counts = match self.ports.get(&image) {
+            Some(previous) => previous.context.counts.clone(),
+            None => Arc::default(),
+        };
+        let listener = match self.ports.remove(&image) {
+            Some(previous) => previous.listener,
+            None => TcpListener::bind((self.ip, number))?,
+        };
+        rustix::net::listen(&listener, LISTEN_BACKLOG)?;
+        listener.set_nonblocking(true)?;
+
+        let (shutdown_sender, shutdown) = watch::channel(());
+        let context = Arc::new(PortContext {
+            image,
+            domains: domains.to_vec(),
+            tls: self.tls.clone(),
+            counts,
+            shutdown,
+        });
+        if let Some(acceptor) = self.workers.first() {
+            acceptor.send(WorkerCommand::Accept {
+                port: context.clone(),
+                listener: listener.try_clone()?,
+                workers: self.workers.clone(),
+            });
+        }
+
+        self.ports.insert(image, StorePort { number, listener, context, _shutdown: shutdown_sender });
+        Ok(())
+    }
+
+    /// The S3 part of the service's record. `address` is where clients reach the service.
+    pub(crate) fn record(&self, address: Option<IpAddr>) -> S3Service {
+        S3Service {
+            address,
+            is_tls: self.tls.is_some(),
+            stores: self.ports.keys().copied().collect(),
+            failures: self.failures.clone(),
+        }
+    }
+
+    pub(crate) fn connections(&self) -> usize {
+        total_connections(&self.workers)
+    }
+
+    pub(crate) fn stats_by_store(&self) -> impl Iterator<Item = (ImageId, s3_http::Figures)> {
+        self.ports.iter().map(|(image, port)| (*image, port.context.counts.read()))
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.threads.iter().any(PartThread::is_finished)
+    }
+
+    /// Closes the ports. The threads end when the requests in flight have.
+    pub(crate) fn stop(mut self) -> Vec<PartThread> {
+        self.ports.clear();
+        for worker in &self.workers {
+            worker.send(WorkerCommand::Stop);
+        }
+        self.threads
+    }
+}

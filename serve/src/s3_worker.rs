@@ -1,0 +1,238 @@
+//! A thread that serves S3 connections, with a gateway and a Tokio runtime of its own.
+//!
+//! The first worker also accepts all connections, and gives each to the worker that has the fewest.
+
+use crate::client_error;
+use crate::leading::Near;
+use admin::Error;
+use futures_util::future::{Either, select};
+use s3_gateway::{Gateway, Stores};
+use s3_http::{Counts, Endpoint};
+use std::net::{TcpListener, TcpStream};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+use support_http::Tls;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::watch;
+use tokio::task::{LocalSet, spawn_local};
+use tokio::time::{sleep, timeout};
+use volume_client::{Hub, Setup, VolumeRef};
+use wire::ImageId;
+
+/// The most connections that one service serves. As many again are told to slow down, and further ones are closed.
+pub(crate) const CONNECTIONS_MAX: usize = 1024;
+/// How long requests in flight may take when the service stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a worker then tries to give back its reservations.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// What the connections to one store's port share. A change of the store's domains replaces it.
+pub(crate) struct PortContext {
+    pub image: ImageId,
+    pub domains: Vec<String>,
+    pub tls: Option<Tls>,
+    pub counts: Arc<Counts>,
+    /// Nothing is ever sent on this channel. Its sender is dropped when the port is closed.
+    pub shutdown: watch::Receiver<()>,
+}
+
+impl PortContext {
+    fn is_open(&self) -> bool {
+        self.shutdown.has_changed().is_ok()
+    }
+
+    fn closed(&self) -> impl Future<Output = ()> + use<> {
+        let mut shutdown = self.shutdown.clone();
+        async move {
+            // The error is the signal.
+            let _ = shutdown.changed().await;
+        }
+    }
+}
+
+pub(crate) struct AcceptedConnection {
+    port: Arc<PortContext>,
+    stream: TcpStream,
+    /// The service has too many connections, so this one is only told to slow down.
+    is_surplus: bool,
+}
+
+/// The bound on connections also bounds the commands that wait for a worker.
+pub(crate) enum WorkerCommand {
+    Accept { port: Arc<PortContext>, listener: TcpListener, workers: Vec<WorkerHandle> },
+    Serve(AcceptedConnection),
+    Stop,
+}
+
+#[derive(Clone)]
+pub(crate) struct WorkerHandle {
+    commands: UnboundedSender<WorkerCommand>,
+    connections: Arc<AtomicUsize>,
+}
+
+impl WorkerHandle {
+    pub(crate) fn send(&self, command: WorkerCommand) {
+        // This fails only if the worker has ended. The supervisor notices that, and restarts all of them.
+        let _ = self.commands.send(command);
+    }
+
+    fn connections(&self) -> usize {
+        self.connections.load(Relaxed)
+    }
+}
+
+pub(crate) fn total_connections(workers: &[WorkerHandle]) -> usize {
+    workers.iter().map(WorkerHandle::connections).sum()
+}
+
+/// Takes a connection off its worker's count when it is dropped, also by a panic.
+struct ConnectionGuard(Arc<AtomicUsize>);
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// One worker's endpoint for each open port.
+#[derive(Default)]
+struct EndpointCache(Vec<CachedEndpoint>);
+
+struct CachedEndpoint {
+    port: Arc<PortContext>,
+    endpoint: Rc<Endpoint>,
+}
+
+impl EndpointCache {
+    fn get_or_create(&mut self, port: &Arc<PortContext>, gateway: &Gateway) -> Rc<Endpoint> {
+        self.0.retain(|cached| cached.port.is_open());
+        if let Some(cached) = self.0.iter().find(|cached| Arc::ptr_eq(&cached.port, port)) {
+            return cached.endpoint.clone();
+        }
+
+        let store = gateway.store(port.image);
+        let endpoint =
+            Rc::new(Endpoint::new(store, port.domains.clone(), port.tls.clone(), port.counts.clone()));
+        self.0.push(CachedEndpoint { port: port.clone(), endpoint: endpoint.clone() });
+        endpoint
+    }
+}
+
+pub(crate) struct S3Worker {
+    commands: UnboundedReceiver<WorkerCommand>,
+    connections: Arc<AtomicUsize>,
+}
+
+impl S3Worker {
+    pub(crate) fn new() -> (Self, WorkerHandle) {
+        let (sender, receiver) = unbounded_channel();
+        let connections = Arc::new(AtomicUsize::new(0));
+
+        let handle = WorkerHandle { commands: sender, connections: connections.clone() };
+        (Self { commands: receiver, connections }, handle)
+    }
+
+    /// Runs until the worker is stopped or its gateway fails. `ready` is told how local leaders reach that gateway.
+    pub(crate) fn run(
+        self,
+        setup: &Setup,
+        buffer_bytes: usize,
+        ready: &mpsc::Sender<Near<Stores>>,
+    ) -> Result<(), Error> {
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(client_error)?;
+        let gateway = Gateway::start(setup, buffer_bytes).map_err(client_error)?;
+
+        let local =
+            gateway.with_hub(|hub| Near::new(hub.event_loop.poster(), hub.local_answers(), hub.session()));
+        ready.send(local.clone()).map_err(client_error)?;
+
+        let tasks = LocalSet::new();
+        let driver = tasks.spawn_local(drive_gateway(gateway.clone(), local));
+        let commands = tasks.spawn_local(self.handle_commands(gateway));
+        match tasks.block_on(&runtime, select(driver, commands)) {
+            Either::Left((joined, _)) => joined.map_err(client_error)?,
+            Either::Right((joined, _)) => joined.map_err(client_error),
+        }
+    }
+
+    async fn handle_commands(mut self, gateway: Gateway) {
+        let mut endpoints = EndpointCache::default();
+
+        while let Some(command) = self.commands.recv().await {
+            match command {
+                WorkerCommand::Accept { port, listener, workers } => {
+                    spawn_local(async move {
+                        select(pin!(accept_loop(&port, listener, &workers)), pin!(port.closed())).await;
+                    });
+                }
+                WorkerCommand::Serve(connection) => {
+                    let endpoint = endpoints.get_or_create(&connection.port, &gateway);
+                    let guard = ConnectionGuard(self.connections.clone());
+                    spawn_local(serve_connection(connection, endpoint, guard));
+                }
+                WorkerCommand::Stop => break,
+            }
+        }
+
+        // The worker ends even if these time out: clients retry their requests, and reservations expire.
+        let _ = timeout(DRAIN_TIMEOUT, self.wait_until_drained()).await;
+        let _ = timeout(RELEASE_TIMEOUT, gateway.release()).await;
+    }
+
+    async fn wait_until_drained(&self) {
+        while self.connections.load(Relaxed) > 0 {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+async fn drive_gateway(gateway: Gateway, local: Near<Stores>) -> Result<(), Error> {
+    let update_local_leaders = |hub: &mut Hub<Stores>| {
+        for (image, leader) in local.leaders.take() {
+            hub.set_local_leader(VolumeRef::live(image), leader);
+        }
+    };
+    gateway.drive(update_local_leaders).await.map_err(client_error)
+}
+
+async fn accept_loop(
+    port: &Arc<PortContext>,
+    listener: TcpListener,
+    workers: &[WorkerHandle],
+) -> std::io::Result<()> {
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    loop {
+        let Ok(stream) = listener.accept().await.and_then(|(stream, _)| stream.into_std()) else {
+            // Such errors pass, as when the process has too many files open.
+            sleep(RETRY_DELAY).await;
+            continue;
+        };
+
+        let total = total_connections(workers);
+        if total >= 2 * CONNECTIONS_MAX {
+            continue;
+        }
+
+        if let Some(worker) = workers.iter().min_by_key(|worker| worker.connections()) {
+            let connection =
+                AcceptedConnection { port: port.clone(), stream, is_surplus: total >= CONNECTIONS_MAX };
+            worker.connections.fetch_add(1, Relaxed);
+            worker.send(WorkerCommand::Serve(connection));
+        }
+    }
+}
+
+async fn serve_connection(connection: AcceptedConnection, endpoint: Rc<Endpoint>, _guard: ConnectionGuard) {
+    let AcceptedConnection { port, stream, is_surplus } = connection;
+
+    // A connection that Tokio cannot register is closed, and its client tries again.
+    if let Ok(stream) = tokio::net::TcpStream::from_std(stream) {
+        support_http::serve_connection(stream, endpoint, is_surplus, port.closed()).await;
+    }
+}

@@ -1,0 +1,135 @@
+//! What the metadata says about the volumes of one kind: their names, options, leaders and generations.
+
+use placement::files::{self, FsOptions, Kind, Leader};
+use placement::key;
+use placement::layers::{self, ImageOptions};
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use wire::control::{Change, KeyValue};
+use wire::subscription::key_and_item;
+use wire::{ImageId, Layer};
+
+/// A live volume, or one of its snapshots.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct VolumeRef {
+    pub image: ImageId,
+    pub snapshot: Option<Layer>,
+}
+
+impl VolumeRef {
+    pub fn live(image: ImageId) -> Self {
+        Self { image, snapshot: None }
+    }
+}
+
+#[derive(Debug)]
+pub struct VolumeInfo {
+    pub image: ImageId,
+    /// The image's name without the prefix of its kind.
+    pub name: String,
+    pub options: FsOptions,
+}
+
+/// It has only the volumes that the client's key may see.
+#[derive(Default)]
+pub struct Catalog {
+    images_by_name: BTreeMap<String, ImageId>,
+    options_by_key: BTreeMap<String, ImageOptions>,
+    leaders: BTreeMap<ImageId, SocketAddr>,
+    generations: BTreeMap<ImageId, u64>,
+    volumes: Option<Rc<[VolumeInfo]>>,
+}
+
+/// A record that this release cannot read counts as absent.
+fn parse<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<T> {
+    serde_json::from_str(&item?.value).ok()
+}
+
+/// Returns whether the map may have changed.
+fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> bool {
+    match value {
+        Some(value) => {
+            map.insert(key, value);
+            true
+        }
+        None => map.remove(&key).is_some(),
+    }
+}
+
+impl Catalog {
+    /// The prefixes of the keys whose changes `apply` needs.
+    pub(crate) fn watched_prefixes(kind: Kind) -> Vec<String> {
+        vec![key::image_name(kind.prefix()), layers::OPTIONS.to_owned(), key::HOLDS.to_owned()]
+    }
+
+    pub(crate) fn apply(&mut self, kind: Kind, changes: &[Change]) {
+        let name_prefix = key::image_name(kind.prefix());
+        let mut is_list_stale = self.volumes.is_none();
+
+        for (key, item) in changes.iter().map(key_and_item) {
+            if let Some(name) = key.strip_prefix(&name_prefix) {
+                is_list_stale |= insert_or_remove(&mut self.images_by_name, name.to_owned(), parse(item));
+            } else if key.starts_with(layers::OPTIONS) {
+                let options = parse::<ImageOptions>(item).filter(|options| !options.fs.is_none());
+                is_list_stale |= insert_or_remove(&mut self.options_by_key, key.to_owned(), options);
+            } else if let Some(image) = files::parse_leader_key(key) {
+                let address = parse::<Leader>(item).map(|leader| leader.address);
+                insert_or_remove(&mut self.leaders, image, address);
+            } else if let Some(image) = key::parse_generation(key) {
+                insert_or_remove(&mut self.generations, image, parse(item));
+            }
+        }
+
+        if is_list_stale {
+            self.rebuild_list();
+        }
+    }
+
+    fn rebuild_list(&mut self) {
+        let options_by_image: BTreeMap<ImageId, &FsOptions> =
+            self.options_by_key.values().map(|options| (options.image, &options.fs)).collect();
+
+        let mut volumes = Vec::with_capacity(self.images_by_name.len());
+        for (name, &image) in &self.images_by_name {
+            let options = match options_by_image.get(&image) {
+                Some(&options) => options.clone(),
+                None => FsOptions::default(),
+            };
+            volumes.push(VolumeInfo { image, name: name.clone(), options });
+        }
+        self.volumes = Some(volumes.into());
+    }
+
+    /// All volumes, or `None` until the cluster has answered. The list is replaced whenever a name or an option changes.
+    pub fn volumes(&self) -> Option<&Rc<[VolumeInfo]>> {
+        self.volumes.as_ref()
+    }
+
+    pub fn find(&self, image: ImageId) -> Option<&VolumeInfo> {
+        self.volumes()?.iter().find(|volume| volume.image == image)
+    }
+
+    /// Whether the cluster has answered, and does not list this volume.
+    pub fn is_gone(&self, image: ImageId) -> bool {
+        self.volumes.is_some() && self.find(image).is_none()
+    }
+
+    /// The volume, if it is listed and not stopped.
+    pub fn find_running(&self, image: ImageId) -> Option<&VolumeInfo> {
+        self.find(image).filter(|volume| !volume.options.stopped)
+    }
+
+    pub fn generation(&self, image: ImageId) -> Option<u64> {
+        self.generations.get(&image).copied()
+    }
+
+    /// Snapshots have no leader in the cluster: each gateway reads them itself.
+    pub(crate) fn leader_address(&self, volume: VolumeRef) -> Option<SocketAddr> {
+        match volume.snapshot {
+            Some(_) => None,
+            None => self.leaders.get(&volume.image).copied(),
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! An image of the cluster as a volume's device.
+
+use crate::EventLoop;
+use crate::event_loop::CANCEL_CHECK_INTERVAL;
+use client::{ImageHandle, IoDone, IoError, Op};
+use reactor::IoBuf;
+use std::cell::RefCell;
+use std::rc::Rc;
+use volume::{Device, Done, Fault, Io};
+
+/// Marks the tags of reads, since the client also returns the buffers of writes. No tag of a volume has this bit.
+const READ_FLAG: u64 = 1 << 61;
+
+/// A device that polls its thread's event loop while the database waits for I/O.
+pub struct ImageDevice {
+    event_loop: Rc<RefCell<EventLoop>>,
+    image: ImageHandle,
+    while_waiting: Box<dyn FnMut() -> bool>,
+}
+
+impl ImageDevice {
+    /// `while_waiting` is called before each sleep, and returns whether to keep waiting. It may borrow the event loop.
+    pub fn boxed(
+        event_loop: &Rc<RefCell<EventLoop>>,
+        image: ImageHandle,
+        while_waiting: impl FnMut() -> bool + 'static,
+    ) -> Box<dyn Device> {
+        Box::new(Self { event_loop: event_loop.clone(), image, while_waiting: Box::new(while_waiting) })
+    }
+}
+
+impl Device for ImageDevice {
+    fn submit(&mut self, io: Io, tag: u64) {
+        let user_data = if matches!(io, Io::Read { .. }) { tag | READ_FLAG } else { tag };
+        let op = match io {
+            Io::Read { address, len } => IoBuf::heap(len).map(|buf| Op::Read { offset: address, buf }),
+            Io::Write { address, bytes } => {
+                IoBuf::from_vec(bytes).map(|buf| Op::Write { offset: address, buf })
+            }
+            Io::Discard { address, len } => Ok(Op::Discard { offset: address, len }),
+        };
+
+        // A lack of memory has to arrive as a failed completion. The client refuses an empty discard, which gives one.
+        let op = op.unwrap_or(Op::Discard { offset: 0, len: 0 });
+        self.event_loop.borrow_mut().submit(self.image, op, user_data);
+    }
+
+    fn completed(&mut self, wait: bool) -> Option<Done> {
+        loop {
+            if let Some(done) = self.event_loop.borrow_mut().next_io() {
+                return Some(to_completion(done));
+            }
+            if !wait || !(self.while_waiting)() {
+                return None;
+            }
+
+            // If the loop has failed, no completion will come. `None` tells the volume so.
+            self.event_loop.borrow_mut().poll(CANCEL_CHECK_INTERVAL).ok()?;
+        }
+    }
+}
+
+fn to_completion(done: IoDone) -> Done {
+    let is_read = done.user & READ_FLAG != 0;
+    let result = match done.result {
+        Ok(()) => match done.buf {
+            Some(buf) if is_read => Ok(buf.as_slice().to_vec()),
+            _ => Ok(Vec::new()),
+        },
+        Err(IoError::NoSpace) => Err(Fault::NoSpace),
+        Err(IoError::FENCED | IoError::DENIED | IoError::ImageRemoved | IoError::NotFound) => {
+            Err(Fault::Lost)
+        }
+        Err(_) => Err(Fault::Failed),
+    };
+    Done { tag: done.user & !READ_FLAG, result }
+}

@@ -1,0 +1,262 @@
+//! One thread's event loop. It drives a client of images, and queues the events of all other connections for its owner.
+
+use crate::Error;
+use client::{
+    AdminDone, ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode, Options, Program, SubmitError,
+};
+use drystone::{KeySource, TransportChoice};
+use net_tcp::TcpTransport;
+use reactor::backend::{CoreOptions, ForeignCore, Poster};
+use reactor::{ConnId, Env, Event, Mono, Service};
+use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, SystemTime};
+use volume::{Now, WallTime};
+
+/// The memory for received data. Its pages are allocated when they are first used.
+const ARENA_BYTES: usize = 64 << 20;
+/// How often a blocking wait checks whether it has been cancelled.
+pub(crate) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How to reach the cluster.
+#[derive(Clone, Debug)]
+// RENAME: ClientConfig
+pub struct Setup {
+    /// The control addresses of any of the cluster's nodes.
+    pub addresses: Vec<SocketAddr>,
+    /// The transport for data.
+    pub transport: TransportChoice,
+    /// The name under which this program is listed as a user of images.
+    pub program: String,
+    pub key: KeySource,
+}
+
+impl Setup {
+    /// Takes the transport and the key from the environment.
+    pub fn new(addresses: Vec<SocketAddr>, program: impl Into<String>) -> Self {
+        Self {
+            addresses,
+            transport: TransportChoice::from_environment(),
+            program: program.into(),
+            key: KeySource::default(),
+        }
+    }
+}
+
+/// Where the thread of an event loop sleeps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WaitMode {
+    /// In [`EventLoop::poll`].
+    Poll,
+    /// In another runtime, which watches [`EventLoop::event_fd`] and calls [`EventLoop::step`].
+    EventFd,
+}
+
+/// Divides the reactor's events between the client and the loop's owner.
+struct Dispatcher {
+    client: ClientCore,
+    owner_connections: BTreeSet<ConnId>,
+    owner_events: VecDeque<Event>,
+}
+
+impl Service for Dispatcher {
+    fn start(&mut self, env: &mut dyn Env) {
+        self.client.start(env);
+    }
+
+    fn event(&mut self, env: &mut dyn Env, event: Event) {
+        let is_for_owner = match &event {
+            Event::Accepted { conn, .. } => self.owner_connections.insert(*conn),
+            Event::Closed { conn, .. } => self.owner_connections.remove(conn),
+            Event::Connected { conn } | Event::Frame { conn, .. } | Event::Bytes { conn, .. } => {
+                self.owner_connections.contains(conn)
+            }
+            Event::Mesh { .. } => true,
+            Event::Timer { .. } | Event::DiskDone { .. } => false,
+        };
+
+        if is_for_owner {
+            self.owner_events.push_back(event);
+        } else {
+            self.client.event(env, event);
+        }
+    }
+
+    fn flush(&mut self, env: &mut dyn Env) {
+        self.client.flush(env);
+    }
+}
+
+struct QueuedIo {
+    image: ImageHandle,
+    op: Op,
+    user_data: u64,
+}
+
+pub struct EventLoop {
+    core: ForeignCore<Dispatcher>,
+    /// The operations for which the client had no room, in order.
+    backlog: VecDeque<QueuedIo>,
+    /// The completions of operations that the client has refused.
+    refused: VecDeque<IoDone>,
+}
+
+fn new_client(setup: &Setup) -> Result<ClientCore, Error> {
+    setup.key.check().map_err(Error::transport)?;
+
+    let mut client = ClientCore::new(setup.addresses.clone(), Options::default());
+    client.set_program(Program { program: setup.program.clone(), ..drystone::this_program() });
+    client.set_host(drystone::this_host());
+
+    let key = setup.key.clone();
+    client.set_key(move |cluster| key.now(cluster));
+    Ok(client)
+}
+
+impl EventLoop {
+    /// Creates the loop. It connects to the cluster with the first `poll`.
+    pub fn start(setup: &Setup) -> Result<Self, Error> {
+        Self::with_wait_mode(setup, WaitMode::Poll)
+    }
+
+    pub(crate) fn with_wait_mode(setup: &Setup, wait_mode: WaitMode) -> Result<Self, Error> {
+        let client = new_client(setup)?;
+        let dispatcher =
+            Dispatcher { client, owner_connections: BTreeSet::new(), owner_events: VecDeque::new() };
+
+        let plan = net_rdma::Plan { choice: setup.transport, ..net_rdma::Plan::default() };
+        let transport =
+            plan.transport(TcpTransport::boxed, TcpTransport::beneath).map_err(Error::transport)?;
+
+        let options = CoreOptions {
+            arena_bytes: ARENA_BYTES,
+            registered_bytes_max: 0,
+            spin: Duration::ZERO,
+            // A ring that defers its work to one thread signals the descriptor milliseconds late when data arrives.
+            movable: wait_mode == WaitMode::EventFd,
+            ..CoreOptions::default()
+        };
+        let core = ForeignCore::new(options, transport, dispatcher)?;
+        Ok(Self { core, backlog: VecDeque::new(), refused: VecDeque::new() })
+    }
+
+    /// Sends what is queued, and receives what has arrived. It sleeps only if no completion is waiting to be taken.
+    pub fn poll(&mut self, timeout: Duration) -> Result<(), Error> {
+        self.submit_backlog();
+
+        let has_completions = !self.refused.is_empty() || self.client().has_done();
+        let sleep = if has_completions || timeout.is_zero() { None } else { Some(timeout) };
+        self.core.poll(sleep)?;
+        Ok(())
+    }
+
+    /// A descriptor that becomes readable when `step` has something to do.
+    pub fn event_fd(&mut self) -> std::io::Result<OwnedFd> {
+        self.core.event_fd()?.try_clone_to_owned()
+    }
+
+    /// Polls without sleeping. Returns how long the owner may wait for `event_fd` before the next step.
+    pub fn step(&mut self) -> Result<Duration, Error> {
+        self.submit_backlog();
+
+        let event_count = self.core.poll(None)?;
+        if event_count > 0 {
+            return Ok(Duration::ZERO);
+        }
+        Ok(self.core.next_due().unwrap_or(Duration::MAX))
+    }
+
+    pub fn client(&self) -> &ClientCore {
+        &self.core.service().client
+    }
+
+    /// Lends the client and the reactor's environment.
+    pub fn with<R>(&mut self, call: impl FnOnce(&mut ClientCore, &mut dyn Env) -> R) -> R {
+        self.core.with(|dispatcher, env| call(&mut dispatcher.client, env))
+    }
+
+    /// Directs the events of an outgoing connection to `next_event`.
+    pub(crate) fn claim_connection(&mut self, conn: ConnId) {
+        self.core.service_mut().owner_connections.insert(conn);
+    }
+
+    /// The next event of the owner's connections, or message from another thread.
+    pub fn next_event(&mut self) -> Option<Event> {
+        self.core.service_mut().owner_events.pop_front()
+    }
+
+    pub fn has_events(&self) -> bool {
+        !self.core.service().owner_events.is_empty()
+    }
+
+    /// The next result of the client's `open`, `meta` or `watch`.
+    pub fn next_admin(&mut self) -> Option<AdminDone> {
+        self.core.service_mut().client.poll_admin()
+    }
+
+    /// A handle with which other threads send messages to this loop, and so wake it.
+    pub fn poster(&self) -> Poster {
+        self.core.poster()
+    }
+
+    /// Reads the monotonic clock.
+    pub fn mono(&mut self) -> Mono {
+        self.core.now()
+    }
+
+    /// Reads the monotonic clock and the wall clock. A date before 1970 counts as the start of that year.
+    #[allow(clippy::disallowed_methods, reason = "the times of files have nanoseconds")]
+    pub fn now(&mut self) -> Now {
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        let wall = WallTime::new(since_epoch.as_secs() as i64, since_epoch.subsec_nanos());
+        Now { mono: self.mono(), wall }
+    }
+
+    /// Opens an image, and blocks until it is open. Other results of the client are dropped meanwhile.
+    pub fn open(
+        &mut self,
+        name: &str,
+        mode: OpenMode,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<ImageHandle, Error> {
+        self.with(|client, env| client.open(env, name, mode));
+
+        while should_continue() {
+            match self.next_admin() {
+                Some(AdminDone::Opened { result, .. }) => return Ok(result?),
+                Some(_) => {}
+                None => self.poll(CANCEL_CHECK_INTERVAL)?,
+            }
+        }
+        Err(Error::Cancelled)
+    }
+
+    /// Starts an operation, now or when the client has room. A refusal arrives as a completion.
+    pub(crate) fn submit(&mut self, image: ImageHandle, op: Op, user_data: u64) {
+        self.backlog.push_back(QueuedIo { image, op, user_data });
+        self.submit_backlog();
+    }
+
+    fn submit_backlog(&mut self) {
+        while let Some(QueuedIo { image, op, user_data }) = self.backlog.pop_front() {
+            let error = match self.with(|client, env| client.submit(env, image, op, user_data)) {
+                Ok(_) => continue,
+                Err((SubmitError::Busy, op)) => {
+                    self.backlog.push_front(QueuedIo { image, op, user_data });
+                    return;
+                }
+                Err((SubmitError::NotOpen | SubmitError::NotAllowed, _)) => IoError::FENCED,
+                Err((SubmitError::ImageRemoved, _)) => IoError::ImageRemoved,
+                Err(_) => IoError::Invalid,
+            };
+
+            let done = IoDone { ticket: client::Ticket(0), user: user_data, result: Err(error), buf: None };
+            self.refused.push_back(done);
+        }
+    }
+
+    pub(crate) fn next_io(&mut self) -> Option<IoDone> {
+        self.refused.pop_front().or_else(|| self.core.service_mut().client.poll())
+    }
+}

@@ -1,0 +1,280 @@
+//! The core of every gateway: a client of images, the catalog of volumes, and a route to each of their leaders.
+
+use crate::mailbox::Wakeup;
+use crate::route::{IdCounter, Route};
+use crate::{
+    AnswerMailbox, AnswerOf, CallMailbox, Catalog, Error, EventLoop, Mailbox, Promise, Protocol, Setup,
+    VolumeRef, promise,
+};
+use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoError};
+use reactor::session::Identity;
+use reactor::{Env, Event, IoBuf, Mono};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use wire::access::SessionClaim;
+use wire::control::{MetaRequest, Role};
+use wire::{SessionId, Status};
+
+/// The longest sleep while a call waits for a connection.
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the hub sends a request to the metadata while calls wait. A silent client stays with a dead node for 6 s, and would
+/// not hear of the next leader for that long.
+pub const METADATA_PING_MS: u64 = 1_000;
+
+struct PendingIo {
+    promise: Promise<Result<(), IoError>>,
+    /// Keeps the operation's buffer alive, even if its caller has stopped waiting.
+    _memory: IoBuf,
+}
+
+/// Its owner calls `flush`, polls the event loop, and calls `dispatch`, over and over. The futures that it returns work with any
+/// executor on the same thread.
+pub struct Hub<P: Protocol> {
+    pub event_loop: EventLoop,
+    setup: Setup,
+    catalog: Catalog,
+    routes: BTreeMap<VolumeRef, Route<P>>,
+    local_answers: AnswerMailbox<P>,
+    /// The events that belong to no route.
+    owner_events: VecDeque<Event>,
+    pending_io: BTreeMap<u64, PendingIo>,
+    pending_admin: BTreeMap<AdminTicket, Promise<AdminDone>>,
+    claim: SessionClaim,
+    instance_id: u64,
+    ids: IdCounter,
+    next_ping: Mono,
+    rejection: Option<AdminError>,
+}
+
+impl<P: Protocol> Hub<P> {
+    /// Creates the hub. It connects to the cluster with the first poll of its event loop.
+    pub fn start(setup: &Setup) -> Result<Self, Error> {
+        let mut event_loop = EventLoop::with_wait_mode(setup, P::WAIT_MODE)?;
+        event_loop.with(|client, env| client.watch(env, Catalog::watched_prefixes(P::KIND)));
+
+        let claim = SessionClaim(event_loop.with(|_, env| env.random()));
+        let instance_id = event_loop.with(|_, env| env.random());
+        let local_answers = Mailbox::new(event_loop.poster());
+
+        Ok(Self {
+            event_loop,
+            setup: setup.clone(),
+            catalog: Catalog::default(),
+            routes: BTreeMap::new(),
+            local_answers,
+            owner_events: VecDeque::new(),
+            pending_io: BTreeMap::new(),
+            pending_admin: BTreeMap::new(),
+            claim,
+            instance_id,
+            ids: IdCounter::default(),
+            next_ping: Mono(0),
+            rejection: None,
+        })
+    }
+
+    pub fn setup(&self) -> &Setup {
+        &self.setup
+    }
+
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    /// The session by which leaders know this gateway.
+    pub fn session(&self) -> SessionId {
+        self.claim.session()
+    }
+
+    /// A random number that tells this hub from all others.
+    pub fn instance_id(&self) -> u64 {
+        self.instance_id
+    }
+
+    /// A number that this hub has not used before.
+    pub fn next_id(&mut self) -> u64 {
+        self.ids.allocate()
+    }
+
+    /// A key that no other change in the cluster has.
+    pub fn next_idempotency_key(&mut self) -> [u8; 16] {
+        let key = (u128::from(self.instance_id) << 64) | u128::from(self.next_id());
+        key.to_le_bytes()
+    }
+
+    /// The error with which the nodes reject this client for good, because their metadata is not the one that it has known.
+    pub fn rejection(&self) -> Option<&AdminError> {
+        self.rejection.as_ref()
+    }
+
+    /// The next event of the owner's listeners and their connections, or message from another thread.
+    pub fn next_event(&mut self) -> Option<Event> {
+        self.owner_events.pop_front()
+    }
+
+    pub fn has_events(&self) -> bool {
+        !self.owner_events.is_empty()
+    }
+
+    /// The mailbox in which leaders of this process put their answers.
+    pub fn local_answers(&self) -> AnswerMailbox<P> {
+        self.local_answers.clone()
+    }
+
+    /// Sends a volume's calls to a leader in this process, or with `None` over the network again.
+    pub fn set_local_leader(&mut self, volume: VolumeRef, leader: Option<CallMailbox<P>>) {
+        self.route(volume).set_local_leader(leader);
+    }
+
+    fn route(&mut self, volume: VolumeRef) -> &mut Route<P> {
+        self.routes.entry(volume).or_insert_with(Route::new)
+    }
+
+    pub fn has_pending_calls(&self, volume: VolumeRef) -> bool {
+        self.routes.get(&volume).is_some_and(Route::has_pending_calls)
+    }
+
+    /// Carries a call to its leader, and again to the next one after a takeover. Dropping the future ends the wait.
+    pub fn forward(
+        &mut self,
+        volume: VolumeRef,
+        call: P::Call,
+    ) -> impl Future<Output = AnswerOf<P>> + use<P> {
+        let (promise, answer) = promise();
+        let id = self.next_id();
+        self.route(volume).enqueue(id, call, promise);
+        answer
+    }
+
+    /// Starts the client's `open` or `meta`.
+    pub fn submit_admin<F: FnOnce(&mut ClientCore, &mut dyn Env) -> AdminTicket>(
+        &mut self,
+        request: F,
+    ) -> impl Future<Output = AdminDone> + use<P, F> {
+        let (promise, done) = promise();
+        let ticket = self.event_loop.with(request);
+        self.pending_admin.insert(ticket, promise);
+        done
+    }
+
+    /// Starts an operation on an image. `memory` is kept until the operation has ended, even if the future is dropped.
+    pub fn submit_io(
+        &mut self,
+        image: ImageHandle,
+        op: client::Op,
+        memory: &IoBuf,
+    ) -> impl Future<Output = Result<(), IoError>> + use<P> {
+        let (promise, done) = promise();
+        let id = self.next_id();
+        self.pending_io.insert(id, PendingIo { promise, _memory: memory.clone() });
+        self.event_loop.submit(image, op, id);
+        done
+    }
+
+    /// Handles all that the event loop's last poll has received. Returns whether the metadata has changed.
+    pub fn dispatch(&mut self, now: Mono) -> bool {
+        let mut has_metadata_changed = false;
+        while let Some(done) = self.event_loop.next_admin() {
+            match &done {
+                AdminDone::Watch { changes, .. } => {
+                    self.catalog.apply(P::KIND, changes);
+                    has_metadata_changed = true;
+                }
+                AdminDone::Opened { ticket, .. } | AdminDone::Meta { ticket, .. } => {
+                    self.on_admin_done(*ticket, done)
+                }
+            }
+        }
+
+        while let Some(done) = self.event_loop.next_io() {
+            if let Some(io) = self.pending_io.remove(&done.user) {
+                io.promise.resolve(done.result);
+            }
+        }
+
+        while let Some(event) = self.event_loop.next_event() {
+            self.on_event(event, now);
+        }
+
+        for (id, answer) in self.local_answers.take() {
+            if let Some(route) = self.routes.values_mut().find(|route| route.is_pending(id)) {
+                route.on_answer(id, answer, now);
+            }
+        }
+        has_metadata_changed
+    }
+
+    fn on_admin_done(&mut self, ticket: AdminTicket, done: AdminDone) {
+        if let AdminDone::Meta { result: Err(error), .. } = &done
+            && let AdminError::Refused { status: Status::OtherGroup | Status::WrongCluster, .. } = error
+        {
+            self.rejection = Some(error.clone());
+        }
+
+        if let Some(promise) = self.pending_admin.remove(&ticket) {
+            promise.resolve(done);
+        }
+    }
+
+    fn on_event(&mut self, event: Event, now: Mono) {
+        let route = match &event {
+            Event::Mesh { msg, .. } if msg.is::<Wakeup>() => return,
+            Event::Connected { conn } | Event::Frame { conn, .. } | Event::Closed { conn, .. } => {
+                self.routes.values_mut().find(|route| route.uses_connection(*conn))
+            }
+            _ => None,
+        };
+        let Some(route) = route else {
+            self.owner_events.push_back(event);
+            return;
+        };
+
+        // Only the handshake needs the key, so it is not looked up for each answer.
+        let cluster = self.event_loop.client().cluster();
+        let key = if route.is_connected() { None } else { self.setup.key.now(cluster) };
+        let keyless = Identity::new(cluster, Role::Client, self.claim.session());
+        let identity = Identity { key, claim: self.claim, encrypts: true, ..keyless };
+
+        route.on_event(&mut self.event_loop, &identity, event, now);
+    }
+
+    /// Drops the calls that nobody waits for, and closes the routes of the volumes that are gone with this error.
+    pub fn prune_routes(&mut self, is_gone: impl Fn(&Self, VolumeRef) -> bool, error: P::Error) {
+        for route in self.routes.values_mut() {
+            route.drop_cancelled_calls();
+        }
+
+        let gone: Vec<VolumeRef> =
+            self.routes.keys().copied().filter(|volume| is_gone(self, *volume)).collect();
+        for volume in gone {
+            self.close_route(volume, error);
+        }
+    }
+
+    /// Fails all calls to a volume, and disconnects from its leader.
+    pub fn close_route(&mut self, volume: VolumeRef, error: P::Error) {
+        if let Some(mut route) = self.routes.remove(&volume) {
+            route.fail_all(error);
+            route.disconnect(&mut self.event_loop);
+        }
+    }
+
+    /// Connects to leaders and sends the queued calls. Returns how long the event loop may sleep.
+    pub fn flush(&mut self, now: Mono) -> Duration {
+        if now >= self.next_ping && self.routes.values().any(Route::has_pending_calls) {
+            self.next_ping = now.plus_ms(METADATA_PING_MS);
+            self.event_loop.with(|client, env| client.meta(env, MetaRequest::Voters));
+        }
+
+        let mut timeout = Duration::MAX;
+        for (volume, route) in &mut self.routes {
+            let leader = self.catalog.leader_address(*volume);
+            route.flush(&mut self.event_loop, leader, &mut self.ids, now);
+
+            if leader.is_some() && route.is_waiting_for_connection() {
+                timeout = CONNECT_POLL_INTERVAL;
+            }
+        }
+        timeout
+    }
+}

@@ -1,0 +1,55 @@
+//! `volume_client`: the way to the leaders of volumes, which the gateways of file systems and of S3 share.
+//!
+//! Start reading at [`Hub`]. It follows the volumes and their leaders in the metadata (`catalog`), carries each call to its leader
+//! and sends it again after a takeover (`route`). A [`Protocol`] supplies the messages of one kind of volume.
+//! Leaders and checks use the same [`EventLoop`], and reach their image through an [`ImageDevice`].
+
+mod catalog;
+mod check;
+mod device;
+mod event_loop;
+mod executor;
+mod hub;
+mod mailbox;
+mod promise;
+mod protocol;
+mod route;
+
+pub use catalog::{Catalog, VolumeInfo, VolumeRef};
+pub use check::check_volume;
+pub use device::ImageDevice;
+pub use event_loop::{EventLoop, Setup, WaitMode};
+pub use executor::{Executor, TaskId};
+pub use hub::{Hub, METADATA_PING_MS};
+pub use mailbox::{AnswerMailbox, CallMailbox, Mailbox};
+pub use promise::{Promise, promise};
+pub use protocol::{AnswerOf, Protocol, Replay, ReplayKey, send_message};
+pub use route::IN_FLIGHT_MAX;
+
+use reactor::backend::CoreError;
+
+/// Why a gateway, a leader or a check cannot start or continue.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The event loop has failed.
+    #[error(transparent)]
+    Core(#[from] CoreError),
+    /// The volume's image cannot be opened.
+    #[error(transparent)]
+    Open(#[from] drystone::AdminError),
+    #[error("no answer in time")]
+    TimedOut,
+    /// The caller has given up.
+    #[error("cancelled")]
+    Cancelled,
+    /// The volume's contents cannot be read.
+    #[error(transparent)]
+    Volume(#[from] volume::Error),
+}
+
+impl Error {
+    /// Wraps a failure to set up something that the event loop needs.
+    pub fn transport(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::Core(CoreError::Transport(error.into()))
+    }
+}

@@ -1,0 +1,57 @@
+//! The messages between gateways and leaders, as far as they differ between the kinds of volumes.
+
+use crate::WaitMode;
+use placement::files::Kind;
+use reactor::{ConnId, Env, frames};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use wire::{FrameKind, Header};
+
+/// The messages between gateways and the leaders of one kind of volume.
+pub trait Protocol: 'static {
+    type Call: Clone + Serialize + DeserializeOwned + Send;
+    type Reply: Serialize + DeserializeOwned + Send;
+    type Error: Copy + Serialize + DeserializeOwned + Send;
+
+    const KIND: Kind;
+    /// The byte that precedes each call. No two kinds have the same.
+    const VERSION: u8;
+    /// The error for a message that the receiver's release does not know.
+    const UNSUPPORTED: Self::Error;
+    /// The error for a cluster key that has no right to the volume.
+    const DENIED: Self::Error;
+    /// The error for a change under a cluster key that may only read.
+    const READ_ONLY: Self::Error;
+    /// How the threads of this protocol's gateways wait for events.
+    const WAIT_MODE: WaitMode;
+
+    /// A leader answers some calls before they are durable. For those, this returns the call that restores their effect at the
+    /// next leader.
+    fn replay_of(_call: Self::Call, _answer: &AnswerOf<Self>) -> Option<Replay<Self::Call>> {
+        None
+    }
+}
+
+pub type AnswerOf<P> = Result<<P as Protocol>::Reply, <P as Protocol>::Error>;
+
+/// A call to send to the next leader after a takeover. Only the latest one for each key is sent.
+pub struct Replay<C> {
+    pub key: ReplayKey,
+    pub call: C,
+}
+
+/// The state that a replayed call restores: that of one client for one resource, such as a file.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ReplayKey {
+    pub client: Option<u64>,
+    pub resource: u64,
+}
+
+/// Queues a call or an answer on a connection, and returns whether that has succeeded.
+#[must_use = "a connection that has lost a message must be closed"]
+pub fn send_message(env: &mut dyn Env, conn: ConnId, call_id: u64, message: &impl Serialize) -> bool {
+    let Ok(bytes) = volume::codec::encode(message) else { return false };
+    let Some(frame) = frames::attach(Header::new(FrameKind::Control, call_id), &bytes) else { return false };
+
+    env.send(conn, frame).is_ok()
+}
