@@ -44,7 +44,7 @@ pub(crate) struct Job {
     /// When it last got further.
     pub(crate) since: Mono,
     /// In a coded pool, the blocks that the parity of its next change needs.
-    pub(crate) others: Option<Decoded>,
+    pub(crate) untouched: Option<Decoded>,
 }
 
 pub(crate) struct Pass {
@@ -108,8 +108,8 @@ impl Shared {
         found: Result<Decoded, StoreError>,
     ) {
         match (self.compactor.jobs.get_mut(key), found) {
-            (Some(job), Ok(found)) if class == ticket::COMPACT_OTHERS => {
-                (job.progress, job.others, job.since) = (Progress::Planning, Some(found), env.now());
+            (Some(job), Ok(found)) if class == ticket::COMPACT_UNTOUCHED => {
+                (job.progress, job.untouched, job.since) = (Progress::Planning, Some(found), env.now());
                 self.wake_in(env, 0);
             }
             (_, found) => {

@@ -85,7 +85,6 @@ pub(crate) enum Verdict {
     Bad(String),
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Watch {
     last: Use,

@@ -83,7 +83,6 @@ pub struct CoreLoad {
     pub images: Vec<(ImageId, Load)>,
 }
 
-/// See the module.
 pub(crate) struct Meter {
     load: CoreLoad,
     /// Places in `load.images`.

@@ -8,7 +8,7 @@
 use crate::metrics::OpClass;
 use crate::slab::{Key, Slab};
 use crate::stripe::Decoded;
-use crate::stripe::Piece;
+use crate::stripe::PackedBlocks;
 use engine_store::Presence;
 use reactor::{ConnId, IoBuf, Mono};
 use wire::frame::FLAG_PART;
@@ -308,24 +308,24 @@ impl Op {
     }
 }
 
-/// What an operation has beyond the usual when it changes a coded object.
+/// The additional state of an operation that changes a coded object.
 #[derive(Default)]
 pub(crate) struct Encoding {
-    /// Blocks that were read for its parity.
-    pub(crate) others: Option<Decoded>,
-    /// What it is made of. Before it starts, `None` stands for the newest state.
+    /// The untouched blocks of the change's rows, which were read for the new parity.
+    pub(crate) untouched: Option<Decoded>,
+    /// The state that the change builds on. Before it starts, `None` stands for the newest state.
     pub(crate) base: Option<Stripe>,
     /// Members get whole shards, whatever they have.
     pub(crate) is_whole: bool,
     pub(crate) marks: Option<Marks>,
     pub(crate) changed: u32,
     /// What each position gets.
-    pub(crate) pieces: Vec<Piece>,
-    /// Writes that end with it (`join`).
+    pub(crate) pieces: Vec<PackedBlocks>,
+    /// The writes that are answered together with this change (`join`).
     pub(crate) joined: Vec<Key>,
-    /// A member had no room for it.
+    /// A member had no room for the change.
     pub(crate) is_refused: bool,
-    /// It has become the undoing of what it was: members forget its origins.
+    /// The operation now undoes its own change, so members forget its origins.
     pub(crate) is_undo: bool,
 }
 

@@ -7,7 +7,7 @@ use crate::config::*;
 use crate::msg::Member;
 use crate::session::Conn;
 use crate::shared::Shared;
-use crate::stable::Untold;
+use crate::stable::StableQueue;
 use reactor::invariant::OrBug;
 use reactor::session::{Link, Stage};
 use reactor::{ConnId, Env, Frame, Mono};
@@ -32,7 +32,7 @@ pub(crate) mod request {
     pub(crate) const VERIFY: u8 = 7;
     /// A good state of an object is fetched (`fetch::Fetch`).
     pub(crate) const FETCH: u8 = 8;
-    /// Blocks of a shard (`coded::Rows`).
+    /// Blocks of a shard (`coded::RowRead`).
     pub(crate) const ROWS: u8 = 9;
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Peer {
     pub(crate) state_ticks: u32,
     /// Pings sent on this connection.
     pub(crate) pings: u32,
-    pub(crate) untold: Untold,
+    pub(crate) stable_queue: StableQueue,
 }
 
 impl Shared {
@@ -93,7 +93,7 @@ impl Shared {
             out_of_reach: false,
             state_ticks: 0,
             pings: 0,
-            untold: Untold::default(),
+            stable_queue: StableQueue::default(),
         });
         self.peer_index.insert(member.addr, at);
         self.connect_peer(env, at);
@@ -144,7 +144,7 @@ impl Shared {
         if let Some(peer) = self.peers.get_mut(peer)
             && let Some(conn) = peer.link.ready()
         {
-            peer.untold.has_company = true;
+            peer.stable_queue.can_piggyback = true;
             self.send(env, conn, frame);
         }
     }

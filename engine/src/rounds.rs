@@ -33,7 +33,7 @@ pub(crate) struct Rounds {
     /// Blocks of coded objects that wait to be handed over.
     pub(crate) decoded: VecDeque<Key>,
     /// Peers that are to hear of stable versions.
-    pub(crate) untold: Vec<usize>,
+    pub(crate) stable_pending: Vec<usize>,
     /// The slice that had the last turn to move blocks.
     pub(crate) moving: usize,
     /// PGs with a report due.

@@ -5,9 +5,9 @@
 
 use crate::planted::Bug;
 use crate::shared::Shared;
-use crate::stripe::Piece;
+use crate::stripe::PackedBlocks;
 use engine_erasure::{SUM_BYTES, Weights};
-use engine_store::{Group, Held, ObjectData, Presence, ShardChange, SliceStore, StoreError, digest_of};
+use engine_store::{Group, ObjectData, Presence, ShardChange, ShardState, SliceStore, StoreError, digest_of};
 use reactor::{Env, Frame, IoBuf};
 use wire::shard::{Base, Marks, Shard, ShardNote, Stripe};
 use wire::{BLOCK_BYTES, ObjectId, OriginEntry, Status, Version};
@@ -27,7 +27,7 @@ pub(crate) fn is_sound(frame: &Frame) -> bool {
 pub(crate) fn grows(store: &SliceStore, frame: &Frame) -> bool {
     let stored =
         |shard: Shard, stripe: Option<Marks>| shard.part_of(stripe.unwrap_or_default().data).count_ones();
-    let Held { stripe, shard } = store.shard_states(frame.header.object).newest();
+    let ShardState { stripe, shard } = store.shard_states(frame.header.object).newest();
     ShardNote::split(frame.crcs.as_slice()).is_some_and(|(_, note)| {
         stored(note.shard, note.marks) > shard.map_or(0, |shard| stored(shard, stripe.marks))
     })
@@ -36,7 +36,7 @@ pub(crate) fn grows(store: &SliceStore, frame: &Frame) -> bool {
 /// The stable and the newest state of an object, as far as they are of this shard.
 pub(crate) fn states_of(store: &SliceStore, object: ObjectId, shard: Shard) -> [Stripe; 2] {
     let states = store.shard_states(object);
-    let own = |held: Held| {
+    let own = |held: ShardState| {
         if held.shard.is_none_or(|held| held == shard) { held.stripe } else { Stripe::default() }
     };
     [states.stable, states.newest()].map(own)
@@ -64,7 +64,7 @@ pub(crate) fn states_from(bytes: &[u8]) -> Option<([Stripe; 2], Vec<OriginEntry>
 
 /// Each row's sum of a shard that was read, for a deep scrub.
 pub(crate) fn sums(shard: Shard, ObjectData { mask, data, crcs, .. }: ObjectData, seed: u64) -> Vec<u8> {
-    let (piece, weights) = (Piece { mask, data, crcs }, Weights::new(seed));
+    let (piece, weights) = (PackedBlocks { mask, data, crcs }, Weights::new(seed));
     let sum = |row: u32| {
         let block =
             wire::layers::blocks(mask & 1 << row << shard.first()).next().and_then(|block| piece.get(block));

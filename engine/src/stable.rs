@@ -8,73 +8,91 @@
 
 use crate::msg::PgUpdate;
 use crate::shared::Shared;
-use crate::stripe::buffer;
+use crate::stripe::alloc_buffer;
 use reactor::invariant::OrBug;
 use reactor::{Env, Frame, Mono};
 use wire::{BlockCrcs, FrameKind, Header, ObjectId, StableEntry, Version, block_crc};
 
-/// How long the news waits for another frame to travel with. Until it arrives, reads of the changed blocks go to the primary.
+/// How long an entry waits for another frame to travel with. Until it arrives, reads of the changed blocks go to the primary.
 const STABLE_DELAY_MS: u64 = 1;
-/// Entries in one frame.
+/// The most entries in one frame.
 const ENTRIES_MAX: usize = 1024;
 
-/// What a peer has yet to be told.
+/// The encoded `StableEntry`s that have not been sent to a peer yet.
 #[derive(Default)]
-pub(crate) struct Untold {
+pub(crate) struct StableQueue {
     entries: Vec<u8>,
     due: Mono,
-    /// Another frame has gone there since the first entry.
-    pub(crate) has_company: bool,
+    /// Another frame has been queued for the peer since the first entry.
+    pub(crate) can_piggyback: bool,
 }
 
 impl Shared {
-    pub(crate) fn tell_stable(&mut self, env: &mut dyn Env, peer: usize, entry: &StableEntry) {
-        let Some(untold) = self.peers.get_mut(peer).or_bug().map(|peer| &mut peer.untold) else { return };
-        let is_first = untold.entries.is_empty();
-        entry.encode(&mut untold.entries);
+    pub(crate) fn queue_stable(&mut self, env: &mut dyn Env, peer: usize, entry: &StableEntry) {
+        let Some(queue) = self.peers.get_mut(peer).or_bug().map(|peer| &mut peer.stable_queue) else {
+            return;
+        };
+        let is_first = queue.entries.is_empty();
+        entry.encode(&mut queue.entries);
+
         if is_first {
-            let due = env.now().plus_ms(STABLE_DELAY_MS);
-            (untold.due, untold.has_company) = (due, false);
-            self.rounds.untold.push(peer);
-        } else if untold.entries.len() >= ENTRIES_MAX * StableEntry::BYTES {
+            queue.due = env.now().plus_ms(STABLE_DELAY_MS);
+            queue.can_piggyback = false;
+            self.rounds.stable_pending.push(peer);
+        } else if queue.entries.len() >= ENTRIES_MAX * StableEntry::BYTES {
             self.send_stable(env, peer);
         }
     }
 
-    /// At the end of a batch: sends what is due.
+    /// Sends the queues that are due or can travel with another frame. This runs at the end of a batch.
     pub(crate) fn pump_stable(&mut self, env: &mut dyn Env) {
-        let (now, mut peers) = (env.now(), std::mem::take(&mut self.rounds.untold));
-        peers.retain(|peer| match self.peers.get(*peer).map(|peer| &peer.untold) {
-            Some(&Untold { due, has_company: false, .. }) if now < due => {
-                self.wake_at(env, due);
-                true
+        let now = env.now();
+        let mut pending = std::mem::take(&mut self.rounds.stable_pending);
+
+        pending.retain(|&index| {
+            if let Some(peer) = self.peers.get(index)
+                && !peer.stable_queue.can_piggyback
+                && now < peer.stable_queue.due
+            {
+                self.wake_at(env, peer.stable_queue.due);
+                return true;
             }
-            _ => {
-                self.send_stable(env, *peer);
-                false
-            }
+
+            self.send_stable(env, index);
+            false
         });
-        self.rounds.untold = peers;
+        self.rounds.stable_pending = pending;
     }
 
     fn send_stable(&mut self, env: &mut dyn Env, peer: usize) {
-        let entries = self.peers.get_mut(peer).map(|peer| &mut peer.untold.entries);
-        let Some(entries) = entries.filter(|entries| !entries.is_empty()) else { return };
-        let Some(mut payload) = buffer(env, entries.len()) else { return };
-        payload.as_mut_slice().into_iter().for_each(|bytes| bytes.copy_from_slice(entries));
+        let Some(entries) = self.peers.get_mut(peer).map(|peer| &mut peer.stable_queue.entries) else {
+            return;
+        };
+        if entries.is_empty() {
+            return;
+        }
+
+        let Some(mut payload) = alloc_buffer(env, entries.len()) else { return };
+        if let Some(bytes) = payload.as_mut_slice() {
+            bytes.copy_from_slice(entries);
+        }
         let header = Header { payload_len: entries.len() as u32, ..Header::new(FrameKind::SubStable, 0) };
         let crcs = BlockCrcs::one(block_crc(entries));
         entries.clear();
+
         self.send_peer(env, peer, Frame { header, crcs, payload: Some(payload) });
     }
 
-    /// What is tentative of a PG on a slice.
+    /// The objects of a PG that have a tentative version on the slice `at`.
     pub(crate) fn tentative_in(&self, at: usize, update: &PgUpdate) -> Vec<(ObjectId, Version)> {
-        let all = self
-            .store_ref(at)
-            .filter(|_| update.pool.code.is_some())
-            .into_iter()
-            .flat_map(|store| store.tentative());
-        all.filter(|(object, _)| placement::pg_of(*object, update.pool.pg_count) == update.pg).collect()
+        let Some(store) = self.store_ref(at) else { return Vec::new() };
+        if update.pool.code.is_none() {
+            return Vec::new();
+        }
+
+        store
+            .tentative()
+            .filter(|(object, _)| placement::pg_of(*object, update.pool.pg_count) == update.pg)
+            .collect()
     }
 }

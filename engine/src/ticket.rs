@@ -16,12 +16,12 @@ pub(crate) const ERASE: u8 = 5;
 pub(crate) const FETCH: u8 = 6;
 /// Compaction reads an object (`compaction::Job`).
 pub(crate) const COMPACT: u8 = 7;
-/// The own shard is read (`coded::Rows`).
+/// The own shard is read (`coded::RowRead`).
 pub(crate) const ROWS: u8 = 8;
 /// The other blocks of the rows that an `Op` changes.
-pub(crate) const OTHERS: u8 = 9;
+pub(crate) const UNTOUCHED: u8 = 9;
 /// The same for the next step of a `compaction::Job`.
-pub(crate) const COMPACT_OTHERS: u8 = 10;
+pub(crate) const COMPACT_UNTOUCHED: u8 = 10;
 /// The own store takes the winner of a divergence. The key is the PG's.
 pub(crate) const COMPLETE: u8 = 11;
 /// Plus its first block: a run of a `gather::Gather`.

@@ -35,7 +35,6 @@ struct Copying {
     copy: MetaCopy,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Copies {
     due: Option<Mono>,

@@ -21,7 +21,6 @@ struct Core {
     stale: BTreeSet<PgId>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Feed {
     node: NodeId,

@@ -22,7 +22,6 @@ struct Wait {
     revision: Revision,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Fence {
     waits: BTreeMap<PgId, Wait>,

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use wire::PoolId;
 
-/// See the module.
 pub(crate) struct LayoutMetrics {
     classes: IntGaugeVec,
     down: IntGaugeVec,

@@ -91,7 +91,6 @@ impl Default for Step {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Registrar {
     pub(crate) step: Step,

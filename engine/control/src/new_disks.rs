@@ -77,7 +77,6 @@ struct DiskRequest {
     not_before: Mono,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct NewDisks {
     requests: BTreeMap<DiskUuid, DiskRequest>,

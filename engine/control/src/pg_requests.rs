@@ -22,7 +22,6 @@ struct Member {
     request: PgRequest,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct PgRequests {
     members: BTreeMap<(PgId, SliceId), Member>,

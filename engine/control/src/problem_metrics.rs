@@ -7,7 +7,6 @@ use prometheus::{IntGaugeVec, Opts, Registry};
 /// Images, pools or disks that are named for each kind. The count has all.
 const NAMED_MAX: usize = 100;
 
-/// See the module.
 pub(crate) struct ProblemMetrics {
     counts: IntGaugeVec,
     named: IntGaugeVec,

@@ -39,7 +39,6 @@ impl From<MetaRequest> for Step {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Reconciler {
     planted: Planted,

@@ -31,7 +31,6 @@ enum Writing {
     New,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Scrubs {
     /// What each core is doing.

@@ -27,7 +27,6 @@ const QUIET_MS: u64 = 60_000;
 /// Pause after a transaction, in milliseconds: its result is in the view by then.
 const PAUSE_MS: u64 = 20;
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Secrets {
     /// What the file is to say.

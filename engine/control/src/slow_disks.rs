@@ -36,7 +36,6 @@ struct Slices {
     slices: BTreeMap<String, SliceStat>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct SlowDisks {
     /// Time per operation, as last read.

@@ -18,7 +18,6 @@ const LOOK_MS: (u64, u64) = (200, 10);
 /// How long the last older client still counts after it has gone, in milliseconds: it may be on its way to another node.
 const LINGER_MS: u64 = 3_000;
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Reporter {
     next_look: Mono,

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{NodeId, PgId, PoolId, SessionId, SliceId};
 
-/// See the module. The PGs in order, cut into pieces of `STATS_PGS_PER_KEY`; the first piece also holds
+/// The PGs in order, cut into pieces of `STATS_PGS_PER_KEY`; the first piece also holds
 /// the slices and the wall clock.
 #[derive(Default)]
 pub struct Stats {

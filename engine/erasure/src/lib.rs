@@ -10,7 +10,7 @@ mod isal;
 mod tests;
 mod xor;
 
-use isal::{Tables, gf_inv, gf_mul};
+use isal::{ShapeMismatch, Tables, gf_inv, gf_mul};
 use thiserror::Error;
 use wire::shard::{Code, DATA_SHARDS, PARITY_SHARDS, Position};
 
@@ -18,6 +18,8 @@ const DATA_MAX: usize = *DATA_SHARDS.end() as usize;
 const PARITY_MAX: usize = *PARITY_SHARDS.end() as usize;
 /// Decoding tables that a coder keeps: enough for all lost shards of two objects in turn.
 const DECODINGS_MAX: usize = 2 * PARITY_MAX;
+/// The bits that a position takes in the key of a cached decoding.
+const POSITION_BITS: u32 = 4;
 
 /// Bytes of a block's sum.
 pub const SUM_BYTES: usize = 64;
@@ -27,10 +29,8 @@ const PIECES: usize = wire::BLOCK_BYTES / SUM_BYTES;
 /// A call that does not fit the code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum Error {
-    /// The number of buffers or their lengths are wrong.
     #[error("too few or too many shards for the code, or shards of different lengths")]
     Shape,
-    /// A position is wrong.
     #[error("a position is given twice, or is not in the code")]
     Position,
 }
@@ -38,11 +38,11 @@ pub enum Error {
 /// What the sums of one row say.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// They obey the code, or are too few to disagree.
+    /// The sums obey the code, or are too few to disagree.
     Agree,
-    /// All others agree without this one.
+    /// The sums agree once this position is left out.
     Wrong(Position),
-    /// They disagree, and no single shard can be blamed.
+    /// The sums disagree, and no single shard can be blamed.
     Unclear,
 }
 
@@ -51,8 +51,14 @@ pub enum Verdict {
 pub struct Coder {
     code: Code,
     encoding: Tables<DATA_MAX, PARITY_MAX>,
-    /// By the wanted position and those of the sources, four bits each; the oldest first.
-    decodings: Vec<(u64, Tables<DATA_MAX, 1>)>,
+    /// The most recently computed decodings, oldest first.
+    decodings: Vec<CachedDecoding>,
+}
+
+#[derive(Debug)]
+struct CachedDecoding {
+    key: u64,
+    tables: Tables<DATA_MAX, 1>,
 }
 
 /// How much of data position `data` is in the shard at `position`.
@@ -64,16 +70,18 @@ fn coefficient(code: Code, Position(position): Position, data: usize) -> u8 {
 }
 
 impl Coder {
-    /// A coder.
     pub fn new(code: Code) -> Self {
         let columns = usize::from(code.data());
-        let matrix: Vec<u8> = (code.data()..code.width())
-            .flat_map(|position| (0..columns).map(move |data| coefficient(code, Position(position), data)))
-            .collect();
+        let mut matrix = Vec::new();
+        for position in code.data()..code.width() {
+            for column in 0..columns {
+                matrix.push(coefficient(code, Position(position), column));
+            }
+        }
+
         Self { code, encoding: Tables::new(columns, &matrix), decodings: Vec::with_capacity(DECODINGS_MAX) }
     }
 
-    /// Its code.
     pub fn code(&self) -> Code {
         self.code
     }
@@ -81,7 +89,7 @@ impl Coder {
     /// Overwrites K parity buffers from N data buffers, all of one length.
     #[inline]
     pub fn encode(&self, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Result<(), Error> {
-        self.encoding.apply(data.iter().copied(), parity).then_some(()).ok_or(Error::Shape)
+        self.encoding.apply(data.iter().copied(), parity).map_err(|ShapeMismatch| Error::Shape)
     }
 
     /// Overwrites `out` with the shard at `wanted`, data or parity, from N distinct others. Of more than N sources the first N
@@ -93,41 +101,59 @@ impl Coder {
         out: &mut [u8],
     ) -> Result<(), Error> {
         let sources = sources.get(..self.code.data().into()).ok_or(Error::Shape)?;
-        let mut positions = [wanted].into_iter().chain(sources.iter().map(|source| source.0));
-        let key = positions
-            .try_fold(0, |key, position| self.code.shard(position).map(|_| key << 4 | u64::from(position.0)))
-            .ok_or(Error::Position)?;
-        let at = match self.decodings.iter().position(|known| known.0 == key) {
-            Some(at) => at,
+        let key = self.decoding_key(sources, wanted).ok_or(Error::Position)?;
+
+        let index = match self.decodings.iter().position(|cached| cached.key == key) {
+            Some(index) => index,
             None => {
-                let tables = self.decoding(sources, wanted).ok_or(Error::Position)?;
+                let tables = self.decoding_tables(sources, wanted).ok_or(Error::Position)?;
                 if self.decodings.len() == DECODINGS_MAX {
                     self.decodings.remove(0);
                 }
-                self.decodings.push((key, tables));
+                self.decodings.push(CachedDecoding { key, tables });
                 self.decodings.len() - 1
             }
         };
-        self.decodings[at]
-            .1
-            .apply(sources.iter().map(|source| source.1), &mut [out])
-            .then_some(())
-            .ok_or(Error::Shape)
+
+        let buffers = sources.iter().map(|(_, bytes)| *bytes);
+        self.decodings[index].tables.apply(buffers, &mut [out]).map_err(|ShapeMismatch| Error::Shape)
     }
 
-    /// The wanted shard's row of the matrix, times the inverse of the sources' rows. There is none if a position is there twice.
-    fn decoding(&self, sources: &[(Position, &[u8])], wanted: Position) -> Option<Tables<DATA_MAX, 1>> {
+    /// Packs the wanted position and those of the sources into one number. Returns `None` if one of them is not in the code.
+    fn decoding_key(&self, sources: &[(Position, &[u8])], wanted: Position) -> Option<u64> {
+        self.code.shard(wanted)?;
+
+        let mut key = u64::from(wanted.0);
+        for (position, _) in sources {
+            self.code.shard(*position)?;
+            key = (key << POSITION_BITS) | u64::from(position.0);
+        }
+        Some(key)
+    }
+
+    /// The wanted shard's row of the matrix, times the inverse of the sources' rows. Returns `None` if a position occurs twice.
+    fn decoding_tables(
+        &self,
+        sources: &[(Position, &[u8])],
+        wanted: Position,
+    ) -> Option<Tables<DATA_MAX, 1>> {
         let size = sources.len();
-        let mut rows = [0; DATA_MAX * DATA_MAX];
-        for (at, cell) in rows[..size * size].iter_mut().enumerate() {
-            *cell = coefficient(self.code, sources[at / size].0, at % size);
+        let mut matrix = [0; DATA_MAX * DATA_MAX];
+        for (row, (position, _)) in sources.iter().enumerate() {
+            for column in 0..size {
+                matrix[row * size + column] = coefficient(self.code, *position, column);
+            }
         }
-        let inverse = isal::invert(rows, size)?;
-        let mut row = [0; DATA_MAX];
-        for (at, &cell) in inverse[..size * size].iter().enumerate() {
-            row[at % size] ^= gf_mul(coefficient(self.code, wanted, at / size), cell);
+        let inverse = isal::invert(matrix, size)?;
+
+        let mut product = [0; DATA_MAX];
+        for (row, cells) in inverse.chunks_exact(size).take(size).enumerate() {
+            let factor = coefficient(self.code, wanted, row);
+            for (sum, cell) in product.iter_mut().zip(cells) {
+                *sum ^= gf_mul(factor, *cell);
+            }
         }
-        Some(Tables::new(size, &row[..size]))
+        Some(Tables::new(size, &product[..size]))
     }
 
     /// Judges the sums of one row, by distinct positions. It takes N + 1 to see a wrong shard, and N + 2 to name it.
@@ -135,8 +161,10 @@ impl Coder {
         if self.agree(sums, None) {
             return Verdict::Agree;
         }
-        // Among N + 1, leaving out any one will do.
-        let mut suspects = sums.iter().map(|sum| sum.0).filter(|&suspect| self.agree(sums, Some(suspect)));
+
+        // Among only N + 1 sums, the rest agree whichever is left out, so all are suspects.
+        let mut suspects =
+            sums.iter().map(|(position, _)| *position).filter(|&suspect| self.agree(sums, Some(suspect)));
         match (suspects.next(), suspects.next()) {
             (Some(wrong), None) => Verdict::Wrong(wrong),
             _ => Verdict::Unclear,
@@ -145,11 +173,12 @@ impl Coder {
 
     /// Whether the first N sums decode to all the others.
     fn agree(&mut self, sums: &[(Position, [u8; SUM_BYTES])], without: Option<Position>) -> bool {
-        let mut sums = sums.iter().filter(|sum| Some(sum.0) != without);
+        let mut sums = sums.iter().filter(|(position, _)| Some(*position) != without);
         let mut sources = [(Position(0), &[][..]); DATA_MAX];
         for (source, (position, sum)) in sources.iter_mut().zip(sums.by_ref().take(self.code.data().into())) {
             *source = (*position, sum);
         }
+
         let mut expected = [0; SUM_BYTES];
         sums.all(|(position, sum)| {
             self.decode(&sources, *position, &mut expected).is_ok() && expected == *sum
@@ -162,17 +191,24 @@ impl Coder {
 pub struct Weights(Tables<PIECES, 1>);
 
 impl Weights {
-    /// The same for the same seed on every node and in every version. They are distinct and not zero, so that one wrong piece or
+    /// A seed gives the same weights on every node and in every version. They are distinct and not zero, so that one wrong piece or
     /// two swapped ones always show; nor is their sum zero, so that a wrong pattern that fills the block does.
     pub fn new(seed: u64) -> Self {
-        let mut weights: [u8; 255] = std::array::from_fn(|at| at as u8 + 1);
+        // Knuth's 64-bit linear congruential generator, whose high bits are the good ones.
+        const LCG_MULTIPLIER: u64 = 6364136223846793005;
+        const LCG_INCREMENT: u64 = 1442695040888963407;
+
+        // A partial Fisher-Yates shuffle of the field's non-zero elements.
+        let mut weights: [u8; 255] = std::array::from_fn(|index| index as u8 + 1);
         let mut state = seed;
-        for at in 0..PIECES {
-            // Knuth's 64-bit linear congruential generator; its high bits are the good ones.
-            state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            weights.swap(at, at + (state >> 32) as usize % (255 - at));
+        for index in 0..PIECES {
+            state = state.wrapping_mul(LCG_MULTIPLIER).wrapping_add(LCG_INCREMENT);
+            let offset = (state >> 32) as usize % (weights.len() - index);
+            weights.swap(index, index + offset);
         }
-        if weights[..PIECES].iter().fold(0, |sum, weight| sum ^ weight) == 0 {
+
+        let total = weights[..PIECES].iter().fold(0, |sum, weight| sum ^ weight);
+        if total == 0 {
             weights.swap(0, PIECES);
         }
         Self(Tables::new(PIECES, &weights[..PIECES]))
@@ -186,9 +222,10 @@ impl Weights {
             whole[..block.len()].copy_from_slice(block);
             return self.sum(&whole);
         };
+
         let mut sum = [0; SUM_BYTES];
-        let fits = self.0.apply(block.chunks_exact(SUM_BYTES), &mut [&mut sum]);
-        debug_assert!(fits);
+        let result = self.0.apply(block.chunks_exact(SUM_BYTES), &mut [&mut sum]);
+        debug_assert!(result.is_ok());
         sum
     }
 }

@@ -21,8 +21,7 @@ fn codes() -> impl Iterator<Item = Code> {
 }
 
 fn hex(rows: &[Vec<u8>]) -> String {
-    let row = |row: &Vec<u8>| row.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    rows.iter().map(row).collect::<Vec<_>>().join(" ")
+    rows.iter().map(hex::encode).collect::<Vec<_>>().join(" ")
 }
 
 /// Multiplication by shifts, without ISA-L.
@@ -62,8 +61,10 @@ fn matrix_and_output_are_the_golden_bytes() {
         let golden: Vec<_> = MATRICES[size - 2].split(' ').take(code.parity().into()).collect();
         assert_eq!(hex(&encoded(code, identity)[size..]), golden.join(" "), "{code}");
     }
+
     let data = b"Drystonekeeps 4+2 shardsfor good".chunks(8).map(Vec::from).collect();
     assert_eq!(hex(&encoded(Code::new(4, 4).unwrap(), data)[4..]), PARITY);
+
     let first_of = |piece: usize| Weights::new(1).sum(&[vec![0; piece * SUM_BYTES], vec![1]].concat())[0];
     assert_eq!(hex(&[(0..16).map(first_of).collect()]), WEIGHTS);
 }
@@ -71,13 +72,17 @@ fn matrix_and_output_are_the_golden_bytes() {
 #[test]
 fn parity_is_what_plain_arithmetic_gives() {
     for (code, len) in codes().flat_map(|code| [1, 63, 200, BLOCK_BYTES].map(|len| (code, len))) {
-        let (shards, n) = (encoded(code, noise(code, len)), code.data());
+        let shards = encoded(code, noise(code, len));
+        let n = code.data();
+
         for position in n..code.width() {
             let mut expected = vec![0; len];
             for (j, data) in (0..n).zip(&shards) {
                 let quotient = (0..=255).find(|&quotient| times(quotient, position ^ j) == n ^ j).unwrap();
                 assert!(position > n || quotient == 1, "the first parity is XOR");
-                expected.iter_mut().zip(data).for_each(|(sum, &byte)| *sum ^= times(quotient, byte));
+                for (sum, &byte) in expected.iter_mut().zip(data) {
+                    *sum ^= times(quotient, byte);
+                }
             }
             assert!(shards[usize::from(position)] == expected, "{code}, position {position}, {len} bytes");
         }
@@ -87,12 +92,15 @@ fn parity_is_what_plain_arithmetic_gives() {
 #[test]
 fn any_n_shards_give_every_shard() {
     for code in codes() {
-        let (shards, mut coder, mut out) =
-            (encoded(code, noise(code, BLOCK_BYTES)), Coder::new(code), [0; BLOCK_BYTES]);
+        let shards = encoded(code, noise(code, BLOCK_BYTES));
+        let mut coder = Coder::new(code);
+        let mut out = [0; BLOCK_BYTES];
+
         for subset in (0..1u32 << code.width()).filter(|subset| subset.count_ones() == u32::from(code.data()))
         {
             let all = (0..).zip(&shards).map(|(at, shard)| (Position(at), &shard[..]));
-            let mut sources: Vec<_> = all.clone().filter(|source| subset >> source.0.0 & 1 == 1).collect();
+            let mut sources: Vec<_> =
+                all.clone().filter(|(position, _)| (subset >> position.0) & 1 == 1).collect();
             for (wanted, shard) in all {
                 // The second time with the table that is kept; the same sources in another order need another.
                 for turn in [0, 0, 1] {
@@ -109,11 +117,15 @@ fn any_n_shards_give_every_shard() {
 
 #[test]
 fn calls_that_do_not_fit_are_refused() {
-    let (mut coder, block, mut out) = (Coder::new(Code::new(2, 1).unwrap()), &[1; 64][..], [7; 64]);
+    let mut coder = Coder::new(Code::new(2, 1).unwrap());
+    let block = &[1; 64][..];
+    let mut out = [7; 64];
+
     for data in [&[block][..], &[block; 3], &[block, &block[1..]]] {
         assert_eq!(coder.encode(data, &mut [&mut out]), Err(Error::Shape));
     }
     assert_eq!(coder.encode(&[block; 2], &mut []), Err(Error::Shape));
+
     let mut decode = |positions: &[u8], wanted, len| {
         let sources: Vec<_> = positions.iter().map(|&at| (Position(at), block)).collect();
         coder.decode(&sources, Position(wanted), &mut out[..len])
@@ -129,14 +141,18 @@ fn calls_that_do_not_fit_are_refused() {
 #[test]
 fn sums_show_a_wrong_shard_and_name_it_with_two_to_spare() {
     for code in codes() {
-        let (shards, mut coder) = (encoded(code, noise(code, BLOCK_BYTES)), Coder::new(code));
-        let (weights, n) = (Weights::new(code.width().into()), usize::from(code.data()));
+        let shards = encoded(code, noise(code, BLOCK_BYTES));
+        let mut coder = Coder::new(code);
+        let weights = Weights::new(code.width().into());
+        let n = usize::from(code.data());
         assert_eq!(coder.check(&sums(&shards, |block| weights.sum(block))), Verdict::Agree);
+
         for wrong in 0..shards.len() {
             let mut shards = shards.clone();
             shards[wrong][wrong * 333] ^= 4;
             let mut sums = sums(&shards, |block| weights.sum(block));
             sums.rotate_left(wrong);
+
             for count in 0..=sums.len() {
                 let expected = match count.saturating_sub(n) {
                     0 => Verdict::Agree,
@@ -145,6 +161,7 @@ fn sums_show_a_wrong_shard_and_name_it_with_two_to_spare() {
                 };
                 assert_eq!(coder.check(&sums[..count]), expected, "{code}, {count} sums");
             }
+
             sums[1].1[63] ^= 1;
             assert_eq!(coder.check(&sums), Verdict::Unclear, "{code}: two are wrong");
         }
@@ -153,12 +170,16 @@ fn sums_show_a_wrong_shard_and_name_it_with_two_to_spare() {
 
 #[test]
 fn a_lost_write_of_a_repeating_pattern_escapes_plain_sums_but_not_weighted_ones() {
-    let (code, old) = (Code::new(4, 2).unwrap(), vec![0x11; BLOCK_BYTES]);
-    let (mut shards, mut coder) = (encoded(code, vec![vec![0x5a; BLOCK_BYTES]; 4]), Coder::new(code));
+    let code = Code::new(4, 2).unwrap();
+    let old = vec![0x11; BLOCK_BYTES];
+    let mut shards = encoded(code, vec![vec![0x5a; BLOCK_BYTES]; 4]);
+    let mut coder = Coder::new(code);
     shards[2] = old;
+
     let plain =
         |block: &[u8]| std::array::from_fn(|at| block[at..].iter().step_by(SUM_BYTES).fold(0, |a, b| a ^ b));
     assert_eq!(coder.check(&sums(&shards, plain)), Verdict::Agree);
+
     for weights in (0..2000).map(Weights::new) {
         assert_eq!(coder.check(&sums(&shards, |block| weights.sum(block))), Verdict::Wrong(Position(2)));
     }

@@ -1,7 +1,8 @@
-//! The first parity needs no multiplication. ISA-L's own XOR wants aligned buffers, and writes past the cache what is read next.
+//! The first parity needs no multiplication. ISA-L's own XOR wants aligned buffers, and its output bypasses the cache,
+//! although it is read next.
 
 /// Bytes that are summed in registers.
-const STEP: usize = 128;
+const CHUNK_BYTES: usize = 128;
 
 /// Overwrites `out` with the XOR of sources of its length.
 pub fn xor(sources: &[&[u8]], out: &mut [u8]) {
@@ -9,25 +10,31 @@ pub fn xor(sources: &[&[u8]], out: &mut [u8]) {
     if is_x86_feature_detected!("avx2") {
         #[target_feature(enable = "avx2")]
         fn with_avx2(sources: &[&[u8]], out: &mut [u8]) {
-            in_steps(sources, out);
+            xor_chunks(sources, out);
         }
+
         // SAFETY: the processor has AVX2.
         return unsafe { with_avx2(sources, out) };
     }
-    in_steps(sources, out);
+    xor_chunks(sources, out);
 }
 
 #[inline(always)]
-fn in_steps(sources: &[&[u8]], out: &mut [u8]) {
-    let (steps, rest) = out.as_chunks_mut::<STEP>();
-    for (at, step) in steps.iter_mut().enumerate() {
-        let mut sum = [0; STEP];
+fn xor_chunks(sources: &[&[u8]], out: &mut [u8]) {
+    let (chunks, tail) = out.as_chunks_mut::<CHUNK_BYTES>();
+    for (index, chunk) in chunks.iter_mut().enumerate() {
+        let mut sum = [0; CHUNK_BYTES];
         for source in sources {
-            sum.iter_mut().zip(&source.as_chunks::<STEP>().0[at]).for_each(|(sum, byte)| *sum ^= byte);
+            let (source_chunks, _) = source.as_chunks::<CHUNK_BYTES>();
+            for (sum_byte, byte) in sum.iter_mut().zip(&source_chunks[index]) {
+                *sum_byte ^= byte;
+            }
         }
-        *step = sum;
+        *chunk = sum;
     }
-    for (at, byte) in (steps.len() * STEP..).zip(rest) {
-        *byte = sources.iter().fold(0, |sum, source| sum ^ source[at]);
+
+    let tail_start = chunks.len() * CHUNK_BYTES;
+    for (offset, byte) in (tail_start..).zip(tail) {
+        *byte = sources.iter().fold(0, |sum, source| sum ^ source[offset]);
     }
 }

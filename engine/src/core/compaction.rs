@@ -106,7 +106,7 @@ impl DataCore {
             object,
             progress: Progress::Planning,
             since: env.now(),
-            others: None,
+            untouched: None,
         });
         self.step_job(env, pass, job);
     }

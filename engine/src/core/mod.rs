@@ -294,7 +294,7 @@ impl Service for DataCore {
                 break;
             }
         }
-        if !self.shared.rounds.untold.is_empty() {
+        if !self.shared.rounds.stable_pending.is_empty() {
             self.shared.pump_stable(env);
         }
         if !self.splits.draining.is_empty() {

@@ -164,7 +164,7 @@ impl Primary {
             self.repair_for_inflight(cx, obj);
         }
         self.resend_repairs(cx, index);
-        self.ask_others(cx, index);
+        self.redirect_row_reads(cx, index);
         self.resend_fetches(cx, index);
         self.resend_checks(cx, index);
     }

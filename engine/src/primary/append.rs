@@ -275,7 +275,7 @@ impl Primary {
         slice.metrics.writes.add(u64::from(slice.life == SliceLife::Open));
         let store = slice.open_store()?;
         if let Some((encoding, shard)) = op.coded.as_ref().zip(self.shard) {
-            return encoding.store(store, cx.env, ticket, (object, version), shard);
+            return encoding.store(store, cx.env, ticket, object, version, shard);
         }
         match op.kind {
             OpKind::Write => {

@@ -93,13 +93,13 @@ impl Primary {
         } else if cx.bug(Bug::StableWithEnough)
             && self.count(cx, !pending) as usize >= cx.update.pool.scheme().needed()
         {
-            self.stands(cx, key);
+            self.commit_or_undo(cx, key);
         }
     }
 
     /// Every copy has the change.
     pub(super) fn finish(&mut self, cx: &mut Context, key: Key) {
-        if self.is_coded() && !self.stands(cx, key) {
+        if self.is_coded() && !self.commit_or_undo(cx, key) {
             return;
         }
         // The copies are there, but a primary whose lease is over no longer speaks for them.

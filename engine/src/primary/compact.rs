@@ -114,19 +114,20 @@ impl Primary {
         // In a coded pool the blocks for the new parity come first: the change itself must start at once, or not at all.
         let mut coded = None;
         if let Some((target, changed)) = change.map(|(layer, changed)| (object.in_layer(layer), changed))
-            && let needed @ 1.. = self.others_of(cx, target, changed)
+            && let needed @ 1.. = self.untouched_blocks(cx, target, changed)
             && !matches!(progress, Progress::Read(_, Err(_)))
         {
             let stripe = Self::stripe_of(cx, target);
             let job = cx.shared.compactor.jobs.get_mut(key)?;
-            let is_fit =
-                |others: &Decoded| (others.object, others.stripe, others.wanted) == (target, stripe, needed);
-            let Some(others) = job.others.clone().filter(is_fit) else {
+            let is_fit = |untouched: &Decoded| {
+                (untouched.object, untouched.stripe, untouched.wanted) == (target, stripe, needed)
+            };
+            let Some(untouched) = job.untouched.clone().filter(is_fit) else {
                 job.object = target;
-                self.read_newest(cx, key.tagged(ticket::COMPACT_OTHERS), target, needed);
+                self.read_newest(cx, key.tagged(ticket::COMPACT_UNTOUCHED), target, needed);
                 return stamp(cx).map(Progress::Reading);
             };
-            coded = Some(Encoding::with(None, Some(others)));
+            coded = Some(Encoding::with_untouched(Some(untouched)));
         }
         match (step, progress) {
             (None, _) => return Some(Progress::Done),

@@ -141,7 +141,7 @@ impl Primary {
             }
         }
         self.drop_objects(cx);
-        self.rows.keys(&cx.work.rows).into_iter().for_each(|key| self.hand_over(cx, key));
+        self.rows.keys(&cx.work.rows).into_iter().for_each(|key| self.deliver_rows(cx, key));
         self.damage.clear(&mut cx.work.damaged);
         self.members.drain(..).for_each(|member| cx.work.discarded.add(member.missing));
         cx.shared.rounds.reports_due = true;

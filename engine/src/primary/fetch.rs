@@ -20,7 +20,7 @@
 //! *Limits:* like any change, a repair waits for a member that has just died until the record goes on without it. If the only
 //! good copy holds an unacknowledged write, that write wins; sent again, it may take effect a second time.
 
-use super::coded::Rebuild;
+use super::coded::{Rebuild, RewriteCause};
 use super::damage::Damage;
 use super::newest::Divergence;
 use super::{Context, Link, Listing, Primary};
@@ -166,7 +166,7 @@ impl Primary {
     /// Starts a repair, or only a `Fetch::is_recheck`.
     pub(super) fn read_by_blocks(&mut self, cx: &mut Context, obj_key: Key, is_recheck: bool) -> bool {
         if self.is_coded() {
-            return self.rewrite(cx, obj_key, false);
+            return self.rewrite(cx, obj_key, RewriteCause::Repair);
         }
         let Some(obj) = cx.shared.objs.get_mut(obj_key).or_bug() else { return false };
         let object = obj.id;
@@ -510,7 +510,7 @@ impl Primary {
         let waits =
             |fetch: &Fetch| fetch.rebuild.as_ref().is_some_and(|rebuild| rebuild.waiting >> index & 1 == 1);
         for key in self.fetches.select(&cx.work.fetches, waits) {
-            self.try_again(cx, key);
+            self.retry_rebuild(cx, key);
         }
     }
 

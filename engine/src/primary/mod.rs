@@ -54,7 +54,7 @@ use crate::local_member::LocalMember;
 use crate::op::{MEMBERS_MAX, Obj, Op};
 use crate::rounds::Urgency;
 use crate::slab::{Key, Owned};
-use coded::Rows;
+use coded::RowRead;
 pub(crate) use context::{Context, Outcome};
 use damage::DamageList;
 use engine_store::Group;
@@ -105,7 +105,7 @@ pub(crate) struct Primary {
     checks: Owned<Check>,
     /// What its own slice holds, in a coded pool.
     shard: Option<Shard>,
-    rows: Owned<Rows>,
+    rows: Owned<RowRead>,
     /// Objects with a bad shard, each with the positions that a scrub has found wrong.
     rewrites: BTreeMap<ObjectId, u32>,
     /// Divergences whose winner the own store is taking, in order.

@@ -9,7 +9,7 @@ use super::{Context, Link, Primary, StateHash};
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
-use crate::stripe::{Decoded, Piece};
+use crate::stripe::{Decoded, PackedBlocks};
 use engine_store::{Presence, StoreError};
 use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
@@ -91,20 +91,26 @@ impl Primary {
         Ok(())
     }
 
-    /// Makes their shards of it.
+    /// Computes the shards that the members in `targets` need from the blocks that were read.
     pub(super) fn shards_for_push(
         &self,
         cx: &mut Context,
         found: &Decoded,
         push: Push,
         targets: u32,
-    ) -> Result<(Marks, Vec<Piece>), StoreError> {
-        let (code, mut marks) = (self.shard.ok_or(StoreError::Invalid)?.code(), found.marks());
+    ) -> Result<(Marks, Vec<PackedBlocks>), StoreError> {
+        let code = self.shard.ok_or(StoreError::Invalid)?.code();
+        let mut marks = found.marks();
         if cx.bug(Bug::MarksFromBytes) {
             marks.whiteouts = 0;
         }
-        let blocks = [push.blocks() & found.wanted, marks.data];
-        let pieces = found.blocks.cut(cx.env, cx.shared.coders.of(code), blocks, self.wants_parity(targets));
+
+        let changed = push.blocks() & found.wanted;
+        let pieces = if self.wants_parity(targets) {
+            found.blocks.encode(cx.env, cx.shared.coders.of(code), changed, marks.data)
+        } else {
+            found.blocks.split(cx.env, code, changed & marks.data)
+        };
         Ok((marks, pieces.ok_or(StoreError::Busy)?))
     }
 

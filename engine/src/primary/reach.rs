@@ -28,7 +28,7 @@ impl Primary {
         for index in 0..self.members.len() {
             if let Some(member) = self.members.get_mut(index).filter(|member| member.peer == peer) {
                 member.link = Link::Down;
-                self.ask_others(cx, index);
+                self.redirect_row_reads(cx, index);
             }
         }
     }

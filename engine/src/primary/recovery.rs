@@ -15,7 +15,7 @@ use crate::config::*;
 use crate::op::{Exclusive, LOCAL, Obj};
 use crate::rounds::Urgency;
 use crate::slab::Key;
-use crate::stripe::{Decoded, Piece};
+use crate::stripe::{Decoded, PackedBlocks};
 use crate::ticket;
 use engine_store::{ObjectData, Presence, StoreError};
 use reactor::invariant::OrBug;
@@ -49,7 +49,7 @@ pub(crate) struct Repair {
     pub(crate) presence: Presence,
     pub(crate) data: Option<ObjectData>,
     /// In its place for a coded object: the marks, and what each position gets.
-    pub(crate) shards: Option<(Marks, Vec<Piece>)>,
+    pub(crate) shards: Option<(Marks, Vec<PackedBlocks>)>,
 }
 
 impl Primary {
@@ -110,7 +110,7 @@ impl Primary {
         cx: &mut Context,
         obj_key: Key,
         found: &Decoded,
-        shards: Vec<Piece>,
+        shards: Vec<PackedBlocks>,
     ) {
         let Some(key) = self.hold(cx, obj_key, false) else { return };
         if let Some(repair) = cx.work.repairs.get_mut(key) {

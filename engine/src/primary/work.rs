@@ -1,7 +1,7 @@
 //! The background work of all primaries of a core. The tables are bounded per core; each primary adds and removes its entries
 //! through `slab::Owned`.
 
-use super::coded::Rows;
+use super::coded::RowRead;
 use super::damage::DamageCount;
 use super::fetch::Fetch;
 use super::own_list::Discarded;
@@ -15,7 +15,7 @@ pub(crate) struct Work {
     pub(crate) repairs: Slab<Repair>,
     pub(crate) fetches: Slab<Fetch>,
     pub(crate) checks: Slab<Check>,
-    pub(crate) rows: Slab<Rows>,
+    pub(crate) rows: Slab<RowRead>,
     /// Stale maps of missing objects, freed in small steps.
     pub(crate) discarded: Discarded,
     pub(crate) damaged: DamageCount,

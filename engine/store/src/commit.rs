@@ -55,7 +55,7 @@
 
 use crate::bytes::*;
 use crate::page::{WHITEOUT, nth_of_run};
-use crate::tentative::Held;
+use crate::tentative::ShardState;
 use wire::shard::{Marks, Shard, Stripe};
 use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
 
@@ -311,9 +311,9 @@ pub struct ShardPart {
 
 impl ShardPart {
     /// The new state.
-    pub fn held(&self, version: Version) -> Held {
+    pub fn held(&self, version: Version) -> ShardState {
         let (shard, marks) = self.live.unzip();
-        Held { stripe: Stripe { version, marks }, shard }
+        ShardState { stripe: Stripe { version, marks }, shard }
     }
 
     fn encode(&self, record: &mut [u8], at: usize) {

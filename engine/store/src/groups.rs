@@ -37,7 +37,7 @@ pub type GroupOf = fn(ObjectId, u32) -> u32;
 /// What a slice holds of one placement group, mutations not yet durable included.
 #[derive(Debug)]
 pub struct Group {
-    /// See the module.
+    /// One digest for each bucket of objects, by which two copies are compared.
     pub digests: Digests,
     /// Objects that exist.
     pub objects: u64,

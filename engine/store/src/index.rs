@@ -18,7 +18,7 @@ use crate::lists::Lists;
 use crate::page::{PAGES_MAX, SLOTS_PER_PAGE, SlotState};
 use crate::seg::Places;
 use crate::tags::Tags;
-use crate::tentative::Held;
+use crate::tentative::ShardState;
 use crate::types::Presence;
 
 /// Objects of a full slice for each hash table. If every object has one block and its own row, a table has 26,000 entries, and
@@ -245,18 +245,18 @@ impl Index {
 
     /// The newer state of a slot.
     #[inline]
-    pub(crate) fn held(&self, slot: u32) -> Held {
+    pub(crate) fn held(&self, slot: u32) -> ShardState {
         let (presence, [whiteouts, lost]) = (self.presence(slot), self.tags.unstored(slot));
         let marks = Marks { data: self.mask(slot) & !(whiteouts | lost), whiteouts, lost };
         let marks = matches!(presence, Presence::Live(_)).then_some(marks);
-        Held {
+        ShardState {
             stripe: Stripe { version: presence.version().unwrap_or_default(), marks },
             shard: self.tags.shard(slot),
         }
     }
 
     /// Sets it, for a coded object.
-    pub(crate) fn set_held(&mut self, slot: u32, held: Held, is_tentative: bool) {
+    pub(crate) fn set_held(&mut self, slot: u32, held: ShardState, is_tentative: bool) {
         let had = self.tags.shard(slot).map_or(0, |_| self.mask(slot));
         let has = held.stripe.marks.unwrap_or_default().present();
         self.coded_blocks = self.coded_blocks + u64::from(has.count_ones()) - u64::from(had.count_ones());

@@ -81,5 +81,5 @@ pub use salvage::DamagedPart;
 pub use ssd::{Fast, PairError, PairWrites, Share, SsdSuper};
 pub use store::SliceStore;
 pub use superblock::{DiskLabel, DiskPlan, DiskSuper, PrepareError, SliceEntry, SliceSuper, SuperError};
-pub use tentative::{Held, ShardChange, ShardStates};
+pub use tentative::{ShardChange, ShardState, ShardStates};
 pub use types::*;

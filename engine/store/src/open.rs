@@ -21,7 +21,7 @@ use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, Slot, SlotState};
 use crate::planted::Bug;
 use crate::replay::Pending;
 use crate::store::{Life, OpKind, SliceStore};
-use crate::tentative::Held;
+use crate::tentative::{ShardState, Stability};
 use crate::types::*;
 use crate::undecided::Tentative;
 
@@ -317,12 +317,12 @@ impl SliceStore {
     }
 
     /// Puts a tentative state, if there is one, over the stable one.
-    fn open_shard(&mut self, slot: u32, stable: Held) -> Result<(), OpenError> {
+    fn open_shard(&mut self, slot: u32, stable: ShardState) -> Result<(), OpenError> {
         let damaged = OpenError::Damaged { block: self.table.get(page_of(slot).0).addr };
         let object = self.index.object(slot).ok_or(damaged.clone())?;
         self.undecided.stable_blocks += u64::from(stable.stored().count_ones());
         let Some(state) = self.undecided.take(slot) else {
-            self.show(slot, object, stable, false);
+            self.index_shard(slot, object, stable, Stability::Stable);
             return Ok(());
         };
         if (stable.stored() & !state.part.gone | state.mask) != state.held().stored() {
@@ -334,7 +334,7 @@ impl SliceStore {
                 self.use_block(at.addr)?;
             }
         }
-        self.show(slot, object, state.held(), true);
+        self.index_shard(slot, object, state.held(), Stability::Tentative);
         self.undecided.insert(Tentative { stable, ..state });
         Ok(())
     }

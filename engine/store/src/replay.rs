@@ -19,7 +19,7 @@ use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, SlotState, WHITEOUT};
 use crate::planted::Bug;
 use crate::salvage::{DamagedPart, READ_TRIES};
 use crate::store::SliceStore;
-use crate::tentative::Held;
+use crate::tentative::ShardState;
 use crate::types::*;
 use crate::undecided::Tentative;
 
@@ -240,7 +240,7 @@ impl SliceStore {
             if state == SlotState::Live {
                 return damaged;
             }
-            self.index.set_held(slot, Held::default(), false);
+            self.index.set_held(slot, ShardState::default(), false);
         }
         let head = self.active.touch(&record.as_ref(), Paged::ABSENT, number, number, 0);
         let mut lay = |block: usize, to: BlockRef| self.active.lay(head, block, to);
@@ -276,7 +276,7 @@ impl SliceStore {
             Some(former) => self.undecided.forget(&former),
             None => {}
         }
-        let state = self.undecided.make(&record, part, Held::default());
+        let state = self.undecided.make(&record, part, ShardState::default());
         if part.is_stable {
             settle(self, &state);
             return Some(());

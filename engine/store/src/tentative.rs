@@ -19,20 +19,25 @@ use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS};
 use crate::types::{Presence, StoreError, TENTATIVE_MAX};
 use crate::write::check_data;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stability {
+    Stable,
+    Tentative,
+}
+
 /// A change of a shard.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardChange<'a> {
-    /// The object.
     pub object: ObjectId,
-    /// The version that it brings.
+    /// The object's version after the change.
     pub version: Version,
-    /// What it is made of, and what the whole object is afterwards.
+    /// The change's base, and the marks of the whole object afterwards.
     pub note: ShardNote,
-    /// The shard's own blocks that it brings. Of the others it keeps those that the marks still call for.
+    /// The shard's own blocks that the change brings. Of the others the shard keeps those that the marks still call for.
     pub mask: u32,
-    /// These, back to back.
+    /// The blocks of `mask`, back to back.
     pub data: &'a [IoBuf],
-    /// Their checksums.
+    /// One checksum for each block of `mask`.
     pub crcs: &'a [u32],
 }
 
@@ -40,22 +45,22 @@ pub struct ShardChange<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ShardStates {
     /// The state that pages hold, or will.
-    pub stable: Held,
-    /// A later one that may yet be undone.
-    pub tentative: Option<Held>,
+    pub stable: ShardState,
+    /// A later state that may yet be undone.
+    pub tentative: Option<ShardState>,
 }
 
 /// One state of a coded object on a slice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Held {
-    /// The whole object.
+pub struct ShardState {
+    /// The version and marks of the whole object.
     pub stripe: Stripe,
-    /// Which shard of it is here; `None` unless it is live.
+    /// The shard that this slice has; `None` unless the object is live.
     pub shard: Option<Shard>,
 }
 
-impl Held {
-    /// The shard and the marks, if it is live.
+impl ShardState {
+    /// The shard and the marks, if the object is live.
     #[inline]
     pub fn live(self) -> Option<(Shard, Marks)> {
         self.shard.zip(self.stripe.marks)
@@ -66,13 +71,13 @@ impl Held {
         Paged { presence: self.presence(), shard: self.live() }
     }
 
-    /// The shard's own blocks that it stores.
+    /// The shard's own blocks that take space in this state.
     #[inline]
     pub fn stored(self) -> u32 {
         self.live().map_or(0, |(shard, marks)| shard.part_of(marks.data))
     }
 
-    /// As `lookup` would show it.
+    /// This state as `lookup` reports it.
     #[inline]
     pub fn presence(self) -> Presence {
         match self.stripe {
@@ -82,7 +87,7 @@ impl Held {
         }
     }
 
-    /// Whether it is this version, and if live this shard.
+    /// Whether the state has this version and, if the object is live, this shard.
     #[inline]
     pub fn is(self, shard: Shard, version: Version) -> bool {
         self.stripe.version == version && (self.stripe.marks.is_none() || self.shard == Some(shard))
@@ -95,22 +100,22 @@ impl Held {
 }
 
 impl ShardStates {
-    /// What `lookup` shows.
-    pub fn newest(self) -> Held {
+    /// The state that `lookup` reports.
+    pub fn newest(self) -> ShardState {
         self.tentative.unwrap_or(self.stable)
     }
 
-    /// The state that is this version, and if live this shard.
-    pub fn find(self, shard: Shard, version: Version) -> Option<Held> {
-        [self.newest(), self.stable].into_iter().find(|held| held.is(shard, version))
+    /// The state that has this version and, if the object is live, this shard.
+    pub fn find(self, shard: Shard, version: Version) -> Option<ShardState> {
+        [self.newest(), self.stable].into_iter().find(|state| state.is(shard, version))
     }
 
     /// The state that is to be stable beneath a change.
-    fn base_of(self, note: &ShardNote) -> Option<Held> {
+    fn base_of(self, note: &ShardNote) -> Option<ShardState> {
         match note.base {
             Base::Changes(version) => self.find(note.shard, version),
             Base::Keeps(version) => {
-                let of_other_shard = || self.tentative.filter(|held| held.stripe.version == version);
+                let of_other_shard = || self.tentative.filter(|state| state.stripe.version == version);
                 Some(self.find(note.shard, version).or_else(of_other_shard).unwrap_or(self.stable))
             }
         }
@@ -118,14 +123,36 @@ impl ShardStates {
 }
 
 /// What a change that brings the blocks of `mask` does to the space, from `base` to `new`.
-fn need_of(note: &ShardNote, mask: u32, is_new: bool, [base, new]: [u32; 2]) -> Need {
-    // It completes a version that others have, and nothing goes on without it.
-    let completes = matches!(note.base, Base::Keeps(_)) && !note.is_stable;
-    match mask {
-        0 if is_new => Need::Same,
-        0 => Need::Shrink,
-        _ if new.count_ones() > base.count_ones() && !completes => Need::Grow,
-        _ => Need::Same,
+impl ShardChange<'_> {
+    /// Whether the change keeps blocks of its base, rather than bringing the whole shard.
+    #[inline]
+    fn is_incremental(&self) -> bool {
+        matches!(self.note.base, Base::Changes(_))
+    }
+
+    /// Whether the change is well-formed. `stored_before` and `stored_after` are the shard's blocks in the base and in the result.
+    #[inline]
+    fn is_valid(&self, stored_before: u32, stored_after: u32) -> bool {
+        let inherited = if self.is_incremental() { stored_before & stored_after } else { 0 };
+        let marks_overlap = self.note.marks.is_some_and(|marks| Marks::from_words(marks.to_words()) != marks);
+
+        (self.mask | inherited) == stored_after && self.version != Version::default() && !marks_overlap
+    }
+
+    /// How the change counts for admission. `slot` is the object's, if it has one already.
+    #[inline]
+    fn space_need(&self, slot: Option<u32>, stored_before: u32, stored_after: u32) -> Need {
+        if self.mask == 0 {
+            return if slot.is_none() { Need::Same } else { Need::Shrink };
+        }
+
+        // Completing a version that other members have does not count as growth, since nothing goes on without it.
+        let completes = !self.is_incremental() && !self.note.is_stable;
+        if stored_after.count_ones() > stored_before.count_ones() && !completes {
+            Need::Grow
+        } else {
+            Need::Same
+        }
     }
 }
 
@@ -145,78 +172,102 @@ impl SliceStore {
         self.state()?;
         // Recovery brings a shard with bad blocks where its rows cannot be computed.
         check_data(mask, data, crcs, note.is_stable)?;
+
         let slot = self.index.find(object);
         let states = slot.map_or_else(ShardStates::default, |slot| self.states_of(slot));
-        let (was, base) = (states.newest(), states.base_of(&note).ok_or(StoreError::OtherVersion)?);
+        let old = states.newest();
+        let base = states.base_of(&note).ok_or(StoreError::OtherVersion)?;
+        let has_tentative = slot.is_some_and(|slot| self.index.tags.is_tentative(slot));
+
         let mut part = ShardPart {
             live: note.marks.map(|marks| (note.shard, marks)),
-            settles: base == was && slot.is_some_and(|slot| self.index.tags.is_tentative(slot)),
+            settles: base == old && has_tentative,
             is_stable: note.is_stable,
             ..ShardPart::default()
         };
         let new = part.held(version);
-        let builds = matches!(note.base, Base::Changes(_));
-        let (had, has) = (base.stored(), new.stored());
-        let shared = if builds { had & has } else { 0 };
-        let is_replicated = was.stripe.marks.is_some() && was.shard.is_none();
-        let overlap = note.marks.is_some_and(|marks| Marks::from_words(marks.to_words()) != marks);
-        if (mask | shared) != has || version == Version::default() || is_replicated || overlap {
+        let stored_before = base.stored();
+        let stored_after = new.stored();
+        let is_replicated = old.stripe.marks.is_some() && old.shard.is_none();
+        if is_replicated || !change.is_valid(stored_before, stored_after) {
             return Err(StoreError::Invalid);
         }
-        part.gone = had & !has;
-        part.changed = if builds && note.marks.is_some() { note.changed } else { u32::MAX };
-        let layers = if object.layer() == Layer::BASE { 0 } else { FEATURES_OF_LAYERS };
-        if !self.enable(env, FEATURE_SHARDS | layers) {
+
+        let is_partial = change.is_incremental() && note.marks.is_some();
+        part.gone = stored_before & !stored_after;
+        part.changed = if is_partial { note.changed } else { u32::MAX };
+
+        let layer_features = if object.layer() == Layer::BASE { 0 } else { FEATURES_OF_LAYERS };
+        if !self.enable(env, FEATURE_SHARDS | layer_features) {
             return Err(StoreError::Busy);
         }
-        if self.undecided.len() >= TENTATIVE_MAX
-            && !note.is_stable
-            && !slot.is_some_and(|slot| self.index.tags.is_tentative(slot))
-        {
+        if self.undecided.len() >= TENTATIVE_MAX && !note.is_stable && !has_tentative {
             self.undecided.hurry();
             return Err(StoreError::Busy);
         }
+
         self.start_fresh(env);
-        self.admit(need_of(&note, mask, slot.is_none(), [had, has]), crcs.len() as u64)?;
+        self.admit(change.space_need(slot, stored_before, stored_after), crcs.len() as u64)?;
         self.make_room(env, crcs.len())?;
-        let stable = slot.map_or_else(Held::default, |slot| self.logged_stable(slot));
+
+        let stable = slot.map_or_else(ShardState::default, |slot| self.logged_stable(slot));
         let slot = slot.or_else(|| self.index.insert(object)).ok_or(StoreError::NoSpace)?;
         self.table.grow(page_of(slot).0 + 1);
+
+        // `runs` is a scratch buffer, which has to go back on every path.
         let mut runs = self.runs.take().unwrap_or_default();
         runs.clear();
-        let placed = self.place_data(slot, mask.trailing_zeros() as usize, data, &mut runs);
-        if placed.is_ok() {
-            let follows = builds && base == was && note.marks.is_some();
-            let (kind, runs, shard) = (RecordKind::Shard, &*runs, Some(&part));
-            let record = RecordRef { kind, slot, object, version, mask, crcs, runs, shard };
-            // A read of a lost block or a hole goes by the marks alone, so it waits for them, too.
-            let remarked = was.data() ^ new.data() | was.stored() ^ has;
-            let pending = if follows { note.changed | mask | remarked } else { u32::MAX };
-            self.note_shard(&record, &part, Some(ticket), stable, pending);
-            self.counters.written_data_bytes += (crcs.len() * BLOCK_BYTES) as u64;
-            self.show(slot, object, new, !note.is_stable);
-            let touched = if follows { Touched::Blocks(note.changed) } else { Touched::Everything };
-            self.count_shard(slot, object, [was, new], touched);
+        if let Err(error) = self.place_data(slot, mask.trailing_zeros() as usize, data, &mut runs) {
+            self.runs = Some(runs);
+            return Err(error);
         }
+
+        // A read of a lost block or a hole goes by the marks alone, so it also waits where only those have changed.
+        let changed_marks = (old.data() ^ new.data()) | (old.stored() ^ stored_after);
+        let follows_newest = is_partial && base == old;
+        let pending = if follows_newest { note.changed | mask | changed_marks } else { u32::MAX };
+        let record = RecordRef {
+            kind: RecordKind::Shard,
+            slot,
+            object,
+            version,
+            mask,
+            crcs,
+            runs: &runs,
+            shard: Some(&part),
+        };
+        self.note_shard(&record, &part, Some(ticket), stable, pending);
+        self.counters.written_data_bytes += (crcs.len() * BLOCK_BYTES) as u64;
+
+        let touched = if follows_newest { Touched::Blocks(note.changed) } else { Touched::Everything };
+        let stability = if note.is_stable { Stability::Stable } else { Stability::Tentative };
+        self.index_shard(slot, object, new, stability);
+        self.count_shard(slot, object, old, new, touched);
+
         self.runs = Some(runs);
-        placed
+        Ok(())
     }
 
     /// Makes the tentative state of an object stable, if it has this version. It never fails or waits, and starts no commit:
     /// its record goes with the next one.
     pub fn make_stable(&mut self, _env: &mut dyn Env, object: ObjectId, version: Version) {
-        let Some(slot) = self.index.find(object).filter(|_| self.state().is_ok()) else { return };
-        if let Some(former) = self.undecided.settle(slot, version)
-            && self.bug(Bug::FreeWhenStableInMemory)
-        {
-            let known = self.blocks_of(slot).into_iter().flatten().enumerate();
-            known
-                .filter(|(block, _)| former >> block & 1 == 1)
-                .for_each(|(_, at)| self.free_superseded(at.addr));
+        let Some(slot) = self.index.find(object) else { return };
+        if self.state().is_err() {
+            return;
+        }
+
+        let Some(superseded) = self.undecided.settle(slot, version) else { return };
+
+        if self.bug(Bug::FreeWhenStableInMemory) {
+            for (block, location) in self.blocks_of(slot).into_iter().flatten().enumerate() {
+                if (superseded >> block) & 1 == 1 {
+                    self.free_superseded(location.addr);
+                }
+            }
         }
     }
 
-    /// What is here of a coded object, mutations not yet durable included.
+    /// The states of a coded object on this slice, mutations not yet durable included.
     pub fn shard_states(&self, object: ObjectId) -> ShardStates {
         self.index.find(object).map_or_else(ShardStates::default, |slot| self.states_of(slot))
     }
@@ -241,13 +292,13 @@ impl SliceStore {
         if self.undecided.open() == 0 {
             return 0;
         }
-        let slots = self
-            .index
-            .find(object.in_layer(Layer::BASE))
-            .into_iter()
-            .chain(self.undecided.above_base(object));
-        let states = slots.filter_map(|slot| self.tentative_of(slot)).filter(|state| !state.is_settled);
-        states.fold(0, |blocks, state| blocks | state.part.changed)
+
+        let base_slot = self.index.find(object.in_layer(Layer::BASE));
+        let slots = base_slot.into_iter().chain(self.undecided.above_base(object));
+        slots
+            .filter_map(|slot| self.tentative_of(slot))
+            .filter(|state| !state.is_settled)
+            .fold(0, |blocks, state| blocks | state.part.changed)
     }
 
     /// The written blocks of a replicated object; of a shard those that its stable state stores.
@@ -269,19 +320,25 @@ impl SliceStore {
         if !matches!(kind, RecordKind::Delete | RecordKind::Purge) {
             return Err(StoreError::Invalid);
         }
+
         self.admit(Need::Shrink, 0)?;
         self.make_room(env, 0)?;
-        let (was, stable, runs) = (self.index.held(slot), self.logged_stable(slot), &Runs::default());
+
+        let old = self.index.held(slot);
+        let stable = self.logged_stable(slot);
         let part = ShardPart { gone: stable.stored(), is_stable: true, ..ShardPart::default() };
+        let runs = &Runs::default();
         let record = RecordRef { kind, slot, object, version, mask: 0, crcs: &[], runs, shard: None };
         self.note_shard(&record, &part, Some(ticket), stable, u32::MAX);
+
         let mut new = part.held(version);
-        self.show(slot, object, new, false);
+        self.index_shard(slot, object, new, Stability::Stable);
         if kind == RecordKind::Purge {
             self.index.remove(slot, &mut self.active.purged);
-            new = Held::default();
+            new = ShardState::default();
         }
-        self.count_shard(slot, object, [was, new], Touched::Everything);
+
+        self.count_shard(slot, object, old, new, Touched::Everything);
         Ok(())
     }
 
@@ -290,30 +347,40 @@ impl SliceStore {
         if self.index.tags.is_tentative(record.slot) {
             return Err(StoreError::Busy);
         }
+
         let stable = self.index.held(record.slot);
         let part = ShardPart { live: stable.live(), is_stable: true, ..ShardPart::default() };
-        self.note_shard(
-            &RecordRef { kind: RecordKind::Shard, shard: Some(&part), ..record },
-            &part,
-            None,
-            stable,
-            0,
-        );
+        let record = RecordRef { kind: RecordKind::Shard, shard: Some(&part), ..record };
+        self.note_shard(&record, &part, None, stable, 0);
         Ok(())
     }
 
     /// Puts the newer state of a coded object into the index and the stacks.
-    pub(crate) fn show(&mut self, slot: u32, object: ObjectId, held: Held, is_tentative: bool) {
-        self.index.set_held(slot, held, is_tentative);
+    pub(crate) fn index_shard(
+        &mut self,
+        slot: u32,
+        object: ObjectId,
+        state: ShardState,
+        stability: Stability,
+    ) {
+        self.index.set_held(slot, state, stability == Stability::Tentative);
         if object.layer() != Layer::BASE {
-            self.put_in_stack(object, slot, held.stripe.marks.unwrap_or_default().whiteouts);
+            self.put_in_stack(object, slot, state.stripe.marks.unwrap_or_default().whiteouts);
         }
     }
 
-    fn count_shard(&mut self, slot: u32, object: ObjectId, [was, new]: [Held; 2], touched: Touched) {
-        self.groups.changed(slot, object, was.presence(), new.presence(), [was.data(), new.data()], touched);
-        if was.shard != new.shard {
-            self.groups.shard_changed(slot, object, [was.shard, new.shard]);
+    /// Updates the digests and counts of the object's group.
+    fn count_shard(
+        &mut self,
+        slot: u32,
+        object: ObjectId,
+        old: ShardState,
+        new: ShardState,
+        touched: Touched,
+    ) {
+        self.groups.changed(slot, object, old.presence(), new.presence(), [old.data(), new.data()], touched);
+        if old.shard != new.shard {
+            self.groups.shard_changed(slot, object, [old.shard, new.shard]);
         }
     }
 }

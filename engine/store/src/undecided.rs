@@ -19,7 +19,7 @@ use crate::lists::{Entry, Lists};
 use crate::page::BlockRef;
 use crate::planted::Bug;
 use crate::store::{Life, SliceStore};
-use crate::tentative::Held;
+use crate::tentative::ShardState;
 use crate::write::Target;
 
 /// What an entry of `layered` takes, with its share of the map.
@@ -36,13 +36,13 @@ pub(crate) struct Tentative {
     pub(crate) mask: u32,
     pub(crate) list: u32,
     /// The state beneath it.
-    pub(crate) stable: Held,
+    pub(crate) stable: ShardState,
     /// It is stable, and no record says so yet.
     pub(crate) is_settled: bool,
 }
 
 impl Tentative {
-    pub(crate) fn held(&self) -> Held {
+    pub(crate) fn held(&self) -> ShardState {
         self.part.held(self.version)
     }
 
@@ -144,7 +144,7 @@ impl Undecided {
     }
 
     /// The state that a record brings. It has a list of blocks until `forget`.
-    pub(crate) fn make(&mut self, record: &RecordRef<'_>, part: &ShardPart, stable: Held) -> Tentative {
+    pub(crate) fn make(&mut self, record: &RecordRef<'_>, part: &ShardPart, stable: ShardState) -> Tentative {
         let RecordRef { slot, object, version, mask, .. } = *record;
         let len = mask.count_ones();
         let list = if len == 0 { 0 } else { self.lists.make(len) };
@@ -203,7 +203,7 @@ impl SliceStore {
 
     /// The state of a coded object that the overlays and its page hold.
     #[inline]
-    pub(crate) fn logged_stable(&self, slot: u32) -> Held {
+    pub(crate) fn logged_stable(&self, slot: u32) -> ShardState {
         self.tentative_of(slot).map_or_else(|| self.index.held(slot), |state| state.stable)
     }
 
@@ -214,7 +214,7 @@ impl SliceStore {
         record: &RecordRef<'_>,
         part: &ShardPart,
         ticket: Option<u64>,
-        mut stable: Held,
+        mut stable: ShardState,
         pending: u32,
     ) {
         self.log_record(record, ticket);
@@ -241,7 +241,7 @@ impl SliceStore {
         }
     }
 
-    fn touch_shard(&mut self, record: &RecordRef<'_>, stable: Held, commit: u64, pending: u32) -> u32 {
+    fn touch_shard(&mut self, record: &RecordRef<'_>, stable: ShardState, commit: u64, pending: u32) -> u32 {
         self.active.touch(record, stable.paged(), commit, self.log.durable, pending)
     }
 

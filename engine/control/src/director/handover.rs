@@ -50,7 +50,6 @@ pub enum Halfway {
     GoOn,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct HandOvers {
     /// PGs that would like another primary, and since when.

@@ -35,7 +35,6 @@ impl HoldDown {
     }
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct HoldDowns {
     holds: BTreeMap<(PgId, SliceId), HoldDown>,

@@ -70,7 +70,6 @@ pub struct Counters {
     pub conflicts: u64,
 }
 
-/// See the module.
 pub struct Director {
     leading: Option<Leading>,
     next_batch: u64,

@@ -16,7 +16,6 @@ pub(crate) const LOOK_MS: u64 = 100;
 /// Images in one record that no other knows, some 50 bytes each. Further ones follow when these have records.
 pub(super) const IMAGES_MAX: usize = 1_000;
 
-/// See the module.
 #[derive(Default)]
 pub struct Inventories {
     pub(crate) counted: BTreeMap<SliceId, SliceInventory>,

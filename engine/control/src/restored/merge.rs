@@ -286,7 +286,7 @@ fn add_older(all: &mut BTreeMap<ImageId, Records>, newer: &Backup, older: &Backu
     }
 }
 
-/// See the module. Pools and images below `wanted` are those of a person's file.
+/// Pools and images below `wanted` are those of a person's file.
 pub(super) fn merge(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Merged {
     let mut merged = Merged { pools: pools(newer, older, wanted), ..Merged::default() };
     for pool in &merged.pools {

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use wire::access::Caller;
 use wire::control::{Compare, MetaRequest};
 
-/// See the module. Both maps are by name, and as bounded as keys are.
+/// Both maps are by name, and as bounded as keys are.
 #[derive(Default)]
 pub(crate) struct KeyUses {
     unrecorded: BTreeMap<String, SocketAddr>,

@@ -31,7 +31,6 @@ struct Reader {
     images: BTreeMap<ImageId, Load>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Readers {
     all: BTreeMap<ConnId, Reader>,

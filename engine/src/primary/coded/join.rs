@@ -1,29 +1,40 @@
-//! Writes that wait for one coded object become one version. Else a database's log would be written at depth 1.
+//! Writes that wait for one coded object become one version. Otherwise a database's log would be written at depth 1.
 //!
 //! The first of them is the change in flight; the others are answered with it. Members hear their origins ahead of it, and
 //! remember them when they take it.
 
-use super::write::Edit;
+use super::write::MarksEdit;
 use crate::dedup::DedupLog;
 use crate::op::{Op, OpKind, Stage};
 use crate::payload::attach;
 use crate::primary::layered::Route;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
+use crate::stripe::ALL_BLOCKS;
 use reactor::invariant::OrBug;
 use wire::crc::ZERO_BLOCK_CRC;
 use wire::frame::{FLAG_BACKGROUND, FLAG_OVER_PARENT, FLAG_PART, FLAG_RESENT};
+use wire::shard::Code;
 use wire::{FrameKind, Header, OriginEntry, Status};
 
-/// Writes that join another at most: twice an object's blocks.
+/// The most writes that can join one change: twice the blocks of an object.
 const JOINED_MAX: usize = 64;
 
-fn joined_of(cx: &Context, key: Key) -> Vec<Key> {
-    cx.shared
-        .ops
-        .get(key)
-        .and_then(|op| op.coded.as_ref())
-        .map_or_else(Vec::new, |coded| coded.joined.clone())
+/// A change together with the waiting writes that join it.
+pub(super) struct WriteBatch {
+    pub(super) edit: MarksEdit,
+    pub(super) joined: Vec<Key>,
+}
+
+/// The untouched blocks that have to be read before a batch can be encoded.
+pub(super) struct NeedsBlocks(pub(super) u32);
+
+/// The writes that have joined a change.
+fn joined_of<'a>(cx: &'a Context, key: Key) -> &'a [Key] {
+    match cx.shared.ops.get(key) {
+        Some(Op { coded: Some(encoding), .. }) => &encoding.joined,
+        _ => &[],
+    }
 }
 
 impl Primary {
@@ -42,85 +53,118 @@ impl Primary {
             && op.piece().is_sound()
     }
 
-    /// Those at the head of an object's waiting list that join a change, and what all of them do. `have`: the other blocks that
-    /// have been read. `Err`: these have to be read first.
-    pub(super) fn joiners(
+    /// Finds the writes at the head of an object's waiting list that can join the change `key`, whose own edit is `first`.
+    /// `already_read` is the mask of untouched blocks at hand, or `None` if no read has been made for this change.
+    pub(super) fn plan_batch(
         &self,
         cx: &Context,
         key: Key,
         obj: Key,
-        first: Edit,
-        have: Option<u32>,
-    ) -> Result<(Edit, Vec<Key>), u32> {
-        let needs = |edit: Edit| self.shard.map_or(0, |shard| edit.needs(shard.code()));
-        let is_ready = |edit: Edit| needs(edit) & !have.unwrap_or(0) == 0;
-        let leads = cx.shared.ops.get(key).is_some_and(|op| op.kind == OpKind::Write);
-        let waiting = cx
-            .shared
-            .objs
-            .get(obj)
-            .filter(|_| leads)
-            .into_iter()
-            .flat_map(|obj| obj.waiting.iter(&cx.shared.ops));
-        let (mut edit, mut joined, mut ready) = (first, Vec::new(), is_ready(first).then_some((first, 0)));
-        for (key, op) in waiting.take(JOINED_MAX).take_while(|(key, op)| self.may_join(cx, *key, op)) {
-            edit = edit.then(op);
-            joined.push(key);
-            ready = is_ready(edit).then_some((edit, joined.len())).or(ready);
+        code: Code,
+        first: MarksEdit,
+        already_read: Option<u32>,
+    ) -> Result<WriteBatch, NeedsBlocks> {
+        let is_ready = |edit: MarksEdit| edit.untouched_blocks(code) & !already_read.unwrap_or(0) == 0;
+        let mut edit = first;
+        let mut joined = Vec::new();
+
+        // These describe the longest prefix of the batch that needs no further block.
+        let mut ready_edit = is_ready(first).then_some(first);
+        let mut ready_count = 0;
+
+        let is_write = cx.shared.ops.get(key).is_some_and(|op| op.kind == OpKind::Write);
+        if is_write && let Some(obj) = cx.shared.objs.get(obj) {
+            for (waiting_key, op) in obj.waiting.iter(&cx.shared.ops).take(JOINED_MAX) {
+                if !self.may_join(cx, waiting_key, op) {
+                    break;
+                }
+
+                edit = edit.followed_by(op);
+                joined.push(waiting_key);
+                if is_ready(edit) {
+                    ready_edit = Some(edit);
+                    ready_count = joined.len();
+                }
+            }
         }
-        // Those that came while blocks were read, and need further ones, are left for the next version.
-        let (edit, count) =
-            ready.filter(|(_, count)| have.is_some() || *count == joined.len()).ok_or(needs(edit))?;
-        joined.truncate(count);
-        Ok((edit, joined))
+
+        // Writes that arrived during the read and need further blocks are left for the next version.
+        if let Some(edit) = ready_edit
+            && (already_read.is_some() || ready_count == joined.len())
+        {
+            joined.truncate(ready_count);
+            return Ok(WriteBatch { edit, joined });
+        }
+        Err(NeedsBlocks(edit.untouched_blocks(code)))
     }
 
-    /// A change has its version: those that join it leave the waiting list.
+    /// Takes the writes that join a change off the waiting list, once that change has its version.
     pub(crate) fn join(&mut self, cx: &mut Context, key: Key, obj: Key) {
         let Some(version) = cx.shared.ops.get(key).or_bug().map(|op| op.version) else { return };
-        let mut mask = 0;
-        for joined in joined_of(cx, key) {
-            cx.shared.objs.get_mut(obj).map(|obj| obj.waiting.pop(&mut cx.shared.ops));
-            let Some(op) = cx.shared.ops.get_mut(joined).or_bug() else { continue };
-            (op.stage, op.version, mask) = (Stage::Joined, version, mask | op.mask);
+        let joined = joined_of(cx, key).to_vec();
+
+        let mut joined_blocks = 0;
+        for joined_key in joined {
+            if let Some(obj) = cx.shared.objs.get_mut(obj) {
+                obj.waiting.pop(&mut cx.shared.ops);
+            }
+
+            let Some(op) = cx.shared.ops.get_mut(joined_key).or_bug() else { continue };
+            op.stage = Stage::Joined;
+            op.version = version;
+            joined_blocks |= op.mask;
             cx.local.dedup.record(op.object(), op.header.origin, version);
             cx.shared.metrics.joined_writes.add(1);
         }
-        cx.shared.ops.get_mut(key).into_iter().for_each(|op| op.mask |= mask);
-        cx.shared.objs.get_mut(obj).into_iter().for_each(|obj| obj.inflight_mask = u32::MAX);
+
+        if let Some(op) = cx.shared.ops.get_mut(key) {
+            op.mask |= joined_blocks;
+        }
+        if let Some(obj) = cx.shared.objs.get_mut(obj) {
+            obj.inflight_mask = ALL_BLOCKS;
+        }
     }
 
-    /// Tells a member who has joined the change that follows.
+    /// Sends a member the origins of the writes that have joined the change that follows.
     pub(crate) fn send_joined(&self, cx: &mut Context, key: Key, change: Header, peer: usize) {
-        let (object, version) = (change.object, change.version);
-        let joined = joined_of(cx, key).into_iter().filter_map(|key| cx.shared.ops.get(key));
-        let entries: Vec<OriginEntry> = joined
+        let entries: Vec<OriginEntry> = joined_of(cx, key)
+            .iter()
+            .filter_map(|joined_key| cx.shared.ops.get(*joined_key))
             .map(|op| OriginEntry {
-                image: object.image,
-                index: object.index,
+                image: change.object.image,
+                index: change.object.index,
                 origin: op.header.origin,
-                version,
+                version: change.version,
             })
             .collect();
+        if entries.is_empty() {
+            return;
+        }
+
         let header = Header { kind: FrameKind::SubOrigins, flags: FLAG_PART, request: 0, ..change };
-        if !entries.is_empty()
-            && let Some(frame) = attach(header, &DedupLog::encode(entries.iter()))
-        {
+        if let Some(frame) = attach(header, &DedupLog::encode(entries.iter())) {
             cx.send_peer(peer, frame);
         }
     }
 
-    /// Answers a change, and those that have joined it.
+    /// Answers a change, and the writes that have joined it.
     #[inline]
     pub(crate) fn answer_change(&self, cx: &mut Context, key: Key, status: Status) {
         cx.answer(key, status, None);
+
         if self.is_coded() {
-            joined_of(cx, key).into_iter().for_each(|joined| cx.answer(joined, status, None));
+            let joined = joined_of(cx, key).to_vec();
+            for joined_key in joined {
+                cx.answer(joined_key, status, None);
+            }
         }
     }
 
-    /// Those that have joined a change have their answers.
+    /// Discards the writes that have joined a change. They must have been answered.
     pub(crate) fn end_joined(&mut self, cx: &mut Context, key: Key) {
-        joined_of(cx, key).into_iter().for_each(|joined| self.ops.discard(&mut cx.shared.ops, joined));
+        let joined = joined_of(cx, key).to_vec();
+        for joined_key in joined {
+            self.ops.discard(&mut cx.shared.ops, joined_key);
+        }
     }
 }

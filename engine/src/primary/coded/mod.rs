@@ -1,4 +1,4 @@
-//! What a primary does beyond the usual in an erasure-coded pool.
+//! The additional work of a primary in an erasure-coded pool.
 //!
 //! Each object is one stripe (`wire::shard`). Every member takes every version, with or without data, so comparing, lists,
 //! tombstones and dedup are those of replication, and any member can lead. Only the primary computes.
@@ -17,53 +17,70 @@ mod stale;
 mod write;
 
 pub(crate) use divergence::Rebuild;
-pub(crate) use rows::Rows;
+pub(crate) use rewrite::RewriteCause;
+pub(crate) use rows::RowRead;
 
 use super::{Context, Primary};
 use crate::op::LOCAL;
 use crate::planted::Bug;
-use crate::stripe::Piece;
+use crate::stripe::PackedBlocks;
 use engine_store::{ShardChange, SliceStore, StoreError};
 use reactor::{Frame, IoBuf};
 use wire::shard::{Position, Shard, ShardNote, Stripe};
 use wire::{FrameKind, Header, ObjectId, Version};
 
-/// The primary among members that are numbered by their bits.
+/// The primary's own index. A set of members is a mask with one bit for each index.
 pub(super) const OWN: usize = LOCAL.trailing_zeros() as usize;
 
-/// What a shard gets of those that `Blocks::cut` has made.
-fn piece_of(pieces: &[Piece], shard: Shard) -> Option<&Piece> {
+#[inline]
+fn has_bit(mask: u32, index: usize) -> bool {
+    (mask >> index) & 1 == 1
+}
+
+/// Picks one shard's blocks from the result of `BlockMap::encode`.
+fn piece_of(pieces: &[PackedBlocks], shard: Shard) -> Option<&PackedBlocks> {
     pieces.get(usize::from(shard.position().0))
 }
 
-/// A member's part of a change. `header` has all that is the same for replication.
-pub(super) fn shard_frame(header: Header, note: ShardNote, pieces: &[Piece]) -> Frame {
+/// The frame with a member's part of a change. `header` has the fields that are the same as for replication.
+pub(super) fn shard_frame(header: Header, note: ShardNote, pieces: &[PackedBlocks]) -> Frame {
     let piece = piece_of(pieces, note.shard);
+    let mask = piece.map_or(0, |piece| piece.mask);
     let payload = piece.and_then(|piece| piece.data.clone());
     let crcs = note.after(piece.iter().flat_map(|piece| piece.crcs.as_slice()).copied());
-    let (block, payload_len) =
-        (piece.map_or(0, |piece| piece.mask), payload.as_ref().map_or(0, IoBuf::len) as u32);
-    let header =
-        Header { kind: FrameKind::SubShard, block, blocks: block.count_ones() as u16, payload_len, ..header };
+
+    let header = Header {
+        kind: FrameKind::SubShard,
+        block: mask,
+        blocks: mask.count_ones() as u16,
+        payload_len: payload.as_ref().map_or(0, IoBuf::len) as u32,
+        ..header
+    };
     Frame { header, crcs, payload }
 }
 
-/// The same for the own store.
+/// Submits the primary's part of a change to the local store.
 fn store_shard(
     store: &mut SliceStore,
     env: &mut dyn reactor::Env,
     ticket: u64,
-    (object, version): (ObjectId, Version),
+    object: ObjectId,
+    version: Version,
     note: ShardNote,
-    pieces: &[Piece],
+    pieces: &[PackedBlocks],
 ) -> Result<(), StoreError> {
-    let (mask, data, crcs) = piece_of(pieces, note.shard)
-        .map_or((0, &[][..], &[][..]), |piece| (piece.mask, piece.data.as_slice(), piece.crcs.as_slice()));
-    store.change_shard(env, ticket, ShardChange { object, version, note, mask, data, crcs })
+    let mut change = ShardChange { object, version, note, mask: 0, data: &[], crcs: &[] };
+    if let Some(piece) = piece_of(pieces, note.shard) {
+        change.mask = piece.mask;
+        change.data = piece.data.as_slice();
+        change.crcs = piece.crcs.as_slice();
+    }
+
+    store.change_shard(env, ticket, change)
 }
 
 impl Primary {
-    /// Whether its pool is erasure-coded.
+    /// Whether the PG's pool is erasure-coded.
     #[inline]
     pub(crate) fn is_coded(&self) -> bool {
         self.shard.is_some()
@@ -75,10 +92,17 @@ impl Primary {
         self.shard?.code().shard(position)
     }
 
-    /// The bits of those that hold a position.
+    /// The mask of members that hold a position.
     fn holders_of(&self, position: Position) -> u32 {
-        let holds = |index: &usize| self.shard_of(*index).is_some_and(|shard| shard.position() == position);
-        (0..self.members.len()).chain([OWN]).filter(holds).fold(0, |bits, index| bits | 1 << index)
+        let Some(own) = self.shard else { return 0 };
+
+        let mut holders = if own.position() == position { LOCAL } else { 0 };
+        for (index, member) in self.members.iter().enumerate() {
+            if member.position == position {
+                holders |= 1 << index;
+            }
+        }
+        holders
     }
 
     /// Whether every position has a member: nobody who is away could supply a shard.
@@ -86,16 +110,17 @@ impl Primary {
         self.count(cx, self.all_members()) >= u32::from(cx.update.pool.copies)
     }
 
-    /// The newest state of an object here.
+    /// The newest state of an object in the local store.
     pub(super) fn stripe_of(cx: &Context, object: ObjectId) -> Stripe {
         cx.store_ref().map(|store| store.shard_states(object).newest().stripe).unwrap_or_default()
     }
 
-    /// All members in sync have this version.
+    /// Makes a version stable here and on the members. All members in sync must have it.
     pub(super) fn declare_stable(&mut self, cx: &mut Context, object: ObjectId, version: Version) {
         if let Ok(store) = cx.shared.store(self.at) {
             store.make_stable(cx.env, object, version);
         }
+
         for member in &self.members {
             let entry = wire::StableEntry {
                 slice: member.slice,
@@ -104,16 +129,19 @@ impl Primary {
                 object,
                 version,
             };
-            cx.shared.tell_stable(cx.env, member.peer, &entry);
+            cx.shared.queue_stable(cx.env, member.peer, &entry);
         }
     }
 
-    /// A new primary has compared its members: what is tentative here and not divergent, all of them have.
+    /// Runs when a new primary has compared its members. A version that is tentative here and not divergent is on all of them.
     pub(super) fn settle_agreed(&mut self, cx: &mut Context) {
         for (object, version) in cx.shared.tentative_in(self.at, cx.update) {
-            if (!self.awaits(object) || cx.bug(Bug::StableWhileDivergent))
-                && let Ok(store) = cx.shared.store(self.at)
-            {
+            let mut is_agreed = !self.awaits(object);
+            if cx.bug(Bug::StableWhileDivergent) {
+                is_agreed = true;
+            }
+
+            if is_agreed && let Ok(store) = cx.shared.store(self.at) {
                 store.make_stable(cx.env, object, version);
             }
         }

@@ -7,7 +7,7 @@
 //! Marking recomputes the row's parity, and so destroys what is left of it. So while a former member is away, recovery marks nothing:
 //! the new member gets its shard at the same version, with blocks that fail their checksums in those rows.
 
-use super::divergence::{Rebuild, Step};
+use super::divergence::{Rebuild, RebuildPhase};
 use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::op::{Encoding, Exclusive};
 use crate::planted::Bug;
@@ -15,81 +15,110 @@ use crate::primary::damage::Damage;
 use crate::primary::fetch::State;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
-use crate::stripe::{Decoded, Piece};
+use crate::stripe::{ALL_BLOCKS, Decoded, PackedBlocks};
 use crate::ticket;
-use engine_erasure::SUM_BYTES;
+use engine_erasure::{SUM_BYTES, Verdict};
 use reactor::invariant::OrBug;
 use wire::ObjectId;
 use wire::frame::FLAG_RECOVERY;
 use wire::layers::blocks;
-use wire::shard::{Marks, Position};
+use wire::shard::Position;
 
-/// Objects that wait for it in one PG. Further ones are found again by the next read or scrub.
+/// The most objects of one PG that wait for a rewrite. Further ones are found again by the next read or scrub.
 const REWRITES_MAX: usize = 1024;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RewriteCause {
+    /// A bad shard was noticed, and no write has failed on it.
+    Repair,
+    /// A write could not read the other blocks of its rows.
+    FailedWrite,
+}
+
+/// Whose sum a scrub takes where two members hold one position.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PreferredHolder {
+    First,
+    Last,
+}
+
 impl Primary {
-    /// An object has a bad shard. Those of the positions in `wrong` have good checksums and the wrong content.
-    pub(crate) fn want_rewrite(&mut self, cx: &mut Context, object: ObjectId, wrong: u32) {
+    /// Queues an object that has a bad shard. The shards at `wrong_positions` have good checksums and the wrong content.
+    pub(crate) fn want_rewrite(&mut self, cx: &mut Context, object: ObjectId, wrong_positions: u32) {
         if self.rewrites.len() < REWRITES_MAX || self.rewrites.contains_key(&object) {
-            *self.rewrites.entry(object).or_default() |= wrong;
+            *self.rewrites.entry(object).or_default() |= wrong_positions;
         }
+
         self.note_damage(cx, object, Damage::Inconsistent);
         self.want_divergences(cx);
     }
 
-    /// Holds an object, and looks what can be read of it. `is_needed`: a change has failed for it.
-    pub(crate) fn rewrite(&mut self, cx: &mut Context, obj_key: Key, is_needed: bool) -> bool {
+    /// Takes an object for exclusive use, to see what can be read of it. Returns false if that is not possible now.
+    pub(crate) fn rewrite(&mut self, cx: &mut Context, obj_key: Key, cause: RewriteCause) -> bool {
         let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
         if !self.serves() || self.awaits(obj.id) || obj.exclusive != Exclusive::Free {
             return false;
         }
-        self.hold_for(cx, obj_key, Rebuild { is_needed, ..Rebuild::default() });
+
+        let rebuild = Rebuild { blocks_write: cause == RewriteCause::FailedWrite, ..Rebuild::default() };
+        self.start_rebuild(cx, obj_key, rebuild);
         self.begin_repair(cx, obj_key);
         true
     }
 
-    /// No change of the object is in flight any more.
+    /// Starts reading the object, once no change of it is in flight.
     pub(crate) fn begin_rewrite(&mut self, cx: &mut Context, key: Key, object: ObjectId) {
-        let Some(rebuild) = Self::rebuild(cx, key).filter(|rebuild| rebuild.step == Step::Draining) else {
+        let Some(rebuild) = Self::rebuild_mut(cx, key) else { return };
+        if rebuild.phase != RebuildPhase::Draining {
             return;
-        };
-        rebuild.step = Step::Rewriting;
-        // It stays on the list until its end: a change of members, or one that is away, may cut this off.
-        let wrong = blocks(self.rewrites.get(&object).copied().unwrap_or(0))
-            .fold(0, |bits, position| bits | self.holders_of(Position(position as u8)));
-        let found =
-            Decoded { object, stripe: Self::stripe_of(cx, object), wanted: u32::MAX, ..Decoded::default() };
-        self.read_rows(cx, key.tagged(ticket::FETCH), found, self.lacking(object) | wrong);
+        }
+        rebuild.phase = RebuildPhase::Rewriting;
+
+        // The object stays queued until the rewrite ends, since a change of members, or one that is away, may cut it off.
+        let wrong_positions = self.rewrites.get(&object).copied().unwrap_or(0);
+        let mut last_resort = self.lacking(object);
+        for position in blocks(wrong_positions) {
+            last_resort |= self.holders_of(Position(position as u8));
+        }
+
+        let found = Decoded::new(object, Self::stripe_of(cx, object), ALL_BLOCKS);
+        self.read_rows(cx, key.tagged(ticket::FETCH), found, last_resort);
     }
 
-    /// All that can be read of the object is here.
+    /// Decides what to write, once all that can be read of the object is here.
     pub(super) fn end_rewrite(&mut self, cx: &mut Context, key: Key, found: Decoded) {
-        let Some(obj) = cx.work.fetches.get(key).or_bug().map(|fetch| fetch.obj) else { return };
-        let Some(&mut Rebuild { is_needed, .. }) = Self::rebuild(cx, key).or_bug() else {
-            return;
-        };
-        let (object, unfound) = (found.object, found.unfound());
-        let has_bad_shard = self.rewrites.remove(&object).is_some() || found.has_bad_shard;
-        let lost = unfound | found.marks().lost;
+        let Some(fetch) = cx.work.fetches.get(key).or_bug() else { return };
+        let Some(rebuild) = fetch.rebuild.as_deref().or_bug() else { return };
+        let obj = fetch.obj;
+        let blocks_write = rebuild.blocks_write;
+        let object = found.object;
+
+        let was_queued = self.rewrites.remove(&object).is_some();
+        let has_bad_shard = was_queued || found.has_bad_shard;
+        let lost = found.lost_or_unfound();
         // What a former member has supplied must be kept before it leaves again.
         let has_regained = self.has_former(cx) && self.damage.lost_blocks(object) & !lost != 0;
+
         if lost != 0 {
             self.note_lost(cx, object, lost);
         } else if !has_bad_shard || found.stripe.marks.is_none() {
             self.forget_damage(cx, object);
             return self.end_fetch(cx, key, 0);
         }
-        let is_certain = self.has_all_positions(cx) && !found.unread;
-        let is_settled = match self.has_waited(cx, object) {
-            true => is_needed || self.lacking(object) != 0,
-            false => is_certain && (is_needed || self.is_needed_now(cx, obj)),
-        };
 
-        let goes_on = if unfound == 0 { has_bad_shard } else { is_settled || has_regained };
-        if !goes_on {
+        let gives_up_unfound = if self.has_waited(cx, object) {
+            blocks_write || self.lacking(object) != 0
+        } else {
+            let is_certain = self.has_all_positions(cx) && !found.had_io_error;
+            is_certain && (blocks_write || self.is_needed_now(cx, obj))
+        };
+        let is_complete = found.unfound() == 0;
+        let must_write = if is_complete { has_bad_shard } else { gives_up_unfound || has_regained };
+        if !must_write {
             return self.end_fetch(cx, key, LOST_LOOK_MS);
         }
-        if unfound == 0 || is_needed || has_regained || !self.may_leave_unmarked(cx, object) {
+
+        if is_complete || blocks_write || has_regained || !self.may_leave_unmarked(cx, object) {
             return self.write_whole(cx, key, &found);
         }
 
@@ -100,97 +129,131 @@ impl Primary {
         self.pass_on_shards(cx, obj, &found, shards);
     }
 
+    /// Whether recovery can go on without marking blocks as lost that a former member may yet supply.
     fn may_leave_unmarked(&self, cx: &Context, object: ObjectId) -> bool {
         let lacking = self.lacking(object);
         let mut targets = blocks(lacking).filter_map(|index| self.members.get(index));
         Self::misses_former(cx) && lacking != 0 && targets.all(|member| member.takes_lost_blocks)
     }
 
-    /// All shards, with lost blocks where they cannot be computed. `None`: there is no memory.
-    fn shards_with_lost(&self, cx: &mut Context, found: &Decoded) -> Option<Vec<Piece>> {
+    /// All shards, with lost blocks where they cannot be computed. Returns `None` if there is no memory.
+    fn shards_with_lost(&self, cx: &mut Context, found: &Decoded) -> Option<Vec<PackedBlocks>> {
         let code = self.shard?.code();
-        let pieces =
-            found.blocks.cut(cx.env, cx.shared.coders.of(code), [u32::MAX, found.marks().data], true)?;
+        let pieces = found.encode_all(cx.env, cx.shared.coders.of(code))?;
+
         code.shards()
             .zip(pieces)
             .map(|(shard, piece)| piece.with_lost(cx.env, shard.part_of(found.unfound())))
             .collect()
     }
 
-    /// What was found becomes the object, with marks for what was not.
+    /// Replaces the object by the blocks that were found, and marks the others as lost.
     pub(super) fn write_whole(&mut self, cx: &mut Context, key: Key, found: &Decoded) {
-        let lost = found.unfound() | found.marks().lost;
+        let lost = found.lost_or_unfound();
         if lost == 0 {
             self.forget_damage(cx, found.object);
         }
+
         let mut found = found.clone();
         if cx.bug(Bug::LostBecomesZeroes) {
-            found.stripe.marks = found.stripe.marks.map(|marks: Marks| marks.without(lost));
+            found.stripe.marks = found.stripe.marks.map(|marks| marks.without(lost));
         }
+
         let Ok(read) = found.to_object(cx.env) else { return self.end_fetch(cx, key, RECOVERY_RETRY_MS) };
-        let coded = Some(Encoding::with(Some(found.stripe), None));
         let state = State {
             blocks: read.mask,
             sound: !lost,
             crcs: read.crcs,
             payload: read.data,
-            coded,
+            coded: Some(Encoding::on_base(found.stripe)),
             back_to: None,
         };
         self.take_over(cx, key, FLAG_RECOVERY, state);
     }
 
-    /// What a scrub has found of a coded object: whether a shard `is_bad`, and the sums (`engine_erasure::Weights`) of those that were read.
-    /// Returns the errors beside bad shards. Where a row's shards do not fit together and the wrong one cannot be told, data wins.
+    /// Judges the scrub of a coded object from the sums (`engine_erasure::Weights`) of the shards that were read, by member.
+    ///
+    /// Returns the number of errors other than bad shards. Where a row's shards do not fit together and the wrong one cannot be
+    /// identified, the data wins over the parity.
     pub(crate) fn judge_shards(
         &mut self,
         cx: &mut Context,
         object: ObjectId,
-        is_bad: bool,
+        has_bad_shard: bool,
         sums: &[(usize, Vec<u8>)],
     ) -> u64 {
         let Some(code) = self.shard.or_bug().map(|shard| shard.code()) else { return 0 };
+
         // The old and the new holder of a position are each compared with all the others.
-        let (mut wrong, mut differ) = (0, false);
-        for order in
-            [false, true].into_iter().take(if self.members.len() < code.width().into() { 1 } else { 2 })
-        {
+        let passes: &[PreferredHolder] = if self.members.len() < code.width().into() {
+            &[PreferredHolder::First]
+        } else {
+            &[PreferredHolder::First, PreferredHolder::Last]
+        };
+
+        let mut wrong_positions = 0;
+        let mut is_inconsistent = false;
+        for &preferred in passes {
             for row in 0..code.rows() as usize {
-                let of_row = |(index, sums): &(usize, Vec<u8>)| {
-                    Some((self.shard_of(*index)?.position(), *sums.as_chunks::<SUM_BYTES>().0.get(row)?))
-                };
-                let mut row_sums: Vec<_> = sums.iter().filter_map(of_row).collect();
-                if order {
-                    row_sums.reverse();
-                }
-                row_sums.sort_by_key(|(position, _)| *position);
-                row_sums.dedup_by_key(|(position, _)| *position);
+                let row_sums = self.sums_of_row(sums, row, preferred);
                 match cx.shared.coders.of(code).check(&row_sums) {
-                    engine_erasure::Verdict::Agree => continue,
-                    engine_erasure::Verdict::Wrong(position) => {
+                    Verdict::Agree => continue,
+                    Verdict::Wrong(position) => {
                         let slices = self.slices_of(self.holders_of(position));
                         tracing::error!(%object, row, position = position.0, ?slices, "scrub: wrong shard");
-                        wrong |= 1 << position.0;
+                        wrong_positions |= 1 << position.0;
                     }
-                    _ => {
-                        tracing::error!(%object, row, "scrub: parity does not fit the data, and is computed again")
+                    Verdict::Unclear => {
+                        tracing::error!(%object, row, "scrub: parity does not fit the data, and is computed again");
                     }
                 }
-                differ = true;
+                is_inconsistent = true;
             }
         }
-        if (differ || is_bad) && !cx.bug(Bug::ScrubRepairsNothing) {
-            self.want_rewrite(cx, object, wrong);
+
+        let mut needs_rewrite = is_inconsistent || has_bad_shard;
+        if cx.bug(Bug::ScrubRepairsNothing) {
+            needs_rewrite = false;
         }
+        if needs_rewrite {
+            self.want_rewrite(cx, object, wrong_positions);
+        }
+
         let lost = Self::stripe_of(cx, object).marks.unwrap_or_default().lost;
         if lost != 0 {
             self.note_lost(cx, object, lost);
         }
-        u64::from(differ) + u64::from(lost != 0)
+        u64::from(is_inconsistent) + u64::from(lost != 0)
     }
 
-    fn slices_of(&self, bits: u32) -> Vec<u64> {
-        blocks(bits)
+    /// One sum for each position of a row, in the order of positions.
+    fn sums_of_row(
+        &self,
+        sums: &[(usize, Vec<u8>)],
+        row: usize,
+        preferred: PreferredHolder,
+    ) -> Vec<(Position, [u8; SUM_BYTES])> {
+        let mut row_sums = Vec::new();
+        for (member, bytes) in sums {
+            let (by_row, _) = bytes.as_chunks::<SUM_BYTES>();
+            if let Some(shard) = self.shard_of(*member)
+                && let Some(sum) = by_row.get(row)
+            {
+                row_sums.push((shard.position(), *sum));
+            }
+        }
+
+        // The sort is stable, and `dedup` keeps the first sum of each position.
+        if preferred == PreferredHolder::Last {
+            row_sums.reverse();
+        }
+        row_sums.sort_by_key(|(position, _)| *position);
+        row_sums.dedup_by_key(|(position, _)| *position);
+        row_sums
+    }
+
+    fn slices_of(&self, members: u32) -> Vec<u64> {
+        blocks(members)
             .map(|index| self.members.get(index).map_or(self.slice, |member| member.slice).0)
             .collect()
     }

@@ -1,4 +1,4 @@
-//! Getting blocks of a coded object at one version: what a read of the own store is in a replicated pool.
+//! Reading blocks of a coded object at one version. This takes the place of a replicated pool's read of the local store.
 //!
 //! Each block is asked of the member that holds it, all at once. Where that one is away or its block is bad, the rest of the row
 //! and parity are asked for, and the block is computed. Members answer for exactly that version or not at all, so whoever has it
@@ -6,13 +6,13 @@
 //!
 //! The result is handed over at the end of the batch, never inside the call that asks for it.
 
-use super::OWN;
+use super::{OWN, has_bit};
 use crate::noted_crc::noted_crc_of;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::primary::{Context, Link, Primary};
 use crate::slab::Key;
-use crate::stripe::{BadBlock, Decoded, Piece};
+use crate::stripe::{BadBlock, Decoded, PackedBlocks};
 use crate::ticket;
 use engine_store::{ObjectData, StoreError};
 use reactor::Frame;
@@ -21,60 +21,104 @@ use wire::layers::blocks;
 use wire::shard::{Code, Position, Shard};
 use wire::{FrameKind, Header, ObjectId, Status, Version};
 
-/// Masks of rows, by a member's bit.
-type RowsOf = [u16; u32::BITS as usize];
+/// A mask of rows for each member's index.
+type RowsByMember = [u16; u32::BITS as usize];
 
-/// Blocks on their way from the shards.
-pub(crate) struct Rows {
+const ALL_ROWS: u16 = u16::MAX;
+
+/// A read of blocks from the shards of one object. Its sets of members are masks.
+pub(crate) struct RowRead {
     pub(crate) pg: Key,
-    /// Who wants them, as for a read of the store.
+    /// Identifies who gets the result, like the ticket of a read of the store.
     ticket: u64,
     pub(crate) found: Decoded,
-    parity: Vec<(Position, Piece)>,
-    /// The own copy's version when this began. Once that has changed, members may have dropped the wanted one.
+    parity: Vec<(Position, PackedBlocks)>,
+    /// The local version when the read began. Once that has changed, members may have dropped the wanted one.
     began_at: Version,
-    /// Members that have not answered, and what each was asked for.
+    /// Members that have not answered.
     waiting: u32,
-    asked: RowsOf,
-    failed: RowsOf,
+    /// The rows that each member was asked for in this round.
+    asked: RowsByMember,
+    /// The rows that each member cannot supply.
+    failed: RowsByMember,
     /// Members that are asked only where the others are too few.
-    last: u32,
-    /// Members with a bad block among several: they are asked for one at a time.
+    last_resort: u32,
+    /// Members with a bad block among several. They are asked for one block at a time.
     suspect: u32,
-    /// Members that cannot look now, which says nothing of what they have.
-    away: u32,
+    /// Members that cannot read now, which says nothing of what they have.
+    unavailable: u32,
     /// Members that answer from whatever version they have (`stale`).
     stale: u32,
-    /// It waits to be handed over.
-    is_over: bool,
+    /// The result is queued for delivery.
+    is_finished: bool,
 }
 
-impl Rows {
-    /// Adds to `asks` what a row still needs of some members. False when they are too few for it.
-    fn plan_row(&self, code: Code, row: usize, members: impl Fn(Shard) -> u32, asks: &mut RowsOf) -> bool {
-        let supplier = |shard: Shard| blocks(members(shard)).find(|at| self.failed[*at] >> row & 1 == 0);
+impl RowRead {
+    /// The first of some members that has not failed to supply a row.
+    fn supplier(&self, members: u32, row: usize) -> Option<usize> {
+        blocks(members).find(|member| !has_bit(self.failed[*member].into(), row))
+    }
+
+    fn has_parity(&self, shard: Shard, row: usize) -> bool {
+        self.parity.iter().any(|(position, piece)| *position == shard.position() && has_bit(piece.mask, row))
+    }
+
+    /// Adds to `requests` what a row still needs. `holders` gives the members that may be asked for a shard.
+    /// Returns false if they are too few.
+    fn plan_row(
+        &self,
+        code: Code,
+        row: usize,
+        holders: impl Fn(Shard) -> u32,
+        requests: &mut RowsByMember,
+    ) -> bool {
         let absent = code.blocks_in(1 << row) & self.found.marks().data & !self.found.blocks.mask();
-        let lacks = |shard: &Shard| shard.run() & absent != 0 && supplier(*shard).is_none();
-        let gaps = code.data_shards().filter(lacks).fold(0, |gaps, shard| gaps | shard.run() & absent);
-        let decodes = gaps & self.found.wanted != 0;
-        let direct = if decodes { absent } else { absent & self.found.wanted };
-        let direct = code.data_shards().filter(|shard| shard.run() & direct != 0);
-        direct.filter_map(supplier).for_each(|at| asks[at] |= 1 << row);
-        let is_here = |shard: &Shard| {
-            self.parity
-                .iter()
-                .any(|(position, piece)| *position == shard.position() && piece.mask >> row & 1 == 1)
-        };
-        let parity = code.shards().filter(|shard| shard.is_parity());
-        let needed = if decodes { gaps.count_ones() as usize } else { 0 };
-        let needed = needed.saturating_sub(parity.clone().filter(is_here).count());
-        let suppliers = parity.filter(|shard| !is_here(shard)).filter_map(supplier).take(needed);
-        suppliers.map(|at| asks[at] |= 1 << row).count() == needed
+
+        let mut erasures = 0;
+        for shard in code.data_shards() {
+            if shard.run() & absent != 0 && self.supplier(holders(shard), row).is_none() {
+                erasures |= shard.run() & absent;
+            }
+        }
+
+        // Decoding needs the whole row, not only its wanted blocks.
+        let must_decode = erasures & self.found.wanted != 0;
+        let to_read = if must_decode { absent } else { absent & self.found.wanted };
+        for shard in code.data_shards() {
+            if shard.run() & to_read != 0
+                && let Some(member) = self.supplier(holders(shard), row)
+            {
+                requests[member] |= 1 << row;
+            }
+        }
+        if !must_decode {
+            return true;
+        }
+
+        // Each erasure takes one block of parity.
+        let parity_shards = code.shards().filter(|shard| shard.is_parity());
+        let at_hand = parity_shards.clone().filter(|shard| self.has_parity(*shard, row)).count();
+        let mut needed = (erasures.count_ones() as usize).saturating_sub(at_hand);
+        for shard in parity_shards {
+            if needed > 0
+                && !self.has_parity(shard, row)
+                && let Some(member) = self.supplier(holders(shard), row)
+            {
+                requests[member] |= 1 << row;
+                needed -= 1;
+            }
+        }
+        needed == 0
+    }
+
+    /// The blocks of its shard that a member was asked for.
+    fn asked_blocks(&self, member: usize, shard: Shard) -> u32 {
+        u32::from(self.asked[member]) << shard.first()
     }
 }
 
 impl Primary {
-    /// Reads a range of an object as it is now. `PgEvent::Read` follows, or what else the ticket's class says.
+    /// Reads a range of an object as it is now. The ticket's class decides which event brings the result, usually `PgEvent::Read`.
     #[inline]
     pub(crate) fn read_range(
         &mut self,
@@ -88,252 +132,339 @@ impl Primary {
         if !self.is_coded() {
             return store.read(ticket, object, block, count.into());
         }
+
         self.read_newest(cx, ticket, object, crate::op::range_mask(block, count));
         Ok(())
     }
 
-    /// Gets blocks of a coded object as it is now.
+    /// Reads blocks of a coded object at its newest version.
     pub(crate) fn read_newest(&mut self, cx: &mut Context, ticket: u64, object: ObjectId, wanted: u32) {
-        let found = Decoded { object, stripe: Self::stripe_of(cx, object), wanted, ..Decoded::default() };
+        let found = Decoded::new(object, Self::stripe_of(cx, object), wanted);
         self.read_rows(cx, ticket, found, self.lacking(object));
     }
 
-    /// Gets what is wanted and not found yet.
-    pub(super) fn read_rows(&mut self, cx: &mut Context, ticket: u64, found: Decoded, last: u32) {
-        self.read_rows_with_stale(cx, ticket, found, last, 0);
+    /// Reads the wanted blocks that `found` does not have yet.
+    pub(super) fn read_rows(&mut self, cx: &mut Context, ticket: u64, found: Decoded, last_resort: u32) {
+        self.read_rows_with_stale(cx, ticket, found, last_resort, 0);
     }
 
-    /// The same with members that may supply wrong blocks: the caller has to prove the result.
+    /// Like `read_rows`, but the `stale` members may supply wrong blocks, so the caller has to verify the result.
     pub(super) fn read_rows_with_stale(
         &mut self,
         cx: &mut Context,
         ticket: u64,
         found: Decoded,
-        last: u32,
+        last_resort: u32,
         stale: u32,
     ) {
-        let rows = Rows {
+        let read = RowRead {
             pg: self.key,
             ticket,
             began_at: Self::stripe_of(cx, found.object).version,
             found,
             parity: Vec::new(),
             waiting: 0,
-            asked: RowsOf::default(),
-            failed: RowsOf::default(),
-            last,
+            asked: RowsByMember::default(),
+            failed: RowsByMember::default(),
+            last_resort,
             suspect: stale,
             stale,
-            away: 0,
-            is_over: false,
+            unavailable: 0,
+            is_finished: false,
         };
-        let key = self.rows.insert(&mut cx.work.rows, rows);
-        self.ask_rows(cx, key);
+
+        let key = self.rows.insert(&mut cx.work.rows, read);
+        self.advance_row_read(cx, key);
     }
 
-    /// When all have answered: asks for what is still needed, or ends.
-    fn ask_rows(&mut self, cx: &mut Context, key: Key) {
+    /// Once all members have answered, asks for what is still needed, or finishes the read.
+    fn advance_row_read(&mut self, cx: &mut Context, key: Key) {
         let Some(code) = self.shard.map(Shard::code).or_bug() else { return };
-        let down = self.members.iter().enumerate().filter(|(_, member)| member.link != Link::Up);
-        let down = down.fold(0, |bits, (index, _)| bits | 1 << index);
-        while let Some(rows) = cx.work.rows.get_mut(key).filter(|rows| rows.waiting == 0 && !rows.is_over) {
-            rows.away |= down;
-            let mut asks = RowsOf::default();
-            for row in blocks(code.rows_of(rows.found.unfound())) {
-                let before = asks;
-                let members = |shard: Shard| self.holders_of(shard.position()) & !rows.away;
-                if !rows.plan_row(code, row, |shard| members(shard) & !rows.last, &mut asks) {
-                    asks = before;
-                    rows.plan_row(code, row, members, &mut asks);
-                }
+
+        let mut disconnected = 0;
+        for (index, member) in self.members.iter().enumerate() {
+            if member.link != Link::Up {
+                disconnected |= 1 << index;
             }
-            for (at, ask) in asks.iter_mut().enumerate().filter(|(_, ask)| **ask != 0) {
-                *ask &= if rows.suspect >> at & 1 == 1 { ask.wrapping_neg() } else { u16::MAX };
-                rows.waiting |= 1 << at;
+        }
+
+        // If every request of a round fails at once, the next round follows immediately.
+        while let Some(read) = cx.work.rows.get_mut(key)
+            && read.waiting == 0
+            && !read.is_finished
+        {
+            read.unavailable |= disconnected;
+            self.plan_round(code, read);
+            if read.waiting == 0 {
+                return Self::finish_row_read(cx, key);
             }
-            rows.asked = asks;
-            if rows.waiting == 0 {
-                return Self::end_rows(cx, key);
-            }
-            let (object, version) = (rows.found.object, rows.found.stripe.version);
-            let stale = rows.stale;
-            for at in blocks(rows.waiting) {
-                let version = if stale >> at & 1 == 1 { Version::default() } else { version };
-                if !self.ask_shard(cx, key, at, (object, version), asks[at])
-                    && let Some(rows) = cx.work.rows.get_mut(key)
+
+            let RowRead { waiting, asked, stale, .. } = *read;
+            let object = read.found.object;
+            let wanted_version = read.found.stripe.version;
+            for member in blocks(waiting) {
+                let version = if has_bit(stale, member) { Version::default() } else { wanted_version };
+                if let Err(error) = self.request_rows(cx, key, member, object, version, asked[member])
+                    && let Some(read) = cx.work.rows.get_mut(key)
                 {
-                    (rows.waiting, rows.away) = (rows.waiting & !(1 << at), rows.away | 1 << at);
+                    read.waiting &= !(1 << member);
+                    match error {
+                        StoreError::OtherVersion => read.failed[member] = ALL_ROWS,
+                        _ => read.unavailable |= 1 << member,
+                    }
                 }
             }
         }
     }
 
-    fn ask_shard(&self, cx: &mut Context, key: Key, at: usize, of: (ObjectId, Version), rows: u16) -> bool {
-        let (Some(shard), (object, version)) = (self.shard_of(at), of) else { return false };
-        let block = u32::from(rows) << shard.first();
-        if let Some((peer, header)) = self.question(at, FrameKind::SubRead, key.tagged(request::ROWS)) {
-            cx.send_peer_header(peer, Header { object, version, block, blocks: 1, ..header });
-            return true;
+    /// Sets `asked` and `waiting` for the next round of requests.
+    fn plan_round(&self, code: Code, read: &mut RowRead) {
+        let available = |shard: Shard| self.holders_of(shard.position()) & !read.unavailable;
+        let preferred = |shard: Shard| available(shard) & !read.last_resort;
+
+        let mut requests = RowsByMember::default();
+        for row in blocks(code.rows_of(read.found.unfound())) {
+            let before = requests;
+            if !read.plan_row(code, row, preferred, &mut requests) {
+                requests = before;
+                read.plan_row(code, row, available, &mut requests);
+            }
         }
-        let read = cx
-            .store()
-            .and_then(|store| store.read_shard(key.tagged(ticket::ROWS), object, shard, version, block));
-        if let (Err(StoreError::OtherVersion), Some(rows)) = (read, cx.work.rows.get_mut(key)) {
-            (rows.waiting, rows.failed[at]) = (rows.waiting & !(1 << at), u16::MAX);
-            return true;
+
+        for (member, rows) in requests.iter_mut().enumerate() {
+            if *rows == 0 {
+                continue;
+            }
+            if has_bit(read.suspect, member) {
+                *rows = 1 << rows.trailing_zeros();
+            }
+            read.waiting |= 1 << member;
         }
-        read.is_ok()
+        read.asked = requests;
     }
 
-    /// A member's answer.
+    /// Asks a member, or the local store, for rows of its shard. After an error no answer follows.
+    fn request_rows(
+        &self,
+        cx: &mut Context,
+        key: Key,
+        member: usize,
+        object: ObjectId,
+        version: Version,
+        rows: u16,
+    ) -> Result<(), StoreError> {
+        let shard = self.shard_of(member).ok_or(StoreError::Invalid)?;
+        let mask = u32::from(rows) << shard.first();
+
+        if let Some((peer, header)) = self.question(member, FrameKind::SubRead, key.tagged(request::ROWS)) {
+            cx.send_peer_header(peer, Header { object, version, block: mask, blocks: 1, ..header });
+            return Ok(());
+        }
+        cx.store()?.read_shard(key.tagged(ticket::ROWS), object, shard, version, mask)
+    }
+
+    /// Handles a member's answer to `request_rows`.
     pub(crate) fn rows_reply(&mut self, cx: &mut Context, key: Key, frame: Frame) {
         let Frame { header, crcs, payload } = frame;
-        let Some(index) = self.member_index(header.slice) else { return };
-        let piece = Piece { mask: header.block, data: payload, crcs };
+        let Some(member) = self.member_index(header.slice) else { return };
+
+        let piece = PackedBlocks { mask: header.block, data: payload, crcs };
         let result = match header.status {
             Status::Ok if piece.is_sound() => Ok(piece),
-            // Damaged on the way.
+            // The payload was damaged in transit, so the member's shard may well be good.
             Status::Ok => Err(Status::Busy),
             status => Err(status),
         };
+
         match header.status {
             Status::StaleEpoch => self.supersede(header.epoch),
-            Status::NotActive | Status::NotPrimary => self.reactivate(cx, index),
+            Status::NotActive | Status::NotPrimary => self.reactivate(cx, member),
             _ => {}
         }
+
         if let Some(crc) = noted_crc_of(&header) {
-            self.note_bad_block(cx, key, index, crc);
+            self.note_bad_block(cx, key, member, crc);
         }
-        self.shard_read(cx, key, index, result);
+        self.on_shard_read(cx, key, member, result);
     }
 
-    /// The own store's.
+    /// Handles the local store's answer to `request_rows`.
     pub(crate) fn rows_read(&mut self, cx: &mut Context, key: Key, result: Result<ObjectData, StoreError>) {
-        let result = result.map(|ObjectData { mask, data, crcs, .. }| Piece { mask, data, crcs });
-        let status_of = |error: StoreError| match error {
+        let error = match result {
+            Ok(ObjectData { mask, data, crcs, .. }) => {
+                return self.on_shard_read(cx, key, OWN, Ok(PackedBlocks { mask, data, crcs }));
+            }
+            Err(error) => error,
+        };
+
+        if error.is_bad_block()
+            && let Some(read) = cx.work.rows.get(key)
+            && let Some(shard) = self.shard
+        {
+            let asked = read.asked_blocks(OWN, shard);
+            if let Some(crc) =
+                cx.shared.noted_crc(self.at, read.found.object, read.found.stripe.version, asked)
+            {
+                self.note_bad_block(cx, key, OWN, crc);
+            }
+        }
+
+        let status = match error {
             StoreError::OtherVersion | StoreError::Corrupt | StoreError::Lost | StoreError::Io => {
                 error.status()
             }
             _ => Status::Busy,
         };
-        if result.as_ref().is_err_and(|error| error.is_bad_block())
-            && let Some((rows, shard)) = cx.work.rows.get(key).zip(self.shard)
-            && let Some(crc) = cx.shared.noted_crc(
-                self.at,
-                rows.found.object,
-                rows.found.stripe.version,
-                u32::from(rows.asked[OWN]) << shard.first(),
-            )
+        self.on_shard_read(cx, key, OWN, Err(status));
+    }
+
+    /// Records the checksum that the one block which a member was asked for should have had.
+    fn note_bad_block(&self, cx: &mut Context, key: Key, member: usize, crc: u32) {
+        if let Some(read) = cx.work.rows.get_mut(key)
+            && has_bit(read.waiting, member)
+            && let Some(shard) = self.shard_of(member)
         {
-            self.note_bad_block(cx, key, OWN, crc);
-        }
-        self.shard_read(cx, key, OWN, result.map_err(status_of));
-    }
-
-    /// The one block that a member was asked for should have had this checksum.
-    fn note_bad_block(&self, cx: &mut Context, key: Key, at: usize, crc: u32) {
-        let rows = cx.work.rows.get_mut(key).filter(|rows| rows.waiting >> at & 1 == 1);
-        if let Some((rows, shard)) = rows.zip(self.shard_of(at)) {
-            rows.found.bad.push(BadBlock { shard, row: rows.asked[at].trailing_zeros() as usize, crc });
+            let row = read.asked[member].trailing_zeros() as usize;
+            read.found.bad.push(BadBlock { shard, row, crc });
         }
     }
 
-    fn shard_read(&mut self, cx: &mut Context, key: Key, at: usize, result: Result<Piece, Status>) {
-        let bit = 1 << at;
-        let rows = cx.work.rows.get_mut(key).filter(|rows| rows.waiting & bit != 0);
-        let (Some(rows), Some(shard)) = (rows, self.shard_of(at)) else { return };
-        rows.waiting &= !bit;
-        let (asked, object) = (rows.asked[at], rows.found.object);
+    fn on_shard_read(
+        &mut self,
+        cx: &mut Context,
+        key: Key,
+        member: usize,
+        result: Result<PackedBlocks, Status>,
+    ) {
+        let Some(read) = cx.work.rows.get_mut(key) else { return };
+        let Some(shard) = self.shard_of(member) else { return };
+        let bit = 1 << member;
+        if read.waiting & bit == 0 {
+            return;
+        }
+        read.waiting &= !bit;
+
+        let asked = read.asked[member];
         match result {
-            Ok(piece) if piece.mask != u32::from(asked) << shard.first() => rows.failed[at] |= asked,
-            Ok(piece) if shard.is_parity() => rows.parity.push((shard.position(), piece)),
-            Ok(piece) => rows.found.blocks.add(piece),
+            Ok(piece) if piece.mask != read.asked_blocks(member, shard) => read.failed[member] |= asked,
+            Ok(piece) if shard.is_parity() => read.parity.push((shard.position(), piece)),
+            Ok(piece) => read.found.blocks.add(piece),
             Err(status @ (Status::Corrupt | Status::Io)) => {
-                (rows.suspect, rows.last) = (rows.suspect | bit, rows.last | bit);
-                rows.failed[at] |= if asked.is_power_of_two() { asked } else { 0 };
-                rows.found.has_bad_shard = true;
-                rows.found.unread |= status == Status::Io;
-                // Whoever holds the object to repair it sees to that.
-                if Key::untag(rows.ticket).0 != ticket::FETCH && self.lacking(object) & bit == 0 {
+                read.suspect |= bit;
+                read.last_resort |= bit;
+                // Only a request for a single row tells which row is bad.
+                if asked.is_power_of_two() {
+                    read.failed[member] |= asked;
+                }
+                read.found.has_bad_shard = true;
+                read.found.had_io_error |= status == Status::Io;
+
+                // A rebuild repairs the bad shards that it meets by itself.
+                let (class, _) = Key::untag(read.ticket);
+                let object = read.found.object;
+                if class != ticket::FETCH && self.lacking(object) & bit == 0 {
                     tracing::warn!(%object, position = shard.position().0, %status, "bad shard: computing it from others");
                     self.want_rewrite(cx, object, 0);
                 }
             }
-            Err(Status::OutOfSync | Status::NotFound) => rows.failed[at] = u16::MAX,
-            Err(_) => rows.away |= bit,
+            Err(Status::OutOfSync | Status::NotFound) => read.failed[member] = ALL_ROWS,
+            Err(_) => read.unavailable |= bit,
         }
-        self.ask_rows(cx, key);
+
+        self.advance_row_read(cx, key);
     }
 
-    /// The connection to a member was lost: its answers will not come.
-    pub(crate) fn ask_others(&mut self, cx: &mut Context, index: usize) {
-        for key in self.rows.select(&cx.work.rows, |rows| rows.waiting >> index & 1 == 1) {
-            self.shard_read(cx, key, index, Err(Status::Busy));
+    /// Lets the reads that wait for a member go on without it, because the connection to it was lost.
+    pub(crate) fn redirect_row_reads(&mut self, cx: &mut Context, member: usize) {
+        for key in self.rows.select(&cx.work.rows, |read| has_bit(read.waiting, member)) {
+            self.on_shard_read(cx, key, member, Err(Status::Busy));
         }
     }
 
-    fn end_rows(cx: &mut Context, key: Key) {
-        if let Some(rows) = cx.work.rows.get_mut(key).filter(|rows| !rows.is_over) {
-            (rows.is_over, rows.waiting) = (true, 0);
+    /// Queues a read's result for `deliver_rows`.
+    fn finish_row_read(cx: &mut Context, key: Key) {
+        if let Some(read) = cx.work.rows.get_mut(key)
+            && !read.is_finished
+        {
+            read.is_finished = true;
+            read.waiting = 0;
             cx.shared.rounds.decoded.push_back(key);
         }
     }
 
-    /// Members are numbered differently from now on: whoever has not got its blocks asks again.
+    /// Finishes all reads, because the members' indexes change. A caller that has not got its blocks asks again.
     pub(crate) fn abandon_rows(&mut self, cx: &mut Context) {
         for key in self.rows.keys(&cx.work.rows) {
-            cx.work.rows.get_mut(key).into_iter().for_each(|rows| rows.away = u32::MAX);
-            Self::end_rows(cx, key);
+            if let Some(read) = cx.work.rows.get_mut(key) {
+                read.unavailable = u32::MAX;
+            }
+            Self::finish_row_read(cx, key);
         }
     }
 
-    /// Computes what no member has supplied. `Busy`: some blocks are not there, but may be at the next attempt.
-    fn decode(&self, cx: &mut Context, rows: Rows) -> Result<Decoded, StoreError> {
-        let Rows { mut found, parity, began_at, away, .. } = rows;
+    /// Computes the blocks that no member has supplied. Fails with `Busy` if some are missing that the next attempt may find.
+    fn decode(&self, cx: &mut Context, read: RowRead) -> Result<Decoded, StoreError> {
+        let RowRead { mut found, parity, began_at, unavailable, .. } = read;
         let code = self.shard.ok_or(StoreError::Invalid)?.code();
-        let (unfound, data) = (found.unfound(), found.marks().data);
-        found.bad.retain(|bad| match bad.shard.is_parity() {
-            true => !parity
-                .iter()
-                .any(|(position, piece)| *position == bad.shard.position() && piece.get(bad.row).is_some()),
-            false => unfound >> bad.block() & 1 == 1,
+        let unfound = found.unfound();
+        let data_blocks = found.marks().data;
+
+        // A bad block no longer counts if another holder of its position has supplied it.
+        found.bad.retain(|bad| {
+            if bad.shard.is_parity() {
+                !parity.iter().any(|(position, piece)| {
+                    *position == bad.shard.position() && piece.get(bad.row).is_some()
+                })
+            } else {
+                has_bit(unfound, bad.block())
+            }
         });
 
-        for shard in code.data_shards().filter(|shard| shard.run() & unfound != 0) {
-            let piece = match cx.bug(Bug::AbsentShardIsZeroes) {
-                false => {
-                    found.blocks.decode(cx.env, cx.shared.coders.of(code), shard, [unfound, data], &parity)
-                }
-                true => found.blocks.pack(cx.env, shard.run() & unfound),
+        for shard in code.data_shards() {
+            if shard.run() & unfound == 0 {
+                continue;
+            }
+
+            let piece = if cx.bug(Bug::AbsentShardIsZeroes) {
+                found.blocks.pack(cx.env, shard.run() & unfound)
+            } else {
+                found.blocks.decode(cx.env, cx.shared.coders.of(code), shard, unfound, data_blocks, &parity)
             };
             let piece = piece.ok_or(StoreError::Busy)?;
             cx.shared.metrics.decoded_blocks.add(piece.mask.count_ones().into());
             found.blocks.add(piece);
         }
-        let may_turn_up = || away != 0 || Self::stripe_of(cx, found.object).version != began_at;
-        if found.unfound() != 0 && may_turn_up() { Err(StoreError::Busy) } else { Ok(found) }
+
+        if found.unfound() != 0 && (unavailable != 0 || Self::stripe_of(cx, found.object).version != began_at)
+        {
+            return Err(StoreError::Busy);
+        }
+        Ok(found)
     }
 
-    /// Gives the blocks to whoever wanted them.
-    pub(crate) fn hand_over(&mut self, cx: &mut Context, key: Key) {
-        let Some(rows) = self.rows.remove(&mut cx.work.rows, key) else { return };
-        let (class, key) = Key::untag(rows.ticket);
-        let found = self.decode(cx, rows);
+    /// Decodes a finished read, and passes the result to the owner of its ticket.
+    pub(crate) fn deliver_rows(&mut self, cx: &mut Context, key: Key) {
+        let Some(read) = self.rows.remove(&mut cx.work.rows, key) else { return };
+        let (class, owner) = Key::untag(read.ticket);
+        let found = self.decode(cx, read);
+
+        // Only a rebuild has use for an incomplete result.
         if class == ticket::FETCH {
-            return self.rebuild_read(cx, key, found);
+            return self.on_rebuild_read(cx, owner, found);
         }
-        let found = found.and_then(Decoded::complete);
+
+        let found = found.and_then(Decoded::require_complete);
         match class {
-            ticket::OTHERS => self.others_read(cx, key, found),
-            ticket::REPAIR_READ => self.repair_decoded(cx, key, found),
-            ticket::COMPACT | ticket::COMPACT_OTHERS => {
-                cx.shared.compaction_decoded(cx.env, class, key, found)
+            ticket::UNTOUCHED => self.on_untouched_read(cx, owner, found),
+            ticket::REPAIR_READ => self.repair_decoded(cx, owner, found),
+            ticket::COMPACT | ticket::COMPACT_UNTOUCHED => {
+                cx.shared.compaction_decoded(cx.env, class, owner, found)
             }
             _ => {
-                let read = found.and_then(|found| found.into_read(cx.env));
+                let data = found.and_then(|found| found.into_read(cx.env));
                 if class == ticket::OP {
-                    self.read_done(cx, key, read);
-                } else if let Some((op, gathered)) = cx.shared.run_read(class, key, read) {
+                    self.read_done(cx, owner, data);
+                } else if let Some((op, gathered)) = cx.shared.run_read(class, owner, data) {
                     self.gathered(cx, op, gathered);
                 }
             }

@@ -4,42 +4,41 @@
 //! is computed with a stale one, and counts if the bad block comes out with that checksum. Only one stale member is used at a time,
 //! as the errors of two could cancel.
 
-use super::divergence::Step;
+use super::divergence::RebuildPhase;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
-use crate::stripe::{Decoded, Piece};
+use crate::stripe::{Decoded, PackedBlocks};
 use crate::ticket;
 use reactor::invariant::OrBug;
 
 impl Primary {
-    /// Tries the next of these members for what is unfound. After the last, the rewrite ends.
+    /// Tries the next member of the mask `untried` for the unfound blocks. After the last one, the rewrite ends.
     pub(super) fn try_stale(&mut self, cx: &mut Context, key: Key, found: Decoded, untried: u32) {
         if untried == 0 || found.unfound() == 0 || found.bad.is_empty() {
             return self.end_rewrite(cx, key, found);
         }
 
         let member = 1 << untried.trailing_zeros();
-        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
-        rebuild.step = Step::TryingStale { untried: untried & !member };
+        let Some(rebuild) = Self::rebuild_mut(cx, key).or_bug() else { return };
+        rebuild.phase = RebuildPhase::TryingStale { untried: untried & !member };
         rebuild.found = found.clone();
         self.read_rows_with_stale(cx, key.tagged(ticket::FETCH), found, member, member);
     }
 
-    /// The object has been read with a stale member's blocks.
-    pub(super) fn stale_read(&mut self, cx: &mut Context, key: Key, guess: &Decoded, untried: u32) {
-        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
+    /// Keeps what can be verified of a read that used a stale member's blocks, and tries the next member.
+    pub(super) fn on_stale_read(&mut self, cx: &mut Context, key: Key, guess: &Decoded, untried: u32) {
+        let Some(rebuild) = Self::rebuild_mut(cx, key).or_bug() else { return };
         let mut found = std::mem::take(&mut rebuild.found);
-        let Some(proven) = self.proven_blocks(cx, &found, guess) else { return self.try_again(cx, key) };
+        let Some(proven) = self.proven_blocks(cx, &found, guess) else { return self.retry_rebuild(cx, key) };
 
         found.blocks.add(proven);
         self.try_stale(cx, key, found, untried);
     }
 
-    /// The unfound blocks of the rows in which the guess reproduces a bad block. `None`: there is no memory.
-    fn proven_blocks(&self, cx: &mut Context, found: &Decoded, guess: &Decoded) -> Option<Piece> {
+    /// The unfound blocks of the rows in which the guess reproduces a bad block. Returns `None` if there is no memory.
+    fn proven_blocks(&self, cx: &mut Context, found: &Decoded, guess: &Decoded) -> Option<PackedBlocks> {
         let code = self.shard?.code();
-        let shards =
-            guess.blocks.cut(cx.env, cx.shared.coders.of(code), [u32::MAX, guess.marks().data], true)?;
+        let shards = guess.encode_all(cx.env, cx.shared.coders.of(code))?;
 
         let mut rows = 0;
         for bad in &found.bad {

@@ -1,19 +1,20 @@
 //! Changes of a coded object.
 //!
-//! New parity needs the other blocks of the rows that a change touches. The object is held while they are read, as for a write of
+//! New parity needs the *untouched* blocks of the rows that a change writes to. The object is held while they are read, as for a write of
 //! less than a block, and all that let the change begin is checked again afterwards. Members get whole blocks, or only version and
 //! marks.
 //!
 //! A member without room does not leave the in-sync set, which could not spare it: the change is undone by a further version of its
 //! base, which needs no block.
 
-use super::{shard_frame, store_shard};
+use super::join::{NeedsBlocks, WriteBatch};
+use super::{RewriteCause, shard_frame, store_shard};
 use crate::op::{Encoding, Exclusive, LOCAL, Op, OpKind, Stage};
 use crate::planted::Bug;
 use crate::primary::layered::Route;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
-use crate::stripe::{Blocks, Decoded, Piece, ZEROES};
+use crate::stripe::{ALL_BLOCKS, BlockMap, Decoded, PackedBlocks, ZEROES};
 use crate::ticket;
 use engine_store::{Presence, SliceStore, StoreError};
 use reactor::invariant::OrBug;
@@ -24,84 +25,98 @@ use wire::shard::{Base, Code, Marks, Shard, ShardNote, Stripe};
 use wire::{BLOCK_BYTES, FrameKind, Header, Layer, ObjectId, Status, Version};
 
 impl Encoding {
-    /// For a change of the primary's own.
-    pub(crate) fn with(base: Option<Stripe>, others: Option<Decoded>) -> Box<Self> {
-        Box::new(Self { base, others, ..Self::default() })
+    /// For a change of the primary's own that builds on a given state rather than the newest.
+    pub(crate) fn on_base(base: Stripe) -> Box<Self> {
+        Box::new(Self { base: Some(base), ..Self::default() })
+    }
+
+    /// For a change whose untouched blocks have been read. `None` means that the read failed.
+    pub(crate) fn with_untouched(untouched: Option<Decoded>) -> Box<Self> {
+        Box::new(Self { untouched, ..Self::default() })
     }
 
     fn note(&self, shard: Shard) -> ShardNote {
-        let base = self.base.unwrap_or_default().version;
-        let base = if self.is_whole { Base::Keeps(base) } else { Base::Changes(base) };
+        let version = self.base.unwrap_or_default().version;
+        let base = if self.is_whole { Base::Keeps(version) } else { Base::Changes(version) };
         ShardNote { shard, base, marks: self.marks, changed: self.changed, is_stable: false }
     }
 
-    /// Hands the primary's shard to its store.
+    /// Submits the primary's shard to the local store.
     pub(crate) fn store(
         &self,
         store: &mut SliceStore,
         env: &mut dyn Env,
         ticket: u64,
-        of: (ObjectId, Version),
+        object: ObjectId,
+        version: Version,
         shard: Shard,
     ) -> Result<(), StoreError> {
-        store_shard(store, env, ticket, of, self.note(shard), &self.pieces)
+        store_shard(store, env, ticket, object, version, self.note(shard), &self.pieces)
     }
 
-    /// A member's.
+    /// The frame that carries a member's shard.
     pub(crate) fn frame(&self, header: Header, shard: Shard) -> Frame {
         shard_frame(header, self.note(shard), &self.pieces)
     }
 }
 
-/// What one or more changes make of an object's marks.
+/// The effect of one or more changes on an object's marks.
 #[derive(Clone, Copy)]
-pub(super) struct Edit {
+pub(super) struct MarksEdit {
     before: Marks,
     after: Marks,
     touched: u32,
 }
 
-impl Edit {
-    fn of(before: Marks) -> Self {
+impl MarksEdit {
+    fn new(before: Marks) -> Self {
         Self { before, after: before, touched: 0 }
     }
 
-    /// With a further change.
-    pub(super) fn then(self, op: &Op) -> Self {
-        let (piece, is_layer) = (op.piece(), op.object().layer() != Layer::BASE);
+    /// The effect of these changes and then `op`.
+    pub(super) fn followed_by(self, op: &Op) -> Self {
+        let piece = op.piece();
+        let is_above_base = op.object().layer() != Layer::BASE;
+
         let mut new = Marks::default();
-        for (block, (bytes, crc)) in blocks(piece.mask).filter_map(|block| Some((block, piece.get(block)?))) {
-            *match crc {
-                ZERO_BLOCK_CRC if is_layer && bytes == ZEROES => &mut new.whiteouts,
-                LOST_BLOCK_CRC if op.kind == OpKind::Decide && bytes == ZEROES => &mut new.lost,
-                _ => &mut new.data,
-            } |= 1 << block;
+        for block in blocks(piece.mask) {
+            let Some((bytes, crc)) = piece.get(block) else { continue };
+            match crc {
+                ZERO_BLOCK_CRC if is_above_base && bytes == ZEROES => new.whiteouts |= 1 << block,
+                LOST_BLOCK_CRC if op.kind == OpKind::Decide && bytes == ZEROES => new.lost |= 1 << block,
+                _ => new.data |= 1 << block,
+            }
         }
-        if op.kind == OpKind::Zero && is_layer {
+        if op.kind == OpKind::Zero && is_above_base {
             new.whiteouts = piece.mask;
         }
-        Self { after: self.after.without(piece.mask).under(new), touched: self.touched | piece.mask, ..self }
+
+        Self {
+            before: self.before,
+            after: self.after.without(piece.mask).under(new),
+            touched: self.touched | piece.mask,
+        }
     }
 
     /// The blocks whose part in the parity changes.
-    fn differing(self) -> u32 {
+    fn changed_blocks(self) -> u32 {
         self.touched & (self.before.data | self.after.data)
     }
 
-    /// The other blocks that their new parity is made of.
-    pub(super) fn needs(self, code: Code) -> u32 {
-        code.blocks_in(code.rows_of(self.differing())) & self.after.data & !self.touched
+    /// The other data blocks in the rows of the changed ones, which the new parity is also made of.
+    pub(super) fn untouched_blocks(self, code: Code) -> u32 {
+        code.blocks_in(code.rows_of(self.changed_blocks())) & self.after.data & !self.touched
     }
 }
 
 impl Op {
-    /// The blocks that a change sets, and what it brings for them.
-    pub(super) fn piece(&self) -> Piece {
+    /// The blocks that this change sets, with its payload.
+    pub(super) fn piece(&self) -> PackedBlocks {
         let mask = if self.kind == OpKind::Decide { self.header.block } else { self.mask };
-        Piece { mask, data: self.payload.clone(), crcs: self.crcs.clone() }
+        PackedBlocks { mask, data: self.payload.clone(), crcs: self.crcs.clone() }
     }
 
-    /// Whether a change is to be undone.
+    /// Whether this change is to be undone, because a member had no room for it.
     pub(crate) fn is_refused(&self) -> bool {
         self.coded.as_ref().is_some_and(|encoding| encoding.is_refused)
     }
@@ -111,117 +126,219 @@ impl Op {
     }
 }
 
-impl Primary {
-    /// The other blocks that a change of these blocks may need for its parity: none in a replicated pool.
-    pub(crate) fn others_of(&self, cx: &Context, object: ObjectId, changed: u32) -> u32 {
-        let Some(code) = self.shard.map(Shard::code) else { return 0 };
-        let data = Self::stripe_of(cx, object).marks.unwrap_or_default().data;
-        code.blocks_in(code.rows_of(changed)) & data & !changed
+/// Adds a batch's payloads to the untouched blocks in `row_blocks`, and computes what each position gets.
+#[inline]
+fn encode_batch(
+    cx: &mut Context,
+    key: Key,
+    code: Code,
+    batch: &WriteBatch,
+    row_blocks: &mut BlockMap,
+) -> Result<Vec<PackedBlocks>, Status> {
+    let first = cx.shared.ops.get(key).ok_or(Status::Busy)?;
+    if first.payload.is_some() {
+        row_blocks.add(first.piece());
+    }
+    for joined_key in &batch.joined {
+        if let Some(op) = cx.shared.ops.get(*joined_key)
+            && op.payload.is_some()
+        {
+            row_blocks.add(op.piece());
+        }
     }
 
-    /// Makes the shards of a change that may start. False when it has failed, or other blocks are read first.
+    let data_blocks = batch.edit.after.data;
+    let mut changed = batch.edit.changed_blocks();
+    if cx.bug(Bug::TrimLeavesParity) {
+        changed &= data_blocks;
+    }
+    let pieces = row_blocks.encode(cx.env, cx.shared.coders.of(code), changed, data_blocks);
+
+    // The local store verifies only its own shard. The payload is checked after encoding, so that damage meanwhile shows too.
+    let mut is_sound = first.kind != OpKind::Write || first.piece().is_sound();
+    if cx.bug(Bug::PayloadUnchecked) {
+        is_sound = true;
+    }
+    if !is_sound {
+        return Err(Status::Corrupt);
+    }
+    pieces.ok_or(Status::Busy)
+}
+
+impl Primary {
+    /// The other blocks that a change of `changed` may need for its parity. There are none in a replicated pool.
+    pub(crate) fn untouched_blocks(&self, cx: &Context, object: ObjectId, changed: u32) -> u32 {
+        let Some(code) = self.shard.map(Shard::code) else { return 0 };
+        let data_blocks = Self::stripe_of(cx, object).marks.unwrap_or_default().data;
+        code.blocks_in(code.rows_of(changed)) & data_blocks & !changed
+    }
+
+    /// Computes the shards of a change that may start. Returns false if the change has failed, or waits for its untouched blocks.
     pub(crate) fn encode(&mut self, cx: &mut Context, key: Key, obj: Key) -> bool {
-        let (Some(op), Some(shard)) = (cx.shared.ops.get_mut(key).or_bug(), self.shard.or_bug()) else {
-            return false;
-        };
-        let mut encoding = op.coded.take().unwrap_or_default();
-        let (object, code, deletes, is_whole) = (op.object(), shard.code(), op.deletes(), op.replaces());
-        let base = encoding.base.unwrap_or_else(|| Self::stripe_of(cx, object));
-        let is_current = |others: &Decoded| others.stripe == base || cx.bug(Bug::RowsOfAnotherVersion);
-        let others = encoding.others.take().filter(|others| others.object == object && is_current(others));
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return false };
+        let Some(code) = self.shard.or_bug().map(Shard::code) else { return false };
+        let object = op.object();
+        let deletes = op.deletes();
+        let is_whole = op.replaces();
+
+        let mut prepared = op.coded.take();
+        let given_base = prepared.as_ref().and_then(|encoding| encoding.base);
+        let base = given_base.unwrap_or_else(|| Self::stripe_of(cx, object));
+
+        // Blocks that were read at another version would give the wrong parity.
+        let mut untouched = None;
+        if let Some(encoding) = &mut prepared
+            && let Some(read) = encoding.untouched.take()
+        {
+            let mut is_current = read.stripe == base;
+            if cx.bug(Bug::RowsOfAnotherVersion) {
+                is_current = true;
+            }
+            if is_current && read.object == object {
+                untouched = Some(read.blocks);
+            }
+        }
+
         let Some(op) = cx.shared.ops.get(key).or_bug() else { return false };
-        let first = Edit::of(base.marks.filter(|_| !is_whole).unwrap_or_default());
-        let first = if deletes { first } else { first.then(op) };
-        let have = others.as_ref().map(|others| others.blocks.mask());
-        let (edit, joined) = match self.joiners(cx, key, obj, first, have) {
-            Ok(joined) => joined,
-            Err(needed) => {
-                self.read_others(cx, key, obj, needed);
+        let marks_before = if is_whole { Marks::default() } else { base.marks.unwrap_or_default() };
+        let mut edit = MarksEdit::new(marks_before);
+        if !deletes {
+            edit = edit.followed_by(op);
+        }
+
+        let already_read = untouched.as_ref().map(BlockMap::mask);
+        let batch = match self.plan_batch(cx, key, obj, code, edit, already_read) {
+            Ok(batch) => batch,
+            Err(NeedsBlocks(needed)) => {
+                self.read_untouched(cx, key, obj, needed);
                 return false;
             }
         };
-        let mut all = others.map_or_else(Blocks::default, |others| others.blocks);
-        let ops = [key].into_iter().chain(joined.iter().copied()).filter_map(|key| cx.shared.ops.get(key));
-        ops.filter(|op| op.payload.is_some()).for_each(|op| all.add(op.piece()));
-        let changed =
-            edit.differing() & if cx.bug(Bug::TrimLeavesParity) { edit.after.data } else { u32::MAX };
-        let pieces = all.cut(cx.env, cx.shared.coders.of(code), [changed, edit.after.data], true);
-        // The own store sees one shard only. After encoding, so that damage meanwhile shows too.
-        let is_sound = op.kind != OpKind::Write || op.piece().is_sound() || cx.bug(Bug::PayloadUnchecked);
-        let (Some(pieces), true, Some(op)) = (pieces, is_sound, cx.shared.ops.get_mut(key)) else {
-            self.fail(cx, key, if is_sound { Status::Busy } else { Status::Corrupt });
-            return false;
+
+        let mut row_blocks = untouched.unwrap_or_default();
+        let pieces = match encode_batch(cx, key, code, &batch, &mut row_blocks) {
+            Ok(pieces) => pieces,
+            Err(status) => {
+                self.fail(cx, key, status);
+                return false;
+            }
         };
-        let (marks, changed) =
-            ((!deletes).then_some(edit.after), if is_whole { u32::MAX } else { edit.touched });
-        *encoding =
-            Encoding { base: Some(base), is_whole, marks, changed, pieces, joined, ..Encoding::default() };
+
+        // The box is allocated only now, so that a change which first has to read does not allocate two.
+        let mut encoding = prepared.unwrap_or_default();
+        *encoding = Encoding {
+            untouched: None,
+            base: Some(base),
+            is_whole,
+            marks: if deletes { None } else { Some(batch.edit.after) },
+            changed: if is_whole { ALL_BLOCKS } else { batch.edit.touched },
+            pieces,
+            joined: batch.joined,
+            is_refused: false,
+            is_undo: false,
+        };
+
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return false };
         op.coded = Some(encoding);
         true
     }
 
-    /// Nothing that changes the object starts until the blocks are here. A change of the primary's own has to bring them.
-    fn read_others(&mut self, cx: &mut Context, key: Key, obj: Key, needed: u32) {
+    /// Reads a change's untouched blocks. No other change of the object starts until they are here.
+    fn read_untouched(&mut self, cx: &mut Context, key: Key, obj: Key, needed: u32) {
+        // A change of the primary's own has to bring these blocks itself.
         let Some(op) = cx.shared.ops.get_mut(key).filter(|op| !op.kind.is_own()) else {
             return self.fail(cx, key, Status::Busy);
         };
-        (op.stage, op.obj) = (Stage::Merging, obj);
+        op.stage = Stage::Merging;
+        op.obj = obj;
         let object = op.object();
+
         if !cx.bug(Bug::RowsOfAnotherVersion) {
             self.set_exclusive(cx, obj, Exclusive::Merge);
         }
-        self.read_newest(cx, key.tagged(ticket::OTHERS), object, needed);
+        self.read_newest(cx, key.tagged(ticket::UNTOUCHED), object, needed);
     }
 
-    /// Starts the change, if it still may.
-    pub(super) fn others_read(&mut self, cx: &mut Context, key: Key, found: Result<Decoded, StoreError>) {
+    /// Starts the change whose untouched blocks have been read, if it still may start.
+    pub(super) fn on_untouched_read(
+        &mut self,
+        cx: &mut Context,
+        key: Key,
+        result: Result<Decoded, StoreError>,
+    ) {
         let Some(op) = cx.shared.ops.get_mut(key) else { return };
-        let (object, header, is_wanted) = (op.object(), op.header, op.client.is_some());
-        let failure = found.as_ref().err().copied();
-        op.coded = Some(Encoding::with(None, found.ok()));
+        let object = op.object();
+        let header = op.header;
+        let has_client = op.client.is_some();
+        let failure = result.as_ref().err().copied();
+        op.coded = Some(Encoding::with_untouched(result.ok()));
+
         let Some(obj) = self.make(cx, object) else { return self.fail(cx, key, Status::NotPrimary) };
         self.end_merge(cx, obj);
-        let is_routed = cx.shared.cluster_settings.is_plain(&header)
-            || matches!(self.route_of(cx, key), Ok(Route::Change(layer, _)) if layer == object.layer())
-            || cx.bug(Bug::NoCheckAfterRows);
+
+        let mut is_routed = cx.shared.cluster_settings.is_plain(&header)
+            || matches!(self.route_of(cx, key), Ok(Route::Change(layer, _)) if layer == object.layer());
+        if cx.bug(Bug::NoCheckAfterRows) {
+            is_routed = true;
+        }
         let may_start = is_routed && self.may_start(cx, key, obj, true);
-        // What a piece was merged with may change while it waits.
         let was_merged = header.kind == FrameKind::Write && (header.payload_len as usize) < BLOCK_BYTES;
+
         match failure {
-            _ if !is_wanted => self.ops.discard(&mut cx.shared.ops, key),
-            None if may_start => self.start_change(cx, key, obj),
-            // The client asks again until the other blocks are back, or given up.
+            _ if !has_client => self.ops.discard(&mut cx.shared.ops, key),
+            // The client retries until the untouched blocks are repaired or given up.
             Some(error) if error.is_bad_block() => {
                 self.fail(cx, key, Status::NotActive);
-                self.rewrite(cx, obj, true);
+                self.rewrite(cx, obj, RewriteCause::FailedWrite);
             }
-            _ if was_merged || failure.is_some() => self.fail(cx, key, Status::Busy),
-            _ if is_routed => self.wait(cx, key, obj, true),
-            _ => self.route(cx, key, obj),
+            Some(_) => self.fail(cx, key, Status::Busy),
+            None if may_start => self.start_change(cx, key, obj),
+            // A write of less than a block cannot wait, since the block that it was merged into may change meanwhile.
+            None if was_merged => self.fail(cx, key, Status::Busy),
+            None if is_routed => self.wait(cx, key, obj, true),
+            None => self.route(cx, key, obj),
         }
         self.progress(cx, obj);
     }
 
-    /// A member has no room for a change. False when undoing that would not help.
-    pub(crate) fn undo_later(&mut self, cx: &mut Context, key: Key, index: usize) -> bool {
+    /// Marks a change to be undone, because a member has no room for it. Returns false if undoing it would not help.
+    pub(crate) fn undo_later(&mut self, cx: &mut Context, key: Key, member: usize) -> bool {
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return false };
         let left_out = self.recovery_brings(op.object());
-        let brings_data = |encoding: &&mut Box<Encoding>| encoding.changed != 0 && encoding.marks.is_some();
-        let Some(encoding) = op.coded.as_mut().filter(brings_data) else { return false };
+        let Some(encoding) = &mut op.coded else { return false };
+        if encoding.changed == 0 || encoding.marks.is_none() {
+            return false;
+        }
+
         encoding.is_refused = true;
-        self.bits_done(cx, key, 1 << index | left_out);
+        self.bits_done(cx, key, (1 << member) | left_out);
         true
     }
 
-    /// A change has ended on all members. True when it stands; else it is in flight again, to be undone.
-    pub(crate) fn stands(&mut self, cx: &mut Context, key: Key) -> bool {
-        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return false };
-        let (object, version, obj) = (op.object(), op.version, op.obj);
-        let Some(encoding) = op.coded.as_deref_mut().filter(|encoding| encoding.is_refused) else {
-            self.declare_stable(cx, object, version);
-            return true;
-        };
-        let base = encoding.base.unwrap_or_default();
+    /// Concludes a change that has ended on all members. Returns true if it is committed; otherwise it stays in flight, to be undone.
+    pub(crate) fn commit_or_undo(&mut self, cx: &mut Context, key: Key) -> bool {
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return false };
+        if let Some(encoding) = &op.coded
+            && encoding.is_refused
+        {
+            let base = encoding.base.unwrap_or_default();
+            self.start_undo(cx, key, base);
+            return false;
+        }
+
+        let object = op.object();
+        let version = op.version;
+        self.declare_stable(cx, object, version);
+        true
+    }
+
+    /// Turns a refused change into one that restores its base under the next version.
+    fn start_undo(&mut self, cx: &mut Context, key: Key, base: Stripe) {
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
+        let Some(shard) = self.shard.or_bug() else { return };
+        let object = op.object();
+        let obj_key = op.obj;
+        let version = Version { epoch: self.epoch, counter: op.version.counter + 1 };
         let undo = Encoding {
             base: Some(base),
             is_whole: base.marks.is_none(),
@@ -229,31 +346,35 @@ impl Primary {
             is_undo: true,
             ..Encoding::default()
         };
-        let version = Version { epoch: self.epoch, counter: version.counter + 1 };
-        let Some(shard) = self.shard.or_bug() else { return false };
-        let store = cx.shared.store(self.at);
+
         // A store that is busy is asked again with the next tick.
-        if store
-            .and_then(|store| undo.store(store, cx.env, key.tagged(ticket::OP), (object, version), shard))
-            .is_err()
-        {
-            return false;
+        let Ok(store) = cx.shared.store(self.at) else { return };
+        if undo.store(store, cx.env, key.tagged(ticket::OP), object, version, shard).is_err() {
+            return;
         }
+
         self.end_joined(cx, key);
-        self.remember_as(cx, object, None, Some(base.version).filter(|_| !cx.bug(Bug::OriginsSurviveUndo)));
-        self.recognise_again(cx, obj);
+        let mut back_to = Some(base.version);
+        if cx.bug(Bug::OriginsSurviveUndo) {
+            back_to = None;
+        }
+        self.remember_as(cx, object, None, back_to);
+        self.recognise_again(cx, obj_key);
+
         let members = self.all_members() & !self.recovery_brings(object);
-        let (Some(op), Some(obj)) =
-            (cx.shared.ops.get_mut(key).or_bug(), cx.shared.objs.get_mut(obj).or_bug())
-        else {
-            return false;
-        };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        let Some(obj) = cx.shared.objs.get_mut(obj_key).or_bug() else { return };
         obj.presence =
             if base.marks.is_some() { Presence::Live(version) } else { Presence::Tombstone(version) };
-        (op.version, op.mask, op.pending, op.coded) = (version, 0, LOCAL | members, Some(Box::new(undo)));
+        op.version = version;
+        op.mask = 0;
+        op.pending = LOCAL | members;
+        op.coded = Some(Box::new(undo));
+
         cx.local.inflight += 1;
         cx.shared.metrics.undone_changes.add(1);
-        blocks(members).for_each(|index| self.send_change(cx, key, index));
-        false
+        for member in blocks(members) {
+            self.send_change(cx, key, member);
+        }
     }
 }

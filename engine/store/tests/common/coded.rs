@@ -54,7 +54,7 @@ pub fn read_shard_now(
 
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct State {
-    held: Held,
+    held: ShardState,
     blocks: [u64; 32],
 }
 
@@ -261,7 +261,7 @@ impl Run {
                 return Err("a shard was accepted before both superblocks said so".into());
             }
             Ok(()) => {
-                let held = Held { stripe: Stripe { version: at, marks }, shard: marks.map(|_| shard) };
+                let held = ShardState { stripe: Stripe { version: at, marks }, shard: marks.map(|_| shard) };
                 let blocks = std::array::from_fn(|b| match (mask >> b & 1, stored >> b & 1) {
                     (1, _) => value(self.counter, b),
                     (_, kept) => base.blocks[b] * u64::from(kept),
