@@ -14,9 +14,9 @@
 //! In a coded pool each place also has a position (`positions`).
 
 use crate::balance::{Round, State};
-use crate::map::PgRecord;
 use crate::positions::{Dealer, Positions};
 use crate::primary::Chooser;
+use crate::records::map::PgRecord;
 use crate::rule::{PlacementError, Rule};
 use crate::topology::Topology;
 use std::sync::Arc;

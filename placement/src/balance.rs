@@ -2,9 +2,9 @@
 
 use crate::assign::{SEARCHED_MAX, Step, chain};
 use crate::fair::{DISK_TOLERANCE_PERCENT, Share, UNIT, shares};
-use crate::layout::Weight;
-use crate::map::mix;
 use crate::positions::Dealer;
+use crate::records::layout::Weight;
+use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
 use std::cell::Cell;

@@ -4,8 +4,8 @@
 //! slice in its own failure domain or rack if it can, so that no domain has two during the move. Otherwise positions are dealt so that
 //! every slice gets its share of each, above all of parity, which takes more writes.
 
-use crate::map::PgRecord;
-use crate::map::mix;
+use crate::records::map::PgRecord;
+use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
 use std::collections::BTreeMap;

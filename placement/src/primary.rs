@@ -10,8 +10,8 @@
 
 use crate::assign::{SEARCHED_MAX, Step, chain};
 use crate::fair::{Share, UNIT};
-use crate::map::mix;
 use crate::positions::Dealer;
+use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
 use std::cell::Cell;

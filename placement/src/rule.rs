@@ -1,7 +1,7 @@
 //! What a pool asks of placement, and why it cannot have it.
 
-use crate::layout::Spread;
-use crate::map::FailureDomain;
+use crate::records::layout::Spread;
+use crate::records::map::{FailureDomain, PG_COUNT_MAX};
 use crate::topology::Topology;
 use std::collections::BTreeSet;
 use thiserror::Error;
@@ -9,8 +9,6 @@ use wire::shard::{Code, WIDTH_MAX};
 
 /// Most copies or shards of an object: those of the widest code.
 pub const COPIES_MAX: u8 = WIDTH_MAX as u8;
-/// Most PGs of a pool: each is a key of the metadata store, and an assignment must end within seconds.
-pub const PG_COUNT_MAX: u32 = 131_072;
 
 /// What a pool asks of placement.
 #[derive(Clone, PartialEq, Eq, Debug)]

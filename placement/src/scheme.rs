@@ -1,6 +1,6 @@
 //! What the members of a pool's PGs hold, and how many of them are enough. Replication is the case in which one is.
 
-use crate::{PgRecord, Pool};
+use crate::records::map::{PgRecord, Pool};
 use wire::shard::{Code, Position, Shard};
 use wire::{OBJECT_BLOCKS, SliceId};
 

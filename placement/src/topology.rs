@@ -1,7 +1,7 @@
 //! The slices of a cluster and what they share: core, disk, SSD, host, rack.
 
-use crate::layout::{Layout, Level, Spread, Weight};
-use crate::map::{FailureDomain, Node};
+use crate::records::layout::{Layout, Level, Spread, Weight};
+use crate::records::map::{FailureDomain, Node};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::{DiskUuid, NodeId, PoolId, SliceId};

@@ -3,7 +3,7 @@
 //! A *view* is a snapshot or the head. It reads each block from its highest layer that has it. Rollbacks make the layers a tree,
 //! whose branches are ranges of numbers. Stacks are given with their highest layer first.
 
-use crate::layers::Lineage;
+use crate::records::layers::Lineage;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::{Level, blocks};
 use wire::{Layer, OBJECT_BLOCKS};

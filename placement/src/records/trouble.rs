@@ -5,7 +5,7 @@
 //! | `/lost/POOL/INDEX` | [`LostBlocks`], while the PG has any | the node of its primary |
 //! | `/stalled/IMAGE/JOB` | [`Stall`], while that [`Job`] cannot go on | the node that leads the metadata |
 
-use crate::layers::{Lineage, key_of};
+use super::layers::{Lineage, key_of};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use wire::{ImageId, Layer, PgId, PoolId};
@@ -31,7 +31,7 @@ pub fn lost_key(pg: PgId) -> String {
 
 /// The PG that such a key names.
 pub fn parse_lost_key(key: &str) -> Option<PgId> {
-    crate::key::parse_pg_below(LOST, key)
+    super::map::key::parse_pg_below(LOST, key)
 }
 
 /// The blocks of a PG of which no copy is good.

@@ -228,8 +228,8 @@ pub struct ImageOptions {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original_id: Option<ImageId>,
     /// Of a file system.
-    #[serde(default, skip_serializing_if = "crate::files::FsOptions::is_none")]
-    pub fs: crate::files::FsOptions,
+    #[serde(default, skip_serializing_if = "super::files::FsOptions::is_none")]
+    pub fs: super::files::FsOptions,
 }
 
 /// What the staging image of a move is for.
@@ -313,7 +313,7 @@ pub struct Seen {
     pub read: BTreeSet<(ImageId, Layer)>,
     /// For some of the images with many gaps, those that are empty in the PGs that it leads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub empty_gaps: Vec<crate::gaps::EmptyGaps>,
+    pub empty_gaps: Vec<super::gaps::EmptyGaps>,
     /// All data cores of this process act on the records of PGs up to this revision. Without it, its members answer reads of
     /// snapshots only.
     #[serde(default, skip_serializing_if = "Option::is_none")]

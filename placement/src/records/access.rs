@@ -11,7 +11,7 @@
 //!
 //! Keys below `/ask/` are in no store: the node that is asked answers them.
 
-use crate::Program;
+use super::users::Program;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

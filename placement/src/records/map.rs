@@ -30,8 +30,8 @@
 //! `layers` has the keys of snapshots and clones.
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
-use crate::SliceCondition;
-pub use crate::pg_record::PgRecord;
+pub use super::pg_record::PgRecord;
+use super::state::SliceCondition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -39,9 +39,14 @@ use std::net::SocketAddr;
 use wire::shard::Code;
 use wire::{ClusterId, DiskUuid, Epoch, ImageId, NodeId, ObjectId, PgId, PoolId, SessionId, SliceId};
 
+/// Most PGs of a pool: each is a key of the metadata store, and an assignment must end within seconds.
+pub const PG_COUNT_MAX: u32 = 131_072;
+
 /// Keys of the metadata store.
 pub mod key {
     use super::*;
+    use crate::records::layers::parse_snapshot_key;
+
     /// [`Cluster`].
     pub const CLUSTER: &str = "/cluster";
     /// [`NextId`].
@@ -243,9 +248,7 @@ pub mod key {
                 .or_else(|| parse_hold(key).map(Self::Hold))
                 .or_else(|| parse_alive(key).map(Self::HolderAlive))
                 .or_else(|| parse_generation(key).map(Self::Generation))
-                .or_else(|| {
-                    crate::layers::parse_snapshot_key(key).map(|(image, layer)| Self::Snapshot(image, layer))
-                })
+                .or_else(|| parse_snapshot_key(key).map(|(image, layer)| Self::Snapshot(image, layer)))
         }
     }
 }
@@ -401,7 +404,7 @@ pub struct Image {
     pub exact_bytes: Option<u64>,
     /// A restore could not bring it back. Always together with `removing`, which keeps older clients out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damaged: Option<crate::restored::Damage>,
+    pub damaged: Option<super::restored::Damage>,
 }
 
 /// How much each client may do with an image. 0 is no limit.
@@ -455,7 +458,7 @@ impl Image {
             _ if self.damaged.is_some() => ImageState::Damaged,
             (false, _) => ImageState::Ready,
             (true, true) => ImageState::Importing,
-            (true, false) if self.name.starts_with(crate::layers::TRASH) => ImageState::Trashed,
+            (true, false) if self.name.starts_with(super::layers::TRASH) => ImageState::Trashed,
             (true, false) => ImageState::Removing,
         }
     }
@@ -764,7 +767,7 @@ pub struct SliceStat {
     pub erasing: bool,
     /// Its memory. Earlier nodes do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub memory: Option<crate::Memory>,
+    pub memory: Option<super::memory::Memory>,
     /// How much of its index has been read, while it is being opened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub opening_percent: Option<u8>,

@@ -1,7 +1,7 @@
 //! Who holds an image: while somebody does, nobody else may change it. Whoever takes it next gets a higher number, and from
 //! then on all nodes refuse what the one before still sends.
 
-use crate::users::Program;
+use super::users::Program;
 use serde::{Deserialize, Serialize};
 use wire::{HoldNumber, SessionId};
 

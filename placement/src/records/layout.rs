@@ -7,7 +7,7 @@
 //! | `/layout/disks/UUID` | [`DiskTraits`] | the disk's node, when it first registers the disk; `disk set` |
 //! | `/layout/pools/ID` | [`Spread`] | `pool create` / `set` |
 
-use crate::map::FailureDomain;
+use super::map::FailureDomain;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@
 //! | `/splits/POOL` | [`Split`] | `pool set --pgs`; then the director |
 //! | `/splits/POOL/NODE` | [`Report`], bound to the node's lease | that node |
 
-use crate::Program;
+use super::users::Program;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use wire::{ImageId, NodeId, PgId, PoolId, Revision};

@@ -286,7 +286,7 @@ impl<'de> Deserialize<'de> for PgSet {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let range = first.parse::<u32>().ok().zip(last.parse::<u32>().ok());
             let (first, last) = range
-                .filter(|(first, last)| first <= last && *last < crate::PG_COUNT_MAX)
+                .filter(|(first, last)| first <= last && *last < super::map::PG_COUNT_MAX)
                 .ok_or_else(|| serde::de::Error::custom(format!("{part:?} names no placement groups")))?;
             all.extend(first..=last);
         }

@@ -6,8 +6,8 @@
 //!
 //! Primaries tell this in their node's `Seen`, only for PGs that have all their copies: a disk that is away keeps the gaps.
 
-use crate::layers::Lineage;
-use crate::map::mix;
+use super::layers::Lineage;
+use super::map::mix;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};

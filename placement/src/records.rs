@@ -1,0 +1,31 @@
+//! The keys and values of the metadata store. They know nothing of the placement rule, and the crate's top exports them.
+//!
+//! - `map`: the JSON values and their keys: the cluster's whole persistent state. Start reading there.
+//! - `state`: the words in which nodes publish the states of slices and PGs.
+//! - `restored`: keys that stand beside the map after metadata was restored.
+//! - `layout`: racks, classes and weights, and what pools ask of them.
+//! - `layers`: the records of snapshots and clones.
+//! - `trouble`: the records of lost blocks, and of background work that stands still.
+//! - `gaps`: when the layers that a rollback has cut out can be forgotten.
+//! - `files`: the records of file systems and their services.
+//! - `split`: the records of a pool that gets more PGs.
+//! - `hold`: who has an image for itself.
+//! - `users`: who has an image open, as the nodes say.
+//! - `access`: clients' keys, and changes of the cluster's secret.
+//! - `memory`: the memory budget that a node publishes.
+
+pub mod access;
+pub mod files;
+pub mod gaps;
+pub mod hold;
+pub mod layers;
+pub mod layout;
+pub mod map;
+pub mod memory;
+mod network;
+mod pg_record;
+pub mod restored;
+pub mod split;
+pub mod state;
+pub mod trouble;
+pub mod users;
