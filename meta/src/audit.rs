@@ -1,24 +1,24 @@
 //! The audit log: who did what, and when.
 //!
 //! The node that receives a client's transaction adds one key below [`LOG`] to it, so an entry exists exactly when its change does.
-//! What was done follows from the writes and the keys before them (`reading`, `images`, `cluster`). Whatever is not recognised is
+//! What was done follows from the writes and the keys before them (`classifier`, `images`, `cluster`). Whatever is not recognised is
 //! recorded by the names of its keys. The leader keeps the log within its bound (`trim`).
 
+mod classifier;
 mod cluster;
 mod images;
 mod layout;
-mod reading;
 #[cfg(test)]
 mod tests;
 mod trim;
 
 pub use trim::{LOG_ENTRIES_MAX, entries_max, trim};
 
-use crate::note::{CUT, TEXT_BYTES, cut};
+use crate::note::{ELLIPSIS, TEXT_BYTES, insert_detail, truncate};
 use crate::restored::text;
 use crate::txn::Source;
+use classifier::Classifier;
 use placement::Program;
-use reading::Reading;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -31,7 +31,7 @@ use wire::{NodeId, Revision};
 pub const LOG: &str = "/log/";
 /// Longest entry, in bytes of JSON.
 pub const ENTRY_BYTES_MAX: usize = 600;
-/// Who has done what no client has asked for.
+/// The actor of changes that no client has asked for.
 pub const THE_CLUSTER: &str = "the cluster";
 
 /// Bytes kept of a key's name and of a host's; half as many of a program's.
@@ -39,33 +39,35 @@ const ACTOR_BYTES_MAX: usize = 64;
 /// A command asks for scrubs one placement group at a time. Those within this time make one entry, in milliseconds.
 const SCRUBS_WITHIN_MS: u64 = 60_000;
 
-/// The revision that a node has reached, the node, and a count that it raises with each entry.
+/// What makes an entry's key unique: the revision that a node has reached, the node, and a count that it raises with each entry.
+// RENAME: LogPosition
 pub type Place = (Revision, NodeId, u64);
 
-/// Who has sent a request.
+/// The sender of a request.
 #[derive(Clone, Debug)]
 pub struct Actor {
     /// A key's name, or `root on a node`, `no key`, `join token`.
     pub key: String,
-    /// From where.
     pub address: SocketAddr,
-    /// What it says of itself.
+    /// The host and process, as the client itself reports them.
     pub program: Option<Program>,
 }
 
-/// One thing that was done. docs/audit.md lists the words; they are text, so that entries of later versions can be read.
+/// One recorded action. docs/audit.md lists the actions and kinds; they are text, so that entries of later versions can be read.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Deed")]
+// RENAME: AuditEvent
 pub struct Deed {
-    /// Like `created` or `rolled_back`.
+    /// What was done, such as `created` or `rolled_back`.
     pub action: String,
-    /// Like `image` or `node`.
+    /// The kind of the subject, such as `image` or `node`.
     pub kind: String,
-    /// What it was called before; empty if there is only one of its kind.
+    /// The subject's name before the action; empty if there is only one of its kind.
     pub name: String,
-    /// The pool that it lies in.
+    /// The pool that the subject is in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// What else there is to say.
+    /// Further facts, which depend on the action.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Value>,
 }
@@ -73,23 +75,24 @@ pub struct Deed {
 /// The record of one transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Entry {
-    /// By the clock of the node that received it, milliseconds since 1970.
+    /// When the request arrived, in milliseconds since 1970 by the clock of the node that received it.
     pub at_ms: u64,
-    /// See [`Actor::key`], and [`THE_CLUSTER`].
+    /// The name of the client's key, or `root on a node`, `no key`, `join token` or `the cluster`.
     pub key: String,
-    /// From where.
+    /// The address that the request came from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
-    /// What the client says of itself.
+    /// The host and process, as the client itself reports them.
     #[serde(default, flatten)]
     pub program: Option<Program>,
-    /// What it did.
+    /// The transaction's first action.
     #[serde(flatten)]
+    // RENAME: event
     pub deed: Deed,
-    /// What else it did.
+    /// Further actions of the same transaction.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also: Vec<Deed>,
-    /// How many further deeds found no room.
+    /// The number of further actions that did not fit into the entry.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub more: usize,
 }
@@ -104,97 +107,126 @@ pub fn entry(
     actor: &Actor,
     writes: &[Write],
     at_ms: u64,
-    place: Place,
+    position: Place,
 ) -> Option<Write> {
-    let deeds = deeds(source, writes);
-    if deeds.is_empty() {
+    let events = classify(source, writes);
+    if events.is_empty() {
         return None;
     }
-    let entry = Entry::by(actor, at_ms).with(&deeds);
-    (!entry.continues_scrubs(source)).then(|| entry.write(&actor.key, place))
+
+    let entry = Entry::new(actor, at_ms).with_events(&events);
+    if entry.continues_scrubs(source) {
+        return None;
+    }
+    Some(entry.to_write(&actor.key, position))
 }
 
-/// The same of a transaction of the cluster itself.
-pub fn entry_of_cluster(source: &impl Source, writes: &[Write], at_ms: u64, place: Place) -> Option<Write> {
-    let (deeds, entry) =
-        (deeds(source, writes), Entry { at_ms, key: THE_CLUSTER.into(), ..Entry::default() });
-    (!deeds.is_empty()).then(|| entry.with(&deeds).write(THE_CLUSTER, place))
+/// Like [`entry`], for a transaction that the cluster makes by itself.
+pub fn entry_of_cluster(
+    source: &impl Source,
+    writes: &[Write],
+    at_ms: u64,
+    position: Place,
+) -> Option<Write> {
+    let events = classify(source, writes);
+    if events.is_empty() {
+        return None;
+    }
+
+    let entry = Entry { at_ms, key: THE_CLUSTER.into(), ..Entry::default() };
+    Some(entry.with_events(&events).to_write(THE_CLUSTER, position))
 }
 
-/// The write that records what is no transaction. `action` and `what` make a sentence: `gave`, `the cluster's secret to …`.
-pub fn note(actor: &Actor, action: &str, what: &str, at_ms: u64, place: Place) -> Write {
-    Entry::by(actor, at_ms).with(&[Deed::new(action, "cluster", what)]).write(&actor.key, place)
+/// The write that records an action without a transaction. `action` and `what` make a sentence: `gave`, `the cluster's secret to …`.
+pub fn note(actor: &Actor, action: &str, what: &str, at_ms: u64, position: Place) -> Write {
+    let event = Deed::new(action, "cluster", what);
+    Entry::new(actor, at_ms).with_events(&[event]).to_write(&actor.key, position)
 }
 
-/// Whether a text of an entry stands for this one. It may have been cut.
+/// Whether `recorded`, a text of an entry, is `whole` or its truncated form.
+// RENAME: matches_recorded
 pub fn stands_for(recorded: &str, whole: &str) -> bool {
-    recorded == whole || recorded.strip_suffix(CUT).is_some_and(|start| whole.starts_with(start))
+    recorded == whole || recorded.strip_suffix(ELLIPSIS).is_some_and(|start| whole.starts_with(start))
 }
 
-fn deeds(source: &impl Source, writes: &[Write]) -> Vec<Deed> {
-    let mut reading = Reading::new(source, writes);
-    reading.images();
-    reading.cluster();
-    reading.finish()
+fn classify(source: &impl Source, writes: &[Write]) -> Vec<Deed> {
+    let mut classifier = Classifier::new(source, writes);
+    classifier.classify_images();
+    classifier.classify_cluster();
+    classifier.finish()
 }
 
 impl Deed {
     fn new(action: &str, kind: &str, name: impl ToString) -> Self {
-        Self { action: action.into(), kind: kind.into(), name: name.to_string(), ..Self::default() }
+        Self {
+            action: action.into(),
+            kind: kind.into(),
+            name: name.to_string(),
+            pool: None,
+            details: BTreeMap::new(),
+        }
     }
 
     /// Adds a detail, unless it is `None`.
     fn with(mut self, name: &str, value: impl Serialize) -> Self {
-        let value = serde_json::to_value(value).ok().filter(|value| !value.is_null());
-        self.details.extend(value.map(|value| (name.to_owned(), value)));
+        insert_detail(&mut self.details, name, value);
         self
     }
 
-    fn cut(&self, bytes_max: usize) -> Self {
-        let mut deed = self.clone();
-        let details = deed.details.values_mut().filter_map(|value| match value {
-            Value::String(text) => Some(text),
-            _ => None,
-        });
-        for text in [&mut deed.action, &mut deed.name].into_iter().chain(&mut deed.pool).chain(details) {
-            *text = cut(text, bytes_max);
+    /// A copy in which each text is truncated to `bytes_max`.
+    fn truncated(&self, bytes_max: usize) -> Self {
+        let mut details = self.details.clone();
+        for value in details.values_mut() {
+            if let Value::String(text) = value {
+                *text = truncate(text, bytes_max);
+            }
         }
-        deed
+
+        Self {
+            action: truncate(&self.action, bytes_max),
+            kind: self.kind.clone(),
+            name: truncate(&self.name, bytes_max),
+            pool: self.pool.as_ref().map(|pool| truncate(pool, bytes_max)),
+            details,
+        }
     }
 }
 
 impl Entry {
-    fn by(actor: &Actor, at_ms: u64) -> Self {
-        let program = actor.program.as_ref().map(|said| Program {
-            host: cut(&said.host, ACTOR_BYTES_MAX),
-            pid: said.pid,
-            program: cut(&said.program, ACTOR_BYTES_MAX / 2),
+    /// An entry that has no events yet.
+    fn new(actor: &Actor, at_ms: u64) -> Self {
+        let program = actor.program.as_ref().map(|reported| Program {
+            host: truncate(&reported.host, ACTOR_BYTES_MAX),
+            pid: reported.pid,
+            program: truncate(&reported.program, ACTOR_BYTES_MAX / 2),
         });
         Self {
             at_ms,
-            key: cut(&actor.key, ACTOR_BYTES_MAX),
+            key: truncate(&actor.key, ACTOR_BYTES_MAX),
             address: Some(actor.address),
             program,
             ..Self::default()
         }
     }
 
-    /// With as much of the deeds as fits.
-    fn with(mut self, deeds: &[Deed]) -> Self {
-        let Some((first, others)) = deeds.split_first() else { return self };
-        let fits = |entry: &Self| text(entry).len() <= ENTRY_BYTES_MAX;
+    fn fits(&self) -> bool {
+        text(self).len() <= ENTRY_BYTES_MAX
+    }
+
+    /// Adds as many of the events as fit, and counts the rest.
+    fn with_events(mut self, events: &[Deed]) -> Self {
+        let Some((first, others)) = events.split_first() else { return self };
         self.more = others.len();
-        let Some(bytes_max) = TEXT_BYTES.into_iter().find(|bytes_max| {
-            self.deed = first.cut(*bytes_max);
-            fits(&self)
-        }) else {
+
+        let Some(bytes_max) = self.set_first_event(first) else {
             self.deed.details.clear();
             return self;
         };
-        for deed in others {
+
+        for event in others {
             let mut longer = Self { more: self.more - 1, ..self.clone() };
-            longer.also.push(deed.cut(bytes_max));
-            if !fits(&longer) {
+            longer.also.push(event.truncated(bytes_max));
+            if !longer.fits() {
                 break;
             }
             self = longer;
@@ -202,25 +234,37 @@ impl Entry {
         self
     }
 
-    /// Whether the last entry is the same client's request for scrubs in the same pool.
-    fn continues_scrubs(&self, source: &impl Source) -> bool {
-        let is_same = |last: Self| {
-            last.at_ms.abs_diff(self.at_ms) < SCRUBS_WITHIN_MS && Self { at_ms: self.at_ms, ..last } == *self
-        };
-        let last = || serde_json::from_str(&source.below(LOG).last()?.value).ok();
-        self.deed.action == cluster::SCRUB
-            && self.also.is_empty()
-            && self.more == 0
-            && last().is_some_and(is_same)
+    /// Truncates the event's texts until the entry fits, and returns their limit. `None` if even the shortest are too long.
+    fn set_first_event(&mut self, event: &Deed) -> Option<usize> {
+        for bytes_max in TEXT_BYTES {
+            self.deed = event.truncated(bytes_max);
+            if self.fits() {
+                return Some(bytes_max);
+            }
+        }
+        None
     }
 
-    fn write(&self, actor: &str, (revision, node, count): Place) -> Write {
-        let actor = wire::block_crc(actor.as_bytes());
-        let key = format!("{LOG}{:016x}-{:08x}-{count:016x}-{actor:08x}", revision.0, node.0);
+    /// Whether the last entry is the same client's request for scrubs in the same pool.
+    fn continues_scrubs(&self, source: &impl Source) -> bool {
+        let is_single_scrub = self.deed.action == cluster::SCRUB && self.also.is_empty() && self.more == 0;
+        if !is_single_scrub {
+            return false;
+        }
+
+        let Some(item) = source.below(LOG).last() else { return false };
+        let Ok(last) = serde_json::from_str::<Self>(&item.value) else { return false };
+        let is_recent = last.at_ms.abs_diff(self.at_ms) < SCRUBS_WITHIN_MS;
+        is_recent && Self { at_ms: self.at_ms, ..last } == *self
+    }
+
+    fn to_write(&self, actor: &str, (revision, node, count): Place) -> Write {
+        let actor_crc = wire::block_crc(actor.as_bytes());
+        let key = format!("{LOG}{:016x}-{:08x}-{count:016x}-{actor_crc:08x}", revision.0, node.0);
         Write::Put { key, value: text(self), lease: None }
     }
 
-    /// Its deeds.
+    // RENAME: events
     pub fn deeds(&self) -> impl Iterator<Item = &Deed> {
         std::iter::once(&self.deed).chain(&self.also)
     }

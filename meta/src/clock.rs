@@ -6,27 +6,27 @@
 //! what it stored, and it stands still while the cluster is down. It is never ahead of the time that has really passed.
 
 use crate::planted::{Bug, Planted};
-use crate::txn::Source;
-use crate::txn::{AdminError, Keys, put};
+use crate::txn::{AdminError, Keys, Source, put};
 use crate::view::View;
 use placement::{Node, key};
 use reactor::Mono;
 use serde::{Deserialize, Serialize};
-use wire::Revision;
 use wire::control::{Compare, MetaRequest};
+use wire::{NodeId, Revision};
 
 pub use crate::date::OFF_MAX_MS;
 pub use crate::key::CLOCK;
-/// Longest time between two writes of a node's first statistics key, in milliseconds: its wall clock stands there, and who
-/// compares it with others' does not know when it was written. A larger one would hide larger errors, a smaller one would
-/// only cost.
+
+/// Longest time between two writes of a node's first statistics key, in milliseconds. That key has the node's wall clock, and its
+/// reader does not know when it was written. A longer interval would hide larger errors, and a shorter one would only cost writes.
 pub const CLOCK_INTERVAL_MS: u64 = 60_000;
 
 /// Nodes whose clocks are compared: each report may be 100 KiB of text.
 const COMPARED_MAX: usize = 7;
 
-/// See the module.
+/// Both parts of the cluster's time, as the leader stores them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: ClusterTime
 pub struct Time {
     /// The date, in milliseconds since 1970.
     pub date_ms: u64,
@@ -36,8 +36,14 @@ pub struct Time {
 
 /// The part of a node's statistics that is about its clock.
 #[derive(Deserialize)]
-struct Report {
+struct ClockReport {
     wall_ms: Option<u64>,
+}
+
+/// The wall clock in a node's statistics. A node whose statistics cannot be read has no say.
+fn reported_clock_ms(mirror: &impl Source, node: NodeId) -> Option<u64> {
+    let item = mirror.item(&key::stats(node))?;
+    serde_json::from_str::<ClockReport>(&item.value).ok()?.wall_ms
 }
 
 fn agree(one_ms: u64, other_ms: u64) -> bool {
@@ -48,22 +54,33 @@ fn agree(one_ms: u64, other_ms: u64) -> bool {
 /// nodes is up. Reports are old, so the own clock or the last date is taken if it agrees.
 fn date_of(reports: &mut [u64], nodes: usize, last_ms: Option<u64>, own_ms: u64) -> u64 {
     reports.sort_unstable();
-    let near_ms = last_ms.unwrap_or(own_ms);
-    let middle = [reports.len().saturating_sub(1) / 2, reports.len() / 2].map(|at| reports.get(at).copied());
-    let median = middle.into_iter().flatten().min_by_key(|ms| ms.abs_diff(near_ms)).unwrap_or(near_ms);
-    let agreed_ms = last_ms.filter(|_| reports.len() == 1 && nodes > 1).unwrap_or(median);
+    let reference_ms = last_ms.unwrap_or(own_ms);
+    let lower_median = reports.get(reports.len().saturating_sub(1) / 2).copied();
+    let upper_median = reports.get(reports.len() / 2).copied();
+    let medians = lower_median.into_iter().chain(upper_median);
+    let median_ms = medians.min_by_key(|ms| ms.abs_diff(reference_ms)).unwrap_or(reference_ms);
+
+    let agreed_ms = match last_ms {
+        Some(last_ms) if reports.len() == 1 && nodes > 1 => last_ms,
+        _ => median_ms,
+    };
+    if agree(own_ms, agreed_ms) {
+        return own_ms;
+    }
 
     // The last date is only counted on, so it would stay behind for good. It catches up with what most clocks have shown already.
-    let reached_ms = middle[0].unwrap_or(agreed_ms).min(agreed_ms);
-    [own_ms, near_ms.max(reached_ms)].into_iter().find(|ms| agree(*ms, agreed_ms)).unwrap_or(agreed_ms)
+    let reached_ms = lower_median.unwrap_or(agreed_ms).min(agreed_ms);
+    let caught_up_ms = reference_ms.max(reached_ms);
+    if agree(caught_up_ms, agreed_ms) { caught_up_ms } else { agreed_ms }
 }
 
 /// The cluster's time as a command sees it.
 #[derive(Clone, Copy, Debug)]
+// RENAME: ClockReading
 pub struct Reading {
     /// The date, in milliseconds since 1970.
     pub date_ms: u64,
-    /// The same if two nodes confirm it, else the earlier of it and the command's own clock. The time left until a given date is
+    /// The date if two nodes confirm it, else the earlier of it and the command's own clock. The time left until a given date is
     /// counted from here.
     pub earliest_ms: u64,
     /// Every node would end tokens and admissions by the running time.
@@ -71,19 +88,23 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// What `of` needs to know.
+    /// The prefixes that `of` reads.
     pub fn reads() -> Vec<String> {
         [CLOCK, key::NODES, key::STATS].map(str::to_owned).to_vec()
     }
 
-    /// For a command whose wall clock shows `own_ms`.
+    /// Reads the time for a command whose wall clock shows `own_ms`.
     pub fn of(keys: &Keys, own_ms: u64) -> Result<Self, AdminError> {
-        let (nodes, reports) = (keys.all::<Node>(key::NODES)?, keys.all::<Report>(key::STATS)?);
+        let nodes = keys.all::<Node>(key::NODES)?;
+        let reports = keys.all::<ClockReport>(key::STATS)?;
         let mut reports: Vec<u64> =
             reports.iter().filter_map(|report| report.wall_ms).take(COMPARED_MAX).collect();
+
+        // A damaged stored time counts as absent: the nodes' reports still give a date.
         let last_ms = keys.get::<Time>(CLOCK).ok().flatten().map(|time| time.date_ms);
         let date_ms = date_of(&mut reports, nodes.len(), last_ms, own_ms);
         let is_confirmed = reports.iter().filter(|ms| agree(**ms, date_ms)).count() > 1;
+
         Ok(Self {
             date_ms,
             earliest_ms: if is_confirmed { date_ms } else { date_ms.min(own_ms) },
@@ -97,7 +118,7 @@ impl Reading {
 pub struct Clock {
     /// A time, and the moment from which it is counted on.
     base: Option<(Time, Mono)>,
-    /// Of the stored time.
+    /// The revision of the stored time.
     revision: Revision,
     /// What this process asked to be stored last.
     written: Option<Time>,
@@ -109,14 +130,22 @@ impl Clock {
     /// Takes over what another leader has stored.
     pub fn follow(&mut self, mirror: &impl Source, now: Mono) {
         let Some(item) = mirror.item(CLOCK) else {
-            return (self.revision, self.is_own) = (Revision(0), false);
+            self.revision = Revision(0);
+            self.is_own = false;
+            return;
         };
-        if std::mem::replace(&mut self.revision, item.mod_revision) != item.mod_revision {
-            let stored = serde_json::from_str::<Time>(&item.value).ok();
-            self.is_own = stored.is_some() && stored == self.written;
-            if !self.is_own {
-                self.base = stored.map(|time| (time, now)).or(self.base);
-            }
+        if self.revision == item.mod_revision {
+            return;
+        }
+        self.revision = item.mod_revision;
+
+        // If the record is damaged, this node counts on from what it has, and the leader overwrites it.
+        let stored = serde_json::from_str::<Time>(&item.value).ok();
+        self.is_own = stored.is_some() && stored == self.written;
+        if !self.is_own
+            && let Some(time) = stored
+        {
+            self.base = Some((time, now));
         }
     }
 
@@ -135,23 +164,26 @@ impl Clock {
         own_ms: u64,
         planted: Planted,
     ) -> Option<Time> {
-        let report =
-            |node| serde_json::from_str::<Report>(&mirror.item(&key::stats(node))?.value).ok()?.wall_ms;
-        let mut reports: Vec<u64> =
-            view.live().keys().copied().filter_map(report).take(COMPARED_MAX).collect();
-        reports.first()?;
+        let clocks = view.live().keys().filter_map(|node| reported_clock_ms(mirror, *node));
+        let mut reports: Vec<u64> = clocks.take(COMPARED_MAX).collect();
+        if reports.is_empty() {
+            return None;
+        }
+
         let passed_ms = self.base.map_or(0, |(_, since)| now.since(since) / 1_000_000);
         let last_ms = self.base.map(|(time, _)| time.date_ms.saturating_add(passed_ms));
-        let date_ms = match planted.has(Bug::LeaderClockTrusted) {
-            true => own_ms,
-            false => date_of(&mut reports, view.nodes().len(), last_ms, own_ms),
-        };
+        let mut date_ms = date_of(&mut reports, view.nodes().len(), last_ms, own_ms);
+        if planted.has(Bug::LeaderClockTrusted) {
+            date_ms = own_ms;
+        }
+
         let (base, _) = self.base.get_or_insert((Time { date_ms, running_ms: date_ms }, now));
         base.date_ms = date_ms.saturating_sub(passed_ms);
-        let running_ms = match planted.has(Bug::ClockJumpCounts) {
-            true => date_ms,
-            false => base.running_ms.saturating_add(passed_ms),
-        };
+        let mut running_ms = base.running_ms.saturating_add(passed_ms);
+        if planted.has(Bug::ClockJumpCounts) {
+            running_ms = date_ms;
+        }
+
         Some(Time { date_ms, running_ms })
     }
 
@@ -161,7 +193,9 @@ impl Clock {
         if self.is_own && !acts && now < self.write_due {
             return None;
         }
-        (self.written, self.write_due) = (Some(time), now.plus_ms(CLOCK_INTERVAL_MS));
+
+        self.written = Some(time);
+        self.write_due = now.plus_ms(CLOCK_INTERVAL_MS);
         Some(MetaRequest::Txn {
             compares: vec![Compare::ModRevision { key: CLOCK.to_owned(), revision: self.revision }],
             writes: vec![put(CLOCK.to_owned(), &time).ok()?],

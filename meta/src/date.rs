@@ -1,10 +1,10 @@
 //! Dates in UTC, and the periods of schedules. Times are milliseconds since 1970.
 
-/// Seconds in an hour.
+use jiff::SignedDuration;
+use jiff::civil::{self, DateTime};
+
 pub const HOUR_S: u64 = 3_600;
-/// Seconds in a day.
 pub const DAY_S: u64 = 24 * HOUR_S;
-/// Seconds in a week.
 pub const WEEK_S: u64 = 7 * DAY_S;
 /// Seconds in the mean month. A length that is a multiple of it stands for that many calendar months.
 pub const MONTH_S: u64 = 2_629_746;
@@ -16,61 +16,69 @@ pub const YEAR_S: u64 = 12 * MONTH_S;
 pub const OFF_MAX_MS: u64 = 5 * 60_000;
 
 const DAY_MS: u64 = DAY_S * 1000;
-/// Days from 1 March of the year 0 to 1970. Years that begin in March have their leap day last.
-const EPOCH_DAYS: u64 = 719_468;
+const EPOCH_YEAR: u16 = 1970;
+const EPOCH: DateTime = civil::datetime(EPOCH_YEAR as i16, 1, 1, 0, 0, 0, 0);
 
-/// Year, month and day in the Gregorian calendar.
-fn calendar(ms: u64) -> (u64, u64, u64) {
-    let since = ms / DAY_MS + EPOCH_DAYS;
-    let (era, of_era) = (since / 146_097, since % 146_097);
-    let year_of_era = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
+// `jiff` ends with the year 9999, while records and flags may hold any `u64`. The Gregorian calendar repeats every 400 years, so
+// `jiff` converts the time within that cycle, and whole cycles are added.
+const CYCLE_YEARS: u64 = 400;
+const CYCLE_MONTHS: u64 = CYCLE_YEARS * 12;
+const CYCLE_MS: u64 = CYCLE_YEARS * YEAR_S * 1000;
+
+/// The date and time in the first cycle that differs from this time only in the year.
+fn within_cycle(ms: u64) -> DateTime {
+    EPOCH.saturating_add(SignedDuration::from_millis((ms % CYCLE_MS) as i64))
+}
+
+fn year_of(ms: u64) -> u64 {
+    within_cycle(ms).year() as u64 + ms / CYCLE_MS * CYCLE_YEARS
 }
 
 /// The month of a time, counted from January 1970.
 fn month_of(ms: u64) -> u64 {
-    let (year, month, _) = calendar(ms);
-    (year - 1970) * 12 + month - 1
+    let years = year_of(ms) - u64::from(EPOCH_YEAR);
+    years * 12 + within_cycle(ms).month() as u64 - 1
 }
 
-/// When such a month begins.
+/// When a month begins that is counted from January 1970.
 fn month_begin_ms(month: u64) -> u64 {
-    let since = month.min(u32::MAX.into()) + 1970 * 12 - 2;
-    let (year, from_march) = (since / 12, since % 12);
-    (365 * year + year / 4 - year / 100 + year / 400 + (153 * from_march + 2) / 5 - EPOCH_DAYS) * DAY_MS
+    // The bound keeps the result within a `u64`.
+    let month = month.min(u32::MAX.into());
+    let month_in_cycle = (month % CYCLE_MONTHS) as i16;
+
+    let first_day = civil::date(EPOCH.year() + month_in_cycle / 12, (month_in_cycle % 12 + 1) as i8, 1);
+    let ms_in_cycle = first_day.duration_since(EPOCH.date()).as_millis() as u64;
+    month / CYCLE_MONTHS * CYCLE_MS + ms_in_cycle
 }
 
-/// A date for people.
+/// Formats a time like `2028-02-29 01:15:00 UTC`.
 pub fn date(ms: u64) -> String {
-    let ((year, month, day), seconds) = (calendar(ms), ms / 1000 % DAY_S);
-    let (hour, minute, second) = (seconds / HOUR_S, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+    format!("{}-{} UTC", year_of(ms), within_cycle(ms).strftime("%m-%d %H:%M:%S"))
 }
 
-/// When a day begins, if there is such a day.
+/// When a day begins; `None` if there is no such day, or if it is before 1970.
 pub fn day_begin_ms(year: u16, month: u8, day: u8) -> Option<u64> {
-    let (year, month, day) = (u64::from(year), u64::from(month), u64::from(day));
-    let ms =
-        month_begin_ms(year.checked_sub(1970)? * 12 + month.checked_sub(1)?) + day.checked_sub(1)? * DAY_MS;
-    (calendar(ms) == (year, month, day)).then_some(ms)
+    let years = u64::from(year.checked_sub(EPOCH_YEAR)?);
+    let year_in_cycle = EPOCH.year() + (years % CYCLE_YEARS) as i16;
+    let date = civil::Date::new(year_in_cycle, month.try_into().ok()?, day.try_into().ok()?).ok()?;
+
+    let days_before = date.day_of_year() as u64 - 1;
+    Some(month_begin_ms(years * 12) + days_before * DAY_MS)
 }
 
 /// The calendar months that a length stands for, if any.
 pub fn months(seconds: u64) -> Option<u64> {
-    (seconds > 0 && seconds.is_multiple_of(MONTH_S)).then_some(seconds / MONTH_S)
+    let is_whole_months = seconds > 0 && seconds.is_multiple_of(MONTH_S);
+    is_whole_months.then_some(seconds / MONTH_S)
 }
 
 /// A time plus a length. Days that the last month lacks run into the next one.
 pub fn later(ms: u64, seconds: u64) -> u64 {
+    let Some(count) = months(seconds) else { return ms.saturating_add(seconds.saturating_mul(1000)) };
+
     let month = month_of(ms);
-    match months(seconds) {
-        Some(count) => month_begin_ms(month + count).saturating_add(ms.saturating_sub(month_begin_ms(month))),
-        None => ms.saturating_add(seconds.saturating_mul(1000)),
-    }
+    let ms_into_month = ms.saturating_sub(month_begin_ms(month));
+    month_begin_ms(month + count).saturating_add(ms_into_month)
 }
 
 /// Periods of one length, counted from 1970.
@@ -92,17 +100,21 @@ impl Period {
     pub fn begin_after_ms(self, ms: u64, count: u32) -> u64 {
         let at_ms = u64::from(self.at_s) * 1000;
         let ms = ms.saturating_sub(at_ms);
-        let step =
+        let advance =
             |value: u64, length: u64| (value / length).saturating_add(count.into()).saturating_mul(length);
-        at_ms.saturating_add(match months(self.seconds) {
-            Some(length) => month_begin_ms(step(month_of(ms), length)),
-            None => step(ms, self.seconds.saturating_mul(1000).max(1)),
-        })
+
+        let begin_ms = match months(self.seconds) {
+            Some(length) => month_begin_ms(advance(month_of(ms), length)),
+            None => advance(ms, self.seconds.saturating_mul(1000).max(1)),
+        };
+        begin_ms.saturating_add(at_ms)
     }
 
     /// The name of the period in which a time lies, like `hourly-20310405-060000`.
     pub fn name(self, ms: u64) -> String {
-        let time = date(self.begin_ms(ms)).trim_end_matches(" UTC").replace(['-', ':'], "").replace(' ', "-");
+        let begin_ms = self.begin_ms(ms);
+        let time = format!("{}{}", year_of(begin_ms), within_cycle(begin_ms).strftime("%m%d-%H%M%S"));
+
         match self.seconds {
             HOUR_S => format!("hourly-{time}"),
             DAY_S => format!("daily-{time}"),
@@ -150,5 +162,13 @@ mod tests {
         assert_eq!(date(later(LEAP_DAY_MS, 3 * MONTH_S)), "2028-05-29 01:15:00 UTC");
         assert_eq!(date(later(LEAP_DAY_MS, YEAR_S)), "2029-03-01 01:15:00 UTC");
         assert_eq!(date(later(LEAP_DAY_MS, 30 * DAY_S)), "2028-03-30 01:15:00 UTC");
+    }
+
+    #[test]
+    fn dates_go_on_after_the_year_9999() {
+        const YEAR_10000_MS: u64 = 253_402_300_800_000;
+        assert_eq!(day_begin_ms(10_000, 1, 1), Some(YEAR_10000_MS));
+        assert_eq!(date(YEAR_10000_MS - 1), "9999-12-31 23:59:59 UTC");
+        assert_eq!(date(later(YEAR_10000_MS, 2 * MONTH_S) - 1), "10000-02-29 23:59:59 UTC");
     }
 }

@@ -1,7 +1,7 @@
 //! Racks, rooms and sites: which are down as a whole, and how voters spread over them.
 //!
 //! A domain that is down is a power cut or a switch far more often than a loss, and to re-replicate all its data would fill and slow down the rest.
-//! So their nodes are not marked out.
+//! So its nodes are not marked out.
 
 use crate::view::View;
 use placement::layout::Level;
@@ -11,24 +11,28 @@ use wire::NodeId;
 
 /// A domain none of whose nodes is up.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+// RENAME: DownDomain
 pub struct Dark {
-    /// Its kind.
     pub level: Level,
-    /// Its name.
     pub label: String,
     /// Its nodes that are not out.
     pub nodes: Vec<NodeId>,
 }
 
 /// The domains that are down, without those inside another. One host alone is only a host, and one that is out was lost before.
+// RENAME: down_domains
 pub fn dark(view: &View) -> Vec<Dark> {
     let mut domains: BTreeMap<(Level, &String), Vec<NodeId>> = BTreeMap::new();
-    let counts = |node: &NodeId| view.live().contains_key(node) || !view.out().contains(node);
-    for node in view.nodes().keys().filter(|node| counts(node)) {
+    for node in view.nodes().keys() {
+        if view.out().contains(node) && !view.live().contains_key(node) {
+            continue;
+        }
         for (level, label) in view.layout.nodes.get(node).into_iter().flatten() {
             domains.entry((*level, label)).or_default().push(*node);
         }
     }
+
+    // The largest domains come first, so that those inside them can be left out.
     let mut found: Vec<Dark> = Vec::new();
     for ((level, label), nodes) in domains.into_iter().rev() {
         let hosts: BTreeSet<_> =
@@ -39,32 +43,52 @@ pub fn dark(view: &View) -> Vec<Dark> {
             found.push(Dark { level, label: label.clone(), nodes });
         }
     }
+
     found.reverse();
     found
 }
 
-/// In how many of these nodes' site, room and rack a node stands, too. One without a label may stand in any.
+/// How many of `others` share a node's site, its room and its rack. A node without a label may share any.
 pub fn crowding(view: &View, node: NodeId, others: &[NodeId]) -> [usize; 3] {
     [Level::Site, Level::Room, Level::Rack].map(|level| {
-        let label = |node: &NodeId| view.layout.nodes.get(node)?.get(&level);
-        let may_share =
-            |other: &&NodeId| label(&node).zip(label(other)).is_none_or(|(one, other)| one == other);
-        others.iter().filter(|other| **other != node).filter(may_share).count()
+        others.iter().filter(|other| **other != node && may_share(view, level, node, **other)).count()
     })
 }
 
-/// A voter, and the candidate that stands further from the other voters than it does.
-pub fn better_voter(view: &View, voters: &[NodeId], candidates: &[NodeId]) -> Option<(NodeId, NodeId)> {
+fn may_share(view: &View, level: Level, one: NodeId, other: NodeId) -> bool {
+    let label_of = |node: NodeId| view.layout.nodes.get(&node)?.get(&level);
+    match (label_of(one), label_of(other)) {
+        (Some(one), Some(other)) => one == other,
+        _ => true,
+    }
+}
+
+pub(crate) struct VoterSwap {
+    pub old: NodeId,
+    pub new: NodeId,
+}
+
+/// Finds a voter, and a candidate that shares fewer domains with the other voters than it does.
+pub(crate) fn better_voter(view: &View, voters: &[NodeId], candidates: &[NodeId]) -> Option<VoterSwap> {
     if !voters.iter().all(|node| view.live().contains_key(node)) {
         return None;
     }
-    let host = |node: &NodeId| view.nodes().get(node).map(|node| &node.host);
-    let swap = |old: &NodeId| {
-        let stay: Vec<NodeId> = voters.iter().copied().filter(|node| node != old).collect();
-        let apart = candidates.iter().filter(|new| !stay.iter().any(|node| host(node) == host(new)));
-        let new = *apart.min_by_key(|new| crowding(view, **new, &stay))?;
-        (crowding(view, new, &stay) < crowding(view, *old, &stay)).then_some((*old, new))
-    };
-    // One that has no labels yet may be about to get them.
-    voters.iter().rev().filter(|node| view.layout.nodes.contains_key(node)).find_map(swap)
+
+    let host_of = |node: &NodeId| view.nodes().get(node).map(|node| &node.host);
+    for &old in voters.iter().rev() {
+        // A voter that has no labels yet may be about to get them.
+        if !view.layout.nodes.contains_key(&old) {
+            continue;
+        }
+
+        let staying: Vec<NodeId> = voters.iter().copied().filter(|node| *node != old).collect();
+        let on_other_hosts =
+            candidates.iter().filter(|new| !staying.iter().any(|node| host_of(node) == host_of(new)));
+        if let Some(&new) = on_other_hosts.min_by_key(|new| crowding(view, **new, &staying))
+            && crowding(view, new, &staying) < crowding(view, old, &staying)
+        {
+            return Some(VoterSwap { old, new });
+        }
+    }
+    None
 }

@@ -1,6 +1,6 @@
 //! `meta`: what the cluster's metadata means. Pure: keys go in, and answers or transactions come out.
 //!
-//! `view` is the parsed map, and `admin` builds the transactions that change it, with their rules. The rest follows from a view:
+//! `view` is the parsed map, and `txn` builds the transactions that change it, with their rules. The rest follows from a view:
 //! where copies belong (`placing`), how much room there is (`space`), what is wrong with images (`problems`), and the ways back
 //! from a loss (`salvage`, `restored`). The control core and administration share all of it, and neither needs the other.
 

@@ -11,31 +11,40 @@ use wire::ImageId;
 
 /// Longest key of the metadata.
 const KEY_BYTES_MAX: usize = 512;
-/// Bytes kept of each text of a note or a deed: the first of these with which the whole fits.
+/// Limits for each text of a note or an audit event, in bytes. The first with which the whole fits is used.
 pub(crate) const TEXT_BYTES: [usize; 4] = [256, 128, 64, 32];
-/// Ends a text that was cut.
-pub(crate) const CUT: char = '…';
+/// Ends a text that was truncated.
+pub(crate) const ELLIPSIS: char = '…';
 
 /// The start of a text that fits into `bytes_max` bytes of JSON.
-pub(crate) fn cut(whole: &str, bytes_max: usize) -> String {
-    let mut bytes = 0;
-    let is_beyond = |(_, c): &(usize, char)| {
-        bytes += match c {
-            ..' ' => 6,
-            '"' | '\\' => 2,
-            _ => c.len_utf8(),
+pub(crate) fn truncate(whole: &str, bytes_max: usize) -> String {
+    let mut json_bytes = 0;
+    for (offset, character) in whole.char_indices() {
+        json_bytes += match character {
+            ..' ' => r"\u0000".len(),
+            '"' | '\\' => r"\\".len(),
+            _ => character.len_utf8(),
         };
-        bytes > bytes_max
-    };
-    whole
-        .char_indices()
-        .find(is_beyond)
-        .map_or_else(|| whole.into(), |(at, _)| format!("{}{CUT}", &whole[..at]))
+        if json_bytes > bytes_max {
+            return format!("{}{ELLIPSIS}", &whole[..offset]);
+        }
+    }
+    whole.into()
 }
 
-/// All that a note can say was done.
+/// Adds a detail, unless it is `None`. One that has no JSON form is left out too: the action is worth recording without it.
+pub(crate) fn insert_detail(details: &mut BTreeMap<String, Value>, name: &str, value: impl Serialize) {
+    if let Ok(value) = serde_json::to_value(value)
+        && !value.is_null()
+    {
+        details.insert(name.to_owned(), value);
+    }
+}
+
+/// The actions that a note can record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+// RENAME: NoteAction
 pub enum Act {
     SetInnerQuota,
     BrokeLocks,
@@ -49,35 +58,43 @@ pub enum Act {
     Disallowed,
 }
 
-/// See the module.
+/// An action and its details. It is serialised as an array of the two.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Note(pub(crate) Act, pub(crate) BTreeMap<String, Value>);
 
 impl Note {
-    /// One without details.
     pub fn new(act: Act) -> Self {
         Self(act, BTreeMap::new())
     }
 
     /// Adds a detail, unless it is `None`. Every monitor reads it.
     pub fn with(mut self, name: &str, value: impl Serialize) -> Self {
-        let value = serde_json::to_value(value).ok().filter(|value| !value.is_null());
-        self.1.extend(value.map(|value| (name.to_owned(), value)));
+        insert_detail(&mut self.1, name, value);
         self
     }
 
-    /// With as much of the details as fits.
+    /// The key that carries this note, with as much of the details as fits.
     pub(crate) fn key(&self, image: ImageId) -> String {
-        let key = |note: Self| format!("{}/{}", key_of(NOTES, image), json!(note));
-        let within = |bytes_max| {
-            let short =
-                |value: &Value| value.as_str().map_or(value.clone(), |text| cut(text, bytes_max).into());
-            key(Self(self.0, self.1.iter().map(|(name, value)| (name.clone(), short(value))).collect()))
-        };
-        TEXT_BYTES
-            .into_iter()
-            .map(within)
-            .find(|key| key.len() <= KEY_BYTES_MAX)
-            .unwrap_or_else(|| key(Self::new(self.0)))
+        for bytes_max in TEXT_BYTES {
+            let key = self.truncated(bytes_max).whole_key(image);
+            if key.len() <= KEY_BYTES_MAX {
+                return key;
+            }
+        }
+        Self::new(self.0).whole_key(image)
+    }
+
+    fn whole_key(&self, image: ImageId) -> String {
+        format!("{}/{}", key_of(NOTES, image), json!(self))
+    }
+
+    fn truncated(&self, bytes_max: usize) -> Self {
+        let Self(action, mut details) = self.clone();
+        for value in details.values_mut() {
+            if let Value::String(text) = value {
+                *text = truncate(text, bytes_max);
+            }
+        }
+        Self(action, details)
     }
 }

@@ -10,20 +10,26 @@ use wire::{PgId, SliceId};
 
 /// Places a pool on some slices, beginning with its records. The lists of a coded pool are shorter where there are too few
 /// failure domains.
-pub fn assigner_of(view: &View, pool: &Pool, room: Arc<Topology>) -> Result<Assigner, PlacementError> {
-    let (rule, all) = (rule_of(pool, &room.spread(pool.id)), view.topology());
-    let room = match rule.spread.classes.is_empty().then(|| classes_under(view, &all, pool)) {
-        // Until it has been given these classes, it keeps to them all the same.
-        Some(under) if !under.is_empty() => {
-            Arc::new(room.only(|spot| room.class(spot).is_none() || under.contains(&room.class(spot))))
+pub fn assigner_of(view: &View, pool: &Pool, mut room: Arc<Topology>) -> Result<Assigner, PlacementError> {
+    let rule = rule_of(pool, &room.spread(pool.id));
+    let all = view.topology();
+
+    // A pool that has not been given classes yet keeps to those that it lies on.
+    if rule.spread.classes.is_empty() {
+        let in_use = classes_under(view, &all, pool);
+        if !in_use.is_empty() {
+            room =
+                Arc::new(room.only(|spot| room.class(spot).is_none() || in_use.contains(&room.class(spot))));
         }
-        _ => room,
-    };
+    }
+
     let Some(code) = pool.code else { return Assigner::new(room, rule, targets_of(view, pool)) };
+
     let copies = room.places(pool.failure_domain, &rule.spread).clamp(1, pool.copies.max(1).into()) as u8;
     let record = |index| view.record_or_found(pool, PgId { pool: pool.id, index });
     let records: Vec<Cow<'_, PgRecord>> = (0..pool.pg_count).map(record).collect();
     let previous = records.iter().map(|record| record.target.clone()).collect();
+
     let assigner = Assigner::new(room, Rule { copies, ..rule }, previous)?;
     Ok(assigner.coded(code, &all, records.iter().map(|record| &**record)))
 }
@@ -33,6 +39,7 @@ pub fn classes_under<'a>(view: &View, all: &'a Topology, pool: &Pool) -> BTreeSe
     if view.pgs_of_pool(pool.id).count() < pool.pg_count as usize {
         return BTreeSet::new();
     }
+
     let slices: BTreeSet<&SliceId> =
         view.pgs_of_pool(pool.id).flat_map(|(_, pg)| &pg.record.target).collect();
     slices.into_iter().filter_map(|slice| Some(all.class(all.spot(*slice)?))).collect()
@@ -51,7 +58,7 @@ pub fn fits(room: &Topology, pool: &Pool) -> Result<(), PlacementError> {
     fits_with(room, pool, &room.spread(pool.id))
 }
 
-/// The same with a spread that is not written yet.
+/// Like [`fits`], with a spread that is not stored yet.
 pub fn fits_with(room: &Topology, pool: &Pool, spread: &Spread) -> Result<(), PlacementError> {
     match (rule_of(pool, spread).room(room), pool.code) {
         (Err(PlacementError::NotEnoughDomains { kind, have, .. }), Some(code)) => {
@@ -62,7 +69,8 @@ pub fn fits_with(room: &Topology, pool: &Pool, spread: &Spread) -> Result<(), Pl
                 hint: room.hint_of_ssds(pool.failure_domain),
             })
         }
-        (placed, _) => placed.map(drop),
+        (Err(error), _) => Err(error),
+        (Ok(_), _) => Ok(()),
     }
 }
 

@@ -1,6 +1,5 @@
-//! Deliberate bugs, to prove that tests and the simulator can see: see `reactor::Planted`.
+//! Deliberate bugs, to prove that tests and the simulator detect them: see `reactor::Planted`.
 
-/// A deliberate bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// The director replaces a primary as soon as a peer reports its node unreachable, although its
@@ -24,9 +23,9 @@ pub enum Bug {
     ClockJumpCounts,
     /// The children of a split are placed like the PGs of a new pool.
     ChildPlacedAfresh,
-    /// They get the members that their parents had while those still served.
+    /// The children of a split get the members that their parents had while those still served.
     ChildrenCopiedEarly,
-    /// They move before the disks' catalogues have the new count.
+    /// The children of a split move before the disks' catalogues have the new count.
     MovesBeforeCatalogues,
     /// A voter that is gone keeps its vote.
     VoteForgotten,
@@ -48,5 +47,5 @@ pub enum Bug {
     RemovedKeyStays,
 }
 
-/// Which one is planted, if any.
+/// The bug that is planted, if any.
 pub type Planted = reactor::Planted<Bug>;

@@ -24,6 +24,7 @@ use wire::ImageId;
 
 /// What kind of problem an image has. The worst come first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+// RENAME: ImageProblemKind
 pub enum Kind {
     /// A record of its layers is missing or damaged, or a restore could not bring it back.
     Unreadable,
@@ -45,24 +46,23 @@ pub enum Kind {
     RemovalStalled,
     /// A file system is exported, and no service can lead it.
     FsUnserved,
-    /// It is exported and stopped.
+    /// A file system is exported and stopped.
     FsStopped,
-    /// It is exported, and no service can take the service address.
+    /// A file system is exported, and no service can take the service address.
     FsAddressUnheld,
-    /// It has nearly reached its quota.
+    /// A file system has nearly reached its quota.
     FsNearQuota,
     /// A store has a port, and no service can lead it.
     S3Unserved,
-    /// It has a port, and is stopped.
+    /// A store has a port, and is stopped.
     S3Stopped,
-    /// Some or all services do not answer at its port, or none can take the service address.
+    /// Some or all services do not answer at a store's port, or none can take the service address.
     S3Unanswered,
-    /// It has nearly reached its quota.
+    /// A store has nearly reached its quota.
     S3NearQuota,
 }
 
 impl Kind {
-    /// All of them.
     pub const ALL: &[Self] = &[
         Self::Unreadable,
         Self::LostBlocks,
@@ -118,17 +118,17 @@ impl Serialize for Kind {
     }
 }
 
-/// One entry of the list.
+/// A problem of an image, a file system or a store.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 pub struct ImageProblem {
-    /// Its kind.
+    /// The kind of problem, such as `lost_blocks` or `schedule_overdue`.
     #[schemars(with = "String")]
     pub kind: Kind,
-    /// The image.
+    /// The number of the image.
     pub image_id: ImageId,
-    /// Its name, or the last one that it had.
+    /// The name of the image, or the last one that it had.
     pub image: String,
-    /// The snapshots of it that are affected, by name.
+    /// The names of the image's snapshots that are affected.
     pub snapshots: Vec<String>,
     /// The clones that may be affected, by name.
     pub clones: Vec<String>,
@@ -146,7 +146,7 @@ pub struct ImageProblem {
 pub struct LostRange {
     /// Bytes from the start of the image.
     pub offset: u64,
-    /// Bytes.
+    /// The length in bytes.
     pub length: u64,
 }
 
@@ -161,11 +161,12 @@ impl std::fmt::Display for LostRange {
 }
 
 impl ImageProblem {
-    /// One that affects no snapshots or clones. `what` follows "image NAME".
+    /// A problem that affects no snapshots or clones. `what` follows "image NAME".
     pub fn new(view: &View, kind: Kind, image_id: ImageId, what: &str, advice: String) -> Self {
         let image = name_of(view, image_id);
         let removed = if view.is_gone(image_id) { "removed " } else { "" };
         let sentence = format!("{removed}image {image} {what}");
+
         Self {
             kind,
             image_id,
@@ -190,7 +191,7 @@ impl std::fmt::Display for ImageProblem {
     }
 }
 
-/// What `list` needs to know beside `admin::reads_map`. For file systems it also needs the keys of `placement::files`.
+/// The prefixes that `list` reads beside `txn::reads_map`. For file systems it also needs the keys of `placement::files`.
 pub fn reads() -> Vec<String> {
     [
         crate::clock::CLOCK,
@@ -216,14 +217,19 @@ pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
     all.extend(backups::failing(view));
     all.extend(work::stalled(view));
     all.extend(files::all(view));
+
     all.sort_by_key(|problem| (problem.kind, problem.image_id));
     all
 }
 
 /// An image's name, or the last one that it had.
 pub fn name_of(view: &View, image: ImageId) -> String {
-    let name = view.image_records().get(&image).map(|record| record.name.clone());
-    name.or_else(|| view.layers().of(image)?.former_name.clone()).unwrap_or_else(|| format!("number {image}"))
+    if let Some(record) = view.image_records().get(&image) {
+        return record.name.clone();
+    }
+
+    let former_name = view.layers().of(image).and_then(|layers| layers.former_name.clone());
+    former_name.unwrap_or_else(|| format!("number {image}"))
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! `meta confirm`: what restored metadata still waits for, what a person gives up, and the transaction that does it.
 
+use crate::txn::disks::is_retired;
 use crate::txn::some_of;
 use crate::view::View;
-use placement::restored::{HELD, Held, RESTORED, Restored};
+use placement::restored::{HELD, RESTORED, Restored};
 use placement::{FailureDomain, Node, Pool, key, layers};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -15,8 +16,8 @@ pub const LEFT_OUT: &str = "/left-out/";
 
 /// Records of an image that found no room on the disks.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
+// RENAME: OmittedRecords
 pub struct LeftOut {
-    /// The image.
     pub image: ImageId,
     /// The layers of snapshots, each as its distance from the one before: that compresses to almost nothing.
     pub snapshots: Vec<u32>,
@@ -27,19 +28,23 @@ pub struct LeftOut {
 impl LeftOut {
     /// What a person should know, if anything is missing.
     pub fn warning(all: &[Self]) -> Option<String> {
-        let snapshots: usize = all.iter().map(|one| one.snapshots.len()).sum();
-        let options = match all.iter().filter(|one| one.options).count() {
+        if all.is_empty() {
+            return None;
+        }
+
+        let snapshots: usize = all.iter().map(|omitted| omitted.snapshots.len()).sum();
+        let options = match all.iter().filter(|omitted| omitted.options).count() {
             0 => String::new(),
             images => format!(" and the labels and schedules of {images} image(s)"),
         };
-        (!all.is_empty()).then(|| format!(
+        Some(format!(
             "WARNING: {snapshots} snapshot(s){options} are not in the disks' copy of the metadata, and are lost with `drystone meta confirm`; \
              `drystone meta restore` with a recent file brings them back"
         ))
     }
 }
 
-/// What `Pending::of` and `confirm` need to know.
+/// The prefixes that `Pending::of` and `confirm` read.
 pub fn reads_confirm() -> Vec<String> {
     let all = [
         RESTORED,
@@ -58,8 +63,9 @@ pub fn reads_confirm() -> Vec<String> {
 
 /// Why restored metadata cannot be confirmed yet. The texts name nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
+// RENAME: ConfirmBlocker
 pub enum NotYet {
-    /// Slices have not been heard.
+    /// Some slices have not reported what they hold.
     #[error(
         "nodes {0} have not said yet what their disks hold. Start them; if they are lost, --without-missing continues \
          without them, and what only they have is lost"
@@ -85,27 +91,29 @@ pub enum NotYet {
          erase them, confirm with --without-missing"
     )]
     NoPool(String),
-    /// It is only a matter of time.
+    /// The placement groups are being formed, which needs nobody's help.
     #[error("its placement groups are still being put together: repeat it in a moment")]
     Forming,
 }
 
-/// How far restored metadata is.
+/// What restored metadata still waits for.
 #[derive(Clone, Debug)]
+// RENAME: PendingRestore
 pub struct Pending {
     /// What keeps a person from confirming it.
     pub obstacle: Option<NotYet>,
     /// The slices that the placement groups wait for.
     pub unheard: BTreeSet<SliceId>,
-    /// See `unheld`; of the slices that are awaited, were given up or are held back.
+    /// The result of [`unheld`] for the slices that are awaited, were given up or are held back.
     pub unheld: Vec<PgId>,
 }
 
-fn names(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Option<String> {
+/// Lists nodes with their hosts; `None` if there are none.
+fn node_names(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Option<String> {
     let host = |node: NodeId| view.nodes().get(&node).map_or("?", |node| node.host.as_str());
     let names: Vec<String> =
         BTreeSet::from_iter(nodes).into_iter().map(|node| format!("{node} ({})", host(node))).collect();
-    (!names.is_empty()).then(|| some_of(&names))
+    if names.is_empty() { None } else { Some(some_of(&names)) }
 }
 
 fn pgs_of(pool: &Pool) -> impl Iterator<Item = PgId> {
@@ -115,93 +123,126 @@ fn pgs_of(pool: &Pool) -> impl Iterator<Item = PgId> {
 /// The placement groups of which the slices that were heard hold nothing or too few shards, while the `missing` ones could hold
 /// what is needed.
 pub fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
-    let is_missing = |disk: &&placement::Disk| disk.slices.iter().any(|slice| missing.contains(&slice.id));
-    let disks: Vec<usize> =
-        view.nodes().values().map(|node| node.disks.iter().filter(is_missing).count()).collect();
-    let is_at_risk = |pool: &&Pool| {
-        let domains = match pool.failure_domain {
-            FailureDomain::Host => disks.iter().filter(|count| **count > 0).count(),
-            FailureDomain::Disk => disks.iter().sum(),
+    let mut missing_hosts = 0;
+    let mut missing_disks = 0;
+    for node in view.nodes().values() {
+        let disks = node
+            .disks
+            .iter()
+            .filter(|disk| disk.slices.iter().any(|slice| missing.contains(&slice.id)))
+            .count();
+        missing_hosts += usize::from(disks > 0);
+        missing_disks += disks;
+    }
+
+    let mut unheld = Vec::new();
+    for pool in restored_pools(view, restored) {
+        let missing_domains = match pool.failure_domain {
+            FailureDomain::Host => missing_hosts,
+            FailureDomain::Disk => missing_disks,
         };
-        domains + pool.scheme().needed() > usize::from(pool.copies)
-    };
-    let is_unheld = |pg: &PgId| {
-        let holders = view.holdings().all().filter(|(_, held)| held.has(*pg));
-        holders.map(|(_, held)| held.position(*pg)).collect::<BTreeSet<_>>().len()
-            < view.scheme(pg.pool).needed()
-    };
-    restored_pools(view, restored).filter(is_at_risk).flat_map(pgs_of).filter(is_unheld).collect()
+        let is_at_risk = missing_domains + pool.scheme().needed() > usize::from(pool.copies);
+        if is_at_risk {
+            unheld.extend(pgs_of(pool).filter(|pg| lacks_holders(view, *pg)));
+        }
+    }
+    unheld
+}
+
+fn lacks_holders(view: &View, pg: PgId) -> bool {
+    let holders = view.holdings().all().filter(|(_, held)| held.has(pg));
+    let positions: BTreeSet<_> = holders.map(|(_, held)| held.position(pg)).collect();
+    positions.len() < view.scheme(pg.pool).needed()
 }
 
 /// The coded pools of which there are shards and no record.
 fn without_record(view: &View) -> Option<String> {
     let pools = view.holdings().all().flat_map(|(_, held)| held.shards.keys());
-    let pools =
-        Vec::from_iter(pools.filter(|pool| !view.pools().contains_key(pool)).collect::<BTreeSet<_>>());
-    (!pools.is_empty()).then(|| some_of(&pools))
+    let unknown: BTreeSet<_> = pools.filter(|pool| !view.pools().contains_key(pool)).collect();
+    if unknown.is_empty() { None } else { Some(some_of(&Vec::from_iter(unknown))) }
+}
+
+/// Whether a node has just come up, and may be about to say that it knows more.
+fn is_about_to_report(view: &View, node: &Node) -> bool {
+    view.live().contains_key(&node.id)
+        && node.is_at_least(0, 4)
+        && !node.disks.is_empty()
+        && node.slices().all(|slice| view.holdings().of(slice).is_none())
+}
+
+/// Whether the placement groups are still being put together.
+fn is_forming(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> bool {
+    if restored.begin_above.is_none() || view.nodes().values().any(|node| is_about_to_report(view, node)) {
+        return true;
+    }
+
+    // With slices missing, an empty placement group may have too few to begin on, and is not waited for.
+    let mut without_record =
+        restored_pools(view, restored).flat_map(pgs_of).filter(|pg| !view.pgs().contains_key(pg));
+    without_record.any(|pg| missing.is_empty() || view.holdings().all().any(|(_, held)| held.has(pg)))
 }
 
 impl Pending {
     /// `None` when the metadata was not restored, or a person has confirmed it.
     pub fn of(view: &View) -> Option<Self> {
-        let (holdings, restored) = (view.holdings(), view.holdings().unconfirmed()?);
-        let awaited: Vec<(NodeId, SliceId)> =
-            unheard(view, restored).filter(|_| restored.begin_above.is_none()).collect();
-        let unheard: BTreeSet<SliceId> = awaited.iter().map(|(_, slice)| *slice).collect();
-        let taking = restored.source.iter().flat_map(|source| &source.taking).map(|(node, _)| *node);
-        let late = || holdings.all().filter(|(_, held)| held.held_back);
-        let missing = restored.without.iter().chain(&unheard).chain(late().map(|(slice, _)| slice));
-        let missing: BTreeSet<SliceId> = missing.copied().collect();
-        let unheld = unheld(view, restored, &missing);
-        // A node that has just come up may be about to say that it knows more.
-        let is_silent = |node: &Node| {
-            view.live().contains_key(&node.id)
-                && node.is_at_least(0, 4)
-                && !node.disks.is_empty()
-                && node.slices().all(|slice| holdings.of(slice).is_none())
+        let restored = view.holdings().unconfirmed()?;
+
+        let mut awaited_nodes = Vec::new();
+        let mut awaited_slices = BTreeSet::new();
+        if restored.begin_above.is_none() {
+            for (node, slice) in unheard(view, restored) {
+                awaited_nodes.push(node);
+                awaited_slices.insert(slice);
+            }
+        }
+
+        let mut late_nodes = Vec::new();
+        let mut missing: BTreeSet<SliceId> = restored.without.union(&awaited_slices).copied().collect();
+        for (slice, held) in view.holdings().all().filter(|(_, held)| held.held_back) {
+            late_nodes.push(held.node);
+            missing.insert(*slice);
+        }
+
+        let taking_nodes = restored.source.iter().flat_map(|source| &source.taking).map(|(node, _)| *node);
+        let obstacle = if let Some(names) = node_names(view, taking_nodes) {
+            Some(NotYet::Taking(names))
+        } else if let Some(names) = node_names(view, awaited_nodes) {
+            Some(NotYet::Unheard(names))
+        } else if is_forming(view, restored, &missing) {
+            Some(NotYet::Forming)
+        } else if let Some(names) = node_names(view, late_nodes) {
+            Some(NotYet::Late(names))
+        } else {
+            without_record(view).map(NotYet::NoPool)
         };
-        // With slices missing, an empty placement group may have too few to begin on.
-        let is_unmade = |pg: PgId| {
-            !view.pgs().contains_key(&pg)
-                && (missing.is_empty() || holdings.all().any(|(_, held)| held.has(pg)))
-        };
-        let is_forming = restored.begin_above.is_none()
-            || view.nodes().values().any(is_silent)
-            || restored_pools(view, restored).flat_map(pgs_of).any(is_unmade);
-        let obstacle = (names(view, taking).map(NotYet::Taking))
-            .or_else(|| names(view, awaited.iter().map(|(node, _)| *node)).map(NotYet::Unheard))
-            .or(is_forming.then_some(NotYet::Forming))
-            .or_else(|| names(view, late().map(|(_, held)| held.node)).map(NotYet::Late))
-            .or_else(|| without_record(view).map(NotYet::NoPool));
-        Some(Self { obstacle, unheard, unheld })
+        Some(Self { obstacle, unheard: awaited_slices, unheld: unheld(view, restored, &missing) })
     }
 }
 
-/// The next step of `meta confirm`: while slices are awaited it only gives them up, and afterwards it ends the caution. `None`
+/// The next step of `meta confirm`: while slices are awaited it only gives them up, and afterwards it ends the restore. `None`
 /// when there is nothing to confirm.
 pub fn confirm(view: &View, without_missing: bool) -> Result<Option<MetaRequest>, NotYet> {
-    let (Some(pending), Some((restored, revision))) = (Pending::of(view), &view.holdings().restored) else {
-        return Ok(None);
-    };
-    let writes = match pending.obstacle {
+    let Some(pending) = Pending::of(view) else { return Ok(None) };
+    let Some((restored, revision)) = &view.holdings().restored else { return Ok(None) };
+    let compares = vec![Compare::ModRevision { key: RESTORED.into(), revision: *revision }];
+
+    match pending.obstacle {
         Some(NotYet::Unheard(_)) if without_missing => {
             let without = restored.without.union(&pending.unheard).copied().collect();
-            vec![Write::Put {
-                key: RESTORED.into(),
-                value: text(&Restored { without, ..restored.clone() }),
-                lease: None,
-            }]
+            let value = text(&Restored { without, ..restored.clone() });
+            let writes = vec![Write::Put { key: RESTORED.into(), value, lease: None }];
+            return Ok(Some(MetaRequest::Txn { compares, writes }));
         }
-        Some(obstacle) if !(without_missing && matches!(obstacle, NotYet::Late(_) | NotYet::NoPool(_))) => {
-            return Err(obstacle);
-        }
-        _ => {
-            let [held, left_out] =
-                [HELD, LEFT_OUT].map(|prefix| Write::DeletePrefix { prefix: prefix.into() });
-            vec![Write::Delete { key: RESTORED.into() }, held, left_out]
-        }
-    };
-    let compares = vec![Compare::ModRevision { key: RESTORED.into(), revision: *revision }];
+        Some(NotYet::Late(_) | NotYet::NoPool(_)) if without_missing => {}
+        Some(obstacle) => return Err(obstacle),
+        None => {}
+    }
+
+    let writes = vec![
+        Write::Delete { key: RESTORED.into() },
+        Write::DeletePrefix { prefix: HELD.into() },
+        Write::DeletePrefix { prefix: LEFT_OUT.into() },
+    ];
     Ok(Some(MetaRequest::Txn { compares, writes }))
 }
 
@@ -212,20 +253,21 @@ pub fn restored_pools<'a>(view: &'a View, restored: &Restored) -> impl Iterator<
 
 /// The slices that have not said what they hold, for every pool.
 pub fn unheard<'a>(view: &'a View, restored: &'a Restored) -> impl Iterator<Item = (NodeId, SliceId)> + 'a {
-    let serves =
-        |disk: &placement::Disk| view.disk(disk.uuid).is_none_or(|(known, _)| known.retired.is_none());
     let disks = view.nodes().values().flat_map(|node| node.disks.iter().map(|disk| (node.id, disk)));
-    let slices = disks
-        .filter(move |(_, disk)| serves(disk))
-        .flat_map(|(node, disk)| disk.slices.iter().map(move |slice| (node, slice.id)));
-    slices.filter(move |(_, slice)| {
-        let covers = |held: &Held| restored_pools(view, restored).all(|pool| held.pgs.contains_key(&pool.id));
-        !restored.without.contains(slice) && !view.holdings().of(*slice).is_some_and(covers)
-    })
+    disks
+        .filter(move |(_, disk)| !is_retired(view, disk.uuid))
+        .flat_map(|(node, disk)| disk.slices.iter().map(move |slice| (node, slice.id)))
+        .filter(move |(_, slice)| !restored.without.contains(slice) && !has_reported(view, restored, *slice))
+}
+
+fn has_reported(view: &View, restored: &Restored, slice: SliceId) -> bool {
+    let Some(held) = view.holdings().of(slice) else { return false };
+    restored_pools(view, restored).all(|pool| held.pgs.contains_key(&pool.id))
 }
 
 /// A record as it is stored.
+// RENAME: record_json
 pub fn text<T: Serialize>(value: &T) -> String {
-    // Records of numbers, texts and lists: nothing that could fail.
+    // Records consist of numbers, texts and lists, so serialising them cannot fail.
     serde_json::to_string(value).unwrap_or_default()
 }

@@ -1,5 +1,5 @@
 //! What a restricted key sees of the metadata, which images it opens, and the only transactions that it sends by itself. All its
-//! other changes are edits: `admin::edit`.
+//! other changes are edits: `txn::edit`.
 
 #[cfg(test)]
 mod tests;
@@ -11,6 +11,7 @@ use placement::key::{self, Key};
 use placement::layers::{self, ANCESTORS_MAX};
 use placement::{Hold, Successor, USERS, files, restored, trouble};
 use serde_json::from_str;
+use std::ops::RangeInclusive;
 use wire::access::{KeyRole, Right, Rights};
 use wire::control::{Compare, Write};
 use wire::{HoldNumber, ImageId, PoolId, SessionId};
@@ -20,11 +21,11 @@ const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, acc
 /// The keys that every user sees.
 const COMMON_KEYS: [&str; 7] =
     [key::CLUSTER, key::SETTINGS, CLOCK, LOSSES, restored::RESTORED, access::ACCESS, USERS];
-/// The same of prefixes.
+/// The prefixes that every user sees.
 const COMMON_PREFIXES: [&str; 6] =
     [key::NODES, key::LIVE, placement::layout::DISKS, layers::SEEN, files::SERVICES, files::ADDRESS];
 /// The prefixes after which an image's number stands.
-const OF_IMAGES: [&str; 13] = [
+const IMAGE_PREFIXES: [&str; 13] = [
     key::IMAGES,
     key::HOLDS,
     layers::LAYERS,
@@ -40,22 +41,25 @@ const OF_IMAGES: [&str; 13] = [
     "/countdowns/image-options/",
     USERS,
 ];
-/// Digits of that number.
+/// Digits of an image's number in a key.
 const IMAGE_DIGITS: usize = 20;
 /// Writes of one transaction on a hold: the hold, its sign of life, the former hosts, the successor.
 const HOLD_WRITES_MAX: usize = 4;
-/// Longest value of one of them, in bytes: 32 former hosts with the longest names.
+/// Longest value of such a write, in bytes: 32 former hosts with the longest names.
 const HOLD_BYTES_MAX: usize = 10 << 10;
 /// How often an image may have changed hands without this node having heard of it.
 const HOLD_SLACK: u64 = 16;
 
 /// The image whose number a key has.
 pub(crate) fn image_of_key(key: &str) -> Option<ImageId> {
-    let (number, rest) =
-        OF_IMAGES.iter().find_map(|prefix| key.strip_prefix(prefix))?.split_at_checked(IMAGE_DIGITS)?;
-    let is_whole =
-        number.bytes().all(|byte| byte.is_ascii_digit()) && (rest.is_empty() || rest.starts_with('/'));
-    number.parse().ok().filter(|_| is_whole)
+    let after_prefix = IMAGE_PREFIXES.iter().find_map(|prefix| key.strip_prefix(prefix))?;
+    let (number, rest) = after_prefix.split_at_checked(IMAGE_DIGITS)?;
+
+    let is_whole_segment = rest.is_empty() || rest.starts_with('/');
+    if !is_whole_segment || !number.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    number.parse().ok()
 }
 
 /// Whether a key with these rights sees a key of the metadata.
@@ -66,6 +70,7 @@ pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
         KeyRole::Monitor => return !is_below(&SECRET),
         _ => {}
     }
+
     let pool_name = |pool: PoolId| view.pools().get(&pool).map(|pool| pool.name.as_str());
     if let Some(image) = image_of_key(key).or_else(|| view.image_at(key)) {
         view.right(rights, image) >= Right::See
@@ -88,7 +93,8 @@ pub(crate) fn reads_ancestors(view: &View, rights: &Rights, mut image: ImageId) 
         let parent = match view.layers.images.get(&image) {
             // A damaged record may hide a parent.
             Some(None) => return false,
-            record => record.and_then(|record| record.as_ref()?.parent),
+            Some(Some(record)) => record.parent,
+            None => None,
         };
         match parent {
             None => return true,
@@ -121,6 +127,7 @@ pub fn may_hold(
     let Some(image) = image_of_key(hold_key).filter(|image| *hold_key == key::hold(*image)) else {
         return false;
     };
+
     let last = view.hold(image).map_or(0, |(number, _)| number.0);
     let numbers = match revision.cmp(&view.hold_revision(image)) {
         // Somebody was faster, and the comparison will say so.
@@ -128,21 +135,25 @@ pub fn may_hold(
         std::cmp::Ordering::Equal => last..=last.saturating_add(1),
         std::cmp::Ordering::Greater => last..=last.saturating_add(1 + HOLD_SLACK),
     };
-    let is_allowed = |write: &Write| match write {
-        Write::Put { key, value, lease } if value.len() <= HOLD_BYTES_MAX => {
-            match (key.strip_prefix(hold_key.as_str()), lease) {
-                (Some(""), None) => from_str::<Hold>(value)
-                    .is_ok_and(|hold| hold.session == session && numbers.contains(&hold.number.0)),
-                (Some("/alive"), Some(lease)) => *lease == session.0 && *value == session.to_string(),
-                (Some("/was"), None) => from_str::<Vec<(String, HoldNumber)>>(value).is_ok(),
-                (Some("/successor"), None) => from_str::<Successor>(value).is_ok(),
-                _ => false,
-            }
-        }
-        Write::Delete { key } => matches!(key.strip_prefix(hold_key.as_str()), Some("/alive" | "/successor")),
-        _ => false,
-    };
+
     view.right(rights, image) == Right::Write
         && (1..=HOLD_WRITES_MAX).contains(&writes.len())
-        && writes.iter().all(is_allowed)
+        && writes.iter().all(|write| is_hold_write(write, hold_key, session, &numbers))
+}
+
+/// Whether the client library would make this write for a hold of `session` with one of these numbers.
+fn is_hold_write(write: &Write, hold_key: &str, session: SessionId, numbers: &RangeInclusive<u64>) -> bool {
+    match write {
+        Write::Put { value, .. } if value.len() > HOLD_BYTES_MAX => false,
+        Write::Put { key, value, lease } => match (key.strip_prefix(hold_key), lease) {
+            (Some(""), None) => from_str::<Hold>(value)
+                .is_ok_and(|hold| hold.session == session && numbers.contains(&hold.number.0)),
+            (Some("/alive"), Some(lease)) => *lease == session.0 && *value == session.to_string(),
+            (Some("/was"), None) => from_str::<Vec<(String, HoldNumber)>>(value).is_ok(),
+            (Some("/successor"), None) => from_str::<Successor>(value).is_ok(),
+            _ => false,
+        },
+        Write::Delete { key } => matches!(key.strip_prefix(hold_key), Some("/alive" | "/successor")),
+        Write::DeletePrefix { .. } => false,
+    }
 }

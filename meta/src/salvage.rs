@@ -33,52 +33,115 @@ pub fn salvage(
     put_back: &BTreeSet<SliceId>,
     is_accepted: bool,
 ) -> Option<PgRecord> {
-    let has_gone_back = |slice: &SliceId| {
-        let mut marks = view.disks().filter(|disk| disk.gone_back).flat_map(|disk| &disk.slices);
-        put_back.contains(slice) || marks.any(|mark| mark.slice == *slice)
-    };
-    // It has all that was written before it left, so what it lacks from that time was deleted.
-    let is_intact = |slice: &&SliceId| may_return(view, **slice) && !has_gone_back(slice);
-    let intact = old.lapsed.iter().find(is_intact);
-    // Shards are no use alone, so those in sync stay, the ones that have not gone back first.
-    let kept = old.in_sync.iter().filter(is_intact).chain(&old.in_sync).filter(|_| scheme.code().is_some());
-    let former = old.in_sync.iter().chain(&old.lapsed).chain(&old.merging).chain(&old.acting);
-    let targets = old.target.iter().filter(|slice| view.up(**slice).is_some());
-    let mut seen = BTreeSet::new();
-    let all = kept.chain(intact).chain(former).chain(targets).copied();
-    let (mut in_sync, mut rest) = (Vec::new(), Vec::new());
-    for slice in all.filter(|slice| may_return(view, *slice) && seen.insert(*slice)) {
-        let before = scheme.count(old, in_sync.iter().copied());
-        let adds = scheme.count(old, in_sync.iter().copied().chain([slice])) > before;
-        if adds && before < scheme.needed() { &mut in_sync } else { &mut rest }.push(slice);
-    }
-    if scheme.count(old, in_sync.iter().copied()) < scheme.needed() {
-        return None;
-    }
-    rest.truncate(MERGING_MAX);
-    let mut new = PgRecord { in_sync, merging: rest, ..begin_hand_over(old) };
-    let knows_deletions = if scheme.code().is_some() {
+    let survivors = Survivors { view, scheme, old, put_back };
+    let mut new = survivors.choose_members()?;
+
+    if scheme.code().is_some() {
         // The former primary's process may live, and stays named. Only what is about to be given up waits for all suppliers.
         new.epoch = Epoch(old.epoch.0 + 2);
-        // What a person accepted earlier does not cover this loss.
-        new.accepted_at = is_accepted.then_some(new.epoch);
-        if !is_accepted {
+        if is_accepted {
+            new.accepted_at = Some(new.epoch);
+        } else {
+            // What a person accepted earlier does not cover this loss.
+            new.accepted_at = None;
             new.merging.retain(|slice| old.merging.contains(slice));
         }
-        let was_complete = |slice: &SliceId| old.in_sync.contains(slice) || old.lapsed.contains(slice);
-        // N members that lack an old object prove its deletion, as long as one of any N is intact.
-        let gone_back = old.in_sync.iter().chain(&old.lapsed).filter(|slice| has_gone_back(slice));
-        new.in_sync.iter().all(was_complete) && gone_back.count() < scheme.needed()
     } else {
-        (new.epoch, new.primary_session, new.acting) = (Epoch(old.epoch.0 + 1), None, old.acting.clone());
-        intact.is_some()
-    };
-    Some(PgRecord { whole_at: old.whole_at.filter(|_| knows_deletions), ..new.after(old) })
+        new.epoch = Epoch(old.epoch.0 + 1);
+        new.primary_session = None;
+        new.acting.clone_from(&old.acting);
+    }
+
+    let whole_at = if survivors.know_deletions(&new.in_sync) { old.whole_at } else { None };
+    Some(PgRecord { whole_at, ..new.after(old) })
+}
+
+/// What is left of a PG's members.
+struct Survivors<'a> {
+    view: &'a View,
+    scheme: Scheme,
+    old: &'a PgRecord,
+    put_back: &'a BTreeSet<SliceId>,
+}
+
+impl Survivors<'_> {
+    fn has_gone_back(&self, slice: SliceId) -> bool {
+        let mut marks = self.view.disks().filter(|disk| disk.gone_back).flat_map(|disk| &disk.slices);
+        self.put_back.contains(&slice) || marks.any(|mark| mark.slice == slice)
+    }
+
+    /// An intact slice has all that was written before it left, so what it lacks from that time was deleted.
+    fn is_intact(&self, slice: SliceId) -> bool {
+        may_return(self.view, slice) && !self.has_gone_back(slice)
+    }
+
+    fn first_intact_lapsed(&self) -> Option<SliceId> {
+        self.old.lapsed.iter().copied().find(|slice| self.is_intact(*slice))
+    }
+
+    /// The slices that the PG could continue with, the most promising first.
+    fn candidates(&self) -> Vec<SliceId> {
+        let old = self.old;
+        let mut candidates: Vec<SliceId> = Vec::new();
+
+        // Shards are no use alone, so those in sync stay, the ones that have not gone back first.
+        if self.scheme.code().is_some() {
+            candidates.extend(old.in_sync.iter().filter(|slice| self.is_intact(**slice)));
+            candidates.extend(&old.in_sync);
+        }
+        candidates.extend(self.first_intact_lapsed());
+        candidates.extend(old.in_sync.iter().chain(&old.lapsed).chain(&old.merging).chain(&old.acting));
+        candidates.extend(old.target.iter().filter(|slice| self.view.up(**slice).is_some()));
+
+        let mut seen = BTreeSet::new();
+        candidates.retain(|slice| may_return(self.view, *slice) && seen.insert(*slice));
+        candidates
+    }
+
+    /// The record with just enough candidates in sync, and the others to be merged. `None` if there are too few.
+    fn choose_members(&self) -> Option<PgRecord> {
+        let Self { scheme, old, .. } = *self;
+        let mut in_sync = Vec::new();
+        let mut merging = Vec::new();
+        for slice in self.candidates() {
+            let positions = scheme.count(old, in_sync.iter().copied());
+            let adds_position = scheme.count(old, in_sync.iter().copied().chain([slice])) > positions;
+            if adds_position && positions < scheme.needed() {
+                in_sync.push(slice);
+            } else {
+                merging.push(slice);
+            }
+        }
+
+        if scheme.count(old, in_sync.iter().copied()) < scheme.needed() {
+            return None;
+        }
+        merging.truncate(MERGING_MAX);
+        Some(PgRecord { in_sync, merging, ..begin_hand_over(old) })
+    }
+
+    /// Whether an old object that the new members in sync lack is known to have been deleted.
+    fn know_deletions(&self, in_sync: &[SliceId]) -> bool {
+        let old = self.old;
+        if self.scheme.code().is_none() {
+            return self.first_intact_lapsed().is_some();
+        }
+
+        // N members that lack an old object prove its deletion, as long as one of any N is intact.
+        let were_complete =
+            in_sync.iter().all(|slice| old.in_sync.contains(slice) || old.lapsed.contains(slice));
+        let gone_back = old.in_sync.iter().chain(&old.lapsed).filter(|slice| self.has_gone_back(**slice));
+        were_complete && gone_back.count() < self.scheme.needed()
+    }
 }
 
 /// The record without copies that were to be merged and have been given up. Such a PG has stopped by then.
 pub fn without_given_up(view: &View, old: &PgRecord) -> Option<PgRecord> {
     let stays = |slice: &SliceId| may_return(view, *slice);
-    (old.primary.is_none() && !old.merging.iter().all(stays))
-        .then(|| PgRecord { merging: old.merging.iter().copied().filter(stays).collect(), ..old.clone() })
+    if old.primary.is_some() || old.merging.iter().all(stays) {
+        return None;
+    }
+
+    let merging = old.merging.iter().copied().filter(stays).collect();
+    Some(PgRecord { merging, ..old.clone() })
 }

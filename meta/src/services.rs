@@ -13,9 +13,7 @@ pub const FIRST_FORMAT: u32 = 1;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Formats {
-    /// Of file systems.
     pub files: u32,
-    /// Of stores.
     pub s3: u32,
 }
 
@@ -28,7 +26,7 @@ impl Default for Formats {
 /// What is wrong with a part of a service, such as NFS.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartFailure {
-    /// It follows "the service on HOST".
+    /// The text that follows "the service on HOST".
     pub sentence: String,
     /// Nobody has asked for this part, so its absence is no fault.
     pub is_optional: bool,
@@ -37,12 +35,12 @@ pub struct PartFailure {
 /// What services say of themselves after release 0.7.0.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
+// RENAME: ServiceDetails
 pub struct Details {
-    /// What it can lead.
     pub formats: Formats,
     /// The address to which NFS is bound, which may be the wildcard.
     pub nfs_bound: Option<IpAddr>,
-    /// The same of S3.
+    /// The address to which S3 is bound, which may be the wildcard.
     pub s3_bound: Option<IpAddr>,
     /// The service address, if it could take that at once: it has a carrier there, and no other machine has the address.
     pub candidate_for: Option<IpAddr>,
@@ -58,7 +56,7 @@ pub struct Details {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "serde_json::Value")]
 pub struct Record {
-    /// What every release says.
+    /// The fields that every release writes.
     #[serde(flatten)]
     pub service: Service,
     /// `None`: its release knows no stores.
@@ -81,6 +79,7 @@ impl TryFrom<serde_json::Value> for Record {
 
 /// What is in use, and is not answered by a service at the service address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+// RENAME: CoverageGaps
 pub struct Gaps {
     /// A file system is exported, and NFS does not listen there.
     pub nfs: bool,
@@ -99,7 +98,8 @@ impl Gaps {
 
 /// Whether a socket that is bound to one address takes connections to another. The wildcard of IPv6 takes both families.
 fn covers(bound: IpAddr, address: IpAddr) -> bool {
-    bound.to_canonical() == address || bound.is_unspecified() && (bound.is_ipv6() || address.is_ipv4())
+    let is_wildcard_for_it = bound.is_unspecified() && (bound.is_ipv6() || address.is_ipv4());
+    bound.to_canonical() == address || is_wildcard_for_it
 }
 
 impl Record {
@@ -131,7 +131,7 @@ impl Record {
         }
     }
 
-    /// The same of S3.
+    /// Like [`Self::has_nfs_at`], for S3.
     pub fn has_s3_at(&self, address: IpAddr) -> bool {
         match &self.details {
             Some(details) => details.s3_bound.is_some_and(|bound| covers(bound, address)),

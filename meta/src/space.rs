@@ -9,41 +9,43 @@ use placement::{Pool, SliceStat};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use wire::{OBJECT_BLOCKS, PgId, PoolId, SliceId};
+use wire::{OBJECT_BLOCKS, PoolId, SliceId};
 
-/// In bytes of images: copies and parity are not counted.
+/// The space of a pool, in bytes of images: copies and parity are not counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, JsonSchema)]
 pub struct PoolSpace {
-    /// What fits in all: the next two together.
+    /// The sum of the used and the available bytes.
     pub capacity_bytes: u64,
-    /// What is written.
+    /// The bytes that are written.
     pub used_bytes: u64,
     /// What can be written besides, if no other pool takes the space first.
     pub available_bytes: u64,
-    /// The sum of its images' sizes.
+    /// The sum of the sizes of the pool's images.
     pub provisioned_bytes: u64,
-    /// By how much that exceeds what fits.
+    /// By how much the provisioned bytes exceed the capacity.
     pub overcommitted_bytes: u64,
 }
 
 impl PoolSpace {
-    /// Of every pool, by the reports of the nodes that are up.
+    /// The space of every pool, by the reports of the nodes that are up.
     pub fn of_all(view: &View, reports: &Reports) -> BTreeMap<PoolId, Self> {
-        let (provisioned, object_bytes) = (view.provisioned(), reports.object_bytes());
-        let of = |pool: &Pool| {
+        let provisioned = view.provisioned();
+        let object_bytes = reports.object_bytes();
+
+        let mut spaces = BTreeMap::new();
+        for pool in view.pools().values() {
             let stats = view.pgs_of_pool(pool.id).filter_map(|(pg, _)| reports.latest(*pg));
             let used_bytes = stats.map(|stat| stat.bytes.unwrap_or(stat.objects * object_bytes)).sum();
             let available_bytes = available(view, pool, reports.slices()).unwrap_or(0);
             let provisioned_bytes = provisioned.get(&pool.id).copied().unwrap_or(0);
-            Self {
-                capacity_bytes: used_bytes + available_bytes,
-                used_bytes,
-                available_bytes,
-                provisioned_bytes,
-                overcommitted_bytes: provisioned_bytes.saturating_sub(used_bytes + available_bytes),
-            }
-        };
-        view.pools().values().map(|pool| (pool.id, of(pool))).collect()
+            let capacity_bytes = used_bytes + available_bytes;
+            let overcommitted_bytes = provisioned_bytes.saturating_sub(capacity_bytes);
+
+            let space =
+                Self { capacity_bytes, used_bytes, available_bytes, provisioned_bytes, overcommitted_bytes };
+            spaces.insert(pool.id, space);
+        }
+        spaces
     }
 }
 
@@ -56,7 +58,7 @@ pub fn available<'a>(
     available_below(view.settings().full_percent, view, pool, slices)
 }
 
-/// The same until it has reached any threshold.
+/// Like [`available`], until the first slice is `percent` full.
 pub fn available_below<'a>(
     percent: u8,
     view: &View,
@@ -66,19 +68,25 @@ pub fn available_below<'a>(
     // A full slice goes on refusing data until it is a percent below the threshold.
     let refusing = view.full();
     let until_full = |(slice, stat): (SliceId, &SliceStat)| {
-        let blocks = |pg: PgId| {
-            let record = &view.pgs().get(&pg).filter(|_| pg.pool == pool.id)?.record;
-            record
-                .target
-                .contains(&slice)
-                .then(|| pool.scheme().blocks(record.positions.get(&slice).copied()))
-        };
         let limit = if refusing.contains(&slice) { 0 } else { stat.size_bytes / 100 * u64::from(percent) };
-        let per_pg = limit
-            .saturating_sub(stat.used_bytes)
-            .saturating_mul(OBJECT_BLOCKS as u64)
-            .checked_div(view.pgs_of_slice(slice).filter_map(blocks).sum())?;
-        Some(per_pg.saturating_mul(pool.pg_count.into()))
+        let free_bytes = limit.saturating_sub(stat.used_bytes);
+        let bytes_per_pg =
+            free_bytes.saturating_mul(OBJECT_BLOCKS as u64).checked_div(blocks_on(view, pool, slice))?;
+        Some(bytes_per_pg.saturating_mul(pool.pg_count.into()))
     };
+
     slices.filter(|(_, stat)| stat.is_open()).filter_map(until_full).min()
+}
+
+/// The blocks that a slice gets when one whole object is written to each PG of a pool.
+fn blocks_on(view: &View, pool: &Pool, slice: SliceId) -> u64 {
+    let mut blocks = 0;
+    for pg in view.pgs_of_slice(slice).filter(|pg| pg.pool == pool.id) {
+        if let Some(entry) = view.pgs().get(&pg)
+            && entry.record.target.contains(&slice)
+        {
+            blocks += pool.scheme().blocks(entry.record.positions.get(&slice).copied());
+        }
+    }
+    blocks
 }

@@ -1,7 +1,7 @@
 //! What a transaction does to pools, nodes, disks, settings and keys. Nothing is taken from the value of a key or of a token.
 
 use super::Deed;
-use super::reading::Reading;
+use super::classifier::Classifier;
 use crate::rates::CAPACITY_HISTORY;
 use crate::restored::LEFT_OUT;
 use crate::txn::Source;
@@ -19,126 +19,169 @@ use wire::access::Policy;
 
 pub(super) const SCRUB: &str = "asked_scrub";
 
-/// Reads the change of one key, and claims what else belongs to it. `None` if it is no known change.
-type Reader<'a, S> = fn(&mut Reading<'a, S>, &str) -> Option<Deed>;
+/// Recognises the change of one key, and claims what else belongs to it. `None` if it is no known change.
+type Rule<'a, S> = fn(&mut Classifier<'a, S>, &str) -> Option<Deed>;
 
 impl Deed {
-    /// Adds the fields of `new` that are not as in `old`.
-    pub(super) fn with_changes(self, old: &impl Serialize, new: &impl Serialize) -> Self {
-        let (Ok(old), Ok(Value::Object(new))) = (serde_json::to_value(old), serde_json::to_value(new)) else {
-            return self;
-        };
-        let changed = new.into_iter().filter(|(name, value)| old.get(name) != Some(value));
-        changed.fold(self, |deed, (name, value)| deed.with(&name, value))
+    /// Adds the fields of `new` that differ from those of `old`.
+    pub(super) fn with_changes(mut self, old: &impl Serialize, new: &impl Serialize) -> Self {
+        let Ok(old) = serde_json::to_value(old) else { return self };
+        let Ok(Value::Object(new)) = serde_json::to_value(new) else { return self };
+
+        for (name, value) in new {
+            if old.get(&name) != Some(&value) {
+                self = self.with(&name, value);
+            }
+        }
+        self
+    }
+
+    /// Adds `new` as a detail if it differs from `old`.
+    pub(super) fn with_changed<T: PartialEq + Serialize>(self, name: &str, old: T, new: T) -> Self {
+        if old == new { self } else { self.with(name, new) }
     }
 }
 
-impl<'a, S: Source> Reading<'a, S> {
-    pub(super) fn cluster(&mut self) {
-        // What includes other changes comes before them.
-        let readers: [(&str, Reader<'a, S>); 18] = [
-            (key::POOLS, Self::pool),
-            (key::NODES, Self::node),
-            (key::JOINED, Self::join),
-            (key::DRAINS, Self::drain),
-            (key::DISKS, Self::disk),
-            (layout::NODES, Self::location),
-            (layout::DISKS, Self::traits),
-            (layout::POOLS, Self::spread),
-            (key::NEW_DISKS, Self::new_disk),
-            (key::PGS, Self::pg),
-            (key::SCRUBS, Self::scrub),
-            (key::SETTINGS, Self::settings),
-            (RESTORED, Self::confirmation),
-            (access::KEYS, Self::key),
-            (key::JOIN_TOKENS, Self::token),
-            (access::SECRET_CHANGE, Self::secret),
-            (access::ACCESS, Self::policy),
-            (files::ADDRESS, Self::service_address),
-        ];
-        for name in self.below(files::SERVICES).into_iter().chain([files::ADDRESS_HOLDER]) {
-            self.claim_leased(name);
-        }
-        // A service writes it every hour.
-        if !self.deletes(CAPACITY_HISTORY) {
-            self.claim(CAPACITY_HISTORY);
-        }
-        self.split();
-        let first = self.deeds.len();
-        for (prefix, reader) in readers {
-            for name in self.below(prefix).into_iter().filter(|name| prefix.ends_with('/') || *name == prefix)
-            {
-                if let Some(deed) = reader(self, name) {
-                    self.deeds.push(deed);
+impl<'a, S: Source> Classifier<'a, S> {
+    /// The rule for each prefix or single key. A change that includes others comes before them.
+    const RULES: [(&'static str, Rule<'a, S>); 18] = [
+        (key::POOLS, Self::classify_pool),
+        (key::NODES, Self::classify_node),
+        (key::JOINED, Self::classify_join),
+        (key::DRAINS, Self::classify_drain),
+        (key::DISKS, Self::classify_disk),
+        (layout::NODES, Self::classify_location),
+        (layout::DISKS, Self::classify_traits),
+        (layout::POOLS, Self::classify_spread),
+        (key::NEW_DISKS, Self::classify_new_disk),
+        (key::PGS, Self::classify_pg),
+        (key::SCRUBS, Self::classify_scrub),
+        (key::SETTINGS, Self::classify_settings),
+        (RESTORED, Self::classify_confirmation),
+        (access::KEYS, Self::classify_key),
+        (key::JOIN_TOKENS, Self::classify_token),
+        (access::SECRET_CHANGE, Self::classify_secret),
+        (access::ACCESS, Self::classify_policy),
+        (files::ADDRESS, Self::classify_service_address),
+    ];
+
+    pub(super) fn classify_cluster(&mut self) {
+        self.claim_service_keys();
+        self.classify_splits();
+
+        let first = self.events.len();
+        for (prefix, rule) in Self::RULES {
+            for name in self.below(prefix) {
+                let applies = prefix.ends_with('/') || name == prefix;
+                if applies && let Some(event) = rule(self, name) {
+                    self.events.push(event);
                     self.claim(name);
                 }
             }
         }
-        if self.deeds.len() > first {
+
+        if self.events.len() > first {
             self.claim(key::GUARD);
             if self.claim(LOSSES) {
-                self.deeds[first].details.insert("loss_accepted".into(), true.into());
+                self.events[first].details.insert("loss_accepted".into(), true.into());
             }
         }
     }
 
-    fn pool(&mut self, name: &str) -> Option<Deed> {
-        let new: Pool = self.put(name)?;
-        let Some(old) = self.before::<Pool>(name) else {
-            self.claim(key::NEXT_ID);
-            self.claim(&key::pool_name(&new.name));
-            let deed = Deed::new("created", "pool", &new.name).with("pg_count", new.pg_count);
-            let copies = new.code.is_none().then_some(new.copies);
-            let deed = deed.with("copies", copies).with("code", new.code.map(|code| code.to_string()));
-            return Some(self.with_spread(deed, &new));
+    /// What services write in normal operation is not administration.
+    fn claim_service_keys(&mut self) {
+        for name in self.below(files::SERVICES) {
+            self.claim_leased(name);
+        }
+        self.claim_leased(files::ADDRESS_HOLDER);
+
+        // A service writes the history every hour.
+        if !self.deletes(CAPACITY_HISTORY) {
+            self.claim(CAPACITY_HISTORY);
+        }
+    }
+
+    fn classify_pool(&mut self, name: &str) -> Option<Deed> {
+        let new: Pool = self.new_value(name)?;
+        match self.old_value::<Pool>(name) {
+            Some(old) => Some(self.classify_pool_change(&old, &new)),
+            None => Some(self.classify_pool_creation(&new)),
+        }
+    }
+
+    fn classify_pool_creation(&mut self, pool: &Pool) -> Deed {
+        self.claim(key::NEXT_ID);
+        self.claim(&key::pool_name(&pool.name));
+
+        let event = Deed::new("created", "pool", &pool.name).with("pg_count", pool.pg_count);
+        let event = match pool.code {
+            Some(code) => event.with("code", code.to_string()),
+            None => event.with("copies", pool.copies),
         };
-        let other_name = (old.name != new.name).then_some(&new.name);
-        if other_name.is_some() {
+        self.add_spread(event, pool)
+    }
+
+    fn classify_pool_change(&mut self, old: &Pool, new: &Pool) -> Deed {
+        let is_renamed = old.name != new.name;
+        if is_renamed {
             self.claim(&key::pool_name(&old.name));
             self.claim(&key::pool_name(&new.name));
         }
-        let action = match other_name {
-            _ if new.removing => "removed",
-            Some(_) => "renamed",
-            None => "changed",
+
+        let action = if new.removing {
+            "removed"
+        } else if is_renamed {
+            "renamed"
+        } else {
+            "changed"
         };
-        let rest = Pool { name: old.name.clone(), removing: old.removing, scrub: old.scrub, ..new.clone() };
-        let changed = |old: u64, new: u64| (old != new).then_some(new);
-        let deed = Deed::new(action, "pool", &old.name).with("to", other_name).with_changes(&old, &rest);
-        let deed = self.with_spread(deed, &new);
-        let deed = deed.with("light_scrub_s", changed(old.scrub.light_secs, new.scrub.light_secs));
-        Some(deed.with("deep_scrub_s", changed(old.scrub.deep_secs, new.scrub.deep_secs)))
+
+        // The name, the removal and the scrub plan are recorded in words of their own.
+        let other_fields =
+            Pool { name: old.name.clone(), removing: old.removing, scrub: old.scrub, ..new.clone() };
+        let event = Deed::new(action, "pool", &old.name)
+            .with_changed("to", &old.name, &new.name)
+            .with_changes(old, &other_fields);
+        self.add_spread(event, new)
+            .with_changed("light_scrub_s", old.scrub.light_secs, new.scrub.light_secs)
+            .with_changed("deep_scrub_s", old.scrub.deep_secs, new.scrub.deep_secs)
     }
 
-    fn split(&mut self) {
+    fn classify_splits(&mut self) {
         for pool in self.pools_named_below(placement::split::SPLITS) {
-            let own = placement::split::split_key(pool.id);
-            if let Some(split) = self.put::<placement::split::Split>(&own) {
-                self.deeds.push(Deed::new("asked_split", "pool", &pool.name).with("pg_count", split.to));
-                self.claim(&own);
-            } else if self.claim_prefix(&own) {
-                self.deeds.push(Deed::new("cancelled_split", "pool", &pool.name));
+            let split_key = placement::split::split_key(pool.id);
+            if let Some(split) = self.new_value::<placement::split::Split>(&split_key) {
+                self.events.push(Deed::new("asked_split", "pool", &pool.name).with("pg_count", split.to));
+                self.claim(&split_key);
+            } else if self.claim_prefix(&split_key) {
+                self.events.push(Deed::new("cancelled_split", "pool", &pool.name));
             }
         }
     }
 
-    pub(super) fn of_node(&self, action: &str, node: NodeId) -> Deed {
-        let host = self.before::<Node>(&key::node(node)).map(|node| node.host);
+    pub(super) fn node_event(&self, action: &str, node: NodeId) -> Deed {
+        let host = self.old_value::<Node>(&key::node(node)).map(|node| node.host);
         Deed::new(action, "node", node).with("host", host)
     }
 
-    fn node(&mut self, name: &str) -> Option<Deed> {
-        let node = key::parse_node(name).filter(|_| self.deletes(name))?;
+    fn classify_node(&mut self, name: &str) -> Option<Deed> {
+        let node = key::parse_node(name)?;
+        if !self.deletes(name) {
+            return None;
+        }
+
         for key in [key::drain(node), key::joined(node), key::out(node), key::LAST_NODE.to_owned()] {
             self.claim(&key);
         }
         self.claim(&layout::node_key(node));
         self.claim_below(&key::new_disks_of(node));
-        Some(self.of_node("removed", node))
+        Some(self.node_event("removed", node))
     }
 
-    fn join(&mut self, name: &str) -> Option<Deed> {
-        let (node, Identity { host, control }) = (key::parse_node(name)?, self.put(name)?);
+    fn classify_join(&mut self, name: &str) -> Option<Deed> {
+        let node = key::parse_node(name)?;
+        let Identity { host, control } = self.new_value(name)?;
+
         self.claim(key::LAST_NODE);
         if let Some(token) = self.below(key::JOIN_TOKENS).into_iter().find(|token| self.existed(token)) {
             self.claim(token);
@@ -146,92 +189,117 @@ impl<'a, S: Source> Reading<'a, S> {
         Some(Deed::new("joined", "node", node).with("host", host).with("address", control))
     }
 
-    fn drain(&mut self, name: &str) -> Option<Deed> {
+    fn classify_drain(&mut self, name: &str) -> Option<Deed> {
         let node = key::parse_node(name)?;
         if self.deletes(name) {
-            return Some(self.of_node("undrained", node));
+            return Some(self.node_event("undrained", node));
         }
-        let drain: Drain = self.put(name)?;
-        Some(self.of_node("drained", node).with("scope", drain.scope).with("downtime_s", drain.downtime_s))
+
+        let drain: Drain = self.new_value(name)?;
+        Some(self.node_event("drained", node).with("scope", drain.scope).with("downtime_s", drain.downtime_s))
     }
 
-    fn disk(&mut self, name: &str) -> Option<Deed> {
-        let (disk, new) = (key::parse_disk(name)?, self.put::<DiskRecord>(name)?);
-        let was_retired = self.before::<DiskRecord>(name).and_then(|old| old.retired);
-        let action = match &new.retired {
-            Some(_) if new.retired != was_retired => "retired",
-            _ if new.may_be_old => "accepted",
-            _ => return None,
+    fn classify_disk(&mut self, name: &str) -> Option<Deed> {
+        let disk = key::parse_disk(name)?;
+        let new: DiskRecord = self.new_value(name)?;
+        let old_retirement = self.old_value::<DiskRecord>(name).and_then(|old| old.retired);
+
+        let action = if new.retired.is_some() && new.retired != old_retirement {
+            "retired"
+        } else if new.may_be_old {
+            "accepted"
+        } else {
+            return None;
         };
-        let disks = self.before::<Node>(&key::node(new.node)).into_iter().flat_map(|node| node.disks);
-        let path = disks.filter(|own| own.uuid == disk).map(|own| own.path).next();
-        let deed = Deed::new(action, "disk", disk).with("node", new.node).with("path", path);
-        Some(deed.with("replaced_by", new.retired.and_then(|retired| retired.replaced_by)))
+
+        let node = self.old_value::<Node>(&key::node(new.node));
+        let listed = node.and_then(|node| node.disks.into_iter().find(|listed| listed.uuid == disk));
+        let event = Deed::new(action, "disk", disk)
+            .with("node", new.node)
+            .with("path", listed.map(|listed| listed.path))
+            .with("replaced_by", new.retired.and_then(|retired| retired.replaced_by));
+        Some(event)
     }
 
-    fn new_disk(&mut self, name: &str) -> Option<Deed> {
+    fn classify_new_disk(&mut self, name: &str) -> Option<Deed> {
         let (node, disk) = name.strip_prefix(key::NEW_DISKS)?.split_once('/')?;
-        let (action, new): (_, NewDisk) =
-            if self.deletes(name) { ("withdrew", self.before(name)?) } else { ("added", self.put(name)?) };
-        let deed = Deed::new(action, "disk", disk).with("node", node.parse::<NodeId>().ok()?);
-        Some(deed.with("path", new.path).with("refused", new.refused))
+        let node: NodeId = node.parse().ok()?;
+
+        let is_withdrawn = self.deletes(name);
+        let action = if is_withdrawn { "withdrew" } else { "added" };
+        let record: NewDisk = if is_withdrawn { self.old_value(name)? } else { self.new_value(name)? };
+        let event = Deed::new(action, "disk", disk).with("node", node);
+        Some(event.with("path", record.path).with("refused", record.refused))
     }
 
-    fn pg(&mut self, name: &str) -> Option<Deed> {
-        let (pg, new) = (key::parse_pg(name)?, self.put::<PgRecord>(name)?);
-        let deed = Deed { pool: Some(self.pool_name(pg.pool)), ..Deed::new("accepted", "pg", pg) };
-        (new.accepted_at == Some(new.epoch)).then_some(deed)
+    fn classify_pg(&mut self, name: &str) -> Option<Deed> {
+        let pg = key::parse_pg(name)?;
+        let new: PgRecord = self.new_value(name)?;
+        if new.accepted_at != Some(new.epoch) {
+            return None;
+        }
+        Some(Deed { pool: Some(self.pool_name(pg.pool)), ..Deed::new("accepted", "pg", pg) })
     }
 
-    fn scrub(&mut self, name: &str) -> Option<Deed> {
-        let (pg, depth) = (key::parse_scrub(name)?, self.put::<ScrubRecord>(name)?.wanted?);
+    fn classify_scrub(&mut self, name: &str) -> Option<Deed> {
+        let pg = key::parse_scrub(name)?;
+        let depth = self.new_value::<ScrubRecord>(name)?.wanted?;
         Some(Deed::new(SCRUB, "pool", self.pool_name(pg.pool)).with("depth", depth))
     }
 
-    fn settings(&mut self, name: &str) -> Option<Deed> {
-        let (old, new): (Settings, Settings) = (self.before(name).unwrap_or_default(), self.put(name)?);
+    fn classify_settings(&mut self, name: &str) -> Option<Deed> {
+        let old: Settings = self.old_value(name).unwrap_or_default();
+        let new: Settings = self.new_value(name)?;
         Some(Deed::new("changed", "settings", "").with_changes(&old, &new))
     }
 
-    fn service_address(&mut self, name: &str) -> Option<Deed> {
-        match self.deletes(name) {
-            true => Some(Deed::new("removed", "service_address", "")),
-            false => Some(Deed::new("changed", "service_address", "").with("to", self.put::<Network>(name)?)),
+    fn classify_service_address(&mut self, name: &str) -> Option<Deed> {
+        if self.deletes(name) {
+            return Some(Deed::new("removed", "service_address", ""));
         }
+
+        let address: Network = self.new_value(name)?;
+        Some(Deed::new("changed", "service_address", "").with("to", address))
     }
 
-    fn confirmation(&mut self, name: &str) -> Option<Deed> {
+    fn classify_confirmation(&mut self, name: &str) -> Option<Deed> {
         if self.deletes(name) {
             self.claim_below(HELD);
             self.claim_below(LEFT_OUT);
             return Some(Deed::new("confirmed", "restore", ""));
         }
-        let (old, new): (Restored, Restored) = (self.before(name)?, self.put(name)?);
-        let slices = new.without.difference(&old.without).count();
-        (slices > 0).then(|| Deed::new("gave_up_missing", "restore", "").with("slices", slices))
+
+        let old: Restored = self.old_value(name)?;
+        let new: Restored = self.new_value(name)?;
+        match new.without.difference(&old.without).count() {
+            0 => None,
+            slices => Some(Deed::new("gave_up_missing", "restore", "").with("slices", slices)),
+        }
     }
 
-    fn key(&mut self, name: &str) -> Option<Deed> {
-        let own = name.strip_prefix(access::KEYS)?;
-        let deed = |action| Deed::new(action, "key", own);
-        self.claim(&access::use_of(own));
+    fn classify_key(&mut self, name: &str) -> Option<Deed> {
+        let key_name = name.strip_prefix(access::KEYS)?;
+        let event = |action| Deed::new(action, "key", key_name);
+        self.claim(&access::use_of(key_name));
         if self.deletes(name) {
-            return Some(deed("removed"));
+            return Some(event("removed"));
         }
-        let new: KeyRecord = self.put(name)?;
-        let Some(old) = self.before::<KeyRecord>(name) else { return Some(deed("created")) };
+
+        let new: KeyRecord = self.new_value(name)?;
+        let Some(old) = self.old_value::<KeyRecord>(name) else { return Some(event("created")) };
         if old.secrets == new.secrets {
-            return Some(deed("set_rights"));
+            return Some(event("set_rights"));
         }
+
         if old.rights != new.rights {
-            self.deeds.push(deed("set_rights"));
+            self.events.push(event("set_rights"));
         }
-        let has_new = new.secrets.iter().any(|secret| !old.secrets.contains(secret));
-        Some(deed(if has_new { "changed" } else { "finished_change" }))
+        let has_new_secret = new.secrets.iter().any(|secret| !old.secrets.contains(secret));
+        Some(event(if has_new_secret { "changed" } else { "finished_change" }))
     }
 
-    fn token(&mut self, name: &str) -> Option<Deed> {
-        let action = match self.put::<Grant>(name) {
+    fn classify_token(&mut self, name: &str) -> Option<Deed> {
+        let action = match self.new_value::<Grant>(name) {
             Some(_) if self.existed(name) => "changed",
             Some(_) => "created",
             None if self.deletes(name) => "removed",
@@ -240,18 +308,21 @@ impl<'a, S: Source> Reading<'a, S> {
         Some(Deed::new(action, "token", ""))
     }
 
-    fn secret(&mut self, name: &str) -> Option<Deed> {
-        let change = self
-            .put::<SecretChange>(name)
-            .filter(|change| change.step == SecretStep::Asked || change.without_missing)?;
-        Some(
-            Deed::new("asked_secret", "access", "")
-                .with("without_missing", change.without_missing.then_some(true)),
-        )
+    fn classify_secret(&mut self, name: &str) -> Option<Deed> {
+        let change: SecretChange = self.new_value(name)?;
+        let event = Deed::new("asked_secret", "access", "");
+        if change.without_missing {
+            Some(event.with("without_missing", true))
+        } else if change.step == SecretStep::Asked {
+            Some(event)
+        } else {
+            None
+        }
     }
 
-    fn policy(&mut self, name: &str) -> Option<Deed> {
-        let (old, new) = (self.before::<Policy>(name), self.put::<Policy>(name)?);
+    fn classify_policy(&mut self, name: &str) -> Option<Deed> {
+        let old: Option<Policy> = self.old_value(name);
+        let new: Policy = self.new_value(name)?;
         Some(Deed::new("changed", "access", "").with_changes(&old, &new))
     }
 }

@@ -1,7 +1,7 @@
 //! What a transaction does to images and their snapshots.
 
 use super::Deed;
-use super::reading::Reading;
+use super::classifier::Classifier;
 use crate::key::{NOTES, SEND_HISTORY, SENDING};
 use crate::note::Note;
 use crate::txn::Source;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use wire::{ImageId, Layer};
 
 /// The keys that begin with an image's number.
-const OF_IMAGES: [&str; 8] = [
+const IMAGE_PREFIXES: [&str; 8] = [
     key::IMAGES,
     key::HOLDS,
     layers::LAYERS,
@@ -25,42 +25,72 @@ const OF_IMAGES: [&str; 8] = [
     SEND_HISTORY,
 ];
 
-impl<S: Source> Reading<'_, S> {
-    pub(super) fn images(&mut self) {
-        let numbers = |prefix: &'static str| {
-            let keys = self.below(prefix).into_iter();
-            keys.filter_map(move |key| key.strip_prefix(prefix)?.split('/').next()?.parse().ok())
-        };
-        let images: BTreeSet<ImageId> = OF_IMAGES.into_iter().flat_map(numbers).collect();
+/// An event of the image that is being classified. `name_events` adds the name later: holds change often, and need no lookup.
+fn image_event(action: &str) -> Deed {
+    Deed::new(action, "image", "")
+}
+
+/// Whether a transaction is a step of a stream's import. Those roll back and take snapshots for their own use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TxnOrigin {
+    StreamImport,
+    Other,
+}
+
+impl<S: Source> Classifier<'_, S> {
+    pub(super) fn classify_images(&mut self) {
+        let images = self.written_images();
         for id in &images {
-            self.finished_move(*id);
+            self.classify_finished_move(*id);
         }
         for id in images {
-            let first = self.deeds.len();
-            let written = self.put::<Image>(&key::image(id));
-            let is_new = written.is_some() && !self.existed(&key::image(id));
-            let is_received = self.stream(id);
-            self.record(id, is_received);
-            self.layers(id);
-            self.snapshots(id);
-            self.options(id);
-            self.hold(id);
-            self.notes(id);
-            self.send_history(id);
-            if self.deeds.len() > first {
-                self.name_deeds(first, id, written.filter(|_| is_new));
-            }
+            self.classify_image(id);
         }
+
         self.claim_each_below(STALLED);
         self.claim_each_below(SENDING);
     }
 
-    /// A staging image that takes the place of its source. To its owner that is one image, which has moved.
-    fn finished_move(&mut self, id: ImageId) {
-        let Some(new) = self.put::<Image>(&key::image(id)) else { return };
-        let Some(old) = self.before::<Image>(&key::image(id)) else { return };
-        let staging = self.before::<ImageOptions>(&key_of(layers::OPTIONS, id)).and_then(|old| old.staging);
-        let Some(source) = staging.and_then(|staging| self.before::<Image>(&key::image(staging.source)))
+    fn written_images(&self) -> BTreeSet<ImageId> {
+        let mut images = BTreeSet::new();
+        for prefix in IMAGE_PREFIXES {
+            for key in self.below(prefix) {
+                let number = key.strip_prefix(prefix).and_then(|rest| rest.split('/').next());
+                if let Some(Ok(id)) = number.map(str::parse) {
+                    images.insert(id);
+                }
+            }
+        }
+        images
+    }
+
+    fn classify_image(&mut self, id: ImageId) {
+        let first = self.events.len();
+        let image_key = key::image(id);
+        let created: Option<Image> = if self.existed(&image_key) { None } else { self.new_value(&image_key) };
+
+        let origin = self.classify_stream_step(id);
+        self.classify_record(id, origin);
+        self.classify_rollback(id);
+        self.classify_flatten(id);
+        self.classify_snapshots(id);
+        self.classify_options(id);
+        self.classify_hold(id);
+        self.classify_notes(id);
+        self.classify_send_history(id);
+
+        if self.events.len() > first {
+            self.name_events(first, id, created);
+        }
+    }
+
+    /// Recognises a staging image that takes the place of its source. To its owner that is one image, which has moved.
+    fn classify_finished_move(&mut self, id: ImageId) {
+        let Some(new) = self.new_value::<Image>(&key::image(id)) else { return };
+        let Some(old) = self.old_value::<Image>(&key::image(id)) else { return };
+        let staging =
+            self.old_value::<ImageOptions>(&key_of(layers::OPTIONS, id)).and_then(|old| old.staging);
+        let Some(source) = staging.and_then(|staging| self.old_value::<Image>(&key::image(staging.source)))
         else {
             return;
         };
@@ -69,335 +99,400 @@ impl<S: Source> Reading<'_, S> {
         }
 
         let pool = self.pool_name(new.pool);
-        let deed = Deed::new("moved", "image", &new.name)
+        let event = Deed::new("moved", "image", &new.name)
             .with("from", self.pool_name(source.pool))
             .with("to", &pool);
-        self.deeds.push(Deed { pool: Some(pool), ..deed });
+        self.events.push(Deed { pool: Some(pool), ..event });
 
         for image in [source, old] {
             self.claim(&key::image_name(&image.name));
-            for prefix in OF_IMAGES.into_iter().chain([layers::SNAPSHOT_NAMES]) {
+            for prefix in IMAGE_PREFIXES.into_iter().chain([layers::SNAPSHOT_NAMES]) {
                 self.claim_below(&key_of(prefix, image.id));
             }
         }
     }
 
     /// Recording a run is routine. Forgetting runs takes a warning away.
-    fn send_history(&mut self, id: ImageId) {
+    fn classify_send_history(&mut self, id: ImageId) {
         let name = key_of(SEND_HISTORY, id);
         if self.deletes(&name) {
-            self.did("forgot_sends", |deed| deed);
+            self.events.push(image_event("forgot_sends"));
         }
         self.claim(&name);
     }
 
-    /// Single keys are routine. To delete all of them is not.
+    /// Changes of single keys are routine. The deletion of the whole prefix is not, and stays unclaimed.
     fn claim_each_below(&mut self, prefix: &str) {
         for key in self.below(prefix) {
             self.claim(key);
         }
     }
 
-    /// Notes a deed to the image that is being read. It gets its name later: holds come by often, and need none.
-    fn did(&mut self, action: &str, details: impl FnOnce(Deed) -> Deed) {
-        self.deeds.push(details(Deed::new(action, "image", "")));
-    }
+    /// Gives the events from index `first` on the name and the pool of their image.
+    fn name_events(&mut self, first: usize, id: ImageId, created: Option<Image>) {
+        let name = match &created {
+            Some(image) => image.name.clone(),
+            None => self.image_name(id),
+        };
+        let image = created.or_else(|| self.old_value(&key::image(id)));
+        let pool = image.map(|image| self.pool_name(image.pool));
 
-    fn name_deeds(&mut self, first: usize, id: ImageId, new: Option<Image>) {
-        let name = new.as_ref().map_or_else(|| self.image_name(id), |image| image.name.clone());
-        let pool = new.or_else(|| self.before(&key::image(id))).map(|image| self.pool_name(image.pool));
-        for deed in self.deeds.iter_mut().skip(first) {
-            deed.name.insert_str(0, &name);
-            deed.pool.clone_from(&pool);
+        for event in self.events.iter_mut().skip(first) {
+            event.name.insert_str(0, &name);
+            event.pool.clone_from(&pool);
         }
     }
 
-    /// In the trash, that which it had.
+    /// An image's name before the transaction. One in the trash goes by the name that it had.
     fn image_name(&self, id: ImageId) -> String {
-        let trashed = || self.before::<ImageOptions>(&key_of(layers::OPTIONS, id))?.trashed;
-        match self.before::<Image>(&key::image(id)) {
-            Some(image) if image.state() == ImageState::Trashed => {
-                trashed().map_or(image.name, |was| was.name)
-            }
-            Some(image) => image.name,
-            None => format!("number {id}"),
+        let Some(image) = self.old_value::<Image>(&key::image(id)) else { return format!("number {id}") };
+        if image.state() == ImageState::Trashed
+            && let Some(options) = self.old_value::<ImageOptions>(&key_of(layers::OPTIONS, id))
+            && let Some(trashed) = options.trashed
+        {
+            return trashed.name;
         }
+        image.name
     }
 
     fn snapshot_name(&self, id: ImageId, layer: Layer) -> String {
-        let snapshot = self.before::<Snapshot>(&layers::snapshot_key(id, layer));
+        let snapshot = self.old_value::<Snapshot>(&layers::snapshot_key(id, layer));
         snapshot.map_or_else(|| format!("number {layer}"), |snapshot| snapshot.name)
     }
 
-    /// A step of a stream's import, if it is one. These roll back and take snapshots for their own use.
-    fn stream(&mut self, id: ImageId) -> bool {
-        let options = key_of(layers::OPTIONS, id);
-        let Some(new) = self.put::<ImageOptions>(&options) else { return false };
-        let old = self.before::<ImageOptions>(&options).and_then(|old| old.receiving);
-        if old == new.receiving && !self.is_importing(id) || !self.existed(&key::image(id)) {
-            return false;
+    fn classify_stream_step(&mut self, id: ImageId) -> TxnOrigin {
+        let options_key = key_of(layers::OPTIONS, id);
+        let Some(options) = self.new_value::<ImageOptions>(&options_key) else { return TxnOrigin::Other };
+        let old_claim = self.old_value::<ImageOptions>(&options_key).and_then(|old| old.receiving);
+        let is_step = old_claim != options.receiving || self.is_importing(id);
+        if !is_step || !self.existed(&key::image(id)) {
+            return TxnOrigin::Other;
         }
-        let [old, new] =
-            [old, new.receiving].map(|record| record.map_or(Stage::Whole, |record| record.stage));
-        let record = key_of(layers::LAYERS, id);
-        let goes_back = self.rolls_back_to(id).is_some();
+
+        let old_stage = old_claim.map_or(Stage::Whole, |claim| claim.stage);
+        let new_stage = options.receiving.map_or(Stage::Whole, |claim| claim.stage);
+        let drops_parked = matches!(old_stage, Stage::Parked(_)) && new_stage != old_stage;
         if self.claim(&key::generation(id)) {
-            self.did("began_import", |deed| deed);
-        } else if goes_back || matches!(old, Stage::Parked(_)) && new != old {
-            self.did("undid_import", |deed| deed);
+            self.events.push(image_event("began_import"));
+        } else if self.rolls_back_to(id).is_some() || drops_parked {
+            self.events.push(image_event("undid_import"));
         }
-        self.claim(&record);
+
+        self.claim(&key_of(layers::LAYERS, id));
         self.claim(&key::hold(id));
-        true
+        TxnOrigin::StreamImport
     }
 
     fn is_importing(&self, id: ImageId) -> bool {
-        self.before::<Image>(&key::image(id)).is_some_and(|image| image.importing)
+        self.old_value::<Image>(&key::image(id)).is_some_and(|image| image.importing)
     }
 
-    /// The image's own record.
-    fn record(&mut self, id: ImageId, is_received: bool) {
-        let name = key::image(id);
-        if self.deletes(&name) {
-            return self.removal(id);
+    /// Classifies the change of the image's own record.
+    fn classify_record(&mut self, id: ImageId, origin: TxnOrigin) {
+        let image_key = key::image(id);
+        if self.deletes(&image_key) {
+            self.classify_removal(id);
+            return;
         }
-        let Some(new) = self.put::<Image>(&name) else { return };
-        let Some(old) = self.before::<Image>(&name) else { return self.creation(id, &new) };
-        let (first, size) = (self.deeds.len(), new.disk_bytes());
-        let trashed =
-            self.put::<ImageOptions>(&key_of(layers::OPTIONS, id)).and_then(|options| options.trashed);
-        let is_rolled_back = self.rolls_back_to(id).is_some();
-        match (old.state(), new.state()) {
+
+        let Some(new) = self.new_value::<Image>(&image_key) else { return };
+        match self.old_value::<Image>(&image_key) {
+            Some(old) => self.classify_update(id, &old, &new, origin),
+            None => self.classify_creation(id, &new),
+        }
+    }
+
+    fn classify_update(&mut self, id: ImageId, old: &Image, new: &Image, origin: TxnOrigin) {
+        let size = new.disk_bytes();
+        let transition = match (old.state(), new.state()) {
             (ImageState::Ready, ImageState::Trashed) => {
-                self.did("trashed", |deed| {
-                    deed.with("expires_ms", trashed.and_then(|trashed| trashed.expires_ms))
-                });
+                let options = self.new_value::<ImageOptions>(&key_of(layers::OPTIONS, id));
+                let expires_ms = options.and_then(|options| options.trashed?.expires_ms);
+                Some(image_event("trashed").with("expires_ms", expires_ms))
             }
             (ImageState::Trashed, ImageState::Ready) => {
-                let other = (new.name != self.image_name(id)).then_some(&new.name);
-                self.did("restored", |deed| deed.with("to", other));
+                Some(image_event("restored").with_changed("to", &self.image_name(id), &new.name))
             }
-            (ImageState::Ready, ImageState::Removing) => self.did("began_removal", |deed| deed),
+            (ImageState::Ready, ImageState::Removing) => Some(image_event("began_removal")),
             (ImageState::Importing, ImageState::Ready) | (ImageState::Ready, ImageState::Importing)
-                if is_received => {}
-            (ImageState::Importing, ImageState::Ready) => {
-                self.did("imported", |deed| deed.with("size_bytes", size))
+                if origin == TxnOrigin::StreamImport =>
+            {
+                None
             }
+            (ImageState::Importing, ImageState::Ready) => {
+                Some(image_event("imported").with("size_bytes", size))
+            }
+            // No command makes this transition, so the record stays unclaimed.
             (from, to) if from != to => return,
-            _ => {}
+            _ => None,
+        };
+
+        if let Some(event) = transition {
+            self.events.push(event);
+        } else if old.name != new.name {
+            self.events.push(image_event("renamed").with("to", &new.name));
         }
-        if old.name != new.name && self.deeds.len() == first {
-            self.did("renamed", |deed| deed.with("to", &new.name));
-        }
-        if size != old.disk_bytes() && !old.importing && !is_rolled_back {
-            self.did("resized", |deed| deed.with("from_bytes", old.disk_bytes()).with("to_bytes", size));
+        if size != old.disk_bytes() && !old.importing && self.rolls_back_to(id).is_none() {
+            let event = image_event("resized").with("from_bytes", old.disk_bytes()).with("to_bytes", size);
+            self.events.push(event);
             self.claim(&key::generation(id));
         }
         if old.limits != new.limits {
-            self.did("limited", |deed| deed.with_changes(&(), &new.limits));
+            self.events.push(image_event("limited").with_changes(&(), &new.limits));
         }
+
         if old.name != new.name {
             self.claim(&key::image_name(&old.name));
             self.claim(&key::image_name(&new.name));
         }
-        if (old.id, old.pool, old.created_ms, old.damaged) == (new.id, new.pool, new.created_ms, new.damaged)
-        {
-            self.claim(&name);
+        let keeps_fixed_fields = old.id == new.id
+            && old.pool == new.pool
+            && old.created_ms == new.created_ms
+            && old.damaged == new.damaged;
+        if keeps_fixed_fields {
+            self.claim(&key::image(id));
         }
     }
 
-    fn creation(&mut self, id: ImageId, image: &Image) {
-        let record = key_of(layers::LAYERS, id);
-        let parent = self.put::<Layers>(&record).and_then(|record| record.parent);
-        let from = parent
-            .map(|of| format!("{}@{}", self.image_name(of.image), self.snapshot_name(of.image, of.layer)));
-        let action = match from {
-            Some(_) => "cloned",
-            None if image.importing => "began_import",
-            None => "created",
+    fn classify_creation(&mut self, id: ImageId, image: &Image) {
+        let layers_key = key_of(layers::LAYERS, id);
+        let mut event = match self.new_value::<Layers>(&layers_key).and_then(|record| record.parent) {
+            Some(parent) => {
+                let parent_name = self.image_name(parent.image);
+                let snapshot_name = self.snapshot_name(parent.image, parent.layer);
+                image_event("cloned").with("from", format!("{parent_name}@{snapshot_name}"))
+            }
+            None if image.importing => image_event("began_import"),
+            None => image_event("created"),
         };
-        self.did(action, |deed| deed.with("from", from).with("size_bytes", size_of(image)));
-        for key in [key::image(id), key::image_name(&image.name), key::NEXT_ID.to_owned(), record] {
+        // All volumes have the same size, so it would say nothing.
+        if !files::is_volume(&image.name) {
+            event = event.with("size_bytes", image.disk_bytes());
+        }
+        self.events.push(event);
+
+        for key in [key::image(id), key::image_name(&image.name), key::NEXT_ID.to_owned(), layers_key] {
             self.claim(&key);
         }
     }
 
-    fn removal(&mut self, id: ImageId) {
-        let image = self.before::<Image>(&key::image(id));
-        let snapshots = self.before::<Layers>(&key_of(layers::LAYERS, id)).map(|record| record.snapshots);
+    fn classify_removal(&mut self, id: ImageId) {
+        let image = self.old_value::<Image>(&key::image(id));
+        let snapshots = self.old_value::<Layers>(&key_of(layers::LAYERS, id)).map(|record| record.snapshots);
         let in_trash = image.as_ref().is_some_and(|image| image.state() == ImageState::Trashed);
-        self.did(if in_trash { "purged" } else { "removed" }, |deed| {
-            deed.with("snapshots", snapshots.filter(|count| *count > 0))
-        });
-        OF_IMAGES.into_iter().for_each(|prefix| self.claim_below(&key_of(prefix, id)));
+        let action = if in_trash { "purged" } else { "removed" };
+        self.events.push(image_event(action).with("snapshots", snapshots.filter(|count| *count > 0)));
+
+        for prefix in IMAGE_PREFIXES {
+            self.claim_below(&key_of(prefix, id));
+        }
         if let Some(image) = image {
             self.claim(&key::image_name(&image.name));
         }
     }
 
-    /// A rollback ends the head's last gap with a new layer.
+    /// The snapshot that the image is rolled back to, if any. A rollback ends the head's last gap with a new layer.
     fn rolls_back_to(&self, id: ImageId) -> Option<Layer> {
-        let name = key_of(layers::LAYERS, id);
-        let head = self.put::<Layers>(&name)?.head;
+        let layers_key = key_of(layers::LAYERS, id);
+        let head = self.new_value::<Layers>(&layers_key)?.head;
         let (snapshot, next) = *head.gaps.last()?;
-        (next == head.layer && self.before::<Layers>(&name).is_none_or(|old| old.head != head))
-            .then_some(snapshot)
+
+        let is_rollback =
+            next == head.layer && self.old_value::<Layers>(&layers_key).is_none_or(|old| old.head != head);
+        is_rollback.then_some(snapshot)
     }
 
-    /// Rollbacks and flattening.
-    fn layers(&mut self, id: ImageId) {
-        let (name, progress) = (key_of(layers::LAYERS, id), key_of(layers::FLATTENING, id));
-        if let Some(layer) = self.rolls_back_to(id) {
-            let (to, is_held) = (self.snapshot_name(id, layer), self.existed(&key::holder_alive(id)));
-            self.did("rolled_back", |deed| deed.with("to", to).with("in_use", is_held.then_some(true)));
-            for key in [name.clone(), key::generation(id), key::hold(id)] {
-                self.claim(&key);
+    fn classify_rollback(&mut self, id: ImageId) {
+        let Some(layer) = self.rolls_back_to(id) else { return };
+        let mut event = image_event("rolled_back").with("to", self.snapshot_name(id, layer));
+        if self.existed(&key::holder_alive(id)) {
+            event = event.with("in_use", true);
+        }
+        self.events.push(event);
+
+        for key in [key_of(layers::LAYERS, id), key::generation(id), key::hold(id)] {
+            self.claim(&key);
+        }
+    }
+
+    /// The start and the cancellation of flattening are recorded. Its progress and its end are routine.
+    fn classify_flatten(&mut self, id: ImageId) {
+        let layers_key = key_of(layers::LAYERS, id);
+        let progress_key = key_of(layers::FLATTENING, id);
+        let was_flattening = self.existed(&progress_key);
+
+        if !was_flattening && self.new_value::<u64>(&progress_key).is_some() {
+            self.events.push(image_event("began_flatten"));
+        } else if was_flattening && self.deletes(&progress_key) {
+            let flattened = self.old_value::<Layers>(&layers_key).map(|old| Layers { parent: None, ..old });
+            if flattened.is_some() && flattened == self.new_value(&layers_key) {
+                self.claim(&layers_key);
+            } else {
+                self.events.push(image_event("cancelled_flatten"));
             }
         }
-        match (self.existed(&progress), self.deletes(&progress)) {
-            (false, false) if self.put::<u64>(&progress).is_some() => self.did("began_flatten", |deed| deed),
-            (true, true) => match (self.before::<Layers>(&name), self.put::<Layers>(&name)) {
-                (Some(old), Some(new)) if new == (Layers { parent: None, ..old.clone() }) => {
-                    self.claim(&name);
-                }
-                _ => self.did("cancelled_flatten", |deed| deed),
-            },
-            _ => {}
-        }
-        self.claim(&progress);
+        self.claim(&progress_key);
     }
 
-    fn snapshots(&mut self, id: ImageId) {
+    fn classify_snapshots(&mut self, id: ImageId) {
         for key in self.below(&key_of(layers::SNAPSHOTS, id)) {
-            let Some(new) = self.put::<Snapshot>(key) else { continue };
-            let old = self.before::<Snapshot>(key);
-            let name = &old.as_ref().unwrap_or(&new).name;
-            let deed = |action| Deed::new(action, "snapshot", format!("@{name}"));
-            // What an import sets aside has a slash in its name.
-            let is_temporary = |snapshot: &Snapshot| snapshot.temporary || snapshot.name.contains('/');
-            let deed = match &old {
-                _ if is_temporary(&new) && old.as_ref().is_none_or(is_temporary) => None,
-                None if new.origin.is_some() => Some(deed("received")),
-                None => Some(deed("created").with("sent_to", &new.sent_to)),
-                Some(old) if old.lineage != new.lineage || old.disk_bytes != new.disk_bytes => continue,
-                Some(_) if new.hidden => Some(deed("removed")),
-                Some(old) if old.name != new.name => Some(deed("renamed").with("to", &new.name)),
-                Some(old) if *old != (Snapshot { protected: old.protected, ..new.clone() }) => continue,
-                Some(_) => Some(deed(if new.protected { "protected" } else { "unprotected" })),
-            };
-            self.deeds.extend(deed);
-            self.claim(key);
-            self.claim(&layers::snapshot_name_key(id, name));
-            self.claim(&layers::snapshot_name_key(id, &new.name));
-            if old.is_none() {
-                self.claim(&key_of(layers::LAYERS, id));
-            }
+            self.classify_snapshot(id, key);
         }
-        // Names that an import has given and taken back in one step.
-        let names = self.below(&key_of(layers::SNAPSHOT_NAMES, id)).into_iter();
-        for key in names.filter(|key| self.deletes(key) && !self.existed(key)).collect::<Vec<_>>() {
-            self.claim(key);
-        }
-    }
 
-    /// Labels are recorded by their names only.
-    fn options(&mut self, id: ImageId) {
-        let name = key_of(layers::OPTIONS, id);
-        let Some(new) = self.put::<ImageOptions>(&name) else { return };
-        let old: ImageOptions = self.before(&name).unwrap_or_default();
-        if old.labels != new.labels {
-            let set = new.labels.iter().filter(|(label, value)| old.labels.get(*label) != Some(value));
-            let unset = old.labels.keys().filter(|label| !new.labels.contains_key(*label));
-            let (set, unset) = (list(set.map(|(label, _)| label.clone())), list(unset.cloned()));
-            self.did("labelled", |deed| deed.with("set", set).with("unset", unset));
-        }
-        if (&old.schedule, old.at_s) != (&new.schedule, new.at_s) {
-            let keep = list(new.schedule.iter().map(|(period_s, count)| format!("{period_s}s={count}")));
-            let action = if keep.is_some() { "scheduled" } else { "unscheduled" };
-            self.did(action, |deed| deed.with("keep", keep).with("at_s", new.at_s));
-        }
-        self.volume(&old.fs, &new.fs);
-        // It guards the ports.
-        if self.put::<Value>(key::NEXT_ID) == self.before(key::NEXT_ID) {
-            self.claim(key::NEXT_ID);
-        }
-        // A date of expiry changes only together with the image's name.
-        let moves = self.deeds.iter().any(|deed| matches!(deed.action.as_str(), "trashed" | "restored"));
-        if old.trashed == new.trashed || moves {
-            self.claim(&name);
-        }
-    }
-
-    fn volume(&mut self, old: &FsOptions, new: &FsOptions) {
-        if (old.quota_bytes, old.quota_files) != (new.quota_bytes, new.quota_files) {
-            self.did("set_quota", |deed| {
-                deed.with("quota_bytes", new.quota_bytes).with("files", new.quota_files)
-            });
-        }
-        for export in new.exports.iter().filter(|export| !old.exports.contains(export)) {
-            self.did("exported", |deed| {
-                deed.with("to", export.to).with_changes(&Export::to(export.to), export)
-            });
-        }
-        let ended = old.exports.iter().filter(|old| new.exports.iter().all(|new| new.to != old.to));
-        if let Some(networks) = list(ended.map(|export| export.to.to_string())) {
-            self.did("unexported", |deed| deed.with("from", networks));
-        }
-        if old.port != new.port {
-            self.did("set_port", |deed| deed.with("to", new.port.map_or("none".into(), Value::from)));
-        }
-        if old.domains != new.domains {
-            self.did("set_domains", |deed| {
-                deed.with("to", list(new.domains.iter().cloned()).unwrap_or("none".into()))
-            });
-        }
-        if old.keep_deleted_s != new.keep_deleted_s {
-            self.did("changed", |deed| {
-                deed.with("keep_deleted_s", new.keep_deleted_s.unwrap_or(files::KEEP_DELETED_S))
-            });
-        }
-        if old.stopped != new.stopped {
-            self.did(if new.stopped { "stopped" } else { "started" }, |deed| deed);
-        }
-    }
-
-    fn notes(&mut self, id: ImageId) {
-        let prefix = key_of(NOTES, id) + "/";
-        for key in self.below(&prefix) {
-            let note = key.strip_prefix(&prefix).and_then(|json| serde_json::from_str::<Note>(json).ok());
-            if let Some(Note(act, details)) = note.filter(|_| self.deletes(key)) {
-                self.did(crate::restored::text(&act).trim_matches('"'), |deed| Deed { details, ..deed });
+        // An import may give a name and take it back in one step.
+        for key in self.below(&key_of(layers::SNAPSHOT_NAMES, id)) {
+            if self.deletes(key) && !self.existed(key) {
                 self.claim(key);
             }
         }
     }
 
-    fn hold(&mut self, id: ImageId) {
-        let (name, alive, successor) = (key::hold(id), key::holder_alive(id), key::successor(id));
-        if let Some(new) = self.put::<Hold>(&name) {
-            let holder = self.existed(&alive).then(|| self.before::<Hold>(&name)).flatten();
-            let migrates = self.claim(&successor);
-            if let Some(old) = holder.filter(|old| !old.free && old.program.host != new.program.host) {
-                self.did("took_over", |deed| {
-                    deed.with("from_host", old.program.host).with("migration", migrates.then_some(true))
-                });
-            }
-            self.claim(&format!("{name}/was"));
-            self.claim(&name);
-        } else if let Some(next) = self.put::<Successor>(&successor) {
-            self.did("admitted", |deed| deed.with("host", next.host).with("until_ms", next.until_ms));
-            self.claim(&successor);
+    /// A change that no command makes stays unclaimed.
+    fn classify_snapshot(&mut self, id: ImageId, key: &str) {
+        let Some(new) = self.new_value::<Snapshot>(key) else { return };
+        let old = self.old_value::<Snapshot>(key);
+        let name = &old.as_ref().unwrap_or(&new).name;
+
+        let is_routine = is_temporary(&new) && old.as_ref().is_none_or(is_temporary);
+        if !is_routine {
+            let snapshot_event = |action| Deed::new(action, "snapshot", format!("@{name}"));
+            let event = match &old {
+                None if new.origin.is_some() => snapshot_event("received"),
+                None => snapshot_event("created").with("sent_to", &new.sent_to),
+                Some(old) if old.lineage != new.lineage || old.disk_bytes != new.disk_bytes => return,
+                Some(_) if new.hidden => snapshot_event("removed"),
+                Some(old) if old.name != new.name => snapshot_event("renamed").with("to", &new.name),
+                Some(old) if *old != (Snapshot { protected: old.protected, ..new.clone() }) => return,
+                Some(_) if new.protected => snapshot_event("protected"),
+                Some(_) => snapshot_event("unprotected"),
+            };
+            self.events.push(event);
         }
-        self.claim(&alive);
+
+        self.claim(key);
+        self.claim(&layers::snapshot_name_key(id, name));
+        self.claim(&layers::snapshot_name_key(id, &new.name));
+        if old.is_none() {
+            self.claim(&key_of(layers::LAYERS, id));
+        }
+    }
+
+    fn classify_options(&mut self, id: ImageId) {
+        let options_key = key_of(layers::OPTIONS, id);
+        let Some(new) = self.new_value::<ImageOptions>(&options_key) else { return };
+        let old: ImageOptions = self.old_value(&options_key).unwrap_or_default();
+
+        // Labels are recorded by their names only.
+        if old.labels != new.labels {
+            let set = new.labels.keys().filter(|label| old.labels.get(*label) != new.labels.get(*label));
+            let unset = old.labels.keys().filter(|label| !new.labels.contains_key(*label));
+            let event = image_event("labelled")
+                .with("set", comma_separated(set.cloned()))
+                .with("unset", comma_separated(unset.cloned()));
+            self.events.push(event);
+        }
+        if old.schedule != new.schedule || old.at_s != new.at_s {
+            let keep =
+                comma_separated(new.schedule.iter().map(|(period_s, count)| format!("{period_s}s={count}")));
+            let action = if keep.is_some() { "scheduled" } else { "unscheduled" };
+            self.events.push(image_event(action).with("keep", keep).with("at_s", new.at_s));
+        }
+        self.classify_volume_options(&old.fs, &new.fs);
+
+        // A transaction that gives out a port writes this key back unchanged, as a guard.
+        if self.new_value::<Value>(key::NEXT_ID) == self.old_value(key::NEXT_ID) {
+            self.claim(key::NEXT_ID);
+        }
+
+        // A date of expiry changes only together with the image's name.
+        let enters_or_leaves_trash =
+            self.events.iter().any(|event| matches!(event.action.as_str(), "trashed" | "restored"));
+        if old.trashed == new.trashed || enters_or_leaves_trash {
+            self.claim(&options_key);
+        }
+    }
+
+    fn classify_volume_options(&mut self, old: &FsOptions, new: &FsOptions) {
+        if old.quota_bytes != new.quota_bytes || old.quota_files != new.quota_files {
+            let event =
+                image_event("set_quota").with("quota_bytes", new.quota_bytes).with("files", new.quota_files);
+            self.events.push(event);
+        }
+
+        for export in new.exports.iter().filter(|export| !old.exports.contains(export)) {
+            let defaults = Export::to(export.to);
+            self.events.push(image_event("exported").with("to", export.to).with_changes(&defaults, export));
+        }
+        let ended = old.exports.iter().filter(|export| new.exports.iter().all(|kept| kept.to != export.to));
+        if let Some(networks) = comma_separated(ended.map(|export| export.to.to_string())) {
+            self.events.push(image_event("unexported").with("from", networks));
+        }
+
+        if old.port != new.port {
+            let port = new.port.map_or("none".into(), Value::from);
+            self.events.push(image_event("set_port").with("to", port));
+        }
+        if old.domains != new.domains {
+            let domains = comma_separated(new.domains.iter().cloned()).unwrap_or("none".into());
+            self.events.push(image_event("set_domains").with("to", domains));
+        }
+        if old.keep_deleted_s != new.keep_deleted_s {
+            let keep_deleted_s = new.keep_deleted_s.unwrap_or(files::KEEP_DELETED_S);
+            self.events.push(image_event("changed").with("keep_deleted_s", keep_deleted_s));
+        }
+        if old.stopped != new.stopped {
+            self.events.push(image_event(if new.stopped { "stopped" } else { "started" }));
+        }
+    }
+
+    fn classify_notes(&mut self, id: ImageId) {
+        let prefix = key_of(NOTES, id) + "/";
+        for key in self.below(&prefix) {
+            if self.deletes(key)
+                && let Some(json) = key.strip_prefix(&prefix)
+                && let Ok(Note(action, details)) = serde_json::from_str(json)
+            {
+                let quoted_action = crate::restored::text(&action);
+                self.events.push(Deed { details, ..image_event(quoted_action.trim_matches('"')) });
+                self.claim(key);
+            }
+        }
+    }
+
+    /// Holds are routine, unless the image is taken from a live holder on another host, or a successor is admitted.
+    fn classify_hold(&mut self, id: ImageId) {
+        let hold_key = key::hold(id);
+        let alive_key = key::holder_alive(id);
+        let successor_key = key::successor(id);
+
+        if let Some(new) = self.new_value::<Hold>(&hold_key) {
+            let is_migration = self.claim(&successor_key);
+            if self.existed(&alive_key)
+                && let Some(old) = self.old_value::<Hold>(&hold_key)
+                && !old.free
+                && old.program.host != new.program.host
+            {
+                let event = image_event("took_over").with("from_host", old.program.host);
+                self.events.push(event.with("migration", is_migration.then_some(true)));
+            }
+            self.claim(&format!("{hold_key}/was"));
+            self.claim(&hold_key);
+        } else if let Some(Successor { host, until_ms, .. }) = self.new_value(&successor_key) {
+            self.events.push(image_event("admitted").with("host", host).with("until_ms", until_ms));
+            self.claim(&successor_key);
+        }
+
+        self.claim(&alive_key);
         self.claim_leased(&files::leader_key(id));
     }
 }
 
-/// That of a volume says nothing.
-fn size_of(image: &Image) -> Option<u64> {
-    (!files::is_volume(&image.name)).then(|| image.disk_bytes())
+/// Whether a command keeps this snapshot for its own use. What an import sets aside has a slash in its name.
+fn is_temporary(snapshot: &Snapshot) -> bool {
+    snapshot.temporary || snapshot.name.contains('/')
 }
 
-fn list(words: impl Iterator<Item = String>) -> Option<String> {
-    words.reduce(|all, word| all + "," + &word)
+/// `None` if there are no words.
+fn comma_separated(words: impl Iterator<Item = String>) -> Option<String> {
+    words.reduce(|list, word| list + "," + &word)
 }

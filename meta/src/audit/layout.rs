@@ -1,7 +1,7 @@
 //! What a transaction does to racks, classes and weights.
 
 use super::Deed;
-use super::reading::Reading;
+use super::classifier::Classifier;
 use crate::txn::Source;
 use crate::txn::layout::factor;
 use placement::layout::{self, DiskTraits, Level, Location, Spread, Weight};
@@ -9,49 +9,58 @@ use placement::{Pool, key};
 
 /// What is recorded of a value that has changed; an empty text if it is gone.
 fn changed(old: Option<&String>, new: Option<&String>) -> Option<String> {
-    (old != new).then(|| new.cloned().unwrap_or_default())
+    if old == new { None } else { Some(new.cloned().unwrap_or_default()) }
 }
 
-impl<S: Source> Reading<'_, S> {
-    pub(super) fn location(&mut self, name: &str) -> Option<Deed> {
-        let old: Location = self.before(name).unwrap_or_default();
-        let new: Location = if self.deletes(name) { Location::new() } else { self.put(name)? };
-        let deed = self.of_node("changed", key::parse_node(name)?);
-        let with =
-            |deed: Deed, level: Level| deed.with(level.word(), changed(old.get(&level), new.get(&level)));
-        Some(Level::ALL.into_iter().fold(deed, with))
+impl<S: Source> Classifier<'_, S> {
+    pub(super) fn classify_location(&mut self, name: &str) -> Option<Deed> {
+        let old: Location = self.old_value(name).unwrap_or_default();
+        let new: Location = if self.deletes(name) { Location::new() } else { self.new_value(name)? };
+
+        let mut event = self.node_event("changed", key::parse_node(name)?);
+        for level in Level::ALL {
+            event = event.with(level.word(), changed(old.get(&level), new.get(&level)));
+        }
+        Some(event)
     }
 
-    pub(super) fn traits(&mut self, name: &str) -> Option<Deed> {
-        let (old, new): (DiskTraits, DiskTraits) = (self.before(name).unwrap_or_default(), self.put(name)?);
+    pub(super) fn classify_traits(&mut self, name: &str) -> Option<Deed> {
+        let old: DiskTraits = self.old_value(name).unwrap_or_default();
+        let new: DiskTraits = self.new_value(name)?;
+
         let action = match (old.weight == Weight::NONE, new.weight == Weight::NONE) {
             (false, true) => "drained",
             (true, false) => "undrained",
             _ => "changed",
         };
-        let deed = Deed::new(action, "disk", name.strip_prefix(layout::DISKS)?);
-        let deed = deed.with("class", changed(old.class.as_ref(), new.class.as_ref()));
-        Some(deed.with("weight", (old.weight != new.weight).then(|| factor(new.weight))))
+        let event = Deed::new(action, "disk", name.strip_prefix(layout::DISKS)?)
+            .with("class", changed(old.class.as_ref(), new.class.as_ref()))
+            .with_changed("weight", factor(old.weight), factor(new.weight));
+        Some(event)
     }
 
     /// Adds what the transaction does to a pool's spread.
-    pub(super) fn with_spread(&mut self, deed: Deed, pool: &Pool) -> Deed {
-        let name = layout::pool_key(pool.id);
-        let Some(new) = self.put::<Spread>(&name) else { return deed };
-        let old: Spread = self.before(&name).unwrap_or_default();
-        self.claim(&name);
-        let (domain, most) = crate::txn::spread::Domain::of(pool, &new);
-        let moves = (old.level, old.per_domain) != (new.level, new.per_domain);
-        deed.with("classes", (old.classes != new.classes).then(|| new.classes.join(",")))
-            .with("primary_class", changed(old.primary_class.as_ref(), new.primary_class.as_ref()))
-            .with("failure_domain", moves.then_some(domain))
-            .with("per_domain", moves.then_some(most))
+    pub(super) fn add_spread(&mut self, mut event: Deed, pool: &Pool) -> Deed {
+        let spread_key = layout::pool_key(pool.id);
+        let Some(new) = self.new_value::<Spread>(&spread_key) else { return event };
+        let old: Spread = self.old_value(&spread_key).unwrap_or_default();
+        self.claim(&spread_key);
+
+        if old.classes != new.classes {
+            event = event.with("classes", new.classes.join(","));
+        }
+        if old.level != new.level || old.per_domain != new.per_domain {
+            let (domain, per_domain) = crate::txn::spread::Domain::of(pool, &new);
+            event = event.with("failure_domain", domain).with("per_domain", per_domain);
+        }
+        event.with("primary_class", changed(old.primary_class.as_ref(), new.primary_class.as_ref()))
     }
 
-    /// The same where the pool's own record stays.
-    pub(super) fn spread(&mut self, name: &str) -> Option<Deed> {
-        self.put::<Spread>(name)?;
-        let pool: Pool = self.before(&key::pool(name.strip_prefix(layout::POOLS)?.parse().ok()?))?;
-        Some(self.with_spread(Deed::new("changed", "pool", &pool.name), &pool))
+    /// Classifies a change of the spread that leaves the pool's own record alone.
+    pub(super) fn classify_spread(&mut self, name: &str) -> Option<Deed> {
+        self.new_value::<Spread>(name)?;
+        let id = name.strip_prefix(layout::POOLS)?.parse().ok()?;
+        let pool: Pool = self.old_value(&key::pool(id))?;
+        Some(self.add_spread(Deed::new("changed", "pool", &pool.name), &pool))
     }
 }

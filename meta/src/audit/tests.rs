@@ -64,12 +64,14 @@ impl Store {
     fn new() -> Self {
         let mut store = Self::default();
         for id in 1..=3_u8 {
-            let (uuid, slices) = (DiskUuid(id.into()), json!([{"id": id, "core": 0, "size_bytes": 1 << 30}]));
+            let uuid = DiskUuid(id.into());
+            let slices = json!([{"id": id, "core": 0, "size_bytes": 1 << 30}]);
             let disks = json!([{"uuid": uuid, "path": "/dev/a", "slices": slices}]);
             let node = json!({"id": id, "host": format!("h{id}"), "control": format!("127.0.0.{id}:1"), "cores": [], "disks": disks});
             let disk = json!({"node": id, "process": 1, "slices": [{"slice": id, "generation": 1}]});
             store.apply([put(key::node(NodeId(id.into())), node), put(key::disk(uuid), disk)]);
         }
+
         let spec = PoolSpec { pg_count: Some(2), ..PoolSpec::new("p", 2) };
         store.logs("created pool p copies=2 pg_count=2", |keys| Ok(txn::create_pool(keys, &spec)?.1));
         store.logs("created image vm size_bytes=1048576", |keys| {
@@ -101,7 +103,7 @@ impl Store {
         parsed
     }
 
-    /// Sends a transaction, and compares the deeds of its entry; none if `expected` is empty.
+    /// Sends a transaction, and compares the events of its entry; none if `expected` is empty.
     #[track_caller]
     fn logs_raw(&mut self, expected: &str, writes: Vec<Write>) {
         assert!(!writes.is_empty());
@@ -109,6 +111,7 @@ impl Store {
             let details: String = details.iter().map(|(name, value)| format!(" {name}={value}")).collect();
             format!("{action} {kind} {name}").trim().to_owned() + &details.replace('"', "")
         };
+
         let entry = self.send(&actor("k"), writes);
         assert_eq!(Vec::from_iter(entry.iter().flat_map(Entry::deeds).map(short)).join(", "), expected);
     }
@@ -139,8 +142,9 @@ fn new(image: ImageId, name: &str) -> NewSnapshot {
 
 fn hold(host: &str, free: bool) -> Vec<Write> {
     let hold = json!({"number": 1, "free": free, "session": 1, "host": host, "pid": 1, "program": "qemu"});
-    let (key, value) = (key::holder_alive(VM), "1".to_owned());
-    vec![put(key::hold(VM), hold), if free { delete(key) } else { Write::Put { key, value, lease: Some(1) } }]
+    let key = key::holder_alive(VM);
+    let alive = if free { delete(key) } else { Write::Put { key, value: "1".to_owned(), lease: Some(1) } };
+    vec![put(key::hold(VM), hold), alive]
 }
 
 #[test]
@@ -151,6 +155,7 @@ fn an_entry_is_flat_json() {
         "action": "created", "kind": "image", "name": "vm", "pool": "p", "details": {"size_bytes": 1 << 20},
     });
     assert_eq!(serde_json::from_str::<Value>(&store.below(LOG).last().unwrap().value).unwrap(), expected);
+
     let noted =
         parse(&note(&Actor { program: None, ..actor("k") }, "gave", "it", 3, (Revision(1), NodeId(1), 1)));
     assert_eq!((noted.deed, noted.program, noted.at_ms), (Deed::new("gave", "cluster", "it"), None, 3));
@@ -166,6 +171,7 @@ fn the_life_of_an_image() {
     store.logs("limited image vm burst_s=0 bytes_per_second=0 iops=9", |keys| {
         Ok(txn::limit_image(keys, "vm", Limits { iops: 9, ..Limits::default() })?.1)
     });
+
     store.logs("labelled image vm set=owner", |keys| {
         Ok(images::change_options(keys, VM, |options| {
             drop(options.labels.insert("owner".into(), "me".into()))
@@ -174,18 +180,21 @@ fn the_life_of_an_image() {
     });
     store.logs("labelled image vm unset=owner, scheduled image vm keep=3600s=24", |keys| {
         let how = |options: &mut placement::layers::ImageOptions| {
-            (options.labels, options.schedule) = ([].into(), [(3600, 24)].into())
+            options.labels = [].into();
+            options.schedule = [(3600, 24)].into();
         };
         Ok(images::change_options(keys, VM, how)?.1)
     });
     store.logs("unscheduled image vm", |keys| {
         Ok(images::change_options(keys, VM, |options| options.schedule.clear())?.1)
     });
+
     store.logs("renamed image vm to=db", |keys| images::rename(keys, VM, "db"));
     store.logs("trashed image db expires_ms=9", |keys| images::trash(keys, VM, 1, Some(9)));
     store.logs("restored image db to=vm", |keys| images::restore(keys, VM, "vm"));
     store.snapshot("s");
     store.logs("trashed image vm", |keys| images::trash(keys, VM, 1, None));
+
     let removal = writes_of(images::remove(&store.keys(), VM).unwrap());
     let own = parse(&entry_of_cluster(&store, &removal, 1, (Revision(1), NodeId(0), 1)).unwrap());
     assert_eq!((own.key.as_str(), own.address, own.deed.action.as_str()), (THE_CLUSTER, None, "purged"));
@@ -197,19 +206,21 @@ fn snapshots_and_clones() {
     let mut store = Store::new();
     store.snapshot("a");
     store.snapshot("b");
-    store.logs("rolled_back image vm to=a", |keys| generations::roll_back(keys, VM, Layer(0), false));
+    store.logs("rolled_back image vm to=a", |keys| {
+        generations::roll_back(keys, VM, Layer(0), generations::LiveHolder::Refuse)
+    });
     store.snapshot("c");
     store.logs_raw("", hold("h1", false));
     store.logs("rolled_back image vm in_use=true to=b", |keys| {
-        generations::roll_back(keys, VM, Layer(1), true)
+        generations::roll_back(keys, VM, Layer(1), generations::LiveHolder::Fence)
     });
+
     store.logs("protected snapshot vm@a", |keys| snapshots::protect(keys, VM, Layer(0), true));
     store.logs("unprotected snapshot vm@a", |keys| snapshots::protect(keys, VM, Layer(0), false));
     store.logs("renamed snapshot vm@a to=z", |keys| Ok(snapshots::rename(keys, VM, Layer(0), "z")?.1));
-    let (clone, id) = (
-        NewClone { image: VM, layer: Layer(0), name: "c".into(), pool: "p".into(), size_bytes: None },
-        ImageId(2),
-    );
+
+    let clone = NewClone { image: VM, layer: Layer(0), name: "c".into(), pool: "p".into(), size_bytes: None };
+    let id = ImageId(2);
     store.logs("cloned image c from=vm@z size_bytes=1048576", |keys| Ok(clones::create(keys, &clone, 0)?.1));
     store.logs("began_flatten image c", |keys| Ok(clones::flatten(keys, id, 0)?.1));
     store.logs("cancelled_flatten image c", |keys| Ok(clones::cancel_flatten(keys, id).1));
@@ -217,6 +228,7 @@ fn snapshots_and_clones() {
     for done_bytes in [4096, 1 << 20] {
         store.logs("", |keys| Ok(clones::flatten(keys, id, done_bytes)?.1));
     }
+
     store.logs("created snapshot vm@g, created snapshot c@g", |keys| {
         Ok(snapshots::create(keys, &[new(VM, "g"), new(id, "g")], 0)?.1)
     });
@@ -236,10 +248,12 @@ fn routine_leaves_no_entry_and_a_take_over_does() {
         "",
         vec![Write::Put { key: "/mine".into(), value: "1".into(), lease: Some(1) }, delete("/sending/1/a")],
     );
+
     for (host, free) in [("h1", false), ("h1", false), ("h1", true), ("h2", false)] {
         store.logs_raw("", hold(host, free));
     }
     store.logs_raw("took_over image vm from_host=h2", hold("h3", false));
+
     store.logs_raw(
         "admitted image vm host=h1 until_ms=5",
         vec![put(key::successor(VM), json!({"host": "h1", "until_ms": 5}))],
@@ -270,11 +284,13 @@ fn pools_nodes_disks_and_settings() {
     store.logs("changed settings noout=true", |keys| {
         Ok(change_settings(keys, |settings| settings.noout = true)?.1)
     });
+
     store.logs("drained node 1 host=h1 scope=primaries", |keys| {
         nodes::drain_node(keys, NodeId(1), DrainScope::Primaries, 0)
     });
     store.logs("undrained node 1 host=h1", |keys| nodes::undrain_node(keys, NodeId(1)));
     store.logs("removed node 3 host=h3", |keys| nodes::remove_node(keys, NodeId(3)));
+
     let disk = DiskUuid(2);
     store.logs(&format!("accepted disk {disk} loss_accepted=true node=2 path=/dev/a"), |keys| {
         Ok(disks::accept_disk(keys, disk)?.1)
@@ -284,6 +300,7 @@ fn pools_nodes_disks_and_settings() {
     });
     let added = put(key::new_disk(NodeId(1), disk), json!({"path": "/dev/b"}));
     store.logs_raw(&format!("added disk {disk} node=1 path=/dev/b"), vec![added]);
+
     let below = |prefix: &str| Write::DeletePrefix { prefix: prefix.into() };
     store.logs_raw("confirmed restore", vec![delete("/restored"), below("/held/"), below("/left-out/")]);
     store.logs("removed image vm", |keys| images::remove(keys, VM));
@@ -311,6 +328,7 @@ fn keys_and_tokens_leave_nothing_of_their_secrets() {
     let token = Token::Open { cluster: 0, number: 0xdead_beef };
     let grant = Grant { expires_ms: 9, lasts_ms: None, uses_left: Some(1), verifier: None };
     store.logs("created token", |keys| join::issue(keys, token, grant));
+
     let identity = Identity { host: "h4".into(), control: "127.0.0.4:1".parse().unwrap() };
     let new =
         Applicant { identity, token, number: None, disk_owners: Vec::new(), labels: Default::default() };
@@ -318,6 +336,7 @@ fn keys_and_tokens_leave_nothing_of_their_secrets() {
         Ok(join::admit(keys, &Roster::default(), &new, 0)?.1)
     });
     store.logs_raw("removed token", vec![delete(token.key())]);
+
     let by_hand = vec![
         Write::DeletePrefix { prefix: token.key() },
         delete(format!("/countdowns{}", token.key())),
@@ -342,6 +361,7 @@ fn keys_and_tokens_leave_nothing_of_their_secrets() {
     store.logs_raw("set_rights key a", key("admin", &[2]));
     store.logs_raw("set_rights key a, changed key a", key("user", &[3]));
     store.logs_raw("removed key a", vec![delete("/keys/a"), delete("/key-uses/a")]);
+
     let secure =
         vec![put("/access", json!({"clients": "both"})), put("/secret-change", json!({"step": "asked"}))];
     store.logs_raw("asked_secret access, changed access clients=both encrypt=false", secure);
@@ -353,9 +373,11 @@ fn keys_and_tokens_leave_nothing_of_their_secrets() {
 fn what_is_not_understood_is_recorded_by_its_keys() {
     let mut store = Store::new();
     store.logs_raw("wrote metadata /x, deleted metadata /y", vec![put("/x", json!(1)), delete("/y")]);
+
     let mut rename = writes_of(images::rename(&store.keys(), VM, "db").unwrap());
     rename.push(delete("/cluster"));
     store.logs_raw("renamed image vm to=db, deleted metadata /cluster", rename);
+
     let mut record: Value = store.keys().get(&key::image(VM)).unwrap().unwrap();
     record["pool"] = 9.into();
     for value in [record, json!("nonsense")] {
@@ -370,20 +392,27 @@ fn what_is_not_understood_is_recorded_by_its_keys() {
 #[test]
 fn no_text_makes_an_entry_longer_than_its_bound() {
     for unit in ["x", "\"", "🪨", "\u{1}"] {
-        let (mut store, long) = (Store::new(), unit.repeat(480 / unit.len()));
+        let long = unit.repeat(480 / unit.len());
+        let mut store = Store::new();
         store.now_ms = u64::MAX;
         let program = Some(Program { host: long.clone(), pid: u32::MAX, program: long.clone() });
         let address = "[1111:2222:3333:4444:5555:6666:7777:8888%4294967295]:65535".parse().unwrap();
         let actor = Actor { key: long.clone(), address, program };
+
         parse(&note(&actor, &long, &long, u64::MAX, (Revision(1), NodeId(1), 1)));
         let raw = store
             .send(&actor, (0..1000).map(|nth| put(format!("/{nth}{long}"), json!(1))).collect())
             .unwrap();
         assert_eq!(raw.deeds().count() + raw.more, 1000);
         assert!(stands_for(&raw.key, &long) && stands_for(&raw.deed.name, &format!("/0{long}")));
-        let mut deed = Deed { pool: Some(long.clone()), ..Deed::new("cancelled_flatten", "snapshot", &long) };
-        deed = (0..9).fold(deed, |deed, nth| deed.with(&nth.to_string(), &long));
-        parse(&Entry::by(&actor, u64::MAX).with(&vec![deed; 1000]).write("", (Revision(1), NodeId(1), 1)));
+
+        let mut event =
+            Deed { pool: Some(long.clone()), ..Deed::new("cancelled_flatten", "snapshot", &long) };
+        for nth in 0..9 {
+            event = event.with(&nth.to_string(), &long);
+        }
+        let entry = Entry::new(&actor, u64::MAX).with_events(&vec![event; 1000]);
+        parse(&entry.to_write("", (Revision(1), NodeId(1), 1)));
     }
 }
 
@@ -396,9 +425,11 @@ fn a_busy_key_pushes_out_only_its_own_entries() {
             store.send(&actor(key), vec![delete("/x")]).unwrap();
         }
     };
+
     write(&mut store, "quiet", 10);
     write(&mut store, "noisy", LOG_ENTRIES_MAX - 10);
     assert_eq!(trim(&store, LOG_ENTRIES_MAX), []);
+
     write(&mut store, "noisy", 12_000);
     let mut steps = 0;
     while let requests @ [_, ..] = &trim(&store, LOG_ENTRIES_MAX)[..] {
@@ -408,11 +439,15 @@ fn a_busy_key_pushes_out_only_its_own_entries() {
             store.apply(writes);
         }
     }
+
     let times = |store: &Store| Vec::from_iter(store.entries().iter().map(|entry| entry.at_ms));
     let newest = store.now_ms + 11 - LOG_ENTRIES_MAX as u64..=store.now_ms;
     assert_eq!((steps, times(&store)), (2, (1..=10).chain(newest).collect()));
+
     // With less room than the quiet one has taken, both keep their newest.
-    trim(&store, 4).into_iter().for_each(|request| store.apply(writes_of(request)));
+    for request in trim(&store, 4) {
+        store.apply(writes_of(request));
+    }
     assert_eq!(times(&store), [9, 10, store.now_ms - 1, store.now_ms]);
     assert_eq!([4 << 20, 64 << 20, 1 << 30].map(entries_max), [128, LOG_ENTRIES_MAX, LOG_ENTRIES_MAX]);
 }

@@ -19,6 +19,7 @@ const COPIES_ADVISED: usize = 3;
 
 /// What kind of problem a cluster has. Warnings come first, then notes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+// RENAME: ClusterProblemKind
 pub enum ClusterKind {
     /// The metadata store takes no new keys, or soon will not.
     MetadataFull,
@@ -37,7 +38,6 @@ pub enum ClusterKind {
 }
 
 impl ClusterKind {
-    /// All of them.
     pub const ALL: &[Self] = &[
         Self::MetadataFull,
         Self::VotersMissing,
@@ -75,10 +75,10 @@ impl Serialize for ClusterKind {
 
 /// What a problem belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+// RENAME: ProblemScope
 pub enum Scope {
     /// The metadata, on which everything depends.
     Metadata,
-    /// A pool.
     Pool(PoolId),
     /// A node, or one of its disks.
     Node(NodeId),
@@ -87,10 +87,9 @@ pub enum Scope {
 /// A problem of a pool, a disk or the metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 pub struct ClusterProblem {
-    /// Its kind.
+    /// The kind of problem, such as `metadata_full` or `scrub_overdue`.
     #[schemars(with = "String")]
     pub kind: ClusterKind,
-    /// What it belongs to.
     #[serde(skip)]
     pub scope: Scope,
     /// The pool's name, the disk as `HOST:PATH`, or `metadata`.
@@ -119,7 +118,7 @@ impl std::fmt::Display for ClusterProblem {
     }
 }
 
-/// All of them, the worst first. It needs `admin::reads_map` and the records of scrubs. `now_ms` is the cluster's time.
+/// All problems of the cluster, the worst first. It needs `txn::reads_map` and the records of scrubs. `now_ms` is the cluster's time.
 pub fn of_cluster(view: &View, roster: &Roster, now_ms: u64) -> Vec<ClusterProblem> {
     let mut all = Vec::from_iter(full_metadata(view));
     all.extend(missing_voters(view, roster).or_else(|| single_voter(view, roster)));
@@ -146,7 +145,11 @@ fn full_metadata(view: &View) -> Option<ClusterProblem> {
 
 fn missing_voters(view: &View, roster: &Roster) -> Option<ClusterProblem> {
     let count = roster.voters.len();
-    let wanted = view.voters_wanted().filter(|wanted| (1..*wanted).contains(&count))?;
+    let wanted = view.voters_wanted()?;
+    if count == 0 || count >= wanted {
+        return None;
+    }
+
     let is_spare = |node: &NodeId| !roster.voters.contains(node) && !is_dismissed(view, *node);
     let spare: Vec<NodeId> = view.nodes().keys().copied().filter(is_spare).collect();
 
@@ -214,7 +217,8 @@ fn unprotected(view: &View, pool: &Pool) -> Option<ClusterProblem> {
     let name = last_word(&pool.name);
 
     if pool.copies == 1 && disks > 1 {
-        let (domains, flag) = if hosts > 1 { (hosts, "") } else { (disks, " --failure-domain disk") };
+        let domains = if hosts > 1 { hosts } else { disks };
+        let flag = if hosts > 1 { "" } else { " --failure-domain disk" };
         let what = "has one copy: the loss of any of its disks may damage all of its images";
         let advice = format!(
             "unless that is intended: `drystone pool set --copies {}{flag} {name}`",
@@ -222,6 +226,7 @@ fn unprotected(view: &View, pool: &Pool) -> Option<ClusterProblem> {
         );
         return Some(ClusterProblem::of_pool(ClusterKind::NoRedundancy, pool, what, advice));
     }
+
     if hosts < 2 || pool.failure_domain == FailureDomain::Host {
         return None;
     }
@@ -253,6 +258,7 @@ fn full_ssd_shares(view: &View, node: &Node) -> Vec<ClusterProblem> {
         .disks
         .iter()
         .filter(|disk| disk.slices.iter().any(|slice| live.ssd_share_full.contains(&slice.id)));
+
     full.map(|disk| ClusterProblem {
         kind: ClusterKind::SsdShareFull,
         scope: Scope::Node(node.id),

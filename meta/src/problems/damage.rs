@@ -3,7 +3,7 @@
 use super::{ImageProblem, Kind, LostRange};
 use crate::txn::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::view::View;
-use placement::layers::{Lineage, Snapshot};
+use placement::layers::Lineage;
 use placement::restored::Damage;
 use placement::trouble::LostObject;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +15,7 @@ pub(super) fn unreadable(view: &View) -> Vec<ImageProblem> {
     let unusable: BTreeSet<&ImageId> = view.layers().seen.values().flat_map(|seen| &seen.unusable).collect();
     let what = "cannot be read: a key below /layers/ or /snapshots/ is missing or damaged";
     let advice = "put it back from a metadata backup";
+
     let existing = unusable
         .into_iter()
         .filter(|image| view.image_records().get(image).is_some_and(|record| record.damaged.is_none()));
@@ -30,94 +31,163 @@ pub(super) fn lost_blocks(view: &View) -> Vec<ImageProblem> {
     by_image.into_iter().filter_map(|(image, objects)| lost_in(view, image, &objects)).collect()
 }
 
-fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<ImageProblem> {
-    let (layers, exists) = (view.layers(), !view.is_gone(image));
-    let reads = |lineage: &Lineage| objects.iter().any(|object| object.read_by(lineage) != 0);
-    let head = layers.of(image).map(|record| record.head.clone()).unwrap_or_default();
-    let is_in_head = exists && reads(&head);
-    let all: Vec<&Snapshot> =
-        layers.snapshots_of(image).filter(|snapshot| reads(&snapshot.lineage)).collect();
-    let clones = descendants(view, image, &all.iter().map(|snapshot| snapshot.lineage.layer).collect());
-    let visible = all.iter().filter(|snapshot| exists && !snapshot.hidden);
-    let snapshots: Vec<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
-    if !is_in_head && snapshots.is_empty() && clones.is_empty() {
-        return None;
+/// The image itself, its snapshots and its clones, as far as they read some lost blocks.
+struct AffectedReaders {
+    head: bool,
+    snapshots: Vec<String>,
+    clones: Vec<String>,
+}
+
+impl AffectedReaders {
+    /// `None` if nobody reads these objects any more.
+    fn find(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Self> {
+        let exists = !view.is_gone(image);
+        let reads_lost = |lineage: &Lineage| objects.iter().any(|object| object.read_by(lineage) != 0);
+        let head_lineage = view.layers().of(image).map(|record| record.head.clone()).unwrap_or_default();
+        let head = exists && reads_lost(&head_lineage);
+
+        let mut layers = BTreeSet::new();
+        let mut snapshots = Vec::new();
+        for snapshot in view.layers().snapshots_of(image).filter(|snapshot| reads_lost(&snapshot.lineage)) {
+            layers.insert(snapshot.lineage.layer);
+            if exists && !snapshot.hidden {
+                snapshots.push(snapshot.name.clone());
+            }
+        }
+
+        let clones = descendants(view, image, &layers);
+        if !head && snapshots.is_empty() && clones.is_empty() {
+            return None;
+        }
+        Some(Self { head, snapshots, clones })
     }
 
-    let offsets_of = |object: &&LostObject| {
-        let start = object.index.saturating_mul(OBJECT_BYTES as u64);
-        blocks(object.blocks).map(move |block| start.saturating_add((block * BLOCK_BYTES) as u64))
-    };
-    let offsets = Vec::from_iter(objects.iter().flat_map(offsets_of).collect::<BTreeSet<u64>>());
+    fn describe(&self, image_name: &str) -> String {
+        let mut readers = Vec::new();
+        if self.head {
+            readers.push("the image".to_owned());
+        }
+        if !self.snapshots.is_empty() {
+            let specs: Vec<String> =
+                self.snapshots.iter().map(|snapshot| format!("{image_name}@{snapshot}")).collect();
+            readers.push(format!("snapshot(s) {}", some_of(&specs)));
+        }
+        if !self.clones.is_empty() {
+            readers.push(format!("clone(s) {} unless overwritten there", some_of(&self.clones)));
+        }
+        readers.join(", and in ")
+    }
+
+    fn repair_advice(&self, image_name: &str) -> Vec<String> {
+        let mut advice = Vec::new();
+        if self.head {
+            advice.push("write the blocks of the image again from a backup".to_owned());
+        }
+        if let Some(newest) = self.snapshots.last() {
+            advice.push(format!(
+                "a snapshot cannot be written and stays damaged until it is removed, but a clone of it can be repaired: \
+                 `drystone image clone {} NEW`",
+                quoted(&format!("{image_name}@{newest}"))
+            ));
+        }
+        if !self.clones.is_empty() {
+            advice.push("write the blocks again in each clone, then flatten it".to_owned());
+        }
+        advice
+    }
+}
+
+/// What the records of an image's pool say about its lost blocks.
+#[derive(Default)]
+struct PoolDamage {
+    is_coded: bool,
+    /// Some record of the pool had no room for all its objects.
+    has_unlisted: bool,
+    /// An affected PG has a member that is down and may come back.
+    has_absent_member: bool,
+    /// The first affected PG that waits for its loss to be accepted.
+    undecided: Option<PgId>,
+}
+
+impl PoolDamage {
+    fn of(view: &View, image: ImageId) -> Self {
+        let mut damage = Self::default();
+        let pool = match (view.image_records().get(&image), view.layers().of(image)) {
+            (Some(record), _) => record.pool,
+            (None, Some(layers)) => layers.pool,
+            (None, None) => return damage,
+        };
+        damage.is_coded = view.scheme(pool).code().is_some();
+
+        for (pg, lost) in view.troubles().lost.iter().filter(|(pg, _)| pg.pool == pool) {
+            damage.has_unlisted |= lost.more;
+            if !lost.objects.iter().any(|object| object.image == image) {
+                continue;
+            }
+
+            damage.has_absent_member |= has_absent_member(view, *pg);
+            if lost.undecided && damage.undecided.is_none() {
+                damage.undecided = Some(*pg);
+            }
+        }
+        damage
+    }
+}
+
+fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<ImageProblem> {
+    let readers = AffectedReaders::find(view, image, objects)?;
+    let damage = PoolDamage::of(view, image);
+    let offsets = lost_offsets(objects);
     let ranges = ranges_of(&offsets);
     let name = super::name_of(view, image);
-    let specs: Vec<String> = snapshots.iter().map(|snapshot| format!("{name}@{snapshot}")).collect();
-    let (mut readers, mut advice) = (Vec::new(), Vec::new());
-    if is_in_head {
-        readers.push("the image".to_owned());
+
+    let mut advice = Vec::new();
+    if damage.has_absent_member {
+        advice.push("first bring back any disk of the pool that is down".to_owned());
     }
-    if let Some(newest) = specs.last() {
-        readers.push(format!("snapshot(s) {}", some_of(&specs)));
+    if let Some(pg) = damage.undecided {
         advice.push(format!(
-            "a snapshot cannot be written and stays damaged until it is removed, but a clone of it can be repaired: \
-             `drystone image clone {} NEW`",
-            quoted(newest)
+            "objects with too few shards can be neither read nor written at all until the loss is accepted, which keeps what can \
+             be read of them: see `drystone pg accept {pg} --dry-run`"
         ));
     }
-    if !clones.is_empty() {
-        readers.push(format!("clone(s) {} unless overwritten there", some_of(&clones)));
-        advice.push("write the blocks again in each clone, then flatten it".to_owned());
-    }
-    if is_in_head {
-        advice.insert(0, "write the blocks of the image again from a backup".to_owned());
-    }
-    let pool = view
-        .image_records()
-        .get(&image)
-        .map(|record| record.pool)
-        .or(layers.of(image).map(|record| record.pool));
-    let is_coded = pool.is_some_and(|pool| view.scheme(pool).code().is_some());
-    let records = || view.troubles().lost.iter().filter(|(pg, _)| Some(pg.pool) == pool);
-    let own = || records().filter(|(_, lost)| lost.objects.iter().any(|object| object.image == image));
-    let undecided = own().find(|(_, lost)| lost.undecided).map(|(pg, _)| pg);
-    if let Some(pg) = undecided {
-        advice.insert(
-            0,
-            format!(
-                "objects with too few shards can be neither read nor written at all until the loss is accepted, which keeps what can \
-                 be read of them: see `drystone pg accept {pg} --dry-run`"
-            ),
-        );
-    }
-    if own().any(|(pg, _)| has_absent_member(view, *pg)) {
-        advice.insert(0, "first bring back any disk of the pool that is down".to_owned());
-    }
-
-    let has_unlisted = records().any(|(_, lost)| lost.more);
-    let or_more = if has_unlisted { " or more" } else { "" };
-    if is_in_head && undecided.is_none() && (has_unlisted || ranges.len() > 1) {
+    advice.extend(readers.repair_advice(&name));
+    if readers.head && damage.undecided.is_none() && (damage.has_unlisted || ranges.len() > 1) {
         advice.push(format!(
             "`drystone image export {} FILE --skip-lost` saves the rest and lists every range",
             quoted(&name)
         ));
     }
+
+    let or_more = if damage.has_unlisted { " or more" } else { "" };
     let what = format!(
         "has {} block(s){or_more} of which {}, at byte {}: reading them fails in {}",
         offsets.len(),
-        if is_coded { "too few shards are good" } else { "no copy is good" },
+        if damage.is_coded { "too few shards are good" } else { "no copy is good" },
         some_of(&ranges),
-        readers.join(", and in ")
+        readers.describe(&name)
     );
     let problem = ImageProblem::new(view, Kind::LostBlocks, image, &what, advice.join("; "));
-    Some(ImageProblem { snapshots, clones, ranges, ..problem })
+    Some(ImageProblem { snapshots: readers.snapshots, clones: readers.clones, ranges, ..problem })
+}
+
+/// The offsets of the lost blocks in their image, in order and each once.
+fn lost_offsets(objects: &[&LostObject]) -> Vec<u64> {
+    let mut offsets = BTreeSet::new();
+    for object in objects {
+        let start = object.index.saturating_mul(OBJECT_BYTES as u64);
+        for block in blocks(object.blocks) {
+            offsets.insert(start.saturating_add((block * BLOCK_BYTES) as u64));
+        }
+    }
+    offsets.into_iter().collect()
 }
 
 /// Whether a slice that has had a PG's data is down, and may come back.
-fn has_absent_member(view: &View, pg: wire::PgId) -> bool {
-    view.pgs().get(&pg).is_some_and(|entry| {
-        let mut members = entry.record.in_sync.iter().chain(&entry.record.lapsed).chain(&entry.record.former);
-        members.any(|slice| !view.serves(*slice) && crate::salvage::may_return(view, *slice))
-    })
+fn has_absent_member(view: &View, pg: PgId) -> bool {
+    let Some(entry) = view.pgs().get(&pg) else { return false };
+    let mut members = entry.record.in_sync.iter().chain(&entry.record.lapsed).chain(&entry.record.former);
+    members.any(|slice| !view.serves(*slice) && crate::salvage::may_return(view, *slice))
 }
 
 /// Joins blocks, given by their offsets in order.
@@ -129,15 +199,20 @@ fn ranges_of(offsets: &[u64]) -> Vec<LostRange> {
 
 /// The names of the images that descend from these snapshots of an image.
 fn descendants(view: &View, image: ImageId, snapshots: &BTreeSet<Layer>) -> Vec<String> {
-    let mut found = BTreeSet::new();
+    if snapshots.is_empty() {
+        return Vec::new();
+    }
+
     // A parent is older than its clone, so one pass in order meets all generations.
-    for record in view.layers().all().take_while(|_| !snapshots.is_empty()) {
-        if record.parent.is_some_and(|parent| {
-            parent.image == image && snapshots.contains(&parent.layer) || found.contains(&parent.image)
-        }) {
+    let mut found = BTreeSet::new();
+    for record in view.layers().all() {
+        let Some(parent) = record.parent else { continue };
+        let is_child = parent.image == image && snapshots.contains(&parent.layer);
+        if is_child || found.contains(&parent.image) {
             found.insert(record.image);
         }
     }
+
     found.iter().filter_map(|clone| Some(view.image_records().get(clone)?.name.clone())).collect()
 }
 
@@ -149,20 +224,23 @@ pub(super) fn damaged(view: &View) -> impl Iterator<Item = ImageProblem> {
         let snapshots: Vec<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
         let specs: Vec<String> = snapshots.iter().map(|name| format!("{}@{name}", image.name)).collect();
         let also = if specs.is_empty() { String::new() } else { format!(", nor can {}", some_of(&specs)) };
+
         let advice = match damage {
             Damage::Erased => "remove it, and import a backup of its data if it is still needed",
             Damage::NoParent | Damage::NoRecords => {
                 "a metadata backup with its records may bring it back: see `drystone meta restore --help`; otherwise remove it"
             }
         };
+
         let what = format!("is damaged and cannot be read{also}: {damage}");
-        Some(ImageProblem { snapshots, ..ImageProblem::new(view, Kind::Unreadable, image.id, &what, advice.to_owned()) })
+        let problem = ImageProblem::new(view, Kind::Unreadable, image.id, &what, advice.to_owned());
+        Some(ImageProblem { snapshots, ..problem })
     })
 }
 
 /// Clones that wait for another pool. That their own pool does not serve is said of the pool, and not of each image in it.
 pub(super) fn unavailable_parents(view: &View) -> Vec<ImageProblem> {
-    let down = super::work::down(view);
+    let down = super::work::down_pgs(view);
     let troubled: BTreeSet<PoolId> = down.iter().map(|pg| pg.pool).collect();
     if troubled.is_empty() {
         return Vec::new();

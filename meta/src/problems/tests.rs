@@ -69,7 +69,7 @@ impl World {
         self.put(trouble::lost_key(PG), json!({"objects": [object]}));
     }
 
-    fn said(&self, now_ms: u64) -> Vec<String> {
+    fn messages(&self, now_ms: u64) -> Vec<String> {
         list(&self.0, now_ms).iter().map(ToString::to_string).collect()
     }
 
@@ -82,7 +82,8 @@ impl World {
 #[test]
 fn a_lost_block_names_exactly_the_views_that_read_it() {
     let mut world = World::new();
-    assert_eq!(world.said(0), [""; 0]);
+    assert_eq!(world.messages(0), [""; 0]);
+
     for (layer, covers, is_in_head, snapshots, clones) in [
         (0, json!([]), true, vec!["s", "t"], vec!["c"]),
         (0, json!([[2, 0b10]]), false, vec!["s", "t"], vec!["c"]),
@@ -106,8 +107,9 @@ fn a_lost_block_of_a_removed_image_counts_while_a_clone_inherits_it() {
     world.0.apply(&Change::Delete { key: key::image(ImageId(1)) });
     let problem = world.only(0);
     assert!(problem.snapshots.is_empty() && problem.affects(ImageId(2), "c"), "{problem}");
+
     world.layers(2, 1, Value::Null);
-    assert_eq!(world.said(0), [""; 0]);
+    assert_eq!(world.messages(0), [""; 0]);
 }
 
 #[test]
@@ -115,30 +117,38 @@ fn a_schedule_is_overdue_after_two_periods_and_some_slack_but_not_in_the_trash()
     let mut world = World::new();
     let options = layers::key_of(layers::OPTIONS, ImageId(1));
     world.put(options.clone(), json!({"image": 1, "schedule": {"3600": 3}}));
-    assert_eq!(world.said(9 * HOUR_MS), [""; 0], "it may have been set a moment ago");
+    assert_eq!(world.messages(9 * HOUR_MS), [""; 0], "it may have been set a moment ago");
+
     world.image(1, "a", json!({"shrinking_from": 2 << 20}));
     assert!(world.only(9 * HOUR_MS).advice.contains("shrink"));
+
     world.image(1, "a", json!({}));
     world.snapshot(1, "t", json!({"period_s": 3600, "created_ms": 9 * HOUR_MS}));
-    assert_eq!(world.said(11 * HOUR_MS + 1_000), [""; 0]);
+    assert_eq!(world.messages(11 * HOUR_MS + 1_000), [""; 0]);
     assert_eq!(world.only(12 * HOUR_MS).kind, Kind::ScheduleOverdue);
+
     let trashed = json!({"name": "a", "since_ms": 0, "expires_ms": null});
     world.put(options, json!({"image": 1, "schedule": {"3600": 3}, "trashed": trashed}));
-    assert_eq!(world.said(12 * HOUR_MS), [""; 0]);
+    assert_eq!(world.messages(12 * HOUR_MS), [""; 0]);
 }
 
 #[test]
 fn a_job_is_a_problem_while_it_is_due_and_cannot_go_on() {
-    let (mut world, clone) = (World::new(), ImageId(2));
+    let mut world = World::new();
+    let clone = ImageId(2);
     world.put(layers::key_of(FLATTENING, clone), json!(0));
-    assert_eq!(world.said(0), [""; 0]);
+    assert_eq!(world.messages(0), [""; 0]);
+
     world.put(Job::Flatten.stall_key(clone), json!({"cause": "full"}));
     assert!(world.only(0).sentence.contains("pool is full"));
+
     world.pg(None);
     assert!(world.only(0).sentence.contains("1.0 do not serve"));
+
     world.0.apply(&Change::Delete { key: layers::key_of(FLATTENING, clone) });
-    assert_eq!(world.said(0), [""; 0]);
+    assert_eq!(world.messages(0), [""; 0]);
     assert_eq!(jobs(&world.0), Jobs::from([((clone, Job::Flatten), true)]), "its record is left to delete");
+
     world.image(2, "c", json!({"removing": true}));
     assert_eq!(world.only(0).kind, Kind::RemovalStalled);
 }

@@ -18,12 +18,12 @@ pub type Jobs = BTreeMap<(ImageId, Job), bool>;
 
 /// The jobs that the records ask for. One that is over and has left a `Stall` is among them: its last step deletes that.
 pub fn jobs(view: &View) -> Jobs {
-    let mut jobs: Jobs = due(view).map(|(image, job)| ((image.id, job), false)).collect();
+    let mut jobs: Jobs = due_jobs(view).map(|(image, job)| ((image.id, job), false)).collect();
     jobs.extend(view.troubles().stalls.keys().map(|job| (*job, true)));
     jobs
 }
 
-fn due(view: &View) -> impl Iterator<Item = (&Image, Job)> {
+fn due_jobs(view: &View) -> impl Iterator<Item = (&Image, Job)> {
     let is_due = |(image, job): &(&Image, Job)| match job {
         Job::Flatten => view.troubles().flattening.contains(&image.id),
         Job::Shrink => image.shrinking_from.is_some(),
@@ -38,12 +38,13 @@ fn is_receiving(view: &View, image: ImageId) -> bool {
 
 /// Why a job stands still.
 #[derive(Clone, PartialEq, Eq, Debug)]
+// RENAME: JobBlocker
 pub enum Wait {
     /// The metadata was restored, and no job runs until a person confirms it.
     Restored,
     /// These placement groups of the image or its ancestors do not serve.
     Down(Vec<PgId>),
-    /// What the leader has met.
+    /// The leader has tried, and has recorded this cause.
     Stall(Stall),
 }
 
@@ -81,19 +82,26 @@ impl std::fmt::Display for Wait {
 
 /// Why a job stands still, if it does.
 pub fn wait_of(view: &View, image: &Image, job: Job) -> Option<Wait> {
-    wait_among(view, &down(view), image, job)
+    wait_among(view, &down_pgs(view), image, job)
 }
 
 /// The placement groups that have no primary. A hand-over does not count, unless too few members are left to take over.
-pub(super) fn down(view: &View) -> BTreeSet<PgId> {
-    let is_down = |pg: &PgId, record: &PgRecord| {
-        let min_copies = view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.min_copies));
-        let scheme = view.scheme(pg.pool);
-        let too_few = scheme.count(record, record.acting.iter().copied()) < min_copies
-            || scheme.code().is_some() && !scheme.suffice(record, |slice| record.acting.contains(&slice));
-        record.primary.is_none() && (record.primary_session.is_none() || too_few)
-    };
-    view.pgs().iter().filter(|(pg, entry)| is_down(pg, &entry.record)).map(|(pg, _)| *pg).collect()
+pub(super) fn down_pgs(view: &View) -> BTreeSet<PgId> {
+    let pgs = view.pgs().iter().filter(|(pg, entry)| is_down(view, **pg, &entry.record));
+    pgs.map(|(pg, _)| *pg).collect()
+}
+
+fn is_down(view: &View, pg: PgId, record: &PgRecord) -> bool {
+    if record.primary.is_some() {
+        return false;
+    }
+
+    let min_copies = view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.min_copies));
+    let scheme = view.scheme(pg.pool);
+    let is_below_minimum = scheme.count(record, record.acting.iter().copied()) < min_copies;
+    let lacks_shards =
+        scheme.code().is_some() && !scheme.suffice(record, |slice| record.acting.contains(&slice));
+    record.primary_session.is_none() || is_below_minimum || lacks_shards
 }
 
 fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Option<Wait> {
@@ -104,60 +112,74 @@ fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Op
     if view.holdings().are_hints() {
         return Some(Wait::Restored);
     }
-    let own = Image { size_bytes: image.shrinking_from.unwrap_or(image.size_bytes), ..image.clone() };
-    let in_troubled_pool =
-        with_ancestors(view, own).filter(|image| down.iter().any(|pg| pg.pool == image.pool));
-    let needed: BTreeSet<PgId> =
-        in_troubled_pool.flat_map(|image| Vec::from_iter(pgs_of_image(view, &image))).collect();
+
+    let unshrunk = Image { size_bytes: image.shrinking_from.unwrap_or(image.size_bytes), ..image.clone() };
+    let mut needed = BTreeSet::new();
+    for ancestor in with_ancestors(view, unshrunk) {
+        if down.iter().any(|pg| pg.pool == ancestor.pool) {
+            needed.extend(pgs_of_image(view, &ancestor));
+        }
+    }
     let awaited: Vec<PgId> = needed.intersection(down).copied().collect();
     if !awaited.is_empty() {
         return Some(Wait::Down(awaited));
     }
-    // A leader of version 0.3.0 records nothing, and stops only at `full`.
-    let is_full = || {
-        let mut pgs = view.full().into_iter().flat_map(|slice| view.pgs_of_slice(slice));
-        job == Job::Flatten
-            && view.nodes().values().any(|node| !node.is_at_least(0, 4))
-            && pgs.any(|pg| pg.pool == image.pool)
-    };
-    stall.or_else(|| is_full().then_some(Stall::Full)).map(Wait::Stall)
+
+    if stall.is_none() && job == Job::Flatten && is_full_for_old_leader(view, image) {
+        return Some(Wait::Stall(Stall::Full));
+    }
+    stall.map(Wait::Stall)
+}
+
+/// A leader of version 0.3.0 records no stall, and stops only at `full`.
+fn is_full_for_old_leader(view: &View, image: &Image) -> bool {
+    let has_old_node = view.nodes().values().any(|node| !node.is_at_least(0, 4));
+    let mut full_pgs = view.full().into_iter().flat_map(|slice| view.pgs_of_slice(slice));
+    has_old_node && full_pgs.any(|pg| pg.pool == image.pool)
 }
 
 /// Jobs that stand still, and removals that were cut off.
 pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
-    let down = down(view);
-    let of_job = |(image, job): (&Image, Job)| {
-        let wait = wait_among(view, &down, image, job)?;
-        if job == Job::Import
-            && let Some(problem) = unfinished_move(view, image, &wait)
-        {
-            return Some(problem);
+    let down = down_pgs(view);
+    let mut problems = Vec::new();
+    for (image, job) in due_jobs(view) {
+        if let Some(wait) = wait_among(view, &down, image, job) {
+            problems.push(stalled_job(view, image, job, &wait));
         }
+    }
 
-        let (kind, what, more) = match job {
-            Job::Flatten => {
-                let cancel =
-                    format!("; `drystone image flatten --cancel {}` stops it", last_word(&image.name));
-                (Kind::FlattenStalled, "waits to be flattened", cancel)
-            }
-            Job::Shrink => (Kind::ShrinkStalled, "waits for its shrink to finish", String::new()),
-            Job::Import if is_receiving(view, image.id) => {
-                let abort =
-                    format!(", or cancel it: `drystone image import --abort {}`", quoted(&image.name));
-                (Kind::ImportStalled, "has an unfinished import", abort)
-            }
-            Job::Import => (Kind::ImportStalled, "has an unfinished import", " with --again".to_owned()),
-        };
-        let advice = format!("{}{more}", wait.advice());
-        Some(ImageProblem::new(view, kind, image.id, &format!("{what}: {wait}"), advice))
-    };
     // Only commands of older versions leave this state. The cluster does not finish it: they also drop the mark of an import.
-    let removing = view.image_records().values().filter(|image| image.state() == ImageState::Removing);
-    let of_removal = |image: &Image| {
-        let (what, advice) = ("is half removed and still takes space", "repeat the command that removes it");
-        ImageProblem::new(view, Kind::RemovalStalled, image.id, what, advice.to_owned())
+    for image in view.image_records().values().filter(|image| image.state() == ImageState::Removing) {
+        let what = "is half removed and still takes space";
+        let advice = "repeat the command that removes it";
+        problems.push(ImageProblem::new(view, Kind::RemovalStalled, image.id, what, advice.to_owned()));
+    }
+    problems
+}
+
+fn stalled_job(view: &View, image: &Image, job: Job, wait: &Wait) -> ImageProblem {
+    if job == Job::Import
+        && let Some(problem) = unfinished_move(view, image, wait)
+    {
+        return problem;
+    }
+
+    let (kind, what) = match job {
+        Job::Flatten => (Kind::FlattenStalled, "waits to be flattened"),
+        Job::Shrink => (Kind::ShrinkStalled, "waits for its shrink to finish"),
+        Job::Import => (Kind::ImportStalled, "has an unfinished import"),
     };
-    due(view).filter_map(of_job).chain(removing.map(of_removal)).collect()
+    let more_advice = match job {
+        Job::Flatten => format!("; `drystone image flatten --cancel {}` stops it", last_word(&image.name)),
+        Job::Shrink => String::new(),
+        Job::Import if is_receiving(view, image.id) => {
+            format!(", or cancel it: `drystone image import --abort {}`", quoted(&image.name))
+        }
+        Job::Import => " with --again".to_owned(),
+    };
+
+    let advice = format!("{}{more_advice}", wait.advice());
+    ImageProblem::new(view, kind, image.id, &format!("{what}: {wait}"), advice)
 }
 
 /// The problem of a stalled import, if the image is the staging image of a move.
@@ -181,37 +203,49 @@ fn unfinished_move(view: &View, staging: &Image, wait: &Wait) -> Option<ImagePro
 /// What keeps an image from getting a snapshot, as far as the records show.
 fn obstacle(view: &View, image: &Image) -> Option<&'static str> {
     let snapshots = view.layers().of(image.id).map_or(0, |record| record.snapshots);
-    let obstacles = [
-        (view.holdings().are_hints(), "confirm the restored metadata"),
-        (image.state() == ImageState::Importing, "finish its import"),
-        (image.shrinking_from.is_some(), "its shrink has to finish first: see `drystone tasks`"),
-        (snapshots >= SNAPSHOTS_MAX, "it has the most snapshots that an image can have: remove some"),
-        (view.nodes().values().any(|node| !node.knows_layers()), "upgrade the nodes that know no snapshots"),
-    ];
-    obstacles.into_iter().find_map(|(holds, advice)| holds.then_some(advice))
+    if view.holdings().are_hints() {
+        Some("confirm the restored metadata")
+    } else if image.state() == ImageState::Importing {
+        Some("finish its import")
+    } else if image.shrinking_from.is_some() {
+        Some("its shrink has to finish first: see `drystone tasks`")
+    } else if snapshots >= SNAPSHOTS_MAX {
+        Some("it has the most snapshots that an image can have: remove some")
+    } else if view.nodes().values().any(|node| !node.knows_layers()) {
+        Some("upgrade the nodes that know no snapshots")
+    } else {
+        None
+    }
 }
 
 /// Schedules that have missed two snapshots. In the trash a schedule pauses.
 pub(super) fn overdue_schedules(view: &View, now_ms: u64) -> Vec<ImageProblem> {
-    let scheduled = view.layers().options.values().filter(|options| options.trashed.is_none());
-    let overdue = scheduled.filter_map(|options| {
-        let image = view.image_records().get(&options.image)?;
-        let what = options.schedule.keys().find_map(|period_s| {
-            let mut own = view.layers().snapshots_of(image.id).rev();
-            let last_ms =
-                own.find(|snapshot| snapshot.period_s == Some(*period_s)).map(|last| last.created_ms);
-            // Nothing says when a schedule was set. Its first snapshot comes at once, unless something is in the way.
-            let since_ms = last_ms.or_else(|| obstacle(view, image).map(|_| image.created_ms))?;
-            let allowed_ms = period_s.saturating_mul(2_000).saturating_add(SCHEDULE_SLACK_MS);
-            (now_ms.saturating_sub(since_ms) > allowed_ms).then(|| match last_ms {
-                Some(last_ms) => {
-                    format!("is overdue for a scheduled snapshot: the last is of {}", date(last_ms))
-                }
-                None => "is overdue for its first scheduled snapshot".to_owned(),
-            })
-        })?;
-        let advice = obstacle(view, image).unwrap_or("see whether `drystone snap create` can take one");
-        Some(ImageProblem::new(view, Kind::ScheduleOverdue, image.id, &what, advice.to_owned()))
-    });
-    overdue.collect()
+    let mut problems = Vec::new();
+    for options in view.layers().options.values().filter(|options| options.trashed.is_none()) {
+        let Some(image) = view.image_records().get(&options.image) else { continue };
+        let overdue =
+            options.schedule.keys().find_map(|period_s| describe_overdue(view, image, *period_s, now_ms));
+        if let Some(what) = overdue {
+            let advice = obstacle(view, image).unwrap_or("see whether `drystone snap create` can take one");
+            problems.push(ImageProblem::new(view, Kind::ScheduleOverdue, image.id, &what, advice.to_owned()));
+        }
+    }
+    problems
+}
+
+/// `None` if the snapshots of this period are on time.
+fn describe_overdue(view: &View, image: &Image, period_s: u64, now_ms: u64) -> Option<String> {
+    let allowed_ms = period_s.saturating_mul(2_000).saturating_add(SCHEDULE_SLACK_MS);
+    let is_overdue = |since_ms: u64| now_ms.saturating_sub(since_ms) > allowed_ms;
+
+    match view.layers().snapshots_of(image.id).rfind(|snapshot| snapshot.period_s == Some(period_s)) {
+        Some(last) if is_overdue(last.created_ms) => {
+            Some(format!("is overdue for a scheduled snapshot: the last is of {}", date(last.created_ms)))
+        }
+        // Nothing says when a schedule was set. Its first snapshot comes at once, unless something is in the way.
+        None if obstacle(view, image).is_some() && is_overdue(image.created_ms) => {
+            Some("is overdue for its first scheduled snapshot".to_owned())
+        }
+        _ => None,
+    }
 }

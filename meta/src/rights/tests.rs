@@ -7,7 +7,8 @@ use wire::Revision;
 
 #[test]
 fn a_user_sees_its_own_images_and_a_monitor_all_but_keys() {
-    let (keys, monitor) = (cluster(), Rights::of(KeyRole::Monitor));
+    let keys = cluster();
+    let monitor = Rights::of(KeyRole::Monitor);
     let view = keys.view().unwrap();
     let seen: Vec<&str> =
         keys.below("/").map(|item| item.key.as_str()).filter(|key| sees(&view, &user(), key)).collect();
@@ -24,6 +25,7 @@ fn a_user_sees_its_own_images_and_a_monitor_all_but_keys() {
     ];
     assert_eq!(seen, own);
     assert!(keys.below("/").all(|item| sees(&view, &monitor, &item.key)));
+
     for key in ["/cluster", "/live/0000000001", "/pg/0000000001/00000000", USERS, &key::generation(VM)] {
         assert!(sees(&view, &user(), key), "{key}");
     }
@@ -37,6 +39,7 @@ fn a_user_sees_its_own_images_and_a_monitor_all_but_keys() {
     ] {
         assert!(!sees(&view, &user(), key) && sees(&view, &monitor, key), "{key}");
     }
+
     for key in ["/keys/a", "/key-uses/a", "/join-tokens/a", "/secrets/next"] {
         assert!(!sees(&view, &user(), key) && !sees(&view, &monitor, key), "{key}");
     }
@@ -52,6 +55,8 @@ fn a_clone_opens_only_with_its_ancestors_also_when_they_are_removed() {
         assert_eq!(may_open(&view, &read_only(), VM), MayOpen::Read);
         assert_eq!(may_open(&view, &user(), DB), MayOpen::No);
         assert_eq!(may_open(&view, &Rights::of(KeyRole::Monitor), VM), MayOpen::No);
+
+        // In the second round the image is gone already.
         let _ = make(&mut keys, &Rights::default(), Edit::Remove { image: BASE, from_trash: false });
         assert!(keys.item(&key::image(BASE)).is_none());
     }
@@ -70,10 +75,10 @@ fn a_hold_is_only_taken_as_the_library_does_it() {
     };
     let alive = |lease| Write::Put { key: key::holder_alive(VM), value: own.to_string(), lease };
     let view = cluster().after(&txn(vec![hold(VM, 7, SessionId(1))])).view().unwrap();
-    let (now, at) = (view.hold_revision(VM).0, |image, revision| {
-        [Compare::ModRevision { key: key::hold(image), revision: Revision(revision) }]
-    });
+    let now = view.hold_revision(VM).0;
+    let at = |image, revision| [Compare::ModRevision { key: key::hold(image), revision: Revision(revision) }];
     let may = |revision, write: Write| may_hold(&view, &user(), own, &at(VM, revision), &[write]);
+
     for (revision, number) in [(now, 7), (now, 8), (now - 1, 6), (now + 1, 9)] {
         assert!(may(revision, hold(VM, number, own)), "{revision} {number}");
     }

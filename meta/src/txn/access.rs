@@ -1,7 +1,7 @@
 //! Transactions on the records of `placement::access`: clients' keys, who is let in, and asking for a new secret.
 
 use super::join::Grant;
-use super::{AdminError, Keys, NAME_BYTES_MAX, check_name, find_pool, put, some_of};
+use super::{AdminError, Keys, NAME_BYTES_MAX, TxnBuilder, check_name, find_pool, put, some_of};
 use placement::access::{
     ACCESS, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord, KeySecret, SECRET_CHANGE,
     SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::NodeId;
 use wire::access::{Clients, KeyRole, Policy, Rights, SecretId};
-use wire::control::{Compare, MetaRequest, Write};
+use wire::control::{MetaRequest, Write};
 
 /// What errors call a key: `key` alone is one of the metadata.
 pub const CLIENT_KEY: &str = "client key";
@@ -27,13 +27,12 @@ pub enum AccessRefusal {
     /// There is no secret yet.
     #[error("the cluster is open, and has no keys: run `drystone cluster secure` first")]
     Open,
-    /// It is not repeated, as it may be a key that was pasted in the wrong place.
+    /// The name is not repeated, as it may be a secret that was pasted in the wrong place.
     #[error(
         "that is no name of a key: a name has 1 to {KEY_NAME_BYTES_MAX} letters, digits, '.', '_' or '-', begins with a \
          letter or digit, and is not the key itself"
     )]
     Name,
-    /// It could fit no image.
     #[error(
         "{0:?} is no pattern of images' names: 1 to {NAME_BYTES_MAX} bytes with * and ?, and no '/', '@' or control \
          characters. Pools are named by --pool, and snapshots go with their image. Patterns of file systems begin with fs/, and those of \
@@ -43,34 +42,28 @@ pub enum AccessRefusal {
     /// Limits were given with another role.
     #[error("only the role user has pools, images and --read-only: leave those out, or give --role user")]
     OnlyUsers,
-    /// See [`KEY_PATTERNS_MAX`].
     #[error("a key has at most {KEY_PATTERNS_MAX} pools and patterns")]
     TooManyPatterns,
-    /// See [`KEYS_MAX`].
     #[error("a cluster has at most {KEYS_MAX} keys: `drystone key ls` shows when each was used last")]
     TooManyKeys,
-    /// None can make room for a new one.
     #[error(
         "key {0} has {KEY_SECRETS_MAX} secrets, and all may be in use: give its clients the newest, and run \
          `drystone key change {0} --finish`"
     )]
     TooManySecrets(String),
-    /// It was made again, or has got a further secret, since it was looked at.
+    /// The key was created again, or has got a further secret, since it was read.
     #[error("key {0} was changed by somebody else meanwhile")]
     Changed(String),
     /// Clients would be locked out.
     #[error("{0}; --force goes on all the same")]
     InUse(String),
-    /// They could not get the first secret.
     #[error(
         "every node must be up to get the secret, and these do not answer: {}. Start them; `drystone node rm` forgets one \
          that is gone for good", some_of(.0)
     )]
     Down(Vec<NodeId>),
-    /// Their version knows no keys.
     #[error("these nodes run a version without keys: {}. Upgrade and restart them first", some_of(.0))]
     OldNodes(Vec<NodeId>),
-    /// See [`RENAMED_KEYS_MAX`].
     #[error("{0} keys name this pool, and at most {RENAMED_KEYS_MAX} can follow it to a new name")]
     TooManyToRename(usize),
     /// The first secret is still being handed out.
@@ -85,7 +78,7 @@ pub fn reads_keys() -> Vec<String> {
     [ACCESS, KEYS, key::POOLS].map(str::to_owned).to_vec()
 }
 
-/// The policy, and how far a change of the secret is.
+/// The prefixes that hold the policy and the progress of a change of the secret.
 pub fn reads_access() -> Vec<String> {
     [ACCESS, SECRET_CHANGE, SECRETS_KEPT].map(str::to_owned).to_vec()
 }
@@ -101,11 +94,11 @@ pub fn strictest(one: Policy, other: Policy) -> Policy {
 }
 
 fn check_key_name(name: &str) -> Result<(), AccessRefusal> {
-    let is_fine = name.len() <= KEY_NAME_BYTES_MAX
+    let is_valid = name.len() <= KEY_NAME_BYTES_MAX
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
         && !["dsk1-", "ds2-"].iter().any(|secret| name.to_lowercase().starts_with(secret));
-    if is_fine { Ok(()) } else { Err(AccessRefusal::Name) }
+    if is_valid { Ok(()) } else { Err(AccessRefusal::Name) }
 }
 
 fn check_rights(keys: &Keys, rights: &Rights) -> Result<(), AdminError> {
@@ -116,26 +109,38 @@ fn check_rights(keys: &Keys, rights: &Rights) -> Result<(), AdminError> {
     if pools.len() + images.len() + also_read.len() > KEY_PATTERNS_MAX {
         return Err(AccessRefusal::TooManyPatterns.into());
     }
-    let further = also_read.iter().map(|text| match text.split_once('/') {
-        Some((pool, pattern)) if !files::is_volume(text) => (Some(pool), pattern),
-        _ => (None, text.as_str()),
-    });
-    for (pool, pattern) in images.iter().map(|pattern| (None, pattern.as_str())).chain(further) {
-        check_name(super::files::split(pattern).map_or(pattern, |(_, own)| own))
-            .map_err(|_| AccessRefusal::Pattern(pattern.to_owned()))?;
-        pool.map(|pool| find_pool(keys, pool)).transpose()?;
+
+    for pattern in images {
+        check_pattern(pattern)?;
     }
-    pools.iter().try_for_each(|pool| find_pool(keys, pool).map(drop))
+    for text in also_read {
+        match text.split_once('/') {
+            Some((pool, pattern)) if !files::is_volume(text) => {
+                check_pattern(pattern)?;
+                find_pool(keys, pool)?;
+            }
+            _ => check_pattern(text)?,
+        }
+    }
+    for pool in pools {
+        find_pool(keys, pool)?;
+    }
+    Ok(())
+}
+
+fn check_pattern(pattern: &str) -> Result<(), AccessRefusal> {
+    let without_prefix = super::files::split(pattern).map_or(pattern, |(_, name)| name);
+    check_name(without_prefix).map_err(|_| AccessRefusal::Pattern(pattern.to_owned()))
 }
 
 /// Refuses unless there is a record of this name, be it a damaged one.
 fn check_exists(keys: &Keys, name: &str) -> Result<(), AdminError> {
     check_key_name(name)?;
     policy(keys)?;
-    match keys.items.contains_key(&key_of(name)) {
-        true => Ok(()),
-        false => Err(AdminError::not_found(CLIENT_KEY, name)),
+    if !keys.contains(&key_of(name)) {
+        return Err(AdminError::not_found(CLIENT_KEY, name));
     }
+    Ok(())
 }
 
 /// The key of this name.
@@ -144,7 +149,7 @@ pub fn find_key(keys: &Keys, name: &str) -> Result<KeyRecord, AdminError> {
     keys.get(&key_of(name))?.ok_or_else(|| AdminError::not_found(CLIENT_KEY, name))
 }
 
-/// The keys whose records can be read.
+/// The keys whose records can be read. A damaged record admits nobody, and must not block work on the others.
 fn records(keys: &Keys) -> impl Iterator<Item = KeyRecord> {
     keys.names(KEYS).filter_map(|name| keys.get(name).ok().flatten())
 }
@@ -156,41 +161,45 @@ pub fn owner_of(keys: &Keys, secret: SecretId) -> Option<String> {
 
 /// The keys whose rights name a pool.
 pub fn keys_of_pool(keys: &Keys, pool: &str) -> Vec<KeyRecord> {
-    let is_in_it = |text: &String| text.split_once('/').is_some_and(|(named, _)| named == pool);
-    let names_it = |rights: &Rights| {
-        rights.pools.iter().any(|named| named == pool) || rights.also_read.iter().any(is_in_it)
-    };
-    records(keys).filter(|key| names_it(&key.rights)).collect()
+    records(keys).filter(|key| names_pool(&key.rights, pool)).collect()
 }
 
-/// What has those keys follow their pool to a new name.
-pub(super) fn follow_pool(
-    keys: &Keys,
-    old: &str,
-    new: &str,
-) -> Result<(Vec<Compare>, Vec<Write>), AdminError> {
-    let records = keys_of_pool(keys, old);
+fn names_pool(rights: &Rights, pool: &str) -> bool {
+    let mut also_read = rights.also_read.iter().filter_map(|text| text.split_once('/'));
+    rights.pools.iter().any(|named| named == pool) || also_read.any(|(named, _)| named == pool)
+}
+
+/// Renames a pool in the rights of all keys.
+pub(super) fn rename_pool_in_keys(txn: &mut TxnBuilder<'_>, old: &str, new: &str) -> Result<(), AdminError> {
+    let records = keys_of_pool(txn.keys, old);
     if records.len() > RENAMED_KEYS_MAX {
         return Err(AccessRefusal::TooManyToRename(records.len()).into());
     }
-    let follow = |mut record: KeyRecord| {
-        let Rights { pools, also_read, .. } = &mut record.rights;
-        pools.iter_mut().filter(|pool| *pool == old).for_each(|pool| *pool = new.to_owned());
-        for text in also_read {
-            if let Some((_, pattern)) = text.split_once('/').filter(|(pool, _)| *pool == old) {
+
+    for mut record in records {
+        for pool in &mut record.rights.pools {
+            if pool == old {
+                *pool = new.to_owned();
+            }
+        }
+        for text in &mut record.rights.also_read {
+            if let Some((pool, pattern)) = text.split_once('/')
+                && pool == old
+            {
                 *text = format!("{new}/{pattern}");
             }
         }
-        Ok((keys.unchanged(key_of(&record.name)), put(key_of(&record.name), &record)?))
-    };
-    records.into_iter().map(follow).collect()
+        txn.put(key_of(&record.name), &record)?;
+    }
+    Ok(())
 }
 
 fn store(keys: &Keys, record: KeyRecord) -> Result<(KeyRecord, MetaRequest), AdminError> {
-    keys.replacing(key_of(&record.name), &record).map(|request| (record, request))
+    let request = keys.compare_and_put(key_of(&record.name), &record)?;
+    Ok((record, request))
 }
 
-/// Makes a key. Those that are made at the same moment can pass [`KEYS_MAX`] together.
+/// Creates a key. Keys that are created at the same moment can exceed [`KEYS_MAX`] together.
 pub fn create_key(
     keys: &Keys,
     name: &str,
@@ -200,12 +209,13 @@ pub fn create_key(
     check_key_name(name)?;
     policy(keys)?;
     check_rights(keys, rights)?;
-    if keys.items.contains_key(&key_of(name)) {
+    if keys.contains(&key_of(name)) {
         return Err(AdminError::Exists { kind: CLIENT_KEY, name: name.to_owned() });
     }
     if keys.names(KEYS).count() >= KEYS_MAX {
         return Err(AccessRefusal::TooManyKeys.into());
     }
+
     store(keys, KeyRecord { name: name.to_owned(), rights: rights.clone(), secrets: vec![secret] })
 }
 
@@ -225,9 +235,12 @@ pub fn add_secret(
 ) -> Result<(KeyRecord, MetaRequest), AdminError> {
     let mut record = find_key(keys, name)?;
     while record.secrets.len() >= KEY_SECRETS_MAX {
-        let oldest = record.secrets.iter().position(|old| unused.contains(&old.verifier.id));
-        record.secrets.remove(oldest.ok_or_else(|| AccessRefusal::TooManySecrets(name.to_owned()))?);
+        let Some(oldest) = record.secrets.iter().position(|old| unused.contains(&old.verifier.id)) else {
+            return Err(AccessRefusal::TooManySecrets(name.to_owned()).into());
+        };
+        record.secrets.remove(oldest);
     }
+
     record.secrets.push(secret);
     store(keys, record)
 }
@@ -239,9 +252,12 @@ pub fn keep_newest(
     newest: SecretId,
 ) -> Result<(KeyRecord, MetaRequest), AdminError> {
     let mut record = find_key(keys, name)?;
-    let kept = record.secrets.pop().filter(|secret| secret.verifier.id == newest);
-    let secrets = vec![kept.ok_or_else(|| AccessRefusal::Changed(name.to_owned()))?];
-    store(keys, KeyRecord { secrets, ..record })
+    match record.secrets.pop() {
+        Some(secret) if secret.verifier.id == newest => {
+            store(keys, KeyRecord { secrets: vec![secret], ..record })
+        }
+        _ => Err(AccessRefusal::Changed(name.to_owned()).into()),
+    }
 }
 
 /// Removes a key, and its last use.
@@ -251,11 +267,12 @@ pub fn remove_key(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     Ok(MetaRequest::Txn { compares: vec![keys.unchanged(key_of(name))], writes })
 }
 
-/// Has an open cluster get a secret, and let both kinds of clients in.
+/// Asks for an open cluster's first secret. Clients are then admitted with or without a key.
 pub fn secure(keys: &Keys) -> Result<MetaRequest, AdminError> {
-    if keys.items.contains_key(ACCESS) {
+    if keys.contains(ACCESS) {
         return Err(AdminError::Exists { kind: "key", name: ACCESS.to_owned() });
     }
+
     let change = SecretChange { step: SecretStep::Asked, secret: None, without_missing: false, again: true };
     Ok(MetaRequest::Txn {
         compares: vec![keys.unchanged(ACCESS.to_owned())],
@@ -263,7 +280,7 @@ pub fn secure(keys: &Keys) -> Result<MetaRequest, AdminError> {
     })
 }
 
-/// What `change_policy` needs to know.
+/// The prefixes that `change_policy` reads.
 pub fn reads_policy() -> Vec<String> {
     [ACCESS, key::JOIN_TOKENS].map(str::to_owned).to_vec()
 }
@@ -272,14 +289,19 @@ pub fn reads_policy() -> Vec<String> {
 pub fn change_policy(keys: &Keys, change: impl Fn(&mut Policy)) -> Result<MetaRequest, AdminError> {
     let mut policy = policy(keys)?;
     change(&mut policy);
-    let is_old = |name: &&String| {
-        name.starts_with(key::JOIN_TOKENS)
-            && keys.get::<Grant>(name).ok().flatten().is_none_or(|grant| grant.verifier.is_none())
-    };
-    let old = keys.items.keys().filter(|_| policy.clients == Clients::Keys).filter(is_old);
-    let writes =
-        old.map(|name| Write::Delete { key: name.clone() }).chain([put(ACCESS.to_owned(), &policy)?]);
-    Ok(MetaRequest::Txn { compares: vec![keys.unchanged(ACCESS.to_owned())], writes: writes.collect() })
+
+    let mut txn = TxnBuilder::new(keys);
+    if policy.clients == Clients::Keys {
+        for name in keys.names(key::JOIN_TOKENS) {
+            // A damaged token is deleted too.
+            let has_verifier = matches!(keys.get(name), Ok(Some(Grant { verifier: Some(_), .. })));
+            if !has_verifier {
+                txn.delete(name.clone());
+            }
+        }
+    }
+    txn.put(ACCESS.to_owned(), &policy)?;
+    Ok(txn.finish())
 }
 
 /// The change of the cluster's secret that is in progress.
@@ -293,11 +315,13 @@ pub fn ask_for_secret(keys: &Keys, without_missing: bool) -> Result<MetaRequest,
     policy(keys)?;
     let new = SecretChange { step: SecretStep::Asked, secret: None, without_missing: false, again: false };
     let mut change = unfinished_change(keys)?.unwrap_or(new);
-    // A node that only hangs may have been sent the first one.
+
+    // A node that only hangs may have been sent the new secret, so a second change has to follow.
     if without_missing && !change.without_missing {
-        (change.without_missing, change.again) = (true, true);
+        change.without_missing = true;
+        change.again = true;
     }
-    keys.replacing(SECRET_CHANGE.to_owned(), &change)
+    keys.compare_and_put(SECRET_CHANGE.to_owned(), &change)
 }
 
 #[cfg(test)]
@@ -318,6 +342,7 @@ mod tests {
         for number in 2..=4 {
             keys = keys.after(&add_secret(&keys, "k", secret(number), &BTreeSet::new()).unwrap().1);
         }
+
         let refused = add_secret(&keys, "k", secret(5), &BTreeSet::new()).unwrap_err();
         assert_eq!(refused, AccessRefusal::TooManySecrets("k".into()).into());
         let unused = [3, 2].map(|number| secret(number).verifier.id).into();

@@ -1,6 +1,6 @@
 //! The snapshots that imports and `image send` recognise, make room for, verify and remove.
 
-use super::{AdminError, Draft, Keys, image_of, images, layers_of, snapshots};
+use super::{AdminError, Keys, TxnBuilder, image_of, images, layers_of, snapshots};
 use placement::key;
 use placement::layers::{self, Snapshot, key_of};
 use placement::trouble::{self, LostBlocks};
@@ -17,7 +17,7 @@ pub fn identity(cluster: ClusterId, snapshot: &Snapshot) -> String {
     origin.clone().unwrap_or_else(|| format!("{cluster}:{image}:{}:{created_ms}", lineage.layer))
 }
 
-/// What `damaged_objects` needs to know.
+/// The prefixes that `damaged_objects` reads.
 pub fn reads_damaged(image: ImageId) -> Vec<String> {
     vec![key::image(image), key_of(layers::LAYERS, image), trouble::LOST.to_owned()]
 }
@@ -40,23 +40,31 @@ pub fn damaged_objects(keys: &Keys, image: ImageId) -> Result<Option<BTreeSet<u6
 /// Frees a name for an imported snapshot. One that the image's own schedule has taken becomes `NAME-local`, and an earlier backup by
 /// `image send` gets its number appended. Needs the name's key as a prefix, and the record that it leads to.
 pub fn make_room(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
-    let (mut draft, name_key) = (Draft::new(keys), layers::snapshot_name_key(image, name));
-    let Some(layer) = keys.get::<Layer>(&name_key)? else { return Ok(draft.finish()) };
-    let (other, snapshot) = match keys.get::<Snapshot>(&layers::snapshot_key(image, layer))? {
-        Some(snapshot) if snapshot.period_s.is_some() => (format!("{name}-local"), snapshot),
-        Some(snapshot) if snapshot.sent_from.is_some() => (format!("{name}-{layer}"), snapshot),
-        _ => return Ok(draft.finish()),
+    let mut txn = TxnBuilder::new(keys);
+    let name_key = layers::snapshot_name_key(image, name);
+    let Some(layer) = keys.get::<Layer>(&name_key)? else { return Ok(txn.finish()) };
+    let Some(snapshot) = keys.get::<Snapshot>(&layers::snapshot_key(image, layer))? else {
+        return Ok(txn.finish());
     };
-    let other_key = layers::snapshot_name_key(image, &other);
-    if !keys.items.contains_key(&other_key) {
-        draft.delete(name_key);
-        draft.put(other_key, &layer)?;
-        draft.put(snapshot.key(), &Snapshot { name: other, ..snapshot })?;
+
+    let new_name = if snapshot.period_s.is_some() {
+        format!("{name}-local")
+    } else if snapshot.sent_from.is_some() {
+        format!("{name}-{layer}")
+    } else {
+        return Ok(txn.finish());
+    };
+
+    let new_name_key = layers::snapshot_name_key(image, &new_name);
+    if !keys.contains(&new_name_key) {
+        txn.delete(name_key);
+        txn.put(new_name_key, &layer)?;
+        txn.put(snapshot.key(), &Snapshot { name: new_name, ..snapshot })?;
     }
-    Ok(draft.finish())
+    Ok(txn.finish())
 }
 
-/// What `prune` needs to know.
+/// The prefixes that `prune` reads.
 pub fn reads_prune(image: ImageId, layer: Layer) -> Vec<String> {
     [snapshots::reads(image, layer), images::reads_options(image)].concat()
 }
@@ -76,6 +84,6 @@ pub fn prune(
         {
             Ok((true, snapshots::remove(keys, image, layer)?))
         }
-        _ => Ok((false, Draft::new(keys).finish())),
+        _ => Ok((false, TxnBuilder::new(keys).finish())),
     }
 }

@@ -2,7 +2,10 @@
 
 use super::files::{check_same_kind, kind_of};
 use super::snapshots::{self, LayerError};
-use super::{AdminError, Draft, Keys, image_of, layers_of, new_image, reads_create_image, ready};
+use super::{
+    AdminError, InitialState, Keys, TxnBuilder, image_of, layers_of, new_image, reads_create_image,
+    require_ready,
+};
 use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
 use placement::trouble::Job;
 use placement::{Image, key, restored};
@@ -15,13 +18,13 @@ use wire::{ImageId, Layer};
 pub struct NewClone {
     /// The parent's image.
     pub image: ImageId,
-    /// Its snapshot.
+    /// The parent's snapshot.
     pub layer: Layer,
     /// The clone's name.
     pub name: String,
-    /// Its pool.
+    /// The clone's pool.
     pub pool: String,
-    /// Its size, if it is to be larger.
+    /// The clone's size, if it is to be larger than the snapshot.
     pub size_bytes: Option<u64>,
 }
 
@@ -38,7 +41,7 @@ pub fn ancestors(keys: &Keys, mut image: ImageId) -> Result<Vec<Parent>, AdminEr
     Ok(found)
 }
 
-/// What `create` needs to know.
+/// The prefixes that `create` reads.
 pub fn reads_create(new: &NewClone) -> Vec<String> {
     let parent = [
         layers::LAYERS.to_owned(),
@@ -50,24 +53,28 @@ pub fn reads_create(new: &NewClone) -> Vec<String> {
     parent.into_iter().chain(reads_create_image(&new.name)).collect()
 }
 
-/// Makes a clone.
 pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRequest), AdminError> {
-    let (source, snapshot) = (image_of(keys, new.image)?, snapshots::find(keys, new.image, new.layer)?);
+    let source = image_of(keys, new.image)?;
+    let snapshot = snapshots::find(keys, new.image, new.layer)?;
+
     // An import changes the image, never its snapshots.
     let has_snapshots = source.importing || source.state() == placement::ImageState::Trashed;
-    let source = if has_snapshots { source } else { ready(source)? };
-    if keys.items.contains_key(restored::RESTORED) {
+    let source = if has_snapshots { source } else { require_ready(source)? };
+
+    if keys.contains(restored::RESTORED) {
         return Err(LayerError::Restored.into());
     }
     if ancestors(keys, new.image)?.len() >= ANCESTORS_MAX {
         return Err(LayerError::TooDeep(source.name).into());
     }
+
     let size_bytes = new.size_bytes.unwrap_or(snapshot.disk_bytes);
     if size_bytes < snapshot.disk_bytes {
         return Err(LayerError::SmallClone(snapshot.disk_bytes).into());
     }
     check_same_kind(kind_of(keys, &source)?, &new.name)?;
-    let (image, creation) = new_image(keys, &new.pool, &new.name, size_bytes, now_ms, false)?;
+
+    let (image, creation) = new_image(keys, &new.pool, &new.name, size_bytes, now_ms, InitialState::Ready)?;
     let parent = Some(Parent {
         pool: source.pool,
         image: source.id,
@@ -75,15 +82,16 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
         size_bytes: snapshot.size_bytes(),
     });
     let head = Lineage { layer: Layer(1), gaps: Vec::new() };
-    let mut draft = Draft::new(keys);
-    draft.include(creation);
-    draft.rely_on(key::image(source.id));
-    draft.rely_on(snapshot.key());
-    draft.put_layers(&Layers { image: image.id, pool: image.pool, head, parent, ..Layers::default() })?;
-    Ok((image, draft.finish()))
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.include(creation);
+    txn.require_unchanged(key::image(source.id));
+    txn.require_unchanged(snapshot.key());
+    txn.put_layers(&Layers { image: image.id, pool: image.pool, head, parent, ..Layers::default() })?;
+    Ok((image, txn.finish()))
 }
 
-/// What `flatten` needs to know.
+/// The prefixes that `flatten` reads.
 pub fn reads_flatten(image: ImageId) -> Vec<String> {
     vec![key_of(layers::LAYERS, image), key_of(layers::FLATTENING, image)]
 }
@@ -93,36 +101,43 @@ pub fn reads_flatten(image: ImageId) -> Vec<String> {
 ///
 /// 0 asks the cluster to begin, or to try again at once. Progress that is reported after `cancel_flatten` changes nothing.
 pub fn flatten(keys: &Keys, image: ImageId, done_bytes: u64) -> Result<(bool, MetaRequest), AdminError> {
-    let (mut draft, progress) = (Draft::new(keys), key_of(layers::FLATTENING, image));
+    let mut txn = TxnBuilder::new(keys);
+    let progress_key = key_of(layers::FLATTENING, image);
     let record = layers_of(keys, image)?.filter(|record| record.parent.is_some());
-    let recorded: Option<u64> = keys.get(&progress)?;
-    if record.is_some() && recorded.is_none() && done_bytes > 0 {
-        return Ok((false, draft.finish()));
+    let recorded_bytes: Option<u64> = keys.get(&progress_key)?;
+
+    let was_cancelled = record.is_some() && recorded_bytes.is_none() && done_bytes > 0;
+    if was_cancelled {
+        return Ok((false, txn.finish()));
     }
-    let is_flat =
-        record.as_ref().and_then(|record| record.parent).is_none_or(|parent| done_bytes >= parent.size_bytes);
-    if is_flat || done_bytes == 0 {
-        draft.delete(Job::Flatten.stall_key(image));
+
+    let parent = record.as_ref().and_then(|record| record.parent);
+    if parent.is_some_and(|parent| done_bytes < parent.size_bytes) {
+        if done_bytes == 0 {
+            txn.delete(Job::Flatten.stall_key(image));
+        }
+        txn.require_unchanged(key_of(layers::LAYERS, image));
+        txn.put(progress_key, &recorded_bytes.unwrap_or(0).max(done_bytes))?;
+        return Ok((false, txn.finish()));
     }
-    if !is_flat {
-        draft.rely_on(key_of(layers::LAYERS, image));
-        draft.put(progress, &recorded.unwrap_or(0).max(done_bytes))?;
-        return Ok((false, draft.finish()));
-    }
+
+    txn.delete(Job::Flatten.stall_key(image));
     if let Some(record) = record {
-        draft.put_layers(&Layers { parent: None, ..record })?;
+        txn.put_layers(&Layers { parent: None, ..record })?;
     }
-    draft.rely_on(progress.clone());
-    draft.delete(progress);
-    Ok((true, draft.finish()))
+    txn.require_unchanged(progress_key.clone());
+    txn.delete(progress_key);
+    Ok((true, txn.finish()))
 }
 
 /// Stops flattening a clone; returns whether that had been asked for. It stays a clone, and keeps what was copied.
 pub fn cancel_flatten(keys: &Keys, image: ImageId) -> (bool, MetaRequest) {
-    let (mut draft, progress) = (Draft::new(keys), key_of(layers::FLATTENING, image));
-    let was_asked = keys.items.contains_key(&progress);
-    draft.rely_on(progress.clone());
-    draft.delete(progress);
-    draft.delete(Job::Flatten.stall_key(image));
-    (was_asked, draft.finish())
+    let progress_key = key_of(layers::FLATTENING, image);
+    let was_asked = keys.contains(&progress_key);
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.require_unchanged(progress_key.clone());
+    txn.delete(progress_key);
+    txn.delete(Job::Flatten.stall_key(image));
+    (was_asked, txn.finish())
 }

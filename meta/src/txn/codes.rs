@@ -1,7 +1,6 @@
 //! The rules of erasure-coded pools: what people type for a code, and when they cannot have it.
 
-use super::Source;
-use super::{AdminError, Keys, find_pool};
+use super::{AdminError, Keys, Source, find_pool};
 use crate::view::parse as value_of;
 use placement::{FailureDomain, Node, Pool, Topology, key};
 use schemars::JsonSchema;
@@ -14,48 +13,35 @@ use wire::{NodeId, OBJECT_BLOCKS, PgId};
 /// Why a code cannot be had, or stands in the way.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum CodeRefusal {
-    /// Not two numbers.
     #[error("{0:?} is no erasure code: write N+K, such as 4+2 for 4 data shards and 2 parity shards")]
     Unreadable(String),
-    /// K is 0.
     #[error(
         "without parity, one lost disk loses data: use 1 to 4 parity shards, such as 4+2. For a pool without any protection, \
          use `--copies 1`"
     )]
     NoParity,
-    /// N is 1.
     #[error("one data shard and {0} parity shard(s) are copies: use `--copies {copies}`", copies = u16::from(*.0) + 1)]
     Copies(u8),
-    /// A number is out of range.
     #[error("{0}. Usual codes are 2+1, 4+2 and 8+3")]
     Range(CodeError),
-    /// More shards than failure domains.
+    /// The code has more shards than the cluster has failure domains.
     #[error("{code} needs {} different {kind}s with usable slices, and the cluster has {have}: {advice}", code.width())]
     TooWide {
-        /// The code.
         code: Code,
         /// `host` or `disk`.
         kind: &'static str,
-        /// How many there are.
         have: usize,
-        /// What would work.
         advice: String,
     },
     /// A minimum that decodes nothing, or is never reached.
     #[error("with the code {code} the minimum must be from {} to {} shards, not {asked}", code.data(), code.width())]
-    Minimum {
-        /// The code.
-        code: Code,
-        /// The minimum.
-        asked: u8,
-    },
+    Minimum { code: Code, asked: u8 },
     /// How a pool keeps its data is decided once.
     #[error(
         "pool {pool:?} keeps {kept}, and that cannot be changed. Create another pool, and move each image there with `drystone image \
          move IMAGE --pool POOL`"
     )]
     Fixed {
-        /// The pool.
         pool: String,
         /// Its copies or its code.
         kept: String,
@@ -68,12 +54,7 @@ pub enum CodeRefusal {
         "pool {pool:?} is replicated, and `pg accept` is for erasure-coded pools: `drystone explain pg {pg}` says what this \
          placement group needs"
     )]
-    NotCoded {
-        /// The PG.
-        pg: PgId,
-        /// Its pool.
-        pool: String,
-    },
+    NotCoded { pg: PgId, pool: String },
 }
 
 /// Reads a code as people type it: `4+2`, `4,2`, `4:2`, `4 2`, or with the names that Ceph gives the numbers, `k=4 m=2`.
@@ -82,13 +63,17 @@ pub fn parse(text: &str) -> Result<Code, CodeRefusal> {
     let tight = text.to_lowercase().split('=').map(str::trim).collect::<Vec<_>>().join("=");
     let words = tight.split(|c: char| c.is_whitespace() || "+,:".contains(c)).filter(|word| !word.is_empty());
     let words: Vec<(&str, &str)> = words.map(|word| word.split_once('=').unwrap_or(("", word))).collect();
+
     // `n=6 k=4` is not taken: textbooks mean 4+2 by it, and this manual 6+4.
     let ([("", data), ("", parity)] | [("k", data), ("m", parity)] | [("m", parity), ("k", data)]) =
         words[..]
     else {
         return Err(unreadable());
     };
-    match (data.parse().map_err(|_| unreadable())?, parity.parse().map_err(|_| unreadable())?) {
+
+    let data: u8 = data.parse().map_err(|_| unreadable())?;
+    let parity: u8 = parity.parse().map_err(|_| unreadable())?;
+    match (data, parity) {
         (_, 0) => Err(CodeRefusal::NoParity),
         (1, parity) if PARITY_SHARDS.contains(&parity) => Err(CodeRefusal::Copies(parity)),
         (data, parity) => Code::new(data, parity).map_err(CodeRefusal::Range),
@@ -100,21 +85,22 @@ pub fn parse(text: &str) -> Result<Code, CodeRefusal> {
 pub struct Protection {
     /// The share of the disks that holds data, where objects are written in full.
     pub usable_ratio: f64,
-    /// This many may fail with reads and writes going on.
+    /// The number of failure domains that may fail while reads and writes go on.
     pub failures_served: u8,
-    /// This many may fail without loss.
+    /// The number of failure domains that may fail without loss of data.
     pub failures_survived: u8,
 }
 
 impl Protection {
-    /// Of a pool.
     pub fn of(pool: &Pool) -> Self {
-        let whole = OBJECT_BLOCKS as u32;
-        let stored = pool
-            .code
-            .map_or(whole * u32::from(pool.copies), |code| whole + u32::from(code.parity()) * code.rows());
+        let data_blocks = OBJECT_BLOCKS as u32;
+        let stored_blocks = match pool.code {
+            Some(code) => data_blocks + u32::from(code.parity()) * code.rows(),
+            None => data_blocks * u32::from(pool.copies),
+        };
+
         Self {
-            usable_ratio: f64::from(whole) / f64::from(stored.max(1)),
+            usable_ratio: f64::from(data_blocks) / f64::from(stored_blocks.max(1)),
             failures_served: pool.copies.saturating_sub(pool.min_copies),
             failures_survived: pool.copies.saturating_sub(pool.scheme().needed() as u8),
         }
@@ -133,6 +119,7 @@ pub fn check_unchanged(keys: &Keys, name: &str, code: Code) -> Result<(), AdminE
 
 /// Whether a request must not come from a program that knows no codes. It would write a coded pool's record back without the
 /// code, and take one shard for a complete copy when it gives up a disk or a node.
+// RENAME: needs_code_support
 pub fn is_at_stake(request: &MetaRequest, mirror: &impl Source) -> bool {
     let MetaRequest::Txn { writes, .. } = request else { return false };
     let is_coded =
@@ -147,30 +134,39 @@ pub fn is_at_stake(request: &MetaRequest, mirror: &impl Source) -> bool {
 
 /// Refuses a coded pool while a node would not know it for one.
 pub(super) fn check_nodes(keys: &Keys, pool: &Pool) -> Result<(), AdminError> {
-    let old = keys.all::<Node>(key::NODES)?.into_iter().find(|node| !node.is_at_least(0, 4));
-    old.filter(|_| pool.code.is_some())
-        .map_or(Ok(()), |node| Err(CodeRefusal::OldNode(node.id, node.version).into()))
+    let nodes: Vec<Node> = keys.all(key::NODES)?;
+    if pool.code.is_some()
+        && let Some(old) = nodes.into_iter().find(|node| !node.is_at_least(0, 4))
+    {
+        return Err(CodeRefusal::OldNode(old.id, old.version).into());
+    }
+    Ok(())
 }
 
 /// Refuses a code with more shards than there are failure domains, and names the widest that fit.
 pub(super) fn check_width(topology: &Topology, pool: &Pool) -> Result<(), CodeRefusal> {
     let have = topology.domains(pool.failure_domain);
     let Some(code) = pool.code.filter(|code| usize::from(code.width()) > have) else { return Ok(()) };
+
     let kind = if pool.failure_domain == FailureDomain::Host { "host" } else { "disk" };
     let widest =
         |parity: u8| Code::new((have as u8).checked_sub(parity)?.min(*DATA_SHARDS.end()), parity).ok();
     let fitting: Vec<String> = PARITY_SHARDS.filter_map(widest).map(|code| code.to_string()).collect();
-    let mut advice = match fitting.is_empty() {
-        true => format!("add {kind}s (the smallest code, 2+1, needs 3), or use `--copies`"),
-        false => format!("add {kind}s, or choose {}", fitting.join(" or ")),
+    let mut advice = if fitting.is_empty() {
+        format!("add {kind}s (the smallest code, 2+1, needs 3), or use `--copies`")
+    } else {
+        format!("add {kind}s, or choose {}", fitting.join(" or "))
     };
+
     if topology.domains(FailureDomain::Disk) >= code.width().into() {
         advice += ". With `--failure-domain disk` it fits, but shards then share hosts, and losing one host may lose data";
-        let most = usize::from(code.width()).div_ceil(have.max(1));
-        if most <= code.parity().into() {
-            advice += &format!(". With `--per-domain {most}` a host has {most} shards, and may be lost");
+        let per_host = usize::from(code.width()).div_ceil(have.max(1));
+        if per_host <= code.parity().into() {
+            advice +=
+                &format!(". With `--per-domain {per_host}` a host has {per_host} shards, and may be lost");
         }
     }
+
     advice += topology.hint_of_ssds(pool.failure_domain);
     Err(CodeRefusal::TooWide { code, kind, have, advice })
 }

@@ -1,5 +1,9 @@
 //! Transactions that give up disks, or what they have lost.
 
+mod failure;
+
+pub use failure::DiskFailure;
+
 use super::{AdminError, Keys, put};
 use crate::view::View;
 use placement::{Disk, DiskRecord, PgRecord, Retired, key};
@@ -13,66 +17,87 @@ const PGS_COMPARED_MAX: usize = 900;
 
 pub use crate::key::LOSSES;
 
-/// The write that raises it.
+/// The write that raises the count at [`LOSSES`].
 pub fn count_loss(keys: &Keys) -> Result<Write, AdminError> {
-    put(LOSSES.to_owned(), &(keys.get::<u64>(LOSSES)?.unwrap_or(0) + 1))
+    let losses: u64 = keys.get(LOSSES)?.unwrap_or(0);
+    put(LOSSES.to_owned(), &(losses + 1))
 }
 
 /// What it costs to do without some slices.
-pub(super) struct Risk {
+pub(super) struct LossRisk {
     /// PGs that have no other complete copy that is up, or too few other shards.
     pub endangered: Vec<PgId>,
-    /// Hold as long as that is so.
+    /// These hold as long as the records that the assessment rests on are unchanged.
     pub compares: Vec<Compare>,
 }
 
-impl Risk {
-    /// Refuses a loss that was not accepted.
-    pub fn of(
+impl LossRisk {
+    /// Refuses a loss unless `retirement` accepts it.
+    pub fn assess(
         keys: &Keys,
         view: &View,
         slices: &BTreeSet<SliceId>,
-        accepted: bool,
+        retirement: &Retired,
     ) -> Result<Self, AdminError> {
         // No PG has a record yet, so any slice may have the last copy of one.
         if view.holdings().unsettled().is_some() && !slices.is_empty() {
             return Err(AdminError::Unheard);
         }
-        let is_other = |slice: &&SliceId| view.serves(**slice) && !slices.contains(slice);
-        let others = |pg: PgId, record: &PgRecord| match may_have_newest(view, pg, record, slices) {
-            true => Some(0),
-            false if record.in_sync.iter().any(|slice| slices.contains(slice)) => {
-                let scheme = view.scheme(pg.pool);
-                let others = scheme.count(record, record.in_sync.iter().filter(is_other).copied());
-                Some((others + 1).saturating_sub(scheme.needed()))
+
+        let mut by_copies_left = Vec::new();
+        for (pg, entry) in view.pgs() {
+            if let Some(copies) = copies_left(view, *pg, &entry.record, slices) {
+                by_copies_left.push((copies, *pg));
             }
-            // A copy that is moving there may be the only one by the time of the transaction.
-            false => slices.iter().any(|slice| record.names(*slice)).then_some(usize::MAX),
-        };
-        let mut held: Vec<(usize, PgId)> =
-            view.pgs().iter().filter_map(|(pg, entry)| Some((others(*pg, &entry.record)?, *pg))).collect();
-        held.sort_unstable();
+        }
+        by_copies_left.sort_unstable();
+
         let endangered: Vec<PgId> =
-            held.iter().filter(|(others, _)| *others == 0).map(|(_, pg)| *pg).collect();
-        if !endangered.is_empty() && !accepted {
+            by_copies_left.iter().filter(|(copies, _)| *copies == 0).map(|(_, pg)| *pg).collect();
+        if !endangered.is_empty() && !retirement.loss_accepted {
             return Err(AdminError::LastCopy { images: keys.images_in(view, &endangered)?, pgs: endangered });
         }
-        let compares =
-            held.iter().take(PGS_COMPARED_MAX).map(|(_, pg)| keys.unchanged(key::pg(*pg))).collect();
+
+        let compared = by_copies_left.iter().take(PGS_COMPARED_MAX);
+        let compares = compared.map(|(_, pg)| keys.unchanged(key::pg(*pg))).collect();
         Ok(Self { endangered, compares })
     }
 }
 
+/// The complete copies that a PG has up without these slices; `None` if it does not use them. In a coded pool N shards count as the
+/// first copy, and each further shard as another.
+fn copies_left(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<SliceId>) -> Option<usize> {
+    if may_have_newest(view, pg, record, slices) {
+        return Some(0);
+    }
+
+    if record.in_sync.iter().any(|slice| slices.contains(slice)) {
+        let scheme = view.scheme(pg.pool);
+        let others =
+            record.in_sync.iter().copied().filter(|slice| view.serves(*slice) && !slices.contains(slice));
+        return Some((scheme.count(record, others) + 1).saturating_sub(scheme.needed()));
+    }
+
+    // A copy that is moving there may be the only one by the time of the transaction, so the PG is compared, too.
+    let is_moving_there = slices.iter().any(|slice| record.names(*slice));
+    is_moving_there.then_some(usize::MAX)
+}
+
 /// Whether one of these slices is out of sync and may yet hold the newest that is left of a PG, or a block or shard that it lacks.
 fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<SliceId>) -> bool {
+    if record.merging.iter().chain(&record.former).any(|slice| slices.contains(slice)) {
+        return true;
+    }
+    if !record.lapsed.iter().any(|slice| slices.contains(slice)) {
+        return false;
+    }
+
     let has_failed = |slice: &SliceId| {
         view.is_opening(*slice) || view.live().values().any(|live| live.failed.contains(slice))
     };
     let scheme = view.scheme(pg.pool);
     let lacks_shards = scheme.code().is_some() && view.troubles().lost(pg).is_some();
-    record.merging.iter().chain(&record.former).any(|slice| slices.contains(slice))
-        || record.lapsed.iter().any(|slice| slices.contains(slice))
-            && (lacks_shards || !scheme.suffice(record, |slice| !has_failed(&slice)))
+    lacks_shards || !scheme.suffice(record, |slice| !has_failed(&slice))
 }
 
 /// Lets an older copy of a disk serve when its node next starts, and a damaged slice at once, merged with all other copies
@@ -80,22 +105,28 @@ fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<S
 pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaRequest), AdminError> {
     let view = keys.view()?;
     let (record, _) = view.disk(disk).ok_or_else(|| unknown(disk))?;
+
     // An older version lets the accepted copy win over all others.
     let mut involved =
         view.nodes().values().filter(|node| node.id == record.node || view.live().contains_key(&node.id));
     if let Some(old) = involved.find(|node| !node.is_at_least(0, 4)) {
         return Err(AdminError::CannotMerge(old.id));
     }
-    let own: BTreeSet<SliceId> = slices_of(&view, disk).collect();
-    let is_alone = |pg: PgId, record| !view.scheme(pg.pool).suffice(record, |slice| !own.contains(&slice));
-    let alone =
-        view.pgs().iter().filter(|(pg, entry)| is_alone(**pg, &entry.record)).map(|(pg, _)| *pg).collect();
+
+    let slices: BTreeSet<SliceId> = slices_of(&view, disk).collect();
+    let mut alone = Vec::new();
+    for (pg, entry) in view.pgs() {
+        if !view.scheme(pg.pool).suffice(&entry.record, |slice| !slices.contains(&slice)) {
+            alone.push(*pg);
+        }
+    }
+
     let writes =
         vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?, count_loss(keys)?];
     Ok((alone, MetaRequest::Txn { compares: vec![keys.unchanged(key::disk(disk))], writes }))
 }
 
-/// What `accept_pg` needs to know.
+/// The prefixes that `accept_pg` reads.
 pub fn reads_accept_pg(pg: PgId) -> Vec<String> {
     vec![key::GUARD.to_owned(), key::pg(pg), key::pool(pg.pool), LOSSES.to_owned()]
 }
@@ -108,6 +139,7 @@ pub fn accept_pg(keys: &Keys, pg: PgId) -> Result<MetaRequest, AdminError> {
     if pool.code.is_none() {
         return Err(super::codes::CodeRefusal::NotCoded { pg, pool: pool.name }.into());
     }
+
     let epoch = Epoch(record.epoch.0 + 2);
     let writes =
         vec![put(key::pg(pg), &PgRecord { epoch, accepted_at: Some(epoch), ..record })?, count_loss(keys)?];
@@ -118,17 +150,21 @@ fn unknown(disk: DiskUuid) -> AdminError {
     AdminError::not_found("disk", disk)
 }
 
-/// Retires a disk: it never serves again. Fine to repeat. `how.loss_accepted` allows it although the disk has the last copy of
+/// Retires a disk: it never serves again. This is idempotent. `retirement.loss_accepted` allows it although the disk has the last copy of
 /// something. Reads `reads_map`; returns the PGs of which no complete copy is left.
 pub fn retire_disk(
     keys: &Keys,
     disk: DiskUuid,
-    how: &Retired,
+    retirement: &Retired,
 ) -> Result<(Vec<PgId>, MetaRequest), AdminError> {
     let view = keys.view()?;
-    view.disk(disk).ok_or_else(|| unknown(disk))?;
-    let mut risk = Risk::of(keys, &view, &slices_of(&view, disk).collect(), how.loss_accepted)?;
-    let (lost, writes) = retire(keys, &view, vec![disk], how, &mut risk)?;
+    if view.disk(disk).is_none() {
+        return Err(unknown(disk));
+    }
+
+    let slices = slices_of(&view, disk).collect();
+    let mut risk = LossRisk::assess(keys, &view, &slices, retirement)?;
+    let RetirePlan { lost, writes } = retire(keys, &view, vec![disk], retirement, &mut risk)?;
     Ok((lost, keys.guarded(risk.compares, writes)))
 }
 
@@ -137,55 +173,75 @@ pub fn slices_of(view: &View, disk: DiskUuid) -> impl Iterator<Item = SliceId> +
     view.disk(disk).into_iter().flat_map(|(record, _)| &record.slices).map(|mark| mark.slice)
 }
 
-/// The writes that retire disks, and the PGs that are lost with them. Those would still wait for copies on forgotten nodes, so
-/// such disks are retired, too.
+pub(super) struct RetirePlan {
+    /// The PGs that lose data, in order.
+    pub lost: Vec<PgId>,
+    pub writes: Vec<Write>,
+}
+
+/// Plans to retire disks, and adds the comparisons of their records to `risk`.
 pub(super) fn retire(
     keys: &Keys,
     view: &View,
     mut disks: Vec<DiskUuid>,
-    how: &Retired,
-    risk: &mut Risk,
-) -> Result<(Vec<PgId>, Vec<Write>), AdminError> {
-    let in_sync = |pg: PgId| view.pgs().get(&pg).into_iter().flat_map(|entry| &entry.record.in_sync).copied();
-    let own: BTreeSet<SliceId> = disks.iter().flat_map(|disk| slices_of(view, *disk)).collect();
-    let goes = |slice: SliceId| own.contains(&slice) || view.gone().has(slice) || view.home(slice).is_none();
-    let is_lost = |pg: &PgId| {
-        view.pgs()
-            .get(pg)
-            .is_none_or(|entry| !view.scheme(pg.pool).suffice(&entry.record, |slice| !goes(slice)))
-    };
-    let mut lost: Vec<PgId> = risk.endangered.iter().copied().filter(is_lost).collect();
-    let awaited: BTreeSet<SliceId> = lost
-        .iter()
-        .flat_map(|pg| in_sync(*pg))
-        .filter(|slice| goes(*slice) && !view.gone().has(*slice))
-        .collect();
-    let known = keys.items.keys().filter_map(|name| key::parse_disk(name));
-    disks.extend(known.filter(|disk| {
-        slices_of(view, *disk).any(|slice| awaited.contains(&slice) && !own.contains(&slice))
-    }));
+    retirement: &Retired,
+    risk: &mut LossRisk,
+) -> Result<RetirePlan, AdminError> {
+    let slices: BTreeSet<SliceId> = disks.iter().flat_map(|disk| slices_of(view, *disk)).collect();
+    let stays =
+        |slice: SliceId| !slices.contains(&slice) && !view.gone().has(slice) && view.home(slice).is_some();
+
+    let mut lost = BTreeSet::new();
+    for pg in &risk.endangered {
+        let survives =
+            view.pgs().get(pg).is_some_and(|entry| view.scheme(pg.pool).suffice(&entry.record, stays));
+        if !survives {
+            lost.insert(*pg);
+        }
+    }
+
+    // The lost PGs would still wait for their copies on forgotten nodes, so those disks are retired, too.
+    disks.extend(forgotten_disks(keys, view, &lost, &slices));
+
     let mut writes = Vec::new();
     for disk in disks {
         let Some((record, _)) = view.disk(disk) else { continue };
         let before = record.retired.clone().unwrap_or_default();
         let retired = Some(Retired {
-            at_ms: how.at_ms,
-            replaced_by: how.replaced_by.or(before.replaced_by),
+            at_ms: retirement.at_ms,
+            replaced_by: retirement.replaced_by.or(before.replaced_by),
             // What is lost now is accepted, and nothing that is lost later.
             loss_accepted: !lost.is_empty() || before.loss_accepted,
         });
         risk.compares.push(keys.unchanged(key::disk(disk)));
         writes.push(put(key::disk(disk), &DiskRecord { retired, ..record.clone() })?);
     }
-    let loses =
-        |pg: &&PgId| view.pgs().get(pg).is_some_and(|entry| may_have_newest(view, **pg, &entry.record, &own));
-    lost.extend(risk.endangered.iter().filter(loses));
-    lost.sort_unstable();
-    lost.dedup();
+
+    for pg in &risk.endangered {
+        if view.pgs().get(pg).is_some_and(|entry| may_have_newest(view, *pg, &entry.record, &slices)) {
+            lost.insert(*pg);
+        }
+    }
     if !lost.is_empty() {
         writes.push(count_loss(keys)?);
     }
-    Ok((lost, writes))
+    Ok(RetirePlan { lost: lost.into_iter().collect(), writes })
+}
+
+/// The disks of forgotten nodes that are in sync for these PGs, and are neither retired nor `retiring`.
+fn forgotten_disks(
+    keys: &Keys,
+    view: &View,
+    pgs: &BTreeSet<PgId>,
+    retiring: &BTreeSet<SliceId>,
+) -> Vec<DiskUuid> {
+    let in_sync = pgs.iter().filter_map(|pg| view.pgs().get(pg)).flat_map(|entry| &entry.record.in_sync);
+    let mut awaited: BTreeSet<SliceId> = in_sync.copied().collect();
+    awaited
+        .retain(|slice| view.home(*slice).is_none() && !view.gone().has(*slice) && !retiring.contains(slice));
+
+    let disks = keys.items.keys().filter_map(|name| key::parse_disk(name));
+    disks.filter(|disk| slices_of(view, *disk).any(|slice| awaited.contains(&slice))).collect()
 }
 
 /// Whether a disk has been retired.
@@ -193,79 +249,22 @@ pub fn is_retired(view: &View, disk: DiskUuid) -> bool {
     view.disk(disk).is_some_and(|(record, _)| record.retired.is_some())
 }
 
+/// Whether some primary works with this slice.
+fn is_acting(view: &View, slice: SliceId) -> bool {
+    let mut entries = view.pgs_of_slice(slice).filter_map(|pg| view.pgs().get(&pg));
+    entries.any(|entry| entry.record.primary_session.is_some() && entry.record.acting.contains(&slice))
+}
+
 /// Takes retired disks of one node off the map, once no primary works with them.
 pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
-    let acts = |slice: SliceId| {
-        let mut records = view.pgs_of_slice(slice).filter_map(|pg| Some(&view.pgs().get(&pg)?.record));
-        records.any(|record| record.primary_session.is_some() && record.acting.contains(&slice))
+    let may_go = |disk: &Disk| {
+        is_retired(view, disk.uuid) && !disk.slices.iter().any(|slice| is_acting(view, slice.id))
     };
-    let may_go = |disk: &Disk| is_retired(view, disk.uuid) && !disk.slices.iter().any(|slice| acts(slice.id));
     let mut node = view.nodes().values().find(|node| node.disks.iter().any(may_go))?.clone();
     node.disks.retain(|disk| !may_go(disk));
+
     Some(MetaRequest::Txn {
         compares: vec![view.node_unchanged(node.id)],
         writes: vec![put(key::node(node.id), &node).ok()?],
     })
-}
-
-/// Why a disk does not serve, as far as programs tell the reasons apart. Its node publishes only a sentence, as every release
-/// has done: so the words that mark it are written and read here, and must stay.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DiskFailure {
-    /// The cluster has seen a later state of the disk.
-    OldCopy,
-    /// A slice's log or index is damaged (`store::DamagedPart`).
-    Damaged,
-    /// It has been retired, and its node has let go of it.
-    Retired,
-    /// Its node has started without it.
-    Missing,
-    /// Any other reason.
-    Other,
-}
-
-impl DiskFailure {
-    const OLD_COPY: &str = "is an older copy of itself";
-    const DAMAGED: &str = "is damaged, so it may have lost";
-    /// The words for `Retired`.
-    pub const RETIRED: &str = "has been retired";
-    /// The words for `Missing`.
-    pub const MISSING: &str = "is not there, or not in node.disks";
-
-    /// How the sentence for `OldCopy` begins.
-    pub fn old_copy_text(disk: DiskUuid) -> String {
-        format!("disk {disk} {}", Self::OLD_COPY)
-    }
-
-    /// Reads a published reason.
-    pub fn parse(reason: &str) -> Self {
-        let known = [
-            (Self::OLD_COPY, Self::OldCopy),
-            (Self::DAMAGED, Self::Damaged),
-            (Self::RETIRED, Self::Retired),
-            (Self::MISSING, Self::Missing),
-        ];
-        known
-            .into_iter()
-            .find(|(words, _)| reason.contains(words))
-            .map_or(Self::Other, |(_, failure)| failure)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failures_of_disks_keep_their_words() {
-        assert_eq!(DiskFailure::parse(&DiskFailure::old_copy_text(DiskUuid(7))), DiskFailure::OldCopy);
-        for (published, failure) in [
-            ("disk 07 is an older copy of itself", DiskFailure::OldCopy),
-            ("disk 07 has been retired: prepare it again to reuse it", DiskFailure::Retired),
-            ("disk 07 (/dev/sdb) is not there, or not in node.disks: it was", DiskFailure::Missing),
-            ("read: errno 5", DiskFailure::Other),
-        ] {
-            assert_eq!(DiskFailure::parse(published), failure);
-        }
-    }
 }

@@ -1,7 +1,7 @@
 //! File systems and stores among images: their names and options, and the service address. An image never changes its kind.
 
 use super::images::{change_options, options_of};
-use super::{AdminError, Draft, Keys, check_name, image_of};
+use super::{AdminError, Keys, TxnBuilder, check_name, image_of, unconditional};
 use crate::note::Note;
 use placement::files::{
     self, EXPORTS_MAX, Export, FsOptions, Kind, Network, STORE_PORT, VOLUME_BYTES, is_volume,
@@ -9,37 +9,39 @@ use placement::files::{
 use placement::layers::{self, ImageOptions};
 use placement::{Image, Node, key};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, NodeId};
 
-/// What errors call one.
+/// What errors call a file system.
 pub const NOUN: &str = Kind::FileSystem.noun();
-/// And a store.
+/// What errors call a store.
 pub const STORE_NOUN: &str = Kind::Store.noun();
 /// Longest name of a file system, in bytes: NFS shows it as a directory.
 pub const NAME_BYTES_MAX: usize = 255;
 /// Host names of one store.
 pub const DOMAINS_MAX: usize = 16;
-/// Longest of them, in bytes.
+/// Longest host name, in bytes.
 const DOMAIN_BYTES_MAX: usize = 253;
 /// The longest that a leader keeps deleted data.
 const KEEP_DELETED_S_MAX: u64 = 24 * 60 * 60;
 
 /// The kind and the own name of a volume, from the name of its image.
+// RENAME: split_volume_name
 pub fn split(image_name: &str) -> Option<(Kind, &str)> {
-    Kind::of(image_name).and_then(|kind| Some((kind, image_name.strip_prefix(kind.prefix())?)))
+    let kind = Kind::of(image_name)?;
+    Some((kind, image_name.strip_prefix(kind.prefix())?))
 }
 
 /// The kind that a volume's name says.
-fn said_by(name: &str) -> Kind {
+fn volume_kind(name: &str) -> Kind {
     Kind::of(name).unwrap_or(Kind::FileSystem)
 }
 
 /// Why something cannot be done with a file system or a store.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum FilesRefusal {
-    /// Not a file system's name.
     #[error(
         "{0:?} is no valid name: a file system's or a store's has 1 to {NAME_BYTES_MAX} bytes, no '/', '@' or control characters, no spaces at \
          its ends, and is not '.' or '..'"
@@ -52,15 +54,13 @@ pub enum FilesRefusal {
     #[error("a file system cannot become the disk {0:?}: among images, its name begins with fs/")]
     BecomesDisk(String),
     /// A disk would get this name of a volume.
-    #[error("a disk cannot become {:?}: names that begin with {} are those of {}s", .0, said_by(.0).prefix(), said_by(.0).noun())]
+    #[error("a disk cannot become {:?}: names that begin with {} are those of {}s", .0, volume_kind(.0).prefix(), volume_kind(.0).noun())]
     BecomesFileSystem(String),
-    /// This image is no file system.
     #[error("image {0:?} is a disk, not a file system")]
     IsDisk(String),
-    /// This one would be resized.
-    #[error("{} is a {}, and has no size: `drystone {} set` changes its quota", .0, said_by(.0).noun(), said_by(.0).command())]
+    /// This volume would be resized.
+    #[error("{} is a {}, and has no size: `drystone {} set` changes its quota", .0, volume_kind(.0).noun(), volume_kind(.0).command())]
     HasNoSize(String),
-    /// See [`EXPORTS_MAX`].
     #[error("a file system has at most {EXPORTS_MAX} exports: name larger networks")]
     TooManyExports,
     /// A node's release is older than stores.
@@ -72,18 +72,14 @@ pub enum FilesRefusal {
     /// The change is one of this kind only.
     #[error("image {:?} is no {}", .1, .0.noun())]
     IsOtherKind(Kind, String),
-    /// See the message.
     #[error("port {0} is that of another store: `drystone s3 ls` shows the ports")]
     PortTaken(u16),
-    /// See the message.
     #[error("no port from {STORE_PORT} on is free: give one with --port")]
     NoPort,
-    /// See the message.
     #[error(
         "a store has at most {DOMAINS_MAX} domains, each a host name like s3.example.com, without a port or a '*'"
     )]
     Domains,
-    /// See the message.
     #[error(
         "a store keeps the data of deleted objects for a day at most: versioning and snapshots keep it longer"
     )]
@@ -92,55 +88,67 @@ pub enum FilesRefusal {
 
 /// Refuses what is no name of a disk or of a volume.
 pub(super) fn check_image_name(name: &str) -> Result<(), AdminError> {
-    match split(name).map(|(_, own)| own) {
-        Some(own) if check_name(own).is_err() || own.len() > NAME_BYTES_MAX || matches!(own, "." | "..") => {
-            Err(FilesRefusal::Name(own.to_owned()).into())
-        }
-        Some(_) => Ok(()),
-        None => check_name(name),
+    let Some((_, volume_name)) = split(name) else { return check_name(name) };
+
+    let is_directory_name = volume_name.len() <= NAME_BYTES_MAX && !matches!(volume_name, "." | "..");
+    if !is_directory_name || check_name(volume_name).is_err() {
+        return Err(FilesRefusal::Name(volume_name.to_owned()).into());
     }
+    Ok(())
 }
 
-/// Refuses a name that is not of this kind.
-pub fn check_kind(of_volume: bool, name: &str) -> Result<(), AdminError> {
-    match (of_volume, is_volume(name)) {
-        (true, false) => Err(FilesRefusal::BecomesDisk(name.to_owned()).into()),
-        (false, true) => Err(FilesRefusal::BecomesFileSystem(name.to_owned()).into()),
-        _ => check_image_name(name),
+pub(super) fn check_disk_name(name: &str) -> Result<(), AdminError> {
+    if is_volume(name) {
+        return Err(FilesRefusal::BecomesFileSystem(name.to_owned()).into());
     }
+    check_image_name(name)
 }
 
-/// Refuses a name that is not of this very kind. `None` is a disk's.
+pub(super) fn check_volume_name(name: &str) -> Result<(), AdminError> {
+    if !is_volume(name) {
+        return Err(FilesRefusal::BecomesDisk(name.to_owned()).into());
+    }
+    check_image_name(name)
+}
+
+/// Refuses a name that is not of this kind. `None` stands for a disk.
 pub fn check_same_kind(kind: Option<Kind>, name: &str) -> Result<(), AdminError> {
     match kind {
-        Some(Kind::FileSystem) if !is_volume(name) => check_kind(true, name),
-        Some(kind) if Kind::of(name) != Some(kind) => {
-            Err(FilesRefusal::ChangesKind(kind, name.to_owned()).into())
-        }
-        _ => check_kind(kind.is_some(), name),
+        None => check_disk_name(name),
+        Some(kind) if Kind::of(name) == Some(kind) => check_image_name(name),
+        Some(Kind::FileSystem) if !is_volume(name) => Err(FilesRefusal::BecomesDisk(name.to_owned()).into()),
+        Some(kind) => Err(FilesRefusal::ChangesKind(kind, name.to_owned()).into()),
     }
 }
 
 /// What an image holds; `None` for a disk. One in the trash needs its options for that.
 pub fn kind_of(keys: &Keys, image: &Image) -> Result<Option<Kind>, AdminError> {
-    Ok(Kind::of(options_of(keys, image.id)?.trashed.as_ref().map_or(&image.name, |trashed| &trashed.name)))
+    match options_of(keys, image.id)?.trashed {
+        Some(trashed) => Ok(Kind::of(&trashed.name)),
+        None => Ok(Kind::of(&image.name)),
+    }
 }
 
-/// Refuses a new volume that has another size than all, or that some node could not keep.
+/// Refuses a new volume whose size is not `VOLUME_BYTES`, or that some node could not keep.
 pub(super) fn check_new(keys: &Keys, name: &str, size_bytes: u64) -> Result<(), AdminError> {
     if size_bytes != VOLUME_BYTES {
         return Err(FilesRefusal::BecomesFileSystem(name.to_owned()).into());
     }
-    let (major, minor) = said_by(name).since_version();
-    let refusal =
-        if said_by(name) == Kind::Store { FilesRefusal::KnowsNoStores } else { FilesRefusal::OldNode };
-    let old = keys.all::<Node>(key::NODES)?.into_iter().find(|node| !node.is_at_least(major, minor));
-    old.map_or(Ok(()), |node| Err(refusal(node.id, node.version).into()))
+
+    let kind = volume_kind(name);
+    let (major, minor) = kind.since_version();
+    let nodes: Vec<Node> = keys.all(key::NODES)?;
+    let Some(old) = nodes.into_iter().find(|node| !node.is_at_least(major, minor)) else { return Ok(()) };
+
+    match kind {
+        Kind::FileSystem => Err(FilesRefusal::OldNode(old.id, old.version).into()),
+        Kind::Store => Err(FilesRefusal::KnowsNoStores(old.id, old.version).into()),
+    }
 }
 
 /// Whether two networks have the same addresses.
 pub fn is_same_network(one: Network, other: Network) -> bool {
-    one == other || one.bits == other.bits && one.contains(other.address)
+    one == other || (one.bits == other.bits && one.contains(other.address))
 }
 
 /// A change of a volume's options.
@@ -149,22 +157,21 @@ pub fn is_same_network(one: Network, other: Network) -> bool {
 pub enum FsChange {
     /// `None` leaves a limit as it is, and 0 removes it.
     Quota {
-        /// Of file data.
+        /// The limit on file data.
         bytes: Option<u64>,
-        /// Of files and directories.
+        /// The limit on the number of files and directories.
         files: Option<u64>,
     },
-    /// Each takes the place of one for the same network.
+    /// Adds exports. Each replaces an earlier one for the same network.
     Export(Vec<Export>),
-    /// Those for these networks end.
+    /// Removes the exports for these networks.
     Unexport(Vec<Network>),
-    /// See `FsOptions::stopped`.
+    /// Stops or starts the volume: see `FsOptions::stopped`.
     Stopped(bool),
-    /// Of a store. `None` leaves each as it is.
+    /// Changes the settings of a store. `None` leaves a setting as it is.
     Store {
-        /// Where it is answered.
         port: Option<Port>,
-        /// All its host names.
+        /// Replaces all of the store's host names.
         domains: Option<Vec<String>>,
         /// See `FsOptions::keep_deleted_s`; 0 for the default.
         keep_deleted_s: Option<u64>,
@@ -181,7 +188,6 @@ pub enum Port {
     None,
     /// The first from `STORE_PORT` on that no other store has.
     FirstFree,
-    /// This one.
     Number(std::num::NonZeroU16),
 }
 
@@ -194,43 +200,58 @@ pub fn reads_ports() -> Vec<String> {
 pub(super) fn find_port(keys: &Keys, store: ImageId, wanted: Port) -> Result<Option<u16>, AdminError> {
     let mut others = keys.all::<ImageOptions>(layers::OPTIONS)?;
     others.retain(|other| other.image != store && other.trashed.is_none());
-    let taken = std::collections::BTreeSet::from_iter(others.iter().filter_map(|other| other.fs.port));
-    Ok(match wanted {
-        Port::None => None,
+    let taken: BTreeSet<u16> = others.iter().filter_map(|other| other.fs.port).collect();
+
+    match wanted {
+        Port::None => Ok(None),
         Port::FirstFree => {
-            Some((STORE_PORT..=u16::MAX).find(|port| !taken.contains(port)).ok_or(FilesRefusal::NoPort)?)
+            let port =
+                (STORE_PORT..=u16::MAX).find(|port| !taken.contains(port)).ok_or(FilesRefusal::NoPort)?;
+            Ok(Some(port))
         }
-        Port::Number(port) if taken.contains(&port.get()) => {
-            return Err(FilesRefusal::PortTaken(port.get()).into());
-        }
-        Port::Number(port) => Some(port.get()),
-    })
-}
-
-/// Lets only one of two transactions that give out ports succeed. Restricted keys may write no other key that all share.
-pub(super) fn guard_ports(keys: &Keys, draft: &mut Draft<'_>) -> Result<(), AdminError> {
-    draft.put(key::NEXT_ID.to_owned(), &keys.get::<placement::NextId>(key::NEXT_ID)?.unwrap_or_default())
-}
-
-/// Refuses what are no host names of a store.
-fn check_domains(domains: &[String]) -> Result<(), AdminError> {
-    let is_label = |label: &str| {
-        !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-    };
-    let is_name = |domain: &String| {
-        domain.len() <= DOMAIN_BYTES_MAX
-            && domain.split('.').all(is_label)
-            && domain.parse::<std::net::IpAddr>().is_err()
-    };
-    if domains.len() <= DOMAINS_MAX && domains.iter().all(is_name) {
-        Ok(())
-    } else {
-        Err(FilesRefusal::Domains.into())
+        Port::Number(port) if taken.contains(&port.get()) => Err(FilesRefusal::PortTaken(port.get()).into()),
+        Port::Number(port) => Ok(Some(port.get())),
     }
 }
 
+/// Lets only one of two transactions that give out ports succeed. Restricted keys may write no other key that all share.
+pub(super) fn guard_ports(keys: &Keys, txn: &mut TxnBuilder<'_>) -> Result<(), AdminError> {
+    let next_id: placement::NextId = keys.get(key::NEXT_ID)?.unwrap_or_default();
+    txn.put(key::NEXT_ID.to_owned(), &next_id)
+}
+
+fn is_host_name(domain: &str) -> bool {
+    let is_label = |label: &str| {
+        !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    domain.len() <= DOMAIN_BYTES_MAX
+        && domain.split('.').all(is_label)
+        && domain.parse::<std::net::IpAddr>().is_err()
+}
+
 impl FsChange {
-    /// Changes the options, but for the port: that depends on the other stores.
+    /// Refuses a change that is out of bounds, or is meant for another kind of volume.
+    fn check(&self, kind: Kind, image_name: &str) -> Result<(), FilesRefusal> {
+        match self {
+            Self::Export(_) if kind != Kind::FileSystem => {
+                Err(FilesRefusal::IsOtherKind(Kind::FileSystem, image_name.to_owned()))
+            }
+            Self::Store { .. } if kind != Kind::Store => {
+                Err(FilesRefusal::IsOtherKind(Kind::Store, image_name.to_owned()))
+            }
+            Self::Store { keep_deleted_s: Some(keep_s), .. } if *keep_s > KEEP_DELETED_S_MAX => {
+                Err(FilesRefusal::KeptTooLong)
+            }
+            Self::Store { domains: Some(domains), .. } => {
+                let are_valid =
+                    domains.len() <= DOMAINS_MAX && domains.iter().all(|domain| is_host_name(domain));
+                if are_valid { Ok(()) } else { Err(FilesRefusal::Domains) }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Changes the options, except for the port, which depends on the other stores.
     pub fn apply(&self, options: &mut FsOptions) {
         let limit = |new: &Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit > 0);
         match self {
@@ -263,49 +284,42 @@ impl FsChange {
 pub fn change(keys: &Keys, id: ImageId, change: &FsChange) -> Result<(FsOptions, MetaRequest), AdminError> {
     let image = image_of(keys, id)?;
     let Some(kind) = kind_of(keys, &image)? else { return Err(FilesRefusal::IsDisk(image.name).into()) };
-    let (mut draft, mut port) = (Draft::new(keys), None);
-    match change {
-        FsChange::Note(note) => {
-            let writes = vec![Write::Delete { key: note.key(id) }];
-            return Ok((options_of(keys, id)?.fs, MetaRequest::Txn { compares: Vec::new(), writes }));
-        }
-        FsChange::Export(_) if kind != Kind::FileSystem => {
-            return Err(FilesRefusal::IsOtherKind(Kind::FileSystem, image.name).into());
-        }
-        FsChange::Store { .. } if kind != Kind::Store => {
-            return Err(FilesRefusal::IsOtherKind(Kind::Store, image.name).into());
-        }
-        FsChange::Store { keep_deleted_s: Some(keep_s), .. } if *keep_s > KEEP_DELETED_S_MAX => {
-            return Err(FilesRefusal::KeptTooLong.into());
-        }
-        FsChange::Store { port: wanted, domains, .. } => {
-            check_domains(domains.as_deref().unwrap_or_default())?;
-            if let Some(wanted) = wanted {
-                port = Some(find_port(keys, id, *wanted)?);
-                guard_ports(keys, &mut draft)?;
-            }
-        }
-        _ => {}
+    change.check(kind, &image.name)?;
+
+    if let FsChange::Note(note) = change {
+        let request = unconditional(vec![Write::Delete { key: note.key(id) }]);
+        return Ok((options_of(keys, id)?.fs, request));
     }
+
+    let mut txn = TxnBuilder::new(keys);
+    let mut new_port = None;
+    if let FsChange::Store { port: Some(wanted), .. } = change {
+        new_port = Some(find_port(keys, id, *wanted)?);
+        guard_ports(keys, &mut txn)?;
+    }
+
     let (options, request) = change_options(keys, id, |options| {
         change.apply(&mut options.fs);
-        options.fs.port = port.unwrap_or(options.fs.port);
+        if let Some(port) = new_port {
+            options.fs.port = port;
+        }
     })?;
     if options.fs.exports.len() > EXPORTS_MAX {
         return Err(FilesRefusal::TooManyExports.into());
     }
-    // No options are left behind by a removal that comes in between.
-    draft.include(request);
-    draft.rely_on(key::image(id));
-    Ok((options.fs, draft.finish()))
+
+    txn.include(request);
+    // Otherwise a removal that comes in between would leave the options behind.
+    txn.require_unchanged(key::image(id));
+    Ok((options.fs, txn.finish()))
 }
 
 /// Sets or removes the service address. Reads `files::ADDRESS`.
 pub fn set_address(keys: &Keys, address: Option<Network>) -> Result<MetaRequest, AdminError> {
-    let mut draft = Draft::new(keys);
+    let mut txn = TxnBuilder::new(keys);
     match address {
-        Some(address) => draft.put(files::ADDRESS.to_owned(), &address)?,
-        None => draft.delete(files::ADDRESS.to_owned()),
+        Some(address) => txn.put(files::ADDRESS.to_owned(), &address)?,
+        None => txn.delete(files::ADDRESS.to_owned()),
     }
-    Ok(draft.finish())
+    Ok(txn.finish())
 }

@@ -3,7 +3,7 @@
 use super::{AdminError, Keys};
 use crate::placing::{assigner_of, fits};
 use crate::view::View;
-use placement::{NodeStats, PgRecord, PgStat, SliceStat, key};
+use placement::{NodeStats, PgRecord, PgStat, Pool, SliceStat, Topology, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -16,6 +16,7 @@ pub const FILL_BYTES_PER_SECOND: u64 = 100 << 20;
 
 /// What the nodes report of themselves.
 #[derive(Clone, Debug, Default)]
+// RENAME: NodeReports
 pub struct Reports(pub BTreeMap<NodeId, NodeStats>);
 
 impl Reports {
@@ -25,14 +26,13 @@ impl Reports {
         named.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)))
     }
 
-    /// From `key::STATS`. A node that is primary of very many PGs reports in several pieces.
+    /// Reads `key::STATS`. A node that is primary of very many PGs reports in several pieces.
     pub fn of(keys: &Keys) -> Result<Self, AdminError> {
         let mut whole: BTreeMap<NodeId, NodeStats> = BTreeMap::new();
         for name in keys.names(key::STATS) {
-            let node = name.split('+').next().and_then(key::parse_node);
-            if let Some((node, mut piece)) = node.zip(keys.get::<NodeStats>(name)?) {
-                whole.entry(node).and_modify(|stats| stats.pgs.append(&mut piece.pgs)).or_insert(piece);
-            }
+            let Some(mut piece) = keys.get::<NodeStats>(name)? else { continue };
+            let Some(node) = name.split('+').next().and_then(key::parse_node) else { continue };
+            whole.entry(node).and_modify(|stats| stats.pgs.append(&mut piece.pgs)).or_insert(piece);
         }
         Ok(Self(whole))
     }
@@ -55,10 +55,13 @@ impl Reports {
 
     /// Bytes of the average object: few are written in full.
     pub fn object_bytes(&self) -> u64 {
-        let sum = |part: fn(&SliceStat) -> u64| {
-            self.0.values().flat_map(|stats| stats.slices.values()).map(part).sum::<u64>()
-        };
-        (sum(|stat| stat.used_bytes) / sum(|stat| stat.objects).max(1)).min(OBJECT_BYTES as u64)
+        let mut used_bytes = 0;
+        let mut objects: u64 = 0;
+        for stat in self.0.values().flat_map(|stats| stats.slices.values()) {
+            used_bytes += stat.used_bytes;
+            objects += stat.objects;
+        }
+        (used_bytes / objects.max(1)).min(OBJECT_BYTES as u64)
     }
 }
 
@@ -67,11 +70,11 @@ impl Reports {
 pub struct Forecast {
     /// Copies or shards of PGs that are to be made.
     pub copies: usize,
-    /// Further ones that wait for a node that is down: their place, or their only source.
+    /// Further copies or shards that wait, because the node of their target or of their only source is down.
     pub waiting: usize,
-    /// The size of those that do not wait, roughly.
+    /// The approximate size of the copies that do not wait.
     pub bytes: u64,
-    /// How long the busiest disk needs for its part, at `FILL_BYTES_PER_SECOND`.
+    /// Roughly how long the busiest disk needs for its part, assuming 100 MiB/s.
     pub seconds: u64,
     /// PGs that have fewer complete copies up than their pool's minimum until then.
     pub below_minimum: usize,
@@ -82,56 +85,106 @@ pub struct Forecast {
 }
 
 impl Forecast {
-    /// After a transaction. Reads `reads_map`.
+    /// The forecast for the map as a transaction would leave it. Reads `reads_map`.
     pub fn of(keys: &Keys, request: &MetaRequest) -> Result<Self, AdminError> {
-        Ok(Self::now(&keys.after(request).view()?, &Reports::of(keys)?))
+        let view = keys.after(request).view()?;
+        Ok(Self::now(&view, &Reports::of(keys)?))
     }
 
-    /// For a map as it is.
+    /// The forecast for the map as it is.
     pub fn now(view: &View, reports: &Reports) -> Self {
-        let (room, object_bytes) = (Arc::new(view.room()), reports.object_bytes());
-        let mut forecast = Self::default();
-        let mut gains: BTreeMap<SliceId, u64> = BTreeMap::new();
+        let mut forecaster = Forecaster {
+            view,
+            reports,
+            room: Arc::new(view.room()),
+            object_bytes: reports.object_bytes(),
+            incoming_bytes: BTreeMap::new(),
+            forecast: Self::default(),
+        };
+
         for pool in view.pools().values().filter(|pool| !pool.removing) {
-            forecast
-                .unplaced
-                .extend(fits(&room, pool).err().map(|error| (pool.name.clone(), error.to_string())));
-            let placed = assigner_of(view, pool, room.clone())
-                .map(|mut assigner| (assigner.finish(), assigner.positions()));
-            let (scheme, (targets, positions)) = (pool.scheme(), placed.unwrap_or_default());
-            for (pg, entry) in view.pgs_of_pool(pool.id) {
-                let in_sync = &entry.record.in_sync;
-                let complete =
-                    scheme.count(&entry.record, in_sync.iter().copied().filter(|slice| view.serves(*slice)));
-                forecast.below_minimum += usize::from(complete < usize::from(pool.min_copies));
-                let bytes =
-                    reports.latest(*pg).map_or(0, |stat| stat.bytes.unwrap_or(stat.objects * object_bytes));
-                let target = targets.get(pg.index as usize).into_iter().flatten();
-                for slice in target.filter(|slice| !in_sync.contains(slice)) {
-                    if complete < scheme.needed() || !view.serves(*slice) {
-                        forecast.waiting += 1;
-                        continue;
-                    }
-                    let position = positions.get(pg.index as usize).and_then(|dealt| dealt.get(slice));
-                    let bytes = bytes.saturating_mul(scheme.blocks(position.copied())) / OBJECT_BLOCKS as u64;
-                    forecast.copies += 1;
-                    forecast.bytes += bytes;
-                    *gains.entry(*slice).or_default() += bytes;
+            forecaster.add_pool(pool);
+        }
+        forecaster.finish()
+    }
+}
+
+struct Forecaster<'a> {
+    view: &'a View,
+    reports: &'a Reports,
+    room: Arc<Topology>,
+    /// The size of the average object, for PGs that report no bytes.
+    object_bytes: u64,
+    /// What each slice is to receive.
+    incoming_bytes: BTreeMap<SliceId, u64>,
+    forecast: Forecast,
+}
+
+impl Forecaster<'_> {
+    fn add_pool(&mut self, pool: &Pool) {
+        let view = self.view;
+        let scheme = pool.scheme();
+        if let Err(error) = fits(&self.room, pool) {
+            self.forecast.unplaced.push((pool.name.clone(), error.to_string()));
+        }
+
+        // A pool that cannot be placed has no targets, so nothing of it moves.
+        let mut targets = Vec::new();
+        let mut positions = Vec::new();
+        if let Ok(mut assigner) = assigner_of(view, pool, self.room.clone()) {
+            targets = assigner.finish();
+            positions = assigner.positions();
+        }
+
+        for (pg, entry) in view.pgs_of_pool(pool.id) {
+            let in_sync = &entry.record.in_sync;
+            let complete =
+                scheme.count(&entry.record, in_sync.iter().copied().filter(|slice| view.serves(*slice)));
+            if complete < usize::from(pool.min_copies) {
+                self.forecast.below_minimum += 1;
+            }
+
+            let Some(target) = targets.get(pg.index as usize) else { continue };
+            let pg_bytes = self.pg_bytes(*pg);
+            for slice in target.iter().filter(|slice| !in_sync.contains(slice)) {
+                if complete < scheme.needed() || !view.serves(*slice) {
+                    self.forecast.waiting += 1;
+                    continue;
                 }
+
+                let position = positions.get(pg.index as usize).and_then(|of_pg| of_pg.get(slice));
+                let bytes = pg_bytes.saturating_mul(scheme.blocks(position.copied())) / OBJECT_BLOCKS as u64;
+                self.forecast.copies += 1;
+                self.forecast.bytes += bytes;
+                *self.incoming_bytes.entry(*slice).or_default() += bytes;
             }
         }
+    }
+
+    fn pg_bytes(&self, pg: PgId) -> u64 {
+        let Some(stat) = self.reports.latest(pg) else { return 0 };
+        stat.bytes.unwrap_or(stat.objects * self.object_bytes)
+    }
+
+    /// Finds the fullest slice and the busiest disk.
+    fn finish(mut self) -> Forecast {
         let mut by_disk: BTreeMap<DiskUuid, u64> = BTreeMap::new();
-        for (spot, bytes) in gains.iter().filter_map(|(slice, bytes)| Some((room.spot(*slice)?, *bytes))) {
+        let mut worst_percent = u64::from(self.view.settings().backfillfull_percent);
+
+        for (slice, bytes) in self.incoming_bytes {
+            let Some(spot) = self.room.spot(slice) else { continue };
             *by_disk.entry(spot.disk).or_default() += bytes;
-            let used = reports.slice(spot.node, spot.slice).map_or(0, |stat| stat.used_bytes);
-            let percent = (used + bytes).saturating_mul(100) / spot.size_bytes.max(1);
-            let limit =
-                forecast.too_full.map_or(view.settings().backfillfull_percent.into(), |(_, most)| most);
-            if bytes > 0 && percent >= limit {
-                forecast.too_full = Some((spot.node, percent));
+
+            let used_bytes = self.reports.slice(spot.node, spot.slice).map_or(0, |stat| stat.used_bytes);
+            let percent = (used_bytes + bytes).saturating_mul(100) / spot.size_bytes.max(1);
+            if bytes > 0 && percent >= worst_percent {
+                worst_percent = percent;
+                self.forecast.too_full = Some((spot.node, percent));
             }
         }
-        forecast.seconds = by_disk.into_values().max().unwrap_or(0).div_ceil(FILL_BYTES_PER_SECOND);
-        forecast
+
+        let busiest_bytes = by_disk.into_values().max().unwrap_or(0);
+        self.forecast.seconds = busiest_bytes.div_ceil(FILL_BYTES_PER_SECOND);
+        self.forecast
     }
 }

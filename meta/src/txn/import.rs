@@ -1,7 +1,7 @@
 //! An image whose data is still to come. Until `finish_import` nobody but the importer can open it, and whatever cuts the
 //! import off leaves an image that says so.
 
-use super::{AdminError, Keys, new_image, put};
+use super::{AdminError, ImageSize, InitialState, Keys, new_image};
 use placement::{Image, ImageState, files, key};
 use wire::control::MetaRequest;
 
@@ -13,17 +13,19 @@ pub fn begin_import(
     size_bytes: u64,
     now_ms: u64,
 ) -> Result<(Image, MetaRequest), AdminError> {
-    new_image(keys, pool, name, size_bytes, now_ms, true)
+    new_image(keys, pool, name, size_bytes, now_ms, InitialState::Importing)
 }
 
-/// What `grow_import` and `finish_import` need to know.
+/// The prefixes that `grow_import` and `finish_import` read.
 pub fn reads_import(image: &Image) -> Vec<String> {
     vec![key::image(image.id)]
 }
 
 /// Makes an image larger while it is being filled.
 pub fn grow_import(keys: &Keys, image: &Image, size_bytes: u64) -> Result<(Image, MetaRequest), AdminError> {
-    change(keys, image, |image| image.size_bytes = size_bytes)
+    let grown = resized_import(keys, image, size_bytes)?;
+    let request = keys.compare_and_put(key::image(image.id), &grown)?;
+    Ok((grown, request))
 }
 
 /// All data is there: the image gets its size and can be opened, in one step.
@@ -32,30 +34,23 @@ pub fn finish_import(
     image: &Image,
     size_bytes: u64,
 ) -> Result<(Image, MetaRequest), AdminError> {
-    change(keys, image, |image| {
-        image.size_bytes = size_bytes;
-        image.removing = false;
-        image.importing = false;
-    })
+    let finished = Image { removing: false, importing: false, ..resized_import(keys, image, size_bytes)? };
+    let request = keys.compare_and_put(key::image(image.id), &finished)?;
+    Ok((finished, request))
 }
 
-/// The image is found by its number: another one may have its name by now.
-fn change(
-    keys: &Keys,
-    image: &Image,
-    how: impl FnOnce(&mut Image),
-) -> Result<(Image, MetaRequest), AdminError> {
-    let (kind, name, key) = ("image", image.name.clone(), key::image(image.id));
-    let mut image: Image =
-        keys.get(&key)?.ok_or_else(|| AdminError::NotFound { kind, name, known: Vec::new() })?;
-    if image.state() != ImageState::Importing {
-        return Err(AdminError::Removing { kind, name: image.name });
+/// The present record of an import, with another size. It is found by its number, as another image may have its name by now.
+fn resized_import(keys: &Keys, image: &Image, bytes: u64) -> Result<Image, AdminError> {
+    let Some(stored) = keys.get::<Image>(&key::image(image.id))? else {
+        return Err(AdminError::not_found("image", &image.name));
+    };
+    if stored.state() != ImageState::Importing {
+        return Err(AdminError::Removing { kind: "image", name: stored.name });
     }
-    how(&mut image);
-    if files::is_volume(&image.name) && image.size_bytes != files::VOLUME_BYTES {
-        return Err(super::files::FilesRefusal::BecomesFileSystem(image.name).into());
+    if files::is_volume(&stored.name) && bytes != files::VOLUME_BYTES {
+        return Err(super::files::FilesRefusal::BecomesFileSystem(stored.name).into());
     }
-    (image.size_bytes, image.exact_bytes) = super::sizes(image.size_bytes)?;
-    let compares = vec![keys.unchanged(key.clone())];
-    Ok((image.clone(), MetaRequest::Txn { compares, writes: vec![put(key, &image)?] }))
+
+    let ImageSize { size_bytes, exact_bytes } = ImageSize::new(bytes)?;
+    Ok(Image { size_bytes, exact_bytes, ..stored })
 }

@@ -18,21 +18,20 @@ use wire::{OBJECT_BYTES, ObjectId, PgId, Revision, Status};
 
 /// Everything that redundancy depends on. The guard comes first: it vouches only for what is read after it.
 pub fn reads_map() -> Vec<String> {
-    use key::*;
     [
-        GUARD,
-        NEXT_ID,
-        SETTINGS,
-        VOTERS_WANTED,
-        LAST_NODE,
-        JOINED,
-        NODES,
-        DRAINS,
-        OUT,
-        DISKS,
-        POOLS,
+        key::GUARD,
+        key::NEXT_ID,
+        key::SETTINGS,
+        key::VOTERS_WANTED,
+        key::LAST_NODE,
+        key::JOINED,
+        key::NODES,
+        key::DRAINS,
+        key::OUT,
+        key::DISKS,
+        key::POOLS,
         layout::LAYOUT,
-        IMAGES,
+        key::IMAGES,
         placement::layers::LAYERS,
         placement::layers::SEEN,
         placement::restored::RESTORED,
@@ -40,18 +39,23 @@ pub fn reads_map() -> Vec<String> {
         placement::trouble::LOST,
         placement::split::SPLITS,
         super::disks::LOSSES,
-        LIVE,
-        STATS,
-        PGS,
+        key::LIVE,
+        key::STATS,
+        key::PGS,
     ]
     .map(str::to_owned)
     .to_vec()
 }
 
+/// The ranges to read for a list of prefixes.
+pub fn ranges(prefixes: &[String]) -> Vec<MetaRequest> {
+    prefixes.iter().map(|prefix| MetaRequest::Range { prefix: prefix.clone(), limit: u32::MAX }).collect()
+}
+
 /// A node's own copy of all keys.
 pub trait Source {
-    /// One key.
     fn item(&self, key: &str) -> Option<&KeyValue>;
+
     /// All keys with a prefix, in order.
     fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a KeyValue>;
 }
@@ -86,12 +90,15 @@ impl Keys {
         }
     }
 
+    pub(super) fn contains(&self, key: &str) -> bool {
+        self.items.contains_key(key)
+    }
+
     /// The value of one key.
     pub fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, AdminError> {
-        let parse = |item: &KeyValue| {
-            serde_json::from_str(&item.value).map_err(|_| AdminError::Damaged(item.key.clone()))
-        };
-        self.items.get(key).map(parse).transpose()
+        let Some(item) = self.items.get(key) else { return Ok(None) };
+        let value = serde_json::from_str(&item.value).map_err(|_| AdminError::Damaged(item.key.clone()))?;
+        Ok(Some(value))
     }
 
     /// The values below a prefix.
@@ -118,6 +125,7 @@ impl Keys {
         self.all::<layout::Location>(layout::NODES)?;
         self.all::<layout::DiskTraits>(layout::DISKS)?;
         self.all::<layout::Spread>(layout::POOLS)?;
+
         let mut view = View::default();
         for item in self.items.values() {
             view.apply(&Change::Put(item.clone()));
@@ -129,14 +137,17 @@ impl Keys {
     pub fn after(&self, request: &MetaRequest) -> Self {
         let mut keys = self.clone();
         let MetaRequest::Txn { writes, .. } = request else { return keys };
-        let mod_revision =
-            Revision(self.items.values().map(|item| item.mod_revision.0).max().unwrap_or(0) + 1);
+        let newest = self.items.values().map(|item| item.mod_revision.0).max().unwrap_or(0);
+        let mod_revision = Revision(newest + 1);
+
         for write in writes.iter().cloned() {
             match write {
                 Write::Put { key, value, lease } => {
-                    drop(keys.items.insert(key.clone(), KeyValue { key, value, mod_revision, lease }))
+                    keys.items.insert(key.clone(), KeyValue { key, value, mod_revision, lease });
                 }
-                Write::Delete { key } => drop(keys.items.remove(&key)),
+                Write::Delete { key } => {
+                    keys.items.remove(&key);
+                }
                 Write::DeletePrefix { prefix } => keys.items.retain(|key, _| !key.starts_with(&prefix)),
             }
         }
@@ -148,6 +159,7 @@ impl Keys {
         let mut images: Vec<Image> = self.all(key::IMAGES)?;
         let pools: BTreeSet<_> = pgs.iter().map(|pg| pg.pool).collect();
         let pgs: BTreeSet<&PgId> = pgs.iter().collect();
+
         images.retain(|image| {
             with_ancestors(view, image.clone()).any(|image| {
                 pools.contains(&image.pool) && pgs_of_image(view, &image).any(|pg| pgs.contains(&pg))
@@ -163,7 +175,11 @@ impl Keys {
     }
 
     /// The transaction that gives one key a value, unless somebody else has written it.
-    pub(super) fn replacing(&self, key: String, value: &impl Serialize) -> Result<MetaRequest, AdminError> {
+    pub(super) fn compare_and_put(
+        &self,
+        key: String,
+        value: &impl Serialize,
+    ) -> Result<MetaRequest, AdminError> {
         Ok(MetaRequest::Txn { compares: vec![self.unchanged(key.clone())], writes: vec![put(key, value)?] })
     }
 
@@ -172,6 +188,7 @@ impl Keys {
     pub(super) fn guarded(&self, mut compares: Vec<Compare>, mut writes: Vec<Write>) -> MetaRequest {
         compares.push(self.unchanged(key::GUARD.to_owned()));
         writes.push(Write::Put { key: key::GUARD.to_owned(), value: true.to_string(), lease: None });
+
         if self.planted.has(Bug::CheckThenAct) {
             compares.clear();
         }
@@ -185,6 +202,8 @@ pub fn pgs_of_image(view: &View, image: &Image) -> impl Iterator<Item = PgId> {
     let stripes = (0..image.size_bytes.div_ceil(OBJECT_BYTES as u64)).step_by(PG_STRIPE_OBJECTS as usize);
     let pgs =
         stripes.map(move |index| pg_of(ObjectId { pool: image.pool, image: image.id, index }, pg_count));
+
+    // A large image reaches all PGs long before its end, and the search stops there.
     let mut seen = BTreeSet::new();
     pgs.filter(move |pg| seen.insert(*pg)).take(pg_count as usize)
 }

@@ -1,21 +1,25 @@
 //! Transactions on racks, classes and weights. None leaves a pool without room. What a pool asks of them is in `spread`.
 
+mod maintenance;
+
+pub use maintenance::{drain_domain, nodes_in, undrain_domain};
+
 use super::forecast::{Forecast, Reports};
-use super::join::Identity;
-use super::{AdminError, Draft, Keys, put, some_of};
-use crate::pg::may_serve;
+use super::join::known_nodes;
+use super::{AdminError, Keys, TxnBuilder, some_of};
 use crate::placing::fits;
 use crate::view::View;
+use placement::PlacementError;
 use placement::layout::{self, DiskTraits, Level, Location, Weight};
-use placement::{Drain, DrainScope, PlacementError, key};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
-use wire::control::{MetaRequest, Write};
-use wire::{DiskUuid, NodeId, SliceId};
+use wire::control::MetaRequest;
+use wire::{DiskUuid, NodeId};
 
 /// Longest label or class, in bytes: that of a label in Kubernetes.
 pub const WORD_BYTES_MAX: usize = 63;
-/// Highest weight.
+/// The lowest weight that can be set; only a drain gives less.
+const WEIGHT_MIN: f64 = 0.001;
 pub const WEIGHT_MAX: u32 = 100;
 /// Nodes or disks that one transaction changes: it compares and writes a key for each.
 pub const AT_ONCE_MAX: usize = 400;
@@ -24,7 +28,7 @@ pub const HARD_DISKS: &str = "hdd";
 /// Stands for all classes.
 pub const ANY_CLASS: &str = "any";
 
-/// Why the layout cannot be so.
+/// Why a change of racks, classes or weights is refused.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum LayoutRefusal {
     #[error(
@@ -60,8 +64,10 @@ pub enum LayoutRefusal {
         "neither the hard disks nor the others are enough for this pool. `--class any` mixes them, and then every write waits for a hard disk"
     )]
     WouldMix,
-    #[error("--per-domain must be from 1 to {most} for {kept} with the failure domain {domain}, not {asked}")]
-    PerDomain { asked: u8, most: u8, kept: String, domain: &'static str },
+    #[error(
+        "--per-domain must be from 1 to {limit} for {kept} with the failure domain {domain}, not {asked}"
+    )]
+    PerDomain { asked: u8, limit: u8, kept: String, domain: &'static str },
     #[error("pool {pool} would be left without room: {why}. {advice}")]
     NoRoom { pool: String, why: PlacementError, advice: &'static str },
     #[error(
@@ -77,17 +83,20 @@ pub enum LayoutRefusal {
 
 /// Refuses what is no label and no class.
 pub fn check_word(what: &'static str, text: &str) -> Result<(), LayoutRefusal> {
-    let is_fine = text.len() <= WORD_BYTES_MAX
+    let is_valid = text.len() <= WORD_BYTES_MAX
         && text.starts_with(char::is_alphanumeric)
         && text.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
-    if is_fine { Ok(()) } else { Err(LayoutRefusal::Word { what, text: text.to_owned() }) }
+    if is_valid { Ok(()) } else { Err(LayoutRefusal::Word { what, text: text.to_owned() }) }
 }
 
 /// Reads a weight as people type it.
 pub fn parse_weight(text: &str) -> Result<Weight, LayoutRefusal> {
-    let number = text.parse::<f64>().ok().filter(|number| (0.001..=f64::from(WEIGHT_MAX)).contains(number));
-    let weight = number.map(|number| Weight((number * f64::from(Weight::FULL.0)).round() as u32));
-    weight.ok_or_else(|| LayoutRefusal::Weight(text.to_owned()))
+    match text.parse::<f64>() {
+        Ok(number) if (WEIGHT_MIN..=f64::from(WEIGHT_MAX)).contains(&number) => {
+            Ok(Weight((number * f64::from(Weight::FULL.0)).round() as u32))
+        }
+        _ => Err(LayoutRefusal::Weight(text.to_owned())),
+    }
 }
 
 /// A weight as people read it.
@@ -97,8 +106,11 @@ pub fn factor(weight: Weight) -> f64 {
 
 /// Refuses while a node would not follow the layout.
 pub(super) fn check_nodes(view: &View) -> Result<(), LayoutRefusal> {
-    let old = view.nodes().values().find(|node| !node.is_at_least(layout::RELEASE.0, layout::RELEASE.1));
-    old.map_or(Ok(()), |node| Err(LayoutRefusal::OldNode(node.id, node.version.clone())))
+    let (major, minor) = layout::RELEASE;
+    match view.nodes().values().find(|node| !node.is_at_least(major, minor)) {
+        Some(old) => Err(LayoutRefusal::OldNode(old.id, old.version.clone())),
+        None => Ok(()),
+    }
 }
 
 fn check_count(count: usize) -> Result<(), LayoutRefusal> {
@@ -108,35 +120,41 @@ fn check_count(count: usize) -> Result<(), LayoutRefusal> {
 /// Refuses a change after which a slice would fill past `backfillfull`, unless one does so anyway.
 pub(super) fn check_space(keys: &Keys, before: &View, after: &View) -> Result<(), AdminError> {
     let reports = Reports::of(keys)?;
-    match Forecast::now(after, &reports).too_full {
-        Some((node, percent))
-            if Forecast::now(before, &reports).too_full.is_none_or(|(_, was)| was < percent) =>
-        {
-            Err(LayoutRefusal::TooFull { node, percent }.into())
-        }
-        _ => Ok(()),
+    let Some((node, percent)) = Forecast::now(after, &reports).too_full else { return Ok(()) };
+
+    match Forecast::now(before, &reports).too_full {
+        Some((_, old_percent)) if old_percent >= percent => Ok(()),
+        _ => Err(LayoutRefusal::TooFull { node, percent }.into()),
     }
 }
 
 /// The guarded transaction, if there is something to write. Refused if it takes failure domains from a pool that then lacks some.
-fn checked(draft: Draft<'_>, before: &View, advice: &'static str) -> Result<Option<MetaRequest>, AdminError> {
-    let Draft { keys, compares, writes } = draft;
+fn finish_checked(
+    txn: TxnBuilder<'_>,
+    before: &View,
+    advice: &'static str,
+) -> Result<Option<MetaRequest>, AdminError> {
+    let TxnBuilder { keys, compares, writes } = txn;
     if writes.is_empty() {
         return Ok(None);
     }
+
     check_nodes(before)?;
     let request = keys.guarded(compares, writes);
     let after = keys.after(&request).view()?;
     check_nesting(&after)?;
-    let (had, has) = (before.room(), after.room());
+
+    let old_room = before.room();
+    let new_room = after.room();
     for pool in after.pools().values().filter(|pool| !pool.removing) {
         let places = |room: &placement::Topology| room.places(pool.failure_domain, &room.spread(pool.id));
-        if let Err(why) = fits(&has, pool)
-            && places(&has) < places(&had)
+        if let Err(why) = fits(&new_room, pool)
+            && places(&new_room) < places(&old_room)
         {
             return Err(LayoutRefusal::NoRoom { pool: pool.name.clone(), why, advice }.into());
         }
     }
+
     check_space(keys, before, &after)?;
     Ok(Some(request))
 }
@@ -149,8 +167,13 @@ fn check_nesting(view: &View) -> Result<(), LayoutRefusal> {
             for (outer, other) in location.iter().filter(|(outer, _)| *outer > inner) {
                 let one = *seen.entry((inner, label, outer)).or_insert(other);
                 if one != other {
-                    let (label, one, other) = (label.clone(), one.clone(), other.clone());
-                    return Err(LayoutRefusal::TwoPlaces { inner: *inner, label, outer: *outer, one, other });
+                    return Err(LayoutRefusal::TwoPlaces {
+                        inner: *inner,
+                        label: label.clone(),
+                        outer: *outer,
+                        one: one.clone(),
+                        other: other.clone(),
+                    });
                 }
             }
         }
@@ -160,17 +183,16 @@ fn check_nesting(view: &View) -> Result<(), LayoutRefusal> {
 
 /// All nodes on the hosts that these numbers or names mean, also those that have joined and not started yet.
 pub fn nodes_named(keys: &Keys, view: &View, names: &[String]) -> Result<BTreeSet<NodeId>, AdminError> {
-    let mut hosts: BTreeMap<NodeId, String> = BTreeMap::new();
-    for name in keys.names(key::JOINED) {
-        hosts.extend(key::parse_node(name).zip(keys.get::<Identity>(name)?.map(|joined| joined.host)));
-    }
-    hosts.extend(view.nodes().values().map(|node| (node.id, node.host.clone())));
+    let known = known_nodes(keys, view)?;
+
     let mut found = BTreeSet::new();
     for name in names {
-        let by_number = hosts.iter().find(|(node, _)| node.to_string() == *name).map(|(_, host)| host);
-        let host = by_number.or_else(|| hosts.values().find(|host| *host == name));
-        let host = host.ok_or_else(|| AdminError::not_found("node", name))?;
-        found.extend(hosts.iter().filter(|(_, own)| *own == host).map(|(node, _)| *node));
+        let by_number = known.iter().find(|(node, _)| node.to_string() == *name);
+        let by_host = known.iter().find(|(_, identity)| identity.host == *name);
+        let (_, named) = by_number.or(by_host).ok_or_else(|| AdminError::not_found("node", name))?;
+
+        let on_host = known.iter().filter(|(_, identity)| identity.host == named.host);
+        found.extend(on_host.map(|(node, _)| *node));
     }
     Ok(found)
 }
@@ -181,35 +203,40 @@ pub fn set_nodes(
     names: &[String],
     labels: &Location,
 ) -> Result<Option<MetaRequest>, AdminError> {
-    labels.values().filter(|label| !label.is_empty()).try_for_each(|label| check_word("label", label))?;
+    for label in labels.values().filter(|label| !label.is_empty()) {
+        check_word("label", label)?;
+    }
+
     let view = keys.view()?;
-    let (nodes, mut draft) = (nodes_named(keys, &view, names)?, Draft::new(keys));
+    let nodes = nodes_named(keys, &view, names)?;
     check_count(nodes.len())?;
+
+    let mut txn = TxnBuilder::new(keys);
     for node in nodes {
         let before = view.layout.nodes.get(&node).cloned().unwrap_or_default();
         let mut location = before.clone();
         location.extend(labels.clone());
         location.retain(|_, label| !label.is_empty());
-        match location {
-            _ if location == before => {}
-            _ if location.is_empty() => draft.delete(layout::node_key(node)),
-            _ => draft.put(layout::node_key(node), &location)?,
+        if location == before {
+            continue;
+        }
+
+        if location.is_empty() {
+            txn.delete(layout::node_key(node));
+        } else {
+            txn.put(layout::node_key(node), &location)?;
         }
     }
-    checked(draft, &view, "Change the pool's failure domain first, with `drystone pool set`")
+
+    finish_checked(txn, &view, "Change the pool's failure domain first, with `drystone pool set`")
 }
 
 /// What is to be different about disks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DiskChange {
     /// `None` leaves a thing as it is.
-    Set {
-        /// Their class.
-        class: Option<String>,
-        /// Their weight.
-        weight: Option<Weight>,
-    },
-    /// They are to hold nothing.
+    Set { class: Option<String>, weight: Option<Weight> },
+    /// The disks get the weight 0, so that they come to hold nothing.
     Drain,
     /// Those that are drained get the weight 1.
     Undrain,
@@ -225,10 +252,14 @@ impl DiskChange {
                 return Err(LayoutRefusal::Reserved(class.clone()));
             }
         }
-        weight.map_or(Ok(()), |weight| parse_weight(&factor(weight).to_string()).map(drop))
+
+        if let Some(weight) = weight {
+            parse_weight(&factor(*weight).to_string())?;
+        }
+        Ok(())
     }
 
-    fn made_of(&self, mut traits: DiskTraits) -> DiskTraits {
+    fn apply(&self, mut traits: DiskTraits) -> DiskTraits {
         match self {
             Self::Set { class, weight } => {
                 traits.class = class.clone().or(traits.class);
@@ -252,107 +283,64 @@ pub fn set_disks(
 ) -> Result<Option<MetaRequest>, AdminError> {
     change.check()?;
     check_count(disks.len())?;
-    let (view, mut draft) = (keys.view()?, Draft::new(keys));
-    let topology = view.topology();
+
+    let view = keys.view()?;
+    let mut txn = TxnBuilder::new(keys);
     for disk in disks {
         if !view.nodes().values().flat_map(|node| &node.disks).any(|listed| listed.uuid == *disk) {
             return Err(AdminError::not_found("disk", disk));
         }
+
         let before = view.layout.disks.get(disk).cloned().unwrap_or_default();
-        let traits = change.made_of(before.clone());
+        let traits = change.apply(before.clone());
         if traits != before {
-            draft.put(layout::disk_key(*disk), &traits)?;
+            txn.put(layout::disk_key(*disk), &traits)?;
         }
     }
+
     let DiskChange::Set { class: Some(new), .. } = change else {
-        return checked(draft, &view, "Add or undrain a disk first");
+        return finish_checked(txn, &view, "Add or undrain a disk first");
     };
-    let (own, others) =
-        (topology.only(|spot| disks.contains(&spot.disk)), topology.only(|spot| !disks.contains(&spot.disk)));
-    if let [old] = Vec::from_iter(own.classes())[..]
-        && old != new
-        && !others.classes().iter().any(|class| *class == old || class == new)
-    {
-        for (pool, before) in &view.layout.pools {
-            let mut spread = before.clone();
-            let named = spread.classes.iter_mut().chain(&mut spread.primary_class);
-            named.filter(|class| *class == old).for_each(|class| class.clone_from(new));
-            spread.classes.sort();
-            spread.classes.dedup();
-            if spread != *before {
-                draft.put(layout::pool_key(*pool), &spread)?;
+    if let Some(old) = renamed_class(&view, disks, new) {
+        rename_class_in_pools(&mut txn, &view, &old, new)?;
+    }
+
+    let advice = "Give the pool further classes with `drystone pool set`, or rename a class by naming all of its disks in one command";
+    finish_checked(txn, &view, advice)
+}
+
+/// The class that `new` only renames: it is that of these disks and of no others, and no disk has `new` yet.
+fn renamed_class(view: &View, disks: &BTreeSet<DiskUuid>, new: &str) -> Option<String> {
+    let topology = view.topology();
+    let changed = topology.only(|spot| disks.contains(&spot.disk));
+    let others = topology.only(|spot| !disks.contains(&spot.disk));
+
+    let [old] = Vec::from_iter(changed.classes())[..] else { return None };
+    if old == new || others.classes().iter().any(|class| *class == old || *class == new) {
+        return None;
+    }
+    Some(old.to_owned())
+}
+
+fn rename_class_in_pools(
+    txn: &mut TxnBuilder<'_>,
+    view: &View,
+    old: &str,
+    new: &str,
+) -> Result<(), AdminError> {
+    for (pool, before) in &view.layout.pools {
+        let mut spread = before.clone();
+        for class in spread.classes.iter_mut().chain(&mut spread.primary_class) {
+            if class == old {
+                *class = new.to_owned();
             }
         }
-    }
-    let advice = "Give the pool further classes with `drystone pool set`, or rename a class by naming all of its disks in one command";
-    checked(draft, &view, advice)
-}
+        spread.classes.sort();
+        spread.classes.dedup();
 
-/// The nodes of a rack, a room or a site.
-pub fn nodes_in(view: &View, level: Level, label: &str) -> Result<BTreeSet<NodeId>, AdminError> {
-    let label_of = |node: &NodeId| view.layout.nodes.get(node)?.get(&level);
-    let all = || view.nodes().keys().copied();
-    let nodes: BTreeSet<NodeId> =
-        all().filter(|node| label_of(node).is_some_and(|own| own == label)).collect();
-    if nodes.is_empty() {
-        let known: BTreeSet<&String> = all().filter_map(|node| label_of(&node)).collect();
-        let known = known.into_iter().take(10).cloned().collect();
-        return Err(AdminError::NotFound { kind: level.word(), name: label.to_owned(), known });
-    }
-    Ok(nodes)
-}
-
-/// Puts a domain into maintenance: its nodes give their primaries away. Refused if a pool would stop without them and the others
-/// that are drained. Reads `reads_map`. `None` if it is in maintenance already.
-pub fn drain_domain(
-    keys: &Keys,
-    (level, label): (Level, &str),
-    downtime_s: Option<u64>,
-    now_ms: u64,
-) -> Result<Option<MetaRequest>, AdminError> {
-    let view = keys.view()?;
-    let (nodes, mut writes) = (nodes_in(&view, level, label)?, Vec::new());
-    check_count(nodes.len())?;
-    for node in &nodes {
-        let before = view.drains().get(node);
-        let new = Drain { scope: DrainScope::Primaries, since_ms: now_ms, downtime_s };
-        let drain =
-            before.map_or(new, |old| Drain { downtime_s: downtime_s.or(old.downtime_s), ..old.clone() });
-        if before != Some(&drain) {
-            writes.push(put(key::drain(*node), &drain)?);
+        if spread != *before {
+            txn.put(layout::pool_key(*pool), &spread)?;
         }
     }
-    if writes.is_empty() {
-        return Ok(None);
-    }
-    let is_away = |node: NodeId| nodes.contains(&node) || view.drains().contains_key(&node);
-    let stays =
-        |slice: &SliceId| view.serves(*slice) && view.home(*slice).is_some_and(|home| !is_away(home.node));
-    for pool in view.pools().values().filter(|pool| !pool.removing) {
-        let stops = view.pgs_of_pool(pool.id).map(|(_, entry)| &entry.record).filter(|record| {
-            let left = |members: &[SliceId]| Vec::from_iter(members.iter().copied().filter(stays));
-            let is_here = |slice: &SliceId| view.home(*slice).is_some_and(|home| nodes.contains(&home.node));
-            // Members that are being moved count where they are, and where they will be.
-            let too_few_later = left(&record.target).len() < pool.min_copies.into();
-            record.slices().iter().any(is_here)
-                && (too_few_later || !may_serve(&left(&record.acting), record, pool))
-        });
-        if let pgs @ 1.. = stops.count() {
-            let (pool, domain) = (pool.name.clone(), format!("{level} {label}"));
-            return Err(LayoutRefusal::WouldStop { pool, domain, pgs }.into());
-        }
-    }
-    let compares = nodes.iter().map(|node| keys.unchanged(key::drain(*node))).collect();
-    Ok(Some(keys.guarded(compares, writes)))
-}
-
-/// Ends a domain's maintenance. Nodes that are drained of their copies stay so. `None` if none is in maintenance.
-pub fn undrain_domain(keys: &Keys, (level, label): (Level, &str)) -> Result<Option<MetaRequest>, AdminError> {
-    let view = keys.view()?;
-    let mut nodes = nodes_in(&view, level, label)?;
-    nodes.retain(|node| view.drains().get(node).is_some_and(|drain| drain.scope == DrainScope::Primaries));
-    check_count(nodes.len())?;
-    let each = nodes.iter().map(|node| key::drain(*node));
-    let (compares, writes) = each.map(|key| (keys.unchanged(key.clone()), Write::Delete { key })).unzip();
-    Ok((!nodes.is_empty()).then_some(MetaRequest::Txn { compares, writes }))
+    Ok(())
 }

@@ -4,7 +4,7 @@
 //! `importing` until one transaction gives it the name and the settings of its source, and removes the source.
 
 use super::backups::identity;
-use super::{AdminError, Draft, Keys, image_of, images, import, put, reads_create_image, ready};
+use super::{AdminError, Keys, TxnBuilder, image_of, images, import, put, reads_create_image, require_ready};
 use crate::key::{LOSSES, SEND_HISTORY};
 use placement::files::is_volume;
 use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Staging, key_of};
@@ -37,7 +37,7 @@ pub fn is_own(snapshot: &Snapshot) -> bool {
     snapshot.sent_to.as_deref() == Some(TARGET) && !snapshot.protected
 }
 
-/// What `begin` needs to know.
+/// The prefixes that `begin` reads.
 pub fn reads_begin(source: ImageId, name: &str) -> Vec<String> {
     [vec![key::image(source), LOSSES.to_owned()], reads_create_image(name)].concat()
 }
@@ -49,7 +49,7 @@ pub fn begin(
     pool: &str,
     name: &str,
 ) -> Result<(Image, MetaRequest), AdminError> {
-    let source = ready(image_of(keys, source)?)?;
+    let source = require_ready(image_of(keys, source)?)?;
     super::files::check_same_kind(placement::files::Kind::of(&source.name), name)?;
     let (image, creation) = import::begin_import(keys, pool, name, source.disk_bytes(), source.created_ms)?;
 
@@ -61,14 +61,14 @@ pub fn begin(
     };
     options.fs.stopped = is_volume(name);
 
-    let mut draft = Draft::new(keys);
-    draft.include(creation);
-    draft.rely_on(key::image(source.id));
-    draft.put(key_of(layers::OPTIONS, image.id), &options)?;
-    Ok((image, draft.finish()))
+    let mut txn = TxnBuilder::new(keys);
+    txn.include(creation);
+    txn.require_unchanged(key::image(source.id));
+    txn.put(key_of(layers::OPTIONS, image.id), &options)?;
+    Ok((image, txn.finish()))
 }
 
-/// What `finish` needs to know.
+/// The prefixes that `finish` reads.
 pub fn reads_finish(source: ImageId, staging: ImageId) -> Vec<String> {
     let others = vec![key::CLUSTER.to_owned(), key::hold(source), key_of(layers::SNAPSHOT_NAMES, staging)];
     [images::reads_remove(source), images::reads_remove(staging), others].concat()
@@ -81,27 +81,27 @@ pub fn finish(keys: &Keys, source: ImageId, staging: ImageId) -> Result<(bool, M
         return Err(AdminError::not_found("image", format!("number {staging}")));
     }
 
-    let mut draft = Draft::new(keys);
+    let mut txn = TxnBuilder::new(keys);
     // The options hold the claims.
-    draft.rely_on(key_of(layers::OPTIONS, source));
-    draft.rely_on(key_of(layers::OPTIONS, staging));
+    txn.require_unchanged(key_of(layers::OPTIONS, source));
+    txn.require_unchanged(key_of(layers::OPTIONS, staging));
 
     let pairs = pair_snapshots(keys, source, staging)?;
-    let is_last = amend_snapshots(&mut draft, &pairs)?;
+    let is_last = amend_snapshots(&mut txn, &pairs)?;
     if is_last {
-        switch_over(&mut draft, image_of(keys, source)?, image_of(keys, staging)?, &pairs)?;
+        switch_over(&mut txn, image_of(keys, source)?, image_of(keys, staging)?, &pairs)?;
     }
-    Ok((is_last, draft.finish()))
+    Ok((is_last, txn.finish()))
 }
 
 /// A snapshot of the staging image.
-struct Pair {
+struct SnapshotPair {
     copy: Snapshot,
-    /// The source's, unless that was removed or is not to be kept.
+    /// The source's snapshot, unless that was removed or is not to be kept.
     original: Option<Snapshot>,
 }
 
-impl Pair {
+impl SnapshotPair {
     /// The record that the copy is to have.
     fn wanted(&self) -> Snapshot {
         let copy = self.copy.clone();
@@ -115,7 +115,7 @@ impl Pair {
 }
 
 /// Fails unless each snapshot of the source has a copy of its own.
-fn pair_snapshots(keys: &Keys, source: ImageId, staging: ImageId) -> Result<Vec<Pair>, AdminError> {
+fn pair_snapshots(keys: &Keys, source: ImageId, staging: ImageId) -> Result<Vec<SnapshotPair>, AdminError> {
     let cluster: placement::Cluster =
         keys.get(key::CLUSTER)?.ok_or_else(|| AdminError::Damaged(key::CLUSTER.to_owned()))?;
     let copies = keys.all::<Snapshot>(&key_of(layers::SNAPSHOTS, staging))?.into_iter().filter(is_copied);
@@ -127,21 +127,21 @@ fn pair_snapshots(keys: &Keys, source: ImageId, staging: ImageId) -> Result<Vec<
         if is_copied(&original) && !is_own(&original) {
             let copy = copies.remove(&identity(cluster.id, &original));
             let copy = copy.ok_or_else(|| AdminError::not_found("snapshot", &original.name))?;
-            pairs.push(Pair { copy, original: Some(original) });
+            pairs.push(SnapshotPair { copy, original: Some(original) });
         }
     }
-    pairs.extend(copies.into_values().map(|copy| Pair { copy, original: None }));
+    pairs.extend(copies.into_values().map(|copy| SnapshotPair { copy, original: None }));
     Ok(pairs)
 }
 
 /// Gives a batch of copies the names and marks of their originals. Returns whether all have them then.
-fn amend_snapshots(draft: &mut Draft<'_>, pairs: &[Pair]) -> Result<bool, AdminError> {
-    let keys = draft.keys;
+fn amend_snapshots(txn: &mut TxnBuilder<'_>, pairs: &[SnapshotPair]) -> Result<bool, AdminError> {
+    let keys = txn.keys;
     let name_key = |snapshot: &Snapshot| layers::snapshot_name_key(snapshot.image, &snapshot.name);
     // Originals may have traded names since an earlier batch, so one copy may give up a name that another takes.
     let mut names: BTreeMap<String, Write> = BTreeMap::new();
     let mut bytes = 0;
-    let mut is_all = true;
+    let mut is_complete = true;
 
     for pair in pairs {
         let wanted = pair.wanted();
@@ -151,7 +151,7 @@ fn amend_snapshots(draft: &mut Draft<'_>, pairs: &[Pair]) -> Result<bool, AdminE
             continue;
         }
         if bytes >= BATCH_BYTES {
-            is_all = false;
+            is_complete = false;
             break;
         }
 
@@ -161,30 +161,30 @@ fn amend_snapshots(draft: &mut Draft<'_>, pairs: &[Pair]) -> Result<bool, AdminE
         if !wanted.hidden {
             names.insert(name_key(&wanted), put(name_key(&wanted), &wanted.lineage.layer)?);
         }
-        draft.put(wanted.key(), &wanted)?;
+        txn.put(wanted.key(), &wanted)?;
         bytes += serde_json::json!(wanted).to_string().len();
     }
 
-    draft.writes.extend(names.into_values());
-    Ok(is_all)
+    txn.writes.extend(names.into_values());
+    Ok(is_complete)
 }
 
 /// Puts the staging image in the place of the source.
 fn switch_over(
-    draft: &mut Draft<'_>,
+    txn: &mut TxnBuilder<'_>,
     source: Image,
     staging: Image,
-    pairs: &[Pair],
+    pairs: &[SnapshotPair],
 ) -> Result<(), AdminError> {
-    let keys = draft.keys;
+    let keys = txn.keys;
     let name_key = key::image_name(&source.name);
-    draft.include(images::remove_records(keys, source.clone())?);
-    draft.writes.retain(|write| !matches!(write, Write::Delete { key } if *key == name_key));
-    draft.writes.push(put(name_key, &staging.id)?);
-    draft.delete(key::image_name(&staging.name));
+    txn.include(images::remove_records(keys, source.clone())?);
+    txn.writes.retain(|write| !matches!(write, Write::Delete { key } if *key == name_key));
+    txn.writes.push(put(name_key, &staging.id)?);
+    txn.delete(key::image_name(&staging.name));
 
     if let Some(history) = keys.get::<Value>(&key_of(SEND_HISTORY, source.id))? {
-        draft.put(key_of(SEND_HISTORY, staging.id), &history)?;
+        txn.put(key_of(SEND_HISTORY, staging.id), &history)?;
     }
 
     // All that is not named here moves along, so that a later field is not forgotten.
@@ -197,16 +197,17 @@ fn switch_over(
         copy_of: former.copy_of.map(|record| renumbered(record, hold, pairs)),
         ..former
     };
-    draft.put(key_of(layers::OPTIONS, staging.id), &options)?;
+    txn.put(key_of(layers::OPTIONS, staging.id), &options)?;
 
     let image = Image { id: staging.id, pool: staging.pool, removing: false, importing: false, ..source };
-    draft.put(key::image(image.id), &image)
+    txn.put(key::image(image.id), &image)
 }
 
 /// The record of a target of `image send`, in the staging image's numbers. A number that matched nothing still matches nothing.
-fn renumbered(record: CopyOf, hold: HoldNumber, pairs: &[Pair]) -> CopyOf {
-    let is_last =
-        |pair: &&Pair| pair.original.as_ref().is_some_and(|original| original.lineage.layer == record.layer);
+fn renumbered(record: CopyOf, hold: HoldNumber, pairs: &[SnapshotPair]) -> CopyOf {
+    let is_last = |pair: &&SnapshotPair| {
+        pair.original.as_ref().is_some_and(|original| original.lineage.layer == record.layer)
+    };
     CopyOf {
         layer: pairs.iter().find(is_last).map_or(Layer::MAX, |pair| pair.copy.lineage.layer),
         hold: HoldNumber(if record.hold == hold { 0 } else { u64::MAX }),

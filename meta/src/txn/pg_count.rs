@@ -4,13 +4,13 @@
 
 use crate::txn::spread::Domain;
 use crate::view::View;
-use placement::{PG_COUNT_MAX, Pool, Spot, Topology};
+use placement::{PG_COUNT_MAX, Pool, Topology};
 use std::collections::BTreeMap;
 use wire::{Revision, SliceId};
 
 /// Members of PGs that a new pool has on each slice, at least: with ten times the disks, six are left.
 const ROOMY_PER_SLICE: u64 = 64;
-/// Most PGs that a pool gets for that. Their records take a tenth of the default metadata region.
+/// Most PGs that a pool gets by default. Their records take a tenth of the default metadata region.
 const ROOMY_MAX: u64 = 4096;
 /// PGs of all pools beyond which a new one gets no room to grow, so that many pools fit into that region.
 const ROOMY_TOTAL_MAX: u64 = 16_384;
@@ -20,7 +20,7 @@ const EVEN_PER_SLICE: u64 = 16;
 const USUAL_MIN: u64 = 16;
 /// A loss of capacity above this is a fault, in percent.
 const SEVERE_PERCENT: u64 = 25;
-/// One above this is worth a note.
+/// A loss of capacity above this is worth a note, in percent.
 const NOTABLE_PERCENT: u64 = 15;
 /// From this many slices on, fewer than two members for each are a fault: whatever moves, moves a slice's whole load.
 const MANY_SLICES: usize = 16;
@@ -31,41 +31,53 @@ const FACTOR_MAX: u64 = 64;
 pub const ASK_ROOM: &str = "/ask/room";
 /// Most PGs of a pool on one data core: half of what a core takes.
 pub const PGS_PER_CORE_MAX: usize = 32_768;
-/// Bytes of metadata for a PG and its scrubs, and for each member: more than they take.
-const RECORD_BYTES: (u64, u64) = (400, 100);
-/// The part of that which is written with a PG's first scrub.
+/// Bytes of metadata allowed for a PG and its scrubs, which is more than they take.
+const PG_BYTES: u64 = 400;
+/// Bytes of metadata allowed for each member of a PG.
+const MEMBER_BYTES: u64 = 100;
+/// The part of `PG_BYTES` that is written with a PG's first scrub.
 const SCRUB_BYTES: u64 = 200;
 
 /// Bytes of metadata to allow for each PG of a pool.
 pub fn record_bytes(copies: u8) -> u64 {
-    RECORD_BYTES.0 + u64::from(copies) * RECORD_BYTES.1
+    PG_BYTES + u64::from(copies) * MEMBER_BYTES
 }
 
 /// What is left of a region's `free_bytes` when all PGs that were asked for have their records, and have been scrubbed.
 pub fn room_bytes(view: &View, free_bytes: u64) -> u64 {
-    let owed = view.pools().values().filter(|pool| !pool.removing).map(|pool| {
-        let count = view.splits.of(pool.id).map_or(pool.pg_count, |split| split.to);
-        let scrubbed = view.pgs_of_pool(pool.id).map(|(pg, _)| view.scrub(*pg).1 != Revision(0));
-        let (placed, scrubbed) = scrubbed.fold((0, 0), |sums, is| (sums.0 + 1, sums.1 + u64::from(is)));
-        u64::from(count).saturating_sub(placed) * record_bytes(pool.copies)
-            + (placed - scrubbed) * SCRUB_BYTES
-    });
-    free_bytes.saturating_sub(owed.sum())
+    let mut owed_bytes = 0;
+    for pool in view.pools().values().filter(|pool| !pool.removing) {
+        let mut placed = 0;
+        for (pg, _) in view.pgs_of_pool(pool.id) {
+            placed += 1;
+            let (_, scrub_revision) = view.scrub(*pg);
+            if scrub_revision == Revision(0) {
+                owed_bytes += SCRUB_BYTES;
+            }
+        }
+
+        let wanted = view.splits.of(pool.id).map_or(pool.pg_count, |split| split.to);
+        owed_bytes += u64::from(wanted).saturating_sub(placed) * record_bytes(pool.copies);
+    }
+    free_bytes.saturating_sub(owed_bytes)
 }
 
-fn for_each_slice(members: u64, slices: usize, copies: u8) -> u64 {
+/// The number of PGs that puts `members` on each slice, rounded up to a power of two.
+fn pgs_for_members(members: u64, slices: usize, copies: u8) -> u64 {
     (slices as u64 * members / u64::from(copies.max(1))).next_power_of_two()
 }
 
-/// For a new pool on this many slices, beside pools that have `others` PGs.
+/// The default number of PGs for a new pool on this many slices, beside pools that have `others` PGs.
 pub fn usual(slices: usize, copies: u8, others: u64) -> u32 {
-    let roomy = for_each_slice(ROOMY_PER_SLICE, slices, copies).min(ROOMY_MAX);
-    let even = for_each_slice(EVEN_PER_SLICE, slices, copies).min(ROOMY_MAX);
-    (if others + roomy <= ROOMY_TOTAL_MAX { roomy } else { even }).max(USUAL_MIN) as u32
+    let roomy = pgs_for_members(ROOMY_PER_SLICE, slices, copies).min(ROOMY_MAX);
+    let even = pgs_for_members(EVEN_PER_SLICE, slices, copies).min(ROOMY_MAX);
+    let count = if others + roomy <= ROOMY_TOTAL_MAX { roomy } else { even };
+    count.max(USUAL_MIN) as u32
 }
 
 /// A pool has too few PGs for its disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+// RENAME: PgShortage
 pub struct Shortage {
     /// The slices that it may use.
     pub slices: usize,
@@ -78,10 +90,12 @@ pub struct Shortage {
 }
 
 impl Shortage {
-    /// Of a pool whose PGs have all been placed in `room`, which is `View::room`.
+    /// Judges a pool whose PGs have all been placed in `room`, which is `View::room`.
     pub fn of(view: &View, room: &Topology, pool: &Pool) -> Option<Self> {
         let room = room.for_pool(&room.spread(pool.id));
-        let (slices, count) = (room.spots().len(), u64::from(pool.pg_count));
+        let slices = room.spots().len();
+        let count = u64::from(pool.pg_count);
+
         let mut loads: BTreeMap<SliceId, u64> = BTreeMap::new();
         for slice in view.pgs_of_pool(pool.id).flat_map(|(_, entry)| &entry.record.target) {
             *loads.entry(*slice).or_default() += 1;
@@ -90,46 +104,81 @@ impl Shortage {
         if pool.removing || loads.values().sum::<u64>() != members {
             return None;
         }
-        let reach = |(slice, load): (&SliceId, &u64)| {
-            Some((
-                u128::from(room.spot(*slice)?.weighted_bytes()) * u128::from(count) / u128::from(*load),
-                *load,
-            ))
-        };
-        let (reached, load) = loads.iter().map(reach).collect::<Option<Vec<_>>>()?.into_iter().min()?;
+
+        let bottleneck = Bottleneck::find(&room, &loads, count)?;
         let ideal = ideal_bytes(&room, pool).max(1);
-        let lost_percent = (ideal.saturating_sub(reached) * 100 / ideal) as u64;
+        let lost_percent = (ideal.saturating_sub(bottleneck.pool_bytes) * 100 / ideal) as u64;
+
         // A slice that has many PGs too many is not short of PGs: it waits for placement.
-        let explained = lost_percent.min(100 / load);
-        let is_severe = explained > SEVERE_PERCENT || slices >= MANY_SLICES && members < 2 * slices as u64;
+        let explained_percent = lost_percent.min(100 / bottleneck.members);
+        let is_sparse = slices >= MANY_SLICES && members < 2 * slices as u64;
+        let is_severe = explained_percent > SEVERE_PERCENT || is_sparse;
+        if !is_severe && explained_percent <= NOTABLE_PERCENT {
+            return None;
+        }
+
         let aim =
-            for_each_slice(EVEN_PER_SLICE, slices, pool.copies).max(usual(slices, pool.copies, 0).into());
+            pgs_for_members(EVEN_PER_SLICE, slices, pool.copies).max(usual(slices, pool.copies, 0).into());
         let factor = aim.div_ceil(count).clamp(2, FACTOR_MAX).min(u64::from(PG_COUNT_MAX) / count);
-        let shortage = Self { slices, lost_percent, is_severe, wanted: (count * factor) as u32 };
-        (factor > 1 && (is_severe || explained > NOTABLE_PERCENT)).then_some(shortage)
+        if factor <= 1 {
+            return None;
+        }
+        Some(Self { slices, lost_percent, is_severe, wanted: (count * factor) as u32 })
     }
 }
 
-/// The bytes that each of an object's members could have in all, with any number of PGs: a host has one member, and a domain its most.
-fn ideal_bytes(room: &Topology, pool: &Pool) -> u128 {
-    let (domain, most) = Domain::of(pool, &room.spread(pool.id));
-    let group = |spot: &Spot| match domain {
-        Domain::Above(level) => (room.label(spot, level), 0),
-        Domain::Host => (None, spot.domain(placement::FailureDomain::Host)),
-        Domain::Disk => (None, spot.domain(placement::FailureDomain::Disk)),
-    };
-    let mut groups: BTreeMap<_, BTreeMap<u32, u128>> = BTreeMap::new();
-    for spot in room.spots() {
-        *groups.entry(group(spot)).or_default().entry(spot.domain(pool.failure_domain)).or_default() +=
-            u128::from(spot.weighted_bytes());
+/// The slice of a pool that fills first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Bottleneck {
+    /// What the pool holds when the slice is full, counting one member of each PG.
+    pool_bytes: u128,
+    /// The members of PGs on the slice.
+    members: u64,
+}
+
+impl Bottleneck {
+    /// `loads` has the members on each slice. `None` if one of those slices is not in `room`.
+    fn find(room: &Topology, loads: &BTreeMap<SliceId, u64>, pg_count: u64) -> Option<Self> {
+        let mut candidates = Vec::new();
+        for (&slice, &members) in loads {
+            let slice_bytes = u128::from(room.spot(slice)?.weighted_bytes());
+            let pool_bytes = slice_bytes * u128::from(pg_count) / u128::from(members);
+            candidates.push(Self { pool_bytes, members });
+        }
+        candidates.into_iter().min()
     }
+}
+
+/// What a pool could hold with any number of PGs, counting one member of each. A host or disk takes one member of a PG, and a
+/// larger domain up to its limit.
+fn ideal_bytes(room: &Topology, pool: &Pool) -> u128 {
+    let (domain, per_domain) = Domain::of(pool, &room.spread(pool.id));
+
+    // For each domain, the sizes of its hosts or disks.
+    let mut domains: BTreeMap<_, BTreeMap<u32, u128>> = BTreeMap::new();
+    for spot in room.spots() {
+        let sizes = domains.entry(domain.id_of(room, spot)).or_default();
+        *sizes.entry(spot.domain(pool.failure_domain)).or_default() += u128::from(spot.weighted_bytes());
+    }
+
     let fits = |bytes: u128| {
-        let takes = |parts: &BTreeMap<u32, u128>| {
-            parts.values().map(|size| bytes.min(*size)).sum::<u128>().min(bytes * u128::from(most))
-        };
-        groups.values().map(takes).sum::<u128>() >= bytes * u128::from(pool.copies)
+        let mut usable = 0;
+        for sizes in domains.values() {
+            let in_domain: u128 = sizes.values().map(|size| bytes.min(*size)).sum();
+            usable += in_domain.min(bytes * u128::from(per_domain));
+        }
+        usable >= bytes * u128::from(pool.copies)
     };
-    (0..64).rev().fold(0, |bytes, bit| if fits(bytes | 1 << bit) { bytes | 1 << bit } else { bytes })
+
+    // A binary search for the most that fits, from the highest bit down.
+    let mut bytes = 0;
+    for bit in (0..u64::BITS).rev() {
+        let larger = bytes | (1 << bit);
+        if fits(larger) {
+            bytes = larger;
+        }
+    }
+    bytes
 }
 
 #[cfg(test)]
@@ -159,12 +208,14 @@ mod tests {
             let node = json!({"id": id, "host": format!("h{id}"), "control": "127.0.0.1:1", "cores": [], "disks": [disk]});
             put(&mut view, key::node(NodeId(id)), node);
         }
+
         let id = PoolId(1);
         put(
             &mut view,
             key::pool(id),
             json!({"id": 1, "name": "p", "copies": 3, "min_copies": 2, "pg_count": pgs}),
         );
+
         let pool = view.pools()[&id].clone();
         let targets = assigner_of(&view, &pool, view.room().into()).unwrap().finish();
         for (index, target) in (0..).zip(targets) {

@@ -2,9 +2,9 @@
 //!
 //! An image has one key, with a [`Destination`] for each route. Runs are counted and never timed, so no clock raises a warning.
 
-use super::{AdminError, Draft, Keys, image_of};
+use super::{AdminError, Keys, TxnBuilder, image_of};
 use crate::key::SEND_HISTORY;
-use crate::note::cut;
+use crate::note::truncate;
 use crate::sends::{Destination, KILLED};
 use placement::key;
 use placement::layers::key_of;
@@ -27,12 +27,13 @@ impl Destination {
 /// What has happened to a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+// RENAME: SendEvent
 pub enum Event {
     /// It has failed with this error before it could start.
     FailedToStart(String),
     /// It has reached the target with this checksum, and has its turn.
     Started(u32),
-    /// It has failed with this error after that.
+    /// It has failed with this error after it started.
     Failed(String),
     /// The target has a whole backup.
     Succeeded,
@@ -40,10 +41,10 @@ pub enum Event {
 
 /// A text as it is stored: short, and without control characters, as it reaches other people's terminals.
 pub fn printable(text: &str) -> String {
-    cut(&text.replace(char::is_control, " "), TEXT_BYTES_MAX)
+    truncate(&text.replace(char::is_control, " "), TEXT_BYTES_MAX)
 }
 
-/// What `record` and `forget` need to know.
+/// The prefixes that `record` and `forget` read.
 pub fn reads(image: ImageId) -> Vec<String> {
     vec![key::image(image), key_of(SEND_HISTORY, image)]
 }
@@ -58,53 +59,54 @@ pub fn record(
     now_ms: u64,
 ) -> Result<MetaRequest, AdminError> {
     let history_key = key_of(SEND_HISTORY, image_of(keys, image)?.id);
-    let mut all: Vec<Destination> = keys.get(&history_key)?.unwrap_or_default();
-    let mut own = match all.iter().position(|known| known.route == route) {
-        Some(at) => all.remove(at),
+    let mut destinations: Vec<Destination> = keys.get(&history_key)?.unwrap_or_default();
+    let mut destination = match destinations.iter().position(|known| known.route == route) {
+        Some(at) => destinations.remove(at),
         None => Destination { route, description: printable(description), ..Destination::default() },
     };
 
     match event {
-        Event::FailedToStart(error) => own.count_failure(error),
+        Event::FailedToStart(error) => destination.count_failure(error),
         Event::Started(target) => {
-            if own.started {
-                own.count_failure(KILLED);
+            if destination.started {
+                destination.count_failure(KILLED);
             }
-            own.started = true;
-            own.target = Some(*target);
+            destination.started = true;
+            destination.target = Some(*target);
         }
         Event::Failed(error) => {
-            own.started = false;
-            own.count_failure(error);
+            destination.started = false;
+            destination.count_failure(error);
         }
         Event::Succeeded => {
-            own = Destination {
+            destination = Destination {
                 started: false,
                 failures: 0,
                 error: String::new(),
                 succeeded_ms: Some(now_ms),
-                ..own
+                ..destination
             };
             // The target is up to date, whatever has become of other routes to it.
-            all.retain(|other| other.target.is_none() || other.target != own.target);
+            destinations.retain(|other| other.target.is_none() || other.target != destination.target);
         }
     }
 
-    if all.len() >= DESTINATIONS_MAX {
+    if destinations.len() >= DESTINATIONS_MAX {
         // The least recently used comes first. One that fails is evicted only if all do.
-        all.remove(all.iter().position(|other| other.failures == 0).unwrap_or(0));
+        let evicted = destinations.iter().position(|other| other.failures == 0).unwrap_or(0);
+        destinations.remove(evicted);
     }
-    all.push(own);
+    destinations.push(destination);
 
-    let mut draft = Draft::new(keys);
-    draft.rely_on(key::image(image));
-    draft.put(history_key, &all)?;
-    Ok(draft.finish())
+    let mut txn = TxnBuilder::new(keys);
+    txn.require_unchanged(key::image(image));
+    txn.put(history_key, &destinations)?;
+    Ok(txn.finish())
 }
 
 /// Forgets all runs of an image.
 pub fn forget(keys: &Keys, image: ImageId) -> MetaRequest {
-    let mut draft = Draft::new(keys);
-    draft.delete(key_of(SEND_HISTORY, image));
-    draft.finish()
+    let mut txn = TxnBuilder::new(keys);
+    txn.delete(key_of(SEND_HISTORY, image));
+    txn.finish()
 }

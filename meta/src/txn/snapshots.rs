@@ -2,15 +2,15 @@
 //!
 //! A snapshot or rollback is complete when its transaction's revision is settled: see `reads_settled`.
 
-use super::{AdminError, Draft, Keys, check_name, image_of, layers_of, ready, sizes};
+use super::{AdminError, ImageSize, Keys, TxnBuilder, check_name, image_of, layers_of, require_ready};
 use crate::planted::Bug;
 use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Seen, Snapshot, key_of};
-use placement::{Image, Node, key, restored};
+use placement::{Hold, Image, Node, key, restored};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
-use wire::{ImageId, Layer, NodeId};
+use wire::{HoldNumber, ImageId, Layer, NodeId};
 
 /// Longest name of a snapshot, in bytes.
 pub const SNAPSHOT_NAME_BYTES_MAX: usize = 255;
@@ -29,16 +29,13 @@ pub enum LayerError {
     /// The disks may have layers that the records do not know yet.
     #[error("the metadata was restored: run `drystone meta confirm` first")]
     Restored,
-    /// Not a snapshot's name.
     #[error(
         "{0:?} is no valid name: a snapshot's has 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes, no '/', '@' or control characters, and no \
          spaces at its ends"
     )]
     Name(String),
-    /// Not a group.
     #[error("a group snapshot names 1 to {GROUP_MAX} images, each once")]
     Group,
-    /// This image has too many.
     #[error("image {0:?} has {SNAPSHOTS_MAX} snapshots, and that is the most: remove some")]
     TooManySnapshots(String),
     /// This image has no layer numbers or gaps left.
@@ -50,16 +47,13 @@ pub enum LayerError {
     /// This image still has data past its end.
     #[error("image {0:?} is being made smaller: wait for that, or repeat `drystone image resize`")]
     Shrinking(String),
-    /// This snapshot is protected.
     #[error("snapshot {0:?} is protected: see `drystone snap unprotect`")]
     Protected(String),
     /// Somebody holds this image.
     #[error("image {0:?} is in use")]
     InUse(String),
-    /// This image is in the trash.
     #[error("image {0:?} is in the trash: see `drystone trash restore`")]
     Trashed(String),
-    /// This image is not.
     #[error("image {0:?} is not in the trash")]
     NotTrashed(String),
     /// A restore could not bring this image back.
@@ -70,16 +64,9 @@ pub enum LayerError {
     SmallClone(u64),
     /// A pool cannot be removed.
     #[error("pool {pool:?} holds a hidden ancestor of image {clone:?}: flatten or remove that first")]
-    PoolOfParent {
-        /// The pool.
-        pool: String,
-        /// The clone.
-        clone: String,
-    },
-    /// Not labels.
+    PoolOfParent { pool: String, clone: String },
     #[error("labels have names without '=', no control characters, and {max} bytes in all", max = super::images::LABEL_BYTES_MAX)]
     Labels,
-    /// Not a schedule.
     #[error("a schedule has at most {max} periods of a second or more, and keeps fewer than {SNAPSHOTS_MAX} snapshots", max = super::images::PERIODS_MAX)]
     Schedule,
 }
@@ -87,29 +74,27 @@ pub enum LayerError {
 /// A snapshot to be taken.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewSnapshot {
-    /// Of which image.
     pub image: ImageId,
-    /// Its name.
     pub name: String,
-    /// See `Snapshot::period_s`.
+    /// The period of the schedule that takes it, if one does.
     pub period_s: Option<u64>,
 }
 
-/// What `View::settled` needs to know.
+/// The prefixes that `View::settled` reads.
 pub fn reads_settled() -> Vec<String> {
     vec![key::LIVE.to_owned(), layers::SEEN.to_owned()]
 }
 
-/// What `create` needs to know.
+/// The prefixes that `create` reads.
 pub fn reads_create(group: &[NewSnapshot]) -> Vec<String> {
-    let own = |new: &NewSnapshot| {
-        [
-            key::image(new.image),
-            key_of(layers::LAYERS, new.image),
-            layers::snapshot_name_key(new.image, &new.name),
-        ]
-    };
-    group.iter().flat_map(own).chain([key::NODES, restored::RESTORED].map(str::to_owned)).collect()
+    let mut reads = Vec::new();
+    for new in group {
+        reads.push(key::image(new.image));
+        reads.push(key_of(layers::LAYERS, new.image));
+        reads.push(layers::snapshot_name_key(new.image, &new.name));
+    }
+    reads.extend([key::NODES, restored::RESTORED].map(str::to_owned));
+    reads
 }
 
 /// Takes snapshots of one or several images at one instant.
@@ -123,31 +108,53 @@ pub fn create(
     if distinct.len() != group.len() || !(1..=GROUP_MAX).contains(&group.len()) {
         return Err(LayerError::Group.into());
     }
-    let (mut draft, mut taken) = (Draft::new(keys), Vec::new());
-    for NewSnapshot { image, name, period_s } in group.iter().cloned() {
-        let (image, mut record, next) = before_next_layer(keys, image)?;
-        let name_key = free_name_key(keys, &image, &name)?;
-        if record.snapshots >= SNAPSHOTS_MAX {
-            return Err(LayerError::TooManySnapshots(image.name).into());
-        }
-        let (lineage, disk_bytes) = (record.head.clone(), image.disk_bytes());
-        let snapshot = Snapshot {
-            image: image.id,
-            lineage,
-            name,
-            disk_bytes,
-            created_ms: now_ms,
-            period_s,
-            ..Snapshot::default()
-        };
-        (record.head.layer, record.snapshots) = (next, record.snapshots + 1);
-        draft.rely_on(key::image(image.id));
-        draft.put_layers(&record)?;
-        draft.put(snapshot.key(), &snapshot)?;
-        draft.put(name_key, &snapshot.lineage.layer)?;
-        taken.push(snapshot);
+
+    let mut txn = TxnBuilder::new(keys);
+    let mut taken = Vec::new();
+    for new in group {
+        taken.push(add_snapshot(&mut txn, new, now_ms)?);
     }
-    Ok((taken, draft.finish()))
+    Ok((taken, txn.finish()))
+}
+
+/// Like [`create`], for a single image.
+pub(super) fn create_one(
+    keys: &Keys,
+    new: &NewSnapshot,
+    now_ms: u64,
+) -> Result<(Snapshot, MetaRequest), AdminError> {
+    check_nodes(keys)?;
+
+    let mut txn = TxnBuilder::new(keys);
+    let snapshot = add_snapshot(&mut txn, new, now_ms)?;
+    Ok((snapshot, txn.finish()))
+}
+
+/// Turns an image's head into a snapshot, and starts a new layer above it.
+fn add_snapshot(txn: &mut TxnBuilder<'_>, new: &NewSnapshot, now_ms: u64) -> Result<Snapshot, AdminError> {
+    let NextLayer { image, mut record, next } = NextLayer::prepare(txn.keys, new.image)?;
+    let name_key = free_name_key(txn.keys, &image, &new.name)?;
+    if record.snapshots >= SNAPSHOTS_MAX {
+        return Err(LayerError::TooManySnapshots(image.name).into());
+    }
+
+    let snapshot = Snapshot {
+        image: image.id,
+        lineage: record.head.clone(),
+        name: new.name.clone(),
+        disk_bytes: image.disk_bytes(),
+        created_ms: now_ms,
+        period_s: new.period_s,
+        ..Snapshot::default()
+    };
+    record.head.layer = next;
+    record.snapshots += 1;
+
+    txn.require_unchanged(key::image(image.id));
+    txn.put_layers(&record)?;
+    txn.put(snapshot.key(), &snapshot)?;
+    txn.put(name_key, &snapshot.lineage.layer)?;
+    Ok(snapshot)
 }
 
 /// Takes a snapshot whose record says what it is for. Reads what `create` does.
@@ -157,9 +164,9 @@ pub fn create_marked(
     now_ms: u64,
     mark: impl FnOnce(&mut Snapshot),
 ) -> Result<(Snapshot, MetaRequest), AdminError> {
-    let (mut taken, mut request) = create(keys, std::slice::from_ref(new), now_ms)?;
-    let mut snapshot = taken.pop().unwrap_or_default();
+    let (mut snapshot, mut request) = create_one(keys, new, now_ms)?;
     mark(&mut snapshot);
+
     if let MetaRequest::Txn { writes, .. } = &mut request {
         writes.retain(|write| !matches!(write, Write::Put { key, .. } if *key == snapshot.key()));
         writes.push(super::put(snapshot.key(), &snapshot)?);
@@ -172,31 +179,52 @@ fn free_name_key(keys: &Keys, image: &Image, name: &str) -> Result<String, Admin
     if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name(name).is_err() {
         return Err(LayerError::Name(name.to_owned()).into());
     }
+
     let key = layers::snapshot_name_key(image.id, name);
-    if keys.items.contains_key(&key) {
+    if keys.contains(&key) {
         return Err(AdminError::Exists { kind: "snapshot", name: format!("{}@{name}", image.name) });
     }
     Ok(key)
 }
 
 pub(super) fn check_nodes(keys: &Keys) -> Result<(), AdminError> {
-    let old = keys.all::<Node>(key::NODES)?.into_iter().find(|node| !node.knows_layers());
-    old.map_or(Ok(()), |node| Err(LayerError::OldNode(node.id, node.version).into()))
-}
-
-/// An image that may get a further layer, its layers, and the number of that one.
-fn before_next_layer(keys: &Keys, id: ImageId) -> Result<(Image, Layers, Layer), AdminError> {
-    let image = ready(image_of(keys, id)?)?;
-    let record = layers_of(keys, id)?.unwrap_or(Layers { image: id, pool: image.pool, ..Layers::default() });
-    match record.head.layer {
-        _ if keys.items.contains_key(restored::RESTORED) => Err(LayerError::Restored.into()),
-        _ if image.shrinking_from.is_some() => Err(LayerError::Shrinking(image.name).into()),
-        layer if layer >= Layer::MAX => Err(LayerError::Exhausted(image.name).into()),
-        layer => Ok((image, record, Layer(layer.0 + 1))),
+    let nodes: Vec<Node> = keys.all(key::NODES)?;
+    match nodes.into_iter().find(|node| !node.knows_layers()) {
+        Some(old) => Err(LayerError::OldNode(old.id, old.version).into()),
+        None => Ok(()),
     }
 }
 
-/// What `protect`, `remove` and `roll_back` need to know.
+/// An image that may get a further layer.
+struct NextLayer {
+    image: Image,
+    /// The image's layers so far.
+    record: Layers,
+    next: Layer,
+}
+
+impl NextLayer {
+    fn prepare(keys: &Keys, id: ImageId) -> Result<Self, AdminError> {
+        let image = require_ready(image_of(keys, id)?)?;
+        let record =
+            layers_of(keys, id)?.unwrap_or(Layers { image: id, pool: image.pool, ..Layers::default() });
+
+        if keys.contains(restored::RESTORED) {
+            return Err(LayerError::Restored.into());
+        }
+        if image.shrinking_from.is_some() {
+            return Err(LayerError::Shrinking(image.name).into());
+        }
+        if record.head.layer >= Layer::MAX {
+            return Err(LayerError::Exhausted(image.name).into());
+        }
+
+        let next = Layer(record.head.layer.0 + 1);
+        Ok(Self { image, record, next })
+    }
+}
+
+/// The prefixes that `protect`, `remove` and `roll_back` read.
 pub fn reads(image: ImageId, layer: Layer) -> Vec<String> {
     vec![
         key::image(image),
@@ -209,10 +237,10 @@ pub fn reads(image: ImageId, layer: Layer) -> Vec<String> {
 }
 
 pub(super) fn find(keys: &Keys, image: ImageId, layer: Layer) -> Result<Snapshot, AdminError> {
-    let missing = || AdminError::not_found("snapshot", format!("number {layer}"));
-    keys.get::<Snapshot>(&layers::snapshot_key(image, layer))?
-        .filter(|snapshot| !snapshot.hidden)
-        .ok_or_else(missing)
+    match keys.get::<Snapshot>(&layers::snapshot_key(image, layer))? {
+        Some(snapshot) if !snapshot.hidden => Ok(snapshot),
+        _ => Err(AdminError::not_found("snapshot", format!("number {layer}"))),
+    }
 }
 
 pub(super) fn check_unprotected(image: &Image, snapshot: &Snapshot) -> Result<(), LayerError> {
@@ -230,14 +258,17 @@ pub fn protect(
     layer: Layer,
     protected: bool,
 ) -> Result<MetaRequest, AdminError> {
-    let (mut draft, snapshot) = (Draft::new(keys), find(keys, image, layer)?);
-    // Written as it is, so that a removal planned meanwhile fails.
-    draft.put(key::image(image), &ready(image_of(keys, image)?)?)?;
-    draft.put(snapshot.key(), &Snapshot { protected, ..snapshot })?;
-    Ok(draft.finish())
+    let snapshot = find(keys, image, layer)?;
+    let record = require_ready(image_of(keys, image)?)?;
+
+    let mut txn = TxnBuilder::new(keys);
+    // The image's record is written back unchanged, so that a removal that was planned meanwhile fails.
+    txn.put(key::image(image), &record)?;
+    txn.put(snapshot.key(), &Snapshot { protected, ..snapshot })?;
+    Ok(txn.finish())
 }
 
-/// What `rename` needs to know.
+/// The prefixes that `rename` reads.
 pub fn reads_rename(image: ImageId, layer: Layer, name: &str) -> Vec<String> {
     vec![key::image(image), layers::snapshot_key(image, layer), layers::snapshot_name_key(image, name)]
 }
@@ -249,57 +280,71 @@ pub fn rename(
     layer: Layer,
     name: &str,
 ) -> Result<(Snapshot, MetaRequest), AdminError> {
-    let (mut draft, snapshot, image) =
-        (Draft::new(keys), find(keys, id, layer)?, ready(image_of(keys, id)?)?);
-    draft.rely_on(key::image(id));
-    draft.put(free_name_key(keys, &image, name)?, &layer)?;
-    draft.delete(layers::snapshot_name_key(id, &snapshot.name));
-    let snapshot = Snapshot { name: name.to_owned(), period_s: None, ..snapshot };
-    let snapshot = Snapshot { temporary: false, sent_to: None, sent_from: None, ..snapshot };
-    draft.put(snapshot.key(), &snapshot)?;
-    Ok((snapshot, draft.finish()))
+    let snapshot = find(keys, id, layer)?;
+    let image = require_ready(image_of(keys, id)?)?;
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.require_unchanged(key::image(id));
+    txn.put(free_name_key(keys, &image, name)?, &layer)?;
+    txn.delete(layers::snapshot_name_key(id, &snapshot.name));
+
+    let snapshot = Snapshot {
+        name: name.to_owned(),
+        period_s: None,
+        temporary: false,
+        sent_to: None,
+        sent_from: None,
+        ..snapshot
+    };
+    txn.put(snapshot.key(), &snapshot)?;
+    Ok((snapshot, txn.finish()))
 }
 
 /// Hides a snapshot and frees its name. The cluster does the rest once no clone needs it.
 pub fn remove(keys: &Keys, image: ImageId, layer: Layer) -> Result<MetaRequest, AdminError> {
-    let (mut draft, snapshot) = (Draft::new(keys), find(keys, image, layer)?);
+    let snapshot = find(keys, image, layer)?;
     check_unprotected(&image_of(keys, image)?, &snapshot)?;
-    draft.delete(layers::snapshot_name_key(image, &snapshot.name));
-    draft.put(snapshot.key(), &Snapshot { hidden: true, ..snapshot })?;
-    Ok(draft.finish())
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.delete(layers::snapshot_name_key(image, &snapshot.name));
+    txn.put(snapshot.key(), &Snapshot { hidden: true, ..snapshot })?;
+    Ok(txn.finish())
 }
 
 /// Gives an image the contents and size of one of its snapshots. All snapshots stay, later ones too.
 pub fn roll_back(keys: &Keys, id: ImageId, layer: Layer) -> Result<MetaRequest, AdminError> {
-    let (snapshot, (image, record, next)) = (find(keys, id, layer)?, before_next_layer(keys, id)?);
-    if keys.items.contains_key(&key::holder_alive(id)) {
+    let snapshot = find(keys, id, layer)?;
+    let NextLayer { image, record, next } = NextLayer::prepare(keys, id)?;
+    if keys.contains(&key::holder_alive(id)) {
         return Err(LayerError::InUse(image.name).into());
     }
+
     let mut head = snapshot.lineage.clone();
     let seen: Vec<Seen> = keys.all(layers::SEEN)?;
-    head.drop_empty_gaps(
-        &record.head,
-        seen.iter().flat_map(|seen| &seen.empty_gaps).filter(|gaps| gaps.image == id),
-    );
+    let empty_gaps = seen.iter().flat_map(|seen| &seen.empty_gaps).filter(|gaps| gaps.image == id);
+    head.drop_empty_gaps(&record.head, empty_gaps);
     if head.gaps.len() >= GAPS_MAX {
         return Err(LayerError::Exhausted(image.name).into());
     }
+
     if keys.planted.has(Bug::RollbackForgetsGaps) {
         head.gaps.clear();
     }
     head.gaps.push((layer, next));
     head.layer = next;
-    let (mut draft, (size_bytes, exact_bytes)) = (Draft::new(keys), sizes(snapshot.disk_bytes)?);
-    draft.rely_on(snapshot.key());
-    draft.rely_on(key::holder_alive(id));
+    let ImageSize { size_bytes, exact_bytes } = ImageSize::new(snapshot.disk_bytes)?;
+
+    let mut txn = TxnBuilder::new(keys);
+    txn.require_unchanged(snapshot.key());
+    txn.require_unchanged(key::holder_alive(id));
     // A holder that has only lost its lease must not keep writing.
-    if let Some(hold) = keys.get::<placement::Hold>(&key::hold(id))?.filter(|hold| !hold.free) {
-        draft.put(
-            key::hold(id),
-            &placement::Hold { number: wire::HoldNumber(hold.number.0 + 1), free: true, ..hold },
-        )?;
+    if let Some(hold) = keys.get::<Hold>(&key::hold(id))?
+        && !hold.free
+    {
+        let released = Hold { number: HoldNumber(hold.number.0 + 1), free: true, ..hold };
+        txn.put(key::hold(id), &released)?;
     }
-    draft.put_layers(&Layers { head, ..record })?;
-    draft.put(key::image(id), &Image { size_bytes, exact_bytes, ..image })?;
-    Ok(draft.finish())
+    txn.put_layers(&Layers { head, ..record })?;
+    txn.put(key::image(id), &Image { size_bytes, exact_bytes, ..image })?;
+    Ok(txn.finish())
 }

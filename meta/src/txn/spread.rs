@@ -3,27 +3,43 @@
 //! A pool's own record says `host` or `disk`, which is all that older programs know. The rest is in its [`Spread`].
 
 use super::layout::{ANY_CLASS, HARD_DISKS, LayoutRefusal, check_nodes, check_word};
-use super::{AdminError, Keys, codes, put};
+use super::{AdminError, codes, put};
 use crate::placing::fits_with;
 use crate::view::View;
 use placement::layout::{self, Level, Spread};
-use placement::{FailureDomain, Pool, Topology};
+use placement::{FailureDomain, Pool, Spot, Topology};
 use serde::{Serialize, Serializer};
-use wire::control::{Compare, Write};
+use wire::control::Write;
 
 /// Any kind of failure domain, the smallest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Domain {
     /// A disk, or all those behind one SSD.
     Disk,
-    /// A host.
     Host,
     /// A rack, a room or a site.
     Above(Level),
 }
 
+/// Tells the domains of one kind apart.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DomainId<'a> {
+    Number(u32),
+    /// All hosts without a label count as one domain.
+    Label(Option<&'a str>),
+}
+
 impl Domain {
-    /// For people.
+    /// The domain of this kind that a slice lies in.
+    pub(crate) fn id_of<'a>(self, topology: &'a Topology, spot: &Spot) -> DomainId<'a> {
+        match self {
+            Self::Disk => DomainId::Number(spot.domain(FailureDomain::Disk)),
+            Self::Host => DomainId::Number(spot.domain(FailureDomain::Host)),
+            Self::Above(level) => DomainId::Label(topology.label(spot, level)),
+        }
+    }
+
+    /// Its name in messages and JSON.
     pub fn word(self) -> &'static str {
         match self {
             Self::Disk => "disk",
@@ -35,8 +51,8 @@ impl Domain {
     /// A pool's domain, and the most members of a PG in one.
     pub fn of(pool: &Pool, spread: &Spread) -> (Self, u8) {
         match (spread.level, spread.most(pool.failure_domain), pool.failure_domain) {
-            (Some(level), most, _) => (Self::Above(level), most.unwrap_or(1)),
-            (None, Some(most), _) => (Self::Host, most),
+            (Some(level), limit, _) => (Self::Above(level), limit.unwrap_or(1)),
+            (None, Some(limit), _) => (Self::Host, limit),
             (None, None, FailureDomain::Host) => (Self::Host, 1),
             (None, None, FailureDomain::Disk) => (Self::Disk, 1),
         }
@@ -49,7 +65,7 @@ impl Serialize for Domain {
     }
 }
 
-/// What is asked; `None` leaves a thing as it is.
+/// A change of a pool's classes or failure domain; `None` leaves a setting as it is.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SpreadChange {
     /// The classes of its disks. `any` stands for all that there are now.
@@ -64,43 +80,62 @@ pub struct SpreadChange {
 
 impl SpreadChange {
     /// Whether it asks for more than older nodes know.
-    fn is_new(&self) -> bool {
+    fn needs_layout_support(&self) -> bool {
         let is_above = matches!(self.domain, Some(Domain::Above(_)));
         is_above || self.per_domain > Some(1) || self.classes.is_some() || self.primary_class.is_some()
     }
 
-    /// Sets the pool's `failure_domain`, and returns the rest.
+    /// Sets the pool's `failure_domain`, and returns its new spread.
     pub(super) fn apply(
         &self,
         view: &View,
         pool: &mut Pool,
         before: &Spread,
     ) -> Result<Spread, LayoutRefusal> {
-        if self.is_new() {
+        if self.needs_layout_support() {
             check_nodes(view)?;
         }
-        let (was, had) = Domain::of(pool, before);
-        let domain = self.domain.unwrap_or(was);
-        let asked = self.per_domain.unwrap_or(if domain == was { had } else { 1 });
-        let most = if domain == Domain::Disk { 1 } else { pool.copies.saturating_sub(1).max(1) };
-        if !(1..=most).contains(&asked) {
-            return Err(LayoutRefusal::PerDomain { asked, most, kept: pool.kept(), domain: domain.word() });
-        }
+
         let mut spread = before.clone();
+        self.apply_domain(pool, &mut spread)?;
+        self.apply_classes(view, &mut spread)?;
+        Ok(spread)
+    }
+
+    fn apply_domain(&self, pool: &mut Pool, spread: &mut Spread) -> Result<(), LayoutRefusal> {
+        let (old_domain, old_per_domain) = Domain::of(pool, spread);
+        let domain = self.domain.unwrap_or(old_domain);
+        let asked = self.per_domain.unwrap_or(if domain == old_domain { old_per_domain } else { 1 });
+
+        let limit = if domain == Domain::Disk { 1 } else { pool.copies.saturating_sub(1).max(1) };
+        if !(1..=limit).contains(&asked) {
+            return Err(LayoutRefusal::PerDomain { asked, limit, kept: pool.kept(), domain: domain.word() });
+        }
+
         spread.per_domain = (asked > 1).then_some(asked);
-        (pool.failure_domain, spread.level) = match (domain, asked) {
-            (Domain::Above(level), _) => (FailureDomain::Host, Some(level)),
-            (Domain::Host, 1) => (FailureDomain::Host, None),
-            _ => (FailureDomain::Disk, None),
+        spread.level = match domain {
+            Domain::Above(level) => Some(level),
+            Domain::Host | Domain::Disk => None,
         };
+        // Members that may share a host still need different disks.
+        pool.failure_domain = match domain {
+            Domain::Above(_) => FailureDomain::Host,
+            Domain::Host if asked == 1 => FailureDomain::Host,
+            Domain::Host | Domain::Disk => FailureDomain::Disk,
+        };
+        Ok(())
+    }
+
+    fn apply_classes(&self, view: &View, spread: &mut Spread) -> Result<(), LayoutRefusal> {
         let known: Vec<String> = view.topology().classes().into_iter().map(str::to_owned).collect();
         for class in self.classes.iter().flatten().chain(&self.primary_class) {
             check_word("class", class)?;
-            let is_named = before.classes.contains(class) || before.primary_class.as_ref() == Some(class);
+            let is_named = spread.classes.contains(class) || spread.primary_class.as_ref() == Some(class);
             if class != ANY_CLASS && !known.contains(class) && !is_named {
                 return Err(LayoutRefusal::NoSuchClass { class: class.clone(), known });
             }
         }
+
         if let Some(classes) = &self.classes {
             spread.classes =
                 if classes.iter().any(|class| class == ANY_CLASS) { known } else { classes.clone() };
@@ -108,39 +143,47 @@ impl SpreadChange {
             spread.classes.dedup();
         }
         if let Some(class) = &self.primary_class {
-            spread.primary_class = (class != ANY_CLASS).then(|| class.clone());
+            spread.primary_class = if class == ANY_CLASS { None } else { Some(class.clone()) };
         }
+
         match &spread.primary_class {
             Some(class) if !spread.takes(Some(class)) => Err(LayoutRefusal::PrimaryClass(class.clone())),
-            _ => Ok(spread),
+            _ => Ok(()),
         }
     }
 }
 
 /// Keeps a new pool for which no class is named from lying on hard disks and others at once: it takes the others, if they are enough.
-pub(super) fn unmixed(room: &Topology, pool: &Pool, spread: Spread) -> Result<Spread, LayoutRefusal> {
+pub(super) fn avoid_mixed_classes(
+    room: &Topology,
+    pool: &Pool,
+    spread: Spread,
+) -> Result<Spread, LayoutRefusal> {
     let (hard, others): (Vec<String>, Vec<String>) =
         room.classes().into_iter().map(str::to_owned).partition(|class| class == HARD_DISKS);
     if hard.is_empty() || others.is_empty() || fits_with(room, pool, &spread).is_err() {
         return Ok(spread);
     }
-    let with = |classes| {
+
+    for classes in [others, hard] {
         let mut narrower = spread.clone();
         narrower.classes = classes;
-        narrower
-    };
-    let suits = |spread: &Spread| {
-        spread.primary_class.as_deref().is_none_or(|class| spread.takes(Some(class)))
-            && fits_with(room, pool, spread).is_ok()
-    };
-    [with(others), with(hard)].into_iter().find(suits).ok_or(LayoutRefusal::WouldMix)
+
+        let takes_primaries =
+            narrower.primary_class.as_deref().is_none_or(|class| narrower.takes(Some(class)));
+        if takes_primaries && fits_with(room, pool, &narrower).is_ok() {
+            return Ok(narrower);
+        }
+    }
+    Err(LayoutRefusal::WouldMix)
 }
 
 /// The minimum unless another one is asked for. It lets one domain fail, unless a single disk could then acknowledge a write, or too
 /// few shards would be left.
-pub(super) fn usual_minimum(pool: &Pool, spread: &Spread) -> u8 {
+pub(super) fn default_min_copies(pool: &Pool, spread: &Spread) -> u8 {
     let usual = pool.code.map_or(Pool::majority(pool.copies), Pool::usual_minimum);
-    let left = pool.copies.saturating_sub(Domain::of(pool, spread).1);
+    let (_, per_domain) = Domain::of(pool, spread);
+    let left = pool.copies.saturating_sub(per_domain);
     if usize::from(left) >= pool.scheme().needed().max(2) { usual.min(left) } else { usual }
 }
 
@@ -153,17 +196,17 @@ pub(super) fn check_room(room: &Topology, pool: &Pool, spread: &Spread) -> Resul
     Ok(fits_with(room, pool, spread)?)
 }
 
-/// What stores a pool's spread, unless it is stored so already.
-pub(super) fn store(
-    keys: &Keys,
+/// The write that stores a pool's spread, unless it is stored so already.
+pub(super) fn write_if_changed(
     view: &View,
     pool: &Pool,
     spread: &Spread,
-) -> Result<Option<(Compare, Write)>, AdminError> {
-    if view.layout.pools.get(&pool.id).cloned().unwrap_or_default() == *spread {
+) -> Result<Option<Write>, AdminError> {
+    let stored = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
+    if stored == *spread {
         return Ok(None);
     }
+
     check_nodes(view)?;
-    let key = layout::pool_key(pool.id);
-    Ok(Some((keys.unchanged(key.clone()), put(key, spread)?)))
+    Ok(Some(put(layout::pool_key(pool.id), spread)?))
 }

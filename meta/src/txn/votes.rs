@@ -1,6 +1,7 @@
 //! Which nodes should vote: none that is emptied, forgotten or dead, as long as another one can.
 
-use crate::domains::{better_voter, crowding};
+use super::unconditional;
+use crate::domains::{VoterSwap, better_voter, crowding};
 use crate::view::View;
 use placement::{Node, key};
 use std::collections::BTreeSet;
@@ -10,19 +11,18 @@ use wire::control::{MetaRequest, VoterAddress, VoterInfo, VoterRole, Write};
 /// The members of the metadata group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Roster {
-    /// Those that vote.
     pub voters: Vec<NodeId>,
-    /// Those that are being filled.
+    /// The learners, which are catching up.
     pub joining: Vec<NodeId>,
-    /// Those that vote until the change in progress is complete.
+    /// The members that vote until the change in progress is complete.
     pub leaving: Vec<NodeId>,
 }
 
 impl Roster {
-    /// From the leader's answer.
+    /// Sorts the members in the leader's answer by their roles.
     pub fn of(members: &[VoterInfo]) -> Self {
         let with = |roles: &[VoterRole]| {
-            members.iter().filter(|one| roles.contains(&one.role)).map(|one| one.node).collect()
+            members.iter().filter(|member| roles.contains(&member.role)).map(|member| member.node).collect()
         };
         Self {
             voters: with(&[VoterRole::Leader, VoterRole::Voter]),
@@ -31,12 +31,11 @@ impl Roster {
         }
     }
 
-    /// All of them.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.voters.iter().chain(&self.joining).chain(&self.leaving).copied()
     }
 
-    /// Whether a node is one of them.
+    /// Whether a node is a member in any role.
     pub fn has(&self, node: NodeId) -> bool {
         self.members().any(|member| member == node)
     }
@@ -49,7 +48,8 @@ impl Roster {
 
 /// Whether an administrator has emptied or forgotten a node.
 pub fn is_dismissed(view: &View, node: NodeId) -> bool {
-    view.emptied().contains(&node) || view.out().contains(&node) && !view.nodes().contains_key(&node)
+    let is_forgotten = view.out().contains(&node) && !view.nodes().contains_key(&node);
+    view.emptied().contains(&node) || is_forgotten
 }
 
 /// The nodes that could take a vote, the best first: on a host where no voter stays, far from them, and without problems.
@@ -60,12 +60,14 @@ pub fn candidates(view: &View, roster: &Roster) -> Vec<VoterAddress> {
     let staying: Vec<NodeId> = staying.copied().collect();
     let hosts: Vec<&str> =
         staying.iter().filter_map(|node| Some(view.nodes().get(node)?.host.as_str())).collect();
+
     let is_free =
         |node: &&Node| is_up(&node.id) && !roster.has(node.id) && !view.drains().contains_key(&node.id);
     let mut nodes: Vec<&Node> = view.nodes().values().filter(is_free).collect();
     nodes.sort_by_key(|node| {
         (hosts.contains(&node.host.as_str()), crowding(view, node.id, &staying), !node.problems.is_empty())
     });
+
     nodes.iter().map(|node| VoterAddress { node: node.id, address: node.control.to_string() }).collect()
 }
 
@@ -78,29 +80,43 @@ pub fn next_change(
     roster: &Roster,
     dead: &BTreeSet<NodeId>,
 ) -> Option<(Vec<VoterAddress>, Vec<NodeId>)> {
+    // Voters that are down or drained come first, and so are the first to leave.
     let mut voters = roster.voters.clone();
     voters.sort_by_key(|node| (view.live().contains_key(node), !view.drains().contains_key(node)));
     let candidates = candidates(view, roster);
+
     let unfit = voters.iter().find(|node| dead.contains(node) || is_dismissed(view, **node));
     if let (Some(old), Some(new)) = (unfit, candidates.first()) {
         return Some((vec![new.clone()], vec![*old]));
     }
+
     if view.voters_wanted().is_some_and(|wanted| voters.len() < wanted)
         && let Some(two) = candidates.get(..2)
     {
         return Some((two.to_vec(), Vec::new()));
     }
+
     let free: Vec<NodeId> = candidates.iter().map(|candidate| candidate.node).collect();
-    if let Some((old, new)) = better_voter(view, &voters, &free) {
+    if let Some(VoterSwap { old, new }) = better_voter(view, &voters, &free) {
         return Some((candidates.into_iter().filter(|candidate| candidate.node == new).collect(), vec![old]));
     }
+
+    Some((Vec::new(), pair_to_remove(view, &voters)?))
+}
+
+/// Two voters that can leave without successors, the dismissed ones first. A majority of the rest has to be up.
+fn pair_to_remove(view: &View, voters: &[NodeId]) -> Option<Vec<NodeId>> {
     let (dismissed, others): (Vec<NodeId>, Vec<NodeId>) =
         voters.iter().partition(|node| is_dismissed(view, **node));
-    let shrinks = dismissed.len() >= if voters.len() > 3 { 1 } else { 2 };
-    let remove: Vec<NodeId> = dismissed.into_iter().chain(others).take(2).collect();
-    let left_up =
-        voters.iter().filter(|node| !remove.contains(node) && view.live().contains_key(node)).count();
-    (shrinks && 2 * left_up + 2 > voters.len()).then_some((Vec::new(), remove))
+    let dismissed_min = if voters.len() > 3 { 1 } else { 2 };
+    if dismissed.len() < dismissed_min {
+        return None;
+    }
+
+    let pair: Vec<NodeId> = dismissed.into_iter().chain(others).take(2).collect();
+    let left_up = voters.iter().filter(|node| !pair.contains(node) && view.live().contains_key(node)).count();
+    let keeps_quorum = 2 * left_up > voters.len() - pair.len();
+    keeps_quorum.then_some(pair)
 }
 
 /// The request that brings the group nearer to the voters it should have, if there is one.
@@ -108,14 +124,17 @@ pub fn next_step(view: &View, roster: &Roster, dead: &BTreeSet<NodeId>) -> Optio
     if roster.is_changing() {
         return None;
     }
-    let (key, count) = (key::VOTERS_WANTED.to_owned(), roster.voters.len());
+
+    let key = key::VOTERS_WANTED.to_owned();
+    let count = roster.voters.len();
     let write = match (next_change(view, roster, dead), view.voters_wanted()) {
+        // Before the group shrinks its size is recorded, so that it grows back when there are nodes again.
         (Some((add, _)), None) if add.is_empty() => Write::Put { key, value: count.to_string(), lease: None },
         (Some((add, remove)), _) => return Some(MetaRequest::ChangeVoters { add, remove }),
         (None, Some(wanted)) if count >= wanted => Write::Delete { key },
         (None, _) => return None,
     };
-    Some(MetaRequest::Txn { compares: Vec::new(), writes: vec![write] })
+    Some(unconditional(vec![write]))
 }
 
 /// The next request towards cancelling a change that waits for a node which is down.
@@ -130,5 +149,5 @@ pub fn next_step_to_cancel(view: &View, roster: &Roster) -> MetaRequest {
     }
 
     let write = Write::Put { key: key::VOTERS_WANTED.to_owned(), value: wanted.to_string(), lease: None };
-    MetaRequest::Txn { compares: Vec::new(), writes: vec![write] }
+    unconditional(vec![write])
 }

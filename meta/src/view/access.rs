@@ -1,6 +1,6 @@
 //! The records of `placement::access`, parsed: a part of the `View`.
 
-use super::{Touched, View, parse, set};
+use super::{Touched, View, parse, parse_with_revision, set};
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::key;
 use std::collections::BTreeMap;
@@ -15,39 +15,46 @@ struct Grant {
     verifier: Option<Verifier>,
 }
 
-/// See the module.
+/// A client's key or a join token: what checks its secrets, and whom they stand for.
+#[derive(Debug)]
+struct Principal {
+    verifiers: Vec<Verifier>,
+    caller: Caller,
+}
+
 #[derive(Debug, Default)]
 pub struct AccessMap {
-    /// With its revision; `None` in an open cluster.
+    /// The policy and its revision; `None` in an open cluster.
     pub policy: Option<(Policy, Revision)>,
     /// The latest change of the cluster's secret, with its revision.
     pub change: Option<(SecretChange, Revision)>,
-    /// How far each node has followed it.
+    /// The revision of that change which each node has stored.
     pub kept: BTreeMap<NodeId, Revision>,
-    /// By the record's key.
-    callers: BTreeMap<String, (Vec<Verifier>, Caller)>,
+    /// Keys and tokens, by the names of their records.
+    principals: BTreeMap<String, Principal>,
 }
 
 impl AccessMap {
-    /// Takes over the change of a key; `None` if it is not one of these.
+    /// Applies the change of a key; `None` if it belongs elsewhere.
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<Touched> {
-        let revision = item.map(|item| item.mod_revision);
         if name == access::ACCESS {
-            self.policy = item.and_then(parse).zip(revision);
+            self.policy = parse_with_revision(item);
         } else if name == access::SECRET_CHANGE {
-            self.change = item.and_then(parse).zip(revision);
+            self.change = parse_with_revision(item);
         } else if name.starts_with(access::SECRETS_KEPT) {
             set(&mut self.kept, key::parse_node(name)?, item.and_then(parse));
             return Some(Touched::Other);
         } else if name.starts_with(access::KEYS) {
             let key = item.and_then(parse).map(|KeyRecord { name, rights, secrets }| {
                 let verifiers = secrets.iter().map(|secret| secret.verifier).collect();
-                (verifiers, Caller::Key(Arc::new(NamedRights { name, rights })))
+                Principal { verifiers, caller: Caller::Key(Arc::new(NamedRights { name, rights })) }
             });
-            set(&mut self.callers, name.to_owned(), key);
+            set(&mut self.principals, name.to_owned(), key);
         } else if name.starts_with(key::JOIN_TOKENS) {
-            let token = item.and_then(parse::<Grant>).and_then(|grant| grant.verifier);
-            set(&mut self.callers, name.to_owned(), token.map(|verifier| (vec![verifier], Caller::Token)));
+            let verifier = item.and_then(parse::<Grant>).and_then(|grant| grant.verifier);
+            let token =
+                verifier.map(|verifier| Principal { verifiers: vec![verifier], caller: Caller::Token });
+            set(&mut self.principals, name.to_owned(), token);
         } else {
             return None;
         }
@@ -56,12 +63,14 @@ impl AccessMap {
 
     /// Whether some key is less than an administrator's.
     pub fn has_restricted_key(&self) -> bool {
-        self.callers.values().any(|(_, caller)| matches!(caller, Caller::Key(_)) && caller.is_restricted())
+        self.principals
+            .values()
+            .any(|Principal { caller, .. }| matches!(caller, Caller::Key(_)) && caller.is_restricted())
     }
 
     /// All secrets of keys and tokens.
     pub fn secrets(&self) -> impl Iterator<Item = (SecretId, (Verifier, Caller))> {
-        self.callers.values().flat_map(|(verifiers, caller)| {
+        self.principals.values().flat_map(|Principal { verifiers, caller }| {
             verifiers.iter().map(move |verifier| (verifier.id, (*verifier, caller.clone())))
         })
     }
@@ -77,10 +86,11 @@ impl View {
 
     /// The nodes that the last change of the secret has left out, and that have not come back.
     pub fn left_out_by_secret_change(&self) -> Vec<NodeId> {
-        let has_left_out = |change: &SecretChange| change.step == SecretStep::Done && change.without_missing;
-        let Some((_, revision)) = self.access.change.filter(|(change, _)| has_left_out(change)) else {
+        let Some((change, revision)) = self.access.change else { return Vec::new() };
+        if change.step != SecretStep::Done || !change.without_missing {
             return Vec::new();
-        };
+        }
+
         self.nodes_behind(revision).filter(|node| !self.live.contains_key(node)).collect()
     }
 
@@ -94,7 +104,10 @@ impl View {
         let trashed = self.layers.options.get(&image).and_then(|options| options.trashed.as_ref());
         let (pool, name) = match self.image_records.get(&image) {
             Some(record) => (record.pool, trashed.map_or(&record.name, |trashed| &trashed.name)),
-            None => self.layers.of(image).and_then(|left| Some((left.pool, left.former_name.as_ref()?)))?,
+            None => {
+                let layers = self.layers.of(image)?;
+                (layers.pool, layers.former_name.as_ref()?)
+            }
         };
         Some((pool, &self.pools.get(&pool)?.name, name))
     }

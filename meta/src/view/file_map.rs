@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 use wire::ImageId;
 use wire::control::KeyValue;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct FileMap {
-    /// Of the file systems and stores that have one.
+    /// The leaders of the file systems and stores that have one.
     pub leaders: BTreeMap<ImageId, Leader>,
     /// The services that run, by their session as keys have it.
     pub services: BTreeMap<String, Service>,
-    /// How those that know stores answer S3, likewise.
+    /// How the services that know stores answer S3, by their session.
     pub s3: BTreeMap<String, S3Service>,
     /// The service address.
     pub address: Option<Network>,
@@ -23,7 +22,7 @@ pub struct FileMap {
 }
 
 impl FileMap {
-    /// Takes over the change of a key; `None` if it is not one of these.
+    /// Applies the change of a key; `None` if it belongs elsewhere.
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<Touched> {
         if let Some(image) = files::parse_leader_key(name) {
             set(&mut self.leaders, image, item.and_then(parse));
@@ -55,7 +54,7 @@ impl View {
         self.volumes(Kind::FileSystem)
     }
 
-    /// The same of any kind.
+    /// The volumes of a kind outside the trash, with their options.
     pub fn volumes(&self, kind: Kind) -> impl Iterator<Item = (&Image, FsOptions)> {
         let volumes = self.image_records.values().filter(move |image| Kind::of(&image.name) == Some(kind));
         volumes.map(|image| (image, self.fs_options(image.id)))
@@ -71,6 +70,7 @@ impl View {
         if !files::is_volume(trashed.map_or(&image.name, |trashed| &trashed.name)) {
             return image.size_bytes;
         }
+
         let used = self.files.leaders.get(&image.id).map_or(0, |leader| leader.used_bytes);
         self.fs_options(image.id).quota_bytes.unwrap_or(used)
     }

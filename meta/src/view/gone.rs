@@ -11,19 +11,21 @@ use wire::SliceId;
 
 /// The slices of all disks that were retired. They stay that for good, so an old map errs on the safe side.
 #[derive(Clone, Debug, Default)]
+// RENAME: RetiredSlices
 pub struct Gone {
     retired: BTreeSet<SliceId>,
-    /// Those whose disk was given up with everything that it held alone.
+    /// The retired slices whose disk was given up with everything that it held alone.
     given_up: BTreeSet<SliceId>,
 }
 
 impl Gone {
-    /// All that the map knows of.
+    /// A copy of the retired slices that the map knows of.
     pub fn of(view: &View) -> Self {
         view.gone().clone()
     }
 
-    /// What is known of a disk.
+    /// Adds a disk's slices if the disk is retired.
+    // RENAME: add_disk
     pub fn hear(&mut self, disk: &DiskRecord) {
         let Some(retired) = &disk.retired else { return };
         let slices = || disk.slices.iter().map(|mark| mark.slice);
@@ -49,7 +51,7 @@ impl Gone {
         self.has_all_of(scheme, new) && !self.has_all_of(scheme, old)
     }
 
-    /// No complete copy can come back, and an administrator has said that the PG is to continue without them.
+    /// Whether no complete copy can come back, and an administrator has said that the PG is to continue without them.
     pub fn may_go_on_without(&self, scheme: Scheme, record: &PgRecord) -> bool {
         self.has_all_of(scheme, record) && record.in_sync.iter().any(|slice| self.given_up.contains(slice))
     }

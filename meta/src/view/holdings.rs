@@ -1,6 +1,6 @@
 //! What slices hold, while restored records are only hints: a part of the `View`.
 
-use super::View;
+use super::{View, set};
 use placement::restored::{Held, Restored};
 use placement::{PgRecord, Pool};
 use std::borrow::Cow;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use wire::shard::{Code, Position};
 use wire::{PgId, PoolId, Revision, SliceId};
 
-/// What is known of the slices while the records are hints: the part of the view.
+/// What the slices have reported since a restore.
 #[derive(Debug, Default)]
 pub struct Holdings {
     /// The record of the restore, and its revision.
@@ -17,15 +17,8 @@ pub struct Holdings {
 }
 
 impl Holdings {
-    pub(crate) fn restored(&mut self, restored: Option<(Restored, Revision)>) {
-        self.restored = restored;
-    }
-
-    pub(crate) fn heard(&mut self, slice: SliceId, held: Option<Held>) {
-        match held {
-            Some(held) => self.held.insert(slice, held),
-            None => self.held.remove(&slice),
-        };
+    pub(crate) fn set_held(&mut self, slice: SliceId, held: Option<Held>) {
+        set(&mut self.held, slice, held);
     }
 
     /// The restored metadata that nobody has confirmed yet.
@@ -33,7 +26,7 @@ impl Holdings {
         self.restored.as_ref().map(|(restored, _)| restored)
     }
 
-    /// The same, while slices are still to be heard, and its revision.
+    /// The record of the restore and its revision, while slices have yet to report.
     pub fn unsettled(&self) -> Option<(&Restored, Revision)> {
         let (restored, revision) = self.restored.as_ref()?;
         restored.begin_above.is_none().then_some((restored, *revision))
@@ -65,7 +58,7 @@ impl Holdings {
         self.restored.is_some()
     }
 
-    /// Whether those of this pool may be.
+    /// Whether the records of this pool may be older than the disks.
     pub fn are_hints_for(&self, pool: PoolId) -> bool {
         self.unconfirmed().is_some_and(|restored| pool < restored.new_pools)
     }
@@ -76,11 +69,13 @@ impl Holdings {
         let known = |slice: &SliceId| Some((*slice, self.of(*slice)?.position(pg)?));
         let mut record =
             PgRecord { positions: holders.iter().filter_map(known).collect(), ..PgRecord::default() };
+
         for slice in holders {
-            // One with deletions alone serves any position.
-            let vacant =
-                (0..code.width()).map(Position).find(|p| !record.positions.values().any(|own| own == p));
+            // A holder that has only deletions can serve any position.
+            let mut positions = (0..code.width()).map(Position);
+            let vacant = positions.find(|position| !record.positions.values().any(|taken| taken == position));
             let Some(position) = record.positions.get(&slice).copied().or(vacant) else { continue };
+
             record.positions.insert(slice, position);
             if !record.target.iter().any(|other| record.positions.get(other) == Some(&position)) {
                 record.target.push(slice);
@@ -90,12 +85,13 @@ impl Holdings {
         record
     }
 
-    /// Up to `most` slices that hold something of a placement group, those where placement wants it first.
-    pub fn holders(&self, pg: PgId, target: &[SliceId], most: usize) -> Vec<SliceId> {
+    /// The `limit` newest slices that hold something of a placement group, those where placement wants it first.
+    pub fn holders(&self, pg: PgId, target: &[SliceId], limit: usize) -> Vec<SliceId> {
         let mut holders: Vec<(SliceId, &Held)> =
             self.held.iter().filter(|(_, held)| held.has(pg)).map(|(slice, held)| (*slice, held)).collect();
         holders.sort_by_key(|(_, held)| std::cmp::Reverse(held.epoch));
-        holders.truncate(most);
+        holders.truncate(limit);
+
         let place = |slice: SliceId| target.iter().position(|wanted| *wanted == slice).unwrap_or(usize::MAX);
         holders.sort_by_key(|(slice, _)| place(*slice));
         holders.into_iter().map(|(slice, _)| slice).collect()
@@ -105,7 +101,13 @@ impl Holdings {
 impl View {
     /// A placement group's record. Before it has one: what slices hold of a restored coded pool, or nothing.
     pub fn record_or_found(&self, pool: &Pool, pg: PgId) -> Cow<'_, PgRecord> {
-        let found = || pool.code.map(|code| self.holdings().found(code, pg)).unwrap_or_default();
-        self.pgs().get(&pg).map_or_else(|| Cow::Owned(found()), |entry| Cow::Borrowed(&entry.record))
+        if let Some(entry) = self.pgs().get(&pg) {
+            return Cow::Borrowed(&entry.record);
+        }
+
+        match pool.code {
+            Some(code) => Cow::Owned(self.holdings().found(code, pg)),
+            None => Cow::Owned(PgRecord::default()),
+        }
     }
 }

@@ -1,13 +1,12 @@
 //! The records of `placement::layers`, parsed: a part of the `View`.
 
-use super::{Touched, parse, set};
+use super::{Touched, id_after, parse, set};
 use placement::key;
 use placement::layers::{self, ImageOptions, Layers, Lineage, Seen, Snapshot};
 use std::collections::BTreeMap;
 use wire::control::KeyValue;
 use wire::{ImageId, Layer, NodeId, Revision};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct LayerMap {
     /// The images that have layers; `None` for a damaged record.
@@ -16,7 +15,7 @@ pub struct LayerMap {
     pub snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Labels, schedules and the trash.
     pub options: BTreeMap<ImageId, ImageOptions>,
-    /// How far each node has come.
+    /// Up to which revision each node has applied the changes of layers.
     pub seen: BTreeMap<NodeId, Seen>,
     /// What the data cores have yet to be told.
     pub changes: Vec<(ImageId, LayerChange)>,
@@ -25,39 +24,61 @@ pub struct LayerMap {
 /// A change of an image's layers. Its record is `None` when it was deleted, and `Some(None)` when it cannot be read.
 #[derive(Debug)]
 pub enum LayerChange {
-    /// Of its own record, written at this revision.
+    /// The image's own record has changed, at this revision.
     Head(Option<Option<(Layers, Revision)>>),
-    /// Of a snapshot's.
+    /// The record of the snapshot in this layer has changed.
     Snapshot(Layer, Option<Option<Lineage>>),
 }
 
 impl LayerMap {
-    /// Takes over the change of a key, if it is one of these.
+    /// Applies the change of a key, if it belongs here.
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let image_below = |prefix: &str| name.strip_prefix(prefix)?.parse::<ImageId>().ok();
-        if let Some(image) = image_below(layers::LAYERS) {
-            let parsed = item.and_then(parse::<Layers>).filter(|layers| layers.image == image);
-            let head = parsed.clone().zip(item.map(|item| item.mod_revision));
-            self.changes.push((image, LayerChange::Head(item.map(|_| head))));
-            let pool = self.of(image).map(|before| before.pool);
-            set(&mut self.images, image, item.map(|_| parsed));
-            return pool.map_or(Touched::Layers, Touched::Image);
+        if let Some(image) = id_after(name, layers::LAYERS) {
+            self.apply_head(image, item)
         } else if let Some((image, layer)) = layers::parse_snapshot_key(name) {
-            let parsed = item.and_then(parse::<Snapshot>).filter(|snapshot| snapshot.key() == name);
-            let lineage = parsed.as_ref().map(|snapshot| snapshot.lineage.clone());
-            self.changes.push((image, LayerChange::Snapshot(layer, item.map(|_| lineage))));
-            set(&mut self.snapshots, (image, layer), parsed);
-        } else if let Some(image) = image_below(layers::OPTIONS) {
+            self.apply_snapshot(image, layer, item);
+            Touched::Layers
+        } else if let Some(image) = id_after(name, layers::OPTIONS) {
             set(&mut self.options, image, item.and_then(parse));
+            Touched::Layers
+        } else if name.starts_with(layers::SEEN)
+            && let Some(node) = key::parse_node(name)
+        {
+            set(&mut self.seen, node, item.and_then(parse));
+            Touched::Other
         } else {
-            if name.starts_with(layers::SEEN)
-                && let Some(node) = key::parse_node(name)
-            {
-                set(&mut self.seen, node, item.and_then(parse));
-            }
-            return Touched::Other;
+            Touched::Other
         }
-        Touched::Layers
+    }
+
+    fn apply_head(&mut self, image: ImageId, item: Option<&KeyValue>) -> Touched {
+        let old_pool = self.of(image).map(|old| old.pool);
+
+        if let Some(item) = item {
+            // A record that names another image counts as damaged.
+            let record = parse::<Layers>(item).filter(|record| record.image == image);
+            let head = record.clone().map(|record| (record, item.mod_revision));
+            self.changes.push((image, LayerChange::Head(Some(head))));
+            self.images.insert(image, record);
+        } else {
+            self.changes.push((image, LayerChange::Head(None)));
+            self.images.remove(&image);
+        }
+        old_pool.map_or(Touched::Layers, Touched::Image)
+    }
+
+    fn apply_snapshot(&mut self, image: ImageId, layer: Layer, item: Option<&KeyValue>) {
+        let Some(item) = item else {
+            self.changes.push((image, LayerChange::Snapshot(layer, None)));
+            self.snapshots.remove(&(image, layer));
+            return;
+        };
+
+        // A record that belongs under another key counts as damaged.
+        let snapshot = parse::<Snapshot>(item).filter(|snapshot| snapshot.key() == item.key);
+        let lineage = snapshot.as_ref().map(|snapshot| snapshot.lineage.clone());
+        self.changes.push((image, LayerChange::Snapshot(layer, Some(lineage))));
+        set(&mut self.snapshots, (image, layer), snapshot);
     }
 
     /// An image's record, if it has layers.
@@ -65,7 +86,7 @@ impl LayerMap {
         self.images.get(&image)?.as_ref()
     }
 
-    /// All such records.
+    /// The records of all images that have layers, without damaged ones.
     pub fn all(&self) -> impl Iterator<Item = &Layers> {
         self.images.values().flatten()
     }

@@ -1,13 +1,12 @@
 //! The records of `placement::split`, parsed: a part of the `View`.
 
-use super::{Touched, parse};
+use super::{Touched, parse, parse_with_revision, set};
 use placement::key;
 use placement::split::{self, FACTOR_MAX, Report, Split, Stage};
 use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue};
 use wire::{NodeId, PoolId, Revision};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Splits {
     pub(crate) all: BTreeMap<PoolId, (Split, Revision)>,
@@ -19,32 +18,28 @@ impl Splits {
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
         match split::parse_key(name) {
             Some((pool, None)) => {
-                let is_sound = |split: &Split| factor(split.from, split.to).is_some();
-                let split = item.and_then(|item| Some((parse(item).filter(is_sound)?, item.mod_revision)));
-                self.all.remove(&pool);
-                self.all.extend(split.map(|split| (pool, split)));
-                return Touched::Pool(pool);
+                let split = parse_with_revision(item).filter(|(split, _)| is_valid(split));
+                set(&mut self.all, pool, split);
+                Touched::Pool(pool)
             }
             Some((pool, Some(node))) => {
-                self.reports.remove(&(pool, node));
-                self.reports.extend(item.and_then(parse).map(|report| ((pool, node), report)));
+                set(&mut self.reports, (pool, node), item.and_then(parse));
+                Touched::Other
             }
-            None => {}
+            None => Touched::Other,
         }
-        Touched::Other
     }
 
-    pub(crate) fn pool_written(&mut self, pool: PoolId, item: Option<&KeyValue>) {
-        self.pool_revisions.remove(&pool);
-        self.pool_revisions.extend(item.map(|item| (pool, item.mod_revision)));
+    pub(crate) fn record_pool_revision(&mut self, pool: PoolId, item: Option<&KeyValue>) {
+        set(&mut self.pool_revisions, pool, item.map(|item| item.mod_revision));
     }
 
-    /// All that are not over, each with the revision of its record.
+    /// The splits in progress, each with the revision of its record.
     pub fn all(&self) -> impl Iterator<Item = (PoolId, Split, Revision)> + '_ {
         self.all.iter().map(|(pool, (split, revision))| (*pool, *split, *revision))
     }
 
-    /// That of a pool.
+    /// A pool's split, if one is in progress.
     pub fn of(&self, pool: PoolId) -> Option<Split> {
         self.all.get(&pool).map(|(split, _)| *split)
     }
@@ -66,7 +61,8 @@ impl Splits {
     }
 }
 
-/// How many PGs each becomes, if one split can do that.
-fn factor(from: u32, to: u32) -> Option<u32> {
-    to.checked_div(from).filter(|factor| factor * from == to && (2..=FACTOR_MAX).contains(factor))
+/// Whether a split multiplies the PGs by a whole factor within the bounds.
+fn is_valid(split: &Split) -> bool {
+    let Some(factor) = split.to.checked_div(split.from) else { return false };
+    factor * split.from == split.to && (2..=FACTOR_MAX).contains(&factor)
 }

@@ -1,6 +1,6 @@
 //! Lost blocks, background work and backups: a part of the `View`.
 
-use super::{parse, set};
+use super::{id_after, parse, set, track_presence};
 use crate::key::{SEND_HISTORY, SENDING};
 use crate::sends::Destination;
 use placement::layers::FLATTENING;
@@ -21,24 +21,21 @@ pub struct Troubles {
 }
 
 impl Troubles {
-    /// Takes over the change of a key, if it is one of these. Returns the PG if its lost blocks have changed.
+    /// Applies the change of a key, if it belongs here. Returns the PG if its lost blocks have changed.
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<PgId> {
         if let Some(pg) = trouble::parse_lost_key(name) {
-            self.lost.remove(&pg);
-            self.lost.extend(item.and_then(parse).map(|lost| (pg, lost)));
+            set(&mut self.lost, pg, item.and_then(parse));
             return Some(pg);
         }
+
         if let Some(job) = Job::parse_stall_key(name) {
-            self.stalls.remove(&job);
-            self.stalls.extend(item.and_then(parse).map(|stall| (job, stall)));
-        } else if let Some(image) = name.strip_prefix(FLATTENING).and_then(|number| number.parse().ok()) {
-            self.flattening.remove(&image);
-            self.flattening.extend(item.map(|_| image));
-        } else if let Some(image) = name.strip_prefix(SEND_HISTORY).and_then(|number| number.parse().ok()) {
+            set(&mut self.stalls, job, item.and_then(parse));
+        } else if let Some(image) = id_after(name, FLATTENING) {
+            track_presence(&mut self.flattening, image, item);
+        } else if let Some(image) = id_after(name, SEND_HISTORY) {
             set(&mut self.sends, image, item.and_then(parse));
         } else if name.starts_with(SENDING) {
-            self.turns.remove(name);
-            self.turns.extend(item.map(|_| name.to_owned()));
+            track_presence(&mut self.turns, name.to_owned(), item);
         }
         None
     }
@@ -48,7 +45,7 @@ impl Troubles {
         self.lost.get(&pg)
     }
 
-    /// The PGs that have some.
+    /// The PGs that have lost blocks.
     pub fn with_lost_blocks(&self) -> impl Iterator<Item = PgId> {
         self.lost.keys().copied()
     }

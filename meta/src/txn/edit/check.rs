@@ -27,47 +27,58 @@ fn denied<T>(what: impl Into<String>) -> Result<T, AdminError> {
     Err(AdminError::Denied(what.into()))
 }
 
-pub(super) struct Checker<'a, S> {
+fn foreign_write() -> AdminError {
+    AdminError::Denied("write the metadata of anything but its own images".to_owned())
+}
+
+/// The names that rights go by.
+struct ImageNames<'a> {
+    pool: &'a str,
+    name: &'a str,
+}
+
+pub(super) struct RightsChecker<'a, S> {
     source: &'a S,
     view: &'a View,
     rights: &'a Rights,
     /// The image whose `READERS_KEYS` the edit may write.
-    read: Option<ImageId>,
+    read_only_image: Option<ImageId>,
 }
 
-impl<'a, S: Source> Checker<'a, S> {
+impl<'a, S: Source> RightsChecker<'a, S> {
     pub(super) fn new(source: &'a S, view: &'a View, rights: &'a Rights) -> Self {
-        Self { source, view, rights, read: None }
+        Self { source, view, rights, read_only_image: None }
     }
 
-    /// The pool and the name of an image that the key sees.
-    fn names(&self, image: ImageId) -> Result<(&'a str, &'a str), AdminError> {
-        let names = self.view.names_of(image).filter(|_| self.view.right(self.rights, image) >= Right::See);
-        names
-            .map(|(_, pool, name)| (pool, name))
-            .ok_or_else(|| AdminError::not_found("image", format!("number {image}")))
+    /// An image that the key does not see is reported as missing, so that the key learns nothing of it.
+    fn names(&self, image: ImageId) -> Result<ImageNames<'a>, AdminError> {
+        match self.view.names_of(image) {
+            Some((_, pool, name)) if self.view.right(self.rights, image) >= Right::See => {
+                Ok(ImageNames { pool, name })
+            }
+            _ => Err(AdminError::not_found("image", format!("number {image}"))),
+        }
     }
 
-    fn needs(&self, image: ImageId, right: Right) -> Result<(), AdminError> {
-        let (pool, name) = self.names(image)?;
+    fn require(&self, image: ImageId, right: Right) -> Result<(), AdminError> {
+        let ImageNames { pool, name } = self.names(image)?;
         match self.rights.to_image(pool, name) {
-            has if has >= right => Ok(()),
+            granted if granted >= right => Ok(()),
             Right::Read => denied(format!("change image {name:?}: it may only read it")),
             _ => denied(format!("read image {name:?}")),
         }
     }
 
-    fn needs_ancestors(&self, image: ImageId) -> Result<(), AdminError> {
-        match reads_ancestors(self.view, self.rights, image) {
-            true => Ok(()),
-            false => denied(format!(
-                "read an image that {:?} was cloned from: it needs --also-read for that",
-                self.names(image)?.1
-            )),
+    fn require_ancestors(&self, image: ImageId) -> Result<(), AdminError> {
+        if reads_ancestors(self.view, self.rights, image) {
+            return Ok(());
         }
+
+        let name = self.names(image)?.name;
+        denied(format!("read an image that {name:?} was cloned from: it needs --also-read for that"))
     }
 
-    fn needs_name(&self, pool: &str, name: &str) -> Result<(), AdminError> {
+    fn require_name(&self, pool: &str, name: &str) -> Result<(), AdminError> {
         check_image_name(name)?;
         match self.rights.to_image(pool, name) {
             Right::Write => Ok(()),
@@ -78,60 +89,75 @@ impl<'a, S: Source> Checker<'a, S> {
         }
     }
 
-    /// Whether the key sends an image. `also_read` is not enough: what a run leaves behind is the base of the next one.
-    fn needs_to_send(&self, image: ImageId) -> Result<(), AdminError> {
-        let (pool, name) = self.names(image)?;
-        match (Rights { also_read: Vec::new(), ..self.rights.clone() }).to_image(pool, name) >= Right::Read {
-            true => Ok(()),
-            false => denied(format!("send image {name:?}: it has it only by --also-read")),
+    /// Checks that the key may send an image. `also_read` is not enough: what a run leaves behind is the base of the next one.
+    fn require_send(&self, image: ImageId) -> Result<(), AdminError> {
+        let ImageNames { pool, name } = self.names(image)?;
+        let own_rights = Rights { also_read: Vec::new(), ..self.rights.clone() };
+        if own_rights.to_image(pool, name) < Right::Read {
+            return denied(format!("send image {name:?}: it has it only by --also-read"));
         }
+        Ok(())
     }
 
-    fn needs_to_take(&mut self, image: ImageId, name: &str, purpose: &Purpose) -> Result<(), AdminError> {
-        let Err(lacks) = self.needs(image, Right::Write) else { return Ok(()) };
-        self.needs(image, Right::Read)?;
-        // No name that a person or a schedule may want.
-        let is_named = match purpose {
+    /// A key that only reads an image may still take the snapshots that exporting, copying and sending need.
+    fn require_take_snapshot(
+        &mut self,
+        image: ImageId,
+        name: &str,
+        purpose: &Purpose,
+    ) -> Result<(), AdminError> {
+        let Err(write_denied) = self.require(image, Right::Write) else { return Ok(()) };
+        self.require(image, Right::Read)?;
+
+        // A reader gets no name that a person or a schedule may want.
+        let has_reserved_name = match purpose {
             Purpose::Temporary => name.starts_with("export-") || name.starts_with("copy-"),
-            Purpose::Send { .. } => self.needs_to_send(image).map(|()| name.starts_with("send-"))?,
+            Purpose::Send { .. } => {
+                self.require_send(image)?;
+                name.starts_with("send-")
+            }
         };
-        let counts =
+
+        let is_of_command =
             |snapshot: &&Snapshot| !snapshot.hidden && (snapshot.temporary || snapshot.sent_to.is_some());
-        if self.view.layers.snapshots_of(image).filter(counts).count() >= READERS_SNAPSHOTS_MAX {
+        if self.view.layers.snapshots_of(image).filter(is_of_command).count() >= READERS_SNAPSHOTS_MAX {
             return denied(format!(
                 "take more than {READERS_SNAPSHOTS_MAX} snapshots of an image that it only reads"
             ));
         }
-        self.read = Some(image);
-        if is_named { Ok(()) } else { Err(lacks) }
+
+        self.read_only_image = Some(image);
+        if has_reserved_name { Ok(()) } else { Err(write_denied) }
     }
 
-    fn needs_to_remove(&mut self, image: ImageId, layer: Layer) -> Result<(), AdminError> {
-        let Err(lacks) = self.needs(image, Right::Write) else { return Ok(()) };
-        self.needs(image, Right::Read)?;
-        self.read = Some(image);
+    fn require_remove_snapshot(&mut self, image: ImageId, layer: Layer) -> Result<(), AdminError> {
+        let Err(write_denied) = self.require(image, Right::Write) else { return Ok(()) };
+        self.require(image, Right::Read)?;
+
+        self.read_only_image = Some(image);
         match self.view.layers.snapshots.get(&(image, layer)) {
             Some(snapshot) if snapshot.temporary => Ok(()),
-            Some(snapshot) if snapshot.sent_to.is_some() => self.needs_to_send(image),
-            Some(_) => Err(lacks),
+            Some(snapshot) if snapshot.sent_to.is_some() => self.require_send(image),
+            Some(_) => Err(write_denied),
             None => Err(AdminError::not_found("snapshot", format!("number {layer}"))),
         }
     }
 
-    /// The first check.
-    pub(super) fn declared(&mut self, edit: &Edit) -> Result<(), AdminError> {
+    /// The first check: the key has the rights that the edit declares.
+    pub(super) fn check_edit(&mut self, edit: &Edit) -> Result<(), AdminError> {
         if self.rights.role == KeyRole::Monitor {
             return denied("change anything: it is a monitor's");
         }
+
         match edit {
             Edit::Create { pool, name, .. }
             | Edit::BeginImport { pool, name, .. }
             | Edit::CreateFileSystem { pool, name, .. }
             | Edit::CreateStore { pool, name, .. }
-            | Edit::CreateClaimed { pool, name, .. } => self.needs_name(pool, name),
+            | Edit::CreateClaimed { pool, name, .. } => self.require_name(pool, name),
             Edit::Rename { image, name } | Edit::Restore { image, name } => {
-                self.needs(*image, Right::Write)?;
-                self.needs_name(self.names(*image)?.0, name)
+                self.require(*image, Right::Write)?;
+                self.require_name(self.names(*image)?.pool, name)
             }
             Edit::Limit { image, .. } | Edit::Flatten { image, done_bytes: 1.. }
                 if self.rights.role != KeyRole::Admin =>
@@ -141,45 +167,51 @@ impl<'a, S: Source> Checker<'a, S> {
             }
             // The cluster copies what the ancestors hold.
             Edit::Flatten { image, .. } => {
-                self.needs(*image, Right::Write).and_then(|()| self.needs_ancestors(*image))
+                self.require(*image, Right::Write)?;
+                self.require_ancestors(*image)
             }
             Edit::Clone { new, remove_snapshot, .. } => {
-                self.needs(new.image, Right::Read)?;
-                self.needs_ancestors(new.image)?;
-                self.needs_name(&new.pool, &new.name)?;
-                if *remove_snapshot { self.needs_to_remove(new.image, new.layer) } else { Ok(()) }
+                self.require(new.image, Right::Read)?;
+                self.require_ancestors(new.image)?;
+                self.require_name(&new.pool, &new.name)?;
+                if *remove_snapshot { self.require_remove_snapshot(new.image, new.layer) } else { Ok(()) }
             }
             Edit::Snapshots { group } if group.len() > GROUP_MAX => Err(LayerError::Group.into()),
             Edit::Snapshots { group } => {
-                group.iter().try_for_each(|(image, _)| self.needs(*image, Right::Write))
-            }
-            Edit::SnapshotFor { image, name, purpose, .. } => self.needs_to_take(*image, name, purpose),
-            Edit::RemoveSnapshot { image, layer } => self.needs_to_remove(*image, *layer),
-            Edit::TakeTurn { image, .. } => {
-                self.needs_to_send(*image)?;
-                self.read = Some(*image);
-                match self.source.below(&key_of(SENDING, *image)).count() < TURNS_MAX {
-                    true => Ok(()),
-                    false => denied(format!("send an image to more than {TURNS_MAX} targets at once")),
+                for (image, _) in group {
+                    self.require(*image, Right::Write)?;
                 }
+                Ok(())
+            }
+            Edit::SnapshotFor { image, name, purpose, .. } => {
+                self.require_take_snapshot(*image, name, purpose)
+            }
+            Edit::RemoveSnapshot { image, layer } => self.require_remove_snapshot(*image, *layer),
+            Edit::TakeTurn { image, .. } => {
+                self.require_send(*image)?;
+                self.read_only_image = Some(*image);
+                if self.source.below(&key_of(SENDING, *image)).count() >= TURNS_MAX {
+                    return denied(format!("send an image to more than {TURNS_MAX} targets at once"));
+                }
+                Ok(())
             }
             Edit::RecordSend { image, .. } => {
-                self.read = Some(*image);
-                self.needs_to_send(*image)
+                self.read_only_image = Some(*image);
+                self.require_send(*image)
             }
-            Edit::FindDamage { image } => self.needs(*image, Right::Read),
+            Edit::FindDamage { image } => self.require(*image, Right::Read),
             Edit::BeginMove { image, pool, name } => {
-                self.needs(*image, Right::Write)?;
-                self.needs_ancestors(*image)?;
-                self.needs_name(pool, self.names(*image)?.1)?;
-                self.needs_name(pool, name)
+                self.require(*image, Right::Write)?;
+                self.require_ancestors(*image)?;
+                self.require_name(pool, self.names(*image)?.name)?;
+                self.require_name(pool, name)
             }
             Edit::FinishMove { image, staging, .. } => {
-                self.needs(*image, Right::Write)?;
-                self.needs(*staging, Right::Write)
+                self.require(*image, Right::Write)?;
+                self.require(*staging, Right::Write)
             }
             Edit::GrowImport { image, .. } | Edit::FinishImport { image, .. } => {
-                self.needs(image.id, Right::Write)
+                self.require(image.id, Right::Write)
             }
             Edit::Nothing { image }
             | Edit::Resize { image, .. }
@@ -199,15 +231,40 @@ impl<'a, S: Source> Checker<'a, S> {
             | Edit::CancelFlatten { image }
             | Edit::Claim { image, .. }
             | Edit::Receive { image, .. }
-            | Edit::RemoveClaimed { image, .. } => self.needs(*image, Right::Write),
+            | Edit::RemoveClaimed { image, .. } => self.require(*image, Right::Write),
         }
     }
 
     /// The second check: each key is of an image that the key may change, before and afterwards. The transaction then holds only
     /// while those images keep their names. Returns its writes.
-    pub(super) fn written<'t>(&self, txn: &'t mut MetaRequest) -> Result<&'t [Write], AdminError> {
-        let foreign = || AdminError::Denied("write the metadata of anything but its own images".to_owned());
-        let MetaRequest::Txn { writes, .. } = &*txn else { return Err(foreign()) };
+    pub(super) fn check_writes<'t>(&self, txn: &'t mut MetaRequest) -> Result<&'t [Write], AdminError> {
+        let MetaRequest::Txn { writes, .. } = &*txn else { return Err(foreign_write()) };
+        let touched = self.touched_images(writes)?;
+
+        let mut reads = Vec::new();
+        for (image, _) in &touched {
+            reads.extend([key::IMAGES, layers::OPTIONS, layers::LAYERS].map(|prefix| key_of(prefix, *image)));
+        }
+        reads.push(key::POOLS.to_owned());
+        let keys = Keys::of(self.source, &reads);
+        let after = keys.after(txn).view()?;
+
+        let MetaRequest::Txn { compares, writes } = txn else { return Err(foreign_write()) };
+        for (image, right) in touched {
+            if !self.has_right_throughout(&after, image, right) {
+                return Err(foreign_write());
+            }
+
+            let unchanged = keys.unchanged(key::image(image));
+            if !compares.contains(&unchanged) {
+                compares.push(unchanged);
+            }
+        }
+        Ok(writes)
+    }
+
+    /// The images that these writes change, with the right that each write needs. Refuses a write that belongs to no image.
+    fn touched_images(&self, writes: &[Write]) -> Result<BTreeSet<(ImageId, Right)>, AdminError> {
         let mut touched = BTreeSet::new();
         for write in writes {
             let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) =
@@ -216,36 +273,34 @@ impl<'a, S: Source> Checker<'a, S> {
                 Write::Put { .. } if key == key::NEXT_ID => continue,
                 Write::Put { value, .. } if key.starts_with(key::IMAGE_NAMES) => {
                     // Taking a name changes the image that had it, too.
-                    touched.extend(self.view.image_at(key).map(|old| (old, Right::Write)));
+                    if let Some(old) = self.view.image_at(key) {
+                        touched.insert((old, Right::Write));
+                    }
                     value.parse().ok()
                 }
                 Write::Delete { .. } if key.starts_with(key::IMAGE_NAMES) => self.view.image_at(key),
                 _ => image_of_key(key),
             };
-            let is_readers = image == self.read && READERS_KEYS.iter().any(|prefix| key.starts_with(prefix));
-            touched.insert((image.ok_or_else(foreign)?, if is_readers { Right::Read } else { Right::Write }));
+            let image = image.ok_or_else(foreign_write)?;
+
+            let is_open_to_readers = self.read_only_image == Some(image)
+                && READERS_KEYS.iter().any(|prefix| key.starts_with(prefix));
+            let right = if is_open_to_readers { Right::Read } else { Right::Write };
+            touched.insert((image, right));
         }
-        let records = |(image, _): &(ImageId, Right)| {
-            [key::IMAGES, layers::OPTIONS, layers::LAYERS].map(|prefix| key_of(prefix, *image))
-        };
-        let reads: Vec<String> = touched.iter().flat_map(records).chain([key::POOLS.to_owned()]).collect();
-        let keys = Keys::of(self.source, &reads);
-        let after = keys.after(txn).view()?;
-        let MetaRequest::Txn { compares, writes } = txn else { return Err(foreign()) };
-        for (image, right) in touched {
-            let allows = |view: &View| view.names_of(image).map(|_| view.right(self.rights, image) >= right);
-            let is_new =
-                self.source.item(&key::image(image)).is_none() && self.view.layers.of(image).is_none();
-            match (allows(self.view), allows(&after)) {
-                (Some(true), Some(true) | None) => {}
-                (None, Some(true)) if is_new => {}
-                _ => return Err(foreign()),
-            }
-            let unchanged = keys.unchanged(key::image(image));
-            if !compares.contains(&unchanged) {
-                compares.push(unchanged);
-            }
+        Ok(touched)
+    }
+
+    /// Whether the key has a right to an image before and after the transaction, as far as the image exists then.
+    fn has_right_throughout(&self, after: &View, image: ImageId, right: Right) -> bool {
+        let has_right_in = |view: &View| view.right(self.rights, image) >= right;
+        let exists_after = after.names_of(image).is_some();
+
+        if self.view.names_of(image).is_some() {
+            return has_right_in(self.view) && (!exists_after || has_right_in(after));
         }
-        Ok(writes)
+
+        let is_new = self.source.item(&key::image(image)).is_none() && self.view.layers.of(image).is_none();
+        is_new && exists_after && has_right_in(after)
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::txn::{
-    AdminError, Draft, Keys, backups, generations, image_of, images, import, put, resize_image,
+    AdminError, Keys, backups, generations, image_of, images, import, put, resize_image, unconditional,
 };
 use placement::files::is_volume;
 use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Stage};
@@ -17,10 +17,12 @@ use wire::{HoldNumber, ImageId, Layer};
 pub(in crate::txn) const NOUN: &str = "claim of this import on image";
 
 /// The image and its record, as a step leaves them.
+// RENAME: ClaimedImage
 pub type Claimed = (Image, Receiving);
 
 /// What `image send` says of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: SendInfo
 pub struct Sent {
     /// See `Snapshot::sent_from`.
     pub source: String,
@@ -32,10 +34,10 @@ pub struct Sent {
 
 /// The snapshot that a stream brings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+// RENAME: IncomingSnapshot
 pub struct Arrival {
     /// See `Receiving::stream`.
     pub stream: String,
-    /// Its name.
     pub name: String,
     /// The snapshot that has this name now.
     pub namesake: Option<Layer>,
@@ -45,7 +47,7 @@ pub struct Arrival {
     pub disk_bytes: u64,
     /// When it was taken, milliseconds since 1970.
     pub created_ms: u64,
-    /// It comes by `image send`.
+    /// Set if the stream comes from `image send`.
     pub sent: Option<Sent>,
 }
 
@@ -64,12 +66,12 @@ impl Arrival {
 /// What the owner of a claim does next.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+// RENAME: ImportStep
 pub enum Step {
     /// Keeps the way back, and brings in what is parked of this stream. What is parked of another one goes.
     Begin {
-        /// What comes.
         arrival: Arrival,
-        /// How much of it has come before.
+        /// How much of the stream an earlier run has received.
         reached_bytes: u64,
         /// The image is rolled back to the stream's base.
         back_to: Option<Layer>,
@@ -78,7 +80,7 @@ pub enum Step {
     },
     /// The stream is durable up to this byte.
     Checkpoint(u64),
-    /// All of it is: the image gets its size and its snapshot.
+    /// The whole stream is durable: the image gets its size and its snapshot.
     Complete(Arrival),
     /// Parks what has come of an increment, and makes the image what it was.
     Rewind,
@@ -96,6 +98,7 @@ impl Step {
         let aside =
             if let Stage::Changing(layer) | Stage::Parked(layer) = stage { layer } else { Layer::BASE };
         let mut reads = [images::reads_options(id), snapshots::reads(id, aside)].concat();
+
         if let Self::Begin { arrival, .. } | Self::Complete(arrival) = self {
             reads.extend(arrival.namesake.map(|layer| layers::snapshot_key(id, layer)));
             reads.push(layers::snapshot_name_key(id, &arrival.name));
@@ -110,7 +113,7 @@ impl Step {
 
 /// Several transactions on one image as one: each is planned from what those before it would leave.
 #[derive(Clone)]
-struct Steps {
+struct TxnChain {
     id: ImageId,
     now_ms: u64,
     keys: Keys,
@@ -118,18 +121,21 @@ struct Steps {
     writes: BTreeMap<String, Write>,
 }
 
-impl Steps {
+impl TxnChain {
     fn new(keys: &Keys, id: ImageId, now_ms: u64) -> Self {
         Self { id, now_ms, keys: keys.clone(), compares: Vec::new(), writes: BTreeMap::new() }
     }
 
-    fn then(&mut self, request: MetaRequest) {
+    /// Adds a transaction. A key that an earlier one writes is not compared again, and only its last write stays.
+    fn push(&mut self, request: MetaRequest) {
         self.keys = self.keys.after(&request);
         let MetaRequest::Txn { mut compares, writes } = request else { return };
+
         compares.retain(
             |compare| !matches!(compare, Compare::ModRevision { key, .. } if self.writes.contains_key(key)),
         );
         self.compares.extend(compares);
+
         for write in writes {
             let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) =
                 &write;
@@ -139,7 +145,7 @@ impl Steps {
 
     /// Amends a record that an earlier step has written.
     fn amend(&mut self, key: String, value: &impl Serialize) -> Result<(), AdminError> {
-        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![put(key, value)?] });
+        self.push(unconditional(vec![put(key, value)?]));
         Ok(())
     }
 
@@ -150,80 +156,95 @@ impl Steps {
     /// Makes the image ready, with this length or the one that it has.
     fn open(&mut self, disk_bytes: Option<u64>) -> Result<(), AdminError> {
         let image = self.image()?;
-        self.then(import::finish_import(&self.keys, &image, disk_bytes.unwrap_or(image.disk_bytes()))?.1);
+        let disk_bytes = disk_bytes.unwrap_or(image.disk_bytes());
+        let (_, request) = import::finish_import(&self.keys, &image, disk_bytes)?;
+        self.push(request);
         Ok(())
     }
 
+    /// Marks the image as `importing`, so that nobody else can open it.
     fn close(&mut self) -> Result<(), AdminError> {
         self.amend(key::image(self.id), &Image { removing: true, importing: true, ..self.image()? })
     }
 
-    fn snapshot(&mut self, name: &str, created_ms: u64) -> Result<Snapshot, AdminError> {
+    fn take_snapshot(&mut self, name: &str, created_ms: u64) -> Result<Snapshot, AdminError> {
         let new = NewSnapshot { image: self.id, name: name.to_owned(), period_s: None };
-        let (mut taken, request) = snapshots::create(&self.keys, &[new], created_ms)?;
-        self.then(request);
-        Ok(taken.pop().unwrap_or_default())
+        let (snapshot, request) = snapshots::create_one(&self.keys, &new, created_ms)?;
+        self.push(request);
+        Ok(snapshot)
     }
 
     /// Takes a snapshot that is listed under this name, and that nobody can open or clone.
     fn set_aside(&mut self, name: &str, owner: u64) -> Result<Layer, AdminError> {
-        let snapshot = self.snapshot(&owner.to_string(), self.now_ms)?;
-        let (key, layer) = (layers::snapshot_name_key(self.id, &snapshot.name), snapshot.lineage.layer);
-        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![Write::Delete { key }] });
-        self.amend(snapshot.key(), &Snapshot { name: name.to_owned(), ..snapshot }).map(|()| layer)
+        let snapshot = self.take_snapshot(&owner.to_string(), self.now_ms)?;
+        let layer = snapshot.lineage.layer;
+
+        let name_key = layers::snapshot_name_key(self.id, &snapshot.name);
+        self.push(unconditional(vec![Write::Delete { key: name_key }]));
+        self.amend(snapshot.key(), &Snapshot { name: name.to_owned(), ..snapshot })?;
+        Ok(layer)
     }
 
     /// Removes the snapshot of a stage, if it has one.
     fn discard(&mut self, record: &mut Receiving) -> Result<(), AdminError> {
         if let Stage::Changing(layer) | Stage::Parked(layer) = std::mem::take(&mut record.stage) {
-            self.then(snapshots::remove(&self.keys, self.id, layer)?);
+            self.push(snapshots::remove(&self.keys, self.id, layer)?);
         }
         Ok(())
     }
 
-    /// Returns the new snapshot's layer.
+    /// Gives the image the stream's size and snapshot. Returns the snapshot's layer.
     fn complete(&mut self, arrival: &Arrival) -> Result<Layer, AdminError> {
         self.open(Some(arrival.disk_bytes))?;
-        self.then(backups::make_room(&self.keys, self.id, &arrival.name)?);
-        let snapshot = self.snapshot(&arrival.name, arrival.created_ms)?;
-        let (origin, layer) = (Some(arrival.origin.clone()), snapshot.lineage.layer);
+        self.push(backups::make_room(&self.keys, self.id, &arrival.name)?);
+
+        let snapshot = self.take_snapshot(&arrival.name, arrival.created_ms)?;
+        let layer = snapshot.lineage.layer;
+        let origin = Some(arrival.origin.clone());
         let sent_from = arrival.sent.as_ref().map(|sent| sent.source.clone());
         let undated = arrival.sent.as_ref().is_some_and(|sent| sent.undated);
         self.amend(snapshot.key(), &Snapshot { origin, sent_from, undated, ..snapshot })?;
-        self.close().map(|()| layer)
+
+        self.close()?;
+        Ok(layer)
+    }
+
+    /// Refuses now what would be refused at the end of the stream.
+    fn check_can_complete(&self, arrival: &Arrival) -> Result<(), AdminError> {
+        self.clone().complete(arrival)?;
+        Ok(())
+    }
+
+    fn change_options(&mut self, change: impl Fn(&mut ImageOptions)) -> Result<(), AdminError> {
+        let (_, request) = images::change_options(&self.keys, self.id, change)?;
+        self.push(request);
+        Ok(())
     }
 
     /// Records that `image send` has left the image equal to this snapshot.
     fn note_copy(&mut self, arrival: &Arrival, layer: Layer, hold: HoldNumber) -> Result<(), AdminError> {
-        if let Some(Sent { source, losses, .. }) = arrival.sent.clone() {
-            let copy = Some(CopyOf { losses, source, layer, hold });
-            self.then(
-                images::change_options(&self.keys, self.id, |options| options.copy_of = copy.clone())?.1,
-            );
-        }
-        Ok(())
+        let Some(sent) = &arrival.sent else { return Ok(()) };
+        let copy = CopyOf { losses: sent.losses, source: sent.source.clone(), layer, hold };
+        self.change_options(|options| options.copy_of = Some(copy.clone()))
     }
 
-    fn take(&mut self, step: &Step, record: &mut Receiving) -> Result<(), AdminError> {
+    fn apply(&mut self, step: &Step, record: &mut Receiving) -> Result<(), AdminError> {
         let hold = self.keys.get::<Hold>(&key::hold(self.id))?.map_or(HoldNumber(0), |hold| hold.number);
+
         match step {
             Step::Begin { arrival, reached_bytes, back_to, keep_as } => {
-                self.clone().complete(arrival)?;
+                self.check_can_complete(arrival)?;
                 self.open(None)?;
                 if let Some(name) = keep_as {
-                    let kept = self.snapshot(name, self.now_ms)?;
+                    let kept = self.take_snapshot(name, self.now_ms)?;
                     self.note_copy(arrival, kept.lineage.layer, hold)?;
                 }
-                let undo = self.set_aside("import/undo", record.owner)?;
-                // Only tried: without a way back nothing is begun.
-                snapshots::roll_back(&self.keys, self.id, undo)?;
-                if let (Stage::Parked(layer), 1.., _) | (_, _, Some(layer)) =
-                    (record.stage, *reached_bytes, *back_to)
-                {
-                    self.then(snapshots::roll_back(&self.keys, self.id, layer)?);
-                }
-                self.discard(record)?;
-                self.then(generations::raise(&self.keys, self.id, Draft::new(&self.keys).finish())?);
+
+                let start = match record.stage {
+                    Stage::Parked(parked) if *reached_bytes > 0 => Some(parked),
+                    _ => *back_to,
+                };
+                let undo = self.begin_increment(record, start)?;
                 *record = arrival.record(record.owner, *reached_bytes, Stage::Changing(undo));
                 self.close()?;
             }
@@ -233,17 +254,7 @@ impl Steps {
                 self.note_copy(arrival, layer, hold)?;
                 self.discard(record)?;
             }
-            Step::Rewind => {
-                let Stage::Changing(undo) = record.stage else { return Ok(()) };
-                self.open(None)?;
-                let parked = (record.reached_bytes > 0)
-                    .then(|| self.set_aside("import/partial", record.owner))
-                    .transpose()?;
-                self.then(snapshots::roll_back(&self.keys, self.id, undo)?);
-                self.discard(record)?;
-                record.stage = parked.map_or(Stage::Whole, Stage::Parked);
-                self.close()?;
-            }
+            Step::Rewind => self.rewind(record)?,
             Step::ForgetParked => record.stage = Stage::Whole,
             Step::Discard => self.discard(record)?,
             Step::Release => self.open(None)?,
@@ -251,37 +262,70 @@ impl Steps {
         Ok(())
     }
 
+    /// Rolls back to `start`, if given, and fences the image's users. Returns the snapshot that undoes the increment.
+    fn begin_increment(&mut self, record: &mut Receiving, start: Option<Layer>) -> Result<Layer, AdminError> {
+        let undo = self.set_aside("import/undo", record.owner)?;
+        // This rollback is only a dry run: without a way back nothing is begun.
+        snapshots::roll_back(&self.keys, self.id, undo)?;
+
+        if let Some(layer) = start {
+            self.push(snapshots::roll_back(&self.keys, self.id, layer)?);
+        }
+        self.discard(record)?;
+        self.push(generations::raise(&self.keys, self.id, unconditional(Vec::new()))?);
+        Ok(undo)
+    }
+
+    fn rewind(&mut self, record: &mut Receiving) -> Result<(), AdminError> {
+        let Stage::Changing(undo) = record.stage else { return Ok(()) };
+        self.open(None)?;
+
+        let next_stage = if record.reached_bytes > 0 {
+            Stage::Parked(self.set_aside("import/partial", record.owner)?)
+        } else {
+            Stage::Whole
+        };
+
+        self.push(snapshots::roll_back(&self.keys, self.id, undo)?);
+        self.discard(record)?;
+        record.stage = next_stage;
+        self.close()
+    }
+
+    /// Stores the claim's record, or deletes it if the image is released and nothing is parked.
     fn finish(mut self, record: Receiving) -> Result<(Claimed, MetaRequest), AdminError> {
         let image = self.image()?;
-        let kept = Some(&record).filter(|record| image.importing || record.stage != Stage::Whole);
+        let keeps_record = image.importing || record.stage != Stage::Whole;
         // A leader writes as soon as it has a volume. Then the next stream would not fit.
-        let stops = is_volume(&image.name) && matches!(record.stage, Stage::Filling | Stage::Changing(_));
-        let note = |options: &mut ImageOptions| {
-            options.receiving = kept.cloned();
-            options.fs.stopped |= stops;
-        };
-        self.then(images::change_options(&self.keys, self.id, note)?.1);
-        Ok((
-            (image, record),
-            MetaRequest::Txn { compares: self.compares, writes: self.writes.into_values().collect() },
-        ))
+        let stops_volume =
+            is_volume(&image.name) && matches!(record.stage, Stage::Filling | Stage::Changing(_));
+
+        self.change_options(|options| {
+            options.receiving = if keeps_record { Some(record.clone()) } else { None };
+            options.fs.stopped |= stops_volume;
+        })?;
+
+        let request =
+            MetaRequest::Txn { compares: self.compares, writes: self.writes.into_values().collect() };
+        Ok(((image, record), request))
     }
 }
 
 /// Creates the image of a full stream.
 pub(super) fn create(
     keys: &Keys,
-    (pool, name): (&str, &str),
+    pool: &str,
+    name: &str,
     owner: u64,
     arrival: &Arrival,
     now_ms: u64,
 ) -> Result<(Claimed, MetaRequest), AdminError> {
     let (image, request) = import::begin_import(keys, pool, name, arrival.disk_bytes, now_ms)?;
-    let mut steps = Steps::new(keys, image.id, now_ms);
-    steps.then(request);
-    // What would be refused at the end is refused now.
-    steps.clone().complete(arrival)?;
-    steps.finish(arrival.record(owner, 0, Stage::Filling))
+    let mut chain = TxnChain::new(keys, image.id, now_ms);
+    chain.push(request);
+
+    chain.check_can_complete(arrival)?;
+    chain.finish(arrival.record(owner, 0, Stage::Filling))
 }
 
 /// Claims an image, also from a command that was killed.
@@ -291,23 +335,31 @@ pub(super) fn take(
     owner: u64,
     now_ms: u64,
 ) -> Result<(Claimed, MetaRequest), AdminError> {
-    let (mut steps, former) = (Steps::new(keys, id, now_ms), images::options_of(keys, id)?.receiving);
-    let now = steps.image()?;
-    if former.is_none() || now.state() != ImageState::Importing {
-        // Changes nothing, and holds only while the image is ready and as it was read.
-        steps.then(resize_image(keys, &now.name, now.disk_bytes(), false)?.1);
-        steps.close()?;
+    let former = images::options_of(keys, id)?.receiving;
+    let mut chain = TxnChain::new(keys, id, now_ms);
+    let image = chain.image()?;
+
+    if former.is_none() || image.state() != ImageState::Importing {
+        // A resize to the same size changes nothing, and holds only while the image is ready and as it was read.
+        let (_, guard) = resize_image(keys, &image.name, image.disk_bytes(), false)?;
+        chain.push(guard);
+        chain.close()?;
     }
-    steps.finish(Receiving { owner, ..former.unwrap_or_default() })
+    chain.finish(Receiving { owner, ..former.unwrap_or_default() })
 }
 
 /// The record of a claim, unless another command has it by now.
-pub(super) fn own(keys: &Keys, id: ImageId, name: &str, owner: u64) -> Result<Receiving, AdminError> {
+pub(super) fn require_owner(
+    keys: &Keys,
+    id: ImageId,
+    name: &str,
+    owner: u64,
+) -> Result<Receiving, AdminError> {
     let record = images::options_of(keys, id)?.receiving.filter(|record| record.owner == owner);
     record.ok_or_else(|| AdminError::not_found(NOUN, name))
 }
 
-/// One step from this record.
+/// Plans one step of the import whose claim has this record.
 pub(super) fn step(
     keys: &Keys,
     id: ImageId,
@@ -315,7 +367,7 @@ pub(super) fn step(
     step: &Step,
     now_ms: u64,
 ) -> Result<(Claimed, MetaRequest), AdminError> {
-    let mut steps = Steps::new(keys, id, now_ms);
-    steps.take(step, &mut record)?;
-    steps.finish(record)
+    let mut chain = TxnChain::new(keys, id, now_ms);
+    chain.apply(step, &mut record)?;
+    chain.finish(record)
 }

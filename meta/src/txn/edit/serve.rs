@@ -3,7 +3,7 @@
 //! The client asks twice. First it gets the plan, then it has that very plan committed. So when the second answer is lost, it
 //! knows which keys tell whether the edit was made.
 
-use super::check::Checker;
+use super::check::RightsChecker;
 use super::{Edit, unreadable};
 use crate::date::OFF_MAX_MS;
 use crate::rights::sees;
@@ -11,114 +11,164 @@ use crate::txn::{AdminError, Keys, Source};
 use crate::view::View;
 use placement::key;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use wire::access::Rights;
 use wire::control::{MetaRequest, Write};
 
 /// Longest request with labels, exports or a group of snapshots, in bytes.
 const ASK_BYTES_MAX: usize = 96 << 10;
-/// Longest of all others. It bounds the texts that they store.
+/// Longest of all other requests. It bounds the texts that they store.
 const SHORT_BYTES_MAX: usize = 8 << 10;
 
 /// The value of `placement::access::ASK_EDIT`. The reply is a `Result` with an `AdminError`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+// RENAME: EditRequest
 pub enum Ask {
-    /// For the caller's own `Rights`.
+    /// Asks for the caller's own `Rights`.
     Rights,
-    /// For what is [`Planned`].
+    /// Asks for the plan of an edit.
     Plan(Edit),
-    /// The same, and to commit it if it still has this seal.
+    /// Plans the edit again, and commits it if the plan still has this seal.
     Commit(Edit, Seal),
 }
 
 /// What tells one plan of an edit from another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: PlanSeal
 pub struct Seal {
     now_ms: u64,
     checksum: u32,
 }
 
-/// What a node has made of an edit.
+/// A node's plan of an edit.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+// RENAME: EditPlan
 pub struct Planned {
     /// The edit's result.
     pub result: Value,
     /// If this is the seal that was asked for, the edit is committed.
     pub seal: Seal,
-    /// If not: the keys that it would write, and their values unless they are deleted.
+    /// The keys that an uncommitted plan would write, with their values unless they are deleted.
     pub writes: Vec<(String, Option<String>)>,
 }
 
 /// What a node is to do about a request.
 #[derive(Debug)]
+// RENAME: EditResponse
 pub struct Answer {
-    /// To be applied first.
+    /// The transaction to apply before the reply is sent.
     pub txn: Option<MetaRequest>,
-    /// For the client.
+    /// The JSON for the client.
     pub reply: String,
 }
 
 /// Answers an [`Ask`] of a key with these rights. `view` is that of `source`.
 pub fn answer(source: &impl Source, view: &View, rights: &Rights, json: &str, now_ms: u64) -> Answer {
-    let asked = decode(json).and_then(|ask| match ask {
-        Ask::Rights => Ok((serde_json::to_value(rights).map_err(unreadable)?, None)),
+    match handle(source, view, rights, json, now_ms) {
+        Ok(response) => response,
+        Err(error) => Answer { txn: None, reply: encode_error(error) },
+    }
+}
+
+fn handle(
+    source: &impl Source,
+    view: &View,
+    rights: &Rights,
+    json: &str,
+    now_ms: u64,
+) -> Result<Answer, AdminError> {
+    match decode(json)? {
+        Ask::Rights => Ok(Answer { txn: None, reply: encode_success(rights)? }),
         Ask::Plan(edit) => plan(source, view, rights, &edit, None, now_ms),
         Ask::Commit(edit, seal) => plan(source, view, rights, &edit, Some(seal), now_ms),
-    });
-    let (reply, txn) = asked.map_or_else(|error| (Err(error), None), |(reply, txn)| (Ok(reply), txn));
-    let in_words = |_| serde_json::to_string(&reply.clone().map_err(unreadable));
-    Answer { txn, reply: serde_json::to_string(&reply).or_else(in_words).unwrap_or_default() }
+    }
+}
+
+fn encode_success(value: &impl Serialize) -> Result<String, AdminError> {
+    let value = serde_json::to_value(value).map_err(unreadable)?;
+    serde_json::to_string(&Ok::<Value, AdminError>(value)).map_err(unreadable)
+}
+
+fn encode_error(error: AdminError) -> String {
+    match serde_json::to_string(&Err::<Value, _>(&error)) {
+        Ok(reply) => reply,
+        // A variant that does not cross the wire is sent as its message.
+        Err(_) => json!(Err::<Value, _>(unreadable(error))).to_string(),
+    }
 }
 
 fn decode(json: &str) -> Result<Ask, AdminError> {
-    let within = |most| {
-        if json.len() > most { Err(unreadable(format!("it has more than {most} bytes"))) } else { Ok(()) }
-    };
-    within(ASK_BYTES_MAX)?;
-    let ask = serde_json::from_str(json).map_err(unreadable)?;
-    if let Ask::Plan(edit) | Ask::Commit(edit, _) = &ask
-        && !matches!(
-            edit,
-            Edit::Create { .. }
-                | Edit::Clone { .. }
-                | Edit::Label { .. }
-                | Edit::Snapshots { .. }
-                | Edit::CreateFileSystem { .. }
-                | Edit::CreateStore { .. }
-                | Edit::FileSystem { .. }
-        )
+    check_length(json, ASK_BYTES_MAX)?;
+    let request = serde_json::from_str(json).map_err(unreadable)?;
+
+    if let Ask::Plan(edit) | Ask::Commit(edit, _) = &request
+        && !may_be_long(edit)
     {
-        within(SHORT_BYTES_MAX)?;
+        check_length(json, SHORT_BYTES_MAX)?;
     }
-    Ok(ask)
+    Ok(request)
 }
 
+fn check_length(json: &str, limit: usize) -> Result<(), AdminError> {
+    if json.len() > limit {
+        return Err(unreadable(format!("it has more than {limit} bytes")));
+    }
+    Ok(())
+}
+
+fn may_be_long(edit: &Edit) -> bool {
+    matches!(
+        edit,
+        Edit::Create { .. }
+            | Edit::Clone { .. }
+            | Edit::Label { .. }
+            | Edit::Snapshots { .. }
+            | Edit::CreateFileSystem { .. }
+            | Edit::CreateStore { .. }
+            | Edit::FileSystem { .. }
+    )
+}
+
+/// Plans and checks an edit. The transaction is handed out only if the plan has the seal `to_commit`.
 fn plan(
     source: &impl Source,
     view: &View,
     rights: &Rights,
     edit: &Edit,
-    asked: Option<Seal>,
+    to_commit: Option<Seal>,
     now_ms: u64,
-) -> Result<(Value, Option<MetaRequest>), AdminError> {
-    let mut checker = Checker::new(source, view, rights);
-    checker.declared(edit)?;
+) -> Result<Answer, AdminError> {
+    let mut checker = RightsChecker::new(source, view, rights);
+    checker.check_edit(edit)?;
+
+    // A refusal lists the pools that there are, so those that the key does not see are left out.
     let mut keys = Keys::of(source, &edit.reads());
-    // A refusal lists the pools that there are.
     keys.items.retain(|name, _| !name.starts_with(key::POOLS) || sees(view, rights, name));
-    let now_ms =
-        asked.map(|seal| seal.now_ms).filter(|ms| ms.abs_diff(now_ms) <= OFF_MAX_MS).unwrap_or(now_ms);
+
+    // Records hold the time, so only the time of the first plan gives the same writes again.
+    let now_ms = match to_commit {
+        Some(seal) if seal.now_ms.abs_diff(now_ms) <= OFF_MAX_MS => seal.now_ms,
+        _ => now_ms,
+    };
     let (result, mut txn) = edit.plan(&keys, now_ms)?;
-    let mut writes: Vec<_> = (checker.written(&mut txn)?.iter().cloned())
-        .map(|write| match write {
-            Write::Put { key, value, .. } => (key, Some(value)),
-            Write::Delete { key } | Write::DeletePrefix { prefix: key } => (key, None),
-        })
-        .filter(|(name, _)| name != key::NEXT_ID)
-        .collect();
-    let seal = Seal { now_ms, checksum: wire::block_crc(&serde_json::to_vec(&writes).map_err(unreadable)?) };
-    let txn = (asked == Some(seal)).then_some(txn);
-    writes.retain(|_| txn.is_none());
-    Ok((serde_json::to_value(Planned { result, seal, writes }).map_err(unreadable)?, txn))
+
+    let writes = visible_writes(checker.check_writes(&mut txn)?);
+    let checksum = wire::block_crc(&serde_json::to_vec(&writes).map_err(unreadable)?);
+    let seal = Seal { now_ms, checksum };
+
+    if to_commit == Some(seal) {
+        Ok(Answer { txn: Some(txn), reply: encode_success(&Planned { result, seal, writes: Vec::new() })? })
+    } else {
+        Ok(Answer { txn: None, reply: encode_success(&Planned { result, seal, writes })? })
+    }
+}
+
+/// The writes as the client gets them. It does not see `key::NEXT_ID`.
+fn visible_writes(writes: &[Write]) -> Vec<(String, Option<String>)> {
+    let pairs = writes.iter().cloned().map(|write| match write {
+        Write::Put { key, value, .. } => (key, Some(value)),
+        Write::Delete { key } | Write::DeletePrefix { prefix: key } => (key, None),
+    });
+    pairs.filter(|(name, _)| name != key::NEXT_ID).collect()
 }

@@ -1,10 +1,11 @@
-use super::check::{Checker, READERS_SNAPSHOTS_MAX};
+use super::check::{READERS_SNAPSHOTS_MAX, RightsChecker};
 use super::*;
-use crate::txn::Source;
+use crate::txn::{Keys, Source, files, image_of, put};
 use crate::view::View;
-use serde_json::json;
+use placement::key;
+use serde_json::{Value, json};
 use wire::access::{KeyRole, Rights};
-use wire::control::KeyValue;
+use wire::control::{KeyValue, MetaRequest, Write};
 
 const NOW: u64 = 1_800_000_000_000;
 pub(crate) const VM: ImageId = ImageId(1);
@@ -12,7 +13,7 @@ pub(crate) const DB: ImageId = ImageId(2);
 pub(crate) const BASE: ImageId = ImageId(3);
 /// A clone of `BASE`.
 pub(crate) const CHILD: ImageId = ImageId(4);
-/// Of the snapshot that each of the first three has.
+/// The layer of the snapshot that each of the first three images has.
 const FIRST: Layer = Layer::BASE;
 
 impl Source for Keys {
@@ -65,6 +66,7 @@ pub(crate) fn cluster() -> Keys {
         put(key::pool(wire::PoolId(id)), &pool).unwrap()
     };
     let mut keys = Keys::default().after(&txn([(1, "ssd"), (2, "hdd")].map(pool).to_vec()));
+
     let group = [VM, DB, BASE].map(|image| (image, "s".to_owned())).to_vec();
     for edit in [
         create("ssd", "vm1"),
@@ -83,10 +85,11 @@ fn ask(keys: &Keys, rights: &Rights, ask: &Ask) -> (Result<Planned, AdminError>,
     (serde_json::from_str(&reply).unwrap(), txn)
 }
 
-/// As a client does it.
+/// Plans and commits an edit, as a client does.
 pub(crate) fn make(keys: &mut Keys, rights: &Rights, edit: Edit) -> Result<Value, AdminError> {
     let (planned, txn) = ask(keys, rights, &Ask::Plan(edit.clone()));
     assert!(txn.is_none());
+
     let (made, txn) = ask(keys, rights, &Ask::Commit(edit, planned?.seal));
     *keys = keys.after(&txn.unwrap());
     Ok(made?.result)
@@ -97,7 +100,8 @@ fn is_denied(rights: &Rights, edit: Edit) -> bool {
 }
 
 fn changes_of(image: ImageId) -> Vec<Edit> {
-    let (layer, name) = (FIRST, || "vm1".to_owned());
+    let layer = FIRST;
+    let name = || "vm1".to_owned();
     vec![
         Edit::Nothing { image },
         Edit::Resize { image, name: name(), size_bytes: 4096, shrink: true, force: false },
@@ -130,12 +134,14 @@ fn a_user_changes_its_own_images_and_finds_no_others() {
         assert!(is_denied(&read_only(), edit.clone()), "{edit:?}");
         assert!(is_denied(&Rights::of(KeyRole::Monitor), edit.clone()), "{edit:?}");
     }
+
     for image in [DB, BASE, ImageId(99)] {
         for edit in changes_of(image) {
             let missing = AdminError::not_found("image", format!("number {image}"));
             assert_eq!(make(&mut cluster(), &user(), edit), Err(missing));
         }
     }
+
     let limit =
         Edit::Limit { image: VM, name: "vm1".into(), iops: Some(0), bytes_per_second: None, burst_s: None };
     assert!(is_denied(&user(), limit));
@@ -152,13 +158,16 @@ fn no_image_gets_a_name_or_pool_outside_the_key() {
     ] {
         assert!(is_denied(&with_base(), edit));
     }
+
     let mut keys = cluster();
     let exists = AdminError::Exists { kind: "image", name: "vm1".into() };
     assert_eq!(make(&mut keys, &user(), create("ssd", "vm1")), Err(exists));
+
     make(&mut keys, &user(), Edit::Trash { image: VM, since_ms: NOW, expires_ms: None }).unwrap();
     let restore = |name: &str| Edit::Restore { image: VM, name: name.into() };
     assert!(matches!(make(&mut keys, &user(), restore("x")), Err(AdminError::Denied(_))));
     make(&mut keys, &user(), restore("vm9")).unwrap();
+
     let rights = Rights { pools: vec!["ssd".into(), "gone".into()], ..user() };
     let refusal = make(&mut keys, &rights, create("gone", "vm2")).unwrap_err().to_string();
     assert!(refusal.contains("ssd") && !refusal.contains("hdd"), "{refusal}");
@@ -173,6 +182,7 @@ fn cloning_and_flattening_need_all_ancestors() {
         assert!(matches!(&refusal, AdminError::Denied(why) if !why.contains("base")), "{refusal}");
         make(&mut keys, &with_base(), edit).unwrap();
     }
+
     make(&mut keys, &with_base(), clone(BASE, FIRST, "vm3")).unwrap();
     let Edit::Clone { new, labels, .. } = clone(BASE, FIRST, "vm4") else { unreachable!() };
     assert!(is_denied(&with_base(), Edit::Clone { new, labels, flatten: true, remove_snapshot: true }));
@@ -185,14 +195,14 @@ fn a_reader_takes_and_removes_only_what_export_and_send_need() {
         make(&mut keys, &read_only(), snapshot_for(VM, name, purpose)).unwrap();
         make(&mut keys, &read_only(), Edit::RemoveSnapshot { image: VM, layer: Layer(layer) }).unwrap();
     }
+
     let turn = |image, lease| Edit::TakeTurn { image, target: "there".into(), process: "p".into(), lease };
     for (lease, is_taken) in [(1, true), (2, false), (1, true)] {
         assert_eq!(make(&mut keys, &read_only(), turn(VM, lease)), Ok(json!(is_taken)));
     }
-    assert!(
-        is_denied(&with_base(), turn(BASE, 1))
-            && is_denied(&with_base(), snapshot_for(BASE, "send-1", send()))
-    );
+    assert!(is_denied(&with_base(), turn(BASE, 1)));
+    assert!(is_denied(&with_base(), snapshot_for(BASE, "send-1", send())));
+
     let mut take =
         |n: &usize| make(&mut keys, &read_only(), snapshot_for(VM, &format!("send-{n}"), send())).is_ok();
     assert_eq!((0..100).take_while(&mut take).count(), READERS_SNAPSHOTS_MAX);
@@ -200,9 +210,11 @@ fn a_reader_takes_and_removes_only_what_export_and_send_need() {
 
 #[test]
 fn a_transaction_that_writes_anything_else_is_refused() {
-    let (keys, rights) = (cluster(), user());
+    let keys = cluster();
+    let rights = user();
     let view: View = keys.view().unwrap();
     let moved = Image { name: "x".into(), ..image_of(&keys, VM).unwrap() };
+
     for write in [
         put(key::image(VM), &moved).unwrap(),
         put(key::image_name("db"), &VM).unwrap(),
@@ -214,7 +226,7 @@ fn a_transaction_that_writes_anything_else_is_refused() {
         Write::DeletePrefix { prefix: key::HOLDS.into() },
     ] {
         assert!(
-            Checker::new(&keys, &view, &rights).written(&mut txn(vec![write.clone()])).is_err(),
+            RightsChecker::new(&keys, &view, &rights).check_writes(&mut txn(vec![write.clone()])).is_err(),
             "{write:?}"
         );
     }
@@ -222,9 +234,11 @@ fn a_transaction_that_writes_anything_else_is_refused() {
 
 #[test]
 fn only_the_plan_that_the_client_has_seen_is_committed() {
-    let (mut keys, edit) = (cluster(), create("ssd", "vm2"));
+    let mut keys = cluster();
+    let edit = create("ssd", "vm2");
     let seal = ask(&keys, &user(), &Ask::Plan(edit.clone())).0.unwrap().seal;
     make(&mut keys, &user(), create("ssd", "vm3")).unwrap();
+
     let (planned, txn) = ask(&keys, &user(), &Ask::Commit(edit, seal));
     assert!(txn.is_none() && planned.unwrap().seal != seal);
 }
@@ -252,6 +266,7 @@ fn of_two_stores_that_ask_for_one_port_at_once_only_one_gets_it() {
             serde_json::from_value(make(&mut keys, &Rights::default(), create).unwrap()).unwrap();
         Edit::FileSystem { image: image.id, change: port(files::Port::FirstFree) }
     });
+
     let [MetaRequest::Txn { writes, .. }, MetaRequest::Txn { compares, .. }] =
         [one, other].map(|edit| edit.plan(&keys, NOW).unwrap().1)
     else {

@@ -1,0 +1,158 @@
+//! What a split that is in progress waits for.
+
+use super::{call_off, old_node};
+use crate::txn::some_of;
+use crate::view::View;
+use placement::split::{OldClient, Report, Split, Stage};
+use placement::{PgRecord, Pool};
+use std::fmt;
+use wire::{NodeId, PgId, SliceId};
+
+/// What keeps a split from its next stage.
+#[derive(Clone, PartialEq, Eq, Debug)]
+// RENAME: SplitBlocker
+pub enum Wait {
+    /// This node runs an earlier release.
+    OldNode(NodeId),
+    /// These clients run earlier releases.
+    OldClients(Vec<String>),
+    /// The metadata regions of these nodes lack room.
+    Room(Vec<NodeId>),
+    /// These PGs lack copies.
+    Degraded(Vec<PgId>),
+    /// These nodes have yet to report.
+    Reports(Vec<NodeId>),
+    /// The primaries of these PGs may still serve.
+    Primaries(Vec<PgId>),
+    /// This many children have no record yet.
+    Children(u32),
+    /// The disks of these nodes have the old count.
+    Catalogues(Vec<NodeId>),
+}
+
+impl Wait {
+    /// Whether it is over in moments, without anybody's help.
+    pub fn is_brief(&self) -> bool {
+        matches!(self, Self::Reports(_) | Self::Primaries(_) | Self::Children(_) | Self::Catalogues(_))
+    }
+}
+
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OldNode(node) => write!(f, "node {node} to be upgraded and restarted"),
+            Self::OldClients(names) => {
+                write!(f, "clients of earlier releases to be upgraded or stopped: {}", some_of(names))
+            }
+            Self::Room(nodes) => write!(f, "room in the metadata region of node(s) {}", some_of(nodes)),
+            Self::Degraded(pgs) => write!(f, "PG(s) {} to have all their copies", some_of(pgs)),
+            Self::Reports(nodes) => write!(f, "node(s) {} to name their clients", some_of(nodes)),
+            Self::Primaries(pgs) => write!(f, "the primaries of PG(s) {} to stop", some_of(pgs)),
+            Self::Children(count) => write!(f, "the records of {count} new PG(s)"),
+            Self::Catalogues(nodes) => {
+                write!(f, "node(s) {} to write the new number on their disks", some_of(nodes))
+            }
+        }
+    }
+}
+
+fn describe_client(view: &View, client: &OldClient) -> String {
+    let process = match &client.program {
+        Some(program) => format!("{} (process {}) on {}", program.program, program.pid, program.host),
+        None => format!("a program at {}", client.address),
+    };
+
+    let images = client.images.iter().filter_map(|image| view.image_records().get(image));
+    let names = Vec::from_iter(images.map(|image| image.name.as_str())).join(" and ");
+    if names.is_empty() { process } else { format!("{process} with image {names}") }
+}
+
+/// What a pool's split waits for, if anything.
+pub fn wait_of(view: &View, pool: &Pool) -> Option<Wait> {
+    let (split, revision) = *view.splits.all.get(&pool.id)?;
+
+    if split.stage == Stage::Dividing {
+        let missing = split.to.saturating_sub(view.pgs_of_pool(pool.id).count() as u32);
+        if missing > 0 {
+            return Some(Wait::Children(missing));
+        }
+        let nodes = nodes_where(view, pool, |report| report.is_none_or(|report| !report.has_count));
+        return nodes.map(Wait::Catalogues);
+    }
+
+    if let Some(node) = old_node(view) {
+        return Some(Wait::OldNode(node.id));
+    }
+    if let Some(clients) = old_clients(view, pool) {
+        return Some(Wait::OldClients(clients));
+    }
+    if let Some(nodes) = nodes_where(view, pool, |report| report.is_some_and(|report| report.lacks_room)) {
+        return Some(Wait::Room(nodes));
+    }
+
+    if split.stage == Stage::Waiting {
+        if let Some(pgs) = parents_where(view, pool, split, |record| is_degraded(view, pool, record)) {
+            return Some(Wait::Degraded(pgs));
+        }
+    } else if let Some(pgs) = parents_where(view, pool, split, |record| may_still_serve(view, record)) {
+        return Some(Wait::Primaries(pgs));
+    }
+
+    nodes_where(view, pool, |report| report.is_none_or(|report| report.of != revision)).map(Wait::Reports)
+}
+
+fn non_empty<T>(items: impl Iterator<Item = T>) -> Option<Vec<T>> {
+    let items: Vec<T> = items.collect();
+    if items.is_empty() { None } else { Some(items) }
+}
+
+fn old_clients(view: &View, pool: &Pool) -> Option<Vec<String>> {
+    let reports = view.live().keys().filter_map(|node| view.splits.report(pool.id, *node));
+    non_empty(reports.flat_map(|report| &report.old_clients).map(|client| describe_client(view, client)))
+}
+
+/// The live nodes whose report, or lack of one, matches.
+fn nodes_where(view: &View, pool: &Pool, matches: impl Fn(Option<&Report>) -> bool) -> Option<Vec<NodeId>> {
+    non_empty(view.live().keys().copied().filter(|node| matches(view.splits.report(pool.id, *node))))
+}
+
+/// The PGs to be split whose record matches, or that have none.
+fn parents_where(
+    view: &View,
+    pool: &Pool,
+    split: Split,
+    matches: impl Fn(&PgRecord) -> bool,
+) -> Option<Vec<PgId>> {
+    let parents = (0..split.from).map(|index| PgId { pool: pool.id, index });
+    non_empty(parents.filter(|pg| view.pgs().get(pg).is_none_or(|entry| matches(&entry.record))))
+}
+
+fn is_degraded(view: &View, pool: &Pool, record: &PgRecord) -> bool {
+    let is_serving = |slice: &SliceId| record.acting.contains(slice) && view.serves(*slice);
+    let complete = pool.scheme().count(record, record.in_sync.iter().copied().filter(is_serving));
+    complete < usize::from(pool.copies) || !record.merging.is_empty()
+}
+
+fn may_still_serve(view: &View, record: &PgRecord) -> bool {
+    record.primary.is_some()
+        || record.primary_session.is_some_and(|session| view.node_of_session(session).is_some())
+}
+
+/// A split in a sentence that follows "pool NAME", and whether a person has to act.
+pub fn describe(view: &View, pool: &Pool) -> Option<(String, bool)> {
+    let Split { from, to, stage, attempts } = view.splits.of(pool.id)?;
+    let mut text = format!("is being split from {from} into {to} PGs");
+    let mut needs_help = stage == Stage::Waiting && attempts > 0;
+
+    if let Some(wait) = wait_of(view, pool) {
+        text += &format!(", and waits for {wait}");
+        needs_help |= !wait.is_brief();
+    }
+    if stage != Stage::Dividing {
+        if attempts > 0 {
+            text += &format!("; {attempts} pause(s) were given up, and it tries again");
+        }
+        text += &format!("; {} calls it off", call_off(pool));
+    }
+    Some((text, needs_help))
+}

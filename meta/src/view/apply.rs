@@ -1,0 +1,208 @@
+//! How a change of the metadata updates the `View`.
+
+use super::{
+    HoldEntry, Home, ImageEntry, PgEntry, Touched, View, id_after, parse, parse_with_revision, set,
+    track_presence,
+};
+use placement::key::{self, Key};
+use placement::{DiskRecord, Hold, Image, Live, PgRecord, layout, restored};
+use wire::control::{Change, KeyValue};
+use wire::subscription::key_and_item;
+use wire::{Epoch, ImageId, NodeId, PgId, Revision};
+
+impl View {
+    /// Applies one change, and returns what it was about.
+    pub fn apply(&mut self, change: &Change) -> Touched {
+        let (name, item) = key_and_item(change);
+        self.changed_image = None;
+
+        match Key::of(name) {
+            Some(Key::Pg(pg)) => self.apply_pg(pg, item),
+            Some(Key::Live(node)) => self.apply_live(node, item),
+            Some(Key::Node(node)) => self.apply_node(node, item),
+            Some(Key::Pool(pool)) => {
+                set(&mut self.pools, pool, item.and_then(parse));
+                self.splits.record_pool_revision(pool, item);
+                Touched::Pool(pool)
+            }
+            Some(Key::Image(image)) => self.apply_image(image, item),
+            Some(Key::Hold(image)) => {
+                let hold = parse_with_revision::<Hold>(item);
+                let entry =
+                    hold.map(|(Hold { number, free, .. }, revision)| HoldEntry { number, free, revision });
+                set(&mut self.holds, image, entry);
+                Touched::Hold(image)
+            }
+            _ => self.apply_unshared(name, item),
+        }
+    }
+
+    /// Applies a change of layers, or of a key that clients do not follow.
+    fn apply_unshared(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+        if let Some(pg) = key::parse_scrub(name) {
+            set(&mut self.scrubs, pg, parse_with_revision(item));
+            Touched::Scrub(pg)
+        } else if name.starts_with(key::DISKS) {
+            self.apply_disk(name, item)
+        } else if name.starts_with(key::IMAGE_NAMES) {
+            self.apply_image_name(name, item)
+        } else if name.starts_with(key::DRAINS)
+            && let Some(node) = key::parse_node(name)
+        {
+            set(&mut self.drains, node, item.and_then(parse));
+            Touched::Drain(node)
+        } else if name.starts_with(key::OUT)
+            && let Some(node) = key::parse_node(name)
+        {
+            track_presence(&mut self.out, node, item);
+            Touched::Drain(node)
+        } else if name.starts_with(layout::LAYOUT) {
+            self.apply_layout(name, item)
+        } else if name.starts_with(placement::split::SPLITS) {
+            self.splits.apply(name, item)
+        } else if name == key::VOTERS_WANTED {
+            self.voters_wanted = item.and_then(parse);
+            Touched::Other
+        } else if name == key::GUARD {
+            self.guard = item.map_or(Revision(0), |item| item.mod_revision);
+            Touched::Other
+        } else if name == key::SETTINGS {
+            self.settings = item.and_then(parse).unwrap_or_default();
+            Touched::Settings
+        } else if name == restored::RESTORED {
+            self.holdings.restored = parse_with_revision(item);
+            Touched::Restored
+        } else if let Some(slice) = restored::parse_held(name) {
+            self.holdings.set_held(slice, item.and_then(parse));
+            if self.holdings.has_begun() { Touched::Restored } else { Touched::Other }
+        } else if name == key::NEXT_ID {
+            self.next_id = item.and_then(parse).unwrap_or_default();
+            Touched::Other
+        } else if name == key::CLUSTER {
+            self.cluster = item.and_then(parse);
+            Touched::Cluster
+        } else if let Some(pg) = self.troubles.apply(name, item) {
+            Touched::Lost(pg)
+        } else if let Some(touched) = self.access.apply(name, item) {
+            touched
+        } else if let Some(touched) = self.files.apply(name, item) {
+            touched
+        } else {
+            self.layers.apply(name, item)
+        }
+    }
+
+    fn apply_layout(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+        if let Some(node) = id_after(name, layout::NODES) {
+            set(&mut self.layout.nodes, node, item.and_then(parse));
+        } else if let Some(disk) = id_after(name, layout::DISKS) {
+            set(&mut self.layout.disks, disk, item.and_then(parse));
+        } else if let Some(pool) = id_after(name, layout::POOLS) {
+            set(&mut self.layout.pools, pool, item.and_then(parse));
+        }
+
+        self.layout_matters.take();
+        Touched::Layout
+    }
+
+    fn apply_pg(&mut self, pg: PgId, item: Option<&KeyValue>) -> Touched {
+        self.dropped.clear();
+        self.former_primary = None;
+        self.former_epoch = Epoch(0);
+
+        if let Some(old) = self.pgs.remove(&pg) {
+            self.dropped.extend_from_slice(&old.record.acting);
+            self.former_primary = old.record.primary;
+            self.former_epoch = old.record.epoch;
+            self.unindex_pg(pg, &old.record);
+        }
+
+        if let Some((record, revision)) = parse_with_revision::<PgRecord>(item) {
+            self.dropped.retain(|slice| !record.acting.contains(slice));
+            for slice in record.slices() {
+                self.pgs_of_slice.entry(slice).or_default().insert(pg);
+            }
+            self.pgs.insert(pg, PgEntry { record, revision });
+        }
+        Touched::Pg(pg)
+    }
+
+    fn unindex_pg(&mut self, pg: PgId, record: &PgRecord) {
+        for slice in record.slices() {
+            let Some(pgs) = self.pgs_of_slice.get_mut(&slice) else { continue };
+            pgs.remove(&pg);
+            if pgs.is_empty() {
+                self.pgs_of_slice.remove(&slice);
+            }
+        }
+    }
+
+    fn apply_live(&mut self, node: NodeId, item: Option<&KeyValue>) -> Touched {
+        let before = self.live.remove(&node).map(|live| live.session);
+        if let Some(mut live) = item.and_then(parse::<Live>) {
+            // Slices that are being opened count as failed only for older programs.
+            live.failed.retain(|slice| !live.opening.contains(slice));
+            self.live.insert(node, live);
+        }
+        Touched::Live { node, before }
+    }
+
+    fn apply_disk(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+        let Some(disk) = key::parse_disk(name) else { return Touched::Other };
+        self.disks.remove(&disk);
+        if let Some((record, revision)) = parse_with_revision::<DiskRecord>(item) {
+            self.gone.hear(&record);
+            self.disks.insert(disk, (record, revision));
+        }
+        Touched::Disk(disk)
+    }
+
+    fn apply_node(&mut self, id: NodeId, item: Option<&KeyValue>) -> Touched {
+        set(&mut self.node_revisions, id, item.map(|item| item.mod_revision));
+        set(&mut self.nodes, id, item.and_then(parse));
+
+        // In order of node numbers, as `placement::Topology`: of two claims the higher number wins.
+        self.homes.clear();
+        for (id, node) in &self.nodes {
+            for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
+                self.homes.insert(slice.id, Home { node: *id, core: slice.core });
+            }
+        }
+        Touched::Node(id)
+    }
+
+    fn apply_image(&mut self, id: ImageId, item: Option<&KeyValue>) -> Touched {
+        self.changed_image = Some(id);
+
+        self.image_records.remove(&id);
+        let old_pool = self.images.remove(&id).map(|old| old.pool);
+        if let Some(count) = old_pool.and_then(|pool| self.images_in.get_mut(&pool)) {
+            *count = count.saturating_sub(1);
+        }
+
+        let Some((image, revision)) = parse_with_revision::<Image>(item) else {
+            return old_pool.map_or(Touched::Other, Touched::Image);
+        };
+        let pool = image.pool;
+        self.images.insert(id, ImageEntry { pool, size_bytes: image.size_bytes, revision });
+        self.image_records.insert(id, image);
+        *self.images_in.entry(pool).or_default() += 1;
+        Touched::Image(old_pool.unwrap_or(pool))
+    }
+
+    fn apply_image_name(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+        let old = self.image_names.remove(name);
+        if let Some(old) = old {
+            self.named_images.remove(&old);
+        }
+
+        let new = item.and_then(parse::<ImageId>);
+        if let Some(new) = new {
+            self.image_names.insert(name.to_owned(), new);
+            self.named_images.insert(new);
+        }
+
+        self.changed_image = old.or(new);
+        Touched::Other
+    }
+}

@@ -1,0 +1,133 @@
+//! What follows from the `View` for slices and nodes: which serve, and which may take copies.
+
+use super::{Drawback, View};
+use placement::layout::{self, Weight};
+use placement::{DrainScope, Topology};
+use std::collections::BTreeSet;
+use wire::{NodeId, SessionId, SliceId};
+
+impl View {
+    /// The process that serves a slice now: its node is up and stays, has opened the slice, and has not given it up.
+    /// After a restore, see also `Holdings::holds_back`.
+    pub fn up(&self, slice: SliceId) -> Option<SessionId> {
+        let node = self.home(slice)?.node;
+        if self.holdings.holds_back(slice) && self.nodes.get(&node)?.is_at_least(0, 4) {
+            return None;
+        }
+
+        let live = self.live.get(&node)?;
+        if live.leaving || live.failed.contains(&slice) || live.opening.contains(&slice) {
+            return None;
+        }
+        Some(live.session)
+    }
+
+    /// Whether a slice's node is up, and is still opening its disk.
+    pub fn is_opening(&self, slice: SliceId) -> bool {
+        let live = self.home(slice).and_then(|home| self.live.get(&home.node));
+        live.is_some_and(|live| live.opening.contains(&slice))
+    }
+
+    /// The slices on which clients are to put nothing more.
+    pub fn full(&self) -> BTreeSet<SliceId> {
+        self.live.values().flat_map(|live| &live.full).copied().collect()
+    }
+
+    /// Whether copies are to leave a slice before it fails.
+    pub fn is_failing(&self, slice: SliceId) -> bool {
+        let live = self.home(slice).and_then(|home| self.live.get(&home.node));
+        live.is_some_and(|live| live.failing.contains(&slice))
+    }
+
+    /// What speaks against a slice as a primary.
+    pub fn drawback(&self, slice: SliceId) -> Drawback {
+        if self.is_failing(slice) {
+            Drawback::Failing
+        } else if self.home(slice).is_some_and(|home| self.drains.contains_key(&home.node)) {
+            Drawback::Drained
+        } else {
+            Drawback::None
+        }
+    }
+
+    /// What placement places on: all registered nodes, drained ones leading nothing.
+    pub fn topology(&self) -> Topology {
+        let all = Topology::new(self.nodes.values()).following(&self.drained());
+        if self.follows_layout() { all.with(&self.layout) } else { all }
+    }
+
+    /// Whether all nodes know racks, classes and weights.
+    pub fn knows_layout(&self) -> bool {
+        let (major, minor) = layout::RELEASE;
+        self.nodes.values().all(|node| node.is_at_least(major, minor))
+    }
+
+    /// Whether placement follows the layout: all nodes know it, or did when the first pool got its record.
+    pub fn follows_layout(&self) -> bool {
+        !self.layout.pools.is_empty() || self.knows_layout()
+    }
+
+    /// Whether the layout affects placement (`Layout::matters`). Older nodes are kept out then.
+    pub fn layout_matters(&self) -> bool {
+        *self.layout_matters.get_or_init(|| self.layout.matters())
+    }
+
+    /// Whether a slice is to keep no copies: its node is emptied, or its disk has no weight. It may be taken away at any time.
+    pub fn is_emptied(&self, slice: SliceId) -> bool {
+        let Some(node) = self.home(slice).and_then(|home| self.nodes.get(&home.node)) else { return false };
+        if self.drains.get(&node.id).is_some_and(|drain| drain.scope == DrainScope::Everything) {
+            return true;
+        }
+
+        let has_no_weight = |disk: &&placement::Disk| {
+            self.layout.disks.get(&disk.uuid).is_some_and(|traits| traits.weight == Weight::NONE)
+        };
+        let mut drained_slices = node.disks.iter().filter(has_no_weight).flat_map(|disk| &disk.slices);
+        drained_slices.any(|drained| drained.id == slice) && self.follows_layout()
+    }
+
+    /// Where new copies can go: not to nodes that are emptied or out, nor to slices that fail, are retired or have no weight.
+    pub fn room(&self) -> Topology {
+        let has_failed = |node, slice| {
+            self.live
+                .get(&node)
+                .is_some_and(|live| live.failed.contains(&slice) || live.failing.contains(&slice))
+        };
+
+        let nodes = self.topology().without(&self.emptied()).without(&self.out);
+        nodes.only(|spot| {
+            spot.weight > Weight::NONE && !has_failed(spot.node, spot.slice) && !self.gone.has(spot.slice)
+        })
+    }
+
+    /// Whether a slice is up and not retired.
+    pub fn serves(&self, slice: SliceId) -> bool {
+        self.up(slice).is_some() && !self.gone.has(slice)
+    }
+
+    /// Seconds for which a node may be down before others take its copies and its vote; `None` under `noout`.
+    pub fn grace_s(&self, node: NodeId) -> Option<u64> {
+        if self.settings.noout {
+            return None;
+        }
+
+        let planned_s = self.drains.get(&node).and_then(|drain| drain.downtime_s);
+        Some(self.settings.out_after_s.max(planned_s.unwrap_or(0)))
+    }
+
+    /// The nodes that are to lead nothing.
+    pub fn drained(&self) -> BTreeSet<NodeId> {
+        self.drains.keys().copied().collect()
+    }
+
+    /// The nodes that are to keep no copies.
+    pub fn emptied(&self) -> BTreeSet<NodeId> {
+        let emptied = self.drains.iter().filter(|(_, drain)| drain.scope == DrainScope::Everything);
+        emptied.map(|(node, _)| *node).collect()
+    }
+
+    /// The node whose running process this is.
+    pub fn node_of_session(&self, session: SessionId) -> Option<NodeId> {
+        self.live.iter().find(|(_, live)| live.session == session).map(|(node, _)| *node)
+    }
+}
