@@ -1,111 +1,133 @@
-//! Buckets, and their plain settings.
+//! Buckets, and their simple settings.
 
 use crate::access::check_acl;
-use crate::answer::Answer;
-use crate::call::{Call, denied};
-use crate::failure::{Code, Failure, Result};
-use crate::xml::{Node, Xml};
-use s3_protocol::{DOCUMENT_BYTES_MAX, Error, Op, POLICY, Setting, Versioning, is_bucket_name};
+use crate::context::RequestContext;
+use crate::error::{ErrorCode, Result, S3Error, access_denied, ensure};
+use crate::response::Response;
+use crate::xml::{Element, XmlWriter};
+use s3_protocol::{Begin, DOCUMENT_BYTES_MAX, Error, Op, POLICY, Setting, Versioning, is_bucket_name};
 
-pub(crate) async fn create(call: &mut Call) -> Result<Answer> {
-    let key = call.signer.as_ref().ok_or_else(denied)?.key.clone();
-    let name = call.request.bucket.clone();
-    Code::InvalidBucketName
-        .unless(is_bucket_name(&name), "a bucket's name has 3 to 63 of a-z, 0-9, dots and hyphens")?;
-    let is_foreign = call.begun.bucket.as_ref().is_some_and(|bucket| bucket.owner != key.user);
-    Code::BucketAlreadyExists.unless(!is_foreign, "another user has a bucket of this name")?;
-    check_acl(call)?;
-    // A store has one place, whatever clients call it.
-    let is_plain = |settings: Node| {
-        settings
-            .children
-            .iter()
-            .all(|it| it.name == "LocationConstraint" || it.children.is_empty() && it.text.is_empty())
-    };
-    if !call.optional_xml().await?.is_none_or(is_plain) {
-        return Err(Failure::not_implemented("another setting of a new bucket than LocationConstraint"));
-    }
-    let is_lockable = call.request.flag("x-amz-bucket-object-lock-enabled")?;
-    let answer = Answer::new(200).with("location", format_args!("/{name}"));
-    if let Some(bucket) = &call.begun.bucket {
-        Code::BucketAlreadyOwnedByYou
-            .unless(bucket.is_lockable || !is_lockable, "the bucket is there, without object lock")?;
-        return Ok(answer);
-    }
-    Code::AccessDenied.unless(key.may_create_buckets, "this access key may not create buckets")?;
-    match call
-        .endpoint
-        .store
-        .call(Op::CreateBucket { name: name.clone(), owner: key.user.clone(), is_lockable })
-        .await
-    {
-        Ok(()) => Ok(answer),
-        // Somebody was quicker, perhaps another thread of the same client.
-        Err(Error::Exists) => {
-            let now = call
-                .endpoint
-                .begin(s3_protocol::make!(s3_protocol::Begin { bucket: Some(name) }))
-                .await?
-                .bucket;
-            let is_as_asked =
-                now.is_some_and(|bucket| bucket.owner == key.user && (bucket.is_lockable || !is_lockable));
-            if is_as_asked { Ok(answer) } else { Err(Error::Exists.into()) }
+/// Refuses every setting of a new bucket but its location. A store has one location, whatever clients call it.
+fn check_configuration(configuration: &Element) -> Result<()> {
+    for setting in &configuration.children {
+        let is_empty = setting.children.is_empty() && setting.text.is_empty();
+        if setting.name != "LocationConstraint" && !is_empty {
+            return Err(S3Error::not_implemented("another setting of a new bucket than LocationConstraint"));
         }
-        Err(Error::TooMany) => Err(Code::TooManyBuckets.says("the store has as many buckets as it can have")),
+    }
+    Ok(())
+}
+
+pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
+    let key = ctx.signer.as_ref().ok_or_else(access_denied)?.key.clone();
+    let name = ctx.request.bucket.clone();
+
+    ensure(
+        is_bucket_name(&name),
+        ErrorCode::InvalidBucketName,
+        "a bucket's name has 3 to 63 of a-z, 0-9, dots and hyphens",
+    )?;
+    if ctx.begun.bucket.as_ref().is_some_and(|bucket| bucket.owner != key.user) {
+        return Err(ErrorCode::BucketAlreadyExists.error("another user has a bucket of this name"));
+    }
+    check_acl(ctx)?;
+    if let Some(configuration) = ctx.read_optional_xml().await? {
+        check_configuration(&configuration)?;
+    }
+
+    let is_lockable = ctx.request.flag("x-amz-bucket-object-lock-enabled")?;
+    let response = Response::ok().header("location", format_args!("/{name}"));
+    if let Some(existing) = &ctx.begun.bucket {
+        if is_lockable && !existing.is_lockable {
+            return Err(ErrorCode::BucketAlreadyOwnedByYou.error("the bucket is there, without object lock"));
+        }
+        return Ok(response);
+    }
+
+    ensure(key.may_create_buckets, ErrorCode::AccessDenied, "this access key may not create buckets")?;
+    let op = Op::CreateBucket { name: name.clone(), owner: key.user.clone(), is_lockable };
+    match ctx.endpoint.store.call(op).await {
+        Ok(()) => Ok(response),
+        // Another request won the race, perhaps from another thread of the same client.
+        Err(Error::Exists) => {
+            let begun = ctx.endpoint.begin(Begin { bucket: Some(name), ..Begin::default() }).await?;
+            match begun.bucket {
+                Some(bucket) if bucket.owner == key.user && (bucket.is_lockable || !is_lockable) => {
+                    Ok(response)
+                }
+                _ => Err(Error::Exists.into()),
+            }
+        }
+        Err(Error::TooMany) => {
+            Err(ErrorCode::TooManyBuckets.error("the store has as many buckets as it can have"))
+        }
         Err(error) => Err(error.into()),
     }
 }
 
-pub(crate) async fn delete(call: &Call) -> Result<Answer> {
-    call.ask::<()>(Op::DeleteBucket { bucket: call.bucket()?.id, with_objects: false }).await?;
-    Ok(Answer::new(204))
+pub(crate) async fn delete(ctx: &RequestContext) -> Result<Response> {
+    ctx.call::<()>(Op::DeleteBucket { bucket: ctx.bucket()?.id, with_objects: false }).await?;
+    Ok(Response::no_content())
 }
 
-pub(crate) fn head() -> Answer {
-    Answer::new(200).fixed("x-amz-bucket-region", "us-east-1")
+pub(crate) fn head() -> Response {
+    Response::ok().static_header("x-amz-bucket-region", "us-east-1")
 }
 
-/// None is what `us-east-1` is called here.
-pub(crate) fn location() -> Answer {
-    Answer::xml(Xml::new("LocationConstraint"))
+/// In this response an empty constraint stands for `us-east-1`.
+pub(crate) fn location() -> Response {
+    Response::xml(XmlWriter::new("LocationConstraint"))
 }
 
-pub(crate) async fn set(call: &Call, setting: Setting) -> Result<Answer> {
-    call.ask::<()>(Op::SetBucket { bucket: call.bucket()?.id, setting }).await?;
-    Ok(Answer::new(200))
+pub(crate) async fn apply_setting(ctx: &RequestContext, setting: Setting) -> Result<()> {
+    ctx.call(Op::SetBucket { bucket: ctx.bucket()?.id, setting }).await
 }
 
-pub(crate) fn get_versioning(call: &Call) -> Result<Answer> {
-    let (versioning, mut xml) = (call.bucket()?.versioning, Xml::new("VersioningConfiguration"));
-    let status = if versioning == Versioning::Enabled { "Enabled" } else { "Suspended" };
-    xml.maybe("Status", (versioning != Versioning::Off).then_some(status));
-    Ok(Answer::xml(xml))
+pub(crate) fn get_versioning(ctx: &RequestContext) -> Result<Response> {
+    let status = match ctx.bucket()?.versioning {
+        Versioning::Off => None,
+        Versioning::Enabled => Some("Enabled"),
+        Versioning::Suspended => Some("Suspended"),
+    };
+
+    let mut xml = XmlWriter::new("VersioningConfiguration");
+    xml.optional("Status", status);
+    Ok(Response::xml(xml))
 }
 
-pub(crate) async fn put_versioning(call: &mut Call) -> Result<Answer> {
-    let given = call.xml().await?;
-    if given.only(&["Status", "MfaDelete"])?.text("MfaDelete").is_some_and(|text| text != "Disabled") {
-        return Err(Failure::not_implemented("MfaDelete"));
+pub(crate) async fn put_versioning(ctx: &mut RequestContext) -> Result<Response> {
+    let configuration = ctx.read_xml().await?;
+    configuration.check_children(&["Status", "MfaDelete"])?;
+    if configuration.text("MfaDelete").is_some_and(|text| text != "Disabled") {
+        return Err(S3Error::not_implemented("MfaDelete"));
     }
-    let is_enabled = given.either("Status", "Enabled", "Suspended")?;
-    drop(given);
-    set(call, Setting::Versioning(is_enabled)).await
+    let is_enabled = configuration.switch("Status", "Enabled", "Suspended")?;
+    drop(configuration);
+
+    apply_setting(ctx, Setting::Versioning(is_enabled)).await?;
+    Ok(Response::ok())
 }
 
-pub(crate) fn document(call: &Call, name: &str, missing: Code) -> Result<Answer> {
-    let text = call.begun.document(name).ok_or_else(|| missing.says("the bucket has no such setting"))?;
-    Ok(Answer::text(if name == POLICY { "application/json" } else { "application/xml" }, text.to_owned()))
+pub(crate) fn get_document(ctx: &RequestContext, name: &str, if_missing: ErrorCode) -> Result<Response> {
+    let Some(text) = ctx.begun.document(name) else {
+        return Err(if_missing.error("the bucket has no such setting"));
+    };
+
+    let content_type = if name == POLICY { "application/json" } else { "application/xml" };
+    Ok(Response::text(content_type, text.to_owned()))
 }
 
-pub(crate) async fn set_document(call: &Call, name: &str, text: Option<String>) -> Result<Answer> {
-    set(call, Setting::Document { name: name.to_owned(), text, was: None }).await
+/// Stores one of the bucket's documents, or removes it if there is no text.
+pub(crate) async fn set_document(ctx: &RequestContext, name: &str, text: Option<String>) -> Result<()> {
+    apply_setting(ctx, Setting::Document { name: name.to_owned(), text, was: None }).await
 }
 
-/// XML that has been checked, as it is kept and given back.
-pub(crate) fn kept(root: &'static str, given: Node) -> Result<String> {
-    let mut xml = Xml::new(root);
-    xml.copy(&given);
-    let text = xml.end();
-    Code::MaxMessageLengthExceeded.unless(text.len() <= DOCUMENT_BYTES_MAX, "the setting is too long")?;
+/// Serializes a validated configuration as it is stored and returned. It consumes the tree, to free its memory early.
+pub(crate) fn serialize_document(root: &'static str, configuration: Element) -> Result<String> {
+    let mut xml = XmlWriter::new(root);
+    xml.copy_contents(&configuration);
+    let text = xml.finish();
+
+    ensure(text.len() <= DOCUMENT_BYTES_MAX, ErrorCode::MaxMessageLengthExceeded, "the setting is too long")?;
     Ok(text)
 }

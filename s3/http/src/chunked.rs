@@ -1,7 +1,7 @@
 //! The framing `aws-chunked`, with and without signatures and trailers.
 
-use crate::failure::{Code, Failure, Result};
-use crate::signature::Chain;
+use crate::error::{ErrorCode, Result, S3Error};
+use crate::signature::SignatureChain;
 use bytes::{Buf, Bytes};
 use ring::digest::{Context, SHA256};
 
@@ -12,120 +12,170 @@ const LAST_LINES_MAX: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Size,
-    Data(u64),
+    Data { remaining: u64 },
     AfterData,
-    /// This many lines have come after the last chunk.
-    Trailers(usize),
+    Trailers { lines_seen: usize },
 }
 
-/// Takes a body in pieces of any size. Data comes out before its signature is checked, and counts only after [`Self::finish`].
-pub struct Decoder {
+/// A header that follows the data.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Trailer {
+    /// The name, in lower case.
+    pub(crate) name: String,
+    pub(crate) value: String,
+}
+
+struct ChunkVerifier {
+    chain: SignatureChain,
+    /// The digest of the current chunk so far.
+    sha256: Context,
+}
+
+/// Decodes a body that arrives in pieces of any size.
+///
+/// Data is returned before its signature is checked, so it must not be committed until [`Self::finish`] succeeds.
+pub struct ChunkDecoder {
     state: State,
     line: Vec<u8>,
-    /// With the digest of the chunk so far.
-    signing: Option<(Chain, Context)>,
-    signature: String,
-    trailer: Option<(String, String)>,
+    verifier: Option<ChunkVerifier>,
+    chunk_signature: String,
+    trailer: Option<Trailer>,
     is_trailer_signed: bool,
 }
 
-fn broken() -> Failure {
-    Code::IncompleteBody.says("the body is not in whole aws-chunked framing")
+fn bad_framing() -> S3Error {
+    ErrorCode::IncompleteBody.error("the body is not in whole aws-chunked framing")
 }
 
-impl Decoder {
+fn unexpected_trailer() -> S3Error {
+    ErrorCode::MalformedTrailerError.error("the body has a trailer that is not expected")
+}
+
+impl ChunkDecoder {
     /// With a chain, every chunk has to be signed.
-    pub fn new(chain: Option<Chain>) -> Self {
-        let signing = chain.map(|chain| (chain, Context::new(&SHA256)));
+    pub fn new(chain: Option<SignatureChain>) -> Self {
         Self {
             state: State::Size,
             line: Vec::new(),
-            signing,
-            signature: String::new(),
+            verifier: chain.map(|chain| ChunkVerifier { chain, sha256: Context::new(&SHA256) }),
+            chunk_signature: String::new(),
             trailer: None,
             is_trailer_signed: false,
         }
     }
 
-    /// The next data in the input. `None`: the input is used up.
+    /// Returns the next data in the input, or `None` when the input is used up.
     pub fn next(&mut self, input: &mut Bytes) -> Result<Option<Bytes>> {
         while !input.is_empty() {
-            if let State::Data(left) = self.state {
-                let data = input.split_to(left.min(input.len() as u64) as usize);
-                if let Some((_, sha256)) = &mut self.signing {
-                    sha256.update(&data);
-                }
-                self.state = if left > data.len() as u64 {
-                    State::Data(left - data.len() as u64)
-                } else {
-                    State::AfterData
-                };
-                return Ok(Some(data));
+            if let State::Data { remaining } = self.state {
+                return Ok(Some(self.take_data(input, remaining)));
             }
+
             match input.get_u8() {
                 b'\n' => self.end_line()?,
-                _ if self.line.len() >= LINE_BYTES_MAX => return Err(broken()),
+                _ if self.line.len() >= LINE_BYTES_MAX => return Err(bad_framing()),
                 byte => self.line.push(byte),
             }
         }
         Ok(None)
     }
 
+    fn take_data(&mut self, input: &mut Bytes, remaining: u64) -> Bytes {
+        let length = remaining.min(input.len() as u64);
+        let data = input.split_to(length as usize);
+        if let Some(verifier) = &mut self.verifier {
+            verifier.sha256.update(&data);
+        }
+
+        self.state = match remaining - length {
+            0 => State::AfterData,
+            remaining => State::Data { remaining },
+        };
+        data
+    }
+
     fn end_line(&mut self) -> Result<()> {
         let line = std::mem::take(&mut self.line);
-        let line = str::from_utf8(&line).map_err(|_| broken())?;
-        self.state = match (self.state, line.strip_suffix('\r')) {
-            (State::Size, Some(line)) => {
-                let (size, signature) = line.split_once(";chunk-signature=").unwrap_or((line, ""));
-                signature.clone_into(&mut self.signature);
-                match u64::from_str_radix(size, 16).map_err(|_| broken())? {
-                    0 => self.check_chunk().map(|()| State::Trailers(0))?,
-                    size => State::Data(size),
-                }
+        let line = str::from_utf8(&line).map_err(|_| bad_framing())?;
+
+        match (self.state, line.strip_suffix('\r')) {
+            (State::Size, Some(line)) => self.begin_chunk(line)?,
+            (State::AfterData, Some("")) => {
+                self.verify_chunk()?;
+                self.state = State::Size;
             }
-            (State::AfterData, Some("")) => self.check_chunk().map(|()| State::Size)?,
             // Clients differ in how they end these lines.
-            (State::Trailers(count), _) if count < LAST_LINES_MAX => {
-                self.take_trailer(line.trim()).map(|()| State::Trailers(count + 1))?
+            (State::Trailers { lines_seen }, _) if lines_seen < LAST_LINES_MAX => {
+                self.take_trailer(line.trim())?;
+                self.state = State::Trailers { lines_seen: lines_seen + 1 };
             }
-            _ => return Err(broken()),
-        };
-        Ok(())
-    }
-
-    fn check_chunk(&mut self) -> Result<()> {
-        let Some((chain, sha256)) = &mut self.signing else { return Ok(()) };
-        chain.chunk(std::mem::replace(sha256, Context::new(&SHA256)).finish().as_ref(), &self.signature)
-    }
-
-    fn take_trailer(&mut self, line: &str) -> Result<()> {
-        match (line.split_once(':'), &self.trailer, &mut self.signing) {
-            _ if line.is_empty() => {}
-            (Some(("x-amz-trailer-signature", signature)), trailer, Some((chain, _)))
-                if !self.is_trailer_signed =>
-            {
-                let lines = trailer.as_ref().map(|(name, value)| format!("{name}:{value}\n"));
-                chain.trailer(&lines.unwrap_or_default(), signature.trim())?;
-                self.is_trailer_signed = true;
-            }
-            (Some((name, value)), None, _) if !self.is_trailer_signed => {
-                self.trailer = Some((name.to_ascii_lowercase(), value.trim().to_owned()));
-            }
-            _ => return Err(Code::MalformedTrailerError.says("the body has a trailer that is not expected")),
+            _ => return Err(bad_framing()),
         }
         Ok(())
     }
 
-    /// At the end of the body: the name and the value of its trailer.
-    pub fn finish(mut self) -> Result<Option<(String, String)>> {
-        if !matches!(self.state, State::Trailers(_)) {
-            return Err(broken());
+    fn begin_chunk(&mut self, line: &str) -> Result<()> {
+        let (size, signature) = line.split_once(";chunk-signature=").unwrap_or((line, ""));
+        signature.clone_into(&mut self.chunk_signature);
+
+        let size = u64::from_str_radix(size, 16).map_err(|_| bad_framing())?;
+        if size == 0 {
+            self.verify_chunk()?;
+            self.state = State::Trailers { lines_seen: 0 };
+        } else {
+            self.state = State::Data { remaining: size };
+        }
+        Ok(())
+    }
+
+    fn verify_chunk(&mut self) -> Result<()> {
+        let Some(verifier) = &mut self.verifier else { return Ok(()) };
+
+        let sha256 = std::mem::replace(&mut verifier.sha256, Context::new(&SHA256)).finish();
+        verifier.chain.verify_chunk(sha256.as_ref(), &self.chunk_signature)
+    }
+
+    /// Accepts at most one trailer, then its signature, and nothing after the signature.
+    fn take_trailer(&mut self, line: &str) -> Result<()> {
+        if line.is_empty() {
+            return Ok(());
+        }
+        if self.is_trailer_signed {
+            return Err(unexpected_trailer());
+        }
+        let (name, value) = line.split_once(':').ok_or_else(unexpected_trailer)?;
+
+        if name == "x-amz-trailer-signature"
+            && let Some(verifier) = &mut self.verifier
+        {
+            let signed_text = match &self.trailer {
+                Some(trailer) => format!("{}:{}\n", trailer.name, trailer.value),
+                None => String::new(),
+            };
+            verifier.chain.verify_trailer(&signed_text, value.trim())?;
+            self.is_trailer_signed = true;
+            return Ok(());
+        }
+
+        if self.trailer.is_some() {
+            return Err(unexpected_trailer());
+        }
+        self.trailer = Some(Trailer { name: name.to_ascii_lowercase(), value: value.trim().to_owned() });
+        Ok(())
+    }
+
+    /// Checks that the body is complete, and returns its trailer.
+    pub fn finish(mut self) -> Result<Option<Trailer>> {
+        if !matches!(self.state, State::Trailers { .. }) {
+            return Err(bad_framing());
         }
         if !self.line.is_empty() {
             self.end_line()?;
         }
-        let is_covered = self.signing.is_none() || self.trailer.is_none() || self.is_trailer_signed;
-        Code::MalformedTrailerError.unless(is_covered, "the trailer is not signed")?;
+
+        if self.verifier.is_some() && self.trailer.is_some() && !self.is_trailer_signed {
+            return Err(ErrorCode::MalformedTrailerError.error("the trailer is not signed"));
+        }
         Ok(self.trailer)
     }
 }
@@ -137,19 +187,23 @@ mod tests {
     use crate::signature::signing_key;
     use crate::signature::tests::{SCOPE, SECRET};
 
-    type Decoded = (usize, Option<(String, String)>);
+    type Decoded = (usize, Option<Trailer>);
 
-    fn decode(seed: Option<&str>, body: &str, step: usize) -> Result<Decoded, Code> {
-        let stamp = format!("20130524T000000Z\n{SCOPE}");
-        let chain =
-            seed.map(|seed| Chain { key: signing_key(SECRET, SCOPE).into(), stamp, previous: seed.into() });
-        let (mut decoder, mut count) = (Decoder::new(chain), 0);
+    fn decode(seed: Option<&str>, body: &str, step: usize) -> Result<Decoded, ErrorCode> {
+        let chain = seed.map(|seed| SignatureChain {
+            key: signing_key(SECRET, SCOPE).into(),
+            date_and_scope: format!("20130524T000000Z\n{SCOPE}"),
+            previous_signature: seed.into(),
+        });
+
+        let mut decoder = ChunkDecoder::new(chain);
+        let mut count = 0;
         for mut input in body.as_bytes().chunks(step).map(Bytes::copy_from_slice) {
-            while let Some(data) = decoder.next(&mut input).map_err(|failure| failure.code)? {
+            while let Some(data) = decoder.next(&mut input).map_err(|error| error.code)? {
                 count += data.len();
             }
         }
-        Ok((count, decoder.finish().map_err(|failure| failure.code)?))
+        Ok((count, decoder.finish().map_err(|error| error.code)?))
     }
 
     fn chunks([first, second, last]: [&str; 3]) -> String {
@@ -170,8 +224,11 @@ mod tests {
         for step in [1, 7, 100_000] {
             assert_eq!(decode(seed, &body, step), Ok((66560, None)));
         }
-        assert_eq!(decode(seed, &body.replacen("aaaa", "aaab", 1), 999), Err(Code::SignatureDoesNotMatch));
-        assert_eq!(decode(seed, &body[..body.rfind("0;").unwrap()], 999), Err(Code::IncompleteBody));
+        assert_eq!(
+            decode(seed, &body.replacen("aaaa", "aaab", 1), 999),
+            Err(ErrorCode::SignatureDoesNotMatch)
+        );
+        assert_eq!(decode(seed, &body[..body.rfind("0;").unwrap()], 999), Err(ErrorCode::IncompleteBody));
     }
 
     #[test]
@@ -184,17 +241,18 @@ mod tests {
         ]) + "x-amz-checksum-crc32c:sOO8/Q==\r\n";
         let body = unsigned.clone()
             + "x-amz-trailer-signature:d81f82fc3505edab99d459891051a732e8730629a2e4a59689829ca17fe2e435\r\n\r\n";
-        let trailer = Some(("x-amz-checksum-crc32c".into(), "sOO8/Q==".into()));
+        let trailer = Some(Trailer { name: "x-amz-checksum-crc32c".into(), value: "sOO8/Q==".into() });
+
         assert_eq!(decode(seed, &body, 5), Ok((66560, trailer)));
-        assert_eq!(decode(seed, &body.replace("sOO8", "sOO9"), 999), Err(Code::SignatureDoesNotMatch));
-        assert_eq!(decode(seed, &unsigned, 999), Err(Code::MalformedTrailerError));
+        assert_eq!(decode(seed, &body.replace("sOO8", "sOO9"), 999), Err(ErrorCode::SignatureDoesNotMatch));
+        assert_eq!(decode(seed, &unsigned, 999), Err(ErrorCode::MalformedTrailerError));
     }
 
     #[test]
     fn unsigned_chunks() {
         assert_eq!(
             decode(None, "3\r\nabc\r\n0\r\nA: b\n\r\n\r\n", 2),
-            Ok((3, Some(("a".into(), "b".into()))))
+            Ok((3, Some(Trailer { name: "a".into(), value: "b".into() })))
         );
         for body in [
             "",

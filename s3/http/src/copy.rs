@@ -1,64 +1,113 @@
-//! Copies of objects, and into parts. The bytes pass through the gateway.
+//! `CopyObject` and `UploadPartCopy`. The bytes pass through the gateway.
 
-use crate::answer::{Answer, patiently};
-use crate::call::{Call, PUBLIC_BLOCK, Target, denied};
-use crate::checksum::{Digests, Kind, Sums, type_of};
+use crate::checksum::{ChecksumKind, Digests, NO_PARTS, VerifiedDigests, type_name};
+use crate::context::{RequestContext, Target};
 use crate::details;
-use crate::failure::{Code, Result};
-use crate::read::{OF_SOURCE, is_wanted, parse_range};
-use crate::request::{check_key, decode};
+use crate::error::{ErrorCode, Result, access_denied, ensure};
+use crate::permissions::PUBLIC_ACCESS_BLOCK;
+use crate::read::{COPY_SOURCE_CONDITIONS, Freshness, RangeSpec, check_preconditions};
+use crate::request::{Request, check_key, decode};
+use crate::response::{Response, with_keepalive};
 use crate::time::Iso;
-use crate::write::{early_condition, new_part, writer};
-use crate::xml::Xml;
+use crate::write::{NewPart, open_writer, precheck_condition};
+use crate::xml::XmlWriter;
 use s3_gateway::{Reader, Writer};
-use s3_protocol::{Begin, Begun, Error, Object, Op, POLICY, Stored, VersionId, make};
+use s3_protocol::{Begin, Begun, Error, Object, Op, POLICY, Stored, VersionId};
+use std::ops::Range;
 
 const SOURCE_VERSION: &str = "x-amz-copy-source-version-id";
 
 /// A version that the sender may read, and that meets the conditions.
-struct Source {
+struct CopySource {
     begun: Begun,
     object: Object,
     version: Option<VersionId>,
 }
 
-async fn source(call: &Call) -> Result<Source> {
-    let invalid =
-        || Code::InvalidArgument.says("x-amz-copy-source has to be BUCKET/KEY, perhaps with ?versionId=");
-    let text = call.request.header("x-amz-copy-source").unwrap_or_default();
+/// Whether a copy takes its metadata or tags from the source, or from the request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Directive {
+    Copy,
+    Replace,
+}
+
+impl Directive {
+    fn from_header(request: &Request, name: &str) -> Result<Self> {
+        let directive = request.parse_header(name, |text| match text {
+            "COPY" => Some(Self::Copy),
+            "REPLACE" => Some(Self::Replace),
+            _ => None,
+        })?;
+        Ok(directive.unwrap_or(Self::Copy))
+    }
+}
+
+/// The contents of `x-amz-copy-source`.
+struct SourceName {
+    bucket: String,
+    key: String,
+    version: Option<VersionId>,
+}
+
+fn parse_source_name(text: &str) -> Result<SourceName> {
+    let invalid = || {
+        ErrorCode::InvalidArgument.error("x-amz-copy-source has to be BUCKET/KEY, perhaps with ?versionId=")
+    };
+
     let (path, version) = match text.split_once("?versionId=") {
         Some((path, version)) => (path, Some(version.parse().map_err(|_| invalid())?)),
         None => (text, None),
     };
     let path = decode(path)?;
-    let (bucket, key) = path
-        .strip_prefix('/')
-        .unwrap_or(&path)
-        .split_once('/')
-        .filter(|it| !it.1.is_empty())
-        .ok_or_else(invalid)?;
-    check_key(key)?;
-    let documents = vec![POLICY.to_owned(), PUBLIC_BLOCK.to_owned()];
-    let begun = call
-        .endpoint
-        .begin(make!(Begin { bucket: Some(bucket.into()), documents, key: Some(key.into()), version }))
-        .await?;
-    let owner = &begun.bucket.as_ref().ok_or(Error::NoSuchBucket)?.owner;
-    let target = Target { begun: &begun, key, version };
-    if !call.may("GetObject", target)
-        || call.request.header("x-amz-source-expected-bucket-owner").is_some_and(|it| it != owner)
-    {
-        return Err(denied());
+    let path = path.strip_prefix('/').unwrap_or(&path);
+
+    let (bucket, key) = path.split_once('/').ok_or_else(invalid)?;
+    if key.is_empty() {
+        return Err(invalid());
     }
-    let is_marker = begun.object.as_ref().is_some_and(|object| object.entry.is_marker);
-    Code::InvalidRequest.unless(!is_marker || version.is_none(), "a delete marker cannot be copied")?;
-    let object = call.found(target)?.clone();
-    Code::PreconditionFailed
-        .unless(is_wanted(&call.request, OF_SOURCE, &object.entry)?, "a condition does not hold")?;
-    Ok(Source { begun, object, version })
+    check_key(key)?;
+
+    Ok(SourceName { bucket: bucket.to_owned(), key: key.to_owned(), version })
 }
 
-async fn pump(mut reader: Reader, writer: &mut Writer, kind: Option<Kind>) -> Result<Sums> {
+async fn open_source(ctx: &RequestContext) -> Result<CopySource> {
+    let header = ctx.request.header("x-amz-copy-source").unwrap_or("");
+    let SourceName { bucket, key, version } = parse_source_name(header)?;
+
+    let begin = Begin {
+        access_key: None,
+        bucket: Some(bucket),
+        documents: vec![POLICY.to_owned(), PUBLIC_ACCESS_BLOCK.to_owned()],
+        key: Some(key.clone()),
+        version,
+        upload: None,
+    };
+    let begun = ctx.endpoint.begin(begin).await?;
+
+    let owner = &begun.bucket.as_ref().ok_or(Error::NoSuchBucket)?.owner;
+    let expected_owner = ctx.request.header("x-amz-source-expected-bucket-owner");
+    let target = Target { begun: &begun, key: &key, version };
+    if !ctx.is_allowed("GetObject", target) || expected_owner.is_some_and(|expected| expected != owner) {
+        return Err(access_denied());
+    }
+
+    let is_marker = begun.object.as_ref().is_some_and(|object| object.entry.is_marker);
+    if is_marker && version.is_some() {
+        return Err(ErrorCode::InvalidRequest.error("a delete marker cannot be copied"));
+    }
+
+    let object = ctx.find_object(target)?.clone();
+    let freshness = check_preconditions(&ctx.request, &COPY_SOURCE_CONDITIONS, &object.entry)?;
+    ensure(freshness == Freshness::Modified, ErrorCode::PreconditionFailed, "a condition does not hold")?;
+
+    Ok(CopySource { begun, object, version })
+}
+
+async fn copy_data(
+    mut reader: Reader,
+    writer: &mut Writer,
+    kind: Option<ChecksumKind>,
+) -> Result<VerifiedDigests> {
     let mut digests = Digests::new(kind);
     while let Some(piece) = reader.next().await? {
         digests.update(piece.as_ref());
@@ -69,76 +118,100 @@ async fn pump(mut reader: Reader, writer: &mut Writer, kind: Option<Kind>) -> Re
     digests.finish()
 }
 
-fn result(root: &'static str, sums: &Sums, modified_ms: u64) -> Xml {
-    let mut xml = Xml::new(root);
-    xml.put("LastModified", Iso(modified_ms)).put("ETag", sums.etag()).checksum(sums.checksum.as_ref(), 0);
+fn result_xml(root: &'static str, digests: &VerifiedDigests, modified_ms: u64) -> XmlWriter {
+    let mut xml = XmlWriter::new(root);
+    xml.element("LastModified", Iso(modified_ms));
+    xml.element("ETag", digests.etag());
+    xml.checksum(digests.checksum.as_ref(), NO_PARTS);
     xml
 }
 
-pub(crate) async fn object(call: &mut Call) -> Result<Answer> {
-    let request = &call.request;
-    Code::InvalidArgument
-        .unless(request.header("x-amz-copy-source-range").is_none(), "only a part can be a range's copy")?;
-    let replaces =
-        |name| request.read(name, |text| ["COPY", "REPLACE"].contains(&text).then_some(text == "REPLACE"));
-    let (new_headers, new_tags) = (
-        replaces("x-amz-metadata-directive")? == Some(true),
-        replaces("x-amz-tagging-directive")? == Some(true),
-    );
-    let asked_kind = Kind::named(request, "x-amz-checksum-algorithm")?;
-    let Source { begun, object: Object { entry, details: old, .. }, version } = source(call).await?;
-    let is_itself =
-        entry.key == request.key && begun.bucket.as_ref().is_some_and(|bucket| bucket.name == request.bucket);
-    let changes = new_headers
-        || new_tags
+pub(crate) async fn object(ctx: &mut RequestContext) -> Result<Response> {
+    let request = &ctx.request;
+    if request.header("x-amz-copy-source-range").is_some() {
+        return Err(ErrorCode::InvalidArgument.error("only a part can be a range's copy"));
+    }
+    let metadata = Directive::from_header(request, "x-amz-metadata-directive")?;
+    let tagging = Directive::from_header(request, "x-amz-tagging-directive")?;
+    let requested_kind = ChecksumKind::named_in(request, "x-amz-checksum-algorithm")?;
+
+    let CopySource { begun, object: source, version } = open_source(ctx).await?;
+    let entry = source.entry;
+
+    let is_same_bucket = begun.bucket.as_ref().is_some_and(|bucket| bucket.name == request.bucket);
+    let changes_something = metadata == Directive::Replace
+        || tagging == Directive::Replace
         || version.is_some()
-        || asked_kind.is_some()
+        || requested_kind.is_some()
         || request.header("x-amz-storage-class").is_some();
-    Code::InvalidRequest
-        .unless(!is_itself || changes, "a copy of an object onto itself has to change something")?;
-    let mut details = details::of_headers(call)?;
-    if !new_headers {
-        details.headers = old.headers;
+    if is_same_bucket && entry.key == request.key && !changes_something {
+        return Err(
+            ErrorCode::InvalidRequest.error("a copy of an object onto itself has to change something")
+        );
     }
-    if !new_tags {
-        let may_see = old.tags.is_empty()
-            || call.may("GetObjectTagging", Target { begun: &begun, key: &entry.key, version });
-        Code::AccessDenied.unless(may_see, "to copy tags needs the right to read them")?;
-        details.tags = old.tags;
+
+    let mut details = details::from_headers(ctx)?;
+    if metadata == Directive::Copy {
+        details.headers = source.details.headers;
     }
-    let details = details::allowed(call, details)?;
-    let (name, condition) = (call.name()?, early_condition(call)?);
-    let kind = asked_kind.or(entry.checksum.as_ref().and_then(Kind::of));
-    let mut writer = writer(call, entry.size, entry.size).await?;
-    let reader = call.endpoint.store.reader(&begun, 0..entry.size)?;
-    let answer = patiently(call.id.clone(), async move {
-        let sums = pump(reader, &mut writer, kind).await?;
+    if tagging == Directive::Copy {
+        let target = Target { begun: &begun, key: &entry.key, version };
+        if !source.details.tags.is_empty() && !ctx.is_allowed("GetObjectTagging", target) {
+            return Err(ErrorCode::AccessDenied.error("to copy tags needs the right to read them"));
+        }
+        details.tags = source.details.tags;
+    }
+    let details = details::authorize(ctx, details)?;
+
+    let name = ctx.object_name()?;
+    let condition = precheck_condition(ctx)?;
+    let kind = requested_kind.or(entry.checksum.as_ref().and_then(ChecksumKind::of));
+    let mut writer = open_writer(ctx, entry.size, entry.size).await?;
+    let reader = ctx.endpoint.store.reader(&begun, 0..entry.size)?;
+
+    let copy = async move {
+        let digests = copy_data(reader, &mut writer, kind).await?;
         let stored: Stored =
-            writer.commit(|extent| Op::Put { name, data: sums.data(extent), details, condition }).await?;
-        let mut xml = result("CopyObjectResult", &sums, stored.modified_ms);
-        xml.maybe("ChecksumType", sums.checksum.as_ref().map(type_of));
-        Ok(Answer::xml(xml).stored(&stored))
-    });
-    Ok(answer.await?.version(SOURCE_VERSION, &begun, entry.version))
+            writer.commit(|extent| Op::Put { name, data: digests.data(extent), details, condition }).await?;
+
+        let mut xml = result_xml("CopyObjectResult", &digests, stored.modified_ms);
+        xml.optional("ChecksumType", digests.checksum.as_ref().map(type_name));
+        Ok(Response::xml(xml).stored(&stored))
+    };
+    let response = with_keepalive(ctx.id.clone(), copy).await?;
+    Ok(response.version(SOURCE_VERSION, &begun, entry.version))
 }
 
-pub(crate) async fn part(call: &Call) -> Result<Answer> {
-    let (name, (upload, number, kind)) = (call.name()?, new_part(call)?);
-    let Source { begun, object: Object { entry, .. }, .. } = source(call).await?;
-    let whole = |text: &str| {
-        parse_range(text).and_then(|(first, last)| first.zip(last)).filter(|(first, last)| first <= last)
+/// Unlike the range of a download, that of a copy has to name both of its ends.
+fn parse_source_range(text: &str) -> Option<Range<u64>> {
+    match RangeSpec::parse(text)? {
+        RangeSpec::Bounded { first, last } => Some(first..last.saturating_add(1)),
+        RangeSpec::From { .. } | RangeSpec::Suffix { .. } => None,
+    }
+}
+
+pub(crate) async fn part(ctx: &RequestContext) -> Result<Response> {
+    let name = ctx.object_name()?;
+    let NewPart { upload, number, checksum_kind } = NewPart::from_request(ctx)?;
+    let source = open_source(ctx).await?;
+    let entry = &source.object.entry;
+
+    let range = ctx.request.parse_header("x-amz-copy-source-range", parse_source_range)?;
+    let range = range.unwrap_or(0..entry.size);
+    ensure(range.end <= entry.size, ErrorCode::InvalidRange, "the range is beyond the source")?;
+
+    let length = range.end - range.start;
+    let mut writer = open_writer(ctx, length, length).await?;
+    let reader = ctx.endpoint.store.reader(&source.begun, range)?;
+    let now_ms = source.begun.now_ms;
+
+    let copy = async move {
+        let digests = copy_data(reader, &mut writer, checksum_kind).await?;
+        writer
+            .commit::<()>(|extent| Op::PutPart { name, upload, number, data: digests.data(extent) })
+            .await?;
+        Ok(Response::xml(result_xml("CopyPartResult", &digests, now_ms)))
     };
-    let range = call
-        .request
-        .read("x-amz-copy-source-range", whole)?
-        .map_or(0..entry.size, |(first, last)| first..last.saturating_add(1));
-    Code::InvalidRange.unless(range.end <= entry.size, "the range is beyond the source")?;
-    let mut writer = writer(call, range.end - range.start, range.end - range.start).await?;
-    let (reader, now_ms) = (call.endpoint.store.reader(&begun, range)?, begun.now_ms);
-    let answer = patiently(call.id.clone(), async move {
-        let sums = pump(reader, &mut writer, kind).await?;
-        writer.commit::<()>(|extent| Op::PutPart { name, upload, number, data: sums.data(extent) }).await?;
-        Ok(Answer::xml(result("CopyPartResult", &sums, now_ms)))
-    });
-    Ok(answer.await?.version(SOURCE_VERSION, &begun, entry.version))
+    let response = with_keepalive(ctx.id.clone(), copy).await?;
+    Ok(response.version(SOURCE_VERSION, &source.begun, entry.version))
 }

@@ -1,39 +1,44 @@
-//! Which web pages may use a bucket.
+//! CORS rules, which say what web pages may use a bucket.
 
-use crate::answer::Answer;
-use crate::bucket::{kept, set_document};
-use crate::call::Call;
-use crate::failure::{Code, Result};
-use crate::xml::{Node, malformed};
-use s3_protocol::{Begin, make};
+use crate::bucket::{serialize_document, set_document};
+use crate::context::RequestContext;
+use crate::error::{ErrorCode, Result, ensure};
+use crate::response::Response;
+use crate::xml::{Element, malformed};
+use s3_protocol::Begin;
 
 pub(crate) const DOCUMENT: &str = "cors";
 const RULES_MAX: usize = 100;
 const TEXT_BYTES_MAX: usize = 64 << 10;
-const METHOD: &str = "access-control-request-method";
-const HEADERS: &str = "access-control-request-headers";
+const REQUEST_METHOD: &str = "access-control-request-method";
+const REQUEST_HEADERS: &str = "access-control-request-headers";
+const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
 #[derive(Debug)]
-pub struct Rule {
+pub struct CorsRule {
     origins: Vec<String>,
     methods: Vec<String>,
-    /// In lower case.
+    /// The allowed request headers, in lower case.
     headers: Vec<String>,
-    exposed: Vec<String>,
-    age_s: Option<u32>,
+    exposed_headers: Vec<String>,
+    max_age_s: Option<u32>,
 }
 
 /// A pattern has at most one `*`.
-fn fits(patterns: &[String], text: &str) -> bool {
+fn matches_any(patterns: &[String], text: &str) -> bool {
     patterns.iter().any(|pattern| match pattern.split_once('*') {
         Some((before, after)) => text.strip_prefix(before).is_some_and(|rest| rest.ends_with(after)),
         None => pattern == text,
     })
 }
 
-impl Rule {
-    fn parse(node: &Node) -> Result<Self> {
-        node.only(&[
+fn child_texts(element: &Element, name: &str) -> Vec<String> {
+    element.children_named(name).map(|child| child.text.trim().to_owned()).collect()
+}
+
+impl CorsRule {
+    fn parse(element: &Element) -> Result<Self> {
+        element.check_children(&[
             "ID",
             "AllowedOrigin*",
             "AllowedMethod*",
@@ -41,83 +46,108 @@ impl Rule {
             "ExposeHeader*",
             "MaxAgeSeconds",
         ])?;
-        let all = |name| node.all(name).map(|child| child.text.trim().to_owned()).collect::<Vec<_>>();
-        let (origins, methods, exposed) = (all("AllowedOrigin"), all("AllowedMethod"), all("ExposeHeader"));
-        let headers: Vec<_> = all("AllowedHeader").iter().map(|name| name.to_ascii_lowercase()).collect();
+
+        let origins = child_texts(element, "AllowedOrigin");
+        let methods = child_texts(element, "AllowedMethod");
+        let exposed_headers = child_texts(element, "ExposeHeader");
+        let mut headers = child_texts(element, "AllowedHeader");
+        for name in &mut headers {
+            name.make_ascii_lowercase();
+        }
+
         if origins.is_empty() || methods.is_empty() {
             return Err(malformed("a rule needs an origin and a method"));
         }
-        let is_known = |method: &String| ["GET", "HEAD", "PUT", "POST", "DELETE"].contains(&method.as_str());
-        Code::InvalidRequest.unless(methods.iter().all(is_known), "a rule has a method that S3 has not")?;
-        let is_plain = origins.iter().chain(&headers).all(|pattern| pattern.matches('*').count() <= 1);
-        Code::InvalidRequest.unless(is_plain, "an origin or a header has more than one wildcard")?;
-        Ok(Self { origins, methods, headers, exposed, age_s: node.value("MaxAgeSeconds")? })
+        if methods.iter().any(|method| !METHODS.contains(&method.as_str())) {
+            return Err(ErrorCode::InvalidRequest.error("a rule has a method that S3 has not"));
+        }
+        if origins.iter().chain(&headers).any(|pattern| pattern.matches('*').count() > 1) {
+            return Err(ErrorCode::InvalidRequest.error("an origin or a header has more than one wildcard"));
+        }
+
+        Ok(Self { origins, methods, headers, exposed_headers, max_age_s: element.value("MaxAgeSeconds")? })
     }
 
     fn allows(&self, origin: &str, method: &str, headers: &str) -> bool {
         let mut headers = headers.split(',').map(str::trim).filter(|name| !name.is_empty());
-        fits(&self.origins, origin)
-            && fits(&self.methods, method)
-            && headers.all(|it| fits(&self.headers, &it.to_ascii_lowercase()))
+
+        matches_any(&self.origins, origin)
+            && matches_any(&self.methods, method)
+            && headers.all(|name| matches_any(&self.headers, &name.to_ascii_lowercase()))
     }
 }
 
-/// The rules of a `CORSConfiguration`.
-pub fn parse(node: &Node) -> Result<Vec<Rule>> {
-    if !(1..=RULES_MAX).contains(&node.only(&["CORSRule*"])?.children.len()) {
+/// Parses a `CORSConfiguration`.
+pub fn parse(configuration: &Element) -> Result<Vec<CorsRule>> {
+    configuration.check_children(&["CORSRule*"])?;
+    if !(1..=RULES_MAX).contains(&configuration.children.len()) {
         return Err(malformed("there have to be 1 to 100 rules"));
     }
-    node.children.iter().map(Rule::parse).collect()
+
+    configuration.children.iter().map(CorsRule::parse).collect()
 }
 
-pub(crate) async fn put(call: &mut Call) -> Result<Answer> {
-    let given = call.xml().await?;
-    parse(&given)?;
-    let text = kept("CORSConfiguration", given)?;
-    Code::MaxMessageLengthExceeded.unless(text.len() <= TEXT_BYTES_MAX, "the rules are too long")?;
-    set_document(call, DOCUMENT, Some(text)).await
+pub(crate) async fn put(ctx: &mut RequestContext) -> Result<Response> {
+    let configuration = ctx.read_xml().await?;
+    parse(&configuration)?;
+
+    let text = serialize_document("CORSConfiguration", configuration)?;
+    ensure(text.len() <= TEXT_BYTES_MAX, ErrorCode::MaxMessageLengthExceeded, "the rules are too long")?;
+
+    set_document(ctx, DOCUMENT, Some(text)).await?;
+    Ok(Response::ok())
 }
 
-/// Adds what the first rule says that allows the request, to errors too.
-pub(crate) fn decorate(call: &Call, answer: Answer) -> Answer {
-    let request = &call.request;
-    let Some((text, origin)) =
-        call.begun.document(DOCUMENT).and_then(|text| Some((text, request.header("origin")?)))
-    else {
-        return answer;
+/// Adds the headers of the first rule that allows the request. Error responses get them too.
+pub(crate) fn add_headers(ctx: &RequestContext, mut response: Response) -> Response {
+    let request = &ctx.request;
+    let Some(text) = ctx.begun.document(DOCUMENT) else { return response };
+    let Some(origin) = request.header("origin") else { return response };
+    response = response
+        .static_header("vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
+
+    let rules = ctx.endpoint.cors.get_or_insert_with(text, |text| parse(&Element::parse(text.as_bytes())?));
+    // Rules that this release cannot parse allow nothing.
+    let Ok(rules) = &*rules else { return response };
+
+    let method = request.header(REQUEST_METHOD).unwrap_or(request.method.as_str());
+    let headers = request.header(REQUEST_HEADERS);
+    let Some(rule) = rules.iter().find(|rule| rule.allows(origin, method, headers.unwrap_or(""))) else {
+        return response;
     };
-    let rules = call.endpoint.cors.get(text, |text| parse(&Node::parse(text.as_bytes())?));
-    let (method, headers) =
-        (request.header(METHOD).unwrap_or(request.method.as_str()), request.header(HEADERS));
-    let answer =
-        answer.fixed("vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
-    let Some(rule) =
-        rules.iter().flatten().find(|rule| rule.allows(origin, method, headers.unwrap_or_default()))
-    else {
-        return answer;
-    };
-    let is_for_all = rule.origins.iter().any(|origin| origin == "*");
-    answer
-        .with("access-control-allow-origin", if is_for_all { "*" } else { origin })
-        .with("access-control-allow-methods", rule.methods.join(", "))
-        .maybe("access-control-allow-credentials", (!is_for_all).then_some(true))
-        .maybe("access-control-allow-headers", headers)
-        .maybe("access-control-expose-headers", (!rule.exposed.is_empty()).then(|| rule.exposed.join(", ")))
-        .maybe("access-control-max-age", rule.age_s)
+
+    let allows_any_origin = rule.origins.iter().any(|origin| origin == "*");
+    response = response
+        .header("access-control-allow-origin", if allows_any_origin { "*" } else { origin })
+        .header("access-control-allow-methods", rule.methods.join(", "));
+    if !allows_any_origin {
+        response = response.static_header("access-control-allow-credentials", "true");
+    }
+    response = response.optional_header("access-control-allow-headers", headers);
+    if !rule.exposed_headers.is_empty() {
+        response = response.header("access-control-expose-headers", rule.exposed_headers.join(", "));
+    }
+    response.optional_header("access-control-max-age", rule.max_age_s)
 }
 
-/// A browser asks whether it may send a request. It signs nothing.
-pub(crate) async fn preflight(call: &mut Call) -> Result<Answer> {
-    let is_whole = ["origin", METHOD].iter().all(|name| call.request.header(name).is_some());
-    Code::BadRequest.unless(is_whole, "OPTIONS needs Origin and Access-Control-Request-Method")?;
-    let begin =
-        make!(Begin { bucket: Some(call.request.bucket.clone()), documents: vec![DOCUMENT.to_owned()] });
-    call.begun = call.endpoint.begin(begin).await?;
-    call.bucket()?;
-    let answer = decorate(call, Answer::new(200));
-    Code::AccessForbidden
-        .unless(answer.headers.contains_key("access-control-allow-origin"), "no CORS rule allows this")?;
-    Ok(answer)
+/// Tells a browser whether it may send a request. A preflight request is never signed.
+pub(crate) async fn preflight(ctx: &mut RequestContext) -> Result<Response> {
+    if ctx.request.header("origin").is_none() || ctx.request.header(REQUEST_METHOD).is_none() {
+        return Err(ErrorCode::BadRequest.error("OPTIONS needs Origin and Access-Control-Request-Method"));
+    }
+
+    let begin = Begin {
+        bucket: Some(ctx.request.bucket.clone()),
+        documents: vec![DOCUMENT.to_owned()],
+        ..Begin::default()
+    };
+    ctx.begun = ctx.endpoint.begin(begin).await?;
+    ctx.bucket()?;
+
+    let response = add_headers(ctx, Response::ok());
+    let is_allowed = response.headers.contains_key("access-control-allow-origin");
+    ensure(is_allowed, ErrorCode::AccessForbidden, "no CORS rule allows this")?;
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -128,13 +158,15 @@ mod tests {
     fn a_rule_allows_only_its_origins_methods_and_headers() {
         let text = "<C><CORSRule><AllowedOrigin>https://*.a.org</AllowedOrigin><AllowedMethod>PUT</AllowedMethod>\
             <AllowedHeader>X-Amz-*</AllowedHeader></CORSRule></C>";
-        let read = |text: &str| parse(&Node::parse(text.as_bytes()).unwrap());
+        let read = |text: &str| parse(&Element::parse(text.as_bytes()).unwrap());
+
         let rule = &read(text).unwrap()[0];
         assert!(rule.allows("https://b.a.org", "PUT", "x-amz-date, X-AMZ-acl"));
-        assert!(
-            !rule.allows("https://b.a.org.c.org", "PUT", "") && !rule.allows("https://b.a.org", "GET", "")
-        );
+        assert!(!rule.allows("https://b.a.org.c.org", "PUT", ""));
+        assert!(!rule.allows("https://b.a.org", "GET", ""));
         assert!(!rule.allows("https://b.a.org", "PUT", "x-amz-date,range"));
-        assert!(read(&text.replace("PUT", "PATCH")).is_err() && read(&text.replace(".a.", "*")).is_err());
+
+        assert!(read(&text.replace("PUT", "PATCH")).is_err());
+        assert!(read(&text.replace(".a.", "*")).is_err());
     }
 }

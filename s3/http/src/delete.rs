@@ -1,92 +1,128 @@
-//! Deletions of one version, and of many.
+//! `DeleteObject` and `DeleteObjects`.
 
-use crate::answer::Answer;
-use crate::call::{Call, Target, denied};
-use crate::details::{self, parse_match, parse_second};
-use crate::failure::{Failure, Result};
+use crate::context::{RequestContext, Target};
+use crate::details::{self, parse_match, parse_time_s};
+use crate::error::{Result, S3Error, access_denied};
 use crate::request::check_key;
-use crate::xml::{Node, Xml, malformed};
+use crate::response::Response;
+use crate::xml::{Element, XmlWriter, malformed};
 use futures_util::stream::{self, StreamExt};
-use s3_protocol::{Condition, Deleted, Error, Name, Op, make};
+use s3_protocol::{Condition, Deleted, Error, Name, Op};
 
 const OBJECTS_MAX: usize = 1000;
-/// Of one request, at the leader at once: enough to share a commit.
+/// How many deletions of one request are at the leader at once. They are enough to share a commit.
 const IN_FLIGHT_MAX: usize = 128;
 
-async fn delete(call: &Call, target: Target<'_>, condition: Condition) -> Result<Deleted> {
-    let (name, bypasses_governance) =
-        (Name::new(call.bucket()?.id, target.key), call.bypasses_governance(target)?);
-    call.ask(Op::Delete { name, version: target.version, condition, bypasses_governance }).await
+async fn delete(ctx: &RequestContext, target: Target<'_>, condition: Condition) -> Result<Deleted> {
+    let name = Name::new(ctx.bucket()?.id, target.key);
+    let bypasses_governance = ctx.bypasses_governance(target)?;
+    ctx.call(Op::Delete { name, version: target.version, condition, bypasses_governance }).await
 }
 
-pub(crate) async fn one(call: &Call) -> Result<Answer> {
-    let deleted = delete(call, call.target(), details::condition(&call.request)?).await?;
-    Ok(Answer::new(204)
-        .maybe("x-amz-version-id", deleted.version)
-        .maybe("x-amz-delete-marker", deleted.is_marker.then_some(true)))
+pub(crate) async fn one(ctx: &RequestContext) -> Result<Response> {
+    let condition = details::write_condition(&ctx.request)?;
+    let deleted = delete(ctx, ctx.target(), condition).await?;
+
+    let mut response = Response::no_content().optional_header("x-amz-version-id", deleted.version);
+    if deleted.is_marker {
+        response = response.static_header("x-amz-delete-marker", "true");
+    }
+    Ok(response)
 }
 
-pub struct Item {
+/// The body of `DeleteObjects`.
+pub struct DeleteRequest {
+    objects: Vec<ObjectIdentifier>,
+    /// Whether the response lists only the errors.
+    is_quiet: bool,
+}
+
+struct ObjectIdentifier {
     key: String,
     version: Option<String>,
     condition: Condition,
 }
 
-/// The objects, and whether only errors are wanted in the answer.
-pub fn parse(node: Node) -> Result<(Vec<Item>, bool)> {
-    if !(1..=OBJECTS_MAX).contains(&node.only(&["Object*", "Quiet"])?.all("Object").count()) {
+fn parse_object(element: &Element) -> Result<ObjectIdentifier> {
+    element.check_children(&["Key", "VersionId", "ETag", "LastModifiedTime", "Size"])?;
+
+    let condition = Condition {
+        matches: element.text("ETag").map(parse_match),
+        matches_not: None,
+        size: element.value("Size")?,
+        modified_s: element.parse_child("LastModifiedTime", parse_time_s)?,
+    };
+    let version = element.text("VersionId").map(str::to_owned);
+    Ok(ObjectIdentifier { key: element.required("Key")?.to_owned(), version, condition })
+}
+
+pub fn parse(root: Element) -> Result<DeleteRequest> {
+    root.check_children(&["Object*", "Quiet"])?;
+    if !(1..=OBJECTS_MAX).contains(&root.children_named("Object").count()) {
         return Err(malformed("there have to be 1 to 1,000 objects"));
     }
-    let item = |node: &Node| {
-        node.only(&["Key", "VersionId", "ETag", "LastModifiedTime", "Size"])?;
-        let condition = make!(Condition {
-            matches: node.text("ETag").map(parse_match),
-            size: node.value("Size")?,
-            modified_s: node.read("LastModifiedTime", parse_second)?,
-        });
-        let version = node.text("VersionId").map(str::to_owned);
-        Ok(Item { key: node.needed("Key")?.to_owned(), version, condition })
+
+    Ok(DeleteRequest {
+        objects: root.children_named("Object").map(parse_object).collect::<Result<_>>()?,
+        is_quiet: root.value("Quiet")?.unwrap_or(false),
+    })
+}
+
+async fn authorize_and_delete(ctx: &RequestContext, object: &ObjectIdentifier) -> Result<Deleted> {
+    check_key(&object.key)?;
+    let version = match &object.version {
+        Some(text) => Some(text.parse().map_err(|_| Error::NoSuchVersion)?),
+        None => None,
     };
-    Ok((node.all("Object").map(item).collect::<Result<_>>()?, node.value("Quiet")?.unwrap_or(false)))
+
+    let target = Target { begun: &ctx.begun, key: &object.key, version };
+    if !ctx.is_allowed("DeleteObject", target) {
+        return Err(access_denied());
+    }
+    if object.key.is_empty() {
+        return Err(Error::Invalid.into());
+    }
+
+    delete(ctx, target, object.condition.clone()).await
 }
 
-async fn delete_item(call: &Call, item: &Item) -> Result<Deleted> {
-    check_key(&item.key)?;
-    let version =
-        item.version.as_ref().map(|text| text.parse().map_err(|_| Error::NoSuchVersion)).transpose()?;
-    let target = Target { begun: &call.begun, key: &item.key, version };
-    match call.may("DeleteObject", target) {
-        false => Err(denied()),
-        true if item.key.is_empty() => Err(Error::Invalid.into()),
-        true => delete(call, target, item.condition.clone()).await,
-    }
+fn write_error(xml: &mut XmlWriter, object: &ObjectIdentifier, error: &S3Error) {
+    xml.open("Error");
+    xml.element("Key", &object.key);
+    xml.optional("VersionId", object.version.as_ref());
+    xml.element("Code", error.code.name());
+    xml.element("Message", &error.message);
+    xml.close("Error");
 }
 
-pub(crate) async fn many(call: &mut Call) -> Result<Answer> {
-    let (items, is_quiet) = parse(call.xml().await?)?;
-    let call = &*call;
-    let mut outcomes =
-        stream::iter(&items).map(async |item| (item, delete_item(call, item).await)).buffered(IN_FLIGHT_MAX);
-    let mut xml = Xml::new("DeleteResult");
-    while let Some((item, outcome)) = outcomes.next().await {
-        let version = item.version.as_ref();
-        match outcome {
-            // Each further batch would wait as long again.
-            Err(failure) if failure == Failure::from(Error::Unavailable) => return Err(failure),
-            Err(failure) => xml.nest("Error", |xml| {
-                xml.put("Key", &item.key)
-                    .maybe("VersionId", version)
-                    .put("Code", failure.code.name())
-                    .put("Message", &failure.message)
-            }),
-            Ok(_) if is_quiet => continue,
-            Ok(deleted) => xml.nest("Deleted", |xml| {
-                xml.put("Key", &item.key)
-                    .maybe("VersionId", version)
-                    .maybe("DeleteMarker", deleted.is_marker.then_some(true));
-                xml.maybe("DeleteMarkerVersionId", deleted.version.filter(|_| deleted.is_marker))
-            }),
-        };
+fn write_deleted(xml: &mut XmlWriter, object: &ObjectIdentifier, deleted: &Deleted) {
+    xml.open("Deleted");
+    xml.element("Key", &object.key);
+    xml.optional("VersionId", object.version.as_ref());
+    if deleted.is_marker {
+        xml.element("DeleteMarker", true);
+        xml.optional("DeleteMarkerVersionId", deleted.version);
     }
-    Ok(Answer::xml(xml))
+    xml.close("Deleted");
+}
+
+pub(crate) async fn many(ctx: &mut RequestContext) -> Result<Response> {
+    let request = parse(ctx.read_xml().await?)?;
+
+    let ctx = &*ctx;
+    let mut results = stream::iter(&request.objects)
+        .map(async |object| (object, authorize_and_delete(ctx, object).await))
+        .buffered(IN_FLIGHT_MAX);
+
+    let mut xml = XmlWriter::new("DeleteResult");
+    while let Some((object, result)) = results.next().await {
+        match result {
+            // Every further batch would run into the same timeout.
+            Err(error) if error == S3Error::from(Error::Unavailable) => return Err(error),
+            Err(error) => write_error(&mut xml, object, &error),
+            Ok(_) if request.is_quiet => {}
+            Ok(deleted) => write_deleted(&mut xml, object, &deleted),
+        }
+    }
+    Ok(Response::xml(xml))
 }

@@ -1,17 +1,18 @@
-//! What headers say about an object, in both directions.
+//! An object's metadata and conditions in the headers of requests and responses.
 
 use crate::access::check_acl;
-use crate::answer::Answer;
-use crate::call::Call;
-use crate::failure::{Code, Result};
-use crate::lock::{self, hold_name, parse_mode};
+use crate::context::RequestContext;
+use crate::error::{ErrorCode, Result};
+use crate::lock::{self, parse_hold, parse_mode};
 use crate::request::{Request, encode};
+use crate::response::Response;
+use crate::tags;
 use crate::time::{self, parse_http, parse_iso};
-use s3_protocol::{Begun, Condition, Details, Etag, Expiry, Match, Stored, VersionId, Versioning, make};
+use s3_protocol::{Begun, Condition, Details, Etag, Expiry, Match, Stored, VersionId, Versioning};
 use std::fmt;
 
-/// Kept with an object besides `x-amz-meta-*`. A download can override each.
-pub(crate) const KEPT: [&str; 6] = [
+/// The headers that are stored with an object, besides `x-amz-meta-*`. A download can override each.
+pub(crate) const STORED_HEADERS: [&str; 6] = [
     "content-type",
     "content-encoding",
     "content-language",
@@ -19,119 +20,156 @@ pub(crate) const KEPT: [&str; 6] = [
     "cache-control",
     "expires",
 ];
-/// Of the names and values of `x-amz-meta-*`.
+/// The limit on the names and values of all `x-amz-meta-*` together.
 const METADATA_BYTES_MAX: usize = 2 << 10;
-/// Of all that are kept.
+/// The limit on all stored headers together.
 const HEADERS_BYTES_MAX: usize = 8 << 10;
 
-/// An ETag in its quotes.
-pub(crate) struct Quoted(pub Etag);
+pub(crate) struct QuotedEtag(pub Etag);
 
-impl fmt::Display for Quoted {
+impl fmt::Display for QuotedEtag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.0)
     }
 }
 
-fn kept_headers(request: &Request) -> Result<Vec<(String, Vec<u8>)>> {
-    let (mut kept, mut metadata_bytes, mut bytes) = (Vec::new(), 0, 0);
+/// `aws-chunked` is the framing of the request, and not an encoding of the object.
+fn strip_aws_chunked(content_encoding: &[u8]) -> Vec<u8> {
+    let codings = content_encoding.split(|byte| *byte == b',');
+    let codings: Vec<_> = codings.filter(|coding| coding.trim_ascii() != b"aws-chunked").collect();
+    codings.join(&b',').trim_ascii().to_vec()
+}
+
+fn headers_to_store(request: &Request) -> Result<Vec<(String, Vec<u8>)>> {
+    let mut headers = Vec::new();
+    let mut metadata_bytes = 0;
+    let mut total_bytes = 0;
+
     for name in request.headers.keys().map(|name| name.as_str()) {
-        let own = name.strip_prefix("x-amz-meta-");
-        if own.is_none() && !KEPT.contains(&name) {
+        let metadata_name = name.strip_prefix("x-amz-meta-");
+        if metadata_name.is_none() && !STORED_HEADERS.contains(&name) {
             continue;
         }
+
         let values: Vec<_> = request.headers.get_all(name).iter().map(|value| value.as_bytes()).collect();
         let mut value = values.join(&b',');
         if name == "content-encoding" {
-            let codings: Vec<_> =
-                value.split(|byte| *byte == b',').filter(|it| it.trim_ascii() != b"aws-chunked").collect();
-            value = codings.join(&b',').trim_ascii().to_vec();
+            value = strip_aws_chunked(&value);
             if value.is_empty() {
                 continue;
             }
         }
-        metadata_bytes += own.map_or(0, |own| own.len() + value.len());
-        bytes += name.len() + value.len();
-        kept.push((name.to_owned(), value));
+
+        if let Some(metadata_name) = metadata_name {
+            metadata_bytes += metadata_name.len() + value.len();
+        }
+        total_bytes += name.len() + value.len();
+        headers.push((name.to_owned(), value));
     }
-    let fits = metadata_bytes <= METADATA_BYTES_MAX && bytes <= HEADERS_BYTES_MAX;
-    Code::MetadataTooLarge.unless(fits, "an object has at most 2 KiB of metadata, and 8 KiB of headers")?;
-    Ok(kept)
+
+    if metadata_bytes > METADATA_BYTES_MAX || total_bytes > HEADERS_BYTES_MAX {
+        return Err(ErrorCode::MetadataTooLarge
+            .error("an object has at most 2 KiB of metadata, and 8 KiB of headers"));
+    }
+    Ok(headers)
 }
 
-/// Of a new object.
-pub(crate) fn of_headers(call: &Call) -> Result<Details> {
-    let request = &call.request;
-    let mode = request.read("x-amz-object-lock-mode", parse_mode)?;
-    let until_ms = request.read("x-amz-object-lock-retain-until-date", parse_iso)?;
-    let hold = |text: &str| [true, false].into_iter().find(|is_on| hold_name(*is_on) == text);
-    Ok(make!(Details {
-        headers: kept_headers(request)?,
-        tags: request.header("x-amz-tagging").map_or(Ok(Vec::new()), crate::tags::of_header)?,
-        retention: lock::retention(call, mode, until_ms)?,
-        legal_hold: request.read("x-amz-object-lock-legal-hold", hold)?,
-    }))
+/// Reads the metadata, tags and locks of a new object.
+pub(crate) fn from_headers(ctx: &RequestContext) -> Result<Details> {
+    let request = &ctx.request;
+    let mode = request.parse_header("x-amz-object-lock-mode", parse_mode)?;
+    let until_ms = request.parse_header("x-amz-object-lock-retain-until-date", parse_iso)?;
+
+    let headers = headers_to_store(request)?;
+    let tags = match request.header("x-amz-tagging") {
+        Some(text) => tags::from_header(text)?,
+        None => Vec::new(),
+    };
+    let retention = lock::validate_retention(ctx, mode, until_ms)?;
+    let legal_hold = request.parse_header("x-amz-object-lock-legal-hold", parse_hold)?;
+
+    Ok(Details { headers, tags, retention, legal_hold })
 }
 
-/// Gives them back if the sender may make an object with them.
-pub(crate) fn allowed(call: &mut Call, details: Details) -> Result<Details> {
-    call.asked = details;
-    let (has_retention, has_hold) = (call.asked.retention.is_some(), call.asked.legal_hold.is_some());
-    let needed = [
-        ("PutObject", true),
-        ("PutObjectTagging", !call.asked.tags.is_empty()),
-        ("PutObjectRetention", has_retention),
-        ("PutObjectLegalHold", has_hold),
-    ];
-    needed.iter().filter(|(_, is_needed)| *is_needed).try_for_each(|(action, _)| call.allow(action))?;
-    check_acl(call)?;
+/// Checks that the sender may create an object with these details, and returns them.
+pub(crate) fn authorize(ctx: &mut RequestContext, details: Details) -> Result<Details> {
+    let has_tags = !details.tags.is_empty();
+    let has_retention = details.retention.is_some();
+    let has_hold = details.legal_hold.is_some();
+
+    // The policy's conditions find the details in the context.
+    ctx.requested = details;
+    ctx.authorize("PutObject")?;
+    if has_tags {
+        ctx.authorize("PutObjectTagging")?;
+    }
+    if has_retention {
+        ctx.authorize("PutObjectRetention")?;
+    }
+    if has_hold {
+        ctx.authorize("PutObjectLegalHold")?;
+    }
+
+    check_acl(ctx)?;
     if has_retention || has_hold {
-        lock::check_lockable(call)?;
+        lock::check_lockable(ctx)?;
     }
-    Ok(std::mem::take(&mut call.asked))
+    Ok(std::mem::take(&mut ctx.requested))
+}
+
+/// Removes the quotes, and the mark of a weak ETag, which proxies add when they compress.
+fn bare_etag(etag: &str) -> &str {
+    etag.trim().trim_start_matches("W/").trim_matches('"')
 }
 
 pub(crate) fn parse_match(text: &str) -> Match {
-    // Proxies that compress make an ETag weak.
-    let bare = |tag: &str| tag.trim().trim_start_matches("W/").trim_matches('"').to_owned();
-    if bare(text) == "*" { Match::Any } else { Match::OneOf(text.split(',').map(bare).collect()) }
+    if bare_etag(text) == "*" {
+        return Match::Any;
+    }
+    Match::OneOf(text.split(',').map(|etag| bare_etag(etag).to_owned()).collect())
 }
 
-pub(crate) fn parse_second(text: &str) -> Option<u64> {
+/// Parses a time in either format into seconds since 1970.
+pub(crate) fn parse_time_s(text: &str) -> Option<u64> {
     parse_http(text).or_else(|| parse_iso(text)).map(|ms| ms / 1000)
 }
 
-/// Of a change.
-pub(crate) fn condition(request: &Request) -> Result<Condition> {
-    Ok(make!(Condition {
+/// Reads the condition of a write or a deletion.
+pub(crate) fn write_condition(request: &Request) -> Result<Condition> {
+    Ok(Condition {
         matches: request.header("if-match").map(parse_match),
         matches_not: request.header("if-none-match").map(parse_match),
-        size: request.read("x-amz-if-match-size", |text| text.parse().ok())?,
-        modified_s: request.read("x-amz-if-match-last-modified-time", parse_second)?,
-    }))
+        size: request.numeric_header("x-amz-if-match-size")?,
+        modified_s: request.parse_header("x-amz-if-match-last-modified-time", parse_time_s)?,
+    })
 }
 
-impl Answer {
-    /// Of a version that was read. A bucket that never had versions names none.
+impl Response {
+    /// Names the version that was read, unless the bucket has never had versioning.
     pub fn version(self, header: &'static str, begun: &Begun, version: VersionId) -> Self {
         let has_versions = begun.bucket.as_ref().is_some_and(|bucket| bucket.versioning != Versioning::Off);
-        self.maybe(header, has_versions.then_some(version))
+        if has_versions { self.header(header, version) } else { self }
     }
 
     pub fn expiry(self, expiry: Option<&Expiry>) -> Self {
-        let text = |it: &Expiry| {
-            format!("expiry-date=\"{}\", rule-id=\"{}\"", time::http(it.at_ms), encode(&it.rule))
-        };
-        self.maybe("x-amz-expiration", expiry.map(text))
+        let Some(expiry) = expiry else { return self };
+
+        let date = time::http(expiry.at_ms);
+        let rule = encode(&expiry.rule);
+        self.header("x-amz-expiration", format_args!("expiry-date=\"{date}\", rule-id=\"{rule}\""))
     }
 
     pub fn abort_time(self, expiry: Option<&Expiry>) -> Self {
-        self.maybe("x-amz-abort-date", expiry.map(|it| time::http(it.at_ms)))
-            .maybe("x-amz-abort-rule-id", expiry.map(|it| &it.rule))
+        let Some(expiry) = expiry else { return self };
+
+        self.header("x-amz-abort-date", time::http(expiry.at_ms)).header("x-amz-abort-rule-id", &expiry.rule)
     }
 
-    pub fn stored(self, stored: &Stored) -> Self {
-        self.maybe("x-amz-version-id", Some(stored.version).filter(|it| *it != VersionId::NULL))
-            .expiry(stored.expiry.as_ref())
+    /// Describes the version that was written.
+    pub fn stored(mut self, stored: &Stored) -> Self {
+        if stored.version != VersionId::NULL {
+            self = self.header("x-amz-version-id", stored.version);
+        }
+        self.expiry(stored.expiry.as_ref())
     }
 }

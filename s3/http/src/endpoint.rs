@@ -1,75 +1,87 @@
-//! The way of every request: route, signature, rights, operation.
+//! The steps of every request: routing, authentication, authorization and the operation itself.
 
-use crate::answer::{Answer, Body};
-use crate::bounds::{Held, Memo};
-use crate::call::{Call, PUBLIC_BLOCK, Signer};
-use crate::failure::{Code, Result};
-use crate::payload::Inflow;
+use crate::bounds::{MemoCache, MemoryReservation};
+use crate::context::{RequestContext, Signer};
+use crate::error::{ErrorCode, Result, S3Error};
+use crate::metrics::Counts;
+use crate::payload::RequestBody;
+use crate::permissions::PUBLIC_ACCESS_BLOCK;
 use crate::policy::Policy;
 use crate::request::Request;
+use crate::response::{Body, Response};
 use crate::route::{Operation, check_headers, route};
-use crate::signature::Claim;
-use crate::{Counts, access, bucket, copy, cors, delete, form, list, lock, multipart, read, tags, write};
+use crate::signature::Authorization;
+use crate::{access, bucket, copy, cors, delete, form, lifecycle, list, lock, multipart, read, tags, write};
+use hyper::Method;
 use hyper::body::Incoming;
-use hyper::{Method, Response};
 use ring::rand::{SystemRandom, generate};
 use s3_gateway::Store;
-use s3_protocol::{Begin, Begun, Error, Op, POLICY, make};
+use s3_protocol::{Begin, Begun, Error, Op, POLICY};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use support_http::Tls;
-use support_http::{Link, RejectReason, Site};
+use support_http::{Link, RejectReason, Site, Tls};
 use tokio::time::{Instant, timeout};
 
 /// No bucket can have this name.
 const HEALTH_PATH: &str = "/_health";
-/// A gateway is healthy if its leader has answered this lately, or does so within this time.
+/// A gateway is healthy if its leader has replied this recently, or replies within this time.
 const HEALTH_TIME: Duration = Duration::from_secs(8);
 
-/// What one thread needs to answer for one store.
+/// Serves the S3 requests for one store on one thread.
 pub struct Endpoint {
     pub(crate) store: Store,
     pub(crate) tls: Option<Tls>,
-    pub(crate) counts: Arc<Counts>,
-    pub(crate) signing_keys: Memo<ring::hmac::Key>,
-    pub(crate) policies: Memo<Result<Policy>>,
-    pub(crate) cors: Memo<Result<Vec<cors::Rule>>>,
+    pub(crate) counters: Arc<Counts>,
+    pub(crate) signing_keys: MemoCache<ring::hmac::Key>,
+    pub(crate) policies: MemoCache<Result<Policy>>,
+    pub(crate) cors: MemoCache<Result<Vec<cors::CorsRule>>>,
     domains: Vec<String>,
-    last_request: Cell<u64>,
-    heard_at: Cell<Option<Instant>>,
+    last_request_id: Cell<u64>,
+    last_leader_reply: Cell<Option<Instant>>,
 }
 
 impl Endpoint {
-    /// A host `BUCKET.DOMAIN` means that bucket.
-    pub fn new(store: Store, domains: Vec<String>, tls: Option<Tls>, counts: Arc<Counts>) -> Self {
-        let first = generate(&SystemRandom::new()).map_or(0, |random| u64::from_le_bytes(random.expose()));
-        let (signing_keys, policies, cors, heard_at) = Default::default();
+    /// For each of the domains, a request to the host `BUCKET.DOMAIN` addresses that bucket.
+    pub fn new(store: Store, domains: Vec<String>, tls: Option<Tls>, counters: Arc<Counts>) -> Self {
+        let first_request_id = match generate(&SystemRandom::new()) {
+            Ok(random) => u64::from_le_bytes(random.expose()),
+            // The ids only serve to find requests in the log, so any start will do.
+            Err(_) => 0,
+        };
+
         Self {
             store,
             tls,
-            counts,
-            signing_keys,
-            policies,
-            cors,
+            counters,
+            signing_keys: MemoCache::default(),
+            policies: MemoCache::default(),
+            cors: MemoCache::default(),
             domains,
-            last_request: first.into(),
-            heard_at,
+            last_request_id: Cell::new(first_request_id),
+            last_leader_reply: Cell::new(None),
         }
     }
 
     pub(crate) async fn begin(&self, begin: Begin) -> Result<Begun, Error> {
         let begun = self.store.call(Op::Begin(begin)).await?;
-        self.heard_at.set(Some(Instant::now()));
+        self.last_leader_reply.set(Some(Instant::now()));
         Ok(begun)
     }
 
-    async fn health(&self) -> Result<Answer> {
-        if self.heard_at.get().is_none_or(|at| at.elapsed() > HEALTH_TIME) {
-            timeout(HEALTH_TIME, self.begin(Begin::default())).await.unwrap_or(Err(Error::Unavailable))?;
+    async fn health(&self) -> Result<Response> {
+        if self.last_leader_reply.get().is_none_or(|time| time.elapsed() > HEALTH_TIME) {
+            let probe = self.begin(Begin::default());
+            timeout(HEALTH_TIME, probe).await.map_err(|_| Error::Unavailable)??;
         }
-        Ok(Answer::text("text/plain", "ok\n".into()))
+        Ok(Response::text("text/plain", "ok\n".into()))
+    }
+
+    fn next_request_id(&self) -> String {
+        let id = self.last_request_id.get().wrapping_add(1);
+        self.last_request_id.set(id);
+        format!("{id:016X}")
     }
 }
 
@@ -80,174 +92,220 @@ impl Site for Endpoint {
         self.tls.as_ref()
     }
 
-    async fn respond(self: Rc<Self>, request: hyper::Request<Incoming>, link: Rc<Link>) -> Response<Body> {
-        self.last_request.set(self.last_request.get().wrapping_add(1));
-        let id = format!("{:016X}", self.last_request.get());
+    async fn respond(
+        self: Rc<Self>,
+        request: hyper::Request<Incoming>,
+        link: Rc<Link>,
+    ) -> hyper::Response<Body> {
+        let id = self.next_request_id();
         let (head, body) = request.into_parts();
-        let mut call =
-            Call::new(self, link, id, Request::new(head.method, head.uri, head.headers), Inflow::new(body));
-        let (mut name, mut held) = ("Unknown", Held::default());
-        let outcome =
-            handle(&mut call, &mut name).await.and_then(|answer| match held.cover(answer.text.len()) {
-                // A change has been made, and must not be reported as refused.
-                Err(error) if call.request.method.is_safe() => Err(error.into()),
-                _ => Ok(answer),
-            });
-        let answer = outcome.unwrap_or_else(|failure| {
-            let (path, code, why) = (call.request.uri.path(), failure.code, &failure.message);
-            if code == Code::InternalError {
-                tracing::warn!(request = call.id, operation = name, ?path, ?why, "an S3 request has failed");
-            } else {
-                tracing::debug!(
-                    request = call.id,
-                    operation = name,
-                    ?path,
-                    ?code,
-                    ?why,
-                    "an S3 request is refused"
-                );
-            }
-            failure.field("Resource", path).answer(&call.id)
-        });
-        let mut answer =
-            cors::decorate(&call, answer).with("x-amz-request-id", &call.id).fixed("server", "Drystone");
-        if !call.inflow.has_ended() {
-            call.link.has_unread.set(true);
-            answer = answer.fixed("connection", "close");
+        let request = Request::new(head.method, head.uri, head.headers);
+        let mut ctx = RequestContext::new(self, link, id, request, RequestBody::new(body));
+
+        let mut operation_name = "Unknown";
+        let mut reservation = MemoryReservation::default();
+        let response = match handle(&mut ctx, &mut operation_name).await {
+            Ok(response) => match reservation.grow_to(response.text.len()) {
+                // Only a read fails for lack of memory. A change has been made, and must not be reported as refused.
+                Err(error) if ctx.request.method.is_safe() => {
+                    report_error(&ctx, operation_name, error.into())
+                }
+                _ => response,
+            },
+            Err(error) => report_error(&ctx, operation_name, error),
+        };
+
+        let mut response = cors::add_headers(&ctx, response)
+            .header("x-amz-request-id", &ctx.id)
+            .static_header("server", "Drystone");
+        if !ctx.body.has_ended() {
+            ctx.link.has_unread.set(true);
+            response = response.static_header("connection", "close");
         }
-        call.endpoint.counts.answered(name, answer.status);
-        answer.into_response(held)
+
+        ctx.endpoint.counters.record_request(operation_name, response.status.as_u16());
+        response.into_http(reservation)
     }
 }
 
-async fn handle(call: &mut Call, name: &mut &'static str) -> Result<Answer> {
-    call.request.locate(&call.endpoint.domains)?;
-    let request = &call.request;
-    if request.uri.path() == HEALTH_PATH && !request.is_host_style && request.method.is_safe() {
-        *name = "Health";
-        return Box::pin(call.endpoint.health()).await;
+/// Logs an error, and turns it into a response.
+fn report_error(ctx: &RequestContext, operation: &str, error: S3Error) -> Response {
+    let path = ctx.request.uri.path();
+    let code = error.code;
+    let why = &error.message;
+    if code == ErrorCode::InternalError {
+        tracing::warn!(request = ctx.id, operation, ?path, ?why, "an S3 request has failed");
+    } else {
+        tracing::debug!(request = ctx.id, operation, ?path, ?code, ?why, "an S3 request is refused");
     }
-    match call.link.refusal {
-        Some(RejectReason::Surplus) => return Err(Error::SlowDown.into()),
+
+    error.field("Resource", path).into_response(&ctx.id)
+}
+
+/// Sets `operation_name` as soon as it is known, so that errors are counted under it too.
+async fn handle(ctx: &mut RequestContext, operation_name: &mut &'static str) -> Result<Response> {
+    ctx.request.parse_target(&ctx.endpoint.domains)?;
+    let request = &ctx.request;
+
+    if request.uri.path() == HEALTH_PATH && !request.is_host_style && request.method.is_safe() {
+        *operation_name = "Health";
+        return Box::pin(ctx.endpoint.health()).await;
+    }
+
+    match ctx.link.reject_reason {
+        Some(RejectReason::TooManyConnections) => return Err(Error::SlowDown.into()),
         Some(RejectReason::NotTls) => {
-            return Err(Code::InvalidRequest.says("this port speaks TLS: use https://"));
+            return Err(ErrorCode::InvalidRequest.error("this port speaks TLS: use https://"));
         }
         None => {}
     }
+
     if request.method == Method::OPTIONS {
-        *name = "Preflight";
-        return Box::pin(cors::preflight(call)).await;
+        *operation_name = "Preflight";
+        return Box::pin(cors::preflight(ctx)).await;
     }
-    let (operation, resource) = route(request)?;
-    *name = operation.name();
-    authenticate(call, operation, resource).await?;
-    call.request.restore_headers()?;
-    check_headers(&call.request, operation)?;
-    call.admit(operation)?;
+
+    let operation = route(request)?;
+    *operation_name = operation.name();
+
+    authenticate(ctx, operation).await?;
+    ctx.request.restore_headers()?;
+    check_headers(&ctx.request, operation)?;
+    ctx.preauthorize(operation)?;
+
     match operation {
-        Operation::GetObject | Operation::HeadObject => read::get(call).await,
-        Operation::PutObject => write::put(call).await,
-        // Apart, so that the frequent ones need not move the state of the rare ones about.
-        _ => Box::pin(perform(call, operation, resource)).await,
+        Operation::GetObject | Operation::HeadObject => read::get(ctx).await,
+        Operation::PutObject => write::put(ctx).await,
+        // The rare operations are boxed, so that the frequent ones need not move their large futures around.
+        _ => Box::pin(dispatch(ctx, operation)).await,
     }
 }
 
-/// Asks the leader for all that the request is judged by, and finds out who has signed it.
-async fn authenticate(call: &mut Call, operation: Operation, resource: &str) -> Result<()> {
-    let request = &call.request;
-    let claim = Claim::of(request)?;
-    // Taken for none, it would name the current version.
-    Code::InvalidArgument.unless(request.parameter("versionId") != Some(""), "the versionId is empty")?;
-    call.version = request.parsed("versionId")?;
-    let is_new =
-        matches!(operation, Operation::PutObject | Operation::CopyObject) || resource.starts_with("upload");
-    Code::InvalidArgument.unless(call.version.is_none() || !is_new, "this operation takes no versionId")?;
-    let mut documents = vec![POLICY.to_owned(), PUBLIC_BLOCK.to_owned()];
-    documents.extend(request.headers.contains_key("origin").then(|| cors::DOCUMENT.to_owned()));
-    if request.key.is_empty() && !resource.is_empty() && !documents.iter().any(|name| name == resource) {
-        documents.push(resource.to_owned());
+/// Fetches all that the request depends on from the leader, and verifies the request's signature.
+async fn authenticate(ctx: &mut RequestContext, operation: Operation) -> Result<()> {
+    let request = &ctx.request;
+    let authorization = Authorization::parse(request)?;
+
+    // If an empty id counted as absent, it would name the current version.
+    if request.parameter("versionId") == Some("") {
+        return Err(ErrorCode::InvalidArgument.error("the versionId is empty"));
     }
-    if operation == Operation::GetBucketLifecycleConfiguration {
-        documents.push(crate::lifecycle::MINIMUM_SIZE.to_owned());
+    ctx.version = request.parse_parameter("versionId")?;
+    let is_upload = matches!(operation, Operation::PutObject | Operation::CopyObject)
+        || operation.subresource().starts_with("upload");
+    if is_upload && ctx.version.is_some() {
+        return Err(ErrorCode::InvalidArgument.error("this operation takes no versionId"));
     }
-    let named = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
-    let begin = make!(Begin {
-        access_key: claim.as_ref().map(|claim| claim.access_key.to_owned()),
-        bucket: named(&request.bucket),
-        documents,
-        key: named(&request.key).filter(|_| operation != Operation::DeleteObject),
-        version: call.version,
-        upload: request.parameter("uploadId").and_then(|id| id.parse().ok()),
-    });
-    call.begun = call.endpoint.begin(begin).await?;
-    if let Some(claim) = claim {
-        let key = call.begun.access_key.as_ref().ok_or(Error::NoSuchAccessKey)?;
-        call.chain = claim.verify(request, &key.secret, call.begun.now_ms, &call.endpoint.signing_keys)?;
-        let kind = if claim.until_ms.is_some() { "REST-QUERY-STRING" } else { "REST-HEADER" };
-        call.signer = call.begun.access_key.take().map(|key| Signer { key, kind, is_v4: claim.v4.is_some() });
-    }
+
+    let begin = Begin {
+        access_key: authorization.as_ref().map(|authorization| authorization.access_key.to_owned()),
+        bucket: non_empty(&request.bucket),
+        documents: needed_documents(request, operation),
+        key: if operation == Operation::DeleteObject { None } else { non_empty(&request.key) },
+        version: ctx.version,
+        upload: multipart::upload_id(request),
+    };
+    ctx.begun = ctx.endpoint.begin(begin).await?;
+
+    let Some(authorization) = authorization else { return Ok(()) };
+    let key = ctx.begun.access_key.take().ok_or(Error::NoSuchAccessKey)?;
+    ctx.chain = authorization.verify(request, &key.secret, ctx.begun.now_ms, &ctx.endpoint.signing_keys)?;
+
+    let auth_type = if authorization.is_presigned() { "REST-QUERY-STRING" } else { "REST-HEADER" };
+    ctx.signer = Some(Signer { key, auth_type, is_v4: authorization.is_v4() });
     Ok(())
 }
 
-async fn perform(call: &mut Call, operation: Operation, resource: &str) -> Result<Answer> {
-    use Operation::*;
+fn non_empty(name: &str) -> Option<String> {
+    if name.is_empty() { None } else { Some(name.to_owned()) }
+}
+
+/// The names of the bucket's documents that the request is checked against, or returns.
+fn needed_documents(request: &Request, operation: Operation) -> Vec<String> {
+    let mut documents = vec![POLICY.to_owned(), PUBLIC_ACCESS_BLOCK.to_owned()];
+    if request.headers.contains_key("origin") {
+        documents.push(cors::DOCUMENT.to_owned());
+    }
+
+    let subresource = operation.subresource();
+    let is_bucket_subresource = request.key.is_empty() && !subresource.is_empty();
+    if is_bucket_subresource && !documents.iter().any(|name| name == subresource) {
+        documents.push(subresource.to_owned());
+    }
+    if operation == Operation::GetBucketLifecycleConfiguration {
+        documents.push(lifecycle::MINIMUM_SIZE.to_owned());
+    }
+    documents
+}
+
+async fn dispatch(ctx: &mut RequestContext, operation: Operation) -> Result<Response> {
+    let subresource = operation.subresource();
+
     match operation {
-        GetObject | HeadObject => read::get(call).await,
-        GetObjectAttributes => read::attributes(call).await,
-        PutObject => write::put(call).await,
-        PostObject => form::post(call).await,
-        CopyObject => copy::object(call).await,
-        DeleteObject => delete::one(call).await,
-        DeleteObjects => delete::many(call).await,
+        Operation::GetObject | Operation::HeadObject => read::get(ctx).await,
+        Operation::GetObjectAttributes => read::attributes(ctx).await,
+        Operation::PutObject => write::put(ctx).await,
+        Operation::PostObject => form::post(ctx).await,
+        Operation::CopyObject => copy::object(ctx).await,
+        Operation::DeleteObject => delete::one(ctx).await,
+        Operation::DeleteObjects => delete::many(ctx).await,
 
-        CreateMultipartUpload => multipart::create(call).await,
-        UploadPart => write::part(call).await,
-        UploadPartCopy => copy::part(call).await,
-        CompleteMultipartUpload => multipart::complete(call).await,
-        AbortMultipartUpload => multipart::abort(call).await,
-        ListParts => multipart::list_parts(call).await,
+        Operation::CreateMultipartUpload => multipart::create(ctx).await,
+        Operation::UploadPart => write::part(ctx).await,
+        Operation::UploadPartCopy => copy::part(ctx).await,
+        Operation::CompleteMultipartUpload => multipart::complete(ctx).await,
+        Operation::AbortMultipartUpload => multipart::abort(ctx).await,
+        Operation::ListParts => multipart::list_parts(ctx).await,
 
-        ListObjects => list::objects(call).await,
-        ListObjectsV2 => list::objects_v2(call).await,
-        ListObjectVersions => list::versions(call).await,
-        ListMultipartUploads => list::uploads(call).await,
-        ListBuckets => list::buckets(call).await,
+        Operation::ListObjects => list::objects(ctx).await,
+        Operation::ListObjectsV2 => list::objects_v2(ctx).await,
+        Operation::ListObjectVersions => list::versions(ctx).await,
+        Operation::ListMultipartUploads => list::uploads(ctx).await,
+        Operation::ListBuckets => list::buckets(ctx).await,
 
-        GetObjectTagging => tags::get(call),
-        PutObjectTagging => tags::put(call).await,
-        DeleteObjectTagging => tags::delete(call).await,
-        GetObjectRetention => lock::get_retention(call),
-        PutObjectRetention => lock::put_retention(call).await,
-        GetObjectLegalHold => lock::get_hold(call),
-        PutObjectLegalHold => lock::put_hold(call).await,
-        GetObjectLockConfiguration => lock::get_configuration(call),
-        PutObjectLockConfiguration => lock::put_configuration(call).await,
+        Operation::GetObjectTagging => tags::get(ctx),
+        Operation::PutObjectTagging => tags::put(ctx).await,
+        Operation::DeleteObjectTagging => tags::delete(ctx).await,
+        Operation::GetObjectRetention => lock::get_retention(ctx),
+        Operation::PutObjectRetention => lock::put_retention(ctx).await,
+        Operation::GetObjectLegalHold => lock::get_hold(ctx),
+        Operation::PutObjectLegalHold => lock::put_hold(ctx).await,
+        Operation::GetObjectLockConfiguration => lock::get_configuration(ctx),
+        Operation::PutObjectLockConfiguration => lock::put_configuration(ctx).await,
 
-        GetObjectAcl | GetBucketAcl => access::get_acl(call),
-        PutObjectAcl | PutBucketAcl => access::put_acl(call).await,
-        GetBucketOwnershipControls => Ok(access::get_ownership()),
-        PutBucketOwnershipControls => access::put_ownership(call).await,
-        PutBucketPolicy => access::put_policy(call).await,
-        GetBucketPolicyStatus => Ok(access::policy_status(call)),
-        PutPublicAccessBlock => access::put_public_block(call).await,
+        Operation::GetObjectAcl | Operation::GetBucketAcl => access::get_acl(ctx),
+        Operation::PutObjectAcl | Operation::PutBucketAcl => access::put_acl(ctx).await,
+        Operation::GetBucketOwnershipControls => Ok(access::get_ownership()),
+        Operation::PutBucketOwnershipControls => access::put_ownership(ctx).await,
+        Operation::PutBucketPolicy => access::put_policy(ctx).await,
+        Operation::GetBucketPolicyStatus => Ok(access::policy_status(ctx)),
+        Operation::PutPublicAccessBlock => access::put_public_block(ctx).await,
 
-        CreateBucket => bucket::create(call).await,
-        DeleteBucket => bucket::delete(call).await,
-        HeadBucket => Ok(bucket::head()),
-        GetBucketLocation => Ok(bucket::location()),
-        GetBucketVersioning => bucket::get_versioning(call),
-        PutBucketVersioning => bucket::put_versioning(call).await,
-        PutBucketTagging => tags::put_of_bucket(call).await,
-        PutBucketCors => cors::put(call).await,
-        PutBucketLifecycleConfiguration => crate::lifecycle::put(call).await,
-        DeleteBucketLifecycle => crate::lifecycle::delete(call).await,
-        GetBucketPolicy => bucket::document(call, resource, Code::NoSuchBucketPolicy),
-        GetPublicAccessBlock => bucket::document(call, resource, Code::NoSuchPublicAccessBlockConfiguration),
-        GetBucketTagging => bucket::document(call, resource, Code::NoSuchTagSet),
-        GetBucketCors => bucket::document(call, resource, Code::NoSuchCORSConfiguration),
-        GetBucketLifecycleConfiguration => crate::lifecycle::get(call),
-        DeleteBucketPolicy | DeletePublicAccessBlock | DeleteBucketTagging | DeleteBucketCors => {
-            Ok(bucket::set_document(call, resource, None).await?.status(204))
+        Operation::CreateBucket => bucket::create(ctx).await,
+        Operation::DeleteBucket => bucket::delete(ctx).await,
+        Operation::HeadBucket => Ok(bucket::head()),
+        Operation::GetBucketLocation => Ok(bucket::location()),
+        Operation::GetBucketVersioning => bucket::get_versioning(ctx),
+        Operation::PutBucketVersioning => bucket::put_versioning(ctx).await,
+        Operation::PutBucketTagging => tags::put_on_bucket(ctx).await,
+        Operation::PutBucketCors => cors::put(ctx).await,
+        Operation::PutBucketLifecycleConfiguration => lifecycle::put(ctx).await,
+        Operation::DeleteBucketLifecycle => lifecycle::delete(ctx).await,
+        Operation::GetBucketPolicy => bucket::get_document(ctx, subresource, ErrorCode::NoSuchBucketPolicy),
+        Operation::GetPublicAccessBlock => {
+            bucket::get_document(ctx, subresource, ErrorCode::NoSuchPublicAccessBlockConfiguration)
+        }
+        Operation::GetBucketTagging => bucket::get_document(ctx, subresource, ErrorCode::NoSuchTagSet),
+        Operation::GetBucketCors => {
+            bucket::get_document(ctx, subresource, ErrorCode::NoSuchCORSConfiguration)
+        }
+        Operation::GetBucketLifecycleConfiguration => lifecycle::get(ctx),
+        Operation::DeleteBucketPolicy
+        | Operation::DeletePublicAccessBlock
+        | Operation::DeleteBucketTagging
+        | Operation::DeleteBucketCors => {
+            bucket::set_document(ctx, subresource, None).await?;
+            Ok(Response::no_content())
         }
     }
 }

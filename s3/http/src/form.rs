@@ -1,223 +1,251 @@
-//! Uploads from a browser's form, under a signed policy.
+//! `PostObject`: uploads from a browser's form, under a signed policy.
 
-use crate::answer::Answer;
-use crate::call::{Call, Signer};
-use crate::checksum::Digests;
-use crate::details::{self, KEPT};
-use crate::failure::{Code, Failure, Result};
-use crate::form_data::{FIELDS_BYTES_MAX, Fields, Form, malformed};
-use crate::multipart::{about, location};
+use crate::checksum::{Digests, VerifiedDigests};
+use crate::context::{RequestContext, Signer};
+use crate::details::{self, STORED_HEADERS};
+use crate::error::{ErrorCode, Result, S3Error};
+use crate::form_data::{FIELDS_BYTES_MAX, Fields, FormDecoder, FormHead, malformed};
+use crate::form_policy::{self, ANY_SIZE};
+use crate::multipart::{object_url, write_bucket_and_key};
 use crate::request::{check_key, encode, header};
+use crate::response::Response;
 use crate::route::{Operation, check_headers};
-use crate::signature::{ALGORITHM, is_same, mismatch, sign_v2, sign_v4, signing_key, split_credential};
-use crate::time::parse_iso;
-use crate::{tags, write, xml::Node};
+use crate::signature::{ALGORITHM, Credential, constant_time_eq, mismatch, sign_v2, sign_v4, signing_key};
+use crate::xml::{Element, XmlWriter};
+use crate::{tags, write};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use s3_protocol::{Begin, Condition, Error, Op, make};
-use serde_json::Value;
-use std::collections::BTreeSet;
+use hyper::StatusCode;
+use s3_gateway::Writer;
+use s3_protocol::{Begin, Condition, Error, Op, Stored};
 use std::ops::RangeInclusive;
 
-const SIGNING: [&str; 4] = ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature"];
+const SIGNATURE_FIELDS: [&str; 4] = ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature"];
+const UNKNOWN_LENGTH: u64 = u64::MAX;
 
-/// Checks the fields against the form's policy, and gives the sizes that it allows.
-pub fn check_policy(policy: &[u8], fields: &Fields, now_ms: u64) -> Result<RangeInclusive<u64>> {
-    let invalid = || {
-        Code::InvalidPolicyDocument
-            .says("the form's policy needs an expiration and conditions as S3 defines them")
-    };
-    let policy: Value = serde_json::from_slice(policy).map_err(|_| invalid())?;
-    let until_ms =
-        policy.get("expiration").and_then(Value::as_str).and_then(parse_iso).ok_or_else(invalid)?;
-    let (mut sizes, mut demands) = (0..=u64::MAX, Vec::new());
-    for condition in policy.get("conditions").and_then(Value::as_array).ok_or_else(invalid)? {
-        let size =
-            |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok()).ok_or_else(invalid);
-        match (condition.as_object().filter(|it| !it.is_empty()), condition.as_array().map(Vec::as_slice)) {
-            (Some(pairs), _) => {
-                demands.extend(pairs.iter().map(|(name, value)| ("eq", name.as_str(), value)))
-            }
-            (_, Some([how, least, most])) if how == "content-length-range" => {
-                sizes = size(least)?.max(*sizes.start())..=size(most)?.min(*sizes.end());
-            }
-            (_, Some([Value::String(how), Value::String(name), value])) => {
-                demands.push((how, name.strip_prefix('$').ok_or_else(invalid)?, value))
-            }
-            _ => return Err(invalid()),
-        }
-    }
-    Code::AccessDenied.unless(now_ms <= until_ms, "the form's policy has expired")?;
-    let refused =
-        |why: &str, name: &str| Code::AccessDenied.says(format!("the form's policy {why} the field {name}"));
-    let mut covered =
-        BTreeSet::from(["policy", "signature", "x-amz-signature", "awsaccesskeyid"].map(str::to_owned));
-    for (how, name, value) in demands {
-        let (name, wanted) =
-            (name.to_ascii_lowercase(), value.as_str().map_or_else(|| value.to_string(), str::to_owned));
-        let found = fields.get(&name).map_or("", String::as_str);
-        let holds = match &*how.to_ascii_lowercase() {
-            "eq" => found == wanted,
-            // A browser goes by the last of several types.
-            "starts-with" if name == "content-type" => {
-                found.split(',').all(|kind| kind.trim().starts_with(&wanted))
-            }
-            "starts-with" => found.starts_with(&wanted),
-            _ => return Err(invalid()),
-        };
-        if !holds {
-            return Err(refused("wants another value in", &name));
-        }
-        covered.insert(name);
-    }
-    let is_free = |name: &str| name.starts_with("x-ignore-") || name.starts_with("x-amz-checksum-");
-    fields
-        .keys()
-        .find(|name| !covered.contains(*name) && !is_free(name))
-        .map_or(Ok(sizes), |name| Err(refused("does not name", name)))
+/// The signature in a form's fields, before it is verified.
+struct FormSignature<'a> {
+    access_key: &'a str,
+    /// Only version 4 has a scope.
+    scope: Option<&'a str>,
+    /// The policy in base64, which is the text that is signed.
+    policy: &'a str,
+    signature: &'a str,
 }
 
-/// Finds out who has signed the form, if anybody has. Gives the sizes that are allowed.
-async fn authenticate(call: &mut Call, fields: &Fields) -> Result<RangeInclusive<u64>> {
-    let field = |name: &str| fields.get(name).map(String::as_str);
-    let incomplete =
-        || Code::InvalidArgument.says("a signed form needs a policy, an access key and a signature");
-    let (access_key, scope, signature) =
-        match (field("x-amz-credential"), field("awsaccesskeyid"), field("policy")) {
-            (None, None, None) => return Ok(0..=u64::MAX),
-            (Some(credential), ..) => {
-                let is_known = field("x-amz-algorithm") == Some(ALGORITHM);
-                let (access_key, scope) =
-                    split_credential(credential).filter(|_| is_known).ok_or_else(incomplete)?;
-                (access_key, Some(scope), field("x-amz-signature"))
-            }
-            (None, access_key, _) => (access_key.ok_or_else(incomplete)?, None, field("signature")),
+impl<'a> FormSignature<'a> {
+    /// Returns `None` if a field is missing or invalid.
+    fn parse(fields: &'a Fields) -> Option<Self> {
+        let policy = fields.get("policy")?;
+
+        let Some(credential) = fields.get("x-amz-credential") else {
+            let access_key = fields.get("awsaccesskeyid")?;
+            return Some(Self { access_key, scope: None, policy, signature: fields.get("signature")? });
         };
-    let (policy, signature) = field("policy").zip(signature).ok_or_else(incomplete)?;
-    let begun = call.endpoint.begin(make!(Begin { access_key: Some(access_key.to_owned()) })).await?;
+
+        if fields.get("x-amz-algorithm")? != ALGORITHM {
+            return None;
+        }
+        let Credential { access_key, scope } = Credential::parse(credential)?;
+        Some(Self { access_key, scope: Some(scope), policy, signature: fields.get("x-amz-signature")? })
+    }
+}
+
+/// Verifies the form's signature and policy, unless the form is anonymous. Returns the file sizes that are allowed.
+async fn authenticate(ctx: &mut RequestContext, fields: &Fields) -> Result<RangeInclusive<u64>> {
+    // Only the form's signature counts, and not one in the request's headers.
+    ctx.signer = None;
+
+    let is_signed =
+        ["x-amz-credential", "awsaccesskeyid", "policy"].iter().any(|name| fields.contains_key(*name));
+    if !is_signed {
+        return Ok(ANY_SIZE);
+    }
+    let Some(FormSignature { access_key, scope, policy, signature }) = FormSignature::parse(fields) else {
+        return Err(
+            ErrorCode::InvalidArgument.error("a signed form needs a policy, an access key and a signature")
+        );
+    };
+
+    let begin = Begin { access_key: Some(access_key.to_owned()), ..Begin::default() };
+    let begun = ctx.endpoint.begin(begin).await?;
     let key = begun.access_key.ok_or(Error::NoSuchAccessKey)?;
-    let ours = scope.map_or_else(
-        || sign_v2(&key.secret, policy),
-        |scope| sign_v4(&signing_key(&key.secret, scope), policy),
-    );
-    if !is_same(&ours, signature) {
+
+    let expected = match scope {
+        Some(scope) => sign_v4(&signing_key(&key.secret, scope), policy),
+        None => sign_v2(&key.secret, policy),
+    };
+    if !constant_time_eq(&expected, signature) {
         return Err(mismatch());
     }
-    let policy = BASE64_STANDARD.decode(policy.replace(['\r', '\n'], "")).unwrap_or_default();
-    let sizes = check_policy(&policy, fields, begun.now_ms)?;
-    call.signer = Some(Signer { key, kind: "POST", is_v4: scope.is_some() });
+
+    let policy =
+        BASE64_STANDARD.decode(policy.replace(['\r', '\n'], "")).map_err(|_| form_policy::invalid())?;
+    let sizes = form_policy::check(&policy, fields, begun.now_ms)?;
+
+    ctx.signer = Some(Signer { key, auth_type: "POST", is_v4: scope.is_some() });
     Ok(sizes)
 }
 
-/// Makes the request look like a PUT with these headers. Its own are not signed, and say nothing about the object.
-fn take_headers(call: &mut Call, fields: &Fields) -> Result<()> {
-    let is_of_object =
-        |name: &str| name.starts_with("x-amz-") || KEPT.contains(&name) || name == "content-md5";
-    let headers = &mut call.request.headers;
+/// Makes the request look like a PUT that has the form's fields as headers. The request's own headers are not signed, and
+/// say nothing about the object.
+fn replace_headers(ctx: &mut RequestContext, fields: &Fields) -> Result<()> {
+    let headers = &mut ctx.request.headers;
     if let Some(name) = headers.keys().find(|name| name.as_str().starts_with("x-amz-")) {
-        return Err(Failure::not_implemented(format_args!("the header {name} outside of the form")));
+        return Err(S3Error::not_implemented(format_args!("the header {name} outside of the form")));
     }
-    for name in KEPT.iter().chain(&["content-md5"]) {
-        headers.remove(*name);
+
+    for name in STORED_HEADERS {
+        headers.remove(name);
     }
+    headers.remove("content-md5");
+
     for (name, value) in fields {
         let name = if name == "acl" { "x-amz-acl" } else { name };
-        if is_of_object(name) && !SIGNING.contains(&name) {
+        let describes_object =
+            name.starts_with("x-amz-") || STORED_HEADERS.contains(&name) || name == "content-md5";
+        if describes_object && !SIGNATURE_FIELDS.contains(&name) {
             let (name, value) = header(name, value)?;
             headers.insert(name, value);
         }
     }
-    check_headers(&call.request, Operation::PostObject)
+    check_headers(&ctx.request, Operation::PostObject)
 }
 
-pub(crate) async fn post(call: &mut Call) -> Result<Answer> {
-    let mut form = Form::new(call.request.header("content-type").unwrap_or_default())?;
-    let length = call.request.read("content-length", |text| text.parse().ok())?.unwrap_or(u64::MAX);
-    let (mut fields, file) = loop {
-        if let Some(found) = form.fields(&call.inflow.next().await?.ok_or_else(malformed)?)? {
-            break found;
+/// Reads the body up to the file, and takes the request's key from it.
+async fn receive_fields(ctx: &mut RequestContext, form: &mut FormDecoder) -> Result<Fields> {
+    let FormHead { mut fields, file_name } = loop {
+        let input = ctx.body.next().await?.ok_or_else(malformed)?;
+        if let Some(head) = form.decode_head(&input)? {
+            break head;
         }
     };
-    let key = fields.get("key").map(|key| key.replace("${filename}", &file)).filter(|key| !key.is_empty());
-    call.request.key = key.ok_or_else(|| Code::InvalidArgument.says("the form has no key"))?;
-    check_key(&call.request.key)?;
-    fields.extend([("key".into(), call.request.key.clone()), ("bucket".into(), call.request.bucket.clone())]);
-    call.signer = None;
-    let sizes = authenticate(call, &fields).await?;
-    take_headers(call, &fields)?;
-    let mut details = details::of_headers(call)?;
-    if let Some(text) = fields.get("tagging") {
-        details.tags = tags::of_xml(Node::parse(text.as_bytes())?, tags::OBJECT_TAGS_MAX)?;
+
+    let key = fields.get("key").map_or("", String::as_str).replace("${filename}", &file_name);
+    if key.is_empty() {
+        return Err(ErrorCode::InvalidArgument.error("the form has no key"));
     }
-    let (details, mut digests) = (details::allowed(call, details)?, Digests::of(&call.request, None)?);
-    let least = if length == u64::MAX { 0 } else { length.saturating_sub(2 * FIELDS_BYTES_MAX as u64) };
-    let mut writer = write::writer(call, least, length.min(*sizes.end())).await?;
-    let (mut data, mut size) = (form.data(&[]), 0);
+    ctx.request.key = key;
+    check_key(&ctx.request.key)?;
+
+    // The policy is checked against the key and the bucket that are really written.
+    fields.insert("key".into(), ctx.request.key.clone());
+    fields.insert("bucket".into(), ctx.request.bucket.clone());
+    Ok(fields)
+}
+
+async fn receive_file(
+    ctx: &mut RequestContext,
+    form: &mut FormDecoder,
+    sizes: &RangeInclusive<u64>,
+    digests: &mut Digests,
+    writer: &mut Writer,
+) -> Result<()> {
+    let mut size = 0;
+    // The start of the file may have arrived with the fields.
+    let mut data = form.decode_file(&[]);
     loop {
         size += data.len() as u64;
-        Code::EntityTooLarge
-            .unless(size <= *sizes.end(), "the file is larger than the form's policy allows")?;
-        call.endpoint.counts.received(data.len());
+        if size > *sizes.end() {
+            return Err(ErrorCode::EntityTooLarge.error("the file is larger than the form's policy allows"));
+        }
+
+        ctx.endpoint.counters.record_received(data.len());
         digests.update(&data);
         writer.write(&data).await?;
-        if form.is_whole {
+        if form.has_file_ended {
             break;
         }
-        data = form.data(&call.inflow.next().await?.ok_or_else(malformed)?);
+
+        let input = ctx.body.next().await?.ok_or_else(malformed)?;
+        data = form.decode_file(&input);
     }
-    Code::EntityTooSmall
-        .unless(size >= *sizes.start(), "the file is smaller than the form's policy allows")?;
-    // What follows the file, such as the button, means nothing.
-    let mut after = 0;
-    while let Some(more) = call.inflow.next().await? {
-        after += more.len();
-        if after > FIELDS_BYTES_MAX {
+
+    if size < *sizes.start() {
+        return Err(ErrorCode::EntityTooSmall.error("the file is smaller than the form's policy allows"));
+    }
+    Ok(())
+}
+
+/// The fields after the file, such as the submit button, mean nothing.
+async fn discard_rest(ctx: &mut RequestContext) -> Result<()> {
+    let mut discarded = 0;
+    while let Some(input) = ctx.body.next().await? {
+        discarded += input.len();
+        if discarded > FIELDS_BYTES_MAX {
             return Err(malformed());
         }
     }
-    let (name, sums, condition) = (call.name()?, digests.finish()?, Condition::default());
-    let stored =
-        writer.commit(|extent| Op::Put { name, data: sums.data(extent), details, condition }).await?;
-
-    let (request, etag) = (&call.request, sums.etag().to_string());
-    let answer = sums.answer().stored(&stored).with("location", location(call));
-    let redirect =
-        fields.get("success_action_redirect").or(fields.get("redirect")).filter(|url| !url.is_empty());
-    Ok(match (redirect, fields.get("success_action_status").map(String::as_str)) {
-        (Some(url), _) => {
-            let (mark, bucket) = (if url.contains('?') { '&' } else { '?' }, &request.bucket);
-            let (key, etag) = (encode(&request.key), encode(&etag));
-            answer
-                .status(303)
-                .with("location", format_args!("{url}{mark}bucket={bucket}&key={key}&etag={etag}"))
-        }
-        (None, Some("201")) => {
-            let mut xml = about(crate::xml::Xml::without_namespace("PostResponse"), request);
-            xml.put("Location", location(call)).put("ETag", etag);
-            Answer { text: xml.end(), ..answer }.status(201).fixed("content-type", "application/xml")
-        }
-        (None, Some("200")) => answer,
-        (None, _) => answer.status(204),
-    })
+    Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+pub(crate) async fn post(ctx: &mut RequestContext) -> Result<Response> {
+    let mut form = FormDecoder::new(ctx.request.header("content-type").unwrap_or(""))?;
+    let body_length = ctx.request.numeric_header("content-length")?.unwrap_or(UNKNOWN_LENGTH);
+    let fields = receive_fields(ctx, &mut form).await?;
 
-    #[test]
-    fn every_field_needs_a_condition_and_every_condition_holds() {
-        let policy = br#"{"expiration": "1970-01-01T00:00:01Z", "conditions":
-            [{"bucket": "b"}, ["starts-with", "$Key", "a/"], ["content-length-range", 1, "9"]]}"#;
-        let check = |key: &str, more: &str, now_ms| {
-            let fields =
-                [("bucket", "b"), ("key", key), (more, "x")].map(|(name, value)| (name.into(), value.into()));
-            check_policy(policy, &fields.into(), now_ms).map_err(|failure| failure.code)
-        };
-        assert_eq!(check("a/k", "x-ignore-this", 1000), Ok(1..=9));
-        for refused in
-            [check("a/k", "policy", 1001), check("b/k", "policy", 0), check("a/k", "content-type", 0)]
-        {
-            assert_eq!(refused, Err(Code::AccessDenied));
+    let sizes = authenticate(ctx, &fields).await?;
+    replace_headers(ctx, &fields)?;
+
+    let mut details = details::from_headers(ctx)?;
+    if let Some(text) = fields.get("tagging") {
+        details.tags = tags::from_xml(Element::parse(text.as_bytes())?, tags::OBJECT_TAGS_MAX)?;
+    }
+    let details = details::authorize(ctx, details)?;
+    let mut digests = Digests::from_headers(&ctx.request, None)?;
+
+    // The file is the body without the fields before and after it.
+    let min_size = match body_length {
+        UNKNOWN_LENGTH => 0,
+        length => length.saturating_sub(2 * FIELDS_BYTES_MAX as u64),
+    };
+    let max_size = body_length.min(*sizes.end());
+    let mut writer = write::open_writer(ctx, min_size, max_size).await?;
+    receive_file(ctx, &mut form, &sizes, &mut digests, &mut writer).await?;
+    discard_rest(ctx).await?;
+
+    let name = ctx.object_name()?;
+    let digests = digests.finish()?;
+    let condition = Condition::default();
+    let stored =
+        writer.commit(|extent| Op::Put { name, data: digests.data(extent), details, condition }).await?;
+
+    Ok(success_response(ctx, &fields, &digests, &stored))
+}
+
+/// Builds the response that the form's `success_action_*` fields ask for.
+fn success_response(
+    ctx: &RequestContext,
+    fields: &Fields,
+    digests: &VerifiedDigests,
+    stored: &Stored,
+) -> Response {
+    let etag = digests.etag().to_string();
+    let mut response = digests.response().stored(stored).header("location", object_url(ctx));
+
+    let redirect = fields.get("success_action_redirect").or(fields.get("redirect"));
+    if let Some(url) = redirect
+        && !url.is_empty()
+    {
+        let separator = if url.contains('?') { '&' } else { '?' };
+        let bucket = &ctx.request.bucket;
+        let key = encode(&ctx.request.key);
+        let etag = encode(&etag);
+        return response
+            .status(StatusCode::SEE_OTHER)
+            .header("location", format_args!("{url}{separator}bucket={bucket}&key={key}&etag={etag}"));
+    }
+
+    match fields.get("success_action_status").map(String::as_str) {
+        Some("200") => response,
+        Some("201") => {
+            let mut xml = XmlWriter::without_namespace("PostResponse");
+            write_bucket_and_key(&mut xml, &ctx.request);
+            xml.element("Location", object_url(ctx));
+            xml.element("ETag", etag);
+
+            response.text = xml.finish();
+            response.status(StatusCode::CREATED).static_header("content-type", "application/xml")
         }
+        _ => response.status(StatusCode::NO_CONTENT),
     }
 }

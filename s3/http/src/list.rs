@@ -1,193 +1,299 @@
 //! Listings of objects, versions, uploads and buckets.
 
-use crate::answer::Answer;
-use crate::call::{Call, denied};
-use crate::failure::{Code, Result};
-use crate::request::encode_path;
+use crate::context::RequestContext;
+use crate::error::{ErrorCode, Result, access_denied};
+use crate::request::{Request, encode_path};
+use crate::response::Response;
 use crate::time::Iso;
-use crate::xml::{Xml, is_forbidden};
+use crate::xml::{XmlWriter, is_forbidden};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use s3_protocol::{BUCKETS_MAX, Bucket, Entry, Listed, Listing, Op, PAGE_MAX, Page, make};
+use s3_protocol::{BUCKETS_MAX, Bucket, Entry, Listed, Listing, Op, PAGE_MAX, Page};
 
-/// What all listings of keys have in common.
-struct Lister<'a> {
-    call: &'a Call,
-    is_encoded: bool,
-    page: Page,
-    most: u32,
-}
-
-fn token(after: &str) -> String {
+/// A continuation token holds the name after which the next page begins.
+fn encode_token(after: &str) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(after)
 }
 
-fn continuation(call: &Call) -> Result<Option<String>> {
-    let read = |text| String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok();
-    let given = call.request.parameter("continuation-token").filter(|text| !text.is_empty());
-    given
-        .map(|text| read(text).ok_or_else(|| Code::InvalidArgument.says("the continuation token is invalid")))
-        .transpose()
+fn decode_token(request: &Request) -> Result<Option<String>> {
+    let token = request.parameter_or_empty("continuation-token");
+    if token.is_empty() {
+        return Ok(None);
+    }
+
+    let invalid = || ErrorCode::InvalidArgument.error("the continuation token is invalid");
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).map_err(|_| invalid())?;
+    let after = String::from_utf8(bytes).map_err(|_| invalid())?;
+    Ok(Some(after))
 }
 
-impl<'a> Lister<'a> {
-    async fn new(call: &'a Call, what: Listed, after: &str, most: &str) -> Result<Self> {
-        let text = |name| call.request.parameter(name).unwrap_or_default().to_owned();
-        let encoding = text("encoding-type");
-        Code::InvalidArgument
-            .unless(encoding.is_empty() || encoding == "url", "encoding-type can only be url")?;
-        let most =
-            call.request.parsed::<u64>(most)?.map_or(PAGE_MAX, |most| most.min(PAGE_MAX.into()) as u32);
-        let (bucket, prefix, delimiter) = (call.bucket()?.id, text("prefix"), text("delimiter"));
-        let listing = make!(Listing { bucket, what, prefix, delimiter, after: after.to_owned(), most });
-        let page = if most > 0 { call.ask(Op::List(listing)).await? } else { Page::default() };
-        Ok(Self { call, is_encoded: !encoding.is_empty(), page, most })
+/// One page of a listing of keys. Its methods write the elements that all such listings share.
+struct KeyListing<'a> {
+    request: &'a Request,
+    is_url_encoded: bool,
+    page: Page,
+    limit: u32,
+}
+
+impl<'a> KeyListing<'a> {
+    async fn fetch(
+        ctx: &'a RequestContext,
+        what: Listed,
+        after: &str,
+        limit_parameter: &str,
+    ) -> Result<Self> {
+        let request = &ctx.request;
+        let is_url_encoded = match request.parameter_or_empty("encoding-type") {
+            "" => false,
+            "url" => true,
+            _ => return Err(ErrorCode::InvalidArgument.error("encoding-type can only be url")),
+        };
+        let limit = match request.parse_parameter::<u64>(limit_parameter)? {
+            Some(limit) => limit.min(PAGE_MAX.into()) as u32,
+            None => PAGE_MAX,
+        };
+
+        let listing = Listing {
+            bucket: ctx.bucket()?.id,
+            what,
+            prefix: request.parameter_or_empty("prefix").to_owned(),
+            delimiter: request.parameter_or_empty("delimiter").to_owned(),
+            after: after.to_owned(),
+            most: limit,
+        };
+        let page = if limit > 0 { ctx.call(Op::List(listing)).await? } else { Page::default() };
+
+        Ok(Self { request, is_url_encoded, page, limit })
     }
 
-    fn key<'x>(&self, xml: &'x mut Xml, name: &str, key: Option<&str>) -> &'x mut Xml {
-        if self.is_encoded { xml.maybe(name, key.map(encode_path)) } else { xml.maybe(name, key) }
-    }
-
-    fn echo<'x>(&self, xml: &'x mut Xml, name: &str, parameter: &str) -> &'x mut Xml {
-        self.key(xml, name, Some(self.call.request.parameter(parameter).unwrap_or_default()))
-    }
-
-    fn next(&self) -> Option<&str> {
+    fn next_marker(&self) -> Option<&str> {
         self.page.next.as_ref().map(|(after, _)| after.as_str())
     }
 
-    fn object<'x>(&self, xml: &'x mut Xml, entry: &Entry, owner: Option<&str>) -> &'x mut Xml {
-        self.key(xml, "Key", Some(&entry.key)).put("LastModified", Iso(entry.modified_ms));
+    /// Writes a key, or a part of one, in the encoding that the client has asked for.
+    fn write_key(&self, xml: &mut XmlWriter, element: &str, key: &str) {
+        if self.is_url_encoded {
+            xml.element(element, encode_path(key));
+        } else {
+            xml.element(element, key);
+        }
+    }
+
+    fn echo_parameter(&self, xml: &mut XmlWriter, element: &str, parameter: &str) {
+        self.write_key(xml, element, self.request.parameter_or_empty(parameter));
+    }
+
+    /// Writes the elements between a listing's own markers and its entries.
+    fn write_page_info(&self, xml: &mut XmlWriter) {
+        let delimiter = self.request.parameter_or_empty("delimiter");
+        if !delimiter.is_empty() {
+            self.write_key(xml, "Delimiter", delimiter);
+        }
+        if self.is_url_encoded {
+            xml.element("EncodingType", "url");
+        }
+        xml.element("IsTruncated", self.page.next.is_some());
+    }
+
+    fn write_object(&self, xml: &mut XmlWriter, entry: &Entry, owner: Option<&str>) {
+        self.write_key(xml, "Key", &entry.key);
+        xml.element("LastModified", Iso(entry.modified_ms));
+
         if !entry.is_marker {
-            xml.raw("<ETag>&quot;")
-                .content(entry.etag)
-                .raw("&quot;</ETag>")
-                .checksum_kind(entry.checksum.as_ref());
-            xml.put("Size", entry.size).raw("<StorageClass>STANDARD</StorageClass>");
+            xml.raw("<ETag>&quot;").text(entry.etag).raw("&quot;</ETag>");
+            xml.checksum_algorithm_and_type(entry.checksum.as_ref());
+            xml.element("Size", entry.size);
+            xml.raw("<StorageClass>STANDARD</StorageClass>");
         }
-        owner.into_iter().fold(xml, |xml, owner| xml.user("Owner", owner))
-    }
-
-    /// Adds what follows the listing's own markers.
-    fn end(&self, mut xml: Xml, entry: impl for<'x> Fn(&'x mut Xml, &Entry) -> &'x mut Xml) -> Answer {
-        self.key(
-            &mut xml,
-            "Delimiter",
-            self.call.request.parameter("delimiter").filter(|text| !text.is_empty()),
-        );
-        xml.maybe("EncodingType", self.is_encoded.then_some("url"))
-            .put("IsTruncated", self.page.next.is_some());
-        self.page.entries.iter().fold(&mut xml, entry);
-        xml.each("CommonPrefixes", &self.page.prefixes, |xml, prefix| self.key(xml, "Prefix", Some(prefix)));
-        Answer::xml(xml)
-    }
-}
-
-pub(crate) async fn objects(call: &Call) -> Result<Answer> {
-    let (request, bucket) = (&call.request, call.bucket()?);
-    let list =
-        Lister::new(call, Listed::Objects, request.parameter("marker").unwrap_or_default(), "max-keys")
-            .await?;
-    let mut xml = Xml::new("ListBucketResult");
-    xml.put("Name", &bucket.name);
-    // In this version clients do not decode the prefix.
-    match request.parameter("prefix").unwrap_or_default() {
-        prefix if prefix.contains(is_forbidden) => list.echo(&mut xml, "Prefix", "prefix"),
-        prefix => xml.put("Prefix", prefix),
-    };
-    list.key(list.echo(&mut xml, "Marker", "marker"), "NextMarker", list.next()).put("MaxKeys", list.most);
-    Ok(list.end(xml, |xml, entry| xml.nest("Contents", |xml| list.object(xml, entry, Some(&bucket.owner)))))
-}
-
-pub(crate) async fn objects_v2(call: &Call) -> Result<Answer> {
-    let (request, bucket, continued) = (&call.request, call.bucket()?, continuation(call)?);
-    let start = request.parameter("start-after");
-    let list =
-        Lister::new(call, Listed::Objects, continued.as_deref().or(start).unwrap_or_default(), "max-keys")
-            .await?;
-    let owner = request
-        .parameter("fetch-owner")
-        .is_some_and(|it| it.eq_ignore_ascii_case("true"))
-        .then_some(&*bucket.owner);
-    let mut xml = Xml::new("ListBucketResult");
-    list.key(list.echo(xml.put("Name", &bucket.name), "Prefix", "prefix"), "StartAfter", start);
-    xml.maybe("ContinuationToken", request.parameter("continuation-token"))
-        .maybe("NextContinuationToken", list.next().map(token));
-    xml.put("KeyCount", list.page.entries.len() + list.page.prefixes.len()).put("MaxKeys", list.most);
-    Ok(list.end(xml, |xml, entry| xml.nest("Contents", |xml| list.object(xml, entry, owner))))
-}
-
-pub(crate) async fn versions(call: &Call) -> Result<Answer> {
-    let (request, bucket) = (&call.request, call.bucket()?);
-    let (after, version) =
-        (request.parameter("key-marker").unwrap_or_default(), request.parsed("version-id-marker")?);
-    Code::InvalidArgument
-        .unless(version.is_none() || !after.is_empty(), "a version-id-marker needs a key-marker")?;
-    let list = Lister::new(call, Listed::Versions(version), after, "max-keys").await?;
-    let mut xml = Xml::new("ListVersionsResult");
-    list.echo(list.echo(xml.put("Name", &bucket.name), "Prefix", "prefix"), "KeyMarker", "key-marker");
-    xml.put("VersionIdMarker", request.parameter("version-id-marker").unwrap_or_default());
-    if let Some((after, Listed::Versions(version))) = &list.page.next {
-        list.key(&mut xml, "NextKeyMarker", Some(after)).maybe("NextVersionIdMarker", *version);
-    }
-    xml.put("MaxKeys", list.most);
-    Ok(list.end(xml, |xml, entry| {
-        xml.nest(if entry.is_marker { "DeleteMarker" } else { "Version" }, |xml| {
-            list.object(xml, entry, Some(&bucket.owner))
-                .put("VersionId", entry.version)
-                .put("IsLatest", entry.is_latest)
-        })
-    }))
-}
-
-pub(crate) async fn uploads(call: &Call) -> Result<Answer> {
-    let (request, bucket) = (&call.request, call.bucket()?);
-    let after = request.parameter("key-marker").unwrap_or_default();
-    let upload = request.parsed("upload-id-marker")?.filter(|_| !after.is_empty());
-    let list = Lister::new(call, Listed::Uploads(upload), after, "max-uploads").await?;
-    let mut xml = Xml::new("ListMultipartUploadsResult");
-    list.echo(list.echo(xml.put("Bucket", &bucket.name), "Prefix", "prefix"), "KeyMarker", "key-marker");
-    xml.put("UploadIdMarker", request.parameter("upload-id-marker").unwrap_or_default());
-    if let Some((after, Listed::Uploads(upload))) = &list.page.next {
-        list.key(&mut xml, "NextKeyMarker", Some(after)).maybe("NextUploadIdMarker", *upload);
-    }
-    xml.put("MaxUploads", list.most);
-    Ok(list.end(xml, |xml, entry| {
-        xml.nest("Upload", |xml| {
-            list.key(xml, "Key", Some(&entry.key)).maybe("UploadId", entry.upload);
-            xml.user("Initiator", &bucket.owner).user("Owner", &bucket.owner).put("StorageClass", "STANDARD");
-            xml.put("Initiated", Iso(entry.modified_ms)).checksum_kind(entry.checksum.as_ref())
-        })
-    }))
-}
-
-/// Those that the user owns.
-pub(crate) async fn buckets(call: &Call) -> Result<Answer> {
-    let (user, prefix) = (call.user().ok_or_else(denied)?, call.request.parameter("prefix"));
-    let most = call.request.parsed("max-buckets")?.unwrap_or(BUCKETS_MAX);
-    Code::InvalidArgument
-        .unless((1..=BUCKETS_MAX).contains(&most), "max-buckets has to be from 1 to 10,000")?;
-    let (first, mut buckets) = (continuation(call)?.unwrap_or_default(), Vec::<Bucket>::new());
-    while buckets.len() <= most {
-        let after = buckets.last().map_or(&first, |bucket| &bucket.name).clone();
-        let op = Op::Buckets {
-            owner: Some(user.to_owned()),
-            prefix: prefix.unwrap_or_default().to_owned(),
-            after,
-            most: PAGE_MAX,
-        };
-        let page: Vec<Bucket> = call.ask(op).await?;
-        if page.is_empty() {
-            break;
+        if let Some(owner) = owner {
+            xml.user("Owner", owner);
         }
+    }
+
+    fn write_contents(&self, xml: &mut XmlWriter, owner: Option<&str>) {
+        for entry in &self.page.entries {
+            xml.open("Contents");
+            self.write_object(xml, entry, owner);
+            xml.close("Contents");
+        }
+    }
+
+    fn write_common_prefixes(&self, xml: &mut XmlWriter) {
+        for prefix in &self.page.prefixes {
+            xml.open("CommonPrefixes");
+            self.write_key(xml, "Prefix", prefix);
+            xml.close("CommonPrefixes");
+        }
+    }
+}
+
+pub(crate) async fn objects(ctx: &RequestContext) -> Result<Response> {
+    let bucket = ctx.bucket()?;
+    let after = ctx.request.parameter_or_empty("marker");
+    let listing = KeyListing::fetch(ctx, Listed::Objects, after, "max-keys").await?;
+
+    let mut xml = XmlWriter::new("ListBucketResult");
+    xml.element("Name", &bucket.name);
+
+    // In this version clients do not decode the prefix, so it is encoded only if XML cannot hold it.
+    let prefix = ctx.request.parameter_or_empty("prefix");
+    if prefix.contains(is_forbidden) {
+        listing.write_key(&mut xml, "Prefix", prefix);
+    } else {
+        xml.element("Prefix", prefix);
+    }
+
+    listing.write_key(&mut xml, "Marker", after);
+    if let Some(marker) = listing.next_marker() {
+        listing.write_key(&mut xml, "NextMarker", marker);
+    }
+    xml.element("MaxKeys", listing.limit);
+    listing.write_page_info(&mut xml);
+
+    listing.write_contents(&mut xml, Some(&bucket.owner));
+    listing.write_common_prefixes(&mut xml);
+    Ok(Response::xml(xml))
+}
+
+pub(crate) async fn objects_v2(ctx: &RequestContext) -> Result<Response> {
+    let request = &ctx.request;
+    let bucket = ctx.bucket()?;
+    let continue_after = decode_token(request)?;
+    let start_after = request.parameter("start-after");
+    let after = continue_after.as_deref().or(start_after).unwrap_or("");
+    let listing = KeyListing::fetch(ctx, Listed::Objects, after, "max-keys").await?;
+
+    let mut xml = XmlWriter::new("ListBucketResult");
+    xml.element("Name", &bucket.name);
+    listing.echo_parameter(&mut xml, "Prefix", "prefix");
+    if let Some(key) = start_after {
+        listing.write_key(&mut xml, "StartAfter", key);
+    }
+    xml.optional("ContinuationToken", request.parameter("continuation-token"));
+    xml.optional("NextContinuationToken", listing.next_marker().map(encode_token));
+    xml.element("KeyCount", listing.page.entries.len() + listing.page.prefixes.len());
+    xml.element("MaxKeys", listing.limit);
+    listing.write_page_info(&mut xml);
+
+    let wants_owner = request.parameter_or_empty("fetch-owner").eq_ignore_ascii_case("true");
+    let owner = if wants_owner { Some(bucket.owner.as_str()) } else { None };
+    listing.write_contents(&mut xml, owner);
+    listing.write_common_prefixes(&mut xml);
+    Ok(Response::xml(xml))
+}
+
+pub(crate) async fn versions(ctx: &RequestContext) -> Result<Response> {
+    let request = &ctx.request;
+    let bucket = ctx.bucket()?;
+    let after = request.parameter_or_empty("key-marker");
+    let after_version = request.parse_parameter("version-id-marker")?;
+    if after_version.is_some() && after.is_empty() {
+        return Err(ErrorCode::InvalidArgument.error("a version-id-marker needs a key-marker"));
+    }
+    let listing = KeyListing::fetch(ctx, Listed::Versions(after_version), after, "max-keys").await?;
+
+    let mut xml = XmlWriter::new("ListVersionsResult");
+    xml.element("Name", &bucket.name);
+    listing.echo_parameter(&mut xml, "Prefix", "prefix");
+    listing.write_key(&mut xml, "KeyMarker", after);
+    xml.element("VersionIdMarker", request.parameter_or_empty("version-id-marker"));
+    if let Some((key, Listed::Versions(version))) = &listing.page.next {
+        listing.write_key(&mut xml, "NextKeyMarker", key);
+        xml.optional("NextVersionIdMarker", *version);
+    }
+    xml.element("MaxKeys", listing.limit);
+    listing.write_page_info(&mut xml);
+
+    for entry in &listing.page.entries {
+        let element = if entry.is_marker { "DeleteMarker" } else { "Version" };
+        xml.open(element);
+        listing.write_object(&mut xml, entry, Some(&bucket.owner));
+        xml.element("VersionId", entry.version);
+        xml.element("IsLatest", entry.is_latest);
+        xml.close(element);
+    }
+    listing.write_common_prefixes(&mut xml);
+    Ok(Response::xml(xml))
+}
+
+pub(crate) async fn uploads(ctx: &RequestContext) -> Result<Response> {
+    let request = &ctx.request;
+    let bucket = ctx.bucket()?;
+    let after = request.parameter_or_empty("key-marker");
+    let upload_marker = request.parse_parameter("upload-id-marker")?;
+    let after_upload = if after.is_empty() { None } else { upload_marker };
+    let listing = KeyListing::fetch(ctx, Listed::Uploads(after_upload), after, "max-uploads").await?;
+
+    let mut xml = XmlWriter::new("ListMultipartUploadsResult");
+    xml.element("Bucket", &bucket.name);
+    listing.echo_parameter(&mut xml, "Prefix", "prefix");
+    listing.write_key(&mut xml, "KeyMarker", after);
+    xml.element("UploadIdMarker", request.parameter_or_empty("upload-id-marker"));
+    if let Some((key, Listed::Uploads(upload))) = &listing.page.next {
+        listing.write_key(&mut xml, "NextKeyMarker", key);
+        xml.optional("NextUploadIdMarker", *upload);
+    }
+    xml.element("MaxUploads", listing.limit);
+    listing.write_page_info(&mut xml);
+
+    for entry in &listing.page.entries {
+        xml.open("Upload");
+        listing.write_key(&mut xml, "Key", &entry.key);
+        xml.optional("UploadId", entry.upload);
+        xml.user("Initiator", &bucket.owner);
+        xml.user("Owner", &bucket.owner);
+        xml.element("StorageClass", "STANDARD");
+        xml.element("Initiated", Iso(entry.modified_ms));
+        xml.checksum_algorithm_and_type(entry.checksum.as_ref());
+        xml.close("Upload");
+    }
+    listing.write_common_prefixes(&mut xml);
+    Ok(Response::xml(xml))
+}
+
+/// Fetches pages of the user's buckets until there are more than `limit`, or none is left.
+async fn fetch_buckets(ctx: &RequestContext, user: &str, limit: usize) -> Result<Vec<Bucket>> {
+    let prefix = ctx.request.parameter_or_empty("prefix");
+    let mut after = decode_token(&ctx.request)?.unwrap_or_default();
+
+    let mut buckets = Vec::new();
+    while buckets.len() <= limit {
+        let op =
+            Op::Buckets { owner: Some(user.to_owned()), prefix: prefix.to_owned(), after, most: PAGE_MAX };
+        let page: Vec<Bucket> = ctx.call(op).await?;
+        let Some(last) = page.last() else { break };
+
+        after = last.name.clone();
         buckets.extend(page);
     }
-    let next = buckets.get(most).and(buckets.get(most - 1)).map(|last| token(&last.name));
-    let mut xml = Xml::new("ListAllMyBucketsResult");
-    xml.user("Owner", user).nest("Buckets", |xml| {
-        xml.each("Bucket", buckets.iter().take(most), |xml, it| {
-            xml.put("Name", &it.name).put("CreationDate", Iso(it.created_ms))
-        })
-    });
-    xml.maybe("ContinuationToken", next).maybe("Prefix", prefix);
-    Ok(Answer::xml(xml))
+    Ok(buckets)
+}
+
+/// Lists the buckets that the sender owns.
+pub(crate) async fn buckets(ctx: &RequestContext) -> Result<Response> {
+    let user = ctx.user().ok_or_else(access_denied)?;
+    let limit = ctx.request.parse_parameter("max-buckets")?.unwrap_or(BUCKETS_MAX);
+    if !(1..=BUCKETS_MAX).contains(&limit) {
+        return Err(ErrorCode::InvalidArgument.error("max-buckets has to be from 1 to 10,000"));
+    }
+
+    let mut buckets = fetch_buckets(ctx, user, limit).await?;
+    let is_truncated = buckets.len() > limit;
+    buckets.truncate(limit);
+
+    let mut xml = XmlWriter::new("ListAllMyBucketsResult");
+    xml.user("Owner", user);
+    xml.open("Buckets");
+    for bucket in &buckets {
+        xml.open("Bucket");
+        xml.element("Name", &bucket.name);
+        xml.element("CreationDate", Iso(bucket.created_ms));
+        xml.close("Bucket");
+    }
+    xml.close("Buckets");
+
+    if is_truncated && let Some(last) = buckets.last() {
+        xml.element("ContinuationToken", encode_token(&last.name));
+    }
+    xml.optional("Prefix", ctx.request.parameter("prefix"));
+    Ok(Response::xml(xml))
 }

@@ -1,18 +1,22 @@
-//! Object lock. The leader enforces it.
+//! The settings of object lock. The leader enforces them.
 
-use crate::answer::Answer;
-use crate::bucket::set;
-use crate::call::Call;
-use crate::failure::{Code, Result};
+use crate::bucket::apply_setting;
+use crate::context::RequestContext;
+use crate::error::{ErrorCode, Result, S3Error, ensure};
+use crate::response::Response;
 use crate::time::{Iso, parse_iso};
-use crate::write::change;
-use crate::xml::{Node, Xml, malformed};
-use s3_protocol::{Change, DefaultRetention, Error, LockMode, Retention, Setting, make};
+use crate::write::update_object;
+use crate::xml::{Element, XmlWriter, malformed};
+use s3_protocol::{Change, DefaultRetention, Error, LockMode, Retention, Setting};
 
 const YEARS_MAX: i64 = 100;
+const DAYS_MAX: i64 = YEARS_MAX * 365;
 
 pub(crate) fn mode_name(mode: LockMode) -> &'static str {
-    if mode == LockMode::Governance { "GOVERNANCE" } else { "COMPLIANCE" }
+    match mode {
+        LockMode::Governance => "GOVERNANCE",
+        LockMode::Compliance => "COMPLIANCE",
+    }
 }
 
 pub(crate) fn parse_mode(text: &str) -> Option<LockMode> {
@@ -23,92 +27,139 @@ pub(crate) fn hold_name(is_on: bool) -> &'static str {
     if is_on { "ON" } else { "OFF" }
 }
 
-pub(crate) fn check_lockable(call: &Call) -> Result<()> {
-    if call.bucket()?.is_lockable { Ok(()) } else { Err(Error::NotLockable.into()) }
+pub(crate) fn parse_hold(text: &str) -> Option<bool> {
+    match text {
+        "ON" => Some(true),
+        "OFF" => Some(false),
+        _ => None,
+    }
 }
 
-/// Of both, or of neither.
-pub(crate) fn retention(
-    call: &Call,
+pub(crate) fn check_lockable(ctx: &RequestContext) -> Result<()> {
+    if ctx.bucket()?.is_lockable { Ok(()) } else { Err(Error::NotLockable.into()) }
+}
+
+/// A request has to give both a mode and a date, or neither.
+pub(crate) fn validate_retention(
+    ctx: &RequestContext,
     mode: Option<LockMode>,
     until_ms: Option<u64>,
 ) -> Result<Option<Retention>> {
-    Code::InvalidArgument
-        .unless(mode.is_some() == until_ms.is_some(), "a retention needs a mode and a date")?;
-    Code::InvalidArgument
-        .unless(until_ms.is_none_or(|it| it > call.begun.now_ms), "a retention has to end in the future")?;
-    Ok(mode.zip(until_ms).map(|(mode, until_ms)| make!(Retention { mode, until_ms })))
+    match (mode, until_ms) {
+        (None, None) => Ok(None),
+        (Some(mode), Some(until_ms)) if until_ms > ctx.begun.now_ms => Ok(Some(Retention { mode, until_ms })),
+        (Some(_), Some(_)) => Err(ErrorCode::InvalidArgument.error("a retention has to end in the future")),
+        _ => Err(ErrorCode::InvalidArgument.error("a retention needs a mode and a date")),
+    }
 }
 
-fn setting<T>(call: &Call, found: Option<T>) -> Result<T> {
-    check_lockable(call)?;
-    found.ok_or_else(|| Code::NoSuchObjectLockConfiguration.says("the version has no such lock"))
+fn no_such_lock() -> S3Error {
+    ErrorCode::NoSuchObjectLockConfiguration.error("the version has no such lock")
 }
 
-pub(crate) fn get_retention(call: &Call) -> Result<Answer> {
-    let (retention, mut xml) = (setting(call, call.object()?.details.retention)?, Xml::new("Retention"));
-    xml.put("Mode", mode_name(retention.mode)).put("RetainUntilDate", Iso(retention.until_ms));
-    Ok(Answer::xml(xml))
+pub(crate) fn get_retention(ctx: &RequestContext) -> Result<Response> {
+    let object = ctx.object()?;
+    check_lockable(ctx)?;
+    let retention = object.details.retention.ok_or_else(no_such_lock)?;
+
+    let mut xml = XmlWriter::new("Retention");
+    xml.element("Mode", mode_name(retention.mode));
+    xml.element("RetainUntilDate", Iso(retention.until_ms));
+    Ok(Response::xml(xml))
 }
 
-pub(crate) async fn put_retention(call: &mut Call) -> Result<Answer> {
-    let given = call.xml().await?;
-    given.only(&["Mode", "RetainUntilDate"])?;
-    check_lockable(call)?;
-    call.asked.retention =
-        retention(call, given.read("Mode", parse_mode)?, given.read("RetainUntilDate", parse_iso)?)?;
-    drop(given);
-    call.allow("PutObjectRetention")?;
-    change(call, Change::Retention(call.asked.retention, call.bypasses_governance(call.target())?)).await
+pub(crate) async fn put_retention(ctx: &mut RequestContext) -> Result<Response> {
+    let body = ctx.read_xml().await?;
+    body.check_children(&["Mode", "RetainUntilDate"])?;
+    check_lockable(ctx)?;
+
+    let mode = body.parse_child("Mode", parse_mode)?;
+    let until_ms = body.parse_child("RetainUntilDate", parse_iso)?;
+    let retention = validate_retention(ctx, mode, until_ms)?;
+    drop(body);
+
+    ctx.requested.retention = retention;
+    ctx.authorize("PutObjectRetention")?;
+    let bypasses_governance = ctx.bypasses_governance(ctx.target())?;
+
+    update_object(ctx, Change::Retention(retention, bypasses_governance)).await
 }
 
-pub(crate) fn get_hold(call: &Call) -> Result<Answer> {
-    let mut xml = Xml::new("LegalHold");
-    xml.put("Status", hold_name(setting(call, call.object()?.details.legal_hold)?));
-    Ok(Answer::xml(xml))
+pub(crate) fn get_hold(ctx: &RequestContext) -> Result<Response> {
+    let object = ctx.object()?;
+    check_lockable(ctx)?;
+    let is_on = object.details.legal_hold.ok_or_else(no_such_lock)?;
+
+    let mut xml = XmlWriter::new("LegalHold");
+    xml.element("Status", hold_name(is_on));
+    Ok(Response::xml(xml))
 }
 
-pub(crate) async fn put_hold(call: &mut Call) -> Result<Answer> {
-    let is_on = call.xml().await?.only(&["Status"])?.either("Status", hold_name(true), hold_name(false))?;
-    call.asked.legal_hold = Some(is_on);
-    call.allow("PutObjectLegalHold")?;
-    check_lockable(call)?;
-    change(call, Change::LegalHold(is_on)).await
+pub(crate) async fn put_hold(ctx: &mut RequestContext) -> Result<Response> {
+    let body = ctx.read_xml().await?;
+    body.check_children(&["Status"])?;
+    let is_on = body.switch("Status", "ON", "OFF")?;
+    drop(body);
+
+    ctx.requested.legal_hold = Some(is_on);
+    ctx.authorize("PutObjectLegalHold")?;
+    check_lockable(ctx)?;
+
+    update_object(ctx, Change::LegalHold(is_on)).await
 }
 
-pub(crate) fn get_configuration(call: &Call) -> Result<Answer> {
-    let (bucket, mut xml) = (call.bucket()?, Xml::new("ObjectLockConfiguration"));
-    Code::ObjectLockConfigurationNotFoundError.unless(bucket.is_lockable, "the bucket has no object lock")?;
-    xml.put("ObjectLockEnabled", "Enabled").each("Rule", bucket.default_retention, |xml, it| {
-        let unit = if it.is_years { "Years" } else { "Days" };
-        xml.nest("DefaultRetention", |xml| xml.put("Mode", mode_name(it.mode)).put(unit, it.count))
-    });
-    Ok(Answer::xml(xml))
+pub(crate) fn get_configuration(ctx: &RequestContext) -> Result<Response> {
+    let bucket = ctx.bucket()?;
+    ensure(
+        bucket.is_lockable,
+        ErrorCode::ObjectLockConfigurationNotFoundError,
+        "the bucket has no object lock",
+    )?;
+
+    let mut xml = XmlWriter::new("ObjectLockConfiguration");
+    xml.element("ObjectLockEnabled", "Enabled");
+    if let Some(retention) = bucket.default_retention {
+        let unit = if retention.is_years { "Years" } else { "Days" };
+        xml.open("Rule").open("DefaultRetention");
+        xml.element("Mode", mode_name(retention.mode));
+        xml.element(unit, retention.count);
+        xml.close("DefaultRetention").close("Rule");
+    }
+    Ok(Response::xml(xml))
 }
 
-fn default_retention(given: Node) -> Result<Option<DefaultRetention>> {
-    if given.only(&["ObjectLockEnabled", "Rule"])?.needed("ObjectLockEnabled")? != "Enabled" {
+fn parse_default_retention(rule: &Element) -> Result<DefaultRetention> {
+    let incomplete = || malformed("a default retention needs Mode, and either Days or Years");
+
+    rule.check_children(&["DefaultRetention"])?;
+    let retention = rule.child("DefaultRetention").ok_or_else(incomplete)?;
+    retention.check_children(&["Mode", "Days", "Years"])?;
+
+    let mode = retention.parse_child("Mode", parse_mode)?;
+    let days = retention.value::<i64>("Days")?;
+    let years = retention.value::<i64>("Years")?;
+    let mode = mode.ok_or_else(incomplete)?;
+    let count = days.xor(years).ok_or_else(incomplete)?;
+
+    let is_years = years.is_some();
+    let limit = if is_years { YEARS_MAX } else { DAYS_MAX };
+    ensure(
+        (1..=limit).contains(&count),
+        ErrorCode::InvalidRetentionPeriod,
+        "a default retention lasts from a day to 100 years",
+    )?;
+    Ok(DefaultRetention { mode, count: count as u32, is_years })
+}
+
+pub(crate) async fn put_configuration(ctx: &mut RequestContext) -> Result<Response> {
+    let configuration = ctx.read_xml().await?;
+    configuration.check_children(&["ObjectLockEnabled", "Rule"])?;
+    if configuration.required("ObjectLockEnabled")? != "Enabled" {
         return Err(malformed("object lock can only be Enabled"));
     }
-    let Some(rule) = given.child("Rule") else { return Ok(None) };
-    let node = rule
-        .only(&["DefaultRetention"])?
-        .child("DefaultRetention")
-        .unwrap_or(rule)
-        .only(&["Mode", "Days", "Years"])?;
-    let (mode, count, is_years) =
-        match (node.read("Mode", parse_mode)?, node.value::<i64>("Days")?, node.value("Years")?) {
-            (Some(mode), Some(days), None) => (mode, days, false),
-            (Some(mode), None, Some(years)) => (mode, years, true),
-            _ => return Err(malformed("a default retention needs Mode, and either Days or Years")),
-        };
-    let most = if is_years { YEARS_MAX } else { YEARS_MAX * 365 };
-    Code::InvalidRetentionPeriod
-        .unless((1..=most).contains(&count), "a default retention lasts from a day to 100 years")?;
-    Ok(Some(make!(DefaultRetention { mode, count: count as u32, is_years })))
-}
+    let retention = configuration.child("Rule").map(parse_default_retention).transpose()?;
+    drop(configuration);
 
-pub(crate) async fn put_configuration(call: &mut Call) -> Result<Answer> {
-    let retention = default_retention(call.xml().await?)?;
-    set(call, Setting::Lock(retention)).await
+    apply_setting(ctx, Setting::Lock(retention)).await?;
+    Ok(Response::ok())
 }

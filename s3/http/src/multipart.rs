@@ -1,226 +1,340 @@
-//! Multipart uploads, from their beginning to their end.
+//! Creating, listing, completing and aborting multipart uploads. The data of parts passes through `write` and `copy`.
 
-use crate::answer::{Answer, patiently};
 use crate::bounds::XML_BYTES_MAX;
-use crate::call::Call;
-use crate::checksum::{self, Digests, KINDS, Kind, type_of};
-use crate::details::{self, Quoted};
-use crate::failure::{Code, Result};
+use crate::checksum::{
+    self, ChecksumHeader, ChecksumKind, ChecksumType, Digests, KINDS, NO_PARTS, type_name,
+};
+use crate::context::RequestContext;
+use crate::details::{self, QuotedEtag};
+use crate::error::{ErrorCode, Result, ensure};
 use crate::request::{Request, encode_path};
+use crate::response::{Response, with_keepalive};
 use crate::time::Iso;
-use crate::xml::{Node, Xml, is_forbidden, malformed};
+use crate::xml::{Element, XmlWriter, malformed, replace_forbidden};
 use md5::{Digest, Md5};
-use s3_protocol::*;
+use s3_protocol::{
+    Algorithm, Checksum, Error, Etag, OBJECT_BYTES_MAX, Op, PAGE_MAX, PART_BYTES_MIN, PARTS_MAX, Part,
+    PartsFrom, Stored, Upload, UploadId,
+};
 
 pub(crate) fn part_number(request: &Request) -> Result<Option<u32>> {
-    let number = request.parsed("partNumber")?;
-    Code::InvalidArgument.unless(
-        number.is_none_or(|it| (1..=PARTS_MAX).contains(&it)),
-        "partNumber has to be from 1 to 10,000",
-    )?;
+    let number = request.parse_parameter("partNumber")?;
+    if number.is_some_and(|number| !(1..=PARTS_MAX).contains(&number)) {
+        return Err(ErrorCode::InvalidArgument.error("partNumber has to be from 1 to 10,000"));
+    }
     Ok(number)
 }
 
-/// Complete or not.
-fn upload(call: &Call) -> Result<(UploadId, &Upload), Error> {
-    let id = call.request.parameter("uploadId").and_then(|id| id.parse().ok());
-    id.zip(call.begun.upload.as_ref()).ok_or(Error::NoSuchUpload)
+/// An id that cannot be parsed names no upload, and so leads to `NoSuchUpload`.
+pub(crate) fn upload_id(request: &Request) -> Option<UploadId> {
+    request.parameter("uploadId")?.parse().ok()
 }
 
-pub(crate) fn open_upload(call: &Call) -> Result<(UploadId, &Upload), Error> {
-    upload(call).ok().filter(|(_, upload)| upload.outcome.is_none()).ok_or(Error::NoSuchUpload)
+/// The upload that the request names, even if it has been completed.
+fn find_upload(ctx: &RequestContext) -> Result<(UploadId, &Upload), Error> {
+    let id = upload_id(&ctx.request).ok_or(Error::NoSuchUpload)?;
+    let upload = ctx.begun.upload.as_ref().ok_or(Error::NoSuchUpload)?;
+    Ok((id, upload))
 }
 
-/// An answer that begins with bucket and key. The client knows both, and must be able to parse the rest.
-pub(crate) fn about(mut xml: Xml, request: &Request) -> Xml {
-    xml.put("Bucket", &request.bucket).put("Key", request.key.replace(is_forbidden, "\u{fffd}"));
-    xml
+pub(crate) fn find_open_upload(ctx: &RequestContext) -> Result<(UploadId, &Upload), Error> {
+    let (id, upload) = find_upload(ctx)?;
+    if upload.outcome.is_some() {
+        return Err(Error::NoSuchUpload);
+    }
+    Ok((id, upload))
 }
 
-/// The URL of the request's object.
-pub(crate) fn location(call: &Call) -> String {
-    let (request, scheme) = (&call.request, if call.endpoint.tls.is_some() { "https" } else { "http" });
-    let bucket = if request.is_host_style { String::new() } else { format!("/{}", request.bucket) };
-    format!("{scheme}://{}{bucket}/{}", request.header("host").unwrap_or_default(), encode_path(&request.key))
+/// Characters that XML forbids are replaced in the key: the client knows the key, and must be able to parse the rest.
+pub(crate) fn write_bucket_and_key(xml: &mut XmlWriter, request: &Request) {
+    xml.element("Bucket", &request.bucket);
+    xml.element("Key", replace_forbidden(&request.key));
 }
 
-fn asks_for_composite(request: &Request) -> Result<Option<bool>> {
-    request.read("x-amz-checksum-type", |text| {
-        ["COMPOSITE", "FULL_OBJECT"].contains(&text).then_some(text == "COMPOSITE")
-    })
+pub(crate) fn object_url(ctx: &RequestContext) -> String {
+    let request = &ctx.request;
+    let scheme = if ctx.endpoint.tls.is_some() { "https" } else { "http" };
+    let host = request.header("host").unwrap_or("");
+    let key = encode_path(&request.key);
+
+    if request.is_host_style {
+        format!("{scheme}://{host}/{key}")
+    } else {
+        format!("{scheme}://{host}/{}/{key}", request.bucket)
+    }
 }
 
-pub(crate) async fn create(call: &mut Call) -> Result<Answer> {
-    let details = details::allowed(call, details::of_headers(call)?)?;
-    let kind = Kind::named(&call.request, "x-amz-checksum-algorithm")?;
-    let checksum = match (kind, asks_for_composite(&call.request)?) {
-        (None, None) => None,
-        (Some(kind), asked) if asked != Some(false) || kind.crc().is_some() => {
-            let is_composite = asked.unwrap_or(kind.algorithm != Algorithm::Crc64Nvme);
-            Some(make!(Checksum { algorithm: kind.algorithm, is_composite }))
+/// The algorithm and type of a new upload's checksum. It has no value yet.
+fn announced_checksum(
+    kind: Option<ChecksumKind>,
+    checksum_type: Option<ChecksumType>,
+) -> Result<Option<Checksum>> {
+    let is_composite = match (kind, checksum_type) {
+        (None, None) => return Ok(None),
+        (Some(kind), None) => kind.algorithm != Algorithm::Crc64Nvme,
+        (Some(_), Some(ChecksumType::Composite)) => true,
+        (Some(kind), Some(ChecksumType::FullObject)) if kind.is_crc() => false,
+        _ => {
+            return Err(
+                ErrorCode::InvalidRequest.error("the type of the checksum does not go with its algorithm")
+            );
         }
-        _ => return Err(Code::InvalidRequest.says("the type of the checksum does not go with its algorithm")),
     };
-    let id: UploadId =
-        call.ask(Op::CreateUpload { name: call.name()?, details, checksum: checksum.clone() }).await?;
-    let mut xml = about(Xml::new("InitiateMultipartUploadResult"), &call.request);
-    xml.put("UploadId", id);
-    let answer = Answer::xml(xml).maybe("x-amz-checksum-algorithm", kind.map(|kind| kind.name));
-    Ok(answer.maybe("x-amz-checksum-type", checksum.as_ref().map(type_of)))
+    Ok(kind.map(|kind| Checksum { algorithm: kind.algorithm, is_composite, value: Vec::new() }))
 }
 
-pub(crate) async fn abort(call: &Call) -> Result<Answer> {
-    call.ask::<()>(Op::Abort { name: call.name()?, upload: open_upload(call)?.0 }).await?;
-    Ok(Answer::new(204))
+pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
+    let details = details::from_headers(ctx)?;
+    let details = details::authorize(ctx, details)?;
+    let kind = ChecksumKind::named_in(&ctx.request, "x-amz-checksum-algorithm")?;
+    let checksum = announced_checksum(kind, ChecksumType::requested(&ctx.request)?)?;
+
+    let op = Op::CreateUpload { name: ctx.object_name()?, details, checksum: checksum.clone() };
+    let id: UploadId = ctx.call(op).await?;
+
+    let mut xml = XmlWriter::new("InitiateMultipartUploadResult");
+    write_bucket_and_key(&mut xml, &ctx.request);
+    xml.element("UploadId", id);
+    Ok(Response::xml(xml)
+        .optional_header("x-amz-checksum-algorithm", kind.map(|kind| kind.name))
+        .checksum_type(checksum.as_ref()))
 }
 
-/// A page of parts. Writes where it begins and ends.
-pub(crate) async fn parts_after(
-    call: &Call,
-    xml: &mut Xml,
+pub(crate) async fn abort(ctx: &RequestContext) -> Result<Response> {
+    let name = ctx.object_name()?;
+    let (upload, _) = find_open_upload(ctx)?;
+
+    ctx.call::<()>(Op::Abort { name, upload }).await?;
+    Ok(Response::no_content())
+}
+
+/// Fetches up to `limit` parts whose numbers are above `after`.
+pub(crate) async fn fetch_parts(
+    ctx: &RequestContext,
     upload: UploadId,
     after: u32,
-    most: u32,
+    limit: u32,
 ) -> Result<Vec<Part>> {
-    let page = |after, most| call.ask::<Vec<Part>>(Op::Parts { upload, from: PartsFrom::After(after), most });
-    let most = most.min(PAGE_MAX);
-    let parts = if most > 0 { page(after, most).await? } else { Vec::new() };
+    ctx.call(Op::Parts { upload, from: PartsFrom::After(after), most: limit }).await
+}
+
+/// Fetches a page of parts, and writes the markers that say where it begins and ends.
+pub(crate) async fn begin_parts_page(
+    ctx: &RequestContext,
+    xml: &mut XmlWriter,
+    upload: UploadId,
+    after: u32,
+    limit: u32,
+) -> Result<Vec<Part>> {
+    let limit = limit.min(PAGE_MAX);
+    let parts = if limit > 0 { fetch_parts(ctx, upload, after, limit).await? } else { Vec::new() };
     let last = parts.last().map_or(after, |part| part.number);
-    let is_truncated = !parts.is_empty() && !page(last, 1).await?.is_empty();
-    xml.put("PartNumberMarker", after)
-        .put("NextPartNumberMarker", last)
-        .put("MaxParts", most)
-        .put("IsTruncated", is_truncated);
+    let is_truncated = !parts.is_empty() && !fetch_parts(ctx, upload, last, 1).await?.is_empty();
+
+    xml.element("PartNumberMarker", after);
+    xml.element("NextPartNumberMarker", last);
+    xml.element("MaxParts", limit);
+    xml.element("IsTruncated", is_truncated);
     Ok(parts)
 }
 
-pub(crate) async fn list_parts(call: &Call) -> Result<Answer> {
-    let (request, owner, (id, upload)) = (&call.request, &call.bucket()?.owner, open_upload(call)?);
-    let mut xml = about(Xml::new("ListPartsResult"), request);
-    xml.put("UploadId", id).user("Initiator", owner).user("Owner", owner).put("StorageClass", "STANDARD");
-    xml.checksum_kind(upload.entry.checksum.as_ref());
-    let (after, most) = (
-        request.parsed("part-number-marker")?.unwrap_or(0),
-        request.parsed("max-parts")?.unwrap_or(PAGE_MAX),
-    );
-    let parts = parts_after(call, &mut xml, id, after, most).await?;
-    xml.each("Part", &parts, |xml, part| {
-        xml.put("PartNumber", part.number)
-            .put("LastModified", Iso(part.modified_ms))
-            .put("ETag", Quoted(part.etag));
-        xml.put("Size", part.size).checksum(part.checksum.as_ref(), 0)
-    });
-    Ok(Answer::xml(xml).abort_time(upload.expiry.as_ref()))
+pub(crate) async fn list_parts(ctx: &RequestContext) -> Result<Response> {
+    let owner = &ctx.bucket()?.owner;
+    let (id, upload) = find_open_upload(ctx)?;
+    let after = ctx.request.parse_parameter("part-number-marker")?.unwrap_or(0);
+    let limit = ctx.request.parse_parameter("max-parts")?.unwrap_or(PAGE_MAX);
+
+    let mut xml = XmlWriter::new("ListPartsResult");
+    write_bucket_and_key(&mut xml, &ctx.request);
+    xml.element("UploadId", id);
+    xml.user("Initiator", owner);
+    xml.user("Owner", owner);
+    xml.element("StorageClass", "STANDARD");
+    xml.checksum_algorithm_and_type(upload.entry.checksum.as_ref());
+
+    let parts = begin_parts_page(ctx, &mut xml, id, after, limit).await?;
+    for part in &parts {
+        xml.open("Part");
+        xml.element("PartNumber", part.number);
+        xml.element("LastModified", Iso(part.modified_ms));
+        xml.element("ETag", QuotedEtag(part.etag));
+        xml.element("Size", part.size);
+        xml.checksum(part.checksum.as_ref(), NO_PARTS);
+        xml.close("Part");
+    }
+    Ok(Response::xml(xml).abort_time(upload.expiry.as_ref()))
 }
 
-/// A part as the client names it.
-pub struct Named {
+/// A part as the client lists it in `CompleteMultipartUpload`.
+pub struct CompletedPart {
     number: u32,
     md5: [u8; 16],
     checksum: Option<(Algorithm, String)>,
 }
 
-/// The parts that a `CompleteMultipartUpload` names.
-pub fn parse(node: Node) -> Result<Vec<Named>> {
-    let named = |node: &Node| {
-        let number = node.value("PartNumber")?.ok_or_else(|| malformed("a part has no PartNumber"))?;
-        let md5 = u128::from_str_radix(node.needed("ETag")?.trim().trim_matches('"'), 16)
-            .map_err(|_| Error::InvalidPart)?;
-        let given = |kind: &Kind| {
-            node.text(kind.element).filter(|text| !text.is_empty()).map(|it| (kind.algorithm, it.to_owned()))
-        };
-        Ok(Named { number, md5: md5.to_be_bytes(), checksum: KINDS.iter().find_map(given) })
-    };
-    if !(1..=PARTS_MAX as usize).contains(&node.only(&["Part*"])?.children.len()) {
+impl CompletedPart {
+    fn parse(element: &Element) -> Result<Self> {
+        let number = element.value("PartNumber")?.ok_or_else(|| malformed("a part has no PartNumber"))?;
+        let etag = element.required("ETag")?.trim().trim_matches('"');
+        let md5 = u128::from_str_radix(etag, 16).map_err(|_| Error::InvalidPart)?.to_be_bytes();
+
+        let checksum = KINDS.iter().find_map(|kind| match element.text(kind.element) {
+            None | Some("") => None,
+            Some(text) => Some((kind.algorithm, text.to_owned())),
+        });
+        Ok(Self { number, md5, checksum })
+    }
+
+    fn matches(&self, part: &Part) -> bool {
+        if part.etag.md5 != self.md5 {
+            return false;
+        }
+
+        let Some((algorithm, expected)) = &self.checksum else { return true };
+        let Some(stored) = &part.checksum else { return false };
+        stored.algorithm == *algorithm && checksum::encode(stored, NO_PARTS) == *expected
+    }
+}
+
+/// Parses the body of `CompleteMultipartUpload`.
+pub fn parse(root: Element) -> Result<Vec<CompletedPart>> {
+    root.check_children(&["Part*"])?;
+    if !(1..=PARTS_MAX as usize).contains(&root.children.len()) {
         return Err(malformed("there have to be 1 to 10,000 parts"));
     }
-    let parts = node.children.iter().map(named).collect::<Result<Vec<_>>>()?;
-    Code::InvalidPartOrder
-        .unless(parts.is_sorted_by(|a, b| a.number < b.number), "the parts are not in ascending order")?;
+
+    let parts = root.children.iter().map(CompletedPart::parse).collect::<Result<Vec<_>>>()?;
+    let is_ascending = parts.is_sorted_by(|left, right| left.number < right.number);
+    ensure(is_ascending, ErrorCode::InvalidPartOrder, "the parts are not in ascending order")?;
     Ok(parts)
 }
 
-/// Those of the uploaded parts that are named.
-fn choose<'a>(named: &[Named], uploaded: &'a [Part]) -> Result<Vec<&'a Part>> {
-    let find = |named: &Named| {
-        let part = uploaded.get(uploaded.binary_search_by_key(&named.number, |part| part.number).ok()?)?;
-        let fits = |(algorithm, text): &(Algorithm, String)| {
-            part.checksum
-                .as_ref()
-                .is_some_and(|own| own.algorithm == *algorithm && checksum::text(own, 0) == *text)
-        };
-        (part.etag.md5 == named.md5 && named.checksum.as_ref().is_none_or(fits)).then_some(part)
-    };
-    let missing = |named: &Named| {
-        Code::InvalidPart
-            .says("a part is missing, or has another ETag or checksum")
-            .field("PartNumber", named.number)
-    };
-    let parts =
-        named.iter().map(|named| find(named).ok_or_else(|| missing(named))).collect::<Result<Vec<_>>>()?;
+/// Finds each listed part among the uploaded ones, which are sorted by number.
+fn select_parts<'a>(listed: &[CompletedPart], uploaded: &'a [Part]) -> Result<Vec<&'a Part>> {
+    let mut parts = Vec::with_capacity(listed.len());
+    for wanted in listed {
+        match uploaded.binary_search_by_key(&wanted.number, |part| part.number) {
+            Ok(index) if wanted.matches(&uploaded[index]) => parts.push(&uploaded[index]),
+            _ => {
+                let error =
+                    ErrorCode::InvalidPart.error("a part is missing, or has another ETag or checksum");
+                return Err(error.field("PartNumber", wanted.number));
+            }
+        }
+    }
+    Ok(parts)
+}
+
+fn check_sizes(request: &Request, parts: &[&Part]) -> Result<()> {
     let are_large = parts.iter().rev().skip(1).all(|part| part.size >= PART_BYTES_MIN);
-    Code::EntityTooSmall.unless(are_large, "every part but the last needs at least 5 MiB")?;
-    Ok(parts)
+    ensure(are_large, ErrorCode::EntityTooSmall, "every part but the last needs at least 5 MiB")?;
+
+    let size: u64 = parts.iter().map(|part| part.size).sum();
+    ensure(size <= OBJECT_BYTES_MAX, ErrorCode::EntityTooLarge, "an object has at most 5 TiB")?;
+
+    if let Some(expected) = request.numeric_header::<u64>("x-amz-mp-object-size")? {
+        ensure(
+            expected == size,
+            ErrorCode::InvalidRequest,
+            "the parts do not add up to x-amz-mp-object-size",
+        )?;
+    }
+    Ok(())
 }
 
-/// The object's checksum. One that the client gives is checked even if it had announced none.
-fn whole_checksum(
+/// Computes the object's checksum. One that the client sends is verified even if the upload had announced none.
+fn object_checksum(
     request: &Request,
     announced: Option<&Checksum>,
     parts: &[&Part],
 ) -> Result<Option<Checksum>> {
-    let (given, asked) = (Kind::given(request)?, asks_for_composite(request)?);
-    let Some(kind) = announced.and_then(Kind::of).or(given.map(|it| it.0)) else { return Ok(None) };
-    let looks_composite = kind.crc().is_none() || given.is_some_and(|it| it.1.contains('-'));
-    let is_composite = announced.map(|it| it.is_composite).or(asked).unwrap_or(looks_composite);
-    let is_alike = asked.is_none_or(|asked| asked == is_composite) && given.is_none_or(|it| it.0 == kind);
-    let whole = kind.combine(is_composite, parts).filter(|_| is_alike);
-    let whole = whole.ok_or_else(|| {
-        Code::InvalidRequest.says("the checksum is of another kind than the upload's or its parts'")
-    })?;
-    let fits = |(_, text): (Kind, &str)| {
-        [0, parts.len() as u32].iter().any(|count| checksum::text(&whole, *count) == text)
+    let sent = ChecksumHeader::find(request)?;
+    let requested_type = ChecksumType::requested(request)?;
+    let Some(kind) = announced.and_then(ChecksumKind::of).or(sent.map(|header| header.kind)) else {
+        return Ok(None);
     };
-    Code::BadDigest.unless(given.is_none_or(fits), "the parts do not fit the object's checksum")?;
-    Ok(Some(whole))
+
+    let looks_composite = !kind.is_crc() || sent.is_some_and(|header| header.value.contains('-'));
+    let checksum_type = match (announced, requested_type) {
+        (Some(announced), _) => ChecksumType::of(announced),
+        (None, Some(requested)) => requested,
+        (None, None) if looks_composite => ChecksumType::Composite,
+        (None, None) => ChecksumType::FullObject,
+    };
+
+    let wrong_kind =
+        || ErrorCode::InvalidRequest.error("the checksum is of another kind than the upload's or its parts'");
+    if requested_type.is_some_and(|requested| requested != checksum_type)
+        || sent.is_some_and(|header| header.kind != kind)
+    {
+        return Err(wrong_kind());
+    }
+    let combined = kind.combine(checksum_type, parts).ok_or_else(wrong_kind)?;
+
+    if let Some(sent) = sent {
+        // The client may leave out the number of parts.
+        let matches = sent.value == checksum::encode(&combined, NO_PARTS)
+            || sent.value == checksum::encode(&combined, parts.len() as u32);
+        ensure(matches, ErrorCode::BadDigest, "the parts do not fit the object's checksum")?;
+    }
+    Ok(Some(combined))
 }
 
-pub(crate) async fn complete(call: &mut Call) -> Result<Answer> {
-    // The checksums among the headers are the object's, and not the body's.
-    let named = parse(Node::parse(&call.text(Digests::of_md5(&call.request, None)?, XML_BYTES_MAX).await?)?)?;
-    let (request, (id, upload)) = (&call.request, upload(call)?);
-    let md5 = named.iter().fold(Md5::new(), |md5, part| md5.chain_update(part.md5)).finalize().into();
-    let etag = make!(Etag { md5, parts: named.len() as u32 });
-    let mut xml = about(Xml::new("CompleteMultipartUploadResult"), request);
-    xml.put("Location", location(call)).put("ETag", Quoted(etag));
-    let answer = move |checksum: Option<&Checksum>, stored: &Stored| {
-        xml.checksum(checksum, etag.parts).maybe("ChecksumType", checksum.map(type_of));
-        Answer::xml(xml).stored(stored)
-    };
-    match &upload.outcome {
-        Some(stored) if upload.entry.etag == etag => {
-            return Ok(answer(upload.entry.checksum.as_ref(), stored));
-        }
-        Some(_) => return Err(Error::NoSuchUpload.into()),
-        None => {}
+fn multipart_etag(parts: &[CompletedPart]) -> Etag {
+    let mut md5 = Md5::new();
+    for part in parts {
+        md5.update(part.md5);
     }
-    let uploaded = call.endpoint.store.parts(id).await?;
-    let parts = choose(&named, &uploaded)?;
-    let size: u64 = parts.iter().map(|part| part.size).sum();
-    Code::EntityTooLarge.unless(size <= OBJECT_BYTES_MAX, "an object has at most 5 TiB")?;
-    let announced = request.read("x-amz-mp-object-size", |text| text.parse::<u64>().ok())?;
-    Code::InvalidRequest
-        .unless(announced.is_none_or(|it| it == size), "the parts do not add up to x-amz-mp-object-size")?;
-    let checksum = whole_checksum(request, upload.entry.checksum.as_ref(), &parts)?;
-    let parts = parts.iter().map(|part| (part.number, part.address)).collect();
+    Etag { md5: md5.finalize().into(), parts: parts.len() as u32 }
+}
+
+fn completion_xml(ctx: &RequestContext, etag: Etag, checksum: Option<&Checksum>) -> XmlWriter {
+    let mut xml = XmlWriter::new("CompleteMultipartUploadResult");
+    write_bucket_and_key(&mut xml, &ctx.request);
+    xml.element("Location", object_url(ctx));
+    xml.element("ETag", QuotedEtag(etag));
+    xml.checksum(checksum, etag.parts);
+    xml.optional("ChecksumType", checksum.map(type_name));
+    xml
+}
+
+pub(crate) async fn complete(ctx: &mut RequestContext) -> Result<Response> {
+    // The checksums among the headers are the object's, and not the body's.
+    let digests = Digests::from_content_md5(&ctx.request, None)?;
+    let root = Element::parse(&ctx.read_body(digests, XML_BYTES_MAX).await?)?;
+    let listed = parse(root)?;
+
+    let (id, upload) = find_upload(ctx)?;
+    let etag = multipart_etag(&listed);
+
+    // A retry with the same parts gets the same response.
+    if let Some(stored) = &upload.outcome {
+        if upload.entry.etag != etag {
+            return Err(Error::NoSuchUpload.into());
+        }
+        let xml = completion_xml(ctx, etag, upload.entry.checksum.as_ref());
+        return Ok(Response::xml(xml).stored(stored));
+    }
+
+    let uploaded = ctx.endpoint.store.parts(id).await?;
+    let parts = select_parts(&listed, &uploaded)?;
+    check_sizes(&ctx.request, &parts)?;
+    let checksum = object_checksum(&ctx.request, upload.entry.checksum.as_ref(), &parts)?;
+
+    let xml = completion_xml(ctx, etag, checksum.as_ref());
     let op = Op::Complete {
-        name: call.name()?,
+        name: ctx.object_name()?,
         upload: id,
-        parts,
+        parts: parts.iter().map(|part| (part.number, part.address)).collect(),
         etag,
-        checksum: checksum.clone(),
-        condition: details::condition(request)?,
+        checksum,
+        condition: details::write_condition(&ctx.request)?,
     };
-    let store = call.endpoint.store.clone();
-    patiently(call.id.clone(), async move { Ok(answer(checksum.as_ref(), &store.call(op).await?)) }).await
+
+    let store = ctx.endpoint.store.clone();
+    let completion = async move {
+        let stored: Stored = store.call(op).await?;
+        Ok(Response::xml(xml).stored(&stored))
+    };
+    with_keepalive(ctx.id.clone(), completion).await
 }

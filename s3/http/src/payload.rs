@@ -1,11 +1,11 @@
 //! A request's body, in whichever framing, checked against all that its headers say.
 
 use crate::bounds::PROGRESS_BYTES;
-use crate::checksum::{Digests, Sums};
-use crate::chunked::Decoder;
-use crate::failure::{Code, Failure, Result};
+use crate::checksum::{Digests, VerifiedDigests};
+use crate::chunked::ChunkDecoder;
+use crate::error::{ErrorCode, Result, S3Error, ensure};
 use crate::request::Request;
-use crate::signature::{Chain, UNSIGNED, hex};
+use crate::signature::{SignatureChain, UNSIGNED};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use hyper::body::{Body, Incoming};
@@ -16,17 +16,25 @@ use std::time::Duration;
 use support_http::bounds::RECEIVE_TIME;
 use tokio::time::{Instant, timeout};
 
-/// The body as HTTP delivers it. The first look at it sends `100 Continue`.
-pub(crate) struct Inflow {
+const SHA256_HEX_DIGITS: usize = 64;
+
+/// The body as HTTP delivers it. The first read sends `100 Continue`.
+pub(crate) struct RequestBody {
     body: Incoming,
     has_ended: bool,
-    /// The time waited and the bytes that came, since they last were [`PROGRESS_BYTES`].
-    progress: (Duration, usize),
+    progress: Progress,
 }
 
-impl Inflow {
+/// Detects a client that sends too slowly. It is reset whenever [`PROGRESS_BYTES`] have arrived.
+#[derive(Default)]
+struct Progress {
+    waited: Duration,
+    received_bytes: usize,
+}
+
+impl RequestBody {
     pub fn new(body: Incoming) -> Self {
-        Self { body, has_ended: false, progress: Default::default() }
+        Self { body, has_ended: false, progress: Progress::default() }
     }
 
     pub fn has_ended(&self) -> bool {
@@ -37,116 +45,171 @@ impl Inflow {
         if self.has_ended() {
             return Ok(None);
         }
+
+        // A frame that has already arrived needs neither the clock nor a timer.
         let mut arrival = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx));
         let frame = match (&mut arrival).now_or_never() {
             Some(frame) => frame,
             None => {
                 let since = Instant::now();
-                let frame = timeout(RECEIVE_TIME.saturating_sub(self.progress.0), arrival).await;
-                self.progress.0 += since.elapsed();
-                frame.map_err(|_| Code::RequestTimeout.says("the body comes too slowly"))?
+                let frame = timeout(RECEIVE_TIME.saturating_sub(self.progress.waited), arrival).await;
+                self.progress.waited += since.elapsed();
+                frame.map_err(|_| ErrorCode::RequestTimeout.error("the body comes too slowly"))?
             }
         };
         let Some(frame) = frame else {
             self.has_ended = true;
             return Ok(None);
         };
-        let frame =
-            frame.map_err(|_| Code::IncompleteBody.says("the body has ended before its announced length"))?;
+
+        let frame = frame
+            .map_err(|_| ErrorCode::IncompleteBody.error("the body has ended before its announced length"))?;
         let data =
-            frame.into_data().map_err(|_| Failure::not_implemented("a trailer outside of aws-chunked"))?;
-        self.progress.1 += data.len();
-        if self.progress.1 >= PROGRESS_BYTES {
-            self.progress = Default::default();
+            frame.into_data().map_err(|_| S3Error::not_implemented("a trailer outside of aws-chunked"))?;
+
+        self.progress.received_bytes += data.len();
+        if self.progress.received_bytes >= PROGRESS_BYTES {
+            self.progress = Progress::default();
         }
         Ok(Some(data))
     }
 }
 
-/// The data in a body. None of it counts before [`Self::finish`].
+/// How a body is framed and signed, as `x-amz-content-sha256` says.
+enum Framing {
+    Unsigned,
+    Hashed { sha256: Box<Context>, expected_hex: String },
+    Chunked { decoder: Box<ChunkDecoder>, undecoded: Bytes },
+}
+
+impl Framing {
+    fn from_header(request: &Request, chain: Option<SignatureChain>) -> Result<Self> {
+        match request.header("x-amz-content-sha256").unwrap_or(UNSIGNED) {
+            UNSIGNED => Ok(Self::Unsigned),
+            "STREAMING-UNSIGNED-PAYLOAD-TRAILER" => Ok(Self::chunked(None)),
+            "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" | "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => {
+                ensure(
+                    chain.is_some(),
+                    ErrorCode::InvalidRequest,
+                    "signed chunks need a signature of version 4",
+                )?;
+                Ok(Self::chunked(chain))
+            }
+            text if text.len() == SHA256_HEX_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                Ok(Self::Hashed {
+                    sha256: Box::new(Context::new(&SHA256)),
+                    expected_hex: text.to_ascii_lowercase(),
+                })
+            }
+            text if text.starts_with("STREAMING-") => Err(S3Error::not_implemented(text)),
+            _ => Err(ErrorCode::InvalidArgument.error("x-amz-content-sha256 is invalid")),
+        }
+    }
+
+    fn chunked(chain: Option<SignatureChain>) -> Self {
+        Self::Chunked { decoder: Box::new(ChunkDecoder::new(chain)), undecoded: Bytes::new() }
+    }
+
+    async fn next(&mut self, body: &mut RequestBody) -> Result<Option<Bytes>> {
+        let Self::Chunked { decoder, undecoded } = self else { return body.next().await };
+
+        loop {
+            if let Some(data) = decoder.next(undecoded)? {
+                return Ok(Some(data));
+            }
+            let Some(input) = body.next().await? else { return Ok(None) };
+            *undecoded = input;
+        }
+    }
+}
+
+/// The data in a body. None of it may be committed until `finish` has verified it.
 pub struct Payload {
-    /// As announced.
+    /// The length of the data, if the client has announced it.
     pub(crate) length: Option<u64>,
     received: u64,
     digests: Digests,
-    /// With the expected one.
-    sha256: Option<(Box<Context>, String)>,
-    /// With what it has yet to look at.
-    decoder: Option<(Box<Decoder>, Bytes)>,
-    trailer: Option<String>,
+    framing: Framing,
+    /// The name of the announced trailer, in lower case.
+    trailer_name: Option<String>,
 }
 
 impl Payload {
     /// Finds the framing in the headers, and refuses those that contradict each other.
-    pub fn new(request: &Request, chain: Option<Chain>, digests: Digests) -> Result<Self> {
-        let number = |name| request.read(name, |text| text.parse::<u64>().ok());
-        let (sent, decoded) = (number("content-length")?, number("x-amz-decoded-content-length")?);
-        let trailer = request.header("x-amz-trailer").map(str::to_ascii_lowercase);
-        let (mut sha256, mut decoder) = (None, None);
-        match request.header("x-amz-content-sha256").unwrap_or(UNSIGNED) {
-            UNSIGNED => {}
-            "STREAMING-UNSIGNED-PAYLOAD-TRAILER" => decoder = Some(Decoder::new(None)),
-            "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" | "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => {
-                Code::InvalidRequest
-                    .unless(chain.is_some(), "signed chunks need a signature of version 4")?;
-                decoder = Some(Decoder::new(chain));
-            }
-            text if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-                sha256 = Some((Context::new(&SHA256).into(), text.to_ascii_lowercase()));
-            }
-            text if text.starts_with("STREAMING-") => return Err(Failure::not_implemented(text)),
-            _ => return Err(Code::InvalidArgument.says("x-amz-content-sha256 is invalid")),
-        }
+    pub fn new(request: &Request, chain: Option<SignatureChain>, digests: Digests) -> Result<Self> {
+        let content_length = request.numeric_header::<u64>("content-length")?;
+        let decoded_length = request.numeric_header::<u64>("x-amz-decoded-content-length")?;
+        let trailer_name = request.header("x-amz-trailer").map(str::to_ascii_lowercase);
+        let framing = Framing::from_header(request, chain)?;
+        let is_chunked = matches!(framing, Framing::Chunked { .. });
+
         // A framing that was taken for data would end up in the object.
         let says_chunked =
             request.header("content-encoding").is_some_and(|text| text.contains("aws-chunked"));
-        let looks_framed = trailer.is_some()
-            || decoded.is_some_and(|_| decoded != sent)
-            || (says_chunked && sent != Some(0));
-        Code::InvalidRequest.unless(
-            decoder.is_some() || !looks_framed,
-            "x-amz-content-sha256 does not name the body's framing",
-        )?;
-        let is_twice = trailer.is_some() && digests.expected.is_some();
-        Code::InvalidRequest.unless(!is_twice, "there is a checksum in a header and one in a trailer")?;
-        let length = if decoder.is_some() { decoded } else { sent };
-        let decoder = decoder.map(|decoder| (decoder.into(), Bytes::new()));
-        Ok(Self { length, received: 0, digests, sha256, decoder, trailer })
+        let looks_chunked = trailer_name.is_some()
+            || (decoded_length.is_some() && decoded_length != content_length)
+            || (says_chunked && content_length != Some(0));
+        if looks_chunked && !is_chunked {
+            return Err(
+                ErrorCode::InvalidRequest.error("x-amz-content-sha256 does not name the body's framing")
+            );
+        }
+
+        if trailer_name.is_some() && digests.expected_checksum.is_some() {
+            return Err(
+                ErrorCode::InvalidRequest.error("there is a checksum in a header and one in a trailer")
+            );
+        }
+
+        let length = if is_chunked { decoded_length } else { content_length };
+        Ok(Self { length, received: 0, digests, framing, trailer_name })
     }
 
-    pub(crate) async fn next(&mut self, inflow: &mut Inflow) -> Result<Option<Bytes>> {
-        let data = loop {
-            if let Some((decoder, input)) = &mut self.decoder
-                && let Some(data) = decoder.next(input)?
-            {
-                break data;
-            }
-            match (inflow.next().await?, &mut self.decoder) {
-                (None, _) => return Ok(None),
-                (Some(more), Some((_, input))) => *input = more,
-                (Some(data), None) => break data,
-            }
-        };
+    pub(crate) async fn next(&mut self, body: &mut RequestBody) -> Result<Option<Bytes>> {
+        let Some(data) = self.framing.next(body).await? else { return Ok(None) };
+
         self.received += data.len() as u64;
-        Code::IncompleteBody
-            .unless(self.length.is_none_or(|it| self.received <= it), "the body is longer than announced")?;
+        if let Some(length) = self.length {
+            ensure(self.received <= length, ErrorCode::IncompleteBody, "the body is longer than announced")?;
+        }
+
         self.digests.update(&data);
-        if let Some((sha256, _)) = &mut self.sha256 {
+        if let Framing::Hashed { sha256, .. } = &mut self.framing {
             sha256.update(&data);
         }
         Ok(Some(data))
     }
 
-    pub(crate) fn finish(mut self) -> Result<Sums> {
-        let trailer = self.decoder.map(|(decoder, _)| decoder.finish()).transpose()?.flatten();
-        Code::IncompleteBody
-            .unless(self.length.is_none_or(|it| self.received == it), "the body is shorter than announced")?;
-        let is_announced = trailer.as_ref().map(|(name, _)| name) == self.trailer.as_ref();
-        Code::MalformedTrailerError
-            .unless(is_announced, "the trailer is not the one that x-amz-trailer names")?;
-        self.digests.expected = trailer.map(|(_, value)| value).or(self.digests.expected);
-        let fits = self.sha256.is_none_or(|(sha256, expected)| hex(sha256.finish().as_ref()) == expected);
-        Code::XAmzContentSHA256Mismatch.unless(fits, "the body does not fit x-amz-content-sha256")?;
+    pub(crate) fn finish(mut self) -> Result<VerifiedDigests> {
+        let mut trailer = None;
+        let mut sha256_matches = true;
+        match self.framing {
+            Framing::Unsigned => {}
+            Framing::Hashed { sha256, expected_hex } => {
+                sha256_matches = hex::encode(sha256.finish()) == expected_hex
+            }
+            Framing::Chunked { decoder, .. } => trailer = decoder.finish()?,
+        }
+
+        if let Some(length) = self.length {
+            ensure(self.received == length, ErrorCode::IncompleteBody, "the body is shorter than announced")?;
+        }
+
+        let is_as_announced = trailer.as_ref().map(|trailer| &trailer.name) == self.trailer_name.as_ref();
+        ensure(
+            is_as_announced,
+            ErrorCode::MalformedTrailerError,
+            "the trailer is not the one that x-amz-trailer names",
+        )?;
+        if let Some(trailer) = trailer {
+            self.digests.expected_checksum = Some(trailer.value);
+        }
+
+        ensure(
+            sha256_matches,
+            ErrorCode::XAmzContentSHA256Mismatch,
+            "the body does not fit x-amz-content-sha256",
+        )?;
         self.digests.finish()
     }
 }

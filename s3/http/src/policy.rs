@@ -1,351 +1,170 @@
-//! Bucket policies. What is not understood is refused when it is put.
+//! Bucket policies. A policy with anything that is not understood is refused when it is put.
 
+mod condition;
+mod pattern;
 mod validation;
 
-use crate::failure::{Code, Failure, Result};
-use crate::time::parse_iso;
+pub use condition::ConditionKey;
+
+use crate::error::{ErrorCode, Result, S3Error};
+use condition::Condition;
+use pattern::{USER_VARIABLE, substitute_user, wildcard_match};
 use serde_json::{Map, Value};
-use std::cmp::Ordering;
-use std::net::IpAddr;
 
-const USER_VARIABLE: &str = "${aws:username}";
 const ARN: &str = "arn:aws:s3:::";
+const STATEMENT_KEYS: &[&str] = &[
+    "Sid",
+    "Effect",
+    "Principal",
+    "NotPrincipal",
+    "Action",
+    "NotAction",
+    "Resource",
+    "NotResource",
+    "Condition",
+];
 
-/// What a condition asks about.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Fact {
-    SourceIp,
-    SecureTransport,
-    Time,
-    User,
-    UserArn,
-    SignatureVersion,
-    AuthType,
-    Header(String),
-    CopySource,
-    Parameter(String),
-    Version,
-    ExistingTag(String),
-    RequestTag(String),
-    RequestTagKeys,
-    LockMode,
-    LockUntil,
-    LockDays,
-    LegalHold,
-}
-
-impl Fact {
-    fn parse(key: &str) -> Option<Self> {
-        let (name, tag) = key.split_once('/').unwrap_or((key, ""));
-        let name = name.to_ascii_lowercase();
-        Some(match (name.split_once(':')?, tag) {
-            (("s3", "existingobjecttag"), tag) if !tag.is_empty() => Self::ExistingTag(tag.into()),
-            (("s3", "requestobjecttag"), tag) if !tag.is_empty() => Self::RequestTag(tag.into()),
-            (_, tag) if !tag.is_empty() => return None,
-            (("aws", name), _) => match name {
-                "sourceip" => Self::SourceIp,
-                "securetransport" => Self::SecureTransport,
-                "currenttime" | "epochtime" => Self::Time,
-                "username" | "userid" => Self::User,
-                "principalarn" => Self::UserArn,
-                "referer" => Self::Header(name.into()),
-                "useragent" => Self::Header("user-agent".into()),
-                _ => return None,
-            },
-            (("s3", name), _) => match name {
-                "signatureversion" => Self::SignatureVersion,
-                "authtype" => Self::AuthType,
-                "prefix" | "delimiter" | "max-keys" => Self::Parameter(name.into()),
-                "versionid" => Self::Version,
-                "requestobjecttagkeys" => Self::RequestTagKeys,
-                "object-lock-mode" => Self::LockMode,
-                "object-lock-retain-until-date" => Self::LockUntil,
-                "object-lock-remaining-retention-days" => Self::LockDays,
-                "object-lock-legal-hold" => Self::LegalHold,
-                "x-amz-copy-source" => Self::CopySource,
-                "if-match"
-                | "if-none-match"
-                | "x-amz-acl"
-                | "x-amz-metadata-directive"
-                | "x-amz-storage-class"
-                | "x-amz-content-sha256"
-                | "x-amz-server-side-encryption" => Self::Header(name.into()),
-                _ => return None,
-            },
-            _ => return None,
-        })
-    }
-}
-
-/// May this user do this?
-pub struct Question<'a> {
-    /// `None`: anonymous.
+/// An action that a user wants to perform on a resource.
+pub struct AccessRequest<'a> {
+    /// An anonymous request has no user.
     pub user: Option<&'a str>,
-    /// Without `s3:`.
+    /// The action's name, without `s3:`.
     pub action: &'a str,
     /// `BUCKET` or `BUCKET/KEY`.
     pub resource: &'a str,
-    /// The request's values of what a condition asks about.
-    pub facts: &'a dyn Fn(&Fact) -> Vec<String>,
+    /// Returns the request's values for a condition key.
+    pub values_of: &'a dyn Fn(&ConditionKey) -> Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Test {
-    Equals,
-    EqualsIgnoringCase,
-    Like,
-    /// The request's value compares in this way, or with the flag is equal.
-    Number(Ordering, bool),
-    Date(Ordering, bool),
-    Bool,
-    Address,
-    Null,
+pub enum Effect {
+    Allow,
+    Deny,
 }
 
+/// The patterns of an element such as `Action`, one of which has to match, or of `NotAction`, none of which may.
 #[derive(Debug)]
-struct Condition {
-    /// As the policy spells it.
-    key: String,
-    fact: Fact,
-    test: Test,
-    is_negated: bool,
-    /// Each of the request's values has to pass, even if there is none. Otherwise one has to.
-    is_for_all: bool,
-    is_optional: bool,
-    values: Vec<String>,
-}
-
-/// Patterns, one of which has to fit, or none if it is negated.
-#[derive(Debug)]
-struct Choice {
+struct PatternSet {
     patterns: Vec<String>,
     is_negated: bool,
 }
 
 #[derive(Debug)]
 struct Statement {
-    allows: bool,
-    users: Choice,
-    /// In lower case.
-    actions: Choice,
-    resources: Choice,
+    effect: Effect,
+    users: PatternSet,
+    /// The patterns of actions are in lower case.
+    actions: PatternSet,
+    resources: PatternSet,
     conditions: Vec<Condition>,
 }
 
-/// The statements of a bucket policy.
 #[derive(Debug)]
-pub struct Policy(Vec<Statement>);
+pub struct Policy {
+    statements: Vec<Statement>,
+}
 
-/// `*` is any text, and `?` any character.
-pub(crate) fn is_like(pattern: &str, text: &str) -> bool {
-    let (mut pattern, mut text) = (pattern.chars(), text.chars());
-    let mut star = None;
-    loop {
-        let before = text.clone();
-        match (pattern.next(), text.next()) {
-            (Some('*'), _) => (star, text) = (Some((pattern.clone(), before.clone())), before),
-            (None, None) => return true,
-            (Some(wanted), Some(found)) if wanted == found || wanted == '?' => {}
-            // The last star takes one character more.
-            _ => match star
-                .as_mut()
-                .and_then(|(after, from)| from.next().map(|_| (after.clone(), from.clone())))
-            {
-                Some(again) => (pattern, text) = again,
-                None => return false,
-            },
+fn malformed(why: impl std::fmt::Display) -> S3Error {
+    ErrorCode::MalformedPolicy.error(why.to_string())
+}
+
+/// Wherever a policy takes a list, it also takes a single value.
+fn as_list(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(items) => items,
+        single => std::slice::from_ref(single),
+    }
+}
+
+fn as_object(value: &Value) -> Result<&Map<String, Value>> {
+    value.as_object().ok_or_else(|| malformed("an object is expected"))
+}
+
+fn check_keys(value: &Value, known: &[&str]) -> Result<()> {
+    for key in as_object(value)?.keys() {
+        if !known.contains(&key.as_str()) {
+            return Err(malformed(format_args!("{key} is not known")));
         }
     }
+    Ok(())
 }
 
-/// Applies a test to a pattern with the user's name in it.
-fn with_user(pattern: &str, user: Option<&str>, test: impl FnOnce(&str) -> bool) -> bool {
-    if !pattern.contains(USER_VARIABLE) {
-        return test(pattern);
-    }
-    user.is_some_and(|user| !user.contains(['*', '?']) && test(&pattern.replace(USER_VARIABLE, user)))
-}
-
-fn date_ms(text: &str) -> Option<u64> {
-    let seconds = || text.parse::<u64>().ok()?.checked_mul(1000);
-    seconds().or_else(|| parse_iso(text)).or_else(|| parse_iso(&format!("{text}T00:00:00Z")))
-}
-
-/// Whether it is of version 4, its bits from the left, and how many of them count.
-fn network(text: &str) -> Option<(bool, u128, u32)> {
-    let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
-    let (number, width) = match address.parse().ok()? {
-        IpAddr::V4(address) => (u128::from(address.to_bits()) << 96, 32),
-        IpAddr::V6(address) => (address.to_bits(), 128),
-    };
-    Some((
-        width == 32,
-        number,
-        bits.map_or(Some(width), |bits| bits.parse().ok()).filter(|bits| *bits <= width)?,
-    ))
-}
-
-impl Test {
-    /// `None`: one of the two is not of the test's type.
-    fn apply(self, found: &str, wanted: &str) -> Option<bool> {
-        let is = |order: Ordering, wanted, or_equal| order == wanted || (or_equal && order.is_eq());
-        let flag = |text: &str| text.to_ascii_lowercase().parse::<bool>().ok();
-        Some(match self {
-            Self::Equals => found == wanted,
-            Self::EqualsIgnoringCase => found.to_lowercase() == wanted.to_lowercase(),
-            Self::Like => is_like(wanted, found),
-            Self::Number(order, or_equal) => {
-                is(found.parse::<f64>().ok()?.partial_cmp(&wanted.parse().ok()?)?, order, or_equal)
-            }
-            Self::Date(order, or_equal) => is(date_ms(found)?.cmp(&date_ms(wanted)?), order, or_equal),
-            Self::Bool | Self::Null => flag(found)? == flag(wanted)?,
-            Self::Address => {
-                let (found, wanted) = (network(found)?, network(wanted)?);
-                found.0 == wanted.0 && (found.1 ^ wanted.1).leading_zeros() >= wanted.2
-            }
-        })
-    }
-}
-
-impl Condition {
-    fn parse(operator: &str, key: &str, values: &Value) -> Result<Self> {
-        let unknown = || malformed(format_args!("the operator {operator} is not known"));
-        let (quantifier, name) = operator.split_once(':').unwrap_or(("", operator));
-        let (name, is_optional) = name.strip_suffix("IfExists").map_or((name, false), |name| (name, true));
-        let order = |name: &str| match name {
-            "Equals" | "NotEquals" => Ok((Ordering::Equal, true)),
-            "LessThan" | "LessThanEquals" => Ok((Ordering::Less, name.ends_with("Equals"))),
-            "GreaterThan" | "GreaterThanEquals" => Ok((Ordering::Greater, name.ends_with("Equals"))),
-            _ => Err(unknown()),
-        };
-        let test = match (name, name.strip_prefix("Numeric"), name.strip_prefix("Date")) {
-            ("StringEquals" | "StringNotEquals", ..) => Test::Equals,
-            ("StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase", ..) => Test::EqualsIgnoringCase,
-            (
-                "StringLike" | "StringNotLike" | "ArnLike" | "ArnNotLike" | "ArnEquals" | "ArnNotEquals",
-                ..,
-            ) => Test::Like,
-            ("IpAddress" | "NotIpAddress", ..) => Test::Address,
-            ("Bool", ..) => Test::Bool,
-            ("Null", ..) => Test::Null,
-            (_, Some(name), _) => order(name).map(|(order, or_equal)| Test::Number(order, or_equal))?,
-            (_, _, Some(name)) => order(name).map(|(order, or_equal)| Test::Date(order, or_equal))?,
-            _ => return Err(unknown()),
-        };
-        let is_negated = name.contains("Not");
-        let is_for_all = match quantifier {
-            "" => is_negated,
-            "ForAllValues" => true,
-            "ForAnyValue" => false,
-            _ => return Err(unknown()),
-        };
-        let fact = Fact::parse(key)
-            .ok_or_else(|| malformed(format_args!("the condition key {key} is not known")))?;
-        let mut values = texts(values)?;
-        if fact == Fact::UserArn {
-            values = values
-                .iter()
-                .map(|arn| Ok(format!("arn:aws:iam:::user/{}", user_of(arn)?)))
-                .collect::<Result<_>>()?;
-        }
-        match values.iter().find(|value| test.apply(value, value).is_none()) {
-            Some(value) => Err(malformed(format_args!("{value} is no value for {operator}"))),
-            None => Ok(Self { key: key.to_owned(), fact, test, is_negated, is_for_all, is_optional, values }),
-        }
-    }
-
-    fn holds(&self, question: &Question<'_>) -> bool {
-        let found = (question.facts)(&self.fact);
-        let passes = |found: &String| {
-            let fits = |wanted: &String| {
-                with_user(wanted, question.user, |wanted| self.test.apply(found, wanted) == Some(true))
-            };
-            self.values.iter().any(fits) != self.is_negated
-        };
-        match self.test {
-            Test::Null => passes(&found.is_empty().to_string()),
-            _ if found.is_empty() && self.is_optional => true,
-            _ if self.is_for_all => found.iter().all(passes),
-            _ => found.iter().any(passes),
-        }
-    }
-
-    /// Whether it leaves only certain users or networks.
-    fn is_limiting(&self) -> bool {
-        let is_fixed = |value: &String| match (&self.fact, self.test) {
-            (Fact::SourceIp, Test::Address) => network(value).is_some_and(|(_, _, bits)| bits >= 8),
-            (Fact::User | Fact::UserArn, Test::Equals | Test::Like) => !value.contains(['*', '?', '$']),
-            _ => false,
-        };
-        !self.is_negated && !self.is_optional && !self.is_for_all && self.values.iter().all(is_fixed)
-    }
-}
-
-fn malformed(why: impl std::fmt::Display) -> Failure {
-    Code::MalformedPolicy.says(why.to_string())
-}
-
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
-}
-
-fn texts(value: &Value) -> Result<Vec<String>> {
-    let text = |value: &Value| match value {
+fn parse_string(value: &Value) -> Result<String> {
+    match value {
         Value::String(text) if text.replace(USER_VARIABLE, "").contains("${") => {
             Err(malformed(format_args!("{text} has another variable than {USER_VARIABLE}")))
         }
         Value::String(text) => Ok(text.clone()),
         Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
         _ => Err(malformed("a value is neither a text nor a list of texts")),
-    };
-    Code::MalformedPolicy.unless(!items(value).is_empty(), "a list is empty")?;
-    items(value).iter().map(text).collect()
-}
-
-fn object<'a>(value: &'a Value, known: Option<&[&str]>) -> Result<&'a Map<String, Value>> {
-    let object = value.as_object().ok_or_else(|| malformed("an object is expected"))?;
-    match object.keys().find(|key| known.is_some_and(|known| !known.contains(&key.as_str()))) {
-        Some(key) => Err(malformed(format_args!("{key} is not known"))),
-        None => Ok(object),
     }
 }
 
-fn user_of(principal: &str) -> Result<String> {
-    let Some(rest) = principal.strip_prefix("arn:") else { return Ok(principal.to_owned()) };
-    let user = rest.strip_prefix("aws:iam::").and_then(|rest| match rest.split_once(':')? {
-        (account, "root") => Some(account),
-        (_, resource) => resource.strip_prefix("user/"),
-    });
-    user.map(str::to_owned).ok_or_else(|| malformed(format_args!("{principal} is no user")))
+fn parse_strings(value: &Value) -> Result<Vec<String>> {
+    let items = as_list(value);
+    if items.is_empty() {
+        return Err(malformed("a list is empty"));
+    }
+    items.iter().map(parse_string).collect()
 }
 
-fn users(value: &Value) -> Result<Vec<String>> {
+/// Finds the user in a principal of the form `USER`, `arn:aws:iam::USER:root` or `arn:aws:iam::ACCOUNT:user/USER`.
+fn principal_user(principal: &str) -> Result<&str> {
+    let Some(arn) = principal.strip_prefix("arn:") else { return Ok(principal) };
+
+    let not_a_user = || malformed(format_args!("{principal} is no user"));
+    let identity = arn.strip_prefix("aws:iam::").ok_or_else(not_a_user)?;
+    match identity.split_once(':').ok_or_else(not_a_user)? {
+        (account, "root") => Ok(account),
+        (_, resource) => resource.strip_prefix("user/").ok_or_else(not_a_user),
+    }
+}
+
+fn parse_principals(value: &Value) -> Result<Vec<String>> {
     if value == "*" {
-        return texts(value);
+        return parse_strings(value);
     }
+    check_keys(value, &["AWS", "CanonicalUser"])?;
+
     let mut users = Vec::new();
-    for principals in object(value, Some(&["AWS", "CanonicalUser"]))?.values() {
-        for principal in texts(principals)? {
-            let user = user_of(&principal)?;
-            Code::MalformedPolicy
-                .unless(principal == "*" || !user.contains('*'), "a principal has a wildcard in it")?;
-            users.push(user);
+    for principals in as_object(value)?.values() {
+        for principal in parse_strings(principals)? {
+            let user = principal_user(&principal)?;
+            if principal != "*" && user.contains('*') {
+                return Err(malformed("a principal has a wildcard in it"));
+            }
+            users.push(user.to_owned());
         }
     }
     Ok(users)
 }
 
-/// The patterns without the beginning that all of them have.
-fn patterns(value: &Value, prefix: &str) -> Result<Vec<String>> {
-    let strip = |text: String| match text.split_at_checked(prefix.len()) {
-        Some((own, rest)) if own.eq_ignore_ascii_case(prefix) => Ok(rest.to_owned()),
-        _ if text == "*" => Ok(text),
-        _ => Err(malformed(format_args!("{text} does not begin with {prefix}"))),
-    };
-    texts(value)?.into_iter().map(strip).collect()
+/// Parses patterns that all have to begin with the prefix, and removes it.
+fn parse_patterns(value: &Value, prefix: &str) -> Result<Vec<String>> {
+    let mut patterns = Vec::new();
+    for text in parse_strings(value)? {
+        match text.split_at_checked(prefix.len()) {
+            Some((start, rest)) if start.eq_ignore_ascii_case(prefix) => patterns.push(rest.to_owned()),
+            _ if text == "*" => patterns.push(text),
+            _ => return Err(malformed(format_args!("{text} does not begin with {prefix}"))),
+        }
+    }
+    Ok(patterns)
 }
 
-impl Choice {
+fn parse_conditions(statement: &Value) -> Result<Vec<Condition>> {
+    let Some(operators) = statement.get("Condition") else { return Ok(Vec::new()) };
+
+    let mut conditions = Vec::new();
+    for (operator, keys) in as_object(operators)? {
+        for (key, values) in as_object(keys)? {
+            conditions.push(Condition::parse(operator, key, values)?);
+        }
+    }
+    Ok(conditions)
+}
+
+impl PatternSet {
     fn parse(statement: &Value, name: &str, read: impl Fn(&Value) -> Result<Vec<String>>) -> Result<Self> {
         match (statement.get(name), statement.get(format!("Not{name}"))) {
             (Some(value), None) => Ok(Self { patterns: read(value)?, is_negated: false }),
@@ -354,97 +173,115 @@ impl Choice {
         }
     }
 
-    fn has(&self, fits: impl Fn(&str) -> bool) -> bool {
-        self.patterns.iter().any(|pattern| fits(pattern)) != self.is_negated
+    fn matches(&self, is_match: impl Fn(&str) -> bool) -> bool {
+        self.patterns.iter().any(|pattern| is_match(pattern)) != self.is_negated
     }
 }
 
 impl Statement {
     fn parse(value: &Value) -> Result<Self> {
-        let known = [
-            "Sid",
-            "Effect",
-            "Principal",
-            "NotPrincipal",
-            "Action",
-            "NotAction",
-            "Resource",
-            "NotResource",
-            "Condition",
-        ];
-        object(value, Some(&known))?;
-        let effect = value.get("Effect").and_then(Value::as_str);
-        Code::MalformedPolicy
-            .unless(matches!(effect, Some("Allow" | "Deny")), "Effect is neither Allow nor Deny")?;
-        let (allows, users) = (effect == Some("Allow"), Choice::parse(value, "Principal", users)?);
-        Code::MalformedPolicy.unless(!(allows && users.is_negated), "NotPrincipal goes only with Deny")?;
-        let mut actions = Choice::parse(value, "Action", |value| patterns(value, "s3:"))?;
-        actions.patterns.iter_mut().for_each(|action| action.make_ascii_lowercase());
-        let resources = Choice::parse(value, "Resource", |value| patterns(value, ARN))?;
-        let mut conditions = Vec::new();
-        for (operator, keys) in
-            value.get("Condition").map(|it| object(it, None)).transpose()?.into_iter().flatten()
-        {
-            for (key, values) in object(keys, None)? {
-                conditions.push(Condition::parse(operator, key, values)?);
-            }
+        check_keys(value, STATEMENT_KEYS)?;
+
+        let effect = match value.get("Effect").and_then(Value::as_str) {
+            Some("Allow") => Effect::Allow,
+            Some("Deny") => Effect::Deny,
+            _ => return Err(malformed("Effect is neither Allow nor Deny")),
+        };
+
+        let users = PatternSet::parse(value, "Principal", parse_principals)?;
+        if effect == Effect::Allow && users.is_negated {
+            return Err(malformed("NotPrincipal goes only with Deny"));
         }
-        Ok(Self { allows, users, actions, resources, conditions })
+
+        let mut actions = PatternSet::parse(value, "Action", |value| parse_patterns(value, "s3:"))?;
+        for action in &mut actions.patterns {
+            action.make_ascii_lowercase();
+        }
+
+        let resources = PatternSet::parse(value, "Resource", |value| parse_patterns(value, ARN))?;
+        let conditions = parse_conditions(value)?;
+        Ok(Self { effect, users, actions, resources, conditions })
     }
 
-    fn is_about(&self, user: Option<&str>, action: &str) -> bool {
-        self.users.has(|own| own == "*" || Some(own) == user) && self.actions.has(|own| is_like(own, action))
+    /// Whether the statement names this user and this action, which has to be in lower case.
+    fn covers(&self, user: Option<&str>, action: &str) -> bool {
+        self.users.matches(|principal| principal == "*" || Some(principal) == user)
+            && self.actions.matches(|pattern| wildcard_match(pattern, action))
+    }
+
+    fn covers_resource(&self, request: &AccessRequest<'_>) -> bool {
+        self.resources.matches(|pattern| {
+            substitute_user(pattern, request.user)
+                .is_some_and(|pattern| wildcard_match(&pattern, request.resource))
+        })
     }
 }
 
 /// Why a stored policy would be refused today, if it would.
+// RENAME: policy_error
 pub fn policy_flaw(bucket: &str, text: &str) -> Option<String> {
-    let refusal = Policy::parse(text).and_then(|policy| policy.validate(bucket)).err()?;
-    Some(refusal.message.to_string())
+    let error = Policy::parse(text).and_then(|policy| policy.validate(bucket)).err()?;
+    Some(error.message.to_string())
 }
 
 impl Policy {
-    /// Reads its JSON.
-    pub fn parse(text: &str) -> Result<Self> {
-        let value = serde_json::from_str(text)
+    pub fn parse(json: &str) -> Result<Self> {
+        let policy: Value = serde_json::from_str(json)
             .map_err(|error| malformed(format_args!("the policy is no JSON: {error}")))?;
-        let policy = object(&value, Some(&["Version", "Id", "Statement"]))?;
-        let is_known =
-            policy.get("Version").is_none_or(|version| version == "2012-10-17" || version == "2008-10-17");
-        Code::MalformedPolicy.unless(is_known, "the policy's Version is not known")?;
-        let statements =
-            items(policy.get("Statement").ok_or_else(|| malformed("the policy has no Statement"))?);
-        statements.iter().map(Statement::parse).collect::<Result<_>>().map(Self)
+        check_keys(&policy, &["Version", "Id", "Statement"])?;
+
+        if let Some(version) = policy.get("Version")
+            && version != "2012-10-17"
+            && version != "2008-10-17"
+        {
+            return Err(malformed("the policy's Version is not known"));
+        }
+
+        let statements = policy.get("Statement").ok_or_else(|| malformed("the policy has no Statement"))?;
+        let statements = as_list(statements).iter().map(Statement::parse).collect::<Result<_>>()?;
+        Ok(Self { statements })
     }
 
-    /// `None`: it says nothing about that.
-    pub fn judge(&self, question: &Question<'_>) -> Option<bool> {
-        let action = question.action.to_ascii_lowercase();
-        let applies = |statement: &&Statement| {
-            statement.is_about(question.user, &action)
-                && statement
-                    .resources
-                    .has(|own| with_user(own, question.user, |own| is_like(own, question.resource)))
-                && statement.conditions.iter().all(|condition| condition.holds(question))
-        };
-        self.0.iter().filter(applies).map(|statement| statement.allows).min()
+    /// Returns `None` if no statement applies. A `Deny` overrides every `Allow`.
+    pub fn evaluate(&self, request: &AccessRequest<'_>) -> Option<Effect> {
+        let action = request.action.to_ascii_lowercase();
+
+        let mut decision = None;
+        for statement in &self.statements {
+            let applies = statement.covers(request.user, &action)
+                && statement.covers_resource(request)
+                && statement.conditions.iter().all(|condition| condition.holds(request));
+            if !applies {
+                continue;
+            }
+
+            match statement.effect {
+                Effect::Deny => return Some(Effect::Deny),
+                Effect::Allow => decision = Some(Effect::Allow),
+            }
+        }
+        decision
     }
 
     /// Whether there is any object or version on which the user might be allowed this.
     pub(crate) fn could_allow(&self, user: Option<&str>, action: &str) -> bool {
-        let actions =
-            [action.to_owned(), action.replace("Object", "ObjectVersion")].map(|it| it.to_ascii_lowercase());
-        self.0.iter().any(|statement| {
-            statement.allows && actions.iter().any(|action| statement.is_about(user, action))
+        let on_object = action.to_ascii_lowercase();
+        let on_version = action.replace("Object", "ObjectVersion").to_ascii_lowercase();
+
+        self.allow_statements()
+            .any(|statement| statement.covers(user, &on_object) || statement.covers(user, &on_version))
+    }
+
+    /// Whether the policy allows something to everybody.
+    pub fn is_public(&self) -> bool {
+        self.allow_statements().any(|statement| {
+            statement.users.matches(|user| user == "*")
+                && !statement.conditions.iter().any(Condition::excludes_public)
         })
     }
 
-    /// Whether it allows something to everybody.
-    pub fn is_public(&self) -> bool {
-        let is_open = |it: &Statement| {
-            it.users.has(|user| user == "*") && !it.conditions.iter().any(Condition::is_limiting)
-        };
-        self.0.iter().any(|statement| statement.allows && is_open(statement))
+    fn allow_statements(&self) -> impl Iterator<Item = &Statement> {
+        self.statements.iter().filter(|statement| statement.effect == Effect::Allow)
     }
 }
 
@@ -471,20 +308,20 @@ mod tests {
         );
         let policy = policy.unwrap();
         for (user, action, resource, verdict) in [
-            (Some("ann"), "GetObject", "b/ann/x.key", Some(true)),
-            (Some("bob"), "GetObject", "b/bob/x.key", Some(false)),
+            (Some("ann"), "GetObject", "b/ann/x.key", Some(Effect::Allow)),
+            (Some("bob"), "GetObject", "b/bob/x.key", Some(Effect::Deny)),
             (Some("bob"), "GetObject", "b/ann/x", None),
-            (Some("bob"), "GetObject", "b/allé", Some(true)),
+            (Some("bob"), "GetObject", "b/allé", Some(Effect::Allow)),
             (Some("bob"), "PutObject", "b/bob/x.key", None),
             (None, "GetObject", "b/all1", None),
         ] {
-            assert_eq!(
-                policy.judge(&Question { user, action, resource, facts: &|_| vec![] }),
-                verdict,
-                "{user:?} {resource}"
-            );
+            let request = AccessRequest { user, action, resource, values_of: &|_| vec![] };
+            assert_eq!(policy.evaluate(&request), verdict, "{user:?} {resource}");
         }
-        assert!(!policy.is_public() && policy.validate("b").is_ok() && policy.validate("c").is_err());
+
+        assert!(!policy.is_public());
+        assert!(policy.validate("b").is_ok());
+        assert!(policy.validate("c").is_err());
     }
 
     #[test]
@@ -506,13 +343,9 @@ mod tests {
             ("'Bool': {'aws:SecureTransport': false}", "true", false),
             ("'Null': {'s3:if-none-match': 'true'}", "", true),
         ] {
-            let facts = &|_: &Fact| found.split_whitespace().map(str::to_owned).collect();
-            let verdict = conditional(condition).unwrap().judge(&Question {
-                user: None,
-                action: "A",
-                resource: "b",
-                facts,
-            });
+            let values_of = &|_: &ConditionKey| found.split_whitespace().map(str::to_owned).collect();
+            let request = AccessRequest { user: None, action: "A", resource: "b", values_of };
+            let verdict = conditional(condition).unwrap().evaluate(&request);
             assert_eq!(verdict.is_some(), holds, "{condition} of {found}");
         }
     }
@@ -525,7 +358,7 @@ mod tests {
             "'IpAddress': {'aws:SourceIp': '10.0.0.0/33'}",
             "'StringLike': {'s3:prefix': '${aws:PrincipalTag/a}'}",
         ] {
-            assert_eq!(conditional(condition).unwrap_err().code, Code::MalformedPolicy, "{condition}");
+            assert_eq!(conditional(condition).unwrap_err().code, ErrorCode::MalformedPolicy, "{condition}");
         }
         assert!(
             policy("{'Effect': 'Allow', 'Principal': {'Service': 'a'}, 'Action': '*', 'Resource': '*'}")

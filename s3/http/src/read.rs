@@ -1,237 +1,394 @@
 //! Downloads, with their conditions and ranges.
 
-use crate::answer::{Answer, Body, Chunk};
-use crate::call::Call;
-use crate::checksum::type_of;
-use crate::details::{KEPT, Quoted, parse_match};
-use crate::failure::{Code, Failure, Result};
+use crate::checksum::{NO_PARTS, type_name};
+use crate::context::RequestContext;
+use crate::details::{QuotedEtag, STORED_HEADERS, parse_match};
+use crate::endpoint::Endpoint;
+use crate::error::{ErrorCode, Result, S3Error, ensure};
 use crate::lock::{hold_name, mode_name};
-use crate::multipart::{part_number, parts_after};
+use crate::multipart::{begin_parts_page, fetch_parts, part_number};
 use crate::request::{Request, header};
+use crate::response::{Body, Chunk, Response};
 use crate::time::{self, Iso, parse_http};
-use crate::xml::Xml;
+use crate::xml::XmlWriter;
 use bytes::Buf;
 use futures_util::stream::{self, StreamExt};
-use hyper::Method;
 use hyper::header::{HeaderName, HeaderValue};
-use s3_protocol::{Entry, Error, Object, Op, PAGE_MAX, Part, PartsFrom, make};
+use hyper::{Method, StatusCode};
+use s3_gateway::Reader;
+use s3_protocol::{Checksum, Details, Entry, Error, Object, PAGE_MAX, UploadId};
+use std::collections::BTreeSet;
 use std::ops::Range;
+use std::rc::Rc;
 
-/// The headers of a download's conditions, and of those on the source of a copy.
-type Conditions = [&'static str; 4];
-const OWN: Conditions = ["if-match", "if-unmodified-since", "if-none-match", "if-modified-since"];
-pub(crate) const OF_SOURCE: Conditions = [
-    "x-amz-copy-source-if-match",
-    "x-amz-copy-source-if-unmodified-since",
-    "x-amz-copy-source-if-none-match",
-    "x-amz-copy-source-if-modified-since",
-];
+/// The names of the headers that make a read conditional.
+pub(crate) struct ConditionHeaders {
+    if_match: &'static str,
+    if_unmodified_since: &'static str,
+    if_none_match: &'static str,
+    if_modified_since: &'static str,
+}
 
-/// False: the client has this version already. A condition on the ETag outweighs one on the time.
-pub(crate) fn is_wanted(
+const DOWNLOAD_CONDITIONS: ConditionHeaders = ConditionHeaders {
+    if_match: "if-match",
+    if_unmodified_since: "if-unmodified-since",
+    if_none_match: "if-none-match",
+    if_modified_since: "if-modified-since",
+};
+
+pub(crate) const COPY_SOURCE_CONDITIONS: ConditionHeaders = ConditionHeaders {
+    if_match: "x-amz-copy-source-if-match",
+    if_unmodified_since: "x-amz-copy-source-if-unmodified-since",
+    if_none_match: "x-amz-copy-source-if-none-match",
+    if_modified_since: "x-amz-copy-source-if-modified-since",
+};
+
+/// How an object compares with the version that the client knows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Freshness {
+    Modified,
+    NotModified,
+}
+
+/// Returns `None` if the request has neither condition. The ETag outweighs the time, and an invalid time is ignored.
+fn freshness(request: &Request, etag_header: &str, time_header: &str, entry: &Entry) -> Option<Freshness> {
+    let is_modified = match request.header(etag_header) {
+        Some(etags) => !parse_match(etags).fits(entry.etag),
+        None => {
+            let since_ms = parse_http(request.header(time_header)?)?;
+            entry.modified_ms / 1000 > since_ms / 1000
+        }
+    };
+    Some(if is_modified { Freshness::Modified } else { Freshness::NotModified })
+}
+
+/// Fails if the client insists on another version. Otherwise says whether it has this version already.
+pub(crate) fn check_preconditions(
     request: &Request,
-    [same, unmodified, other, modified]: Conditions,
+    headers: &ConditionHeaders,
     entry: &Entry,
-) -> Result<bool> {
-    let fits = |name| request.header(name).map(|text| parse_match(text).fits(entry.etag));
-    let is_newer =
-        |name| request.header(name).and_then(parse_http).map(|ms| entry.modified_ms / 1000 > ms / 1000);
-    if fits(same).map(|fits| !fits).or_else(|| is_newer(unmodified)) == Some(true) {
+) -> Result<Freshness> {
+    if freshness(request, headers.if_match, headers.if_unmodified_since, entry) == Some(Freshness::Modified) {
         return Err(Error::PreconditionFailed.into());
     }
-    Ok(fits(other).map(|fits| !fits).or_else(|| is_newer(modified)).unwrap_or(true))
+
+    let cached = freshness(request, headers.if_none_match, headers.if_modified_since, entry);
+    Ok(cached.unwrap_or(Freshness::Modified))
 }
 
-/// The first and the last byte of `bytes=A-B`, each if it is named.
-pub(crate) fn parse_range(text: &str) -> Option<(Option<u64>, Option<u64>)> {
-    let number = |text: &str| match text {
-        "" => Some(None),
-        _ => text.bytes().all(|byte| byte.is_ascii_digit()).then(|| Some(text.parse().unwrap_or(u64::MAX))),
-    };
-    let (first, last) = text.strip_prefix("bytes=")?.trim().split_once('-')?;
-    Some((number(first)?, number(last)?))
+/// A single byte range of HTTP.
+pub(crate) enum RangeSpec {
+    /// `bytes=FIRST-LAST`, where `first <= last`.
+    Bounded { first: u64, last: u64 },
+    /// `bytes=FIRST-`
+    From { first: u64 },
+    /// `bytes=-LENGTH`
+    Suffix { length: u64 },
 }
 
-/// `None`: all of it, as HTTP wants for a range that is invalid. Several ranges count as that, as with AWS.
-pub fn range(text: &str, size: u64) -> Result<Option<Range<u64>>> {
-    let range = match parse_range(text) {
-        Some((Some(first), last)) if last.is_none_or(|last| first <= last) => {
-            first..last.map_or(size, |last| last.saturating_add(1).min(size))
+impl RangeSpec {
+    pub fn parse(text: &str) -> Option<Self> {
+        match text.strip_prefix("bytes=")?.trim().split_once('-')? {
+            ("", length) => Some(Self::Suffix { length: parse_position(length)? }),
+            (first, "") => Some(Self::From { first: parse_position(first)? }),
+            (first, last) => {
+                let first = parse_position(first)?;
+                let last = parse_position(last)?;
+                if first <= last { Some(Self::Bounded { first, last }) } else { None }
+            }
         }
-        Some((None, Some(count))) => size.saturating_sub(count)..size,
-        _ => return Ok(None),
+    }
+}
+
+fn parse_position(text: &str) -> Option<u64> {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    // A number that overflows is valid, and beyond every object.
+    Some(text.parse().unwrap_or(u64::MAX))
+}
+
+/// Applies a `Range` header to an object's size. An invalid range gives `None`, which means the whole object, as HTTP wants.
+/// Several ranges count as invalid, as with AWS.
+pub fn resolve_range(text: &str, size: u64) -> Result<Option<Range<u64>>> {
+    let range = match RangeSpec::parse(text) {
+        Some(RangeSpec::Bounded { first, last }) => first..last.saturating_add(1).min(size),
+        Some(RangeSpec::From { first }) => first..size,
+        Some(RangeSpec::Suffix { length }) => size.saturating_sub(length)..size,
+        None => return Ok(None),
     };
+
     if range.is_empty() {
-        let failure =
-            Code::InvalidRange.says("the range is beyond the object").field("ActualObjectSize", size);
-        return Err(failure.header("content-range", format_args!("bytes */{size}")));
+        let error =
+            ErrorCode::InvalidRange.error("the range is beyond the object").field("ActualObjectSize", size);
+        return Err(error.header("content-range", format_args!("bytes */{size}")));
     }
     Ok(Some(range))
 }
 
-/// Counted from 1, whatever numbers the parts were uploaded with.
-async fn nth_part(call: &Call, entry: &Entry, nth: u32) -> Result<Part> {
-    Code::InvalidPart.unless(nth <= entry.etag.parts.max(1), "the object has no such part")?;
-    let Some(upload) = entry.upload else {
-        return Ok(make!(Part { size: entry.size, checksum: entry.checksum.clone() }));
-    };
-    let after = |number| call.ask::<Vec<Part>>(Op::Parts { upload, from: PartsFrom::After(number), most: 1 });
-    let part = if after(entry.etag.parts).await?.is_empty() {
-        after(nth - 1).await?.pop()
-    } else {
-        call.endpoint.store.parts(upload).await?.into_iter().nth(nth as usize - 1)
-    };
-    Ok(part.ok_or(Error::Freed)?)
+/// The `Range` header, unless `If-Range` names another version.
+fn range_header<'a>(request: &'a Request, entry: &Entry) -> Option<&'a str> {
+    let range = request.header("range")?;
+    let Some(validator) = request.header("if-range") else { return Some(range) };
+
+    let whole_second_ms = entry.modified_ms / 1000 * 1000;
+    let is_unchanged =
+        parse_match(validator).fits(entry.etag) || parse_http(validator) == Some(whole_second_ms);
+    if is_unchanged { Some(range) } else { None }
 }
 
-/// The headers that say what a version is.
-fn describe(call: &Call, object: &Object) -> Result<Answer> {
-    let (entry, details) = (&object.entry, &object.details);
-    let mut answer =
-        Answer::new(200).fixed("accept-ranges", "bytes").fixed("content-type", "binary/octet-stream");
-    for (name, value) in &details.headers {
-        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value)) {
-            answer.headers.insert(name, value);
-        }
-    }
-    for (name, value) in &call.request.query {
-        if let Some(name) = name.strip_prefix("response-").filter(|name| KEPT.contains(name)) {
-            Code::InvalidRequest
-                .unless(call.signer.is_some(), "only a signed request can override headers")?;
-            let (name, value) = header(name, value)?;
-            answer.headers.insert(name, value);
-        }
-    }
-    let may = |action| call.may(action, call.target());
-    let retention = details.retention.filter(|_| may("GetObjectRetention"));
-    Ok(answer
-        .with("etag", Quoted(entry.etag))
-        .with("last-modified", time::http(entry.modified_ms))
-        .version("x-amz-version-id", &call.begun, entry.version)
-        .expiry(object.expiry.as_ref())
-        .maybe(
-            "x-amz-tagging-count",
-            Some(details.tags.len()).filter(|count| *count > 0 && may("GetObjectTagging")),
-        )
-        .maybe("x-amz-object-lock-mode", retention.map(|it| mode_name(it.mode)))
-        .maybe("x-amz-object-lock-retain-until-date", retention.map(|it| Iso(it.until_ms)))
-        .maybe(
-            "x-amz-object-lock-legal-hold",
-            details.legal_hold.filter(|_| may("GetObjectLegalHold")).map(hold_name),
-        ))
+/// The bytes of an object that a download asks for.
+struct Selection {
+    /// Without a range, the whole object is sent.
+    range: Option<Range<u64>>,
+    /// The checksum of exactly these bytes, if one is stored.
+    checksum: Option<Checksum>,
 }
 
-pub(crate) async fn get(call: &Call) -> Result<Answer> {
-    let (request, object) = (&call.request, call.object()?);
-    let (entry, mut answer) = (&object.entry, describe(call, object)?);
-    if !is_wanted(request, OWN, entry)? {
-        answer.headers.remove("content-type");
-        return Ok(answer.status(304));
-    }
-    let is_unchanged = |text: &str| {
-        parse_match(text).fits(entry.etag) || parse_http(text) == Some(entry.modified_ms / 1000 * 1000)
-    };
-    let asked = request.header("range").filter(|_| request.header("if-range").is_none_or(is_unchanged));
-    let (range, checksum) = match (part_number(request)?, asked) {
-        (Some(_), Some(_)) => return Err(Code::InvalidRequest.says("there is both a range and a partNumber")),
-        (Some(nth), None) => {
-            let part = Box::pin(nth_part(call, entry, nth)).await?;
-            answer = answer.maybe("x-amz-mp-parts-count", entry.upload.map(|_| entry.etag.parts));
-            (Some(part.offset..part.offset + part.size), part.checksum)
-        }
-        (None, asked) => match asked.map_or(Ok(None), |text| range(text, entry.size))? {
-            None => (None, entry.checksum.clone()),
-            some => (some, None),
-        },
-    };
-    if checksum.is_some()
-        && request.header("x-amz-checksum-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("ENABLED"))
+fn select_range(entry: &Entry, header: Option<&str>) -> Result<Selection> {
+    if let Some(text) = header
+        && let Some(range) = resolve_range(text, entry.size)?
     {
-        answer = answer
-            .checksum(checksum.as_ref(), entry.etag.parts)
-            .maybe("x-amz-checksum-type", entry.checksum.as_ref().map(type_of));
+        return Ok(Selection { range: Some(range), checksum: None });
     }
-    if let Some(Range { start, end }) = range.clone().filter(|range| !range.is_empty()) {
-        answer = answer
-            .status(206)
-            .with("content-range", format_args!("bytes {start}-{}/{}", end - 1, entry.size));
+    Ok(Selection { range: None, checksum: entry.checksum.clone() })
+}
+
+/// Parts are counted from 1, whatever numbers they were uploaded with.
+async fn select_part(ctx: &RequestContext, entry: &Entry, position: u32) -> Result<Selection> {
+    let part_count = entry.etag.parts;
+    ensure(position <= part_count.max(1), ErrorCode::InvalidPart, "the object has no such part")?;
+    let Some(upload) = entry.upload else {
+        return Ok(Selection { range: Some(0..entry.size), checksum: entry.checksum.clone() });
+    };
+
+    // If no part has a number above their count, each part's number is its position.
+    let is_consecutive = fetch_parts(ctx, upload, part_count, 1).await?.is_empty();
+    let part = if is_consecutive {
+        fetch_parts(ctx, upload, position - 1, 1).await?.pop()
+    } else {
+        ctx.endpoint.store.parts(upload).await?.into_iter().nth(position as usize - 1)
+    };
+
+    let part = part.ok_or(Error::Freed)?;
+    Ok(Selection { range: Some(part.offset..part.offset + part.size), checksum: part.checksum })
+}
+
+/// Builds a response with the headers that describe a version.
+fn describe(ctx: &RequestContext, object: &Object) -> Result<Response> {
+    let mut response = Response::ok()
+        .static_header("accept-ranges", "bytes")
+        .static_header("content-type", "binary/octet-stream");
+
+    for (name, value) in &object.details.headers {
+        // A stored header that HTTP cannot carry is left out, so that the object stays readable.
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value)) {
+            response.headers.insert(name, value);
+        }
     }
+
+    for (parameter, value) in &ctx.request.query {
+        if let Some(name) = parameter.strip_prefix("response-")
+            && STORED_HEADERS.contains(&name)
+        {
+            ensure(
+                ctx.signer.is_some(),
+                ErrorCode::InvalidRequest,
+                "only a signed request can override headers",
+            )?;
+            let (name, value) = header(name, value)?;
+            response.headers.insert(name, value);
+        }
+    }
+
+    let response = response
+        .header("etag", QuotedEtag(object.entry.etag))
+        .header("last-modified", time::http(object.entry.modified_ms))
+        .version("x-amz-version-id", &ctx.begun, object.entry.version)
+        .expiry(object.expiry.as_ref());
+    Ok(add_tags_and_locks(ctx, &object.details, response))
+}
+
+/// Each of these headers needs a permission of its own.
+fn add_tags_and_locks(ctx: &RequestContext, details: &Details, mut response: Response) -> Response {
+    if !details.tags.is_empty() && ctx.is_allowed("GetObjectTagging", ctx.target()) {
+        response = response.header("x-amz-tagging-count", details.tags.len());
+    }
+
+    if let Some(retention) = details.retention
+        && ctx.is_allowed("GetObjectRetention", ctx.target())
+    {
+        response = response
+            .header("x-amz-object-lock-mode", mode_name(retention.mode))
+            .header("x-amz-object-lock-retain-until-date", Iso(retention.until_ms));
+    }
+
+    if let Some(is_on) = details.legal_hold
+        && ctx.is_allowed("GetObjectLegalHold", ctx.target())
+    {
+        response = response.header("x-amz-object-lock-legal-hold", hold_name(is_on));
+    }
+    response
+}
+
+fn wants_checksum(request: &Request) -> bool {
+    request.header("x-amz-checksum-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("ENABLED"))
+}
+
+/// Serves `GetObject` and `HeadObject`.
+pub(crate) async fn get(ctx: &RequestContext) -> Result<Response> {
+    let request = &ctx.request;
+    let object = ctx.object()?;
+    let entry = &object.entry;
+
+    let mut response = describe(ctx, object)?;
+    if check_preconditions(request, &DOWNLOAD_CONDITIONS, entry)? == Freshness::NotModified {
+        response.headers.remove("content-type");
+        return Ok(response.status(StatusCode::NOT_MODIFIED));
+    }
+
+    let Selection { range, checksum } = match (part_number(request)?, range_header(request, entry)) {
+        (Some(_), Some(_)) => {
+            return Err(ErrorCode::InvalidRequest.error("there is both a range and a partNumber"));
+        }
+        (Some(position), None) => {
+            if entry.upload.is_some() {
+                response = response.header("x-amz-mp-parts-count", entry.etag.parts);
+            }
+            Box::pin(select_part(ctx, entry, position)).await?
+        }
+        (None, header) => select_range(entry, header)?,
+    };
+
+    if checksum.is_some() && wants_checksum(request) {
+        response =
+            response.checksum(checksum.as_ref(), entry.etag.parts).checksum_type(entry.checksum.as_ref());
+    }
+    if let Some(range) = &range
+        && !range.is_empty()
+    {
+        response = response
+            .status(StatusCode::PARTIAL_CONTENT)
+            .header("content-range", format_args!("bytes {}-{}/{}", range.start, range.end - 1, entry.size));
+    }
+
     let range = range.unwrap_or(0..entry.size);
-    answer.headers.insert("content-length", (range.end - range.start).into());
+    response.headers.insert("content-length", (range.end - range.start).into());
     if request.method == Method::GET && !range.is_empty() {
-        answer.body = download(call, range).await?;
+        response.body = start_download(ctx, range).await?;
     }
-    Ok(answer)
+    Ok(response)
+}
+
+/// The rest of a download whose status has been sent.
+struct Download {
+    reader: Reader,
+    endpoint: Rc<Endpoint>,
+    request_id: String,
+}
+
+impl Download {
+    async fn next(&mut self) -> Option<Result<Chunk, Error>> {
+        match self.reader.next().await {
+            Ok(None) => None,
+            Ok(Some(piece)) => {
+                self.endpoint.counters.record_sent(piece.remaining());
+                Some(Ok(Chunk::Data(piece)))
+            }
+            Err(error) => {
+                self.endpoint.counters.record_cut_download();
+                tracing::warn!(request = self.request_id, %error, "an S3 download is cut");
+                Some(Err(error))
+            }
+        }
+    }
 }
 
 /// Reads the first piece, so that an object that cannot be read gets an error and no `200`.
-async fn download(call: &Call, range: Range<u64>) -> Result<Body> {
+async fn start_download(ctx: &RequestContext, range: Range<u64>) -> Result<Body> {
     let length = range.end - range.start;
-    let mut reader = call.endpoint.store.reader(&call.begun, range)?;
+    let mut reader = ctx.endpoint.store.reader(&ctx.begun, range)?;
+
     let first = reader.next().await?.ok_or(Error::Io)?;
-    call.endpoint.counts.sent(first.remaining());
-    let rest = ((first.remaining() as u64) < length).then(|| {
-        let pieces = stream::unfold(
-            (reader, call.endpoint.clone(), call.id.clone()),
-            async |(mut reader, endpoint, id)| {
-                let piece = reader.next().await.transpose()?;
-                match &piece {
-                    Ok(piece) => endpoint.counts.sent(piece.remaining()),
-                    Err(error) => {
-                        endpoint.counts.cut();
-                        tracing::warn!(request = id, %error, "an S3 download is cut");
-                    }
-                }
-                Some((piece.map(Chunk::Data), (reader, endpoint, id)))
-            },
-        );
-        pieces.boxed_local()
+    ctx.endpoint.counters.record_sent(first.remaining());
+    if first.remaining() as u64 >= length {
+        return Ok(Body { first: Some(Chunk::Data(first)), rest: None });
+    }
+
+    let download = Download { reader, endpoint: ctx.endpoint.clone(), request_id: ctx.id.clone() };
+    let rest = stream::unfold(download, async |mut download| {
+        let chunk = download.next().await?;
+        Some((chunk, download))
     });
-    Ok(Body { first: Some(Chunk::Data(first)), rest })
+    Ok(Body { first: Some(Chunk::Data(first)), rest: Some(rest.boxed_local()) })
 }
 
-pub(crate) async fn attributes(call: &Call) -> Result<Answer> {
-    let (request, entry) = (&call.request, &call.object()?.entry);
-    let lines = request.headers.get_all("x-amz-object-attributes");
-    let wanted: Vec<_> =
-        lines.iter().flat_map(|line| line.to_str().unwrap_or_default().split(',')).map(str::trim).collect();
-    Code::InvalidRequest.unless(!wanted.is_empty(), "x-amz-object-attributes is missing")?;
-    let mut xml = Xml::new("GetObjectAttributesResponse");
-    for name in std::collections::BTreeSet::from_iter(wanted) {
-        match (name, entry.upload) {
-            ("ETag", _) => xml.put(name, entry.etag),
-            ("ObjectSize", _) => xml.put(name, entry.size),
-            ("StorageClass", _) => xml.put(name, "STANDARD"),
-            ("Checksum", _) => xml.each(name, &entry.checksum, |xml, it| {
-                xml.checksum(Some(it), entry.etag.parts).put("ChecksumType", type_of(it))
-            }),
-            ("ObjectParts", None) => continue,
-            ("ObjectParts", Some(upload)) => {
-                let number = |name| request.read(name, |text| text.parse::<u32>().ok());
-                let (after, most) = (
-                    number("x-amz-part-number-marker")?.unwrap_or(0),
-                    number("x-amz-max-parts")?.unwrap_or(PAGE_MAX),
-                );
-                let parts = parts_after(
-                    call,
-                    xml.raw("<ObjectParts>").put("PartsCount", entry.etag.parts),
-                    upload,
-                    after,
-                    most,
-                )
-                .await?;
-                xml.each("Part", &parts, |xml, part| {
-                    xml.put("PartNumber", part.number)
-                        .put("Size", part.size)
-                        .checksum(entry.checksum.as_ref().and(part.checksum.as_ref()), 0)
-                });
-                xml.raw("</ObjectParts>")
-            }
-            _ => return Err(Failure::not_implemented(format_args!("the attribute {name}"))),
-        };
+async fn write_object_parts(
+    ctx: &RequestContext,
+    xml: &mut XmlWriter,
+    entry: &Entry,
+    upload: UploadId,
+) -> Result<()> {
+    let after = ctx.request.numeric_header("x-amz-part-number-marker")?.unwrap_or(0);
+    let limit = ctx.request.numeric_header("x-amz-max-parts")?.unwrap_or(PAGE_MAX);
+
+    xml.open("ObjectParts");
+    xml.element("PartsCount", entry.etag.parts);
+    let parts = begin_parts_page(ctx, xml, upload, after, limit).await?;
+    for part in &parts {
+        xml.open("Part");
+        xml.element("PartNumber", part.number);
+        xml.element("Size", part.size);
+        if entry.checksum.is_some() {
+            xml.checksum(part.checksum.as_ref(), NO_PARTS);
+        }
+        xml.close("Part");
     }
-    let answer = Answer::xml(xml).with("last-modified", time::http(entry.modified_ms));
-    Ok(answer.version("x-amz-version-id", &call.begun, entry.version))
+    xml.close("ObjectParts");
+    Ok(())
+}
+
+pub(crate) async fn attributes(ctx: &RequestContext) -> Result<Response> {
+    let entry = &ctx.object()?.entry;
+
+    let mut names = BTreeSet::new();
+    for line in ctx.request.headers.get_all("x-amz-object-attributes") {
+        // A line that is not text gives an empty name, which is refused below.
+        names.extend(line.to_str().unwrap_or("").split(',').map(str::trim));
+    }
+    ensure(!names.is_empty(), ErrorCode::InvalidRequest, "x-amz-object-attributes is missing")?;
+
+    let mut xml = XmlWriter::new("GetObjectAttributesResponse");
+    for name in names {
+        match name {
+            "ETag" => {
+                xml.element(name, entry.etag);
+            }
+            "ObjectSize" => {
+                xml.element(name, entry.size);
+            }
+            "StorageClass" => {
+                xml.element(name, "STANDARD");
+            }
+            "Checksum" => {
+                if let Some(checksum) = &entry.checksum {
+                    xml.open(name);
+                    xml.checksum(Some(checksum), entry.etag.parts);
+                    xml.element("ChecksumType", type_name(checksum));
+                    xml.close(name);
+                }
+            }
+            "ObjectParts" => {
+                if let Some(upload) = entry.upload {
+                    write_object_parts(ctx, &mut xml, entry, upload).await?;
+                }
+            }
+            _ => return Err(S3Error::not_implemented(format_args!("the attribute {name}"))),
+        }
+    }
+
+    let response = Response::xml(xml).header("last-modified", time::http(entry.modified_ms));
+    Ok(response.version("x-amz-version-id", &ctx.begun, entry.version))
 }
 
 #[cfg(test)]
@@ -244,25 +401,27 @@ mod tests {
         for (text, found) in
             [("2-4", 2..5), ("2-", 2..10), ("-3", 7..10), ("-30", 0..10), ("9-99999999999999999999", 9..10)]
         {
-            assert_eq!(range(&format!("bytes={text}"), 10), Ok(Some(found)), "{text}");
+            assert_eq!(resolve_range(&format!("bytes={text}"), 10), Ok(Some(found)), "{text}");
         }
         for text in ["bytes=4-2", "bytes=-", "bytes=0-1,3-4", "lines=1-2", "bytes=+1-2"] {
-            assert_eq!(range(text, 10), Ok(None), "{text}");
+            assert_eq!(resolve_range(text, 10), Ok(None), "{text}");
         }
         for (text, size) in [("bytes=10-", 10), ("bytes=-0", 10), ("bytes=0-", 0)] {
-            assert_eq!(range(text, size).unwrap_err().code, Code::InvalidRange, "{text}");
+            assert_eq!(resolve_range(text, size).unwrap_err().code, ErrorCode::InvalidRange, "{text}");
         }
     }
 
     #[test]
     fn the_etag_outweighs_the_time() {
-        let entry = make!(Entry { modified_ms: 1_000_999 });
-        let (etag, before, then) = (
-            &*Quoted(entry.etag).to_string(),
-            &*time::http(999_000).to_string(),
-            &*time::http(1_000_000).to_string(),
-        );
-        let wanted = |headers: &[(&str, &str)]| is_wanted(&request("GET /b/k", headers), OWN, &entry).ok();
+        let entry = Entry { modified_ms: 1_000_999, ..Entry::default() };
+        let etag = &*QuotedEtag(entry.etag).to_string();
+        let before = &*time::http(999_000).to_string();
+        let then = &*time::http(1_000_000).to_string();
+        let wanted = |headers: &[(&str, &str)]| {
+            let freshness = check_preconditions(&request("GET /b/k", headers), &DOWNLOAD_CONDITIONS, &entry);
+            Some(freshness.ok()? == Freshness::Modified)
+        };
+
         assert_eq!(wanted(&[("if-unmodified-since", before)]), None);
         assert_eq!(wanted(&[("if-unmodified-since", before), ("if-match", etag)]), Some(true));
         assert_eq!(wanted(&[("if-modified-since", then)]), Some(false));

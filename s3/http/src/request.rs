@@ -1,6 +1,6 @@
-//! A request's line and headers, taken apart.
+//! Parses a request's target, query and headers.
 
-use crate::failure::{Code, Result};
+use crate::error::{ErrorCode, Result, ensure};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, percent_decode_str, utf8_percent_encode};
@@ -11,7 +11,10 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b
 const RESERVED_IN_PATH: &AsciiSet = &RESERVED.remove(b'/');
 const PARAMETERS_MAX: usize = 128;
 /// The parameters of a presigned URL that stand for no header.
-const SIGNING: [&str; 6] = ["algorithm", "credential", "date", "expires", "signedheaders", "signature"];
+const SIGNATURE_PARAMETERS: [&str; 6] =
+    ["algorithm", "credential", "date", "expires", "signedheaders", "signature"];
+/// The CRC32 of no data, in base64.
+const EMPTY_CRC32: &str = "AAAAAA==";
 
 pub(crate) fn encode(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, RESERVED)
@@ -24,114 +27,189 @@ pub fn encode_path(text: &str) -> PercentEncode<'_> {
 
 /// Undoes percent-encoding.
 pub fn decode(text: &str) -> Result<String> {
-    let decoded = percent_decode_str(text).decode_utf8();
-    Ok(decoded.map_err(|_| Code::InvalidURI.says("keys and parameters have to be UTF-8"))?.into_owned())
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) => Ok(decoded.into_owned()),
+        Err(_) => Err(ErrorCode::InvalidURI.error("keys and parameters have to be UTF-8")),
+    }
 }
 
-/// The names and values of a query. Only here is a `+` a space.
-pub(crate) fn pairs(query: &str) -> Result<Vec<(String, String)>> {
-    let decode = |text: &str| if text.contains('+') { decode(&text.replace('+', " ")) } else { decode(text) };
+/// Only in a query does `+` stand for a space.
+fn decode_query_component(text: &str) -> Result<String> {
+    if text.contains('+') { decode(&text.replace('+', " ")) } else { decode(text) }
+}
+
+/// Splits a query into its names and values.
+pub(crate) fn parse_query(query: &str) -> Result<Vec<(String, String)>> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
-    Code::InvalidURI.unless(pairs.clone().count() <= PARAMETERS_MAX, "there are too many parameters")?;
-    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.map(|(name, value)| Ok((decode(name)?, decode(value)?))).collect()
+    ensure(pairs.clone().count() <= PARAMETERS_MAX, ErrorCode::InvalidURI, "there are too many parameters")?;
+
+    let mut parameters = Vec::new();
+    for pair in pairs {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        parameters.push((decode_query_component(name)?, decode_query_component(value)?));
+    }
+    Ok(parameters)
 }
 
 pub(crate) fn check_key(key: &str) -> Result<()> {
-    Code::KeyTooLongError.unless(key.len() <= KEY_BYTES_MAX, "a key has at most 1,024 bytes")
+    ensure(key.len() <= KEY_BYTES_MAX, ErrorCode::KeyTooLongError, "a key has at most 1,024 bytes")
 }
 
-/// See the module.
-#[derive(Debug, Default)]
+/// Whether a query parameter stands for an `x-amz-*` header.
+fn is_hoisted_header(parameter: &str) -> bool {
+    let Some((prefix, rest)) = parameter.split_at_checked("x-amz-".len()) else { return false };
+
+    prefix.eq_ignore_ascii_case("x-amz-")
+        && !SIGNATURE_PARAMETERS.iter().any(|name| rest.eq_ignore_ascii_case(name))
+}
+
+/// A request without its body.
+#[derive(Debug)]
 pub struct Request {
     pub(crate) method: Method,
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
     pub(crate) query: Vec<(String, String)>,
-    /// Empty: the request is about the store.
+    /// The bucket is empty in a request about the whole store.
     pub(crate) bucket: String,
-    /// Empty: it is about the bucket.
+    /// The key is empty in a request about a bucket.
     pub key: String,
-    /// The host's name says the bucket, and the path is all key.
+    /// In the virtual-hosted style the host names the bucket, and the whole path is the key.
     pub(crate) is_host_style: bool,
 }
 
 impl Request {
-    /// Bucket, key and parameters are empty until [`Self::locate`].
+    /// Bucket, key and parameters are empty until [`Self::parse_target`].
     pub fn new(method: Method, uri: Uri, headers: HeaderMap) -> Self {
-        Self { method, uri, headers, ..Self::default() }
+        Self {
+            method,
+            uri,
+            headers,
+            query: Vec::new(),
+            bucket: String::new(),
+            key: String::new(),
+            is_host_style: false,
+        }
     }
 
     /// Finds bucket, key and parameters. Nothing is normalised.
-    pub fn locate(&mut self, domains: &[String]) -> Result<()> {
-        let path =
-            self.uri.path().strip_prefix('/').ok_or_else(|| Code::InvalidURI.says("there is no path"))?;
-        let hosted = self.hosted_bucket(domains);
-        self.is_host_style = hosted.is_some();
-        (self.bucket, self.key) = match (hosted, path.split_once('/').unwrap_or((path, ""))) {
-            (Some(bucket), _) => (bucket, decode(path)?),
-            (None, (bucket, key)) => (decode(bucket)?, decode(key)?),
-        };
-        Code::InvalidURI.unless(!self.bucket.is_empty() || self.key.is_empty(), "the bucket has no name")?;
-        self.query = pairs(self.uri.query().unwrap_or_default())?;
+    pub fn parse_target(&mut self, domains: &[String]) -> Result<()> {
+        let path = self
+            .uri
+            .path()
+            .strip_prefix('/')
+            .ok_or_else(|| ErrorCode::InvalidURI.error("there is no path"))?;
+
+        if let Some(bucket) = self.bucket_in_host(domains) {
+            self.is_host_style = true;
+            self.bucket = bucket;
+            self.key = decode(path)?;
+        } else {
+            let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+            self.is_host_style = false;
+            self.bucket = decode(bucket)?;
+            self.key = decode(key)?;
+        }
+        if self.bucket.is_empty() && !self.key.is_empty() {
+            return Err(ErrorCode::InvalidURI.error("the bucket has no name"));
+        }
+
+        self.query = parse_query(self.uri.query().unwrap_or(""))?;
         check_key(&self.key)
     }
 
-    fn hosted_bucket(&self, domains: &[String]) -> Option<String> {
-        domains.first()?;
-        let host = self.header("host")?;
-        let host = host.rsplit_once(':').map_or(host, |(name, _)| name).to_ascii_lowercase();
-        // The longest domain counts, so that one below another is no bucket of that.
-        let before = domains.iter().filter_map(|domain| host.strip_suffix(&domain.to_ascii_lowercase()));
-        let before = before.filter(|before| before.is_empty() || before.ends_with('.'));
-        Some(before.min_by_key(|before| before.len())?.strip_suffix('.')?.to_owned())
+    fn bucket_in_host(&self, domains: &[String]) -> Option<String> {
+        if domains.is_empty() {
+            return None;
+        }
+        let authority = self.header("host")?;
+        let (host, _port) = authority.rsplit_once(':').unwrap_or((authority, ""));
+        let host = host.to_ascii_lowercase();
+
+        // The longest domain counts, so that a domain below another is not taken for a bucket.
+        let prefix = domains
+            .iter()
+            .filter_map(|domain| host.strip_suffix(&domain.to_ascii_lowercase()))
+            .filter(|prefix| prefix.is_empty() || prefix.ends_with('.'))
+            .min_by_key(|prefix| prefix.len())?;
+        prefix.strip_suffix('.').map(str::to_owned)
     }
 
-    /// One that is no text is there all the same, and fits nothing.
+    /// A header that is not UTF-8 still counts as present, with a value that matches nothing.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| str::from_utf8(value.as_bytes()).unwrap_or("\u{fffd}"))
     }
 
-    /// The header's value, if the header is there.
-    pub(crate) fn read<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
-        let invalid = || Code::InvalidArgument.says(format!("the header {name} is invalid"));
-        self.header(name).map(|text| read(text).ok_or_else(invalid)).transpose()
+    /// Parses a header, if it is present.
+    pub(crate) fn parse_header<T>(
+        &self,
+        name: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>> {
+        let Some(text) = self.header(name) else { return Ok(None) };
+
+        match parse(text) {
+            Some(value) => Ok(Some(value)),
+            None => Err(ErrorCode::InvalidArgument.error(format!("the header {name} is invalid"))),
+        }
     }
 
+    pub(crate) fn numeric_header<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
+        self.parse_header(name, |text| text.parse().ok())
+    }
+
+    /// Parses a boolean header. An absent one is false.
     pub(crate) fn flag(&self, name: &str) -> Result<bool> {
-        Ok(self.read(name, |text| text.to_ascii_lowercase().parse().ok())?.unwrap_or(false))
+        let flag = self.parse_header(name, |text| text.to_ascii_lowercase().parse().ok())?;
+        Ok(flag.unwrap_or(false))
     }
 
-    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
-        self.query.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+    pub(crate) fn parameter(&self, wanted: &str) -> Option<&str> {
+        let (_, value) = self.query.iter().find(|(name, _)| name == wanted)?;
+        Some(value)
     }
 
-    /// The parameter's value, if it is there and not empty.
-    pub(crate) fn parsed<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
-        let invalid = |_| Code::InvalidArgument.says(format!("the parameter {name} is invalid"));
-        self.parameter(name)
-            .filter(|text| !text.is_empty())
-            .map(|text| text.parse().map_err(invalid))
-            .transpose()
+    pub(crate) fn has_parameter(&self, name: &str) -> bool {
+        self.parameter(name).is_some()
+    }
+
+    pub(crate) fn parameter_or_empty(&self, name: &str) -> &str {
+        self.parameter(name).unwrap_or("")
+    }
+
+    /// Parses a parameter, if it is present and not empty.
+    pub(crate) fn parse_parameter<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
+        let text = self.parameter_or_empty(name);
+        if text.is_empty() {
+            return Ok(None);
+        }
+
+        match text.parse() {
+            Ok(value) => Ok(Some(value)),
+            Err(_) => Err(ErrorCode::InvalidArgument.error(format!("the parameter {name} is invalid"))),
+        }
     }
 
     /// The headers that presigning has moved into the query, by their names in lower case.
-    pub(crate) fn moved_headers(&self) -> impl Iterator<Item = (String, &str)> {
-        self.query.iter().filter_map(|(name, value)| {
-            let (prefix, rest) = name.split_at_checked("x-amz-".len())?;
-            let is_header = prefix.eq_ignore_ascii_case("x-amz-")
-                && !SIGNING.iter().any(|it| rest.eq_ignore_ascii_case(it));
-            is_header.then(|| (name.to_ascii_lowercase(), value.as_str()))
-        })
+    pub(crate) fn hoisted_headers(&self) -> impl Iterator<Item = (String, &str)> {
+        self.query
+            .iter()
+            .filter(|(name, _)| is_hoisted_header(name))
+            .map(|(name, value)| (name.to_ascii_lowercase(), value.as_str()))
     }
 
-    /// Makes headers of those again.
+    /// Turns the hoisted headers into headers again. A real header of the same name wins.
     pub fn restore_headers(&mut self) -> Result<()> {
-        // Some SDKs presign with the checksum of no data, before there is any. AWS lets that pass.
-        let moved = self
-            .moved_headers()
-            .filter(|(name, value)| name != "x-amz-checksum-crc32" || *value != "AAAAAA==");
-        for (name, value) in moved.map(|(name, value)| header(&name, value)).collect::<Result<Vec<_>>>()? {
+        let mut restored = Vec::new();
+        for (name, value) in self.hoisted_headers() {
+            // Some SDKs presign with the checksum of no data, before there is any. AWS lets that pass.
+            if name == "x-amz-checksum-crc32" && value == EMPTY_CRC32 {
+                continue;
+            }
+            restored.push(header(&name, value)?);
+        }
+
+        for (name, value) in restored {
             self.headers.entry(name).or_insert(value);
         }
         Ok(())
@@ -140,8 +218,10 @@ impl Request {
 
 /// Refuses a name or a value that no header can have.
 pub fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue)> {
-    let pair = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
-    pair.ok_or_else(|| Code::InvalidArgument.says(format!("{name} cannot be a header with this value")))
+    match (HeaderName::try_from(name), HeaderValue::try_from(value)) {
+        (Ok(name), Ok(value)) => Ok((name, value)),
+        _ => Err(ErrorCode::InvalidArgument.error(format!("{name} cannot be a header with this value"))),
+    }
 }
 
 #[cfg(test)]
@@ -152,7 +232,7 @@ pub(crate) mod tests {
         let (method, uri) = line.split_once(' ').unwrap();
         let headers = headers.iter().map(|(name, value)| header(name, value).unwrap()).collect();
         let mut request = Request::new(method.parse().unwrap(), uri.parse().unwrap(), headers);
-        request.locate(&["amazonaws.com".into(), "s3.amazonaws.com".into()]).unwrap();
+        request.parse_target(&["amazonaws.com".into(), "s3.amazonaws.com".into()]).unwrap();
         request
     }
 

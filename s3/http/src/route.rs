@@ -1,29 +1,48 @@
 //! Which operation a request asks for, and whether all that it asks for is implemented.
 
-use crate::failure::{Code, Failure, Result};
+use crate::error::{ErrorCode, Result, S3Error};
 use crate::request::Request;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Level {
+pub(crate) enum ResourceLevel {
     Store,
     Bucket,
     Object,
 }
 
+pub(crate) struct Route {
+    level: ResourceLevel,
+    method: &'static str,
+    subresource: &'static str,
+    pub operation: Operation,
+}
+
+/// Declares [`Operation`] and [`ROUTES`] from a table of `Name: METHOD "subresource" "PolicyAction"`.
 macro_rules! operations {
-    ($($level:ident { $($name:ident: $method:ident $resource:literal $action:literal,)* })*) => {
+    ($($level:ident { $($name:ident: $method:ident $subresource:literal $action:literal,)* })*) => {
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Operation { $($($name,)*)* }
 
-        pub(crate) const ROUTES: &[(Level, &str, &str, Operation)] =
-            &[$($((Level::$level, stringify!($method), $resource, Operation::$name),)*)*];
+        pub(crate) const ROUTES: &[Route] = &[$($(
+            Route {
+                level: ResourceLevel::$level,
+                method: stringify!($method),
+                subresource: $subresource,
+                operation: Operation::$name,
+            },
+        )*)*];
 
         impl Operation {
             pub fn name(self) -> &'static str {
                 match self { $($(Self::$name => stringify!($name),)*)* }
             }
 
-            /// As policies name it, without `s3:`.
+            /// The query parameter that selects the operation. It is empty if the method alone does.
+            pub fn subresource(self) -> &'static str {
+                match self { $($(Self::$name => $subresource,)*)* }
+            }
+
+            /// The action that policies know the operation by, without `s3:`.
             pub fn action(self) -> &'static str {
                 match self { $($(Self::$name => $action,)*)* }
             }
@@ -31,7 +50,7 @@ macro_rules! operations {
     };
 }
 
-// Of two with the same method and subresource, the second is chosen by a header or a parameter.
+// Where two operations have the same method and subresource, `route` chooses the second by a header or a parameter.
 operations! {
     Object {
         GetObject: GET "" "GetObject",
@@ -97,18 +116,19 @@ operations! {
     }
 }
 
-/// Parameters that are no subresource. So are those that begin with `x-` or `response-`.
+/// The parameters that are not subresources, besides those that begin with `x-` or `response-`.
 #[rustfmt::skip]
 const PARAMETERS: &[&str] = &[
     "versionId", "partNumber", "prefix", "delimiter", "marker", "max-keys", "encoding-type", "list-type", "continuation-token",
     "start-after", "fetch-owner", "key-marker", "version-id-marker", "upload-id-marker", "max-uploads", "max-parts",
     "part-number-marker", "max-buckets", "bucket-region", "AWSAccessKeyId", "Signature", "Expires", "content-type", "content-md5",
 ];
-/// A GET of an object may have parameters of the client's own, as against caches, but not these.
-const NOT_FOR_OBJECTS: &[&str] =
+
+/// A download may have parameters of the client's own, for example to bypass caches. These are subresources of AWS instead.
+const UNSUPPORTED_OBJECT_SUBRESOURCES: &[&str] =
     &["torrent", "restore", "select", "encryption", "annotation", "renameObject"];
 
-/// What may follow `x-amz-`, besides `meta-` and `grant-`. Any other header might promise what is not kept.
+/// The names that may follow `x-amz-`, besides `meta-*` and `grant-*`. Any other might ask for a guarantee that is not given.
 #[rustfmt::skip]
 const HEADERS: &[&str] = &[
     "date", "content-sha256", "decoded-content-length", "trailer", "sdk-checksum-algorithm", "checksum-crc32", "checksum-crc32c",
@@ -126,75 +146,103 @@ const HEADERS: &[&str] = &[
 
 /// Whether a parameter of this name chooses an operation.
 pub(crate) fn is_subresource(name: &str) -> bool {
-    !name.is_empty() && ROUTES.iter().any(|route| route.2 == name)
+    !name.is_empty() && ROUTES.iter().any(|route| route.subresource == name)
 }
 
-/// The operation, and its subresource.
-pub fn route(request: &Request) -> Result<(Operation, &'static str)> {
-    let level = match (request.bucket.is_empty(), request.key.is_empty()) {
-        (true, _) => Level::Store,
-        (_, true) => Level::Bucket,
-        _ => Level::Object,
-    };
-    let method = request.method.as_str();
-    let is_download = level == Level::Object && matches!(method, "GET" | "HEAD");
-    let mut resource = "";
+/// Finds the request's subresource, which may be empty, and refuses unknown parameters.
+fn find_subresource(request: &Request, level: ResourceLevel) -> Result<&str> {
+    let is_download = level == ResourceLevel::Object && matches!(request.method.as_str(), "GET" | "HEAD");
+
+    let mut subresource = "";
     for (name, _) in &request.query {
         let name = name.as_str();
-        if PARAMETERS.contains(&name) || ["x-", "X-", "response-"].iter().any(|it| name.starts_with(it)) {
+        if PARAMETERS.contains(&name)
+            || ["x-", "X-", "response-"].iter().any(|prefix| name.starts_with(prefix))
+        {
             continue;
-        } else if is_subresource(name) {
-            Code::InvalidArgument
-                .unless(resource.is_empty() || resource == name, "there are two subresources")?;
-            resource = name;
-        } else if !is_download || NOT_FOR_OBJECTS.contains(&name) {
-            return Err(Failure::not_implemented(format_args!("?{name}")));
+        }
+
+        if is_subresource(name) {
+            if !subresource.is_empty() && subresource != name {
+                return Err(ErrorCode::InvalidArgument.error("there are two subresources"));
+            }
+            subresource = name;
+        } else if !is_download || UNSUPPORTED_OBJECT_SUBRESOURCES.contains(&name) {
+            return Err(S3Error::not_implemented(format_args!("?{name}")));
         }
     }
-    let found = ROUTES.iter().find(|route| (route.0, route.1, route.2) == (level, method, resource));
-    let &(_, _, resource, operation) = found.ok_or_else(|| match resource {
-        "" => Code::MethodNotAllowed.says("S3 has no such method here"),
-        _ => Failure::not_implemented(format_args!("{method} ?{resource}")),
-    })?;
-    let copies = || {
-        request.headers.contains_key("x-amz-copy-source")
-            || request.moved_headers().any(|it| it.0 == "x-amz-copy-source")
+    Ok(subresource)
+}
+
+fn has_copy_source(request: &Request) -> bool {
+    request.headers.contains_key("x-amz-copy-source")
+        || request.hoisted_headers().any(|(name, _)| name == "x-amz-copy-source")
+}
+
+pub fn route(request: &Request) -> Result<Operation> {
+    let level = if request.bucket.is_empty() {
+        ResourceLevel::Store
+    } else if request.key.is_empty() {
+        ResourceLevel::Bucket
+    } else {
+        ResourceLevel::Object
     };
-    let operation = match operation {
-        Operation::PutObject if request.parameter("partNumber").is_some() => {
-            return Err(Code::InvalidArgument.says("a part needs an uploadId"));
+    let method = request.method.as_str();
+    let subresource = find_subresource(request, level)?;
+
+    let route = ROUTES
+        .iter()
+        .find(|route| route.level == level && route.method == method && route.subresource == subresource);
+    let Some(route) = route else {
+        if subresource.is_empty() {
+            return Err(ErrorCode::MethodNotAllowed.error("S3 has no such method here"));
         }
-        Operation::PutObject if copies() => Operation::CopyObject,
-        Operation::UploadPart if copies() => Operation::UploadPartCopy,
-        Operation::ListObjects if request.parameter("list-type") == Some("2") => Operation::ListObjectsV2,
-        other => other,
+        return Err(S3Error::not_implemented(format_args!("{method} ?{subresource}")));
     };
-    Ok((operation, resource))
+
+    match route.operation {
+        Operation::PutObject if request.has_parameter("partNumber") => {
+            Err(ErrorCode::InvalidArgument.error("a part needs an uploadId"))
+        }
+        Operation::PutObject if has_copy_source(request) => Ok(Operation::CopyObject),
+        Operation::UploadPart if has_copy_source(request) => Ok(Operation::UploadPartCopy),
+        Operation::ListObjects if request.parameter("list-type") == Some("2") => Ok(Operation::ListObjectsV2),
+        operation => Ok(operation),
+    }
 }
 
 /// Refuses headers that would be ignored.
 pub fn check_headers(request: &Request, operation: Operation) -> Result<()> {
-    use Operation::*;
-    let is_reading = request.method.is_safe();
+    let is_read = request.method.is_safe();
+    let is_conditional_write = matches!(
+        operation,
+        Operation::PutObject
+            | Operation::CopyObject
+            | Operation::CompleteMultipartUpload
+            | Operation::DeleteObject
+    );
+
     for (name, value) in &request.headers {
-        let is_kept = match (name.as_str(), name.as_str().strip_prefix("x-amz-")) {
-            (_, Some("storage-class")) => value == "STANDARD" || value.is_empty(),
-            (_, Some("object-ownership")) => value == "BucketOwnerEnforced",
-            (_, Some("security-token")) => value.is_empty(),
-            (_, Some("if-match-size" | "if-match-last-modified-time")) => operation == DeleteObject,
-            (_, Some(rest)) => {
-                HEADERS.contains(&rest) || rest.starts_with("meta-") || rest.starts_with("grant-")
+        let is_supported = match name.as_str() {
+            "if-match" | "if-none-match" => is_read || is_conditional_write,
+            "if-unmodified-since" | "content-range" => is_read,
+            "transfer-encoding" => value.as_bytes().eq_ignore_ascii_case(b"chunked"),
+            "x-amz-storage-class" => value == "STANDARD" || value.is_empty(),
+            "x-amz-object-ownership" => value == "BucketOwnerEnforced",
+            "x-amz-security-token" => value.is_empty(),
+            "x-amz-if-match-size" | "x-amz-if-match-last-modified-time" => {
+                operation == Operation::DeleteObject
             }
-            ("if-match" | "if-none-match", _) => {
-                is_reading
-                    || matches!(operation, PutObject | CopyObject | CompleteMultipartUpload | DeleteObject)
-            }
-            ("if-unmodified-since" | "content-range", _) => is_reading,
-            ("transfer-encoding", _) => value.as_bytes().eq_ignore_ascii_case(b"chunked"),
-            _ => true,
+            other => match other.strip_prefix("x-amz-") {
+                Some(rest) => {
+                    HEADERS.contains(&rest) || rest.starts_with("meta-") || rest.starts_with("grant-")
+                }
+                None => true,
+            },
         };
-        if !is_kept {
-            return Err(Failure::not_implemented(format_args!("what the header {name} asks for"))
+
+        if !is_supported {
+            return Err(S3Error::not_implemented(format_args!("what the header {name} asks for"))
                 .field("Header", name));
         }
     }
@@ -215,9 +263,9 @@ mod tests {
             "GET /b/k?torrent",
             "PUT /b/k?cors",
         ] {
-            assert_eq!(route(&request(line, &[])).unwrap_err().code, Code::NotImplemented, "{line}");
+            assert_eq!(route(&request(line, &[])).unwrap_err().code, ErrorCode::NotImplemented, "{line}");
         }
-        assert_eq!(route(&request("GET /b/k?v=3&x-id=GetObject", &[])), Ok((Operation::GetObject, "")));
+        assert_eq!(route(&request("GET /b/k?v=3&x-id=GetObject", &[])), Ok(Operation::GetObject));
     }
 
     #[test]
@@ -225,7 +273,7 @@ mod tests {
         let manual = include_str!("../../../docs/s3-operations.md");
         let words: Vec<&str> = manual.split(|c: char| !c.is_ascii_alphanumeric()).collect();
         let missing: Vec<_> =
-            ROUTES.iter().map(|route| route.3.name()).filter(|name| !words.contains(name)).collect();
+            ROUTES.iter().map(|route| route.operation.name()).filter(|name| !words.contains(name)).collect();
         assert!(missing.is_empty(), "{missing:?}");
     }
 }

@@ -1,81 +1,99 @@
 //! Tags of objects and buckets.
 
-use crate::answer::Answer;
 use crate::bucket::set_document;
-use crate::call::Call;
-use crate::failure::{Code, Result};
-use crate::request::pairs;
-use crate::write::change;
-use crate::xml::{Node, Xml, is_forbidden, malformed};
+use crate::context::RequestContext;
+use crate::error::{ErrorCode, Result, ensure};
+use crate::request::parse_query;
+use crate::response::Response;
+use crate::write::update_object;
+use crate::xml::{Element, XmlWriter, is_forbidden, malformed};
+use hyper::StatusCode;
 use s3_protocol::{Change, Tag};
 
-/// Tags that an object can have.
 pub const OBJECT_TAGS_MAX: usize = 10;
 const BUCKET_TAGS_MAX: usize = 50;
 const NAME_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
 
-/// In the order of their names.
-fn checked(mut tags: Vec<Tag>, most: usize) -> Result<Vec<Tag>> {
-    Code::InvalidTag.unless(tags.len() <= most, "there are too many tags")?;
-    let fits = |text: &str, most| text.chars().count() <= most && !text.contains(is_forbidden);
-    let is_valid =
-        |(name, value): &Tag| !name.is_empty() && fits(name, NAME_CHARS_MAX) && fits(value, VALUE_CHARS_MAX);
-    Code::InvalidTag
-        .unless(tags.iter().all(is_valid), "a tag has no name, is too long, or has a control character")?;
+fn is_valid_text(text: &str, chars_max: usize) -> bool {
+    text.chars().count() <= chars_max && !text.contains(is_forbidden)
+}
+
+fn validate_and_sort(mut tags: Vec<Tag>, limit: usize) -> Result<Vec<Tag>> {
+    ensure(tags.len() <= limit, ErrorCode::InvalidTag, "there are too many tags")?;
+    for (name, value) in &tags {
+        let is_valid =
+            !name.is_empty() && is_valid_text(name, NAME_CHARS_MAX) && is_valid_text(value, VALUE_CHARS_MAX);
+        ensure(
+            is_valid,
+            ErrorCode::InvalidTag,
+            "a tag has no name, is too long, or has a control character",
+        )?;
+    }
+
     tags.sort();
-    Code::InvalidTag.unless(tags.is_sorted_by(|a, b| a.0 < b.0), "two tags have one name")?;
+    let are_unique = tags.is_sorted_by(|(left, _), (right, _)| left < right);
+    ensure(are_unique, ErrorCode::InvalidTag, "two tags have one name")?;
     Ok(tags)
 }
 
-/// The children that are tags.
-pub(crate) fn within(node: &Node, most: usize) -> Result<Vec<Tag>> {
-    let tag = |tag: &Node| {
-        Ok((tag.only(&["Key", "Value"])?.needed("Key")?.into(), tag.text("Value").unwrap_or_default().into()))
-    };
-    checked(node.all("Tag").map(tag).collect::<Result<_>>()?, most)
+/// Parses the `Tag` children of an element.
+pub(crate) fn from_children(parent: &Element, limit: usize) -> Result<Vec<Tag>> {
+    let mut tags = Vec::new();
+    for tag in parent.children_named("Tag") {
+        tag.check_children(&["Key", "Value"])?;
+        let name = tag.required("Key")?;
+        let value = tag.text("Value").unwrap_or("");
+        tags.push((name.to_owned(), value.to_owned()));
+    }
+    validate_and_sort(tags, limit)
 }
 
-/// From a `Tagging` element.
-pub fn of_xml(node: Node, most: usize) -> Result<Vec<Tag>> {
-    within(
-        node.only(&["TagSet"])?
-            .child("TagSet")
-            .ok_or_else(|| malformed("there is no TagSet"))?
-            .only(&["Tag*"])?,
-        most,
-    )
+/// Parses a `Tagging` element.
+pub fn from_xml(tagging: Element, limit: usize) -> Result<Vec<Tag>> {
+    tagging.check_children(&["TagSet"])?;
+    let tag_set = tagging.child("TagSet").ok_or_else(|| malformed("there is no TagSet"))?;
+
+    tag_set.check_children(&["Tag*"])?;
+    from_children(tag_set, limit)
 }
 
-/// From `x-amz-tagging`.
-pub fn of_header(text: &str) -> Result<Vec<Tag>> {
-    checked(pairs(text)?, OBJECT_TAGS_MAX)
+/// Parses the value of `x-amz-tagging`.
+pub fn from_header(text: &str) -> Result<Vec<Tag>> {
+    validate_and_sort(parse_query(text)?, OBJECT_TAGS_MAX)
 }
 
-fn xml(tags: &[Tag]) -> Xml {
-    let mut xml = Xml::new("Tagging");
-    xml.nest("TagSet", |xml| {
-        xml.each("Tag", tags, |xml, (name, value)| xml.put("Key", name).put("Value", value))
-    });
+fn to_xml(tags: &[Tag]) -> XmlWriter {
+    let mut xml = XmlWriter::new("Tagging");
+    xml.open("TagSet");
+    for (name, value) in tags {
+        xml.open("Tag").element("Key", name).element("Value", value).close("Tag");
+    }
+    xml.close("TagSet");
     xml
 }
 
-pub(crate) fn get(call: &Call) -> Result<Answer> {
-    let object = call.object()?;
-    Ok(Answer::xml(xml(&object.details.tags)).version("x-amz-version-id", &call.begun, object.entry.version))
+pub(crate) fn get(ctx: &RequestContext) -> Result<Response> {
+    let object = ctx.object()?;
+    let response = Response::xml(to_xml(&object.details.tags));
+    Ok(response.version("x-amz-version-id", &ctx.begun, object.entry.version))
 }
 
-pub(crate) async fn put(call: &mut Call) -> Result<Answer> {
-    call.asked.tags = of_xml(call.xml().await?, OBJECT_TAGS_MAX)?;
-    call.allow("PutObjectTagging")?;
-    change(call, Change::Tags(call.asked.tags.clone())).await
+pub(crate) async fn put(ctx: &mut RequestContext) -> Result<Response> {
+    ctx.requested.tags = from_xml(ctx.read_xml().await?, OBJECT_TAGS_MAX)?;
+    ctx.authorize("PutObjectTagging")?;
+
+    update_object(ctx, Change::Tags(ctx.requested.tags.clone())).await
 }
 
-pub(crate) async fn delete(call: &Call) -> Result<Answer> {
-    Ok(change(call, Change::Tags(Vec::new())).await?.status(204))
+pub(crate) async fn delete(ctx: &RequestContext) -> Result<Response> {
+    let response = update_object(ctx, Change::Tags(Vec::new())).await?;
+    Ok(response.status(StatusCode::NO_CONTENT))
 }
 
-pub(crate) async fn put_of_bucket(call: &mut Call) -> Result<Answer> {
-    let tags = of_xml(call.xml().await?, BUCKET_TAGS_MAX)?;
-    Ok(set_document(call, "tagging", Some(xml(&tags).end())).await?.status(204))
+pub(crate) async fn put_on_bucket(ctx: &mut RequestContext) -> Result<Response> {
+    let tags = from_xml(ctx.read_xml().await?, BUCKET_TAGS_MAX)?;
+
+    set_document(ctx, "tagging", Some(to_xml(&tags).finish())).await?;
+    Ok(Response::no_content())
 }

@@ -1,97 +1,130 @@
-//! The ways in which S3 writes a time. Times are milliseconds since 1970.
+//! S3's time formats. Times are milliseconds since 1970.
 
-use s3_protocol::DAY_MS;
+use jiff::civil::{self, DateTime};
 use std::fmt;
+use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The last moment of the year 9999.
 const LAST_MS: u64 = 253_402_300_799_999;
-/// Days from 1 March of the year 0 to 1970. Years that begin in March have their leap day at the end.
-const EPOCH_DAYS: i64 = 719_468;
+/// Times are computed as civil times in UTC, since jiff's timestamps end a day before [`LAST_MS`].
+const EPOCH: DateTime = civil::date(1970, 1, 1).at(0, 0, 0, 0);
+const LEAP_SECOND: i8 = 60;
 
-fn first_of_march(year: i64) -> i64 {
-    year * 365 + year / 4 - year / 100 + year / 400
-}
-
-fn date_of(days: i64) -> (i64, i64, i64) {
-    let days = days + EPOCH_DAYS;
-    let guess = (days + 2) * 400 / 146_097;
-    let year = if first_of_march(guess) > days { guess - 1 } else { guess };
-    let day = days - first_of_march(year);
-    let month = (5 * day + 2) / 153;
-    (year + month / 10, (month + 2) % 12 + 1, day - (153 * month + 2) / 5 + 1)
-}
-
-/// Shows as `2026-12-27T04:18:12.000Z`.
+/// Displays a time as `2026-12-27T04:18:12.000Z`.
 pub(crate) struct Iso(pub u64);
 
 impl fmt::Display for Iso {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let at = self.0.min(LAST_MS);
-        let ((year, month, day), ms) = (date_of((at / DAY_MS) as i64), at % DAY_MS);
-        let (hour, minute, second) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
-        write!(f, "{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1000)
+        let time = EPOCH.saturating_add(Duration::from_millis(self.0.min(LAST_MS)));
+        write!(f, "{time:.3}Z")
     }
 }
 
-/// Shows as `Sun, 27 Dec 2026 04:18:12 GMT`.
+/// Displays a time as `Sun, 27 Dec 2026 04:18:12 GMT`.
 pub fn http(at_ms: u64) -> httpdate::HttpDate {
     (UNIX_EPOCH + Duration::from_millis(at_ms.min(LAST_MS))).into()
 }
 
 /// Reads what [`http`] writes, and the same with a zone in digits.
 pub fn parse_http(text: &str) -> Option<u64> {
-    let zoned = ["+0000", "-0000", "UTC"].iter().find_map(|zone| text.strip_suffix(zone));
-    let time = match zoned {
+    let without_zone = ["+0000", "-0000", "UTC"].iter().find_map(|zone| text.strip_suffix(zone));
+    let time = match without_zone {
         Some(rest) => httpdate::parse_http_date(&format!("{rest}GMT")),
         None => httpdate::parse_http_date(text),
     };
-    Some(time.ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs() * 1000)
+
+    let since_epoch = time.ok()?.duration_since(UNIX_EPOCH).ok()?;
+    Some(since_epoch.as_secs() * 1000)
 }
 
-/// Reads ISO 8601 with a zone, with or without its separators. What is before 1970 counts as 0.
+/// Splits a time into its fields. The grammar is not that of jiff's parser: every separator is optional, and every field is
+/// required.
+struct FieldScanner<'a> {
+    rest: &'a str,
+}
+
+impl FieldScanner<'_> {
+    /// Takes a number of exactly this many digits, which may follow the separator.
+    fn take_number<T: FromStr>(&mut self, separator: &str, width: usize) -> Option<T> {
+        let field = self.rest.strip_prefix(separator).unwrap_or(self.rest);
+        let (digits, rest) = field.split_at_checked(width)?;
+        if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+            return None;
+        }
+
+        self.rest = rest;
+        digits.parse().ok()
+    }
+
+    /// Takes the fraction of a second, if there is one, and truncates it to milliseconds.
+    fn take_fraction_ms(&mut self) -> i64 {
+        let Some(fraction) = self.rest.strip_prefix('.') else { return 0 };
+        self.rest = fraction.trim_start_matches(|c: char| c.is_ascii_digit());
+
+        let digits = fraction.bytes().take_while(u8::is_ascii_digit);
+        digits.zip([100, 10, 1]).map(|(digit, weight)| i64::from(digit - b'0') * weight).sum()
+    }
+
+    /// Takes the zone, and returns how many seconds it is ahead of UTC.
+    fn take_offset_s(&mut self) -> Option<i64> {
+        let (designator, rest) = self.rest.split_at_checked(1)?;
+        self.rest = rest;
+        let sign = match designator {
+            "Z" => return Some(0),
+            "+" => 1,
+            "-" => -1,
+            _ => return None,
+        };
+
+        let hours: i64 = self.take_number("", 2)?;
+        let minutes: i64 = self.take_number(":", 2)?;
+        Some(sign * (hours * 60 + minutes) * 60)
+    }
+}
+
+/// Reads ISO 8601 with a zone, with or without its separators. A time before 1970 counts as 0.
 pub fn parse_iso(text: &str) -> Option<u64> {
-    fn digits(rest: &mut &str, after: &str, count: usize) -> Option<i64> {
-        let (own, others) = rest.strip_prefix(after).unwrap_or(rest).split_at_checked(count)?;
-        *rest = others;
-        own.bytes().all(|byte| byte.is_ascii_digit()).then(|| own.parse().ok())?
+    let mut scanner = FieldScanner { rest: text };
+    let year = scanner.take_number("", 4)?;
+    let month = scanner.take_number("-", 2)?;
+    let day = scanner.take_number("-", 2)?;
+    let hour = scanner.take_number("T", 2)?;
+    let minute = scanner.take_number(":", 2)?;
+    let second: i8 = scanner.take_number(":", 2)?;
+    let fraction_ms = scanner.take_fraction_ms();
+    let offset_s = scanner.take_offset_s()?;
+    if !scanner.rest.is_empty() || second > LEAP_SECOND {
+        return None;
     }
-    let rest = &mut &*text;
-    let (year, month, day) = (digits(rest, "", 4)?, digits(rest, "-", 2)?, digits(rest, "-", 2)?);
-    let (hour, minute, second) = (digits(rest, "T", 2)?, digits(rest, ":", 2)?, digits(rest, ":", 2)?);
-    let mut ms = 0;
-    if let Some(fraction) = rest.strip_prefix('.') {
-        let count = fraction.bytes().take_while(u8::is_ascii_digit).count();
-        let padded = fraction.bytes().take(count).chain([b'0'; 3]).take(3);
-        ms = padded.fold(0, |ms, digit| ms * 10 + i64::from(digit - b'0'));
-        *rest = fraction.get(count..)?;
-    }
-    let (sign, mut zone) = rest.split_at_checked(1)?;
-    let ahead_minutes = match sign {
-        "Z" => 0,
-        "+" => digits(&mut zone, "", 2)? * 60 + digits(&mut zone, ":", 2)?,
-        "-" => -(digits(&mut zone, "", 2)? * 60 + digits(&mut zone, ":", 2)?),
-        _ => return None,
-    };
-    let days = first_of_march(year - i64::from(month < 3)) + (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let days = days - EPOCH_DAYS;
-    let is_valid =
-        zone.is_empty() && date_of(days) == (year, month, day) && hour < 24 && minute < 60 && second < 61;
-    let at_ms = (((days * 24 + hour) * 60 + minute - ahead_minutes) * 60 + second) * 1000 + ms;
-    is_valid.then_some(at_ms.max(0) as u64)
+
+    // The seconds are added afterwards, so that a leap second becomes the first of the next minute.
+    let whole_minute = DateTime::new(year, month, day, hour, minute, 0, 0).ok()?;
+    let time_s = whole_minute.duration_since(EPOCH).as_secs() + i64::from(second) - offset_s;
+    let time_ms = time_s * 1000 + fraction_ms;
+    Some(time_ms.max(0) as u64)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use s3_protocol::DAY_MS;
 
     #[test]
     fn every_day_of_four_centuries_agrees_with_another_calendar() {
         for at_ms in (0..146_097).map(|day| day * DAY_MS + 3_723_004) {
-            let (iso, other) = (Iso(at_ms).to_string(), http(at_ms).to_string());
+            let iso = Iso(at_ms).to_string();
+            let other = http(at_ms).to_string();
             assert_eq!((&iso[..4], &iso[8..10]), (&other[12..16], &other[5..7]));
             assert_eq!(parse_iso(&iso), Some(at_ms));
         }
+    }
+
+    #[test]
+    fn the_first_and_the_last_time_are_written_with_milliseconds() {
+        assert_eq!(Iso(0).to_string(), "1970-01-01T00:00:00.000Z");
+        assert_eq!(Iso(u64::MAX).to_string(), "9999-12-31T23:59:59.999Z");
+        assert_eq!(parse_iso("9999-12-31T23:59:59.999Z"), Some(LAST_MS));
     }
 
     #[test]

@@ -1,83 +1,99 @@
 //! Uploads of objects and parts.
 
-use crate::answer::Answer;
-use crate::call::Call;
-use crate::checksum::{Digests, Kind, Sums, type_of};
-use crate::details::{self, Quoted};
-use crate::failure::{Code, Result};
-use crate::multipart::{open_upload, part_number};
+use crate::checksum::{ChecksumKind, Digests, VerifiedDigests};
+use crate::context::RequestContext;
+use crate::details;
+use crate::error::{ErrorCode, Result, ensure};
+use crate::multipart::{find_open_upload, part_number};
 use crate::payload::Payload;
+use crate::response::Response;
 use s3_gateway::Writer;
-use s3_protocol::{Change, Condition, Error, Etag, Op, PART_BYTES_MAX, Stored, UploadId, make};
+use s3_protocol::{Change, Condition, Error, Op, PART_BYTES_MAX, Stored, UploadId};
 
-/// For `least` to `most` bytes. What the leader would refuse at the end is refused before the data comes.
-pub(crate) async fn writer(call: &Call, least: u64, most: u64) -> Result<Writer> {
-    Code::EntityTooLarge.unless(least <= PART_BYTES_MAX, "more than 5 GiB have to come in parts")?;
-    if call.begun.room_bytes.is_some_and(|room| room < least) {
+/// Reserves space for data whose size is within these bounds. What the leader would refuse at the commit is refused here,
+/// before the client sends the data.
+pub(crate) async fn open_writer(ctx: &RequestContext, min_size: u64, max_size: u64) -> Result<Writer> {
+    ensure(min_size <= PART_BYTES_MAX, ErrorCode::EntityTooLarge, "more than 5 GiB have to come in parts")?;
+    if ctx.begun.room_bytes.is_some_and(|available| available < min_size) {
         return Err(Error::QuotaExceeded.into());
     }
-    if call.begun.is_pool_full && most > 0 {
+    if ctx.begun.is_pool_full && max_size > 0 {
         return Err(Error::NoSpace.into());
     }
-    Ok(call.endpoint.store.writer(most.min(PART_BYTES_MAX)).await?)
+
+    Ok(ctx.endpoint.store.writer(max_size.min(PART_BYTES_MAX)).await?)
 }
 
-/// Likewise the condition of a new object. The leader checks it again.
-pub(crate) fn early_condition(call: &Call) -> Result<Condition> {
-    let condition = details::condition(&call.request)?;
-    condition.check(call.begun.object.as_ref().map(|object| &object.entry))?;
+/// Checks the condition of a write before the client sends the data. The leader checks it again at the commit.
+pub(crate) fn precheck_condition(ctx: &RequestContext) -> Result<Condition> {
+    let condition = details::write_condition(&ctx.request)?;
+    condition.check(ctx.begun.object.as_ref().map(|object| &object.entry))?;
     Ok(condition)
 }
 
-async fn receive(call: &mut Call, kind: Option<Kind>) -> Result<(Writer, Sums)> {
-    let mut payload = Payload::new(&call.request, call.chain.take(), Digests::of(&call.request, kind)?)?;
+/// Writes the body's data and verifies it. The caller commits the writer.
+async fn receive(ctx: &mut RequestContext, kind: Option<ChecksumKind>) -> Result<(Writer, VerifiedDigests)> {
+    let digests = Digests::from_headers(&ctx.request, kind)?;
+    let mut payload = Payload::new(&ctx.request, ctx.chain.take(), digests)?;
     let length = payload.length.ok_or_else(|| {
-        Code::MissingContentLength.says("the data's length has to be announced, in one way")
+        ErrorCode::MissingContentLength.error("the data's length has to be announced, in one way")
     })?;
-    let mut writer = writer(call, length, length).await?;
-    while let Some(data) = payload.next(&mut call.inflow).await? {
-        call.endpoint.counts.received(data.len());
+
+    let mut writer = open_writer(ctx, length, length).await?;
+    while let Some(data) = payload.next(&mut ctx.body).await? {
+        ctx.endpoint.counters.record_received(data.len());
         writer.write(&data).await?;
     }
     Ok((writer, payload.finish()?))
 }
 
-impl Sums {
-    pub fn etag(&self) -> Quoted {
-        Quoted(make!(Etag { md5: self.md5 }))
-    }
+pub(crate) async fn put(ctx: &mut RequestContext) -> Result<Response> {
+    let details = details::from_headers(ctx)?;
+    let details = details::authorize(ctx, details)?;
+    let name = ctx.object_name()?;
+    let condition = precheck_condition(ctx)?;
 
-    pub fn answer(&self) -> Answer {
-        Answer::new(200).with("etag", self.etag()).checksum(self.checksum.as_ref(), 0)
-    }
-}
-
-pub(crate) async fn put(call: &mut Call) -> Result<Answer> {
-    let details = details::allowed(call, details::of_headers(call)?)?;
-    let (name, condition) = (call.name()?, early_condition(call)?);
-    let (writer, sums) = receive(call, None).await?;
+    let (writer, digests) = receive(ctx, None).await?;
     let stored =
-        writer.commit(|extent| Op::Put { name, data: sums.data(extent), details, condition }).await?;
-    Ok(sums.answer().stored(&stored).maybe("x-amz-checksum-type", sums.checksum.as_ref().map(type_of)))
+        writer.commit(|extent| Op::Put { name, data: digests.data(extent), details, condition }).await?;
+
+    Ok(digests.response().stored(&stored).checksum_type(digests.checksum.as_ref()))
 }
 
-/// The upload, the part's number, and the checksum that it needs.
-pub(crate) fn new_part(call: &Call) -> Result<(UploadId, u32, Option<Kind>)> {
-    let number =
-        part_number(&call.request)?.ok_or_else(|| Code::InvalidArgument.says("a part needs a partNumber"))?;
-    let (id, upload) = open_upload(call)?;
-    Ok((id, number, upload.entry.checksum.as_ref().and_then(Kind::of)))
+/// The part that a request uploads or copies into.
+pub(crate) struct NewPart {
+    pub upload: UploadId,
+    pub number: u32,
+    /// The checksum that the upload requires of its parts.
+    pub checksum_kind: Option<ChecksumKind>,
 }
 
-pub(crate) async fn part(call: &mut Call) -> Result<Answer> {
-    let (name, (upload, number, kind)) = (call.name()?, new_part(call)?);
-    let (writer, sums) = receive(call, kind).await?;
-    writer.commit::<()>(|extent| Op::PutPart { name, upload, number, data: sums.data(extent) }).await?;
-    Ok(sums.answer())
+impl NewPart {
+    pub fn from_request(ctx: &RequestContext) -> Result<Self> {
+        let number = part_number(&ctx.request)?
+            .ok_or_else(|| ErrorCode::InvalidArgument.error("a part needs a partNumber"))?;
+        let (id, upload) = find_open_upload(ctx)?;
+
+        let checksum_kind = upload.entry.checksum.as_ref().and_then(ChecksumKind::of);
+        Ok(Self { upload: id, number, checksum_kind })
+    }
 }
 
-pub(crate) async fn change(call: &Call, change: Change) -> Result<Answer> {
-    call.object()?;
-    let stored: Stored = call.ask(Op::Change { name: call.name()?, version: call.version, change }).await?;
-    Ok(Answer::new(200).version("x-amz-version-id", &call.begun, stored.version))
+pub(crate) async fn part(ctx: &mut RequestContext) -> Result<Response> {
+    let name = ctx.object_name()?;
+    let NewPart { upload, number, checksum_kind } = NewPart::from_request(ctx)?;
+
+    let (writer, digests) = receive(ctx, checksum_kind).await?;
+    writer.commit::<()>(|extent| Op::PutPart { name, upload, number, data: digests.data(extent) }).await?;
+
+    Ok(digests.response())
+}
+
+/// Changes the tags or locks of an existing version.
+pub(crate) async fn update_object(ctx: &RequestContext, change: Change) -> Result<Response> {
+    ctx.object()?;
+
+    let op = Op::Change { name: ctx.object_name()?, version: ctx.version, change };
+    let stored: Stored = ctx.call(op).await?;
+    Ok(Response::ok().version("x-amz-version-id", &ctx.begun, stored.version))
 }

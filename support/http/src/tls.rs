@@ -10,16 +10,14 @@ use thiserror::Error;
 /// Why a certificate cannot be used.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// One of the two files.
     #[error("cannot read {0}: {1}")]
     Unreadable(PathBuf, std::io::Error),
-    /// Likewise.
     #[error("{0} holds no {1} in PEM format")]
     NotPem(PathBuf, &'static str),
-    /// As when the key belongs to another certificate.
+    /// rustls refuses them, for example because the key belongs to another certificate.
     #[error("the certificate and its key cannot be used: {0}")]
     Unusable(String),
-    /// Only where it would replace one that ends later.
+    /// An expired certificate is refused only if it would replace one that expires later.
     #[error("the certificate in {0} has expired")]
     Expired(PathBuf),
 }
@@ -27,12 +25,23 @@ pub enum TlsError {
 /// A certificate and its key, as their files held them when they were last read.
 #[derive(Clone)]
 pub struct Tls {
-    paths: Arc<[PathBuf; 2]>,
-    loaded: Arc<Mutex<Loaded>>,
+    paths: Arc<PemPaths>,
+    loaded: Arc<Mutex<LoadedCertificate>>,
 }
 
-struct Loaded {
-    files: [Vec<u8>; 2],
+struct PemPaths {
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+#[derive(PartialEq, Eq)]
+struct PemFiles {
+    cert: Vec<u8>,
+    key: Vec<u8>,
+}
+
+struct LoadedCertificate {
+    files: PemFiles,
     config: Arc<ServerConfig>,
     expires_s: Option<u64>,
 }
@@ -40,12 +49,12 @@ struct Loaded {
 impl Tls {
     /// Reads the chain, with the server's own certificate first, and its key.
     pub fn load(cert: &Path, key: &Path) -> Result<Self, TlsError> {
-        let paths = [cert.to_owned(), key.to_owned()];
+        let paths = PemPaths { cert: cert.to_owned(), key: key.to_owned() };
         let loaded = parse(&paths, read(&paths)?)?;
         Ok(Self { paths: Arc::new(paths), loaded: Arc::new(Mutex::new(loaded)) })
     }
 
-    /// Takes the files for new connections if they have changed, and says whether they had. After an error the old ones stay.
+    /// Uses the files for new connections if they have changed, and says whether they had. After an error the old ones stay.
     pub fn reload(&self, now_s: u64) -> Result<bool, TlsError> {
         let files = read(&self.paths)?;
         if files == self.loaded().files {
@@ -54,13 +63,14 @@ impl Tls {
 
         let loaded = parse(&self.paths, files)?;
         if loaded.expires_s.is_some_and(|end| end < now_s) && loaded.expires_s < self.expires_s() {
-            return Err(TlsError::Expired(self.paths[0].clone()));
+            return Err(TlsError::Expired(self.paths.cert.clone()));
         }
+
         *self.loaded() = loaded;
         Ok(true)
     }
 
-    /// When the certificate ends, in seconds since 1970.
+    /// When the certificate expires, in seconds since 1970.
     pub fn expires_s(&self) -> Option<u64> {
         self.loaded().expires_s
     }
@@ -69,33 +79,41 @@ impl Tls {
         self.loaded().config.clone().into()
     }
 
-    fn loaded(&self) -> MutexGuard<'_, Loaded> {
+    fn loaded(&self) -> MutexGuard<'_, LoadedCertificate> {
         self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn read([cert, key]: &[PathBuf; 2]) -> Result<[Vec<u8>; 2], TlsError> {
-    let read =
-        |path: &PathBuf| std::fs::read(path).map_err(|error| TlsError::Unreadable(path.clone(), error));
-    Ok([read(cert)?, read(key)?])
+fn read(paths: &PemPaths) -> Result<PemFiles, TlsError> {
+    Ok(PemFiles { cert: read_file(&paths.cert)?, key: read_file(&paths.key)? })
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
+    std::fs::read(path).map_err(|error| TlsError::Unreadable(path.to_owned(), error))
 }
 
 #[allow(
     deprecated,
     reason = "ring has no post-quantum key exchange, but a second library of ciphers is not worth it"
 )]
-fn parse([cert, key]: &[PathBuf; 2], files: [Vec<u8>; 2]) -> Result<Loaded, TlsError> {
-    let chain: Vec<_> =
-        CertificateDer::pem_slice_iter(&files[0]).collect::<Result<_, _>>().unwrap_or_default();
-    let expires_s = not_after_s(chain.first().ok_or_else(|| TlsError::NotPem(cert.clone(), "certificate"))?);
-    let key =
-        PrivateKeyDer::from_pem_slice(&files[1]).map_err(|_| TlsError::NotPem(key.clone(), "private key"))?;
+fn parse(paths: &PemPaths, files: PemFiles) -> Result<LoadedCertificate, TlsError> {
+    let no_certificate = || TlsError::NotPem(paths.cert.clone(), "certificate");
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(&files.cert)
+        .collect::<Result<_, _>>()
+        .map_err(|_| no_certificate())?;
+    let leaf = chain.first().ok_or_else(no_certificate)?;
+    let expires_s = not_after_s(leaf);
+
+    let key = PrivateKeyDer::from_pem_slice(&files.key)
+        .map_err(|_| TlsError::NotPem(paths.key.clone(), "private key"))?;
+
     let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
         .map_err(|error| TlsError::Unusable(error.to_string()))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
-    Ok(Loaded { files, config: Arc::new(config), expires_s })
+
+    Ok(LoadedCertificate { files, config: Arc::new(config), expires_s })
 }
 
 /// The end of a certificate's validity, in seconds since 1970. rustls does not parse certificates.

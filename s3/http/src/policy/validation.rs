@@ -1,12 +1,14 @@
-//! Slips that leave a policy without the protection that it was written for.
+//! Finds mistakes that leave a policy without the protection that it was written for.
 //!
-//! They are refused when a policy is put, and not when it is read: stored ones go on working. A slip that only allows less than was
-//! meant is accepted, since its author notices it at once.
+//! They are refused when a policy is put, and not when it is read, so stored policies go on working. A mistake that only allows
+//! less than was meant is accepted, since its author notices it at once.
 
-use super::{ARN, Condition, Fact, Policy, Question, Statement, is_like, malformed};
-use crate::failure::Result;
+use super::condition::{Condition, ConditionKey};
+use super::pattern::wildcard_match;
+use super::{ARN, AccessRequest, Effect, Policy, Statement, malformed};
+use crate::error::Result;
 
-/// AWS's actions on objects, with those that nothing here asks for.
+/// AWS's actions on objects, including those that are not implemented here.
 const OBJECT_ACTIONS: &str = "
     AbortMultipartUpload BypassGovernanceRetention DeleteObject DeleteObjectTagging DeleteObjectVersion DeleteObjectVersionTagging
     GetObject GetObjectAcl GetObjectAttributes GetObjectLegalHold GetObjectRetention GetObjectTagging GetObjectTorrent
@@ -15,12 +17,12 @@ const OBJECT_ACTIONS: &str = "
     PutObjectLegalHold PutObjectRetention PutObjectTagging PutObjectVersionAcl PutObjectVersionTagging ReplicateDelete
     ReplicateObject ReplicateTags RestoreObject";
 
-/// The same on buckets.
+/// AWS's actions on buckets, apart from those on [`BUCKET_SETTINGS`].
 const BUCKET_ACTIONS: &str = "
     CreateBucket DeleteBucket DeleteBucketPolicy DeleteBucketWebsite GetBucketLocation GetBucketPolicyStatus ListAllMyBuckets
     ListBucket ListBucketMultipartUploads ListBucketVersions ListTagsForResource PauseReplication TagResource UntagResource";
 
-/// What a bucket has an action `Get…` and an action `Put…` for.
+/// The settings of a bucket that have both an action `Get…` and an action `Put…`.
 const BUCKET_SETTINGS: &str = "
     AccelerateConfiguration AnalyticsConfiguration BucketAcl BucketCORS BucketLogging BucketNotification
     BucketObjectLockConfiguration BucketOwnershipControls BucketPolicy BucketPublicAccessBlock BucketRequestPayment BucketTagging
@@ -28,21 +30,23 @@ const BUCKET_SETTINGS: &str = "
     LifecycleConfiguration MetricsConfiguration ReplicationConfiguration";
 
 struct Action {
-    /// In lower case.
+    /// The name, in lower case.
     name: String,
     is_on_object: bool,
 }
 
 fn known_actions() -> Vec<Action> {
     let mut actions = Vec::new();
-    for (verb, names, is_on_object) in [
-        ("", OBJECT_ACTIONS, true),
-        ("", BUCKET_ACTIONS, false),
-        ("get", BUCKET_SETTINGS, false),
-        ("put", BUCKET_SETTINGS, false),
-    ] {
-        for name in names.split_whitespace() {
-            actions.push(Action { name: format!("{verb}{name}").to_ascii_lowercase(), is_on_object });
+    for name in OBJECT_ACTIONS.split_whitespace() {
+        actions.push(Action { name: name.to_ascii_lowercase(), is_on_object: true });
+    }
+    for name in BUCKET_ACTIONS.split_whitespace() {
+        actions.push(Action { name: name.to_ascii_lowercase(), is_on_object: false });
+    }
+    for verb in ["get", "put"] {
+        for setting in BUCKET_SETTINGS.split_whitespace() {
+            actions
+                .push(Action { name: format!("{verb}{setting}").to_ascii_lowercase(), is_on_object: false });
         }
     }
     actions
@@ -58,49 +62,76 @@ impl Action {
         }
     }
 
-    /// Whether its requests can have a value for this condition key.
-    fn has(&self, fact: &Fact) -> bool {
+    /// Whether the action's requests can have a value for this condition key.
+    fn supports(&self, key: &ConditionKey) -> bool {
         let name = self.name.as_str();
         let is_lock = name.ends_with("retention") || name.ends_with("legalhold");
-        match fact {
-            Fact::Parameter(_) => name.starts_with("list"),
-            Fact::CopySource => self.is_on_object && !name.starts_with("delete"),
-            Fact::Version => name.contains("objectversion") || is_lock,
-            Fact::ExistingTag(_) => {
+
+        match key {
+            ConditionKey::Parameter(_) => name.starts_with("list"),
+            ConditionKey::CopySource => self.is_on_object && !name.starts_with("delete"),
+            ConditionKey::Version => name.contains("objectversion") || is_lock,
+            ConditionKey::ExistingTag(_) => {
                 self.is_on_object && !matches!(name, "putobject" | "deleteobject" | "deleteobjectversion")
             }
-            Fact::RequestTag(_) | Fact::RequestTagKeys => name.starts_with("putobject"),
-            Fact::LockMode | Fact::LockUntil | Fact::LockDays | Fact::LegalHold => {
-                name.starts_with("putobject") || is_lock
-            }
-            Fact::Header(_)
-            | Fact::SourceIp
-            | Fact::SecureTransport
-            | Fact::Time
-            | Fact::User
-            | Fact::UserArn
-            | Fact::SignatureVersion
-            | Fact::AuthType => true,
+            ConditionKey::RequestTag(_) | ConditionKey::RequestTagKeys => name.starts_with("putobject"),
+            ConditionKey::LockMode
+            | ConditionKey::LockUntil
+            | ConditionKey::LockDays
+            | ConditionKey::LegalHold => name.starts_with("putobject") || is_lock,
+            ConditionKey::Header(_)
+            | ConditionKey::SourceIp
+            | ConditionKey::SecureTransport
+            | ConditionKey::Time
+            | ConditionKey::User
+            | ConditionKey::UserArn
+            | ConditionKey::SignatureVersion
+            | ConditionKey::AuthType => true,
         }
     }
 }
 
 impl Condition {
     fn can_hold_for(&self, action: &Action) -> bool {
-        let without_value = Question { user: None, action: "", resource: "", facts: &|_| Vec::new() };
-        action.has(&self.fact) || self.holds(&without_value)
+        let without_value =
+            AccessRequest { user: None, action: "", resource: "", values_of: &|_| Vec::new() };
+        action.supports(&self.key) || self.holds(&without_value)
     }
 }
 
 impl Statement {
+    fn validate(&self, bucket: &str, known: &[Action]) -> Result<()> {
+        for resource in &self.resources.patterns {
+            let bucket_pattern = resource.split('/').next().unwrap_or(resource);
+            if !bucket_pattern.contains('$') && !wildcard_match(bucket_pattern, bucket) {
+                return Err(malformed(format_args!("{ARN}{resource} is not in this bucket")));
+            }
+        }
+
+        if self.effect == Effect::Deny && !self.users.is_negated && self.users.patterns.is_empty() {
+            return Err(malformed("a Deny names no principal"));
+        }
+
+        let forbids_its_actions = match self.effect {
+            Effect::Allow => self.actions.is_negated,
+            Effect::Deny => !self.actions.is_negated,
+        };
+        if forbids_its_actions {
+            for pattern in &self.actions.patterns {
+                self.validate_action(pattern, known)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Refuses an action that is denied, or left out of an `Allow`, and that no request can meet.
     fn validate_action(&self, pattern: &str, known: &[Action]) -> Result<()> {
         let mut actions: Vec<&Action> =
-            known.iter().filter(|action| is_like(pattern, &action.name)).collect();
+            known.iter().filter(|action| wildcard_match(pattern, &action.name)).collect();
         if actions.is_empty() {
             return Err(malformed(format_args!("there is no action s3:{pattern}")));
         }
-        if self.allows {
+        if self.effect == Effect::Allow {
             return Ok(());
         }
 
@@ -117,7 +148,7 @@ impl Statement {
         for condition in &self.conditions {
             actions.retain(|action| condition.can_hold_for(action));
             if actions.is_empty() {
-                let key = &condition.key;
+                let key = &condition.key_name;
                 return Err(malformed(format_args!(
                     "the condition key {key} does not apply to s3:{pattern}"
                 )));
@@ -131,23 +162,8 @@ impl Policy {
     /// Refuses what would not protect this bucket as it seems to.
     pub fn validate(&self, bucket: &str) -> Result<()> {
         let known = known_actions();
-        for statement in &self.0 {
-            for resource in &statement.resources.patterns {
-                let named = resource.split('/').next().unwrap_or_default();
-                if !named.contains('$') && !is_like(named, bucket) {
-                    return Err(malformed(format_args!("{ARN}{resource} is not in this bucket")));
-                }
-            }
-
-            if !statement.allows && !statement.users.is_negated && statement.users.patterns.is_empty() {
-                return Err(malformed("a Deny names no principal"));
-            }
-            let forbids_its_actions = statement.allows == statement.actions.is_negated;
-            if forbids_its_actions {
-                for pattern in &statement.actions.patterns {
-                    statement.validate_action(pattern, &known)?;
-                }
-            }
+        for statement in &self.statements {
+            statement.validate(bucket, &known)?;
         }
         Ok(())
     }
@@ -199,8 +215,10 @@ mod tests {
         ] {
             assert_eq!(verdict("Deny", &format!("'Action': '{action}'"), resource, condition), Ok(()));
         }
-        for (.., operation) in crate::route::ROUTES {
-            assert_eq!(verdict("Deny", &format!("'Action': 's3:{}'", operation.action()), "b*", ""), Ok(()));
+
+        for route in crate::route::ROUTES {
+            let action = format!("'Action': 's3:{}'", route.operation.action());
+            assert_eq!(verdict("Deny", &action, "b*", ""), Ok(()));
         }
     }
 }

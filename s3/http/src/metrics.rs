@@ -1,4 +1,4 @@
-//! What a store's gateway has answered.
+//! The counters of a store's requests and traffic.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -6,29 +6,31 @@ use std::sync::{Mutex, PoisonError};
 
 /// The counters of one store, shared by all threads that answer for it.
 #[derive(Debug, Default)]
+// RENAME: EndpointCounters
 pub struct Counts {
-    /// Bounded by the operations and statuses that exist.
+    /// The count for each operation and status. The map is bounded, as both come from fixed lists.
     requests: Mutex<BTreeMap<(&'static str, u16), u64>>,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
     cut_downloads: AtomicU64,
 }
 
-/// [`Counts`] at one moment.
+/// The values of a store's counters at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME: EndpointStats
 pub struct Figures {
-    /// By operation and status.
+    /// Each operation and status, with the number of its requests.
     pub requests: Vec<(&'static str, u16, u64)>,
-    /// Of the data of objects and parts.
+    /// The data of objects and parts that clients have uploaded.
     pub received_bytes: u64,
-    /// Likewise.
+    /// The data of objects and parts that clients have downloaded.
     pub sent_bytes: u64,
     /// Downloads whose data could not be read after the status was sent.
     pub cut_downloads: u64,
 }
 
 impl Counts {
-    /// The figures so far.
+    // RENAME: snapshot
     pub fn read(&self) -> Figures {
         let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
         Figures {
@@ -39,20 +41,20 @@ impl Counts {
         }
     }
 
-    pub(crate) fn answered(&self, operation: &'static str, status: u16) {
+    pub(crate) fn record_request(&self, operation: &'static str, status: u16) {
         let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
         *requests.entry((operation, status)).or_default() += 1;
     }
 
-    pub(crate) fn received(&self, bytes: usize) {
+    pub(crate) fn record_received(&self, bytes: usize) {
         self.received_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    pub(crate) fn sent(&self, bytes: usize) {
+    pub(crate) fn record_sent(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    pub(crate) fn cut(&self) {
+    pub(crate) fn record_cut_download(&self) {
         self.cut_downloads.fetch_add(1, Relaxed);
     }
 }

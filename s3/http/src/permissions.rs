@@ -1,0 +1,198 @@
+//! Decides what the sender of a request may do, from the bucket's owner, policy and public access block.
+
+use crate::context::{RequestContext, Target};
+use crate::error::{Result, access_denied};
+use crate::lock::{hold_name, mode_name};
+use crate::policy::{AccessRequest, ConditionKey, Effect, Policy};
+use crate::request::decode;
+use crate::route::Operation;
+use crate::signature::ALGORITHM;
+use crate::time::Iso;
+use s3_protocol::{Begun, DAY_MS, POLICY, Tag};
+use std::borrow::Cow;
+use std::rc::Rc;
+
+/// A bucket's documents are named after their subresources.
+pub(crate) const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
+
+/// Whether a setting of the bucket's public access block is on.
+pub(crate) fn is_block_enabled(begun: &Begun, setting: &str) -> bool {
+    begun.document(PUBLIC_ACCESS_BLOCK).is_some_and(|text| text.contains(&format!("<{setting}>true<")))
+}
+
+/// Some actions have another name when they are on a specific version, such as `GetObjectVersion`.
+fn action_name<'a>(action: &'a str, target: Target<'_>) -> Cow<'a, str> {
+    let has_versioned_name = matches!(action, "GetObject" | "DeleteObject")
+        || action.ends_with("ObjectTagging")
+        || action.ends_with("ObjectAcl");
+
+    if target.version.is_some() && has_versioned_name {
+        Cow::Owned(action.replace("Object", "ObjectVersion"))
+    } else {
+        Cow::Borrowed(action)
+    }
+}
+
+fn tag_value(tags: &[Tag], wanted: &str) -> Option<String> {
+    let (_, value) = tags.iter().find(|(name, _)| name == wanted)?;
+    Some(value.clone())
+}
+
+impl RequestContext {
+    /// Authorizes an operation before its body is read. Where the decision depends on more than is known yet, the operation
+    /// itself has to complete it.
+    pub fn preauthorize(&self, operation: Operation) -> Result<()> {
+        if matches!(operation, Operation::ListBuckets | Operation::CreateBucket) {
+            return Ok(());
+        }
+
+        let owner = self.bucket()?.owner.as_str();
+        let is_owner = self.user() == Some(owner);
+        let may_proceed = match operation {
+            // The signature is in the body.
+            Operation::PostObject => true,
+            // `find_object` decides whether the sender may learn that the object is missing.
+            Operation::GetObject | Operation::HeadObject if self.begun.object.is_none() => true,
+            // The owner can always repair a policy.
+            Operation::GetBucketPolicy | Operation::PutBucketPolicy | Operation::DeleteBucketPolicy
+                if is_owner =>
+            {
+                true
+            }
+            // These depend on keys, tags or locks that have not been parsed yet.
+            Operation::PutObject
+            | Operation::CopyObject
+            | Operation::CreateMultipartUpload
+            | Operation::DeleteObjects
+            | Operation::PutObjectTagging
+            | Operation::PutObjectRetention
+            | Operation::PutObjectLegalHold => is_owner || self.policy_could_allow(operation.action()),
+            _ => self.is_allowed(operation.action(), self.target()),
+        };
+
+        let expected_owner = self.request.header("x-amz-expected-bucket-owner");
+        if !may_proceed || expected_owner.is_some_and(|expected| expected != owner) {
+            return Err(access_denied());
+        }
+        Ok(())
+    }
+
+    fn policy_could_allow(&self, action: &str) -> bool {
+        match self.policy(&self.begun).as_deref() {
+            Some(Ok(policy)) => policy.could_allow(self.user(), action),
+            Some(Err(_)) | None => false,
+        }
+    }
+
+    /// The result of parsing the bucket's policy, if it has one.
+    pub fn policy(&self, begun: &Begun) -> Option<Rc<Result<Policy>>> {
+        let text = begun.document(POLICY)?;
+        Some(self.endpoint.policies.get_or_insert_with(text, Policy::parse))
+    }
+
+    /// Fails unless the sender may perform the action on the request's own bucket or object.
+    pub fn authorize(&self, action: &str) -> Result<()> {
+        if !self.is_allowed(action, self.target()) {
+            return Err(access_denied());
+        }
+        Ok(())
+    }
+
+    pub fn is_allowed(&self, action: &str, target: Target<'_>) -> bool {
+        let Some(bucket) = &target.begun.bucket else { return false };
+        let is_owner = self.user() == Some(&bucket.owner);
+
+        let Some(policy) = self.policy(target.begun) else { return is_owner };
+        // A policy that this release cannot parse might deny anything.
+        let Ok(policy) = &*policy else { return false };
+
+        let is_on_bucket = target.key.is_empty() || action == "ListBucket";
+        let resource =
+            if is_on_bucket { bucket.name.clone() } else { [&bucket.name, "/", target.key].concat() };
+        let request = AccessRequest {
+            user: self.user(),
+            action: &action_name(action, target),
+            resource: &resource,
+            values_of: &|key| self.condition_values(key, action, target),
+        };
+
+        match policy.evaluate(&request) {
+            Some(Effect::Deny) => false,
+            _ if is_owner => true,
+            Some(Effect::Allow) => {
+                let is_restricted =
+                    is_block_enabled(target.begun, "RestrictPublicBuckets") && policy.is_public();
+                !is_restricted
+            }
+            None => false,
+        }
+    }
+
+    pub fn bypasses_governance(&self, target: Target<'_>) -> Result<bool> {
+        let wants_bypass = self.request.flag("x-amz-bypass-governance-retention")?;
+        Ok(wants_bypass && self.is_allowed("BypassGovernanceRetention", target))
+    }
+
+    /// The values that this request has for a condition key.
+    fn condition_values(&self, key: &ConditionKey, action: &str, target: Target<'_>) -> Vec<String> {
+        // The tags and locks of a multipart upload were requested when it was created.
+        let requested = match &self.begun.upload {
+            Some(upload) => &upload.details,
+            None => &self.requested,
+        };
+
+        let value = match key {
+            ConditionKey::SourceIp => Some(self.link.peer.to_string()),
+            ConditionKey::SecureTransport => Some(self.endpoint.tls.is_some().to_string()),
+            ConditionKey::Time => Some((target.begun.now_ms / 1000).to_string()),
+            ConditionKey::User => self.user().map(str::to_owned),
+            ConditionKey::UserArn => self.user().map(|user| format!("arn:aws:iam:::user/{user}")),
+            ConditionKey::SignatureVersion => match &self.signer {
+                Some(signer) if signer.is_v4 => Some(ALGORITHM.to_owned()),
+                Some(_) => Some("AWS".to_owned()),
+                None => None,
+            },
+            ConditionKey::AuthType => self.signer.as_ref().map(|signer| signer.auth_type.to_owned()),
+            ConditionKey::Header(name) => self.request.header(name).map(str::to_owned),
+            ConditionKey::CopySource => self.copy_source(),
+            ConditionKey::Parameter(name) => self.listing_parameter(name, action, target),
+            ConditionKey::Version => target.version.map(|version| version.to_string()),
+            ConditionKey::ExistingTag(_) if action == "PutObject" => None,
+            ConditionKey::ExistingTag(name) => {
+                target.begun.object.as_ref().and_then(|object| tag_value(&object.details.tags, name))
+            }
+            ConditionKey::RequestTag(name) => tag_value(&requested.tags, name),
+            ConditionKey::RequestTagKeys => {
+                return requested.tags.iter().map(|(name, _)| name.clone()).collect();
+            }
+            ConditionKey::LockMode => requested.retention.map(|retention| mode_name(retention.mode).into()),
+            ConditionKey::LockUntil => {
+                requested.retention.map(|retention| Iso(retention.until_ms).to_string())
+            }
+            ConditionKey::LockDays => requested.retention.map(|retention| {
+                let remaining_ms = retention.until_ms.saturating_sub(target.begun.now_ms);
+                remaining_ms.div_ceil(DAY_MS).to_string()
+            }),
+            ConditionKey::LegalHold => requested.legal_hold.map(|is_on| hold_name(is_on).into()),
+        };
+        value.into_iter().collect()
+    }
+
+    fn copy_source(&self) -> Option<String> {
+        let source = self.request.header("x-amz-copy-source")?;
+        // The copy itself refuses a source that cannot be decoded.
+        decode(source.strip_prefix('/').unwrap_or(source)).ok()
+    }
+
+    fn listing_parameter(&self, name: &str, action: &str, target: Target<'_>) -> Option<String> {
+        if !action.starts_with("List") {
+            return None;
+        }
+        if target.key.is_empty() {
+            return self.request.parameter(name).map(str::to_owned);
+        }
+
+        // Learning whether one key exists counts as a listing with that key as its prefix.
+        if name == "prefix" { Some(target.key.to_owned()) } else { None }
+    }
+}
