@@ -1,11 +1,11 @@
-//! What a request is answered with: JSON, a file, data as it comes, or the reason why not.
+//! The API's responses: JSON, files, streamed data and errors.
 
 use admin::error::ShownError;
 use admin::{Error, Kind};
 use bytes::Bytes;
+use hyper::StatusCode;
 use hyper::body::{Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
-use hyper::{Response, StatusCode};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io;
@@ -14,13 +14,13 @@ use std::task::{Context, Poll};
 use tokio::sync::mpsc::Receiver;
 use wire::access::Denial;
 
-pub(crate) type Answer = Response<Body>;
+pub(crate) type Response = hyper::Response<Body>;
 
-/// The body of an answer.
 pub(crate) enum Body {
-    Whole(Option<Bytes>),
+    /// The bytes are taken out when they are sent.
+    Full(Option<Bytes>),
     /// An error ends the connection without the last chunk.
-    Flowing(Receiver<io::Result<Bytes>>),
+    Streaming(Receiver<io::Result<Bytes>>),
 }
 
 impl hyper::body::Body for Body {
@@ -29,38 +29,40 @@ impl hyper::body::Body for Body {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let next = match self.get_mut() {
-            Self::Whole(bytes) => Poll::Ready(bytes.take().map(Ok)),
-            Self::Flowing(parts) => parts.poll_recv(cx),
+            Self::Full(bytes) => Poll::Ready(bytes.take().map(Ok)),
+            Self::Streaming(parts) => parts.poll_recv(cx),
         };
         next.map_ok(Frame::data)
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
-            Self::Flowing(_) => SizeHint::default(),
+            Self::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
+            Self::Streaming(_) => SizeHint::default(),
         }
     }
 }
 
-pub(crate) fn with_type(media_type: &'static str, body: Body) -> Answer {
-    let mut answer = Response::new(body);
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
-    answer
+pub(crate) fn with_content_type(media_type: &'static str, body: Body) -> Response {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response
 }
 
-/// Of JSON that is text already.
-pub(crate) fn json_text(text: impl Into<Bytes>) -> Answer {
-    with_type("application/json", Body::Whole(Some(text.into())))
+/// Responds with JSON that is already serialized.
+pub(crate) fn json_text(text: impl Into<Bytes>) -> Response {
+    with_content_type("application/json", Body::Full(Some(text.into())))
 }
 
-pub(crate) fn json(value: &impl Serialize) -> Result<Answer, Refusal> {
-    Ok(json_text(serde_json::to_string(value).map_err(Error::from)?))
+pub(crate) fn json(value: &impl Serialize) -> Result<Response, Refusal> {
+    let text = serde_json::to_string(value).map_err(Error::from)?;
+    Ok(json_text(text))
 }
 
 /// Why a request has failed.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Failure")]
+// RENAME: ApiError
 pub(crate) struct Refusal {
     #[serde(skip)]
     pub status: StatusCode,
@@ -76,19 +78,20 @@ impl Refusal {
         Self::new(Kind::Invalid, message)
     }
 
-    /// The caller is nobody whom the cluster knows.
-    pub fn unknown(message: impl Into<String>) -> Self {
+    /// The cluster does not know the caller.
+    pub fn unauthorized(message: impl Into<String>) -> Self {
         Self::new(Kind::Denied, message).status(StatusCode::UNAUTHORIZED)
     }
 
     /// A bound of the service is reached, and nothing was done.
-    pub fn crowded(by: &str) -> Self {
-        let refusal = Self::new(Kind::Busy, format!("this service has too many {by}; nothing was done"));
-        refusal.status(StatusCode::TOO_MANY_REQUESTS).hint("try again")
+    pub fn overloaded(what: &str) -> Self {
+        Self::new(Kind::Busy, format!("this service has too many {what}; nothing was done"))
+            .status(StatusCode::TOO_MANY_REQUESTS)
+            .hint("try again")
     }
 
-    /// A thread has panicked.
-    pub fn broken() -> Self {
+    /// The service has a bug, such as a thread that has panicked.
+    pub fn internal() -> Self {
         Self::new(Kind::Failed, "the service has failed at this request").hint("its log says why")
     }
 
@@ -101,19 +104,22 @@ impl Refusal {
         self
     }
 
-    pub fn is_unknown(&self) -> bool {
+    pub fn is_unauthorized(&self) -> bool {
         self.status == StatusCode::UNAUTHORIZED
     }
 
-    pub fn answer(&self) -> Answer {
-        let mut answer = json_text(serde_json::to_string(self).unwrap_or_default());
-        *answer.status_mut() = self.status;
-        answer.headers_mut().extend(match self.status {
-            StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
-            StatusCode::TOO_MANY_REQUESTS => Some((RETRY_AFTER, HeaderValue::from_static("1"))),
-            _ => None,
-        });
-        answer
+    pub fn to_response(&self) -> Response {
+        // An error consists of strings, which always serialize. If it did not, the status would still have to be sent.
+        let mut response = json_text(serde_json::to_string(self).unwrap_or_default());
+        *response.status_mut() = self.status;
+
+        if self.status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if self.status == StatusCode::TOO_MANY_REQUESTS {
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
     }
 }
 
@@ -136,10 +142,13 @@ impl From<ShownError> for Refusal {
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let refusal = Self::from(ShownError::of(&error, error.subject()));
-        // Neither says that the service or the cluster is at fault.
+
+        // Neither of these errors means that the service or the cluster is at fault.
         if matches!(error, Error::NoLeader { .. } | Error::Interrupted) {
             return refusal.status(StatusCode::CONFLICT);
         }
+
+        // A key that lacks a right is forbidden. Every other denial means that the key itself is not accepted.
         match admin::access::denial_of(&error) {
             None | Some(Denial::NoRight | Denial::NoRightToParent) => refusal,
             Some(_) => refusal.status(StatusCode::UNAUTHORIZED),

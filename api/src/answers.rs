@@ -1,8 +1,8 @@
-//! What reads have answered lately. Callers with the same key share an answer, and wait for the one that is being made.
+//! The cache of recent reads. Callers with the same key share a result, and wait for a read that is in flight.
 
 use crate::answer::Refusal;
 use crate::paging::Rows;
-use crate::viewer::{Sight, Who};
+use crate::viewer::{KeyView, Who};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,83 +11,117 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long an answer is shared: one from the metadata alone, and one for which nodes or a leader were asked.
-pub(crate) const LASTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
-/// How long it is shared although others change the cluster.
-const LASTS_ANYWAY: Duration = Duration::from_millis(500);
-/// An answer that was slow to make is shared for this many times as long as that took, up to that many times the usual.
-const THRIFT: u32 = 5;
-/// Answers that are kept for one key.
-const KEPT_MAX: usize = 32;
+/// The time to live of a result that comes from the metadata alone.
+pub(crate) const METADATA_TTL: Duration = Duration::from_secs(1);
+/// The time to live of a result for which nodes or a leader were asked.
+pub(crate) const COSTLY_TTL: Duration = Duration::from_secs(5);
+// TEMPORARY: use METADATA_TTL and COSTLY_TTL
+pub(crate) const LASTS: (Duration, Duration) = (METADATA_TTL, COSTLY_TTL);
+/// The time to live of an error, and of a result once others have changed the cluster.
+const MINIMUM_TTL: Duration = Duration::from_millis(500);
+/// A slow read is cached for this many times its duration, up to this many times its usual time to live.
+const SLOW_READ_FACTOR: u32 = 5;
+const ENTRIES_PER_KEY_MAX: usize = 32;
 
-/// What a read has found.
+// RENAME: ReadOutput
 pub(crate) enum Found {
     Json(Bytes),
     Listing(Rows),
 }
 
-struct Kept {
-    found: Result<Rc<Found>, Refusal>,
-    who: Who,
+struct CacheEntry {
+    result: Result<Rc<Found>, Refusal>,
+    identity: Who,
+    /// How many events the mirror of the metadata had seen when the read began.
     events: u64,
     began: Instant,
     ended: Instant,
-    lasts: Duration,
+    ttl: Duration,
 }
 
-/// Those of one key, by route and parameters.
-#[derive(Default)]
-pub(crate) struct Answers(RefCell<BTreeMap<String, Rc<Mutex<Option<Kept>>>>>);
+impl CacheEntry {
+    fn is_fresh(&self, identity: &Who, events: u64, last_change: Instant) -> bool {
+        if self.began < last_change || self.identity != *identity {
+            return false;
+        }
 
-impl Answers {
-    /// The kept answer to a question, if it was begun after `changed` and is fresh; else what `read` finds.
-    pub async fn get(
+        let ttl = if self.events == events && self.result.is_ok() { self.ttl } else { MINIMUM_TTL };
+        self.ended.elapsed() < ttl
+    }
+}
+
+/// A slot stays locked while its read is in flight.
+type Slot = Rc<Mutex<Option<CacheEntry>>>;
+
+/// The cached reads of one key, by route and parameters.
+#[derive(Default)]
+pub(crate) struct ReadCache {
+    slots: RefCell<BTreeMap<String, Slot>>,
+}
+
+impl ReadCache {
+    /// Returns the cached result if it is fresh and its read began after `last_change`. Otherwise it runs `read`.
+    pub async fn get_or_read(
         &self,
-        question: String,
-        lasts: Duration,
-        (sight, changed): (&Sight, Instant),
+        cache_key: String,
+        ttl: Duration,
+        view: &KeyView,
+        last_change: Instant,
         read: impl Future<Output = Result<Found, Refusal>>,
     ) -> Result<Rc<Found>, Refusal> {
-        let slot = self.slot(question);
+        let slot = self.get_or_insert_slot(cache_key);
         let mut slot = slot.lock().await;
-        let events = sight.mirror.events();
-        let is_fresh = |kept: &&Kept| {
-            let lasts = if kept.events == events && kept.found.is_ok() { kept.lasts } else { LASTS_ANYWAY };
-            kept.began >= changed && kept.who == sight.who && kept.ended.elapsed() < lasts
-        };
-        if let Some(kept) = slot.as_ref().filter(is_fresh) {
-            return kept.found.clone();
+
+        let events = view.mirror.events();
+        if let Some(entry) = slot.as_ref()
+            && entry.is_fresh(&view.identity, events, last_change)
+        {
+            return entry.result.clone();
         }
-        let (began, found) = (Instant::now(), read.await.map(Rc::new));
-        let lasts = (began.elapsed() * THRIFT).clamp(lasts, lasts * THRIFT);
-        *slot = Some(Kept {
-            found: found.clone(),
-            who: sight.who.clone(),
+
+        let began = Instant::now();
+        let result = read.await.map(Rc::new);
+        let ttl = (began.elapsed() * SLOW_READ_FACTOR).clamp(ttl, ttl * SLOW_READ_FACTOR);
+
+        *slot = Some(CacheEntry {
+            result: result.clone(),
+            identity: view.identity.clone(),
             events,
             began,
             ended: Instant::now(),
-            lasts,
+            ttl,
         });
-        found
+        result
     }
 
-    fn slot(&self, question: String) -> Rc<Mutex<Option<Kept>>> {
-        let mut all = self.0.borrow_mut();
-        if all.len() >= KEPT_MAX && !all.contains_key(&question) {
-            let unused = all
-                .iter()
-                .filter_map(|(name, slot)| Some((slot.try_lock().ok()?.as_ref().map(|it| it.ended), name)));
-            if let Some(oldest) = unused.min().map(|(_, name)| name.clone()) {
-                all.remove(&oldest);
-            }
+    fn get_or_insert_slot(&self, cache_key: String) -> Slot {
+        let mut slots = self.slots.borrow_mut();
+        if slots.len() >= ENTRIES_PER_KEY_MAX && !slots.contains_key(&cache_key) {
+            evict_oldest(&mut slots);
         }
-        all.entry(question).or_default().clone()
+        slots.entry(cache_key).or_default().clone()
     }
 
-    /// Forgets those that nobody would be given any more.
+    /// Removes the entries that have expired.
     pub fn sweep(&self) {
-        let is_fresh =
-            |kept: &Option<Kept>| kept.as_ref().is_some_and(|kept| kept.ended.elapsed() < kept.lasts);
-        self.0.borrow_mut().retain(|_, slot| slot.try_lock().map_or(true, |kept| is_fresh(&kept)));
+        self.slots.borrow_mut().retain(|_, slot| match slot.try_lock() {
+            Ok(entry) => entry.as_ref().is_some_and(|entry| entry.ended.elapsed() < entry.ttl),
+            // The slot's read is in flight.
+            Err(_) => true,
+        });
+    }
+}
+
+/// Evicts an empty slot, or else the one with the oldest result. A slot whose read is in flight stays.
+fn evict_oldest(slots: &mut BTreeMap<String, Slot>) {
+    let idle_slots = slots.iter().filter_map(|(cache_key, slot)| {
+        let Ok(entry) = slot.try_lock() else { return None };
+        let ended = entry.as_ref().map(|entry| entry.ended);
+        Some((ended, cache_key))
+    });
+
+    if let Some((_, oldest)) = idle_slots.min() {
+        let oldest = oldest.clone();
+        slots.remove(&oldest);
     }
 }

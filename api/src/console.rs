@@ -3,7 +3,8 @@
 
 use crate::answer::Refusal;
 use crate::service::Service;
-use crate::sessions::{LINK_LIFE, Purpose};
+use crate::sessions::{LINK_LIFETIME, TokenKind};
+use crate::viewer::MirrorScope;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::{ShownError, doing};
@@ -20,44 +21,52 @@ use tokio::time::{Instant, timeout};
 use wire::ClusterId;
 use wire::access::Policy;
 
-/// How the socket's abstract name begins. The API's address follows.
-const NAME: &str = "drystone-console/";
+/// The start of the socket's abstract name. The API's address follows it.
+const SOCKET_PREFIX: &str = "drystone-console/";
 /// The user that the packaged service runs as.
 const SERVICE_USER: &str = "drystone";
-/// The longest message.
+const ROOT_UID: u32 = 0;
 const MESSAGE_BYTES_MAX: u64 = 4096;
 /// How long either side waits for the other.
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
-struct Wish {
+struct LinkRequest {
     cluster: ClusterId,
     key: Option<String>,
 }
 
 /// A link that logs in once.
 #[derive(Debug, Serialize, Deserialize)]
+// RENAME: LoginLink
 pub struct Link {
-    /// Its secret is in the fragment, which browsers do not send.
+    /// The secret is in the URL's fragment, which browsers do not send.
     pub url: String,
-    /// How long it lasts, in seconds.
+    /// How long the link is valid, in seconds.
     pub expires_s: u64,
-    /// Why the page will change nothing, if so.
+    /// Why the page will be read-only, if it will.
     pub why_not: Option<String>,
 }
 
-fn socket_of(api: SocketAddr) -> io::Result<net::SocketAddr> {
-    net::SocketAddr::from_abstract_name(format!("{NAME}{api}"))
+fn socket_address(api: SocketAddr) -> io::Result<net::SocketAddr> {
+    net::SocketAddr::from_abstract_name(format!("{SOCKET_PREFIX}{api}"))
 }
 
-/// The address of the only service of this host.
-fn only_service() -> Result<SocketAddr, Error> {
+/// Finds the API's address, provided that exactly one service runs on this host.
+fn find_only_service() -> Result<SocketAddr, Error> {
     let table = std::fs::read("/proc/net/unix").map_err(doing("look for services"))?;
-    let (table, start) = (String::from_utf8_lossy(&table), format!(" @{NAME}"));
-    let all = BTreeSet::from_iter(
-        table.lines().filter_map(|line| line.split_once(&start)?.1.parse::<SocketAddr>().ok()),
-    );
-    let why = match &Vec::from_iter(all)[..] {
+    let name_start = format!(" @{SOCKET_PREFIX}");
+
+    let mut services = BTreeSet::new();
+    for line in String::from_utf8_lossy(&table).lines() {
+        if let Some((_, address)) = line.split_once(&name_start)
+            && let Ok(address) = address.parse::<SocketAddr>()
+        {
+            services.insert(address);
+        }
+    }
+
+    let why = match Vec::from_iter(services).as_slice() {
         [only] => return Ok(*only),
         [] => {
             "no `drystone serve` answers the API on this host: start one, or run this on a host that has one"
@@ -68,75 +77,122 @@ fn only_service() -> Result<SocketAddr, Error> {
     Err(Error::refused("make a link", why))
 }
 
+/// Returns `None` also if the list of users cannot be read, so that fewer users are trusted then.
+fn service_uid() -> Option<u32> {
+    let passwd = std::fs::read_to_string("/etc/passwd").ok()?;
+    for line in passwd.lines() {
+        let fields: Vec<&str> = line.split(':').collect();
+        if let [SERVICE_USER, _password, uid, ..] = fields[..]
+            && let Ok(uid) = uid.parse()
+        {
+            return Some(uid);
+        }
+    }
+    None
+}
+
 fn is_trusted(uid: u32) -> bool {
-    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let service = users
-        .lines()
-        .find_map(|line| line.strip_prefix(SERVICE_USER)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok());
-    uid == 0 || uid == rustix::process::geteuid().as_raw() || Some(uid) == service
+    uid == ROOT_UID || uid == rustix::process::geteuid().as_raw() || Some(uid) == service_uid()
+}
+
+fn link_refused(api: SocketAddr, why: String) -> Error {
+    Error::refused(format!("get a link from the service at {api}"), why)
+}
+
+/// Connects to the service's socket, and checks that its owner may be given the key.
+fn connect_to_trusted_service(api: SocketAddr) -> Result<UnixStream, Error> {
+    let stream = socket_address(api)
+        .and_then(|address| UnixStream::connect_addr(&address))
+        .map_err(|_| link_refused(api, "no `drystone serve` of this host answers the API there".into()))?;
+
+    let owner = rustix::net::sockopt::socket_peercred(&stream)
+        .map_err(|errno| Error::io("see who listens", errno.into()))?;
+    let uid = owner.uid.as_raw();
+    if !is_trusted(uid) {
+        let why =
+            format!("it runs as user {uid}, not as you, root or {SERVICE_USER}; it was not given the key");
+        return Err(link_refused(api, why));
+    }
+    Ok(stream)
+}
+
+fn exchange(mut stream: UnixStream, request: &[u8]) -> io::Result<Vec<u8>> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(request)?;
+    stream.shutdown(Shutdown::Write)?;
+
+    let mut reply = Vec::new();
+    stream.take(MESSAGE_BYTES_MAX).read_to_end(&mut reply)?;
+    Ok(reply)
 }
 
 /// Asks the service at `api`, or the only one of this host, for a link with this client's key.
+// RENAME: request_link
 pub fn link(cluster: &mut Cluster, api: Option<SocketAddr>) -> Result<Link, Error> {
-    let (id, has_keys) = (cluster.id()?, cluster.value::<Policy>(ACCESS)?.is_some());
-    let api = api.map_or_else(only_service, Ok)?;
-    let refused = |why: String| Error::refused(format!("get a link from the service at {api}"), why);
-    let stream = socket_of(api).and_then(|socket| UnixStream::connect_addr(&socket));
-    let mut stream =
-        stream.map_err(|_| refused("no `drystone serve` of this host answers the API there".into()))?;
-    let owner = rustix::net::sockopt::socket_peercred(&stream)
-        .map_err(|errno| Error::io("see who listens", errno.into()))?;
-    if !is_trusted(owner.uid.as_raw()) {
-        return Err(refused(format!(
-            "it runs as user {}, not as you, root or {SERVICE_USER}; it was not given the key",
-            owner.uid.as_raw()
-        )));
-    }
-    let key = cluster.contact.key.now(Some(id)).filter(|_| has_keys).map(|key| key.reveal());
-    let (wish, mut answer) = (serde_json::to_vec(&Wish { cluster: id, key })?, Vec::new());
-    let mut ask = || {
-        stream.set_read_timeout(Some(LIMIT))?;
-        stream.write_all(&wish)?;
-        stream.shutdown(Shutdown::Write)?;
-        (&stream).take(MESSAGE_BYTES_MAX).read_to_end(&mut answer)
+    let id = cluster.id()?;
+    let has_keys = cluster.value::<Policy>(ACCESS)?.is_some();
+    let api = match api {
+        Some(address) => address,
+        None => find_only_service()?,
     };
-    ask().map_err(doing("ask the service for a link"))?;
-    match serde_json::from_slice::<Result<Link, ShownError>>(&answer) {
+    let stream = connect_to_trusted_service(api)?;
+
+    let key = match cluster.contact.key.now(Some(id)) {
+        Some(key) if has_keys => Some(key.reveal()),
+        _ => None,
+    };
+    let request = serde_json::to_vec(&LinkRequest { cluster: id, key })?;
+    let reply = exchange(stream, &request).map_err(doing("ask the service for a link"))?;
+
+    match serde_json::from_slice::<Result<Link, ShownError>>(&reply) {
         Ok(Ok(link)) => Ok(link),
         Ok(Err(error)) if error.kind == admin::Kind::Denied => {
             let why = format!("log in at {api}, which may serve another cluster: {}", error.message);
             Err(meta::txn::AdminError::Denied(why).into())
         }
-        Ok(Err(error)) => Err(refused(error.message)),
-        Err(_) => Err(refused("it has not answered".into())),
+        Ok(Err(error)) => Err(link_refused(api, error.message)),
+        Err(_) => Err(link_refused(api, "it has not answered".into())),
     }
 }
 
-/// The socket of the service at this address.
+/// Binds the socket of the service whose API is at this address.
 pub(crate) fn listen(api: SocketAddr) -> io::Result<UnixListener> {
-    let listener = UnixListener::bind_addr(&socket_of(api)?)?;
-    listener.set_nonblocking(true).map(|()| listener)
+    let listener = UnixListener::bind_addr(&socket_address(api)?)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
 }
 
-async fn grant(service: &Service, url: &str, wish: &[u8]) -> Result<Link, Refusal> {
-    let Wish { cluster, key } =
-        serde_json::from_slice(wish).map_err(|_| Refusal::invalid("that is no request for a link"))?;
-    let key = key.map(|text| text.parse()).transpose().map_err(|_| Refusal::unknown("that is no key"))?;
-    let who = service.caller(key, false).await?.sight.who;
-    if who.cluster != cluster {
+async fn issue_link(service: &Service, page_url: &str, request: &[u8]) -> Result<Link, Refusal> {
+    let request: LinkRequest =
+        serde_json::from_slice(request).map_err(|_| Refusal::invalid("that is no request for a link"))?;
+    let key = match request.key {
+        Some(text) => Some(text.parse().map_err(|_| Refusal::unauthorized("that is no key"))?),
+        None => None,
+    };
+
+    let identity = service.authenticate(key, MirrorScope::Minimal).await?.view.identity;
+    if identity.cluster != request.cluster {
         return Err(Refusal::invalid("it serves another cluster"));
     }
-    let token = service.sessions.borrow_mut().issue(Purpose::Link, key, Instant::now())?;
-    Ok(Link { url: format!("{url}/#login={token}"), expires_s: LINK_LIFE.as_secs(), why_not: who.why_not })
+
+    let token = service.sessions.borrow_mut().issue(TokenKind::Link, key, Instant::now())?;
+    Ok(Link {
+        url: format!("{page_url}/#login={token}"),
+        expires_s: LINK_LIFETIME.as_secs(),
+        why_not: identity.why_not,
+    })
 }
 
-/// Answers one command. `url` is where the page is.
-pub(crate) async fn answer(service: &Service, url: &str, mut stream: tokio::net::UnixStream) {
-    let talk = async {
-        let mut wish = Vec::new();
-        (&mut stream).take(MESSAGE_BYTES_MAX).read_to_end(&mut wish).await?;
-        let granted = grant(service, url, &wish).await.map_err(|refusal| refusal.error);
-        stream.write_all(&serde_json::to_vec(&granted)?).await
+/// Serves the connection of one `drystone console`.
+pub(crate) async fn serve(service: &Service, page_url: &str, mut stream: tokio::net::UnixStream) {
+    let exchange = async {
+        let mut request = Vec::new();
+        (&mut stream).take(MESSAGE_BYTES_MAX).read_to_end(&mut request).await?;
+
+        let reply = issue_link(service, page_url, &request).await.map_err(|refusal| refusal.error);
+        stream.write_all(&serde_json::to_vec(&reply)?).await
     };
-    let _: Result<io::Result<()>, _> = timeout(LIMIT, talk).await;
+
+    // If the exchange fails or times out, the command reports that it got no reply.
+    let _: Result<io::Result<()>, _> = timeout(TIMEOUT, exchange).await;
 }

@@ -1,40 +1,67 @@
-//! Keeps the pages of other sites out of a browser's requests: by the name that was called, and by the page that calls.
+//! Keeps the pages of other sites from using the API through a browser. `Host` is checked against DNS rebinding, and `Origin`
+//! against cross-site requests.
 
 use crate::answer::Refusal;
 use admin::Kind;
-use hyper::header::{HOST, ORIGIN};
+use hyper::header::{HOST, HeaderValue, ORIGIN};
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, StatusCode};
 use std::net::IpAddr;
 
-/// Refuses a request that has come to the address `local`, unless it means this service. `hosts` are its further names.
+/// Refuses a request that has arrived at the address `local`, unless it is meant for this service and comes from no other
+/// site. `hosts` are the service's configured names.
 pub(crate) fn check(headers: &HeaderMap, local: IpAddr, hosts: &[String]) -> Result<(), Refusal> {
-    let authority = match Vec::from_iter(headers.get_all(HOST))[..] {
-        [only] => Authority::try_from(only.as_bytes()).ok().filter(|it| !it.as_str().contains('@')),
-        _ => None,
-    };
-    let authority = authority
+    let authority = parse_host(headers)
         .ok_or_else(|| Refusal::invalid("a request needs one header Host, with a name or an address"))?;
+
     let name = authority.host().trim_matches(['[', ']']);
-    let is_own = name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.to_canonical() == local)
-        || hosts.iter().map(String::as_str).chain(["localhost"]).any(|own| own.eq_ignore_ascii_case(name));
-    if !is_own {
+    if !is_own_host(name, local, hosts) {
         let refusal = Refusal::invalid(format!("this service does not answer for the host '{name}'"));
         let hint = "call it by its address, or give its name to `drystone serve --api-host NAME`";
         return Err(refusal.status(StatusCode::MISDIRECTED_REQUEST).hint(hint));
     }
-    // A proxy may have ended TLS, so either scheme may be this service's.
-    let is_same = |origin: &str| {
-        let rest = origin.strip_prefix("http://").or(origin.strip_prefix("https://"));
-        rest.is_some_and(|rest| rest.eq_ignore_ascii_case(authority.as_str()))
-    };
-    if !headers.get_all(ORIGIN).iter().all(|origin| origin.to_str().is_ok_and(is_same)) {
-        return Err(Refusal::new(
-            Kind::Denied,
-            "this service takes no requests from the pages of another origin",
-        ));
+
+    for origin in headers.get_all(ORIGIN) {
+        if !is_same_origin(origin, &authority) {
+            return Err(Refusal::new(
+                Kind::Denied,
+                "this service takes no requests from the pages of another origin",
+            ));
+        }
     }
     Ok(())
+}
+
+/// Returns `None` unless there is exactly one valid `Host`, without a user name.
+fn parse_host(headers: &HeaderMap) -> Option<Authority> {
+    let mut values = headers.get_all(HOST).iter();
+    let host = values.next()?;
+    if values.next().is_some() {
+        return None;
+    }
+
+    let authority = Authority::try_from(host.as_bytes()).ok()?;
+    if authority.as_str().contains('@') {
+        return None;
+    }
+    Some(authority)
+}
+
+fn is_own_host(name: &str, local: IpAddr, hosts: &[String]) -> bool {
+    let is_own_address =
+        name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.to_canonical() == local);
+
+    is_own_address
+        || name.eq_ignore_ascii_case("localhost")
+        || hosts.iter().any(|host| host.eq_ignore_ascii_case(name))
+}
+
+fn is_same_origin(origin: &HeaderValue, host: &Authority) -> bool {
+    let Ok(origin) = origin.to_str() else { return false };
+
+    // A proxy may have terminated TLS, so either scheme may be this service's.
+    let authority = origin.strip_prefix("http://").or(origin.strip_prefix("https://"));
+    authority.is_some_and(|authority| authority.eq_ignore_ascii_case(host.as_str()))
 }
 
 #[cfg(test)]
@@ -58,6 +85,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
             headers.extend(origin.map(|origin| (ORIGIN, origin.parse().unwrap())));
+
             let checked = check(&headers, [10, 0, 0, 1].into(), &["store.example".into()]);
             assert_eq!(checked.err().map_or(200, |why| why.status.as_u16()), status, "{host} {origin:?}");
         }

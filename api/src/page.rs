@@ -1,22 +1,23 @@
 //! The files of the page, which are built in.
 
-use crate::answer::{Answer, Body, with_type};
+use crate::answer::{Body, Response, with_content_type};
 use bytes::Bytes;
 
 const FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page.rs"));
 
-/// Nothing inline, nothing from elsewhere, and no frame around it.
-pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                                 base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// The page uses nothing inline and nothing from other origins, and no other page may frame it.
+pub(crate) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The file at `/` or `/assets/NAME`.
-pub(crate) fn file(path: &str) -> Option<Answer> {
-    let name = if path == "/" {
-        "index.html"
-    } else {
-        path.strip_prefix("/assets/").filter(|name| !name.contains('/'))?
-    };
-    let media_type = match name.rsplit_once('.')?.1 {
+pub(crate) fn file(path: &str) -> Option<Response> {
+    let name = if path == "/" { "index.html" } else { path.strip_prefix("/assets/")? };
+    if name.contains('/') {
+        return None;
+    }
+
+    let (_, extension) = name.rsplit_once('.')?;
+    let media_type = match extension {
         "html" => "text/html; charset=utf-8",
         "js" => "text/javascript; charset=utf-8",
         "css" => "text/css; charset=utf-8",
@@ -24,10 +25,20 @@ pub(crate) fn file(path: &str) -> Option<Answer> {
         "png" => "image/png",
         _ => return None,
     };
-    // Who works on the page needs no build to see a change.
-    let bytes = match std::env::var_os("DRYSTONE_PAGE_DIR").filter(|_| cfg!(debug_assertions)) {
-        Some(folder) => std::fs::read(std::path::Path::new(&folder).join(name)).ok()?.into(),
-        None => Bytes::from_static(FILES.iter().find(|(own, _)| *own == name)?.1),
-    };
-    Some(with_type(media_type, Body::Whole(Some(bytes))))
+
+    let bytes = contents(name)?;
+    Some(with_content_type(media_type, Body::Full(Some(bytes))))
+}
+
+fn contents(name: &str) -> Option<Bytes> {
+    // A debug build can read the files from a folder, so that a change to the page needs no rebuild.
+    if cfg!(debug_assertions)
+        && let Some(folder) = std::env::var_os("DRYSTONE_PAGE_DIR")
+    {
+        // A file that cannot be read is reported as not found.
+        return std::fs::read(std::path::Path::new(&folder).join(name)).ok().map(Bytes::from);
+    }
+
+    let (_, bytes) = FILES.iter().find(|(file_name, _)| *file_name == name)?;
+    Some(Bytes::from_static(bytes))
 }

@@ -1,4 +1,6 @@
-//! Listings: searched, sorted, and cut into pages. A cursor is the place of a page's last item in the order, so it outlasts changes.
+//! Searches, sorts and paginates listings.
+//!
+//! A cursor holds the sort keys of a page's last item, and not its index, so it stays valid when items come and go.
 
 use crate::answer::Refusal;
 use admin::Error;
@@ -7,63 +9,75 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// Items of a page: by default, and at most.
-const ITEMS: (usize, usize) = (100, 1000);
+const DEFAULT_PAGE_ITEMS: usize = 100;
+const PAGE_ITEMS_MAX: usize = 1000;
 
-/// How the items of a listing are found and ordered.
+/// The fields by which the items of a listing are sorted and searched.
 #[derive(Clone, Copy)]
+// RENAME: ListingFields
 pub(crate) struct Order {
-    /// The fields that it sorts by. The first is the default, also with its `-`, and decides between equal items.
+    /// The first of these is the default, which descends if it begins with `-`. It also breaks ties in the others.
+    // RENAME: sortable
     pub sorts: &'static [&'static str],
-    /// The fields that it searches in.
+    // RENAME: searchable
     pub searches: &'static [&'static str],
+}
+
+impl Order {
+    fn sort_fields(&self) -> impl Iterator<Item = &'static str> {
+        self.sorts.iter().map(|field| field.trim_start_matches('-'))
+    }
 }
 
 /// Which part of a listing is wanted.
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct Paging {
-    /// The most items in the answer: 100 by default.
-    #[schemars(range(min = 1, max = ITEMS.1))]
+    /// The maximum number of items on the page: 100 by default.
+    #[schemars(range(min = 1, max = PAGE_ITEMS_MAX))]
     limit: Option<usize>,
-    /// The `next` of the page before.
+    /// The value of `next` from the previous page.
     after: Option<String>,
-    /// Text that a name or a like field has to contain, in any case.
+    /// List only items whose name or a similar field contains this text, ignoring case.
     search: Option<String>,
-    /// The field to sort by; with `-` in front, downwards.
+    /// The field to sort by. Put `-` in front of it for descending order.
     sort: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
-enum Rank {
+enum SortKey {
     Nothing,
     Number(u64),
+    /// A placement group's pool and index.
     Pg(u64, u64),
     Text(String),
 }
 
-impl Rank {
+impl SortKey {
     fn of(value: &Value) -> Self {
         match value {
-            Value::Bool(holds) => Self::Number((*holds).into()),
+            Value::Bool(flag) => Self::Number((*flag).into()),
             Value::Number(number) => number.as_u64().map_or(Self::Nothing, Self::Number),
             Value::String(text) => Self::Text(text.clone()),
-            pg => pg["pool"]
-                .as_u64()
-                .zip(pg["index"].as_u64())
-                .map_or(Self::Nothing, |(pool, index)| Self::Pg(pool, index)),
+            other => match (other["pool"].as_u64(), other["index"].as_u64()) {
+                (Some(pool), Some(index)) => Self::Pg(pool, index),
+                _ => Self::Nothing,
+            },
         }
     }
 }
 
-/// The text in a value, a line for each piece.
-fn text_in(value: &Value) -> String {
+/// Flattens a value for searching, with a line for each scalar in it.
+fn search_text(value: &Value) -> String {
     match value {
         Value::String(text) => format!("{text}\n"),
-        Value::Array(all) => all.iter().map(text_in).collect(),
-        Value::Object(all) => all.iter().map(|(key, value)| format!("{key}={}", text_in(value))).collect(),
+        Value::Array(items) => items.iter().map(search_text).collect(),
+        Value::Object(fields) => {
+            fields.iter().map(|(key, value)| format!("{key}={}", search_text(value))).collect()
+        }
         Value::Number(number) => format!("{number}\n"),
         Value::Null | Value::Bool(_) => "\n".to_owned(),
     }
@@ -71,17 +85,83 @@ fn text_in(value: &Value) -> String {
 
 struct Row {
     json: String,
-    /// In small letters.
-    text: String,
-    /// One for each field of `Order::sorts`.
-    ranks: Vec<Rank>,
-    /// How many before it have the same first rank.
-    nth: u64,
+    /// The searchable fields, in lower case.
+    search_text: String,
+    /// One key for each sortable field.
+    sort_keys: Vec<SortKey>,
+    /// How many earlier rows have the same first key. It makes every row's position unique.
+    duplicate_index: u64,
 }
 
-impl Row {
-    fn place(&self, by: usize) -> (&Rank, &Rank, u64) {
-        (&self.ranks[by], &self.ranks[0], self.nth)
+/// Where a row is in a sorted listing. The fields are compared in their order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Position<'a> {
+    key: &'a SortKey,
+    default_key: &'a SortKey,
+    duplicate_index: u64,
+}
+
+/// The order that a request has asked for.
+struct Sort<'a> {
+    /// The field's name, with its `-` if it has one.
+    name: &'a str,
+    field_index: usize,
+    is_descending: bool,
+}
+
+impl<'a> Sort<'a> {
+    fn parse(order: Order, requested: Option<&'a str>) -> Result<Self, Refusal> {
+        let name = requested.unwrap_or(order.sorts[0]);
+        let field = name.strip_prefix('-').unwrap_or(name);
+
+        let Some(field_index) = order.sort_fields().position(|known| known == field) else {
+            let fields: Vec<_> = order.sort_fields().collect();
+            return Err(Refusal::invalid(format!("this listing sorts by {}", fields.join(", "))));
+        };
+        Ok(Self { name, field_index, is_descending: name.starts_with('-') })
+    }
+
+    fn position<'r>(&self, row: &'r Row) -> Position<'r> {
+        Position {
+            key: &row.sort_keys[self.field_index],
+            default_key: &row.sort_keys[0],
+            duplicate_index: row.duplicate_index,
+        }
+    }
+
+    fn compare(&self, left: Position<'_>, right: Position<'_>) -> Ordering {
+        if self.is_descending { right.cmp(&left) } else { left.cmp(&right) }
+    }
+}
+
+/// The position after which a page begins. Clients see it as `[sort, [key, default_key, duplicate_index]]`, in base64.
+struct Cursor {
+    key: SortKey,
+    default_key: SortKey,
+    duplicate_index: u64,
+}
+
+impl Cursor {
+    fn encode(sort: &Sort<'_>, row: &Row) -> Result<String, Error> {
+        let Position { key, default_key, duplicate_index } = sort.position(row);
+        let json = serde_json::to_vec(&(sort.name, (key, default_key, duplicate_index)))?;
+        Ok(BASE64_URL_SAFE_NO_PAD.encode(json))
+    }
+
+    fn decode(sort: &Sort<'_>, text: &str) -> Result<Self, Refusal> {
+        let invalid = || Refusal::invalid("after takes the next of an answer with the same sort");
+
+        let json = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| invalid())?;
+        let (sort_name, (key, default_key, duplicate_index)): (String, _) =
+            serde_json::from_slice(&json).map_err(|_| invalid())?;
+        if sort_name != sort.name {
+            return Err(invalid());
+        }
+        Ok(Self { key, default_key, duplicate_index })
+    }
+
+    fn position(&self) -> Position<'_> {
+        Position { key: &self.key, default_key: &self.default_key, duplicate_index: self.duplicate_index }
     }
 }
 
@@ -93,52 +173,51 @@ pub(crate) struct Rows {
 
 impl Rows {
     pub fn new<T: Serialize>(order: Order, items: Vec<T>) -> Result<Self, Error> {
-        let (mut rows, mut seen) = (Vec::new(), BTreeMap::new());
+        let mut rows = Vec::new();
+        let mut occurrences = BTreeMap::new();
+
         for item in items {
             let item = serde_json::to_value(item)?;
-            let ranks = Vec::from_iter(
-                order.sorts.iter().map(|field| Rank::of(&item[field.trim_start_matches('-')])),
-            );
-            let text =
-                String::from_iter(order.searches.iter().map(|field| text_in(&item[*field]))).to_lowercase();
-            let nth = *seen.entry(ranks[0].clone()).and_modify(|count| *count += 1).or_insert(0);
-            rows.push(Row { json: serde_json::to_string(&item)?, text, ranks, nth });
+            let sort_keys: Vec<_> = order.sort_fields().map(|field| SortKey::of(&item[field])).collect();
+            let text: String = order.searches.iter().map(|field| search_text(&item[*field])).collect();
+
+            let count = occurrences.entry(sort_keys[0].clone()).or_insert(0);
+            let duplicate_index = *count;
+            *count += 1;
+
+            rows.push(Row {
+                json: serde_json::to_string(&item)?,
+                search_text: text.to_lowercase(),
+                sort_keys,
+                duplicate_index,
+            });
         }
         Ok(Self { order, rows })
     }
 
     /// The JSON of one page.
     pub fn page(&self, paging: &Paging) -> Result<String, Refusal> {
-        let limit = paging.limit.unwrap_or(ITEMS.0);
-        if !(1..=ITEMS.1).contains(&limit) {
-            return Err(Refusal::invalid(format!("limit is a number from 1 to {}", ITEMS.1)));
+        let limit = paging.limit.unwrap_or(DEFAULT_PAGE_ITEMS);
+        if !(1..=PAGE_ITEMS_MAX).contains(&limit) {
+            return Err(Refusal::invalid(format!("limit is a number from 1 to {PAGE_ITEMS_MAX}")));
         }
-        let fields = Vec::from_iter(self.order.sorts.iter().map(|field| field.trim_start_matches('-')));
-        let sort = paging.sort.as_deref().unwrap_or(self.order.sorts[0]);
-        let (field, is_down) = sort.strip_prefix('-').map_or((sort, false), |field| (field, true));
-        let by = fields.iter().position(|known| *known == field);
-        let by =
-            by.ok_or_else(|| Refusal::invalid(format!("this listing sorts by {}", fields.join(", "))))?;
-        let cursor = |text: &String| {
-            let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
-            let read = serde_json::from_slice::<(String, (Rank, Rank, u64))>(&bytes)
-                .ok()
-                .filter(|(own, _)| own == sort);
-            read.ok_or_else(|| Refusal::invalid("after takes the next of an answer with the same sort"))
-        };
-        let after = paging.after.as_ref().map(cursor).transpose()?;
-        let wanted = paging.search.as_deref().unwrap_or_default().to_lowercase();
-        let mut rows = Vec::from_iter(self.rows.iter().filter(|row| row.text.contains(&wanted)));
+        let sort = Sort::parse(self.order, paging.sort.as_deref())?;
+
+        let search = paging.search.as_deref().unwrap_or("").to_lowercase();
+        let mut rows: Vec<&Row> = self.rows.iter().filter(|row| row.search_text.contains(&search)).collect();
         let total = rows.len();
-        let turned = |order: std::cmp::Ordering| if is_down { order.reverse() } else { order };
-        if let Some((_, (rank, first, nth))) = &after {
-            rows.retain(|row| turned(row.place(by).cmp(&(rank, first, *nth))).is_gt());
+
+        if let Some(text) = &paging.after {
+            let cursor = Cursor::decode(&sort, text)?;
+            rows.retain(|row| sort.compare(sort.position(row), cursor.position()).is_gt());
         }
-        rows.sort_by(|one, other| turned(one.place(by).cmp(&other.place(by))));
-        let last = rows.get(limit - 1).filter(|_| rows.len() > limit);
-        let next =
-            last.map(|row| serde_json::to_vec(&(sort, row.place(by)))).transpose().map_err(Error::from)?;
-        let next = Value::from(next.map(|place| BASE64_URL_SAFE_NO_PAD.encode(place)));
+        rows.sort_by(|left, right| sort.compare(sort.position(left), sort.position(right)));
+
+        let next = if rows.len() > limit {
+            Value::String(Cursor::encode(&sort, rows[limit - 1])?)
+        } else {
+            Value::Null
+        };
         let items = Vec::from_iter(rows.iter().take(limit).map(|row| row.json.as_str())).join(",");
         Ok(format!(r#"{{"items":[{items}],"total":{total},"next":{next}}}"#))
     }
@@ -153,10 +232,9 @@ mod tests {
         let items = Vec::from_iter(names.chars().map(|name| json!({"name": name, "size": name as u8 % 2})));
         let rows = Rows::new(Order { sorts: &["name", "size"], searches: &["name"] }, items).unwrap();
         let page: Value = rows.page(&serde_json::from_value(paging).unwrap()).unwrap().parse().unwrap();
-        (
-            page["items"].as_array().unwrap().iter().map(|item| item["name"].as_str().unwrap()).collect(),
-            page["next"].clone(),
-        )
+
+        let names = page["items"].as_array().unwrap().iter().map(|item| item["name"].as_str().unwrap());
+        (names.collect(), page["next"].clone())
     }
 
     #[test]
@@ -169,9 +247,9 @@ mod tests {
     #[test]
     fn equal_items_are_all_listed() {
         let (first, next) = page("aaAb", json!({"limit": 2, "search": "A"}));
-        assert_eq!(
-            (first.as_str(), page("aaAb", json!({"after": next, "search": "a"})).0.as_str()),
-            ("Aa", "a")
-        );
+        assert_eq!(first, "Aa");
+
+        let (second, _) = page("aaAb", json!({"after": next, "search": "a"}));
+        assert_eq!(second, "a");
     }
 }

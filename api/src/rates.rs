@@ -15,31 +15,31 @@ use std::sync::Arc;
 use support_os::deadline::wall_ms;
 use wire::access::{KeyRole, Right, Rights};
 
-/// Images in an answer, unless the caller says otherwise.
-const IMAGES: usize = 20;
-const WHAT: &str = "show the rates";
+const DEFAULT_IMAGE_LIMIT: usize = 20;
+/// What has failed, in the messages of errors.
+const ACTION: &str = "show the rates";
 
 /// When a sample was taken, and what it lacks.
 #[derive(Serialize, JsonSchema)]
-struct Taken {
-    /// By the service's wall clock, in milliseconds since 1970.
+struct SampleInfo {
+    /// When the sample was taken, by the service's wall clock, in milliseconds since 1970.
     time_ms: u64,
-    /// How long ago, whatever that clock says.
+    /// The sample's age in milliseconds. It does not depend on the wall clock.
     age_ms: u64,
-    /// The time that it covers.
+    /// The length of the interval that the sample covers.
     seconds: f64,
     /// The nodes that are left out of all figures.
     missing: Vec<MissingNode>,
 }
 
-/// What clients do with the cluster.
+/// The load that clients put on the cluster.
 #[derive(Serialize, JsonSchema)]
 struct ClusterRates {
     #[serde(flatten)]
-    taken: Taken,
+    info: SampleInfo,
     #[serde(flatten)]
     rates: Rates,
-    /// By node.
+    /// The rates of each node.
     nodes: Vec<NodeRates>,
 }
 
@@ -47,10 +47,10 @@ struct ClusterRates {
 #[derive(Serialize, JsonSchema)]
 struct BusyImages {
     #[serde(flatten)]
-    taken: Taken,
-    /// The busiest first.
+    info: SampleInfo,
+    /// The images, with the busiest first.
     items: Vec<ImageRates>,
-    /// How many there are without `limit`.
+    /// How many images there would be without `limit`.
     total: usize,
     /// Always null: this listing has one page.
     next: Option<String>,
@@ -58,17 +58,17 @@ struct BusyImages {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Since {
-    /// The `next` of an earlier answer.
+struct HistoryQuery {
+    /// The value of `next` from an earlier response, to get only what is newer.
     since: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct WhichImages {
-    /// At most this many; 20 by default.
+struct BusyImagesQuery {
+    /// The maximum number of images: 20 by default.
     limit: Option<NonZeroU16>,
-    /// What makes an image busy.
+    /// The figure by which the images are ranked.
     #[serde(default)]
     sort: Order,
     /// Only the image of this name.
@@ -76,65 +76,81 @@ struct WhichImages {
 }
 
 fn check_sees_cluster(rights: &Rights) -> Result<(), Error> {
-    match rights.role {
-        KeyRole::Admin | KeyRole::Monitor => Ok(()),
-        _ => {
-            Err(AdminError::Denied("see figures of the whole cluster: that takes a monitor's key".into())
-                .into())
-        }
+    if !matches!(rights.role, KeyRole::Admin | KeyRole::Monitor) {
+        let action = "see figures of the whole cluster: that takes a monitor's key";
+        return Err(AdminError::Denied(action.into()).into());
     }
+    Ok(())
 }
 
-fn latest(service: &Service) -> Result<(Arc<Sample>, Taken), Error> {
+fn latest_sample(service: &Service) -> Result<(Arc<Sample>, SampleInfo), Error> {
     let (sample, age) = service.sampler.latest().map_err(|error| match error.kind() {
         // It is not the caller's key that was refused.
-        Kind::Denied => Error::refused(WHAT, format!("the cluster refuses the service's own key: {error}")),
+        Kind::Denied => Error::refused(ACTION, format!("the cluster refuses the service's own key: {error}")),
         _ => error,
     })?;
     if sample.own_images_only {
-        return Err(too_little());
+        return Err(insufficient_service_key());
     }
-    let (age_ms, missing) = (age.as_millis() as u64, sample.missing.clone());
-    let taken = Taken { time_ms: wall_ms().saturating_sub(age_ms), age_ms, seconds: sample.seconds, missing };
-    Ok((sample, taken))
+
+    let age_ms = age.as_millis() as u64;
+    let info = SampleInfo {
+        time_ms: wall_ms().saturating_sub(age_ms),
+        age_ms,
+        seconds: sample.seconds,
+        missing: sample.missing.clone(),
+    };
+    Ok((sample, info))
 }
 
-fn too_little() -> Error {
+fn insufficient_service_key() -> Error {
     Error::refused(
-        WHAT,
+        ACTION,
         "this service has a user's key, which sees too little; ask another one, or run `drystone top`",
     )
 }
 
-fn rates(service: &Service, who: &Who, _: NoFields) -> Result<ClusterRates, Error> {
-    check_sees_cluster(&who.rights)?;
-    let (sample, taken) = latest(service)?;
-    Ok(ClusterRates { taken, rates: sample.rates, nodes: sample.nodes.clone() })
+fn rates(service: &Service, caller: &Who, _: NoFields) -> Result<ClusterRates, Error> {
+    check_sees_cluster(&caller.rights)?;
+
+    let (sample, info) = latest_sample(service)?;
+    Ok(ClusterRates { info, rates: sample.rates, nodes: sample.nodes.clone() })
 }
 
-fn history(service: &Service, who: &Who, Since { since }: Since) -> Result<RateHistory, Error> {
-    check_sees_cluster(&who.rights)?;
-    match service.sampler.latest() {
-        Ok((sample, _)) if sample.own_images_only => Err(too_little()),
-        _ => Ok(service.sampler.history(since.as_deref())),
+fn history(service: &Service, caller: &Who, query: HistoryQuery) -> Result<RateHistory, Error> {
+    check_sees_cluster(&caller.rights)?;
+
+    // The history is still of use while no new sample can be taken.
+    if let Ok((sample, _)) = service.sampler.latest()
+        && sample.own_images_only
+    {
+        return Err(insufficient_service_key());
     }
+    Ok(service.sampler.history(query.since.as_deref()))
 }
 
-fn images(service: &Service, who: &Who, which: WhichImages) -> Result<BusyImages, Error> {
-    let (sample, taken) = latest(service)?;
-    let is_shown = |one: &&ImageRates| {
-        who.rights.to_image(&one.pool, &one.image) >= Right::See
-            && which.image.as_ref().is_none_or(|name| *name == one.image)
-    };
-    let mut items = Vec::from_iter(sample.images.iter().filter(is_shown));
-    items.sort_by(|a, b| b.rates.by(which.sort).total_cmp(&a.rates.by(which.sort)));
-    let (total, limit) = (items.len(), which.limit.map_or(IMAGES, |limit| limit.get().into()));
-    Ok(BusyImages { taken, items: items.into_iter().take(limit).cloned().collect(), total, next: None })
+fn images(service: &Service, caller: &Who, query: BusyImagesQuery) -> Result<BusyImages, Error> {
+    let (sample, info) = latest_sample(service)?;
+
+    let mut images = Vec::new();
+    for image in &sample.images {
+        let is_visible = caller.rights.to_image(&image.pool, &image.image) >= Right::See;
+        let is_wanted = query.image.as_ref().is_none_or(|name| *name == image.image);
+        if is_visible && is_wanted {
+            images.push(image);
+        }
+    }
+    images.sort_by(|left, right| right.rates.by(query.sort).total_cmp(&left.rates.by(query.sort)));
+
+    let total = images.len();
+    let limit = query.limit.map_or(DEFAULT_IMAGE_LIMIT, |limit| limit.get().into());
+    let items = images.into_iter().take(limit).cloned().collect();
+    Ok(BusyImages { info, items, total, next: None })
 }
 
-fn capacity(reading: &mut Reading<'_>, _: NoFields) -> Result<CapacityHistory, Error> {
-    check_sees_cluster(&reading.cluster.rights()?)?;
-    CapacityHistory::read(reading.cluster)
+fn capacity(context: &mut Reading<'_>, _: NoFields) -> Result<CapacityHistory, Error> {
+    check_sees_cluster(&context.cluster.rights()?)?;
+    CapacityHistory::read(context.cluster)
 }
 
 pub(crate) fn routes() -> Vec<Route> {

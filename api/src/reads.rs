@@ -1,4 +1,4 @@
-//! The list of reads. Each answers what its command prints with `--json`.
+//! The routes that read. Each responds with what its command prints with `--json`.
 
 use crate::route::{NoFields, Route};
 use admin::Error;
@@ -16,49 +16,49 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use std::sync::PoisonError;
 
-/// How long the nodes may take to count all images: less than a read may.
+/// How long the nodes may take to count all images. It is shorter than the timeout of a read.
 const USAGE_LIMIT: Seconds = Seconds(25);
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Named {
-    /// Its name.
+struct NameQuery {
+    /// The name of the image or file system.
     name: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct InPool {
-    /// Only those of this pool.
+struct PoolQuery {
+    /// List only what is in this pool.
     pool: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct InStore {
-    /// The store, unless there is only one.
+struct StoreQuery {
+    /// The store's name. It can be left out if there is only one store.
     store: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Bucket {
-    /// The store, unless there is only one.
+struct BucketQuery {
+    /// The store's name. It can be left out if there is only one store.
     store: Option<String>,
-    /// The bucket.
+    /// The bucket's name.
     name: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct OfImage {
-    /// Only those of this image.
+struct SnapshotsQuery {
+    /// List only the snapshots of this image.
     image: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Image {
+struct ImageQuery {
     /// `IMAGE` or `IMAGE@SNAPSHOT`.
     name: String,
     /// Do not ask the nodes how much space it takes.
@@ -71,13 +71,23 @@ struct Image {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Log {
+struct LogQuery {
     /// Only entries about this image, snapshot, pool or key.
     name: Option<String>,
     /// Only what the key of this name has done.
     key: Option<String>,
     /// Only from this time on, like `2h`, `7d` or `2031-04-05`.
     since: Option<String>,
+}
+
+impl LogQuery {
+    fn into_filter(self) -> Result<Filter, Error> {
+        let since = match self.since {
+            Some(text) => Some(text.parse().map_err(|why: String| Error::refused("read the log", why))?),
+            None => None,
+        };
+        Ok(Filter { last: None, since, key: self.key, name: self.name })
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -93,20 +103,20 @@ enum Topic {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Explain {
+struct ExplainQuery {
     /// What to explain.
     subject: Topic,
-    /// Which one: needed for an image or a node, and optional for a placement group or a pool.
+    /// The subject's name. It is required for an image or a node, and optional for a placement group or a pool.
     name: Option<String>,
 }
 
-impl Explain {
-    fn subject(self) -> Result<Subject, Error> {
+impl ExplainQuery {
+    fn into_subject(self) -> Result<Subject, Error> {
         let refused = |why: String| Error::refused("explain that", why);
+
         Ok(match (self.subject, self.name) {
-            (Topic::Pg, name) => {
-                Subject::Pg(name.as_deref().map(listings::parse_pg).transpose().map_err(refused)?)
-            }
+            (Topic::Pg, None) => Subject::Pg(None),
+            (Topic::Pg, Some(name)) => Subject::Pg(Some(listings::parse_pg(&name).map_err(refused)?)),
             (Topic::Pool, name) => Subject::Pool(name),
             (Topic::Image, Some(name)) => Subject::Image(name),
             (Topic::Node, Some(name)) => Subject::Node(name),
@@ -118,17 +128,20 @@ impl Explain {
     }
 }
 
-fn of_the_cluster() -> Vec<Route> {
+fn cluster_routes() -> Vec<Route> {
     vec![
-        Route::read("status", "The cluster's health.", |it, NoFields {}| {
-            ClusterStatus::again(it.cluster, &mut it.lately.lock().unwrap_or_else(PoisonError::into_inner))
+        Route::read("status", "The cluster's health.", |context, NoFields {}| {
+            let mut recent_health = context.recent_health.lock().unwrap_or_else(PoisonError::into_inner);
+            ClusterStatus::again(context.cluster, &mut recent_health)
         }),
-        Route::read("explain", "Why something is as it is, and what to do.", |it, asked: Explain| {
-            explain::explain(it.cluster, &asked.subject()?)
-        })
+        Route::read(
+            "explain",
+            "Why something is as it is, and what to do.",
+            |context, query: ExplainQuery| explain::explain(context.cluster, &query.into_subject()?),
+        )
         .costly(),
-        Route::read("tree", "Sites, rooms, racks, hosts and disks.", |it, NoFields {}| {
-            Ok(admin::tree::tree(&ClusterState::read(it.cluster)?))
+        Route::read("tree", "Sites, rooms, racks, hosts and disks.", |context, NoFields {}| {
+            Ok(admin::tree::tree(&ClusterState::read(context.cluster)?))
         }),
         Route::list(
             "nodes",
@@ -148,7 +161,7 @@ fn of_the_cluster() -> Vec<Route> {
             (&["name", "id", "used_bytes", "capacity_bytes"], &["name", "classes"]),
             |cluster, NoFields {}| pool::list(cluster),
         ),
-        Route::list("pgs", "The placement groups.", (&["pg"], &["stat"]), |cluster, InPool { pool }| {
+        Route::list("pgs", "The placement groups.", (&["pg"], &["stat"]), |cluster, PoolQuery { pool }| {
             Ok(listings::pgs(cluster, pool.as_deref())?.0)
         }),
         Route::list(
@@ -161,13 +174,7 @@ fn of_the_cluster() -> Vec<Route> {
             "log",
             "Who did what, and when.",
             (&["-revision", "at_ms", "key"], &["text", "key", "host"]),
-            |cluster, Log { name, key, since }| {
-                let since = since
-                    .map(|text| text.parse())
-                    .transpose()
-                    .map_err(|why: String| Error::refused("read the log", why))?;
-                audit::read(cluster, &Filter { last: None, since, key, name })
-            },
+            |cluster, query: LogQuery| audit::read(cluster, &query.into_filter()?),
         ),
         Route::list(
             "keys",
@@ -176,48 +183,50 @@ fn of_the_cluster() -> Vec<Route> {
             |cluster, NoFields {}| key::list(cluster, &Unattended),
         )
         .costly(),
-        Route::read("settings", "Flags and thresholds.", |it, NoFields {}| it.cluster.settings()),
-        Route::read("voters", "The nodes that keep the metadata.", |it, NoFields {}| {
-            listings::voters(it.cluster)
+        Route::read("settings", "Flags and thresholds.", |context, NoFields {}| context.cluster.settings()),
+        Route::read("voters", "The nodes that keep the metadata.", |context, NoFields {}| {
+            listings::voters(context.cluster)
         }),
     ]
 }
 
-fn of_images() -> Vec<Route> {
+fn image_routes() -> Vec<Route> {
     const SORTS: &[&str] =
         &["name", "id", "pool_name", "disk_bytes", "created_ms", "snapshot_count", "state"];
+
     vec![
         Route::list(
             "images",
             "The images, without file systems and stores.",
             (SORTS, &["name", "labels"]),
-            |cluster, wanted| Ok(images::list(cluster, &wanted)?.shown),
+            |cluster, query| Ok(images::list(cluster, &query)?.shown),
         )
         .costly(),
         Route::read(
             "image",
             "An image or a snapshot, its space, and who has it open.",
-            |it, Image { name, no_space, no_users }| {
-                images::info(it.cluster, &name, (!no_space).then_some(images::INFO_LIMIT), no_users)
+            |context, ImageQuery { name, no_space, no_users }| {
+                let space_timeout = if no_space { None } else { Some(images::INFO_LIMIT) };
+                images::info(context.cluster, &name, space_timeout, no_users)
             },
         )
         .costly(),
         Route::read(
             "image/family",
             "An image's snapshots and their clones, as a tree.",
-            |it, Named { name }| images::relatives(it.cluster, &name),
+            |context, NameQuery { name }| images::relatives(context.cluster, &name),
         ),
         Route::list(
             "snapshots",
             "The snapshots, hidden ones too.",
             (&["created_ms", "image", "name"], &["image", "name"]),
-            |cluster, OfImage { image }| images::snapshots(cluster, image.as_deref()),
+            |cluster, SnapshotsQuery { image }| images::snapshots(cluster, image.as_deref()),
         ),
         Route::list(
             "usage",
             "The space that images take.",
             (&["name", "used_bytes", "provisioned_bytes"], &["name", "was"]),
-            |cluster, InPool { pool }| admin::usage::count_in(cluster, pool.as_deref(), USAGE_LIMIT),
+            |cluster, PoolQuery { pool }| admin::usage::count_in(cluster, pool.as_deref(), USAGE_LIMIT),
         )
         .costly(),
         Route::list(
@@ -229,32 +238,33 @@ fn of_images() -> Vec<Route> {
     ]
 }
 
-fn of_volumes() -> Vec<Route> {
+fn volume_routes() -> Vec<Route> {
     const ORDER: (&[&str], &[&str]) = (&["name", "used_bytes", "created_ms"], &["name", "labels"]);
     const BUCKET_SORTS: &[&str] = &["name", "owner", "used_bytes", "objects", "created_ms"];
+
     vec![
         Route::read(
             "services",
             "The services, and the address that moves between them.",
-            |it, NoFields {}| Services::read(it.cluster),
+            |context, NoFields {}| Services::read(context.cluster),
         ),
         Route::list("file-systems", "The file systems.", ORDER, |cluster, NoFields {}| ShownFs::all(cluster)),
-        Route::read("file-system", "A file system, and who has it open.", |it, Named { name }| {
-            listings::file_system(it.cluster, &name)
+        Route::read("file-system", "A file system, and who has it open.", |context, NameQuery { name }| {
+            listings::file_system(context.cluster, &name)
         })
         .costly(),
         Route::list(
             "quotas",
             "What users, groups and trees have in a file system.",
             (&["kind", "used_bytes"], &["id", "path"]),
-            |cluster, Named { name }| quota::list(cluster, &name),
+            |cluster, NameQuery { name }| quota::list(cluster, &name),
         )
         .costly(),
         Route::list(
             "locks",
             "The locks in a file system.",
             (&["path", "client"], &["path", "client", "label"]),
-            |cluster, Named { name }| locks::list(cluster, &name),
+            |cluster, NameQuery { name }| locks::list(cluster, &name),
         )
         .costly(),
         Route::list("stores", "The stores for S3.", ORDER, |cluster, NoFields {}| ShownStore::all(cluster)),
@@ -262,23 +272,25 @@ fn of_volumes() -> Vec<Route> {
             "buckets",
             "The buckets of a store.",
             (BUCKET_SORTS, &["name", "owner"]),
-            |cluster, InStore { store }| buckets::list(cluster, store.as_deref()),
+            |cluster, StoreQuery { store }| buckets::list(cluster, store.as_deref()),
         )
         .costly(),
-        Route::read("bucket", "A bucket, who may use it, and its uploads.", |it, Bucket { store, name }| {
-            buckets::info(it.cluster, store.as_deref(), &name)
-        })
+        Route::read(
+            "bucket",
+            "A bucket, who may use it, and its uploads.",
+            |context, BucketQuery { store, name }| buckets::info(context.cluster, store.as_deref(), &name),
+        )
         .costly(),
         Route::list(
             "access-keys",
             "The access keys of a store, without their secrets.",
             (&["user", "access_key", "created_ms"], &["user", "access_key"]),
-            |cluster, InStore { store }| access_keys::list(cluster, store.as_deref()),
+            |cluster, StoreQuery { store }| access_keys::list(cluster, store.as_deref()),
         )
         .costly(),
     ]
 }
 
 pub(crate) fn routes() -> Vec<Route> {
-    [of_the_cluster(), of_images(), of_volumes()].into_iter().flatten().collect()
+    [cluster_routes(), image_routes(), volume_routes()].into_iter().flatten().collect()
 }

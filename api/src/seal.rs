@@ -1,32 +1,46 @@
-//! A plan and its change are two requests. A *seal* ties them together: it stands for what the request's names meant to the plan.
+//! A plan and its change are two requests. A *seal* ties them together: it is a digest of what the request's names resolved to
+//! when the plan was made.
 
 use crate::route::Ended;
 use crate::service::Work;
 use crate::sessions::Digest;
-use crate::tasks::Requested;
+use crate::tasks::TaskContext;
 use admin::Error;
 use admin::cluster::Meanings;
+use admin::plan::Plan;
 
-fn of(meanings: &Meanings) -> String {
-    Digest::of(&meanings.summary()).text()
+pub(crate) struct SealedPlan {
+    pub plan: Plan,
+    pub seal: String,
 }
 
-/// A dry run that also gives its seal.
-pub(crate) fn giving(plan: Work<Ended>) -> Work<(Ended, String)> {
+fn compute_seal(resolved: &Meanings) -> String {
+    Digest::of(&resolved.summary()).to_base64()
+}
+
+/// Wraps a dry run so that it also computes the seal. The result is `None` if the work makes no plan, which is a bug.
+pub(crate) fn plan_and_seal(dry_run: Work<Ended>) -> Work<Option<SealedPlan>> {
     Box::new(|cluster, context| {
-        let (ended, meanings) = cluster.tracking_names(Meanings::default(), |it| plan(it, context))?;
-        Ok((ended, of(&meanings)))
+        let (outcome, resolved) =
+            cluster.tracking_names(Meanings::default(), |cluster| dry_run(cluster, context))?;
+        let Ended::Planned(plan) = outcome else { return Ok(None) };
+
+        Ok(Some(SealedPlan { plan, seal: compute_seal(&resolved) }))
     })
 }
 
-/// A change that is planned again first, and fails unless that gives this seal.
-pub(crate) fn checking(seal: String, plan: Work<Ended>, change: Work<Ended>) -> Work<Ended> {
+/// Wraps a change so that it is planned again first, and fails unless that gives the same seal.
+pub(crate) fn verify_and_run(seal: String, dry_run: Work<Ended>, change: Work<Ended>) -> Work<Ended> {
     Box::new(move |cluster, context| {
-        let dry_run = Requested { running: Default::default(), is_dry_run: true, pipe: None };
-        let (_, meanings) = cluster.tracking_names(Meanings::default(), |it| plan(it, &dry_run))?;
-        if of(&meanings) != seal {
+        let dry_run_context = TaskContext::dry_run(Default::default());
+        let (_, resolved) =
+            cluster.tracking_names(Meanings::default(), |cluster| dry_run(cluster, &dry_run_context))?;
+        if compute_seal(&resolved) != seal {
             return Err(Error::Changed { what: "an image or snapshot of the plan".into() });
         }
-        Ok(cluster.tracking_names(meanings, |it| change(it, context))?.0)
+
+        // The names have to keep their meanings until the change is made.
+        let (outcome, _) = cluster.tracking_names(resolved, |cluster| change(cluster, context))?;
+        Ok(outcome)
     })
 }

@@ -1,4 +1,4 @@
-//! The port, and the thread that answers there.
+//! The API's listening socket, and the thread that serves it.
 
 use crate::console;
 use crate::service::Service;
@@ -7,6 +7,7 @@ use admin::Error;
 use admin::cluster::Contact;
 use admin::error::doing;
 use futures_util::future::select;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -19,32 +20,31 @@ use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 
-/// Where it listens, unless it is told.
 const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7790);
-/// Connections. As many again are told that they are too many, and further ones are closed.
+/// How many connections are served. As many again are told that they are too many, and further ones are closed.
 const CONNECTIONS_MAX: usize = 256;
-/// Commands that ask for a link at a time.
+/// How many commands may ask for a link at a time.
 const CONSOLES_MAX: usize = 32;
 /// How long requests and cancelled tasks may take when the service stops.
-const DRAIN: Duration = Duration::from_secs(3);
-const SWEEP_PAUSE: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(20);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Where and how the API is answered.
+/// Where and how the API is served.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// By default port 7790 of loopback, if that is free.
+    /// The address to listen at. The default is port 7790 of loopback, if that is free.
     pub listen: Option<SocketAddr>,
     /// The files of a certificate with its chain, and of its private key.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// Allows an address beyond loopback without a certificate.
     pub without_tls: bool,
-    /// The names that clients may call it by, besides `localhost` and its addresses.
+    /// The names that clients may call the service by, besides `localhost` and its addresses.
     pub hosts: Vec<String>,
 }
 
 impl Settings {
-    /// Where it is to listen.
+    /// The address to listen at, with the default applied.
     pub fn address(&self) -> SocketAddr {
         self.listen.unwrap_or(DEFAULT_ADDRESS)
     }
@@ -55,180 +55,237 @@ impl Settings {
 
     /// Refuses settings that are wrong whatever the state of the host.
     pub fn check(&self) -> Result<(), Error> {
-        if self.certificate.is_none()
-            && !self.without_tls
-            && !self.address().ip().to_canonical().is_loopback()
-        {
-            return Err(self.refusal("keys would cross the network in the clear: give --api-cert and --api-key, or --api-without-tls".into()));
+        let is_loopback = self.address().ip().to_canonical().is_loopback();
+        if self.certificate.is_none() && !self.without_tls && !is_loopback {
+            let why = "keys would cross the network in the clear: give --api-cert and --api-key, or --api-without-tls";
+            return Err(self.refusal(why.into()));
         }
-        let is_name = |name: &&String| {
-            name.parse::<IpAddr>().is_ok()
-                || !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
-        };
-        if let Some(name) = self.hosts.iter().find(|name| !is_name(name)) {
+
+        if let Some(name) = self.hosts.iter().find(|name| !is_valid_host(name)) {
             return Err(self.refusal(format!(
                 "--api-host takes a name or an address without a scheme or a port, not {name:?}"
             )));
         }
         Ok(())
     }
+
+    fn load_certificate(&self) -> Result<Option<Tls>, Error> {
+        let Some((cert, key)) = &self.certificate else { return Ok(None) };
+
+        let tls = Tls::load(cert, key).map_err(|error| self.refusal(error.to_string()))?;
+        Ok(Some(tls))
+    }
 }
 
-/// The API while it is answered.
+fn is_valid_host(host: &str) -> bool {
+    let is_name = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    is_name || host.parse::<IpAddr>().is_ok()
+}
+
+/// The handle of the running API.
 pub struct Server {
     url: String,
     tls: Option<Tls>,
     thread: JoinHandle<Result<(), Error>>,
     /// The thread ends when this is dropped.
-    keeps_open: watch::Sender<()>,
+    shutdown: watch::Sender<()>,
 }
 
 /// Where a browser on this host finds the page.
-fn url_of(at: SocketAddr, settings: &Settings) -> String {
+fn page_url(address: SocketAddr, settings: &Settings) -> String {
     let scheme = if settings.certificate.is_some() { "https" } else { "http" };
-    let ip = match at.ip() {
+
+    // On loopback a name is that of a proxy, whose port is not known.
+    if !address.ip().is_loopback()
+        && let Some(name) = settings.hosts.first()
+    {
+        return format!("{scheme}://{name}:{}", address.port());
+    }
+
+    let ip = match address.ip() {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
         ip => ip,
     };
-    // On loopback a name is that of a proxy, whose port is not known.
-    match settings.hosts.first().filter(|_| !at.ip().is_loopback()) {
-        Some(name) => format!("{scheme}://{name}:{}", at.port()),
-        None => format!("{scheme}://{}", SocketAddr::new(ip, at.port())),
+    format!("{scheme}://{}", SocketAddr::new(ip, address.port()))
+}
+
+struct Listeners {
+    http: TcpListener,
+    /// The API also runs without the socket for `drystone console`.
+    console: Option<UnixListener>,
+    page_url: String,
+}
+
+impl Listeners {
+    #[allow(clippy::disallowed_methods, reason = "these connections are Tokio's")]
+    fn bind(settings: &Settings) -> Result<Self, Error> {
+        let action = format!("listen at {}", settings.address());
+        let http = TcpListener::bind(settings.address()).map_err(|error| {
+            Error::refused(action.clone(), format!("{error}; --api chooses another address, or none"))
+        })?;
+        http.set_nonblocking(true).map_err(doing(action.clone()))?;
+        let address = http.local_addr().map_err(doing(action))?;
+
+        let console = match console::listen(address) {
+            Ok(listener) => Some(listener),
+            Err(error) => {
+                tracing::warn!("`drystone console` cannot reach this service: {error}");
+                None
+            }
+        };
+
+        Ok(Self { http, console, page_url: page_url(address, settings) })
     }
 }
 
 impl Server {
     /// `contact` is how the service reaches the cluster.
-    #[allow(clippy::disallowed_methods, reason = "these connections are Tokio's")]
     pub fn start(contact: &Contact, settings: &Settings) -> Result<Self, Error> {
         settings.check()?;
-        let tls = settings.certificate.as_ref().map(|(cert, key)| Tls::load(cert, key)).transpose();
-        let tls = tls.map_err(|why| settings.refusal(why.to_string()))?;
-
-        let at = settings.address();
-        let listener = TcpListener::bind(at).map_err(|error| {
-            Error::refused(
-                format!("listen at {at}"),
-                format!("{error}; --api chooses another address, or none"),
-            )
-        })?;
-        let at = listener
-            .set_nonblocking(true)
-            .and_then(|()| listener.local_addr())
-            .map_err(doing(format!("listen at {at}")))?;
-        let consoles = console::listen(at)
-            .inspect_err(|error| tracing::warn!("`drystone console` cannot reach this service: {error}"));
-        let (url, (keeps_open, open)) = (url_of(at, settings), watch::channel(()));
-        let (contact, hosts, own_tls, own_url) =
-            (contact.clone(), settings.hosts.clone(), tls.clone(), url.clone());
+        let tls = settings.load_certificate()?;
+        let listeners = Listeners::bind(settings)?;
+        let url = listeners.page_url.clone();
         let sampler = admin::rates::Sampler::start(contact.clone())?;
+
+        let (shutdown, shutdown_signal) = watch::channel(());
+        let contact = contact.clone();
+        let hosts = settings.hosts.clone();
+        let thread_tls = tls.clone();
         let thread = support_os::process::thread("api", move || {
-            let run = || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                LocalSet::new().block_on(&runtime, async {
-                    let api = Rc::new(Api::new(Service::new(&contact, sampler), own_tls, hosts));
-                    serve(api, listener, consoles.ok().zip(Some(own_url)), open).await
-                })
+            let server = async {
+                let api = Api::new(Service::new(&contact, sampler), thread_tls, hosts);
+                serve(Rc::new(api), listeners, shutdown_signal).await
             };
-            run().map_err(doing("answer the API"))
+            block_on(server).map_err(doing("answer the API"))
         })?;
-        Ok(Self { url, tls, thread, keeps_open })
+
+        Ok(Self { url, tls, thread, shutdown })
     }
 
-    /// Where the page is.
+    /// The URL of the page.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Its certificate, to be read again from time to time.
+    /// The certificate, which the owner of the server has to reload from time to time.
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
 
-    /// Whether it has failed.
+    /// Whether the thread has ended, which before `stop` means that it has failed.
     pub fn has_ended(&self) -> bool {
         self.thread.is_finished()
     }
 
     /// Closes the port, and cancels the tasks. The thread ends when they have.
     pub fn stop(self) -> JoinHandle<Result<(), Error>> {
-        drop(self.keeps_open);
+        drop(self.shutdown);
         self.thread
     }
 }
 
-async fn closing(mut open: watch::Receiver<()>) {
-    let _ = open.changed().await;
+fn block_on(server: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    LocalSet::new().block_on(&runtime, server)
 }
 
-async fn give_links(service: Rc<Service>, listener: tokio::net::UnixListener, url: String) {
-    // Each command that is being answered has a clone.
-    let url = Rc::new(url);
+async fn wait_for_shutdown(mut signal: watch::Receiver<()>) {
+    // Nothing is ever sent. The signal is the error that the drop of the sender causes.
+    let _ = signal.changed().await;
+}
+
+/// Counts connections. Each holds a guard for as long as it is open.
+#[derive(Default)]
+struct ConnectionCounter(Rc<()>);
+
+impl ConnectionCounter {
+    fn count(&self) -> usize {
+        Rc::strong_count(&self.0) - 1
+    }
+
+    fn spawn(&self, connection: impl Future<Output = ()> + 'static) {
+        let guard = self.0.clone();
+        spawn_local(async move {
+            connection.await;
+            drop(guard);
+        });
+    }
+}
+
+async fn accept_consoles(service: Rc<Service>, listener: tokio::net::UnixListener, page_url: Rc<str>) {
+    let consoles = ConnectionCounter::default();
     loop {
         match listener.accept().await {
-            Ok((stream, _)) if Rc::strong_count(&url) <= CONSOLES_MAX => {
-                let (service, url) = (service.clone(), url.clone());
-                spawn_local(async move { console::answer(&service, &url, stream).await });
+            Ok((stream, _)) if consoles.count() < CONSOLES_MAX => {
+                let service = service.clone();
+                let page_url = page_url.clone();
+                consoles.spawn(async move { console::serve(&service, &page_url, stream).await });
             }
-            _ => sleep(PAUSE).await,
+            // There are too many consoles or open files, which passes.
+            _ => sleep(RETRY_INTERVAL).await,
         }
     }
 }
 
-async fn serve(
-    api: Rc<Api>,
-    listener: TcpListener,
-    consoles: Option<(UnixListener, String)>,
-    open: watch::Receiver<()>,
-) -> std::io::Result<()> {
-    if let Some((listener, url)) = consoles {
-        spawn_local(give_links(api.service.clone(), tokio::net::UnixListener::from_std(listener)?, url));
+async fn accept_http(
+    api: &Rc<Api>,
+    listener: &tokio::net::TcpListener,
+    connections: &ConnectionCounter,
+    shutdown: &watch::Receiver<()>,
+) {
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            // This happens, for example, while the process has too many files open.
+            sleep(RETRY_INTERVAL).await;
+            continue;
+        };
+        if connections.count() >= 2 * CONNECTIONS_MAX {
+            continue;
+        }
+
+        let is_over_limit = connections.count() >= CONNECTIONS_MAX;
+        let closing = wait_for_shutdown(shutdown.clone());
+        connections.spawn(support_http::serve_connection(stream, api.clone(), is_over_limit, closing));
     }
-    let service = api.service.clone();
-    spawn_local(async move {
-        loop {
-            sleep(SWEEP_PAUSE).await;
-            service.sweep();
+}
+
+async fn sweep_periodically(service: Rc<Service>) {
+    loop {
+        sleep(SWEEP_INTERVAL).await;
+        service.sweep();
+    }
+}
+
+/// Cancels all tasks, including those that requests in flight still start, and waits until nothing runs.
+async fn drain(service: &Service, connections: &ConnectionCounter) {
+    loop {
+        let running = service.tasks.borrow().running();
+        if running.is_empty() && connections.count() == 0 {
+            return;
         }
-    });
-    // Each connection has a clone.
-    let (counted, listener) = (Rc::new(()), tokio::net::TcpListener::from_std(listener)?);
-    let connections = || Rc::strong_count(&counted) - 1;
-    let accept = async {
-        loop {
-            match listener.accept().await {
-                Ok((stream, _)) if connections() < 2 * CONNECTIONS_MAX => {
-                    let (is_surplus, counted) = (connections() >= CONNECTIONS_MAX, counted.clone());
-                    let served = support_http::serve_connection(
-                        stream,
-                        api.clone(),
-                        is_surplus,
-                        closing(open.clone()),
-                    );
-                    spawn_local(async move {
-                        served.await;
-                        drop(counted);
-                    });
-                }
-                Ok(_) => {}
-                // As when the process has too many files open.
-                Err(_) => sleep(PAUSE).await,
-            }
+
+        for task in &running {
+            task.cancel();
         }
-    };
-    select(pin!(accept), pin!(closing(open.clone()))).await;
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn serve(api: Rc<Api>, listeners: Listeners, shutdown: watch::Receiver<()>) -> io::Result<()> {
+    if let Some(listener) = listeners.console {
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        spawn_local(accept_consoles(api.service.clone(), listener, listeners.page_url.into()));
+    }
+    spawn_local(sweep_periodically(api.service.clone()));
+
+    let listener = tokio::net::TcpListener::from_std(listeners.http)?;
+    let connections = ConnectionCounter::default();
+    let accepting = accept_http(&api, &listener, &connections, &shutdown);
+    select(pin!(accepting), pin!(wait_for_shutdown(shutdown.clone()))).await;
     drop(listener);
-    let drained = async {
-        loop {
-            let running = api.service.tasks.borrow().running();
-            if running.is_empty() && connections() == 0 {
-                break;
-            }
-            running.iter().for_each(|task| task.cancel());
-            sleep(PAUSE).await;
-        }
-    };
-    let _ = timeout(DRAIN, drained).await;
+
+    // Whatever has not finished in time is abandoned.
+    let _ = timeout(DRAIN_TIMEOUT, drain(&api.service, &connections)).await;
     Ok(())
 }

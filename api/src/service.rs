@@ -1,10 +1,10 @@
-//! What the API keeps, and how its work gets to threads. All of it belongs to the thread that answers HTTP.
+//! The API's state, and how its work gets to worker threads. All of the state belongs to the thread that serves HTTP.
 
 use crate::answer::Refusal;
-use crate::answers::{Answers, Found};
+use crate::answers::{Found, ReadCache};
 use crate::sessions::{Digest, Sessions};
-use crate::tasks::{Did, Repeat, Requested, Running, Task, Tasks};
-use crate::viewer::{Sight, Viewer, impatient};
+use crate::tasks::{Did, Idempotency, Task, TaskContext, TaskControl, Tasks};
+use crate::viewer::{KeyView, MirrorScope, Viewer, connect_with_timeout};
 use admin::cluster::names::look_in_trash;
 use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
@@ -23,281 +23,390 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout};
 use wire::access::Key;
 
-/// Operations that run: of one key, and of all.
-const CHANGES_MAX: (usize, usize) = (16, 32);
-/// The same of reads.
-const READS_MAX: (usize, usize) = (8, 24);
-/// Keys that have a viewer.
+// How many operations and reads may run at a time.
+const CHANGES_PER_KEY_MAX: usize = 16;
+const CHANGES_MAX: usize = 32;
+const READS_PER_KEY_MAX: usize = 8;
+const READS_MAX: usize = 24;
+
+/// How many accepted keys may have a viewer.
 const VIEWERS_MAX: usize = 32;
-/// Keys that are being checked at a time: as many that were never accepted, and as many that were.
+/// How many new keys are checked at a time, and again how many that were accepted before.
 const CHECKS_MAX: usize = 4;
-/// Keys that are remembered as accepted: all that a cluster can have.
+/// How many keys are remembered as accepted. A cluster cannot have more.
 const ACCEPTED_MAX: usize = 4096;
 /// How long a viewer stays without a request.
-const VIEWER_IDLE: Duration = Duration::from_secs(20);
-/// How long work waits for its turn.
-const TURN_LIMIT: Duration = Duration::from_secs(5);
+const VIEWER_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long work waits for a permit.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a read or a dry run may take.
-const READ_LIMIT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What an operation is to do on its thread.
 pub(crate) type Work<T> = Box<dyn FnOnce(&mut Cluster, &dyn Context) -> Result<T, Error> + Send>;
 
-/// What a read has.
+/// What a read works with on its thread.
+// RENAME: ReadContext
 pub(crate) struct Reading<'a> {
     /// A client with the caller's key, which reads the metadata from the service's copy.
     pub cluster: &'a mut Cluster,
     /// What earlier reads of the status have seen.
-    pub lately: &'a Mutex<Lately>,
+    pub recent_health: &'a Mutex<Lately>,
+}
+
+/// A change that is ready to be started as a task.
+pub(crate) struct NewTask {
+    /// The path of the change's route.
+    pub operation: &'static str,
+    pub idempotency: Option<Idempotency>,
+    /// The task's end of the pipe from the request's body, or to the response's.
+    pub pipe: Option<File>,
+    pub work: Work<Did>,
+}
+
+pub(crate) struct DryRunOutput<T> {
+    pub result: T,
+    pub notes: Vec<String>,
 }
 
 /// What is kept for a key while it is in use.
-struct InUse {
+struct KeyState {
     viewer: Viewer,
-    answers: Answers,
-    lately: Arc<Mutex<Lately>>,
+    cache: ReadCache,
+    recent_health: Arc<Mutex<Lately>>,
     reads: Arc<Semaphore>,
-    used: Cell<Instant>,
+    last_used: Cell<Instant>,
 }
 
-/// Somebody whom the cluster has just accepted.
+/// The sender of a request, whose key the cluster has just accepted.
 pub(crate) struct Caller {
     pub key: Option<Key>,
+    /// The key's digest, under which its sessions and tasks are kept.
     pub owner: Digest,
-    pub sight: Sight,
-    own: Rc<InUse>,
+    pub view: KeyView,
+    state: Rc<KeyState>,
 }
 
-/// See the module.
 pub(crate) struct Service {
     pub sessions: RefCell<Sessions>,
     pub tasks: RefCell<Tasks>,
     pub sampler: Sampler,
-    /// Without a key.
+    /// How to reach the cluster. It holds no key.
     contact: Contact,
-    /// Nodes that were up lately: those that the service was started with may be gone.
-    contacts: RefCell<Option<String>>,
-    in_use: RefCell<BTreeMap<Digest, Rc<InUse>>>,
-    accepted: RefCell<BTreeSet<Digest>>,
-    /// For keys that are not among those, and for keys that are.
-    checks: [Arc<Semaphore>; 2],
+    /// The addresses of nodes that were up recently. Those that the service was started with may be gone.
+    live_nodes: RefCell<Option<String>>,
+    active_keys: RefCell<BTreeMap<Digest, Rc<KeyState>>>,
+    accepted_keys: RefCell<BTreeSet<Digest>>,
+    /// New keys have permits of their own, so that a flood of wrong ones cannot lock out the accepted ones.
+    new_key_checks: Arc<Semaphore>,
+    accepted_key_checks: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     changes: Arc<Semaphore>,
     changes_by_key: RefCell<BTreeMap<Digest, Arc<Semaphore>>>,
-    /// When the last change has ended.
-    changed: Cell<Instant>,
+    /// When the last change ended. Nothing that was read before then is served again.
+    last_change: Cell<Instant>,
 }
 
-fn bound(most: usize) -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(most))
+fn semaphore(permits: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(permits))
 }
 
-async fn turn(bound: &Arc<Semaphore>, of: &str) -> Result<OwnedSemaphorePermit, Refusal> {
-    let permit = timeout(TURN_LIMIT, bound.clone().acquire_owned()).await;
-    permit.ok().and_then(Result::ok).ok_or_else(|| Refusal::crowded(of))
-}
-
-/// Starts a thread, which keeps its turns until it ends.
-fn beside<T: Send + 'static>(
-    turns: [OwnedSemaphorePermit; 2],
-    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> impl Future<Output = Result<T, Refusal>> {
-    let (tell, told) = oneshot::channel();
-    let started = support_os::process::thread("api-work", move || {
-        let result = work().map_err(Refusal::from);
-        drop(turns);
-        drop(tell.send(result));
-    });
-    async move {
-        started.map_err(admin::Error::from)?;
-        told.await.unwrap_or_else(|_| Err(Refusal::broken()))
+async fn acquire(semaphore: &Arc<Semaphore>, what: &str) -> Result<OwnedSemaphorePermit, Refusal> {
+    match timeout(PERMIT_TIMEOUT, semaphore.clone().acquire_owned()).await {
+        Ok(Ok(permit)) => Ok(permit),
+        _ => Err(Refusal::overloaded(what)),
     }
 }
 
-/// Cuts work off when nobody waits for it any more.
-#[derive(Default)]
-struct Awaited(Arc<Running>);
+/// The right to run one worker thread.
+struct WorkerPermits {
+    _of_key: OwnedSemaphorePermit,
+    _of_service: OwnedSemaphorePermit,
+}
 
-impl Drop for Awaited {
+/// Starts a thread at once. It holds the permits until its work ends, even if the returned future is dropped.
+fn spawn_worker<T: Send + 'static>(
+    permits: WorkerPermits,
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> impl Future<Output = Result<T, Refusal>> {
+    let (sender, receiver) = oneshot::channel();
+    let started = support_os::process::thread("api-work", move || {
+        let result = work().map_err(Refusal::from);
+        drop(permits);
+        // The request may have stopped waiting.
+        let _ = sender.send(result);
+    });
+
+    async move {
+        started.map_err(Error::from)?;
+        receiver.await.map_err(|_| Refusal::internal())?
+    }
+}
+
+/// Cancels work when nobody waits for it any more.
+struct CancelOnDrop(Arc<TaskControl>);
+
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.cancel();
     }
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
-    timeout(READ_LIMIT, work).await.unwrap_or_else(|_| {
-        Err(Refusal::new(Kind::Unreachable, format!("no answer came within {} s", READ_LIMIT.as_secs())))
-    })
+async fn with_read_timeout<T>(work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+    match timeout(READ_TIMEOUT, work).await {
+        Ok(result) => result,
+        Err(_) => {
+            let message = format!("no answer came within {} s", READ_TIMEOUT.as_secs());
+            Err(Refusal::new(Kind::Unreachable, message))
+        }
+    }
 }
 
-fn perform<T>(contact: &Contact, context: &Requested, work: Work<T>) -> Result<T, Error> {
+fn run_operation<T>(contact: &Contact, context: &TaskContext, work: Work<T>) -> Result<T, Error> {
     let mut cluster = contact.connect()?;
-    context.running.cuts(&mut cluster);
+    context.control.attach(&mut cluster);
+
+    // A failure up to the first reply of the cluster has changed nothing, so the request may be retried.
     cluster.id()?;
-    context.running.begin();
+    context.control.mark_begun();
+
     work(&mut cluster, context).map_err(|error| look_in_trash(contact, error))
 }
 
 impl Service {
     /// `own` is how the service itself reaches the cluster. No request gets its key or its token.
     pub fn new(own: &Contact, sampler: Sampler) -> Self {
-        let (sessions, tasks, contacts, in_use, accepted, changes_by_key) = Default::default();
         Self {
-            sessions,
-            tasks,
+            sessions: RefCell::default(),
+            tasks: RefCell::default(),
             sampler,
             contact: Contact { key: KeySource::none(), metrics_token: None, ..own.clone() },
-            contacts,
-            in_use,
-            accepted,
-            checks: [CHECKS_MAX; 2].map(bound),
-            reads: bound(READS_MAX.1),
-            changes: bound(CHANGES_MAX.1),
-            changes_by_key,
-            changed: Cell::new(Instant::now()),
+            live_nodes: RefCell::default(),
+            active_keys: RefCell::default(),
+            accepted_keys: RefCell::default(),
+            new_key_checks: semaphore(CHECKS_MAX),
+            accepted_key_checks: semaphore(CHECKS_MAX),
+            reads: semaphore(READS_MAX),
+            changes: semaphore(CHANGES_MAX),
+            changes_by_key: RefCell::default(),
+            last_change: Cell::new(Instant::now()),
         }
     }
 
     fn contact(&self, key: Option<Key>, nodes: Option<String>) -> Contact {
         let cluster = nodes.or(self.contact.cluster.clone());
-        Contact { cluster, key: key.map_or_else(KeySource::none, KeySource::key), ..self.contact.clone() }
+        let key = match key {
+            Some(key) => KeySource::key(key),
+            None => KeySource::none(),
+        };
+        Contact { cluster, key, ..self.contact.clone() }
     }
 
     fn contact_of(&self, caller: &Caller) -> Contact {
-        self.contact(caller.key, caller.sight.contacts())
+        self.contact(caller.key, caller.view.live_nodes())
     }
 
-    fn find(&self, owner: Digest) -> Option<Rc<InUse>> {
-        self.in_use.borrow().get(&owner).filter(|own| !own.viewer.has_ended()).cloned()
+    /// The addresses that the service was started with, and those of the nodes that were up recently.
+    fn known_nodes(&self) -> String {
+        let mut nodes = Vec::new();
+        nodes.extend(self.contact.cluster.clone());
+        nodes.extend(self.live_nodes.borrow().clone());
+        nodes.join(",")
     }
 
-    async fn in_use(&self, key: Option<Key>, owner: Digest) -> Result<Rc<InUse>, Refusal> {
-        if let Some(own) = self.find(owner) {
-            return Ok(own);
+    fn active_key(&self, owner: Digest) -> Option<Rc<KeyState>> {
+        self.active_keys.borrow().get(&owner).filter(|state| !state.viewer.has_ended()).cloned()
+    }
+
+    /// Returns the key's state, and starts a viewer for it if none runs.
+    async fn activate_key(&self, key: Option<Key>, owner: Digest) -> Result<Rc<KeyState>, Refusal> {
+        if let Some(state) = self.active_key(owner) {
+            return Ok(state);
         }
-        let was_accepted = self.accepted.borrow().contains(&owner);
-        let admission = turn(&self.checks[usize::from(was_accepted)], "keys to check").await?;
-        if let Some(own) = self.find(owner) {
-            return Ok(own);
+
+        let was_accepted = self.accepted_keys.borrow().contains(&owner);
+        let checks = if was_accepted { &self.accepted_key_checks } else { &self.new_key_checks };
+        let permit = acquire(checks, "keys to check").await?;
+
+        // Another request may have started a viewer while this one waited.
+        if let Some(state) = self.active_key(owner) {
+            return Ok(state);
         }
-        let nodes = [self.contact.cluster.clone(), self.contacts.borrow().clone()].into_iter().flatten();
-        let viewer = Viewer::start(self.contact(key, Some(Vec::from_iter(nodes).join(","))), key, admission)?;
-        let (answers, lately) = Default::default();
-        let own = Rc::new(InUse {
-            viewer,
-            answers,
-            lately,
-            reads: bound(READS_MAX.0),
-            used: Instant::now().into(),
+
+        let contact = self.contact(key, Some(self.known_nodes()));
+        let state = Rc::new(KeyState {
+            viewer: Viewer::start(contact, key, permit)?,
+            cache: ReadCache::default(),
+            recent_health: Arc::default(),
+            reads: semaphore(READS_PER_KEY_MAX),
+            last_used: Cell::new(Instant::now()),
         });
-        self.in_use.borrow_mut().insert(owner, own.clone());
-        Ok(own)
+        self.active_keys.borrow_mut().insert(owner, state.clone());
+        Ok(state)
     }
 
-    /// Has the cluster check a key. With `reads` the caller's mirror has all that it sees.
-    pub async fn caller(&self, key: Option<Key>, reads: bool) -> Result<Caller, Refusal> {
+    /// Has the cluster check a key. A key that it refuses loses all its sessions.
+    pub async fn authenticate(&self, key: Option<Key>, scope: MirrorScope) -> Result<Caller, Refusal> {
         let owner = Digest::of_key(key);
-        let own = self.in_use(key, owner).await?;
-        own.used.set(Instant::now());
-        let sight = own.viewer.sight(self.changed.get(), reads).await.inspect_err(|refusal| {
-            if refusal.is_unknown() {
-                self.sessions.borrow_mut().end_all_of(owner);
-                self.accepted.borrow_mut().remove(&owner);
+        let state = self.activate_key(key, owner).await?;
+        state.last_used.set(Instant::now());
+
+        let view = match state.viewer.view(self.last_change.get(), scope).await {
+            Ok(view) => view,
+            Err(error) => {
+                if error.is_unauthorized() {
+                    self.sessions.borrow_mut().revoke_all_of(owner);
+                    self.accepted_keys.borrow_mut().remove(&owner);
+                }
+                return Err(error);
             }
-        })?;
-        self.contacts.replace(sight.contacts());
-        let (mut accepted, mut in_use) = (self.accepted.borrow_mut(), self.in_use.borrow_mut());
+        };
+
+        self.live_nodes.replace(view.live_nodes());
+        self.remember_accepted(owner);
+        self.evict_surplus_viewer();
+        Ok(Caller { key, owner, view, state })
+    }
+
+    fn remember_accepted(&self, owner: Digest) {
+        let mut accepted = self.accepted_keys.borrow_mut();
         if accepted.len() >= ACCEPTED_MAX {
             accepted.pop_first();
         }
         accepted.insert(owner);
-        let known = Vec::from_iter(
-            in_use.iter().filter(|(key, _)| accepted.contains(key)).map(|(key, own)| (own.used.get(), *key)),
-        );
-        if let Some((_, idlest)) = known.iter().min().filter(|_| known.len() > VIEWERS_MAX) {
-            in_use.remove(idlest);
-        }
-        Ok(Caller { key, owner, sight, own })
     }
 
-    /// The answer to a read, which is shared for `lasts`.
+    /// Evicts the least recently used viewer if there are too many. Keys that have not been accepted do not count, so wrong
+    /// keys cannot displace good ones.
+    fn evict_surplus_viewer(&self) {
+        let accepted = self.accepted_keys.borrow();
+        let mut active = self.active_keys.borrow_mut();
+
+        let candidates = active.iter().filter(|(owner, _)| accepted.contains(owner));
+        if candidates.clone().count() <= VIEWERS_MAX {
+            return;
+        }
+        if let Some((&owner, _)) = candidates.min_by_key(|(_, state)| state.last_used.get()) {
+            active.remove(&owner);
+        }
+    }
+
+    /// Serves a read from the caller's cache, or else runs it and caches its result for `ttl`.
     pub async fn read(
         &self,
         caller: &Caller,
-        (question, lasts): (String, Duration),
+        cache_key: String,
+        ttl: Duration,
         read: impl FnOnce(&mut Reading<'_>) -> Result<Found, Error> + Send + 'static,
     ) -> Result<Rc<Found>, Refusal> {
-        let own = &caller.own;
-        let reading = async {
-            let turns = [turn(&own.reads, "reads of this key").await?, turn(&self.reads, "reads").await?];
-            let (contact, awaited) = (self.contact_of(caller), Awaited::default());
-            let (sight, lately, running) = (caller.sight.clone(), own.lately.clone(), awaited.0.clone());
-            let work = move || {
-                let cluster = &mut impatient(&contact)?;
-                cluster.read_from(sight.mirror, sight.who.rights);
-                running.cuts(cluster);
-                read(&mut Reading { cluster, lately: &lately })
-                    .map_err(|error| look_in_trash(&contact, error))
-            };
-            beside(turns, work).await
-        };
-        in_time(own.answers.get(question, lasts, (&caller.sight, self.changed.get()), reading)).await
+        let uncached = self.read_uncached(caller, read);
+        let cached =
+            caller.state.cache.get_or_read(cache_key, ttl, &caller.view, self.last_change.get(), uncached);
+        with_read_timeout(cached).await
     }
 
-    async fn turns_to_change(&self, caller: &Caller) -> Result<[OwnedSemaphorePermit; 2], Refusal> {
-        let own = self
+    async fn read_uncached(
+        &self,
+        caller: &Caller,
+        read: impl FnOnce(&mut Reading<'_>) -> Result<Found, Error> + Send + 'static,
+    ) -> Result<Found, Refusal> {
+        let permits = WorkerPermits {
+            _of_key: acquire(&caller.state.reads, "reads of this key").await?,
+            _of_service: acquire(&self.reads, "reads").await?,
+        };
+
+        let contact = self.contact_of(caller);
+        let view = caller.view.clone();
+        let recent_health = caller.state.recent_health.clone();
+        let control = Arc::new(TaskControl::default());
+        let _cancel_on_drop = CancelOnDrop(control.clone());
+
+        let work = move || {
+            let mut cluster = connect_with_timeout(&contact)?;
+            cluster.read_from(view.mirror, view.identity.rights);
+            control.attach(&mut cluster);
+
+            let mut context = Reading { cluster: &mut cluster, recent_health: &recent_health };
+            read(&mut context).map_err(|error| look_in_trash(&contact, error))
+        };
+        spawn_worker(permits, work).await
+    }
+
+    async fn acquire_change_permits(&self, caller: &Caller) -> Result<WorkerPermits, Refusal> {
+        let changes_of_key = self
             .changes_by_key
             .borrow_mut()
             .entry(caller.owner)
-            .or_insert_with(|| bound(CHANGES_MAX.0))
+            .or_insert_with(|| semaphore(CHANGES_PER_KEY_MAX))
             .clone();
-        Ok([turn(&own, "operations of this key").await?, turn(&self.changes, "operations").await?])
+
+        Ok(WorkerPermits {
+            _of_key: acquire(&changes_of_key, "operations of this key").await?,
+            _of_service: acquire(&self.changes, "operations").await?,
+        })
     }
 
-    /// What a dry run finds, and its notes.
     pub async fn dry_run<T: Send + 'static>(
         &self,
         caller: &Caller,
         work: Work<T>,
-    ) -> Result<(T, Vec<String>), Refusal> {
-        let (turns, contact, awaited) =
-            (self.turns_to_change(caller).await?, self.contact_of(caller), Awaited::default());
-        let context = Requested { running: awaited.0.clone(), is_dry_run: true, pipe: None };
-        let found = in_time(beside(turns, move || perform(&contact, &context, work))).await?;
-        Ok((found, awaited.0.notes()))
+    ) -> Result<DryRunOutput<T>, Refusal> {
+        let permits = self.acquire_change_permits(caller).await?;
+        let contact = self.contact_of(caller);
+        let control = Arc::new(TaskControl::default());
+        let _cancel_on_drop = CancelOnDrop(control.clone());
+
+        let context = TaskContext::dry_run(control.clone());
+        let worker = spawn_worker(permits, move || run_operation(&contact, &context, work));
+        let result = with_read_timeout(worker).await?;
+        Ok(DryRunOutput { result, notes: control.notes() })
     }
 
-    /// Starts a change, unless it repeats one.
-    pub async fn start(
-        self: &Rc<Self>,
+    /// The earlier task that a request is a retry of.
+    fn find_original(
+        &self,
         caller: &Caller,
-        (operation, repeat): (&'static str, Option<Repeat>),
-        pipe: Option<File>,
-        work: Work<Did>,
-    ) -> Result<Rc<Task>, Refusal> {
-        let rights = &caller.sight.who.rights;
-        let repeated = || match self.tasks.borrow().repeated(caller.owner, repeat)? {
-            Some(task) if !task.is_shown_to(rights) => {
+        idempotency: Option<Idempotency>,
+    ) -> Result<Option<Rc<Task>>, Refusal> {
+        let Some(idempotency) = idempotency else { return Ok(None) };
+
+        match self.tasks.borrow().find_original(caller.owner, idempotency)? {
+            Some(task) if !task.is_visible_to(&caller.view.identity.rights) => {
                 Err(Refusal::new(Kind::Denied, "this request was made before, when the key had other rights"))
             }
             task => Ok(task),
-        };
-        if let Some(task) = repeated()? {
+        }
+    }
+
+    /// Starts a change. If the request is a retry, it returns the original task instead.
+    pub async fn start_task(
+        self: &Rc<Self>,
+        caller: &Caller,
+        new_task: NewTask,
+    ) -> Result<Rc<Task>, Refusal> {
+        let NewTask { operation, idempotency, pipe, work } = new_task;
+        if let Some(task) = self.find_original(caller, idempotency)? {
             return Ok(task);
         }
-        let turns = self.turns_to_change(caller).await?;
-        if let Some(task) = repeated()? {
+
+        let permits = self.acquire_change_permits(caller).await?;
+        // The original request may have been waiting for permits too.
+        if let Some(task) = self.find_original(caller, idempotency)? {
             return Ok(task);
         }
-        let (task, contact) = (Task::new(operation, rights.clone(), repeat)?, self.contact_of(caller));
+
+        let task = Task::new(operation, caller.view.identity.rights.clone(), idempotency)?;
+        let contact = self.contact_of(caller);
         self.tasks.borrow_mut().add(caller.owner, task.clone());
-        let context = Requested { running: task.running.clone(), is_dry_run: false, pipe };
-        let (end, service, own) =
-            (beside(turns, move || perform(&contact, &context, work)), self.clone(), task.clone());
+
+        let context = TaskContext::change(task.control.clone(), pipe);
+        let worker = spawn_worker(permits, move || run_operation(&contact, &context, work));
+        let service = self.clone();
+        let running_task = task.clone();
         spawn_local(async move {
-            let end = end.await;
-            service.changed.set(Instant::now());
-            own.finish(end);
+            let outcome = worker.await;
+            service.last_change.set(Instant::now());
+            running_task.finish(outcome);
         });
         Ok(task)
     }
@@ -306,10 +415,16 @@ impl Service {
     pub fn sweep(&self) {
         self.sessions.borrow_mut().sweep(Instant::now());
         self.tasks.borrow_mut().sweep();
-        self.changes_by_key.borrow_mut().retain(|_, bound| Arc::strong_count(bound) > 1);
-        self.in_use.borrow_mut().retain(|_, own| {
-            own.answers.sweep();
-            !own.viewer.has_ended() && (own.used.get().elapsed() < VIEWER_IDLE || Rc::strong_count(own) > 1)
+
+        // Every permit and every waiter holds a reference to its semaphore.
+        self.changes_by_key.borrow_mut().retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
+
+        self.active_keys.borrow_mut().retain(|_, state| {
+            state.cache.sweep();
+
+            let has_requests = Rc::strong_count(state) > 1;
+            let is_recent = state.last_used.get().elapsed() < VIEWER_IDLE_TIMEOUT;
+            !state.viewer.has_ended() && (is_recent || has_requests)
         });
     }
 }

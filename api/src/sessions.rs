@@ -3,6 +3,7 @@
 use admin::Error;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -10,104 +11,143 @@ use wire::access::Key;
 
 /// How a session's token begins.
 pub(crate) const SESSION_PREFIX: &str = "dss1-";
-/// How long a link lasts.
-pub(crate) const LINK_LIFE: Duration = Duration::from_secs(5 * 60);
-/// How long a session lasts: without a request, and at all.
-const SESSION_LIFE: (Duration, Duration) = (Duration::from_secs(30 * 60), Duration::from_secs(24 * 3600));
-/// Sessions and links: of one key, and of all.
-const TICKETS_MAX: (usize, usize) = (64, 1024);
+pub(crate) const LINK_LIFETIME: Duration = Duration::from_secs(5 * 60);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const SESSION_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const TOKEN_RANDOM_BYTES: usize = 32;
 
-/// Stands for a secret in tables, whose comparisons take longer the more is equal.
+// Sessions and links count together.
+const TICKETS_PER_KEY_MAX: usize = 64;
+const TICKETS_MAX: usize = 1024;
+
+/// A SHA-256 that stands for a secret in maps. Their comparisons do not take constant time, and would leak the secret itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Digest([u8; 32]);
+pub(crate) struct Digest([u8; SHA256_OUTPUT_LEN]);
 
 impl Digest {
     pub fn of(text: &str) -> Self {
-        Self(
-            ring::digest::digest(&ring::digest::SHA256, text.as_bytes())
-                .as_ref()
-                .try_into()
-                .unwrap_or_default(),
-        )
+        let mut bytes = [0; SHA256_OUTPUT_LEN];
+        bytes.copy_from_slice(digest(&SHA256, text.as_bytes()).as_ref());
+        Self(bytes)
     }
 
-    pub fn text(&self) -> String {
+    pub fn to_base64(self) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(self.0)
     }
 
     pub fn of_key(key: Option<Key>) -> Self {
-        Self::of(&key.map(|key| key.reveal()).unwrap_or_default())
+        match key {
+            Some(key) => Self::of(&key.reveal()),
+            None => Self::of(""),
+        }
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum TokenKind {
     Link,
     Session,
 }
 
-struct Ticket {
-    purpose: Purpose,
-    key: Option<Key>,
+/// What a token stands for.
+#[derive(Clone, Copy)]
+pub(crate) struct Ticket {
+    kind: TokenKind,
+    /// In a cluster without keys, a ticket has none either.
+    pub key: Option<Key>,
     owner: Digest,
-    made: Instant,
-    used: Instant,
+    issued: Instant,
+    last_used: Instant,
 }
 
 impl Ticket {
-    fn holds(&self, now: Instant) -> bool {
-        match self.purpose {
-            Purpose::Link => now < self.made + LINK_LIFE,
-            Purpose::Session => now < self.used + SESSION_LIFE.0 && now < self.made + SESSION_LIFE.1,
+    fn is_valid(&self, now: Instant) -> bool {
+        match self.kind {
+            TokenKind::Link => now < self.issued + LINK_LIFETIME,
+            TokenKind::Session => {
+                now < self.last_used + SESSION_IDLE_TIMEOUT && now < self.issued + SESSION_LIFETIME
+            }
         }
     }
 }
 
-/// See the module.
 #[derive(Default)]
-pub(crate) struct Sessions(BTreeMap<Digest, Ticket>);
+pub(crate) struct Sessions {
+    /// The tickets, by the digests of their tokens.
+    tickets: BTreeMap<Digest, Ticket>,
+}
 
 impl Sessions {
-    /// The token of a new one. At a bound it takes the place of one of the key that has most.
-    pub fn issue(&mut self, purpose: Purpose, key: Option<Key>, now: Instant) -> Result<String, Error> {
+    /// Creates a session or a link, and returns its token.
+    pub fn issue(&mut self, kind: TokenKind, key: Option<Key>, now: Instant) -> Result<String, Error> {
         let owner = Digest::of_key(key);
-        let mut counts = BTreeMap::<Digest, usize>::new();
-        self.0.values().for_each(|ticket| *counts.entry(ticket.owner).or_default() += 1);
-        let greediest =
-            counts.iter().max_by_key(|(_, count)| **count).filter(|_| self.0.len() >= TICKETS_MAX.1);
-        let yields = counts.get_key_value(&owner).filter(|(_, count)| **count >= TICKETS_MAX.0).or(greediest);
-        let own = self.0.iter().filter(|(_, ticket)| yields.is_some_and(|(owner, _)| ticket.owner == *owner));
-        if let Some(oldest) = own.min_by_key(|(_, ticket)| ticket.used).map(|(name, _)| *name) {
-            self.0.remove(&oldest);
+        if let Some(victim) = self.owner_to_evict(owner) {
+            self.evict_least_recently_used(victim);
         }
-        let prefix = if purpose == Purpose::Session { SESSION_PREFIX } else { "" };
-        let token = format!("{prefix}{}", BASE64_URL_SAFE_NO_PAD.encode(support_os::random_bytes::<32>()?));
-        self.0.insert(Digest::of(&token), Ticket { purpose, key, owner, made: now, used: now });
+
+        let prefix = match kind {
+            TokenKind::Session => SESSION_PREFIX,
+            TokenKind::Link => "",
+        };
+        let secret = BASE64_URL_SAFE_NO_PAD.encode(support_os::random_bytes::<TOKEN_RANDOM_BYTES>()?);
+        let token = format!("{prefix}{secret}");
+
+        self.tickets.insert(Digest::of(&token), Ticket { kind, key, owner, issued: now, last_used: now });
         Ok(token)
     }
 
-    /// The key that a token stands for. A link is used up by this.
-    pub fn redeem(&mut self, purpose: Purpose, token: &str, now: Instant) -> Option<Option<Key>> {
-        let ticket =
-            self.0.get_mut(&Digest::of(token)).filter(|it| it.purpose == purpose && it.holds(now))?;
-        ticket.used = now;
-        let key = ticket.key;
-        if purpose == Purpose::Link {
-            self.end(token);
+    /// A key at its own limit gives up one of its tickets. At the total limit, the key that has most does.
+    fn owner_to_evict(&self, requester: Digest) -> Option<Digest> {
+        let mut counts = BTreeMap::<Digest, usize>::new();
+        for ticket in self.tickets.values() {
+            *counts.entry(ticket.owner).or_default() += 1;
         }
-        Some(key)
+
+        if counts.get(&requester).is_some_and(|count| *count >= TICKETS_PER_KEY_MAX) {
+            return Some(requester);
+        }
+        if self.tickets.len() < TICKETS_MAX {
+            return None;
+        }
+
+        let (owner, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        Some(owner)
     }
 
-    pub fn end(&mut self, token: &str) {
-        self.0.remove(&Digest::of(token));
+    fn evict_least_recently_used(&mut self, owner: Digest) {
+        let owned = self.tickets.iter().filter(|(_, ticket)| ticket.owner == owner);
+        if let Some((&token_digest, _)) = owned.min_by_key(|(_, ticket)| ticket.last_used) {
+            self.tickets.remove(&token_digest);
+        }
     }
 
-    pub fn end_all_of(&mut self, owner: Digest) {
-        self.0.retain(|_, ticket| ticket.owner != owner);
+    /// Returns the token's ticket if it is valid and of this kind. That uses a link up, and keeps a session alive.
+    pub fn redeem(&mut self, kind: TokenKind, token: &str, now: Instant) -> Option<Ticket> {
+        let token_digest = Digest::of(token);
+        let ticket = self.tickets.get_mut(&token_digest)?;
+        if ticket.kind != kind || !ticket.is_valid(now) {
+            return None;
+        }
+
+        match kind {
+            TokenKind::Link => self.tickets.remove(&token_digest),
+            TokenKind::Session => {
+                ticket.last_used = now;
+                Some(*ticket)
+            }
+        }
+    }
+
+    pub fn revoke(&mut self, token: &str) {
+        self.tickets.remove(&Digest::of(token));
+    }
+
+    pub fn revoke_all_of(&mut self, owner: Digest) {
+        self.tickets.retain(|_, ticket| ticket.owner != owner);
     }
 
     pub fn sweep(&mut self, now: Instant) {
-        self.0.retain(|_, ticket| ticket.holds(now));
+        self.tickets.retain(|_, ticket| ticket.is_valid(now));
     }
 }
 
@@ -117,27 +157,42 @@ mod tests {
 
     #[test]
     fn a_link_works_once_and_a_session_while_it_is_used() {
-        let (mut all, start) = (Sessions::default(), Instant::now());
-        let at = |minutes: u64| start + Duration::from_secs(60 * minutes);
-        let [link, late] = [(); 2].map(|()| all.issue(Purpose::Link, None, start).unwrap());
-        let [busy, idle] = [(); 2].map(|()| all.issue(Purpose::Session, None, start).unwrap());
-        let mut holds = |purpose, token: &str, minutes| all.redeem(purpose, token, at(minutes)).is_some();
-        assert!(!holds(Purpose::Session, &link, 0) && !holds(Purpose::Link, &busy, 0));
-        assert!(
-            holds(Purpose::Link, &link, 4)
-                && !holds(Purpose::Link, &link, 4)
-                && !holds(Purpose::Link, &late, 5)
-        );
-        assert!((1..72).all(|turn| holds(Purpose::Session, &busy, 20 * turn)));
-        assert!(!holds(Purpose::Session, &idle, 30) && !holds(Purpose::Session, &busy, 24 * 60));
+        let mut sessions = Sessions::default();
+        let start = Instant::now();
+        let link = sessions.issue(TokenKind::Link, None, start).unwrap();
+        let late = sessions.issue(TokenKind::Link, None, start).unwrap();
+        let busy = sessions.issue(TokenKind::Session, None, start).unwrap();
+        let idle = sessions.issue(TokenKind::Session, None, start).unwrap();
+        let mut redeems = |kind, token: &str, minutes: u64| {
+            sessions.redeem(kind, token, start + Duration::from_secs(60 * minutes)).is_some()
+        };
+
+        assert!(!redeems(TokenKind::Session, &link, 0));
+        assert!(!redeems(TokenKind::Link, &busy, 0));
+
+        assert!(redeems(TokenKind::Link, &link, 4));
+        assert!(!redeems(TokenKind::Link, &link, 4));
+        assert!(!redeems(TokenKind::Link, &late, 5));
+
+        for step in 1..72 {
+            assert!(redeems(TokenKind::Session, &busy, 20 * step));
+        }
+        assert!(!redeems(TokenKind::Session, &idle, 30));
+        assert!(!redeems(TokenKind::Session, &busy, 24 * 60));
     }
 
     #[test]
     fn one_key_displaces_only_its_own_sessions() {
-        let (mut all, now) = (Sessions::default(), Instant::now());
+        let mut sessions = Sessions::default();
+        let now = Instant::now();
         let key = Some(Key::with_tag(1, wire::access::Secret::new([1; 32])));
-        let other = all.issue(Purpose::Session, key, now).unwrap();
-        (0..2 * TICKETS_MAX.1).for_each(|_| drop(all.issue(Purpose::Session, None, now)));
-        assert_eq!((all.0.len(), all.redeem(Purpose::Session, &other, now)), (TICKETS_MAX.0 + 1, Some(key)));
+        let other = sessions.issue(TokenKind::Session, key, now).unwrap();
+
+        for _ in 0..2 * TICKETS_MAX {
+            sessions.issue(TokenKind::Session, None, now).unwrap();
+        }
+
+        assert_eq!(sessions.tickets.len(), TICKETS_PER_KEY_MAX + 1);
+        assert_eq!(sessions.redeem(TokenKind::Session, &other, now).unwrap().key, key);
     }
 }

@@ -1,22 +1,23 @@
-//! The way of every request: host and origin, route, key, fields, work.
+//! The steps of every request: the checks of host and origin, routing, authentication, parsing, and the work itself.
 
-use crate::answer::{Answer, Body, Refusal, json, json_text};
+use crate::answer::{Body, Refusal, Response, json, json_text};
 use crate::answers::Found;
 use crate::fields::{self, Fields, Query, schema_of};
 use crate::paging::{Paging, Rows};
 use crate::route::{Action, Change, Ended, Flow, NoFields, Own, Route};
 use crate::routes::{self, DryRun, Login, Manner, PREFIX, Session, TASK_ORDER, WAIT_MAX_S};
-use crate::service::{Caller, Service, Work};
-use crate::sessions::{Digest, Purpose, SESSION_PREFIX};
-use crate::streams::{self, Inflow};
-use crate::tasks::{Did, Repeat, Task};
-use crate::viewer::NO_KEYS;
+use crate::seal::SealedPlan;
+use crate::service::{Caller, DryRunOutput, NewTask, Service, Work};
+use crate::sessions::{Digest, SESSION_PREFIX, TokenKind};
+use crate::streams::{self, RequestBody};
+use crate::tasks::{Did, Idempotency, Task};
+use crate::viewer::{MirrorScope, NO_KEYS};
 use crate::{command, guard, openapi, page, seal};
 use admin::operations::{Name, done};
 use admin::{Error, Kind};
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode, Version};
 use serde_json::Value;
@@ -27,25 +28,30 @@ use support_http::{Link, RejectReason, Site, Tls};
 use tokio::time::{Instant, timeout};
 use wire::access::Key;
 
-/// How long an operation may take before its answer is a task, unless the request says it. In seconds.
-const WAIT_S: u64 = 5;
-/// The longest `Idempotency-Key`.
-const REPEAT_NAME_BYTES_MAX: usize = 255;
+/// How many seconds a request waits for its operation before it gets a task instead, unless it sets `wait`.
+const DEFAULT_WAIT_S: u64 = 5;
+const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
 /// The header for what the command prints on standard error.
-const NOTE: &str = "drystone-note";
-/// Of each such header. Proxies refuse long ones.
+const NOTE_HEADER: &str = "drystone-note";
+/// A note is cut to this length, since proxies refuse long headers.
 const NOTE_CHARS_MAX: usize = 1000;
 
-/// What answers the API's connections.
+/// Handles the API's requests.
 pub(crate) struct Api {
     pub service: Rc<Service>,
     tls: Option<Tls>,
     hosts: Vec<String>,
     routes: Vec<Route>,
-    document: OnceCell<Bytes>,
-    paging: Value,
-    manner: Value,
+    openapi_document: OnceCell<Bytes>,
+    paging_schema: Value,
+    run_options_schema: Value,
+}
+
+struct RouteMatch<'a> {
+    route: &'a Route,
+    /// What the path has in place of `{id}`. It is empty for a route without one.
+    id: &'a str,
 }
 
 impl Site for Api {
@@ -55,317 +61,448 @@ impl Site for Api {
         self.tls.as_ref()
     }
 
-    async fn respond(self: Rc<Self>, request: Request<Incoming>, link: Rc<Link>) -> Answer {
+    async fn respond(self: Rc<Self>, request: Request<Incoming>, link: Rc<Link>) -> Response {
         let (head, body) = request.into_parts();
-        let answered = self.answer(&head, Inflow::new(body, link.clone()), &link).await;
-        let mut answer = answered.unwrap_or_else(|refusal| {
-            if refusal.status == StatusCode::INTERNAL_SERVER_ERROR {
-                tracing::warn!(path = ?head.uri.path(), why = ?refusal.error.message, "a request to the API has failed");
+        let body = RequestBody::new(body, link.clone());
+
+        let mut response = match self.handle(&head, body, &link).await {
+            Ok(response) => response,
+            Err(refusal) => {
+                if refusal.status == StatusCode::INTERNAL_SERVER_ERROR {
+                    tracing::warn!(path = ?head.uri.path(), why = ?refusal.error.message, "a request to the API has failed");
+                }
+                refusal.to_response()
             }
-            refusal.answer()
-        });
-        let other_method = if head.method == Method::POST { "GET, HEAD" } else { "POST" };
-        let allowed = self
-            .route(head.uri.path())
-            .map_or(other_method, |(route, _)| if route.is_post() { "POST" } else { "GET, HEAD" });
-        let headers = [
-            (header::CONTENT_SECURITY_POLICY, Some(page::POLICY)),
-            (header::X_CONTENT_TYPE_OPTIONS, Some("nosniff")),
-            (header::REFERRER_POLICY, Some("no-referrer")),
-            (header::CACHE_CONTROL, Some("no-store")),
-            (header::ALLOW, (answer.status() == StatusCode::METHOD_NOT_ALLOWED).then_some(allowed)),
-            (header::CONNECTION, link.has_unread.get().then_some("close")),
-        ];
-        answer.headers_mut().extend(
-            headers.into_iter().filter_map(|(name, text)| Some((name, HeaderValue::from_static(text?)))),
-        );
-        answer
+        };
+
+        let status = response.status();
+        let headers = response.headers_mut();
+        headers
+            .append(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(page::CONTENT_SECURITY_POLICY));
+        headers.append(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.append(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        headers.append(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        if status == StatusCode::METHOD_NOT_ALLOWED {
+            headers.append(header::ALLOW, HeaderValue::from_static(self.allowed_methods(&head)));
+        }
+        if link.has_unread.get() {
+            headers.append(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
     }
 }
 
-fn check_method(head: &Parts, is_post: bool) -> Result<(), Refusal> {
-    match (is_post, &head.method) {
-        (true, &Method::POST) | (false, &Method::GET | &Method::HEAD) => Ok(()),
-        _ => Err(Refusal::invalid(format!("this route takes {}", if is_post { "POST" } else { "GET" }))
-            .status(StatusCode::METHOD_NOT_ALLOWED)),
+/// Where `GET` is expected, `HEAD` is accepted too.
+fn check_method(head: &Parts, expected: Method) -> Result<(), Refusal> {
+    if head.method == expected || (head.method == Method::HEAD && expected == Method::GET) {
+        return Ok(());
     }
+    Err(Refusal::invalid(format!("this route takes {expected}")).status(StatusCode::METHOD_NOT_ALLOWED))
 }
 
-/// What follows `Bearer`.
-fn credential(head: &Parts) -> Result<Option<&str>, Refusal> {
+/// The key or the session's token in `Authorization`.
+fn bearer_token(head: &Parts) -> Result<Option<&str>, Refusal> {
     let Some(value) = head.headers.get(header::AUTHORIZATION) else { return Ok(None) };
-    let parts = value.to_str().ok().and_then(|text| text.split_once(' '));
-    let text = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, text)| text.trim());
-    text.map(Some).ok_or_else(|| Refusal::unknown("the header Authorization has to be `Bearer KEY`"))
-}
 
-fn as_header(note: &str) -> Option<HeaderValue> {
-    let plain = |c: char| {
-        if c == ' ' || c.is_ascii_graphic() { c.to_string() } else { c.escape_default().to_string() }
-    };
-    note.chars().take(NOTE_CHARS_MAX).map(plain).collect::<String>().parse().ok()
-}
-
-/// A form or JSON would become the disk, with all that wraps the data.
-fn check_bare(head: &Parts) -> Result<(), Refusal> {
-    let kind = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    let kind = kind.unwrap_or_default().to_ascii_lowercase();
-    match ["multipart/", "application/json"].iter().any(|wrapped| kind.starts_with(wrapped)) {
-        true => Err(Refusal::invalid("the body has to be the data itself, not a form or JSON")
-            .hint("send it as application/octet-stream, and put the fields into the query")),
-        false => Ok(()),
+    if let Ok(text) = value.to_str()
+        && let Some((scheme, token)) = text.split_once(' ')
+        && scheme.eq_ignore_ascii_case("bearer")
+    {
+        return Ok(Some(token.trim()));
     }
+    Err(Refusal::unauthorized("the header Authorization has to be `Bearer KEY`"))
+}
+
+/// Shortens a note, and escapes all but printable ASCII, so that a header can hold it.
+fn escape_note(note: &str) -> String {
+    let mut escaped = String::new();
+    for c in note.chars().take(NOTE_CHARS_MAX) {
+        if c == ' ' || c.is_ascii_graphic() {
+            escaped.push(c);
+        } else {
+            escaped.extend(c.escape_default());
+        }
+    }
+    escaped
+}
+
+/// Refuses an upload in a form or in JSON. The wrapping would become part of the disk.
+fn check_raw_body(head: &Parts) -> Result<(), Refusal> {
+    let Some(Ok(content_type)) = head.headers.get(header::CONTENT_TYPE).map(HeaderValue::to_str) else {
+        return Ok(());
+    };
+
+    let content_type = content_type.to_ascii_lowercase();
+    if content_type.starts_with("multipart/") || content_type.starts_with("application/json") {
+        return Err(Refusal::invalid("the body has to be the data itself, not a form or JSON")
+            .hint("send it as application/octet-stream, and put the fields into the query"));
+    }
+    Ok(())
 }
 
 fn parse_key(text: &str) -> Result<Key, Refusal> {
-    text.parse().map_err(|why| Refusal::unknown(format!("that is no key: {why}")))
+    text.parse().map_err(|why| Refusal::unauthorized(format!("that is no key: {why}")))
 }
 
-fn repeat(head: &Parts, path: &str, fields: &Fields) -> Result<Option<Repeat>, Refusal> {
-    let Some(name) = head.headers.get("idempotency-key") else { return Ok(None) };
-    let name = name.to_str().ok().filter(|name| (1..=REPEAT_NAME_BYTES_MAX).contains(&name.len()));
-    let name = name.ok_or_else(|| {
-        Refusal::invalid(format!("an Idempotency-Key has 1 to {REPEAT_NAME_BYTES_MAX} characters of ASCII"))
-    })?;
-    Ok(Some(Repeat {
-        name: Digest::of(name),
-        request: Digest::of(&format!("{path} {}", Value::from(fields.clone()))),
-    }))
+/// A text that is equal for two requests if they ask for the same.
+fn request_fingerprint(route: &Route, fields: &Fields) -> String {
+    format!("{} {}", route.path, Value::from(fields.clone()))
+}
+
+fn parse_idempotency(head: &Parts, route: &Route, fields: &Fields) -> Result<Option<Idempotency>, Refusal> {
+    let Some(value) = head.headers.get("idempotency-key") else { return Ok(None) };
+
+    match value.to_str() {
+        Ok(key) if (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) => {
+            let request = Digest::of(&request_fingerprint(route, fields));
+            Ok(Some(Idempotency { key: Digest::of(key), request }))
+        }
+        _ => Err(Refusal::invalid(format!(
+            "an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} characters of ASCII"
+        ))),
+    }
+}
+
+/// Outside of a dry run, an operation that stops at its plan has been interrupted.
+fn require_completion(work: Work<Ended>) -> Work<Did> {
+    Box::new(|cluster, context| match work(cluster, context)? {
+        Ended::Did(result) => Ok(result),
+        Ended::Planned(_) => Err(Error::Interrupted),
+    })
 }
 
 impl Api {
     pub fn new(service: Service, tls: Option<Tls>, hosts: Vec<String>) -> Self {
-        let (paging, manner) = (schema_of::<Paging>(), schema_of::<Manner>());
         Self {
             service: Rc::new(service),
             tls,
             hosts,
             routes: routes::all(),
-            document: OnceCell::new(),
-            paging,
-            manner,
+            openapi_document: OnceCell::new(),
+            paging_schema: schema_of::<Paging>(),
+            run_options_schema: schema_of::<Manner>(),
         }
     }
 
-    /// The route of a path, and what stands there for `{id}`.
-    fn route<'a>(&self, path: &'a str) -> Option<(&Route, &'a str)> {
+    fn find_route<'a>(&'a self, path: &'a str) -> Option<RouteMatch<'a>> {
         let path = path.strip_prefix(PREFIX)?;
-        self.routes.iter().find_map(|route| match route.path.split_once("{id}") {
-            None => (route.path == path).then_some((route, "")),
-            Some((before, after)) => {
-                Some((route, path.strip_prefix(before)?.strip_suffix(after).filter(|id| !id.contains('/'))?))
-            }
+
+        self.routes.iter().find_map(|route| {
+            let id = match route.path.split_once("{id}") {
+                Some((before, after)) => path.strip_prefix(before)?.strip_suffix(after)?,
+                None if route.path == path => "",
+                None => return None,
+            };
+            if id.contains('/') { None } else { Some(RouteMatch { route, id }) }
         })
     }
 
-    async fn answer(&self, head: &Parts, body: Inflow, link: &Link) -> Result<Answer, Refusal> {
-        match link.refusal {
-            Some(RejectReason::NotTls) => return Err(Refusal::invalid("this port speaks TLS: use https://")),
-            Some(_) => return Err(Refusal::crowded("connections")),
-            None => guard::check(&head.headers, link.local, &self.hosts)?,
-        }
-        let path = head.uri.path();
-        let Some((route, id)) = self.route(path) else {
-            let document = || {
-                json_text(
-                    self.document.get_or_init(|| openapi::document(&self.routes).to_string().into()).clone(),
-                )
-            };
-            let file = page::file(path)
-                .or_else(|| (path.strip_prefix(PREFIX) == Some("openapi.json")).then(document));
-            let file = file.ok_or_else(|| {
-                Refusal::new(Kind::NotFound, "there is no such route")
-                    .hint(format!("{PREFIX}openapi.json lists them"))
-            })?;
-            return check_method(head, false).map(|()| file);
+    /// The value of `Allow` for a request whose method was refused.
+    fn allowed_methods(&self, head: &Parts) -> &'static str {
+        let takes_post = match self.find_route(head.uri.path()) {
+            Some(matched) => matched.route.is_post(),
+            None => head.method != Method::POST,
         };
-        check_method(head, route.is_post())?;
-        let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
+        if takes_post { "POST" } else { "GET, HEAD" }
+    }
+
+    async fn handle(&self, head: &Parts, body: RequestBody, link: &Link) -> Result<Response, Refusal> {
+        match link.reject_reason {
+            Some(RejectReason::NotTls) => return Err(Refusal::invalid("this port speaks TLS: use https://")),
+            Some(RejectReason::TooManyConnections) => return Err(Refusal::overloaded("connections")),
+            None => {}
+        }
+        guard::check(&head.headers, link.local, &self.hosts)?;
+
+        let Some(RouteMatch { route, id }) = self.find_route(head.uri.path()) else {
+            let file = self.static_file(head.uri.path())?;
+            check_method(head, Method::GET)?;
+            return Ok(file);
+        };
+        check_method(head, if route.is_post() { Method::POST } else { Method::GET })?;
+
+        let mut query = Query::parse(head.uri.query().unwrap_or(""))?;
         match &route.action {
-            Action::Read { read, order, lasts } => {
-                let caller = self.caller(head, true).await?;
-                let paging =
-                    order.map(|_| fields::parse::<Paging>(&query.take(&self.paging)?)).transpose()?;
-                let (fields, read) = (query.take(&route.fields)?, read.clone());
+            Action::Read { read, order, lasts: ttl } => {
+                let caller = self.authenticate(head, MirrorScope::Full).await?;
+                let paging = match order {
+                    Some(_) => Some(fields::parse::<Paging>(&query.take(&self.paging_schema)?)?),
+                    None => None,
+                };
+                let fields = query.take(&route.fields)?;
                 query.end()?;
-                let question = format!("{} {}", route.path, Value::from(fields.clone()));
-                match (
-                    &*self.service.read(&caller, (question, *lasts), move |it| read(it, &fields)).await?,
-                    paging,
-                ) {
-                    (Found::Json(text), _) => Ok(json_text(text.clone())),
-                    (Found::Listing(rows), paging) => {
-                        rows.page(&paging.ok_or_else(Refusal::broken)?).map(json_text)
+
+                let cache_key = request_fingerprint(route, &fields);
+                let read = read.clone();
+                let output = self
+                    .service
+                    .read(&caller, cache_key, *ttl, move |context| read(context, &fields))
+                    .await?;
+
+                match &*output {
+                    Found::Json(text) => Ok(json_text(text.clone())),
+                    Found::Listing(rows) => {
+                        let paging = paging.ok_or_else(Refusal::internal)?;
+                        Ok(json_text(rows.page(&paging)?))
                     }
                 }
             }
-            Action::Instant(answer) => {
-                let (caller, fields) = (self.caller(head, false).await?, query.take(&route.fields)?);
+            Action::Instant(handler) => {
+                let caller = self.authenticate(head, MirrorScope::Minimal).await?;
+                let fields = query.take(&route.fields)?;
                 query.end()?;
-                json(&answer(&self.service, &caller.sight.who, &fields)?)
+
+                json(&handler(&self.service, &caller.view.identity, &fields)?)
             }
-            Action::Change(change) => self.change(head, (route, change), query, body).await,
-            Action::Own(own) => self.own(head, (*own, id), query, body).await,
+            Action::Change(change) => self.handle_change(head, route, change, query, body).await,
+            Action::Own(action) => self.handle_service_route(head, *action, id, query, body).await,
         }
     }
 
-    async fn caller(&self, head: &Parts, reads: bool) -> Result<Caller, Refusal> {
-        let key = match credential(head)? {
-            Some(token) if token.starts_with(SESSION_PREFIX) => {
-                let key = self.service.sessions.borrow_mut().redeem(Purpose::Session, token, Instant::now());
-                key.ok_or_else(|| {
-                    Refusal::unknown("this session has ended").hint("`drystone console` prints a new link")
-                })?
-            }
-            text => text.map(parse_key).transpose()?,
-        };
-        self.service.caller(key, reads).await
+    /// A file of the page, or the OpenAPI document. Neither needs a key.
+    fn static_file(&self, path: &str) -> Result<Response, Refusal> {
+        if let Some(file) = page::file(path) {
+            return Ok(file);
+        }
+
+        if path.strip_prefix(PREFIX) == Some("openapi.json") {
+            let document =
+                self.openapi_document.get_or_init(|| openapi::document(&self.routes).to_string().into());
+            return Ok(json_text(document.clone()));
+        }
+
+        Err(Refusal::new(Kind::NotFound, "there is no such route")
+            .hint(format!("{PREFIX}openapi.json lists them")))
     }
 
-    async fn own(
+    async fn authenticate(&self, head: &Parts, scope: MirrorScope) -> Result<Caller, Refusal> {
+        let key = match bearer_token(head)? {
+            Some(token) if token.starts_with(SESSION_PREFIX) => self.redeem(TokenKind::Session, token)?,
+            Some(text) => Some(parse_key(text)?),
+            None => None,
+        };
+        self.service.authenticate(key, scope).await
+    }
+
+    /// Returns the key that a token stands for.
+    fn redeem(&self, kind: TokenKind, token: &str) -> Result<Option<Key>, Refusal> {
+        if let Some(ticket) = self.service.sessions.borrow_mut().redeem(kind, token, Instant::now()) {
+            return Ok(ticket.key);
+        }
+
+        Err(match kind {
+            TokenKind::Session => {
+                Refusal::unauthorized("this session has ended").hint("`drystone console` prints a new link")
+            }
+            TokenKind::Link => Refusal::unauthorized("this link was used already, or has expired")
+                .hint("`drystone console` prints a new one"),
+        })
+    }
+
+    /// Handles the routes about the service itself: its sessions and its tasks.
+    async fn handle_service_route(
         &self,
         head: &Parts,
-        (own, id): (Own, &str),
+        action: Own,
+        task_id: &str,
         mut query: Query,
-        body: Inflow,
-    ) -> Result<Answer, Refusal> {
-        let paging = if own == Own::Tasks { query.take(&self.paging)? } else { Fields::new() };
+        body: RequestBody,
+    ) -> Result<Response, Refusal> {
+        let paging = if action == Own::Tasks { query.take(&self.paging_schema)? } else { Fields::new() };
         query.end()?;
-        let fields = fields::of_body(&body.whole().await?)?;
-        if own == Own::Login {
-            return self.login(fields::parse(&fields)?).await;
+
+        let fields = fields::of_body(&body.read_to_end().await?)?;
+        if action != Own::Login {
+            let NoFields {} = fields::parse(&fields)?;
         }
-        let NoFields {} = fields::parse(&fields)?;
-        if own == Own::Logout {
-            // It needs no cluster: a session can end while that is lost.
-            credential(head)?.into_iter().for_each(|token| self.service.sessions.borrow_mut().end(token));
-            return json(&done("logged out".to_owned())?.reply);
+
+        match action {
+            Own::Login => self.login(fields::parse(&fields)?).await,
+            Own::Logout => self.logout(head),
+            Own::Tasks => {
+                let tasks = self.visible_tasks(head).await?;
+                let rows = Rows::new(TASK_ORDER, tasks.iter().map(|task| task.status()).collect())?;
+                Ok(json_text(rows.page(&fields::parse(&paging)?)?))
+            }
+            Own::Task => json(&self.find_task(head, task_id).await?.status()),
+            Own::Cancel => {
+                let task = self.find_task(head, task_id).await?;
+                task.cancel();
+                json(&task.status())
+            }
         }
-        let caller = self.caller(head, false).await?;
-        let tasks = self.service.tasks.borrow();
-        let mut visible = tasks.of(caller.owner).filter(|task| task.is_shown_to(&caller.sight.who.rights));
-        if own == Own::Tasks {
-            let rows = Rows::new(TASK_ORDER, visible.map(|task| task.shown()).collect())?;
-            return rows.page(&fields::parse(&paging)?).map(json_text);
-        }
-        let task = visible.find(|task| task.id == id);
-        let task = task.ok_or_else(|| {
-            Refusal::from(Error::not_found("task", id)).hint("a service forgets its tasks when it restarts")
-        })?;
-        if own == Own::Cancel {
-            task.cancel();
-        }
-        json(&task.shown())
     }
 
-    async fn login(&self, login: Login) -> Result<Answer, Refusal> {
-        let sessions = &self.service.sessions;
+    /// Authenticates the caller, and returns the tasks that it may see.
+    async fn visible_tasks(&self, head: &Parts) -> Result<Vec<Rc<Task>>, Refusal> {
+        let caller = self.authenticate(head, MirrorScope::Minimal).await?;
+        let rights = &caller.view.identity.rights;
+
+        let tasks = self.service.tasks.borrow();
+        Ok(tasks.owned_by(caller.owner).filter(|task| task.is_visible_to(rights)).cloned().collect())
+    }
+
+    async fn find_task(&self, head: &Parts, id: &str) -> Result<Rc<Task>, Refusal> {
+        let tasks = self.visible_tasks(head).await?;
+        tasks.into_iter().find(|task| task.id == id).ok_or_else(|| {
+            Refusal::from(Error::not_found("task", id)).hint("a service forgets its tasks when it restarts")
+        })
+    }
+
+    async fn login(&self, login: Login) -> Result<Response, Refusal> {
         let key = match (&login.token, &login.key) {
             (None, Some(text)) => Some(parse_key(text)?),
-            (Some(token), None) => {
-                let key = sessions.borrow_mut().redeem(Purpose::Link, token, Instant::now());
-                key.ok_or_else(|| {
-                    Refusal::unknown("this link was used already, or has expired")
-                        .hint("`drystone console` prints a new one")
-                })?
-            }
+            (Some(token), None) => self.redeem(TokenKind::Link, token)?,
             _ => return Err(Refusal::invalid("a login takes a token or a key")),
         };
-        let who = self.service.caller(key, false).await?.sight.who;
-        let session = sessions.borrow_mut().issue(Purpose::Session, key, Instant::now())?;
-        json(&Session { session, who })
+        let identity = self.service.authenticate(key, MirrorScope::Minimal).await?.view.identity;
+
+        let session = self.service.sessions.borrow_mut().issue(TokenKind::Session, key, Instant::now())?;
+        json(&Session { session, who: identity })
     }
 
-    async fn change(
+    /// A logout does not ask the cluster, so that a session can end while the cluster is unreachable.
+    fn logout(&self, head: &Parts) -> Result<Response, Refusal> {
+        if let Some(token) = bearer_token(head)? {
+            self.service.sessions.borrow_mut().revoke(token);
+        }
+        json(&done("logged out".to_owned())?.reply)
+    }
+
+    async fn handle_change(
         &self,
         head: &Parts,
-        (route, change): (&Route, &Change),
+        route: &Route,
+        change: &Change,
         mut query: Query,
-        body: Inflow,
-    ) -> Result<Answer, Refusal> {
-        let caller = self.caller(head, false).await?;
-        let Manner { dry_run, wait, seal } = fields::parse(&query.take(&self.manner)?)?;
+        body: RequestBody,
+    ) -> Result<Response, Refusal> {
+        let caller = self.authenticate(head, MirrorScope::Minimal).await?;
+        let Manner { dry_run, wait, seal } = fields::parse(&query.take(&self.run_options_schema)?)?;
         if caller.key.is_none() && (!dry_run || change.name == Name::SendImage) {
             return Err(Refusal::new(Kind::Denied, "without keys this service changes nothing").hint(NO_KEYS));
         }
         if wait.is_some_and(|seconds| seconds > WAIT_MAX_S) {
             return Err(Refusal::invalid(format!("wait is at most {WAIT_MAX_S} seconds")));
         }
-        let (fields, data) = match change.flow {
-            Flow::In => {
-                check_bare(head)?;
-                (query.take(&route.fields)?, Some(body))
-            }
-            _ => (fields::of_body(&body.whole().await?)?, None),
+
+        // The body holds either the data to upload, or the fields.
+        let mut upload = None;
+        let fields = if change.flow == Flow::In {
+            check_raw_body(head)?;
+            upload = Some(body);
+            query.take(&route.fields)?
+        } else {
+            fields::of_body(&body.read_to_end().await?)?
         };
         query.end()?;
-        let (work, name) = ((change.prepare)(&fields)?, (route.path, repeat(head, route.path, &fields)?));
+
+        let mut work = (change.prepare)(&fields)?;
+        let idempotency = parse_idempotency(head, route, &fields)?;
         if dry_run {
-            let ((Ended::Planned(plan), seal), notes) =
-                self.service.dry_run(&caller, seal::giving(work)).await?
-            else {
-                return Err(Refusal::broken());
-            };
+            let DryRunOutput { result, notes } =
+                self.service.dry_run(&caller, seal::plan_and_seal(work)).await?;
+            let SealedPlan { plan, seal } = result.ok_or_else(Refusal::internal)?;
             return json(&DryRun { plan, notes, seal, command: command::line(change.pattern, &fields) });
         }
-        if change.flow != Flow::Nowhere && (name.1.is_some() || wait.is_some() || seal.is_some()) {
+
+        if change.flow != Flow::Nowhere && (idempotency.is_some() || wait.is_some() || seal.is_some()) {
             return Err(Refusal::invalid(
                 "a request with data lasts as long as its work: leave out wait, seal and Idempotency-Key",
             ));
         }
-        let work = match seal {
-            Some(seal) => seal::checking(seal, (change.prepare)(&fields)?, work),
-            None => work,
-        };
-        let work: Work<Did> = Box::new(|cluster, context| match work(cluster, context)? {
-            Ended::Did(did) => Ok(did),
-            Ended::Planned(_) => Err(Error::Interrupted),
-        });
+        if let Some(seal) = seal {
+            work = seal::verify_and_run(seal, (change.prepare)(&fields)?, work);
+        }
+
+        let new_task =
+            NewTask { operation: route.path, idempotency, pipe: None, work: require_completion(work) };
         if change.flow == Flow::Out {
-            if head.version < Version::HTTP_11 {
-                return Err(Refusal::invalid(
-                    "an export needs HTTP/1.1: with 1.0 one that is cut off would look whole",
-                )
-                .hint("a proxy may speak 1.0; nginx needs `proxy_http_version 1.1`"));
-            }
-            let (pipe, end) = streams::pipe_out()?;
-            return streams::outflow(pipe, self.service.start(&caller, name, Some(end), work).await?).await;
+            self.run_download(head, &caller, new_task).await
+        } else if let Some(body) = upload {
+            self.run_upload(&caller, new_task, body).await
+        } else {
+            self.run_task(&caller, new_task, Duration::from_secs(wait.unwrap_or(DEFAULT_WAIT_S))).await
         }
-        if let Some(data) = data {
-            if data.is_empty() {
-                return Err(Refusal::invalid("the request has no data")
-                    .hint("send the disk or the stream as its body"));
-            }
-            let (pipe, end) = streams::pipe_in()?;
-            let task = self.service.start(&caller, name, Some(end), work).await?;
-            data.feed(pipe, task.clone()).await?;
-            return self.result(&caller, &task).await;
-        }
-        let task = self.service.start(&caller, name, None, work).await?;
-        let wait = Duration::from_secs(wait.unwrap_or(WAIT_S));
-        if !wait.is_zero()
-            && let Ok(answer) = timeout(wait, self.result(&caller, &task)).await
-        {
-            return answer;
-        }
-        let mut answer = json(&task.shown())?;
-        *answer.status_mut() = StatusCode::ACCEPTED;
-        answer.headers_mut().extend(
-            format!("{PREFIX}tasks/own/{}", task.id).parse::<HeaderValue>().map(|at| (header::LOCATION, at)),
-        );
-        Ok(answer)
     }
 
-    async fn result(&self, caller: &Caller, task: &Task) -> Result<Answer, Refusal> {
-        let end = task.ended().await;
-        self.service.tasks.borrow_mut().delivered(caller.owner, task);
-        let mut answer = json(&(*end).as_ref().map_err(Refusal::clone)?.result)?;
-        answer.headers_mut().extend(
-            task.running
-                .notes()
-                .iter()
-                .filter_map(|note| Some((HeaderName::from_static(NOTE), as_header(note)?))),
-        );
-        Ok(answer)
+    async fn run_download(
+        &self,
+        head: &Parts,
+        caller: &Caller,
+        mut new_task: NewTask,
+    ) -> Result<Response, Refusal> {
+        if head.version < Version::HTTP_11 {
+            return Err(Refusal::invalid(
+                "an export needs HTTP/1.1: with 1.0 one that is cut off would look whole",
+            )
+            .hint("a proxy may speak 1.0; nginx needs `proxy_http_version 1.1`"));
+        }
+
+        let (pipe, task_end) = streams::pipe_from_task()?;
+        new_task.pipe = Some(task_end);
+        let task = self.service.start_task(caller, new_task).await?;
+
+        streams::stream_output(pipe, task).await
+    }
+
+    async fn run_upload(
+        &self,
+        caller: &Caller,
+        mut new_task: NewTask,
+        body: RequestBody,
+    ) -> Result<Response, Refusal> {
+        if body.is_empty() {
+            return Err(
+                Refusal::invalid("the request has no data").hint("send the disk or the stream as its body")
+            );
+        }
+
+        let (pipe, task_end) = streams::pipe_to_task()?;
+        new_task.pipe = Some(task_end);
+        let task = self.service.start_task(caller, new_task).await?;
+
+        body.stream_to_task(pipe, task.clone()).await?;
+        self.deliver_result(caller, &task).await
+    }
+
+    /// Responds with the task's result if it comes within `wait`, and otherwise with `202` and the task.
+    async fn run_task(
+        &self,
+        caller: &Caller,
+        new_task: NewTask,
+        wait: Duration,
+    ) -> Result<Response, Refusal> {
+        let task = self.service.start_task(caller, new_task).await?;
+        if !wait.is_zero()
+            && let Ok(result) = timeout(wait, self.deliver_result(caller, &task)).await
+        {
+            return result;
+        }
+
+        let mut response = json(&task.status())?;
+        *response.status_mut() = StatusCode::ACCEPTED;
+        // An id consists of hexadecimal digits, so the value is always valid.
+        if let Ok(location) = HeaderValue::try_from(format!("{PREFIX}tasks/own/{}", task.id)) {
+            response.headers_mut().append(header::LOCATION, location);
+        }
+        Ok(response)
+    }
+
+    async fn deliver_result(&self, caller: &Caller, task: &Task) -> Result<Response, Refusal> {
+        let outcome = task.wait().await;
+        self.service.tasks.borrow_mut().forget_delivered(caller.owner, task);
+
+        let mut response = match &*outcome {
+            Ok(output) => json(&output.result)?,
+            Err(error) => return Err(error.clone()),
+        };
+        for note in task.control.notes() {
+            // An escaped note is always a valid value.
+            if let Ok(value) = HeaderValue::try_from(escape_note(&note)) {
+                response.headers_mut().append(NOTE_HEADER, value);
+            }
+        }
+        Ok(response)
     }
 }

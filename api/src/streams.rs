@@ -1,6 +1,6 @@
-//! Bodies: one that is read whole, one that flows into an operation, and one that flows out of it. The last two go through a pipe.
+//! Reads a body into memory, or streams it through a pipe to or from the thread of an operation.
 
-use crate::answer::{Answer, Body, Refusal, with_type};
+use crate::answer::{Body, Refusal, Response, with_content_type};
 use crate::tasks::Task;
 use admin::error::doing;
 use bytes::{Bytes, BytesMut};
@@ -23,13 +23,14 @@ use tokio::time::timeout;
 
 /// The longest body of JSON.
 const JSON_BYTES_MAX: usize = 1 << 20;
-/// How long all of it may take, and each part of other data.
+/// How long a whole body of JSON may take to arrive, and each chunk of a streamed one.
 const RECEIVE_TIME: Duration = Duration::from_secs(30);
-/// What a pipe holds.
-const PART_BYTES: usize = 64 << 10;
+/// The capacity of a pipe, and so the most that one read returns.
+const CHUNK_BYTES: usize = 64 << 10;
+/// How many chunks of a download may wait for the client.
+const QUEUED_CHUNKS_MAX: usize = 4;
 
-/// The body of a request.
-pub(crate) struct Inflow {
+pub(crate) struct RequestBody {
     body: Incoming,
     link: Rc<Link>,
 }
@@ -38,7 +39,7 @@ fn stalled() -> Refusal {
     Refusal::invalid("the request's body has stopped coming").status(StatusCode::REQUEST_TIMEOUT)
 }
 
-impl Inflow {
+impl RequestBody {
     pub fn new(body: Incoming, link: Rc<Link>) -> Self {
         link.has_unread.set(!body.is_end_stream());
         Self { body, link }
@@ -49,10 +50,11 @@ impl Inflow {
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
-        let frame = timeout(RECEIVE_TIME, poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)))
-            .await
-            .map_err(|_| stalled())?;
+        let arrival = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx));
+        let frame = timeout(RECEIVE_TIME, arrival).await.map_err(|_| stalled())?;
+
         match frame {
+            // A frame without data holds trailers, which mean nothing here.
             Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
             None if self.body.size_hint().lower() == 0 => {
                 self.link.has_unread.set(false);
@@ -62,43 +64,54 @@ impl Inflow {
         }
     }
 
-    pub async fn whole(mut self) -> Result<Vec<u8>, Refusal> {
-        let read = async {
-            let mut all = Vec::new();
-            while self.body.size_hint().lower().saturating_add(all.len() as u64) <= JSON_BYTES_MAX as u64 {
-                let Some(part) = self.next().await? else { return Ok(all) };
-                all.extend_from_slice(&part);
-            }
-            Err(Refusal::invalid(format!("a request's body has at most {JSON_BYTES_MAX} bytes"))
-                .status(StatusCode::PAYLOAD_TOO_LARGE))
-        };
-        timeout(RECEIVE_TIME, read).await.map_err(|_| stalled())?
+    pub async fn read_to_end(mut self) -> Result<Vec<u8>, Refusal> {
+        timeout(RECEIVE_TIME, self.read_bounded()).await.map_err(|_| stalled())?
     }
 
-    /// Gives all of it to a task, or else cancels that. It goes on when the connection ends.
-    pub async fn feed(mut self, mut pipe: Sender, task: Rc<Task>) -> Result<(), Refusal> {
-        let feeding = async move {
-            let copy = async {
-                while let Some(part) = self.next().await? {
-                    // A task that reads no more says why.
-                    if pipe.write_all(&part).await.is_err() {
-                        break;
-                    }
-                }
-                Ok::<(), Refusal>(())
-            };
-            let fed = match select(pin!(copy), pin!(task.ended())).await {
-                Either::Left((fed, _)) => fed,
+    async fn read_bounded(&mut self) -> Result<Vec<u8>, Refusal> {
+        let mut bytes = Vec::new();
+        loop {
+            // A body that is announced as too long is refused before it is read.
+            let known_length = self.body.size_hint().lower().saturating_add(bytes.len() as u64);
+            if known_length > JSON_BYTES_MAX as u64 {
+                return Err(Refusal::invalid(format!("a request's body has at most {JSON_BYTES_MAX} bytes"))
+                    .status(StatusCode::PAYLOAD_TOO_LARGE));
+            }
+
+            let Some(chunk) = self.next().await? else { return Ok(bytes) };
+            bytes.extend_from_slice(&chunk);
+        }
+    }
+
+    async fn copy_to(&mut self, pipe: &mut Sender) -> Result<(), Refusal> {
+        while let Some(chunk) = self.next().await? {
+            // If the task has stopped reading, its own result says why.
+            if pipe.write_all(&chunk).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the whole body to a task, or else cancels the task.
+    pub async fn stream_to_task(mut self, mut pipe: Sender, task: Rc<Task>) -> Result<(), Refusal> {
+        let transfer = async move {
+            let result = match select(pin!(self.copy_to(&mut pipe)), pin!(task.wait())).await {
+                Either::Left((result, _)) => result,
                 Either::Right(_) => Ok(()),
             };
-            // The pipe stays open meanwhile: its end would be taken for that of the data.
-            if fed.is_err() {
+
+            // The pipe has to stay open until the task has ended, which would otherwise take a partial upload for a whole one.
+            if result.is_err() {
                 task.cancel();
-                task.ended().await;
+                task.wait().await;
             }
-            fed
+            drop(pipe);
+            result
         };
-        spawn_local(feeding).await.unwrap_or_else(|_| Err(Refusal::broken()))
+
+        // The transfer is spawned so that it goes on, and cancels the task, when the connection ends.
+        spawn_local(transfer).await.map_err(|_| Refusal::internal())?
     }
 }
 
@@ -109,36 +122,54 @@ fn pipe() -> Result<(OwnedFd, OwnedFd), Refusal> {
 }
 
 /// A pipe to a task, and the task's end of it.
-pub(crate) fn pipe_in() -> Result<(Sender, File), Refusal> {
+pub(crate) fn pipe_to_task() -> Result<(Sender, File), Refusal> {
     let (reader, writer) = pipe()?;
-    Ok((Sender::from_owned_fd(writer).map_err(doing("use a pipe"))?, reader.into()))
+    let sender = Sender::from_owned_fd(writer).map_err(doing("use a pipe"))?;
+    Ok((sender, reader.into()))
 }
 
 /// A pipe from a task, and the task's end of it.
-pub(crate) fn pipe_out() -> Result<(Receiver, File), Refusal> {
+pub(crate) fn pipe_from_task() -> Result<(Receiver, File), Refusal> {
     let (reader, writer) = pipe()?;
-    Ok((Receiver::from_owned_fd(reader).map_err(doing("use a pipe"))?, writer.into()))
+    let receiver = Receiver::from_owned_fd(reader).map_err(doing("use a pipe"))?;
+    Ok((receiver, writer.into()))
 }
 
-async fn next_part(pipe: &mut Receiver, task: &Task) -> Result<Option<Bytes>, Refusal> {
-    let mut part = BytesMut::with_capacity(PART_BYTES);
-    if pipe.read_buf(&mut part).await.map_err(doing("read from a pipe"))? > 0 {
-        return Ok(Some(part.freeze()));
+async fn read_chunk(pipe: &mut Receiver, task: &Task) -> Result<Option<Bytes>, Refusal> {
+    let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+    let length = pipe.read_buf(&mut chunk).await.map_err(doing("read from a pipe"))?;
+    if length > 0 {
+        return Ok(Some(chunk.freeze()));
     }
-    (*task.ended().await).as_ref().map(|_| None).map_err(Refusal::clone)
+
+    // The end of the pipe is the end of the data only if the task has succeeded.
+    match &*task.wait().await {
+        Ok(_) => Ok(None),
+        Err(error) => Err(error.clone()),
+    }
 }
 
-/// The answer with what a task writes, unless that fails before its first byte. A client that leaves breaks the pipe.
-pub(crate) async fn outflow(mut pipe: Receiver, task: Rc<Task>) -> Result<Answer, Refusal> {
-    let (mut next, (parts, body)) = (Ok(next_part(&mut pipe, &task).await?), mpsc::channel(4));
+/// Responds with what a task writes, unless it fails before its first byte. A client that leaves breaks the pipe.
+pub(crate) async fn stream_output(mut pipe: Receiver, task: Rc<Task>) -> Result<Response, Refusal> {
+    let mut next = read_chunk(&mut pipe, &task).await?;
+
+    let (sender, body) = mpsc::channel(QUEUED_CHUNKS_MAX);
     spawn_local(async move {
-        while let Some(part) = next.map_err(|why: Refusal| io::Error::other(why.error.message)).transpose() {
-            let is_last = part.is_err();
-            if parts.send(part).await.is_err() || is_last {
-                break;
+        while let Some(chunk) = next {
+            if sender.send(Ok(chunk)).await.is_err() {
+                return;
             }
-            next = next_part(&mut pipe, &task).await;
+
+            next = match read_chunk(&mut pipe, &task).await {
+                Ok(chunk) => chunk,
+                Err(refusal) => {
+                    // The error aborts the connection, unless the client has left already.
+                    let _ = sender.send(Err(io::Error::other(refusal.error.message))).await;
+                    return;
+                }
+            };
         }
     });
-    Ok(with_type("application/octet-stream", Body::Flowing(body)))
+
+    Ok(with_content_type("application/octet-stream", Body::Streaming(body)))
 }

@@ -1,4 +1,4 @@
-//! Every change runs as a task, on a thread of its own. A task outlives its request, and remembers its answer.
+//! Every change runs as a task, on a thread of its own. A task outlives its request, and remembers its result.
 
 use crate::answer::Refusal;
 use crate::sessions::Digest;
@@ -24,103 +24,120 @@ use tokio::time::Instant;
 use wire::access::{KeyRole, Rights};
 
 /// How long a task is kept after its end.
-const KEPT: Duration = Duration::from_secs(3600);
-/// Tasks that are kept: of one key, and of all.
-const KEPT_MAX: (usize, usize) = (1024, 16_384);
-/// Notes of one task.
+const RETENTION: Duration = Duration::from_secs(3600);
+const TASKS_PER_KEY_MAX: usize = 1024;
+const TASKS_MAX: usize = 16_384;
+/// How many of its latest notes a task keeps.
 const NOTES_MAX: usize = 32;
 
-/// How far a task is.
+/// The progress of a running task.
 #[derive(Clone, Copy, Serialize, JsonSchema)]
-#[schemars(rename = "TaskProgress")]
-struct Progress {
-    /// What it does, such as `copying`.
+struct TaskProgress {
+    /// What the task is doing, such as `copying`.
     verb: &'static str,
-    /// `bytes` or `pgs`.
+    /// The unit of `done` and `total`: `bytes` or `pgs`.
     unit: &'static str,
     done: u64,
     total: Option<u64>,
 }
 
 #[derive(Default)]
-struct Said {
-    progress: Option<Progress>,
+struct TaskReport {
+    progress: Option<TaskProgress>,
     notes: Vec<String>,
 }
 
 /// What a task's thread shares with those who watch it.
 #[derive(Default)]
-pub(crate) struct Running {
-    said: Mutex<Said>,
+pub(crate) struct TaskControl {
+    report: Mutex<TaskReport>,
     is_cancelled: Arc<AtomicBool>,
-    /// Fails the client's waits.
-    is_cut: Arc<AtomicBool>,
-    /// The work looks at `is_cancelled` by itself, and cleans up.
-    is_orderly: AtomicBool,
+    /// When this is set, every wait of the task's client fails.
+    is_aborted: Arc<AtomicBool>,
+    /// Whether the work polls `is_cancelled` itself. It then needs its client to clean up, and is not aborted.
+    is_cooperative: AtomicBool,
     has_begun: AtomicBool,
 }
 
-impl Running {
-    fn said(&self) -> MutexGuard<'_, Said> {
-        self.said.lock().unwrap_or_else(PoisonError::into_inner)
+impl TaskControl {
+    fn report(&self) -> MutexGuard<'_, TaskReport> {
+        self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, text: &str) {
-        let notes = &mut self.said().notes;
+    fn add_note(&self, text: &str) {
+        let notes = &mut self.report().notes;
         notes.extend(text.lines().map(str::to_owned));
-        notes.drain(..notes.len().saturating_sub(NOTES_MAX));
+
+        let surplus = notes.len().saturating_sub(NOTES_MAX);
+        notes.drain(..surplus);
     }
 
-    /// The cluster has answered: from now on the work may change it.
-    pub fn begin(&self) {
+    fn update_progress(&self, step: Step<'_>) {
+        if let Step::Note(text) = step {
+            self.add_note(text);
+            return;
+        }
+
+        let mut report = self.report();
+        let Some(progress) = &mut report.progress else { return };
+        match step {
+            Step::Length(total) => progress.total = Some(total),
+            Step::Position(done) => progress.done = done,
+            Step::Restart => progress.done = 0,
+            _ => report.progress = None,
+        }
+    }
+
+    /// Records that the cluster has replied. From now on the work may have changed it.
+    pub fn mark_begun(&self) {
         self.has_begun.store(true, SeqCst);
     }
 
     pub fn notes(&self) -> Vec<String> {
-        self.said().notes.clone()
+        self.report().notes.clone()
     }
 
-    /// As Ctrl-C.
+    /// Does to the work what Ctrl-C does to a command.
     pub fn cancel(&self) {
         self.is_cancelled.store(true, SeqCst);
-        self.is_cut.store(!self.is_orderly.load(SeqCst), SeqCst);
+        self.is_aborted.store(!self.is_cooperative.load(SeqCst), SeqCst);
     }
 
     /// Lets `cancel` end this client's waits.
-    pub fn cuts(&self, cluster: &mut Cluster) {
-        cluster.cut_off_by(self.is_cut.clone());
+    pub fn attach(&self, cluster: &mut Cluster) {
+        cluster.cut_off_by(self.is_aborted.clone());
     }
 }
 
 /// The context of an operation that runs for a request.
-pub(crate) struct Requested {
-    pub running: Arc<Running>,
-    pub is_dry_run: bool,
-    /// The pipe from the request's body, or to the answer's.
-    pub pipe: Option<File>,
+pub(crate) struct TaskContext {
+    pub control: Arc<TaskControl>,
+    is_dry_run: bool,
+    /// The pipe from the request's body, or to the response's.
+    pipe: Option<File>,
 }
 
-impl Requested {
-    fn progress(&self, verb: &'static str, unit: &'static str, total: Option<u64>) -> Bar {
-        let running = self.running.clone();
-        running.said().progress = Some(Progress { verb, unit, done: 0, total });
-        Bar::new(move |step| {
-            if let Step::Note(text) = step {
-                return running.note(text);
-            }
-            match (step, &mut running.said().progress) {
-                (Step::Length(total), Some(progress)) => progress.total = Some(total),
-                (Step::Position(done), Some(progress)) => progress.done = done,
-                (Step::Restart, Some(progress)) => progress.done = 0,
-                (_, progress) => *progress = None,
-            }
-        })
+impl TaskContext {
+    pub fn change(control: Arc<TaskControl>, pipe: Option<File>) -> Self {
+        Self { control, is_dry_run: false, pipe }
+    }
+
+    pub fn dry_run(control: Arc<TaskControl>) -> Self {
+        Self { control, is_dry_run: true, pipe: None }
+    }
+
+    fn start_progress(&self, verb: &'static str, unit: &'static str, total: Option<u64>) -> Bar {
+        let control = self.control.clone();
+        control.report().progress = Some(TaskProgress { verb, unit, done: 0, total });
+        Bar::new(move |step| control.update_progress(step))
     }
 }
 
-impl Context for Requested {
+impl Context for TaskContext {
     fn agrees(&self, plan: &Plan) -> Result<bool, Error> {
-        plan.warnings.iter().for_each(|warning| self.note(warning));
+        for warning in &plan.warnings {
+            self.note(warning);
+        }
         Ok(!self.is_dry_run)
     }
 
@@ -137,59 +154,60 @@ impl Context for Requested {
     }
 
     fn stop(&self) -> Result<Stop, Error> {
-        self.running.is_orderly.store(true, SeqCst);
-        let stop = Stop::by(self.running.is_cancelled.clone());
-        Ok(stop.check().map(|()| stop)?)
+        self.control.is_cooperative.store(true, SeqCst);
+
+        // The task may have been cancelled already.
+        let stop = Stop::by(self.control.is_cancelled.clone());
+        stop.check()?;
+        Ok(stop)
     }
 
     fn bar(&self, verb: &'static str, total_bytes: Option<u64>) -> Bar {
-        self.progress(verb, "bytes", total_bytes)
+        self.start_progress(verb, "bytes", total_bytes)
     }
 
     fn pg_bar(&self, verb: &'static str, pgs: u64) -> Bar {
-        self.progress(verb, "pgs", Some(pgs))
+        self.start_progress(verb, "pgs", Some(pgs))
     }
 
     fn note(&self, text: &str) {
-        self.running.note(text);
+        self.control.add_note(text);
     }
 }
 
-/// What an operation has done.
+/// The result of a successful operation, as JSON and as the text that its command prints.
+// RENAME: TaskResult
 pub(crate) struct Did {
     pub result: Value,
     pub text: String,
 }
 
-/// How a task has ended.
-pub(crate) type End = Rc<Result<Did, Refusal>>;
+pub(crate) type TaskOutcome = Rc<Result<Did, Refusal>>;
 
-/// What makes a request the repetition of another.
+/// What identifies a request as the retry of another.
 #[derive(Clone, Copy)]
-pub(crate) struct Repeat {
-    /// Its `Idempotency-Key`.
-    pub name: Digest,
-    /// Its route and fields.
+pub(crate) struct Idempotency {
+    /// The digest of the header `Idempotency-Key`.
+    pub key: Digest,
+    /// The digest of the route and the fields.
     pub request: Digest,
 }
 
-/// See the module.
 pub(crate) struct Task {
     pub id: String,
-    pub running: Arc<Running>,
+    pub control: Arc<TaskControl>,
     operation: &'static str,
-    /// Those of its key when it began.
+    /// The rights that the caller's key had when the task began.
     rights: Rights,
     started_ms: u64,
-    repeat: Option<Repeat>,
-    end: watch::Sender<Option<End>>,
+    idempotency: Option<Idempotency>,
+    outcome: watch::Sender<Option<TaskOutcome>>,
     ended_at: Cell<Option<Instant>>,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "TaskState")]
-enum State {
+enum TaskState {
     Running,
     Done,
     Failed,
@@ -199,152 +217,189 @@ enum State {
 /// An operation that runs, or has ended.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Task")]
+// RENAME: TaskStatus
 pub(crate) struct ShownTask {
     id: String,
-    /// Its route, such as `image/copy`.
+    /// The operation's route, such as `image/copy`.
     operation: &'static str,
-    state: State,
-    /// Milliseconds since 1970.
+    state: TaskState,
+    /// When the task started, in milliseconds since 1970.
     started_ms: u64,
-    progress: Option<Progress>,
-    /// What a person should know.
+    progress: Option<TaskProgress>,
+    /// Warnings and remarks for the user.
     notes: Vec<String>,
     /// What the command prints when it is done.
     text: Option<String>,
-    /// What the operation answers when it is done.
+    /// The operation's response, when it is done.
     result: Option<Value>,
-    /// Why it has failed.
+    /// Why the task has failed, if it has.
     error: Option<ShownError>,
 }
 
 impl Task {
-    pub fn new(operation: &'static str, rights: Rights, repeat: Option<Repeat>) -> Result<Rc<Self>, Error> {
-        let (id, started_ms) =
-            (format!("{:016x}", support_os::random_u128()? as u64), support_os::deadline::wall_ms());
-        let (running, ended_at) = Default::default();
+    pub fn new(
+        operation: &'static str,
+        rights: Rights,
+        idempotency: Option<Idempotency>,
+    ) -> Result<Rc<Self>, Error> {
         Ok(Rc::new(Self {
-            id,
-            running,
+            id: format!("{:016x}", support_os::random_u128()? as u64),
+            control: Arc::default(),
             operation,
             rights,
-            started_ms,
-            repeat,
-            end: watch::Sender::new(None),
-            ended_at,
+            started_ms: support_os::deadline::wall_ms(),
+            idempotency,
+            outcome: watch::Sender::new(None),
+            ended_at: Cell::new(None),
         }))
     }
 
-    /// Its result may hold secrets, which a key that has other rights by now is not to see.
-    pub fn is_shown_to(&self, rights: &Rights) -> bool {
+    /// A task's result may hold secrets, which its key must not see once the key's rights have changed.
+    pub fn is_visible_to(&self, rights: &Rights) -> bool {
         self.rights == *rights || rights.role == KeyRole::Admin
     }
 
-    /// It has failed as `busy`, or has not reached the cluster at all.
+    fn has_ended(&self) -> bool {
+        self.ended_at.get().is_some()
+    }
+
+    /// A retry runs the operation again only if the task has failed as `busy`, or has not reached the cluster at all.
     fn may_run_again(&self) -> bool {
-        match self.end.borrow().as_deref().and_then(|end| Some(end.as_ref().err()?.error.kind)) {
-            Some(Kind::Unreachable) => !self.running.has_begun.load(SeqCst),
-            kind => kind == Some(Kind::Busy),
+        let outcome = self.outcome.borrow();
+        let Some(Err(refusal)) = outcome.as_deref() else { return false };
+
+        match refusal.error.kind {
+            Kind::Busy => true,
+            Kind::Unreachable => !self.control.has_begun.load(SeqCst),
+            _ => false,
         }
     }
 
-    pub fn finish(&self, end: Result<Did, Refusal>) {
+    pub fn finish(&self, outcome: Result<Did, Refusal>) {
         self.ended_at.set(Some(Instant::now()));
-        self.end.send_replace(Some(Rc::new(end)));
+        self.outcome.send_replace(Some(Rc::new(outcome)));
     }
 
-    /// One that has ended stays as it is.
+    /// Cancels the task, unless it has ended.
     pub fn cancel(&self) {
-        if self.ended_at.get().is_none() {
-            self.running.cancel();
+        if !self.has_ended() {
+            self.control.cancel();
         }
     }
 
-    pub async fn ended(&self) -> End {
-        let mut ends = self.end.subscribe();
-        let end = ends.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
-        end.unwrap_or_else(|| Rc::new(Err(Refusal::broken())))
+    /// Waits until the task has ended.
+    pub async fn wait(&self) -> TaskOutcome {
+        let mut receiver = self.outcome.subscribe();
+        match receiver.wait_for(Option::is_some).await.as_deref() {
+            Ok(Some(outcome)) => outcome.clone(),
+            // This cannot happen, since the task itself holds the sender.
+            _ => Rc::new(Err(Refusal::internal())),
+        }
     }
 
-    pub fn shown(&self) -> ShownTask {
-        let end = self.end.borrow();
-        let (state, did, error) = match end.as_deref() {
-            None => (State::Running, None, None),
-            Some(Ok(did)) => (State::Done, Some(did), None),
-            Some(Err(why)) if self.running.is_cancelled.load(SeqCst) => {
-                let hint = "what was done so far stays, and what the cluster has taken on goes on: see `drystone tasks`";
-                let why = if why.error.hint.is_some() { why.clone() } else { why.clone().hint(hint) };
-                (State::Cancelled, None, Some(why.error))
-            }
-            Some(Err(why)) => (State::Failed, None, Some(why.error.clone())),
-        };
-        let (text, result) = did.map(|did| (did.text.clone(), did.result.clone())).unzip();
-        let progress = self.running.said().progress.filter(|_| end.is_none());
-        let Self { operation, started_ms, .. } = *self;
-        ShownTask {
+    pub fn status(&self) -> ShownTask {
+        let mut status = ShownTask {
             id: self.id.clone(),
-            operation,
-            state,
-            started_ms,
-            progress,
-            notes: self.running.notes(),
-            text,
-            result,
-            error,
+            operation: self.operation,
+            state: TaskState::Running,
+            started_ms: self.started_ms,
+            progress: None,
+            notes: self.control.notes(),
+            text: None,
+            result: None,
+            error: None,
+        };
+
+        match self.outcome.borrow().as_deref() {
+            None => status.progress = self.control.report().progress,
+            Some(Ok(output)) => {
+                status.state = TaskState::Done;
+                status.text = Some(output.text.clone());
+                status.result = Some(output.result.clone());
+            }
+            Some(Err(refusal)) if self.control.is_cancelled.load(SeqCst) => {
+                let hint = "what was done so far stays, and what the cluster has taken on goes on: see `drystone tasks`";
+                let mut error = refusal.error.clone();
+                error.hint.get_or_insert_with(|| hint.to_owned());
+
+                status.state = TaskState::Cancelled;
+                status.error = Some(error);
+            }
+            Some(Err(refusal)) => {
+                status.state = TaskState::Failed;
+                status.error = Some(refusal.error.clone());
+            }
         }
+        status
     }
 }
 
-/// All tasks by their key, the oldest first.
 #[derive(Default)]
-pub(crate) struct Tasks(BTreeMap<Digest, Vec<Rc<Task>>>);
+pub(crate) struct Tasks {
+    /// The tasks of each key, with the oldest first.
+    by_owner: BTreeMap<Digest, Vec<Rc<Task>>>,
+}
 
 impl Tasks {
-    pub fn of(&self, owner: Digest) -> impl Iterator<Item = &Rc<Task>> {
-        self.0.get(&owner).into_iter().flatten()
+    pub fn owned_by(&self, owner: Digest) -> impl DoubleEndedIterator<Item = &Rc<Task>> {
+        self.by_owner.get(&owner).into_iter().flatten()
     }
 
-    /// The task that a request repeats, unless that is to be tried again.
-    pub fn repeated(&self, owner: Digest, repeat: Option<Repeat>) -> Result<Option<Rc<Task>>, Refusal> {
-        let Some(repeat) = repeat else { return Ok(None) };
-        let first =
-            self.of(owner).filter(|task| task.repeat.is_some_and(|own| own.name == repeat.name)).last();
-        if first.and_then(|task| task.repeat).is_some_and(|own| own.request != repeat.request) {
-            return Err(Refusal::invalid("this Idempotency-Key was given to another request")
-                .hint("draw a new one for each change"));
-        }
-        Ok(first.filter(|task| !task.may_run_again()).cloned())
-    }
-
-    /// At a bound it takes the place of the oldest that has ended, of the key that has most.
-    pub fn add(&mut self, owner: Digest, task: Rc<Task>) {
-        let full = match self.of(owner).count() >= KEPT_MAX.0 {
-            true => self.0.get_mut(&owner),
-            false if self.0.values().map(Vec::len).sum::<usize>() >= KEPT_MAX.1 => {
-                self.0.values_mut().max_by_key(|all| all.len())
+    /// The latest task with the same `Idempotency-Key`, unless its operation is to be run again.
+    pub fn find_original(&self, owner: Digest, retry: Idempotency) -> Result<Option<Rc<Task>>, Refusal> {
+        for task in self.owned_by(owner).rev() {
+            let Some(original) = task.idempotency else { continue };
+            if original.key != retry.key {
+                continue;
             }
-            false => None,
-        };
-        if let Some(all) = full
-            && let Some(oldest) = all.iter().position(|task| task.ended_at.get().is_some())
-        {
-            all.remove(oldest);
+
+            if original.request != retry.request {
+                return Err(Refusal::invalid("this Idempotency-Key was given to another request")
+                    .hint("draw a new one for each change"));
+            }
+            return Ok(if task.may_run_again() { None } else { Some(task.clone()) });
         }
-        self.0.entry(owner).or_default().push(task);
+        Ok(None)
     }
 
-    /// Forgets one whose caller has its answer, unless the request may be repeated.
-    pub fn delivered(&mut self, owner: Digest, task: &Task) {
-        self.0.entry(owner).and_modify(|all| all.retain(|one| one.id != task.id || one.repeat.is_some()));
+    /// At a limit, the new task replaces the oldest one that has ended.
+    pub fn add(&mut self, owner: Digest, task: Rc<Task>) {
+        if let Some(tasks) = self.list_to_evict_from(owner)
+            && let Some(oldest) = tasks.iter().position(|task| task.has_ended())
+        {
+            tasks.remove(oldest);
+        }
+        self.by_owner.entry(owner).or_default().push(task);
+    }
+
+    /// A key at its own limit gives up one of its tasks. At the total limit, the key that has most does.
+    fn list_to_evict_from(&mut self, requester: Digest) -> Option<&mut Vec<Rc<Task>>> {
+        if self.owned_by(requester).count() >= TASKS_PER_KEY_MAX {
+            return self.by_owner.get_mut(&requester);
+        }
+
+        let total: usize = self.by_owner.values().map(Vec::len).sum();
+        if total >= TASKS_MAX {
+            return self.by_owner.values_mut().max_by_key(|tasks| tasks.len());
+        }
+        None
+    }
+
+    /// Forgets a task whose caller has its result, unless the request may be retried.
+    pub fn forget_delivered(&mut self, owner: Digest, delivered: &Task) {
+        if let Some(tasks) = self.by_owner.get_mut(&owner) {
+            tasks.retain(|task| task.id != delivered.id || task.idempotency.is_some());
+        }
     }
 
     pub fn running(&self) -> Vec<Rc<Task>> {
-        self.0.values().flatten().filter(|task| task.ended_at.get().is_none()).cloned().collect()
+        self.by_owner.values().flatten().filter(|task| !task.has_ended()).cloned().collect()
     }
 
     pub fn sweep(&mut self) {
-        self.0
-            .values_mut()
-            .for_each(|all| all.retain(|task| task.ended_at.get().is_none_or(|at| at.elapsed() < KEPT)));
-        self.0.retain(|_, all| !all.is_empty());
+        for tasks in self.by_owner.values_mut() {
+            tasks.retain(|task| task.ended_at.get().is_none_or(|ended_at| ended_at.elapsed() < RETENTION));
+        }
+        self.by_owner.retain(|_, tasks| !tasks.is_empty());
     }
 }

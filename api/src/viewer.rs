@@ -1,5 +1,5 @@
-//! A thread for each key in use. It stays connected with that key, so it knows whether the key holds and whether the cluster
-//! answers. Once the key reads, it also keeps a copy of all metadata that the key sees.
+//! A *viewer* is a thread for each key in use. It stays connected with that key, so it knows whether the key is valid and
+//! whether the cluster replies. Once the key is used for a read, it also mirrors all metadata that the key may see.
 
 use crate::answer::Refusal;
 use admin::access::lacks_keys;
@@ -17,201 +17,286 @@ use tokio::time::{Instant, timeout};
 use wire::ClusterId;
 use wire::access::{Key, KeyRole, Rights};
 
-/// How long the cluster may take to answer before it counts as lost.
-pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// How long an answer of the cluster vouches for a key.
-const VOUCHES: Duration = Duration::from_millis(250);
-/// The longest sleep of the thread.
-const TURN: Duration = Duration::from_millis(20);
-/// Nodes that a further client is told of. It greets them all.
+/// How long the cluster may take to reply before it counts as unreachable.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a key counts as valid after the cluster was asked about it.
+const VIEW_TTL: Duration = Duration::from_millis(250);
+/// How often the thread looks for requests to refresh.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How many nodes a worker's client is told of. It greets them all.
 const CONTACTS_MAX: usize = 3;
 
 pub(crate) const NO_KEYS: &str = "the cluster has no keys; `drystone cluster secure` brings them in";
 
-/// Who calls.
+/// The caller's identity and rights.
 #[derive(Clone, PartialEq, Serialize, JsonSchema)]
+#[schemars(rename = "Who")]
+// RENAME: CallerIdentity
 pub(crate) struct Who {
     pub cluster: ClusterId,
-    /// The key's name, as the audit trail has it. Null without a key, and for a user's key, which is not told.
+    /// The key's name, as in the audit trail. It is null without a key, and for a user's key, whose name is not disclosed.
     pub key: Option<String>,
     #[serde(flatten)]
     pub rights: Rights,
-    /// Whether it may change anything.
+    /// Whether the caller may change anything.
     pub may_change: bool,
-    /// Why it may not.
+    /// The reason, if the caller may change nothing.
     pub why_not: Option<String>,
 }
 
-/// What a key sees, as of one answer of the cluster.
-#[derive(Clone)]
-pub(crate) struct Sight {
-    pub who: Who,
-    pub mirror: Mirror,
-    /// The mirror has all keys, not only those of nodes.
-    is_whole: bool,
+/// How much of the metadata a mirror holds. A larger scope includes the smaller one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum MirrorScope {
+    /// The access policy and the nodes, which is enough to check a key and to connect.
+    Minimal,
+    /// All that the key may see, as reads need it.
+    Full,
 }
 
-impl Sight {
+/// What a key sees, as of one reply of the cluster.
+#[derive(Clone)]
+pub(crate) struct KeyView {
+    pub identity: Who,
+    pub mirror: Mirror,
+    scope: MirrorScope,
+}
+
+impl KeyView {
     /// The control addresses of some nodes that are up.
-    pub fn contacts(&self) -> Option<String> {
-        let live = self
-            .mirror
-            .below(key::LIVE, CONTACTS_MAX)
-            .into_iter()
-            .filter_map(|item| key::parse_node(&item.key));
-        let nodes = live.flat_map(|node| self.mirror.below(&key::node(node), 1));
-        let all =
-            Vec::from_iter(nodes.filter_map(|item| Some(decode::<Node>(&item).ok()?.control.to_string())));
-        (!all.is_empty()).then(|| all.join(","))
+    pub fn live_nodes(&self) -> Option<String> {
+        let mut addresses = Vec::new();
+        for lease in self.mirror.below(key::LIVE, CONTACTS_MAX) {
+            let Some(id) = key::parse_node(&lease.key) else { continue };
+
+            // A node whose record cannot be decoded is skipped, since any other will do.
+            if let Some(record) = self.mirror.below(&key::node(id), 1).first()
+                && let Ok(node) = decode::<Node>(record)
+            {
+                addresses.push(node.control.to_string());
+            }
+        }
+
+        if addresses.is_empty() { None } else { Some(addresses.join(",")) }
     }
 }
 
-/// When the cluster was asked, and what came of it.
-type Look = Option<(Instant, Result<Sight, Refusal>)>;
-
-#[derive(Default)]
-struct Wishes {
-    look: AtomicBool,
-    whole: AtomicBool,
+/// The result of asking the cluster once.
+struct Refresh {
+    began: Instant,
+    result: Result<KeyView, Refusal>,
 }
 
-/// See the module. The thread ends when this is dropped, when the key is refused, and when its first look fails.
+impl Refresh {
+    fn satisfies(&self, not_before: Instant, scope: MirrorScope) -> bool {
+        let covers_scope = match &self.result {
+            Ok(view) => view.scope >= scope,
+            Err(_) => true,
+        };
+        self.began >= not_before && covers_scope
+    }
+}
+
+/// What requests want from the viewer's thread.
+#[derive(Default)]
+struct ViewerRequests {
+    refresh: AtomicBool,
+    /// Once this is set, it stays set.
+    full_mirror: AtomicBool,
+}
+
+/// The handle of a viewer's thread. The thread ends when this is dropped, when the key is refused, and when it cannot load its
+/// first view.
 pub(crate) struct Viewer {
-    wishes: Arc<Wishes>,
-    looks: watch::Receiver<Look>,
+    requests: Arc<ViewerRequests>,
+    latest: watch::Receiver<Option<Refresh>>,
 }
 
 impl Viewer {
-    /// `admission` is given back once the cluster has accepted the key.
-    pub fn start(contact: Contact, key: Option<Key>, admission: OwnedSemaphorePermit) -> Result<Self, Error> {
-        let (wishes, (tell, looks)) = (Arc::<Wishes>::default(), watch::channel(None));
-        let wished = wishes.clone();
+    /// The permit is released once the cluster has accepted the key, or the thread has failed.
+    pub fn start(contact: Contact, key: Option<Key>, permit: OwnedSemaphorePermit) -> Result<Self, Error> {
+        let requests = Arc::new(ViewerRequests::default());
+        let (publisher, latest) = watch::channel(None);
+
+        let thread_requests = requests.clone();
         support_os::process::thread("api-viewer", move || {
             let began = Instant::now();
-            if let Err(refusal) = run(&contact, key, &wished, &tell, admission) {
-                tell.send_replace(Some((began, Err(refusal))));
+            if let Err(error) = run(&contact, key, &thread_requests, &publisher, permit) {
+                publisher.send_replace(Some(Refresh { began, result: Err(error) }));
             }
         })?;
-        Ok(Self { wishes, looks })
+
+        Ok(Self { requests, latest })
     }
 
     pub fn has_ended(&self) -> bool {
-        self.looks.has_changed().is_err()
+        self.latest.has_changed().is_err()
     }
 
-    /// What the key sees now, with all that was committed before `changed`.
-    pub async fn sight(&self, changed: Instant, is_whole: bool) -> Result<Sight, Refusal> {
-        let since = Instant::now().checked_sub(VOUCHES).map_or(changed, |lately| lately.max(changed));
-        let will_do = |look: &Look| {
-            look.as_ref().is_some_and(|(at, seen)| {
-                *at >= since && seen.as_ref().map_or(true, |it| it.is_whole || !is_whole)
-            })
+    /// What the key sees now, including all that was committed before `last_change`.
+    pub async fn view(&self, last_change: Instant, scope: MirrorScope) -> Result<KeyView, Refusal> {
+        let not_before = match Instant::now().checked_sub(VIEW_TTL) {
+            Some(oldest_valid) => oldest_valid.max(last_change),
+            None => last_change,
         };
-        let mut looks = self.looks.clone();
-        if !will_do(&looks.borrow()) {
-            self.wishes.whole.fetch_or(is_whole, SeqCst);
-            self.wishes.look.store(true, SeqCst);
+        let is_usable = |latest: &Option<Refresh>| {
+            latest.as_ref().is_some_and(|refresh| refresh.satisfies(not_before, scope))
+        };
+
+        let mut latest = self.latest.clone();
+        if !is_usable(&latest.borrow()) {
+            if scope == MirrorScope::Full {
+                self.requests.full_mirror.store(true, SeqCst);
+            }
+            self.requests.refresh.store(true, SeqCst);
         }
-        let came = timeout(ANSWER_LIMIT, looks.wait_for(will_do)).await.map(|look| look.is_ok());
-        match (came, &*looks.borrow()) {
-            (Ok(true), Some((_, seen))) | (Ok(false), Some((_, seen @ Err(_)))) => seen.clone(),
-            (Ok(_), _) => Err(Refusal::broken()),
-            (Err(_), _) => Err(Refusal::new(Kind::Unreachable, "the cluster does not answer")
-                .hint("more than half of the voters must be running, and within reach of this service")),
+
+        let has_thread_ended = match timeout(REPLY_TIMEOUT, latest.wait_for(is_usable)).await {
+            Ok(waited) => waited.is_err(),
+            Err(_) => {
+                return Err(Refusal::new(Kind::Unreachable, "the cluster does not answer")
+                    .hint("more than half of the voters must be running, and within reach of this service"));
+            }
+        };
+
+        // The last error of a thread that has ended still counts. Its last view is too old to be trusted.
+        match latest.borrow().as_ref().map(|refresh| &refresh.result) {
+            Some(Err(error)) => Err(error.clone()),
+            Some(Ok(view)) if !has_thread_ended => Ok(view.clone()),
+            _ => Err(Refusal::internal()),
         }
     }
 }
 
-/// A client that gives up on a request after the usual limit.
-pub(crate) fn impatient(contact: &Contact) -> Result<Cluster, Error> {
-    let options = client::Options { admin_timeout_ms: ANSWER_LIMIT.as_millis() as u64, ..Default::default() };
+/// Makes a client that gives up on a request after [`REPLY_TIMEOUT`].
+pub(crate) fn connect_with_timeout(contact: &Contact) -> Result<Cluster, Error> {
+    let options =
+        client::Options { admin_timeout_ms: REPLY_TIMEOUT.as_millis() as u64, ..Default::default() };
     contact.client_of(&contact.addresses()?, options)
 }
 
 fn run(
     contact: &Contact,
     key: Option<Key>,
-    wishes: &Wishes,
-    tell: &watch::Sender<Look>,
-    admission: OwnedSemaphorePermit,
+    requests: &ViewerRequests,
+    publisher: &watch::Sender<Option<Refresh>>,
+    permit: OwnedSemaphorePermit,
 ) -> Result<(), Refusal> {
-    let (began, cluster) = (Instant::now(), &mut impatient(contact)?);
-    let mut sight = first_look(cluster, key, false)?;
-    drop(admission);
-    tell.send_replace(Some((began, Ok(sight.clone()))));
-    while !tell.is_closed() {
-        if !wishes.look.swap(false, SeqCst) {
-            cluster.keep_up(TURN)?;
+    let began = Instant::now();
+    let mut cluster = connect_with_timeout(contact)?;
+    let mut view = load_view(&mut cluster, key, MirrorScope::Minimal)?;
+    drop(permit);
+    publisher.send_replace(Some(Refresh { began, result: Ok(view.clone()) }));
+
+    while !publisher.is_closed() {
+        if !requests.refresh.swap(false, SeqCst) {
+            cluster.keep_up(POLL_INTERVAL)?;
             continue;
         }
+
         let began = Instant::now();
-        match look(cluster, key, &mut sight, wishes.whole.load(SeqCst)) {
-            Err(refusal) if refusal.is_unknown() => return Err(refusal),
-            seen => drop(tell.send_replace(Some((began, seen.map(|()| sight.clone()))))),
-        }
+        let scope = if requests.full_mirror.load(SeqCst) { MirrorScope::Full } else { MirrorScope::Minimal };
+        let result = match refresh_view(&mut cluster, key, &mut view, scope) {
+            Ok(()) => Ok(view.clone()),
+            Err(error) if error.is_unauthorized() => return Err(error),
+            Err(error) => Err(error),
+        };
+        publisher.send_replace(Some(Refresh { began, result }));
     }
     Ok(())
 }
 
-fn look(cluster: &mut Cluster, key: Option<Key>, sight: &mut Sight, is_whole: bool) -> Result<(), Refusal> {
+fn refresh_view(
+    cluster: &mut Cluster,
+    key: Option<Key>,
+    view: &mut KeyView,
+    scope: MirrorScope,
+) -> Result<(), Refusal> {
     cluster.catch_up()?;
-    if cluster.rights()? != sight.who.rights || is_whole && !sight.is_whole {
-        *sight = first_look(cluster, key, is_whole)?;
+
+    if cluster.rights()? != view.identity.rights || scope > view.scope {
+        *view = load_view(cluster, key, scope)?;
     }
-    check_access(&sight.mirror, key)
+    check_access(&view.mirror, key)
 }
 
-/// Nodes let a caller without a key do nearly anything until a cluster is closed. Here that ends with the first key.
+/// Nodes let a caller without a key do nearly anything until a cluster is closed. The API requires a key as soon as the
+/// cluster has one.
 fn check_access(mirror: &Mirror, key: Option<Key>) -> Result<(), Refusal> {
-    match (mirror.below(ACCESS, 1).iter().any(|item| item.key == ACCESS), key) {
-        (true, None) => Err(no_key()),
-        (false, Some(_)) => Err(Refusal::unknown(NO_KEYS).hint("send no key")),
-        _ => Ok(()),
+    let cluster_has_keys = mirror.below(ACCESS, 1).iter().any(|item| item.key == ACCESS);
+
+    if cluster_has_keys && key.is_none() {
+        return Err(no_key());
     }
+    if !cluster_has_keys && key.is_some() {
+        return Err(Refusal::unauthorized(NO_KEYS).hint("send no key"));
+    }
+    Ok(())
 }
 
 fn no_key() -> Refusal {
-    Refusal::unknown("this request has no key")
+    Refusal::unauthorized("this request has no key")
         .hint("send the header `Authorization: Bearer KEY`, or log in with `drystone console`")
 }
 
-fn first_look(cluster: &mut Cluster, key: Option<Key>, is_whole: bool) -> Result<Sight, Refusal> {
-    let id = cluster
-        .id()
-        .map_err(Refusal::from)
-        .map_err(|why| if why.is_unknown() && key.is_none() { no_key() } else { why })?;
+fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Result<KeyView, Refusal> {
+    let id = match cluster.id().map_err(Refusal::from) {
+        Ok(id) => id,
+        Err(error) if error.is_unauthorized() && key.is_none() => return Err(no_key()),
+        Err(error) => return Err(error),
+    };
     let rights = cluster.rights()?;
-    let prefixes: &[&str] = if is_whole { &["/"] } else { &[ACCESS, key::NODES, key::LIVE] };
+
+    let prefixes: &[&str] = match scope {
+        MirrorScope::Full => &["/"],
+        MirrorScope::Minimal => &[ACCESS, key::NODES, key::LIVE],
+    };
     let mirror = cluster.follow(prefixes)?;
     cluster.catch_up()?;
     check_access(&mirror, key)?;
-    // A node that has no secret yet may have let the client in without its key.
-    if key.is_some_and(|key| !key.is_of(id))
-        || key.is_some() && rights.role == KeyRole::Admin && lacks_keys(cluster)?
-    {
-        return Err(Refusal::unknown("the cluster does not know this key"));
-    }
-    let name = match key.filter(|_| rights.role != KeyRole::User) {
-        Some(key) => {
-            let callers = cluster.range_part(ASK_CALLERS)?.0;
-            let mut callers = callers.iter().filter_map(|item| decode::<Connected>(item).ok());
-            let own = callers.find(|one| one.secret == Some(key.secret().id()));
-            own.map(|own| own.key.unwrap_or("root on a node".to_owned()))
+
+    let mut name = None;
+    if let Some(key) = key {
+        // A node that has no secret yet may have let the client in without its key.
+        if !key.is_of(id) || (rights.role == KeyRole::Admin && lacks_keys(cluster)?) {
+            return Err(Refusal::unauthorized("the cluster does not know this key"));
         }
-        None => None,
-    };
-    let why_not = match rights.role {
-        _ if key.is_none() => Some(NO_KEYS),
-        KeyRole::Admin => None,
-        KeyRole::User => rights.read_only.then_some("this key is read-only"),
-        _ => Some("this key is a monitor's"),
-    };
-    let who = Who {
+        if rights.role != KeyRole::User {
+            name = key_name(cluster, key)?;
+        }
+    }
+
+    let why_not = read_only_reason(key, &rights);
+    let identity = Who {
         cluster: id,
         key: name,
         rights,
         may_change: why_not.is_none(),
         why_not: why_not.map(str::to_owned),
     };
-    Ok(Sight { who, mirror, is_whole })
+    Ok(KeyView { identity, mirror, scope })
+}
+
+/// Finds the key's name among the clients that are connected to the cluster.
+fn key_name(cluster: &mut Cluster, key: Key) -> Result<Option<String>, Error> {
+    let callers = cluster.first_page(ASK_CALLERS)?.items;
+    for item in &callers {
+        // The name is only for display, so a record that cannot be decoded is skipped.
+        let Ok(caller) = decode::<Connected>(item) else { continue };
+        if caller.secret == Some(key.secret().id()) {
+            return Ok(Some(caller.key.unwrap_or_else(|| "root on a node".to_owned())));
+        }
+    }
+    Ok(None)
+}
+
+fn read_only_reason(key: Option<Key>, rights: &Rights) -> Option<&'static str> {
+    if key.is_none() {
+        return Some(NO_KEYS);
+    }
+
+    match rights.role {
+        KeyRole::User if rights.read_only => Some("this key is read-only"),
+        KeyRole::Admin | KeyRole::User => None,
+        _ => Some("this key is a monitor's"),
+    }
 }
