@@ -15,25 +15,11 @@ const BUFFER_BYTES: usize = 256 << 10;
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
 
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .flat_map(|byte| [byte >> 4, byte & 15])
-        .filter_map(|it| char::from_digit(it.into(), 16))
-        .collect()
-}
-
-/// As `20310131T235959Z`.
+/// Formats seconds since 1970 as `20310131T235959Z`.
 fn stamp(seconds: u64) -> String {
-    // Years begin in March here, so that the leap day is their last.
-    let days = seconds / 86_400 + 719_468;
-    let of_era = days % 146_097;
-    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let (year, month) = (days / 146_097 * 400 + year + u64::from(month >= 10), (month + 2) % 12 + 1);
-    format!("{year}{month:02}{day:02}T{:02}{:02}{:02}Z", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
+    let epoch = jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0);
+    let time = epoch.saturating_add(std::time::Duration::from_secs(seconds));
+    time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 /// What all objects are cut from. It cannot be compressed.
@@ -114,9 +100,10 @@ impl Connection {
             "{method}\n{path}\n{query}\nhost:{host}\nx-amz-content-sha256:UNSIGNED-PAYLOAD\nx-amz-date:{now}\n\n\
              {SIGNED}\nUNSIGNED-PAYLOAD"
         );
-        let hashed = hex(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
+        let hashed = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
         let signature = hmac::sign(key, format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashed}").as_bytes());
-        let (signature, mark) = (hex(signature.as_ref()), if query.is_empty() { "" } else { "?" });
+        let signature = hex::encode(signature);
+        let mark = if query.is_empty() { "" } else { "?" };
         let head = format!(
             "{method} {path}{mark}{query} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {size}\r\n\
              X-Amz-Content-Sha256: UNSIGNED-PAYLOAD\r\nX-Amz-Date: {now}\r\nAuthorization: AWS4-HMAC-SHA256 \

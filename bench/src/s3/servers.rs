@@ -5,7 +5,7 @@ use super::failed;
 use crate::setting::{Build, POOL, Setting, Shape, io};
 use admin::Error;
 use s3_gateway::Client;
-use s3_protocol::{AccessKey, Begin, Begun, Deleted, Name, Op, Stored, make};
+use s3_protocol::{AccessKey, Begin, Begun, Deleted, Name, Op, Stored};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -117,8 +117,13 @@ impl Server {
         let child = command.stdout(open()?).stderr(open()?).spawn().map_err(io("start a server"))?;
         let server = Self { child, address, log, own, _dir: dir };
         if let Some((client, _)) = &server.own {
-            let (id, secret, user) = (ACCESS_KEY.into(), SECRET.into(), STORE.into());
-            let key = make!(AccessKey { id, secret, user, may_create_buckets: true });
+            let key = AccessKey {
+                id: ACCESS_KEY.into(),
+                secret: SECRET.into(),
+                user: STORE.into(),
+                may_create_buckets: true,
+                created_ms: 0,
+            };
             client.call::<()>(Op::AddAccessKey(key)).map_err(failed)?;
         }
         Ok(server)
@@ -156,8 +161,8 @@ pub fn fill(
     numbers: std::ops::Range<u64>,
     is_kept: Option<fn(u64) -> bool>,
 ) -> Result<(), Error> {
-    let begun: Begun =
-        client.call(Op::Begin(make!(Begin { bucket: Some(bucket.into()) }))).map_err(failed)?;
+    let begin = Begin { bucket: Some(bucket.into()), ..Begin::default() };
+    let begun: Begun = client.call(Op::Begin(begin)).map_err(failed)?;
     let (bucket, numbers) =
         (begun.bucket.ok_or_else(|| failed("a bucket is gone"))?.id, RefCell::new(numbers));
     if is_kept.is_some() {

@@ -29,10 +29,6 @@ fn content(number: usize) -> Vec<u8> {
     format!("photo {number}\n").bytes().cycle().take(number * STEP_BYTES).collect()
 }
 
-fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// What `s3 key create` prints.
 #[derive(Deserialize)]
 struct Key {
@@ -43,7 +39,7 @@ struct Key {
 impl Key {
     /// The head of a request, with a signature of version 4.
     fn head(&self, to: SocketAddr, method: &str, path: &str, body: &[u8]) -> String {
-        let sha = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes));
+        let sha = |bytes: &[u8]| hex::encode(digest::digest(&digest::SHA256, bytes));
         let mac = |key: Vec<u8>, text: &str| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
         };
@@ -55,7 +51,7 @@ impl Key {
         let names = "host;x-amz-content-sha256;x-amz-date";
         let request = sha(format!("{method}\n{path}\n\n{headers}\n{names}\n{hash}").as_bytes());
         let key = scope.split('/').fold(format!("AWS4{}", self.secret_key).into_bytes(), mac);
-        let signature = hex(mac(key, &format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{request}")));
+        let signature = hex::encode(mac(key, &format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{request}")));
         let proof = format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
             self.access_key

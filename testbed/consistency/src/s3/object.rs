@@ -10,7 +10,7 @@ use crate::record::Bytes;
 use crate::stage::{Client, Stage};
 use md5::{Digest, Md5};
 use std::sync::Mutex;
-use testbed_system::s3::http_client::{Request, Response, hex};
+use testbed_system::s3::http_client::{Request, Response};
 
 const STEPS: u64 = 60;
 const KEY: &str = "key";
@@ -239,10 +239,10 @@ fn parse_etag(text: &str) -> Etag {
 }
 
 fn plain_etag(body: &[u8]) -> Etag {
-    Etag(hex(Md5::digest(body)))
+    Etag(hex::encode(Md5::digest(body)))
 }
 
 /// Of an upload with one part.
 fn multipart_etag(body: &[u8]) -> Etag {
-    Etag(format!("{}-1", hex(Md5::digest(Md5::digest(body)))))
+    Etag(format!("{}-1", hex::encode(Md5::digest(Md5::digest(body)))))
 }

@@ -27,12 +27,8 @@ pub fn small_cluster() -> TestCluster {
     cluster
 }
 
-pub fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 pub fn sha256(bytes: impl AsRef<[u8]>) -> String {
-    hex(digest(&SHA256, bytes.as_ref()))
+    hex::encode(digest(&SHA256, bytes.as_ref()))
 }
 
 pub fn base64(bytes: impl AsRef<[u8]>) -> String {
@@ -191,7 +187,7 @@ impl Request {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
         };
         let secret = format!("AWS4{}", self.s3.key.as_ref().unwrap().secret);
-        hex(step(self.scope().split('/').fold(secret.into_bytes(), step), text))
+        hex::encode(step(self.scope().split('/').fold(secret.into_bytes(), step), text))
     }
 
     fn sign_as(&self, kind: &str, rest: &str) -> String {

@@ -140,8 +140,13 @@ impl S3Rig {
 
     pub fn add_key(&self, user: &str) -> AccessKey {
         let random = support_os::random_u128().unwrap();
-        let (id, secret) = (format!("DS{:018X}", random >> 56), format!("{random:040x}"));
-        let key = make!(AccessKey { id, secret, user: user.to_owned(), may_create_buckets: true });
+        let key = AccessKey {
+            id: format!("DS{:018X}", random >> 56),
+            secret: format!("{random:040x}"),
+            user: user.to_owned(),
+            may_create_buckets: true,
+            created_ms: 0,
+        };
         self.client().call::<()>(Op::AddAccessKey(key.clone())).unwrap();
         key
     }
@@ -149,7 +154,8 @@ impl S3Rig {
 
 /// Looks up a bucket, and the latest version of a key in it.
 pub async fn begin(store: &Store, bucket: &str, key: &str) -> Result<Begun, Error> {
-    store.call(Op::Begin(make!(Begin { bucket: Some(bucket.to_owned()), key: Some(key.to_owned()) }))).await
+    let begin = Begin { bucket: Some(bucket.to_owned()), key: Some(key.to_owned()), ..Begin::default() };
+    store.call(Op::Begin(begin)).await
 }
 
 /// Makes one for the user `owner`.
@@ -163,8 +169,14 @@ pub async fn bucket(store: &Store, name: &str) -> BucketId {
 pub async fn put(store: &Store, bucket: BucketId, key: &str, bytes: &[u8]) -> Result<Stored, Error> {
     let mut writer = store.writer(bytes.len() as u64).await?;
     writer.write(bytes).await?;
-    let (name, details, condition) = (Name::new(bucket, key), Details::default(), Condition::default());
-    writer.commit(|extent| Op::Put { name, data: make!(Data { extent }), details, condition }).await
+
+    let put = |extent| Op::Put {
+        name: Name::new(bucket, key),
+        data: Data { extent, md5: [0; 16], checksum: None },
+        details: Details::default(),
+        condition: Condition::default(),
+    };
+    writer.commit(put).await
 }
 
 /// All of what was looked up.
