@@ -1,151 +1,220 @@
 //! Setting attributes, and extended attributes.
 
 use crate::Bug;
-use crate::node::{Node, READ, SET_GID, WRITE, is_in_group, is_root};
-use crate::state::{Outcome, STEP_ROWS, State, Step, require};
-use files_protocol::*;
-use volume::params;
+use crate::inode::{InodeRow, MAY_READ, MAY_WRITE, S_IALLUGO, S_ISGID, is_in_group, is_root};
+use crate::state::{Outcome, Progress, STEP_ROWS, State};
+use files_protocol::{
+    Body, Changes, Credentials, Error, FILE_BYTES_MAX, Kind, NAME_BYTES_MAX, Reply, Time, When,
+    XATTR_BYTES_MAX, XattrMode,
+};
+use volume::{params, require};
 
-/// Bytes in the values of one file's extended attributes.
+/// The most bytes in the values of all extended attributes of one file.
 const XATTRS_BYTES_MAX: usize = 256 << 10;
 
-impl Node {
-    fn may_set_uid(&self, who: &Credentials, uid: u32) -> bool {
-        is_root(who) || self.is_owned_by(who) && uid == self.uid
+fn resolve_time(when: When, now: Time) -> Time {
+    match when {
+        When::Now => now,
+        When::At(time) => time,
+    }
+}
+
+impl InodeRow {
+    fn may_set_uid(&self, caller: &Credentials, uid: u32) -> bool {
+        is_root(caller) || (self.is_owned_by(caller) && uid == self.uid)
     }
 
-    fn may_set_gid(&self, who: &Credentials, gid: u32) -> bool {
-        is_root(who) || self.is_owned_by(who) && (gid == self.gid || is_in_group(who, gid))
+    fn may_set_gid(&self, caller: &Credentials, gid: u32) -> bool {
+        is_root(caller) || (self.is_owned_by(caller) && (gid == self.gid || is_in_group(caller, gid)))
     }
 
-    /// As `apply`, for a new file. Some NFS clients name an owner and a group unasked, so those that are not allowed are ignored.
+    /// Applies changes to a new file. Some NFS clients name an owner and a group unasked, so those that are not allowed are ignored.
     pub(crate) fn apply_at_creation(
         &mut self,
-        who: &Credentials,
+        caller: &Credentials,
         changes: &Changes,
         now: Time,
-    ) -> Outcome<()> {
-        let uid = changes.uid.filter(|uid| self.may_set_uid(who, *uid));
-        let gid = changes.gid.filter(|gid| self.may_set_gid(who, *gid));
-        self.apply(who, &Changes { uid, gid, ..*changes }, now)
+    ) -> Outcome {
+        let uid = changes.uid.filter(|uid| self.may_set_uid(caller, *uid));
+        let gid = changes.gid.filter(|gid| self.may_set_gid(caller, *gid));
+        self.apply(caller, &Changes { uid, gid, ..*changes }, now)
     }
 
-    /// Takes all changes but that of the size, if the caller may make them.
-    pub(crate) fn apply(&mut self, who: &Credentials, changes: &Changes, now: Time) -> Outcome<()> {
-        let is_owner = self.is_owned_by(who);
-        require(changes.uid.is_none_or(|uid| self.may_set_uid(who, uid)), Error::NotPermitted)?;
-        require(changes.gid.is_none_or(|gid| self.may_set_gid(who, gid)), Error::NotPermitted)?;
-        let times = [changes.atime, changes.mtime];
-        let sets_time = times.iter().any(|when| matches!(when, Some(When::At(_))));
-        // Linux clears these bits for a writer by a change of the mode.
-        let mut plain = *self;
-        plain.drop_privileges();
-        let only_drops =
-            |mode| mode & 0o7777 == plain.mode && plain.mode != self.mode && changes.size.is_some();
-        require(is_owner || !sets_time && changes.mode.is_none_or(only_drops), Error::NotPermitted)?;
-        if !is_owner && times.iter().any(Option::is_some) {
-            self.allows(who, WRITE)?;
+    fn check_changes(&self, caller: &Credentials, changes: &Changes) -> Outcome {
+        require(changes.uid.is_none_or(|uid| self.may_set_uid(caller, uid)), Error::NotPermitted)?;
+        require(changes.gid.is_none_or(|gid| self.may_set_gid(caller, gid)), Error::NotPermitted)?;
+        if self.is_owned_by(caller) {
+            return Ok(());
         }
-        if !who.is_checked && (changes.uid.is_some() || changes.gid.is_some()) {
+
+        if let Some(mode) = changes.mode {
+            // When a writer truncates a file, Linux clears its set-ID bits by a change of the mode.
+            let mut unprivileged = *self;
+            unprivileged.drop_privileges();
+            let only_drops_privileges =
+                mode & S_IALLUGO == unprivileged.mode && unprivileged.mode != self.mode;
+            require(only_drops_privileges && changes.size.is_some(), Error::NotPermitted)?;
+        }
+
+        // A writer may set the times to now, and only the owner to anything else.
+        let times = [changes.atime, changes.mtime];
+        require(!times.iter().any(|when| matches!(when, Some(When::At(_)))), Error::NotPermitted)?;
+        if times.iter().any(Option::is_some) {
+            self.require_access(caller, MAY_WRITE)?;
+        }
+        Ok(())
+    }
+
+    /// Applies all changes but that of the size, if the caller may make them.
+    fn apply(&mut self, caller: &Credentials, changes: &Changes, now: Time) -> Outcome {
+        self.check_changes(caller, changes)?;
+
+        if !caller.is_checked && (changes.uid.is_some() || changes.gid.is_some()) {
             self.drop_privileges();
         }
-        (self.uid, self.gid) = (changes.uid.unwrap_or(self.uid), changes.gid.unwrap_or(self.gid));
-        if let Some(mode) = changes.mode.filter(|_| self.kind != Kind::Symlink) {
-            let keeps_group = is_root(who) || is_in_group(who, self.gid);
-            self.mode = mode & 0o7777 & !if keeps_group { 0 } else { SET_GID };
+        self.uid = changes.uid.unwrap_or(self.uid);
+        self.gid = changes.gid.unwrap_or(self.gid);
+
+        if let Some(mode) = changes.mode
+            && self.kind != Kind::Symlink
+        {
+            self.mode = mode & S_IALLUGO;
+            if !is_root(caller) && !is_in_group(caller, self.gid) {
+                self.mode &= !S_ISGID;
+            }
         }
-        let time = |when| if let When::At(time) = when { time } else { now };
-        self.atime = changes.atime.map_or(self.atime, time);
-        self.mtime = changes.mtime.map_or(self.mtime, time);
+
+        if let Some(when) = changes.atime {
+            self.atime = resolve_time(when, now);
+        }
+        if let Some(when) = changes.mtime {
+            self.mtime = resolve_time(when, now);
+        }
         Ok(())
     }
 }
 
 impl State {
-    pub(crate) fn set_attr(&mut self, who: &Credentials, mut file: Node, changes: &Changes) -> Outcome<Step> {
-        if self.is_being_written(file.id) && !self.bug(Bug::TruncateBesideWrites) {
-            return Ok(Step::Later);
+    pub(crate) fn set_attr(
+        &mut self,
+        caller: &Credentials,
+        mut file: InodeRow,
+        changes: &Changes,
+    ) -> Outcome<Progress> {
+        let mut must_wait = self.is_being_written(file.id);
+        if self.has_bug(Bug::TruncateBesideWrites) {
+            must_wait = false;
         }
-        let (before, now) = (file.stamp(), self.time());
-        let mut wanted = file;
+        if must_wait {
+            return Ok(Progress::Blocked);
+        }
+
+        let before = file.stamp();
+        let now = self.next_timestamp();
+        let mut updated = file;
         if let Some(size) = changes.size {
-            file.regular()?.allows_io(who, WRITE)?;
+            file.require_writable_data(caller)?;
             require(size <= FILE_BYTES_MAX, Error::TooLarge)?;
-            wanted.mtime = if size == file.size { file.mtime } else { now };
+            if size != file.size {
+                updated.mtime = now;
+            }
         }
-        wanted.apply(who, changes, now)?;
-        self.check_transfer(&file, &wanted)?;
+        updated.apply(caller, changes, now)?;
+        self.check_transfer(&file, &updated)?;
+
         if let Some(size) = changes.size {
-            if !is_root(who) {
-                wanted.drop_privileges();
-            }
+            // A long truncation shrinks the file in steps. The other changes come with the last step.
             if size <= file.size
-                && let Some(cut) = self.release(&mut file, size..u64::MAX)?
+                && let Some(stopped_at) = self.truncate_step(&mut file, size)?
             {
-                file.size = file.size.min(cut);
-                file.modified(now);
+                file.size = file.size.min(stopped_at);
+                file.update_mtime(now);
                 self.store(&file)?;
-                return Ok(Step::More);
+                return Ok(Progress::Partial);
             }
-            (wanted.size, wanted.used) = (size, file.used);
+
+            updated.size = size;
+            updated.used = file.used;
+            if !is_root(caller) {
+                updated.drop_privileges();
+            }
         }
-        if wanted.kind == Kind::File {
-            wanted.extra = 0;
-        }
-        wanted.changed(now);
-        self.transfer(&file, &wanted)?;
-        self.cool(file.id)?;
-        self.store(&wanted)?;
-        Ok(Step::Done(self.reply_after(before, &wanted)))
+
+        updated.clear_verifier();
+        updated.update_ctime(now);
+        self.transfer(&file, &updated)?;
+        self.unmark_hot(file.id)?;
+        self.store(&updated)?;
+        Ok(Progress::Done(self.reply_after(before, &updated)))
     }
 
-    pub(crate) fn read_link(&self, file: &Node) -> Outcome<Body> {
+    pub(crate) fn read_link(&self, file: &InodeRow) -> Outcome<Body> {
         require(file.kind == Kind::Symlink, Error::Invalid)?;
-        let target = self.db.one("SELECT target FROM inodes WHERE id = ?", [file.id.0], |row| row.get(0))?;
+        let target =
+            self.db.query_row("SELECT target FROM inodes WHERE id = ?", [file.id.0], |row| row.get(0))?;
         Ok(Body::Bytes(target.ok_or(Error::Stale)?))
     }
 
-    fn xattr(&self, file: &Node, name: &[u8]) -> Outcome<Option<Vec<u8>>> {
+    fn xattr(&self, file: &InodeRow, name: &[u8]) -> Outcome<Option<Vec<u8>>> {
         require(name.len() <= NAME_BYTES_MAX, Error::NameTooLong)?;
         require(!name.is_empty() && !name.contains(&0), Error::Invalid)?;
+
         let sql = "SELECT value FROM xattrs WHERE inode = ? AND name = ?";
-        Ok(self.db.one(sql, params![file.id.0, name], |row| row.get(0))?)
+        Ok(self.db.query_row(sql, params![file.id.0, name], |row| row.get(0))?)
     }
 
-    pub(crate) fn get_xattr(&self, who: &Credentials, file: &Node, name: &[u8]) -> Outcome<Body> {
-        file.allows(who, READ)?;
+    pub(crate) fn get_xattr(&self, caller: &Credentials, file: &InodeRow, name: &[u8]) -> Outcome<Body> {
+        file.require_access(caller, MAY_READ)?;
         Ok(Body::Bytes(self.xattr(file, name)?.ok_or(Error::NoAttribute)?))
     }
 
-    pub(crate) fn list_xattrs(&self, file: &Node) -> Outcome<Body> {
+    pub(crate) fn list_xattrs(&self, file: &InodeRow) -> Outcome<Body> {
         let sql = "SELECT name FROM xattrs WHERE inode = ? ORDER BY name";
-        let names: Vec<Vec<u8>> = self.db.all(sql, [file.id.0], |row| row.get(0))?;
-        Ok(Body::Bytes(names.into_iter().flat_map(|name| name.into_iter().chain([0])).collect()))
+        let names: Vec<Vec<u8>> = self.db.query_all(sql, [file.id.0], |row| row.get(0))?;
+
+        let mut list = Vec::new();
+        for name in names {
+            list.extend(name);
+            list.push(0);
+        }
+        Ok(Body::Bytes(list))
     }
 
-    /// Without a value it is removed.
+    /// Sets an extended attribute, or removes it if there is no value.
     pub(crate) fn set_xattr(
         &mut self,
-        who: &Credentials,
-        mut file: Node,
-        (name, value): (&[u8], Option<&[u8]>),
+        caller: &Credentials,
+        mut file: InodeRow,
+        name: &[u8],
+        value: Option<&[u8]>,
         mode: XattrMode,
     ) -> Outcome<Reply> {
-        file.allows(who, WRITE)?;
-        let (exists, before) = (self.xattr(&file, name)?.is_some(), file.stamp());
-        require(mode != XattrMode::Create || !exists, Error::Exists)?;
-        require(mode != XattrMode::Replace || exists, Error::NoAttribute)?;
+        file.require_access(caller, MAY_WRITE)?;
+        let exists = self.xattr(&file, name)?.is_some();
+        match mode {
+            XattrMode::Any => {}
+            XattrMode::Create => require(!exists, Error::Exists)?,
+            XattrMode::Replace => require(exists, Error::NoAttribute)?,
+        }
+
         self.db.run("DELETE FROM xattrs WHERE inode = ? AND name = ?", params![file.id.0, name])?;
         if let Some(value) = value {
-            require(value.len() <= XATTR_BYTES_MAX, Error::TooLarge)?;
-            self.db.run("INSERT INTO xattrs VALUES (?, ?, ?)", params![file.id.0, name, value])?;
-            let sql = "SELECT count(*) <= ?2 AND sum(length(name) + 1) <= ?3 AND sum(length(value)) <= ?4 FROM xattrs WHERE inode = ?1";
-            let fits =
-                self.db.number(sql, params![file.id.0, STEP_ROWS, XATTR_BYTES_MAX, XATTRS_BYTES_MAX])?;
-            require(fits == Some(1) && !self.limits.is_pool_full, Error::NoSpace)?;
+            self.insert_xattr(&file, name, value)?;
         }
-        file.changed(self.time());
+
+        let before = file.stamp();
+        file.update_ctime(self.next_timestamp());
         self.store(&file)?;
         Ok(self.reply_after(before, &file))
+    }
+
+    /// The limits are checked with the new row in place. A refusal rolls it back.
+    fn insert_xattr(&self, file: &InodeRow, name: &[u8], value: &[u8]) -> Outcome {
+        require(value.len() <= XATTR_BYTES_MAX, Error::TooLarge)?;
+        self.db.run("INSERT INTO xattrs VALUES (?, ?, ?)", params![file.id.0, name, value])?;
+
+        let sql = "SELECT count(*) <= ?2 AND sum(length(name) + 1) <= ?3 AND sum(length(value)) <= ?4 FROM xattrs WHERE inode = ?1";
+        let fits = self.db.number(sql, params![file.id.0, STEP_ROWS, XATTR_BYTES_MAX, XATTRS_BYTES_MAX])?;
+        require(fits == Some(1) && !self.limits.is_pool_full, Error::NoSpace)
     }
 }

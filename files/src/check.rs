@@ -1,4 +1,4 @@
-//! Whether a file system is sound. It reads a snapshot, so it takes as long as it needs and disturbs nobody.
+//! The invariants of a file system's tables, as the queries of its consistency check.
 
 use crate::CONTENTS;
 use volume::{Device, Findings, Soundness};
@@ -12,6 +12,7 @@ const FILE_SYSTEM: Soundness = Soundness {
     owned_ranges: "SELECT address, address + room, 0 FROM extents",
 };
 
+/// In these queries kind 1 is a regular file, kind 2 a directory, and inode 1 the root.
 const RULES: [&str; 14] = [
     "SELECT 'the root is missing' WHERE NOT EXISTS (SELECT 1 FROM inodes WHERE id = 1 AND kind = 2)",
     "SELECT format('an entry of directory %d names file %d, which is missing', dir, inode) FROM entries
@@ -51,6 +52,6 @@ const RULES: [&str; 14] = [
 ];
 
 /// Checks the database of a snapshot. `leaked` and `generation` are the caller's to fill in.
-pub fn check(device: Box<dyn Device>) -> Result<Findings, volume::Error> {
+pub fn check(device: Box<dyn Device>) -> volume::Result<Findings> {
     FILE_SYSTEM.check(device, |_| Ok(()))
 }

@@ -2,33 +2,36 @@
 //!
 //! A lease lives in the leader's memory, and a new leader gives each its whole time. So there is no grace period.
 
-use crate::node::{Node, READ, SEARCH, WRITE};
+use crate::inode::InodeRow;
 use crate::retention::RETAINER;
-use crate::state::{Outcome, STEP_ROWS, State, Stored, require};
-use files_protocol::*;
+use crate::state::{Outcome, STEP_ROWS, State};
+use files_protocol::{Body, ClientId, Credentials, Error, Inode, LEASE_S, OWNER_BYTES_MAX};
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use volume::{Owner, params};
+use volume::{Owner, Result, params, require};
 
-/// Clients of one file system.
+/// The most clients of one file system.
 const CLIENTS_MAX: usize = 16_384;
-/// Files that one of them has open.
+/// The most files that one client has open.
 const OPENS_MAX: u64 = 1 << 20;
+/// A close may destroy its file, which touches many rows.
+pub(crate) const CLOSES_PER_STEP: u64 = STEP_ROWS / 10;
 
-/// A client that has joined.
+/// The lease of a client that has joined. `opens` and `locks` equal the numbers of its rows in those tables.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Member {
-    /// Of its row. It gets another when it has lost what it held.
+pub(crate) struct ClientLease {
+    /// The id of the client's row. A client gets another when it has lost what it held.
     pub id: u64,
+    /// A client that joins with another verifier has restarted.
     verifier: i64,
-    /// The gateway through which it has joined last. Requests that another still brings are older.
-    via: i64,
+    /// The gateway through which the client has joined last. Requests that another still brings are older.
+    gateway: i64,
     expires: Mono,
     opens: u64,
     pub locks: u64,
 }
 
-impl Member {
+impl ClientLease {
     pub(crate) fn owner(&self) -> Owner {
         Owner(self.id)
     }
@@ -39,121 +42,167 @@ impl State {
         self.now.mono.plus_ms(LEASE_S * 1000)
     }
 
-    pub(crate) fn load_members(&mut self) -> Stored {
+    pub(crate) fn load_leases(&mut self) -> Result {
         let sql = "SELECT name, id, verifier, via, (SELECT count(*) FROM opens WHERE client = c.id),
             (SELECT count(*) FROM locks WHERE client = c.id) FROM clients c";
         let expires = self.lease_end();
-        let all = self.db.all(sql, [], |row| {
-            let (id, verifier, via, opens, locks) =
-                (row.get(1)?, row.get(2)?, row.get(3)?, row.get(4)?, row.get(5)?);
-            Ok((ClientId(row.get::<_, i64>(0)? as u64), Member { id, verifier, via, expires, opens, locks }))
-        });
-        self.members = all?.into_iter().collect();
+
+        self.db.for_each_row(sql, [], |row| {
+            let client = ClientId(row.get::<_, i64>(0)? as u64);
+            let lease = ClientLease {
+                id: row.get(1)?,
+                verifier: row.get(2)?,
+                gateway: row.get(3)?,
+                expires,
+                opens: row.get(4)?,
+                locks: row.get(5)?,
+            };
+            self.leases.insert(client, lease);
+            Ok(())
+        })
+    }
+
+    pub(crate) fn lease(&self, client: Option<ClientId>) -> Result<ClientLease, Error> {
+        client.and_then(|client| self.leases.get(&client)).copied().ok_or(Error::Expired)
+    }
+
+    pub(crate) fn lease_mut(&mut self, client: Option<ClientId>) -> Result<&mut ClientLease, Error> {
+        client.and_then(|client| self.leases.get_mut(&client)).ok_or(Error::Expired)
+    }
+
+    /// Renews a client's lease for a request, unless the client has moved on to another gateway.
+    pub(crate) fn renew_through(&mut self, client: ClientId, gateway: u64) -> Outcome {
+        require(self.lease(Some(client))?.gateway == gateway as i64, Error::Expired)?;
+        self.renew(client)?;
         Ok(())
     }
 
-    pub(crate) fn member(&self, client: Option<ClientId>) -> Result<Member, Error> {
-        client.and_then(|client| self.members.get(&client)).copied().ok_or(Error::Expired)
-    }
-
-    pub(crate) fn member_mut(&mut self, client: Option<ClientId>) -> Result<&mut Member, Error> {
-        client.and_then(|client| self.members.get_mut(&client)).ok_or(Error::Expired)
-    }
-
-    /// A request of a client has come.
-    pub(crate) fn renew(&mut self, client: ClientId, via: u64) -> Outcome<()> {
-        require(self.member(Some(client))?.via == via as i64, Error::Expired)?;
-        Ok(self.keep_alive(client).map(drop)?)
-    }
-
-    pub(crate) fn keep_alive(&mut self, client: ClientId) -> Result<Member, Error> {
+    pub(crate) fn renew(&mut self, client: ClientId) -> Result<ClientLease, Error> {
         let expires = self.lease_end();
-        let member = self.member_mut(Some(client))?;
-        member.expires = expires;
-        Ok(*member)
+        let lease = self.lease_mut(Some(client))?;
+        lease.expires = expires;
+        Ok(*lease)
     }
 
-    pub(crate) fn join(&mut self, who: &Credentials, via: u64, verifier: u64, label: &str) -> Outcome<Body> {
-        let (client, via, verifier) = (who.client.ok_or(Error::Invalid)?, via as i64, verifier as i64);
+    pub(crate) fn join(
+        &mut self,
+        caller: &Credentials,
+        gateway: u64,
+        verifier: u64,
+        label: &str,
+    ) -> Outcome<Body> {
+        let client = caller.client.ok_or(Error::Invalid)?;
         require(label.len() <= OWNER_BYTES_MAX, Error::NameTooLong)?;
-        let (known, expires) = (self.member(who.client).ok(), self.lease_end());
-        require(known.is_some() || self.members.len() < CLIENTS_MAX, Error::TooMany)?;
+        let existing = self.leases.get(&client).copied();
+        require(existing.is_some() || self.leases.len() < CLIENTS_MAX, Error::TooMany)?;
+
+        // SQLite stores all 64 bits only as a signed integer.
+        let gateway = gateway as i64;
+        let verifier = verifier as i64;
+        let expires = self.lease_end();
         self.must_commit = true;
-        if let Some(member) = known.filter(|member| member.verifier == verifier) {
-            self.db
-                .run("UPDATE clients SET via = ?, label = ? WHERE id = ?", params![via, label, member.id])?;
-            self.members.insert(client, Member { via, expires, ..member });
+
+        if let Some(lease) = existing
+            && lease.verifier == verifier
+        {
+            let sql = "UPDATE clients SET via = ?, label = ? WHERE id = ?";
+            self.db.run(sql, params![gateway, label, lease.id])?;
+            self.leases.insert(client, ClientLease { gateway, expires, ..lease });
             return Ok(Body::Joined { kept: true });
         }
-        self.expel(client)?;
+
+        self.evict(client)?;
         let sql = "INSERT INTO clients VALUES (NULL, ?, ?, ?, ?) RETURNING id";
-        let id = self.db.all(sql, params![client.0 as i64, verifier, via, label], |row| row.get(0))?.pop();
-        self.members
-            .insert(client, Member { id: id.ok_or(Error::Io)?, verifier, via, expires, opens: 0, locks: 0 });
+        let mut ids =
+            self.db.query_all(sql, params![client.0 as i64, verifier, gateway, label], |row| row.get(0))?;
+        let id = ids.pop().ok_or(Error::Io)?;
+        self.leases.insert(client, ClientLease { id, verifier, gateway, expires, opens: 0, locks: 0 });
         Ok(Body::Joined { kept: false })
     }
 
-    /// Takes all from a client. Returns whether there was one.
-    pub(crate) fn expel(&mut self, client: ClientId) -> Stored<bool> {
-        let Some(member) = self.members.remove(&client) else { return Ok(false) };
-        self.db.run("DELETE FROM clients WHERE id = ?", [member.id])?;
-        let locks = self.db.run("DELETE FROM locks WHERE client = ?", [member.id])?;
-        self.holds(locks as u64 == member.locks);
-        self.db.run("INSERT INTO leaving VALUES (?)", [member.id])?;
-        (self.must_commit, self.has_chores) = (true, true);
-        self.space.revoke(&self.db, member.owner()).map(|()| true)
+    /// Ends a client's lease, if it has one. Its locks and reservations go at once, and its open files in the background.
+    pub(crate) fn evict(&mut self, client: ClientId) -> Result {
+        let Some(lease) = self.leases.remove(&client) else { return Ok(()) };
+        self.db.run("DELETE FROM clients WHERE id = ?", [lease.id])?;
+        self.must_commit = true;
+
+        let locks = self.db.run("DELETE FROM locks WHERE client = ?", [lease.id])?;
+        self.holds(locks as u64 == lease.locks);
+
+        self.db.run("INSERT INTO leaving VALUES (?)", [lease.id])?;
+        self.has_background_work = true;
+
+        self.space.revoke(&self.db, lease.owner())
     }
 
-    pub(crate) fn expel_silent(&mut self) -> Stored {
-        let silent = self.members.iter().filter(|(_, member)| member.expires <= self.now.mono);
-        for client in silent.map(|(client, _)| *client).take(STEP_ROWS as usize).collect::<Vec<_>>() {
-            let member = self.member(Some(client)).ok().filter(|member| member.locks > 0);
+    pub(crate) fn evict_all(&mut self) -> Result {
+        while let Some(client) = self.leases.keys().next().copied() {
+            self.evict(client)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn evict_expired(&mut self) -> Result {
+        let expired: Vec<(ClientId, ClientLease)> = self
+            .leases
+            .iter()
+            .filter(|(_, lease)| lease.expires <= self.now.mono)
+            .map(|(client, lease)| (*client, *lease))
+            .take(STEP_ROWS as usize)
+            .collect();
+
+        for (client, lease) in expired {
             let sql = "SELECT label FROM clients WHERE id = ?";
-            if let Some(label) = self.db.one(sql, [member.map(|it| it.id)], |row| row.get::<_, String>(0))? {
+            if lease.locks > 0
+                && let Some(label) = self.db.query_row(sql, [lease.id], |row| row.get::<_, String>(0))?
+            {
                 tracing::warn!(client = label, "a client was silent for {LEASE_S} s, and has lost its locks");
             }
-            self.expel(client)?;
+            self.evict(client)?;
         }
         Ok(())
     }
 
-    /// The leader itself has not run for this long, which must not count against its clients.
-    pub(crate) fn prolong_leases(&mut self, ns: u64) {
-        self.members.values_mut().for_each(|member| member.expires = member.expires.plus_ns(ns));
+    /// Time in which the leader itself has not run must not count against its clients.
+    pub(crate) fn extend_leases(&mut self, stalled_ns: u64) {
+        for lease in self.leases.values_mut() {
+            lease.expires = lease.expires.plus_ns(stalled_ns);
+        }
     }
 
-    pub(crate) fn open(&mut self, who: &Credentials, file: Node, read: bool, write: bool) -> Outcome<Body> {
-        let access = file.regular()?.access(who);
-        require((!read || access & (READ | SEARCH) != 0) && (!write || access & WRITE != 0), Error::Denied)?;
-        self.note_open(who, &file).map(|()| Body::None)
-    }
+    /// Records that the caller has a file open, so that it outlives its last name.
+    pub(crate) fn add_open(&mut self, caller: &Credentials, file: &InodeRow) -> Outcome {
+        if self.is_snapshot() {
+            return Ok(());
+        }
 
-    pub(crate) fn note_open(&mut self, who: &Credentials, file: &Node) -> Outcome<()> {
-        if self.place.snapshot.is_none() {
-            let member = self.member(who.client)?;
-            require(member.opens < OPENS_MAX, Error::TooMany)?;
-            let added = self.db.run("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, member.id])?;
-            self.member_mut(who.client)?.opens += added as u64;
-            // The next leader would hide a revived file, and refuse the gateway's repetition of this open.
-            self.must_commit |= file.links == 0;
+        let lease = self.lease(caller.client)?;
+        require(lease.opens < OPENS_MAX, Error::TooMany)?;
+        let added = self.db.run("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, lease.id])?;
+        self.lease_mut(caller.client)?.opens += added as u64;
+
+        // The next leader would hide a revived file, and refuse the gateway's repetition of this open.
+        if file.links == 0 {
+            self.must_commit = true;
         }
         Ok(())
     }
 
-    pub(crate) fn close(&mut self, who: &Credentials, inode: Inode) -> Outcome<()> {
-        let id = self.member(who.client)?.id;
+    pub(crate) fn close(&mut self, caller: &Credentials, inode: Inode) -> Outcome {
+        let id = self.lease(caller.client)?.id;
         if self.find(inode)?.is_some() && self.remove_open(inode, id)? {
-            let member = self.member_mut(who.client)?;
-            member.opens = member.opens.checked_sub(1).or_bug().unwrap_or(0);
+            let lease = self.lease_mut(caller.client)?;
+            lease.opens = lease.opens.checked_sub(1).or_bug().unwrap_or(0);
         }
         Ok(())
     }
 
     /// Returns whether the client had the file open.
-    pub(crate) fn remove_open(&mut self, inode: Inode, client: u64) -> Stored<bool> {
+    pub(crate) fn remove_open(&mut self, inode: Inode, client: u64) -> Result<bool> {
         if self.db.run("DELETE FROM opens WHERE inode = ? AND client = ?", [inode.0, client])? == 0 {
             return Ok(false);
         }
+
         self.remove_share(inode, client)?;
         if let Some(file) = self.find(inode)?.or_bug() {
             self.destroy_if_unused(&file)?;
@@ -162,14 +211,16 @@ impl State {
     }
 
     /// Closes some files of a former client. Returns whether there may be more.
-    pub(crate) fn close_for_leaving(&mut self) -> Stored<bool> {
+    pub(crate) fn close_files_of_evicted(&mut self) -> Result<bool> {
         let sql = "SELECT min(client) FROM leaving WHERE client > ?";
         let Some(client) = self.db.number(sql, [RETAINER])? else { return Ok(false) };
+
         let sql = "SELECT inode FROM opens WHERE client = ? LIMIT ?";
-        let inodes: Vec<u64> = self.db.all(sql, [client, STEP_ROWS / 10], |row| row.get(0))?;
+        let inodes: Vec<u64> = self.db.query_all(sql, [client, CLOSES_PER_STEP], |row| row.get(0))?;
         if inodes.is_empty() {
             self.db.run("DELETE FROM leaving WHERE client = ?", [client])?;
         }
+
         for inode in inodes {
             self.remove_open(Inode(inode), client)?;
         }

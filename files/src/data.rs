@@ -1,280 +1,349 @@
 //! File data: where reads find it, writes, holes.
 //!
-//! A write takes rooms for its holes when it starts, and its bytes count when they are durable. Overwrites go in place. What takes
-//! rooms away waits for the file's writes.
+//! A write allocates addresses for its holes when it starts, and its bytes count when they are durable. Overwrites go in place.
+//! Whatever frees addresses waits for the file's writes.
 
-use crate::extents::{self, BLOCK, Extent, blocks};
-use crate::node::{Node, READ, WRITE, is_root};
-use crate::state::{Outcome, STEP_ROWS, State, Step, Stored, require};
-use files_protocol::*;
-use volume::ReplyTo;
-use volume::{Fault, Io, Range, Space};
+use crate::extents::{self, BLOCK, Extent, block_bytes, blocks};
+use crate::inode::{InodeRow, is_root};
+use crate::state::{Outcome, Progress, STEP_ROWS, State, clamp_to_sql};
+use files_protocol::{
+    Body, Credentials, Error, FILE_BYTES_MAX, IO_BYTES_MAX, IdempotencyKey, Inode, Piece, Reply,
+};
+use volume::{Fault, Io, Range, ReplyTo, Result, require};
 
-/// A file that grows gets as much room as it has data, up to this.
-const ROOM_BYTES_MAX: u64 = 64 << 20;
-/// A write that begins this near to the end counts as growth: clients send theirs out of order.
-const NEAR_BYTES: u64 = 16 << 20;
-/// Writes in flight, and their bytes. The database's own I/O is never behind more.
-const WRITES_MAX: (usize, u64) = (256, 8 << 20);
-/// Files that are overwritten without waiting for a commit.
-const HOT_MAX: usize = 4096;
-/// How long one stays so after its last write, in milliseconds.
-const HOT_MS: u64 = 5_000;
+/// A file that grows gets as much preallocated as it has data, up to this.
+const PREALLOCATION_BYTES_MAX: u64 = 64 << 20;
+/// A write that begins this near to the end counts as growth, because clients send theirs out of order.
+const NEAR_END_BYTES: u64 = 16 << 20;
+/// The bounds of the writes in flight. The database's own I/O is never behind more.
+const IN_FLIGHT_WRITES_MAX: usize = 256;
+const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 
-/// A write in flight.
-pub(crate) struct Writing {
-    pub asker: ReplyTo,
-    pub once: Option<IdempotencyKey>,
-    pub inode: Inode,
+pub(crate) struct InFlightWrite {
+    pub reply_to: ReplyTo,
+    pub key: Option<IdempotencyKey>,
+    /// The file as it was when the write began.
+    pub file: InodeRow,
     pub range: Range,
-    /// It was placed behind the writes that were in flight then.
+    /// The write was placed behind those that were in flight then.
     pub is_append: bool,
-    /// The file when it began, and by how much its data may grow.
-    pub file: Node,
+    /// By how much the file's data may grow. Quotas count this until the write finishes.
     pub growth: u64,
-    /// All its bytes were there when it began, so its end changes no extent.
-    pub is_within: bool,
+    /// All bytes of the range had been written before, so no extent changes.
+    pub keeps_extents: bool,
+    /// The writer may keep the file's set-user-ID and set-group-ID bits.
     pub is_privileged: bool,
     pub pieces_left: usize,
     pub fault: Option<Fault>,
 }
 
-fn range_of(offset: u64, len: u64) -> Outcome<Range> {
-    Ok(offset..offset.checked_add(len).filter(|end| *end <= FILE_BYTES_MAX).ok_or(Error::TooLarge)?)
+/// The first extents of a range, at most one step's rows.
+struct ExtentScan {
+    range: Range,
+    extents: Vec<Extent>,
+    /// Where the scan has stopped, if that is before the end of the range.
+    stopped_at: Option<u64>,
 }
 
-fn extent(row: &volume::Row<'_>) -> rusqlite::Result<Extent> {
-    Ok(Extent { offset: row.get(0)?, len: row.get(1)?, room: row.get(2)?, address: row.get(3)? })
+impl ExtentScan {
+    fn written(&self) -> impl Iterator<Item = Piece> {
+        self.extents.iter().filter_map(|extent| extent.within(&self.range)?.written())
+    }
 }
 
-fn signed(number: u64) -> u64 {
-    number.min(i64::MAX as u64)
+/// One step of freeing a range, which goes from its end to its start.
+struct ReleaseStep {
+    old: Vec<Extent>,
+    new: Vec<Extent>,
+    /// From where on the range is free, if more steps are needed.
+    stopped_at: Option<u64>,
+}
+
+/// Refuses a range that ends beyond the largest file.
+pub(crate) fn checked_range(offset: u64, len: u64) -> Outcome<Range> {
+    let end = offset.saturating_add(len);
+    require(end <= FILE_BYTES_MAX, Error::TooLarge)?;
+    Ok(offset..end)
+}
+
+/// Splits the bytes of a range into one device write for each extent.
+fn split_write(extents: &[Extent], range: &Range, bytes: &[u8]) -> Vec<Io> {
+    let mut pieces = Vec::new();
+    for part in extents.iter().filter_map(|extent| extent.within(range)) {
+        let start = (part.offset - range.start) as usize;
+        if let Some(bytes) = bytes.get(start..start + part.allocated as usize) {
+            pieces.push(Io::Write { address: part.address, bytes: bytes.to_vec() });
+        }
+    }
+    pieces
 }
 
 impl State {
-    /// At most this many extents that begin in a range or at its end, and the one before.
-    fn extents(&self, inode: Inode, range: &Range, most: u64) -> Stored<Vec<Extent>> {
-        let sql = "SELECT offset, len, room, address FROM extents WHERE inode = ?1 AND offset <= ?3
-            AND offset >= coalesce((SELECT max(offset) FROM extents WHERE inode = ?1 AND offset < ?2), 0) ORDER BY offset LIMIT ?4";
-        self.db.all(sql, [inode.0, signed(range.start), signed(range.end), signed(most)], extent)
+    /// The extents that begin in a range or at its end, and the one before.
+    pub(crate) fn load_extents(&self, inode: Inode, range: &Range) -> Result<Vec<Extent>> {
+        self.load_first_extents(inode, range, u64::MAX)
     }
 
-    fn replace(&self, inode: Inode, old: &[Extent], new: &[Extent]) -> Stored {
+    fn load_first_extents(&self, inode: Inode, range: &Range, limit: u64) -> Result<Vec<Extent>> {
+        let sql = "SELECT offset, len, room, address FROM extents WHERE inode = ?1 AND offset <= ?3
+            AND offset >= coalesce((SELECT max(offset) FROM extents WHERE inode = ?1 AND offset < ?2), 0) ORDER BY offset LIMIT ?4";
+        let values = [inode.0, clamp_to_sql(range.start), clamp_to_sql(range.end), clamp_to_sql(limit)];
+        self.db.query_all(sql, values, |row| {
+            Ok(Extent { offset: row.get(0)?, len: row.get(1)?, allocated: row.get(2)?, address: row.get(3)? })
+        })
+    }
+
+    fn scan_extents(&self, inode: Inode, range: Range) -> Result<ExtentScan> {
+        let extents = self.load_first_extents(inode, &range, STEP_ROWS)?;
+        let last_of_step = extents.get(STEP_ROWS as usize - 1);
+        let stopped_at = last_of_step.map(Extent::allocated_end).filter(|end| *end < range.end);
+        Ok(ExtentScan { range, extents, stopped_at })
+    }
+
+    /// Writes the rows that differ between two sorted lists of extents.
+    fn replace_extents(&self, inode: Inode, old: &[Extent], new: &[Extent]) -> Result {
         self.holds(extents::are_sound(new));
 
-        let at = |all: &[Extent], offset| {
-            all.binary_search_by_key(&offset, |it| it.offset).ok().and_then(|at| all.get(at).copied())
-        };
-        for gone in old.iter().filter(|it| at(new, it.offset).is_none()) {
-            self.db.run("DELETE FROM extents WHERE inode = ? AND offset = ?", [inode.0, gone.offset])?;
+        for extent in old {
+            if extents::starting_at(new, extent.offset).is_none() {
+                self.db
+                    .run("DELETE FROM extents WHERE inode = ? AND offset = ?", [inode.0, extent.offset])?;
+            }
         }
-        for it in new.iter().filter(|it| at(old, it.offset) != Some(**it)) {
-            self.db.run(
-                "REPLACE INTO extents VALUES (?, ?, ?, ?, ?)",
-                [inode.0, it.offset, it.len, it.room, it.address],
-            )?;
+
+        for extent in new {
+            if extents::starting_at(old, extent.offset) != Some(extent) {
+                let values = [inode.0, extent.offset, extent.len, extent.allocated, extent.address];
+                self.db.run("REPLACE INTO extents VALUES (?, ?, ?, ?, ?)", values)?;
+            }
         }
         Ok(())
     }
 
-    /// The same for a file that counts them. The caller stores it.
-    fn replace_in(&self, file: &mut Node, old: &[Extent], new: &[Extent]) -> Stored {
-        let more = extents::used(new) as i64 - extents::used(old) as i64;
+    /// Replaces extents, and charges the difference to the file and its accounts. The caller stores the file.
+    pub(crate) fn replace_and_charge(&self, file: &mut InodeRow, old: &[Extent], new: &[Extent]) -> Result {
         self.holds(file.used >= extents::used(old));
-        file.used = file.used.saturating_add_signed(more);
-        self.charge(file, more, 0)?;
-        self.replace(file.id, old, new)
+
+        let difference = extents::used(new) as i64 - extents::used(old) as i64;
+        file.used = file.used.saturating_add_signed(difference);
+        self.charge(file, difference, 0)?;
+        self.replace_extents(file.id, old, new)
     }
 
-    pub(crate) fn map(&self, who: &Credentials, file: Node, offset: u64, len: u32) -> Outcome<Body> {
-        file.regular()?.allows_io(who, READ)?;
+    /// Tells a reader where the bytes of a range are, or those of its start.
+    pub(crate) fn map(&self, caller: &Credentials, file: &InodeRow, offset: u64, len: u32) -> Outcome<Body> {
+        file.require_readable_data(caller)?;
+
         let start = offset.min(file.size);
-        let mut range = start..file.size.min(start + u64::from(len));
-        let found = self.extents(file.id, &range, STEP_ROWS)?;
-        if let Some(last) = found.get(STEP_ROWS as usize - 1) {
-            range.end = range.end.min(last.room_end());
-        }
-        let pieces = found.iter().filter_map(|it| it.within(&range)?.written()).collect();
-        Ok(Body::Map { len: (range.end - range.start) as u32, pieces })
+        let end = file.size.min(start + u64::from(len));
+        let scan = self.scan_extents(file.id, start..end)?;
+        let mapped_end = scan.stopped_at.unwrap_or(end);
+        Ok(Body::Map { len: (mapped_end - start) as u32, pieces: scan.written().collect() })
     }
 
-    /// A step of rows without a hole counts as data up to the end, which POSIX allows.
-    pub(crate) fn seek(&self, file: Node, offset: u64, hole: bool) -> Outcome<Body> {
-        require(offset < file.regular()?.size, Error::PastTheEnd)?;
-        let rest = offset..file.size;
-        let found = self.extents(file.id, &rest, STEP_ROWS)?;
-        let more = found.get(STEP_ROWS as usize - 1).map(Extent::room_end).filter(|end| *end < file.size);
-        let mut written = found.iter().filter_map(|it| it.within(&rest)?.written());
-        if !hole {
-            return Ok(Body::Offset(written.next().map(|it| it.offset).or(more).ok_or(Error::PastTheEnd)?));
-        }
-        let end = written.fold(offset, |end, it| if it.offset == end { end + it.len } else { end });
-        Ok(Body::Offset(if Some(end) == more { file.size } else { end }))
+    fn scan_for_seek(&self, file: &InodeRow, offset: u64) -> Outcome<ExtentScan> {
+        file.require_regular()?;
+        require(offset < file.size, Error::PastTheEnd)?;
+        Ok(self.scan_extents(file.id, offset..file.size)?)
     }
 
-    pub(crate) fn start_write(
-        &mut self,
-        who: &Credentials,
-        file: Node,
-        offset: Option<u64>,
-        bytes: &[u8],
-    ) -> Outcome<Step> {
-        file.regular()?.allows_io(who, WRITE)?;
-        require(bytes.len() <= IO_BYTES_MAX, Error::Invalid)?;
-        if bytes.is_empty() {
-            return Ok(Step::Done(self.reply(&file, Body::None)));
-        }
-        let in_flight: u64 = self.writes.values().map(|write| write.range.end - write.range.start).sum();
-        if self.writes.len() >= WRITES_MAX.0 || in_flight >= WRITES_MAX.1 {
-            return Ok(Step::Later);
-        }
-        let own = self.writes.values().filter(|write| write.inode == file.id);
-        let end = own.map(|write| write.range.end).fold(file.size, u64::max);
-        let range = range_of(offset.unwrap_or(end), bytes.len() as u64)?;
-        let old = self.extents(file.id, &range, u64::MAX)?;
-        let gaps = extents::gaps(&old, &range);
-        let new_blocks = gaps.iter().map(|gap| blocks(gap.clone())).map(|it| it.end - it.start).sum::<u64>();
-        let covered = extents::covered(&old, &range);
-        let growth = (extents::used(&covered) + new_blocks).saturating_sub(extents::used(&old));
-        let is_within = gaps.is_empty() && covered == old;
-        self.check_room(&file, growth, 0)?;
-
-        let mut all = old.clone();
-        for gap in gaps {
-            let sql = "SELECT min(offset) FROM extents WHERE inode = ? AND offset > ?";
-            let next = self.db.number(sql, [file.id.0, gap.start])?.unwrap_or(FILE_BYTES_MAX);
-            let grows = gap.end >= end && gap.start <= end + NEAR_BYTES;
-            let wanted = gap.end.max(gap.start + if grows { file.used.min(ROOM_BYTES_MAX) } else { 0 });
-            let room = gap.start..wanted.next_multiple_of(BLOCK).min(next);
-            let span = blocks(room.clone());
-            let (address, is_new) = self.space.allocate(&self.db, span.end - span.start)?;
-            self.has_reserved |= is_new;
-            all.push(Extent {
-                offset: room.start,
-                len: 0,
-                room: room.end - room.start,
-                address: address + room.start % BLOCK,
-            });
-        }
-        let all = extents::joined(all);
-        self.replace(file.id, &old, &all)?;
-        let piece = |it: Extent| {
-            let from = (it.offset - range.start) as usize;
-            Some(Io::Write { address: it.address, bytes: bytes.get(from..from + it.room as usize)?.to_vec() })
-        };
-        let pieces: Vec<Io> = all.iter().filter_map(|it| piece(it.within(&range)?)).collect();
-        self.holds(extents::gaps(&all, &range).is_empty());
-        let (asker, once, is_privileged, pieces_left) =
-            (ReplyTo::default(), who.once, is_root(who), pieces.len());
-        let write = Writing {
-            asker,
-            once,
-            inode: file.id,
-            range,
-            is_append: offset.is_none(),
-            file,
-            growth,
-            is_within,
-            is_privileged,
-            pieces_left,
-            fault: None,
-        };
-        Ok(Step::Writing(write, pieces))
+    pub(crate) fn seek_data(&self, file: &InodeRow, offset: u64) -> Outcome<u64> {
+        let scan = self.scan_for_seek(file, offset)?;
+        let first_data = scan.written().next().map(|piece| piece.offset);
+        Ok(first_data.or(scan.stopped_at).ok_or(Error::PastTheEnd)?)
     }
 
-    /// Its data is durable, or has failed.
-    pub(crate) fn end_write(&mut self, write: &Writing) -> Outcome<Reply> {
-        let mut file = self.find(write.inode)?.ok_or(Error::Stale)?;
-        if write.fault.is_some() && write.range.end > file.size {
-            // They would leave zeroes in its place.
-            for later in self.writes.values_mut().filter(|later| later.inode == file.id && later.is_append) {
-                later.fault = later.fault.or(write.fault);
+    pub(crate) fn seek_hole(&self, file: &InodeRow, offset: u64) -> Outcome<u64> {
+        let scan = self.scan_for_seek(file, offset)?;
+        let mut data_end = offset;
+        for piece in scan.written() {
+            if piece.offset == data_end {
+                data_end += piece.len;
             }
         }
-        self.holds(!write.is_append || write.fault.is_some() || write.range.start <= file.size);
 
-        let (before, mode) = (file.stamp(), file.mode);
-        // A part of a failed overwrite may have happened, so its times change, too.
-        self.written(&mut file, write.is_privileged);
-        let mut is_overwrite = write.fault.is_none() && file.mode == mode;
-        if write.fault.is_none() && !write.is_within {
-            let old = self.extents(file.id, &write.range, u64::MAX)?;
+        // A whole step of rows without a hole counts as data up to the end, which POSIX allows.
+        Ok(if scan.stopped_at == Some(data_end) { file.size } else { data_end })
+    }
+
+    /// Allocates what a write needs, and returns its I/O. Without an offset the bytes are appended.
+    pub(crate) fn start_write(
+        &mut self,
+        caller: &Credentials,
+        file: InodeRow,
+        offset: Option<u64>,
+        bytes: &[u8],
+    ) -> Outcome<Progress> {
+        file.require_writable_data(caller)?;
+        require(bytes.len() <= IO_BYTES_MAX, Error::Invalid)?;
+        if bytes.is_empty() {
+            return Ok(Progress::Done(self.reply(&file, Body::None)));
+        }
+        if self.is_write_window_full() {
+            return Ok(Progress::Blocked);
+        }
+
+        let file_end = self.size_after_writes(&file);
+        let range = checked_range(offset.unwrap_or(file_end), bytes.len() as u64)?;
+        let old = self.load_extents(file.id, &range)?;
+        let gaps = extents::gaps(&old, &range);
+        let covered = extents::covered(&old, &range);
+        let keeps_extents = gaps.is_empty() && covered == old;
+
+        let gap_bytes: u64 = gaps.iter().cloned().map(block_bytes).sum();
+        let growth = (extents::used(&covered) + gap_bytes).saturating_sub(extents::used(&old));
+        self.check_space(&file, growth, 0)?;
+
+        let mut new = old.clone();
+        for gap in gaps {
+            new.push(self.allocate_extent(&file, gap, file_end)?);
+        }
+        let new = extents::joined(new);
+        self.replace_extents(file.id, &old, &new)?;
+        self.holds(extents::gaps(&new, &range).is_empty());
+
+        let pieces = split_write(&new, &range, bytes);
+        let write = InFlightWrite {
+            // The leader fills this in when it queues the write.
+            reply_to: ReplyTo::default(),
+            key: caller.once,
+            file,
+            range,
+            is_append: offset.is_none(),
+            growth,
+            keeps_extents,
+            is_privileged: is_root(caller),
+            pieces_left: pieces.len(),
+            fault: None,
+        };
+        Ok(Progress::Writing { write, pieces })
+    }
+
+    fn is_write_window_full(&self) -> bool {
+        let bytes: u64 = self.writes.values().map(|write| write.range.end - write.range.start).sum();
+        self.writes.len() >= IN_FLIGHT_WRITES_MAX || bytes >= IN_FLIGHT_BYTES_MAX
+    }
+
+    /// The size that a file has once its writes in flight have succeeded.
+    fn size_after_writes(&self, file: &InodeRow) -> u64 {
+        let writes = self.writes.values().filter(|write| write.file.id == file.id);
+        writes.map(|write| write.range.end).fold(file.size, u64::max)
+    }
+
+    /// Returns an unwritten extent for a gap. At the end of the file it reaches further, so that the next writes continue it.
+    fn allocate_extent(&mut self, file: &InodeRow, gap: Range, file_end: u64) -> Result<Extent> {
+        let sql = "SELECT min(offset) FROM extents WHERE inode = ? AND offset > ?";
+        let next_extent = self.db.number(sql, [file.id.0, gap.start])?.unwrap_or(FILE_BYTES_MAX);
+
+        let is_growing = gap.end >= file_end && gap.start <= file_end + NEAR_END_BYTES;
+        let preallocation = if is_growing { file.used.min(PREALLOCATION_BYTES_MAX) } else { 0 };
+        let wanted_end = gap.end.max(gap.start + preallocation);
+        let end = wanted_end.next_multiple_of(BLOCK).min(next_extent);
+
+        let allocation = self.space.allocate(&self.db, block_bytes(gap.start..end))?;
+        self.has_uncommitted_reservation |= allocation.is_newly_reserved;
+        Ok(Extent {
+            offset: gap.start,
+            len: 0,
+            allocated: end - gap.start,
+            address: allocation.address + gap.start % BLOCK,
+        })
+    }
+
+    /// Updates the file when a write's data is durable, or has failed.
+    pub(crate) fn finish_write(&mut self, write: &InFlightWrite) -> Outcome<Reply> {
+        let mut file = self.find(write.file.id)?.ok_or(Error::Stale)?;
+        let before = file.stamp();
+        let old_mode = file.mode;
+
+        // A part of a failed overwrite may have happened, so it changes the times, too.
+        file.record_write(self.next_timestamp());
+        if !write.is_privileged {
+            file.drop_privileges();
+        }
+
+        if let Some(fault) = write.fault {
+            if write.range.end > file.size {
+                self.fail_appends(file.id, fault);
+            }
+            self.store(&file)?;
+            self.must_commit = true;
+
+            let error = if fault == Fault::NoSpace { Error::NoSpace } else { Error::Io };
+            return Err(error.into());
+        }
+
+        self.holds(!write.is_append || write.range.start <= file.size);
+        let mut changes_only_times = file.mode == old_mode;
+        if !write.keeps_extents {
+            let old = self.load_extents(file.id, &write.range)?;
             let new = extents::covered(&old, &write.range);
-            is_overwrite &= new == old;
-            self.replace_in(&mut file, &old, &new)?;
+            changes_only_times &= new == old;
+            self.replace_and_charge(&mut file, &old, &new)?;
             file.size = file.size.max(write.range.end);
         }
-        self.holds(write.fault.is_some() || write.range.end <= file.size);
+        self.holds(write.range.end <= file.size);
         self.store(&file)?;
-        if !is_overwrite || !self.hot.contains_key(&file.id) {
+
+        if !changes_only_times || !self.hot.contains_key(&file.id) {
             self.must_commit = true;
         }
-        if is_overwrite
-            && (self.hot.len() < HOT_MAX || self.hot.contains_key(&file.id))
-            && self.hot.insert(file.id, self.now.mono).is_none()
-        {
-            self.db.run("INSERT OR IGNORE INTO hot VALUES (?)", [file.id.0])?;
+        if changes_only_times {
+            self.mark_hot(file.id)?;
         }
-        match write.fault {
-            None => Ok(self.reply_after(before, &file)),
-            Some(Fault::NoSpace) => Err(Error::NoSpace.into()),
-            Some(_) => Err(Error::Io.into()),
+        Ok(self.reply_after(before, &file))
+    }
+
+    /// Fails the appends that were placed behind a failed write, because they would leave zeroes in its place.
+    fn fail_appends(&mut self, inode: Inode, fault: Fault) {
+        for write in self.writes.values_mut() {
+            if write.file.id == inode && write.is_append {
+                write.fault.get_or_insert(fault);
+            }
         }
     }
 
-    fn written(&mut self, file: &mut Node, is_privileged: bool) {
-        file.modified(self.time());
-        file.extra = 0;
-        if !is_privileged {
+    /// Updates the times and the mode of a file whose data the caller has changed.
+    pub(crate) fn touch_data(&mut self, caller: &Credentials, file: &mut InodeRow) {
+        file.record_write(self.next_timestamp());
+        if !is_root(caller) {
             file.drop_privileges();
         }
     }
 
-    /// From the next commit on, a file's times are as they are stored.
-    pub(crate) fn cool(&mut self, inode: Inode) -> Stored {
-        if self.hot.remove(&inode).is_some() {
-            self.db.run("DELETE FROM hot WHERE inode = ?", [inode.0])?;
-        }
-        Ok(())
-    }
-
-    pub(crate) fn cool_idle(&mut self) -> Stored {
-        let idle = self.hot.iter().filter(|(_, last)| last.plus_ms(HOT_MS) <= self.now.mono);
-        idle.map(|(inode, _)| *inode).collect::<Vec<_>>().into_iter().try_for_each(|inode| self.cool(inode))
-    }
-
-    /// Frees a range, or a step of it from its end. In that case it returns from where on it is free.
-    fn release_step(
-        &mut self,
-        inode: Inode,
-        range: Range,
-    ) -> Stored<(Vec<Extent>, Vec<Extent>, Option<u64>)> {
+    /// Makes garbage of a range, or of one step's extents at its end. The caller replaces the extents.
+    fn release_step(&mut self, inode: Inode, range: Range) -> Result<ReleaseStep> {
         let sql = "SELECT offset FROM extents WHERE inode = ? AND offset > ? AND offset < ? ORDER BY offset DESC LIMIT 1 OFFSET ?";
-        let cut = self.db.number(sql, [inode.0, range.start, signed(range.end), STEP_ROWS - 1])?;
-        let range = cut.unwrap_or(range.start)..range.end;
-        let old = self.extents(inode, &blocks(range.clone()), u64::MAX)?;
-        let (new, freed) = extents::released(&old, &range);
-        self.space.free(&self.db, freed)?;
-        Ok((old, new, cut))
+        let stopped_at =
+            self.db.number(sql, [inode.0, range.start, clamp_to_sql(range.end), STEP_ROWS - 1])?;
+        let range = stopped_at.unwrap_or(range.start)..range.end;
+
+        let old = self.load_extents(inode, &blocks(range.clone()))?;
+        let released = extents::released(&old, &range);
+        self.space.free(&self.db, released.freed)?;
+        Ok(ReleaseStep { old, new: released.kept, stopped_at })
     }
 
-    /// See `release_step`. The caller stores the file.
-    pub(crate) fn release(&mut self, file: &mut Node, range: Range) -> Stored<Option<u64>> {
-        let (old, new, cut) = self.release_step(file.id, range)?;
-        self.replace_in(file, &old, &new).map(|()| cut)
+    /// Frees the data beyond a size. If that needs more steps, it returns where this one has stopped. The caller stores the file.
+    pub(crate) fn truncate_step(&mut self, file: &mut InodeRow, size: u64) -> Result<Option<u64>> {
+        let step = self.release_step(file.id, size..u64::MAX)?;
+        self.replace_and_charge(file, &step.old, &step.new)?;
+        Ok(step.stopped_at)
     }
 
     /// Frees a step of a removed file, unless it is still being written. Returns whether nothing is left.
-    pub(crate) fn release_removed(&mut self, inode: Inode) -> Stored<bool> {
+    pub(crate) fn release_removed(&mut self, inode: Inode) -> Result<bool> {
         if self.is_being_written(inode) {
             return Ok(false);
         }
-        let (old, new, cut) = self.release_step(inode, 0..u64::MAX)?;
-        self.replace(inode, &old, &new).map(|()| cut.is_none())
+
+        let step = self.release_step(inode, 0..u64::MAX)?;
+        self.replace_extents(inode, &step.old, &step.new)?;
+        Ok(step.stopped_at.is_none())
     }
 
-    /// Returns whether there may be more.
-    pub(crate) fn release_doomed(&mut self) -> Stored<bool> {
+    /// Frees a step of the first file that is pending deletion. Returns whether there may be more.
+    pub(crate) fn free_pending_deletion(&mut self) -> Result<bool> {
         let Some(inode) = self.db.number("SELECT min(inode) FROM doomed", [])? else { return Ok(false) };
         if self.release_removed(Inode(inode))? {
             self.db.run("DELETE FROM doomed WHERE inode = ?", [inode])?;
@@ -284,94 +353,29 @@ impl State {
 
     pub(crate) fn punch(
         &mut self,
-        who: &Credentials,
-        mut file: Node,
+        caller: &Credentials,
+        mut file: InodeRow,
         offset: u64,
         len: u64,
-    ) -> Outcome<Step> {
-        file.regular()?.allows_io(who, WRITE)?;
+    ) -> Outcome<Progress> {
+        file.require_writable_data(caller)?;
         if self.is_being_written(file.id) {
-            return Ok(Step::Later);
+            return Ok(Progress::Blocked);
         }
-        let (before, range) =
-            (file.stamp(), offset.min(file.size)..offset.saturating_add(len).min(file.size));
-        let mut cut = None;
+
+        let before = file.stamp();
+        let range = offset.min(file.size)..offset.saturating_add(len).min(file.size);
+        let mut is_done = true;
         if !range.is_empty() {
-            let (old, new);
-            (old, new, cut) = self.release_step(file.id, range)?;
+            let step = self.release_step(file.id, range)?;
             // A hole within a block leaves two extents, and each counts that block.
-            self.check_quotas(&file, extents::used(&new).saturating_sub(extents::used(&old)), 0)?;
-            self.replace_in(&mut file, &old, &new)?;
+            self.check_quotas(&file, extents::growth(&step.old, &step.new), 0)?;
+            self.replace_and_charge(&mut file, &step.old, &step.new)?;
+            is_done = step.stopped_at.is_none();
         }
-        self.written(&mut file, is_root(who));
+
+        self.touch_data(caller, &mut file);
         self.store(&file)?;
-        Ok(cut.map_or_else(|| Step::Done(self.reply_after(before, &file)), |_| Step::More))
-    }
-
-    pub(crate) fn reserve(&mut self, who: &Credentials) -> Outcome<Body> {
-        let range = Space::reserve(&self.db, self.member(who.client)?.owner())?;
-        Ok(Body::Reserved { address: range.start, len: range.end - range.start, hold: self.place.hold })
-    }
-
-    /// Makes garbage of addresses, if this client still has them.
-    pub(crate) fn abandon(&mut self, client: Option<ClientId>, address: u64, len: u64) -> Stored {
-        let range = blocks(signed(address)..signed(address.saturating_add(len)));
-        if let Ok(member) = self.member(client)
-            && Space::take(&self.db, member.owner(), range.clone())?
-        {
-            self.space.free(&self.db, vec![range])?;
-        }
-        Ok(())
-    }
-
-    pub(crate) fn adopt(
-        &mut self,
-        who: &Credentials,
-        mut file: Node,
-        piece: Piece,
-        owner: ClientId,
-    ) -> Outcome<Step> {
-        file.regular()?.allows_io(who, WRITE)?;
-        let (Piece { offset, len, address }, before) = (piece, file.stamp());
-        let range = range_of(offset, len)?;
-        require(len > 0 && address % BLOCK == offset % BLOCK && address < 1 << 62, Error::Invalid)?;
-        if self.is_being_written(file.id) {
-            return Ok(Step::Later);
-        }
-        let owner = self.keep_alive(owner).map_err(|_| Error::NotReserved)?.owner();
-        require(Space::take(&self.db, owner, blocks(address..address + len))?, Error::NotReserved)?;
-        let old = self.extents(file.id, &blocks(range.clone()), u64::MAX)?;
-        let (mut new, freed) = extents::released(&old, &range);
-        new.push(Extent { offset, len, room: len, address });
-        let new = extents::joined(new);
-        self.check_quotas(&file, extents::used(&new).saturating_sub(extents::used(&old)), 0)?;
-        self.space.free(&self.db, freed)?;
-        self.replace_in(&mut file, &old, &new)?;
-        file.size = file.size.max(range.end);
-        self.written(&mut file, is_root(who));
-        self.store(&file)?;
-        Ok(Step::Done(self.reply_after(before, &file)))
-    }
-
-    pub(crate) fn free(
-        &mut self,
-        who: &Credentials,
-        generation: u64,
-        ranges: &[(u64, u64)],
-    ) -> Outcome<Body> {
-        require(is_root(who), Error::NotPermitted)?;
-        require(generation == self.place.generation, Error::Stale)?;
-        let (data, mut all) = (placement::files::DATA_AT..Space::end(&self.db)?, Vec::new());
-        require(ranges.len() as u64 <= STEP_ROWS, Error::Invalid)?;
-        for (address, len) in ranges {
-            let range = *address..address.saturating_add(*len);
-            require(
-                blocks(range.clone()) == range && data.start <= range.start && range.end <= data.end,
-                Error::Invalid,
-            )?;
-            all.push(range);
-        }
-        self.space.free(&self.db, all)?;
-        Ok(Body::None)
+        Ok(if is_done { Progress::Done(self.reply_after(before, &file)) } else { Progress::Partial })
     }
 }

@@ -1,30 +1,34 @@
 //! `files`: the leader of a file system, as a state machine on a [`volume`]. It names no clock, thread or socket.
 //!
-//! Start reading at `leader`, which takes requests in turns. `names`, `attrs`, `data`, `clients`, `locks`, `shares` and `quota`
-//! do them; `retention` keeps removed files for a moment, and `recall` finds retransmitted changes.
+//! Start reading at `leader`, which orders the requests of a turn. `dispatch` hands each to `names`, `attrs`, `data`, `reserved`,
+//! `clients`, `locks`, `shares` or `quota`. `replay` answers changes that come again, and `recall` finds those that come under
+//! another key. `retention` keeps removed files for a moment, and `hot` spares overwrites their commit.
 //! `extents` is the arithmetic of file data. `check` reads a snapshot.
 
 mod attrs;
 mod check;
 mod clients;
 mod data;
+mod dispatch;
 mod extents;
+mod hot;
+mod inode;
 mod leader;
 mod locks;
 mod names;
-mod node;
 mod planted;
 mod quota;
 mod recall;
+mod replay;
+mod reserved;
 mod retention;
 mod shares;
 mod state;
 
 pub use check::check;
-pub use leader::{Leader, Request};
+pub use leader::{FileSystemVolume, Leader, Request};
 pub use planted::Bug;
-// TEMPORARY: use volume::{Findings, Limits, Now, ReplyTo, VolumeIdentity}
-pub use volume::{Findings, Limits, Now, ReplyTo, VolumeIdentity as Place};
+pub use state::FileSystemConfig;
 
 /// The newest format that this release can lead.
 pub const FORMAT: u32 = CONTENTS.format();

@@ -1,16 +1,22 @@
 //! Advisory locks on ranges of bytes. The locks of one owner on one file do not overlap, and neighbours of one kind are one row.
 
-use crate::node::Node;
-use crate::state::{Outcome, State, Stored, require};
-use files_protocol::*;
+use crate::clients::ClientLease;
+use crate::inode::InodeRow;
+use crate::state::{Outcome, State, clamp_to_sql};
+use files_protocol::{Body, ClientId, Credentials, Error, HeldLock, Inode, Lock, LockKind, OWNER_BYTES_MAX};
 use reactor::invariant::OrBug;
-use volume::{Row, params};
+use volume::{Result, Row, params, require};
 
-/// Locks of one client.
+/// The most locks of one client.
 const LOCKS_MAX: u64 = 10_000;
-/// Locks in one answer.
+/// The most locks in one answer.
 const LISTED_MAX: u64 = 100;
+/// Offsets are stored with this bit flipped, so that they sort as signed numbers.
+const SIGN_BIT: u64 = 1 << 63;
+/// No row of `clients` has this id.
+const NO_CLIENT: u64 = 0;
 
+/// A query for the columns that `read_lock` wants.
 macro_rules! select {
     ($rest:literal) => {
         concat!(
@@ -20,125 +26,178 @@ macro_rules! select {
     };
 }
 
-fn stored(offset: u64) -> i64 {
-    (offset ^ 1 << 63) as i64
+fn encode_offset(offset: u64) -> i64 {
+    (offset ^ SIGN_BIT) as i64
 }
 
-fn held(row: &Row<'_>) -> rusqlite::Result<HeldLock> {
-    let offset = |column| row.get::<_, i64>(column).map(|it| it as u64 ^ 1 << 63);
-    let kind = if row.get(6)? { LockKind::Write } else { LockKind::Read };
-    let lock = Lock { owner: row.get(4)?, pid: row.get(5)?, kind, first: offset(7)?, last: offset(8)? };
-    let client = ClientId(row.get::<_, i64>(2)? as u64);
+fn decode_offset(stored: i64) -> u64 {
+    stored as u64 ^ SIGN_BIT
+}
+
+fn read_lock(row: &Row<'_>) -> rusqlite::Result<HeldLock> {
     Ok(HeldLock {
         number: row.get(0)?,
         inode: Inode(row.get(1)?),
         path: Vec::new(),
-        client,
+        client: ClientId(row.get::<_, i64>(2)? as u64),
         label: row.get(3)?,
-        lock,
+        lock: Lock {
+            owner: row.get(4)?,
+            pid: row.get(5)?,
+            kind: if row.get(6)? { LockKind::Write } else { LockKind::Read },
+            first: decode_offset(row.get(7)?),
+            last: decode_offset(row.get(8)?),
+        },
     })
 }
 
+/// Whether an owner's sorted locks cover a range at least as strongly as wanted.
+fn covers(held: &[HeldLock], wanted: &Lock) -> bool {
+    let mut first_uncovered = wanted.first;
+    for HeldLock { lock, .. } in held {
+        let is_strong_enough = lock.kind == wanted.kind || lock.kind == LockKind::Write;
+        if is_strong_enough && (lock.first..=lock.last).contains(&first_uncovered) {
+            if lock.last >= wanted.last {
+                return true;
+            }
+            first_uncovered = lock.last + 1;
+        }
+    }
+    false
+}
+
+/// The locks that replace those which a new one touches. It absorbs those of its own kind, and trims the others.
+fn split_and_merge(touched: &[HeldLock], new: &Lock) -> Vec<Lock> {
+    let mut merged = new.clone();
+    let mut locks = Vec::new();
+    for HeldLock { lock: old, .. } in touched {
+        if old.kind == new.kind {
+            merged.first = merged.first.min(old.first);
+            merged.last = merged.last.max(old.last);
+            continue;
+        }
+
+        if old.first < new.first {
+            locks.push(Lock { last: old.last.min(new.first - 1), ..old.clone() });
+        }
+        if old.last > new.last {
+            locks.push(Lock { first: old.first.max(new.last + 1), ..old.clone() });
+        }
+    }
+
+    if new.kind != LockKind::None {
+        locks.push(merged);
+    }
+    locks
+}
+
 impl State {
-    pub(crate) fn conflict(&self, who: &Credentials, file: &Node, lock: &Lock) -> Outcome<Body> {
+    /// Returns the first lock of another owner that conflicts with this one.
+    pub(crate) fn test_lock(&self, caller: &Credentials, file: &InodeRow, lock: &Lock) -> Outcome<Body> {
         require(lock.first <= lock.last && lock.owner.len() <= OWNER_BYTES_MAX, Error::Invalid)?;
-        if lock.kind == LockKind::None || self.place.snapshot.is_some() {
+        if lock.kind == LockKind::None || self.is_snapshot() {
             return Ok(Body::None);
         }
+
+        // A test needs no lease.
+        let client = self.lease(caller.client).map_or(NO_CLIENT, |lease| lease.id);
+        let is_write = lock.kind == LockKind::Write;
+        let first = encode_offset(lock.first);
+        let last = encode_offset(lock.last);
+
         let sql = select!(
             "WHERE l.inode = ? AND l.first <= ? AND l.last >= ? AND (l.writes OR ?) AND NOT (l.client = ? AND l.owner = ?)
              ORDER BY l.first LIMIT 1"
         );
-        let (own, writes) =
-            (self.member(who.client).map_or(0, |member| member.id), lock.kind == LockKind::Write);
-        let with = params![file.id.0, stored(lock.last), stored(lock.first), writes, own, lock.owner];
-        Ok(self.db.one(sql, with, held)?.map_or(Body::None, Body::Conflict))
+        let conflict = self.db.query_row(
+            sql,
+            params![file.id.0, last, first, is_write, client, lock.owner],
+            read_lock,
+        )?;
+        Ok(conflict.map_or(Body::None, Body::Conflict))
     }
 
-    pub(crate) fn lock(
-        &mut self,
-        who: &Credentials,
-        file: &Node,
-        lock: &Lock,
-        reclaim: bool,
-    ) -> Outcome<Body> {
-        let conflict = self.conflict(who, file, lock)?;
-        if self.place.snapshot.is_some() || conflict != Body::None && !reclaim {
-            return Ok(conflict);
-        }
-        let member = self.member(who.client)?;
+    /// The locks of the same owner that overlap or adjoin this one, in order.
+    fn touched_locks(&self, lease: &ClientLease, file: &InodeRow, lock: &Lock) -> Result<Vec<HeldLock>> {
         let sql = select!(
             "WHERE l.inode = ? AND l.first <= ? AND l.last >= ? AND +l.client = ? AND l.owner = ? ORDER BY l.first"
         );
-        let (first, last) = (stored(lock.first.saturating_sub(1)), stored(lock.last.saturating_add(1)));
-        let near = self.db.all(sql, params![file.id.0, last, first, member.id, lock.owner], held)?;
-        self.holds(near.is_sorted_by(|one, next| one.lock.last < next.lock.first));
-        self.holds(near.len() as u64 <= member.locks);
-        if reclaim {
-            // A client may have split or joined its ranges in another way.
-            let mut enough = near
-                .iter()
-                .map(|it| &it.lock)
-                .filter(|it| it.kind == lock.kind || it.kind == LockKind::Write);
-            let reach = enough.try_fold(lock.first, |from, it| match () {
-                () if it.first > from || it.last < from => Some(from),
-                () => (it.last < lock.last).then(|| it.last + 1),
-            });
-            return require(reach.is_none(), Error::NotHeld).map(|()| Body::None);
+        let first = encode_offset(lock.first.saturating_sub(1));
+        let last = encode_offset(lock.last.saturating_add(1));
+        let touched =
+            self.db.query_all(sql, params![file.id.0, last, first, lease.id, lock.owner], read_lock)?;
+
+        self.holds(touched.is_sorted_by(|previous, next| previous.lock.last < next.lock.first));
+        self.holds(touched.len() as u64 <= lease.locks);
+        Ok(touched)
+    }
+
+    /// Confirms that the owner still has a lock. The client may have split or joined its ranges in another way.
+    pub(crate) fn reclaim_lock(&self, caller: &Credentials, file: &InodeRow, lock: &Lock) -> Outcome<Body> {
+        // This refuses a malformed lock. A conflict needs no answer of its own, as the owner cannot have the lock then.
+        self.test_lock(caller, file, lock)?;
+
+        if !self.is_snapshot() {
+            let lease = self.lease(caller.client)?;
+            let touched = self.touched_locks(&lease, file, lock)?;
+            require(covers(&touched, lock), Error::NotHeld)?;
         }
-        let (mut wanted, mut rows) = (lock.clone(), Vec::new());
-        for HeldLock { lock: old, .. } in &near {
-            if old.kind == lock.kind {
-                (wanted.first, wanted.last) = (wanted.first.min(old.first), wanted.last.max(old.last));
-                continue;
-            }
-            rows.extend(
-                (old.first < lock.first).then(|| Lock { last: old.last.min(lock.first - 1), ..old.clone() }),
-            );
-            rows.extend(
-                (old.last > lock.last).then(|| Lock { first: old.first.max(lock.last + 1), ..old.clone() }),
-            );
-        }
-        rows.extend((lock.kind != LockKind::None).then_some(wanted));
-        let count = (member.locks + rows.len() as u64).saturating_sub(near.len() as u64);
-        require(count <= LOCKS_MAX, Error::TooMany)?;
-        for old in &near {
-            self.db.run("DELETE FROM locks WHERE id = ?", [old.number])?;
-        }
-        for Lock { owner, pid, kind, first, last } in &rows {
-            self.holds(first <= last && *kind != LockKind::None);
-            let with = params![
-                file.id.0,
-                member.id,
-                owner,
-                pid,
-                *kind == LockKind::Write,
-                stored(*first),
-                stored(*last)
-            ];
-            self.db.run("INSERT INTO locks VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)", with)?;
-        }
-        self.member_mut(who.client)?.locks = count;
-        self.must_commit |= !near.is_empty() || !rows.is_empty();
         Ok(Body::None)
     }
 
-    pub(crate) fn drop_locks_of(&mut self, inode: Inode) -> Stored {
-        for gone in self.db.all(select!("WHERE l.inode = ?"), [inode.0], held)? {
-            self.db.run("DELETE FROM locks WHERE id = ?", [gone.number])?;
-            if let Some(member) = self.members.get_mut(&gone.client).or_bug() {
-                member.locks = member.locks.checked_sub(1).or_bug().unwrap_or(0);
+    /// Takes, changes or ends a lock, or returns the conflict.
+    pub(crate) fn lock(&mut self, caller: &Credentials, file: &InodeRow, lock: &Lock) -> Outcome<Body> {
+        let conflict = self.test_lock(caller, file, lock)?;
+        if self.is_snapshot() || conflict != Body::None {
+            return Ok(conflict);
+        }
+
+        let lease = self.lease(caller.client)?;
+        let touched = self.touched_locks(&lease, file, lock)?;
+        let replacements = split_and_merge(&touched, lock);
+        let count = (lease.locks + replacements.len() as u64).saturating_sub(touched.len() as u64);
+        require(count <= LOCKS_MAX, Error::TooMany)?;
+
+        for old in &touched {
+            self.db.run("DELETE FROM locks WHERE id = ?", [old.number])?;
+        }
+        for new in &replacements {
+            self.insert_lock(&lease, file, new)?;
+        }
+
+        self.lease_mut(caller.client)?.locks = count;
+        self.must_commit |= !touched.is_empty() || !replacements.is_empty();
+        Ok(Body::None)
+    }
+
+    fn insert_lock(&self, lease: &ClientLease, file: &InodeRow, lock: &Lock) -> Result {
+        self.holds(lock.first <= lock.last && lock.kind != LockKind::None);
+
+        let is_write = lock.kind == LockKind::Write;
+        let first = encode_offset(lock.first);
+        let last = encode_offset(lock.last);
+        let values = params![file.id.0, lease.id, lock.owner, lock.pid, is_write, first, last];
+        self.db.run("INSERT INTO locks VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)", values)?;
+        Ok(())
+    }
+
+    pub(crate) fn drop_locks_of(&mut self, inode: Inode) -> Result {
+        for lock in self.db.query_all(select!("WHERE l.inode = ?"), [inode.0], read_lock)? {
+            self.db.run("DELETE FROM locks WHERE id = ?", [lock.number])?;
+            if let Some(lease) = self.leases.get_mut(&lock.client).or_bug() {
+                lease.locks = lease.locks.checked_sub(1).or_bug().unwrap_or(0);
             }
         }
         Ok(())
     }
 
     pub(crate) fn list_locks(&self, after: u64) -> Outcome<Body> {
-        let with = [after.min(i64::MAX as u64), LISTED_MAX];
-        let mut all = self.db.all(select!("WHERE l.id > ? ORDER BY l.id LIMIT ?"), with, held)?;
-        for lock in &mut all {
+        let values = [clamp_to_sql(after), LISTED_MAX];
+        let mut locks =
+            self.db.query_all(select!("WHERE l.id > ? ORDER BY l.id LIMIT ?"), values, read_lock)?;
+        for lock in &mut locks {
             lock.path = self.path_of(lock.inode)?;
         }
-        Ok(Body::Locks(all))
+        Ok(Body::Locks(locks))
     }
 }

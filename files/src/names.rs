@@ -1,37 +1,79 @@
 //! Directories: looking up, listing, and giving and taking names.
 
-use crate::node::{COLUMNS, Node, READ, SEARCH, SET_GID, STICKY, WRITE, columns, is_in_group, is_root};
+use crate::inode::{
+    COLUMNS, InodeRow, MAY_EXEC, MAY_READ, MAY_WRITE, S_ISGID, S_ISVTX, columns, is_device, is_in_group,
+    is_root, pack_device,
+};
 use crate::retention::RETAINER;
-use crate::state::{Outcome, State, Step, Stored, require};
-use files_protocol::*;
+use crate::state::{Outcome, Progress, State, clamp_to_sql};
+use files_protocol::{
+    Account, Body, Changes, Create, Credentials, ENTRIES_MAX, Entry, Error, Existing, FILE_BYTES_MAX, Handle,
+    Inode, Kind, LINKS_MAX, NAME_BYTES_MAX, Removal, Renaming, Reply, SNAPSHOTS, TARGET_BYTES_MAX, Time,
+    When,
+};
 use reactor::invariant::OrBug;
-use volume::params;
+use volume::{Result, params, require};
 
-/// The first cookie of a directory.
+/// The cookie of a directory's first entry. All lower ones stand for the start of a listing.
 const FIRST_COOKIE: i64 = 3;
-/// What a directory says of its size.
+/// The size that every directory reports.
 const DIRECTORY_BYTES: u64 = 4096;
-/// Longest path that is reported.
+/// The longest path that is reported.
 const PATH_BYTES_MAX: usize = 4096;
+/// The multiplier of Fibonacci hashing.
+const GOLDEN_RATIO_64: u64 = 0x9e37_79b9_7f4a_7c15;
 
-fn check_name(name: &[u8]) -> Outcome<()> {
+pub(crate) struct DirEntry {
+    pub cookie: u64,
+    pub name: Vec<u8>,
+    pub file: InodeRow,
+}
+
+/// A rename whose names have been looked up.
+struct Rename<'a> {
+    source_dir: InodeRow,
+    source_name: &'a [u8],
+    target_dir: InodeRow,
+    target_name: &'a [u8],
+    file: InodeRow,
+    /// The file that has the target name so far.
+    displaced: Option<InodeRow>,
+    mode: Renaming,
+}
+
+impl Rename<'_> {
+    fn is_within_one_dir(&self) -> bool {
+        self.source_dir.id == self.target_dir.id
+    }
+
+    /// Within one directory all changes have to go to the same copy of its row, which is `source_dir`.
+    fn target_dir_mut(&mut self) -> &mut InodeRow {
+        if self.is_within_one_dir() { &mut self.source_dir } else { &mut self.target_dir }
+    }
+}
+
+fn check_name(name: &[u8]) -> Outcome {
     require(name.len() <= NAME_BYTES_MAX, Error::NameTooLong)?;
     require(!name.is_empty() && !name.contains(&b'/') && !name.contains(&0), Error::Invalid)
 }
 
 /// Whether a name is there without an entry.
-fn is_reserved(dir: &Node, name: &[u8]) -> bool {
-    matches!(name, b"." | b"..") || dir.id == Inode::ROOT && name == SNAPSHOTS
+fn is_reserved(dir: &InodeRow, name: &[u8]) -> bool {
+    matches!(name, b"." | b"..") || (dir.id == Inode::ROOT && name == SNAPSHOTS)
 }
 
 /// In a sticky directory only owners take names away.
-fn check_sticky(who: &Credentials, dir: &Node, file: &Node) -> Outcome<()> {
-    require(dir.mode & STICKY == 0 || dir.is_owned_by(who) || file.is_owned_by(who), Error::NotPermitted)
+fn check_sticky(caller: &Credentials, dir: &InodeRow, file: &InodeRow) -> Outcome {
+    require(
+        dir.mode & S_ISVTX == 0 || dir.is_owned_by(caller) || file.is_owned_by(caller),
+        Error::NotPermitted,
+    )
 }
 
 impl State {
-    pub(crate) fn child(&self, dir: &Node, name: &[u8]) -> Outcome<Option<Node>> {
+    pub(crate) fn child(&self, dir: &InodeRow, name: &[u8]) -> Outcome<Option<InodeRow>> {
         check_name(name)?;
+
         let sql = concat!(
             "SELECT ",
             columns!(),
@@ -40,38 +82,64 @@ impl State {
         Ok(match name {
             b"." => Some(*dir),
             b".." => self.find(dir.parent)?,
-            _ => self.db.one(sql, params![dir.id.0, name], Node::read)?,
+            _ => self.db.query_row(sql, params![dir.id.0, name], InodeRow::read)?,
         })
     }
 
-    pub(crate) fn lookup(&self, who: &Credentials, dir: Node, name: &[u8]) -> Outcome<Reply> {
-        let child = self.child(&dir.directory(who, SEARCH)?, name)?.ok_or(Error::NotFound)?;
+    pub(crate) fn lookup(&self, caller: &Credentials, dir: InodeRow, name: &[u8]) -> Outcome<Reply> {
+        dir.require_directory(caller, MAY_EXEC)?;
+        let child = self.child(&dir, name)?.ok_or(Error::NotFound)?;
         Ok(Reply { child: Some(self.attr(&child)), ..self.reply(&dir, Body::None) })
     }
 
-    /// At most this many entries after a cookie.
-    pub(crate) fn entries(&self, dir: Inode, cookie: u64, most: u64) -> Stored<Vec<(u64, Vec<u8>, Node)>> {
+    /// Reads up to `limit` entries after a cookie.
+    pub(crate) fn entries(&self, dir: Inode, cookie: u64, limit: u64) -> Result<Vec<DirEntry>> {
         let sql = concat!(
             "SELECT ",
             columns!(),
             ", e.cookie, e.name FROM entries e JOIN inodes i ON i.id = e.inode WHERE e.dir = ? AND e.cookie > ? ORDER BY e.cookie LIMIT ?"
         );
-        let with = [dir.0, cookie.min(i64::MAX as u64), most];
-        self.db.all(sql, with, |row| Ok((row.get(COLUMNS)?, row.get(COLUMNS + 1)?, Node::read(row)?)))
+        let values = [dir.0, clamp_to_sql(cookie), limit];
+        self.db.query_all(sql, values, |row| {
+            Ok(DirEntry {
+                cookie: row.get(COLUMNS)?,
+                name: row.get(COLUMNS + 1)?,
+                file: InodeRow::read(row)?,
+            })
+        })
     }
 
-    pub(crate) fn list(&self, who: &Credentials, dir: Node, cookie: u64, most: u32) -> Outcome<Reply> {
-        let most = most.clamp(1, ENTRIES_MAX) as usize;
-        let found = self.entries(dir.directory(who, READ)?.id, cookie, most as u64 + 1)?;
-        let is_end = found.len() <= most;
-        let entry = |(cookie, name, node)| Entry { cookie, name, attr: self.attr(&node) };
-        let entries = found.into_iter().take(most).map(entry).collect();
-        let child = self.find(dir.parent)?.map(|parent| self.attr(&parent));
-        Ok(Reply { child, ..self.reply(&dir, Body::Entries { entries, is_end }) })
+    pub(crate) fn list(
+        &self,
+        caller: &Credentials,
+        dir: InodeRow,
+        cookie: u64,
+        limit: u32,
+    ) -> Outcome<Reply> {
+        dir.require_directory(caller, MAY_READ)?;
+
+        // One row more than asked for shows whether the listing ends here.
+        let limit = limit.clamp(1, ENTRIES_MAX) as usize;
+        let rows = self.entries(dir.id, cookie, limit as u64 + 1)?;
+        let is_end = rows.len() <= limit;
+        let entries = rows
+            .into_iter()
+            .take(limit)
+            .map(|DirEntry { cookie, name, file }| Entry { cookie, name, attr: self.attr(&file) })
+            .collect();
+
+        let parent = self.find(dir.parent)?.map(|parent| self.attr(&parent));
+        Ok(Reply { child: parent, ..self.reply(&dir, Body::Entries { entries, is_end }) })
     }
 
-    /// Adds an entry with the cookie of the one that it replaces, or at the end. The caller stores both.
-    fn add_entry(&self, dir: &mut Node, name: &[u8], file: &mut Node, replaced: Option<i64>) -> Stored {
+    /// Adds an entry with the cookie of the one that it replaces, or at the end. The caller stores the directory and the file.
+    fn add_entry(
+        &self,
+        dir: &mut InodeRow,
+        name: &[u8],
+        file: &mut InodeRow,
+        replaced: Option<i64>,
+    ) -> Result {
         self.holds(dir.is_dir() && file.links > 0);
         let cookie = replaced.unwrap_or(dir.extra);
         self.db.run("INSERT INTO entries VALUES (?, ?, ?, ?)", params![dir.id.0, name, cookie, file.id.0])?;
@@ -79,53 +147,87 @@ impl State {
         file.parent = dir.id;
         file.cookie = cookie as u64;
         dir.extra = dir.extra.max(cookie + 1);
-        dir.links = dir.links.saturating_add(file.is_dir().into());
+        if file.is_dir() {
+            dir.links = dir.links.saturating_add(1);
+        }
         Ok(())
     }
 
     /// Takes an entry out, and returns its cookie. The caller stores the directory.
-    fn remove_entry(&self, dir: &mut Node, name: &[u8], file: &Node) -> Stored<Option<i64>> {
-        dir.links = dir.links.saturating_sub(file.is_dir().into());
+    fn remove_entry(&self, dir: &mut InodeRow, name: &[u8], file: &InodeRow) -> Result<Option<i64>> {
+        if file.is_dir() {
+            dir.links = dir.links.saturating_sub(1);
+        }
+
         let sql = "DELETE FROM entries WHERE dir = ? AND name = ? RETURNING cookie";
-        Ok(self.db.all(sql, params![dir.id.0, name], |row| row.get(0))?.pop().or_bug())
+        Ok(self.db.query_all(sql, params![dir.id.0, name], |row| row.get(0))?.pop().or_bug())
     }
 
-    pub(crate) fn create(&mut self, who: &Credentials, dir: Node, new: &Create) -> Outcome<Step> {
-        let (mut dir, before) = (dir.directory(who, SEARCH)?, dir.stamp());
-        require(!is_reserved(&dir, &new.name), Error::Exists)?;
-        if let Some(found) = self.child(&dir, &new.name)? {
-            return self.use_existing(who, &dir, found, new);
+    pub(crate) fn create(
+        &mut self,
+        caller: &Credentials,
+        mut dir: InodeRow,
+        create: &Create,
+    ) -> Outcome<Progress> {
+        dir.require_directory(caller, MAY_EXEC)?;
+        require(!is_reserved(&dir, &create.name), Error::Exists)?;
+        if let Some(existing) = self.child(&dir, &create.name)? {
+            return self.use_existing(caller, &dir, existing, create);
         }
-        dir.allows(who, WRITE)?;
-        require(
-            is_root(who) || !matches!(new.kind, Kind::BlockDevice | Kind::CharDevice),
-            Error::NotPermitted,
-        )?;
-        require(new.target.len() <= TARGET_BYTES_MAX, Error::NameTooLong)?;
-        require(
-            new.kind != Kind::Symlink || !new.target.is_empty() && !new.target.contains(&0),
-            Error::Invalid,
-        )?;
+
+        dir.require_access(caller, MAY_WRITE)?;
+        require(is_root(caller) || !is_device(create.kind), Error::NotPermitted)?;
+        require(create.target.len() <= TARGET_BYTES_MAX, Error::NameTooLong)?;
+        if create.kind == Kind::Symlink {
+            require(!create.target.is_empty() && !create.target.contains(&0), Error::Invalid)?;
+        }
         require(self.next_inode < 1 << Inode::BITS, Error::NoSpace)?;
-        let (now, inherits) = (self.time(), dir.mode & SET_GID != 0);
-        let (size, extra) = match (new.kind, new.existing) {
-            (Kind::Directory, _) => (DIRECTORY_BYTES, FIRST_COOKIE),
-            (Kind::Symlink, _) => (new.target.len() as u64, 0),
-            (Kind::File, Existing::Verifier(verifier)) => (0, verifier as i64),
-            (Kind::File, _) => (new.changes.size.unwrap_or(0), 0),
-            _ => (0, i64::from(new.device.0) << 32 | i64::from(new.device.1)),
-        };
-        require(size <= FILE_BYTES_MAX, Error::TooLarge)?;
-        let mixed = (self.place.seed ^ self.next_inode).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let mut file = Node {
+
+        let now = self.next_timestamp();
+        let mut file = self.new_inode(caller, &dir, create, now)?;
+        self.check_space(&file, 0, 1)?;
+        if create.open && create.kind == Kind::File {
+            self.add_open(caller, &file)?;
+        }
+
+        // Nothing refuses the creation from here on.
+        let before = dir.stamp();
+        self.next_inode += 1;
+        self.charge(&file, 0, 1)?;
+        self.add_entry(&mut dir, &create.name, &mut file, None)?;
+        dir.update_mtime(now);
+
+        self.store(&dir)?;
+        self.store(&file)?;
+        if create.kind == Kind::Symlink {
+            self.db.run("UPDATE inodes SET target = ? WHERE id = ?", params![create.target, file.id.0])?;
+        }
+
+        let child = Some(self.attr(&file));
+        Ok(Progress::Done(Reply { child, body: Body::Made(true), ..self.reply_after(before, &dir) }))
+    }
+
+    /// Builds the row of the next inode, without storing it.
+    fn new_inode(
+        &self,
+        caller: &Credentials,
+        dir: &InodeRow,
+        create: &Create,
+        now: Time,
+    ) -> Outcome<InodeRow> {
+        let is_dir = create.kind == Kind::Directory;
+        let inherits_group = dir.mode & S_ISGID != 0;
+        let hash = (self.identity.seed ^ self.next_inode).wrapping_mul(GOLDEN_RATIO_64);
+        let mut file = InodeRow {
             id: Inode(self.next_inode),
-            generation: ((mixed >> 32) as u32).max(1),
-            kind: new.kind,
-            mode: if new.kind == Kind::Directory { 0o700 } else { 0o600 },
-            links: 1 + u32::from(new.kind == Kind::Directory),
-            uid: who.uid,
-            gid: if inherits { dir.gid } else { who.gid },
-            size,
+            // Generation 0 stands for any.
+            generation: ((hash >> 32) as u32).max(1),
+            kind: create.kind,
+            mode: if is_dir { 0o700 } else { 0o600 },
+            links: if is_dir { 2 } else { 1 },
+            uid: caller.uid,
+            gid: if inherits_group { dir.gid } else { caller.gid },
+            size: 0,
             used: 0,
             atime: now,
             mtime: now,
@@ -133,84 +235,103 @@ impl State {
             parent: dir.id,
             cookie: 0,
             tree: dir.tree,
-            extra,
+            extra: 0,
         };
-        file.apply_at_creation(who, &new.changes, now)?;
-        match new.kind {
-            Kind::Symlink => file.mode = 0o777,
-            Kind::Directory if inherits => file.mode |= SET_GID,
-            _ if !is_root(who) && !is_in_group(who, file.gid) => file.mode &= !SET_GID,
-            _ => {}
+
+        match (create.kind, create.existing) {
+            (Kind::Directory, _) => {
+                file.size = DIRECTORY_BYTES;
+                file.extra = FIRST_COOKIE;
+            }
+            (Kind::Symlink, _) => file.size = create.target.len() as u64,
+            (Kind::File, Existing::Verifier(verifier)) => file.extra = verifier as i64,
+            (Kind::File, _) => file.size = create.changes.size.unwrap_or(0),
+            _ => file.extra = pack_device(create.device),
         }
-        self.check_room(&file, 0, 1)?;
-        if new.open && new.kind == Kind::File {
-            self.note_open(who, &file)?;
+        require(file.size <= FILE_BYTES_MAX, Error::TooLarge)?;
+
+        file.apply_at_creation(caller, &create.changes, now)?;
+        if create.kind == Kind::Symlink {
+            file.mode = 0o777;
+        } else if is_dir && inherits_group {
+            file.mode |= S_ISGID;
+        } else if !is_root(caller) && !is_in_group(caller, file.gid) {
+            file.mode &= !S_ISGID;
         }
-        self.next_inode += 1;
-        self.charge(&file, 0, 1)?;
-        self.add_entry(&mut dir, &new.name, &mut file, None)?;
-        dir.modified(now);
-        self.store(&dir)?;
-        self.store(&file)?;
-        if new.kind == Kind::Symlink {
-            self.db.run("UPDATE inodes SET target = ? WHERE id = ?", params![new.target, file.id.0])?;
-        }
-        let (child, body) = (Some(self.attr(&file)), Body::Made(true));
-        Ok(Step::Done(Reply { child, body, ..self.reply_after(before, &dir) }))
+        Ok(file)
     }
 
-    fn use_existing(&mut self, who: &Credentials, dir: &Node, found: Node, new: &Create) -> Outcome<Step> {
-        require(found.kind == Kind::File && new.kind == Kind::File, Error::Exists)?;
-        let is_own = match new.existing {
-            Existing::Refuse => return Err(Error::Exists.into()),
+    /// Answers a creation whose name is taken.
+    fn use_existing(
+        &mut self,
+        caller: &Credentials,
+        dir: &InodeRow,
+        file: InodeRow,
+        create: &Create,
+    ) -> Outcome<Progress> {
+        require(file.kind == Kind::File && create.kind == Kind::File, Error::Exists)?;
+        let is_retransmission = match create.existing {
             Existing::Use => false,
-            Existing::Verifier(verifier) => {
-                require(verifier != 0 && found.extra == verifier as i64, Error::Exists).map(|()| true)?
-            }
+            Existing::Verifier(verifier) if verifier != 0 && file.extra == verifier as i64 => true,
+            Existing::Verifier(_) | Existing::Refuse => return Err(Error::Exists.into()),
         };
-        let mut child = self.attr(&found);
-        if !is_own && new.changes.size == Some(0) {
-            let changes = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
-            match self.set_attr(who, found, &changes)? {
-                Step::Done(reply) => child = reply.attr,
+
+        let mut child = self.attr(&file);
+        if !is_retransmission && create.changes.size == Some(0) {
+            let truncation = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
+            match self.set_attr(caller, file, &truncation)? {
+                Progress::Done(reply) => child = reply.attr,
                 unfinished => return Ok(unfinished),
             }
         }
-        if new.open {
-            self.note_open(who, &found)?;
+
+        if create.open {
+            self.add_open(caller, &file)?;
         }
-        Ok(Step::Done(Reply { child: Some(child), ..self.reply(dir, Body::Made(is_own)) }))
+        Ok(Progress::Done(Reply { child: Some(child), ..self.reply(dir, Body::Made(is_retransmission)) }))
     }
 
-    pub(crate) fn link(&mut self, who: &Credentials, dir: Node, name: &[u8], file: Handle) -> Outcome<Reply> {
-        let (mut file, mut dir, before) = (self.node(file)?, dir.directory(who, SEARCH)?, dir.stamp());
+    pub(crate) fn link(
+        &mut self,
+        caller: &Credentials,
+        mut dir: InodeRow,
+        name: &[u8],
+        handle: Handle,
+    ) -> Outcome<Reply> {
+        let mut file = self.resolve(handle)?;
+        dir.require_directory(caller, MAY_EXEC)?;
         require(!is_reserved(&dir, name) && self.child(&dir, name)?.is_none(), Error::Exists)?;
-        dir.allows(who, WRITE)?;
+        dir.require_access(caller, MAY_WRITE)?;
+
         require(!file.is_dir(), Error::NotPermitted)?;
         require(file.links > 0, Error::NotFound)?;
         require(file.links < LINKS_MAX, Error::TooManyLinks)?;
         require(file.tree == dir.tree, Error::CrossDevice)?;
         require(!self.limits.is_pool_full, Error::NoSpace)?;
-        let now = self.time();
+
+        let before = dir.stamp();
+        let now = self.next_timestamp();
         self.add_entry(&mut dir, name, &mut file, None)?;
         file.links += 1;
-        file.changed(now);
-        dir.modified(now);
+        file.update_ctime(now);
+        dir.update_mtime(now);
+
         self.store(&file)?;
         self.store(&dir)?;
         Ok(Reply { child: Some(self.attr(&file)), ..self.reply_after(before, &dir) })
     }
 
-    fn check_empty(&self, file: &Node) -> Outcome<()> {
+    /// Refuses a directory that has entries.
+    fn check_empty(&self, file: &InodeRow) -> Outcome {
         let sql = "SELECT 1 FROM entries WHERE dir = ? LIMIT 1";
         require(!file.is_dir() || self.db.number(sql, [file.id.0])?.is_none(), Error::NotEmpty)
     }
 
-    /// A file has lost a name.
-    fn unlinked(&mut self, mut file: Node, now: Time) -> Stored {
+    /// Updates a file that has lost a name, and disposes of it if that was its last.
+    fn drop_link(&mut self, mut file: InodeRow, now: Time) -> Result {
         self.holds(if file.is_dir() { file.links == 2 } else { file.links > 0 });
         file.links = if file.is_dir() { 0 } else { file.links.saturating_sub(1) };
-        file.changed(now);
+        file.update_ctime(now);
 
         if !file.is_dir() {
             self.store(&file)?;
@@ -222,7 +343,7 @@ impl State {
     }
 
     /// Removes a file that has no name and is not open, or hides it while it is retained.
-    pub(crate) fn destroy_if_unused(&mut self, file: &Node) -> Stored {
+    pub(crate) fn destroy_if_unused(&mut self, file: &InodeRow) -> Result {
         if file.links > 0 {
             return Ok(());
         }
@@ -237,139 +358,185 @@ impl State {
             return Ok(());
         }
 
-        let id = [file.id.0];
+        self.destroy(file)
+    }
+
+    fn destroy(&mut self, file: &InodeRow) -> Result {
         self.delete(file.id)?;
-        self.db.run("DELETE FROM xattrs WHERE inode = ?", id)?;
+        self.db.run("DELETE FROM xattrs WHERE inode = ?", [file.id.0])?;
         if file.tree == file.id.0 {
             self.set_limits(Account::Tree(file.id), None, None)?;
         }
         self.charge(file, -(file.used as i64), -1)?;
+
+        // Data that cannot be freed at once is left pending deletion.
         if file.kind == Kind::File && !self.release_removed(file.id)? {
-            self.db.run("INSERT OR IGNORE INTO doomed VALUES (?)", id)?;
-            self.has_chores = true;
+            self.db.run("INSERT OR IGNORE INTO doomed VALUES (?)", [file.id.0])?;
+            self.has_background_work = true;
         }
         Ok(())
     }
 
     pub(crate) fn remove(
         &mut self,
-        who: &Credentials,
-        dir: Node,
+        caller: &Credentials,
+        mut dir: InodeRow,
         name: &[u8],
-        what: Removal,
+        removal: Removal,
     ) -> Outcome<Reply> {
-        let (mut dir, before) = (dir.directory(who, SEARCH)?, dir.stamp());
-        require(name != b".." || what != Removal::Directory, Error::NotEmpty)?;
+        dir.require_directory(caller, MAY_EXEC)?;
+        require(name != b".." || removal != Removal::Directory, Error::NotEmpty)?;
         require(!is_reserved(&dir, name), Error::Invalid)?;
         let file = self.child(&dir, name)?.ok_or(Error::NotFound)?;
-        dir.allows(who, WRITE)?;
-        check_sticky(who, &dir, &file)?;
-        require(what != Removal::File || !file.is_dir(), Error::IsDirectory)?;
-        require(what != Removal::Directory || file.is_dir(), Error::NotDirectory)?;
+
+        dir.require_access(caller, MAY_WRITE)?;
+        check_sticky(caller, &dir, &file)?;
+        match removal {
+            Removal::File => require(!file.is_dir(), Error::IsDirectory)?,
+            Removal::Directory => require(file.is_dir(), Error::NotDirectory)?,
+            Removal::Any => {}
+        }
         self.check_empty(&file)?;
-        let now = self.time();
+
+        let before = dir.stamp();
+        let now = self.next_timestamp();
         self.remove_entry(&mut dir, name, &file)?;
-        self.unlinked(file, now)?;
-        dir.modified(now);
+        self.drop_link(file, now)?;
+        dir.update_mtime(now);
         self.store(&dir)?;
         Ok(self.reply_after(before, &dir))
     }
 
+    pub(crate) fn rename(
+        &mut self,
+        caller: &Credentials,
+        source_dir: InodeRow,
+        source_name: &[u8],
+        target: Handle,
+        target_name: &[u8],
+        mode: Renaming,
+    ) -> Outcome<Reply> {
+        source_dir.require_directory(caller, MAY_EXEC)?;
+        let target_dir = self.resolve(target)?;
+        target_dir.require_directory(caller, MAY_EXEC)?;
+        require(!is_reserved(&source_dir, source_name), Error::Invalid)?;
+        require(!is_reserved(&target_dir, target_name), Error::Invalid)?;
+
+        let file = self.child(&source_dir, source_name)?.ok_or(Error::NotFound)?;
+        let displaced = self.child(&target_dir, target_name)?;
+        match mode {
+            Renaming::Replace => {}
+            Renaming::NoReplace => require(displaced.is_none(), Error::Exists)?,
+            Renaming::Exchange => require(displaced.is_some(), Error::NotFound)?,
+        }
+
+        let source_before = source_dir.stamp();
+        let target_before = target_dir.stamp();
+        let mut rename = Rename { source_dir, source_name, target_dir, target_name, file, displaced, mode };
+
+        // POSIX: if both names lead to the same file, the rename succeeds and does nothing.
+        let is_same_file = displaced.is_some_and(|displaced| displaced.id == file.id);
+        if !is_same_file {
+            self.check_rename(caller, &rename)?;
+            self.apply_rename(&mut rename)?;
+        }
+
+        let target = Some((Some(target_before), self.attr(rename.target_dir_mut())));
+        Ok(Reply { target, ..self.reply_after(source_before, &rename.source_dir) })
+    }
+
+    fn check_rename(&self, caller: &Credentials, rename: &Rename<'_>) -> Outcome {
+        let Rename { source_dir, target_dir, file, displaced, .. } = rename;
+        source_dir.require_access(caller, MAY_WRITE)?;
+        target_dir.require_access(caller, MAY_WRITE)?;
+        check_sticky(caller, source_dir, file)?;
+        if let Some(displaced) = displaced {
+            check_sticky(caller, target_dir, displaced)?;
+        }
+
+        self.check_move(caller, file, source_dir, target_dir)?;
+        require(source_dir.tree == target_dir.tree, Error::CrossDevice)?;
+
+        let Some(displaced) = displaced else { return Ok(()) };
+        if rename.mode == Renaming::Exchange {
+            return self.check_move(caller, displaced, target_dir, source_dir);
+        }
+        if file.is_dir() {
+            require(displaced.is_dir(), Error::NotDirectory)?;
+            self.check_empty(displaced)
+        } else {
+            require(!displaced.is_dir(), Error::IsDirectory)
+        }
+    }
+
     /// Refuses to move a directory into itself, or without the permission to change its `..`.
-    fn check_move(&self, who: &Credentials, file: &Node, from: &Node, to: &Node) -> Outcome<()> {
+    fn check_move(&self, caller: &Credentials, file: &InodeRow, from: &InodeRow, to: &InodeRow) -> Outcome {
         if !file.is_dir() || from.id == to.id {
             return Ok(());
         }
-        let mut above = to.id;
+
         // No path is longer than there are files.
+        let mut ancestor = to.id;
         for _ in 0..self.next_inode {
-            require(above != file.id, Error::Invalid)?;
-            if above == Inode::ROOT {
-                return file.allows(who, WRITE);
+            require(ancestor != file.id, Error::Invalid)?;
+            if ancestor == Inode::ROOT {
+                return file.require_access(caller, MAY_WRITE);
             }
-            above = self.find(above)?.ok_or(Error::Io)?.parent;
+            ancestor = self.find(ancestor)?.ok_or(Error::Io)?.parent;
         }
         Err(Error::Io.into())
     }
 
-    pub(crate) fn rename(
-        &mut self,
-        who: &Credentials,
-        (from, name): (Node, &[u8]),
-        (to, to_name): (Handle, &[u8]),
-        how: Renaming,
-    ) -> Outcome<Reply> {
-        let (from, to) = (from.directory(who, SEARCH)?, self.node(to)?.directory(who, SEARCH)?);
-        require(!is_reserved(&from, name) && !is_reserved(&to, to_name), Error::Invalid)?;
-        let mut file = self.child(&from, name)?.ok_or(Error::NotFound)?;
-        let other = self.child(&to, to_name)?;
-        require(how != Renaming::NoReplace || other.is_none(), Error::Exists)?;
-        require(how != Renaming::Exchange || other.is_some(), Error::NotFound)?;
-        let (before, to_before) = (from.stamp(), to.stamp());
-        let reply = |state: &Self, from: &Node, to: &Node| Reply {
-            target: Some((Some(to_before), state.attr(to))),
-            ..state.reply_after(before, from)
-        };
-        if other.is_some_and(|other| other.id == file.id) {
-            return Ok(reply(self, &from, &to));
-        }
-        from.allows(who, WRITE)?;
-        to.allows(who, WRITE)?;
-        check_sticky(who, &from, &file)?;
-        other.iter().try_for_each(|other| check_sticky(who, &to, other))?;
-        self.check_move(who, &file, &from, &to)?;
-        require(from.tree == to.tree, Error::CrossDevice)?;
-        match &other {
-            Some(other) if how == Renaming::Exchange => self.check_move(who, other, &to, &from)?,
-            Some(other) => {
-                require(!file.is_dir() || other.is_dir(), Error::NotDirectory)?;
-                require(file.is_dir() || !other.is_dir(), Error::IsDirectory)?;
-                self.check_empty(other)?;
+    fn apply_rename(&mut self, rename: &mut Rename<'_>) -> Result {
+        let Rename { source_name, target_name, mut file, .. } = *rename;
+        let now = self.next_timestamp();
+
+        // A name that stays keeps its cookie, or a listing would meet it again.
+        let source_cookie = self.remove_entry(&mut rename.source_dir, source_name, &file)?;
+        let mut target_cookie = None;
+        if let Some(mut displaced) = rename.displaced {
+            target_cookie = self.remove_entry(rename.target_dir_mut(), target_name, &displaced)?;
+            if rename.mode == Renaming::Exchange {
+                self.add_entry(&mut rename.source_dir, source_name, &mut displaced, source_cookie)?;
+                self.store_moved(displaced, &rename.source_dir, now)?;
+            } else {
+                self.drop_link(displaced, now)?;
             }
-            None => {}
         }
 
-        let (now, mut dirs) = (self.time(), [from, to]);
-        let is_same = from.id == to.id;
-        let [source, target] = &mut dirs;
-        // A name that stays keeps its cookie, or a listing would meet it again.
-        let cookie = self.remove_entry(source, name, &file)?;
-        let mut to_cookie = None;
-        if let Some(mut other) = other {
-            to_cookie = self.remove_entry(if is_same { source } else { target }, to_name, &other)?;
-            if how == Renaming::Exchange {
-                self.add_entry(source, name, &mut other, cookie)?;
-                self.moved(other, &from, now)?;
-            } else {
-                self.unlinked(other, now)?;
-            }
+        self.add_entry(rename.target_dir_mut(), target_name, &mut file, target_cookie)?;
+        self.store_moved(file, &rename.target_dir, now)?;
+
+        rename.source_dir.update_mtime(now);
+        self.store(&rename.source_dir)?;
+        if !rename.is_within_one_dir() {
+            rename.target_dir.update_mtime(now);
+            self.store(&rename.target_dir)?;
         }
-        self.add_entry(if is_same { source } else { target }, to_name, &mut file, to_cookie)?;
-        self.moved(file, &to, now)?;
-        for dir in dirs.iter_mut().take(if is_same { 1 } else { 2 }) {
-            dir.modified(now);
-            self.store(dir)?;
-        }
-        let [source, target] = &dirs;
-        Ok(reply(self, source, if is_same { source } else { target }))
+        Ok(())
     }
 
-    fn moved(&mut self, mut file: Node, into: &Node, now: Time) -> Stored {
-        file.changed(now);
+    fn store_moved(&mut self, mut file: InodeRow, new_dir: &InodeRow, now: Time) -> Result {
+        file.update_ctime(now);
         self.store(&file)?;
-        self.follow_retagging(file, into)
+        self.follow_retagging(file, new_dir)
     }
 
     /// One of a file's paths, or as much of its end as is known.
-    pub(crate) fn path_of(&self, inode: Inode) -> Stored<Vec<u8>> {
+    pub(crate) fn path_of(&self, inode: Inode) -> Result<Vec<u8>> {
         let sql = "SELECT e.name, e.dir FROM inodes i JOIN entries e ON (e.dir, e.cookie, e.inode) = (i.parent, i.cookie, i.id) WHERE i.id = ?";
-        let (mut path, mut at) = (Vec::new(), inode.0);
-        while at != Inode::ROOT.0 {
-            let found = self.db.one(sql, [at], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get(1)?)))?;
-            let Some((name, dir)) = found.filter(|_| path.len() < PATH_BYTES_MAX) else {
-                return Ok([b"?".to_vec(), path].concat());
-            };
-            (path, at) = ([b"/".to_vec(), name, path].concat(), dir);
+        let mut path = Vec::new();
+        let mut current = inode.0;
+
+        while current != Inode::ROOT.0 {
+            let entry: Option<(Vec<u8>, u64)> = self.db.query_row(sql, [current], |row| row.try_into())?;
+            match entry {
+                Some((name, dir)) if path.len() < PATH_BYTES_MAX => {
+                    path = [b"/".to_vec(), name, path].concat();
+                    current = dir;
+                }
+                _ => return Ok([b"?".to_vec(), path].concat()),
+            }
         }
         Ok(if path.is_empty() { b"/".to_vec() } else { path })
     }

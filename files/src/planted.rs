@@ -1,6 +1,7 @@
 //! Deliberate bugs, for proving that the simulator sees them. Without the feature `planted` none can be switched on.
 
-/// See the module.
+use volume::DriverBug;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// Changes are answered before they are durable.
@@ -22,7 +23,6 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All of them.
     pub const ALL: [Self; 8] = [
         Self::ReplyBeforeCommit,
         Self::CommitBeforeData,
@@ -35,8 +35,18 @@ impl Bug {
     ];
 }
 
+impl From<DriverBug> for Bug {
+    fn from(bug: DriverBug) -> Self {
+        match bug {
+            DriverBug::AnswerWithoutLease => Self::AnswerWithoutLease,
+            DriverBug::DiscardBeforeCommit => Self::DiscardBeforeCommit,
+            DriverBug::ForgetReplies => Self::ForgetReplies,
+        }
+    }
+}
+
 impl crate::state::State {
-    pub(crate) fn bug(&self, bug: Bug) -> bool {
+    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
         cfg!(feature = "planted") && self.bug == Some(bug)
     }
 }

@@ -1,40 +1,46 @@
-//! `Op::Recall`: finding a change that a client may have sent before, on another connection and so under another name.
+//! `Op::Recall`: finding a change that a client may have sent before, on another connection and so under another key.
 
 use files_protocol::{IdempotencyKey, RETRANSMISSION_S, Recalled};
 use std::collections::{BTreeMap, VecDeque};
 use volume::Replies;
 
-/// Changes in one answer.
+/// The most changes in one answer.
 const RECALLED_MAX: usize = 64;
-/// Claims that are kept. Beyond that the oldest goes early.
+/// The most claims that are kept. Beyond that the oldest goes early.
 const CLAIMS_MAX: usize = 1 << 16;
 
 /// A gateway has a request that may be a retransmission, whose original another gateway may still deliver.
 struct Claim {
-    once: IdempotencyKey,
-    via: u64,
+    key: IdempotencyKey,
+    gateway: u64,
     /// How many claims came before it.
     number: u64,
 }
 
-/// Its clock is the leader's tick, so time in which no client could be answered does not count.
+struct ClaimExpiry {
+    second: u64,
+    key: IdempotencyKey,
+}
+
+/// The claims of all gateways. Their clock is the leader's tick, so time in which no client could be answered does not count.
 #[derive(Default)]
 pub(crate) struct Recalls {
     seconds: u64,
     /// The number of the next stored reply at each of the last ticks.
     marks: VecDeque<u64>,
+    /// The number of the first reply that was stored within the last `RETRANSMISSION_S`.
     first_recent: u64,
-    /// By their prefix.
+    /// The claims by the prefix of their key.
     claims: BTreeMap<Vec<u8>, Claim>,
-    /// The claims in the order in which they end, with that second.
-    expiries: VecDeque<(u64, IdempotencyKey)>,
+    /// The claims in the order in which they end.
+    expiries: VecDeque<ClaimExpiry>,
     next_claim: u64,
     /// The number of the next claim when a client last mounted through each gateway, for as long as there are older claims.
     mounts: BTreeMap<u64, u64>,
 }
 
 impl Recalls {
-    /// Due once a second.
+    /// Advances the clock by one second.
     pub(crate) fn tick(&mut self, replies: &Replies) {
         self.seconds += 1;
         self.marks.push_back(replies.next_number());
@@ -44,59 +50,75 @@ impl Recalls {
             self.first_recent = mark;
         }
 
-        while self.expiries.front().is_some_and(|(end, _)| *end <= self.seconds) {
+        while self.expiries.front().is_some_and(|expiry| expiry.second <= self.seconds) {
             self.end_oldest_claim();
         }
+
         let oldest = self.next_claim - self.expiries.len() as u64;
         self.mounts.retain(|_, next_claim| *next_claim > oldest);
     }
 
     /// A gateway delivers in order, so all that it held back has come before this.
-    pub(crate) fn note_mount(&mut self, via: u64) {
-        self.mounts.insert(via, self.next_claim);
+    pub(crate) fn note_mount(&mut self, gateway: u64) {
+        self.mounts.insert(gateway, self.next_claim);
     }
 
-    fn may_be_late(&self, via: u64, claim: &Claim) -> bool {
-        claim.via != via && self.mounts.get(&via).is_none_or(|next_claim| *next_claim <= claim.number)
+    /// Whether a gateway may still deliver the original of a request that another one has claimed.
+    fn may_be_late(&self, gateway: u64, claim: &Claim) -> bool {
+        let has_mounted_since =
+            self.mounts.get(&gateway).is_some_and(|next_claim| *next_claim > claim.number);
+        claim.gateway != gateway && !has_mounted_since
     }
 
     fn end_oldest_claim(&mut self) {
-        if let Some((_, once)) = self.expiries.pop_front()
-            && self.claims.get(once.prefix()).is_some_and(|claim| claim.once == once)
+        // A newer claim may have replaced the one that expires.
+        if let Some(ClaimExpiry { key, .. }) = self.expiries.pop_front()
+            && self.claims.get(key.prefix()).is_some_and(|claim| claim.key == key)
         {
-            self.claims.remove(once.prefix());
+            self.claims.remove(key.prefix());
         }
     }
 
-    pub(crate) fn recall(&mut self, replies: &Replies, once: IdempotencyKey, via: u64) -> Vec<Recalled> {
+    fn claim(&mut self, replies: &Replies, key: IdempotencyKey, gateway: u64) {
         if self.expiries.len() >= CLAIMS_MAX {
             self.end_oldest_claim();
         }
-        // Of two gateways that ask before either has made the change, the first one's name counts.
-        let is_contested =
-            |claim: &Claim| self.may_be_late(via, claim) && replies.recall(&claim.once.0).is_none();
-        if !self.claims.get(once.prefix()).is_some_and(is_contested) {
-            self.claims.insert(once.prefix().to_vec(), Claim { once, via, number: self.next_claim });
-            self.next_claim += 1;
-            self.expiries.push_back((self.seconds + RETRANSMISSION_S, once));
+
+        // Of two gateways that ask before either has made the change, the first one's key counts.
+        if let Some(earlier) = self.claims.get(key.prefix())
+            && self.may_be_late(gateway, earlier)
+            && replies.get(&earlier.key.0).is_none()
+        {
+            return;
         }
 
-        let mut found = Vec::from_iter(replies.with_prefix(once.prefix()));
-        found.sort_unstable();
-        let newest = found.into_iter().rev().take(RECALLED_MAX);
-        newest
-            .map(|(number, name)| Recalled {
-                once: IdempotencyKey(name),
+        self.claims.insert(key.prefix().to_vec(), Claim { key, gateway, number: self.next_claim });
+        self.next_claim += 1;
+        self.expiries.push_back(ClaimExpiry { second: self.seconds + RETRANSMISSION_S, key });
+    }
+
+    /// Claims a key's prefix, and returns the changes that were made under that prefix, the newest first.
+    pub(crate) fn recall(&mut self, replies: &Replies, key: IdempotencyKey, gateway: u64) -> Vec<Recalled> {
+        self.claim(replies, key, gateway);
+
+        let mut changes = Vec::from_iter(replies.with_prefix(key.prefix()));
+        changes.sort_unstable();
+        changes
+            .into_iter()
+            .rev()
+            .take(RECALLED_MAX)
+            .map(|(number, key)| Recalled {
+                once: IdempotencyKey(key),
                 is_recent: number >= self.first_recent,
             })
             .collect()
     }
 
-    /// The name under which a change is made.
-    pub(crate) fn resolve(&self, replies: &Replies, once: IdempotencyKey, via: u64) -> IdempotencyKey {
-        match self.claims.get(once.prefix()) {
-            Some(claim) if self.may_be_late(via, claim) && replies.recall(&once.0).is_none() => claim.once,
-            _ => once,
+    /// The key under which a change is made.
+    pub(crate) fn resolve(&self, replies: &Replies, key: IdempotencyKey, gateway: u64) -> IdempotencyKey {
+        match self.claims.get(key.prefix()) {
+            Some(claim) if self.may_be_late(gateway, claim) && replies.get(&key.0).is_none() => claim.key,
+            _ => key,
         }
     }
 }

@@ -6,41 +6,53 @@
 //!
 //! In the tables it is a file that a former client has open. A leader that knows nothing of retention simply deletes it.
 
-use crate::node::Node;
-use crate::quota::{Key, keys};
-use crate::state::{Outcome, STEP_ROWS, State, Stored};
+use crate::clients::CLOSES_PER_STEP;
+use crate::inode::InodeRow;
+use crate::quota::{AccountKey, accounts_of};
+use crate::state::{Outcome, State};
 use files_protocol::{Handle, Inode, RETENTION_MS};
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use std::collections::{BTreeMap, VecDeque};
+use volume::Result;
 
 /// The client that has retained files open. Those of the table `clients` count from 1.
 pub(crate) const RETAINER: u64 = 0;
-/// Files that are retained. Beyond that the oldest goes early.
+/// The most files that are retained. Beyond that the oldest goes early.
 const RETAINED_MAX: usize = 4096;
 
 /// What the hidden files of an account take.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Usage {
+pub(crate) struct HiddenUsage {
     pub bytes: u64,
     pub files: u64,
 }
 
+struct RetainedFile {
+    inode: Inode,
+    expires: Mono,
+}
+
 #[derive(Default)]
 pub(crate) struct Retention {
-    /// All retained files with the end of their time, the oldest first.
-    queue: VecDeque<(Mono, Inode)>,
+    /// All retained files, the oldest first.
+    queue: VecDeque<RetainedFile>,
     /// Nothing finds a hidden file, so these rows stay as they are stored.
-    hidden: BTreeMap<Inode, Node>,
-    usage: BTreeMap<Key, Usage>,
+    hidden: BTreeMap<Inode, InodeRow>,
+    /// The sums over `hidden`. An account without hidden files has no entry.
+    usage: BTreeMap<AccountKey, HiddenUsage>,
 }
 
 impl Retention {
+    fn enqueue(&mut self, inode: Inode, now: Mono) {
+        self.queue.push_back(RetainedFile { inode, expires: now.plus_ms(RETENTION_MS) });
+    }
+
     pub(crate) fn is_hidden(&self, inode: Inode) -> bool {
         self.hidden.contains_key(&inode)
     }
 
-    pub(crate) fn usage(&self, account: Key) -> Usage {
+    pub(crate) fn usage(&self, account: AccountKey) -> HiddenUsage {
         self.usage.get(&account).copied().unwrap_or_default()
     }
 
@@ -49,9 +61,9 @@ impl Retention {
         self.usage.len() as u64
     }
 
-    pub(crate) fn hide(&mut self, file: Node) {
+    pub(crate) fn hide(&mut self, file: InodeRow) {
         self.hidden.insert(file.id, file);
-        for account in keys(&file) {
+        for account in accounts_of(&file) {
             let usage = self.usage.entry(account).or_default();
             usage.bytes += file.used;
             usage.files += 1;
@@ -60,10 +72,11 @@ impl Retention {
 
     fn unhide(&mut self, inode: Inode) {
         let Some(file) = self.hidden.remove(&inode) else { return };
-        for account in keys(&file) {
+        for account in accounts_of(&file) {
             let Some(usage) = self.usage.remove(&account).or_bug() else { continue };
             if usage.files > 1 {
-                self.usage.insert(account, Usage { bytes: usage.bytes - file.used, files: usage.files - 1 });
+                self.usage
+                    .insert(account, HiddenUsage { bytes: usage.bytes - file.used, files: usage.files - 1 });
             }
         }
     }
@@ -71,12 +84,13 @@ impl Retention {
 
 impl State {
     /// A new leader gives each file its whole time.
-    pub(crate) fn load_retained(&mut self) -> Stored {
+    pub(crate) fn load_retained(&mut self) -> Result {
         let sql = "SELECT inode FROM opens WHERE client = ?";
-        for inode in self.db.all(sql, [RETAINER], |row| row.get(0).map(Inode))? {
-            self.retention.queue.push_back((self.now.mono.plus_ms(RETENTION_MS), inode));
+        for inode in self.db.query_all(sql, [RETAINER], |row| row.get(0).map(Inode))? {
+            self.retention.enqueue(inode, self.now.mono);
             if self.last_opener(inode)? == Some(RETAINER)
-                && let Some(file) = self.find(inode)?.filter(|file| file.links == 0)
+                && let Some(file) = self.find(inode)?
+                && file.links == 0
             {
                 self.retention.hide(file);
             }
@@ -85,12 +99,12 @@ impl State {
     }
 
     /// The newest client that has a file open. That is `RETAINER` only if there is no other.
-    pub(crate) fn last_opener(&self, inode: Inode) -> Stored<Option<u64>> {
+    pub(crate) fn last_opener(&self, inode: Inode) -> Result<Option<u64>> {
         self.db.number("SELECT max(client) FROM opens WHERE inode = ?", [inode.0])
     }
 
-    /// A file has lost its last name.
-    pub(crate) fn retain(&mut self, file: &Node) -> Stored {
+    /// Retains a file that has lost its last name.
+    pub(crate) fn retain(&mut self, file: &InodeRow) -> Result {
         // The format has no directories without a name.
         if file.is_dir() || self.limits.is_pool_full {
             return Ok(());
@@ -101,36 +115,38 @@ impl State {
 
         self.db.run("INSERT OR IGNORE INTO leaving VALUES (?)", [RETAINER])?;
         self.db.run("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, RETAINER])?;
-        self.retention.queue.push_back((self.now.mono.plus_ms(RETENTION_MS), file.id));
+        self.retention.enqueue(file.id, self.now.mono);
         Ok(())
     }
 
-    pub(crate) fn revive(&mut self, at: Handle) -> Outcome<()> {
-        let Some(file) = self.retention.hidden.get(&at.inode).filter(|file| file.has_generation_of(at))
-        else {
-            return Ok(());
-        };
-        self.check_quotas(file, file.used, 1)?;
-        self.retention.unhide(at.inode);
+    /// Makes a hidden file visible again, if its quotas allow that.
+    pub(crate) fn revive(&mut self, handle: Handle) -> Outcome {
+        if let Some(file) = self.retention.hidden.get(&handle.inode)
+            && file.has_generation_of(handle)
+        {
+            self.check_quotas(file, file.used, 1)?;
+            self.retention.unhide(handle.inode);
+        }
         Ok(())
     }
 
     /// Ends the retention of some files whose time is over, or whose space the pool needs. Returns whether there may be more.
-    pub(crate) fn release_expired(&mut self) -> Stored<bool> {
-        for _ in 0..STEP_ROWS / 10 {
-            match self.retention.queue.front() {
-                Some((end, _)) if *end <= self.now.mono || self.limits.is_pool_full => {
-                    self.release_oldest()?
-                }
-                _ => return Ok(false),
+    pub(crate) fn release_expired(&mut self) -> Result<bool> {
+        for _ in 0..CLOSES_PER_STEP {
+            let Some(oldest) = self.retention.queue.front() else { return Ok(false) };
+            if oldest.expires > self.now.mono && !self.limits.is_pool_full {
+                return Ok(false);
             }
+            self.release_oldest()?;
         }
         Ok(true)
     }
 
-    fn release_oldest(&mut self) -> Stored {
-        let Some((_, inode)) = self.retention.queue.pop_front().or_bug() else { return Ok(()) };
-        self.retention.unhide(inode);
-        self.remove_open(inode, RETAINER).map(drop)
+    fn release_oldest(&mut self) -> Result {
+        if let Some(oldest) = self.retention.queue.pop_front().or_bug() {
+            self.retention.unhide(oldest.inode);
+            self.remove_open(oldest.inode, RETAINER)?;
+        }
+        Ok(())
     }
 }

@@ -1,75 +1,126 @@
-//! What all operations work on.
+//! The state that all operations work on.
 
 use crate::Bug;
-use crate::clients::Member;
-use crate::data::Writing;
-use crate::node::Node;
+use crate::clients::ClientLease;
+use crate::data::InFlightWrite;
+use crate::inode::InodeRow;
 use crate::retention::Retention;
-use files_protocol::{ClientId, Error, Inode, Reply, Time};
+use files_protocol::{ClientId, Error, IdempotencyKey, Inode, Reply, Time};
 use reactor::Mono;
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use volume::{Database, Io, Limits, Now, Space, VolumeIdentity};
+use volume::{Database, Io, Limits, Now, OpError, Result, Space, VolumeIdentity};
 
-/// Rows that one step of longer work touches.
+/// The most rows that one step of longer work touches.
 pub(crate) const STEP_ROWS: u64 = 1000;
+/// The setting with a bound above all inode numbers that were given out.
+pub(crate) const NEXT_INODE: &str = "next inode";
 
-pub(crate) type Fail = volume::Fail<Error>;
-pub(crate) type Outcome<T> = Result<T, Fail>;
-/// Of what refuses nothing.
-pub(crate) type Stored<T = ()> = Result<T, volume::Error>;
+const NS_PER_US: i64 = 1_000;
+const US_PER_MS: u64 = 1_000;
+/// If the clock is behind the last timestamp by less than this, timestamps keep rising. Beyond that they follow the clock back.
+const CLOCK_SETBACK_NS_MAX: i64 = 1_000_000_000;
 
-/// Refuses unless something holds.
-pub(crate) fn require(holds: bool, otherwise: Error) -> Outcome<()> {
-    if holds { Ok(()) } else { Err(otherwise.into()) }
+/// The settings of a file system's leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct FileSystemConfig {
+    pub limits: Limits,
+    /// Only the simulator plants a bug.
+    pub bug: Option<Bug>,
+}
+
+/// The result of something that can refuse the operation.
+pub(crate) type Outcome<T = ()> = Result<T, OpError<Error>>;
+
+/// Clamps a number to SQLite's integers, which are signed.
+pub(crate) fn clamp_to_sql(number: u64) -> u64 {
+    number.min(i64::MAX as u64)
 }
 
 /// How far an operation has come.
 #[allow(clippy::large_enum_variant, reason = "most are done at once")]
-pub(crate) enum Step {
+pub(crate) enum Progress {
     Done(Reply),
-    /// It waits for the writes of its file.
-    Later,
-    /// It has done a part, and goes on in the next turn.
-    More,
-    /// Its data is to be written, each piece at its address.
-    Writing(Writing, Vec<Io>),
+    /// The change was made earlier, and its reply is stored already.
+    Replayed(Reply),
+    /// The operation waits for writes in flight.
+    Blocked,
+    /// The operation has done a part, and goes on in the next turn.
+    Partial,
+    /// The operation's data is to be written, each piece at its address.
+    Writing {
+        write: InFlightWrite,
+        pieces: Vec<Io>,
+    },
 }
 
 pub(crate) struct State {
     pub db: Database,
     pub space: Space,
-    pub place: VolumeIdentity,
-    pub bug: Option<Bug>,
+    pub identity: VolumeIdentity,
     pub limits: Limits,
+    pub bug: Option<Bug>,
     pub now: Now,
-    /// The last time that was given to a file.
-    pub last_time: Time,
+    last_timestamp: Time,
     pub next_inode: u64,
     /// The row of `inodes` that was found last, as it is stored now. Most requests begin at the same file as the one before.
-    pub last_found: Cell<Option<Node>>,
-    pub members: BTreeMap<ClientId, Member>,
+    pub cached_inode: Cell<Option<InodeRow>>,
+    pub leases: BTreeMap<ClientId, ClientLease>,
     pub retention: Retention,
-    /// Writes in flight, in the order of their start.
-    pub writes: BTreeMap<u64, Writing>,
-    /// The rows of the table `hot`, each with its last write.
+    /// The writes in flight by their tags, and so in the order of their start.
+    pub writes: BTreeMap<u64, InFlightWrite>,
+    /// The rows of the table `hot`, each with the time of the file's last write.
     pub hot: BTreeMap<Inode, Mono>,
-    /// No answer leaves before the next commit.
+    /// No answer may leave before the next commit.
     pub must_commit: bool,
-    /// No data is written before the next commit.
-    pub has_reserved: bool,
-    /// A table of work in steps may have rows.
-    pub has_chores: bool,
+    /// No data may be written before the next commit.
+    pub has_uncommitted_reservation: bool,
+    /// One of the tables `doomed`, `leaving` and `retagging` may have rows.
+    pub has_background_work: bool,
 }
 
 impl State {
+    pub(crate) fn new(
+        db: Database,
+        identity: VolumeIdentity,
+        config: FileSystemConfig,
+        now: Now,
+    ) -> Result<Self> {
+        let next_inode = db.setting(NEXT_INODE)?.unwrap_or(Inode::SNAPSHOTS.0 + 1);
+        Ok(Self {
+            db,
+            space: Space::default(),
+            identity,
+            limits: config.limits,
+            bug: config.bug,
+            now,
+            last_timestamp: Time::default(),
+            next_inode,
+            cached_inode: Cell::new(None),
+            leases: BTreeMap::new(),
+            retention: Retention::default(),
+            writes: BTreeMap::new(),
+            hot: BTreeMap::new(),
+            must_commit: false,
+            has_uncommitted_reservation: false,
+            has_background_work: identity.snapshot.is_none(),
+        })
+    }
+
+    pub(crate) fn is_snapshot(&self) -> bool {
+        self.identity.snapshot.is_some()
+    }
+
     /// The time of a change. It differs from the last one, however coarse the clock. The clock counts milliseconds, and the
     /// microseconds are the hold's: so a leader whose clock is behind repeats no time that the last one gave and never committed.
-    pub(crate) fn time(&mut self) -> Time {
-        let wall = self.now.wall.0.saturating_sub((self.place.hold.0 % 1_000) as i64 * 1_000);
-        let is_behind = (0..1_000_000_000).contains(&self.last_time.0.saturating_sub(wall));
-        self.last_time = Time(if is_behind { self.last_time.0.saturating_add(1) } else { wall });
-        self.last_time
+    pub(crate) fn next_timestamp(&mut self) -> Time {
+        let hold_ns = (self.identity.hold.0 % US_PER_MS) as i64 * NS_PER_US;
+        let wall_ns = self.now.wall.0.saturating_sub(hold_ns);
+        let last_ns = self.last_timestamp.0;
+
+        let is_behind = (0..CLOCK_SETBACK_NS_MAX).contains(&last_ns.saturating_sub(wall_ns));
+        self.last_timestamp = Time(if is_behind { last_ns.saturating_add(1) } else { wall_ns });
+        self.last_timestamp
     }
 
     /// States an invariant. A planted bug may break it: the simulator has to see those by their effects.
@@ -79,6 +130,11 @@ impl State {
     }
 
     pub(crate) fn is_being_written(&self, inode: Inode) -> bool {
-        self.writes.values().any(|write| write.inode == inode)
+        self.writes.values().any(|write| write.file.id == inode)
+    }
+
+    /// The keys of the writes that have begun and have no stored reply yet.
+    pub(crate) fn keys_in_flight(&self) -> impl Iterator<Item = IdempotencyKey> {
+        self.writes.values().filter_map(|write| write.key)
     }
 }

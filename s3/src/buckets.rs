@@ -1,37 +1,41 @@
-//! Access keys and buckets. The buckets are in memory too, and their counts are written once for each commit.
+//! Buckets and their settings. All buckets are in memory too, and their rows are written once for each commit.
 
-use crate::rows::record;
-use crate::state::{Kept, Outcome, State, require};
+use crate::rows::read_record;
+use crate::state::{Outcome, State};
 use crate::stored::encode;
 use reactor::invariant::{OrBug, holds};
-use s3_protocol::*;
+use s3_protocol::{
+    BUCKETS_MAX, Bucket, BucketId, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Error, NAME_BYTES_MAX, PAGE_MAX, Quota,
+    RULES_MAX, Rule, Setting, Usage, Versioning, is_bucket_name,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use volume::{Database, Row, params};
+use volume::{Database, Result, params, require};
 
 /// What the lifecycle rules of all buckets may take.
 const ALL_RULES_BYTES_MAX: u64 = 32 << 20;
 
-pub(crate) struct Held {
+pub(crate) struct CachedBucket {
     pub bucket: Bucket,
-    pub rules: Vec<Rule>,
-    /// Their names.
-    documents: BTreeSet<String>,
+    rules: Vec<Rule>,
+    document_names: BTreeSet<String>,
 }
 
 #[derive(Default)]
 pub(crate) struct Buckets {
-    pub all: BTreeMap<BucketId, Held>,
+    by_id: BTreeMap<BucketId, CachedBucket>,
     by_name: BTreeMap<String, BucketId>,
-    /// Their rows are out of date.
-    changed: BTreeSet<BucketId>,
+    /// The buckets whose rows are out of date.
+    dirty: BTreeSet<BucketId>,
+    /// The sum of the usage of all buckets.
     pub total: Usage,
 }
 
-fn combine(usage: &mut Usage, other: Usage, how: fn(u64, u64) -> u64) {
-    (usage.objects, usage.bytes) = (how(usage.objects, other.objects), how(usage.bytes, other.bytes));
-    usage.uploads = how(usage.uploads, other.uploads);
-    usage.upload_bytes = how(usage.upload_bytes, other.upload_bytes);
+fn combine(usage: &mut Usage, other: Usage, operator: fn(u64, u64) -> u64) {
+    usage.objects = operator(usage.objects, other.objects);
+    usage.bytes = operator(usage.bytes, other.bytes);
+    usage.uploads = operator(usage.uploads, other.uploads);
+    usage.upload_bytes = operator(usage.upload_bytes, other.upload_bytes);
 }
 
 /// No more is ever taken from a count than was added to it.
@@ -39,27 +43,30 @@ pub(crate) fn subtract(count: u64, taken: u64) -> u64 {
     count.checked_sub(taken).or_bug().unwrap_or(0)
 }
 
-fn is_name(name: &str) -> bool {
+/// Whether a text can be the name of a user or a document, or a part of an access key.
+pub(crate) fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
 }
 
-fn access_key(row: &Row<'_>) -> rusqlite::Result<AccessKey> {
-    let (id, secret, user, may_create_buckets, created_ms) = row.try_into()?;
-    Ok(make!(AccessKey { id, secret, user, may_create_buckets, created_ms }))
-}
-
 impl Buckets {
-    pub(crate) fn load(db: &Database) -> Kept<Self> {
+    pub(crate) fn load(db: &Database) -> Result<Self> {
         let mut buckets = Self::default();
-        db.each("SELECT record FROM buckets", [], |row| record(row, 0).map(|bucket| buckets.add(bucket)))?;
-        db.each("SELECT bucket, name FROM documents", [], |row| {
-            let (held, name) = (buckets.all.get_mut(&BucketId(row.get(0)?)), row.get(1)?);
-            held.map(|held| held.documents.insert(name));
+        db.for_each_row("SELECT record FROM buckets", [], |row| {
+            buckets.add(read_record(row, 0)?);
             Ok(())
         })?;
-        db.each("SELECT bucket, rules FROM rules", [], |row| {
-            if let Some(held) = buckets.all.get_mut(&BucketId(row.get(0)?)) {
-                held.rules = record(row, 1)?;
+
+        db.for_each_row("SELECT bucket, name FROM documents", [], |row| {
+            let (id, name) = row.try_into()?;
+            if let Some(cached) = buckets.by_id.get_mut(&BucketId(id)) {
+                cached.document_names.insert(name);
+            }
+            Ok(())
+        })?;
+
+        db.for_each_row("SELECT bucket, rules FROM rules", [], |row| {
+            if let Some(cached) = buckets.by_id.get_mut(&BucketId(row.get(0)?)) {
+                cached.rules = read_record(row, 1)?;
             }
             Ok(())
         })?;
@@ -69,39 +76,64 @@ impl Buckets {
     fn add(&mut self, bucket: Bucket) {
         combine(&mut self.total, bucket.usage, u64::saturating_add);
         self.by_name.insert(bucket.name.clone(), bucket.id);
-        self.all.insert(bucket.id, Held { bucket, rules: Vec::new(), documents: BTreeSet::new() });
+        self.by_id
+            .insert(bucket.id, CachedBucket { bucket, rules: Vec::new(), document_names: BTreeSet::new() });
     }
 
-    pub(crate) fn get(&self, id: BucketId) -> Result<&Held, Error> {
-        self.all.get(&id).ok_or(Error::NoSuchBucket)
-    }
-
-    pub(crate) fn named(&self, name: &str) -> Option<&Held> {
-        self.all.get(self.by_name.get(name)?)
-    }
-
-    fn change(&mut self, id: BucketId, change: impl FnOnce(&mut Held)) {
-        if let Some(held) = self.all.get_mut(&id) {
-            change(held);
-            self.changed.insert(id);
+    fn remove(&mut self, id: BucketId) {
+        if let Some(CachedBucket { bucket, .. }) = self.by_id.remove(&id) {
+            combine(&mut self.total, bucket.usage, subtract);
+            self.by_name.remove(&bucket.name);
         }
     }
 
-    /// Adds to a bucket's counts or takes from them, unless it has been removed.
-    pub(crate) fn count(&mut self, id: BucketId, usage: Usage, how: fn(u64, u64) -> u64) {
-        let mut total = self.total;
-        self.change(id, |held| {
-            combine(&mut held.bucket.usage, usage, how);
-            combine(&mut total, usage, how);
-        });
-        self.total = total;
+    pub(crate) fn count(&self) -> usize {
+        self.by_id.len()
     }
 
-    pub(crate) fn write(&mut self, db: &Database) -> Kept {
-        holds(self.all.len() == self.by_name.len());
-        for Held { bucket, .. } in std::mem::take(&mut self.changed).iter().filter_map(|id| self.all.get(id))
-        {
-            let Usage { objects, bytes, uploads, upload_bytes, .. } = bucket.usage;
+    pub(crate) fn get(&self, id: BucketId) -> Result<&CachedBucket, Error> {
+        self.by_id.get(&id).ok_or(Error::NoSuchBucket)
+    }
+
+    pub(crate) fn named(&self, name: &str) -> Option<&CachedBucket> {
+        self.by_id.get(self.by_name.get(name)?)
+    }
+
+    /// A bucket's lifecycle rules. A removed bucket has none.
+    pub(crate) fn rules(&self, id: BucketId) -> &[Rule] {
+        self.by_id.get(&id).map_or(&[], |cached| &cached.rules)
+    }
+
+    /// Returns a bucket for a change, which the next commit writes.
+    fn modify(&mut self, id: BucketId) -> Result<&mut CachedBucket, Error> {
+        let cached = self.by_id.get_mut(&id).ok_or(Error::NoSuchBucket)?;
+        self.dirty.insert(id);
+        Ok(cached)
+    }
+
+    pub(crate) fn charge(&mut self, id: BucketId, usage: Usage) {
+        self.adjust_usage(id, usage, u64::saturating_add);
+    }
+
+    pub(crate) fn uncharge(&mut self, id: BucketId, usage: Usage) {
+        self.adjust_usage(id, usage, subtract);
+    }
+
+    fn adjust_usage(&mut self, id: BucketId, usage: Usage, operator: fn(u64, u64) -> u64) {
+        // The rows of a removed bucket count no longer.
+        if let Ok(cached) = self.modify(id) {
+            combine(&mut cached.bucket.usage, usage, operator);
+            combine(&mut self.total, usage, operator);
+        }
+    }
+
+    /// Writes the rows of the buckets that have changed.
+    pub(crate) fn flush(&mut self, db: &Database) -> Result {
+        holds(self.by_id.len() == self.by_name.len());
+
+        for id in std::mem::take(&mut self.dirty) {
+            let Some(CachedBucket { bucket, .. }) = self.by_id.get(&id) else { continue };
+            let Usage { objects, bytes, uploads, upload_bytes } = bucket.usage;
             holds(upload_bytes <= bytes && bytes <= self.total.bytes);
             // Without versions a put would replace what is locked.
             holds(!bucket.is_lockable || bucket.versioning == Versioning::Enabled);
@@ -112,167 +144,128 @@ impl Buckets {
         Ok(())
     }
 
-    pub(crate) fn list(&self, owner: Option<&str>, prefix: &str, after: &str, most: u32) -> Vec<Bucket> {
-        let from = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
-        let ids = self.by_name.range::<str, _>((from, Bound::Unbounded));
-        let buckets =
-            ids.take_while(|(name, _)| name.starts_with(prefix)).filter_map(|(_, id)| self.all.get(id));
-        let own = buckets.map(|held| &held.bucket).filter(|it| owner.is_none_or(|owner| it.owner == owner));
-        own.take(most.min(PAGE_MAX) as usize).cloned().collect()
+    pub(crate) fn list(&self, owner: Option<&str>, prefix: &str, after: &str, limit: u32) -> Vec<Bucket> {
+        let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        self.by_name
+            .range::<str, _>((start, Bound::Unbounded))
+            .take_while(|(name, _)| name.starts_with(prefix))
+            .filter_map(|(_, id)| self.by_id.get(id))
+            .filter(|cached| owner.is_none_or(|owner| cached.bucket.owner == owner))
+            .take(limit.min(PAGE_MAX) as usize)
+            .map(|cached| cached.bucket.clone())
+            .collect()
     }
 }
 
 impl State {
-    pub(crate) fn access_key(&self, id: &str) -> Kept<Option<AccessKey>> {
-        self.db.one("SELECT * FROM access_keys WHERE id = ?", [id], access_key)
-    }
-
-    pub(crate) fn access_keys(&self, user: Option<&str>, after: &str) -> Kept<Vec<AccessKey>> {
-        let sql = "SELECT id, '', user, may_create, created FROM access_keys WHERE id > ?1 AND user = coalesce(?2, user) LIMIT ?3";
-        self.db.all(sql, params![after, user, PAGE_MAX], access_key)
-    }
-
-    pub(crate) fn add_access_key(&mut self, key: &AccessKey) -> Outcome {
-        require([&key.id, &key.secret, &key.user].into_iter().all(|name| is_name(name)), Error::Invalid)?;
-        require(self.access_key(&key.id)?.is_none(), Error::Exists)?;
-        require(
-            self.db.number("SELECT count(*) FROM access_keys", [])? < Some(ACCESS_KEYS_MAX),
-            Error::TooMany,
-        )?;
-        let values = params![key.id, key.secret, key.user, key.may_create_buckets, self.now_ms()];
-        self.db.run("INSERT INTO access_keys VALUES (?, ?, ?, ?, ?)", values)?;
-        Ok(())
-    }
-
-    pub(crate) fn remove_access_key(&mut self, id: &str) -> Outcome {
-        Ok(require(self.db.run("DELETE FROM access_keys WHERE id = ?", [id])? > 0, Error::NoSuchAccessKey)?)
-    }
-
     pub(crate) fn create_bucket(&mut self, name: &str, owner: &str, is_lockable: bool) -> Outcome {
-        require(is_bucket_name(name) && is_name(owner), Error::Invalid)?;
+        require(is_bucket_name(name) && is_valid_name(owner), Error::Invalid)?;
         require(self.buckets.named(name).is_none(), Error::Exists)?;
-        require(self.buckets.all.len() < BUCKETS_MAX, Error::TooMany)?;
-        let (id, created_ms) = (BucketId(self.next_number()?), self.now_ms());
-        let versioning = if is_lockable { Versioning::Enabled } else { Versioning::Off };
-        let (name, owner) = (name.to_owned(), owner.to_owned());
-        self.buckets.add(make!(Bucket { id, name, owner, created_ms, versioning, is_lockable }));
-        self.buckets.changed.insert(id);
+        require(self.buckets.count() < BUCKETS_MAX, Error::TooMany)?;
+
+        let id = BucketId(self.allocate_number()?);
+        self.buckets.add(Bucket {
+            id,
+            name: name.to_owned(),
+            owner: owner.to_owned(),
+            created_ms: self.now_ms(),
+            versioning: if is_lockable { Versioning::Enabled } else { Versioning::Off },
+            is_lockable,
+            default_retention: None,
+            quota: Quota::default(),
+            usage: Usage::default(),
+        });
+        self.buckets.dirty.insert(id);
         Ok(())
     }
 
-    pub(crate) fn delete_bucket(&mut self, id: BucketId, with_objects: bool) -> Outcome {
-        let Bucket { name, usage, is_lockable, .. } = self.buckets.get(id)?.bucket.clone();
-        require(usage.objects == 0 || with_objects, Error::NotEmpty)?;
-        require(usage.objects == 0 || !is_lockable, Error::Locked)?;
-        self.buckets.count(id, usage, subtract);
-        self.buckets.all.remove(&id);
-        self.buckets.by_name.remove(&name);
-        for sql in [
-            "DELETE FROM buckets WHERE id = ?",
-            "DELETE FROM documents WHERE bucket = ?",
-            "DELETE FROM rules WHERE bucket = ?",
-            "DELETE FROM walks WHERE bucket = ?",
-            "INSERT INTO removed VALUES (?)",
-        ] {
-            self.db.run(sql, [id.0])?;
-        }
+    pub(crate) fn require_empty_bucket(&self, id: BucketId) -> Outcome {
+        require(self.buckets.get(id)?.bucket.usage.objects == 0, Error::NotEmpty)
+    }
+
+    /// Deletes a bucket. Its versions and uploads go in the background.
+    pub(crate) fn delete_bucket(&mut self, id: BucketId) -> Outcome {
+        let bucket = &self.buckets.get(id)?.bucket;
+        require(bucket.usage.objects == 0 || !bucket.is_lockable, Error::Locked)?;
+
+        self.buckets.remove(id);
+        self.db.run("DELETE FROM buckets WHERE id = ?", [id.0])?;
+        self.db.run("DELETE FROM documents WHERE bucket = ?", [id.0])?;
+        self.db.run("DELETE FROM rules WHERE bucket = ?", [id.0])?;
+        self.db.run("DELETE FROM walks WHERE bucket = ?", [id.0])?;
+        self.db.run("INSERT INTO removed VALUES (?)", [id.0])?;
         Ok(())
     }
 
-    pub(crate) fn document(&self, held: &Held, name: &str) -> Kept<Option<String>> {
-        if !held.documents.contains(name) {
+    pub(crate) fn document(&self, cached: &CachedBucket, name: &str) -> Result<Option<String>> {
+        if !cached.document_names.contains(name) {
             return Ok(None);
         }
+
         let sql = "SELECT text FROM documents WHERE bucket = ? AND name = ?";
-        self.db.one(sql, params![held.bucket.id.0, name], |row| row.get(0))
+        self.db.query_row(sql, params![cached.bucket.id.0, name], |row| row.get(0))
     }
 
+    /// Sets a document, or deletes it if there is no text.
     fn set_document(&mut self, id: BucketId, name: &str, text: Option<&str>) -> Outcome {
-        let names = &self.buckets.get(id)?.documents;
+        let names = &self.buckets.get(id)?.document_names;
         let Some(text) = text else {
             self.db.run("DELETE FROM documents WHERE bucket = ? AND name = ?", params![id.0, name])?;
-            self.buckets.change(id, |held| _ = held.documents.remove(name));
+            self.buckets.modify(id)?.document_names.remove(name);
             return Ok(());
         };
-        require(is_name(name) && text.len() <= DOCUMENT_BYTES_MAX, Error::TooLarge)?;
+
+        require(is_valid_name(name) && text.len() <= DOCUMENT_BYTES_MAX, Error::TooLarge)?;
         require(names.contains(name) || (names.len() as u64) < DOCUMENTS_MAX, Error::TooMany)?;
+
         self.db.run("REPLACE INTO documents VALUES (?, ?, ?)", params![id.0, name, text])?;
-        self.buckets.change(id, |held| _ = held.documents.insert(name.to_owned()));
+        self.buckets.modify(id)?.document_names.insert(name.to_owned());
+        Ok(())
+    }
+
+    /// Sets the rules together with the document that they were parsed from, and makes a scan of the bucket due.
+    fn set_lifecycle(&mut self, id: BucketId, rules: Vec<Rule>, name: &str, text: Option<&str>) -> Outcome {
+        let record = encode(&rules)?;
+        let sql = "SELECT sum(length(rules)) FROM rules WHERE bucket != ?";
+        let total_bytes = self.db.number(sql, [id.0])?.unwrap_or(0) + record.len() as u64;
+        require(rules.len() <= RULES_MAX && total_bytes <= ALL_RULES_BYTES_MAX, Error::TooMany)?;
+
+        self.set_document(id, name, text)?;
+        self.db.run("REPLACE INTO rules VALUES (?, ?)", params![id.0, record])?;
+        self.db.run("REPLACE INTO walks VALUES (?, 0, NULL, NULL, 0)", [id.0])?;
+        self.buckets.modify(id)?.rules = rules;
         Ok(())
     }
 
     pub(crate) fn set_bucket(&mut self, id: BucketId, setting: &Setting) -> Outcome {
-        let held = self.buckets.get(id)?;
+        let cached = self.buckets.get(id)?;
         match setting {
-            Setting::Versioning(is_on) => {
-                require(*is_on || !held.bucket.is_lockable, Error::NeedsVersioning)?;
-                let versioning = if *is_on { Versioning::Enabled } else { Versioning::Suspended };
-                self.buckets.change(id, |held| held.bucket.versioning = versioning);
+            Setting::Versioning(true) => self.buckets.modify(id)?.bucket.versioning = Versioning::Enabled,
+            Setting::Versioning(false) => {
+                require(!cached.bucket.is_lockable, Error::NeedsVersioning)?;
+                self.buckets.modify(id)?.bucket.versioning = Versioning::Suspended;
             }
-            Setting::Lock(default) => {
-                require(held.bucket.versioning == Versioning::Enabled, Error::NeedsVersioning)?;
-                self.buckets.change(id, |held| {
-                    (held.bucket.is_lockable, held.bucket.default_retention) = (true, *default)
-                });
+            Setting::Lock(default_retention) => {
+                require(cached.bucket.versioning == Versioning::Enabled, Error::NeedsVersioning)?;
+                let bucket = &mut self.buckets.modify(id)?.bucket;
+                bucket.is_lockable = true;
+                bucket.default_retention = *default_retention;
             }
             Setting::Document { name, text, was } => {
-                require(was.is_none() || *was == Some(self.document(held, name)?), Error::Changed)?;
+                if let Some(expected) = was {
+                    require(*expected == self.document(cached, name)?, Error::Changed)?;
+                }
                 self.set_document(id, name, text.as_deref())?;
             }
             Setting::Lifecycle { rules, name, text } => {
-                let (stored, sql) =
-                    (encode(rules)?, "SELECT sum(length(rules)) FROM rules WHERE bucket != ?");
-                let all_bytes = self.db.number(sql, [id.0])?.unwrap_or(0) + stored.len() as u64;
-                require(rules.len() <= RULES_MAX && all_bytes <= ALL_RULES_BYTES_MAX, Error::TooMany)?;
-                self.set_document(id, name, text.as_deref())?;
-                self.db.run("REPLACE INTO rules VALUES (?, ?)", params![id.0, stored])?;
-                self.db.run("REPLACE INTO walks VALUES (?, 0, NULL, NULL, 0)", [id.0])?;
-                self.buckets.change(id, |held| held.rules.clone_from(rules));
+                self.set_lifecycle(id, rules.clone(), name, text.as_deref())?
             }
-            Setting::Quota(quota) => self.buckets.change(id, |held| held.bucket.quota = *quota),
+            Setting::Quota(quota) => self.buckets.modify(id)?.bucket.quota = *quota,
             Setting::Owner(owner) => {
-                require(is_name(owner), Error::Invalid)?;
-                self.buckets.change(id, |held| held.bucket.owner.clone_from(owner));
+                require(is_valid_name(owner), Error::Invalid)?;
+                self.buckets.modify(id)?.bucket.owner.clone_from(owner);
             }
         }
         Ok(())
-    }
-
-    /// The bytes and the objects that the quotas of a bucket and of the store still allow, if this much is taken out first.
-    pub(crate) fn room(&self, bucket: &Bucket, freed: (u64, u64)) -> (Option<u64>, Option<u64>) {
-        let (limits, total, own) = (self.terms.limits, self.buckets.total, bucket.usage);
-        let least = |freed: u64, all: [(Option<u64>, u64); 2]| {
-            // What replaces as much is let in, even above a quota.
-            all.into_iter()
-                .filter_map(|(most, used)| Some(most?.saturating_sub(used).saturating_add(freed)))
-                .min()
-        };
-        (
-            least(freed.0, [(bucket.quota.bytes, own.bytes), (limits.bytes, total.bytes)]),
-            least(
-                freed.1,
-                [
-                    (bucket.quota.objects, own.objects + own.uploads),
-                    (limits.files, total.objects + total.uploads),
-                ],
-            ),
-        )
-    }
-
-    /// Refuses unless this many bytes and objects fit in place of others.
-    pub(crate) fn require_room(
-        &self,
-        bucket: &Bucket,
-        new: (u64, u64),
-        freed: (u64, u64),
-    ) -> Result<(), Error> {
-        require(new.0 <= PART_BYTES_MAX, Error::TooLarge)?;
-        // The space that a full pool keeps for the database is for deleting.
-        require(new.0 > 0 || !self.terms.limits.is_pool_full, Error::NoSpace)?;
-        let (bytes, objects) = self.room(bucket, freed);
-        require(
-            bytes.is_none_or(|room| new.0 <= room) && objects.is_none_or(|room| new.1 <= room),
-            Error::QuotaExceeded,
-        )
     }
 }

@@ -1,6 +1,6 @@
-//! Whether a store is sound.
+//! The invariants of a store's tables, as the queries of its consistency check.
 
-use crate::rows::record;
+use crate::rows::read_record;
 use s3_protocol::{Bucket, POLICY};
 use volume::{Device, Findings, Soundness};
 
@@ -38,19 +38,21 @@ const STORE: Soundness = Soundness {
 };
 
 /// Checks the database of a snapshot. `files` counts objects, and `directories` buckets.
-pub fn check(device: Box<dyn Device>) -> Result<Findings, volume::Error> {
+pub fn check(device: Box<dyn Device>) -> volume::Result<Findings> {
     check_with_policies(device, &mut |_, _| {})
 }
 
-/// The same, and shows `visit` the name and the policy of each bucket that has one.
+/// Checks like [`check`], and shows `visit` the name and the policy of each bucket that has one.
 pub fn check_with_policies(
     device: Box<dyn Device>,
     visit: &mut dyn FnMut(&str, &str),
-) -> Result<Findings, volume::Error> {
+) -> volume::Result<Findings> {
     let sql = "SELECT record, text FROM buckets JOIN documents ON bucket = id WHERE name = ?";
     STORE.check(device, |db| {
-        db.each(sql, [POLICY], |row| {
-            visit(&record::<Bucket>(row, 0)?.name, row.get_ref(1)?.as_str()?);
+        db.for_each_row(sql, [POLICY], |row| {
+            let bucket: Bucket = read_record(row, 0)?;
+            let policy = row.get_ref(1)?.as_str()?;
+            visit(&bucket.name, policy);
             Ok(())
         })
     })

@@ -4,8 +4,7 @@
 //! Rows have only dates. The running time at a date follows from the *lag* of that moment: the date less the running time. The lag
 //! changes only when the cluster has been down or its date has jumped, so the store keeps one row for each period of equal lag.
 
-use crate::state::Kept;
-use volume::{Database, params};
+use volume::{Database, Result, params};
 
 /// The format that has the table `periods`. Before it they are only in the leader's memory.
 const PERIODS_FORMAT: u32 = 2;
@@ -13,10 +12,10 @@ const PERIODS_FORMAT: u32 = 2;
 const NOISE_MS: i64 = 2_000;
 /// How far the running time may fall back: a cluster that crashes goes on from what it has stored last.
 const SETBACK_MS: i64 = 120_000;
-/// Beyond this many, the two most alike become one, which only delays deadlines.
+/// Beyond this many periods, the two most alike become one, which only delays deadlines.
 const PERIODS_MAX: usize = 256;
 
-/// Dates that the store has lived through. After a jump back, several periods have the same.
+/// Dates that the store has lived through. After a jump back, periods overlap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Period {
     first_ms: i64,
@@ -27,27 +26,27 @@ struct Period {
 /// The history of a store's lag.
 #[derive(Default)]
 pub(crate) struct Clock {
-    /// In the order in which they came. The first has no beginning, and the last no end.
+    /// The periods in the order in which they came. The first has no beginning, and the last no end.
     periods: Vec<Period>,
     is_stored: bool,
 }
 
 impl Clock {
     /// Each cluster has a running time of its own, so a copy from another one begins again.
-    pub(crate) fn load(db: &Database, cluster: u64) -> Kept<Self> {
+    pub(crate) fn load(db: &Database, cluster: u64) -> Result<Self> {
         if db.format() < PERIODS_FORMAT {
             return Ok(Self::default());
         }
 
         let sql = "SELECT first, last, lag FROM periods WHERE cluster = ? ORDER BY id";
-        let periods = db.all(sql, [cluster as i64], |row| {
+        let periods = db.query_all(sql, [cluster as i64], |row| {
             Ok(Period { first_ms: row.get(0)?, last_ms: row.get(1)?, lag_ms: row.get(2)? })
         })?;
         Ok(Self { periods, is_stored: true })
     }
 
     /// Writes the periods if they have changed, in the transaction that first dates something by them.
-    pub(crate) fn store(&mut self, db: &Database, cluster: u64) -> Kept {
+    pub(crate) fn store(&mut self, db: &Database, cluster: u64) -> Result {
         if self.is_stored || db.format() < PERIODS_FORMAT {
             return Ok(());
         }
@@ -61,7 +60,7 @@ impl Clock {
         Ok(())
     }
 
-    /// Takes both parts of the cluster's time.
+    /// Takes a reading of the cluster's time, and begins a new period if the lag has changed.
     pub(crate) fn advance(&mut self, date_ms: i64, running_ms: i64) {
         let lag_ms = date_ms - running_ms;
         let first_ms = match self.periods.last_mut() {
@@ -81,17 +80,19 @@ impl Clock {
         }
     }
 
-    fn merge_closest(&mut self) -> Option<()> {
-        let (_, past) = self.periods.split_last()?;
+    /// Merges the two neighbouring periods whose lags differ least. The current period is left alone.
+    fn merge_closest(&mut self) {
+        let Some((_, past)) = self.periods.split_last() else { return };
         let neighbours = past.iter().zip(past.iter().skip(1)).enumerate();
-        let (at, _) = neighbours.min_by_key(|(_, (one, next))| one.lag_ms.abs_diff(next.lag_ms))?;
+        let closest = neighbours.min_by_key(|(_, (earlier, later))| earlier.lag_ms.abs_diff(later.lag_ms));
+        let Some((index, (earlier, later))) = closest else { return };
 
-        let next = self.periods.remove(at + 1);
-        let merged = self.periods.get_mut(at)?;
-        merged.first_ms = merged.first_ms.min(next.first_ms);
-        merged.last_ms = merged.last_ms.max(next.last_ms);
-        merged.lag_ms = merged.lag_ms.min(next.lag_ms);
-        Some(())
+        let merged = Period {
+            first_ms: earlier.first_ms.min(later.first_ms),
+            last_ms: earlier.last_ms.max(later.last_ms),
+            lag_ms: earlier.lag_ms.min(later.lag_ms),
+        };
+        self.periods.splice(index..=index + 1, [merged]);
     }
 
     /// The time since this date for which the cluster has not run.
@@ -158,7 +159,9 @@ mod tests {
     #[test]
     fn many_outages_take_bounded_room_and_all_count() {
         let mut clock = Clock::default();
-        (0..1000).for_each(|day| clock.advance(2 * day * DAY, day * DAY));
+        for day in 0..1000 {
+            clock.advance(2 * day * DAY, day * DAY);
+        }
         assert_eq!(clock.periods.len(), PERIODS_MAX);
         assert!((0..1000).all(|day| clock.delay_ms(2 * day * DAY) as i64 >= (999 - day) * DAY));
     }

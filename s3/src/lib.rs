@@ -1,18 +1,23 @@
 //! `s3`: the leader of a store, as a state machine on a [`volume`]. It names no clock, thread or socket, and sees no data.
 //!
-//! Start reading at `leader`, which takes calls in turns. `buckets`, `objects`, `uploads`, `listing` and `reserved` do them, on the
-//! tables of `rows`. `chores` is lifecycle and all other work in steps. `check` reads a snapshot.
+//! Start reading at `leader`, which orders the calls of a turn. `access_keys`, `buckets`, `objects`, `uploads`, `listing` and `reserved`
+//! do them, on the tables of `rows`, and `replay` answers those that come again. `background` and `lifecycle` work in steps between
+//! the calls. `check` reads a snapshot.
 
+mod access_keys;
+mod background;
 mod buckets;
 mod check;
-mod chores;
 mod clock;
 mod leader;
+mod lifecycle;
 mod listing;
 mod objects;
 mod planted;
+mod quota;
 #[cfg(test)]
 mod released;
+mod replay;
 mod reserved;
 mod rows;
 mod state;
@@ -20,7 +25,7 @@ mod stored;
 mod uploads;
 
 pub use check::{check, check_with_policies};
-pub use leader::{Counts, Leader};
+pub use leader::{Leader, Request, StoreStats, StoreVolume};
 pub use planted::Bug;
 pub use state::{KEEP_DELETED_MS_MAX, RunningTime, StoreConfig};
 

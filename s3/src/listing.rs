@@ -1,76 +1,128 @@
-//! Listings. A page is one walk in the order of the keys, and a delimiter skips by seeking: it costs the same anywhere.
+//! Listings. A page is one scan in the order of the keys, and a delimiter skips by seeking: it costs the same anywhere.
 
-use crate::rows::{Cursor, Table};
-use crate::state::{Outcome, State, int};
-use s3_protocol::*;
+use crate::rows::{Columns, Cursor, ObjectRow, Table, upload_rank, version_rank};
+use crate::state::{Outcome, State};
+use s3_protocol::{Entry, Listed, Listing, Name, PAGE_MAX, Page, VersionId};
+use volume::Result;
 
 /// The bytes of keys after which a page ends. It has to fit in one message.
 const KEYS_BYTES_MAX: usize = 384 << 10;
 
-impl State {
-    fn start_of(&self, listing: &Listing) -> Outcome<(&'static [Table], Cursor)> {
-        let (tables, rank): (&[Table], _) = match listing.what {
-            Listed::Objects => (&[Table::Objects], i64::MAX),
-            Listed::Uploads(upload) => (&[Table::Uploads], upload.map_or(i64::MAX, |it| int(it.0))),
-            Listed::Versions(version) => {
-                let rank = match version {
-                    None => i64::MAX,
-                    // Once it is gone its place is unknown. Listing a version twice is better than missing one.
-                    Some(VersionId::NULL) => self
-                        .find(&Name::new(listing.bucket, &listing.after), version)?
-                        .map_or(i64::MIN, |it| it.rank()),
-                    Some(version) => -int(version.0),
-                };
-                (&[Table::Objects, Table::History], rank)
-            }
-        };
-        Ok((tables, Cursor(listing.after.clone().into(), rank).max(Cursor::before(&listing.prefix))))
+struct PageBuilder {
+    page: Page,
+    /// How many more entries and common prefixes fit.
+    slots_left: u32,
+    key_bytes: usize,
+    ends_with_entry: bool,
+}
+
+impl PageBuilder {
+    fn new(limit: u32) -> Self {
+        Self { page: Page::default(), slots_left: limit.min(PAGE_MAX), key_bytes: 0, ends_with_entry: false }
     }
 
-    pub(crate) fn list(&self, listing: &Listing) -> Outcome<Page> {
-        let Listing { bucket, what, prefix, delimiter, after, most, .. } = listing;
-        self.buckets.get(*bucket)?;
-        let ((tables, mut at), end) = (self.start_of(listing)?, Cursor::past(prefix));
-        let (mut page, mut left, mut bytes, mut is_at_entry) =
-            (Page::default(), (*most).min(PAGE_MAX), 0, false);
-        // With a delimiter the rows after the first may all be skipped.
-        let mut batch = if delimiter.is_empty() { PAGE_MAX + 1 } else { 1 };
-        'rows: loop {
-            let asked = batch.min(left + 1);
-            let items = self.between((tables, *bucket), (&at, &end), asked.into(), false)?;
-            let (is_last, last) = (items.len() < asked as usize, items.last().map(|item| item.cursor()));
-            for entry in items.into_iter().map(|item| item.object.entry) {
-                let rest = entry.key.get(prefix.len()..).filter(|_| !delimiter.is_empty());
-                let common = rest
-                    .and_then(|rest| entry.key.get(..prefix.len() + rest.find(delimiter)? + delimiter.len()));
-                let is_listed = common.is_none_or(|common| common > after.as_str());
-                if is_listed && (left == 0 || bytes > KEYS_BYTES_MAX) {
-                    page.next = next_of(&page, *what, is_at_entry);
-                    break 'rows;
-                }
-                if is_listed {
-                    (left, bytes, is_at_entry) = (left - 1, bytes + entry.key.len(), common.is_none());
-                }
-                if let Some(common) = common {
-                    page.prefixes.extend(is_listed.then(|| common.to_owned()));
-                    (at, batch) = (Cursor::past(common), 1);
-                    continue 'rows;
-                }
-                page.entries.push(entry);
-            }
-            let Some(last) = last.filter(|_| !is_last) else { break };
-            (at, batch) = (last, batch.saturating_mul(2));
-        }
-        Ok(page)
+    fn is_full(&self) -> bool {
+        self.slots_left == 0 || self.key_bytes > KEYS_BYTES_MAX
+    }
+
+    fn push_entry(&mut self, entry: Entry) {
+        self.slots_left -= 1;
+        self.key_bytes += entry.key.len();
+        self.ends_with_entry = true;
+        self.page.entries.push(entry);
+    }
+
+    fn push_prefix(&mut self, prefix: &str, first_key: &str) {
+        self.slots_left -= 1;
+        self.key_bytes += first_key.len();
+        self.ends_with_entry = false;
+        self.page.prefixes.push(prefix.to_owned());
+    }
+
+    /// Returns the page with the position at which the next one begins.
+    fn into_truncated(self, listed: Listed) -> Page {
+        let mut page = self.page;
+        let last_entry = if self.ends_with_entry { page.entries.last() } else { None };
+        let last_key = last_entry.map(|entry| &entry.key).or(page.prefixes.last());
+        let position = match listed {
+            Listed::Objects => Listed::Objects,
+            Listed::Versions(_) => Listed::Versions(last_entry.map(|entry| entry.version)),
+            Listed::Uploads(_) => Listed::Uploads(last_entry.and_then(|entry| entry.upload)),
+        };
+
+        page.next = last_key.map(|key| (key.clone(), position));
+        page
     }
 }
 
-fn next_of(page: &Page, what: Listed, is_at_entry: bool) -> Option<(String, Listed)> {
-    let entry = page.entries.last().filter(|_| is_at_entry);
-    let what = match what {
-        Listed::Versions(_) => Listed::Versions(entry.map(|it| it.version)),
-        Listed::Uploads(_) => Listed::Uploads(entry.and_then(|it| it.upload)),
-        other => other,
-    };
-    Some((entry.map(|it| &it.key).or(page.prefixes.last())?.clone(), what))
+/// The key up to and including the first delimiter after the listing's prefix, if it has one.
+fn common_prefix<'a>(listing: &Listing, key: &'a str) -> Option<&'a str> {
+    if listing.delimiter.is_empty() {
+        return None;
+    }
+
+    let rest = key.get(listing.prefix.len()..)?;
+    let delimiter_at = listing.prefix.len() + rest.find(&listing.delimiter)?;
+    key.get(..delimiter_at + listing.delimiter.len())
+}
+
+impl State {
+    fn start_of(&self, listing: &Listing) -> Result<Cursor> {
+        let rank = match listing.what {
+            Listed::Objects | Listed::Uploads(None) | Listed::Versions(None) => i64::MAX,
+            Listed::Uploads(Some(upload)) => upload_rank(upload.0),
+            Listed::Versions(Some(VersionId::NULL)) => {
+                let name = Name::new(listing.bucket, &listing.after);
+                // Once that version is gone its place is unknown. Listing a version twice is better than missing one.
+                self.find(&name, Some(VersionId::NULL))?.map_or(i64::MIN, |row| row.rank())
+            }
+            Listed::Versions(Some(version)) => version_rank(version.0),
+        };
+
+        let after = Cursor { key: listing.after.clone().into(), rank };
+        Ok(after.max(Cursor::before(&listing.prefix)))
+    }
+
+    pub(crate) fn list(&self, listing: &Listing) -> Outcome<Page> {
+        self.buckets.get(listing.bucket)?;
+        let tables = match listing.what {
+            Listed::Versions(_) => Table::VERSIONS,
+            Listed::Objects => &[Table::Objects],
+            Listed::Uploads(_) => &[Table::Uploads],
+        };
+        let mut keys = self.start_of(listing)?..Cursor::past(&listing.prefix);
+        let mut builder = PageBuilder::new(listing.most);
+
+        // With a delimiter the rows after the first may all be skipped, so batches begin small and double.
+        let mut batch_size = if listing.delimiter.is_empty() { PAGE_MAX + 1 } else { 1 };
+        'batches: loop {
+            // One row more than fits shows whether the page is truncated.
+            let limit = batch_size.min(builder.slots_left + 1);
+            let rows = self.scan(tables, listing.bucket, &keys, limit.into(), Columns::WithoutDetails)?;
+            let end_of_full_batch = rows.get(limit as usize - 1).map(ObjectRow::cursor);
+
+            for row in rows {
+                let entry = row.object.entry;
+                let prefix = common_prefix(listing, &entry.key);
+                let was_listed_before = prefix.is_some_and(|prefix| prefix <= listing.after.as_str());
+                if !was_listed_before && builder.is_full() {
+                    return Ok(builder.into_truncated(listing.what));
+                }
+
+                if let Some(prefix) = prefix {
+                    if !was_listed_before {
+                        builder.push_prefix(prefix, &entry.key);
+                    }
+                    keys.start = Cursor::past(prefix);
+                    batch_size = 1;
+                    continue 'batches;
+                }
+                builder.push_entry(entry);
+            }
+
+            let Some(cursor) = end_of_full_batch else { return Ok(builder.page) };
+            keys.start = cursor;
+            batch_size = batch_size.saturating_mul(2);
+        }
+    }
 }

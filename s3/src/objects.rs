@@ -1,30 +1,86 @@
 //! Versions: finding, putting, changing and deleting them, under their conditions and locks.
+//!
+//! Of a key's versions exactly the newest has no `since_ms`, and at most one is the version `null`.
 
 use crate::Bug;
-use crate::rows::{Item, Table};
-use crate::state::{Kept, Outcome, State, int, require};
+use crate::quota::QuotaCharge;
+use crate::rows::{ObjectRow, Table, version_rank};
+use crate::state::{Outcome, State, clamp_to_sql};
 use crate::stored::encode;
 use reactor::invariant::holds;
-use s3_protocol::*;
+use s3_protocol::{
+    Begin, Begun, Bucket, Change, Checksum, Condition, Content, DAY_MS, DETAILS_BYTES_MAX, DOCUMENTS_MAX,
+    Data, DefaultRetention, Deleted, Details, Entry, Error, Etag, KEY_BYTES_MAX, LockMode, NAME_BYTES_MAX,
+    Name, Object, Retention, Stored, UploadId, VersionId, Versioning,
+};
+use volume::{Result, require};
 
-/// A key's rows before a new version.
-pub(crate) struct Before {
-    /// It becomes an old version.
-    latest: Option<Item>,
-    /// The version `null`, which goes.
-    replaced: Option<Item>,
-    is_null: bool,
+const DAYS_IN_FOUR_YEARS: u64 = 4 * 365 + 1;
+
+/// Whether a retention in governance mode protects a version from a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Governance {
+    Enforced,
+    Bypassed,
 }
 
-impl Before {
-    /// The bytes and objects that go.
-    fn freed(&self) -> (u64, u64) {
-        self.replaced.as_ref().map_or((0, 0), |item| (item.entry().size, 1))
+impl Governance {
+    pub(crate) fn bypassed_if(bypasses_governance: bool) -> Self {
+        if bypasses_governance { Self::Bypassed } else { Self::Enforced }
     }
 }
 
-fn check_size(details: &Details) -> Result<(), Error> {
-    require(encode(details).is_ok_and(|bytes| bytes.len() <= DETAILS_BYTES_MAX), Error::TooLarge)
+/// What a new version does to the rows that its key has.
+pub(crate) struct VersionPlan {
+    /// The latest version, which becomes noncurrent.
+    superseded: Option<ObjectRow>,
+    /// The version `null`, which is destroyed.
+    replaced: Option<ObjectRow>,
+    /// The new version gets the id `null`.
+    is_null: bool,
+}
+
+impl VersionPlan {
+    fn freed(&self) -> QuotaCharge {
+        match &self.replaced {
+            Some(row) => QuotaCharge::object(row.entry().size),
+            None => QuotaCharge::NONE,
+        }
+    }
+}
+
+/// A version that has no id and no date yet.
+pub(crate) struct NewVersion {
+    pub is_marker: bool,
+    /// The upload whose parts have the data. Without one the data is at `address`.
+    pub upload: Option<UploadId>,
+    pub address: u64,
+    pub size: u64,
+    pub etag: Etag,
+    pub checksum: Option<Checksum>,
+    pub details: Details,
+}
+
+impl NewVersion {
+    fn delete_marker() -> Self {
+        Self {
+            is_marker: true,
+            upload: None,
+            address: 0,
+            size: 0,
+            etag: Etag::default(),
+            checksum: None,
+            details: Details::default(),
+        }
+    }
+}
+
+fn check_key(name: &Name) -> Outcome {
+    require((1..=KEY_BYTES_MAX).contains(&name.key.len()), Error::Invalid)
+}
+
+fn check_size(details: &Details) -> Outcome {
+    require(encode(details)?.len() <= DETAILS_BYTES_MAX, Error::TooLarge)
 }
 
 /// Refuses what no new version or upload may have.
@@ -32,142 +88,218 @@ pub(crate) fn check_new(
     bucket: &Bucket,
     name: &Name,
     details: &Details,
-    sum: Option<&Checksum>,
-) -> Result<(), Error> {
-    let is_sound = sum.is_none_or(|sum| sum.value.len() <= NAME_BYTES_MAX);
-    require((1..=KEY_BYTES_MAX).contains(&name.key.len()) && is_sound, Error::Invalid)?;
-    require(
-        bucket.is_lockable || details.retention.is_none() && details.legal_hold.is_none(),
-        Error::NotLockable,
-    )?;
+    checksum: Option<&Checksum>,
+) -> Outcome {
+    check_key(name)?;
+    if let Some(checksum) = checksum {
+        require(checksum.value.len() <= NAME_BYTES_MAX, Error::Invalid)?;
+    }
+    if details.retention.is_some() || details.legal_hold.is_some() {
+        require(bucket.is_lockable, Error::NotLockable)?;
+    }
     check_size(details)
 }
 
+fn retention_from(default: DefaultRetention, now_ms: u64) -> Retention {
+    let count = u64::from(default.count);
+    let days = if default.is_years { (count * DAYS_IN_FOUR_YEARS).div_ceil(4) } else { count };
+    Retention { mode: default.mode, until_ms: days.saturating_mul(DAY_MS).saturating_add(now_ms) }
+}
+
 impl State {
-    pub(crate) fn begin(&self, begin: &Begin) -> Kept<Begun> {
-        let mut begun = make!(Begun {
-            access_key: begin.access_key.as_deref().map(|id| self.access_key(id)).transpose()?.flatten(),
-            is_pool_full: self.terms.limits.is_pool_full,
+    /// Looks up all that a gateway needs to authorise and start a request.
+    pub(crate) fn begin(&self, begin: &Begin) -> Result<Begun> {
+        let mut begun = Begun {
+            access_key: None,
+            bucket: None,
+            documents: Vec::new(),
+            object: None,
+            upload: None,
+            room_bytes: None,
+            is_pool_full: self.config.limits.is_pool_full,
             now_ms: self.now_ms(),
             mark: self.mark(),
-        });
-        let Some(held) = begin.bucket.as_deref().and_then(|name| self.buckets.named(name)) else {
+        };
+        if let Some(id) = &begin.access_key {
+            begun.access_key = self.access_key(id)?;
+        }
+
+        let Some(cached) = begin.bucket.as_deref().and_then(|name| self.buckets.named(name)) else {
             return Ok(begun);
         };
+        let bucket = &cached.bucket;
         for name in begin.documents.iter().take(DOCUMENTS_MAX as usize) {
-            begun.documents.extend(self.document(held, name)?.map(|text| (name.clone(), text)));
-        }
-        let mut freed = 0;
-        if let Some(name) = begin.key.as_ref().map(|key| Name::new(held.bucket.id, key)) {
-            if let Some(item) = self.find(&name, begin.version)? {
-                let expiry = self.expiry(&item);
-                begun.object.insert(item.object).expiry = expiry;
+            if let Some(text) = self.document(cached, name)? {
+                begun.documents.push((name.clone(), text));
             }
-            let has_quota = held.bucket.quota.bytes.or(self.terms.limits.bytes).is_some();
-            if has_quota && held.bucket.versioning != Versioning::Enabled {
-                freed = self.find(&name, Some(VersionId::NULL))?.map_or(0, |item| item.entry().size);
-            }
-            begun.upload = begin.upload.map(|upload| self.show_upload(&name, upload)).transpose()?.flatten();
         }
-        begun.room_bytes = self.room(&held.bucket, (freed, 0)).0;
-        begun.bucket = Some(held.bucket.clone());
+
+        let mut freed_bytes = 0;
+        if let Some(key) = &begin.key {
+            let name = Name::new(bucket.id, key);
+            if let Some(row) = self.find(&name, begin.version)? {
+                begun.object = Some(Object { expiry: self.expiry(&row), ..row.object });
+            }
+            freed_bytes = self.quota_freed_by_put(bucket, &name)?;
+            if let Some(upload) = begin.upload {
+                begun.upload = self.describe_upload(&name, upload)?;
+            }
+        }
+
+        begun.room_bytes = self.bytes_allowed(bucket, freed_bytes);
+        begun.bucket = Some(bucket.clone());
         Ok(begun)
     }
 
-    /// A version by its id, or the latest.
-    pub(crate) fn find(&self, name: &Name, version: Option<VersionId>) -> Kept<Option<Item>> {
-        let current = self.first(Table::Objects, name)?;
-        let current = current.filter(|item| version.is_none_or(|version| version == item.entry().version));
+    /// The size of the version that a put would replace. Without a quota it is not looked up.
+    fn quota_freed_by_put(&self, bucket: &Bucket, name: &Name) -> Result<u64> {
+        let has_quota = bucket.quota.bytes.is_some() || self.config.limits.bytes.is_some();
+        if !has_quota || bucket.versioning == Versioning::Enabled {
+            return Ok(0);
+        }
+        Ok(self.find(name, Some(VersionId::NULL))?.map_or(0, |row| row.entry().size))
+    }
+
+    /// Finds a version by its id, or the latest.
+    pub(crate) fn find(&self, name: &Name, version: Option<VersionId>) -> Result<Option<ObjectRow>> {
+        if let Some(current) = self.first(Table::Objects, name)?
+            && version.is_none_or(|version| version == current.entry().version)
+        {
+            return Ok(Some(current));
+        }
+
         let has_history =
-            self.buckets.get(name.bucket).is_ok_and(|it| it.bucket.versioning != Versioning::Off);
+            self.buckets.get(name.bucket).is_ok_and(|cached| cached.bucket.versioning != Versioning::Off);
+        if !has_history {
+            return Ok(None);
+        }
+
         match version {
-            _ if current.is_some() || !has_history => Ok(current),
             None => self.first(Table::History, name),
             Some(VersionId::NULL) => self.null_in_history(name),
-            Some(version) => Ok(self
-                .ranked(Table::History, name, -int(version.0))?
-                .filter(|item| item.entry().version == version)),
-        }
-    }
-
-    /// Refuses if object lock protects a version.
-    pub(crate) fn require_unlocked(&self, item: &Item, bypasses_governance: bool) -> Result<(), Error> {
-        let is_held = item.object.details.legal_hold == Some(true);
-        require(!is_held && !self.is_retained(item, bypasses_governance), Error::Locked)
-    }
-
-    fn is_retained(&self, item: &Item, bypasses_governance: bool) -> bool {
-        let Some(retention) = item.object.details.retention else { return false };
-        let is_bypassed = bypasses_governance && retention.mode == LockMode::Governance;
-        !is_bypassed && !self.has_come(item.retention_start_ms(), retention.until_ms)
-    }
-
-    /// Refuses if a key may get no new version.
-    pub(crate) fn before(&self, name: &Name, condition: &Condition) -> Outcome<Before> {
-        let (versioning, mut latest) =
-            (self.buckets.get(name.bucket)?.bucket.versioning, self.find(name, None)?);
-        condition.check(latest.as_ref().map(Item::entry))?;
-        let is_null = versioning != Versioning::Enabled;
-        let replaced = match latest.take_if(|item| is_null && item.entry().version == VersionId::NULL) {
-            None if versioning == Versioning::Suspended => self.null_in_history(name)?,
-            replaced => replaced,
-        };
-        replaced.iter().try_for_each(|item| self.require_unlocked(item, false))?;
-        Ok(Before { latest, replaced, is_null })
-    }
-
-    /// Makes the latest version of a key. Its number and its time are set here.
-    pub(crate) fn push(&mut self, name: &Name, before: Before, mut object: Object) -> Kept<Item> {
-        let (now_ms, number) = (self.now_ms(), self.next_number()?);
-        holds(before.latest.as_ref().is_none_or(|latest| latest.object.content.number < number));
-        before.replaced.iter().try_for_each(|item| self.destroy(item))?;
-        before.latest.map(|item| self.update(item, |item| item.since_ms = Some(now_ms))).transpose()?;
-        let default = self.buckets.get(name.bucket).ok().and_then(|held| held.bucket.default_retention);
-        let default = default.filter(|_| !object.entry.is_marker).map(|it| {
-            let days = if it.is_years { (u64::from(it.count) * 1461).div_ceil(4) } else { it.count.into() };
-            make!(Retention { mode: it.mode, until_ms: days.saturating_mul(DAY_MS).saturating_add(now_ms) })
-        });
-        object.details.retention = object.details.retention.or(default);
-        object.entry.version = if before.is_null { VersionId::NULL } else { VersionId(number) };
-        (object.entry.key, object.entry.modified_ms, object.content.number) =
-            (name.key.clone(), now_ms, number);
-        object.entry.is_latest = true;
-        let item =
-            Item { bucket: name.bucket, object, is_upload: false, since_ms: None, retained_since_ms: None };
-        self.insert(&item).map(|()| item)
-    }
-
-    /// Takes out a row, and makes garbage of its data.
-    pub(crate) fn destroy(&mut self, item: &Item) -> Kept {
-        // Whatever the way here, nothing ends a legal hold or a retention for compliance.
-        holds(item.is_upload || self.require_unlocked(item, true).is_ok() || self.bug(Bug::ExpireLocked));
-
-        self.erase(item)?;
-        match item.entry().upload {
-            Some(upload) => {
-                self.db.run("INSERT INTO doomed VALUES (NULL, ?, ?)", [upload.0, self.now_ms()]).map(drop)
+            Some(version) => {
+                // The version `null` has a number too, but cannot be named by it.
+                let row = self.find_by_rank(Table::History, name, version_rank(version.0))?;
+                Ok(row.filter(|row| row.entry().version == version))
             }
-            None => self.free([(item.object.content.address, item.entry().size)]),
         }
     }
 
-    /// Destroys a version. If it was the latest, the next one is that.
-    pub(crate) fn remove(&mut self, item: &Item) -> Kept {
-        self.destroy(item)?;
-        if item.since_ms.is_none()
-            && let Some(next) = self.find(&item.name(), None)?
+    /// Whether a legal hold or a retention protects a version.
+    pub(crate) fn is_locked(&self, row: &ObjectRow, governance: Governance) -> bool {
+        row.object.details.legal_hold == Some(true) || self.is_retained(row, governance)
+    }
+
+    fn is_retained(&self, row: &ObjectRow, governance: Governance) -> bool {
+        let Some(retention) = row.object.details.retention else { return false };
+        let is_bypassed = governance == Governance::Bypassed && retention.mode == LockMode::Governance;
+        !is_bypassed && !self.is_past_deadline(row.retention_start_ms(), retention.until_ms)
+    }
+
+    /// Refuses if a key may get no new version. It changes nothing.
+    pub(crate) fn plan_version(&self, name: &Name, condition: &Condition) -> Outcome<VersionPlan> {
+        let versioning = self.buckets.get(name.bucket)?.bucket.versioning;
+        let mut latest = self.find(name, None)?;
+        condition.check(latest.as_ref().map(ObjectRow::entry))?;
+
+        let is_null = versioning != Versioning::Enabled;
+        let is_latest_null = latest.as_ref().is_some_and(|row| row.entry().version == VersionId::NULL);
+        let replaced = if is_null && is_latest_null {
+            latest.take()
+        } else if versioning == Versioning::Suspended {
+            self.null_in_history(name)?
+        } else {
+            None
+        };
+
+        if let Some(row) = &replaced {
+            require(!self.is_locked(row, Governance::Enforced), Error::Locked)?;
+        }
+        Ok(VersionPlan { superseded: latest, replaced, is_null })
+    }
+
+    /// Makes a new version the latest of its key.
+    pub(crate) fn add_version(
+        &mut self,
+        name: &Name,
+        plan: VersionPlan,
+        new: NewVersion,
+    ) -> Result<ObjectRow> {
+        let now_ms = self.now_ms();
+        let number = self.allocate_number()?;
+
+        if let Some(replaced) = &plan.replaced {
+            self.destroy(replaced)?;
+        }
+        if let Some(superseded) = plan.superseded {
+            holds(superseded.object.content.number < number);
+            self.update(superseded, |row| row.since_ms = Some(now_ms))?;
+        }
+
+        let mut details = new.details;
+        if details.retention.is_none()
+            && !new.is_marker
+            && let Ok(cached) = self.buckets.get(name.bucket)
+            && let Some(default) = cached.bucket.default_retention
         {
-            self.update(next, |next| next.since_ms = None)?;
+            details.retention = Some(retention_from(default, now_ms));
+        }
+
+        let entry = Entry {
+            key: name.key.clone(),
+            version: if plan.is_null { VersionId::NULL } else { VersionId(number) },
+            upload: new.upload,
+            is_latest: true,
+            is_marker: new.is_marker,
+            size: new.size,
+            modified_ms: now_ms,
+            etag: new.etag,
+            checksum: new.checksum,
+        };
+        let content = Content { number, address: new.address };
+        let row = ObjectRow {
+            bucket: name.bucket,
+            object: Object { entry, details, content, expiry: None },
+            is_upload: false,
+            since_ms: None,
+            retained_since_ms: None,
+        };
+        self.insert(&row)?;
+        Ok(row)
+    }
+
+    /// Deletes a row, and makes garbage of its data. Parts are left pending deletion.
+    pub(crate) fn destroy(&mut self, row: &ObjectRow) -> Result {
+        if !self.has_bug(Bug::ExpireLocked) {
+            // Whatever the way here, nothing ends a legal hold or a retention for compliance.
+            holds(row.is_upload || !self.is_locked(row, Governance::Bypassed));
+        }
+
+        self.delete_row(row)?;
+        if let Some(upload) = row.entry().upload {
+            self.db.run("INSERT INTO doomed VALUES (NULL, ?, ?)", [upload.0, self.now_ms()])?;
+        } else {
+            self.free_data(row.object.content.address, row.entry().size)?;
         }
         Ok(())
     }
 
-    pub(crate) fn stored(&self, item: &Item) -> Stored {
-        make!(Stored {
-            version: item.entry().version,
-            modified_ms: item.entry().modified_ms,
-            expiry: self.expiry(item)
-        })
+    /// Destroys a version. If it was the latest, the one before it becomes the latest.
+    pub(crate) fn remove_version(&mut self, row: &ObjectRow) -> Result {
+        self.destroy(row)?;
+
+        if row.since_ms.is_none()
+            && let Some(previous) = self.find(&row.name(), None)?
+        {
+            self.update(previous, |previous| previous.since_ms = None)?;
+        }
+        Ok(())
+    }
+
+    /// The reply to a call that has written this version.
+    pub(crate) fn receipt(&self, row: &ObjectRow) -> Stored {
+        let entry = row.entry();
+        Stored { version: entry.version, modified_ms: entry.modified_ms, expiry: self.expiry(row) }
     }
 
     pub(crate) fn put(
@@ -177,18 +309,23 @@ impl State {
         details: &Details,
         condition: &Condition,
     ) -> Outcome<Stored> {
-        let (bucket, before) = (&self.buckets.get(name.bucket)?.bucket, self.before(name, condition)?);
+        let bucket = &self.buckets.get(name.bucket)?.bucket;
+        let plan = self.plan_version(name, condition)?;
         check_new(bucket, name, details, data.checksum.as_ref())?;
-        self.require_room(bucket, (data.extent.size, 1), before.freed())?;
+        self.require_space(bucket, QuotaCharge::object(data.extent.size), plan.freed())?;
         self.adopt(data.extent)?;
-        let entry = make!(Entry {
+
+        let version = NewVersion {
+            is_marker: false,
+            upload: None,
+            address: data.extent.address,
             size: data.extent.size,
-            etag: make!(Etag { md5: data.md5 }),
-            checksum: data.checksum.clone()
-        });
-        let content = make!(Content { address: data.extent.address });
-        let item = self.push(name, before, make!(Object { entry, details: details.clone(), content }))?;
-        Ok(self.stored(&item))
+            etag: Etag { md5: data.md5, parts: 0 },
+            checksum: data.checksum.clone(),
+            details: details.clone(),
+        };
+        let row = self.add_version(name, plan, version)?;
+        Ok(self.receipt(&row))
     }
 
     pub(crate) fn delete(
@@ -196,24 +333,26 @@ impl State {
         name: &Name,
         version: Option<VersionId>,
         condition: &Condition,
-        bypasses_governance: bool,
+        governance: Governance,
     ) -> Outcome<Deleted> {
-        if version.is_none() && self.buckets.get(name.bucket)?.bucket.versioning != Versioning::Off {
-            require((1..=KEY_BYTES_MAX).contains(&name.key.len()), Error::Invalid)?;
-            let marker = make!(Object { entry: make!(Entry { is_marker: true }) });
-            let marker = self.push(name, self.before(name, condition)?, marker)?;
-            return Ok(make!(Deleted { version: Some(marker.entry().version), is_marker: true }));
+        let versioning = self.buckets.get(name.bucket)?.bucket.versioning;
+        if version.is_none() && versioning != Versioning::Off {
+            check_key(name)?;
+            let plan = self.plan_version(name, condition)?;
+            let marker = self.add_version(name, plan, NewVersion::delete_marker())?;
+            return Ok(Deleted { version: Some(marker.entry().version), is_marker: true });
         }
-        self.buckets.get(name.bucket)?;
-        let found = self.find(name, version)?;
-        condition.check(found.as_ref().map(Item::entry))?;
-        if let Some(item) = &found {
-            self.require_unlocked(item, bypasses_governance)?;
-            self.remove(item)?;
-        }
-        Ok(make!(Deleted { version, is_marker: found.is_some_and(|item| item.entry().is_marker) }))
+
+        let row = self.find(name, version)?;
+        condition.check(row.as_ref().map(ObjectRow::entry))?;
+        let Some(row) = row else { return Ok(Deleted { version, is_marker: false }) };
+
+        require(!self.is_locked(&row, governance), Error::Locked)?;
+        self.remove_version(&row)?;
+        Ok(Deleted { version, is_marker: row.entry().is_marker })
     }
 
+    /// Changes the tags or the lock of a version.
     pub(crate) fn change(
         &mut self,
         name: &Name,
@@ -222,29 +361,47 @@ impl State {
     ) -> Outcome<Stored> {
         let is_lockable = self.buckets.get(name.bucket)?.bucket.is_lockable;
         require(is_lockable || matches!(change, Change::Tags(_)), Error::NotLockable)?;
-        let mut item =
-            self.find(name, version)?.ok_or(version.map_or(Error::NoSuchKey, |_| Error::NoSuchVersion))?;
-        require(!item.entry().is_marker, Error::IsMarker)?;
-        let mut details = item.object.details.clone();
-        match change {
-            Change::Tags(tags) => details.tags.clone_from(tags),
-            Change::LegalHold(is_on) => details.legal_hold = Some(*is_on),
-            Change::Retention(new, bypasses_governance) => {
-                let old = std::mem::replace(&mut details.retention, *new);
-                let prolongs = old
-                    .zip(*new)
-                    .is_some_and(|(old, new)| new.mode == old.mode && new.until_ms >= old.until_ms);
-                require(prolongs || !self.is_retained(&item, *bypasses_governance), Error::Locked)?;
 
-                // Counted from a date that has jumped ahead, a longer retention would end before the one that it replaces.
-                let is_delayed = self.clock.delay_ms(int(item.retention_start_ms())) > 0;
-                if !(prolongs && is_delayed && self.is_retained(&item, false)) {
-                    item.retained_since_ms = Some(self.now_ms());
-                }
+        let missing = if version.is_some() { Error::NoSuchVersion } else { Error::NoSuchKey };
+        let mut row = self.find(name, version)?.ok_or(missing)?;
+        require(!row.entry().is_marker, Error::IsMarker)?;
+
+        match change {
+            Change::Tags(tags) => row.object.details.tags.clone_from(tags),
+            Change::LegalHold(is_on) => row.object.details.legal_hold = Some(*is_on),
+            Change::Retention(retention, bypasses_governance) => {
+                self.set_retention(&mut row, *retention, Governance::bypassed_if(*bypasses_governance))?;
             }
         }
-        check_size(&details)?;
-        let item = self.update(item, |item| item.object.details = details)?;
-        Ok(self.stored(&item))
+        check_size(&row.object.details)?;
+
+        // The details affect neither the row's place nor its usage, so the changed row still names the stored one.
+        self.delete_row(&row)?;
+        self.insert(&row)?;
+        Ok(self.receipt(&row))
+    }
+
+    /// A retention that is in force can only be extended. The caller stores the row.
+    fn set_retention(
+        &self,
+        row: &mut ObjectRow,
+        retention: Option<Retention>,
+        governance: Governance,
+    ) -> Outcome {
+        let is_extension = match (row.object.details.retention, retention) {
+            (Some(old), Some(new)) => new.mode == old.mode && new.until_ms >= old.until_ms,
+            _ => false,
+        };
+        require(is_extension || !self.is_retained(row, governance), Error::Locked)?;
+
+        // Counted from a date that has jumped ahead, a longer retention would end before the one that it replaces.
+        let is_delayed = self.clock.delay_ms(clamp_to_sql(row.retention_start_ms())) > 0;
+        let keeps_start = is_extension && is_delayed && self.is_retained(row, Governance::Enforced);
+        if !keeps_start {
+            row.retained_since_ms = Some(self.now_ms());
+        }
+
+        row.object.details.retention = retention;
+        Ok(())
     }
 }

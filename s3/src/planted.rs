@@ -1,6 +1,7 @@
 //! Deliberate bugs, for proving that the simulator sees them. Without the feature `planted` none can be switched on.
 
-/// See the module.
+use volume::DriverBug;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// Changes are answered before they are durable.
@@ -24,7 +25,6 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All of them.
     pub const ALL: &[Self] = &[
         Self::ReplyBeforeCommit,
         Self::AnswerWithoutLease,
@@ -38,8 +38,18 @@ impl Bug {
     ];
 }
 
+impl From<DriverBug> for Bug {
+    fn from(bug: DriverBug) -> Self {
+        match bug {
+            DriverBug::AnswerWithoutLease => Self::AnswerWithoutLease,
+            DriverBug::DiscardBeforeCommit => Self::DiscardBeforeCommit,
+            DriverBug::ForgetReplies => Self::ForgetReplies,
+        }
+    }
+}
+
 impl crate::state::State {
-    pub(crate) fn bug(&self, bug: Bug) -> bool {
-        cfg!(feature = "planted") && self.terms.bug == Some(bug)
+    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
+        cfg!(feature = "planted") && self.config.bug == Some(bug)
     }
 }

@@ -1,108 +1,174 @@
 //! Addresses: those that gateways have reserved, and garbage. Reservations outlive leaders, and end when nobody renews them.
 
 use crate::Bug;
-use crate::rows::Table;
-use crate::state::{Kept, Outcome, State, int, require};
+use crate::rows::{Table, version_rank};
+use crate::state::{Outcome, State};
 use placement::files::{DATA_AT, VOLUME_BYTES};
-use s3_protocol::*;
-use volume::{Owner, Range, Space};
+use reactor::Mono;
+use s3_protocol::{Error, Extent, LEASE_MS, Mark, Name, PAGE_MAX, PART_BYTES_MAX, Reservation};
+use volume::{Owner, Range, Result, Space, require};
 
-/// Reservations of one store.
+/// The most reservations of one store.
 const RESERVATIONS_MAX: usize = 1 << 16;
+const RESERVATION_BYTES_MAX: u64 = 2 * PART_BYTES_MAX;
+/// The owner 0 is the leader, and SQLite's integers are signed.
+const RESERVATION_IDS: Range = 1..1 << 63;
 const BLOCK: u64 = wire::BLOCK_BYTES as u64;
 
-/// Refuses all but whole blocks of data.
-fn blocks(address: u64, len: u64) -> Result<Range, Error> {
+/// Refuses all but whole blocks within the volume's data.
+fn checked_blocks(address: u64, len: u64) -> Outcome<Range> {
     let is_inside = address >= DATA_AT && address.saturating_add(len) <= VOLUME_BYTES;
     require(is_inside && address.is_multiple_of(BLOCK) && len.is_multiple_of(BLOCK), Error::Invalid)?;
     Ok(address..address + len)
 }
 
+/// The whole blocks that an object or a part takes.
+pub(crate) fn data_blocks(address: u64, size: u64) -> Range {
+    address..address + size.next_multiple_of(BLOCK)
+}
+
 impl State {
+    /// The present moment, as `require_intact` takes it.
     pub(crate) fn mark(&self) -> Mark {
-        make!(Mark { generation: self.place.generation, hold: self.place.hold, garbage: self.space.mark() })
+        Mark {
+            generation: self.identity.generation,
+            hold: self.identity.hold,
+            garbage: self.space.next_garbage_id(),
+        }
     }
 
-    /// Makes garbage of the blocks of these addresses and sizes.
-    pub(crate) fn free(&mut self, all: impl IntoIterator<Item = (u64, u64)>) -> Kept {
-        let ranges = all.into_iter().map(|(address, size)| address..address + size.next_multiple_of(BLOCK));
-        self.space.free(&self.db, ranges.collect())
+    /// Makes garbage of the data of an object or a part.
+    pub(crate) fn free_data(&mut self, address: u64, size: u64) -> Result {
+        self.space.free(&self.db, vec![data_blocks(address, size)])
     }
 
-    pub(crate) fn load_leases(&mut self) -> Kept {
-        let owners = self.db.all("SELECT DISTINCT owner FROM reserved", [], |row| row.get(0))?;
-        self.leases =
-            owners.into_iter().map(|owner| (Reservation(owner), self.now.mono.plus_ms(LEASE_MS))).collect();
+    fn lease_end(&self) -> Mono {
+        self.now.mono.plus_ms(LEASE_MS)
+    }
+
+    /// A new leader gives each reservation a whole lease.
+    pub(crate) fn load_leases(&mut self) -> Result {
+        for owner in self.db.query_all("SELECT DISTINCT owner FROM reserved", [], |row| row.get(0))? {
+            self.leases.insert(Reservation(owner), self.lease_end());
+        }
         Ok(())
     }
 
-    /// Ends all reservations, or those whose lease is over.
-    pub(crate) fn end_leases(&mut self, all: bool) -> Kept {
-        let ended =
-            self.leases.iter().filter(|(_, until)| all || **until <= self.now.mono).map(|(it, _)| *it);
-        for reservation in ended.collect::<Vec<_>>() {
+    pub(crate) fn end_all_leases(&mut self) -> Result {
+        while let Some((reservation, _)) = self.leases.pop_first() {
+            self.space.revoke(&self.db, Owner(reservation.0))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn end_expired_leases(&mut self) -> Result {
+        let expired: Vec<Reservation> = self
+            .leases
+            .iter()
+            .filter(|(_, expires)| **expires <= self.now.mono)
+            .map(|(reservation, _)| *reservation)
+            .collect();
+
+        for reservation in expired {
             self.leases.remove(&reservation);
             self.space.revoke(&self.db, Owner(reservation.0))?;
         }
         Ok(())
     }
 
+    /// Returns the first address of the reservation.
     pub(crate) fn reserve(&mut self, reservation: Reservation, len: u64) -> Outcome<u64> {
-        require(
-            (1..1 << 63).contains(&reservation.0) && (1..=2 * PART_BYTES_MAX).contains(&len),
-            Error::Invalid,
-        )?;
+        require(RESERVATION_IDS.contains(&reservation.0), Error::Invalid)?;
+        require((1..=RESERVATION_BYTES_MAX).contains(&len), Error::Invalid)?;
         require(self.leases.len() < RESERVATIONS_MAX, Error::SlowDown)?;
-        // The same call again.
-        let known = self.db.number("SELECT address FROM reserved WHERE owner = ?", [reservation.0])?;
-        self.leases.insert(reservation, self.now.mono.plus_ms(LEASE_MS));
+        self.leases.insert(reservation, self.lease_end());
+
+        // A call that comes again gets the same addresses.
+        let sql = "SELECT address FROM reserved WHERE owner = ?";
+        if let Some(address) = self.db.number(sql, [reservation.0])? {
+            return Ok(address);
+        }
+
         let len = len.next_multiple_of(wire::OBJECT_BYTES as u64);
-        match known
-            .map_or_else(|| Space::reserve_bytes(&self.db, Owner(reservation.0), len).map(|it| it.start), Ok)
-        {
+        match Space::reserve_bytes(&self.db, Owner(reservation.0), len) {
+            Ok(range) => Ok(range.start),
             Err(volume::Error::Exhausted) => Err(Error::NoSpace.into()),
-            other => Ok(other?),
+            Err(error) => Err(error.into()),
         }
     }
 
-    /// Returns those that are gone.
+    /// Renews leases, and returns the reservations that have none any more.
     pub(crate) fn renew(&mut self, reservations: &[Reservation]) -> Vec<Reservation> {
-        let until = self.now.mono.plus_ms(LEASE_MS);
-        let is_lost = |it: &Reservation| self.leases.get_mut(it).map(|lease| *lease = until).is_none();
-        reservations.iter().copied().filter(is_lost).collect()
+        let lease_end = self.lease_end();
+        let mut lost = Vec::new();
+        for reservation in reservations {
+            match self.leases.get_mut(reservation) {
+                Some(expires) => *expires = lease_end,
+                None => lost.push(*reservation),
+            }
+        }
+        lost
     }
 
-    /// Takes addresses out of their reservation. It is an operation's last check.
+    /// Takes an extent's addresses out of their reservation. Returns whether that still had them.
+    fn take_reserved(&mut self, extent: Extent) -> Outcome<bool> {
+        let range = checked_blocks(extent.address, extent.span)?;
+        Ok(Space::take(&self.db, Owner(extent.reservation.0), range)?)
+    }
+
+    /// Takes over the data that a gateway has written. This writes if it succeeds, so it must be an operation's last check.
     pub(crate) fn adopt(&mut self, extent: Extent) -> Outcome {
         require(extent.size <= extent.span && extent.address <= VOLUME_BYTES, Error::Invalid)?;
-        let is_taken = extent.span == 0
-            || Space::take(&self.db, Owner(extent.reservation.0), blocks(extent.address, extent.span)?)?;
-        Ok(require(is_taken || self.bug(Bug::AdoptUnreserved), Error::ReservationLost)?)
+        if extent.span == 0 {
+            return Ok(());
+        }
+
+        let was_reserved = self.take_reserved(extent)?;
+        if self.has_bug(Bug::AdoptUnreserved) {
+            return Ok(());
+        }
+        require(was_reserved, Error::ReservationLost)
     }
 
     pub(crate) fn abandon(&mut self, extent: Extent) -> Outcome {
-        if Space::take(&self.db, Owner(extent.reservation.0), blocks(extent.address, extent.span)?)? {
-            self.free([(extent.address, extent.size.min(extent.span))])?;
+        if self.take_reserved(extent)? {
+            self.free_data(extent.address, extent.size.min(extent.span))?;
         }
         Ok(())
     }
 
+    /// Makes garbage of what a check has found without an owner. Each range is an address and a length.
     pub(crate) fn free_leaked(&mut self, generation: u64, ranges: &[(u64, u64)]) -> Outcome {
-        require(generation == self.place.generation, Error::Changed)?;
-        let end = Space::end(&self.db)?;
+        require(generation == self.identity.generation, Error::Changed)?;
+        let reserved_end = Space::end(&self.db)?;
+        require(ranges.len() <= PAGE_MAX as usize, Error::Invalid)?;
+
+        let mut leaked = Vec::with_capacity(ranges.len());
         for (address, len) in ranges {
-            require(blocks(*address, *len)?.end <= end && ranges.len() <= PAGE_MAX as usize, Error::Invalid)?;
+            let range = checked_blocks(*address, *len)?;
+            require(range.end <= reserved_end, Error::Invalid)?;
+            leaked.push(range);
         }
-        Ok(self.free(ranges.iter().copied())?)
+        Ok(self.space.free(&self.db, leaked)?)
     }
 
+    /// Refuses if the data of a version, which a reader found at the time of `mark`, may have been discarded since.
     pub(crate) fn require_intact(&self, name: &Name, number: u64, mark: Mark) -> Outcome {
-        require(mark.generation == self.place.generation, Error::Freed)?;
-        // If it has been deleted since, its garbage came after the mark.
-        let mut is_intact = mark.hold == self.place.hold && !self.space.has_reached(mark.garbage);
-        for table in [Table::Objects, Table::History] {
-            is_intact = is_intact || self.ranked(table, name, -int(number))?.is_some();
+        require(mark.generation == self.identity.generation, Error::Freed)?;
+
+        // If the version has been deleted since, its garbage came after the mark.
+        if mark.hold == self.identity.hold && !self.space.may_have_discarded(mark.garbage) {
+            return Ok(());
         }
-        Ok(require(is_intact || self.bug(Bug::AlwaysIntact), Error::Freed)?)
+        for table in Table::VERSIONS {
+            if self.find_by_rank(*table, name, version_rank(number))?.is_some() {
+                return Ok(());
+            }
+        }
+
+        if self.has_bug(Bug::AlwaysIntact) {
+            return Ok(());
+        }
+        Err(Error::Freed.into())
     }
 }

@@ -1,20 +1,53 @@
 //! The three tables of keys, which have the same columns: current objects, history, and uploads.
 
-use crate::buckets::subtract;
-use crate::state::{Kept, State, int};
+use crate::state::{State, clamp_to_sql};
 use crate::stored::{Record, decode, encode};
 use reactor::invariant::holds;
-use s3_protocol::*;
-use volume::{Row, params};
+use rusqlite::types::{Type, ValueRef};
+use s3_protocol::{
+    BucketId, Content, DAY_MS, Details, Entry, Etag, Name, Object, UploadId, Usage, VersionId,
+};
+use std::ops::Range;
+use volume::{Result, Row, params};
+
+/// The positions of the columns in all three tables.
+mod column {
+    pub const BUCKET: usize = 0;
+    pub const KEY: usize = 1;
+    pub const RANK: usize = 2;
+    pub const IS_NULL: usize = 3;
+    pub const SIZE: usize = 4;
+    pub const MODIFIED: usize = 5;
+    pub const SINCE: usize = 6;
+    pub const ADDRESS: usize = 7;
+    pub const UPLOAD: usize = 8;
+    pub const FACTS: usize = 9;
+    pub const DETAILS: usize = 10;
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Table {
+    /// The current versions that are no delete markers.
     Objects,
+    /// Noncurrent versions, and all delete markers.
     History,
     Uploads,
 }
 
-/// The same statement for each table.
+impl Table {
+    pub(crate) const VERSIONS: &[Self] = &[Self::Objects, Self::History];
+    pub(crate) const ALL: &[Self] = &[Self::Objects, Self::History, Self::Uploads];
+}
+
+/// How much of a row is decoded.
+#[derive(Clone, Copy)]
+pub(crate) enum Columns {
+    All,
+    /// Headers, tags and locks stay empty.
+    WithoutDetails,
+}
+
+/// A statement with a table's name between its two halves.
 macro_rules! sql {
     ($table:expr, $before:expr, $after:expr) => {
         match $table {
@@ -27,7 +60,7 @@ macro_rules! sql {
 
 /// A version, a delete marker or an upload.
 #[derive(Clone, Debug)]
-pub(crate) struct Item {
+pub(crate) struct ObjectRow {
     pub bucket: BucketId,
     pub object: Object,
     pub is_upload: bool,
@@ -37,54 +70,81 @@ pub(crate) struct Item {
     pub retained_since_ms: Option<u64>,
 }
 
-/// A place between rows: after this rank of this key.
+/// The versions of a key sort from the newest to the oldest.
+pub(crate) fn version_rank(number: u64) -> i64 {
+    -clamp_to_sql(number)
+}
+
+/// The uploads of a key sort from the oldest to the newest.
+pub(crate) fn upload_rank(number: u64) -> i64 {
+    clamp_to_sql(number)
+}
+
+/// A position between rows: after this rank of this key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Cursor(pub Vec<u8>, pub i64);
+pub(crate) struct Cursor {
+    pub key: Vec<u8>,
+    pub rank: i64,
+}
 
 impl Cursor {
     pub(crate) fn before(key: &str) -> Self {
-        Self(key.into(), i64::MIN)
+        Self { key: key.into(), rank: i64::MIN }
     }
 
-    /// After all keys that begin so. UTF-8 has no byte 255.
+    /// The position after all keys with this prefix. UTF-8 has no byte 255.
     pub(crate) fn past(prefix: &str) -> Self {
-        Self([prefix.as_bytes(), &[255]].concat(), i64::MIN)
+        Self { key: [prefix.as_bytes(), &[u8::MAX]].concat(), rank: i64::MIN }
     }
 }
 
-/// The record in a column.
-pub(crate) fn record<T: Record>(row: &Row<'_>, column: usize) -> rusqlite::Result<T> {
-    let damaged = || rusqlite::Error::InvalidColumnType(column, "record".into(), rusqlite::types::Type::Blob);
-    row.get_ref(column)?.as_blob().ok().and_then(decode).ok_or_else(damaged)
+/// Decodes the record in a column.
+pub(crate) fn read_record<T: Record>(row: &Row<'_>, column: usize) -> rusqlite::Result<T> {
+    if let ValueRef::Blob(bytes) = row.get_ref(column)?
+        && let Some(record) = decode(bytes)
+    {
+        return Ok(record);
+    }
+    Err(rusqlite::Error::InvalidColumnType(column, "record".into(), Type::Blob))
 }
 
-impl Item {
-    /// Of the columns of a table, in their order. Without `is_whole` it has no details.
-    fn read(row: &Row<'_>, table: Table, is_whole: bool) -> rusqlite::Result<Self> {
-        let (number, since_ms) = (row.get::<_, i64>(2)?.unsigned_abs(), row.get::<_, Option<u64>>(6)?);
-        let is_marker = row.get_ref(9)? == rusqlite::types::ValueRef::Null;
-        let (etag, checksum) = if is_marker { Default::default() } else { record(row, 9)? };
-        let entry = make!(Entry {
-            key: String::from_utf8_lossy(row.get_ref(1)?.as_bytes()?).into_owned(),
-            version: if row.get(3)? { VersionId::NULL } else { VersionId(number) },
-            upload: row.get::<_, Option<u64>>(8)?.map(UploadId),
+impl ObjectRow {
+    fn read(row: &Row<'_>, table: Table, columns: Columns) -> rusqlite::Result<Self> {
+        let number = row.get::<_, i64>(column::RANK)?.unsigned_abs();
+        let since_ms: Option<u64> = row.get(column::SINCE)?;
+        let is_marker = row.get_ref(column::FACTS)? == ValueRef::Null;
+        let (etag, checksum) =
+            if is_marker { (Etag::default(), None) } else { read_record(row, column::FACTS)? };
+
+        let entry = Entry {
+            key: String::from_utf8_lossy(row.get_ref(column::KEY)?.as_bytes()?).into_owned(),
+            version: if row.get(column::IS_NULL)? { VersionId::NULL } else { VersionId(number) },
+            upload: row.get::<_, Option<u64>>(column::UPLOAD)?.map(UploadId),
             is_latest: since_ms.is_none(),
             is_marker,
-            size: row.get(4)?,
-            modified_ms: row.get(5)?,
+            size: row.get(column::SIZE)?,
+            modified_ms: row.get(column::MODIFIED)?,
             etag,
             checksum,
-        });
-        let details = if is_whole { record(row, 10)? } else { Details::default() };
-        let retained_since_ms = details.retention.and_then(|_| {
-            let (_, since_ms) = record::<(Details, u64)>(row, 10).ok()?;
-            Some(since_ms)
-        });
-        let object =
-            make!(Object { entry, details, content: make!(Content { number, address: row.get(7)? }) });
+        };
+
+        let details = match columns {
+            Columns::All => read_record(row, column::DETAILS)?,
+            Columns::WithoutDetails => Details::default(),
+        };
+
+        // The date after the details is optional, so a failure to decode it means that there is none.
+        let mut retained_since_ms = None;
+        if details.retention.is_some()
+            && let Ok((_, date_ms)) = read_record::<(Details, u64)>(row, column::DETAILS)
+        {
+            retained_since_ms = Some(date_ms);
+        }
+
+        let content = Content { number, address: row.get(column::ADDRESS)? };
         Ok(Self {
-            bucket: BucketId(row.get(0)?),
-            object,
+            bucket: BucketId(row.get(column::BUCKET)?),
+            object: Object { entry, details, content, expiry: None },
             is_upload: table == Table::Uploads,
             since_ms,
             retained_since_ms,
@@ -104,119 +164,136 @@ impl Item {
     }
 
     pub(crate) fn rank(&self) -> i64 {
-        int(self.object.content.number) * if self.is_upload { 1 } else { -1 }
+        let number = self.object.content.number;
+        if self.is_upload { upload_rank(number) } else { version_rank(number) }
     }
 
     pub(crate) fn cursor(&self) -> Cursor {
-        Cursor(self.entry().key.clone().into(), self.rank())
+        Cursor { key: self.entry().key.clone().into(), rank: self.rank() }
     }
 
-    fn table(&self) -> Table {
-        match () {
-            () if self.is_upload => Table::Uploads,
-            () if self.since_ms.is_none() && !self.entry().is_marker => Table::Objects,
-            () => Table::History,
+    fn sort_key(&self) -> (&str, i64) {
+        (&self.entry().key, self.rank())
+    }
+
+    pub(crate) fn table(&self) -> Table {
+        if self.is_upload {
+            Table::Uploads
+        } else if self.since_ms.is_none() && !self.entry().is_marker {
+            Table::Objects
+        } else {
+            Table::History
         }
     }
 
-    /// What it adds to its bucket.
+    /// What the row adds to the usage of its bucket.
     fn usage(&self) -> Usage {
         let bytes = self.entry().size;
-        match self.is_upload {
-            true => make!(Usage { bytes, uploads: 1, upload_bytes: bytes }),
-            false => make!(Usage { bytes, objects: 1 }),
+        if self.is_upload {
+            Usage { objects: 0, bytes, uploads: 1, upload_bytes: bytes }
+        } else {
+            Usage { objects: 1, bytes, uploads: 0, upload_bytes: 0 }
         }
     }
 }
 
 impl State {
-    pub(crate) fn insert(&mut self, item: &Item) -> Kept {
-        let Object { entry, details, content, .. } = &item.object;
-        holds(!entry.is_marker || entry.size == 0 && entry.upload.is_none());
+    pub(crate) fn insert(&mut self, row: &ObjectRow) -> Result {
+        let Object { entry, details, content, .. } = &row.object;
+        holds(!entry.is_marker || (entry.size == 0 && entry.upload.is_none()));
         // No number is given out twice.
         holds(content.number < self.numbers.start);
 
-        let facts = (!entry.is_marker).then(|| encode(&(entry.etag, entry.checksum.clone()))).transpose()?;
+        let facts = if entry.is_marker { None } else { Some(encode(&(entry.etag, entry.checksum.clone()))?) };
         let mut details = encode(details)?;
-        if let Some(since_ms) = &item.retained_since_ms {
+        if let Some(since_ms) = &row.retained_since_ms {
             details.extend(encode(since_ms)?);
         }
+
         let values = params![
-            item.bucket.0,
+            row.bucket.0,
             entry.key.as_bytes(),
-            item.rank(),
+            row.rank(),
             entry.version == VersionId::NULL,
             entry.size,
             entry.modified_ms,
-            item.since_ms,
+            row.since_ms,
             content.address,
             entry.upload.map(|upload| upload.0),
             facts,
             details
         ];
-        self.db.run(sql!(item.table(), "INSERT INTO", "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"), values)?;
-        self.buckets.count(item.bucket, item.usage(), u64::saturating_add);
+        self.db.run(sql!(row.table(), "INSERT INTO", "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"), values)?;
+        self.buckets.charge(row.bucket, row.usage());
         Ok(())
     }
 
-    /// Takes out its row, and leaves its data.
-    pub(crate) fn erase(&mut self, item: &Item) -> Kept {
-        let sql = sql!(item.table(), "DELETE FROM", "WHERE bucket = ? AND key = ? AND rank = ?");
-        let erased = self.db.run(sql, params![item.bucket.0, item.entry().key.as_bytes(), item.rank()])?;
-        // Else its data would be freed twice.
-        holds(erased == 1);
-        self.buckets.count(item.bucket, item.usage(), subtract);
+    /// Deletes a row, and leaves its data.
+    pub(crate) fn delete_row(&mut self, row: &ObjectRow) -> Result {
+        let sql = sql!(row.table(), "DELETE FROM", "WHERE bucket = ? AND key = ? AND rank = ?");
+        let deleted = self.db.run(sql, params![row.bucket.0, row.entry().key.as_bytes(), row.rank()])?;
+        // The row has to exist, or its data would be freed twice.
+        holds(deleted == 1);
+
+        self.buckets.uncharge(row.bucket, row.usage());
         Ok(())
     }
 
     /// Changes a row, which may move it to another table.
-    pub(crate) fn update(&mut self, mut item: Item, change: impl FnOnce(&mut Item)) -> Kept<Item> {
-        self.erase(&item)?;
-        change(&mut item);
-        self.insert(&item).map(|()| item)
+    pub(crate) fn update(
+        &mut self,
+        mut row: ObjectRow,
+        change: impl FnOnce(&mut ObjectRow),
+    ) -> Result<ObjectRow> {
+        self.delete_row(&row)?;
+        change(&mut row);
+        self.insert(&row)?;
+        Ok(row)
     }
 
     /// The first row of a key that has at least this rank.
-    pub(crate) fn first_from(&self, table: Table, name: &Name, rank: i64) -> Kept<Option<Item>> {
+    pub(crate) fn first_from(&self, table: Table, name: &Name, rank: i64) -> Result<Option<ObjectRow>> {
         let sql =
             sql!(table, "SELECT * FROM", "WHERE bucket = ? AND key = ? AND rank >= ? ORDER BY rank LIMIT 1");
-        self.db.one(sql, params![int(name.bucket.0), name.key.as_bytes(), rank], |row| {
-            Item::read(row, table, true)
+        self.db.query_row(sql, params![clamp_to_sql(name.bucket.0), name.key.as_bytes(), rank], |row| {
+            ObjectRow::read(row, table, Columns::All)
         })
     }
 
-    pub(crate) fn first(&self, table: Table, name: &Name) -> Kept<Option<Item>> {
+    pub(crate) fn first(&self, table: Table, name: &Name) -> Result<Option<ObjectRow>> {
         self.first_from(table, name, i64::MIN)
     }
 
-    pub(crate) fn ranked(&self, table: Table, name: &Name, rank: i64) -> Kept<Option<Item>> {
-        Ok(self.first_from(table, name, rank)?.filter(|item| item.rank() == rank))
+    pub(crate) fn find_by_rank(&self, table: Table, name: &Name, rank: i64) -> Result<Option<ObjectRow>> {
+        Ok(self.first_from(table, name, rank)?.filter(|row| row.rank() == rank))
     }
 
-    pub(crate) fn null_in_history(&self, name: &Name) -> Kept<Option<Item>> {
+    pub(crate) fn null_in_history(&self, name: &Name) -> Result<Option<ObjectRow>> {
         let sql = "SELECT * FROM history INDEXED BY null_versions WHERE bucket = ? AND key = ? AND is_null";
-        self.db.one(sql, params![name.bucket.0, name.key.as_bytes()], |row| {
-            Item::read(row, Table::History, true)
+        self.db.query_row(sql, params![name.bucket.0, name.key.as_bytes()], |row| {
+            ObjectRow::read(row, Table::History, Columns::All)
         })
     }
 
-    /// Uploads whose age is to be looked at. Only a wrong clock puts that off by more than a day.
-    pub(crate) fn uploads_due(&self, most: u64) -> Kept<Vec<Item>> {
+    /// The uploads whose age is due to be checked. Only a wrong clock puts that off by more than a day.
+    pub(crate) fn uploads_due(&self, limit: u64) -> Result<Vec<ObjectRow>> {
         let sql = "SELECT * FROM uploads WHERE address <= ? OR address > ? LIMIT ?";
-        self.db.all(sql, [self.now_ms(), self.now_ms() + DAY_MS, most], |row| {
-            Item::read(row, Table::Uploads, true)
+        self.db.query_all(sql, [self.now_ms(), self.now_ms() + DAY_MS, limit], |row| {
+            ObjectRow::read(row, Table::Uploads, Columns::All)
         })
     }
 
-    /// The next rows of these tables together, in order.
-    pub(crate) fn between(
+    /// Reads the first `limit` rows of these tables together, in order. Of the range's end only the key counts.
+    pub(crate) fn scan(
         &self,
-        (tables, bucket): (&[Table], BucketId),
-        (from, to): (&Cursor, &Cursor),
-        most: u64,
-        is_whole: bool,
-    ) -> Kept<Vec<Item>> {
-        let mut all = Vec::new();
+        tables: &[Table],
+        bucket: BucketId,
+        keys: &Range<Cursor>,
+        limit: u64,
+        columns: Columns,
+    ) -> Result<Vec<ObjectRow>> {
+        let values = params![bucket.0, keys.start.key, keys.start.rank, keys.end.key, limit];
+        let mut rows = Vec::new();
         for table in tables.iter().copied() {
             let sql = match table {
                 Table::Objects => {
@@ -228,14 +305,16 @@ impl State {
                     "WHERE bucket = ?1 AND (key, rank) > (?2, ?3) AND key < ?4 ORDER BY key, rank LIMIT ?5"
                 ),
             };
-            self.db.each(sql, params![bucket.0, from.0, from.1, to.0, most], |row| {
-                Item::read(row, table, is_whole).map(|item| all.push(item))
+            self.db.for_each_row(sql, values, |row| {
+                rows.push(ObjectRow::read(row, table, columns)?);
+                Ok(())
             })?;
         }
+
         if tables.len() > 1 {
-            all.sort_by(|one, other| (&one.entry().key, one.rank()).cmp(&(&other.entry().key, other.rank())));
-            all.truncate(most as usize);
+            rows.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
+            rows.truncate(limit as usize);
         }
-        Ok(all)
+        Ok(rows)
     }
 }

@@ -1,67 +1,58 @@
-//! What all operations work on.
+//! The state that all operations work on.
 
 use crate::Bug;
 use crate::buckets::Buckets;
 use crate::clock::Clock;
 use reactor::Mono;
-use s3_protocol::*;
+use s3_protocol::{DAY_MS, Error, Reservation};
 use std::collections::BTreeMap;
-use volume::{Database, Space};
-use volume::{Limits, Now, VolumeIdentity};
+use volume::{Database, Limits, Now, OpError, Result, Space, VolumeIdentity};
 
-/// Rows that one step of longer work touches.
+/// The most rows that one step of longer work touches.
 pub(crate) const STEP_ROWS: u64 = 1000;
 /// The longest that deleted data is kept.
 pub const KEEP_DELETED_MS_MAX: u64 = DAY_MS;
-/// Numbers that are set aside at once: those of a minute.
-const NUMBERS_AHEAD: u64 = 60_000_000;
-pub(crate) const NEXT_NUMBER: &str = "next number";
+const NS_PER_MS: u64 = 1_000_000;
+const NUMBERS_PER_MS: u64 = 1000;
+/// The numbers of one minute are reserved at once.
+const NUMBERS_AHEAD: u64 = 60_000 * NUMBERS_PER_MS;
+/// The setting with a bound above all numbers that were given out.
+const NEXT_NUMBER: &str = "next number";
 
 /// The cluster's running time at a moment. See `clock`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RunningTime {
-    /// The moment.
     pub at: Mono,
-    /// In milliseconds.
     pub ms: u64,
 }
 
-/// What the cluster says of a store.
+/// The settings of a store's leader, from the cluster's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StoreConfig {
-    /// Its quota and its pool.
     pub limits: Limits,
     /// How long deleted data stays for downloads in flight.
     pub keep_deleted_ms: u64,
     /// The date is beyond doubt, so things may expire by it.
     pub may_expire: bool,
-    /// Where the cluster has none, the date stands in for it.
+    /// Where the cluster has no running time, the date stands in for it.
     pub running: Option<RunningTime>,
-    /// See there.
+    /// Only the simulator plants a bug.
     pub bug: Option<Bug>,
 }
 
-/// An operation that is refused has written nothing: each checks everything first.
-pub(crate) type Fail = volume::Fail<Error>;
-pub(crate) type Outcome<T = ()> = Result<T, Fail>;
-/// Of what refuses nothing.
-pub(crate) type Kept<T = ()> = Result<T, volume::Error>;
-
-/// Refuses unless something holds.
-pub(crate) fn require(holds: bool, otherwise: Error) -> Result<(), Error> {
-    if holds { Ok(()) } else { Err(otherwise) }
-}
+/// The result of something that can refuse the operation.
+pub(crate) type Outcome<T = ()> = Result<T, OpError<Error>>;
 
 /// A caller's number as the database takes it. What is too large for it names no row.
-pub(crate) fn int(number: u64) -> i64 {
+pub(crate) fn clamp_to_sql(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 pub(crate) struct State {
     pub db: Database,
     pub space: Space,
-    pub place: VolumeIdentity,
-    pub terms: StoreConfig,
+    pub identity: VolumeIdentity,
+    pub config: StoreConfig,
     pub now: Now,
     pub clock: Clock,
     pub buckets: Buckets,
@@ -72,41 +63,68 @@ pub(crate) struct State {
 }
 
 impl State {
+    /// Returns an empty state, which `load` fills.
+    pub(crate) fn new(db: Database, identity: VolumeIdentity, config: StoreConfig, now: Now) -> Self {
+        Self {
+            db,
+            space: Space::default(),
+            identity,
+            config,
+            now,
+            clock: Clock::default(),
+            buckets: Buckets::default(),
+            leases: BTreeMap::new(),
+            numbers: 0..0,
+        }
+    }
+
+    pub(crate) fn load(&mut self) -> Result {
+        self.buckets = Buckets::load(&self.db)?;
+
+        let next_number = self.db.setting(NEXT_NUMBER)?.unwrap_or(1);
+        self.numbers = next_number..next_number;
+
+        self.clock = Clock::load(&self.db, self.identity.cluster)?;
+        Ok(())
+    }
+
     pub(crate) fn now_ms(&self) -> u64 {
-        self.now.wall.0.max(0) as u64 / 1_000_000
+        self.now.wall_ms()
     }
 
     /// Notes the time, before anything is dated or ended by it.
-    pub(crate) fn advance_clock(&mut self) -> Kept {
-        let running_ms = match self.terms.running {
-            Some(running) => running.ms.saturating_add(self.now.mono.since(running.at) / 1_000_000),
+    pub(crate) fn advance_clock(&mut self) -> Result {
+        let running_ms = match self.config.running {
+            Some(running) => running.ms.saturating_add(self.now.mono.since(running.at) / NS_PER_MS),
             None => self.now_ms(),
         };
-        self.clock.advance(int(self.now_ms()), int(running_ms));
-        self.clock.store(&self.db, self.place.cluster)
+
+        self.clock.advance(clamp_to_sql(self.now_ms()), clamp_to_sql(running_ms));
+        self.clock.store(&self.db, self.identity.cluster)
     }
 
     /// Whether the deadline of something that dates from `since_ms` has come, by the date and by the running time.
-    pub(crate) fn has_come(&self, since_ms: u64, deadline_ms: u64) -> bool {
+    pub(crate) fn is_past_deadline(&self, since_ms: u64, deadline_ms: u64) -> bool {
         let overdue_ms = self.now_ms().checked_sub(deadline_ms);
-        overdue_ms.is_some_and(|overdue_ms| overdue_ms >= self.clock.delay_ms(int(since_ms)))
+        overdue_ms.is_some_and(|overdue_ms| overdue_ms >= self.clock.delay_ms(clamp_to_sql(since_ms)))
     }
 
-    /// For a bucket, a version or an upload. They follow the date, so that none comes again after a rollback.
-    pub(crate) fn next_number(&mut self) -> Kept<u64> {
-        let number = self.numbers.start.max(self.now_ms() * 1000);
+    /// Returns the id for a bucket, a version or an upload. Ids follow the date, so that none comes again after a rollback.
+    pub(crate) fn allocate_number(&mut self) -> Result<u64> {
+        let number = self.numbers.start.max(self.now_ms() * NUMBERS_PER_MS);
         if number >= self.numbers.end {
             self.numbers.end = number + NUMBERS_AHEAD;
             self.db.set(NEXT_NUMBER, self.numbers.end)?;
         }
+
         self.numbers.start = number + 1;
         Ok(number)
     }
 
-    /// Downloads yield when the garbage takes more than the pool has left.
-    pub(crate) fn keep_ms(&self) -> u64 {
-        let Limits { is_pool_full, pool_free_bytes, .. } = self.terms.limits;
+    /// How long deleted data is kept for downloads. They yield when the garbage takes more than the pool has left.
+    pub(crate) fn keep_deleted_ms(&self) -> u64 {
+        let Limits { is_pool_full, pool_free_bytes, .. } = self.config.limits;
         let is_tight = is_pool_full || pool_free_bytes.is_some_and(|free| free < self.space.garbage_bytes());
-        if is_tight { 0 } else { self.terms.keep_deleted_ms.min(KEEP_DELETED_MS_MAX) }
+        if is_tight { 0 } else { self.config.keep_deleted_ms.min(KEEP_DELETED_MS_MAX) }
     }
 }

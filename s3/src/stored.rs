@@ -25,6 +25,9 @@ pub(crate) fn decode<T: Record>(bytes: &[u8]) -> Option<T> {
 }
 
 /// Declares stored forms, and their conversions field by field.
+///
+/// `impl` implements [`Record`] from two expressions. The other rules use it: `unchanged` for types that are stored as they are,
+/// `numbers` for ids, and `enum` and `struct` for copies of the protocol's types.
 macro_rules! stored {
     (impl $own:ty => $stored:ty, |$value:ident| $store:expr, $load:expr) => {
         impl Record for $own {
@@ -74,7 +77,7 @@ stored! {
     struct Etag { md5: [u8; 16], parts: u32 }
     struct Checksum { algorithm: Algorithm, is_composite: bool, value: Vec<u8> }
 
-    // The column `details`. A number may follow: `Item::retained_since_ms`.
+    // The column `details`. A number may follow: `ObjectRow::retained_since_ms`.
     struct Details {
         headers: Vec<(String, Vec<u8>)>,
         tags: Vec<(String, String)>,

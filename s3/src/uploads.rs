@@ -1,44 +1,74 @@
 //! Multipart uploads. Completing one names its parts in a version: no data moves.
+//!
+//! The size in an upload's row is always the sum of its parts.
 
 use crate::Bug;
 use crate::buckets::subtract;
-use crate::objects::check_new;
-use crate::rows::{Item, Table, record};
-use crate::state::{Kept, Outcome, State, int, require};
+use crate::objects::{NewVersion, check_new};
+use crate::quota::QuotaCharge;
+use crate::reserved::data_blocks;
+use crate::rows::{ObjectRow, Table, read_record, upload_rank};
+use crate::state::{Outcome, State, clamp_to_sql};
 use crate::stored::encode;
-use s3_protocol::*;
-use volume::params;
+use s3_protocol::{
+    Checksum, Condition, Content, DAY_MS, Data, Details, Entry, Error, Etag, Extent, Name, OBJECT_BYTES_MAX,
+    Object, PARTS_MAX, Part, PartsFrom, Stored, Upload, UploadId, VersionId,
+};
+use volume::{Result, Row, params, require};
 
-/// What `Op::Complete` says of the version.
-pub(crate) struct Whole<'a> {
+/// What `Op::Complete` says of the new version.
+pub(crate) struct Manifest<'a> {
+    /// The number and the address of each part, in order. The address shows that the part has not been replaced meanwhile.
     pub parts: &'a [(u32, u64)],
     pub etag: Etag,
     pub checksum: Option<&'a Checksum>,
 }
 
+/// An upload's parts, divided by whether a manifest names them.
+struct PartSelection {
+    used: Vec<Part>,
+    unused: Vec<Part>,
+}
+
+fn read_part(row: &Row<'_>) -> rusqlite::Result<Part> {
+    let (etag, checksum) = read_record(row, 6)?;
+    Ok(Part {
+        number: row.get(1)?,
+        // A part has no offset until its upload is complete.
+        offset: row.get::<_, Option<u64>>(2)?.unwrap_or(0),
+        size: row.get(3)?,
+        address: row.get(4)?,
+        modified_ms: row.get(5)?,
+        etag,
+        checksum,
+    })
+}
+
 impl State {
-    fn upload(&self, name: &Name, upload: UploadId) -> Outcome<Item> {
+    fn active_upload(&self, name: &Name, upload: UploadId) -> Outcome<ObjectRow> {
         self.buckets.get(name.bucket)?;
-        Ok(self.ranked(Table::Uploads, name, int(upload.0))?.ok_or(Error::NoSuchUpload)?)
+        Ok(self.find_by_rank(Table::Uploads, name, upload_rank(upload.0))?.ok_or(Error::NoSuchUpload)?)
     }
 
-    fn completed(&self, name: &Name, upload: UploadId) -> Kept<Option<Upload>> {
+    fn completed_upload(&self, name: &Name, upload: UploadId) -> Result<Option<Upload>> {
         let sql = "SELECT record FROM completed WHERE upload = ? AND bucket = ?";
-        let found =
-            self.db.one(sql, [int(upload.0), int(name.bucket.0)], |row| record::<(Entry, Stored)>(row, 0))?;
-        let found = found.filter(|(entry, _)| entry.key == name.key);
-        Ok(found.map(|(entry, stored)| make!(Upload { entry, outcome: Some(stored) })))
+        let values = [clamp_to_sql(upload.0), clamp_to_sql(name.bucket.0)];
+        match self.db.query_row(sql, values, |row| read_record::<(Entry, Stored)>(row, 0))? {
+            Some((entry, receipt)) if entry.key == name.key => {
+                Ok(Some(Upload { entry, details: Details::default(), expiry: None, outcome: Some(receipt) }))
+            }
+            _ => Ok(None),
+        }
     }
 
-    pub(crate) fn show_upload(&self, name: &Name, upload: UploadId) -> Kept<Option<Upload>> {
-        let Some(item) = self.ranked(Table::Uploads, name, int(upload.0))? else {
-            return self.completed(name, upload);
+    /// Finds an upload that is in progress, or was completed recently.
+    pub(crate) fn describe_upload(&self, name: &Name, upload: UploadId) -> Result<Option<Upload>> {
+        let Some(row) = self.find_by_rank(Table::Uploads, name, upload_rank(upload.0))? else {
+            return self.completed_upload(name, upload);
         };
-        Ok(Some(make!(Upload {
-            expiry: self.expiry(&item),
-            entry: item.object.entry,
-            details: item.object.details
-        })))
+
+        let expiry = self.expiry(&row);
+        Ok(Some(Upload { entry: row.object.entry, details: row.object.details, expiry, outcome: None }))
     }
 
     pub(crate) fn create_upload(
@@ -49,122 +79,163 @@ impl State {
     ) -> Outcome<UploadId> {
         let bucket = &self.buckets.get(name.bucket)?.bucket;
         check_new(bucket, name, details, checksum)?;
-        // It replaces nothing yet, and a key may have any number.
-        self.require_room(bucket, (0, 1), (0, 0))?;
-        let (number, modified_ms) = (self.next_number()?, self.now_ms());
-        let (key, upload) = (name.key.clone(), Some(UploadId(number)));
-        let entry = make!(Entry { key, upload, modified_ms, checksum: checksum.cloned() });
-        let content = make!(Content { number, address: modified_ms + DAY_MS });
-        let object = make!(Object { entry, details: details.clone(), content });
-        self.insert(&Item {
+        // An upload replaces nothing yet, and a key may have any number of them.
+        self.require_space(bucket, QuotaCharge::object(0), QuotaCharge::NONE)?;
+
+        let number = self.allocate_number()?;
+        let now_ms = self.now_ms();
+        let entry = Entry {
+            key: name.key.clone(),
+            version: VersionId::NULL,
+            upload: Some(UploadId(number)),
+            is_latest: false,
+            is_marker: false,
+            size: 0,
+            modified_ms: now_ms,
+            etag: Etag::default(),
+            checksum: checksum.cloned(),
+        };
+        // In place of an address the row has the time at which `lifecycle` checks its age.
+        let content = Content { number, address: now_ms + DAY_MS };
+
+        self.insert(&ObjectRow {
             bucket: name.bucket,
-            object,
+            object: Object { entry, details: details.clone(), content, expiry: None },
             is_upload: true,
-            since_ms: Some(modified_ms),
+            since_ms: Some(now_ms),
             retained_since_ms: None,
         })?;
         Ok(UploadId(number))
     }
 
     pub(crate) fn put_part(&mut self, name: &Name, upload: UploadId, number: u32, data: &Data) -> Outcome {
-        let (item, Extent { size, address, .. }, now_ms) =
-            (self.upload(name, upload)?, data.extent, self.now_ms());
+        let row = self.active_upload(name, upload)?;
         let bucket = &self.buckets.get(name.bucket)?.bucket;
         check_new(bucket, name, &Details::default(), data.checksum.as_ref())?;
         require((1..=PARTS_MAX).contains(&number), Error::Invalid)?;
-        let old =
-            self.parts(upload, PartsFrom::After(number - 1), 1)?.pop().filter(|old| old.number == number);
-        let old_size = old.as_ref().map_or(0, |old| old.size);
-        self.require_room(bucket, (size, 0), (old_size, 0))?;
+
+        let Extent { size, address, .. } = data.extent;
+        let next_part = self.parts(upload, PartsFrom::After(number - 1), 1)?.pop();
+        let replaced = next_part.filter(|part| part.number == number);
+        let replaced_size = replaced.as_ref().map_or(0, |part| part.size);
+        self.require_space(bucket, QuotaCharge::part(size), QuotaCharge::part(replaced_size))?;
         self.adopt(data.extent)?;
-        self.free(old.map(|old| (old.address, old.size)))?;
-        let facts = encode(&(make!(Etag { md5: data.md5 }), data.checksum.clone()))?;
+
+        if let Some(part) = replaced {
+            self.free_data(part.address, part.size)?;
+        }
+        let now_ms = self.now_ms();
+        let facts = encode(&(Etag { md5: data.md5, parts: 0 }, data.checksum.clone()))?;
         let values = params![upload.0, number, size, address, now_ms, facts];
         self.db.run("REPLACE INTO parts VALUES (?, ?, NULL, ?, ?, ?, ?)", values)?;
-        self.update(item, |item| {
-            item.object.entry.size = subtract(item.object.entry.size, old_size) + size;
-            item.since_ms = Some(now_ms);
+
+        self.update(row, |row| {
+            row.object.entry.size = subtract(row.object.entry.size, replaced_size) + size;
+            row.since_ms = Some(now_ms);
         })?;
         Ok(())
     }
 
-    pub(crate) fn parts(&self, upload: UploadId, from: PartsFrom, most: u32) -> Kept<Vec<Part>> {
-        let first = match from {
+    pub(crate) fn parts(&self, upload: UploadId, from: PartsFrom, limit: u32) -> Result<Vec<Part>> {
+        let upload = clamp_to_sql(upload.0);
+        let first_number = match from {
             PartsFrom::After(number) => Some(u64::from(number) + 1),
             PartsFrom::Offset(offset) => {
                 let sql =
                     "SELECT number FROM parts WHERE upload = ? AND offset <= ? ORDER BY offset DESC LIMIT 1";
-                self.db.number(sql, [int(upload.0), int(offset)])?
+                self.db.number(sql, [upload, clamp_to_sql(offset)])?
             }
         };
+
         let sql = "SELECT * FROM parts WHERE upload = ? AND number >= ? ORDER BY number LIMIT ?";
-        self.db.all(sql, params![int(upload.0), first, most], |row| {
-            let (etag, checksum) = record(row, 6)?;
-            let (number, offset) = (row.get(1)?, row.get::<_, Option<u64>>(2)?.unwrap_or(0));
-            Ok(make!(Part {
-                number,
-                offset,
-                size: row.get(3)?,
-                address: row.get(4)?,
-                modified_ms: row.get(5)?,
-                etag,
-                checksum
-            }))
-        })
+        self.db.query_all(sql, params![upload, first_number, limit], read_part)
     }
 
     pub(crate) fn complete(
         &mut self,
         name: &Name,
         upload: UploadId,
-        whole: &Whole<'_>,
+        manifest: &Manifest<'_>,
         condition: &Condition,
     ) -> Outcome<Stored> {
-        if let Some(done) = self.completed(name, upload)? {
-            return Ok(done.outcome.filter(|_| done.entry.etag == whole.etag).ok_or(Error::NoSuchUpload)?);
+        let bucket = &self.buckets.get(name.bucket)?.bucket;
+        // A completion that comes again gets the same reply.
+        if let Some(completed) = self.completed_upload(name, upload)? {
+            require(completed.entry.etag == manifest.etag, Error::NoSuchUpload)?;
+            return Ok(completed.outcome.ok_or(Error::NoSuchUpload)?);
         }
-        let (item, mut wanted) = (self.upload(name, upload)?, whole.parts.iter().peekable());
-        check_new(&self.buckets.get(name.bucket)?.bucket, name, &Details::default(), whole.checksum)?;
-        let (named, others): (Vec<Part>, Vec<Part>) = self
-            .parts(upload, PartsFrom::After(0), PARTS_MAX)?
-            .into_iter()
-            .partition(|part| wanted.next_if_eq(&&(part.number, part.address)).is_some());
-        let is_whole = named.split_last().is_some_and(|(_, rest)| rest.iter().all(|part| part.size > 0));
-        require(is_whole && wanted.next().is_none(), Error::InvalidPart)?;
-        require(named.iter().map(|part| part.size).sum::<u64>() <= OBJECT_BYTES_MAX, Error::TooLarge)?;
-        let none = Condition::default();
-        let before =
-            self.before(name, if self.bug(Bug::CompleteUnconditionally) { &none } else { condition })?;
 
-        let mut size = 0;
-        for part in &named {
-            self.db.run(
-                "UPDATE parts SET offset = ? WHERE upload = ? AND number = ?",
-                params![size, upload.0, part.number],
-            )?;
-            size += part.size;
-        }
-        self.db.run("DELETE FROM parts WHERE upload = ? AND offset IS NULL", [upload.0])?;
-        self.free(others.iter().map(|part| (part.address, part.size)))?;
-        self.erase(&item)?;
-        let entry =
-            make!(Entry { upload: Some(upload), size, etag: whole.etag, checksum: whole.checksum.cloned() });
-        let version = self.push(name, before, make!(Object { entry, details: item.object.details }))?;
-        let stored = self.stored(&version);
-        let values = params![
-            upload.0,
-            name.bucket.0,
-            self.now_ms(),
-            encode(&(version.entry().clone(), stored.clone()))?
-        ];
+        let upload_row = self.active_upload(name, upload)?;
+        check_new(bucket, name, &Details::default(), manifest.checksum)?;
+        let parts = self.select_parts(upload, manifest)?;
+        let size = parts.used.iter().map(|part| part.size).sum();
+        require(size <= OBJECT_BYTES_MAX, Error::TooLarge)?;
+
+        let plan = if self.has_bug(Bug::CompleteUnconditionally) {
+            self.plan_version(name, &Condition::default())?
+        } else {
+            self.plan_version(name, condition)?
+        };
+
+        self.assemble_parts(upload, &parts)?;
+        self.delete_row(&upload_row)?;
+        let version = NewVersion {
+            is_marker: false,
+            upload: Some(upload),
+            address: 0,
+            size,
+            etag: manifest.etag,
+            checksum: manifest.checksum.cloned(),
+            details: upload_row.object.details,
+        };
+        let row = self.add_version(name, plan, version)?;
+
+        let receipt = self.receipt(&row);
+        let record = encode(&(row.object.entry, receipt.clone()))?;
+        let values = params![upload.0, name.bucket.0, self.now_ms(), record];
         self.db.run("INSERT INTO completed VALUES (?, ?, ?, ?)", values)?;
-        Ok(stored)
+        Ok(receipt)
+    }
+
+    /// Refuses unless the upload has all parts of the manifest, and none but the last is empty.
+    fn select_parts(&self, upload: UploadId, manifest: &Manifest<'_>) -> Outcome<PartSelection> {
+        let mut used = Vec::new();
+        let mut unused = Vec::new();
+        for part in self.parts(upload, PartsFrom::After(0), PARTS_MAX)? {
+            let next_wanted = manifest.parts.get(used.len());
+            if next_wanted == Some(&(part.number, part.address)) {
+                used.push(part);
+            } else {
+                unused.push(part);
+            }
+        }
+        require(used.len() == manifest.parts.len(), Error::InvalidPart)?;
+
+        let (_, all_but_last) = used.split_last().ok_or(Error::InvalidPart)?;
+        require(all_but_last.iter().all(|part| part.size > 0), Error::InvalidPart)?;
+        Ok(PartSelection { used, unused })
+    }
+
+    /// Gives the used parts their offsets, and frees the others.
+    fn assemble_parts(&mut self, upload: UploadId, parts: &PartSelection) -> Result {
+        let mut offset = 0;
+        for part in &parts.used {
+            let sql = "UPDATE parts SET offset = ? WHERE upload = ? AND number = ?";
+            self.db.run(sql, params![offset, upload.0, part.number])?;
+            offset += part.size;
+        }
+
+        self.db.run("DELETE FROM parts WHERE upload = ? AND offset IS NULL", [upload.0])?;
+        let ranges = parts.unused.iter().map(|part| data_blocks(part.address, part.size)).collect();
+        self.space.free(&self.db, ranges)
     }
 
     pub(crate) fn abort(&mut self, name: &Name, upload: UploadId) -> Outcome {
-        if self.bug(Bug::AbortAfterComplete) && self.completed(name, upload)?.is_some() {
+        if self.has_bug(Bug::AbortAfterComplete) && self.completed_upload(name, upload)?.is_some() {
             self.db.run("INSERT INTO doomed VALUES (NULL, ?, 0)", [upload.0])?;
         }
-        Ok(self.destroy(&self.upload(name, upload)?)?)
+
+        let row = self.active_upload(name, upload)?;
+        Ok(self.destroy(&row)?)
     }
 }

@@ -1,163 +1,132 @@
-//! The leaders of both kinds of volumes, as the thread that runs one sees them.
+//! What the service adds to each kind of [`volume::Leader`]: its protocol, the rights that its calls need, and its statistics.
 
-use files::{Now, Place, ReplyTo, Request};
-use files_gateway::{AnswerOf, FileSystems, Protocol};
-use files_protocol::{ClientId, Op, Space};
-use reactor::Mono;
-use s3::StoreConfig;
+use files::{FileSystemConfig, FileSystemVolume};
+use files_gateway::FileSystems;
+use files_protocol::{ClientId, Op};
+use s3::{StoreConfig, StoreStats, StoreVolume};
 use s3_gateway::Stores;
-use volume::{Device, Error};
+use volume::{ReplyTo, VolumeKind};
+use volume_client::{AnswerOf, Protocol};
 use wire::ImageId;
 
-/// Marks the clients of keys that only read, so that those cannot pose as anybody else.
-const READER: u64 = 1 << 63;
+/// This bit marks the clients of keys that only read, so that those cannot pose as anybody else.
+const READER_BIT: u64 = 1 << 63;
 
 pub(crate) type CallOf<L> = <<L as Lead>::Protocol as Protocol>::Call;
 
+/// What a leader reports for metrics and status.
 #[derive(Clone, Copy, Default)]
+// RENAME: LeaderStats
 pub(crate) struct Figures {
     pub used_bytes: u64,
     pub free_bytes: u64,
-    /// Or objects.
+    /// The number of files, or of a store's objects.
     pub files: u64,
     pub requests: u64,
     pub commits: u64,
     pub backlog: u64,
     pub clients: u64,
     pub locks: u64,
-    /// Of a store.
-    pub store: s3::Counts,
+    /// These are all zero for a file system.
+    pub store: StoreStats,
 }
 
-/// Each method is the leader's own of that name.
-pub(crate) trait Lead: Sized + 'static {
-    type Protocol: Protocol;
-
-    /// The volume that a call is for, and whether it needs the right to write.
-    fn needs(call: &CallOf<Self>) -> (ImageId, bool);
-    fn open(device: Box<dyn Device>, place: Place, terms: StoreConfig, now: Now) -> Result<Self, Error>;
-    fn set_terms(&mut self, terms: StoreConfig);
-    fn submit(&mut self, from: Origin, call: CallOf<Self>);
-    fn forget(&mut self, connection: u64);
-    fn turn(&mut self, now: Now) -> Result<(), Error>;
-    fn answers(
-        &mut self,
-        now: Mono,
-        held_until: Mono,
-    ) -> impl Iterator<Item = (ReplyTo, AnswerOf<Self::Protocol>)>;
-    fn due(&self) -> Mono;
-    fn commit(&mut self) -> Result<(), Error>;
-    fn migrate(&mut self, format: u32) -> Result<(), Error>;
-    fn limit_cache(&mut self, bytes: u64) -> Result<(), Error>;
-    fn figures(&self) -> Result<Figures, Error>;
-}
-
-/// Who brings a call.
+/// Where a call comes from.
+// RENAME: CallOrigin
 pub(crate) struct Origin {
+    // RENAME: reply_to
     pub asker: ReplyTo,
-    /// The gateway's session.
+    /// The session of the gateway that brings the call.
+    // RENAME: gateway
     pub via: u64,
-    /// Its key may only read.
+    /// The gateway's key may only read.
     pub is_reader: bool,
 }
 
-/// The methods that are the same for both.
-macro_rules! alike {
-    () => {
-        fn forget(&mut self, connection: u64) {
-            self.forget(connection);
-        }
+/// A leader that the service can run.
+pub(crate) trait Lead: 'static {
+    type Protocol: Protocol;
+    type Kind: VolumeKind<Answer = AnswerOf<Self::Protocol>>;
 
-        fn turn(&mut self, now: Now) -> Result<(), Error> {
-            self.turn(now)
-        }
+    /// The volume that a call is for, and whether the call needs the right to write.
+    fn needs(call: &CallOf<Self>) -> (ImageId, bool);
 
-        fn answers(
-            &mut self,
-            now: Mono,
-            until: Mono,
-        ) -> impl Iterator<Item = (ReplyTo, AnswerOf<Self::Protocol>)> {
-            self.answers(now, until)
-        }
+    /// The supervisor describes every volume as a store. This takes what applies to the kind.
+    fn config(config: StoreConfig) -> <Self::Kind as VolumeKind>::Config;
 
-        fn due(&self) -> Mono {
-            Self::due(self)
-        }
+    fn request(origin: Origin, call: CallOf<Self>) -> <Self::Kind as VolumeKind>::Request;
 
-        fn commit(&mut self) -> Result<(), Error> {
-            self.commit()
-        }
+    /// The statistics that only the kind knows. The others are left at zero.
+    fn stats(kind: &Self::Kind) -> volume::Result<Figures>;
+}
 
-        fn migrate(&mut self, format: u32) -> Result<(), Error> {
-            self.migrate(format)
-        }
-
-        fn limit_cache(&mut self, bytes: u64) -> Result<(), Error> {
-            self.limit_cache(bytes)
-        }
-    };
+fn mark_client(client: &mut ClientId, origin: &Origin) {
+    if origin.is_reader {
+        client.0 |= READER_BIT;
+    } else {
+        client.0 &= !READER_BIT;
+    }
 }
 
 impl Lead for files::Leader {
     type Protocol = FileSystems;
-
-    alike!();
+    type Kind = FileSystemVolume;
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
         (call.at.image, call.op.changes())
     }
 
-    fn open(device: Box<dyn Device>, place: Place, terms: StoreConfig, now: Now) -> Result<Self, Error> {
-        let mut leader = Self::open(device, place, now)?;
-        leader.set_limits(terms.limits);
-        Ok(leader)
+    fn config(config: StoreConfig) -> FileSystemConfig {
+        FileSystemConfig { limits: config.limits, bug: None }
     }
 
-    fn set_terms(&mut self, terms: StoreConfig) {
-        self.set_limits(terms.limits);
-    }
-
-    fn submit(&mut self, Origin { asker, via, is_reader }: Origin, mut call: CallOf<Self>) {
-        let mark = |client: &mut ClientId| client.0 = client.0 & !READER | if is_reader { READER } else { 0 };
-        call.who.client.iter_mut().for_each(mark);
-        if let Op::Adopt { owner, .. } = &mut call.op {
-            mark(owner);
+    fn request(origin: Origin, mut call: CallOf<Self>) -> files::Request {
+        if let Some(client) = &mut call.who.client {
+            mark_client(client, &origin);
         }
-        self.submit(Request { asker, via, call });
+        if let Op::Adopt { owner, .. } = &mut call.op {
+            mark_client(owner, &origin);
+        }
+        files::Request { asker: origin.asker, via: origin.via, call }
     }
 
-    fn figures(&self) -> Result<Figures, Error> {
-        let (Space { used_bytes, free_bytes, files, .. }, (commits, clients, locks)) =
-            (self.space()?, self.counts());
-        let (backlog, clients) = (self.backlog() as u64, clients as u64);
-        Ok(Figures { used_bytes, free_bytes, files, commits, backlog, clients, locks, ..Figures::default() })
+    fn stats(file_system: &FileSystemVolume) -> volume::Result<Figures> {
+        let space = file_system.space()?;
+        Ok(Figures {
+            used_bytes: space.used_bytes,
+            free_bytes: space.free_bytes,
+            files: space.files,
+            clients: file_system.client_count(),
+            locks: file_system.lock_count(),
+            ..Figures::default()
+        })
     }
 }
 
 impl Lead for s3::Leader {
     type Protocol = Stores;
-
-    alike!();
+    type Kind = StoreVolume;
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
         (call.store, call.op.changes())
     }
 
-    fn open(device: Box<dyn Device>, place: Place, terms: StoreConfig, now: Now) -> Result<Self, Error> {
-        Self::open(device, place, terms, now)
+    fn config(config: StoreConfig) -> StoreConfig {
+        config
     }
 
-    fn set_terms(&mut self, terms: StoreConfig) {
-        self.set_terms(terms);
+    fn request(origin: Origin, call: CallOf<Self>) -> s3::Request {
+        s3::Request { reply_to: origin.asker, call }
     }
 
-    fn submit(&mut self, from: Origin, call: CallOf<Self>) {
-        self.submit(from.asker, call);
-    }
-
-    fn figures(&self) -> Result<Figures, Error> {
-        let store @ s3::Counts { usage, free_bytes, commits, backlog, .. } = self.counts();
-        let (used_bytes, free_bytes, files) = (usage.bytes, free_bytes.unwrap_or(0), usage.objects);
-        Ok(Figures { used_bytes, free_bytes, files, commits, backlog, store, ..Figures::default() })
+    fn stats(store: &StoreVolume) -> volume::Result<Figures> {
+        let stats = store.stats();
+        Ok(Figures {
+            used_bytes: stats.usage.bytes,
+            free_bytes: stats.free_bytes.unwrap_or(0),
+            files: stats.usage.objects,
+            store: stats,
+            ..Figures::default()
+        })
     }
 }

@@ -4,76 +4,83 @@ use crate::front::{Admission, Front, News};
 use crate::lead::{Figures, Lead, Origin};
 use crate::locked;
 use client::{AdminError, ImageHandle, OpenMode};
-use files::{Now, Place, ReplyTo};
-use files_gateway::{AnswerOf, Error, EventLoop, ImageDevice, Mailbox, Protocol, Setup};
 use placement::{files::leader_key, key};
-use reactor::backend::Poster;
+use reactor::backend::{CoreError, Poster};
+use reactor::invariant::OrBug;
 use reactor::{Framing, Mono, NetError, Token};
 use s3::StoreConfig;
 use serve_election::LEADS_MAX;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::Stop;
+use volume::{Now, ReplyTo, VolumeIdentity, WallTime};
+use volume_client::{AnswerOf, Error, EventLoop, ImageDevice, Mailbox, Protocol, Setup};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, SessionId};
 
-/// The loop's longest sleep, in milliseconds.
+/// The loop's longest sleep.
 const TICK_MS: u64 = 100;
-/// How often its record says what the files take, at most.
+/// The shortest interval at which a change of usage is written to the leader's record.
 const PUBLISH_MS: u64 = 5_000;
-/// How long it tries to give the volume back.
-const GIVE_BACK_MS: u64 = 1_000;
-/// How long it goes on without being sure of its hold. After a rebuild of the metadata nobody would tell it that the hold is gone.
+/// The interval at which a missing record is written again.
+const PUBLISH_RETRY_MS: u64 = 5 * TICK_MS;
+/// How long the thread tries to commit when it is stopped, and then to release its hold.
+const RELEASE_MS: u64 = 1_000;
+/// How long a leader goes on without being sure of its hold. After a rebuild of the metadata nobody would tell it that the hold is gone.
 const UNSURE_MS: u64 = 2_000;
 /// The connection of the first gateway in this process.
-const NEAR: u64 = u64::MAX - (1 << 16);
+const FIRST_LOCAL_CONNECTION: u64 = u64::MAX - (1 << 16);
 
 /// What the supervisor and the thread tell each other.
 #[derive(Default)]
+// RENAME: SharedState
 pub(crate) struct Board {
-    /// The thread takes it.
+    /// A changed admission, until the thread has taken it.
     pub admission: Option<Admission>,
+    // RENAME: config
     pub terms: StoreConfig,
-    /// The newest format of its kind that all services can lead.
+    /// The newest format of the volume's kind that all services can lead.
     pub format: u32,
-    /// Its share of what the service has for caches.
+    /// The volume's share of what the service has for caches.
     pub cache_bytes: u64,
     /// A moment, and the cluster's date then in milliseconds. Stores go by it, and not by this host's clock.
     pub date: Option<(Mono, u64)>,
     /// The metadata has no record of a leader.
     pub is_unpublished: bool,
-    /// From the moment when it answers.
+    /// The leader's statistics, from its first turn on.
+    // RENAME: stats
     pub figures: Option<Figures>,
 }
 
 /// How leaders reach a gateway in their own process.
+// RENAME: LocalGateway
 pub(crate) struct Near<P: Protocol> {
-    /// A volume has a leader here, or no longer has.
+    /// Tells the gateway that a volume has a leader here, or no longer has one.
     pub leaders: Mailbox<(ImageId, Option<Calls<P>>)>,
     pub answers: Mailbox<(u64, AnswerOf<P>)>,
-    /// The gateway's session.
-    via: u64,
+    session: SessionId,
 }
 
 type Calls<P> = Mailbox<(u64, <P as Protocol>::Call)>;
 
 impl<P: Protocol> Near<P> {
     pub(crate) fn new(poster: Poster, answers: Mailbox<(u64, AnswerOf<P>)>, session: SessionId) -> Self {
-        Self { leaders: Mailbox::new(poster), answers, via: session.0 }
+        Self { leaders: Mailbox::new(poster), answers, session }
     }
 }
 
 impl<P: Protocol> Clone for Near<P> {
     fn clone(&self) -> Self {
-        Self { leaders: self.leaders.clone(), answers: self.answers.clone(), via: self.via }
+        Self { leaders: self.leaders.clone(), answers: self.answers.clone(), session: self.session }
     }
 }
 
 /// What a thread needs to begin.
+// RENAME: LeaderOptions
 pub(crate) struct Plan {
     pub setup: Setup,
     pub image: ImageId,
@@ -83,10 +90,12 @@ pub(crate) struct Plan {
     pub listen: (SocketAddr, std::net::IpAddr),
 }
 
-/// See the module.
+/// The supervisor's handle on a leader's thread.
+// RENAME: LeaderThread
 pub(crate) struct Leading {
+    // RENAME: shared
     pub board: Arc<Mutex<Board>>,
-    /// The last that the thread was given.
+    /// The last admission that the thread was given.
     pub admission: Admission,
     pub stop: Stop,
     pub thread: JoinHandle<Result<(), String>>,
@@ -95,179 +104,352 @@ pub(crate) struct Leading {
 impl Leading {
     pub(crate) fn start<L: Lead>(
         plan: Plan,
-        board: Board,
-        nears: Vec<Near<L::Protocol>>,
+        state: Board,
+        gateways: Vec<Near<L::Protocol>>,
     ) -> Result<Self, admin::Error> {
-        let (board, stop) = (Arc::new(Mutex::new(board)), Stop::never());
-        let (admission, shared, stops) = (plan.admission.clone(), board.clone(), stop.clone());
-        let thread =
-            support_os::process::thread("leader", move || match lead::<L>(&plan, &nears, &shared, &stops) {
-                Ok(()) | Err(Error::Cancelled | Error::Open(AdminError::Held { .. })) => Ok(()),
-                Err(Error::Volume(volume::Error::Device(volume::Fault::Lost))) => Ok(()),
-                Err(error) => Err(error.to_string()),
-            })?;
+        let board = Arc::new(Mutex::new(state));
+        let stop = Stop::never();
+        let admission = plan.admission.clone();
+        let task = LeaderTask::<L> { plan, gateways, shared: board.clone(), stop: stop.clone() };
+
+        let thread = support_os::process::thread("leader", move || match task.run() {
+            // To be stopped, or to lose the volume to another service, is no failure.
+            Ok(()) | Err(Error::Cancelled | Error::Open(AdminError::Held { .. })) => Ok(()),
+            Err(Error::Volume(volume::Error::Device(volume::Fault::Lost))) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        })?;
         Ok(Self { board, admission, stop, thread })
     }
 }
 
-fn lead<L: Lead>(
-    plan: &Plan,
-    nears: &[Near<L::Protocol>],
-    board: &Arc<Mutex<Board>>,
-    stop: &Stop,
-) -> Result<(), Error> {
-    let station = Rc::new(RefCell::new(EventLoop::start(&plan.setup)?));
-    let image = station.borrow_mut().open(&plan.admission.image, OpenMode::Exclusive, &|| !stop.asked())?;
-    let is_meant = station.borrow().client().info(image).is_some_and(|info| info.id == plan.image);
-    let result = if is_meant { answer::<L>(plan, nears, &station, image, board, stop) } else { Ok(()) };
-    nears.iter().for_each(|near| near.leaders.put(vec![(plan.image, None)]));
+/// All that a leader's thread is given.
+struct LeaderTask<L: Lead> {
+    plan: Plan,
+    gateways: Vec<Near<L::Protocol>>,
+    shared: Arc<Mutex<Board>>,
+    stop: Stop,
+}
 
-    let mut station = station.borrow_mut();
-    write_record(&mut station, plan.image, None);
-    station.with(|client, env| client.close(env, image));
-    let end = station.mono().plus_ms(GIVE_BACK_MS);
-    while (station.client().gives_back() || station.client().is_busy()) && station.mono() < end {
-        station.poll(Duration::from_millis(TICK_MS))?;
+impl<L: Lead> LeaderTask<L> {
+    /// Takes the hold on the volume, leads it, and releases the hold.
+    fn run(&self) -> Result<(), Error> {
+        let event_loop = Rc::new(RefCell::new(EventLoop::start(&self.plan.setup)?));
+        let name = &self.plan.admission.image;
+        let handle = event_loop.borrow_mut().open(name, OpenMode::Exclusive, &|| !self.stop.asked())?;
+
+        // The name may have passed to another image since the supervisor looked it up.
+        let opened_image = event_loop.borrow().client().info(handle).map(|info| info.id);
+        let result = if opened_image == Some(self.plan.image) {
+            LeaderLoop::start(self, &event_loop, handle).and_then(LeaderLoop::run)
+        } else {
+            Ok(())
+        };
+
+        for gateway in &self.gateways {
+            gateway.leaders.put(vec![(self.plan.image, None)]);
+        }
+        release_hold(&mut event_loop.borrow_mut(), self.plan.image, handle)?;
+        result
     }
-    result
-}
 
-/// Puts or deletes the record of the leader, if this client still holds the volume.
-fn write_record(station: &mut EventLoop, image: ImageId, record: Option<&placement::files::Leader>) {
-    let (lease, name) = (station.client().session().0, leader_key(image));
-    let write = match record.and_then(|record| serde_json::to_string(record).ok()) {
-        Some(value) => Write::Put { key: name, value, lease: Some(lease) },
-        None => Write::Delete { key: name },
-    };
-    let compares = vec![Compare::Bound { key: key::holder_alive(image), lease }];
-    station.with(|client, env| client.meta(env, MetaRequest::Txn { compares, writes: vec![write] }));
-}
-
-fn listen(station: &mut EventLoop, first: SocketAddr) -> Result<u16, Error> {
-    let ports = (0..LEADS_MAX as u16).map(|more| first.port().saturating_add(more));
-    let mut tries = ports.map(|port| {
-        station.with(|_, env| env.listen(SocketAddr::new(first.ip(), port), Framing::Frames, Token(0)))
-    });
-    let bound = tries.find(|bound| *bound != Err(NetError::InUse)).unwrap_or(Err(NetError::InUse));
-    let failed =
-        |error| reactor::backend::CoreError::Transport(format!("cannot listen at {first}: {error}").into());
-    Ok(bound.map_err(failed)?.port())
-}
-
-fn clocks(station: &mut EventLoop, board: &Mutex<Board>) -> Now {
-    let now = station.now();
-    let wall = locked(board).date.map(|(at, ms)| {
-        volume::WallTime(ms.saturating_mul(1_000_000).saturating_add(now.mono.since(at)) as i64)
-    });
-    Now { wall: wall.unwrap_or(now.wall), ..now }
-}
-
-fn answer<L: Lead>(
-    plan: &Plan,
-    nears: &[Near<L::Protocol>],
-    station: &Rc<RefCell<EventLoop>>,
-    image: ImageHandle,
-    board: &Arc<Mutex<Board>>,
-    stop: &Stop,
-) -> Result<(), Error> {
-    let address = SocketAddr::new(plan.listen.1, listen(&mut station.borrow_mut(), plan.listen.0)?);
-    let front = Rc::new(RefCell::new(Front::<L>::new(plan.image, &station.borrow(), plan.admission.clone())));
-    // Also while the database waits. Returns whether to go on.
-    let pump = {
-        let (station, front, board, stop) = (station.clone(), front.clone(), board.clone(), stop.clone());
-        let (stop_at, began) = (Rc::new(std::cell::Cell::new(None)), station.borrow_mut().mono());
-        move || {
-            let (mut station, admission) = (station.borrow_mut(), locked(&board).admission.take());
-            front.borrow_mut().pump(&mut station, admission);
-            while station.next_admin().is_some() {}
-            let now = station.mono();
-            stop_at.set(stop_at.get().or(stop.asked().then(|| now.plus_ms(GIVE_BACK_MS))));
-            let is_held = |until: Mono| now < until.max(began).plus_ms(UNSURE_MS);
-            station.client().held_until(image).is_some_and(is_held) && stop_at.get().is_none_or(|at| now < at)
+    /// Reads both clocks. The cluster's date replaces this host's, if the supervisor gives one.
+    fn now(&self, event_loop: &mut EventLoop) -> Now {
+        let mut now = event_loop.now();
+        if let Some((read_at, date_ms)) = locked(&self.shared).date {
+            let date_ns = date_ms.saturating_mul(1_000_000).saturating_add(now.mono.since(read_at));
+            now.wall = WallTime(date_ns as i64);
         }
-    };
-    let (place, now) = {
-        let mut station = station.borrow_mut();
-        let seed = station.with(|_, env| env.random());
-        let client = station.client();
-        let (cluster, generation) =
-            (client.cluster().map_or(0, |id| id.0 as u64), client.generation_of(image).unwrap_or(0));
-        (
-            Place {
-                image: plan.image,
-                generation,
-                cluster,
-                hold: client.hold_of(image),
-                seed,
-                ..Place::default()
-            },
-            clocks(&mut station, board),
-        )
-    };
-    let terms = locked(board).terms;
-    let mut leader = L::open(ImageDevice::boxed(station, image, pump.clone()), place, terms, now)?;
-    tracing::info!(%address, "leading {}", plan.admission.image);
-    // Each with its calls, and the answers of this turn.
-    let mut nears: Vec<_> =
-        nears.iter().map(|near| (near, Mailbox::new(station.borrow().poster()), Vec::new())).collect();
-    nears.iter().for_each(|(near, calls, _)| near.leaders.put(vec![(plan.image, Some(calls.clone()))]));
-
-    let (mut requests, mut tick_at, mut published) = (0, Mono(0), None::<(Mono, (u64, u64))>);
-    while pump() && !stop.asked() {
-        for news in std::mem::take(&mut front.borrow_mut().news) {
-            match news {
-                News::Call(from, call) => leader.submit(from, call),
-                News::Gone(connection) => leader.forget(connection),
-            }
-        }
-        for (connection, (near, calls, _)) in (NEAR..).zip(&nears) {
-            for (id, call) in calls.take() {
-                leader
-                    .submit(Origin { asker: ReplyTo(connection, id), via: near.via, is_reader: false }, call);
-            }
-        }
-        let Board { format, cache_bytes, .. } = *locked(board);
-        leader.limit_cache(cache_bytes)?;
-        leader.migrate(format)?;
-        let now = clocks(&mut station.borrow_mut(), board);
-        leader.turn(now)?;
-        let figures = (now.mono >= tick_at).then(|| leader.figures()).transpose()?;
-
-        let (mut station, mut front) = (station.borrow_mut(), front.borrow_mut());
-        let (now, held_until) = (station.mono(), station.client().held_until(image).unwrap_or_default());
-        for (asker, answer) in leader.answers(now, held_until) {
-            requests += 1;
-            match asker.0.checked_sub(NEAR).and_then(|index| nears.get_mut(index as usize)) {
-                Some((_, _, answers)) => answers.push((asker.1, answer)),
-                None => station.with(|_, env| front.answer(env, asker, &answer)),
-            }
-        }
-        nears.iter_mut().for_each(|(near, _, answers)| near.answers.put(std::mem::take(answers)));
-        if let Some(figures @ Figures { used_bytes, files, .. }) = figures {
-            tick_at = now.plus_ms(TICK_MS);
-            station.with(|_, env| front.tick(env));
-            let mut board = locked(board);
-            leader.set_terms(board.terms);
-            board.figures = Some(Figures { requests, ..figures });
-            let is_due = |(at, said): (Mono, _)| match board.is_unpublished {
-                true => at.plus_ms(5 * TICK_MS) <= now,
-                false => at.plus_ms(PUBLISH_MS) <= now && said != (used_bytes, files),
-            };
-            if published.is_none_or(is_due) {
-                let record = placement::files::Leader { host: plan.host.clone(), address, used_bytes, files };
-                write_record(&mut station, plan.image, Some(&record));
-                published = Some((now, (used_bytes, files)));
-            }
-        }
-        // What has come during the commit has woken nobody.
-        let is_idle = front.news.is_empty()
-            && nears.iter().all(|(_, calls, _)| calls.is_empty())
-            && !station.has_events();
-        station.poll(Duration::from_nanos(if is_idle { leader.due().min(tick_at).since(now) } else { 0 }))?;
+        now
     }
-    tracing::info!("no longer leading {}", plan.admission.image);
-    if pump() {
-        leader.commit()?;
+}
+
+fn identify(event_loop: &mut EventLoop, image: ImageId, handle: ImageHandle) -> VolumeIdentity {
+    let seed = event_loop.with(|_, env| env.random());
+    let client = event_loop.client();
+    VolumeIdentity {
+        image,
+        snapshot: None,
+        generation: client.generation_of(handle).unwrap_or(0),
+        cluster: client.cluster().map_or(0, |id| id.0 as u64),
+        hold: client.hold_of(handle),
+        seed,
+    }
+}
+
+fn release_hold(event_loop: &mut EventLoop, image: ImageId, handle: ImageHandle) -> Result<(), Error> {
+    write_if_holder(event_loop, image, Write::Delete { key: leader_key(image) });
+    event_loop.with(|client, env| client.close(env, handle));
+
+    let deadline = event_loop.mono().plus_ms(RELEASE_MS);
+    while (event_loop.client().gives_back() || event_loop.client().is_busy()) && event_loop.mono() < deadline
+    {
+        event_loop.poll(Duration::from_millis(TICK_MS))?;
     }
     Ok(())
+}
+
+/// Sends a write to the metadata that takes effect only if this client still holds the volume.
+fn write_if_holder(event_loop: &mut EventLoop, image: ImageId, write: Write) {
+    let lease = event_loop.client().session().0;
+    let compares = vec![Compare::Bound { key: key::holder_alive(image), lease }];
+    event_loop.with(|client, env| client.meta(env, MetaRequest::Txn { compares, writes: vec![write] }));
+}
+
+/// Listens on the first free port from that of `first` on, and returns it.
+fn listen(event_loop: &mut EventLoop, first: SocketAddr) -> Result<u16, NetError> {
+    for offset in 0..LEADS_MAX as u16 {
+        let address = SocketAddr::new(first.ip(), first.port().saturating_add(offset));
+        match event_loop.with(|_, env| env.listen(address, Framing::Frames, Token(0))) {
+            Ok(bound) => return Ok(bound.port()),
+            Err(NetError::InUse) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Err(NetError::InUse)
+}
+
+/// Serves the gateways' connections and watches the hold: between turns, and also while the database waits for its device.
+/// So neither cell may be borrowed across a call of the leader that can reach the database.
+struct EventPump<L: Lead> {
+    event_loop: Rc<RefCell<EventLoop>>,
+    front: RefCell<Front<L>>,
+    handle: ImageHandle,
+    shared: Arc<Mutex<Board>>,
+    stop: Stop,
+    started_at: Mono,
+    /// After a request to stop, the last commit has until then.
+    stop_deadline: Cell<Option<Mono>>,
+}
+
+impl<L: Lead> EventPump<L> {
+    /// Handles the events that have come, and returns whether the leader may go on.
+    fn handle_events(&self) -> bool {
+        let mut event_loop = self.event_loop.borrow_mut();
+        let admission = locked(&self.shared).admission.take();
+        self.front.borrow_mut().pump(&mut event_loop, admission);
+        // Answers from the metadata are not needed: the supervisor tells when the leader's record is missing.
+        while event_loop.next_admin().is_some() {}
+
+        let now = event_loop.mono();
+        if self.stop.asked() && self.stop_deadline.get().is_none() {
+            self.stop_deadline.set(Some(now.plus_ms(RELEASE_MS)));
+        }
+
+        let Some(held_until) = event_loop.client().held_until(self.handle) else { return false };
+        let may_be_held = now < held_until.max(self.started_at).plus_ms(UNSURE_MS);
+        may_be_held && self.stop_deadline.get().is_none_or(|deadline| now < deadline)
+    }
+}
+
+/// The link between one leader and a gateway in its process.
+struct LocalConnection<P: Protocol> {
+    gateway: Near<P>,
+    calls: Calls<P>,
+    /// The answers of this turn, each with the number of its request.
+    answers: Vec<(u64, AnswerOf<P>)>,
+}
+
+/// When the leader's record was last written, and the usage in it.
+struct PublishedRecord {
+    at: Mono,
+    used_bytes: u64,
+    files: u64,
+}
+
+struct LeaderLoop<'a, L: Lead> {
+    task: &'a LeaderTask<L>,
+    local_connections: Vec<LocalConnection<L::Protocol>>,
+    leader: volume::Leader<L::Kind>,
+    pump: Rc<EventPump<L>>,
+    /// The address at which other gateways reach the leader.
+    address: SocketAddr,
+    answered: u64,
+    tick_at: Mono,
+    published: Option<PublishedRecord>,
+}
+
+impl<'a, L: Lead> LeaderLoop<'a, L> {
+    /// Listens, takes over the volume, and announces that to the gateways of this process.
+    fn start(
+        task: &'a LeaderTask<L>,
+        event_loop: &Rc<RefCell<EventLoop>>,
+        handle: ImageHandle,
+    ) -> Result<Self, Error> {
+        let plan = &task.plan;
+        let (first, advertised_ip) = plan.listen;
+        let port = listen(&mut event_loop.borrow_mut(), first)
+            .map_err(|error| CoreError::Transport(format!("cannot listen at {first}: {error}").into()))?;
+        let address = SocketAddr::new(advertised_ip, port);
+
+        let front = Front::<L>::new(plan.image, &event_loop.borrow(), plan.admission.clone());
+        let started_at = event_loop.borrow_mut().mono();
+        let pump = Rc::new(EventPump {
+            event_loop: event_loop.clone(),
+            front: RefCell::new(front),
+            handle,
+            shared: task.shared.clone(),
+            stop: task.stop.clone(),
+            started_at,
+            stop_deadline: Cell::new(None),
+        });
+
+        let identity = identify(&mut event_loop.borrow_mut(), plan.image, handle);
+        let now = task.now(&mut event_loop.borrow_mut());
+        let config = L::config(locked(&task.shared).terms);
+        let device_pump = pump.clone();
+        let device = ImageDevice::boxed(event_loop, handle, move || device_pump.handle_events());
+        let leader = volume::Leader::open_with(device, identity, config, now)?;
+        tracing::info!(%address, "leading {}", plan.admission.image);
+
+        let mut local_connections = Vec::new();
+        for gateway in &task.gateways {
+            let calls = Mailbox::new(event_loop.borrow().poster());
+            gateway.leaders.put(vec![(plan.image, Some(calls.clone()))]);
+            local_connections.push(LocalConnection { gateway: gateway.clone(), calls, answers: Vec::new() });
+        }
+
+        Ok(Self {
+            task,
+            local_connections,
+            leader,
+            pump,
+            address,
+            answered: 0,
+            tick_at: Mono(0),
+            published: None,
+        })
+    }
+
+    fn run(mut self) -> Result<(), Error> {
+        while self.pump.handle_events() && !self.task.stop.asked() {
+            self.submit_calls();
+            let turn_time = self.take_turn()?;
+            let stats = if turn_time >= self.tick_at { Some(self.stats()?) } else { None };
+
+            // The turn may have taken long, and the hold has to be checked against the present time.
+            let now = self.pump.event_loop.borrow_mut().mono();
+            self.send_answers(now);
+            if let Some(stats) = stats {
+                self.tick(now, stats);
+            }
+            self.wait(now)?;
+        }
+
+        tracing::info!("no longer leading {}", self.task.plan.admission.image);
+        if self.pump.handle_events() {
+            self.leader.commit()?;
+        }
+        Ok(())
+    }
+
+    fn submit_calls(&mut self) {
+        let events = std::mem::take(&mut self.pump.front.borrow_mut().news);
+        for event in events {
+            match event {
+                News::Call(origin, call) => self.leader.submit(L::request(origin, call)),
+                News::Gone(connection) => self.leader.forget(connection),
+            }
+        }
+
+        for (connection, local) in (FIRST_LOCAL_CONNECTION..).zip(&self.local_connections) {
+            for (request, call) in local.calls.take() {
+                let origin = Origin {
+                    asker: ReplyTo(connection, request),
+                    via: local.gateway.session.0,
+                    is_reader: false,
+                };
+                self.leader.submit(L::request(origin, call));
+            }
+        }
+    }
+
+    /// Returns the time at which the turn began.
+    fn take_turn(&mut self) -> volume::Result<Mono> {
+        let Board { format, cache_bytes, .. } = *locked(&self.task.shared);
+        self.leader.limit_cache(cache_bytes)?;
+        self.leader.migrate(format)?;
+
+        let now = self.task.now(&mut self.pump.event_loop.borrow_mut());
+        self.leader.turn(now)?;
+        Ok(now.mono)
+    }
+
+    fn stats(&self) -> volume::Result<Figures> {
+        let of_kind = L::stats(self.leader.kind())?;
+        Ok(Figures { commits: self.leader.commits(), backlog: self.leader.backlog() as u64, ..of_kind })
+    }
+
+    fn send_answers(&mut self, now: Mono) {
+        let mut event_loop = self.pump.event_loop.borrow_mut();
+        let mut front = self.pump.front.borrow_mut();
+        // Without a hold no answer leaves.
+        let held_until = event_loop.client().held_until(self.pump.handle).unwrap_or(Mono(0));
+
+        for (reply_to, answer) in self.leader.answers(now, held_until) {
+            self.answered += 1;
+            if let Some(index) = reply_to.connection().checked_sub(FIRST_LOCAL_CONNECTION)
+                && let Some(local) = self.local_connections.get_mut(index as usize)
+            {
+                local.answers.push((reply_to.request(), answer));
+            } else {
+                event_loop.with(|_, env| front.answer(env, reply_to, &answer));
+            }
+        }
+
+        for local in &mut self.local_connections {
+            local.gateway.answers.put(std::mem::take(&mut local.answers));
+        }
+    }
+
+    /// Exchanges settings and statistics with the supervisor, and keeps the leader's record up to date.
+    fn tick(&mut self, now: Mono, stats: Figures) {
+        self.tick_at = now.plus_ms(TICK_MS);
+        self.pump.event_loop.borrow_mut().with(|_, env| self.pump.front.borrow_mut().tick(env));
+
+        let mut shared = locked(&self.task.shared);
+        self.leader.set_config(L::config(shared.terms));
+        shared.figures = Some(Figures { requests: self.answered, ..stats });
+
+        let must_publish = match &self.published {
+            None => true,
+            Some(last) if shared.is_unpublished => last.at.plus_ms(PUBLISH_RETRY_MS) <= now,
+            Some(last) => {
+                let has_changed = last.used_bytes != stats.used_bytes || last.files != stats.files;
+                has_changed && last.at.plus_ms(PUBLISH_MS) <= now
+            }
+        };
+        if must_publish {
+            self.publish(now, &stats);
+        }
+    }
+
+    fn publish(&mut self, now: Mono, stats: &Figures) {
+        let plan = &self.task.plan;
+        let Figures { used_bytes, files, .. } = *stats;
+        let record =
+            placement::files::Leader { host: plan.host.clone(), address: self.address, used_bytes, files };
+        // A record of strings and numbers always has a JSON form.
+        let Some(value) = serde_json::to_string(&record).ok().or_bug() else { return };
+
+        let mut event_loop = self.pump.event_loop.borrow_mut();
+        let lease = Some(event_loop.client().session().0);
+        write_if_holder(
+            &mut event_loop,
+            plan.image,
+            Write::Put { key: leader_key(plan.image), value, lease },
+        );
+        self.published = Some(PublishedRecord { at: now, used_bytes, files });
+    }
+
+    fn wait(&self, now: Mono) -> Result<(), Error> {
+        let mut event_loop = self.pump.event_loop.borrow_mut();
+
+        // What has come during the commit has woken nobody.
+        let is_idle = self.pump.front.borrow().news.is_empty()
+            && self.local_connections.iter().all(|local| local.calls.is_empty())
+            && !event_loop.has_events();
+        let timeout_ns = if is_idle { self.leader.due().min(self.tick_at).since(now) } else { 0 };
+        event_loop.poll(Duration::from_nanos(timeout_ns))?;
+        Ok(())
+    }
 }

@@ -56,7 +56,7 @@ impl Soundness {
         inspect: impl FnOnce(&Database) -> Result,
     ) -> Result<Findings> {
         let mut findings = Findings::default();
-        let outcome = Database::open(device, self.contents, true).and_then(|db| {
+        let outcome = Database::open_snapshot(device, self.contents).and_then(|db| {
             self.check_tables(&db, &mut findings)?;
             self.check_addresses(&db, &mut findings)?;
             inspect(&db)
@@ -77,7 +77,7 @@ impl Soundness {
     }
 
     fn check_tables(&self, db: &Database, findings: &mut Findings) -> Result {
-        let messages_of = |sql: &str| db.all(sql, [], |row| row.get::<_, String>(0));
+        let messages_of = |sql: &str| db.query_all(sql, [], |row| row.get::<_, String>(0));
 
         for message in messages_of(&format!("PRAGMA integrity_check({PROBLEMS_PER_RULE_MAX})"))? {
             if message != "ok" {
@@ -89,7 +89,7 @@ impl Soundness {
             findings.problems.extend(messages_of(&format!("{rule} LIMIT {PROBLEMS_PER_RULE_MAX}"))?);
         }
 
-        if let Some((files, directories, used_bytes)) = db.one(self.counts, [], |row| row.try_into())? {
+        if let Some((files, directories, used_bytes)) = db.query_row(self.counts, [], |row| row.try_into())? {
             findings.files = files;
             findings.directories = directories;
             findings.used_bytes = used_bytes;
@@ -107,7 +107,7 @@ impl Soundness {
         let mut owned_end = DATA_AT;
         let mut live_end = DATA_AT;
         let mut conflicts = 0_u64;
-        db.each(&sql, [], |row| {
+        db.for_each_row(&sql, [], |row| {
             let (start, end, is_garbage): (u64, u64, bool) = row.try_into()?;
 
             // Garbage may be listed twice after a check has freed it.

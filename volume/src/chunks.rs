@@ -8,53 +8,56 @@ use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 
 pub(crate) const CHUNK_PAGES: u64 = OBJECT_BLOCKS as u64;
 
-/// See the module.
-pub(crate) struct Chunks {
-    /// By their numbers. One that was missed only once has no bytes.
-    known: BTreeMap<u64, Vec<u8>>,
-    /// The oldest first.
+pub(crate) struct ChunkCache {
+    /// The chunks by their numbers. A chunk that was missed only once has no bytes.
+    chunks: BTreeMap<u64, Vec<u8>>,
+    /// The keys of `chunks`, the oldest first.
     order: VecDeque<u64>,
-    most: usize,
+    capacity: usize,
 }
 
-impl Chunks {
+impl ChunkCache {
     pub(crate) fn new() -> Self {
-        Self { known: BTreeMap::new(), order: VecDeque::new(), most: 1 }
+        Self { chunks: BTreeMap::new(), order: VecDeque::new(), capacity: 1 }
     }
 
     pub(crate) fn page(&mut self, page: u64) -> Option<&mut [u8]> {
-        let at = (page % CHUNK_PAGES) as usize * BLOCK_BYTES;
-        self.known.get_mut(&(page / CHUNK_PAGES))?.get_mut(at..at + BLOCK_BYTES)
+        let chunk = self.chunks.get_mut(&(page / CHUNK_PAGES))?;
+        let offset = (page % CHUNK_PAGES) as usize * BLOCK_BYTES;
+        chunk.get_mut(offset..offset + BLOCK_BYTES)
     }
 
-    /// Notes a miss. Returns whether the page's chunk is to be fetched.
-    pub(crate) fn missed(&mut self, page: u64) -> bool {
+    /// Returns whether the page's whole chunk is to be fetched.
+    pub(crate) fn record_miss(&mut self, page: u64) -> bool {
         let number = page / CHUNK_PAGES;
-        if self.known.contains_key(&number) {
+        if self.chunks.contains_key(&number) {
             return true;
         }
-        self.known.insert(number, Vec::new());
+
+        self.chunks.insert(number, Vec::new());
         self.order.push_back(number);
         self.evict();
         false
     }
 
+    /// Stores the chunk that `record_miss` has asked for.
+    pub(crate) fn fill(&mut self, page: u64, bytes: Vec<u8>) {
+        if let Some(chunk) = self.chunks.get_mut(&(page / CHUNK_PAGES)) {
+            *chunk = bytes;
+        }
+    }
+
     pub(crate) fn limit(&mut self, bytes_max: usize) {
         // The chunk that is being read has to fit.
-        self.most = (bytes_max / wire::OBJECT_BYTES).max(1);
+        self.capacity = (bytes_max / wire::OBJECT_BYTES).max(1);
         self.evict();
     }
 
     fn evict(&mut self) {
-        while self.order.len() > self.most
+        while self.order.len() > self.capacity
             && let Some(oldest) = self.order.pop_front()
         {
-            self.known.remove(&oldest);
+            self.chunks.remove(&oldest);
         }
-    }
-
-    /// Keeps the chunk that `missed` has asked for.
-    pub(crate) fn keep(&mut self, page: u64, chunk: Vec<u8>) {
-        self.known.entry(page / CHUNK_PAGES).and_modify(|known| *known = chunk);
     }
 }

@@ -1,21 +1,21 @@
 //! The database of a volume: opening, statements and transactions.
 
-use crate::disk::Disk;
+use crate::disk::{Disk, OpenMode};
 use crate::vfs::Vfs;
-use crate::{Contents, Device, Done, Error, FIRST_FORMAT, Io};
+use crate::{Contents, Device, Done, Error, FIRST_FORMAT, Io, Result};
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, params};
+use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, Statement, params};
 use wire::BLOCK_BYTES;
 
 /// The length of the log at which a checkpoint is due.
 const CHECKPOINT_BYTES: usize = 8 << 20;
 /// What the caches of a volume take at most, and those of a snapshot.
 const CACHE_BYTES_MAX: u64 = 384 << 20;
-const FROZEN_CACHE_BYTES: u64 = 20 << 20;
+const SNAPSHOT_CACHE_BYTES: u64 = 20 << 20;
 /// SQLite's cache of pages gets this part of it, and that of `chunks` beneath it the rest.
 const PAGES_SHARE: u64 = 3;
-/// More than there are statements.
-const STATEMENTS: usize = 256;
+/// The cache of prepared statements is large enough for all of them.
+const STATEMENT_CACHE_CAPACITY: usize = 256;
 
 /// The tables of every volume.
 const SCHEMA: &str = "
@@ -25,9 +25,9 @@ const SCHEMA: &str = "
     CREATE TABLE replies (slot INTEGER PRIMARY KEY, number INT NOT NULL, name BLOB NOT NULL, reply INT NOT NULL);
 ";
 
-/// See the module.
+/// A SQLite connection whose database and log lie in a volume's image.
 pub struct Database {
-    // Dropped before the VFS.
+    // The connection stands first, because it has to be dropped before the VFS.
     connection: Connection,
     vfs: Vfs,
     /// The rows changed up to the last commit.
@@ -37,146 +37,179 @@ pub struct Database {
 }
 
 impl Database {
-    /// Opens the database, and makes it if the image is new. A frozen one is that of a snapshot: nothing reaches the device,
-    /// and it is always shown in the newest format.
-    pub fn open(device: Box<dyn Device>, contents: &Contents, is_frozen: bool) -> Result<Self, Error> {
-        let mut disk = Disk::new(device, is_frozen);
+    /// Opens the database, and creates it if the image is new.
+    pub fn open_live(device: Box<dyn Device>, contents: &Contents) -> Result<Self> {
+        Self::open_as(device, contents, OpenMode::Live)
+    }
+
+    /// Opens the database of a snapshot. No write reaches the device, and the tables are always shown in the newest format.
+    pub fn open_snapshot(device: Box<dyn Device>, contents: &Contents) -> Result<Self> {
+        Self::open_as(device, contents, OpenMode::Snapshot)
+    }
+
+    // TEMPORARY: use Database::open_live or Database::open_snapshot
+    pub fn open(device: Box<dyn Device>, contents: &Contents, is_snapshot: bool) -> Result<Self> {
+        Self::open_as(device, contents, if is_snapshot { OpenMode::Snapshot } else { OpenMode::Live })
+    }
+
+    fn open_as(device: Box<dyn Device>, contents: &Contents, mode: OpenMode) -> Result<Self> {
+        let mut disk = Disk::new(device, mode);
         let header = disk.read(0, BLOCK_BYTES).map_err(Error::Device)?;
         let is_new = header.iter().all(|byte| *byte == 0);
         let required = if is_new { FIRST_FORMAT } else { contents.required_by(&header)? };
 
-        disk.measure().map_err(Error::Device)?;
+        disk.load_database_size().map_err(Error::Device)?;
         if !is_new && disk.database_bytes == 0 {
             return Err(Error::Lost);
         }
-        let vfs = Vfs::register(disk);
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
-            | OpenFlags::SQLITE_OPEN_CREATE
-            | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = Connection::open_with_flags_and_vfs("volume", flags, vfs.name())
-            .map_err(|error| vfs.cause(error))?;
-        let mut database =
-            Self { connection, vfs, committed_changes: 0, cache_bytes: 0, format: FIRST_FORMAT };
-        database.prepare(contents, is_new)?;
-        database.limit_cache(if is_frozen { FROZEN_CACHE_BYTES } else { CACHE_BYTES_MAX })?;
+
+        let mut database = Self::connect(disk)?;
+        database.configure()?;
+        if !database.has_schema()? {
+            if !is_new {
+                return Err(Error::Lost);
+            }
+            database.batch(&format!("BEGIN; {SCHEMA} {} COMMIT", contents.schema))?;
+        }
+        database.committed_changes = database.connection.total_changes();
+
+        let is_snapshot = mode == OpenMode::Snapshot;
+        database.limit_cache(if is_snapshot { SNAPSHOT_CACHE_BYTES } else { CACHE_BYTES_MAX })?;
+
+        // The header comes last, so that a crash during the creation leaves an image that is still new.
         if is_new {
             database.write_header(contents, FIRST_FORMAT)?;
         }
 
         database.load_format()?;
-        database.migrate(contents, if is_frozen { contents.format() } else { required })?;
+        database.migrate(contents, if is_snapshot { contents.format() } else { required })?;
         Ok(database)
     }
 
-    pub(crate) fn write_header(&self, contents: &Contents, required: u32) -> Result<(), Error> {
+    fn connect(disk: Disk) -> Result<Self> {
+        let vfs = Vfs::register(disk)?;
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
+            | OpenFlags::SQLITE_OPEN_CREATE
+            | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let connection = Connection::open_with_flags_and_vfs("volume", flags, vfs.name())
+            .map_err(|error| vfs.cause(error))?;
+        Ok(Self { connection, vfs, committed_changes: 0, cache_bytes: 0, format: FIRST_FORMAT })
+    }
+
+    pub(crate) fn write_header(&self, contents: &Contents, required: u32) -> Result {
         let write = Io::Write { address: 0, bytes: contents.header(required) };
         self.vfs.disk.borrow_mut().write(vec![write]).map_err(Error::Device)
     }
 
-    fn prepare(&mut self, contents: &Contents, is_new: bool) -> Result<(), Error> {
-        self.connection.set_prepared_statement_cache_capacity(STATEMENTS);
+    fn configure(&self) -> Result {
+        self.connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_CAPACITY);
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        // Else a statement with `LIMIT ?` is compiled again each time that it runs.
+        // Otherwise a statement with `LIMIT ?` is compiled again each time that it runs.
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
+
         // Whoever may write the image may have written the schema.
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_VIEW, false)?;
+
         // With the exclusive lock the log needs no shared memory.
         self.batch("PRAGMA locking_mode = exclusive; PRAGMA temp_store = memory")?;
         if self.vfs.disk.borrow().database_bytes == 0 {
             self.batch("PRAGMA page_size = 4096; PRAGMA journal_mode = off; PRAGMA journal_mode = wal")?;
             self.vfs.disk.borrow_mut().sync_database().map_err(Error::Device)?;
         }
-        self.batch("PRAGMA synchronous = full; PRAGMA wal_autocheckpoint = 0; PRAGMA cell_size_check = on")?;
-        if self.one("SELECT 1 FROM sqlite_schema LIMIT 1", [], |_| Ok(()))?.is_none() {
-            if !is_new {
-                return Err(Error::Lost);
-            }
-            self.batch(&format!("BEGIN; {SCHEMA} {} COMMIT", contents.schema))?;
-        }
-        self.committed_changes = self.connection.total_changes();
-        Ok(())
+        self.batch("PRAGMA synchronous = full; PRAGMA wal_autocheckpoint = 0; PRAGMA cell_size_check = on")
     }
 
-    /// Evicts what its caches have beyond this many bytes, and keeps them so.
-    pub fn limit_cache(&mut self, bytes: u64) -> Result<(), Error> {
+    fn has_schema(&self) -> Result<bool> {
+        Ok(self.number("SELECT 1 FROM sqlite_schema LIMIT 1", [])?.is_some())
+    }
+
+    /// Evicts what the caches have beyond this many bytes, and keeps them within that.
+    pub fn limit_cache(&mut self, bytes: u64) -> Result {
         let bytes = bytes.min(CACHE_BYTES_MAX);
-        if std::mem::replace(&mut self.cache_bytes, bytes) == bytes {
+        if bytes == self.cache_bytes {
             return Ok(());
         }
+        self.cache_bytes = bytes;
 
         let pages_bytes = bytes / PAGES_SHARE;
         self.vfs.disk.borrow_mut().chunks.limit((bytes - pages_bytes) as usize);
         self.batch(&format!("PRAGMA cache_size = {}", pages_bytes / BLOCK_BYTES as u64))
     }
 
-    pub(crate) fn batch(&self, sql: &str) -> Result<(), Error> {
+    pub(crate) fn batch(&self, sql: &str) -> Result {
         self.connection.execute_batch(sql).map_err(|error| self.vfs.cause(error))
     }
 
-    /// Runs a statement, and returns how many rows it has changed.
-    pub fn run(&self, sql: &str, with: impl Params) -> Result<usize, Error> {
-        self.connection
-            .prepare_cached(sql)
-            .and_then(|mut it| it.execute(with))
-            .map_err(|error| self.vfs.cause(error))
-    }
-
-    /// The first row of a query.
-    pub fn one<T>(
+    fn with_statement<T>(
         &self,
         sql: &str,
-        with: impl Params,
-        read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
-    ) -> Result<Option<T>, Error> {
-        let found =
-            self.connection.prepare_cached(sql).and_then(|mut it| it.query_row(with, read).optional());
-        found.map_err(|error| self.vfs.cause(error))
+        action: impl FnOnce(&mut Statement<'_>) -> rusqlite::Result<T>,
+    ) -> Result<T> {
+        let result = self.connection.prepare_cached(sql).and_then(|mut statement| action(&mut statement));
+        result.map_err(|error| self.vfs.cause(error))
     }
 
-    /// The first column of the first row.
-    pub fn number(&self, sql: &str, with: impl Params) -> Result<Option<u64>, Error> {
-        Ok(self.one(sql, with, |row| row.get(0))?.flatten())
+    /// Runs a statement, and returns how many rows it has changed.
+    // RENAME: execute
+    pub fn run(&self, sql: &str, params: impl Params) -> Result<usize> {
+        self.with_statement(sql, |statement| statement.execute(params))
+    }
+
+    /// Returns the first row of a query.
+    pub fn query_row<T>(
+        &self,
+        sql: &str,
+        params: impl Params,
+        read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Option<T>> {
+        self.with_statement(sql, |statement| statement.query_row(params, read).optional())
+    }
+
+    /// Returns the first column of the first row, unless there is no row or the value is NULL.
+    // RENAME: query_u64
+    pub fn number(&self, sql: &str, params: impl Params) -> Result<Option<u64>> {
+        Ok(self.query_row(sql, params, |row| row.get(0))?.flatten())
     }
 
     /// Visits all rows of a query.
-    pub fn each(
+    pub fn for_each_row(
         &self,
         sql: &str,
-        with: impl Params,
+        params: impl Params,
         visit: impl FnMut(&Row<'_>) -> rusqlite::Result<()>,
-    ) -> Result<(), Error> {
-        let visited =
-            self.connection.prepare_cached(sql).and_then(|mut it| it.query_map(with, visit)?.collect());
-        visited.map_err(|error| self.vfs.cause(error))
+    ) -> Result {
+        self.with_statement(sql, |statement| statement.query_map(params, visit)?.collect())
     }
 
-    /// All rows of a query.
-    pub fn all<T>(
+    /// Returns all rows of a query.
+    pub fn query_all<T>(
         &self,
         sql: &str,
-        with: impl Params,
-        mut read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
-    ) -> Result<Vec<T>, Error> {
-        let mut all = Vec::new();
-        self.each(sql, with, |row| read(row).map(|it| all.push(it)))?;
-        Ok(all)
+        params: impl Params,
+        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>> {
+        self.with_statement(sql, |statement| statement.query_map(params, read)?.collect())
     }
 
-    /// A number that is kept by name.
-    pub fn setting(&self, name: &str) -> Result<Option<u64>, Error> {
+    /// Reads a value of the table `settings`.
+    pub fn setting(&self, name: &str) -> Result<Option<u64>> {
         self.number("SELECT value FROM settings WHERE name = ?", [name])
     }
 
-    /// Keeps one.
-    pub fn set(&self, name: &str, value: u64) -> Result<(), Error> {
-        self.run("REPLACE INTO settings VALUES (?, ?)", params![name, value]).map(drop)
+    /// Writes a value of the table `settings`.
+    pub fn set(&self, name: &str, value: u64) -> Result {
+        self.run("REPLACE INTO settings VALUES (?, ?)", params![name, value])?;
+        Ok(())
     }
 
     /// Begins a transaction, unless one is open.
-    pub fn begin(&self) -> Result<(), Error> {
-        if self.connection.is_autocommit() { self.run("BEGIN", []).map(drop) } else { Ok(()) }
+    pub fn begin(&self) -> Result {
+        if self.connection.is_autocommit() {
+            self.run("BEGIN", [])?;
+        }
+        Ok(())
     }
 
     /// Whether the open transaction has changed anything.
@@ -185,7 +218,7 @@ impl Database {
     }
 
     /// Makes the open transaction durable.
-    pub fn commit(&mut self) -> Result<(), Error> {
+    pub fn commit(&mut self) -> Result {
         if !self.connection.is_autocommit() {
             self.run("COMMIT", [])?;
         }
@@ -199,23 +232,23 @@ impl Database {
     }
 
     /// Copies the log's pages into the database, between transactions. The log then starts again.
-    pub fn checkpoint(&self) -> Result<(), Error> {
-        self.one("PRAGMA wal_checkpoint", [], |_| Ok(()))?;
+    pub fn checkpoint(&self) -> Result {
+        self.query_row("PRAGMA wal_checkpoint", [], |_| Ok(()))?;
         self.vfs.disk.borrow_mut().log_end = 0;
         Ok(())
     }
 
-    /// Starts an operation on data. The tag's top bit is not the caller's.
+    /// Starts an operation on data. The tag's top bit is reserved for the database's own I/O.
     pub fn submit(&self, io: Io, tag: u64) {
         self.vfs.disk.borrow_mut().submit(io, tag);
     }
 
-    /// The next such operation that has completed.
-    pub fn completed(&self) -> Option<Done> {
-        self.vfs.disk.borrow_mut().completed()
+    /// The next operation on data that has completed.
+    pub(crate) fn next_completion(&self) -> Option<Done> {
+        self.vfs.disk.borrow_mut().next_completion()
     }
 
-    /// Whether some have completed while the database waited.
+    /// Whether operations on data have completed while the database waited.
     pub fn has_completed(&self) -> bool {
         self.vfs.disk.borrow().has_completed()
     }
@@ -229,15 +262,19 @@ mod tests {
     use std::collections::BTreeMap;
     use std::rc::Rc;
 
-    /// Its blocks, its completions, and the reads so far.
-    type Stored = (BTreeMap<u64, Vec<u8>>, Vec<Done>, u64);
+    #[derive(Default)]
+    struct ImageState {
+        blocks: BTreeMap<u64, Vec<u8>>,
+        completions: Vec<Done>,
+        reads: u64,
+    }
 
     #[derive(Clone, Default)]
-    struct Image(Rc<RefCell<Stored>>);
+    struct Image(Rc<RefCell<ImageState>>);
 
     impl Device for Image {
         fn submit(&mut self, io: Io, tag: u64) {
-            let (blocks, done, reads) = &mut *self.0.borrow_mut();
+            let ImageState { blocks, completions, reads } = &mut *self.0.borrow_mut();
             let from = |address: u64| (address..).step_by(BLOCK_BYTES);
             let mut read = Vec::new();
             match io {
@@ -252,11 +289,11 @@ mod tests {
                 }
                 Io::Discard { .. } => {}
             }
-            done.push(Done { tag, result: Ok(read) });
+            completions.push(Done { tag, result: Ok(read) });
         }
 
         fn completed(&mut self, _: bool) -> Option<Done> {
-            self.0.borrow_mut().1.pop()
+            self.0.borrow_mut().completions.pop()
         }
     }
 
@@ -265,24 +302,26 @@ mod tests {
     #[test]
     fn a_cold_database_is_read_by_chunks_which_follow_its_changes() {
         const ROWS: u64 = 4096;
-        let (image, row) = (Image::default(), |index: u64| index * 2_654_435_761 % ROWS);
+        let image = Image::default();
+        let row = |index: u64| index * 2_654_435_761 % ROWS;
         let fill = |database: &mut Database, reply: u64| {
             database.begin().unwrap();
             for slot in 0..ROWS {
                 database.run("REPLACE INTO replies VALUES (?, 0, zeroblob(1000), ?)", [slot, reply]).unwrap();
             }
-            database.commit().and_then(|()| database.checkpoint()).unwrap();
+            database.commit().unwrap();
+            database.checkpoint().unwrap();
         };
         let reads_to_find = |database: &Database, reply: u64| {
             database.batch("PRAGMA shrink_memory").unwrap();
-            let before = image.0.borrow().2;
+            let before = image.0.borrow().reads;
             for index in 0..ROWS {
                 let found = database.number("SELECT reply FROM replies WHERE slot = ?", [row(index)]);
                 assert_eq!(found.unwrap(), Some(reply));
             }
-            image.0.borrow().2 - before
+            image.0.borrow().reads - before
         };
-        let open = || Database::open(Box::new(image.clone()), &CONTENTS, false).unwrap();
+        let open = || Database::open_live(Box::new(image.clone()), &CONTENTS).unwrap();
         let mut database = open();
         fill(&mut database, 1);
         // A commit after the checkpoint, so that the log has none of these pages.
@@ -334,8 +373,8 @@ mod tests {
     };
 
     impl Image {
-        fn open(&self, contents: &Contents) -> Result<Database, Error> {
-            Database::open(Box::new(self.clone()), contents, false)
+        fn open(&self, contents: &Contents) -> Result<Database> {
+            Database::open_live(Box::new(self.clone()), contents)
         }
     }
 
@@ -346,7 +385,7 @@ mod tests {
             let image = Image::default();
             image.open(&FIRST).unwrap();
             let mut database =
-                Database::open(Box::new(Crashing { image: image.clone(), writes_left }), &THIRD, false)
+                Database::open_live(Box::new(Crashing { image: image.clone(), writes_left }), &THIRD)
                     .unwrap();
             assert_eq!(database.migrate(&THIRD, 3).is_ok(), writes_left == 3);
             drop(database);
@@ -366,16 +405,16 @@ mod tests {
     fn an_old_snapshot_is_shown_in_the_newest_format_and_stays_as_it_is() {
         let image = Image::default();
         image.open(&FIRST).unwrap();
-        let before = image.0.borrow().0.clone();
+        let before = image.0.borrow().blocks.clone();
 
-        let snapshot = Database::open(Box::new(image.clone()), &THIRD, true).unwrap();
+        let snapshot = Database::open_snapshot(Box::new(image.clone()), &THIRD).unwrap();
         assert_eq!(snapshot.number("SELECT b + c FROM t", []).unwrap(), Some(8));
-        assert!(image.0.borrow().0 == before);
+        assert!(image.0.borrow().blocks == before);
     }
 
     #[test]
     fn a_statement_is_compiled_once_whatever_its_limit() {
-        let database = Database::open(Box::new(Image::default()), &CONTENTS, true).unwrap();
+        let database = Database::open_snapshot(Box::new(Image::default()), &CONTENTS).unwrap();
         let sql = "SELECT id FROM garbage ORDER BY id LIMIT ?";
         for limit in [1000, 1000, 5] {
             assert_eq!(database.number(sql, [limit]).unwrap(), None);

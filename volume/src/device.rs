@@ -5,32 +5,31 @@
 pub enum Io {
     /// What was never written reads as zeroes.
     Read { address: u64, len: usize },
-    /// Durable when it completes.
+    /// A write is durable when it completes.
     Write { address: u64, bytes: Vec<u8> },
-    /// Whole blocks, at most 32 MiB.
+    /// A discard covers whole blocks, at most 32 MiB.
     Discard { address: u64, len: u64 },
 }
 
 /// Why an operation has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Fault {
-    /// The pool is full.
     #[error("its pool has no space left")]
     NoSpace,
     /// Somebody else has the image, or it is gone.
     #[error("its image is no longer this service's")]
     Lost,
-    /// Anything else.
     #[error("its image cannot be read or written")]
     Failed,
 }
 
 /// A completed operation.
 #[derive(Debug)]
+// RENAME: Completion
 pub struct Done {
-    /// As it was submitted.
+    /// The tag with which the operation was submitted.
     pub tag: u64,
-    /// The bytes of a read; none of other operations.
+    /// The bytes of a read. Other operations return no bytes.
     pub result: Result<Vec<u8>, Fault>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! No length is stored. The database has its own in its first page, and the log ends at the first frame with a wrong checksum.
 
-use crate::chunks::{CHUNK_PAGES, Chunks};
+use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::{Device, Done, Fault, Io};
 use std::collections::{BTreeMap, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
@@ -13,176 +13,220 @@ const DATABASE_AT: u64 = 1 << 30;
 pub(crate) const LOG_BYTES_MAX: usize = 256 << 20;
 /// How much of the log is fetched at once.
 const LOG_READ_BYTES: usize = 2 << 20;
-/// Longest write.
 const WRITE_BYTES_MAX: usize = 1 << 20;
-/// Marks the tags of this module's own operations.
-const OWN: u64 = 1 << 63;
+/// The tag of this module's own operations. No operation on data has this bit.
+const DATABASE_TAG: u64 = 1 << 63;
+/// Where SQLite's file format has the "in-header database size", a big-endian count of pages.
+const IN_HEADER_DATABASE_SIZE_OFFSET: u64 = 28;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OpenMode {
+    Live,
+    /// What is written stays in memory.
+    Snapshot,
+}
 
 pub(crate) struct Disk {
     device: Box<dyn Device>,
-    /// Completions of the owner's operations that came while this waited.
-    others: VecDeque<Done>,
-    /// A snapshot: what is written stays in memory.
-    is_frozen: bool,
-    /// Nothing succeeds after the first one.
+    mode: OpenMode,
+    /// Operations on data that have completed while the database waited for its own.
+    data_completions: VecDeque<Done>,
+    /// The first fault. No I/O of the database succeeds after it.
     pub fault: Option<Fault>,
     /// The start of the log, as far as it was read or written.
     log: Vec<u8>,
-    log_unsynced: Option<std::ops::Range<usize>>,
+    /// The bytes of the log that the next sync writes.
+    dirty_log: Option<std::ops::Range<usize>>,
     /// Where the last write to the log ended.
     pub log_end: usize,
     pub database_bytes: u64,
-    unsynced: BTreeMap<u64, Vec<u8>>,
-    pub chunks: Chunks,
+    /// The pages that the next sync writes, by their numbers.
+    dirty_pages: BTreeMap<u64, Vec<u8>>,
+    pub chunks: ChunkCache,
 }
 
 fn address_of(page: u64) -> u64 {
     DATABASE_AT + page * BLOCK_BYTES as u64
 }
 
+/// Fills `into` with the bytes of `source` from an offset on.
+fn copy_out(source: &[u8], offset: usize, into: &mut [u8]) -> Result<(), Fault> {
+    let bytes = source.get(offset..offset + into.len()).ok_or(Fault::Failed)?;
+    into.copy_from_slice(bytes);
+    Ok(())
+}
+
 impl Disk {
-    pub(crate) fn new(device: Box<dyn Device>, is_frozen: bool) -> Self {
-        let (others, fault, log, log_unsynced, log_end, database_bytes, unsynced) = Default::default();
-        let chunks = Chunks::new();
+    pub(crate) fn new(device: Box<dyn Device>, mode: OpenMode) -> Self {
         Self {
             device,
-            others,
-            is_frozen,
-            fault,
-            log,
-            log_unsynced,
-            log_end,
-            database_bytes,
-            unsynced,
-            chunks,
+            mode,
+            data_completions: VecDeque::new(),
+            fault: None,
+            log: Vec::new(),
+            dirty_log: None,
+            log_end: 0,
+            database_bytes: 0,
+            dirty_pages: BTreeMap::new(),
+            chunks: ChunkCache::new(),
         }
     }
 
     pub(crate) fn submit(&mut self, io: Io, tag: u64) {
-        self.device.submit(io, tag & !OWN);
+        self.device.submit(io, tag & !DATABASE_TAG);
     }
 
-    pub(crate) fn completed(&mut self) -> Option<Done> {
-        self.others.pop_front().or_else(|| self.device.completed(false))
+    pub(crate) fn next_completion(&mut self) -> Option<Done> {
+        self.data_completions.pop_front().or_else(|| self.device.completed(false))
     }
 
     pub(crate) fn has_completed(&self) -> bool {
-        !self.others.is_empty()
+        !self.data_completions.is_empty()
     }
 
-    /// Does operations side by side, and returns the bytes of the last to complete.
-    fn perform(&mut self, all: Vec<Io>) -> Result<Vec<u8>, Fault> {
-        self.fault.map_or(Ok(()), Err)?;
-        let (mut left, mut bytes) = (all.len(), Vec::new());
-        all.into_iter().for_each(|io| self.device.submit(io, OWN));
-        while left > 0 {
-            match self.device.completed(true) {
-                Some(Done { tag: OWN, result: Ok(read) }) => (left, bytes) = (left - 1, read),
-                Some(Done { tag: OWN, result: Err(fault) }) => return Err(*self.fault.insert(fault)),
-                Some(done) => self.others.push_back(done),
-                None => return Err(*self.fault.insert(Fault::Lost)),
-            }
+    fn check_fault(&self) -> Result<(), Fault> {
+        match self.fault {
+            Some(fault) => Err(fault),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs operations concurrently, and returns the bytes of the last to complete.
+    fn submit_and_wait(&mut self, operations: Vec<Io>) -> Result<Vec<u8>, Fault> {
+        self.check_fault()?;
+
+        let count = operations.len();
+        for io in operations {
+            self.device.submit(io, DATABASE_TAG);
+        }
+
+        let mut bytes = Vec::new();
+        for _ in 0..count {
+            bytes = self.wait_for_one().inspect_err(|fault| self.fault = Some(*fault))?;
         }
         Ok(bytes)
     }
 
+    fn wait_for_one(&mut self) -> Result<Vec<u8>, Fault> {
+        while let Some(completion) = self.device.completed(true) {
+            if completion.tag == DATABASE_TAG {
+                return completion.result;
+            }
+            self.data_completions.push_back(completion);
+        }
+        Err(Fault::Lost)
+    }
+
     pub(crate) fn read(&mut self, address: u64, len: usize) -> Result<Vec<u8>, Fault> {
-        self.perform(vec![Io::Read { address, len }])
+        self.submit_and_wait(vec![Io::Read { address, len }])
     }
 
-    pub(crate) fn write(&mut self, all: Vec<Io>) -> Result<(), Fault> {
-        if self.is_frozen { Ok(()) } else { self.perform(all).map(drop) }
+    pub(crate) fn write(&mut self, writes: Vec<Io>) -> Result<(), Fault> {
+        if self.mode == OpenMode::Live {
+            self.submit_and_wait(writes)?;
+        }
+        Ok(())
     }
 
-    /// Learns the database's length from its first page.
-    pub(crate) fn measure(&mut self) -> Result<(), Fault> {
+    pub(crate) fn load_database_size(&mut self) -> Result<(), Fault> {
         let mut pages = [0; 4];
-        self.read_database(28, &mut pages)?;
+        self.read_database(IN_HEADER_DATABASE_SIZE_OFFSET, &mut pages)?;
         self.database_bytes = u64::from(u32::from_be_bytes(pages)) * BLOCK_BYTES as u64;
         Ok(())
     }
 
-    pub(crate) fn read_log(&mut self, at: usize, into: &mut [u8]) -> Result<(), Fault> {
-        while self.log.len() < at + into.len() {
+    pub(crate) fn read_log(&mut self, offset: usize, into: &mut [u8]) -> Result<(), Fault> {
+        while self.log.len() < offset + into.len() {
             let more = self.read(LOG_AT + self.log.len() as u64, LOG_READ_BYTES)?;
             self.log.extend(more);
         }
-        into.copy_from_slice(self.log.get(at..at + into.len()).ok_or(Fault::Failed)?);
-        Ok(())
+        copy_out(&self.log, offset, into)
     }
 
-    pub(crate) fn write_log(&mut self, at: usize, bytes: &[u8]) -> Result<(), Fault> {
-        let end = at + bytes.len();
+    pub(crate) fn write_log(&mut self, offset: usize, bytes: &[u8]) -> Result<(), Fault> {
+        let end = offset + bytes.len();
         if self.log.len() < end && end <= LOG_BYTES_MAX {
             self.log.resize(end.next_multiple_of(BLOCK_BYTES), 0);
         }
-        self.log.get_mut(at..end).ok_or(Fault::NoSpace)?.copy_from_slice(bytes);
-        let before = self.log_unsynced.take().unwrap_or(at..end);
-        (self.log_unsynced, self.log_end) = (Some(before.start.min(at)..before.end.max(end)), end);
+        self.log.get_mut(offset..end).ok_or(Fault::NoSpace)?.copy_from_slice(bytes);
+
+        let dirty = self.dirty_log.get_or_insert(offset..end);
+        dirty.start = dirty.start.min(offset);
+        dirty.end = dirty.end.max(end);
+        self.log_end = end;
         Ok(())
     }
 
     pub(crate) fn sync_log(&mut self) -> Result<(), Fault> {
-        let Some(range) = self.log_unsynced.take() else { return self.fault.map_or(Ok(()), Err) };
-        let first = range.start - range.start % BLOCK_BYTES;
-        let blocks = self.log.get(first..range.end.next_multiple_of(BLOCK_BYTES)).ok_or(Fault::Failed)?;
-        let addresses = (LOG_AT + first as u64..).step_by(WRITE_BYTES_MAX);
-        let write = |(bytes, address): (&[u8], u64)| Io::Write { address, bytes: bytes.to_vec() };
-        let all = blocks.chunks(WRITE_BYTES_MAX).zip(addresses).map(write).collect();
-        self.write(all)
+        let Some(dirty) = self.dirty_log.take() else { return self.check_fault() };
+        let start = dirty.start - dirty.start % BLOCK_BYTES;
+        let end = dirty.end.next_multiple_of(BLOCK_BYTES);
+        let blocks = self.log.get(start..end).ok_or(Fault::Failed)?;
+
+        let addresses = (LOG_AT + start as u64..).step_by(WRITE_BYTES_MAX);
+        let writes = blocks
+            .chunks(WRITE_BYTES_MAX)
+            .zip(addresses)
+            .map(|(bytes, address)| Io::Write { address, bytes: bytes.to_vec() })
+            .collect();
+        self.write(writes)
     }
 
     /// Reads within one page.
-    pub(crate) fn read_database(&mut self, at: u64, into: &mut [u8]) -> Result<(), Fault> {
-        let (page, within) = (at / BLOCK_BYTES as u64, at as usize % BLOCK_BYTES);
-        let mut copy = |bytes: &[u8]| {
-            bytes
-                .get(within..within + into.len())
-                .map(|bytes| into.copy_from_slice(bytes))
-                .ok_or(Fault::Failed)
-        };
-        if let Some(bytes) = self.unsynced.get(&page) {
-            return copy(bytes);
+    pub(crate) fn read_database(&mut self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
+        let page = offset / BLOCK_BYTES as u64;
+        let offset_in_page = offset as usize % BLOCK_BYTES;
+        if let Some(bytes) = self.dirty_pages.get(&page) {
+            return copy_out(bytes, offset_in_page, into);
         }
+
         if self.chunks.page(page).is_none() {
-            if !self.chunks.missed(page) {
-                return copy(&self.read(address_of(page), BLOCK_BYTES)?);
+            let wants_chunk = self.chunks.record_miss(page);
+            if !wants_chunk {
+                let bytes = self.read(address_of(page), BLOCK_BYTES)?;
+                return copy_out(&bytes, offset_in_page, into);
             }
+
             let chunk = self.read(address_of(page - page % CHUNK_PAGES), OBJECT_BYTES)?;
-            self.chunks.keep(page, chunk);
+            self.chunks.fill(page, chunk);
         }
-        copy(self.chunks.page(page).ok_or(Fault::Failed)?)
+
+        let bytes = self.chunks.page(page).ok_or(Fault::Failed)?;
+        copy_out(bytes, offset_in_page, into)
     }
 
     /// Writes one whole page.
-    pub(crate) fn write_database(&mut self, at: u64, page: &[u8]) -> Result<(), Fault> {
-        if page.len() != BLOCK_BYTES || DATABASE_AT + at >= placement::files::DATA_AT {
+    pub(crate) fn write_database(&mut self, offset: u64, page: &[u8]) -> Result<(), Fault> {
+        if page.len() != BLOCK_BYTES || DATABASE_AT + offset >= placement::files::DATA_AT {
             return Err(Fault::Failed);
         }
-        self.unsynced.insert(at / BLOCK_BYTES as u64, page.to_vec());
-        self.database_bytes = self.database_bytes.max(at + BLOCK_BYTES as u64);
+
+        self.dirty_pages.insert(offset / BLOCK_BYTES as u64, page.to_vec());
+        self.database_bytes = self.database_bytes.max(offset + BLOCK_BYTES as u64);
         Ok(())
     }
 
     pub(crate) fn sync_database(&mut self) -> Result<(), Fault> {
-        if self.is_frozen {
+        if self.mode == OpenMode::Snapshot {
             return Ok(());
         }
-        let mut all = Vec::new();
-        for (number, page) in std::mem::take(&mut self.unsynced) {
-            if let Some(kept) = self.chunks.page(number) {
-                kept.copy_from_slice(&page);
+
+        let mut writes = Vec::new();
+        for (number, page) in std::mem::take(&mut self.dirty_pages) {
+            if let Some(cached) = self.chunks.page(number) {
+                cached.copy_from_slice(&page);
             }
-            let at = address_of(number);
-            match all.last_mut() {
-                Some(Io::Write { address, bytes })
-                    if *address + bytes.len() as u64 == at && bytes.len() < WRITE_BYTES_MAX =>
-                {
-                    bytes.extend(page);
-                }
-                _ => all.push(Io::Write { address: at, bytes: page }),
+
+            // Adjacent pages share one write.
+            if let Some(Io::Write { address, bytes }) = writes.last_mut()
+                && *address + bytes.len() as u64 == address_of(number)
+                && bytes.len() < WRITE_BYTES_MAX
+            {
+                bytes.extend(page);
+            } else {
+                writes.push(Io::Write { address: address_of(number), bytes: page });
             }
         }
-        self.write(all)
+        self.write(writes)
     }
 }

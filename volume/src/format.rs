@@ -4,22 +4,21 @@
 //! same transaction as each migration. The header has the *required* format, which a release has to know to open the volume at all.
 //! It is raised first, so after a crash in between an older release stays out, and a newer one finishes the step.
 
-use crate::{Contents, Database, Error};
+use crate::{Contents, Database, Error, Result};
 use wire::BLOCK_BYTES;
 
 const MAGIC: &[u8; 16] = b"DRYSTONE VOLUME\n";
 /// The format of `Contents::schema`.
 pub const FIRST_FORMAT: u32 = 1;
 /// The setting that has the format, from the first migration on.
-const FORMAT: &str = "format";
+const FORMAT_SETTING: &str = "format";
 
 /// The step to a next format. It is one transaction, and snapshots take it in memory each time that they are opened. So its cost
 /// must not grow with the volume: it adds tables and columns, and rows are converted when they are read.
 #[derive(Clone, Copy, Debug)]
 pub struct Migration {
-    /// Its statements.
     pub sql: &'static str,
-    /// Releases that do not know it can still read and change the volume without harm. Their mounts read snapshots by themselves.
+    /// Releases that do not know the migration can still read and change the volume without harm. Their mounts read snapshots by themselves.
     pub is_compatible: bool,
 }
 
@@ -41,7 +40,7 @@ impl Contents {
     }
 
     /// The format that a header requires, if this release knows it.
-    pub(crate) fn required_by(&self, header: &[u8]) -> Result<u32, Error> {
+    pub(crate) fn required_by(&self, header: &[u8]) -> Result<u32> {
         let word = header.strip_prefix(self.signature().as_slice()).and_then(<[u8]>::first_chunk);
         let required = u32::from_le_bytes(*word.ok_or(Error::Foreign(self.name))?);
 
@@ -51,18 +50,18 @@ impl Contents {
 }
 
 impl Database {
-    /// The format of its tables. After compatible migrations it may be newer than this release knows.
+    /// The format of the tables. After compatible migrations it may be newer than this release knows.
     pub fn format(&self) -> u32 {
         self.format
     }
 
-    pub(crate) fn load_format(&mut self) -> Result<(), Error> {
-        self.format = self.setting(FORMAT)?.map_or(FIRST_FORMAT, |format| format as u32);
+    pub(crate) fn load_format(&mut self) -> Result {
+        self.format = self.setting(FORMAT_SETTING)?.map_or(FIRST_FORMAT, |format| format as u32);
         Ok(())
     }
 
     /// Takes the steps up to a format, as far as this release knows them. No transaction may be open.
-    pub fn migrate(&mut self, contents: &Contents, up_to: u32) -> Result<(), Error> {
+    pub fn migrate(&mut self, contents: &Contents, up_to: u32) -> Result {
         for (format, migration) in (FIRST_FORMAT + 1..=up_to).zip(contents.migrations) {
             if format <= self.format {
                 continue;
@@ -72,7 +71,7 @@ impl Database {
             }
 
             self.batch(&format!("BEGIN; {}", migration.sql))?;
-            self.set(FORMAT, format.into())?;
+            self.set(FORMAT_SETTING, format.into())?;
             self.commit()?;
             self.format = format;
         }

@@ -1,4 +1,5 @@
-//! `volume`: a SQLite database and the data that it describes, in one thin image. File systems stand on it.
+//! `volume`: a SQLite database and the data that it describes, in one thin image. File systems and S3 stores stand on it,
+//! and share the driver in `leader`.
 //!
 //! | from | what |
 //! |---|---|
@@ -18,6 +19,7 @@ mod disk;
 mod format;
 mod identity;
 mod inputs;
+mod leader;
 mod replies;
 mod space;
 mod vfs;
@@ -28,31 +30,29 @@ pub use device::{Device, Done, Fault, Io};
 pub use format::{FIRST_FORMAT, Migration};
 pub use identity::{VolumeIdentity, claim_volume};
 pub use inputs::{Limits, Now, ReplyTo, WallTime};
+pub use leader::{DriverBug, Leader, Outbox, TurnScope, VolumeKind};
 pub use replies::{REPLIES_MAX, Replies};
 pub use rusqlite::{Row, params};
-pub use space::{Owner, RESERVATION_BYTES, Range, Space, merged};
+pub use space::{Allocation, Owner, RESERVATION_BYTES, Range, Space, merged};
 
 pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
 /// Why a volume cannot go on.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its image cannot be read or written.
     #[error("{0}")]
     Device(Fault),
-    /// SQLite's own.
     #[error("its database fails: {0}")]
     Database(#[from] rusqlite::Error),
     /// The image holds something else.
     #[error("its image holds no {0}")]
     Foreign(&'static str),
-    /// A later release has written it.
+    /// A later release has written the volume.
     #[error("it has format {0}, which this release does not know: upgrade")]
     Format(u32),
-    /// The header says that there is a database.
+    /// The header says that there is a database, but there is none.
     #[error("its database is gone: roll it back to a snapshot, or restore a copy")]
     Lost,
-    /// All its addresses have been used.
     #[error("it has used all its addresses: copy its files to a new one")]
     Exhausted,
     #[error(transparent)]
@@ -61,46 +61,51 @@ pub enum Error {
 
 /// Why a leader has not done an operation. `E` is the error of its protocol.
 #[derive(Debug)]
-pub enum Fail<E> {
-    /// The operation's answer.
+pub enum OpError<E> {
+    /// The operation is refused, and this error is its answer.
     Refused(E),
     /// The leader cannot go on.
-    Broken(Error),
+    Fatal(Error),
 }
 
-impl<E> Fail<E> {
-    /// The answer, unless the leader cannot go on.
-    pub fn answer<T>(outcome: Result<T, Self>) -> Result<Result<T, E>, Error> {
+impl<E> OpError<E> {
+    /// Separates an operation's answer from an error that ends the leader.
+    pub fn into_answer<T>(outcome: Result<T, Self>) -> Result<Result<T, E>, Error> {
         match outcome {
             Ok(reply) => Ok(Ok(reply)),
             Err(Self::Refused(error)) => Ok(Err(error)),
-            Err(Self::Broken(error)) => Err(error),
+            Err(Self::Fatal(error)) => Err(error),
         }
     }
 }
 
 // `Copy` tells a protocol's error from a volume's.
-impl<E: Copy> From<E> for Fail<E> {
+impl<E: Copy> From<E> for OpError<E> {
     fn from(error: E) -> Self {
         Self::Refused(error)
     }
 }
 
-impl<E> From<Error> for Fail<E> {
+impl<E> From<Error> for OpError<E> {
     fn from(error: Error) -> Self {
-        Self::Broken(error)
+        Self::Fatal(error)
     }
+}
+
+/// Refuses an operation with `otherwise`, unless the condition is true.
+pub fn require<E>(condition: bool, otherwise: E) -> Result<(), OpError<E>> {
+    if condition { Ok(()) } else { Err(OpError::Refused(otherwise)) }
 }
 
 /// What a volume holds.
 #[derive(Clone, Copy, Debug)]
 pub struct Contents {
-    /// For people.
+    /// What messages call such a volume.
     pub name: &'static str,
-    /// In the header.
+    /// The number that identifies the contents in the header.
     pub kind: u32,
-    /// Makes its tables and first rows, in the first format. It never changes.
+    /// The SQL that creates the tables and first rows, in the first format. It never changes.
     pub schema: &'static str,
-    /// The steps from there, one for each later format.
+    /// The steps from the first format, one for each later format.
     pub migrations: &'static [Migration],
 }

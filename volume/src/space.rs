@@ -3,18 +3,22 @@
 //!
 //! No address is given out twice. So a late write can only leak space, and a late read can only see zeroes.
 
-use crate::{Database, Done, Error, Io, params};
+use crate::{Database, Done, Error, Fault, Io, Result};
 use placement::files::{DATA_AT, VOLUME_BYTES};
 use std::collections::VecDeque;
 
-/// What is reserved at once.
+/// The size of a reservation, unless its owner names one.
 pub const RESERVATION_BYTES: u64 = 256 << 20;
-/// Rows of garbage that are discarded side by side, and their bytes.
-const ROUND: (u64, u64) = (256, 32 << 20);
-/// The first address that was never reserved.
-const NEXT: &str = "next address";
+/// The bounds of one round of concurrent discards.
+const ROUND_ROWS_MAX: u64 = 256;
+const ROUND_BYTES_MAX: u64 = 32 << 20;
+/// Expiries are rounded up to a multiple of this, which bounds the number of batches.
+const EXPIRY_GRANULARITY_MS: u64 = 250;
+const DISCARD_TAG: u64 = 1 << 62;
+/// The setting with the first address that was never reserved.
+const NEXT_ADDRESS: &str = "next address";
 
-/// Addresses.
+/// A range of addresses or offsets.
 pub type Range = std::ops::Range<u64>;
 
 /// Who may write to reserved addresses.
@@ -26,199 +30,260 @@ impl Owner {
     pub const LEADER: Self = Self(0);
 }
 
-/// Sorted, and joined where they touch or overlap.
+/// Sorts ranges, and joins those that touch or overlap.
 pub fn merged(mut ranges: Vec<Range>) -> Vec<Range> {
     ranges.retain(|range| !range.is_empty());
     ranges.sort_unstable_by_key(|range| range.start);
-    ranges.dedup_by(|next, before| {
-        let touches = next.start <= before.end;
-        before.end = if touches { before.end.max(next.end) } else { before.end };
+    ranges.dedup_by(|next, previous| {
+        let touches = next.start <= previous.end;
+        if touches {
+            previous.end = previous.end.max(next.end);
+        }
         touches
     });
     ranges
 }
 
-/// See the module. Times are milliseconds of any monotonic clock.
+/// Blocks that were taken out of the leader's reservation.
+pub struct Allocation {
+    pub address: u64,
+    /// The reservation has just been made, so nothing may be written there before the next commit.
+    pub is_newly_reserved: bool,
+}
+
+/// The rows of garbage below an id, and the time from which they may be discarded.
+struct GarbageBatch {
+    below_id: u64,
+    expiry_ms: u64,
+}
+
+/// The start of a row of garbage, or all of it, while it is being discarded.
+struct Discard {
+    id: u64,
+    range: Range,
+}
+
+/// The allocator of addresses and the collector of garbage. Times are milliseconds of any monotonic clock.
+///
+/// Garbage is discarded in the order of its ids: `swept_below <= expired_below <= next_id`.
 #[derive(Default)]
 pub struct Space {
     next_id: u64,
-    /// When the rows of garbage below a number may be discarded.
-    ripening: VecDeque<(u64, u64)>,
-    ripe_below: u64,
-    /// None is left below this number.
+    /// The committed garbage that has not expired yet, the oldest first.
+    batches: VecDeque<GarbageBatch>,
+    /// The rows below this id may be discarded.
+    expired_below: u64,
+    /// No row is left below this id.
     swept_below: u64,
-    /// The rows being discarded, each with the addresses that this round takes of it.
-    round: Vec<(u64, Range)>,
-    in_flight: usize,
-    has_failed: bool,
+    round: Vec<Discard>,
+    discards_in_flight: usize,
+    has_round_failed: bool,
     garbage_bytes: u64,
 }
 
 impl Space {
-    /// The tag of discards.
-    pub const TAG: u64 = 1 << 62;
-
     /// Takes over from the last leader, whose reservations become garbage.
-    pub fn take_over(database: &Database) -> Result<Self, Error> {
-        let next_id = database.number("SELECT max(id) FROM garbage", [])?.map_or(0, |id| id + 1);
-        let garbage_bytes = database.number("SELECT sum(len) FROM garbage", [])?.unwrap_or(0);
+    pub(crate) fn take_over(db: &Database) -> Result<Self> {
+        let next_id = db.number("SELECT max(id) FROM garbage", [])?.map_or(0, |id| id + 1);
+        let garbage_bytes = db.number("SELECT sum(len) FROM garbage", [])?.unwrap_or(0);
+
         let mut space = Self { next_id, garbage_bytes, ..Self::default() };
-        space.revoke(database, Owner::LEADER)?;
+        space.revoke(db, Owner::LEADER)?;
         Ok(space)
     }
 
     /// The end of all addresses that were ever reserved.
-    pub fn end(database: &Database) -> Result<u64, Error> {
-        Ok(database.setting(NEXT)?.unwrap_or(DATA_AT))
+    pub fn end(db: &Database) -> Result<u64> {
+        Ok(db.setting(NEXT_ADDRESS)?.unwrap_or(DATA_AT))
     }
 
-    /// Reserves new addresses. Nothing may be written there before the next commit.
-    pub fn reserve(database: &Database, owner: Owner) -> Result<Range, Error> {
-        Self::reserve_bytes(database, owner, RESERVATION_BYTES)
+    /// Reserves [`RESERVATION_BYTES`] of new addresses. Nothing may be written there before the next commit.
+    pub fn reserve(db: &Database, owner: Owner) -> Result<Range> {
+        Self::reserve_bytes(db, owner, RESERVATION_BYTES)
     }
 
-    /// The same for this many, in whole blocks.
-    pub fn reserve_bytes(database: &Database, owner: Owner, len: u64) -> Result<Range, Error> {
-        let start = Self::end(database)?;
+    /// Reserves `len` new addresses, which must be whole blocks. Nothing may be written there before the next commit.
+    pub fn reserve_bytes(db: &Database, owner: Owner, len: u64) -> Result<Range> {
+        let start = Self::end(db)?;
         if start.saturating_add(len) > VOLUME_BYTES {
             return Err(Error::Exhausted);
         }
-        database.set(NEXT, start + len)?;
-        database.run("INSERT INTO reserved VALUES (?, ?, ?)", [start, len, owner.0])?;
+
+        db.set(NEXT_ADDRESS, start + len)?;
+        db.run("INSERT INTO reserved VALUES (?, ?, ?)", [start, len, owner.0])?;
         Ok(start..start + len)
     }
 
-    /// The number of the next row of garbage.
-    pub fn mark(&self) -> u64 {
+    pub fn next_garbage_id(&self) -> u64 {
         self.next_id
     }
 
-    /// Whether any garbage from such a number on may have been discarded.
-    pub fn has_reached(&self, mark: u64) -> bool {
-        self.ripe_below > mark
+    /// Whether any garbage with this id or a later one may have been discarded.
+    pub fn may_have_discarded(&self, garbage_id: u64) -> bool {
+        self.expired_below > garbage_id
     }
 
-    /// The length of all garbage.
     pub fn garbage_bytes(&self) -> u64 {
         self.garbage_bytes
     }
 
-    /// Takes whole blocks out of the leader's reservation. The flag says that this is a new one.
-    pub fn allocate(&mut self, database: &Database, len: u64) -> Result<(u64, bool), Error> {
-        let found =
-            database.number("SELECT address FROM reserved WHERE owner = 0 AND len >= ? LIMIT 1", [len])?;
-        let address = match found {
+    /// Takes whole blocks out of the leader's reservation, which is replaced if it is too short.
+    pub fn allocate(&mut self, db: &Database, len: u64) -> Result<Allocation> {
+        let reserved =
+            db.number("SELECT address FROM reserved WHERE owner = 0 AND len >= ? LIMIT 1", [len])?;
+        let address = match reserved {
             Some(address) => address,
             None => {
-                self.revoke(database, Owner::LEADER)?;
-                Self::reserve(database, Owner::LEADER)?.start
+                self.revoke(db, Owner::LEADER)?;
+                Self::reserve(db, Owner::LEADER)?.start
             }
         };
-        Self::take(database, Owner::LEADER, address..address + len)?;
-        Ok((address, found.is_none()))
+
+        Self::take(db, Owner::LEADER, address..address + len)?;
+        Ok(Allocation { address, is_newly_reserved: reserved.is_none() })
     }
 
-    /// Takes addresses out of an owner's reservation, if it has them all.
-    pub fn take(database: &Database, owner: Owner, range: Range) -> Result<bool, Error> {
+    /// Takes addresses out of an owner's reservation. Returns false, and changes nothing, unless it has them all.
+    pub fn take(db: &Database, owner: Owner, range: Range) -> Result<bool> {
         let sql = "SELECT address, address + len, owner FROM reserved WHERE address <= ? ORDER BY address DESC LIMIT 1";
-        let found =
-            database.one(sql, [range.start], |row| Ok((row.get(0)?, row.get(1)?, Owner(row.get(2)?))))?;
-        let Some((start, end, _)) = found.filter(|(_, end, own)| *own == owner && range.end <= *end) else {
+        let Some((start, end, holder)) = db.query_row(sql, [range.start], |row| row.try_into())? else {
             return Ok(false);
         };
-        database.run("DELETE FROM reserved WHERE address = ?", [start])?;
-        for rest in [start..range.start, range.end..end].into_iter().filter(|rest| !rest.is_empty()) {
-            database
-                .run("INSERT INTO reserved VALUES (?, ?, ?)", [rest.start, rest.end - rest.start, owner.0])?;
+        if Owner(holder) != owner || range.end > end {
+            return Ok(false);
+        }
+
+        db.run("DELETE FROM reserved WHERE address = ?", [start])?;
+        for rest in [start..range.start, range.end..end] {
+            if !rest.is_empty() {
+                let len = rest.end - rest.start;
+                db.run("INSERT INTO reserved VALUES (?, ?, ?)", [rest.start, len, owner.0])?;
+            }
         }
         Ok(true)
     }
 
     /// Makes garbage of what an owner has reserved.
-    pub fn revoke(&mut self, database: &Database, owner: Owner) -> Result<(), Error> {
+    pub fn revoke(&mut self, db: &Database, owner: Owner) -> Result {
         let sql = "DELETE FROM reserved WHERE owner = ? RETURNING address, address + len";
-        let ranges = database.all(sql, [owner.0], |row| Ok(row.get(0)?..row.get(1)?))?;
-        self.free(database, ranges)
+        let ranges = db.query_all(sql, [owner.0], |row| Ok(row.get(0)?..row.get(1)?))?;
+        self.free(db, ranges)
     }
 
     /// Makes garbage of whole blocks that are in no other row.
-    pub fn free(&mut self, database: &Database, ranges: Vec<Range>) -> Result<(), Error> {
+    pub fn free(&mut self, db: &Database, ranges: Vec<Range>) -> Result {
         for range in merged(ranges) {
-            database.run(
-                "INSERT INTO garbage VALUES (?, ?, ?)",
-                [self.next_id, range.start, range.end - range.start],
-            )?;
+            let len = range.end - range.start;
+            db.run("INSERT INTO garbage VALUES (?, ?, ?)", [self.next_id, range.start, len])?;
             self.next_id += 1;
-            self.garbage_bytes += range.end - range.start;
+            self.garbage_bytes += len;
         }
         Ok(())
     }
 
-    /// All garbage so far is durable, and may be discarded from this time on.
-    pub fn committed(&mut self, ripe_at_ms: u64) {
-        let at_ms = ripe_at_ms.next_multiple_of(250);
-        match self.ripening.back_mut() {
-            Some((last_ms, below)) if *last_ms == at_ms => *below = self.next_id,
-            Some((_, below)) if *below == self.next_id => {}
-            None if self.ripe_below == self.next_id => {}
-            _ => self.ripening.push_back((at_ms, self.next_id)),
+    /// Allows all garbage so far, which must be durable, to be discarded from this time on.
+    pub(crate) fn schedule_discard(&mut self, expiry_ms: u64) {
+        let scheduled_below = self.batches.back().map_or(self.expired_below, |last| last.below_id);
+        if scheduled_below == self.next_id {
+            return;
+        }
+
+        let expiry_ms = expiry_ms.next_multiple_of(EXPIRY_GRANULARITY_MS);
+        match self.batches.back_mut() {
+            Some(last) if last.expiry_ms == expiry_ms => last.below_id = self.next_id,
+            _ => self.batches.push_back(GarbageBatch { below_id: self.next_id, expiry_ms }),
         }
     }
 
     /// When `sweep` has something to do.
-    pub fn due_ms(&self) -> Option<u64> {
-        match () {
-            () if self.in_flight > 0 => None,
-            () if self.swept_below < self.ripe_below => Some(0),
-            () => self.ripening.front().map(|(at_ms, _)| *at_ms),
+    pub(crate) fn due_ms(&self) -> Option<u64> {
+        if self.discards_in_flight > 0 {
+            None
+        } else if self.swept_below < self.expired_below {
+            Some(0)
+        } else {
+            self.batches.front().map(|batch| batch.expiry_ms)
         }
     }
 
     /// Starts the next round of discards, if one is due.
-    pub fn sweep(&mut self, database: &Database, now_ms: u64) -> Result<(), Error> {
-        while let Some((_, below)) = self.ripening.front().filter(|(at_ms, _)| *at_ms <= now_ms) {
-            self.ripe_below = *below;
-            self.ripening.pop_front();
+    pub(crate) fn sweep(&mut self, db: &Database, now_ms: u64) -> Result {
+        while let Some(batch) = self.batches.front()
+            && batch.expiry_ms <= now_ms
+        {
+            self.expired_below = batch.below_id;
+            self.batches.pop_front();
         }
-        if self.due_ms() != Some(0) {
-            return Ok(());
-        }
-        let (rows, mut bytes_left) = ROUND;
-        let sql = "SELECT id, address, len FROM garbage WHERE id < ? ORDER BY id LIMIT ?";
-        database.each(sql, [self.ripe_below, rows], |row| {
-            let (address, len) = (row.get::<_, u64>(1)?, row.get::<_, u64>(2)?.min(bytes_left));
-            bytes_left -= len;
-            self.round.extend((len > 0).then_some((row.get(0)?, address..address + len)));
-            Ok(())
-        })?;
-        if self.round.is_empty() {
-            self.swept_below = self.ripe_below;
-        }
-        for range in merged(self.round.iter().map(|(_, range)| range.clone()).collect()) {
-            database.submit(Io::Discard { address: range.start, len: range.end - range.start }, Self::TAG);
-            self.in_flight += 1;
+
+        if self.discards_in_flight == 0 && self.swept_below < self.expired_below {
+            self.start_round(db)?;
         }
         Ok(())
     }
 
-    /// Takes the completion of a discard. After a failure, as of a clone in a full pool, its round goes to the end of the queue.
-    pub fn discarded(&mut self, database: &Database, done: &Done) -> Result<(), Error> {
-        self.has_failed |= done.result.is_err();
-        self.in_flight = self.in_flight.saturating_sub(1);
-        if self.in_flight > 0 {
-            return Ok(());
+    fn start_round(&mut self, db: &Database) -> Result {
+        let mut bytes_left = ROUND_BYTES_MAX;
+        let sql = "SELECT id, address, len FROM garbage WHERE id < ? ORDER BY id LIMIT ?";
+        db.for_each_row(sql, [self.expired_below, ROUND_ROWS_MAX], |row| {
+            let (id, address, len): (u64, u64, u64) = row.try_into()?;
+            let len = len.min(bytes_left);
+            if len > 0 {
+                bytes_left -= len;
+                self.round.push(Discard { id, range: address..address + len });
+            }
+            Ok(())
+        })?;
+        if self.round.is_empty() {
+            self.swept_below = self.expired_below;
         }
-        let (round, has_failed) = (std::mem::take(&mut self.round), std::mem::take(&mut self.has_failed));
-        for (id, range) in &round {
+
+        let ranges = self.round.iter().map(|discard| discard.range.clone()).collect();
+        for range in merged(ranges) {
+            db.submit(Io::Discard { address: range.start, len: range.end - range.start }, DISCARD_TAG);
+            self.discards_in_flight += 1;
+        }
+        Ok(())
+    }
+
+    /// Handles completed discards, and returns the next completion of the caller's own I/O. It fails if the image is lost.
+    pub fn next_completion(&mut self, db: &Database) -> Result<Option<Done>> {
+        while let Some(completion) = db.next_completion() {
+            if completion.result == Err(Fault::Lost) {
+                return Err(Error::Device(Fault::Lost));
+            }
+            if completion.tag != DISCARD_TAG {
+                return Ok(Some(completion));
+            }
+
+            self.has_round_failed |= completion.result.is_err();
+            self.discards_in_flight = self.discards_in_flight.saturating_sub(1);
+            if self.discards_in_flight == 0 {
+                self.finish_round(db)?;
+            }
+        }
+        Ok(None)
+    }
+
+    fn finish_round(&mut self, db: &Database) -> Result {
+        let round = std::mem::take(&mut self.round);
+        for Discard { id, range } in &round {
             let len = range.end - range.start;
             self.garbage_bytes = self.garbage_bytes.saturating_sub(len);
-            if database.run("DELETE FROM garbage WHERE id = ? AND len = ?", params![id, len])? == 0 {
-                database.run(
+
+            let deleted = db.run("DELETE FROM garbage WHERE id = ? AND len = ?", [*id, len])?;
+            if deleted == 0 {
+                db.run(
                     "UPDATE garbage SET address = address + ?2, len = len - ?2 WHERE id = ?1",
-                    params![id, len],
+                    [*id, len],
                 )?;
             }
         }
-        self.free(database, round.into_iter().filter(|_| has_failed).map(|(_, range)| range).collect())
+
+        // After a failure, as of a clone in a full pool, the whole round goes to the end of the queue.
+        if self.has_round_failed {
+            self.has_round_failed = false;
+            self.free(db, round.into_iter().map(|discard| discard.range).collect())?;
+        }
+        Ok(())
     }
 }

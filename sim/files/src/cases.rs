@@ -3,9 +3,10 @@
 use crate::cuts;
 use crate::image::{BLOCK, Blocks, Shared, device};
 use crate::world::ask;
-use files::{Leader, Limits, Now, Place, ReplyTo, Request};
+use files::{FileSystemConfig, Leader, Request};
 use files_protocol::*;
 use reactor::Mono;
+use volume::{Limits, Now, ReplyTo, VolumeIdentity};
 use wire::{HoldNumber, ImageId};
 
 const ROOT: Handle = Handle { image: ImageId(0), snapshot: None, inode: Inode::ROOT, generation: 0 };
@@ -23,8 +24,8 @@ fn client(id: u64) -> Credentials {
 
 fn lead(image: &Shared, now: Now) -> Leader {
     image.borrow_mut().fence();
-    let place = Place { hold: HoldNumber(image.borrow().hold), ..Place::default() };
-    Leader::open(device(image), place, now).unwrap()
+    let identity = VolumeIdentity { hold: HoldNumber(image.borrow().hold), ..VolumeIdentity::default() };
+    Leader::open(device(image), identity, now).unwrap()
 }
 
 /// The name of one and the same request on a connection.
@@ -127,14 +128,16 @@ fn a_removed_file_can_be_revived_and_opened_across_takeovers_until_its_time_is_o
 #[test]
 fn retained_files_hold_up_neither_a_quota_nor_a_full_pool() {
     let mut volume = Volume::new(1);
-    volume.leader.set_limits(Limits { bytes: Some(BLOCK), files: Some(2), ..Limits::default() });
+    let limits = Limits { bytes: Some(BLOCK), files: Some(2), ..Limits::default() };
+    volume.leader.set_config(FileSystemConfig { limits, bug: None });
     let first = volume.put("a");
     volume.remove("a");
-    assert_eq!(volume.leader.space().unwrap().used_bytes, 0);
+    assert_eq!(volume.leader.kind().space().unwrap().used_bytes, 0);
     let second = volume.put("b");
     assert_eq!(volume.call(1, first, Op::Revive), Err(Error::NoSpace));
 
-    volume.leader.set_limits(Limits { is_pool_full: true, ..Limits::default() });
+    let limits = Limits { is_pool_full: true, ..Limits::default() };
+    volume.leader.set_config(FileSystemConfig { limits, bug: None });
     volume.remove("b");
     for file in [first, second] {
         assert_eq!(volume.call(1, file, Op::Revive), Err(Error::Stale));
@@ -155,7 +158,7 @@ fn share_reservations_need_the_second_format_and_survive_a_leader_of_the_first()
     }
 
     volume.image.borrow_mut().fence();
-    let older = volume::Database::open(device(&volume.image), &cuts::CONTENTS, false).unwrap();
+    let older = volume::Database::open_live(device(&volume.image), &cuts::CONTENTS).unwrap();
     assert_eq!(older.run("DELETE FROM opens WHERE inode = ?", [closed.inode.0]).unwrap(), 1);
     volume.take_over();
     assert_eq!(volume.call(2, closed, Op::AddShare(EXCLUSIVE)), Ok(Body::None));

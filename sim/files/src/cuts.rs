@@ -6,11 +6,11 @@ use crate::image::{BLOCK, Blocks, DATABASE_AT, Image, Shared, device, numbers, o
 use crate::model::{File, Tree, XATTR, cells};
 use crate::work::{LIST, READ};
 use crate::world::ask;
-use files::{Findings, Leader, Now, Place};
+use files::Leader;
 use files_protocol::*;
 use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
-use volume::{Contents, Database};
+use volume::{Contents, Database, Findings, Now, VolumeIdentity};
 use wire::Layer;
 
 const SNAPSHOT: Option<Layer> = Some(Layer(1));
@@ -71,8 +71,9 @@ impl View {
 
 /// All that was acknowledged has to be there, and nothing that nobody has asked for.
 pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
-    let (found, place) = (check(blocks)?, Place { snapshot: SNAPSHOT, ..Place::default() });
-    let mut leader = Leader::open(device(&image_of(blocks)), place, Now::default())?;
+    let found = check(blocks)?;
+    let identity = VolumeIdentity { snapshot: SNAPSHOT, ..VolumeIdentity::default() };
+    let mut leader = Leader::open(device(&image_of(blocks)), identity, Now::default())?;
     let mut ask = |at: Handle, op| {
         ask(
             &mut leader,
@@ -80,7 +81,8 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
             Call { who: Credentials::default(), at: Handle { snapshot: SNAPSHOT, ..at }, op },
         )
     };
-    let (root, mut view) = (Handle::root(place.image), View(BTreeMap::new()));
+    let root = Handle::root(identity.image);
+    let mut view = View(BTreeMap::new());
     let mut left = Vec::from_iter(groups.iter().flat_map(|group| group.opened.iter().copied()).chain([root]));
     while let Some(at) = left.pop() {
         let attr = match ask(at, Op::GetAttr)? {
@@ -145,7 +147,7 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
 
 /// The next leader would give out again what is written and not reserved.
 pub fn judge_reservations(blocks: &Blocks) -> Verdict {
-    let end = volume::Space::end(&Database::open(device(&image_of(blocks)), &CONTENTS, true)?)?;
+    let end = volume::Space::end(&Database::open_snapshot(device(&image_of(blocks)), &CONTENTS)?)?;
     ensure!(blocks.data().all(|number| number < end / BLOCK), "data is written where nothing is reserved");
     Ok(())
 }
@@ -170,14 +172,14 @@ const DAMAGE: [&str; 7] = [
 /// Damages a copy, which the check has to notice. Returns whether there was something to damage.
 pub fn damage(blocks: &Blocks, rng: &mut Stream) -> Verdict<bool> {
     let image = image_of(blocks);
-    let mut db = Database::open(device(&image), &CONTENTS, false)?;
+    let mut db = Database::open_live(device(&image), &CONTENTS)?;
     let sql = DAMAGE.get(rng.below(DAMAGE.len() as u64 + 2) as usize);
     match sql {
         Some(sql) if db.run(sql, [])? == 0 => return Ok(false),
         Some(_) => db.commit()?,
         None => {
             let sql = "SELECT rootpage FROM sqlite_schema WHERE rootpage AND name != 'settings'";
-            let pages: Vec<u64> = db.all(sql, [], |row| row.get(0))?;
+            let pages: Vec<u64> = db.query_all(sql, [], |row| row.get(0))?;
             // The log starts again with the next commit, and then has no copy of the page.
             db.checkpoint()?;
             db.set("damaged", 1)?;

@@ -39,7 +39,7 @@ pub struct Batch {
 pub struct Group {
     pub who: Credentials,
     pub top: Handle,
-    /// Before the batch.
+    /// The group's tree before the batch.
     pub tree: Tree,
     pub batch: Batch,
     /// Its quota, and more than it can have used of that.
@@ -77,8 +77,19 @@ pub fn fetch(blocks: &Blocks, len: u32, pieces: &[Piece]) -> Verdict<Vec<u8>> {
 
 impl Group {
     pub fn new(who: Credentials, top: Handle, tree: Tree, bytes_max: Option<u64>) -> Self {
-        let (batch, spent_bytes, opened, gone, favourite, reserved, versions) = Default::default();
-        Self { who, top, tree, batch, bytes_max, spent_bytes, opened, gone, favourite, reserved, versions }
+        Self {
+            who,
+            top,
+            tree,
+            batch: Batch::default(),
+            bytes_max,
+            spent_bytes: 0,
+            opened: BTreeSet::new(),
+            gone: Vec::new(),
+            favourite: None,
+            reserved: Default::default(),
+            versions: BTreeMap::new(),
+        }
     }
 
     /// Two take locks and open files, and the third is a gateway.
@@ -126,8 +137,8 @@ impl Group {
     }
 
     fn may_refuse(&self, step: &Step, error: Error) -> bool {
-        let (op, lingering) =
-            (&step.call.op, self.opened.iter().filter(|it| !self.tree.files.contains_key(&it.inode)));
+        let op = &step.call.op;
+        let lingering = self.opened.iter().filter(|it| !self.tree.files.contains_key(&it.inode));
         match (error, op) {
             // The world knows whether the volume is migrated.
             (Error::Unsupported, Op::AddShare(_)) => true,
@@ -174,13 +185,15 @@ impl Group {
         owners: &mut Owners,
     ) -> Verdict {
         let Call { who, at, op } = self.batch.steps[index].call.clone();
-        let (at, is_new) = (at.inode, self.latest().files.contains_key(&NEW));
+        let at = at.inode;
+        let is_new = self.latest().files.contains_key(&NEW);
         if let Some(child) = reply.child.filter(|_| is_new) {
             let is_known = self.versions.keys().any(|(inode, _)| *inode == child.handle.inode);
             ensure!(!is_known, "{:?} is given out again", child.handle.inode);
             self.batch.states[index].christen(child.handle);
         }
-        let (after, mut attrs) = (&self.batch.states[index], vec![(at, reply.attr)]);
+        let after = &self.batch.states[index];
+        let mut attrs = vec![(at, reply.attr)];
         let before = self.tree.files.get(&at).ok_or("an answer for a file that is gone")?;
         match (&op, &reply.body) {
             (Op::Close, _) => attrs.clear(),

@@ -24,7 +24,8 @@ pub fn numbers(address: u64, len: u64) -> Range {
 
 /// What a block has of some bytes: where that is in the block, and among the bytes.
 fn shared(number: u64, address: u64, len: usize) -> [std::ops::Range<usize>; 2] {
-    let (start, end) = (address.max(number * BLOCK), (address + len as u64).min((number + 1) * BLOCK));
+    let start = address.max(number * BLOCK);
+    let end = (address + len as u64).min((number + 1) * BLOCK);
     [number * BLOCK, address].map(|base| (start - base) as usize..(end - base) as usize)
 }
 
@@ -88,7 +89,7 @@ pub struct Image {
     /// The first rule that was broken.
     pub wrong: Option<String>,
     pub counts: Counts,
-    /// Of the database.
+    /// How many pages of the database have been read.
     pub pages_read: u64,
     rng: Stream,
     tear_bytes: u64,
@@ -106,42 +107,30 @@ pub type Shared = Rc<RefCell<Image>>;
 
 impl Image {
     pub fn shared(blocks: Blocks, rng: Stream, tear_bytes: u64) -> Shared {
-        let (hold, is_full, dies_in, has_ambushes, cut_in, cut, mapped, now_ms, wrong, counts) =
-            Default::default();
-        let (
-            parts,
-            operations,
-            last_operation,
-            completed,
-            has_written_data,
-            is_in_checkpoint,
-            marks,
-            discarded,
-        ) = Default::default();
         Rc::new(RefCell::new(Self {
             blocks,
-            hold,
-            is_full,
-            dies_in,
-            has_ambushes,
+            hold: 0,
+            is_full: false,
+            dies_in: None,
+            has_ambushes: false,
             was_ambushed: false,
-            cut_in,
-            cut,
-            mapped,
-            now_ms,
-            wrong,
-            counts,
+            cut_in: None,
+            cut: None,
+            mapped: Vec::new(),
+            now_ms: 0,
+            wrong: None,
+            counts: Counts::default(),
             pages_read: 0,
             rng,
             tear_bytes,
-            parts,
-            operations,
-            last_operation,
-            completed,
-            has_written_data,
-            is_in_checkpoint,
-            marks,
-            discarded,
+            parts: Vec::new(),
+            operations: BTreeMap::new(),
+            last_operation: 0,
+            completed: Vec::new(),
+            has_written_data: false,
+            is_in_checkpoint: false,
+            marks: BTreeMap::new(),
+            discarded: BTreeSet::new(),
         }))
     }
 
@@ -160,7 +149,9 @@ impl Image {
         self.hold += 1;
         while self.advance() {}
         self.completed.retain(|(hold, _)| hold + 1 == self.hold);
-        (self.dies_in, self.has_written_data, self.is_in_checkpoint) = (None, false, false);
+        self.dies_in = None;
+        self.has_written_data = false;
+        self.is_in_checkpoint = false;
     }
 
     /// Whether the holder has a completion to come, or to fetch.
@@ -196,7 +187,8 @@ impl Image {
 
     fn submit(&mut self, hold: u64, io: Io, tag: u64) {
         self.last_operation += 1;
-        let (operation, before) = (self.last_operation, self.parts.len());
+        let operation = self.last_operation;
+        let before = self.parts.len();
         let mut add =
             |address, len, io| self.parts.push(Part { operation, blocks: numbers(address, len), io });
         match io {
@@ -206,11 +198,12 @@ impl Image {
             }
             Io::Discard { address, len } => add(address, len, io),
             Io::Write { address: start, bytes } => {
-                let (mut address, mut rest) = (start, &bytes[..]);
+                let mut address = start;
+                let mut rest = &bytes[..];
                 while !rest.is_empty() {
-                    let (part, len);
-                    len = (self.tear_bytes - address % self.tear_bytes).min(rest.len() as u64);
-                    (part, rest) = rest.split_at(len as usize);
+                    let len = (self.tear_bytes - address % self.tear_bytes).min(rest.len() as u64);
+                    let (part, tail) = rest.split_at(len as usize);
+                    rest = tail;
                     add(address, len, Io::Write { address, bytes: part.to_vec() });
                     address += len;
                 }
@@ -219,7 +212,8 @@ impl Image {
                 }
             }
         }
-        let (parts_left, done) = (self.parts.len() - before, Done { tag, result: Ok(Vec::new()) });
+        let parts_left = self.parts.len() - before;
+        let done = Done { tag, result: Ok(Vec::new()) };
         self.operations.insert(operation, Operation { hold, parts_left, done });
     }
 
@@ -232,7 +226,8 @@ impl Image {
             self.count("checkpoints");
         }
         if self.has_ambushes && (begins || is_first_data) && self.rng.below(if begins { 2 } else { 6 }) == 0 {
-            (self.dies_in, self.was_ambushed) = (Some(self.rng.below(6)), true);
+            self.dies_in = Some(self.rng.below(6));
+            self.was_ambushed = true;
             self.cut_in = self.cut_in.or(begins.then(|| self.rng.below(6)));
         }
     }

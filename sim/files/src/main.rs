@@ -71,7 +71,8 @@ struct Options {
 }
 
 fn run_seeds<World: Simulation>(options: &Options) -> bool {
-    let (mut counts, mut failed) = (Counts::new(), 0);
+    let mut counts = Counts::new();
+    let mut failed = 0;
     for seed in (options.from..=u64::MAX).take(options.seeds as usize) {
         let mut world = World::new(seed, None);
         if let Err(wrong) = world.run() {

@@ -50,8 +50,18 @@ pub struct File {
 
 impl File {
     pub fn new(handle: Handle, kind: Kind, mode: u32) -> Self {
-        let (bytes, version, entries, xattr, opens, locks) = Default::default();
-        Self { handle, kind, mode, bytes, version, entries, xattr, opens, shares: BTreeMap::new(), locks }
+        Self {
+            handle,
+            kind,
+            mode,
+            bytes: Rc::default(),
+            version: 0,
+            entries: BTreeMap::new(),
+            xattr: None,
+            opens: Vec::new(),
+            shares: BTreeMap::new(),
+            locks: BTreeMap::new(),
+        }
     }
 
     pub fn is_dir(&self) -> bool {
@@ -172,7 +182,8 @@ impl Tree {
     }
 
     fn apply(&mut self, Call { who, at, op }: &Call, direct: &[u8]) -> Result<(), Error> {
-        let (at, client) = (at.inode, who.client);
+        let at = at.inode;
+        let client = who.client;
         let file = self.file(at)?;
         match op {
             Op::Write { offset, bytes } => file.write(offset.unwrap_or(file.size()), bytes)?,

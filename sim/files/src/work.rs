@@ -85,7 +85,8 @@ impl Work<'_> {
     }
 
     fn create(&mut self) {
-        let (dir, [one, other, _]) = (self.dir(), self.group.clients());
+        let dir = self.dir();
+        let [one, other, _] = self.group.clients();
         let (kind, mode) = self.rng.weighted(
             (5, (Kind::File, 0o644)),
             &[(2, (Kind::Directory, 0o755)), (1, (Kind::Symlink, 0o777))],
@@ -94,8 +95,8 @@ impl Work<'_> {
         match kind {
             Kind::Symlink => new.target = self.name(),
             Kind::File => {
-                (new.existing, new.open) =
-                    (self.one_of([Existing::Refuse, Existing::Use]), self.rng.below(3) == 0);
+                new.existing = self.one_of([Existing::Refuse, Existing::Use]);
+                new.open = self.rng.below(3) == 0;
                 new.changes.size = self.rng.coin().then_some(0);
             }
             _ => {}
@@ -105,7 +106,8 @@ impl Work<'_> {
     }
 
     fn xattr(&mut self) {
-        let (at, name) = (self.file(|_| true).unwrap_or(self.group.top), XATTR.to_vec());
+        let at = self.file(|_| true).unwrap_or(self.group.top);
+        let name = XATTR.to_vec();
         let value =
             pattern(at.inode, self.rng.bits(), if self.is_heavy { XATTR_BYTES_MAX as u64 } else { 20 });
         let mode = self.rng.weighted((8, XattrMode::Any), &[(1, XattrMode::Create), (1, XattrMode::Replace)]);
@@ -118,7 +120,8 @@ impl Work<'_> {
     }
 
     fn names(&mut self) {
-        let ((dir, name), any) = (self.entry(), self.file(|_| true).unwrap_or(self.group.top));
+        let (dir, name) = self.entry();
+        let any = self.file(|_| true).unwrap_or(self.group.top);
         let (at, op) = match self.rng.below(16) {
             0..4 => (
                 dir,
@@ -142,7 +145,8 @@ impl Work<'_> {
             12 => (self.rng.pick(&self.group.gone).copied().unwrap_or(any), Op::GetAttr),
             13 => (any, set(Changes { mode: Some(self.one_of([0o700, 0o750])), ..Changes::default() })),
             14 if self.group.bytes_max.is_none() => {
-                let (top, bytes) = (self.group.top, self.rng.coin().then_some(1 << 40));
+                let top = self.group.top;
+                let bytes = self.rng.coin().then_some(1 << 40);
                 let op = Op::SetQuota { account: Account::Tree(top.inode), bytes, files: None };
                 return self.push_as(Credentials::default(), top, op, Vec::new());
             }
@@ -162,8 +166,8 @@ impl Work<'_> {
             3..6 => (self.file(|it| it.opens.contains(&client)).unwrap_or(file), Op::Close),
             6 => (self.group.top, Op::Join { verifier: self.rng.bits(), label: String::new() }),
             _ => {
-                let (first, kind) =
-                    (self.rng.below(CELLS), self.one_of([LockKind::Read, LockKind::Write, LockKind::None]));
+                let first = self.rng.below(CELLS);
+                let kind = self.one_of([LockKind::Read, LockKind::Write, LockKind::None]);
                 let last =
                     Some(self.rng.between(first, CELLS - 1)).filter(|it| *it < CELLS - 1).unwrap_or(u64::MAX);
                 (file, Op::Lock { lock: Lock { owner: vec![1], pid: 0, kind, first, last }, reclaim: false })
@@ -177,9 +181,11 @@ impl Work<'_> {
     }
 
     fn range(&mut self, file: Handle) -> (u64, u64) {
-        let (size, longest) = (self.size(file), self.rng.weighted((8, 9000), &[(4, 100), (1, 200 << 10)]));
+        let size = self.size(file);
+        let longest = self.rng.weighted((8, 9000), &[(4, 100), (1, 200 << 10)]);
         let beyond = self.one_of([0, 0, 20_000]);
-        let (offset, len) = (self.rng.below(size.min(FILE_BYTES) + beyond + 1), 1 + self.rng.below(longest));
+        let offset = self.rng.below(size.min(FILE_BYTES) + beyond + 1);
+        let len = 1 + self.rng.below(longest);
         match self.rng.below(4) {
             0 => (offset - offset % BLOCK, len.next_multiple_of(BLOCK)),
             1 => (size.min(FILE_BYTES), len),
@@ -200,7 +206,8 @@ impl Work<'_> {
 
     fn data(&mut self, file: Handle) {
         self.group.favourite = Some(file.inode);
-        let ((reserved, hold), [.., gateway]) = (&self.group.reserved, self.group.clients());
+        let (reserved, hold) = &self.group.reserved;
+        let [.., gateway] = self.group.clients();
         let has_room = !self.image.is_full && self.group.bytes_max.is_none();
         match self.rng.below(8) {
             0 if reserved.is_empty() || *hold != self.image.hold => {
@@ -218,7 +225,8 @@ impl Work<'_> {
             }
             5 | 6 => {
                 // Likely an overwrite, which waits for no commit.
-                let (offset, len) = (self.size(file).saturating_sub(10), self.rng.between(1, 10));
+                let offset = self.size(file).saturating_sub(10);
+                let len = self.rng.between(1, 10);
                 self.write(file, Some(offset), len);
             }
             _ => self.change(file),
@@ -248,7 +256,8 @@ impl Work<'_> {
     }
 
     fn change(&mut self, file: Handle) {
-        let ((offset, len), (reserved, hold)) = (self.range(file), self.group.reserved.clone());
+        let (offset, len) = self.range(file);
+        let (reserved, hold) = self.group.reserved.clone();
         match self.rng.below(10) {
             0 | 1 => self.push(file, set(Changes { size: Some(offset), ..Changes::default() })),
             2 => {
@@ -257,8 +266,9 @@ impl Work<'_> {
             }
             3 | 4 if self.size(file) < FILE_BYTES => self.write(file, None, len),
             5..8 if !reserved.is_empty() && hold == self.image.hold && !self.image.is_full => {
-                let (address, bytes, [.., owner]) =
-                    (reserved.start + offset % BLOCK, self.bytes(file, len), self.group.clients());
+                let address = reserved.start + offset % BLOCK;
+                let bytes = self.bytes(file, len);
+                let [.., owner] = self.group.clients();
                 self.group.reserved.0.start = (address + len).next_multiple_of(BLOCK);
                 self.image.write_data(address, &bytes);
                 self.image.count("direct writes");

@@ -5,12 +5,12 @@ use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::model::{File, Tree, pattern};
 use crate::work::Work;
 use crate::{Simulation, Verdict, cuts};
-use files::{Bug, Leader, Limits, Now, Place, ReplyTo, Request};
+use files::{Bug, FileSystemConfig, Leader, Request};
 use files_protocol::*;
 use reactor::Mono;
 use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
-use volume::Fault;
+use volume::{Fault, Limits, Now, ReplyTo, VolumeIdentity, WallTime};
 use wire::HoldNumber;
 
 /// How often each thing has happened.
@@ -32,7 +32,7 @@ pub fn ask(leader: &mut Leader, now: Now, call: Call) -> Verdict<Answer> {
     for _ in 0..TURNS_MAX {
         leader.turn(now)?;
         if let Some((_, answer)) =
-            leader.answers(now.mono, Mono(u64::MAX)).find(|(asker, _)| *asker == ReplyTo::default())
+            leader.answers(now.mono, Mono(u64::MAX)).find(|(reply_to, _)| *reply_to == ReplyTo::default())
         {
             return Ok(answer);
         }
@@ -90,41 +90,27 @@ impl Simulation for World {
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Stream::new(seed, "files");
         let tear_bytes = if rng.coin() { 128 << 10 } else { BLOCK };
-        let (image, is_heavy) =
-            (Image::shared(Blocks::default(), rng.fork(), tear_bytes), rng.below(12) == 0);
-        let (
-            steps,
-            leader,
-            former,
-            limits,
-            connection,
-            recent,
-            renew_at_ms,
-            groups,
-            wary,
-            owners,
-            late,
-            landed,
-        ) = Default::default();
-        let now = Now { mono: Mono(0), wall: volume::WallTime::new(1 << 30, 0) };
+        let image = Image::shared(Blocks::default(), rng.fork(), tear_bytes);
+        let is_heavy = rng.below(12) == 0;
+        let now = Now { mono: Mono(0), wall: WallTime::new(1 << 30, 0) };
         Self {
-            steps,
+            steps: Vec::new(),
             rng,
             bug,
             image,
-            leader,
-            former,
-            limits,
+            leader: None,
+            former: None,
+            limits: Limits::default(),
             format: volume::FIRST_FORMAT,
             now,
-            connection,
-            recent,
-            renew_at_ms,
-            groups,
-            wary,
-            owners,
-            late,
-            landed,
+            connection: 0,
+            recent: Vec::new(),
+            renew_at_ms: 0,
+            groups: Vec::new(),
+            wary: BTreeSet::new(),
+            owners: Owners::default(),
+            late: Vec::new(),
+            landed: BTreeSet::new(),
             is_heavy,
         }
     }
@@ -172,10 +158,8 @@ impl World {
     }
 
     fn pass(&mut self, ms: u64) {
-        self.now = Now {
-            mono: self.now.mono.plus_ms(ms),
-            wall: volume::WallTime(self.now.wall.0 + ms as i64 * 1_000_000),
-        };
+        self.now =
+            Now { mono: self.now.mono.plus_ms(ms), wall: WallTime(self.now.wall.0 + ms as i64 * 1_000_000) };
         self.image.borrow_mut().now_ms = self.now_ms();
     }
 
@@ -185,11 +169,13 @@ impl World {
 
     /// The last one has a quota, as a user or as a tree.
     fn add_group(&mut self, index: usize) -> Verdict {
-        let (root, uid) = (Handle::root(Default::default()), 100 + index as u32);
+        let root = Handle::root(Default::default());
+        let uid = 100 + index as u32;
         let who = Credentials { uid, gid: uid, ..Credentials::default() };
         let made =
             self.ask(who.clone(), root, Op::Create(Create::new(&[uid as u8], Kind::Directory, 0o755)))?;
-        let (top, has_quota) = (made.child.ok_or("the answer has no child")?.handle, index + 1 == GROUPS);
+        let top = made.child.ok_or("the answer has no child")?.handle;
+        let has_quota = index + 1 == GROUPS;
         let (bytes, files) =
             has_quota.then(|| (self.rng.between(8, 80) * BLOCK, self.rng.between(4, 12))).unzip();
         let account = if self.rng.coin() { Account::User(uid) } else { Account::Tree(top.inode) };
@@ -210,14 +196,18 @@ impl World {
     fn take_over(&mut self) -> Verdict {
         self.image.borrow_mut().fence();
         self.note("takeovers");
-        let (pause_ms, skew_ms) =
-            (self.rng.below(3) * 100, self.rng.below(3) as i64 * self.rng.below(400) as i64);
+        let pause_ms = self.rng.below(3) * 100;
+        let skew_ms = self.rng.below(3) as i64 * self.rng.below(400) as i64;
         self.pass(pause_ms);
         self.now.wall.0 -= skew_ms * 1_000_000;
         self.image.borrow_mut().dies_in = (self.rng.below(6) == 0).then(|| self.rng.below(30));
-        let place =
-            Place { hold: HoldNumber(self.image.borrow().hold), seed: self.rng.bits(), ..Place::default() };
-        self.leader = self.survived(Leader::open_with(device(&self.image), place, self.bug, self.now))?;
+        let identity = VolumeIdentity {
+            hold: HoldNumber(self.image.borrow().hold),
+            seed: self.rng.bits(),
+            ..VolumeIdentity::default()
+        };
+        let config = FileSystemConfig { limits: Limits::default(), bug: self.bug };
+        self.leader = self.survived(Leader::open_with(device(&self.image), identity, config, self.now))?;
         self.wary.extend(0..GROUPS);
         if self.leader.is_some() && !self.groups.is_empty() {
             cuts::judge(&self.image.borrow().blocks, &self.groups)?;
@@ -305,7 +295,9 @@ impl World {
         if connection != self.connection || request == UNHEARD {
             return Ok(());
         }
-        let (index, at, now_ms) = (request as usize % GROUPS, request as usize / GROUPS, self.now_ms());
+        let index = request as usize % GROUPS;
+        let at = request as usize / GROUPS;
+        let now_ms = self.now_ms();
         let said = answer
             .as_ref()
             .map(|reply| (reply.attr.size, reply.attr.ctime.0, reply.child.map(|it| it.handle.inode)));
@@ -360,7 +352,8 @@ impl World {
     }
 
     fn disturb(&mut self) -> Verdict {
-        let (some, is_full) = (self.rng.below(12), self.image.borrow().is_full);
+        let some = self.rng.below(12);
+        let is_full = self.image.borrow().is_full;
         match self.rng.below(if self.is_heavy { 900 } else { 240 }) {
             0 => self.image.borrow_mut().dies_in = Some(some),
             1 => {
@@ -387,7 +380,8 @@ impl World {
             15..35 if is_full => self.set_full(false),
             35..38 => {
                 let group = &mut self.groups[some as usize % GROUPS];
-                let ([.., owner], (reserved, hold)) = (group.clients(), &mut group.reserved);
+                let [.., owner] = group.clients();
+                let (reserved, hold) = &mut group.reserved;
                 if !reserved.is_empty() {
                     let address = reserved.start;
                     reserved.start += BLOCK;
@@ -417,7 +411,7 @@ impl World {
 
     fn turn(&mut self) -> Verdict {
         let Some(mut leader) = self.leader.take() else { return self.take_over() };
-        leader.set_limits(self.limits);
+        leader.set_config(FileSystemConfig { limits: self.limits, bug: self.bug });
         let turned = leader.migrate(self.format).and_then(|()| leader.turn(self.now));
         let is_alive = self.survived(turned)?.is_some();
         let cut = self.image.borrow_mut().cut.take();
@@ -458,7 +452,8 @@ impl World {
         self.set_full(false);
         self.image.borrow_mut().has_ambushes = false;
         for _ in 0..TURNS_MAX {
-            (self.image.borrow_mut().dies_in, self.former) = (None, None);
+            self.image.borrow_mut().dies_in = None;
+            self.former = None;
             self.step()?;
             if self.leader.is_some() && self.groups.iter().all(|group| group.batch.steps.is_empty()) {
                 self.image.borrow_mut().dies_in = None;
@@ -505,7 +500,9 @@ impl World {
         self.idle((LEASE_S + 10) * 1000)?;
         self.land_late();
         let leader = self.leader.as_ref().ok_or("there is no leader")?;
-        let (space, (_, clients, locks)) = (leader.space()?, leader.counts());
+        let space = leader.kind().space()?;
+        let clients = leader.kind().client_count();
+        let locks = leader.kind().lock_count();
         let is_empty = (space.used_bytes, space.files, clients, locks) == (0, 1 + GROUPS as u64, 0, 0);
         ensure!(is_empty, "{space:?}, {clients} clients and {locks} locks are left");
         let left = BTreeSet::from_iter(self.image.borrow().blocks.data());

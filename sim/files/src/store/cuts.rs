@@ -4,10 +4,10 @@ use super::model::{Model, Moment, data_of, usage};
 use crate::Verdict;
 use crate::cuts::image_of;
 use crate::image::{Blocks, device, overlap};
-use files::{Findings, Place, ReplyTo};
 use reactor::Mono;
 use s3::Leader;
 use s3_protocol::*;
+use volume::{Findings, ReplyTo, VolumeIdentity};
 
 /// The bucket whose quota is changed with every batch of changes, so that a cut tells which batch it is after.
 pub const TALLY: &str = "tally";
@@ -23,7 +23,7 @@ pub fn call(once: u64, op: Op) -> Call {
 
 /// Has a leader answer a call that changes nothing.
 pub fn ask(leader: &mut Leader, op: &Op, at: &Moment) -> Verdict<Answer> {
-    leader.submit(ReplyTo::default(), call(0, op.clone()));
+    leader.submit(s3::Request { reply_to: ReplyTo::default(), call: call(0, op.clone()) });
     leader.turn(at.now())?;
     Ok(leader.answers(Mono(0), Mono(1)).last().ok_or("a call gets no answer")?.1)
 }
@@ -40,7 +40,7 @@ pub fn all_buckets() -> Op {
 }
 
 fn all_of(bucket: BucketId, what: Listed) -> Op {
-    Op::List(make!(Listing { bucket, what, most: PAGE_MAX }))
+    Op::List(Listing { bucket, what, most: PAGE_MAX, ..Listing::default() })
 }
 
 impl View<'_> {
@@ -51,9 +51,10 @@ impl View<'_> {
 
     /// Has the model follow lifecycle, and returns what that has done.
     pub fn follow(&mut self) -> Verdict<Vec<&'static str>> {
-        let (mut done, at) = (Vec::new(), self.at);
+        let mut done = Vec::new();
+        let at = self.at;
         let due =
-            self.model.buckets.values().filter(|it| at.terms.may_expire && !it.due(at.date_ms).is_empty());
+            self.model.buckets.values().filter(|it| at.config.may_expire && !it.due(at.date_ms).is_empty());
         for bucket in Vec::from_iter(due.map(|it| it.bucket.id)) {
             let ops = [Listed::Versions(None), Listed::Uploads(None)].map(|what| all_of(bucket, what));
             let mut page = |op| -> Verdict<Page> { Ok(ask(self.leader, op, at)??.try_into()?) };
@@ -74,17 +75,19 @@ impl View<'_> {
         for (name, held) in &self.model.buckets {
             let whats = [Listed::Objects, Listed::Versions(None), Listed::Uploads(None)];
             ops.extend(whats.map(|what| all_of(held.bucket.id, what)));
-            let (bucket, documents) = (Some(name.clone()), held.documents.keys().cloned().collect());
-            ops.push(Op::Begin(make!(Begin { bucket: bucket.clone(), documents })));
+            let bucket = Some(name.clone());
+            let documents = held.documents.keys().cloned().collect();
+            ops.push(Op::Begin(Begin { bucket: bucket.clone(), documents, ..Begin::default() }));
             for Entry { key, version, upload, .. } in
                 held.all_versions().chain(held.uploads.values()).map(|it| it.entry.clone())
             {
-                ops.push(Op::Begin(make!(Begin {
+                ops.push(Op::Begin(Begin {
                     bucket: bucket.clone(),
                     key: Some(key),
                     version: Some(version),
-                    upload
-                })));
+                    upload,
+                    ..Begin::default()
+                }));
                 ops.extend(upload.map(|upload| Op::Parts {
                     upload,
                     from: PartsFrom::After(0),
@@ -105,9 +108,12 @@ pub fn check(blocks: &Blocks) -> Verdict<Findings> {
 
 /// A cut has to hold all of one of these models, data included, and nothing else. Returns that one.
 pub fn judge(blocks: &Blocks, possible: &[&Model], at: &Moment) -> Verdict<Model> {
-    let (found, mut terms) = (check(blocks)?, at.terms);
-    (terms.may_expire, terms.bug) = (false, None);
-    let mut leader = Leader::open(device(&image_of(blocks)), Place::default(), terms, at.now())?;
+    let found = check(blocks)?;
+    let mut config = at.config;
+    config.may_expire = false;
+    config.bug = None;
+    let mut leader =
+        Leader::open_with(device(&image_of(blocks)), VolumeIdentity::default(), config, at.now())?;
     let buckets: Vec<Bucket> = ask(&mut leader, &all_buckets(), at)??.try_into()?;
     let shown = buckets.iter().find(|it| it.name == TALLY).and_then(|it| it.quota.bytes);
     let model = possible.iter().find(|model| tally(model) == shown);

@@ -14,7 +14,7 @@ const LANE_BYTES: u64 = 24 * BLOCK;
 
 /// What a client wants.
 pub enum Request {
-    /// As it is.
+    /// An operation that is sent to the leader as it is.
     Call(Op),
     /// A `Put` or a `PutPart` whose extent has only its size yet.
     Write(Op),
@@ -83,7 +83,8 @@ pub fn data_in(op: &mut Op) -> Option<&mut Data> {
 impl Reading {
     fn map(&mut self, offset: u64, address: u64, size: u64) {
         while (offset..self.unmapped.end.min(offset + size)).contains(&self.unmapped.start) {
-            let (start, inside) = (self.unmapped.start, self.unmapped.start - offset);
+            let start = self.unmapped.start;
+            let inside = self.unmapped.start - offset;
             let len = (BLOCK - inside % BLOCK).min(size - inside).min(self.unmapped.end - start);
             self.pieces.push_back((start, address + inside..address + inside + len));
             self.unmapped.start += len;
@@ -91,7 +92,8 @@ impl Reading {
     }
 
     fn begin(begun: &Begun, version: &Version, around: &mut Around<'_>) -> Option<Self> {
-        let (object, size) = (begun.object.as_ref()?, version.entry.size);
+        let object = begun.object.as_ref()?;
+        let size = version.entry.size;
         let name = Name::new(begun.bucket.as_ref()?.id, &object.entry.key);
         let is_intact = Op::IsIntact { name, number: object.content.number, mark: begun.mark };
         let start = around.rng.below(2) * around.rng.below(size);
@@ -101,8 +103,8 @@ impl Reading {
         if object.entry.upload.is_none() {
             reading.map(0, object.content.address, size);
         }
-        if around.at.terms.limits.pool_free_bytes.is_none() {
-            let until_ms = around.at.mono_ms + around.at.terms.keep_deleted_ms;
+        if around.at.config.limits.pool_free_bytes.is_none() {
+            let until_ms = around.at.mono_ms + around.at.config.keep_deleted_ms;
             around
                 .image
                 .mapped
@@ -165,8 +167,9 @@ impl Gateway {
                 _ if span == 0 => writing.extent = Some(Extent::default()),
                 Some(lane) if span <= lane.span && around.rng.below(12) > 0 => {
                     writing.extent =
-                        Some(make!(Extent { reservation: lane.reservation, address: lane.address, span }));
-                    (lane.address, lane.span) = (lane.address + span, lane.span - span);
+                        Some(Extent { reservation: lane.reservation, address: lane.address, span, size: 0 });
+                    lane.address = lane.address + span;
+                    lane.span = lane.span - span;
                 }
                 lane => {
                     let len = if lane.is_some_and(|it| span <= it.span) { span } else { LANE_BYTES };
@@ -188,7 +191,8 @@ impl Gateway {
                 self.abandon(Some(*extent), around.rng);
                 return None;
             }
-            let (address, end) = (extent.address + extent.size, size.min(extent.size + BLOCK));
+            let address = extent.address + extent.size;
+            let end = size.min(extent.size + BLOCK);
             if around.model.owner_of(extent).is_none_or(|it| it.is_doubtful) {
                 around.image.count("writes: late");
                 around.late.insert(address / BLOCK);
@@ -281,7 +285,8 @@ impl Gateway {
         }
         match (&mut job.task, &call.op, answer) {
             (Task::Write(writing), Op::Reserve { reservation, len }, Ok(Reply::Reserved { address, .. })) => {
-                let extent = Some(make!(Extent { reservation: *reservation, address: *address, span: *len }));
+                let extent =
+                    Some(Extent { reservation: *reservation, address: *address, span: *len, size: 0 });
                 let old = std::mem::replace(
                     if *len == LANE_BYTES { &mut self.lane } else { &mut writing.extent },
                     extent,

@@ -32,7 +32,7 @@ impl Held {
     fn earliest(&self, it: &Version, end: impl Fn(&Rule) -> Option<u64>) -> Option<Expiry> {
         let (at_ms, rule) =
             self.rules_for(it).filter_map(|rule| Some((end(rule)?, rule.id.clone()))).min()?;
-        Some(make!(Expiry { at_ms, rule }))
+        Some(Expiry { at_ms, rule })
     }
 
     pub fn expiry(&self, it: &Version) -> Option<Expiry> {
@@ -82,7 +82,7 @@ impl Model {
         at: &Moment,
     ) -> Verdict<Vec<&'static str>> {
         let mut done = Vec::new();
-        for due in self.held_mut(bucket)?.due(at.date_ms).into_iter().filter(|_| at.terms.may_expire) {
+        for due in self.held_mut(bucket)?.due(at.date_ms).into_iter().filter(|_| at.config.may_expire) {
             let held = self.held_mut(bucket)?;
             match &due {
                 Due::Current(key, _) => match versions.entries.iter().find(|it| it.key == *key) {
@@ -98,7 +98,17 @@ impl Model {
                             versioning => versioning == Versioning::Suspended && version == VersionId::NULL,
                         };
                         ensure!(is_right, "lifecycle gives {key:?} the delete marker {version}");
-                        let entry = make!(Entry { key: key.clone(), version, is_marker: true });
+                        let entry = Entry {
+                            key: key.clone(),
+                            version,
+                            is_marker: true,
+                            upload: None,
+                            is_latest: false,
+                            size: 0,
+                            modified_ms: 0,
+                            etag: Etag::default(),
+                            checksum: None,
+                        };
                         let order = (version, self.next_order(version).1);
                         let order = if version == VersionId::NULL { self.order } else { order };
                         self.held_mut(bucket)?

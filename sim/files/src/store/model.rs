@@ -2,25 +2,24 @@
 
 use crate::Verdict;
 use crate::image::BLOCK;
-use files::Now;
-use files_protocol::{Inode, Time};
+use files_protocol::Inode;
 use reactor::Mono;
 use s3::StoreConfig;
 use s3_protocol::*;
 use std::collections::BTreeMap;
-use volume::Range;
+use volume::{Now, Range, WallTime};
 
 /// What a leader is told.
 #[derive(Clone, Copy, Default)]
 pub struct Moment {
     pub mono_ms: u64,
     pub date_ms: u64,
-    pub terms: StoreConfig,
+    pub config: StoreConfig,
 }
 
 impl Moment {
     pub fn now(&self) -> Now {
-        Now { mono: Mono(0).plus_ms(self.mono_ms), wall: volume::WallTime(self.date_ms as i64 * 1_000_000) }
+        Now { mono: Mono(0).plus_ms(self.mono_ms), wall: WallTime(self.date_ms as i64 * 1_000_000) }
     }
 }
 
@@ -82,7 +81,7 @@ pub struct Held {
     pub completed: BTreeMap<(String, UploadId), Completed>,
 }
 
-/// Of all these together.
+/// The usage of these buckets together.
 pub fn usage<'a>(buckets: impl IntoIterator<Item = &'a Held>) -> Usage {
     let mut sum = Usage::default();
     for held in buckets {
@@ -120,10 +119,12 @@ impl Held {
 
     /// Makes the latest version of its key, which has its id and its order already.
     pub fn push(&mut self, mut new: Version, date_ms: u64) {
-        (new.entry.is_latest, new.entry.modified_ms) = (true, date_ms);
+        new.entry.is_latest = true;
+        new.entry.modified_ms = date_ms;
         let all = self.versions.entry(new.entry.key.clone()).or_default();
         if let Some(latest) = all.first_mut() {
-            (latest.entry.is_latest, latest.since_ms) = (false, date_ms);
+            latest.entry.is_latest = false;
+            latest.since_ms = date_ms;
         }
         all.retain(|it| it.entry.version != new.entry.version);
         all.insert(0, new);
@@ -148,7 +149,7 @@ pub struct Model {
     pub end: u64,
     /// To the changes that may come again.
     pub replies: BTreeMap<IdempotencyKey, Reply>,
-    /// Of the newest version.
+    /// The place of the newest version in the order of all.
     pub order: (VersionId, u64),
     pub last_upload: UploadId,
     pub last_bucket: BucketId,
@@ -189,7 +190,8 @@ impl Model {
     pub fn take(&mut self, extent: &Extent) {
         let is_there = self.owner_of(extent).is_some();
         let Some(own) = self.reserved.get_mut(&extent.reservation).filter(|_| is_there) else { return };
-        let (start, end) = (extent.address, extent.address + extent.span);
+        let start = extent.address;
+        let end = extent.address + extent.span;
         let rests = own.free.iter().flat_map(|it| [it.start..it.end.min(start), it.start.max(end)..it.end]);
         own.free = rests.filter(|it| !it.is_empty()).collect();
         own.is_doubtful |= own.free.is_empty();

@@ -69,7 +69,8 @@ impl Refusals {
 
     /// Nothing may grow past a quota.
     fn growth(&mut self, model: &Model, held: &Held, at: &Moment, bytes: u64, objects: u64) {
-        let (quota, limits) = (held.bucket.quota, at.terms.limits);
+        let quota = held.bucket.quota;
+        let limits = at.config.limits;
         for (used, bytes_max, objects_max) in [
             (usage([held]), quota.bytes, quota.objects),
             (usage(model.buckets.values()), limits.bytes, limits.files),

@@ -6,8 +6,9 @@ use crate::Verdict;
 use s3_protocol::*;
 
 fn part_of(data: &Data, number: u32, modified_ms: u64) -> Part {
-    let (Extent { size, address, .. }, etag) = (data.extent, make!(Etag { md5: data.md5 }));
-    make!(Part { number, size, address, modified_ms, etag, checksum: data.checksum.clone() })
+    let Extent { size, address, .. } = data.extent;
+    let etag = Etag { md5: data.md5, parts: 0 };
+    Part { number, size, address, modified_ms, etag, checksum: data.checksum.clone(), offset: 0 }
 }
 
 impl Held {
@@ -19,11 +20,7 @@ impl Held {
 
     fn stored(&self, key: &str, version: Option<VersionId>) -> Verdict<Stored> {
         let it = self.find(key, version).ok_or("the version is gone")?;
-        Ok(make!(Stored {
-            version: it.entry.version,
-            modified_ms: it.entry.modified_ms,
-            expiry: self.expiry(it)
-        }))
+        Ok(Stored { version: it.entry.version, modified_ms: it.entry.modified_ms, expiry: self.expiry(it) })
     }
 
     /// Everything in order, then what comes after the marker, then one page of that.
@@ -62,7 +59,7 @@ impl Held {
             };
             (key.to_string(), what)
         });
-        make!(Page {
+        Page {
             entries: page.iter().filter_map(|(_, entry)| entry.cloned()).collect(),
             prefixes: page
                 .iter()
@@ -70,19 +67,25 @@ impl Held {
                 .map(|(key, _)| key.to_string())
                 .collect(),
             next,
-        })
+        }
     }
 
     fn upload(&self, id: &(String, UploadId), is_seen: bool) -> Option<Upload> {
         if let Some(it) = self.uploads.get(id) {
-            return Some(make!(Upload {
+            return Some(Upload {
                 entry: it.entry.clone(),
                 details: it.details.clone(),
-                expiry: self.abortion(it)
-            }));
+                expiry: self.abortion(it),
+                outcome: None,
+            });
         }
         let done = self.completed.get(id).filter(|it| is_seen || !it.may_be_forgotten)?;
-        Some(make!(Upload { entry: done.entry.clone(), outcome: Some(done.stored.clone()) }))
+        Some(Upload {
+            entry: done.entry.clone(),
+            outcome: Some(done.stored.clone()),
+            details: Details::default(),
+            expiry: None,
+        })
     }
 
     fn set(&mut self, setting: &Setting) {
@@ -90,7 +93,8 @@ impl Held {
             Setting::Versioning(true) => self.bucket.versioning = Versioning::Enabled,
             Setting::Versioning(false) => self.bucket.versioning = Versioning::Suspended,
             Setting::Lock(default) => {
-                (self.bucket.is_lockable, self.bucket.default_retention) = (true, default)
+                self.bucket.is_lockable = true;
+                self.bucket.default_retention = default;
             }
             Setting::Document { name, text: Some(text), .. } => drop(self.documents.insert(name, text)),
             Setting::Document { name, .. } => drop(self.documents.remove(&name)),
@@ -140,26 +144,34 @@ impl Model {
             let is_taken = self.held(bucket.id).is_some();
             if let Some(held) = self.buckets.get_mut(&bucket.name).filter(|it| it.bucket.id.0 == 0) {
                 ensure!(bucket.id > last && !is_taken, "{:?} is given out again", bucket.id);
-                (held.bucket.id, self.last_bucket) = (bucket.id, self.last_bucket.max(bucket.id));
+                held.bucket.id = bucket.id;
+                self.last_bucket = self.last_bucket.max(bucket.id);
             }
         }
         Ok(())
     }
 
     fn begin(&self, begin: &Begin, seen: &Begun, at: &Moment) -> Begun {
-        let mut begun = make!(Begun {
+        let mut begun = Begun {
             access_key: begin.access_key.as_ref().and_then(|id| self.access_keys.get(id)).cloned(),
-            is_pool_full: at.terms.limits.is_pool_full,
+            is_pool_full: at.config.limits.is_pool_full,
             now_ms: at.date_ms,
             mark: seen.mark,
-        });
+            bucket: None,
+            documents: Vec::new(),
+            object: None,
+            upload: None,
+            room_bytes: None,
+        };
         let Some(held) = begin.bucket.as_ref().and_then(|name| self.buckets.get(name)) else { return begun };
         begun.bucket = Some(held.shown());
         let documents = begin.documents.iter().filter_map(|name| held.documents.get_key_value(name));
         begun.documents = documents.map(|(name, text)| (name.clone(), text.clone())).collect();
         let freed = begin.key.as_ref().and_then(|key| held.replaced(key)).map_or(0, |it| it.entry.size);
-        let bounds =
-            [(held.bucket.quota.bytes, usage([held])), (at.terms.limits.bytes, usage(self.buckets.values()))];
+        let bounds = [
+            (held.bucket.quota.bytes, usage([held])),
+            (at.config.limits.bytes, usage(self.buckets.values())),
+        ];
         let room =
             bounds.iter().filter_map(|(most, used)| Some(most.as_ref()?.saturating_sub(used.bytes))).min();
         begun.room_bytes = room.map(|room| room.saturating_add(freed));
@@ -169,12 +181,7 @@ impl Model {
             if let (None, [only]) = (it.entry.upload, &it.parts[..]) {
                 content.address = only.address;
             }
-            make!(Object {
-                entry: it.entry.clone(),
-                details: it.details.clone(),
-                content,
-                expiry: held.expiry(it)
-            })
+            Object { entry: it.entry.clone(), details: it.details.clone(), content, expiry: held.expiry(it) }
         });
         begun.upload = begin.upload.and_then(|id| held.upload(&(key.clone(), id), seen.upload.is_some()));
         begun
@@ -199,7 +206,9 @@ impl Model {
             _ => return Err(format!("{seen:?} for a new version").into()),
         };
         let is_later = id > self.order.0;
-        (new.entry.key, new.entry.version, new.order) = (name.key.clone(), id, self.next_order(id));
+        new.entry.key = name.key.clone();
+        new.entry.version = id;
+        new.order = self.next_order(id);
         let held = self.held_mut(name.bucket)?;
         let is_right =
             if held.bucket.versioning == Versioning::Enabled { is_later } else { id == VersionId::NULL };
@@ -208,14 +217,15 @@ impl Model {
             // A year is never too short.
             let days = (f64::from(default.count) * if default.is_years { 365.25 } else { 1.0 }).ceil() as u64;
             let until_ms = days.saturating_mul(DAY_MS).saturating_add(at.date_ms);
-            new.details.retention.get_or_insert(make!(Retention { mode: default.mode, until_ms }));
+            new.details.retention.get_or_insert(Retention { mode: default.mode, until_ms });
         }
         held.push(new, at.date_ms);
         held.stored(&name.key, None)
     }
 
     fn reserve(&mut self, id: Reservation, address: u64, len: u64, at: &Moment) -> Verdict {
-        let (range, until_ms) = (address..address + len, at.mono_ms + LEASE_MS);
+        let range = address..address + len;
+        let until_ms = at.mono_ms + LEASE_MS;
         let is_same = self.reserved.get(&id).is_some_and(|it| it.free.first() == Some(&range));
         ensure!(is_same || address >= self.end, "the address {address} is given out again");
         self.end = self.end.max(range.end);
@@ -227,7 +237,8 @@ impl Model {
     fn renew(&mut self, all: &[Reservation], seen: &[Reservation], at: &Moment) -> Vec<Reservation> {
         self.reserved.retain(|id, it| !(it.is_doubtful && seen.contains(id)));
         for (_, it) in self.reserved.iter_mut().filter(|(id, _)| all.contains(id)) {
-            (it.until_ms, it.is_doubtful) = (at.mono_ms + LEASE_MS, it.free.is_empty());
+            it.until_ms = at.mono_ms + LEASE_MS;
+            it.is_doubtful = it.free.is_empty();
         }
         all.iter().copied().filter(|id| !self.reserved.contains_key(id)).collect()
     }
@@ -269,8 +280,17 @@ impl Model {
             (Op::Put { name, data, details, .. }, _) => {
                 self.take(&data.extent);
                 let part = part_of(data, 1, at.date_ms);
-                let entry =
-                    make!(Entry { size: part.size, etag: part.etag, checksum: part.checksum.clone() });
+                let entry = Entry {
+                    size: part.size,
+                    etag: part.etag,
+                    checksum: part.checksum.clone(),
+                    key: String::new(),
+                    version: VersionId::NULL,
+                    upload: None,
+                    is_latest: false,
+                    is_marker: false,
+                    modified_ms: 0,
+                };
                 let new =
                     Version { entry, details: details.clone(), parts: vec![part], ..Version::default() };
                 Reply::Stored(self.add(name, new, seen, at)?)
@@ -278,13 +298,26 @@ impl Model {
             (Op::Delete { name, version, .. }, _) => {
                 let held = self.held_mut(name.bucket)?;
                 if version.is_none() && held.bucket.versioning != Versioning::Off {
-                    let marker = Version { entry: make!(Entry { is_marker: true }), ..Version::default() };
+                    let marker = Version {
+                        entry: Entry {
+                            is_marker: true,
+                            key: String::new(),
+                            version: VersionId::NULL,
+                            upload: None,
+                            is_latest: false,
+                            size: 0,
+                            modified_ms: 0,
+                            etag: Etag::default(),
+                            checksum: None,
+                        },
+                        ..Version::default()
+                    };
                     let version = Some(self.add(name, marker, seen, at)?.version);
-                    return Ok(Reply::Deleted(make!(Deleted { version, is_marker: true })));
+                    return Ok(Reply::Deleted(Deleted { version, is_marker: true }));
                 }
                 let is_marker = held.find(&name.key, *version).is_some_and(|it| it.entry.is_marker);
                 held.remove(&name.key, version.unwrap_or(VersionId::NULL));
-                Reply::Deleted(make!(Deleted { version: *version, is_marker }))
+                Reply::Deleted(Deleted { version: *version, is_marker })
             }
             (Op::Change { name, version, change }, _) => {
                 let held = self.held_mut(name.bucket)?;
@@ -300,26 +333,42 @@ impl Model {
             }
             (Op::CreateUpload { name, details, checksum }, Reply::Upload(id)) => {
                 ensure!(*id > std::mem::replace(&mut self.last_upload, *id), "upload {id} is not the latest");
-                let (key, checksum) = (name.key.clone(), checksum.clone());
-                let entry = make!(Entry { key, upload: Some(*id), modified_ms: at.date_ms, checksum });
+                let key = name.key.clone();
+                let checksum = checksum.clone();
+                let entry = Entry {
+                    key,
+                    upload: Some(*id),
+                    modified_ms: at.date_ms,
+                    checksum,
+                    version: VersionId::NULL,
+                    is_latest: false,
+                    is_marker: false,
+                    size: 0,
+                    etag: Etag::default(),
+                };
                 let new =
                     Version { entry, details: details.clone(), since_ms: at.date_ms, ..Version::default() };
                 self.held_mut(name.bucket)?.uploads.insert((name.key.clone(), *id), new);
                 Reply::Upload(*id)
             }
             (Op::Complete { name, upload, parts, etag, checksum, .. }, _) => {
-                let (held, id) = (self.held_mut(name.bucket)?, (name.key.clone(), *upload));
+                let held = self.held_mut(name.bucket)?;
+                let id = (name.key.clone(), *upload);
                 let Some(mut new) = held.uploads.remove(&id) else {
                     return Ok(Reply::Stored(
                         held.completed.get(&id).ok_or("the upload is gone")?.stored.clone(),
                     ));
                 };
                 new.parts.retain(|it| parts.contains(&(it.number, it.address)));
-                (new.entry.size, new.entry.etag, new.entry.checksum) = (0, *etag, checksum.clone());
+                new.entry.size = 0;
+                new.entry.etag = *etag;
+                new.entry.checksum = checksum.clone();
                 for part in &mut new.parts {
-                    (part.offset, new.entry.size) = (new.entry.size, new.entry.size + part.size);
+                    part.offset = new.entry.size;
+                    new.entry.size = new.entry.size + part.size;
                 }
-                let (stored, held) = (self.add(name, new, seen, at)?, self.held_mut(name.bucket)?);
+                let stored = self.add(name, new, seen, at)?;
+                let held = self.held_mut(name.bucket)?;
                 let entry = held.find(&name.key, None).ok_or("the version is gone")?.entry.clone();
                 held.completed
                     .insert(id, Completed { entry, stored: stored.clone(), may_be_forgotten: false });
@@ -338,20 +387,25 @@ impl Model {
                 open.parts.retain(|it| it.number != number);
                 open.parts.push(part_of(&data, number, at.date_ms));
                 open.parts.sort_by_key(|it| it.number);
-                (open.entry.size, open.since_ms) = (open.parts.iter().map(|it| it.size).sum(), at.date_ms);
+                open.entry.size = open.parts.iter().map(|it| it.size).sum();
+                open.since_ms = at.date_ms;
             }
             Op::Abort { name, upload } => {
                 drop(self.held_mut(name.bucket)?.uploads.remove(&(name.key, upload)))
             }
             Op::CreateBucket { name, owner, is_lockable } => {
                 let versioning = if is_lockable { Versioning::Enabled } else { Versioning::Off };
-                let bucket = make!(Bucket {
+                let bucket = Bucket {
                     name: name.clone(),
                     owner,
                     created_ms: at.date_ms,
                     versioning,
-                    is_lockable
-                });
+                    is_lockable,
+                    id: BucketId::default(),
+                    default_retention: None,
+                    quota: Quota::default(),
+                    usage: Usage::default(),
+                };
                 self.buckets.insert(name, Held { bucket, ..Held::default() });
             }
             Op::DeleteBucket { bucket, .. } => self.buckets.retain(|_, it| it.bucket.id != bucket),

@@ -4,11 +4,10 @@ use super::cuts::{call, check};
 use super::model::Moment;
 use crate::cuts::image_of;
 use crate::image::{BLOCK, Blocks, Shared, device};
-use files::{Place, ReplyTo};
 use reactor::Mono;
 use s3::{Bug, Leader, RunningTime, StoreConfig};
 use s3_protocol::*;
-use volume::{Contents, Database};
+use volume::{Contents, Database, ReplyTo, VolumeIdentity};
 
 const CONTENTS: Contents = Contents { name: "store", kind: 2, migrations: &[], schema: "" };
 /// Some paths from a root to a leaf, and what is fetched ahead where two of their pages happen to be neighbours.
@@ -23,7 +22,12 @@ struct Rig {
 }
 
 fn put(name: Name, extent: Extent, details: Details) -> Op {
-    Op::Put { name, data: make!(Data { extent }), details, condition: Condition::default() }
+    Op::Put {
+        name,
+        data: Data { extent, md5: [0; 16], checksum: None },
+        details,
+        condition: Condition::default(),
+    }
 }
 
 fn delete(name: Name, version: Option<VersionId>) -> Op {
@@ -44,7 +48,8 @@ fn complete(name: Name, upload: UploadId, parts: Vec<(u32, u64)>) -> Op {
 impl Rig {
     fn open(blocks: &Blocks, at: Moment, bucket: BucketId) -> Self {
         let image = image_of(blocks);
-        let mut leader = Leader::open(device(&image), Place::default(), at.terms, at.now()).unwrap();
+        let mut leader =
+            Leader::open_with(device(&image), VolumeIdentity::default(), at.config, at.now()).unwrap();
         leader.migrate(s3::FORMAT).unwrap();
         Self { image, leader, at, bucket, once: 0 }
     }
@@ -54,11 +59,12 @@ impl Rig {
         let at = Moment {
             mono_ms: 0,
             date_ms: 20_000 * DAY_MS + 1,
-            terms: make!(StoreConfig {
+            config: StoreConfig {
                 may_expire: true,
                 running: Some(RunningTime { at: Mono(0), ms: 0 }),
-                bug
-            }),
+                bug,
+                ..StoreConfig::default()
+            },
         };
         let mut rig = Self::open(&Blocks::default(), at, BucketId(0));
         rig.all([Op::CreateBucket { name: "one".into(), owner: "ann".into(), is_lockable }]);
@@ -77,10 +83,10 @@ impl Rig {
     fn answers(&mut self, ops: impl IntoIterator<Item = Op>) -> Vec<Answer> {
         for op in ops {
             self.once += 1;
-            self.leader.submit(ReplyTo::default(), call(self.once, op));
+            self.leader.submit(s3::Request { reply_to: ReplyTo::default(), call: call(self.once, op) });
         }
         let mut answers = Vec::new();
-        while self.leader.counts().backlog > 0 {
+        while self.leader.backlog() > 0 {
             self.leader.turn(self.at.now()).unwrap();
             answers.extend(self.leader.answers(Mono(0), Mono(1)).map(|(_, answer)| answer));
         }
@@ -102,13 +108,13 @@ impl Rig {
 
     /// One written block each.
     fn extents(&mut self, count: u64) -> Vec<Extent> {
-        let (reservation, len) = (Reservation(self.once), count * BLOCK);
+        let reservation = Reservation(self.once);
+        let len = count * BLOCK;
         let Reply::Reserved { address, .. } = self.all([Op::Reserve { reservation, len }]).remove(0) else {
             panic!()
         };
-        let extent = |at: u64| {
-            make!(Extent { reservation, address: address + at * BLOCK, size: 100 + at % 7, span: BLOCK })
-        };
+        let extent =
+            |at: u64| Extent { reservation, address: address + at * BLOCK, size: 100 + at % 7, span: BLOCK };
         let all = Vec::from_iter((0..count).map(extent));
         all.iter().for_each(|it| self.image.borrow_mut().write_data(it.address, &[1]));
         all
@@ -119,23 +125,30 @@ impl Rig {
     }
 
     fn part(&self, key: &str, upload: UploadId, number: u32, extent: Extent) -> Op {
-        Op::PutPart { name: self.name(key), upload, number, data: make!(Data { extent }) }
+        Op::PutPart {
+            name: self.name(key),
+            upload,
+            number,
+            data: Data { extent, md5: [0; 16], checksum: None },
+        }
     }
 
     fn list(&self, what: Listed, after: &str, delimiter: &str, most: u32) -> Op {
-        Op::List(make!(Listing {
+        Op::List(Listing {
             bucket: self.bucket,
             what,
             after: after.into(),
             delimiter: delimiter.into(),
-            most
-        }))
+            most,
+            ..Listing::default()
+        })
     }
 
     /// Lets time pass, and then gives the leader some seconds for its chores.
     fn wait(&mut self, ms: u64) {
         for ms in [ms].into_iter().chain([50; 100]) {
-            (self.at.mono_ms, self.at.date_ms) = (self.at.mono_ms + ms, self.at.date_ms + ms);
+            self.at.mono_ms = self.at.mono_ms + ms;
+            self.at.date_ms = self.at.date_ms + ms;
             self.leader.turn(self.at.now()).unwrap();
             while self.image.borrow_mut().advance() {}
         }
@@ -148,7 +161,7 @@ impl Rig {
     /// A copy in which this has been done, and whose log has next to nothing.
     fn copy_after(&self, sql: &str) -> Blocks {
         let image = image_of(&self.image.borrow().blocks);
-        let db = Database::open(device(&image), &CONTENTS, false).unwrap();
+        let db = Database::open_live(device(&image), &CONTENTS).unwrap();
         assert!(db.run(sql, []).unwrap() > 0, "{sql}");
         db.checkpoint().unwrap();
         db.set("copied", 1).unwrap();
@@ -157,7 +170,9 @@ impl Rig {
 
     /// Gives the cost and the reply of each, as the first call to a new leader.
     fn cold(&self) -> impl Fn(Op) -> (u64, Reply) + use<> {
-        let (blocks, at, bucket) = (self.copy_after("DELETE FROM replies"), self.at, self.bucket);
+        let blocks = self.copy_after("DELETE FROM replies");
+        let at = self.at;
+        let bucket = self.bucket;
         move |op| {
             let mut rig = Self::open(&blocks, at, bucket);
             let before = rig.image.borrow().pages_read;
@@ -193,7 +208,7 @@ fn a_page_and_a_put_cost_the_same_anywhere_in_a_large_bucket() {
         assert_eq!(cheap_page(cold(rig.list(what, "", "/", PAGE_MAX))), (0, 3));
         assert_eq!(cheap_page(cold(rig.list(what, "a/", "/", 1))), (0, 1));
     }
-    let absent = make!(Listing { bucket: rig.bucket, prefix: "aa".into(), most: PAGE_MAX });
+    let absent = Listing { bucket: rig.bucket, prefix: "aa".into(), most: PAGE_MAX, ..Listing::default() };
     assert_eq!(cheap_page(cold(Op::List(absent))), (0, 0));
     for key in ["0".into(), key("b", 5_000), "d".into()] {
         assert!(cold(rig.put(key)).0 <= SEEK_PAGES_MAX);
@@ -231,14 +246,19 @@ fn deleted_versions_and_delete_markers_cost_a_page_and_a_put_nothing() {
 #[test]
 fn an_upload_of_ten_thousand_parts_does_not_grow_slower_and_any_offset_is_found() {
     let mut rig = Rig::new(false, None);
-    let (upload, extents) = (rig.upload("a"), rig.extents(PARTS_MAX.into()));
+    let upload = rig.upload("a");
+    let extents = rig.extents(PARTS_MAX.into());
     // With checksums the parts take many more pages than a seek.
-    let checksum = Some(make!(Checksum { value: vec![0; NAME_BYTES_MAX] }));
+    let checksum = Some(Checksum {
+        value: vec![0; NAME_BYTES_MAX],
+        algorithm: Algorithm::default(),
+        is_composite: false,
+    });
     let part = |(number, extent): (u32, &Extent)| Op::PutPart {
         name: rig.name("a"),
         upload,
         number,
-        data: make!(Data { extent: *extent, checksum: checksum.clone() }),
+        data: Data { extent: *extent, md5: [0; 16], checksum: checksum.clone() },
     };
     let mut ops = Vec::from_iter((1..).zip(&extents).map(part));
     let last = ops.pop().unwrap();
@@ -249,7 +269,8 @@ fn an_upload_of_ten_thousand_parts_does_not_grow_slower_and_any_offset_is_found(
         complete(rig.name("a"), upload, (1..).zip(extents.iter().map(|it| it.address)).collect()),
     ]);
 
-    let (mut size, at) = (0, |offset| Op::Parts { upload, from: PartsFrom::Offset(offset), most: 1 });
+    let mut size = 0;
+    let at = |offset| Op::Parts { upload, from: PartsFrom::Offset(offset), most: 1 };
     for extent in &extents {
         for offset in [size, size + extent.size - 1] {
             let found = rig.one::<Vec<Part>>(at(offset)).remove(0);
@@ -257,7 +278,7 @@ fn an_upload_of_ten_thousand_parts_does_not_grow_slower_and_any_offset_is_found(
         }
         size += extent.size;
     }
-    assert_eq!(rig.one::<Usage>(Op::Usage), make!(Usage { objects: 1, bytes: size }));
+    assert_eq!(rig.one::<Usage>(Op::Usage), Usage { objects: 1, bytes: size, uploads: 0, upload_bytes: 0 });
     let cold = rig.cold();
     assert!([0, size / 2, size - 1].into_iter().all(|offset| cold(at(offset)).0 <= SEEK_PAGES_MAX));
     check(&rig.image.borrow().blocks).unwrap();
@@ -282,7 +303,7 @@ fn abandoned_uploads_are_shown_with_their_bytes_and_their_space_is_back_a_day_la
     let page: Page = rig.one(rig.list(Listed::Uploads(None), "", "", PAGE_MAX));
     assert!(page.entries.iter().map(|it| it.size).eq(extents.iter().map(|it| it.size)));
     let bytes = extents.iter().map(|it| it.size).sum();
-    assert_eq!(rig.one::<Usage>(Op::Usage), make!(Usage { bytes, uploads: 1000, upload_bytes: bytes }));
+    assert_eq!(rig.one::<Usage>(Op::Usage), Usage { bytes, uploads: 1000, upload_bytes: bytes, objects: 0 });
     assert_eq!(rig.data_blocks(), 1000);
     rig.wait(60_000);
     assert_eq!((rig.one(Op::Usage), rig.data_blocks()), (Usage::default(), 0));
@@ -297,7 +318,7 @@ fn lifecycle_and_the_removal_of_a_bucket_go_on_over_many_steps() {
     rig.all(Vec::from_iter(
         extents.map(|(at, extent)| put(rig.name(key("a", at / 7)), extent, Details::default())),
     ));
-    rig.set_rule(make!(Rule { old_days: Some(1), old_kept: 4 }));
+    rig.set_rule(Rule { old_days: Some(1), old_kept: 4, ..Rule::default() });
     rig.wait(DAY_MS);
     assert_eq!(rig.data_blocks(), 7 * 500);
     rig.wait(DAY_MS);
@@ -311,7 +332,9 @@ fn lifecycle_and_the_removal_of_a_bucket_go_on_over_many_steps() {
 #[test]
 fn each_rule_of_the_check_sees_its_damage() {
     let mut rig = Rig::new(true, None);
-    let (extents, done, open) = (rig.extents(6), rig.upload("b"), rig.upload("c"));
+    let extents = rig.extents(6);
+    let done = rig.upload("b");
+    let open = rig.upload("c");
     let mut ops = Vec::from_iter(extents[..3].iter().map(|it| put(rig.name("a"), *it, Details::default())));
     ops.extend([
         rig.part("b", done, 1, extents[3]),
@@ -350,14 +373,14 @@ fn retention_holds_against_lifecycle_and_the_removal_of_its_bucket_and_allows_ne
     for bug in [None, Some(Bug::ExpireLocked)] {
         let mut rig = Rig::new(true, bug);
         let retention =
-            Some(make!(Retention { mode: LockMode::Compliance, until_ms: rig.at.date_ms + 10 * DAY_MS }));
+            Some(Retention { mode: LockMode::Compliance, until_ms: rig.at.date_ms + 10 * DAY_MS });
         let extent = rig.extents(1)[0];
-        let locked: Stored = rig.one(put(rig.name("a"), extent, make!(Details { retention })));
+        let locked: Stored = rig.one(put(rig.name("a"), extent, Details { retention, ..Details::default() }));
         assert!(rig.one::<Stored>(rig.put("a")).version > locked.version);
         let remove = |with_objects| Op::DeleteBucket { bucket: rig.bucket, with_objects };
         let ops = [remove(false), remove(true), delete(rig.name("a"), Some(locked.version))];
         assert_eq!(rig.answers(ops), [Error::NotEmpty, Error::Locked, Error::Locked].map(Err));
-        rig.set_rule(make!(Rule { expire_days: Some(1), old_days: Some(1) }));
+        rig.set_rule(Rule { expire_days: Some(1), old_days: Some(1), ..Rule::default() });
         (0..9).for_each(|_| rig.wait(DAY_MS));
         assert_eq!(rig.data_blocks(), usize::from(bug.is_none()));
         (0..3).for_each(|_| rig.wait(DAY_MS));
@@ -379,10 +402,16 @@ fn a_clock_that_is_a_month_off_ends_nothing_early_and_stops_nothing_afterwards()
 
         rig = restart(rig, errors[0]);
         let retention = Some(Retention { mode: LockMode::Compliance, until_ms: rig.at.date_ms + 3 * DAY_MS });
-        let locked: Stored = rig.one(put(rig.name("a"), Extent::default(), make!(Details { retention })));
+        let locked: Stored =
+            rig.one(put(rig.name("a"), Extent::default(), Details { retention, ..Details::default() }));
         rig.all([rig.put("a"), rig.put("b"), rig.put("b")]);
         rig.upload("c");
-        rig.set_rule(make!(Rule { expire_days: Some(2), old_days: Some(1), removes_lone_markers: true }));
+        rig.set_rule(Rule {
+            expire_days: Some(2),
+            old_days: Some(1),
+            removes_lone_markers: true,
+            ..Rule::default()
+        });
         let usage: Usage = rig.one(Op::Usage);
 
         rig = restart(rig, errors[1]);

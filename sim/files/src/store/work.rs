@@ -39,7 +39,7 @@ const HUGE: [u64; 5] = [u64::MAX, u64::MAX - BLOCK + 1, 1 << 63, (1 << 63) - 1, 
 pub struct Work<'a> {
     pub model: &'a Model,
     pub rng: &'a mut Stream,
-    /// Those of this seed.
+    /// The keys that this seed uses.
     pub keys: &'a [&'static str],
     pub date_ms: u64,
 }
@@ -77,55 +77,65 @@ impl<'a> Work<'a> {
     }
 
     fn retention(&mut self) -> Retention {
-        make!(Retention { mode: self.mode(), until_ms: self.date_ms + self.rng.below(8) * DAY_MS })
+        Retention { mode: self.mode(), until_ms: self.date_ms + self.rng.below(8) * DAY_MS }
     }
 
     fn checksum(&mut self) -> Option<Checksum> {
-        self.rarely(3, |it| make!(Checksum { value: it.rng.bits().to_be_bytes().into() }))
+        self.rarely(3, |it| Checksum {
+            value: it.rng.bits().to_be_bytes().into(),
+            algorithm: Algorithm::default(),
+            is_composite: false,
+        })
     }
 
     fn details(&mut self, held: &Held) -> Details {
         let times = if held.bucket.is_lockable { 3 } else { 60 };
-        make!(Details {
+        Details {
             headers: Vec::from_iter(
-                self.rarely(2, |it| ("content-type".into(), it.rng.bits().to_le_bytes().into()))
+                self.rarely(2, |it| ("content-type".into(), it.rng.bits().to_le_bytes().into())),
             ),
             tags: self.tags(),
             retention: self.rarely(times, Self::retention),
             legal_hold: self.rarely(2 * times, |it| it.rng.coin()),
-        })
+        }
     }
 
     fn data(&mut self) -> Data {
         let some = self.rng.between(1, 3 * BLOCK);
         let size = self.rng.weighted((8, some), &[(1, 0), (1, 1), (1, BLOCK), (1, 2 * BLOCK)]);
         let md5 = (u128::from(self.rng.bits()) << 64 | u128::from(self.rng.bits())).to_le_bytes();
-        make!(Data { extent: make!(Extent { size }), md5, checksum: self.checksum() })
+        Data {
+            extent: Extent { size, reservation: Reservation::default(), address: 0, span: 0 },
+            md5,
+            checksum: self.checksum(),
+        }
     }
 
     fn condition(&mut self, found: Option<&Version>) -> Condition {
         let entry = found.filter(|_| self.rng.below(4) > 0).map(|it| it.entry.clone()).unwrap_or_default();
         let etag = Match::OneOf(vec!["other".into(), entry.etag.to_string()]);
         match self.rng.below(20) {
-            0 | 1 => make!(Condition { matches_not: Some(Match::Any) }),
-            2 => make!(Condition { matches_not: Some(etag) }),
-            3 => make!(Condition { matches: Some(Match::Any) }),
-            4 | 5 => make!(Condition { matches: Some(etag) }),
-            6 => make!(Condition {
+            0 | 1 => Condition { matches_not: Some(Match::Any), ..Condition::default() },
+            2 => Condition { matches_not: Some(etag), ..Condition::default() },
+            3 => Condition { matches: Some(Match::Any), ..Condition::default() },
+            4 | 5 => Condition { matches: Some(etag), ..Condition::default() },
+            6 => Condition {
                 size: Some(entry.size),
-                modified_s: self.rarely(2, |_| entry.modified_ms / 1000)
-            }),
+                modified_s: self.rarely(2, |_| entry.modified_ms / 1000),
+                ..Condition::default()
+            },
             _ => Condition::default(),
         }
     }
 
     fn rule(&mut self, id: u64) -> Rule {
-        let mut rule = make!(Rule {
+        let mut rule = Rule {
             id: id.to_string(),
             prefix: self.prefix(),
             old_days: (self.rng.below(3) > 0).then(|| self.small(1, 2)),
             old_kept: self.small(0, 1) * self.small(1, 2),
-        });
+            ..Rule::default()
+        };
         match self.rng.below(6) {
             0 | 1 => rule.expire_days = Some(self.small(1, 4)),
             2 => rule.expire_at_ms = Some((self.date_ms / DAY_MS + self.rng.below(6)) * DAY_MS),
@@ -136,8 +146,8 @@ impl<'a> Work<'a> {
         match self.rng.below(8) {
             0 => rule.tags = self.tags(),
             1 => {
-                (rule.size_above, rule.size_below) =
-                    (self.rarely(2, |_| BLOCK), self.rarely(2, |_| 2 * BLOCK))
+                rule.size_above = self.rarely(2, |_| BLOCK);
+                rule.size_below = self.rarely(2, |_| 2 * BLOCK);
             }
             2..5 => rule.abort_days = Some(self.small(1, 3)),
             _ => {}
@@ -157,12 +167,10 @@ impl<'a> Work<'a> {
     fn setting(&mut self, held: &Held) -> Setting {
         match self.rng.below(12) {
             0..4 => Setting::Versioning(self.rng.coin()),
-            4 => Setting::Lock(self.rarely(2, |it| {
-                make!(DefaultRetention {
-                    mode: it.mode(),
-                    count: it.small(1, 4),
-                    is_years: it.rng.below(5) == 0
-                })
+            4 => Setting::Lock(self.rarely(2, |it| DefaultRetention {
+                mode: it.mode(),
+                count: it.small(1, 4),
+                is_years: it.rng.below(5) == 0,
             })),
             5 | 6 => {
                 let name = self.text(&DOCUMENTS);
@@ -170,10 +178,10 @@ impl<'a> Work<'a> {
                 Setting::Document { name, text: self.rng.coin().then(|| self.text(&KEYS)), was }
             }
             7 | 8 => self.lifecycle(),
-            9 | 10 => Setting::Quota(make!(Quota {
+            9 | 10 => Setting::Quota(Quota {
                 bytes: self.rarely(2, |it| it.rng.below(30 * BLOCK)),
-                objects: self.rarely(3, |it| it.rng.below(20))
-            })),
+                objects: self.rarely(3, |it| it.rng.below(20)),
+            }),
             _ => Setting::Owner(self.text(&USERS)),
         }
     }
@@ -185,17 +193,17 @@ impl<'a> Work<'a> {
             1 => (self.prefix(), None, None),
             _ => Default::default(),
         };
-        make!(Listing {
+        Listing {
             bucket: held.bucket.id,
             what: self.rng.weighted(
                 (2, Listed::Objects),
-                &[(3, Listed::Versions(version)), (1, Listed::Uploads(upload))]
+                &[(3, Listed::Versions(version)), (1, Listed::Uploads(upload))],
             ),
             prefix: self.prefix(),
             delimiter: self.text(&DELIMITERS),
             after,
             most: self.rng.weighted((6, 1), &[(5, 2), (3, 4), (1, 0), (3, PAGE_MAX), (1, u32::MAX)]),
-        })
+        }
     }
 
     /// About an upload that is open, or complete already.
@@ -210,15 +218,17 @@ impl<'a> Work<'a> {
             });
         };
         let key = self.rarely(30, |_| name.key).unwrap_or_else(|| id.0.clone());
-        let (name, upload) = (Name::new(name.bucket, &key), id.1);
+        let name = Name::new(name.bucket, &key);
+        let upload = id.1;
         let parts = held.uploads.get(id).map_or(&[][..], |it| &it.parts);
         Request::Call(match self.rng.below(if is_about_open { 14 + 3 * parts.len() as u64 } else { 8 }) {
             0 => Op::Abort { name, upload },
-            1 => Op::Begin(make!(Begin {
+            1 => Op::Begin(Begin {
                 bucket: Some(held.bucket.name.clone()),
                 key: Some(key),
-                upload: Some(upload)
-            })),
+                upload: Some(upload),
+                ..Begin::default()
+            }),
             2 => Op::Parts { upload, from: PartsFrom::After(self.small(0, 2)), most: self.small(1, 4) },
             3 if !is_about_open => Op::Abort { name, upload },
             drawn if drawn == 4 || is_about_open && drawn < 14 => {
@@ -230,7 +240,7 @@ impl<'a> Work<'a> {
                 let listed = parts.iter().filter(|_| self.rng.below(5) > 0);
                 let mut parts = Vec::from_iter(listed.map(|it| (it.number, it.address)));
                 self.rarely(20, |_| parts.reverse());
-                let etag = make!(Etag { md5: self.data().md5, parts: parts.len() as u32 });
+                let etag = Etag { md5: self.data().md5, parts: parts.len() as u32 };
                 let etag =
                     held.completed.get(id).filter(|_| self.rng.below(4) > 0).map_or(etag, |it| it.entry.etag);
                 let condition = self.condition(held.find(&key, None));
@@ -240,14 +250,16 @@ impl<'a> Work<'a> {
     }
 
     fn about_store(&mut self) -> Op {
-        let (user, id) = (self.text(&USERS), self.text(&["K1", "K2", "K\0"]));
+        let user = self.text(&USERS);
+        let id = self.text(&["K1", "K2", "K\0"]);
         match self.rng.below(7) {
-            0 => Op::AddAccessKey(make!(AccessKey {
+            0 => Op::AddAccessKey(AccessKey {
                 id,
                 secret: self.text(&KEYS),
                 user,
-                may_create_buckets: self.rng.coin()
-            })),
+                may_create_buckets: self.rng.coin(),
+                created_ms: 0,
+            }),
             1 => Op::RemoveAccessKey(id),
             2 => Op::AccessKeys { user: self.rarely(2, |_| user), after: self.text(&["", "K1"]) },
             3 => Op::Usage,
@@ -274,7 +286,7 @@ impl<'a> Work<'a> {
         let Some(held) = self.bucket() else { return Vec::new() };
         let name = Name::new(held.bucket.id, self.text(&KEYS));
         let put = |_| {
-            let condition = make!(Condition { matches_not: Some(Match::Any) });
+            let condition = Condition { matches_not: Some(Match::Any), ..Condition::default() };
             Request::Write(Op::Put {
                 name: name.clone(),
                 data: self.data(),
@@ -287,7 +299,8 @@ impl<'a> Work<'a> {
 
     pub fn draw(&mut self) -> Request {
         let Some(held) = self.bucket() else { return Request::Call(self.about_store()) };
-        let (bucket, key) = (held.bucket.id, self.text(self.keys));
+        let bucket = held.bucket.id;
+        let key = self.text(self.keys);
         let ids = held.versions.get(&key).into_iter().flatten().map(|it| it.entry.version);
         let version = match self.rng.below(12) {
             0 => Some(VersionId::NULL),
@@ -295,10 +308,12 @@ impl<'a> Work<'a> {
             2..7 => self.any(ids),
             _ => None,
         };
-        let (name, found) = (Name::new(bucket, &key), held.find(&key, version));
+        let name = Name::new(bucket, &key);
+        let found = held.find(&key, version);
         Request::Call(match self.rng.below(200) {
             0..45 => {
-                let (data, details) = (self.data(), self.details(held));
+                let data = self.data();
+                let details = self.details(held);
                 return Request::Write(Op::Put {
                     name,
                     data,
@@ -308,13 +323,14 @@ impl<'a> Work<'a> {
             }
             45..90 => return self.multipart(held, name),
             90..115 => {
-                return Request::Read(Op::Begin(make!(Begin {
+                return Request::Read(Op::Begin(Begin {
                     access_key: self.rarely(2, |it| it.text(&["K1", "K2"])),
                     bucket: Some(held.bucket.name.clone()),
                     documents: Vec::from_iter(self.rarely(2, |it| it.text(&DOCUMENTS))),
                     key: Some(key),
                     version,
-                })));
+                    ..Begin::default()
+                }));
             }
             115..140 => Op::Delete {
                 name,
@@ -345,23 +361,29 @@ impl<'a> Work<'a> {
         let own =
             self.any(self.model.reserved.iter().filter_map(|(id, it)| Some((*id, it.free.first()?.start))));
         let (reservation, address) = own.unwrap_or((Reservation(1), DATA_AT));
-        let mut extent = make!(Extent { reservation, address, size: 1, span: BLOCK });
+        let mut extent = Extent { reservation, address, size: 1, span: BLOCK };
         match self.rng.below(7) {
             0 => extent.reservation = Reservation(self.rng.weighted((1, huge), &[(1, 0), (1, 2)])),
             1 => extent.address += 512,
             2 => extent.address = self.rng.weighted((1, huge), &[(1, 0), (1, DATA_AT - BLOCK)]),
             3 => extent.span += 1,
             4 => extent.span = huge,
-            5 => (extent.size, extent.span) = (huge, huge),
-            _ => (extent.size, extent.span) = (self.rng.weighted((1, huge), &[(1, 1)]), 0),
+            5 => {
+                extent.size = huge;
+                extent.span = huge;
+            }
+            _ => {
+                extent.size = self.rng.weighted((1, huge), &[(1, 1)]);
+                extent.span = 0;
+            }
         }
         extent
     }
 
     fn nonsense(&mut self, held: &Held, mut name: Name) -> Op {
         let huge = self.any(HUGE).unwrap_or_default();
-        let (long, bucket) =
-            ("é".repeat(KEY_BYTES_MAX / 2) + "x", self.rarely(8, |_| BucketId(huge)).unwrap_or(name.bucket));
+        let long = "é".repeat(KEY_BYTES_MAX / 2) + "x";
+        let bucket = self.rarely(8, |_| BucketId(huge)).unwrap_or(name.bucket);
         let open = self.any(held.uploads.keys()).filter(|_| self.rng.coin());
         let upload = open.map_or(UploadId(huge), |it| it.1);
         name = Name::new(
@@ -371,9 +393,11 @@ impl<'a> Work<'a> {
                 |it| it.0.clone(),
             ),
         );
-        let (version, condition) = (self.rarely(2, |_| VersionId(huge)), Condition::default());
+        let version = self.rarely(2, |_| VersionId(huge));
+        let condition = Condition::default();
         let tags = Vec::from_iter(self.rarely(3, |_| ("x".into(), "y".repeat(DETAILS_BYTES_MAX + 1))));
-        let (details, data) = (make!(Details { tags: tags.clone() }), Data::default());
+        let details = Details { tags: tags.clone(), ..Details::default() };
+        let data = Data::default();
         let mut op = match self.rng.below(21) {
             0..3 => Op::Put { name, data, details, condition },
             3 | 4 => Op::PutPart {
@@ -399,14 +423,22 @@ impl<'a> Work<'a> {
             12 => {
                 let what =
                     if self.rng.coin() { Listed::Versions(version) } else { Listed::Uploads(Some(upload)) };
-                Op::List(make!(Listing { bucket, what, after: name.key, delimiter: long, most: u32::MAX }))
+                Op::List(Listing {
+                    bucket,
+                    what,
+                    after: name.key,
+                    delimiter: long,
+                    most: u32::MAX,
+                    ..Listing::default()
+                })
             }
-            13 => Op::Begin(make!(Begin {
+            13 => Op::Begin(Begin {
                 bucket: Some(held.bucket.name.clone()),
                 key: Some(name.key),
                 version,
-                upload: Some(upload)
-            })),
+                upload: Some(upload),
+                ..Begin::default()
+            }),
             14 => {
                 let (id, len) = self
                     .rng
@@ -424,18 +456,24 @@ impl<'a> Work<'a> {
             17 => Op::IsIntact {
                 name,
                 number: huge,
-                mark: make!(Mark { generation: self.rng.below(2), garbage: huge }),
+                mark: Mark {
+                    generation: self.rng.below(2),
+                    garbage: huge,
+                    hold: wire::HoldNumber::default(),
+                },
             },
             18 => Op::CreateBucket {
                 name: self.text(&["", "A_B", "1.2.3.4", &long, "one"]),
                 owner: self.text(&["", &long]),
                 is_lockable: false,
             },
-            19 => Op::AddAccessKey(make!(AccessKey {
+            19 => Op::AddAccessKey(AccessKey {
                 id: name.key,
                 secret: self.text(&["", &long]),
-                user: "ann".into()
-            })),
+                user: "ann".into(),
+                may_create_buckets: false,
+                created_ms: 0,
+            }),
             _ => Op::SetBucket { bucket, setting: self.odd_setting(huge, long) },
         };
         if let Some(data) = data_in(&mut op).filter(|_| self.rng.below(4) > 0) {
@@ -446,7 +484,13 @@ impl<'a> Work<'a> {
 
     fn odd_setting(&mut self, huge: u64, long: String) -> Setting {
         let most = Some(u32::MAX);
-        let rule = make!(Rule { expire_days: most, old_days: most, old_kept: u32::MAX, abort_days: most });
+        let rule = Rule {
+            expire_days: most,
+            old_days: most,
+            old_kept: u32::MAX,
+            abort_days: most,
+            ..Rule::default()
+        };
         let mut lifecycle = |rules| Setting::Lifecycle {
             rules,
             name: "lifecycle".into(),
@@ -455,8 +499,12 @@ impl<'a> Work<'a> {
         let rules = [lifecycle(vec![rule.clone()]), lifecycle(vec![rule; RULES_MAX + 1])];
         let others = [
             Setting::Document { name: long.clone(), text: Some(String::new()), was: None },
-            Setting::Quota(make!(Quota { bytes: Some(huge), objects: Some(huge) })),
-            Setting::Lock(Some(make!(DefaultRetention { count: u32::MAX, is_years: true }))),
+            Setting::Quota(Quota { bytes: Some(huge), objects: Some(huge) }),
+            Setting::Lock(Some(DefaultRetention {
+                count: u32::MAX,
+                is_years: true,
+                mode: LockMode::default(),
+            })),
         ];
         self.any(rules.into_iter().chain(others)).unwrap_or(Setting::Owner(long))
     }

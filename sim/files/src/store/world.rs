@@ -10,14 +10,13 @@ use super::work::{BUCKETS, KEYS, Work};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::Counts;
 use crate::{Simulation, Verdict};
-use files::{Place, ReplyTo};
 use placement::files::DATA_AT;
 use reactor::Mono;
 use s3::{Bug, Leader, StoreConfig};
 use s3_protocol::*;
 use sim_env::rng::Stream;
 use std::collections::BTreeSet;
-use volume::Fault;
+use volume::{Fault, ReplyTo, VolumeIdentity};
 use wire::HoldNumber;
 
 const GATEWAYS: usize = 3;
@@ -53,14 +52,26 @@ impl Simulation for World {
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Stream::new(seed, "store");
         let tear_bytes = if rng.coin() { 128 << 10 } else { BLOCK };
-        let (image, mut keys) = (Image::shared(Blocks::default(), rng.fork(), tear_bytes), KEYS.to_vec());
+        let image = Image::shared(Blocks::default(), rng.fork(), tear_bytes);
+        let mut keys = KEYS.to_vec();
         rng.shuffle(&mut keys);
         keys.truncate(rng.weighted((2, 2), &[(2, 5), (1, KEYS.len())]));
         let keep_deleted_ms = rng.weighted((3, 0), &[(1, 2_000), (1, 30_000), (1, 5 * 60_000)]);
-        let terms = make!(StoreConfig { keep_deleted_ms, may_expire: true, bug });
-        let at = Moment { mono_ms: 0, date_ms: 20_000 * DAY_MS + rng.below(DAY_MS), terms };
-        let (steps, leader, former, model, gateways, late, is_calm) = Default::default();
-        Self { steps, rng, image, at, leader, former, model, gateways, keys, late, is_calm }
+        let config = StoreConfig { keep_deleted_ms, may_expire: true, bug, ..StoreConfig::default() };
+        let at = Moment { mono_ms: 0, date_ms: 20_000 * DAY_MS + rng.below(DAY_MS), config };
+        Self {
+            steps: Vec::new(),
+            rng,
+            image,
+            at,
+            leader: None,
+            former: None,
+            model: Model::default(),
+            gateways: Default::default(),
+            keys,
+            late: BTreeSet::new(),
+            is_calm: false,
+        }
     }
 
     fn run(&mut self) -> Verdict {
@@ -111,7 +122,8 @@ impl World {
     }
 
     fn pass(&mut self, ms: u64) {
-        (self.at.mono_ms, self.at.date_ms) = (self.at.mono_ms + ms, self.at.date_ms + ms);
+        self.at.mono_ms = self.at.mono_ms + ms;
+        self.at.date_ms = self.at.date_ms + ms;
         self.image.borrow_mut().now_ms = self.at.mono_ms;
     }
 
@@ -132,7 +144,8 @@ impl World {
     }
 
     fn set_up(&mut self) -> Verdict {
-        (self.is_calm, self.image.borrow_mut().dies_in) = (true, None);
+        self.is_calm = true;
+        self.image.borrow_mut().dies_in = None;
         let create = |name: &str, is_lockable| Op::CreateBucket {
             name: name.into(),
             owner: "ann".into(),
@@ -178,14 +191,20 @@ impl World {
             self.pass(pause_ms);
             self.at.date_ms -= self.rng.below(3) * self.rng.below(400);
             self.image.borrow_mut().dies_in = (self.rng.below(6) == 0).then(|| self.rng.below(30));
-            let place = Place { hold: HoldNumber(self.image.borrow().hold), ..Place::default() };
-            self.leader =
-                self.survived(Leader::open(device(&self.image), place, self.at.terms, self.at.now()))?;
+            let identity =
+                VolumeIdentity { hold: HoldNumber(self.image.borrow().hold), ..VolumeIdentity::default() };
+            self.leader = self.survived(Leader::open_with(
+                device(&self.image),
+                identity,
+                self.at.config,
+                self.at.now(),
+            ))?;
         }
         self.model.reserved.values_mut().for_each(|it| it.until_ms = self.at.mono_ms + LEASE_MS);
         let mut image = self.image.borrow_mut();
         // This leader writes no data, and a cut that was made meanwhile is of another moment.
-        (image.has_written_data, image.cut) = (true, None);
+        image.has_written_data = true;
+        image.cut = None;
         Ok(())
     }
 
@@ -205,8 +224,9 @@ impl World {
     fn ask_former(&mut self) -> Verdict {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");
-        let (asked, now) = (call(0, cuts::all_buckets()), self.at.now());
-        former.submit(ReplyTo::default(), asked.clone());
+        let asked = call(0, cuts::all_buckets());
+        let now = self.at.now();
+        former.submit(s3::Request { reply_to: ReplyTo::default(), call: asked.clone() });
         if former.turn(now).is_ok() {
             for (_, answer) in former.answers(now.mono, held_until) {
                 self.model
@@ -214,24 +234,26 @@ impl World {
                     .map_err(|_| "a former leader tells what is no longer so")?;
             }
             let change = self.next_tally().ok_or("there is no tally")?;
-            former.submit(ReplyTo::default(), change);
+            former.submit(s3::Request { reply_to: ReplyTo::default(), call: change });
             ensure!(former.turn(now).is_err(), "a former leader commits");
         }
         Ok(())
     }
 
     fn set_full(&mut self, is_full: bool) {
-        let (mut image, limits) = (self.image.borrow_mut(), &mut self.at.terms.limits);
+        let mut image = self.image.borrow_mut();
+        let limits = &mut self.at.config.limits;
         image.is_full = is_full;
-        (limits.is_pool_full, limits.pool_free_bytes) =
-            (is_full && self.rng.coin(), is_full.then_some(BLOCK));
+        limits.is_pool_full = is_full && self.rng.coin();
+        limits.pool_free_bytes = is_full.then_some(BLOCK);
         // Downloads have to yield then.
         image.mapped.retain(|_| !is_full);
     }
 
     /// `rarity`: of what costs a cut.
     fn disturb(&mut self, rarity: u64) -> Verdict {
-        let (some, is_full) = (self.rng.below(12), self.image.borrow().is_full);
+        let some = self.rng.below(12);
+        let is_full = self.image.borrow().is_full;
         match self.rng.below(200 * rarity) {
             0..3 => self.image.borrow_mut().dies_in = Some(some),
             3 | 4 => self.image.borrow_mut().cut_in = Some(some),
@@ -274,9 +296,9 @@ impl World {
                 self.set_full(true);
             }
             51..75 if is_full => self.set_full(false),
-            75..80 => self.at.terms.may_expire = some > 3,
+            75..80 => self.at.config.may_expire = some > 3,
             80 | 81 => {
-                let limits = &mut self.at.terms.limits;
+                let limits = &mut self.at.config.limits;
                 limits.bytes = self.rng.coin().then(|| self.rng.below(60 * BLOCK));
                 limits.files = self.rng.coin().then(|| self.rng.below(40));
             }
@@ -287,11 +309,11 @@ impl World {
     }
 
     fn next_tally(&mut self) -> Option<Call> {
-        let (bucket, bytes) =
-            (self.model.buckets.get(TALLY)?.bucket.id, Some(tally(&self.model).unwrap_or(0) + 1));
+        let bucket = self.model.buckets.get(TALLY)?.bucket.id;
+        let bytes = Some(tally(&self.model).unwrap_or(0) + 1);
         Some(call(
             self.rng.bits() | 1,
-            Op::SetBucket { bucket, setting: Setting::Quota(make!(Quota { bytes })) },
+            Op::SetBucket { bucket, setting: Setting::Quota(Quota { bytes, objects: None }) },
         ))
     }
 
@@ -307,10 +329,13 @@ impl World {
 
     /// Has the model follow a leader's answers. Returns whether that is still alive.
     fn serve(&mut self, leader: &mut Leader, calls: &[Call], answered: &mut Vec<Answered>) -> Verdict<bool> {
-        leader.set_terms(self.at.terms);
-        (0..).zip(calls).for_each(|(at, call)| leader.submit(ReplyTo(1, at), call.clone()));
+        leader.set_config(self.at.config);
+        for (at, call) in (0..).zip(calls) {
+            leader.submit(s3::Request { reply_to: ReplyTo(1, at), call: call.clone() });
+        }
         // Those that change nothing may get the first turn to themselves.
-        let (now, mut is_alive) = (self.at.now(), true);
+        let now = self.at.now();
+        let mut is_alive = true;
         if self.rng.below(100) == 0 {
             is_alive = self.survived(leader.migrate(s3::FORMAT))?.is_some();
         }
@@ -354,9 +379,9 @@ impl World {
         done.into_iter().for_each(|what| self.note(what));
         self.model.age(&self.at, false);
         ensure!(
-            leader.counts().usage == usage(self.model.buckets.values()),
+            leader.kind().stats().usage == usage(self.model.buckets.values()),
             "the store holds {:?}",
-            leader.counts().usage
+            leader.kind().stats().usage
         );
         Ok(())
     }
@@ -365,7 +390,8 @@ impl World {
         for _ in 0..self.rng.weighted((1, 0), &[(2, 2), (2, 40)]) {
             self.image.borrow_mut().advance();
         }
-        let (mut calls, mut answered) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut answered = Vec::new();
         self.with_gateways(|gateway, around| {
             gateway.work(around)?;
             calls.extend(gateway.calls().filter(|_| around.is_calm || around.rng.below(6) > 0).cloned());
@@ -377,7 +403,8 @@ impl World {
         }
         let waiting = BTreeSet::from_iter(self.gateways.iter().flat_map(Gateway::calls).map(|it| it.once));
         self.model.replies.retain(|once, _| waiting.contains(once));
-        let (before, at) = (self.model.clone(), self.at);
+        let before = self.model.clone();
+        let at = self.at;
         let mut leader = self.leader.take().ok_or("there is no leader")?;
         let is_alive = self.serve(&mut leader, &calls, &mut answered)?;
         let cut = self.image.borrow_mut().cut.take();
@@ -405,9 +432,13 @@ impl World {
     fn calm_down(&mut self) -> Verdict {
         self.set_full(false);
         let mut image = self.image.borrow_mut();
-        (image.has_ambushes, image.dies_in, image.cut_in) = Default::default();
+        image.has_ambushes = false;
+        image.dies_in = None;
+        image.cut_in = None;
         drop(image);
-        (self.is_calm, self.former, self.at.terms.may_expire) = (true, None, true);
+        self.is_calm = true;
+        self.former = None;
+        self.at.config.may_expire = true;
         self.gateways.iter_mut().for_each(|it| it.asleep_until_ms = 0);
         self.finish([])?;
         cuts::judge(&self.image.borrow().blocks, &[&self.model], &self.at).map(drop)
@@ -418,8 +449,8 @@ impl World {
         self.pass(pause_ms);
         for _ in 0..STEPS_MAX {
             self.step()?;
-            let (due, is_busy) =
-                (self.leader.as_ref().ok_or("there is no leader")?.due(), self.image.borrow().is_busy());
+            let due = self.leader.as_ref().ok_or("there is no leader")?.due();
+            let is_busy = self.image.borrow().is_busy();
             let wait_ms = due.since(self.at.now().mono).div_ceil(1_000_000);
             if !is_busy && wait_ms > 900 {
                 return Ok(());
@@ -462,7 +493,8 @@ impl World {
             change: change.clone(),
         }))?;
         while let Some(held) = self.model.buckets.values().find(|it| it.bucket.name != TALLY) {
-            let (bucket, before) = (held.bucket.id, usage([held]).objects);
+            let bucket = held.bucket.id;
+            let before = usage([held]).objects;
             let delete = |it: &Version| Op::Delete {
                 name: Name::new(bucket, &it.entry.key),
                 version: Some(it.entry.version),

@@ -1,0 +1,141 @@
+//! From an operation to the function that does it.
+
+use crate::inode::{MAY_WRITE, is_root};
+use crate::state::{Outcome, Progress, State};
+use files_protocol::{Body, Call, Error, Handle, Op, Piece, XattrMode};
+use volume::{OpError, require};
+
+impl State {
+    /// Executes a call, so that it leaves nothing behind if it is refused.
+    pub(crate) fn execute(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
+        // These are refused before they change anything, and decide themselves whether they need a commit.
+        if !call.op.changes() || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. }) {
+            return self.dispatch(call, gateway);
+        }
+
+        self.db.run("SAVEPOINT change", [])?;
+        let outcome = self.dispatch(call, gateway);
+        match outcome {
+            Ok(Progress::Done(_) | Progress::Partial) => self.must_commit = true,
+            Ok(_) => {}
+            Err(OpError::Refused(_)) => {
+                self.db.run("ROLLBACK TO change", [])?;
+                self.cached_inode.set(None);
+            }
+            Err(OpError::Fatal(_)) => return outcome,
+        }
+
+        self.db.run("RELEASE change", [])?;
+        outcome
+    }
+
+    fn dispatch(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
+        let caller = &call.who;
+
+        // These two come before the handle is resolved: a close may destroy the file, and a revival brings it back.
+        let mut handle = call.at;
+        match call.op {
+            Op::Close if !self.is_snapshot() => {
+                self.close(caller, handle.inode)?;
+                handle = Handle::root(handle.image);
+            }
+            Op::Revive if !self.is_snapshot() => self.revive(handle)?,
+            _ => {}
+        }
+        let file = self.resolve(handle)?;
+
+        let body = match &call.op {
+            // These operations may take more than one turn.
+            Op::SetAttr { changes, ctime } => {
+                require(ctime.is_none_or(|ctime| ctime == file.ctime), Error::Changed)?;
+                return self.set_attr(caller, file, changes);
+            }
+            Op::Create(create) => return self.create(caller, file, create),
+            Op::Punch { offset, len } => return self.punch(caller, file, *offset, *len),
+            Op::Write { offset, bytes } => return self.start_write(caller, file, *offset, bytes),
+            Op::Adopt { offset, len, address, owner } => {
+                let piece = Piece { offset: *offset, len: (*len).into(), address: *address };
+                return self.adopt(caller, file, piece, *owner);
+            }
+            Op::SetQuota { account, bytes, files } => {
+                return self.set_quota(caller, file, *account, *bytes, *files);
+            }
+
+            // These build their whole reply.
+            Op::Lookup { name } => return self.lookup(caller, file, name).map(Progress::Done),
+            Op::List { cookie, most } => {
+                return self.list(caller, file, *cookie, *most).map(Progress::Done);
+            }
+            Op::Link { name, file: linked } => {
+                return self.link(caller, file, name, *linked).map(Progress::Done);
+            }
+            Op::Remove { name, what } => return self.remove(caller, file, name, *what).map(Progress::Done),
+            Op::Rename { name, to, to_name, how } => {
+                return self.rename(caller, file, name, *to, to_name, *how).map(Progress::Done);
+            }
+            Op::SetXattr { name, value, mode } => {
+                return self.set_xattr(caller, file, name, Some(value), *mode).map(Progress::Done);
+            }
+            Op::RemoveXattr { name } => {
+                return self.set_xattr(caller, file, name, None, XattrMode::Replace).map(Progress::Done);
+            }
+
+            // All others leave the file's attributes as they are, and return only a body.
+            Op::Access if self.is_snapshot() => Body::Access((file.access(caller) & !MAY_WRITE) as u8),
+            Op::Access => Body::Access(file.access(caller) as u8),
+            Op::ReadLink => self.read_link(&file)?,
+            Op::Seek { offset, hole: true } => Body::Offset(self.seek_hole(&file, *offset)?),
+            Op::Seek { offset, hole: false } => Body::Offset(self.seek_data(&file, *offset)?),
+            Op::Map { offset, len } => self.map(caller, &file, *offset, *len)?,
+            Op::Space => Body::Space(self.space_of(file.tree)?),
+            Op::GetXattr { name } => self.get_xattr(caller, &file, name)?,
+            Op::ListXattrs => self.list_xattrs(&file)?,
+            Op::ListQuotas { after } => self.list_quotas(*after)?,
+            Op::Format => Body::Format(self.db.format()),
+
+            Op::Open { read, write } => {
+                file.require_regular()?;
+                require(!read || file.may_read_data(caller), Error::Denied)?;
+                if *write {
+                    file.require_access(caller, MAY_WRITE)?;
+                }
+                self.add_open(caller, &file)?;
+                Body::None
+            }
+            Op::Lock { lock, reclaim: false } => self.lock(caller, &file, lock)?,
+            Op::Lock { lock, reclaim: true } => self.reclaim_lock(caller, &file, lock)?,
+            Op::TestLock(lock) => self.test_lock(caller, &file, lock)?,
+            Op::ListLocks { after } => self.list_locks(*after)?,
+            Op::AddShare(share) => self.add_share(caller, &file, *share)?,
+            Op::DowngradeShare(kept) => self.downgrade_share(caller, &file, *kept)?,
+            Op::TestShare(share) => self.test_share(caller, &file, *share)?,
+            Op::ListShares { after } => self.list_shares(caller, *after)?,
+
+            Op::Join { .. } if self.is_snapshot() => Body::Joined { kept: true },
+            Op::Join { verifier, label } => self.join(caller, gateway, *verifier, label)?,
+            Op::Leave => {
+                self.evict(caller.client.ok_or(Error::Invalid)?)?;
+                Body::None
+            }
+            Op::Expel(client) => {
+                require(is_root(caller), Error::NotPermitted)?;
+                require(self.leases.contains_key(client), Error::NotFound)?;
+                self.evict(*client)?;
+                Body::None
+            }
+
+            Op::Free { generation, ranges } => self.free_leaked(caller, *generation, ranges)?,
+            Op::Reserve => self.reserve(caller)?,
+            Op::Abandon { address, len } => {
+                self.abandon(caller.client, *address, *len)?;
+                Body::None
+            }
+
+            // Whatever these do has been done on the way here.
+            Op::GetAttr | Op::Renew | Op::Close | Op::Revive | Op::Recall(_) | Op::Mount | Op::Cancel(_) => {
+                Body::None
+            }
+        };
+        Ok(Progress::Done(self.reply(&file, body)))
+    }
+}

@@ -1,0 +1,59 @@
+//! Hot files: those whose overwrites are answered without a commit, so that their stored times may lag behind.
+//!
+//! A file's row in the table `hot` is durable before the first such answer. That tells the next leader whose times to advance.
+
+use crate::Bug;
+use crate::state::State;
+use files_protocol::{Inode, Time};
+use volume::Result;
+
+const HOT_FILES_MAX: usize = 4096;
+/// How long a file stays hot after its last write.
+const HOT_MS: u64 = 5_000;
+
+impl State {
+    pub(crate) fn mark_hot(&mut self, inode: Inode) -> Result {
+        if let Some(last_write) = self.hot.get_mut(&inode) {
+            *last_write = self.now.mono;
+        } else if self.hot.len() < HOT_FILES_MAX {
+            self.hot.insert(inode, self.now.mono);
+            self.db.run("INSERT OR IGNORE INTO hot VALUES (?)", [inode.0])?;
+        }
+        Ok(())
+    }
+
+    /// From the next commit on, the file's times are as they are stored.
+    pub(crate) fn unmark_hot(&mut self, inode: Inode) -> Result {
+        if self.hot.remove(&inode).is_some() {
+            self.db.run("DELETE FROM hot WHERE inode = ?", [inode.0])?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn unmark_idle_hot_files(&mut self) -> Result {
+        let idle: Vec<Inode> = self
+            .hot
+            .iter()
+            .filter(|(_, last_write)| last_write.plus_ms(HOT_MS) <= self.now.mono)
+            .map(|(inode, _)| *inode)
+            .collect();
+
+        for inode in idle {
+            self.unmark_hot(inode)?;
+        }
+        Ok(())
+    }
+
+    /// Advances the times of the last leader's hot files. They may lack the last overwrites, so caches must not trust them.
+    pub(crate) fn recover_hot_files(&self, now: Time) -> Result {
+        if !self.has_bug(Bug::ForgetHotFiles) {
+            // The new ctime is whole milliseconds from now, so it has this leader's microseconds (`State::next_timestamp`).
+            let sql = "UPDATE inodes SET mtime = mtime + 1, ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
+                WHERE id IN hot";
+            self.db.run(sql, [now.0])?;
+        }
+
+        self.db.run("DELETE FROM hot", [])?;
+        Ok(())
+    }
+}

@@ -1,0 +1,201 @@
+//! Lifecycle rules: when versions and uploads expire, and the steps of background work that delete them.
+//!
+//! Each bucket with rules is scanned after midnight, when days end, and when its rules change.
+
+use crate::Bug;
+use crate::objects::Governance;
+use crate::rows::{Columns, Cursor, ObjectRow, Table};
+use crate::state::{STEP_ROWS, State};
+use rusqlite::types::Null;
+use s3_protocol::{BucketId, Condition, DAY_MS, Expiry, Rule};
+use volume::{OpError, Result, params};
+
+/// How often an upload that is older than a day is checked.
+const UPLOAD_RECHECK_MS: u64 = DAY_MS / 24;
+
+/// A row of the table `walks`.
+struct LifecycleScan {
+    bucket: BucketId,
+    /// The last row that the scan has passed, if it has begun.
+    cursor: Option<Cursor>,
+    /// How many noncurrent versions of the cursor's key it has passed.
+    noncurrent_versions: u64,
+}
+
+/// The longest prefix that all rules have in common.
+fn shared_prefix(rules: &[Rule]) -> &str {
+    let Some(first) = rules.first() else { return "" };
+    for len in (1..=first.prefix.len()).rev() {
+        if let Some(prefix) = first.prefix.get(..len)
+            && rules.iter().all(|rule| rule.prefix.starts_with(prefix))
+        {
+            return prefix;
+        }
+    }
+    ""
+}
+
+/// When one rule ends a current version or an upload.
+fn deadline_ms(rule: &Rule, row: &ObjectRow) -> Option<u64> {
+    let modified_ms = row.entry().modified_ms;
+    match row.table() {
+        Table::Uploads => rule.abort_days.map(|days| Rule::days_after(modified_ms, days)),
+        Table::Objects => rule.expires_ms(modified_ms),
+        Table::History => None,
+    }
+}
+
+impl State {
+    fn rules_for<'a>(&'a self, row: &'a ObjectRow) -> impl Iterator<Item = &'a Rule> {
+        let rules = self.buckets.rules(row.bucket);
+        rules.iter().filter(|rule| rule.covers(row.entry(), &row.object.details.tags))
+    }
+
+    /// The earliest end that a rule sets for a current version or an upload.
+    pub(crate) fn expiry(&self, row: &ObjectRow) -> Option<Expiry> {
+        let deadlines = self.rules_for(row).filter_map(|rule| Some((deadline_ms(rule, row)?, &rule.id)));
+        let (at_ms, rule) = deadlines.min()?;
+        Some(Expiry { at_ms, rule: rule.clone() })
+    }
+
+    /// Aborts old uploads, and forgets those that were completed a day ago. Returns whether there may be more.
+    pub(crate) fn expire_uploads(&mut self) -> Result<bool> {
+        let uploads = self.uploads_due(STEP_ROWS)?;
+        let sql =
+            "DELETE FROM completed WHERE upload IN (SELECT upload FROM completed WHERE at <= ? LIMIT ?)";
+        let forgotten = self.db.run(sql, [self.now_ms().saturating_sub(DAY_MS), STEP_ROWS])?;
+        let has_more = (uploads.len() + forgotten) as u64 >= STEP_ROWS;
+
+        for upload in uploads {
+            self.abort_or_reschedule(upload)?;
+        }
+        Ok(has_more)
+    }
+
+    fn abort_or_reschedule(&mut self, upload: ObjectRow) -> Result {
+        // Without a rule an upload ends a day after its last part.
+        let mut since_ms = upload.since_ms.unwrap_or(0);
+        let mut end_ms = since_ms + DAY_MS;
+        if let Some(expiry) = self.expiry(&upload) {
+            since_ms = upload.entry().modified_ms;
+            end_ms = expiry.at_ms;
+        }
+        if self.is_past_deadline(since_ms, end_ms) {
+            return self.destroy(&upload);
+        }
+
+        let mut check_at_ms = self.now_ms() + UPLOAD_RECHECK_MS;
+        if end_ms > self.now_ms() {
+            check_at_ms = check_at_ms.min(end_ms);
+        }
+        // An upload's row has the time of its next check in place of an address.
+        self.update(upload, |upload| upload.object.content.address = check_at_ms)?;
+        Ok(())
+    }
+
+    fn next_lifecycle_scan(&self) -> Result<Option<LifecycleScan>> {
+        // Only a wrong clock puts a scan off by more than a day.
+        let sql = "SELECT bucket, key, rank, olds FROM walks WHERE due <= ? OR due > ? ORDER BY +due LIMIT 1";
+        self.db.query_row(sql, [self.now_ms(), self.now_ms() + DAY_MS], |row| {
+            let cursor = match (row.get(1)?, row.get(2)?) {
+                (Some(key), Some(rank)) => Some(Cursor { key, rank }),
+                _ => None,
+            };
+            Ok(LifecycleScan { bucket: BucketId(row.get(0)?), cursor, noncurrent_versions: row.get(3)? })
+        })
+    }
+
+    /// Applies the rules to one step's rows of a bucket that is due. Returns whether there may be more.
+    pub(crate) fn continue_lifecycle_scan(&mut self) -> Result<bool> {
+        let Some(LifecycleScan { bucket, cursor, mut noncurrent_versions }) = self.next_lifecycle_scan()?
+        else {
+            return Ok(false);
+        };
+        let rules = self.buckets.rules(bucket);
+        if rules.is_empty() {
+            self.db.run("DELETE FROM walks WHERE bucket = ?", [bucket.0])?;
+            return Ok(true);
+        }
+
+        let prefix = shared_prefix(rules);
+        let keys = cursor.unwrap_or_else(|| Cursor::before(prefix))..Cursor::past(prefix);
+        let rows = self.scan(Table::VERSIONS, bucket, &keys, STEP_ROWS, Columns::All)?;
+
+        let mut cursor = keys.start;
+        for row in &rows {
+            if row.entry().key.as_bytes() != cursor.key {
+                noncurrent_versions = 0;
+            }
+            if row.since_ms.is_some() {
+                noncurrent_versions += 1;
+            }
+            cursor = row.cursor();
+            self.apply_rules(row, noncurrent_versions)?;
+        }
+
+        let sql = "REPLACE INTO walks VALUES (?, ?, ?, ?, ?)";
+        if rows.len() as u64 == STEP_ROWS {
+            // The scan goes on after the other buckets that are due.
+            self.db
+                .run(sql, params![bucket.0, self.now_ms(), cursor.key, cursor.rank, noncurrent_versions])?;
+        } else {
+            let next_midnight_ms = Rule::days_after(self.now_ms() + 1, 0);
+            self.db.run(sql, params![bucket.0, next_midnight_ms, Null, Null, 0])?;
+        }
+        Ok(true)
+    }
+
+    /// `position` is the row's place among the noncurrent versions of its key, where the newest has 1.
+    fn apply_rules(&mut self, row: &ObjectRow, position: u64) -> Result {
+        let has_expired = match row.since_ms {
+            Some(replaced_ms) => self.has_noncurrent_expired(row, replaced_ms, position),
+            None if row.entry().is_marker => self.has_marker_expired(row)?,
+            None => return self.expire_current(row),
+        };
+
+        // The row may have been replaced by a delete marker since it was read.
+        if has_expired && self.find_by_rank(Table::History, &row.name(), row.rank())?.is_some() {
+            self.remove_version(row)?;
+        }
+        Ok(())
+    }
+
+    fn have_days_passed(&self, since_ms: u64, days: Option<u32>) -> bool {
+        days.is_some_and(|days| self.is_past_deadline(since_ms, Rule::days_after(since_ms, days)))
+    }
+
+    fn has_noncurrent_expired(&self, row: &ObjectRow, replaced_ms: u64, position: u64) -> bool {
+        let is_due = self
+            .rules_for(row)
+            .any(|rule| position > rule.old_kept.into() && self.have_days_passed(replaced_ms, rule.old_days));
+        if self.has_bug(Bug::ExpireLocked) {
+            return is_due;
+        }
+        is_due && !self.is_locked(row, Governance::Enforced)
+    }
+
+    /// A current delete marker expires only when it hides no older version.
+    fn has_marker_expired(&self, marker: &ObjectRow) -> Result<bool> {
+        if self.first_from(Table::History, &marker.name(), marker.rank() + 1)?.is_some() {
+            return Ok(false);
+        }
+
+        let modified_ms = marker.entry().modified_ms;
+        Ok(self
+            .rules_for(marker)
+            .any(|rule| rule.removes_lone_markers || self.have_days_passed(modified_ms, rule.expire_days)))
+    }
+
+    fn expire_current(&mut self, row: &ObjectRow) -> Result {
+        let Some(expiry) = self.expiry(row) else { return Ok(()) };
+        if !self.is_past_deadline(row.entry().modified_ms, expiry.at_ms) {
+            return Ok(());
+        }
+
+        match self.delete(&row.name(), None, &Condition::default(), Governance::Enforced) {
+            // A lock may refuse the deletion. The next scan tries again.
+            Ok(_) | Err(OpError::Refused(_)) => Ok(()),
+            Err(OpError::Fatal(error)) => Err(error),
+        }
+    }
+}
