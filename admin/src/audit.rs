@@ -1,16 +1,19 @@
-//! The audit log for people: reading it, choosing entries, and their sentences. `meta::audit` has how it is written.
+//! Reads and filters the audit log. `describe` puts its entries into words, and `meta::audit` writes them.
+
+mod describe;
+
+pub use describe::escape_controls;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::retirement::LATER_DISK;
-use crate::units::{ByteSize, End, Seconds, TimeOfDay};
+use crate::units::End;
+use describe::describe_entry;
 use meta::audit::{Deed, Entry, LOG, stands_for};
-use meta::date::date;
 use placement::access::ASK_CALLERS;
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::Value;
 use std::str::FromStr;
+use wire::control::KeyValue;
 
 /// A point in the past.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,10 +27,12 @@ pub enum Since {
 impl FromStr for Since {
     type Err = String;
 
-    /// A length or a date. A day without a time counts from its beginning, in UTC.
+    /// Parses a duration or a date. A day without a time counts from its beginning, in UTC.
     fn from_str(text: &str) -> Result<Self, String> {
-        let day = End::of_permission(&format!("{}T00:00Z", text.trim()));
-        match day.or_else(|_| End::of_permission(text))? {
+        let start_of_day = End::of_permission(&format!("{}T00:00Z", text.trim()));
+        let parsed = start_of_day.or_else(|_| End::of_permission(text))?;
+
+        match parsed {
             End::At(ms) => Ok(Self::At(ms)),
             End::After(seconds) => Ok(Self::Ago(seconds)),
             End::Never => Err(format!("'{text}' is no time: write 2h, 7d or 2031-04-05")),
@@ -35,216 +40,157 @@ impl FromStr for Since {
     }
 }
 
-/// Which entries are wanted: those that fit all of it.
+/// Selects the entries that meet all the conditions which are set.
 #[derive(Clone, Debug, Default)]
+// RENAME: LogFilter
 pub struct Filter {
-    /// How many of the latest.
+    /// Keeps only this many of the latest matches.
     pub last: Option<usize>,
-    /// From then on.
     pub since: Option<Since>,
-    /// Of this key.
+    /// The name of the key that made the change.
     pub key: Option<String>,
-    /// About what has this name, or had it, or lies in it.
+    /// The present or former name of what was changed, or of the pool or image that contains it.
     pub name: Option<String>,
 }
 
 impl Filter {
-    fn takes(&self, entry: &Entry, now_ms: u64) -> bool {
+    fn matches(&self, entry: &Entry, now_ms: u64) -> bool {
         let since_ms = match self.since {
             Some(Since::Ago(seconds)) => now_ms.saturating_sub(seconds.saturating_mul(1000)),
             Some(Since::At(ms)) => ms,
             None => 0,
         };
+
         entry.at_ms >= since_ms
             && self.key.as_ref().is_none_or(|key| stands_for(&entry.key, key))
-            && self.name.as_ref().is_none_or(|name| entry.deeds().any(|deed| is_about(deed, name)))
+            && self.name.as_ref().is_none_or(|name| entry.deeds().any(|event| mentions(event, name)))
     }
 }
 
-fn is_about(deed: &Deed, name: &str) -> bool {
-    let detail = |which: &str| deed.details.get(which)?.as_str();
-    // Of a snapshot's new name, or of the one that an image goes back to, only the part after the `@` is recorded.
-    let to = detail("to").map(|to| match deed.name.split_once('@') {
-        Some((image, _)) => format!("{image}@{to}"),
-        None if deed.action == "rolled_back" => format!("{}@{to}", deed.name),
-        None => to.to_owned(),
-    });
-    let names = [Some(deed.name.as_str()), deed.pool.as_deref(), detail("from"), to.as_deref()];
-    names.into_iter().flatten().any(|own| stands_for(own, name) || own.split('@').next() == Some(name))
+fn mentions(event: &Deed, name: &str) -> bool {
+    let source = event.details.get("from").and_then(|value| value.as_str());
+    let target = target_name(event);
+    let recorded_names = [Some(event.name.as_str()), event.pool.as_deref(), source, target.as_deref()];
+
+    recorded_names.into_iter().flatten().any(|recorded| {
+        let without_snapshot = recorded.split('@').next();
+        stands_for(recorded, name) || without_snapshot == Some(name)
+    })
 }
 
-/// An entry with its sentence.
+/// The full name in the detail `to`. For a renamed snapshot and for a rollback, only the part after the `@` is recorded.
+fn target_name(event: &Deed) -> Option<String> {
+    let target = event.details.get("to")?.as_str()?;
+
+    match event.name.split_once('@') {
+        Some((image, _)) => Some(format!("{image}@{target}")),
+        None if event.action == "rolled_back" => Some(format!("{}@{target}", event.name)),
+        None => Some(target.to_owned()),
+    }
+}
+
+/// An entry of the audit log.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "LogEntry")]
+// RENAME: LogEntry
 pub struct Line {
-    /// As it is stored.
     #[serde(flatten)]
     pub entry: Entry,
-    /// What was done, in words.
+    /// What was done, as a sentence.
     pub text: String,
-    /// The metadata's revision that stored it. This gives the order, whatever the clocks have said.
+    /// The revision of the metadata that stored the entry. It orders the entries, even if clocks were wrong.
     pub revision: wire::Revision,
 }
 
 impl Line {
-    /// The key, safe for a terminal.
+    /// The name of the caller's key, escaped for a terminal.
+    // RENAME: key_name
     pub fn who(&self) -> String {
         escape_controls(&self.entry.key)
     }
 
-    /// The address, and what the client has said of itself, safe for a terminal.
+    /// The caller's address, with the program and host that it claimed, escaped for a terminal.
+    // RENAME: origin
     pub fn from(&self) -> Option<String> {
-        let said = self.entry.program.as_ref().map(|said| format!(" ({} on {})", said.program, said.host));
-        Some(escape_controls(&format!("{}{}", self.entry.address?.ip(), said.unwrap_or_default())))
+        let mut origin = self.entry.address?.ip().to_string();
+        if let Some(client) = &self.entry.program {
+            origin += &format!(" ({} on {})", client.program, client.host);
+        }
+        Some(escape_controls(&origin))
     }
 }
 
-/// The entries that fit, the oldest first.
+/// Reads the entries that match the filter, the oldest first.
 pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> {
     let items = cluster.range(LOG)?;
     if items.is_empty() {
-        // A user's key sees no entries. It is also the only one to which nodes refuse this question.
-        cluster.range_part(ASK_CALLERS).map_err(|error| match error {
-            Error::Admin { source, .. } => Error::Admin {
-                what: "read the log, which needs a monitor's or an administrator's key".into(),
-                source,
-            },
-            other => other,
-        })?;
+        check_may_read_log(cluster)?;
     }
+
+    // Only a relative time needs the clock, which costs a request.
     let now_ms = if matches!(filter.since, Some(Since::Ago(_))) { cluster.clock()?.date_ms } else { 0 };
-    // A node of an earlier release lets clients write here. That must not hide the other entries.
-    let entries = items.iter().map(|item| {
-        let entry = serde_json::from_str(&item.value).unwrap_or_else(|_| {
-            let deed = Deed {
-                action: "unreadable".into(),
-                kind: "entry".into(),
-                name: item.key.clone(),
-                ..Deed::default()
-            };
-            Entry { key: "?".into(), deed, ..Entry::default() }
-        });
-        (entry, item.mod_revision)
-    });
-    let mut found: Vec<_> = entries.filter(|(entry, _)| filter.takes(entry, now_ms)).collect();
-    found.drain(..filter.last.map_or(0, |last| found.len().saturating_sub(last)));
-    Ok(found.into_iter().map(|(entry, revision)| Line { text: sentence(&entry), entry, revision }).collect())
-}
 
-/// Escapes what moves a terminal's cursor, or turns text around.
-pub fn escape_controls(text: &str) -> String {
-    let is_active = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    text.chars().map(|c| if is_active(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
-}
+    let mut lines = Vec::new();
+    for item in items.iter().rev() {
+        if filter.last == Some(lines.len()) {
+            break;
+        }
 
-fn sentence(entry: &Entry) -> String {
-    let mut parts: Vec<String> = entry.deeds().map(words).collect();
-    parts.extend((entry.more > 0).then(|| format!("and {} more", entry.more)));
-    escape_controls(&parts.join(", "))
-}
-
-fn words(deed: &Deed) -> String {
-    let Deed { action, kind, name, details, .. } = deed;
-    let what = match kind.as_str() {
-        "cluster" | "metadata" => name.clone(),
-        "settings" => "the settings".into(),
-        "access" => "the rules of access".into(),
-        "restore" => "the restored metadata".into(),
-        "service_address" => "the service address".into(),
-        "image" => crate::files::called(name),
-        "token" => "a join token".into(),
-        "pg" => format!("placement group {name}"),
-        _ => format!("{kind} {name}"),
-    };
-    let mut text = match action.as_str() {
-        "trashed" => format!("moved {what} to the trash"),
-        "restored" => format!("took {what} out of the trash"),
-        "purged" => format!("removed {what} from the trash"),
-        "began_removal" => format!("began to remove {what}"),
-        "began_import" => format!("began an import into {what}"),
-        "undid_import" => format!("undid an import into {what}"),
-        "forgot_sends" => format!("forgot the failed backups of {what}"),
-        "began_flatten" => format!("began to flatten {what}"),
-        "cancelled_flatten" => format!("stopped flattening {what}"),
-        "scheduled" => format!("scheduled snapshots of {what}"),
-        "unscheduled" => format!("ended the schedule of {what}"),
-        "admitted" => format!("admitted a migration of {what}"),
-        "joined" => format!("joined as {what}"),
-        "asked_split" => format!("asked for a split of {what}"),
-        "cancelled_split" => format!("called off the split of {what}"),
-        "asked_scrub" => format!("asked for scrubs in {what}"),
-        "asked_secret" => "asked for a new secret of the cluster".into(),
-        "gave_up_missing" => format!("gave up what is missing from {what}"),
-        "set_quota" => format!("set the quota of {what}"),
-        "set_port" => format!("set the port of {what}"),
-        "set_domains" => format!("set the domains of {what}"),
-        "set_inner_quota" => format!("set a quota in {what}"),
-        "broke_locks" => format!("broke locks in {what}"),
-        "freed_space" => format!("freed space in {what}"),
-        "created_access_key" => format!("created an access key in {what}"),
-        "removed_access_key" => format!("removed an access key of {what}"),
-        "created_bucket" => format!("created a bucket in {what}"),
-        "changed_bucket" => format!("changed a bucket of {what}"),
-        "removed_bucket" => format!("removed a bucket of {what}"),
-        "allowed" => format!("allowed access in {what}"),
-        "disallowed" => format!("ended access in {what}"),
-        "set_rights" => format!("set the rights of {what}"),
-        "finished_change" => format!("dropped the older secrets of {what}"),
-        "deleted_below" => format!("deleted all keys that begin with {what}"),
-        _ => format!("{} {what}", action.replace('_', " ")),
-    };
-    let mut others = Vec::new();
-    for (name, value) in details {
-        match detail(name, value) {
-            _ if name == "replaced_by" && *value == LATER_DISK.to_string() => {
-                others.push("to be replaced".into())
-            }
-            said if name.starts_with("from") || name == "to" || name == "to_bytes" => {
-                text += &format!(" {said}")
-            }
-            said => others.push(said),
+        let entry = parse_entry(item);
+        if filter.matches(&entry, now_ms) {
+            lines.push(Line { text: describe_entry(&entry), entry, revision: item.mod_revision });
         }
     }
-    if others.is_empty() { text } else { format!("{text} ({})", others.join(", ")) }
+    lines.reverse();
+    Ok(lines)
 }
 
-/// A name ends with its unit.
-fn detail(name: &str, value: &Value) -> String {
-    let (label, shown) = match (name.rsplit_once('_'), value.as_u64()) {
-        (Some(("at", "s")), Some(seconds)) => ("at", TimeOfDay(seconds as u32).to_string()),
-        (Some((label, "bytes")), Some(bytes)) => (label, ByteSize(bytes).to_string()),
-        (Some((label, "ms")), Some(ms)) => (label, date(ms)),
-        (Some((label, "s")), Some(seconds)) => (label, Seconds(seconds).to_string()),
-        _ => match value {
-            Value::Bool(true) => return name.replace('_', " "),
-            Value::Bool(false) => (name, "off".into()),
-            Value::String(text) => (name, text.clone()),
-            other => (name, other.to_string()),
-        },
-    };
-    format!("{} {shown}", label.replace('_', " "))
+/// To a user's key the log looks empty. Such a key is told apart by a query that the nodes refuse to no other.
+fn check_may_read_log(cluster: &mut Cluster) -> Result<(), Error> {
+    match cluster.first_page(ASK_CALLERS) {
+        Ok(_) => Ok(()),
+        Err(Error::Admin { source, .. }) => {
+            let what = "read the log, which needs a monitor's or an administrator's key".into();
+            Err(Error::Admin { what, source })
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// A node of an earlier release lets clients write into the log. So a malformed entry becomes a placeholder: an error would
+/// hide all the others.
+fn parse_entry(item: &KeyValue) -> Entry {
+    if let Ok(entry) = serde_json::from_str(&item.value) {
+        return entry;
+    }
+
+    let event =
+        Deed { action: "unreadable".into(), kind: "entry".into(), name: item.key.clone(), ..Deed::default() };
+    Entry { key: "?".into(), deed: event, ..Entry::default() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     fn entry(action: &str, kind: &str, name: &str, details: Value) -> Entry {
-        let entry = json!({"at_ms": 5000, "key": "k", "action": action, "kind": kind, "name": name, "pool": "ssd", "details": details});
+        let entry = json!({
+            "at_ms": 5000, "key": "k", "action": action, "kind": kind, "name": name, "pool": "ssd",
+            "details": details,
+        });
         serde_json::from_value(entry).unwrap()
     }
 
     #[test]
     fn entries_make_sentences_and_text_stays_text() {
-        let says = |action, kind, name, details| sentence(&entry(action, kind, name, details));
+        let says = |action, kind, name, details| describe_entry(&entry(action, kind, name, details));
         let sizes = json!({"from_bytes": 1024, "to_bytes": 2048});
         assert_eq!(says("resized", "image", "a", sizes), "resized image a from 1KiB to 2KiB");
+
         let back = json!({"to": "monday", "in_use": true});
         assert_eq!(says("rolled_back", "image", "a", back), "rolled back image a to monday (in use)");
+
         let set = json!({"noout": false, "out_after_s": 90});
         assert_eq!(
             says("changed", "settings", "", set),
@@ -260,11 +206,12 @@ mod tests {
     #[test]
     fn an_entry_is_found_by_any_name_in_it() {
         let finds = |entry: &Entry, name: &str| {
-            Filter { name: Some(name.into()), ..Filter::default() }.takes(entry, 0)
+            Filter { name: Some(name.into()), ..Filter::default() }.matches(entry, 0)
         };
         let clone = entry("cloned", "image", "vm", json!({"from": "base@v1"}));
         assert!(["vm", "ssd", "base", "base@v1"].iter().all(|name| finds(&clone, name)));
         assert!(!["v", "v1", "base@v2", ""].iter().any(|name| finds(&clone, name)));
+
         let back = entry("rolled_back", "image", "vm", json!({"to": "s"}));
         assert!(finds(&back, "vm@s") && !finds(&back, "s"));
         assert!(finds(&entry("removed", "image", "long…", json!({})), "longer"));
@@ -276,8 +223,9 @@ mod tests {
         assert_eq!("1970-01-01 00:01 UTC".parse(), Ok(Since::At(60_000)));
         assert_eq!("2h".parse(), Ok(Since::Ago(7_200)));
         assert!(["never", "", "1970-13-01"].iter().all(|bad| bad.parse::<Since>().is_err()));
-        let (filter, at) =
-            (Filter { since: Some(Since::Ago(2)), ..Filter::default() }, entry("a", "b", "c", json!({})));
-        assert!(filter.takes(&at, 7_000) && !filter.takes(&at, 7_001));
+
+        let filter = Filter { since: Some(Since::Ago(2)), ..Filter::default() };
+        let logged = entry("a", "b", "c", json!({}));
+        assert!(filter.matches(&logged, 7_000) && !filter.matches(&logged, 7_001));
     }
 }

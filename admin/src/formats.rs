@@ -1,40 +1,28 @@
-//! Disk images that are not the plain bytes of a disk, recognised by how they begin. Taken for raw, each would become a
-//! disk on which nothing can be found.
+//! Recognises disk images that are not raw, by their magic bytes. Imported as raw, each would become an unusable disk.
 
 use meta::txn::quoted;
 use std::fmt;
 use std::path::Path;
 
-/// Bytes from the start that `Format::of` wants to see.
+/// How many bytes from the start of a file are needed to recognise its format.
 pub const HEAD_BYTES: usize = 4096;
-/// A fixed VHD is a raw image with this many bytes after it.
+/// A fixed VHD is a raw image followed by a footer of this size.
 pub const VHD_FOOTER_BYTES: u64 = 512;
-const VHD: &[u8] = b"conectix";
+const VHD_COOKIE: &[u8] = b"conectix";
+const VHD: Format = disk("a VHD image", "vpc");
+const VDI_SIGNATURE_OFFSET: usize = 64;
+const TAR_MAGIC_OFFSET: usize = 257;
 
-/// How something wraps a disk's bytes.
+/// A file format that wraps the bytes of a disk. In each variant, `name` is the description for messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+// RENAME: ContainerFormat
 pub enum Format {
-    /// A virtual disk's own format, which `qemu-img` knows under a name.
-    Disk {
-        /// For people.
-        name: &'static str,
-        /// For `qemu-img -f`.
-        qemu: &'static str,
-    },
-    /// Compressed by a program that writes the content to its standard output when called so.
-    Compressed {
-        /// For people.
-        name: &'static str,
-        /// The program and its flags.
-        unpack: &'static str,
-    },
-    /// Several files in one.
-    Archive {
-        /// For people.
-        name: &'static str,
-        /// The program and its flags.
-        unpack: &'static str,
-    },
+    /// A hypervisor's format. `qemu` is its name for `qemu-img -f`.
+    Disk { name: &'static str, qemu: &'static str },
+    /// A compressed file. The command `unpack` writes its contents to standard output.
+    Compressed { name: &'static str, unpack: &'static str },
+    /// An archive of several files. The command `unpack` extracts them.
+    Archive { name: &'static str, unpack: &'static str },
 }
 
 const fn disk(name: &'static str, qemu: &'static str) -> Format {
@@ -45,60 +33,87 @@ const fn compressed(name: &'static str, unpack: &'static str) -> Format {
     Format::Compressed { name, unpack }
 }
 
-/// Where which bytes stand, and what they say.
-const SIGNS: [(usize, &[u8], Format); 21] = [
-    (0, b"QFI\xfb", disk("a qcow2 image", "qcow2")),
-    (0, b"QED\0", disk("a QED image", "qed")),
-    (0, b"KDMV", disk("a VMDK image", "vmdk")),
-    (0, b"COWD", disk("a VMDK image", "vmdk")),
-    (0, b"# Disk DescriptorFile", disk("the description of a VMDK image", "vmdk")),
-    (0, b"vhdxfile", disk("a VHDX image", "vhdx")),
-    (0, VHD, disk("a VHD image", "vpc")),
-    (64, b"\x7f\x10\xda\xbe", disk("a VDI image", "vdi")),
-    (0, b"WithoutFreeSpace", disk("a Parallels image", "parallels")),
-    (0, b"WithouFreSpacExt", disk("a Parallels image", "parallels")),
-    (0, b"\x1f\x8b\x08", compressed("compressed with gzip", "gzip -dc")),
-    (0, b"\xfd7zXZ\0", compressed("compressed with xz", "xz -dc")),
-    (0, b"\x28\xb5\x2f\xfd", compressed("compressed with zstd", "zstd -dc")),
-    (0, b"BZh", compressed("compressed with bzip2", "bzip2 -dc")),
-    (0, b"\x04\x22\x4d\x18", compressed("compressed with lz4", "lz4 -dc")),
-    (0, b"LZIP", compressed("compressed with lzip", "lzip -dc")),
-    (0, b"\x89LZO\0\r\n\x1a\n", compressed("compressed with lzop", "lzop -dc")),
-    (0, b"PK\x03\x04", Format::Archive { name: "a zip archive", unpack: "unzip" }),
-    (0, b"7z\xbc\xaf\x27\x1c", Format::Archive { name: "a 7z archive", unpack: "7z x" }),
-    (0, b"Rar!\x1a\x07", Format::Archive { name: "a rar archive", unpack: "unrar x" }),
-    (257, b"ustar", Format::Archive { name: "a tar archive (as .ova files are)", unpack: "tar -xf" }),
+const fn archive(name: &'static str, unpack: &'static str) -> Format {
+    Format::Archive { name, unpack }
+}
+
+struct Signature {
+    offset: usize,
+    magic: &'static [u8],
+    format: Format,
+}
+
+impl Signature {
+    const fn at(offset: usize, magic: &'static [u8], format: Format) -> Self {
+        Self { offset, magic, format }
+    }
+
+    fn matches(&self, head: &[u8]) -> bool {
+        head.get(self.offset..).is_some_and(|bytes| bytes.starts_with(self.magic))
+    }
+}
+
+const SIGNATURES: &[Signature] = &[
+    Signature::at(0, b"QFI\xfb", disk("a qcow2 image", "qcow2")),
+    Signature::at(0, b"QED\0", disk("a QED image", "qed")),
+    Signature::at(0, b"KDMV", disk("a VMDK image", "vmdk")),
+    Signature::at(0, b"COWD", disk("a VMDK image", "vmdk")),
+    Signature::at(0, b"# Disk DescriptorFile", disk("the description of a VMDK image", "vmdk")),
+    Signature::at(0, b"vhdxfile", disk("a VHDX image", "vhdx")),
+    Signature::at(0, VHD_COOKIE, VHD),
+    Signature::at(VDI_SIGNATURE_OFFSET, b"\x7f\x10\xda\xbe", disk("a VDI image", "vdi")),
+    Signature::at(0, b"WithoutFreeSpace", disk("a Parallels image", "parallels")),
+    Signature::at(0, b"WithouFreSpacExt", disk("a Parallels image", "parallels")),
+    Signature::at(0, b"\x1f\x8b\x08", compressed("compressed with gzip", "gzip -dc")),
+    Signature::at(0, b"\xfd7zXZ\0", compressed("compressed with xz", "xz -dc")),
+    Signature::at(0, b"\x28\xb5\x2f\xfd", compressed("compressed with zstd", "zstd -dc")),
+    Signature::at(0, b"BZh", compressed("compressed with bzip2", "bzip2 -dc")),
+    Signature::at(0, b"\x04\x22\x4d\x18", compressed("compressed with lz4", "lz4 -dc")),
+    Signature::at(0, b"LZIP", compressed("compressed with lzip", "lzip -dc")),
+    Signature::at(0, b"\x89LZO\0\r\n\x1a\n", compressed("compressed with lzop", "lzop -dc")),
+    Signature::at(0, b"PK\x03\x04", archive("a zip archive", "unzip")),
+    Signature::at(0, b"7z\xbc\xaf\x27\x1c", archive("a 7z archive", "7z x")),
+    Signature::at(0, b"Rar!\x1a\x07", archive("a rar archive", "unrar x")),
+    Signature::at(TAR_MAGIC_OFFSET, b"ustar", archive("a tar archive (as .ova files are)", "tar -xf")),
 ];
 
 impl Format {
-    /// What begins with these bytes; `None` for anything that may be a disk.
+    /// Recognises a format by the start of a file. `None` means that the file may be a raw disk.
+    // RENAME: from_header
     pub fn of(head: &[u8]) -> Option<Self> {
-        let says = |at: &usize, sign: &[u8]| head.get(*at..).is_some_and(|bytes| bytes.starts_with(sign));
-        SIGNS.iter().find(|(at, sign, _)| says(at, sign)).map(|(_, _, format)| *format)
+        SIGNATURES.iter().find(|signature| signature.matches(head)).map(|signature| signature.format)
     }
 
-    /// What ends with these bytes, the last `VHD_FOOTER_BYTES`.
-    pub fn of_tail(tail: &[u8]) -> Option<Self> {
-        tail.starts_with(VHD).then_some(disk("a VHD image", "vpc"))
+    /// Recognises a format by the last `VHD_FOOTER_BYTES` of a file.
+    // RENAME: from_footer
+    pub fn of_tail(footer: &[u8]) -> Option<Self> {
+        if footer.starts_with(VHD_COOKIE) { Some(VHD) } else { None }
     }
 
-    /// The commands that import it; `file` is `None` for a pipe.
-    pub fn convert(&self, file: Option<&Path>, name: &str, pool: &str) -> String {
-        let given = file.map_or("FILE".to_owned(), |file| quoted(&file.to_string_lossy()));
-        let import = |source: &str| {
-            format!("drystone image import --pool {} -- {source} {}", quoted(pool), quoted(name))
-        };
+    /// The shell commands that convert and import a file of this format. `file` is `None` for a pipe.
+    // RENAME: import_advice
+    pub fn convert(&self, file: Option<&Path>, image: &str, pool: &str) -> String {
+        let file = file.unwrap_or(Path::new("FILE"));
+        let input = quoted(&file.to_string_lossy());
+
         match self {
             Self::Disk { qemu, .. } => {
-                let raw = file.map_or("FILE.raw".to_owned(), |file| {
-                    quoted(&file.with_extension("raw").to_string_lossy())
-                });
-                format!("qemu-img convert -f {qemu} -O raw {given} {raw} && {}", import(&raw))
+                let raw = quoted(&file.with_extension("raw").to_string_lossy());
+                format!(
+                    "qemu-img convert -f {qemu} -O raw {input} {raw} && {}",
+                    import_command(&raw, image, pool)
+                )
             }
-            Self::Compressed { unpack, .. } => format!("{unpack} {given} | {}", import("-")),
-            Self::Archive { unpack, .. } => format!("take the disk out of it first: {unpack} {given}"),
+            Self::Compressed { unpack, .. } => {
+                format!("{unpack} {input} | {}", import_command("-", image, pool))
+            }
+            Self::Archive { unpack, .. } => format!("take the disk out of it first: {unpack} {input}"),
         }
     }
+}
+
+fn import_command(source: &str, image: &str, pool: &str) -> String {
+    format!("drystone image import --pool {} -- {source} {}", quoted(pool), quoted(image))
 }
 
 impl fmt::Display for Format {
@@ -118,9 +133,11 @@ mod tests {
     #[test]
     fn what_wraps_a_disk_is_known_and_a_disk_is_none_of_it() {
         assert_eq!(Format::of(b"QFI\xfb\0\0\0\x03").unwrap().to_string(), "a qcow2 image");
+
         let mut vdi = vec![0; 512];
         vdi[64..68].copy_from_slice(&0xbeda_107f_u32.to_le_bytes());
         assert_eq!(Format::of(&vdi).unwrap().to_string(), "a VDI image");
+
         let mut boot_sector = vec![0; 512];
         boot_sector[..3].copy_from_slice(b"\xeb\x63\x90");
         boot_sector[510..].copy_from_slice(b"\x55\xaa");
@@ -137,6 +154,7 @@ mod tests {
             "qemu-img convert -f qcow2 -O raw 'my disk.qcow2' 'my disk.raw' && \
              drystone image import --pool p -- 'my disk.raw' -vm"
         );
+
         let gzip = Format::of(b"\x1f\x8b\x08").unwrap();
         assert_eq!(
             gzip.convert(Some(Path::new("vm.gz")), "vm", "p"),

@@ -1,4 +1,4 @@
-//! What is said of racks, classes and numbers of PGs: by `status`, by `explain` and in plans.
+//! Messages about failure domains, disk classes and numbers of placement groups, for `status`, `explain` and plans.
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -6,7 +6,6 @@ use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
 use meta::domains::Dark;
 use meta::pg_count::Shortage;
-use meta::survival::Survival;
 use meta::txn::layout::HARD_DISKS;
 use meta::txn::spread::Domain;
 use meta::txn::{quoted, some_of};
@@ -15,216 +14,253 @@ use placement::{Pool, Topology, key};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{DiskUuid, NodeId};
 
-/// A disk that is this much fuller than its class is worth a note, in points of percent.
-const UNEVEN_POINTS: u64 = 20;
-/// And only from this fullness on, in percent.
-const UNEVEN_FROM_PERCENT: u64 = 50;
+/// A disk gets a note if it is this many percentage points fuller than its class.
+const IMBALANCE_POINTS: u64 = 20;
+/// A disk below this fullness gets no such note.
+const IMBALANCE_FROM_PERCENT: u64 = 50;
+/// The capacity that too few placement groups cost is named from this share on.
+const NOTABLE_LOSS_PERCENT: u64 = 5;
 
-/// A pool's failure domain: `host`, or `host, 2 in each`.
+/// Describes a pool's failure domain, such as `host`, or `host, 2 in each`.
+// RENAME: describe_domain
 pub fn domain_words(pool: &Pool, spread: &Spread) -> String {
-    match Domain::of(pool, spread) {
-        (domain, 1) => domain.word().to_owned(),
-        (domain, most) => format!("{}, {most} in each", domain.word()),
+    let (domain, per_domain) = Domain::of(pool, spread);
+    if per_domain == 1 {
+        return domain.word().to_owned();
+    }
+    format!("{}, {per_domain} in each", domain.word())
+}
+
+/// Describes a pool's placement rule: its failure domain and its disk classes.
+// RENAME: describe_spread
+pub fn spread_words(pool: &Pool, spread: &Spread) -> String {
+    let mut parts = vec![format!("failure domain {}", domain_words(pool, spread))];
+    if !spread.classes.is_empty() {
+        parts.push(format!("class {}", spread.classes.join(",")));
+    }
+    if let Some(class) = &spread.primary_class {
+        parts.push(format!("primaries on {class}"));
+    }
+    parts.join("; ")
+}
+
+/// Describes a rack, room or site whose nodes are all down.
+pub(crate) fn describe_down_domain(domain: &Dark) -> String {
+    format!(
+        "{} {} is down, with nodes {}. Their data is not re-replicated while all of them are: start them, or \
+         `drystone node rm` those that are lost",
+        domain.level,
+        domain.label,
+        some_of(&domain.nodes)
+    )
+}
+
+pub(crate) fn describe_pg_shortage(pool: &Pool, shortage: &Shortage) -> String {
+    let cost = if shortage.lost_percent < NOTABLE_LOSS_PERCENT {
+        "they cannot be balanced".to_owned()
+    } else {
+        format!("that costs {}% of its capacity", shortage.lost_percent)
+    };
+    format!("pool {} has only {} PG(s) for {} slices, and {cost}", pool.name, pool.pg_count, shortage.slices)
+}
+
+pub(crate) fn pg_shortage_advice(pool: &Pool, shortage: &Shortage) -> String {
+    let name = quoted(&pool.name);
+    let wanted = shortage.wanted;
+
+    if pool.name.starts_with('-') {
+        format!("`drystone pool set --pgs {wanted} -- {name}` splits them")
+    } else {
+        format!("`drystone pool set {name} --pgs {wanted}` splits them")
     }
 }
 
-/// All that a pool asks of the layout.
-pub fn spread_words(pool: &Pool, spread: &Spread) -> String {
-    let classes = (!spread.classes.is_empty()).then(|| format!("class {}", spread.classes.join(",")));
-    let primaries = spread.primary_class.as_ref().map(|class| format!("primaries on {class}"));
-    let parts = [Some(format!("failure domain {}", domain_words(pool, spread))), classes, primaries];
-    Vec::from_iter(parts.into_iter().flatten()).join("; ")
-}
-
-/// A rack that is down.
-pub(crate) fn dark_words(dark: &Dark) -> String {
-    format!(
-        "{} {} is down, with nodes {}. Their data is not re-replicated while all of them are: start them, or `drystone node rm` those \
-         that are lost",
-        dark.level,
-        dark.label,
-        some_of(&dark.nodes)
-    )
-}
-
-/// What too few PGs cost, and the command that ends it.
-pub(crate) fn shortage_words(pool: &Pool, shortage: &Shortage) -> (String, String) {
-    let cost = match shortage.lost_percent {
-        0..5 => "they cannot be balanced".to_owned(),
-        lost => format!("that costs {lost}% of its capacity"),
-    };
-    let (name, wanted) = (quoted(&pool.name), shortage.wanted);
-    let command = match pool.name.starts_with('-') {
-        true => format!("`drystone pool set --pgs {wanted} -- {name}` splits them"),
-        false => format!("`drystone pool set {name} --pgs {wanted}` splits them"),
-    };
-    (
-        format!(
-            "pool {} has only {} PG(s) for {} slices, and {cost}",
-            pool.name, pool.pg_count, shortage.slices
-        ),
-        command,
-    )
-}
-
-/// What becomes of a disk that has begun to serve.
+/// Says whether a disk that has begun to serve will get data. The text continues a sentence about the disk.
+// RENAME: describe_backfill
 pub fn filling(cluster: &mut Cluster, disk: DiskUuid) -> Result<String, Error> {
-    let reads = [key::POOLS, key::NODES, layout::LAYOUT].map(str::to_owned);
-    let view = cluster.keys(&reads)?.view()?;
-    let class = view.layout.disks.get(&disk).and_then(|traits| traits.class.as_deref());
-    let takes = |pool: &Pool| view.layout.pools.get(&pool.id).is_none_or(|spread| spread.takes(class));
-    let mut pools = view.pools().values().filter(|pool| !pool.removing).peekable();
-    Ok(match class {
-        _ if pools.peek().is_none() => "stays empty until there is a pool".to_owned(),
-        Some(class) if !pools.any(takes) => format!("stays empty, as {}", no_pool_uses(class)),
-        _ => "is being filled".to_owned(),
-    })
+    let prefixes = [key::POOLS, key::NODES, layout::LAYOUT].map(str::to_owned);
+    let view = cluster.keys(&prefixes)?.view()?;
+
+    let pools: Vec<&Pool> = view.pools().values().filter(|pool| !pool.removing).collect();
+    if pools.is_empty() {
+        return Ok("stays empty until there is a pool".to_owned());
+    }
+
+    if let Some(class) = class_of(&view.layout, &disk) {
+        let is_used = pools
+            .iter()
+            .any(|pool| view.layout.pools.get(&pool.id).is_none_or(|spread| spread.takes(Some(class))));
+        if !is_used {
+            return Ok(format!("stays empty, as {}", unused_class_note(class)));
+        }
+    }
+    Ok("is being filled".to_owned())
 }
 
-fn no_pool_uses(class: &str) -> String {
+fn class_of<'a>(layout: &'a Layout, disk: &DiskUuid) -> Option<&'a str> {
+    layout.disks.get(disk)?.class.as_deref()
+}
+
+fn unused_class_note(class: &str) -> String {
     format!(
         "no pool uses the disks of the class {class}: `drystone pool create NAME --class {class}` makes one"
     )
 }
 
-/// What it means for disks that they get or lose the class `hdd`.
+/// Says how I/O changes for the disks that gain or lose the class `hdd`.
+// RENAME: describe_hdd_changes
 pub(crate) fn driven(before: &Layout, after: &Layout) -> Vec<String> {
-    let is_hard = |layout: &Layout, disk| {
-        layout.disks.get(disk).and_then(|traits| traits.class.as_deref()) == Some(HARD_DISKS)
-    };
-    let count =
-        |from, to| after.disks.keys().filter(|disk| !is_hard(from, *disk) && is_hard(to, *disk)).count();
-    let changes = [
-        (
-            count(before, after),
-            "as hard disks: small writes are gathered and written back, and scrub and recovery share by the disk's time",
-        ),
-        (
-            count(after, before),
-            "as flash: scrub and recovery no longer spare a disk's head, and would slow down the clients of a real hard disk",
-        ),
-    ];
-    let changes = changes.into_iter().filter(|(count, _)| *count > 0);
-    changes.map(|(count, how)| format!("from now on {count} disk(s) are driven {how}")).collect()
-}
-
-/// Racks and rooms of which only some nodes have the label of a larger domain. That is no refusal: hosts are labelled one by one.
-fn partly_labelled(layout: &Layout) -> Vec<String> {
-    let mut found = Vec::new();
-    for (inner, outer) in [(Level::Rack, Level::Room), (Level::Rack, Level::Site), (Level::Room, Level::Site)]
-    {
-        let mut domains: BTreeMap<&String, (Option<&String>, Vec<String>)> = BTreeMap::new();
-        for (node, location) in &layout.nodes {
-            let Some((within, bare)) = location.get(&inner).map(|label| domains.entry(label).or_default())
-            else {
-                continue;
-            };
-            *within = within.or(location.get(&outer));
-            bare.extend((!location.contains_key(&outer)).then(|| node.to_string()));
-        }
-        for (label, (within, bare)) in domains {
-            found.extend(within.filter(|_| !bare.is_empty()).map(|within| {
-                format!(
-                    "only a part of {inner} {label} stands in {outer} {within}, so maintenance and pools leave the rest out of that \
-                     {outer}: `drystone node set {} --{outer} {within}` ends that",
-                    bare.join(" ")
-                )
-            }));
+    let mut to_hdd = 0;
+    let mut to_flash = 0;
+    for disk in after.disks.keys() {
+        let was_hdd = class_of(before, disk) == Some(HARD_DISKS);
+        let is_hdd = class_of(after, disk) == Some(HARD_DISKS);
+        if is_hdd && !was_hdd {
+            to_hdd += 1;
+        } else if was_hdd && !is_hdd {
+            to_flash += 1;
         }
     }
-    found
+
+    let mut lines = Vec::new();
+    if to_hdd > 0 {
+        lines.push(format!(
+            "from now on {to_hdd} disk(s) are driven as hard disks: small writes are gathered and written \
+             back, and scrub and recovery share by the disk's time"
+        ));
+    }
+    if to_flash > 0 {
+        lines.push(format!(
+            "from now on {to_flash} disk(s) are driven as flash: scrub and recovery no longer spare a disk's \
+             head, and would slow down the clients of a real hard disk"
+        ));
+    }
+    lines
 }
 
-/// Disks and hosts that pools pass over.
-pub fn unused(current: &ClusterState) -> Vec<String> {
-    let (all, mut found) = (current.view.topology(), partly_labelled(&current.view.layout));
-    let pools = || current.view.pools().values().filter(|pool| !pool.removing);
-    let spreads: Vec<Spread> = pools().map(|pool| all.spread(pool.id)).collect();
-    for class in all.classes() {
+/// Notes on the disks and hosts that pools leave unused, and on pools that mix hard disks with faster ones.
+// RENAME: placement_notes
+pub fn unused(state: &ClusterState) -> Vec<String> {
+    let view = &state.view;
+    let topology = view.topology();
+    let pools: Vec<&Pool> = view.pools().values().filter(|pool| !pool.removing).collect();
+    let spreads: Vec<Spread> = pools.iter().map(|pool| topology.spread(pool.id)).collect();
+
+    let mut notes = partial_label_notes(&view.layout, Level::Rack, Level::Room);
+    notes.extend(partial_label_notes(&view.layout, Level::Rack, Level::Site));
+    notes.extend(partial_label_notes(&view.layout, Level::Room, Level::Site));
+
+    for class in topology.classes() {
         if !spreads.is_empty() && !spreads.iter().any(|spread| spread.takes(Some(class))) {
-            found.push(no_pool_uses(class));
+            notes.push(unused_class_note(class));
         }
     }
+
     for level in Level::ALL {
-        let is_wanted =
-            |class| spreads.iter().any(|spread| spread.level == Some(level) && spread.takes(class));
-        let bare = all.only(|spot| all.label(spot, level).is_none());
-        let nodes: BTreeSet<NodeId> =
-            bare.spots().iter().filter(|spot| is_wanted(all.class(spot))).map(|spot| spot.node).collect();
-        if let Some(first) = nodes.first() {
-            found.push(format!(
-                "node(s) {} have no {level}, and get no data of the pools that spread over {level}s: `drystone node set {first} \
-                 --{level} LABEL`",
-                some_of(&Vec::from_iter(&nodes))
-            ));
-        }
+        notes.extend(unlabelled_nodes_note(&topology, &spreads, level));
     }
-    for (pool, spread) in pools().zip(&spreads) {
+
+    for (pool, spread) in pools.iter().zip(&spreads) {
         if spread.classes.len() > 1 && spread.takes(Some(HARD_DISKS)) && spread.primary_class.is_none() {
-            found.push(format!(
+            notes.push(format!(
                 "pool {} mixes hard disks with others: its writes wait for the hard disks",
                 pool.name
             ));
         }
     }
-    found
+    notes
 }
 
-/// How full the disks of each class are together, and the fullest of them; both in percent.
-pub(crate) fn fullness(disks: &[DiskStatus]) -> Vec<(u64, u64, &DiskStatus)> {
-    let mut classes: BTreeMap<&Option<String>, Vec<&DiskStatus>> = BTreeMap::new();
-    for disk in disks.iter().filter(|disk| disk.up && disk.reason.is_none() && disk.weight > 0.0) {
-        classes.entry(&disk.class).or_default().push(disk);
-    }
-    let percent = |disks: &[&DiskStatus]| {
-        let sum =
-            |part: fn(&DiskStatus) -> u64| disks.iter().map(|disk| u128::from(part(disk))).sum::<u128>();
-        (sum(|disk| disk.used_bytes) * 100 / sum(|disk| disk.size_bytes).max(1)) as u64
-    };
-    let of = |disks: Vec<_>| {
-        let fullest = disks.iter().copied().max_by_key(|disk| percent(&[*disk]))?;
-        Some((percent(&disks), percent(&[fullest]), fullest))
-    };
-    classes.into_values().filter_map(of).collect()
-}
-
-/// Disks that are much fuller than their class.
-pub(crate) fn uneven(disks: &[DiskStatus]) -> impl Iterator<Item = String> {
-    let stands_out = |(mean, most, _): &(u64, u64, _)| *most >= UNEVEN_FROM_PERCENT.max(mean + UNEVEN_POINTS);
-    fullness(disks).into_iter().filter(stands_out).map(|(mean, most, disk)| {
-        format!("{} is {most}% full, and its class {mean}%: see `drystone explain full`", disk.name())
-    })
-}
-
-/// What a pool survives now, a line for each kind of domain that the cluster has.
-pub(crate) fn survival(current: &ClusterState, all: &Topology, pool: &Pool) -> Vec<String> {
-    let (view, voters) = (&current.view, &current.roster.voters);
-    let levels =
-        Level::ALL.into_iter().filter(|level| view.layout.nodes.values().any(|own| own.contains_key(level)));
-    let line = |domain: Domain| {
-        let (Survival { served, survived, .. }, word) =
-            (Survival::of(view, all, pool, domain), domain.word());
-        let mut votes: BTreeMap<Option<&String>, usize> = BTreeMap::new();
-        for node in voters.iter().filter(|node| current.is_up(**node) && domain != Domain::Disk) {
-            let place = match domain {
-                Domain::Above(level) => view.layout.nodes.get(node).and_then(|own| own.get(&level)),
-                _ => view.nodes().get(node).map(|node| &node.host),
-            };
-            *votes.entry(place).or_default() += 1;
-        }
-        let mut votes: Vec<usize> = votes.into_values().collect();
-        votes.sort_unstable_by(|a, b| b.cmp(a));
-        let keeps_majority =
-            |count: &usize| votes.iter().take(*count).sum::<usize>() <= current.spare_voters();
-        let with_voters = (1..=served).take_while(keeps_majority).count();
-        let why = if with_voters < served {
-            format!(" (the metadata voters allow no more; the pool would {served})")
+/// Notes on the domains of the level `inner` in which only some nodes have a label for `outer`. Such a layout is not refused,
+/// because hosts are labelled one by one.
+fn partial_label_notes(layout: &Layout, inner: Level, outer: Level) -> Vec<String> {
+    let mut outer_labels: BTreeMap<&String, &String> = BTreeMap::new();
+    let mut unlabelled_nodes: BTreeMap<&String, Vec<String>> = BTreeMap::new();
+    for (node, location) in &layout.nodes {
+        let Some(inner_label) = location.get(&inner) else { continue };
+        if let Some(outer_label) = location.get(&outer) {
+            outer_labels.entry(inner_label).or_insert(outer_label);
         } else {
-            String::new()
-        };
-        format!(
-            "{with_voters} {word}(s) may fail with I/O going on{why}, and {survived} without loss of data"
-        )
-    };
-    [Domain::Disk, Domain::Host].into_iter().chain(levels.map(Domain::Above)).map(line).collect()
+            unlabelled_nodes.entry(inner_label).or_default().push(node.to_string());
+        }
+    }
+
+    let mut notes = Vec::new();
+    for (inner_label, nodes) in unlabelled_nodes {
+        let Some(outer_label) = outer_labels.get(inner_label) else { continue };
+        notes.push(format!(
+            "only a part of {inner} {inner_label} stands in {outer} {outer_label}, so maintenance and pools \
+             leave the rest out of that {outer}: `drystone node set {} --{outer} {outer_label}` ends that",
+            nodes.join(" ")
+        ));
+    }
+    notes
+}
+
+/// A note on the nodes that some pool would use if they had a label for `level`.
+fn unlabelled_nodes_note(topology: &Topology, spreads: &[Spread], level: Level) -> Option<String> {
+    let unlabelled = topology.only(|spot| topology.label(spot, level).is_none());
+
+    let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
+    for spot in unlabelled.spots() {
+        let class = topology.class(spot);
+        if spreads.iter().any(|spread| spread.level == Some(level) && spread.takes(class)) {
+            nodes.insert(spot.node);
+        }
+    }
+
+    let first = nodes.first()?;
+    Some(format!(
+        "node(s) {} have no {level}, and get no data of the pools that spread over {level}s: \
+         `drystone node set {first} --{level} LABEL`",
+        some_of(&Vec::from_iter(&nodes))
+    ))
+}
+
+/// How full the disks of one class are.
+pub(crate) struct ClassFullness<'a> {
+    pub mean_percent: u64,
+    pub fullest: &'a DiskStatus,
+    pub fullest_percent: u64,
+}
+
+/// The fullness of each class. Disks that are down, failed or drained do not count.
+pub(crate) fn fullness_by_class(disks: &[DiskStatus]) -> Vec<ClassFullness<'_>> {
+    let mut disks_by_class: BTreeMap<&Option<String>, Vec<&DiskStatus>> = BTreeMap::new();
+    for disk in disks {
+        if disk.up && disk.reason.is_none() && disk.weight > 0.0 {
+            disks_by_class.entry(&disk.class).or_default().push(disk);
+        }
+    }
+
+    let mut classes = Vec::new();
+    for members in disks_by_class.values() {
+        let Some(&fullest) = members.iter().max_by_key(|disk| used_percent(&[disk])) else { continue };
+        classes.push(ClassFullness {
+            mean_percent: used_percent(members),
+            fullest,
+            fullest_percent: used_percent(&[fullest]),
+        });
+    }
+    classes
+}
+
+fn used_percent(disks: &[&DiskStatus]) -> u64 {
+    let used_bytes: u128 = disks.iter().map(|disk| u128::from(disk.used_bytes)).sum();
+    let size_bytes: u128 = disks.iter().map(|disk| u128::from(disk.size_bytes)).sum();
+    (used_bytes * 100 / size_bytes.max(1)) as u64
+}
+
+/// Notes on the fullest disk of each class, where it is much fuller than the class as a whole.
+pub(crate) fn imbalance_notes(disks: &[DiskStatus]) -> Vec<String> {
+    let mut notes = Vec::new();
+    for ClassFullness { mean_percent, fullest, fullest_percent } in fullness_by_class(disks) {
+        if fullest_percent >= IMBALANCE_FROM_PERCENT && fullest_percent >= mean_percent + IMBALANCE_POINTS {
+            notes.push(format!(
+                "{} is {fullest_percent}% full, and its class {mean_percent}%: see `drystone explain full`",
+                fullest.name()
+            ));
+        }
+    }
+    notes
 }

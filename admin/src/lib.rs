@@ -1,8 +1,12 @@
 //! Administration of a cluster, as a library. The command line, nodes and the services of a host are built on it.
 //!
-//! Nothing here prints, asks or catches signals: a [`context::Context`] takes progress and notes, and cancels. Every failure has
-//! a [`Kind`]. Start reading at `operations`, the list of changes. `cluster` is the connection; `state`, `health`, `explain` and
-//! `tasks` say how a cluster is; `data` moves the contents of images.
+//! Nothing here prints, prompts or catches signals. A [`context::Context`] receives progress and notes, and can cancel an
+//! operation. Every error has a [`Kind`].
+//!
+//! - [`operations`] lists all changes to a cluster. Start reading there.
+//! - [`cluster`] is the connection to a cluster.
+//! - [`state`] is the metadata at one moment. [`health`], [`explain`], [`tasks`] and [`listings`] report on it.
+//! - [`data`] moves the contents of images.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 

@@ -1,4 +1,4 @@
-//! The connections of nodes: the page `/links` that each shows, and all nodes' pages together.
+//! The connections of nodes. Each node renders its own as the page `/links`, and commands combine the pages of all nodes.
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -13,50 +13,58 @@ use std::time::Duration;
 use support_os::process::ask_each;
 use wire::{CONTROL_CORE, CoreId, NodeId};
 
-/// Connections on a node's page: some three milliseconds of its control core. A node of a hundred-node cluster has
-/// fewer, unless it has thousands of clients; what it connected to itself comes first.
+/// How many connections a node's page lists. Rendering them takes its control core about three milliseconds. A node in a
+/// cluster of a hundred has fewer, unless it has thousands of clients.
 pub const LINKS_SHOWN_MAX: usize = 4096;
-/// Nodes asked at once: a thread each.
+/// How many nodes are queried in parallel, each by its own thread.
+// RENAME: PARALLEL_QUERIES_MAX
 pub(crate) const NODES_AT_ONCE: usize = 32;
 
-/// A connection, as a node's page shows it.
+const IPV4_HEADER_BYTES: u32 = 20;
+const IPV6_HEADER_BYTES: u32 = 40;
+const ICMP_HEADER_BYTES: u32 = 8;
+
+/// A connection, as a node's page lists it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LinkRow {
-    /// The core that has it: its number, or `control`.
+    /// The core that owns the connection: its number, or `control`.
     pub core: String,
-    /// The other side: where this node connected to, or where it was connected from.
+    /// The remote address.
     pub peer: SocketAddr,
-    /// Made by this node.
+    /// Whether this node initiated the connection.
     pub outgoing: bool,
-    /// This side's address, where there is a connection.
+    /// The local address, while the connection is established.
     #[serde(default)]
     pub local: Option<SocketAddr>,
-    /// `tcp` or `rdma`: what this node sends over; `none` where connecting to the peer fails.
+    /// The transport over which this node sends: `tcp`, `rdma`, or `none` if it cannot connect.
     pub transport: String,
     /// `tcp`, `negotiating`, `rdma` or `down`.
     pub state: String,
-    /// Time there and back: the kernel's figure over TCP, that of the probe over RDMA.
+    /// The round-trip time: the kernel's figure for TCP, and that of the probe for RDMA.
     pub round_trip_us: Option<u64>,
-    /// How many connections to the peer have ended before, where this node makes them.
+    /// How many earlier outgoing connections to the peer have ended.
     #[serde(default)]
     pub lost: u32,
-    /// Why the last one did, or why there is none.
+    /// Why the last connection ended, or why none can be made.
     #[serde(default)]
     pub last_loss: Option<String>,
-    /// How often RDMA failed to connect or broke: on it and, where this node made it, on those before it to the peer.
+    /// How often RDMA broke or failed to connect. An outgoing connection includes the count of its predecessors.
     pub failures: u32,
-    /// Why it did so last.
+    /// Why RDMA failed the last time.
     #[serde(default)]
     pub last_failure: Option<String>,
-    /// This side's MTU, if the path to the peer's host drops large packets.
+    /// The local MTU, if the path to the peer's host drops large packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub black_hole_mtu: Option<u32>,
 }
 
 impl LinkRow {
-    fn of(core: CoreId, link: &Link) -> Self {
-        let black_hole =
-            link.black_hole_mtu.map(|mtu| format!("large packets are lost: path MTU below {mtu}"));
+    fn new(core: CoreId, link: &Link) -> Self {
+        let last_loss = match link.black_hole_mtu {
+            Some(mtu) => Some(format!("large packets are lost: path MTU below {mtu}")),
+            None => link.last_loss.as_deref().map(str::to_owned),
+        };
+
         Self {
             core: core_label(core),
             peer: link.peer,
@@ -66,31 +74,39 @@ impl LinkRow {
             state: link.state.name().to_owned(),
             round_trip_us: link.round_trip_us(),
             lost: link.lost,
-            last_loss: black_hole.or_else(|| link.last_loss.as_deref().map(str::to_owned)),
-            black_hole_mtu: link.black_hole_mtu,
+            last_loss,
             failures: link.failures,
             last_failure: link.last_failure.as_deref().map(str::to_owned),
+            black_hole_mtu: link.black_hole_mtu,
         }
     }
 }
 
-/// The page of a node with these cores.
+/// A core's name in labels: its number, or `control`.
+pub fn core_label(core: CoreId) -> String {
+    if core == CONTROL_CORE { "control".to_string() } else { core.to_string() }
+}
+
+/// Renders the page `/links` of a node with these cores.
+// RENAME: render_page
 pub fn page(cores: &[(CoreId, Arc<CoreStats>)]) -> String {
-    let all = cores.iter().flat_map(|(core, stats)| stats.links.list().into_iter().map(|link| (*core, link)));
-    let (mut shown, incoming): (Vec<_>, Vec<_>) = all.partition(|(_, link)| link.outgoing);
-    shown.extend(incoming);
-    shown.truncate(LINKS_SHOWN_MAX);
-    let rows: Vec<LinkRow> = shown.iter().map(|(core, link)| LinkRow::of(*core, link)).collect();
-    // Numbers and names always can be written.
+    let links =
+        cores.iter().flat_map(|(core, stats)| stats.links.list().into_iter().map(|link| (*core, link)));
+    let (outgoing, incoming): (Vec<_>, Vec<_>) = links.partition(|(_, link)| link.outgoing);
+
+    // Outgoing connections come first, so that many clients cannot push them off the page.
+    let listed = outgoing.iter().chain(&incoming).take(LINKS_SHOWN_MAX);
+    let rows: Vec<LinkRow> = listed.map(|(core, link)| LinkRow::new(*core, link)).collect();
+
+    // The rows hold only numbers and strings, so serialising them cannot fail.
     serde_json::to_string(&rows).unwrap_or_else(|_| "[]".to_owned())
 }
 
-/// A connection, and whose address the other side's is.
+/// A connection together with the node at its other end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct SeenLink {
-    /// The node that listens at the peer's address, or that says it has connected from there. Clients are none.
+pub struct ResolvedLink {
+    /// The node that listens at the remote address, or that has connected from there. It is `None` for a client.
     pub peer_node: Option<NodeId>,
-    /// The rest.
     #[serde(flatten)]
     pub row: LinkRow,
 }
@@ -98,137 +114,183 @@ pub struct SeenLink {
 /// A node's connections.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct NodeLinks {
-    /// The node.
     pub node: NodeId,
-    /// Its host.
     pub host: String,
-    /// Why there is no answer.
+    /// Why the node's page could not be read.
     pub problem: Option<String>,
-    /// That is no fault of the node: it wants a token, and `problem` says how to give it.
+    /// Whether the only problem is that the node wants a token. Then `problem` says how to give it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_token: bool,
-    /// There may be more than it shows.
+    /// Whether the page may have been truncated.
     pub more: bool,
-    /// What it shows.
-    pub links: Vec<SeenLink>,
+    pub links: Vec<ResolvedLink>,
 }
 
-/// Asks all nodes, and shows all or one: who has connected to a node is told by the others.
+impl NodeLinks {
+    /// Resolves the peers of outgoing connections. Those of incoming ones need the pages of all nodes.
+    pub(crate) fn new(
+        node: &Node,
+        page: Result<Vec<LinkRow>, PageError>,
+        listeners: &BTreeMap<SocketAddr, NodeId>,
+    ) -> Self {
+        let needs_token = matches!(page, Err(PageError::NeedsToken(_)));
+
+        let mut links = Vec::new();
+        let mut problem = None;
+        match page {
+            Ok(rows) => {
+                for row in rows {
+                    let peer_node = if row.outgoing { listeners.get(&row.peer).copied() } else { None };
+                    links.push(ResolvedLink { peer_node, row });
+                }
+            }
+            Err(error) => problem = Some(error.to_string()),
+        }
+
+        let more = links.len() >= LINKS_SHOWN_MAX;
+        Self { node: node.id, host: node.host.clone(), problem, needs_token, more, links }
+    }
+
+    /// The remote hosts to which large packets are lost, each with the local MTU.
+    fn black_holes(&self) -> BTreeMap<IpAddr, u32> {
+        self.links.iter().filter_map(|link| Some((link.row.peer.ip(), link.row.black_hole_mtu?))).collect()
+    }
+
+    fn peer_name(&self, ip: IpAddr) -> String {
+        let mut links_to_host = self.links.iter().filter(|link| link.row.peer.ip() == ip);
+        match links_to_host.find_map(|link| link.peer_node) {
+            Some(peer) => format!("node {peer} ({ip})"),
+            None => ip.to_string(),
+        }
+    }
+}
+
+/// Reads the connections of one node or of all. All nodes are queried in either case, because only the initiator of a
+/// connection can tell whose it is.
 pub fn read(cluster: &mut Cluster, only: Option<NodeId>) -> Result<Vec<NodeLinks>, Error> {
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
-    let listening = listening(&nodes);
-    if let Some(id) = only.filter(|id| nodes.iter().all(|node| node.id != *id)) {
+    if let Some(id) = only
+        && !nodes.iter().any(|node| node.id == id)
+    {
         return Err(Error::not_found("node", id));
     }
-    let id = cluster.id()?;
-    let reader = Reader::new(cluster.contact.metrics_token.as_ref(), Some(id));
-    let mut answers = ask_each(&nodes, NODES_AT_ONCE, |node| {
-        seen(node, fetch(&reader, node.http, scrape::LIMIT), &listening)
+
+    let cluster_id = cluster.id()?;
+    let reader = Reader::new(cluster.contact.metrics_token.as_ref(), Some(cluster_id));
+    let listeners = listeners(&nodes);
+    let mut all_links = ask_each(&nodes, NODES_AT_ONCE, |node| {
+        NodeLinks::new(node, fetch(&reader, node.http, scrape::LIMIT), &listeners)
     });
-    name_callers(&mut answers);
-    answers.retain(|node| only.is_none_or(|id| id == node.node));
-    Ok(answers)
+
+    resolve_incoming(&mut all_links);
+    if let Some(id) = only {
+        all_links.retain(|links| links.node == id);
+    }
+    Ok(all_links)
 }
 
-/// What is needed to see the connections of all these nodes, if that is a token.
-pub fn lacking_token(nodes: &[NodeLinks]) -> Option<String> {
-    nodes.iter().find(|node| node.needs_token)?.problem.as_deref().map(not_seen)
-}
-
-pub(crate) fn not_seen(advice: &str) -> String {
-    format!("the connections between nodes were not looked at, as {advice}")
-}
-
-/// What is wrong with the network: a sentence for each node and each host to which its large packets are lost.
-pub fn findings(nodes: &[NodeLinks]) -> Vec<String> {
-    let mut found = Vec::new();
+/// Maps each data and control address to the node that listens there.
+pub(crate) fn listeners(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
+    let mut listeners = BTreeMap::new();
     for node in nodes {
-        let holes = node.links.iter().filter_map(|link| Some((link.row.peer.ip(), link.row.black_hole_mtu?)));
-        for (host, mtu) in holes.collect::<BTreeMap<IpAddr, u32>>() {
-            let peer =
-                node.links.iter().filter(|link| link.row.peer.ip() == host).find_map(|link| link.peer_node);
-            let peer = peer.map_or(host.to_string(), |peer| format!("node {peer} ({host})"));
-            found.push(format!(
-                "large packets from node {} ({}) to {peer} are lost while small ones arrive: a switch or router \
-                 between them has an MTU below {mtu}; check with `{}`",
-                node.node,
-                node.host,
-                full_size_ping(mtu, Some(host))
-            ));
+        for address in node.cores.iter().chain([&node.control]) {
+            listeners.insert(*address, node.id);
         }
     }
-    found
+    listeners
 }
 
-/// The command that tries whether packets of this size reach a host.
-pub fn full_size_ping(mtu: u32, to: Option<IpAddr>) -> String {
-    let ip_and_icmp_headers = if to.is_some_and(|ip| ip.is_ipv6()) { 48 } else { 28 };
-    let to = to.map_or("HOST".to_owned(), |ip| ip.to_string());
-    format!("ping -M do -s {} {to}", mtu.saturating_sub(ip_and_icmp_headers))
-}
-
-/// Both ends of a connection show the same two addresses: so who accepted it learns whose it is, and the round trip over
-/// RDMA, which only the side that connected has measured.
-fn name_callers(nodes: &mut [NodeLinks]) {
-    let made = nodes.iter().flat_map(|node| node.links.iter().map(move |link| (node.node, &link.row)));
-    let callers: BTreeMap<(SocketAddr, SocketAddr), (NodeId, Option<u64>)> = made
-        .filter(|(_, row)| row.outgoing)
-        .filter_map(|(node, row)| Some(((row.local?, row.peer), (node, row.round_trip_us))))
-        .collect();
-    for link in nodes.iter_mut().flat_map(|node| &mut node.links).filter(|link| !link.row.outgoing) {
-        let ends = link.row.local.map(|local| (link.row.peer, local));
-        if let Some((node, round_trip_us)) = ends.and_then(|ends| callers.get(&ends)) {
-            link.peer_node = Some(*node);
-            link.row.round_trip_us = link.row.round_trip_us.or(*round_trip_us);
-        }
-    }
-}
-
-/// Who listens where.
-pub(crate) fn listening(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
-    nodes
-        .iter()
-        .flat_map(|node| node.cores.iter().chain([&node.control]).map(|address| (*address, node.id)))
-        .collect()
-}
-
+/// Fetches and parses a node's page `/links`.
 pub(crate) fn fetch(
     reader: &Reader,
     http: Option<SocketAddr>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Vec<LinkRow>, PageError> {
-    let failed = |why: String| PageError::Failed(std::io::Error::other(why));
+    let failed = |reason: String| PageError::Failed(std::io::Error::other(reason));
     let Some(http) = http else {
         return Err(failed("its record names no HTTP port: an older version registered it".to_owned()));
     };
-    let text = reader.page(http, "/links", limit).map_err(|error| match error {
+
+    let text = reader.page(http, "/links", timeout).map_err(|error| match error {
         PageError::Failed(source) => {
             failed(Error::io(format!("read http://{http}/links"), source).to_string())
         }
-        needs_token => needs_token,
+        PageError::NeedsToken(_) => error,
     })?;
     serde_json::from_str(&text).map_err(|error| failed(format!("http://{http}/links is not valid: {error}")))
 }
 
-pub(crate) fn seen(
-    node: &Node,
-    answer: Result<Vec<LinkRow>, PageError>,
-    listening: &BTreeMap<SocketAddr, NodeId>,
-) -> NodeLinks {
-    let needs_token = matches!(answer, Err(PageError::NeedsToken(_)));
-    let (rows, problem) = match answer {
-        Ok(rows) => (rows, None),
-        Err(why) => (Vec::new(), Some(why.to_string())),
-    };
-    let more = rows.len() >= LINKS_SHOWN_MAX;
-    let whose = |row: &LinkRow| listening.get(&row.peer).copied().filter(|_| row.outgoing);
-    let links = rows.into_iter().map(|row| SeenLink { peer_node: whose(&row), row }).collect();
-    NodeLinks { node: node.id, host: node.host.clone(), problem, needs_token, more, links }
+/// What only the initiating side of a connection knows.
+struct Initiator {
+    node: NodeId,
+    /// Over RDMA, the accepting side does not measure this.
+    round_trip_us: Option<u64>,
 }
 
-/// How a core is called in labels: its number, or `control`.
-pub fn core_label(core: CoreId) -> String {
-    if core == CONTROL_CORE { "control".to_string() } else { core.to_string() }
+/// Completes each incoming connection from the outgoing one that has the same two addresses.
+fn resolve_incoming(nodes: &mut [NodeLinks]) {
+    let mut initiators = BTreeMap::new();
+    for node in nodes.iter() {
+        for ResolvedLink { row, .. } in &node.links {
+            if row.outgoing
+                && let Some(local) = row.local
+            {
+                initiators.insert(
+                    (local, row.peer),
+                    Initiator { node: node.node, round_trip_us: row.round_trip_us },
+                );
+            }
+        }
+    }
+
+    for link in nodes.iter_mut().flat_map(|node| &mut node.links) {
+        if !link.row.outgoing
+            && let Some(local) = link.row.local
+            && let Some(initiator) = initiators.get(&(link.row.peer, local))
+        {
+            link.peer_node = Some(initiator.node);
+            link.row.round_trip_us = link.row.round_trip_us.or(initiator.round_trip_us);
+        }
+    }
+}
+
+/// A note on how to give the token, if any of these nodes has refused its page for want of one.
+// RENAME: missing_token_note
+pub fn lacking_token(nodes: &[NodeLinks]) -> Option<String> {
+    let refusing = nodes.iter().find(|node| node.needs_token)?;
+    refusing.problem.as_deref().map(not_inspected_note)
+}
+
+pub(crate) fn not_inspected_note(advice: &str) -> String {
+    format!("the connections between nodes were not looked at, as {advice}")
+}
+
+/// One warning for each node and each host to which its large packets are lost.
+// RENAME: black_hole_warnings
+pub fn findings(nodes: &[NodeLinks]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for node in nodes {
+        for (ip, mtu) in node.black_holes() {
+            warnings.push(format!(
+                "large packets from node {} ({}) to {} are lost while small ones arrive: a switch or router \
+                 between them has an MTU below {mtu}; check with `{}`",
+                node.node,
+                node.host,
+                node.peer_name(ip),
+                full_size_ping(mtu, Some(ip))
+            ));
+        }
+    }
+    warnings
+}
+
+/// The command that tests whether packets of `mtu` bytes reach a host unfragmented.
+pub fn full_size_ping(mtu: u32, target: Option<IpAddr>) -> String {
+    let ip_header_bytes =
+        if target.is_some_and(|ip| ip.is_ipv6()) { IPV6_HEADER_BYTES } else { IPV4_HEADER_BYTES };
+    let payload_bytes = mtu.saturating_sub(ip_header_bytes + ICMP_HEADER_BYTES);
+    let target = target.map_or("HOST".to_owned(), |ip| ip.to_string());
+    format!("ping -M do -s {payload_bytes} {target}")
 }
 
 #[cfg(test)]
@@ -236,7 +298,9 @@ mod tests {
     use super::*;
     use reactor::backend::SocketRef;
     use reactor::{CloseReason, ConnId};
-    use wire::CONTROL_CORE;
+
+    const OUTGOING: bool = true;
+    const INCOMING: bool = false;
 
     fn at(port: u16) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, 2], port))
@@ -248,12 +312,13 @@ mod tests {
 
     #[test]
     fn a_page_says_what_the_tables_hold_own_connections_first() {
-        let (data, control) = (Arc::<CoreStats>::default(), Arc::<CoreStats>::default());
-        open(&data, 1, at(40_000), false);
-        open(&data, 2, at(7710), true);
+        let data = Arc::<CoreStats>::default();
+        let control = Arc::<CoreStats>::default();
+        open(&data, 1, at(40_000), INCOMING);
+        open(&data, 2, at(7710), OUTGOING);
         data.links.negotiating(ConnId(2));
         data.links.switched(ConnId(2), Some(9));
-        open(&control, 1, at(7700), true);
+        open(&control, 1, at(7700), OUTGOING);
         control.links.gave_up(ConnId(1), "no probe");
         control.links.closed(ConnId(9), Some(at(7701)), CloseReason::Refused);
         let text = page(&[(CoreId(0), data), (CONTROL_CORE, control)]);
@@ -270,6 +335,7 @@ mod tests {
             r#""state":"tcp","round_trip_us":null,"lost":0,"last_loss":null,"failures":0,"last_failure":null}]"#,
         );
         assert_eq!(text, expected);
+
         let rows: Vec<LinkRow> = serde_json::from_str(&text).unwrap();
         assert_eq!(rows.len(), 4);
     }
@@ -278,9 +344,9 @@ mod tests {
     fn a_page_is_bounded_and_keeps_what_the_node_connected_to() {
         let stats = Arc::<CoreStats>::default();
         for conn in 0..LINKS_SHOWN_MAX as u64 {
-            open(&stats, conn, at(40_000), false);
+            open(&stats, conn, at(40_000), INCOMING);
         }
-        open(&stats, 1 << 40, at(7710), true);
+        open(&stats, 1 << 40, at(7710), OUTGOING);
         let rows: Vec<LinkRow> = serde_json::from_str(&page(&[(CoreId(0), stats)])).unwrap();
         assert_eq!((rows.len(), rows[0].peer), (LINKS_SHOWN_MAX, at(7710)));
     }
@@ -301,10 +367,10 @@ mod tests {
     #[test]
     fn a_node_without_a_page_is_named_with_the_reason() {
         let node = node(3, vec![at(7710)]);
-        let answer = seen(
+        let answer = NodeLinks::new(
             &node,
             fetch(&Reader::new(None, None), node.http, scrape::LIMIT),
-            &listening(std::slice::from_ref(&node)),
+            &listeners(std::slice::from_ref(&node)),
         );
         assert!(answer.problem.as_ref().unwrap().contains("no HTTP port"), "{answer:?}");
     }
@@ -326,13 +392,14 @@ mod tests {
             black_hole_mtu: None,
         };
         let nodes = [node(1, vec![at(7710)]), node(2, vec![at(7720)])];
-        let listening = listening(&nodes);
+        let listeners = listeners(&nodes);
         // A client may well have a port that a node listens on elsewhere.
-        let made = vec![row([40_000, 7720], true, Some(9))];
-        let accepted = vec![row([7720, 40_000], false, None), row([7720, 7710], false, None)];
+        let made = vec![row([40_000, 7720], OUTGOING, Some(9))];
+        let accepted = vec![row([7720, 40_000], INCOMING, None), row([7720, 7710], INCOMING, None)];
         let [one, two] = &nodes;
-        let mut answers = [seen(one, Ok(made), &listening), seen(two, Ok(accepted), &listening)];
-        name_callers(&mut answers);
+        let mut answers =
+            [NodeLinks::new(one, Ok(made), &listeners), NodeLinks::new(two, Ok(accepted), &listeners)];
+        resolve_incoming(&mut answers);
         let known = answers.iter().flat_map(|node| &node.links);
         let known: Vec<_> = known.map(|link| (link.peer_node, link.row.round_trip_us)).collect();
         assert_eq!(known, [(Some(NodeId(2)), Some(9)), (Some(NodeId(1)), Some(9)), (None, None)]);
@@ -341,15 +408,16 @@ mod tests {
     #[test]
     fn a_black_hole_is_one_sentence_however_many_cores_meet_it() {
         let stats = CoreStats::default();
-        open(&stats, 1, at(7720), true);
-        let said = |mtu: Option<u32>| {
+        open(&stats, 1, at(7720), OUTGOING);
+        let warnings = |mtu: Option<u32>| {
             let mut link = stats.links.list().remove(0);
             link.black_hole_mtu = mtu;
-            let rows = [0, 1].map(|core| LinkRow::of(CoreId(core), &link)).to_vec();
-            findings(&[seen(&node(1, vec![]), Ok(rows), &listening(&[node(2, vec![at(7720)])]))])
+            let rows = [0, 1].map(|core| LinkRow::new(CoreId(core), &link)).to_vec();
+            findings(&[NodeLinks::new(&node(1, vec![]), Ok(rows), &listeners(&[node(2, vec![at(7720)])]))])
         };
-        assert!(said(None).is_empty());
-        let [sentence]: [String; 1] = said(Some(9000)).try_into().unwrap();
+        assert!(warnings(None).is_empty());
+
+        let [sentence]: [String; 1] = warnings(Some(9000)).try_into().unwrap();
         assert!(sentence.contains("from node 1 (h) to node 2 (10.0.0.2)"), "{sentence}");
         assert!(sentence.contains("ping -M do -s 8972 10.0.0.2"), "{sentence}");
     }

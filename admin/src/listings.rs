@@ -1,11 +1,11 @@
-//! What `ls` and `info` say, for the command and the API alike. Programs rely on these fields.
+//! The replies of `ls` and `info`, which the command line and the API share. Programs rely on these fields.
 
 pub mod images;
 
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::files::ShownFs;
-use crate::health::node_status;
+use crate::health::NodeStatus;
 use crate::state::{ClusterState, PgCounts};
 use crate::users::{self, Asked};
 use placement::layout::Location;
@@ -15,157 +15,183 @@ use serde::Serialize;
 use wire::control::{VoterInfo, VoterRole};
 use wire::{NodeId, PgId, PoolId};
 
-/// A node.
+/// A node with its location, its state and its usage.
 #[derive(Serialize, JsonSchema)]
-pub struct NodeLine {
-    /// Its record.
+#[schemars(rename = "NodeLine")]
+pub struct ListedNode {
     #[serde(flatten)]
     pub node: Node,
-    /// Its rack, room and site.
+    /// The labels of the node's rack, room and site.
     pub location: Location,
-    /// Whether it is live.
+    /// Whether the node is up.
     pub up: bool,
-    /// Whether placement does without it, because it has been down for long.
+    /// Whether the node has been down for so long that data is placed without it.
     out: bool,
-    /// Whether it keeps the metadata.
+    /// Whether the node is a metadata voter.
     voter: bool,
-    /// What it is drained of.
+    /// What the node is drained of. Null if it is not drained.
     pub drain: Option<Drain>,
-    /// Its placement groups.
     #[serde(flatten)]
+    // RENAME: pg_counts
     pub holds: PgCounts,
-    /// Bytes that its slices can hold.
+    /// The total capacity of the node's slices, in bytes.
     pub size_bytes: u64,
-    /// Bytes in use.
+    /// The used space of the node's slices, in bytes.
     pub used_bytes: u64,
 }
 
-/// All nodes.
-pub fn nodes(current: &ClusterState) -> Vec<NodeLine> {
-    let line = |node: &Node| {
-        let status = node_status(current, node);
-        NodeLine {
+impl ListedNode {
+    fn new(state: &ClusterState, node: &Node) -> Self {
+        let status = NodeStatus::new(state, node);
+        Self {
             node: node.clone(),
-            location: current.view.layout.nodes.get(&node.id).cloned().unwrap_or_default(),
+            location: state.view.layout.nodes.get(&node.id).cloned().unwrap_or_default(),
             up: status.up,
             out: status.out,
-            voter: current.roster.voters.contains(&node.id),
-            drain: current.view.drains().get(&node.id).cloned(),
-            holds: current.pg_counts(node.id),
+            voter: state.roster.voters.contains(&node.id),
+            drain: state.view.drains().get(&node.id).cloned(),
+            holds: state.pg_counts(node.id),
             size_bytes: status.size_bytes,
             used_bytes: status.used_bytes,
         }
-    };
-    current.view.nodes().values().map(line).collect()
+    }
 }
 
-/// A placement group.
+pub fn nodes(state: &ClusterState) -> Vec<ListedNode> {
+    state.view.nodes().values().map(|node| ListedNode::new(state, node)).collect()
+}
+
+/// A placement group with its members, its state and its scrubs.
 #[derive(Serialize, JsonSchema)]
+#[schemars(rename = "PgLine")]
+// RENAME: ListedPg
 pub struct PgLine {
-    /// Which.
+    /// The placement group's ID.
     pub pg: PgId,
-    /// Its record.
     #[serde(flatten)]
     pub record: PgRecord,
-    /// Its primary's last report.
+    /// The latest report of a primary. Null if there is none.
     pub stat: Option<PgStat>,
-    /// Its last scrubs.
+    /// The results of the last scrubs.
     pub scrub: ScrubRecord,
 }
 
-/// Reads `POOL.INDEX`.
+/// Parses `POOL.INDEX`.
 pub fn parse_pg(text: &str) -> Result<PgId, String> {
-    let parse = || {
-        let (pool, index) = text.split_once('.')?;
-        Some(PgId { pool: PoolId(pool.parse().ok()?), index: index.parse().ok()? })
-    };
-    parse().ok_or_else(|| format!("'{text}' is no placement group: write POOL.INDEX, like 1.7"))
+    if let Some((pool, index)) = text.split_once('.')
+        && let Ok(pool) = pool.parse()
+        && let Ok(index) = index.parse()
+    {
+        return Ok(PgId { pool: PoolId(pool), index });
+    }
+    Err(format!("'{text}' is no placement group: write POOL.INDEX, like 1.7"))
 }
 
-/// The placement groups of one pool or of all, and the state that they are from.
+pub struct PgListing {
+    pub pgs: Vec<PgLine>,
+    /// The state from which the list was made, so that a table can name the slices in it.
+    pub state: ClusterState,
+}
+
+impl PgListing {
+    /// Lists the placement groups of one pool, or of all.
+    pub fn read(cluster: &mut Cluster, pool_name: Option<&str>) -> Result<Self, Error> {
+        let pool = match pool_name {
+            Some(name) => Some(cluster.pool(name)?.id),
+            None => None,
+        };
+        let state = ClusterState::read(cluster)?;
+        let mut scrubs = cluster.by_pg(key::SCRUBS, key::parse_scrub)?;
+
+        let mut pgs = Vec::new();
+        for (pg, record) in state.records() {
+            if pool.is_none_or(|pool| pg.pool == pool) {
+                pgs.push(PgLine {
+                    pg,
+                    record: record.clone(),
+                    stat: state.reports.latest(pg).cloned(),
+                    scrub: scrubs.remove(&pg).unwrap_or_default(),
+                });
+            }
+        }
+        Ok(Self { pgs, state })
+    }
+}
+
+// TEMPORARY: use PgListing::read
 pub fn pgs(cluster: &mut Cluster, pool: Option<&str>) -> Result<(Vec<PgLine>, ClusterState), Error> {
-    let pool = pool.map(|name| cluster.pool(name)).transpose()?.map(|pool| pool.id);
-    let current = ClusterState::read(cluster)?;
-    let mut scrubs = cluster.by_pg(key::SCRUBS, key::parse_scrub)?;
-    let line = |(pg, record): (PgId, &PgRecord)| PgLine {
-        pg,
-        record: record.clone(),
-        stat: current.reports.latest(pg).cloned(),
-        scrub: scrubs.remove(&pg).unwrap_or_default(),
-    };
-    let lines =
-        current.records().filter(|(pg, _)| pool.is_none_or(|pool| pg.pool == pool)).map(line).collect();
-    Ok((lines, current))
+    PgListing::read(cluster, pool).map(|listing| (listing.pgs, listing.state))
 }
 
-/// A member of the metadata group.
+/// A member of the Raft group that keeps the metadata.
 #[derive(Serialize, JsonSchema)]
-pub struct VoterLine {
-    /// Its node.
+#[schemars(rename = "VoterLine")]
+pub struct ListedVoter {
+    /// The ID of the member's node.
     pub node: NodeId,
-    /// `leader`, `voter`, `learner` or `leaving`.
+    /// One of `leader`, `voter`, `learner` and `leaving`.
     pub role: &'static str,
-    /// Its control address.
+    /// The address of the node's control port. Null if it is unknown.
     pub address: Option<String>,
-    /// Entries of the log that it lacks.
+    /// The number of log entries by which the member is behind the leader.
     pub behind: u64,
-    /// Whether the leader has heard of it lately.
+    /// Whether the leader has heard from the member recently.
     pub heard: bool,
 }
 
-/// Who keeps the metadata.
-#[derive(Serialize, JsonSchema)]
-pub struct Voters {
-    /// By number.
-    pub members: Vec<VoterLine>,
-    /// Who is to vote after the change in progress.
-    pub changing_to: Option<Vec<NodeId>>,
-    /// No change is in progress, and every voter that can be heard knows so.
-    settled: bool,
-}
-
-/// Asks the leader for them.
-pub fn voters(cluster: &mut Cluster) -> Result<Voters, Error> {
-    let (now, nodes) = (cluster.voters()?, cluster.list::<Node>(key::NODES)?);
-    let line = |member: &VoterInfo| {
-        let registered =
-            nodes.iter().find(|node| node.id == member.node).map(|node| node.control.to_string());
-        let told = Some(member.address.clone()).filter(|address| !address.is_empty());
+impl ListedVoter {
+    fn new(member: &VoterInfo, nodes: &[Node]) -> Self {
+        let address = match nodes.iter().find(|node| node.id == member.node) {
+            Some(registered) => Some(registered.control.to_string()),
+            None if member.address.is_empty() => None,
+            None => Some(member.address.clone()),
+        };
         let role = match member.role {
             VoterRole::Leader => "leader",
             VoterRole::Voter => "voter",
             VoterRole::Learner => "learner",
             VoterRole::Leaving => "leaving",
         };
-        VoterLine {
-            node: member.node,
-            role,
-            address: registered.or(told),
-            behind: member.behind,
-            heard: member.heard,
-        }
-    };
-    let members = now.members.iter().map(line).collect();
+
+        Self { node: member.node, role, address, behind: member.behind, heard: member.heard }
+    }
+}
+
+/// The Raft group that keeps the metadata, as its leader sees it.
+#[derive(Serialize, JsonSchema)]
+pub struct Voters {
+    /// The members, sorted by node ID.
+    pub members: Vec<ListedVoter>,
+    /// The nodes that will vote after the change in progress. Null if there is no such change.
+    pub changing_to: Option<Vec<NodeId>>,
+    /// True if no change is in progress, and every reachable voter knows that.
+    settled: bool,
+}
+
+pub fn voters(cluster: &mut Cluster) -> Result<Voters, Error> {
+    let group = cluster.voters()?;
+    let nodes: Vec<Node> = cluster.list(key::NODES)?;
+
     Ok(Voters {
-        members,
-        changing_to: Some(now.target).filter(|nodes| !nodes.is_empty()),
-        settled: now.settled,
+        members: group.members.iter().map(|member| ListedVoter::new(member, &nodes)).collect(),
+        changing_to: if group.target.is_empty() { None } else { Some(group.target) },
+        settled: group.settled,
     })
 }
 
-/// A file system with its users.
+/// A file system with the clients that have it open.
 #[derive(Serialize, JsonSchema)]
 pub struct FsInfo {
-    /// What the metadata says of it.
     #[serde(flatten)]
+    // RENAME: details
     pub about: ShownFs,
-    /// Services, mounts and commands that have it open.
+    /// The services, mounts and commands that have the file system open.
     pub users: Vec<ImageUser>,
 }
 
-/// Of one file system.
 pub fn file_system(cluster: &mut Cluster, name: &str) -> Result<FsInfo, Error> {
     let id = cluster.file_system(name)?.id;
-    let (about, users) = (ShownFs::one(cluster, id)?, users::ask(cluster, Some(id), Asked::Live)?);
-    Ok(FsInfo { about, users: users.of(id).cloned().collect() })
+    let details = ShownFs::one(cluster, id)?;
+    let report = users::ask(cluster, Some(id), Asked::Live)?;
+    Ok(FsInfo { about: details, users: report.of(id).cloned().collect() })
 }

@@ -1,4 +1,5 @@
-//! Whether the cluster has room for more placement groups. One that gets no record, or that its core does not take, never serves.
+//! Checks that the cluster has the capacity for more placement groups. A placement group never serves if the metadata has no
+//! space for its record, or if its core does not accept it.
 
 use crate::Error;
 use crate::cluster::{Cluster, decode};
@@ -10,58 +11,88 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long a voter may take to answer.
-const VOTER_LIMIT: Duration = Duration::from_secs(3);
+const VOTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn ask(cluster: &mut Cluster) -> Option<u64> {
-    decode(cluster.range_part(ASK_ROOM).ok()?.0.first()?).ok()?
+/// Asks the connected node for the free space of the metadata. A failure counts as no answer, so that another node is tried.
+fn query_free_bytes(cluster: &mut Cluster) -> Option<u64> {
+    let page = cluster.first_page(ASK_ROOM).ok()?;
+    decode::<Option<u64>>(page.items.first()?).ok()?
 }
 
-/// The bytes that the metadata has for further records. Voters before 0.7.0 do not say.
-fn room_bytes(cluster: &mut Cluster) -> Option<u64> {
-    ask(cluster).or_else(|| {
-        let (voters, nodes) = (cluster.voters().ok()?.members, cluster.list::<Node>(key::NODES).ok()?);
-        let says = |node: &&Node| node.is_at_least(0, 7) && voters.iter().any(|voter| voter.node == node.id);
-        let contact = &cluster.contact;
-        nodes
-            .iter()
-            .filter(says)
-            .find_map(|node| ask(&mut contact.of_node(node.control, VOTER_LIMIT).ok()?))
-    })
+/// The free space of the metadata. Voters before 0.7.0 do not report it, so the check is best effort: errors make it unknown.
+fn free_metadata_bytes(cluster: &mut Cluster) -> Option<u64> {
+    if let Some(free_bytes) = query_free_bytes(cluster) {
+        return Some(free_bytes);
+    }
+
+    let voters = cluster.voters().ok()?.members;
+    let nodes: Vec<Node> = cluster.list(key::NODES).ok()?;
+    for node in nodes {
+        let is_voter = voters.iter().any(|voter| voter.node == node.id);
+        if !is_voter || !node.is_at_least(0, 7) {
+            continue;
+        }
+
+        let Ok(mut voter) = cluster.contact.of_node(node.control, VOTER_TIMEOUT) else { continue };
+        if let Some(free_bytes) = query_free_bytes(&mut voter) {
+            return Some(free_bytes);
+        }
+    }
+    None
 }
 
-/// Refuses unless a pool that `has` some PGs, or none yet, can have `wanted`.
-pub(crate) fn check_metadata(cluster: &mut Cluster, pool: &Pool, has: u32, wanted: u32) -> Result<(), Error> {
-    let (each, more) = (record_bytes(pool.copies), u64::from(wanted.saturating_sub(has)));
-    let Some(room) = room_bytes(cluster).filter(|room| *room < more * each) else { return Ok(()) };
-    let (step, has) = (u64::from(has.max(1)), u64::from(has));
-    let way = match (has + room / each) / step * step {
-        most if most > has => format!("Give --pgs {most} or less"),
-        _ => "Remove pools or snapshots that are not needed".to_owned(),
-    };
-    let why = format!(
-        "their records need up to {} of the metadata, which has {} left for them and for all new images and snapshots. {way}, or \
-         give the voters larger regions: see docs/growing.md",
-        ByteSize(more * each),
-        ByteSize(room)
-    );
-    Err(refusal(pool, wanted, why))
-}
-
-/// Refuses a new pool whose PGs are too many for the cores of its disks. `keys` have the pool.
-pub(crate) fn check_cores(keys: &Keys, pool: &Pool) -> Result<(), Error> {
-    let room = keys.view()?.room();
-    let room = room.for_pool(&room.spread(pool.id));
-    let cores = BTreeSet::from_iter(room.spots().iter().map(|spot| (spot.node, spot.core))).len();
-    let most = (cores * PGS_PER_CORE_MAX / usize::from(pool.copies.max(1))).max(PGS_PER_CORE_MAX);
-    if pool.pg_count as usize <= most {
+/// Refuses to take a pool from `existing` to `wanted` placement groups if their records do not fit. A new pool starts from 0.
+pub(crate) fn check_metadata(
+    cluster: &mut Cluster,
+    pool: &Pool,
+    existing: u32,
+    wanted: u32,
+) -> Result<(), Error> {
+    let bytes_per_pg = record_bytes(pool.copies);
+    let needed_bytes = u64::from(wanted.saturating_sub(existing)) * bytes_per_pg;
+    let Some(free_bytes) = free_metadata_bytes(cluster) else { return Ok(()) };
+    if needed_bytes <= free_bytes {
         return Ok(());
     }
-    let why = format!(
-        "a core takes at most {PGS_PER_CORE_MAX}, and its disks have {cores} core(s). Give --pgs {most} or less"
+
+    // A split can only multiply the number of placement groups.
+    let existing = u64::from(existing);
+    let step = existing.max(1);
+    let limit = (existing + free_bytes / bytes_per_pg) / step * step;
+    let advice = if limit > existing {
+        format!("Give --pgs {limit} or less")
+    } else {
+        "Remove pools or snapshots that are not needed".to_owned()
+    };
+
+    let reason = format!(
+        "their records need up to {} of the metadata, which has {} left for them and for all new images and \
+         snapshots. {advice}, or give the voters larger regions: see docs/growing.md",
+        ByteSize(needed_bytes),
+        ByteSize(free_bytes)
     );
-    Err(refusal(pool, pool.pg_count, why))
+    Err(refusal(pool, wanted, reason))
 }
 
-fn refusal(pool: &Pool, wanted: u32, why: String) -> Error {
-    Error::refused(format!("give pool {} {wanted} placement groups", pool.name), why)
+/// Refuses a new pool that has too many placement groups for the cores of its disks. `keys` must already contain the pool.
+pub(crate) fn check_cores(keys: &Keys, pool: &Pool) -> Result<(), Error> {
+    let usable = keys.view()?.room();
+    let eligible = usable.for_pool(&usable.spread(pool.id));
+    let cores = BTreeSet::from_iter(eligible.spots().iter().map(|spot| (spot.node, spot.core))).len();
+
+    let copies = usize::from(pool.copies.max(1));
+    let limit = (cores * PGS_PER_CORE_MAX / copies).max(PGS_PER_CORE_MAX);
+    if pool.pg_count as usize <= limit {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "a core takes at most {PGS_PER_CORE_MAX}, and its disks have {cores} core(s). \
+         Give --pgs {limit} or less"
+    );
+    Err(refusal(pool, pool.pg_count, reason))
+}
+
+fn refusal(pool: &Pool, wanted: u32, reason: String) -> Error {
+    Error::refused(format!("give pool {} {wanted} placement groups", pool.name), reason)
 }

@@ -1,70 +1,89 @@
-//! How far a cluster is whose metadata was restored, in words.
+//! The progress of a cluster whose metadata was restored, until an administrator confirms the restore.
 
 use crate::Error;
 use crate::cluster::Cluster;
+use meta::date::date;
 use meta::restored::{LEFT_OUT, LeftOut, NotYet, Pending, reads_confirm};
 use meta::txn::some_of;
 use meta::view::View;
 use placement::restored::{Doubt, RESTORED, Restored};
 use std::collections::BTreeMap;
 
-/// The restored metadata as the cluster sees it.
-pub struct Awaited {
-    /// What was read.
+pub struct UnconfirmedRestore {
+    /// The map from which the other fields were derived.
     pub view: View,
-    /// Where it came from.
+    /// A description of the source of the metadata.
     pub from: String,
-    /// What keeps a person from confirming it.
+    /// Why the restore cannot be confirmed yet.
     pub obstacle: Option<NotYet>,
-    /// What a person accepts by confirming it.
+    /// The risks that an administrator accepts by confirming it.
     pub warnings: Vec<String>,
 }
 
-/// What is still awaited after a restore; `None` when there was none, or a person has confirmed it.
-pub fn awaited(cluster: &mut Cluster) -> Result<Option<Awaited>, Error> {
+/// Returns `None` if there was no restore, or if it has been confirmed.
+// RENAME: read_unconfirmed
+pub fn awaited(cluster: &mut Cluster) -> Result<Option<UnconfirmedRestore>, Error> {
     if cluster.get::<Restored>(RESTORED)?.is_none() {
         return Ok(None);
     }
+
     let keys = cluster.keys(&reads_confirm())?;
     let view = keys.view()?;
-    let (Some(restored), Some(pending)) = (view.holdings().unconfirmed(), Pending::of(&view)) else {
-        return Ok(None);
-    };
+    let Some(restored) = view.holdings().unconfirmed() else { return Ok(None) };
+    let Some(pending) = Pending::of(&view) else { return Ok(None) };
+
     let mut warnings = Vec::from_iter(LeftOut::warning(&keys.all(LEFT_OUT)?));
-    let mut doubted: BTreeMap<Doubt, Vec<&str>> = BTreeMap::new();
-    for (id, doubt) in &restored.doubts {
-        if let Some(image) = view.image_records().get(id).filter(|image| image.damaged.is_none()) {
-            doubted.entry(*doubt).or_default().push(&image.name);
-        }
-    }
-    warnings.extend(doubted.iter().map(|(doubt, names)| {
-        format!("WARNING: check the contents of image(s) {}: {doubt}", some_of(names))
-    }));
-    let unheld = keys.images_in(&view, &pending.unheld)?;
-    if !unheld.is_empty() {
+    warnings.extend(suspect_image_warnings(&view, restored));
+
+    let incomplete_images = keys.images_in(&view, &pending.unheld)?;
+    if !incomplete_images.is_empty() {
         warnings.push(format!(
-            "WARNING: parts of image(s) {} may lie on the missing disks alone, and read as zeroes without them, or fail to read in an \
-             erasure-coded pool",
-            some_of(&unheld)
+            "WARNING: parts of image(s) {} may lie on the missing disks alone, and read as zeroes without \
+             them, or fail to read in an erasure-coded pool",
+            some_of(&incomplete_images)
         ));
     }
-    let from = match restored.source.as_ref().and_then(|source| source.file) {
-        Some(_) => {
-            format!("{}, with images and snapshots as of {}", restored.from, meta::date::date(restored.of_ms))
-        }
-        None => restored.from.clone(),
-    };
-    Ok(Some(Awaited { from, obstacle: pending.obstacle, warnings, view }))
+
+    let from = describe_source(restored);
+    Ok(Some(UnconfirmedRestore { view, from, obstacle: pending.obstacle, warnings }))
 }
 
-impl Awaited {
-    /// What a person should know and do.
+/// One warning for each reason to doubt the contents of images. Images that are marked as damaged are reported elsewhere.
+fn suspect_image_warnings(view: &View, restored: &Restored) -> Vec<String> {
+    let mut images_by_doubt: BTreeMap<Doubt, Vec<&str>> = BTreeMap::new();
+    for (id, doubt) in &restored.doubts {
+        if let Some(image) = view.image_records().get(id)
+            && image.damaged.is_none()
+        {
+            images_by_doubt.entry(*doubt).or_default().push(&image.name);
+        }
+    }
+
+    images_by_doubt
+        .iter()
+        .map(|(doubt, names)| format!("WARNING: check the contents of image(s) {}: {doubt}", some_of(names)))
+        .collect()
+}
+
+fn describe_source(restored: &Restored) -> String {
+    let is_from_file = restored.source.as_ref().is_some_and(|source| source.file.is_some());
+    if is_from_file {
+        format!("{}, with images and snapshots as of {}", restored.from, date(restored.of_ms))
+    } else {
+        restored.from.clone()
+    }
+}
+
+impl UnconfirmedRestore {
+    /// Says what the restore waits for, and what an administrator should check.
+    // RENAME: describe
     pub fn sentence(&self) -> String {
         let restored = format!("the metadata was restored from {}", self.from);
-        let first = match &self.obstacle {
+        let mut text = match &self.obstacle {
             Some(NotYet::Unheard(nodes)) => {
                 return format!(
-                    "{restored}; its placement groups wait until nodes {nodes} have said what their disks hold"
+                    "{restored}; its placement groups wait until nodes {nodes} have said \
+                     what their disks hold"
                 );
             }
             Some(obstacle @ (NotYet::Taking(_) | NotYet::Late(_) | NotYet::NoPool(_))) => {
@@ -74,6 +93,11 @@ impl Awaited {
                 format!("{restored}: nothing is erased until `drystone meta confirm`")
             }
         };
-        [&[first], &self.warnings[..]].concat().join(". ")
+
+        for warning in &self.warnings {
+            text.push_str(". ");
+            text.push_str(warning);
+        }
+        text
     }
 }

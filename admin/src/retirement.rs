@@ -1,4 +1,4 @@
-//! A disk leaves the cluster for good, and what is lost with it.
+//! The retirement of a disk: finding the disk that a command names, and describing the data that is lost with it.
 
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
@@ -9,137 +9,184 @@ use meta::txn::disks::{DiskFailure, is_retired};
 use meta::txn::some_of;
 use placement::layout::Weight;
 use placement::{Disk, Slice};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
 
-/// Stands for a successor that is still to come. The cluster keeps a disk's class and weight until its successor is there.
+/// The placeholder for a replacement that is still to come. The cluster keeps the old disk's class and weight until then.
+// RENAME: PENDING_REPLACEMENT
 pub(crate) const LATER_DISK: DiskUuid = DiskUuid(0);
-/// How long `status` reminds of such a successor. None may ever come.
+/// How long `status` reminds of a pending replacement. The reminder ends because none may ever come.
 const REMINDER_MS: u64 = 30 * meta::date::DAY_S * 1000;
 
-/// How long those that have lost everything may take to continue with something else, before the command ends without: a
-/// new leader settles within seconds, and where no disk is left to continue with, nothing comes of waiting.
-const GO_ON_LIMIT: Duration = Duration::from_secs(10);
+/// How long a command waits for placement groups that have lost their last complete copy to serve again. A new leader settles
+/// within seconds, and if no disk is left to continue with, nothing comes of waiting longer.
+const SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A disk of the cluster.
+/// The disk that a command names, and its condition.
+// RENAME: ResolvedDisk
 pub struct Found {
-    /// Its record.
+    /// The path is empty if the disk is off the map. Of the slices only the IDs are filled in.
     pub disk: Disk,
-    /// Its node.
     pub node: NodeId,
-    /// Nothing is wrong with it, and it has not been drained.
+    /// Whether the disk is healthy, and neither drained nor retired.
+    // RENAME: is_in_service
     pub good: bool,
-    /// The log or the index of one of its slices is damaged.
+    /// Whether the log or the index of one of its slices is damaged.
     pub is_damaged: bool,
-    /// Its node refuses it as an older copy of itself.
+    /// Whether its node refuses the disk as an older copy of itself.
+    // RENAME: is_old_copy
     pub(crate) is_put_back: bool,
 }
 
 impl Found {
-    /// For a person.
+    /// The disk's name in messages.
     pub fn name(&self) -> String {
         let path = if self.disk.path.is_empty() { "off the map" } else { &self.disk.path };
         format!("disk {} ({path}) of node {}", self.disk.uuid, self.node)
     }
 }
 
-/// By identity or path. One that is off the map, retired or with a forgotten node, is found by its identity.
-pub fn find(current: &ClusterState, name: &str, node: Option<NodeId>) -> Result<Found, Error> {
-    let uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
-    let wanted = |disk: &DiskStatus| {
-        let has_path = disk.path == name || format!("{}:{}", disk.host, disk.path) == name;
-        (Some(disk.disk) == uuid || has_path) && node.is_none_or(|node| node == disk.node)
-    };
-    let mut listed = current.disks().into_iter().filter(wanted);
-    let (status, None) = (listed.next(), listed.next()) else {
-        let line = |disk: DiskStatus| format!("\n  {} on node {}: {}", disk.disk, disk.node, disk.state());
-        let all: String = current.disks().into_iter().filter(wanted).map(line).collect();
-        return Err(Error::refused(
-            "choose a disk",
-            format!("several disks have the path {name}: name one by its identity, or with --node{all}"),
-        ));
-    };
-    let uuid = status.as_ref().map(|status| status.disk).or(uuid);
-    let known = uuid.and_then(|uuid| Some((uuid, current.view.disk(uuid)?.0)));
-    let known = known.filter(|(_, record)| node.is_none_or(|node| node == record.node));
-    let (uuid, record) = known.ok_or_else(|| Error::not_found("disk", name))?;
-    let serves = status
-        .as_ref()
-        .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
-    let reason = status.as_ref().and_then(|status| status.reason.as_ref());
-    let is_damaged = status.as_ref().is_some_and(|status| status.is_damaged());
-    let is_put_back = reason.is_some_and(|why| DiskFailure::parse(why) == DiskFailure::OldCopy);
-    let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
-    let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
-    let is_drained = current.view.layout.disks.get(&uuid).is_some_and(|own| own.weight == Weight::NONE)
-        && disk.slices.iter().all(|slice| current.view.pgs_of_slice(slice.id).next().is_none());
-    let good = serves && !is_drained && !is_retired(&current.view, uuid);
-    Ok(Found { disk, node: record.node, good, is_damaged, is_put_back })
-}
+/// Finds a disk by its UUID, its path or `HOST:PATH`. A disk that is off the map, because it is retired or its node is
+/// forgotten, is found only by its UUID.
+// RENAME: resolve_disk
+pub fn find(state: &ClusterState, name: &str, node: Option<NodeId>) -> Result<Found, Error> {
+    // A name that is no UUID is a path.
+    let named_uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
+    let status = find_on_map(state, name, named_uuid, node)?;
 
-/// Notes on the disks that were retired for a replacement, while that has not come.
-pub(crate) fn awaiting_replacement(current: &ClusterState) -> impl Iterator<Item = String> {
-    current.view.layout.disks.iter().filter_map(|(disk, traits)| {
-        let (record, _) = current.view.disk(*disk)?;
-        let retired = record.retired.as_ref().filter(|retired| retired.replaced_by == Some(LATER_DISK))?;
-        if current.date_ms().saturating_sub(retired.at_ms) > REMINDER_MS {
-            return None;
-        }
-        let host = &current.view.nodes().get(&record.node)?.host;
-        let fast = if traits.behind.is_some() { " --fast SSD" } else { "" };
-        Some(format!(
-            "a retired disk of {host} waits for its replacement: run `drystone disk replace {disk} NEW{fast}` there"
-        ))
+    let not_found = || Error::not_found("disk", name);
+    let uuid = status.as_ref().map(|status| status.disk).or(named_uuid).ok_or_else(not_found)?;
+    let (record, _) = state.view.disk(uuid).ok_or_else(not_found)?;
+    if node.is_some_and(|node| node != record.node) {
+        return Err(not_found());
+    }
+
+    let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
+    let Some(status) = status else {
+        let disk = Disk { uuid, path: String::new(), slices };
+        return Ok(Found { disk, node: record.node, good: false, is_damaged: false, is_put_back: false });
+    };
+
+    let disk = Disk { uuid, path: status.path.clone(), slices };
+    let is_healthy = status.up && status.slices_failed == 0 && status.failing.is_none();
+    Ok(Found {
+        good: is_healthy && !is_fully_drained(state, &disk) && !is_retired(&state.view, uuid),
+        is_damaged: status.is_damaged(),
+        is_put_back: status.reason.as_deref().map(DiskFailure::parse) == Some(DiskFailure::OldCopy),
+        disk,
+        node: record.node,
     })
 }
 
-/// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.
-pub fn planned_loss(after: &ClusterState, lost: &[PgId]) -> Result<Vec<Effect>, Error> {
-    Ok(loss(after, lost)?
-        .into_iter()
-        .map(Effect::Plain)
-        .chain(salvage::plan(after, lost, &Default::default()))
-        .collect())
+/// Finds a disk among those that the nodes have registered. An ambiguous path is an error.
+fn find_on_map(
+    state: &ClusterState,
+    path: &str,
+    uuid: Option<DiskUuid>,
+    node: Option<NodeId>,
+) -> Result<Option<DiskStatus>, Error> {
+    let mut matching = state.disks();
+    matching.retain(|disk| {
+        let has_path = disk.path == path || format!("{}:{}", disk.host, disk.path) == path;
+        (Some(disk.disk) == uuid || has_path) && node.is_none_or(|node| node == disk.node)
+    });
+    if matching.len() <= 1 {
+        return Ok(matching.pop());
+    }
+
+    let mut reason = format!("several disks have the path {path}: name one by its identity, or with --node");
+    for disk in matching {
+        reason += &format!("\n  {} on node {}: {}", disk.disk, disk.node, disk.state());
+    }
+    Err(Error::refused("choose a disk", reason))
 }
 
-/// What the loss of these placement groups means, if there are any.
-fn loss(current: &ClusterState, lost: &[PgId]) -> Result<Option<String>, Error> {
-    if lost.is_empty() {
-        return Ok(None);
+fn is_fully_drained(state: &ClusterState, disk: &Disk) -> bool {
+    let has_no_weight =
+        state.view.layout.disks.get(&disk.uuid).is_some_and(|traits| traits.weight == Weight::NONE);
+    has_no_weight && disk.slices.iter().all(|slice| state.view.pgs_of_slice(slice.id).next().is_none())
+}
+
+/// Notes on the disks that were retired for a replacement which has not come yet.
+pub(crate) fn replacement_reminders(state: &ClusterState) -> Vec<String> {
+    let mut reminders = Vec::new();
+    for (disk, traits) in &state.view.layout.disks {
+        let Some((record, _)) = state.view.disk(*disk) else { continue };
+        let Some(retired) = &record.retired else { continue };
+        let Some(node) = state.view.nodes().get(&record.node) else { continue };
+
+        let age_ms = state.date_ms().saturating_sub(retired.at_ms);
+        if retired.replaced_by != Some(LATER_DISK) || age_ms > REMINDER_MS {
+            continue;
+        }
+
+        let fast = if traits.behind.is_some() { " --fast SSD" } else { "" };
+        reminders.push(format!(
+            "a retired disk of {} waits for its replacement: \
+             run `drystone disk replace {disk} NEW{fast}` there",
+            node.host
+        ));
     }
-    let images = current.keys.images_in(&current.view, lost)?;
+    reminders
+}
+
+/// The lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.
+pub fn planned_loss(after: &ClusterState, lost: &[PgId]) -> Result<Vec<Effect>, Error> {
+    let mut lines = Vec::new();
+    if !lost.is_empty() {
+        lines.push(Effect::Plain(describe_loss(after, lost)?));
+        lines.extend(salvage::plan(after, lost, &BTreeSet::new()));
+    }
+    Ok(lines)
+}
+
+/// Says what the loss of these placement groups means for images.
+fn describe_loss(state: &ClusterState, lost: &[PgId]) -> Result<String, Error> {
+    let images = state.keys.images_in(&state.view, lost)?;
     let images = if images.is_empty() { "no image".to_owned() } else { images.join(", ") };
     let pgs: Vec<String> = lost.iter().map(PgId::to_string).collect();
-    let coded = match lost.iter().any(|pg| current.view.scheme(pg.pool).code().is_some()) {
-        true => {
-            " In an erasure-coded pool, blocks that no data shard has left fail to read until they are written again."
-        }
-        false => "",
+    let erasure_remark = if state.any_erasure_coded(lost) {
+        " In an erasure-coded pool, blocks that no data shard has left fail to read until they are written \
+         again."
+    } else {
+        ""
     };
-    Ok(Some(format!(
-        "LOST with it: what it alone held of placement group(s) {}. Images with parts there: {images}. They read as the newest \
-         of the other copies has them, or as zeroes.{coded}",
+
+    Ok(format!(
+        "LOST with it: what it alone held of placement group(s) {}. Images with parts there: {images}. They \
+         read as the newest of the other copies has them, or as zeroes.{erasure_remark}",
         pgs.join(", ")
-    )))
+    ))
 }
 
-/// Waits until placement groups that have lost everything continue, and says what that means; nothing when none has.
+/// Waits until the `lost` placement groups have a primary again, and describes the loss. The text is to be appended to a
+/// message: it starts with a newline, or is empty if nothing was lost.
+// RENAME: wait_for_salvage
 pub fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, Error> {
     if lost.is_empty() {
         return Ok(String::new());
     }
-    cluster.wait_until(GO_ON_LIMIT, |cluster, is_late| {
-        let current = ClusterState::read(cluster)?;
-        let waiting = current.records().filter(|(pg, record)| lost.contains(pg) && record.primary.is_none());
-        let waiting: Vec<PgId> = waiting.map(|(pg, _)| pg).collect();
-        let text = loss(&current, lost)?.unwrap_or_default();
-        if waiting.is_empty() { return Ok(Some(format!("\n{text}"))); }
-Ok(is_late.then(|| {
-            format!(
-                "\n{text}\nNot to be used yet: placement group(s) {}. A disk with another copy is not up (start it, or \
-                 retire it, too), or too few disks are left: `drystone status` says which.",
-                some_of(&waiting)
-            )
-}))
-})
+
+    cluster.wait_until(SALVAGE_TIMEOUT, |cluster, timed_out| {
+        let state = ClusterState::read(cluster)?;
+        let loss = describe_loss(&state, lost)?;
+        let waiting: Vec<PgId> = state
+            .records()
+            .filter(|(pg, record)| lost.contains(pg) && record.primary.is_none())
+            .map(|(pg, _)| pg)
+            .collect();
+
+        if waiting.is_empty() {
+            return Ok(Some(format!("\n{loss}")));
+        }
+        if !timed_out {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "\n{loss}\nNot to be used yet: placement group(s) {}. A disk with another copy is not up (start \
+             it, or retire it, too), or too few disks are left: `drystone status` says which.",
+            some_of(&waiting)
+        )))
+    })
 }

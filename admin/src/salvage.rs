@@ -1,4 +1,4 @@
-//! What people are told of placement groups that have no complete copy left (`meta::salvage`).
+//! Messages about placement groups that have no complete copy left, and merge what remains (see `meta::salvage`).
 
 use crate::disk_status::DiskStatus;
 use crate::plan::{Effect, warning};
@@ -9,79 +9,111 @@ use placement::PgRecord;
 use std::collections::BTreeSet;
 use wire::{PgId, SliceId};
 
-/// The disks with copies that these records merge, other than `own`, each with the number of placement groups and whether
-/// all those copies are up.
-fn sources(
-    current: &ClusterState,
-    records: &[PgRecord],
-    own: &BTreeSet<SliceId>,
-) -> Vec<(DiskStatus, usize, bool)> {
-    let of = |disk: DiskStatus| {
-        let slices: BTreeSet<SliceId> =
-            slices_of(&current.view, disk.disk).filter(|slice| !own.contains(slice)).collect();
-        let merged = records.iter().flat_map(|record| record.in_sync.iter().chain(&record.merging));
-        let copies: Vec<&SliceId> = merged.filter(|slice| slices.contains(slice)).collect();
-        let is_up = copies.iter().all(|slice| current.view.serves(**slice));
-        (!copies.is_empty()).then_some((disk, copies.len(), is_up))
-    };
-    current.disks().into_iter().filter_map(of).collect()
+/// A disk with copies that take part in a merge.
+struct MergeSource {
+    disk: DiskStatus,
+    pg_count: usize,
+    /// Whether all of these copies are up.
+    is_up: bool,
 }
 
-fn waits(disk: &DiskStatus, count: usize) -> String {
-    if disk.is_damaged() {
-        return format!(
-            "{count} PG(s) wait for {}, which is damaged and may have newer data: see `drystone disk accept {} --dry-run`",
-            disk.name(),
-            disk.disk
-        );
+impl MergeSource {
+    fn describe_wait(&self) -> String {
+        let count = self.pg_count;
+        let name = self.disk.name();
+        let uuid = self.disk.disk;
+
+        if self.disk.is_damaged() {
+            format!(
+                "{count} PG(s) wait for {name}, which is damaged and may have newer data: see \
+                 `drystone disk accept {uuid} --dry-run`"
+            )
+        } else {
+            format!(
+                "{count} PG(s) wait for {name}, which is out of reach and may have newer data: start it. If \
+                 it is gone for good, see `drystone disk retire {uuid} --dry-run`"
+            )
+        }
+    }
+}
+
+/// The disks with copies that these records merge, apart from the `excluded` slices.
+fn merge_sources(
+    state: &ClusterState,
+    records: &[PgRecord],
+    excluded: &BTreeSet<SliceId>,
+) -> Vec<MergeSource> {
+    let mut sources = Vec::new();
+    for disk in state.disks() {
+        let slices: BTreeSet<SliceId> =
+            slices_of(&state.view, disk.disk).filter(|slice| !excluded.contains(slice)).collect();
+        let merged = records.iter().flat_map(|record| record.in_sync.iter().chain(&record.merging));
+        let copies: Vec<SliceId> = merged.copied().filter(|slice| slices.contains(slice)).collect();
+
+        if !copies.is_empty() {
+            let is_up = copies.iter().all(|slice| state.view.serves(*slice));
+            sources.push(MergeSource { disk, pg_count: copies.len(), is_up });
+        }
+    }
+    sources
+}
+
+/// The lines of a plan that say from which disks these placement groups are salvaged. `accepted` are the slices of an outdated
+/// disk that the administrator accepts.
+pub fn plan(state: &ClusterState, pgs: &[PgId], accepted: &BTreeSet<SliceId>) -> Vec<Effect> {
+    let view = &state.view;
+    let mut salvaged = Vec::new();
+    for pg in pgs {
+        if let Some(entry) = view.pgs().get(pg) {
+            salvaged.extend(salvage(view, view.scheme(pg.pool), &entry.record, accepted, true));
+        }
     }
 
-    format!(
-        "{count} PG(s) wait for {}, which is out of reach and may have newer data: start it. If it is gone for good, see \
-         `drystone disk retire {} --dry-run`",
-        disk.name(),
-        disk.disk
-    )
-}
+    let mut lines = Vec::new();
+    for source in merge_sources(state, &salvaged, accepted) {
+        if source.is_up {
+            lines.push(Effect::Plain(format!(
+                "what {} has of {} PG(s) is compared: the newest state of each object wins",
+                source.disk.name(),
+                source.pg_count
+            )));
+        } else {
+            lines.push(warning(source.describe_wait()));
+        }
+    }
 
-/// Lines of a plan: what these placement groups continue with. `put_back` are the slices of an older copy that is accepted.
-pub fn plan(current: &ClusterState, pgs: &[PgId], put_back: &BTreeSet<SliceId>) -> Vec<Effect> {
-    let old =
-        pgs.iter().filter_map(|pg| Some((current.view.scheme(pg.pool), &current.view.pgs().get(pg)?.record)));
-    let new: Vec<PgRecord> =
-        old.filter_map(|(scheme, record)| salvage(&current.view, scheme, record, put_back, true)).collect();
-    let line = |(disk, count, is_up): (DiskStatus, usize, bool)| match is_up {
-        true => Effect::Plain(format!(
-            "what {} has of {count} PG(s) is compared: the newest state of each object wins",
-            disk.name()
-        )),
-        false => warning(waits(&disk, count)),
-    };
-    let mut lines: Vec<Effect> = sources(current, &new, put_back).into_iter().map(line).collect();
     if lines.is_empty() && !pgs.is_empty() {
         lines.push("no other disk has anything of them".into());
     }
-    if pgs.iter().any(|pg| current.view.scheme(pg.pool).code().is_some()) {
-        lines.push(stale_blocks(current));
+    if state.any_erasure_coded(pgs) {
+        lines.push(stale_blocks(state));
     }
     lines
 }
 
-/// The line of a plan on the blocks of a coded pool of which only an older state is left.
-pub fn stale_blocks(current: &ClusterState) -> Effect {
-    if current.view.settings().accept_stale {
+/// The line of a plan about the blocks of an erasure-coded pool of which only an older state is left.
+pub fn stale_blocks(state: &ClusterState) -> Effect {
+    if state.view.settings().accept_stale {
         return warning(
-            "accept_stale is set: blocks that cannot be decoded may read as an older state, and are not listed",
+            "accept_stale is set: blocks that cannot be decoded may read as an older state, \
+             and are not listed",
         );
     }
-    "blocks that cannot be decoded will fail, and their older states are erased. To read those instead, first run `drystone set accept_stale`".into()
+
+    Effect::from(
+        "blocks that cannot be decoded will fail, and their older states are erased. To read those instead, \
+         first run `drystone set accept_stale`",
+    )
 }
 
-/// Problems for `status`: the disks that merges wait for.
-pub fn awaited(current: &ClusterState) -> Vec<String> {
-    let stopped =
-        current.records().filter(|(_, record)| record.primary.is_none() && !record.merging.is_empty());
-    let stopped: Vec<PgRecord> = stopped.map(|(_, record)| record.clone()).collect();
-    let sources = sources(current, &stopped, &BTreeSet::new());
-    sources.iter().filter(|(.., is_up)| !is_up).map(|(disk, count, _)| waits(disk, *count)).collect()
+/// A warning for each disk that a merge waits for.
+pub(crate) fn blocked_merges(state: &ClusterState) -> Vec<String> {
+    let waiting: Vec<PgRecord> = state
+        .records()
+        .filter(|(_, record)| record.primary.is_none() && !record.merging.is_empty())
+        .map(|(_, record)| record.clone())
+        .collect();
+
+    let sources = merge_sources(state, &waiting, &BTreeSet::new());
+    sources.iter().filter(|source| !source.is_up).map(MergeSource::describe_wait).collect()
 }

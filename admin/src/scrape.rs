@@ -1,4 +1,8 @@
-//! The nodes' pages, and their own counters from them, for the benchmark and the tests.
+//! A minimal HTTP client for the nodes' pages, such as `/metrics`, `/healthz` and `/links`.
+
+mod counters;
+
+pub use counters::{Counters, data_core_sum};
 
 use crate::Error;
 use serde::{Deserialize, Serialize};
@@ -10,103 +14,68 @@ use support_os::paths::read_text;
 use wire::pages::{BearerToken, NEEDS_TOKEN, NotAToken};
 use wire::{ClusterId, NodeId};
 
-/// The variable that names a file with the token for pages.
+/// The environment variable that names a file with the bearer token for the pages.
 pub const TOKEN_VARIABLE: &str = "DRYSTONE_METRICS_TOKEN_FILE";
-/// Bytes of such a file.
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
-/// Longest wait for a connection, and for each piece of a page.
+/// The timeout for connecting, and for each read.
+// RENAME: PAGE_TIMEOUT
 pub(crate) const LIMIT: Duration = Duration::from_secs(5);
-/// Bytes of a page: far more than any node's has, in case something else answers.
+/// This is far more than any node's page has. It bounds the memory in case another program answers.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
-
-/// Sums over the data cores of all nodes.
-#[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub struct Counters {
-    /// `io_uring_enter` calls.
-    pub enters: f64,
-    /// Heap allocations of data cores' threads.
-    pub allocations: f64,
-}
-
-impl Counters {
-    /// Adds what a node's page says.
-    pub fn add(&mut self, page: &str) {
-        self.enters += data_core_sum(page, "drystone_loop_enters_total");
-        self.allocations += data_core_sum(page, "drystone_heap_allocations_total");
-    }
-
-    /// The difference to an earlier reading.
-    pub fn since(&self, earlier: &Self) -> Self {
-        Self { enters: self.enters - earlier.enters, allocations: self.allocations - earlier.allocations }
-    }
-}
-
-/// Sum of a family's values over all data cores; the control core is left out.
-pub fn data_core_sum(page: &str, family: &str) -> f64 {
-    page.lines()
-        .filter_map(|line| line.strip_prefix(family)?.strip_prefix('{')?.split_once("} "))
-        .filter(|(labels, _)| !labels.contains("core=\"control\""))
-        .filter_map(|(_, value)| value.trim().parse::<f64>().ok())
-        .sum()
-}
+const HTTP_OK: u16 = 200;
 
 /// Reads a node's metrics page.
 pub fn scrape(http: SocketAddr) -> Result<String, Error> {
     page(http, "/metrics")
 }
 
-/// Reads one of a node's pages, with the token of `TOKEN_VARIABLE` if that is set.
+/// Reads one of a node's pages, with the token from `TOKEN_VARIABLE` if that is set.
 pub fn page(http: SocketAddr, path: &str) -> Result<String, Error> {
-    let page = Reader::new(None, None).page(http, path, LIMIT).map_err(io::Error::other);
-    page.map_err(|source| Error::io(format!("read http://{http}{path}"), source))
+    let result = Reader::new(None, None).page(http, path, LIMIT);
+    result.map_err(|error| Error::io(format!("read http://{http}{path}"), io::Error::other(error)))
 }
 
-/// Reads a file with a token.
 pub fn read_token(path: &Path) -> Result<BearerToken, Error> {
-    let what = || format!("use the token in {}", path.display());
-    let text = read_text(path, TOKEN_FILE_BYTES_MAX).map_err(|source| Error::io(what(), source))?;
-    text.parse().map_err(|why: NotAToken| Error::refused(what(), why.to_string()))
+    let action = || format!("use the token in {}", path.display());
+    let text = read_text(path, TOKEN_FILE_BYTES_MAX).map_err(|source| Error::io(action(), source))?;
+    text.parse().map_err(|error: NotAToken| Error::refused(action(), error.to_string()))
 }
 
-/// The token that this host's node is configured with.
+/// The token file that the node on this host is configured with.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeToken {
-    /// The node's cluster: the token is shown to no other.
+    /// The node's cluster. The token is never sent to another.
     pub cluster: ClusterId,
-    /// Where it is.
     pub file: PathBuf,
 }
 
-/// Why there is no page.
 #[derive(Debug, thiserror::Error)]
 pub enum PageError {
-    /// The node is well, and wants a token that we do not have. The text says what to do.
+    /// The node works, but wants a token that the caller does not have. The text says what to do.
     #[error("{0}")]
     NeedsToken(String),
-    /// No answer, or one that is no page.
+    /// There was no response, or it was not the page.
     #[error(transparent)]
     Failed(#[from] io::Error),
 }
 
-/// An answer, whatever its status code.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Answer {
-    /// The status code.
+pub struct HttpResponse {
+    /// The HTTP status code.
     pub code: u16,
-    /// What comes after the head.
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     fn parse(text: &str) -> Option<Self> {
         let (head, body) = text.split_once("\r\n\r\n")?;
-        let code = head.strip_prefix("HTTP/")?.split_whitespace().nth(1)?.parse().ok()?;
-        Some(Self { code, body: body.to_owned() })
+        let status = head.strip_prefix("HTTP/")?.split_whitespace().nth(1)?;
+        Some(Self { code: status.parse().ok()?, body: body.to_owned() })
     }
 
     fn into_page(self) -> io::Result<String> {
         match self.code {
-            200 => Ok(self.body),
+            HTTP_OK => Ok(self.body),
             code => Err(io::Error::other(format!("the answer has the status {code}"))),
         }
     }
@@ -114,74 +83,94 @@ impl Answer {
 
 /// Reads the pages of one cluster's nodes.
 #[derive(Debug)]
+// RENAME: PageClient
 pub struct Reader {
     token: Option<BearerToken>,
-    /// What a person is told if a node is not content with that.
-    advice: String,
+    /// What is wrong with the token, should a node refuse a request.
+    token_problem: String,
 }
 
 impl Reader {
-    /// With the token of `TOKEN_VARIABLE`, or else with that of this host's node if it belongs to the cluster. A file that
-    /// cannot be read matters only to nodes that want a token.
+    /// Uses the token from `TOKEN_VARIABLE`, or else that of this host's node if the node belongs to `cluster`. An unreadable
+    /// token file is reported only when a node asks for a token.
     pub fn new(local: Option<&NodeToken>, cluster: Option<ClusterId>) -> Self {
-        let named = std::env::var_os(TOKEN_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
-        let file = named.or_else(|| Some(local.filter(|local| Some(local.cluster) == cluster)?.file.clone()));
-        let (token, lack) = match file.map(|file| (read_token(&file), file)) {
-            None => (None, "a token is needed".to_owned()),
-            Some((Ok(token), file)) => {
-                (Some(token), format!("the token in {} is not accepted", file.display()))
-            }
-            Some((Err(error), _)) => (None, format!("a token is needed ({error})")),
+        let Some(file) = token_file(local, cluster) else {
+            return Self { token: None, token_problem: "a token is needed".to_owned() };
         };
-        let advice =
-            format!("{lack}: set {TOKEN_VARIABLE} to a file with the token of node.metrics_token_file");
-        Self { token, advice }
-    }
 
-    /// Asks a node.
-    pub fn answer(&self, http: SocketAddr, path: &str, limit: Duration) -> io::Result<Answer> {
-        let stream = TcpStream::connect_timeout(&http, limit)?;
-        stream.set_read_timeout(Some(limit))?;
-        exchange(stream, &http.to_string(), path, self.token.as_ref())
-    }
-
-    /// Reads a page.
-    pub fn page(&self, http: SocketAddr, path: &str, limit: Duration) -> Result<String, PageError> {
-        match self.answer(http, path, limit)? {
-            Answer { code: NEEDS_TOKEN, .. } => Err(PageError::NeedsToken(self.advice.clone())),
-            answer => Ok(answer.into_page()?),
+        match read_token(&file) {
+            Ok(token) => Self {
+                token: Some(token),
+                token_problem: format!("the token in {} is not accepted", file.display()),
+            },
+            Err(error) => Self { token: None, token_problem: format!("a token is needed ({error})") },
         }
     }
+
+    /// Sends a GET request, and returns the response whatever its status.
+    // RENAME: get
+    pub fn answer(&self, http: SocketAddr, path: &str, timeout: Duration) -> io::Result<HttpResponse> {
+        let stream = TcpStream::connect_timeout(&http, timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
+        send_get(stream, &http.to_string(), path, self.token.as_ref())
+    }
+
+    /// Sends a GET request, and returns the body of a successful response.
+    pub fn page(&self, http: SocketAddr, path: &str, timeout: Duration) -> Result<String, PageError> {
+        let response = self.answer(http, path, timeout)?;
+        if response.code == NEEDS_TOKEN {
+            return Err(PageError::NeedsToken(format!(
+                "{}: set {TOKEN_VARIABLE} to a file with the token of node.metrics_token_file",
+                self.token_problem
+            )));
+        }
+        Ok(response.into_page()?)
+    }
 }
 
-/// Asks for a page that needs no token over a connection.
+fn token_file(local: Option<&NodeToken>, cluster: Option<ClusterId>) -> Option<PathBuf> {
+    if let Some(path) = std::env::var_os(TOKEN_VARIABLE)
+        && !path.is_empty()
+    {
+        return Some(PathBuf::from(path));
+    }
+
+    let local = local?;
+    if cluster == Some(local.cluster) { Some(local.file.clone()) } else { None }
+}
+
+/// Reads a page that needs no token over an established connection.
+// RENAME: page_from_stream
 pub fn ask(stream: impl Read + Write, host: &str, path: &str) -> io::Result<String> {
-    exchange(stream, host, path, None)?.into_page()
+    send_get(stream, host, path, None)?.into_page()
 }
 
-fn exchange(
+fn send_get(
     mut stream: impl Read + Write,
     host: &str,
     path: &str,
     token: Option<&BearerToken>,
-) -> io::Result<Answer> {
-    let shown =
-        token.map(|token| format!("Authorization: {}\r\n", token.authorization())).unwrap_or_default();
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{shown}Connection: close\r\n\r\n");
+) -> io::Result<HttpResponse> {
+    let authorization = match token {
+        Some(token) => format!("Authorization: {}\r\n", token.authorization()),
+        None => String::new(),
+    };
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{authorization}Connection: close\r\n\r\n");
     stream.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    stream.take(PAGE_BYTES_MAX).read_to_string(&mut answer)?;
-    Answer::parse(&answer).ok_or_else(|| io::Error::other("the answer is no HTTP"))
+
+    let mut response = String::new();
+    stream.take(PAGE_BYTES_MAX).read_to_string(&mut response)?;
+    HttpResponse::parse(&response).ok_or_else(|| io::Error::other("the answer is no HTTP"))
 }
 
-/// Where a node serves: what it prints when it is ready.
+/// The addresses on which a node listens. It prints them when it is ready.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// RENAME: NodeAddresses
 pub struct Addresses {
-    /// The node.
     pub node: NodeId,
-    /// Its control core.
+    /// The address of the control core.
     pub control: SocketAddr,
-    /// Its metrics page.
+    /// The address of the metrics page.
     pub http: SocketAddr,
 }
 
@@ -201,10 +190,13 @@ mod tests {
 
     #[test]
     fn only_a_good_answer_has_a_body() {
-        let page = |text| Answer::parse(text).map(|answer| answer.into_page().map_err(|why| why.to_string()));
+        let page =
+            |text| HttpResponse::parse(text).map(|answer| answer.into_page().map_err(|why| why.to_string()));
         assert_eq!(page("HTTP/1.1 200 OK\r\nA: b\r\n\r\n[]"), Some(Ok("[]".to_owned())));
+
         let missing = page("HTTP/1.1 404 Not Found\r\n\r\nno");
         assert_eq!(missing, Some(Err("the answer has the status 404".to_owned())));
-        assert_eq!((page(""), page("SSH-2.0 200\r\n\r\n")), (None, None));
+        assert_eq!(page(""), None);
+        assert_eq!(page("SSH-2.0 200\r\n\r\n"), None);
     }
 }

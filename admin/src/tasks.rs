@@ -1,9 +1,9 @@
-//! What runs in the background. There is no list of tasks to keep true: each follows from the map.
+//! The cluster's background work. No list of tasks is stored, so none can go stale: each task is derived from the map.
 
 use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
-use crate::state::{ClusterState, PgCounts, moves};
+use crate::state::{ClusterState, moves};
 use crate::units::ByteSize;
 use meta::problems::wait_of;
 use meta::txn::disks::is_retired;
@@ -15,167 +15,255 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Work in the background.
+/// Work that the cluster does in the background.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ClusterTask")]
+// RENAME: ClusterTask
 pub struct Task {
-    /// What is done.
+    /// The kind of work, such as `recovery`, `drain`, `scrub` or `flatten`.
     pub kind: &'static str,
-    /// To what.
+    /// What the work applies to, such as a node, a disk, a pool or an image.
     pub subject: String,
-    /// How it goes, or what it waits for.
+    /// How far the work is, or what it waits for, as text for a person.
     pub state: String,
+    /// The progress of flattening or compacting a disk image. Null for other work.
     progress: Option<Progress>,
 }
 
-/// Why a job stands still, or else what it does.
-fn state_of(current: &ClusterState, image: &Image, job: Job, doing: &str) -> String {
-    wait_of(&current.view, image, job).map_or_else(|| doing.to_owned(), |wait| format!("waits: {wait}"))
+pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
+    let state = ClusterState::with_problems(cluster)?;
+    let mut collector = TaskCollector { state: &state, tasks: Vec::new() };
+
+    collector.add_node_drains();
+    collector.add_node_tasks();
+    collector.add_disk_drains();
+    collector.add_recovery();
+    collector.add_voter_change();
+    collector.add_pool_tasks();
+    collector.add_image_tasks(cluster)?;
+    collector.add_new_disks(cluster)?;
+    collector.add_scrubs(cluster)?;
+    collector.add_flattenings()?;
+    collector.add_compactions(cluster)?;
+    Ok(collector.tasks)
 }
 
-/// Flattening and compaction.
-fn of_layers(cluster: &mut Cluster, current: &ClusterState) -> Result<Vec<Task>, Error> {
-    let keys = &current.keys;
-    let mut tasks = Vec::new();
-    let mut add = |kind, name: &str, progress: Progress, what: &str| {
-        tasks.push(Task {
+struct TaskCollector<'a> {
+    state: &'a ClusterState,
+    tasks: Vec<Task>,
+}
+
+impl TaskCollector<'_> {
+    fn add(&mut self, kind: &'static str, subject: impl Into<String>, status: impl Into<String>) {
+        self.tasks.push(Task { kind, subject: subject.into(), state: status.into(), progress: None });
+    }
+
+    fn add_with_progress(&mut self, kind: &'static str, image_name: &str, progress: Progress, status: &str) {
+        self.tasks.push(Task {
             kind,
-            subject: format!("image {name}"),
-            state: format!("{progress}: {what}"),
+            subject: format!("image {image_name}"),
+            state: format!("{progress}: {status}"),
             progress: progress.of_disk(),
         });
-    };
-    for image in &current.images {
-        if let Some(progress) = Progress::of_flattening(keys, image.id)? {
-            let what = &state_of(current, image, Job::Flatten, "inherited data is being copied");
-            add("flatten", &image.name, progress, what);
-        }
     }
-    let mut slowest = BTreeMap::new();
-    for (image, reached) in keys.all::<Seen>(layers::SEEN)?.into_iter().flat_map(|seen| seen.compacting) {
-        slowest.entry(image).and_modify(|known| *known = reached.min(*known)).or_insert(reached);
-    }
-    for (id, done_bytes) in slowest {
-        let image = current.images.iter().find(|image| image.id == id);
-        let total_bytes = match image {
-            Some(image) => image.size_bytes,
-            None => cluster.snapshots(id)?.iter().map(|snapshot| snapshot.size_bytes()).max().unwrap_or(0),
-        };
-        let progress = Progress { done_bytes, total_bytes: total_bytes.max(done_bytes) };
-        add(
-            "compact",
-            &name_of(id, image, current.view.layers().of(id)),
-            progress,
-            "removed layers are being freed and merged",
-        );
-    }
-    Ok(tasks)
-}
 
-/// All of them.
-pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
-    let current = ClusterState::with_problems(cluster)?;
-    let (view, roster) = (&current.view, &current.roster);
-    let mut tasks = Vec::new();
-    let mut add =
-        |kind, subject: String, state: String| tasks.push(Task { kind, subject, state, progress: None });
-    for (node, drain) in view.drains() {
-        let PgCounts { primaries, copies } = current.pg_counts(*node);
-        let state = match (primaries, if drain.scope == DrainScope::Everything { copies } else { 0 }) {
-            (0, 0) if drain.scope == DrainScope::Everything && roster.has(*node) => current.vote_fate(*node),
-            (0, 0) => "done".to_owned(),
-            (primaries, copies) => format!("{primaries} primaries and {copies} copies to go"),
+    /// Says what a job waits for, or returns `activity` if it is running.
+    fn job_status(&self, image: &Image, job: Job, activity: &str) -> String {
+        match wait_of(&self.state.view, image, job) {
+            Some(reason) => format!("waits: {reason}"),
+            None => activity.to_owned(),
+        }
+    }
+
+    fn add_node_drains(&mut self) {
+        let state = self.state;
+        for (&node, drain) in state.view.drains() {
+            let counts = state.pg_counts(node);
+            let is_emptied = drain.scope == DrainScope::Everything;
+            let copies = if is_emptied { counts.copies } else { 0 };
+
+            let status = if counts.primaries > 0 || copies > 0 {
+                format!("{} primaries and {copies} copies to go", counts.primaries)
+            } else if is_emptied && state.roster.has(node) {
+                state.vote_fate(node)
+            } else {
+                "done".to_owned()
+            };
+            self.add(
+                "drain",
+                state.node_name(node),
+                format!("{status}; `drystone node undrain {node}` ends it"),
+            );
+        }
+    }
+
+    fn add_node_tasks(&mut self) {
+        let state = self.state;
+        for node in state.view.nodes().values() {
+            if !state.is_up(node.id) {
+                self.add("down", state.node_name(node.id), state.fate(node.id));
+            }
+
+            for disk in node.disks.iter().filter(|disk| is_retired(&state.view, disk.uuid)) {
+                self.add("retire", format!("{} of node {}", disk.path, node.id), "its PGs are leaving it");
+            }
+
+            let mut slice_stats = node.slices().filter_map(|slice| state.reports.slice(node.id, slice));
+            if slice_stats.any(|stat| stat.erasing) {
+                self.add("erase", state.node_name(node.id), "objects of removed images are being erased");
+            }
+        }
+    }
+
+    fn add_disk_drains(&mut self) {
+        for disk in self.state.disks().iter().filter(|disk| disk.is_drained()) {
+            let subject = format!("{} of node {}", disk.path, disk.node);
+            let status = match self.state.copies_on(disk.disk) {
+                0 => "done".to_owned(),
+                copies => format!("{copies} copies to go"),
+            };
+            self.add("drain", subject, format!("{status}; `drystone disk undrain {}` ends it", disk.disk));
+        }
+    }
+
+    fn add_recovery(&mut self) {
+        let forecast = self.state.forecast();
+        if forecast.copies > 0 {
+            self.add("recovery", "all pools", format!("{}; see `drystone explain pg`", moves(&forecast)));
+        }
+    }
+
+    fn add_voter_change(&mut self) {
+        let roster = &self.state.roster;
+        let status = if roster.is_changing() {
+            format!("joining: {}; leaving: {}", some_of(&roster.joining), some_of(&roster.leaving))
+        } else if let Some(wanted) = self.state.view.voters_wanted() {
+            format!("{} voters become {wanted} again when there are nodes for that", roster.voters.len())
+        } else {
+            return;
         };
-        add("drain", current.node_name(*node), format!("{state}; `drystone node undrain {node}` ends it"));
+        self.add("voters", "metadata", status);
     }
-    for node in view.nodes().values() {
-        if !current.is_up(node.id) {
-            add("down", current.node_name(node.id), current.fate(node.id));
-        }
-        for disk in node.disks.iter().filter(|disk| is_retired(view, disk.uuid)) {
-            add("retire", format!("{} of node {}", disk.path, node.id), "its PGs are leaving it".into());
-        }
-        if node.slices().any(|slice| current.reports.slice(node.id, slice).is_some_and(|stat| stat.erasing)) {
-            add("erase", current.node_name(node.id), "objects of removed images are being erased".into());
-        }
-    }
-    for disk in current.disks().iter().filter(|disk| disk.weight == 0.0) {
-        let state = match current.copies_on(disk.disk) {
-            0 => "done".to_owned(),
-            copies => format!("{copies} copies to go"),
-        };
-        let subject = format!("{} of node {}", disk.path, disk.node);
-        add("drain", subject, format!("{state}; `drystone disk undrain {}` ends it", disk.disk));
-    }
-    let forecast = current.forecast();
-    if forecast.copies > 0 {
-        add("recovery", "all pools".into(), format!("{}; see `drystone explain pg`", moves(&forecast)));
-    }
-    if roster.is_changing() {
-        add(
-            "voters",
-            "metadata".into(),
-            format!("joining: {}; leaving: {}", some_of(&roster.joining), some_of(&roster.leaving)),
-        );
-    } else if let Some(wanted) = view.voters_wanted() {
-        add(
-            "voters",
-            "metadata".into(),
-            format!("{} voters become {wanted} again when there are nodes for that", roster.voters.len()),
-        );
-    }
-    for pool in view.pools().values() {
-        if let Some((text, _)) = meta::split::describe(view, pool) {
-            add("split", format!("pool {}", pool.name), format!("it {text}"));
-        }
-    }
-    for pool in view.pools().values().filter(|pool| pool.removing) {
-        add(
-            "remove",
-            format!("pool {}", pool.name),
-            format!("{} PGs to go", view.pgs_of_pool(pool.id).count()),
-        );
-    }
-    for image in &current.images {
-        let (subject, name) = (format!("image {}", image.name), last_word(&image.name));
-        match (image.state(), image.shrinking_from) {
-            (ImageState::Ready, None) | (ImageState::Trashed | ImageState::Damaged, _) => {}
-            (ImageState::Ready, Some(former)) => {
-                let state = state_of(&current, image, Job::Shrink, "what lies past the end is being erased");
-                add("shrink", subject, format!("from {}; {state}", ByteSize(former)));
-            }
-            (ImageState::Importing, _) if cluster.options(image.id)?.staging.is_some() => {
-                let state =
-                    wait_of(view, image, Job::Import).map_or("if it was cut off,", |_| "it was cut off:");
-                add("move", subject, format!("{state} repeat the move, or undo it with --abort"))
-            }
-            (ImageState::Importing, _) => {
-                let again = match cluster.options(image.id)?.receiving {
-                    Some(_) => "repeat it, or undo it with --abort",
-                    None => "repeat it with --again",
-                };
-                let state =
-                    wait_of(view, image, Job::Import).map_or("if it was cut off,", |_| "it was cut off:");
-                add("import", subject, format!("{state} {again}"))
-            }
-            (ImageState::Removing, _) => {
-                add("remove", subject, format!("if it was cut off, `drystone image rm {name}` finishes it"))
+
+    fn add_pool_tasks(&mut self) {
+        let view = &self.state.view;
+        for pool in view.pools().values() {
+            if let Some((progress, _)) = meta::split::describe(view, pool) {
+                self.add("split", format!("pool {}", pool.name), format!("it {progress}"));
             }
         }
+
+        for pool in view.pools().values().filter(|pool| pool.removing) {
+            let remaining = view.pgs_of_pool(pool.id).count();
+            self.add("remove", format!("pool {}", pool.name), format!("{remaining} PGs to go"));
+        }
     }
-    for item in cluster.range(key::NEW_DISKS)? {
-        let NewDisk { path, refused } = decode(&item)?;
-        add(
-            "add",
-            path,
-            refused.map_or_else(|| "its node is to open it".into(), |why| format!("refused: {why}")),
+
+    fn add_image_tasks(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
+        for image in &self.state.images {
+            match image.state() {
+                ImageState::Ready => self.add_shrink(image),
+                ImageState::Importing => self.add_import(cluster, image)?,
+                ImageState::Removing => self.add_removal(image),
+                ImageState::Trashed | ImageState::Damaged => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn add_shrink(&mut self, image: &Image) {
+        let Some(former_bytes) = image.shrinking_from else { return };
+
+        let status = self.job_status(image, Job::Shrink, "what lies past the end is being erased");
+        self.add(
+            "shrink",
+            format!("image {}", image.name),
+            format!("from {}; {status}", ByteSize(former_bytes)),
         );
     }
-    if let wanted @ 1.. =
-        cluster.list::<ScrubRecord>(key::SCRUBS)?.iter().filter(|scrub| scrub.wanted.is_some()).count()
-    {
-        add("scrub", "asked for".into(), format!("{wanted} PGs to go; `drystone pg ls` shows the results"));
+
+    /// A move between pools is an import into a staging image.
+    fn add_import(&mut self, cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
+        let subject = format!("image {}", image.name);
+        let is_abandoned = wait_of(&self.state.view, image, Job::Import).is_some();
+        let condition = if is_abandoned { "it was cut off:" } else { "if it was cut off," };
+
+        let options = cluster.options(image.id)?;
+        if options.staging.is_some() {
+            self.add("move", subject, format!("{condition} repeat the move, or undo it with --abort"));
+        } else if options.receiving.is_some() {
+            self.add("import", subject, format!("{condition} repeat it, or undo it with --abort"));
+        } else {
+            self.add("import", subject, format!("{condition} repeat it with --again"));
+        }
+        Ok(())
     }
-    tasks.extend(of_layers(cluster, &current)?);
-    Ok(tasks)
+
+    fn add_removal(&mut self, image: &Image) {
+        let status = format!("if it was cut off, `drystone image rm {}` finishes it", last_word(&image.name));
+        self.add("remove", format!("image {}", image.name), status);
+    }
+
+    fn add_new_disks(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
+        for item in cluster.range(key::NEW_DISKS)? {
+            let NewDisk { path, refused } = decode(&item)?;
+            match refused {
+                Some(reason) => self.add("add", path, format!("refused: {reason}")),
+                None => self.add("add", path, "its node is to open it"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Only scrubs that an administrator has requested are tasks.
+    fn add_scrubs(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
+        let scrubs: Vec<ScrubRecord> = cluster.list(key::SCRUBS)?;
+        let requested = scrubs.iter().filter(|scrub| scrub.wanted.is_some()).count();
+        if requested > 0 {
+            self.add(
+                "scrub",
+                "asked for",
+                format!("{requested} PGs to go; `drystone pg ls` shows the results"),
+            );
+        }
+        Ok(())
+    }
+
+    fn add_flattenings(&mut self) -> Result<(), Error> {
+        for image in &self.state.images {
+            if let Some(progress) = Progress::of_flattening(&self.state.keys, image.id)? {
+                let status = self.job_status(image, Job::Flatten, "inherited data is being copied");
+                self.add_with_progress("flatten", &image.name, progress, &status);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_compactions(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
+        let state = self.state;
+
+        // The nodes compact in parallel, and the slowest of them gives an image's progress.
+        let mut lowest_offsets = BTreeMap::new();
+        for report in state.keys.all::<Seen>(layers::SEEN)? {
+            for (image, offset) in report.compacting {
+                let lowest = lowest_offsets.entry(image).or_insert(offset);
+                *lowest = offset.min(*lowest);
+            }
+        }
+
+        for (id, done_bytes) in lowest_offsets {
+            let image = state.images.iter().find(|image| image.id == id);
+            let size_bytes = match image {
+                Some(image) => image.size_bytes,
+                None => {
+                    cluster.snapshots(id)?.iter().map(|snapshot| snapshot.size_bytes()).max().unwrap_or(0)
+                }
+            };
+
+            let name = name_of(id, image, state.view.layers().of(id));
+            let progress = Progress { done_bytes, total_bytes: size_bytes.max(done_bytes) };
+            self.add_with_progress("compact", &name, progress, "removed layers are being freed and merged");
+        }
+        Ok(())
+    }
 }

@@ -1,4 +1,4 @@
-//! The hardware as one tree: sites, rooms, racks, hosts, disks.
+//! The cluster's hardware as a tree of sites, rooms, racks, hosts and disks.
 
 use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
@@ -9,105 +9,118 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use wire::{DiskUuid, NodeId};
 
-/// A part of the tree, with the sums of all that is in it.
-#[derive(Debug, Default, Serialize, JsonSchema)]
+/// A site, room, rack, host or disk, with totals over all the disks in it.
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct Branch {
-    /// `site`, `room`, `rack`, `host` or `disk`.
+    /// One of `site`, `room`, `rack`, `host` and `disk`.
     pub kind: &'static str,
-    /// Its label, host name or path.
+    /// The label of a site, room or rack, the name of a host, or the path of a disk.
     pub name: String,
-    /// The node of a host or a disk.
+    /// The ID of the node. Set only for hosts and disks.
     pub node: Option<NodeId>,
-    /// A disk's identity.
+    /// The UUID of a disk. Null for other kinds.
     pub disk: Option<DiskUuid>,
-    /// A disk's class.
+    /// The class of a disk, if it has one.
     pub class: Option<String>,
-    /// A disk's weight.
+    /// The weight of a disk. Null for other kinds.
     pub weight: Option<f64>,
-    /// The SSD in front of a disk.
+    /// The UUID of the SSD in front of a disk, if there is one.
     pub behind: Option<DiskUuid>,
-    /// Bytes that it can hold.
+    /// The capacity, in bytes.
     pub size_bytes: u64,
-    /// Bytes in use.
+    /// The used space, in bytes.
     pub used_bytes: u64,
-    /// Copies and shards of PGs.
+    /// The number of copies and shards of placement groups.
     pub pgs: usize,
-    /// For people.
+    /// The state as text for a person, such as `up` or `partly down`.
     pub state: String,
-    /// What is in it.
+    /// The branches one level down. Empty for a disk.
     pub children: Vec<Branch>,
 }
 
 impl Branch {
-    fn around(kind: &'static str, name: &str, state: &str, children: Vec<Self>) -> Self {
+    fn group(kind: &'static str, name: &str, state: &str, children: Vec<Self>) -> Self {
         Self {
             kind,
             name: name.to_owned(),
+            node: None,
+            disk: None,
+            class: None,
+            weight: None,
+            behind: None,
             size_bytes: children.iter().map(|child| child.size_bytes).sum(),
             used_bytes: children.iter().map(|child| child.used_bytes).sum(),
             pgs: children.iter().map(|child| child.pgs).sum(),
             state: state.to_owned(),
             children,
-            ..Self::default()
+        }
+    }
+
+    fn for_host(state: &ClusterState, disks: &[DiskStatus], node: &Node) -> Self {
+        let node_disks = disks.iter().filter(|disk| disk.node == node.id);
+        let children = node_disks.map(|disk| Self::for_disk(state, disk)).collect();
+        Self { node: Some(node.id), ..Self::group("host", &node.host, group_state(state, &[node]), children) }
+    }
+
+    fn for_disk(state: &ClusterState, disk: &DiskStatus) -> Self {
+        Self {
+            kind: "disk",
+            name: disk.path.clone(),
+            node: Some(disk.node),
+            disk: Some(disk.disk),
+            class: disk.class.clone(),
+            weight: Some(disk.weight),
+            behind: disk.behind,
+            size_bytes: disk.size_bytes,
+            used_bytes: disk.used_bytes,
+            pgs: state.copies_on(disk.disk),
+            state: disk.state(),
+            children: Vec::new(),
         }
     }
 }
 
-/// The tree's roots. Hosts that lack a label stand beside the domains of that level.
-pub fn tree(current: &ClusterState) -> Vec<Branch> {
-    below(current, &current.disks(), current.view.nodes().values().collect(), &Level::ALL)
+/// Returns the roots of the tree. Hosts without a label for some level are listed after the domains of that level.
+pub fn tree(state: &ClusterState) -> Vec<Branch> {
+    let nodes: Vec<&Node> = state.view.nodes().values().collect();
+    group_nodes(state, &state.disks(), &nodes, &Level::ALL)
 }
 
-fn below(current: &ClusterState, disks: &[DiskStatus], nodes: Vec<&Node>, levels: &[Level]) -> Vec<Branch> {
-    let Some((level, smaller)) = levels.split_last() else {
-        return nodes.into_iter().map(|node| host(current, disks, node)).collect();
+/// Groups nodes by the last of `levels`, which is the largest, and each group by the remaining levels.
+fn group_nodes(state: &ClusterState, disks: &[DiskStatus], nodes: &[&Node], levels: &[Level]) -> Vec<Branch> {
+    let Some((level, lower_levels)) = levels.split_last() else {
+        return nodes.iter().map(|node| Branch::for_host(state, disks, node)).collect();
     };
-    let mut domains: BTreeMap<Option<&String>, Vec<&Node>> = BTreeMap::new();
-    for node in nodes {
-        let label = current.view.layout.nodes.get(&node.id).and_then(|location| location.get(level));
-        domains.entry(label).or_default().push(node);
+
+    let mut nodes_by_label: BTreeMap<&String, Vec<&Node>> = BTreeMap::new();
+    let mut unlabelled = Vec::new();
+    for &node in nodes {
+        match state.view.layout.nodes.get(&node.id).and_then(|location| location.get(level)) {
+            Some(label) => nodes_by_label.entry(label).or_default().push(node),
+            None => unlabelled.push(node),
+        }
     }
-    let bare = below(current, disks, domains.remove(&None).unwrap_or_default(), smaller);
-    let labelled = domains.into_iter().map(|(label, nodes)| {
-        let state = state(current, &nodes);
-        Branch::around(
-            level.word(),
-            label.map_or("", |label| label),
-            state,
-            below(current, disks, nodes, smaller),
-        )
-    });
-    labelled.chain(bare).collect()
+
+    let mut branches = Vec::new();
+    for (label, members) in nodes_by_label {
+        let children = group_nodes(state, disks, &members, lower_levels);
+        branches.push(Branch::group(level.word(), label, group_state(state, &members), children));
+    }
+    branches.extend(group_nodes(state, disks, &unlabelled, lower_levels));
+    branches
 }
 
-fn state(current: &ClusterState, nodes: &[&Node]) -> &'static str {
-    let is_drained = nodes.iter().all(|node| current.view.drains().contains_key(&node.id));
-    match nodes.iter().filter(|node| current.is_up(node.id)).count() {
-        0 if is_drained => "DOWN, drained",
-        0 => "DOWN",
-        up if up < nodes.len() => "partly down",
-        _ if is_drained => "up, drained",
-        _ => "up",
-    }
-}
+fn group_state(state: &ClusterState, nodes: &[&Node]) -> &'static str {
+    let is_drained = nodes.iter().all(|node| state.view.drains().contains_key(&node.id));
+    let up_count = nodes.iter().filter(|node| state.is_up(node.id)).count();
 
-fn host(current: &ClusterState, disks: &[DiskStatus], node: &Node) -> Branch {
-    let leaves = disks.iter().filter(|disk| disk.node == node.id).map(|disk| Branch {
-        kind: "disk",
-        name: disk.path.clone(),
-        node: Some(node.id),
-        disk: Some(disk.disk),
-        class: disk.class.clone(),
-        weight: Some(disk.weight),
-        behind: disk.behind,
-        size_bytes: disk.size_bytes,
-        used_bytes: disk.used_bytes,
-        pgs: current.copies_on(disk.disk),
-        state: disk.state(),
-        children: Vec::new(),
-    });
-    Branch {
-        node: Some(node.id),
-        ..Branch::around("host", &node.host, state(current, &[node]), leaves.collect())
+    if up_count == 0 {
+        if is_drained { "DOWN, drained" } else { "DOWN" }
+    } else if up_count < nodes.len() {
+        "partly down"
+    } else if is_drained {
+        "up, drained"
+    } else {
+        "up"
     }
 }

@@ -1,186 +1,194 @@
-//! The space that images take, counted by the primaries when it is asked for.
+//! The space that images take. It is not stored anywhere: the primaries count it on request.
 
 mod image;
+mod scanner;
 
 pub use image::ImageSpace;
 
 use crate::Error;
-use crate::cluster::{Cluster, OpenImage};
-use crate::family::Family;
-use crate::units::Seconds;
-use client::{ImageScan, IoError, OpenMode, ScanResult};
+use crate::cluster::Cluster;
+use crate::family::{CloneDepth, Family};
+use crate::units::{Seconds, disk_size};
+use client::Space;
 use meta::txn::some_of;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
-use placement::{Image, ImageState, Node, PgRecord, key};
+use placement::{Image, ImageState, Pool};
+use scanner::SpaceScanner;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-use support_os::deadline::Deadline;
 use wire::layers::Question;
 use wire::{ImageId, PoolId};
 
-/// Asks scans until a deadline.
-pub struct Counter {
-    via: OpenImage,
-    deadline: Deadline,
-    limit: Seconds,
-}
-
-fn unknown(why: String) -> Error {
-    Error::refused("count the space", why)
-}
-
-impl Counter {
-    /// Refuses where the map shows that no answer will come. `knows` says whether a node can answer.
-    pub fn start(
-        cluster: &mut Cluster,
-        via: &Image,
-        pools: &BTreeSet<PoolId>,
-        knows: impl Fn(&Node) -> bool,
-        limit: Seconds,
-    ) -> Result<Self, Error> {
-        if let Some(old) = cluster.list::<Node>(key::NODES)?.iter().find(|node| !knows(node)) {
-            return Err(unknown(format!("node {} has version {}", old.id, old.version)));
-        }
-        for pool in pools {
-            if cluster
-                .list::<PgRecord>(&key::pgs_of(*pool))?
-                .iter()
-                .any(|record| record.primary_session.is_none())
-            {
-                return Err(unknown("not all placement groups serve: see `drystone explain pg`".into()));
-            }
-        }
-        let via = cluster.open_exactly(via, OpenMode::Maintenance)?;
-        Ok(Self { via, deadline: Deadline::after(Duration::from_secs(limit.0)), limit })
-    }
-
-    /// One scan.
-    pub fn ask(&self, cluster: &mut Cluster, scan: ImageScan) -> Result<ScanResult, Error> {
-        match cluster.scan(self.via, scan, None, || self.deadline.passed()) {
-            Err(Error::Scan(IoError::TimedOut)) => Err(unknown(format!("no answer within {}", self.limit))),
-            answer => answer,
-        }
-    }
-}
-
-/// Why an image takes space.
+/// Whether an image that takes space still exists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Standing")]
 #[serde(rename_all = "lowercase")]
-pub enum Standing {
-    /// It exists.
+pub enum ImageLifecycle {
+    /// The image exists.
     Live,
-    /// It is in the trash.
+    /// The image is in the trash.
     Trashed,
-    /// It was removed. Clones keep some of it, or it is still being erased.
+    /// The image was removed. Clones still need some of its data, or it is still being erased.
     Removed,
 }
 
-/// What an image and its snapshots store. Copies are not counted.
+/// The space that an image and its snapshots take, before replication or erasure coding.
 #[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Used")]
+// RENAME: SpaceUsage
 pub struct Used {
-    /// Its number.
+    /// The image's ID.
     pub id: ImageId,
-    /// Its name, or the last one that it had.
+    /// The image's name, or its last name if it was removed.
     pub name: String,
-    /// Its pool.
+    /// The name of the image's pool.
     pub pool_name: String,
-    /// Whether it exists.
-    pub standing: Standing,
-    /// In the trash: its former name.
+    /// Whether the image exists, is in the trash, or was removed.
+    pub standing: ImageLifecycle,
+    /// The name that the image had before it was moved to the trash. Null unless it is there.
     pub was: Option<String>,
-    /// If it was removed: the images that keep it.
+    /// For a removed image, the names of the clones that still need its data.
     pub kept_by: Vec<String>,
-    /// Its size; of a file system or store its quota, else what it uses; 0 if it was removed.
+    /// The image's size, in bytes. For a file system or a store it is the quota, or `used_bytes` if there is none. It is 0
+    /// for a removed image.
     pub provisioned_bytes: u64,
-    /// The next four together.
+    /// The sum of `head_bytes`, `snapshot_bytes`, `shared_bytes` and `freeing_bytes`.
     pub used_bytes: u64,
-    /// What no snapshot has.
+    /// The bytes of the image that are in no snapshot.
     pub head_bytes: u64,
-    /// What just one snapshot has.
+    /// The bytes that belong to a single snapshot alone.
     pub snapshot_bytes: u64,
-    /// What a snapshot shares with the image or with another snapshot.
+    /// The bytes that a snapshot shares with the image or with another snapshot.
     pub shared_bytes: u64,
-    /// What nobody reads any more.
+    /// The bytes that are no longer referenced, and are still to be freed.
     pub freeing_bytes: u64,
 }
 
 impl Used {
-    /// What a person should know of it.
+    fn new(graph: &Family, pool: &Pool, id: ImageId, options: Option<&ImageOptions>, space: &Space) -> Self {
+        let image = graph.images.get(&id);
+        let standing = match image.map(Image::state) {
+            None => ImageLifecycle::Removed,
+            Some(ImageState::Trashed) => ImageLifecycle::Trashed,
+            Some(_) => ImageLifecycle::Live,
+        };
+        let kept_by = match image {
+            Some(_) => Vec::new(),
+            None => graph.names(&graph.find_clones(id, None, CloneDepth::Children)),
+        };
+        let trashed = options.and_then(|options| options.trashed.as_ref());
+        let used_bytes = space.used_bytes();
+
+        Self {
+            id,
+            name: graph.name(id),
+            pool_name: pool.name.clone(),
+            standing,
+            was: trashed.map(|trashed| trashed.name.clone()),
+            kept_by,
+            provisioned_bytes: image
+                .map_or(0, |image| provisioned_bytes(image.disk_bytes(), options, used_bytes)),
+            used_bytes,
+            head_bytes: space.head_bytes,
+            snapshot_bytes: space.snapshot_bytes.values().sum(),
+            shared_bytes: space.shared_bytes,
+            freeing_bytes: space.garbage_bytes,
+        }
+    }
+
+    /// Says why an image that was trashed or removed is still listed.
     pub fn note(&self) -> Option<String> {
         match self.standing {
-            Standing::Live => None,
-            Standing::Trashed => Some(format!("in the trash, was {}", self.was.as_deref().unwrap_or("?"))),
-            Standing::Removed if self.kept_by.is_empty() => Some("removed, being erased".into()),
-            Standing::Removed => Some(format!("removed, kept by {}", some_of(&self.kept_by))),
+            ImageLifecycle::Live => None,
+            ImageLifecycle::Trashed => {
+                Some(format!("in the trash, was {}", self.was.as_deref().unwrap_or("?")))
+            }
+            ImageLifecycle::Removed if self.kept_by.is_empty() => Some("removed, being erased".into()),
+            ImageLifecycle::Removed => Some(format!("removed, kept by {}", some_of(&self.kept_by))),
         }
     }
 }
 
-/// What an image of this size counts as. That of a file system or store is only a range of addresses.
-fn provisioned(disk_bytes: u64, options: Option<&ImageOptions>, used_bytes: u64) -> u64 {
-    let quota = options.and_then(|options| options.fs.quota_bytes);
-    crate::units::disk_size(disk_bytes).map_or(quota.unwrap_or(used_bytes), |size| size.0)
+fn provisioned_bytes(disk_bytes: u64, options: Option<&ImageOptions>, used_bytes: u64) -> u64 {
+    if let Some(size) = disk_size(disk_bytes) {
+        return size.0;
+    }
+
+    // The size of a volume's image is only a range of addresses.
+    let quota_bytes = options.and_then(|options| options.fs.quota_bytes);
+    quota_bytes.unwrap_or(used_bytes)
 }
 
-/// Counts all images of these pools, with one scan of each pool. A key that sees only some counts those one by one.
-pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, limit: Seconds) -> Result<Vec<Used>, Error> {
-    let family = Family::read(cluster)?;
+/// Counts the space of all images in these pools that the caller's key may see.
+pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, timeout: Seconds) -> Result<Vec<Used>, Error> {
+    let graph = Family::read(cluster)?;
     let rights = cluster.rights()?;
-    let Some(via) = family.images.values().next() else { return Ok(Vec::new()) };
-    let options = cluster.list::<ImageOptions>(layers::OPTIONS)?.into_iter();
-    let options: BTreeMap<ImageId, ImageOptions> = options.map(|options| (options.image, options)).collect();
-    let (counter, mut all) =
-        (Counter::start(cluster, via, pools, |node| node.is_at_least(0, 4), limit)?, Vec::new());
+    let Some(any_image) = graph.images.values().next() else { return Ok(Vec::new()) };
+
+    let options: Vec<ImageOptions> = cluster.list(layers::OPTIONS)?;
+    let options_by_image: BTreeMap<ImageId, ImageOptions> =
+        options.into_iter().map(|options| (options.image, options)).collect();
+    let scanner = SpaceScanner::start(cluster, any_image, pools, |node| node.is_at_least(0, 4), timeout)?;
+
+    let mut usage = Vec::new();
     for pool in cluster.pools()?.iter().filter(|pool| pools.contains(&pool.id)) {
-        let mut scan =
-            |image| counter.ask(cluster, ImageScan { pool: pool.id, image, question: Question::Space });
-        let images = family.images.values().filter(|image| image.pool == pool.id).map(|image| image.id);
-        let mut spaces = BTreeMap::new();
-        if rights.sees_all_of(&pool.name) {
-            spaces = scan(ALL_IMAGES)?.spaces();
-            for image in images {
-                spaces.entry(image).or_default();
-            }
+        let spaces = if rights.sees_all_of(&pool.name) {
+            scan_whole_pool(cluster, &scanner, &graph, pool.id)?
         } else {
-            let layered = family.layers.values().filter(|of| of.pool == pool.id).map(|of| of.image);
-            for image in images.chain(layered).collect::<BTreeSet<_>>() {
-                spaces.insert(image, scan(image)?.space());
-            }
+            scan_each_image(cluster, &scanner, &graph, pool.id)?
+        };
+
+        for (id, space) in spaces {
+            usage.push(Used::new(&graph, pool, id, options_by_image.get(&id), &space));
         }
-        all.extend(spaces.into_iter().map(|(id, space)| {
-            let image = family.images.get(&id);
-            let heirs = image.map_or_else(|| family.children(id, None, false), |_| Vec::new());
-            Used {
-                id,
-                name: family.name(id),
-                pool_name: pool.name.clone(),
-                standing: match image.map(Image::state) {
-                    None => Standing::Removed,
-                    Some(ImageState::Trashed) => Standing::Trashed,
-                    Some(_) => Standing::Live,
-                },
-                was: options.get(&id).and_then(|options| Some(options.trashed.as_ref()?.name.clone())),
-                kept_by: family.names(&heirs),
-                provisioned_bytes: image
-                    .map_or(0, |image| provisioned(image.disk_bytes(), options.get(&id), space.used_bytes())),
-                used_bytes: space.used_bytes(),
-                head_bytes: space.head_bytes,
-                snapshot_bytes: space.snapshot_bytes.values().sum(),
-                shared_bytes: space.shared_bytes,
-                freeing_bytes: space.garbage_bytes,
-            }
-        }));
     }
-    Ok(all)
+    Ok(usage)
 }
 
-/// The same of the pool with this name, or of all pools.
-pub fn count_in(cluster: &mut Cluster, pool: Option<&str>, limit: Seconds) -> Result<Vec<Used>, Error> {
-    let pools = match pool {
+/// Like `count`, for the pool with this name, or for all pools.
+pub fn count_in(
+    cluster: &mut Cluster,
+    pool_name: Option<&str>,
+    timeout: Seconds,
+) -> Result<Vec<Used>, Error> {
+    let pools = match pool_name {
         Some(name) => vec![cluster.pool(name)?],
         None => cluster.pools()?,
     };
-    count(cluster, &pools.iter().map(|pool| pool.id).collect(), limit)
+    count(cluster, &pools.iter().map(|pool| pool.id).collect(), timeout)
+}
+
+/// Counts all images of a pool with a single scan.
+fn scan_whole_pool(
+    cluster: &mut Cluster,
+    scanner: &SpaceScanner,
+    graph: &Family,
+    pool: PoolId,
+) -> Result<BTreeMap<ImageId, Space>, Error> {
+    let mut spaces = scanner.scan(cluster, pool, ALL_IMAGES, Question::Space)?.spaces();
+
+    // The scan does not find images that have no data.
+    for image in graph.images.values().filter(|image| image.pool == pool) {
+        spaces.entry(image.id).or_default();
+    }
+    Ok(spaces)
+}
+
+/// Counts the images one by one, for a key that may see only some of a pool.
+fn scan_each_image(
+    cluster: &mut Cluster,
+    scanner: &SpaceScanner,
+    graph: &Family,
+    pool: PoolId,
+) -> Result<BTreeMap<ImageId, Space>, Error> {
+    let existing = graph.images.values().filter(|image| image.pool == pool).map(|image| image.id);
+    let layered = graph.layers.values().filter(|layers| layers.pool == pool).map(|layers| layers.image);
+    let images: BTreeSet<ImageId> = existing.chain(layered).collect();
+
+    let mut spaces = BTreeMap::new();
+    for image in images {
+        spaces.insert(image, scanner.scan(cluster, pool, image, Question::Space)?.space());
+    }
+    Ok(spaces)
 }

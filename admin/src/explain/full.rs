@@ -1,23 +1,242 @@
-//! The fullest slices, and the images, snapshots and trash that take the space.
+//! `explain full`: the fullest slices, and the images, snapshots and trash that take the space.
 
-use super::{Explanation, NAMED_MAX};
+use super::{Explainer, LISTED_MAX};
 use crate::cluster::Cluster;
+use crate::layout;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
-use crate::usage::{self, Standing, Used};
+use crate::usage::{self, ImageLifecycle, Used};
+use meta::problems::{ClusterKind, Kind};
 use meta::txn::codes::Protection;
 use meta::txn::last_word;
-use placement::{Pool, Settings};
+use placement::{Pool, Settings, SliceStat};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use wire::{PoolId, SliceId};
 
-/// How long the nodes may take to count a pool.
-const COUNT_LIMIT: Seconds = Seconds(30);
-/// The same for a caller in a hurry.
-const BRIEF_LIMIT: Seconds = Seconds(2);
-/// Snapshots, trash or removed parents are worth advice from this share of a pool's data on, in percent.
+/// Snapshots, trash or removed parents are reported if they hold more than this share of a pool's data.
 const NOTABLE_PERCENT: u64 = 10;
 
-/// How much space a pool's data takes on the disks.
-fn times(pool: &Pool) -> String {
+/// How much time is spent on counting the space of each image.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ScanEffort {
+    /// Every pool is scanned.
+    Thorough,
+    /// Only pools that are nearly full are scanned.
+    Quick,
+}
+
+impl ScanEffort {
+    fn timeout_per_pool(self) -> Seconds {
+        match self {
+            Self::Thorough => Seconds(30),
+            Self::Quick => Seconds(2),
+        }
+    }
+}
+
+/// A kind of data that an administrator may be able to do without.
+#[derive(Clone, Copy)]
+enum Reclaimable {
+    Snapshots,
+    Trash,
+    RemovedParents,
+}
+
+impl Reclaimable {
+    const ALL: [Self; 3] = [Self::Snapshots, Self::Trash, Self::RemovedParents];
+
+    fn bytes_in(self, image: &Used) -> u64 {
+        match (self, image.standing) {
+            (Self::Snapshots, ImageLifecycle::Live) => image.snapshot_bytes + image.shared_bytes,
+            (Self::Trash, ImageLifecycle::Trashed) | (Self::RemovedParents, ImageLifecycle::Removed) => {
+                image.used_bytes
+            }
+            _ => 0,
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Snapshots => "snapshots hold",
+            Self::Trash => "the trash holds",
+            Self::RemovedParents => "removed parents hold",
+        }
+    }
+
+    fn advice(self, largest: &Used) -> String {
+        match self {
+            Self::Snapshots => format!(
+                "remove snapshots: `drystone image info {}` says what each would free",
+                last_word(&largest.name)
+            ),
+            Self::Trash => "remove what nobody needs from the trash: see `drystone trash ls`".into(),
+            Self::RemovedParents => {
+                "a removed parent goes with its last clone: `drystone snap ls` shows which keep it".into()
+            }
+        }
+    }
+}
+
+struct SliceFullness<'a> {
+    id: SliceId,
+    percent: u64,
+    stat: &'a SliceStat,
+}
+
+impl Explainer<'_> {
+    pub(super) fn explain_full(&mut self, cluster: &mut Cluster, effort: ScanEffort) {
+        let view = &self.state.view;
+        let slices = slices_fullest_first(self.state);
+        self.report_fullest_slices(&slices);
+        self.report_class_fullness();
+        self.findings.extend(layout::unused(self.state));
+
+        let nearfull_percent = u64::from(view.settings().nearfull_percent);
+        let nearfull_slices: Vec<&SliceFullness> =
+            slices.iter().filter(|slice| slice.percent >= nearfull_percent).collect();
+        let nearfull_pools =
+            nearfull_slices.iter().flat_map(|slice| view.pgs_of_slice(slice.id)).map(|pg| pg.pool).collect();
+
+        let usable = view.room();
+        for pool in view.pools().values() {
+            self.report_pg_shortage(pool, &usable);
+            self.report_pool_usage(cluster, pool, &nearfull_pools, effort);
+        }
+
+        if slices.iter().any(|slice| slice.stat.erasing) {
+            self.report("removed images are still being erased");
+        }
+        if !nearfull_slices.is_empty() {
+            self.advise_on_capacity();
+        }
+
+        self.report_image_problems(|problem| matches!(problem.kind, Kind::FsNearQuota | Kind::S3NearQuota));
+        self.report_cluster_problems(|problem| {
+            matches!(problem.kind, ClusterKind::MetadataFull | ClusterKind::SsdShareFull)
+        });
+    }
+
+    fn report_fullest_slices(&mut self, slices: &[SliceFullness]) {
+        let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } =
+            *self.state.view.settings();
+        self.report(format!(
+            "the fullest slice decides: status warns at {nearfull_percent}%, background work stops at \
+             {backfillfull_percent}%, writes that need space fail at {full_percent}%"
+        ));
+
+        for slice in slices.iter().take(LISTED_MAX) {
+            let name = self.state.slice_name(slice.id);
+            self.report(format!("  {name}: {}% of {}", slice.percent, ByteSize(slice.stat.size_bytes)));
+        }
+    }
+
+    fn report_class_fullness(&mut self) {
+        for fullness in layout::fullness_by_class(&self.state.disks()) {
+            let disk = fullness.fullest;
+            let class = match &disk.class {
+                Some(class) => format!("of the class {class}"),
+                None => "without a class".to_owned(),
+            };
+            self.report(format!(
+                "the disks {class} are {}% full; the fullest is {} of {}, {}%",
+                fullness.mean_percent, disk.path, disk.host, fullness.fullest_percent
+            ));
+        }
+    }
+
+    fn report_pool_usage(
+        &mut self,
+        cluster: &mut Cluster,
+        pool: &Pool,
+        nearfull_pools: &BTreeSet<PoolId>,
+        effort: ScanEffort,
+    ) {
+        let is_nearfull = nearfull_pools.contains(&pool.id);
+        if effort == ScanEffort::Quick && !is_nearfull {
+            self.report_estimated_usage(pool, "`drystone image du` counts its images");
+            return;
+        }
+
+        let mut images = match usage::count(cluster, &[pool.id].into(), effort.timeout_per_pool()) {
+            Ok(images) => images,
+            Err(error) => {
+                self.report_estimated_usage(pool, &error.to_string());
+                return;
+            }
+        };
+        images.retain(|image| image.used_bytes > 0);
+        images.sort_by_key(|image| Reverse(image.used_bytes));
+
+        let total_bytes: u64 = images.iter().map(|image| image.used_bytes).sum();
+        self.report(format!(
+            "pool {} holds {}, {}",
+            pool.name,
+            ByteSize(total_bytes),
+            describe_overhead(pool)
+        ));
+        for image in images.iter().take(LISTED_MAX) {
+            self.report(format!("  {}: {}", image.name, describe_usage(image)));
+        }
+
+        for kind in Reclaimable::ALL {
+            let bytes: u64 = images.iter().map(|image| kind.bytes_in(image)).sum();
+            if bytes <= total_bytes / 100 * NOTABLE_PERCENT {
+                continue;
+            }
+
+            self.report(format!("  {} {} in all", kind.label(), ByteSize(bytes)));
+            if is_nearfull && let Some(largest) = images.iter().max_by_key(|image| kind.bytes_in(image)) {
+                self.advise(kind.advice(largest));
+            }
+        }
+    }
+
+    /// Estimates the usage of a pool that was not scanned from the number of its objects.
+    fn report_estimated_usage(&mut self, pool: &Pool, remark: &str) {
+        let reports = &self.state.reports;
+        let pg_stats = self.state.view.pgs_of_pool(pool.id).filter_map(|(pg, _)| reports.latest(*pg));
+        let objects: u64 = pg_stats.map(|stat| stat.objects).sum();
+        let used = ByteSize(objects * reports.object_bytes());
+
+        self.report(format!("pool {} holds about {used}, {}; {remark}", pool.name, describe_overhead(pool)));
+    }
+
+    fn advise_on_capacity(&mut self) {
+        let state = self.state;
+        self.advise(
+            "add disks (`drystone disk add`), or remove images: `drystone image du` lists what each takes",
+        );
+        self.advise("run fstrim in the guests; it frees what no snapshot or parent has");
+
+        for disk in state.disks().iter().filter(|disk| disk.is_drained()) {
+            self.advise(format!(
+                "`drystone disk undrain {}`: the space of {} is not used",
+                disk.disk,
+                disk.name()
+            ));
+        }
+        for node in state.view.emptied().union(state.view.out()) {
+            self.advise(format!("put {} back into service: its space is not used", state.node_name(*node)));
+        }
+    }
+}
+
+fn slices_fullest_first(state: &ClusterState) -> Vec<SliceFullness<'_>> {
+    let mut slices = Vec::new();
+    for spot in state.view.topology().spots() {
+        if let Some(stat) = state.reports.slice(spot.node, spot.slice) {
+            let percent = stat.used_bytes.saturating_mul(100) / stat.size_bytes.max(1);
+            slices.push(SliceFullness { id: spot.slice, percent, stat });
+        }
+    }
+
+    slices.sort_by_key(|slice| Reverse(slice.percent));
+    slices
+}
+
+/// Says how many times its own size a pool's data takes on the disks.
+fn describe_overhead(pool: &Pool) -> String {
     match pool.code {
         Some(code) => {
             format!("{:.2} times or more with the code {code}", 1.0 / Protection::of(pool).usable_ratio)
@@ -26,130 +245,14 @@ fn times(pool: &Pool) -> String {
     }
 }
 
-impl Explanation {
-    pub(super) fn full(&mut self, cluster: &mut Cluster, current: &ClusterState, at_once: bool) {
-        let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *current.view.settings();
-        self.say(format!(
-            "the fullest slice decides: status warns at {nearfull_percent}%, background work stops at {backfillfull_percent}%, writes \
-             that need space fail at {full_percent}%"
-        ));
-        let topology = current.view.topology();
-        let stats = topology
-            .spots()
-            .iter()
-            .filter_map(|spot| Some((spot.slice, current.reports.slice(spot.node, spot.slice)?)));
-        let mut slices: Vec<_> = stats
-            .map(|(slice, stat)| (stat.used_bytes.saturating_mul(100) / stat.size_bytes.max(1), slice, stat))
-            .collect();
-        slices.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
-        let is_erasing = slices.iter().any(|(.., stat)| stat.erasing);
-        for (percent, slice, stat) in slices.iter().take(NAMED_MAX) {
-            self.say(format!(
-                "  {}: {percent}% of {}",
-                current.slice_name(*slice),
-                ByteSize(stat.size_bytes)
-            ));
-        }
-        slices.retain(|(percent, ..)| *percent >= nearfull_percent.into());
-        for (mean, most, disk) in crate::layout::fullness(&current.disks()) {
-            let class =
-                disk.class.as_ref().map_or("without a class".into(), |class| format!("of the class {class}"));
-            self.say(format!(
-                "the disks {class} are {mean}% full; the fullest is {} of {}, {most}%",
-                disk.path, disk.host
-            ));
-        }
-        self.findings.extend(crate::layout::unused(current));
-        let room = current.view.room();
-        for pool in current.view.pools().values() {
-            self.shortage(current, &room, pool);
-            let is_short = slices
-                .iter()
-                .any(|(_, slice, _)| current.view.pgs_of_slice(*slice).any(|pg| pg.pool == pool.id));
-            let limit = if at_once { BRIEF_LIMIT } else { COUNT_LIMIT };
-            match (is_short || !at_once).then(|| usage::count(cluster, &[pool.id].into(), limit)).transpose()
-            {
-                Ok(Some(all)) => self.pool(pool, all, is_short),
-                uncounted => {
-                    let error = uncounted
-                        .err()
-                        .map_or("`drystone image du` counts its images".into(), |error| error.to_string());
-                    let objects = current
-                        .view
-                        .pgs_of_pool(pool.id)
-                        .filter_map(|(pg, _)| Some(current.reports.latest(*pg)?.objects));
-                    let used = ByteSize(objects.sum::<u64>() * current.reports.object_bytes());
-                    self.say(format!("pool {} holds about {used}, {}; {error}", pool.name, times(pool)));
-                }
-            }
-        }
-        if is_erasing {
-            self.say("removed images are still being erased");
-        }
-        if !slices.is_empty() {
-            self.advise("add disks (`drystone disk add`), or remove images: `drystone image du` lists what each takes");
-            self.advise("run fstrim in the guests; it frees what no snapshot or parent has");
-            for disk in current.disks().iter().filter(|disk| disk.weight == 0.0) {
-                self.advise(format!(
-                    "`drystone disk undrain {}`: the space of {} is not used",
-                    disk.disk,
-                    disk.name()
-                ));
-            }
-            for node in current.view.emptied().union(current.view.out()) {
-                self.advise(format!(
-                    "put {} back into service: its space is not used",
-                    current.node_name(*node)
-                ));
-            }
-        }
+fn describe_usage(image: &Used) -> String {
+    let mut parts = vec![ByteSize(image.used_bytes).to_string()];
+    if image.snapshot_bytes > 0 {
+        parts.push(format!("{} of it in single snapshots", ByteSize(image.snapshot_bytes)));
     }
-
-    fn pool(&mut self, pool: &Pool, mut all: Vec<Used>, is_short: bool) {
-        all.retain(|used| used.used_bytes > 0);
-        all.sort_by_key(|used| std::cmp::Reverse(used.used_bytes));
-        let total: u64 = all.iter().map(|used| used.used_bytes).sum();
-        self.say(format!("pool {} holds {}, {}", pool.name, ByteSize(total), times(pool)));
-        for used in all.iter().take(NAMED_MAX) {
-            let snapshots = (used.snapshot_bytes > 0)
-                .then(|| format!("{} of it in single snapshots", ByteSize(used.snapshot_bytes)));
-            let shared = (used.shared_bytes > 0)
-                .then(|| format!("{} shared with snapshots", ByteSize(used.shared_bytes)));
-            let parts: Vec<String> =
-                [Some(ByteSize(used.used_bytes).to_string()), snapshots, shared, used.note()]
-                    .into_iter()
-                    .flatten()
-                    .collect();
-            self.say(format!("  {}: {}", used.name, parts.join(", ")));
-        }
-        let mut offer = |what: &str, bytes: &dyn Fn(&Used) -> u64, step: &dyn Fn(&Used) -> String| {
-            let sum: u64 = all.iter().map(bytes).sum();
-            let Some(most) =
-                all.iter().max_by_key(|used| bytes(used)).filter(|_| sum > total / 100 * NOTABLE_PERCENT)
-            else {
-                return;
-            };
-            self.say(format!("  {what} {} in all", ByteSize(sum)));
-            if is_short {
-                self.advise(step(most));
-            }
-        };
-        let of = |standing| move |used: &Used| if used.standing == standing { used.used_bytes } else { 0 };
-        offer(
-            "snapshots hold",
-            &|used| if used.standing == Standing::Live { used.snapshot_bytes + used.shared_bytes } else { 0 },
-            &|most| {
-                format!(
-                    "remove snapshots: `drystone image info {}` says what each would free",
-                    last_word(&most.name)
-                )
-            },
-        );
-        offer("the trash holds", &of(Standing::Trashed), &|_| {
-            "remove what nobody needs from the trash: see `drystone trash ls`".into()
-        });
-        offer("removed parents hold", &of(Standing::Removed), &|_| {
-            "a removed parent goes with its last clone: `drystone snap ls` shows which keep it".into()
-        });
+    if image.shared_bytes > 0 {
+        parts.push(format!("{} shared with snapshots", ByteSize(image.shared_bytes)));
     }
+    parts.extend(image.note());
+    parts.join(", ")
 }

@@ -1,5 +1,6 @@
-//! The ports that the cluster itself needs. A store that had one would take it while its owner restarts.
+//! The ports that the cluster itself needs. A store that was given one would take it over while its owner restarts.
 
+use super::mounting::NFS_PORT;
 use crate::Error;
 use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT};
 use meta::services::Record;
@@ -8,50 +9,52 @@ use placement::{Node, key};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// The defaults for control, data, metrics and the API, which a host that joins later will need.
+/// The default ports for control, data, metrics and the API, which a host that joins later will need.
 const DEFAULT_PORTS: RangeInclusive<u16> = DEFAULT_CONTROL_PORT..=7790;
-/// The portmapper's and that of NFS.
-const NFS_PORTS: [u16; 2] = [111, super::mounting::NFS_PORT];
+const PORTMAPPER_PORT: u16 = 111;
 
-/// Ports that are in use by nodes and services.
+/// The ports that nodes and services use, each with the reason for refusing it to a store.
 pub struct ReservedPorts(BTreeMap<u16, &'static str>);
 
 impl ReservedPorts {
-    /// Those of these nodes, and these ports of services.
     pub fn new<'a>(
         nodes: impl IntoIterator<Item = &'a Node>,
-        of_services: impl IntoIterator<Item = u16>,
+        service_ports: impl IntoIterator<Item = u16>,
     ) -> Self {
-        let mut ports =
-            BTreeMap::from_iter(of_services.into_iter().map(|port| (port, "a service needs that port")));
+        let mut ports = BTreeMap::new();
+        for port in service_ports {
+            ports.insert(port, "a service needs that port");
+        }
         for node in nodes {
-            let addresses = node.cores.iter().chain(&node.http).chain([&node.control]);
-            ports.extend(addresses.map(|at| (at.port(), "a node needs that port")));
+            for address in node.cores.iter().chain(&node.http).chain([&node.control]) {
+                ports.insert(address.port(), "a node needs that port");
+            }
         }
         Self(ports)
     }
 
-    /// Why no store may have a port.
+    /// The reason why no store may have this port, or `None` if it is free.
+    // RENAME: conflict
     pub fn objection(&self, port: u16) -> Option<&'static str> {
         self.0.get(&port).copied()
     }
 }
 
-/// Refuses to give a store one of the cluster's ports. Older commands do not, so services check again before they listen.
+/// Refuses to give a store one of the cluster's ports. Older commands lack this check, so services repeat it before they listen.
 pub(crate) fn check_store_port(cluster: &mut Cluster, port: u16) -> Result<(), Error> {
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
     let services: Vec<Record> = cluster.list(SERVICES)?;
-    let of_services = services.into_iter().filter_map(|it| it.details).flat_map(|details| details.ports);
+    let service_ports =
+        services.into_iter().filter_map(|record| record.details).flat_map(|details| details.ports);
 
-    let why = match ReservedPorts::new(&nodes, of_services).objection(port) {
-        Some(why) => why,
-        None if DEFAULT_PORTS.contains(&port) || NFS_PORTS.contains(&port) => {
-            "nodes and services use that port by default"
-        }
+    let is_default = DEFAULT_PORTS.contains(&port) || port == PORTMAPPER_PORT || port == NFS_PORT;
+    let reason = match ReservedPorts::new(&nodes, service_ports).objection(port) {
+        Some(reason) => reason,
+        None if is_default => "nodes and services use that port by default",
         None => return Ok(()),
     };
     Err(Error::refused(
         format!("give a store port {port}"),
-        format!("{why}; choose another, or `--port auto`"),
+        format!("{reason}; choose another, or `--port auto`"),
     ))
 }

@@ -1,7 +1,7 @@
-//! What `status` says of services and mounts, beyond `meta::problems`.
+//! The problems of services and mounts that `meta::problems` cannot derive from the map.
 
-use super::services::{Records, records};
-use super::{called, start_command};
+use super::services::{ServiceRecords, service_records};
+use super::{MOUNT_PROGRAM, called, start_command};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::users::{self, Asked};
@@ -9,51 +9,76 @@ use meta::problems::{ImageProblem, Kind as ProblemKind, name_of, why_unled};
 use meta::services::Record;
 use meta::txn::{Keys, some_of};
 use meta::view::View;
-use placement::files::Kind;
-use placement::{Access, ImageState, ImageUser};
+use placement::files::{FsOptions, Kind};
+use placement::{Access, Image, ImageState, ImageUser};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// File systems that are not exported, have no leader, and are mounted all the same. Only the nodes know of mounts, so they are
-/// asked, but only if there is such a file system.
-pub(crate) fn waiting_mounts(cluster: &mut Cluster, view: &View) -> Result<Vec<ImageProblem>, Error> {
-    let mut unled = Vec::new();
+/// A file system that has no leader and no exports. That is a problem only if it is mounted by FUSE.
+struct LeaderlessFs<'a> {
+    image: &'a Image,
+    kind: ProblemKind,
+    /// The end of a sentence about the file system.
+    condition: String,
+    advice: String,
+}
+
+fn leaderless_file_systems(view: &View) -> Vec<LeaderlessFs<'_>> {
+    let mut leaderless = Vec::new();
     for (image, options) in view.file_systems() {
         if !options.exports.is_empty() || image.state() != ImageState::Ready {
             continue;
         }
+
         if options.stopped {
-            let advice = format!("{} serves it again", start_command(&image.name));
-            unled.push((image, ProblemKind::FsStopped, "is stopped: its clients wait".to_owned(), advice));
-        } else if let Some((why, advice)) = why_unled(view, image.id) {
-            unled.push((image, ProblemKind::FsUnserved, format!("has no leader: {why}"), advice.to_owned()));
+            leaderless.push(LeaderlessFs {
+                image,
+                kind: ProblemKind::FsStopped,
+                condition: "is stopped: its clients wait".to_owned(),
+                advice: format!("{} serves it again", start_command(&image.name)),
+            });
+        } else if let Some((reason, advice)) = why_unled(view, image.id) {
+            leaderless.push(LeaderlessFs {
+                image,
+                kind: ProblemKind::FsUnserved,
+                condition: format!("has no leader: {reason}"),
+                advice: advice.to_owned(),
+            });
         }
     }
-    let users = match &unled[..] {
+    leaderless
+}
+
+/// Finds the FUSE mounts that wait for a leader. Only the nodes know of mounts, and they are asked only if a file system is
+/// without a leader.
+pub(crate) fn waiting_mounts(cluster: &mut Cluster, view: &View) -> Result<Vec<ImageProblem>, Error> {
+    let leaderless = leaderless_file_systems(view);
+    let users = match &leaderless[..] {
         [] => return Ok(Vec::new()),
-        [(only, ..)] => users::ask(cluster, Some(only.id), Asked::Live)?,
+        [only] => users::ask(cluster, Some(only.image.id), Asked::Live)?,
         _ => users::ask(cluster, None, Asked::Live)?,
     };
 
     let mut problems = Vec::new();
-    for (image, kind, what, advice) in unled {
-        let mounts =
-            Vec::from_iter(users.of(image.id).filter(|user| needs_leader(user)).map(users::in_short));
+    for LeaderlessFs { image, kind, condition, advice } in leaderless {
+        let mounts: Vec<String> =
+            users.of(image.id).filter(|user| needs_leader(user)).map(users::in_short).collect();
         if !mounts.is_empty() {
-            let sentence = format!("{} is mounted by {} and {what}", called(&image.name), some_of(&mounts));
+            let sentence =
+                format!("{} is mounted by {} and {condition}", called(&image.name), some_of(&mounts));
             problems.push(ImageProblem { sentence, ..ImageProblem::new(view, kind, image.id, "", advice) });
         }
     }
     Ok(problems)
 }
 
-/// The mount of a snapshot reads that by itself.
+/// Every mount needs a leader except that of a snapshot, which it reads by itself.
 fn needs_leader(user: &ImageUser) -> bool {
-    let is_mount = user.program.as_ref().is_some_and(|said| said.program == super::MOUNT_PROGRAM);
+    let is_mount = user.program.as_ref().is_some_and(|client| client.program == MOUNT_PROGRAM);
     is_mount && user.access != Some(Access::Snapshots)
 }
 
-/// What follows from the services' records.
+/// The warnings and notes that follow from the services' records.
 #[derive(Default)]
 pub(crate) struct ServiceFindings {
     pub warnings: Vec<String>,
@@ -61,20 +86,20 @@ pub(crate) struct ServiceFindings {
 }
 
 impl ServiceFindings {
-    pub(crate) fn of(keys: &Keys, view: &View) -> Self {
-        let records = records(keys, &view.files);
+    pub(crate) fn collect(keys: &Keys, view: &View) -> Self {
+        let records = service_records(keys, &view.files);
+
         let mut findings = Self::default();
         for record in records.values() {
-            findings.add_service(record, view);
+            findings.check_service(record, view);
         }
-
-        if let Some(address) = view.files.address {
-            findings.add_address(address.address, &records, view);
+        if let Some(service_address) = view.files.address {
+            findings.check_service_address(service_address.address, &records, view);
         }
         findings
     }
 
-    fn add_service(&mut self, record: &Record, view: &View) {
+    fn check_service(&mut self, record: &Record, view: &View) {
         let Some(details) = &record.details else { return };
         let host = &record.service.host;
 
@@ -82,53 +107,77 @@ impl ServiceFindings {
             let list = if failure.is_optional { &mut self.notes } else { &mut self.warnings };
             list.push(format!("the service on {host} {}; it keeps trying", failure.sentence));
         }
-        for (store, why) in &details.clock_waits {
+        for (store, reason) in &details.clock_waits {
             self.warnings.push(format!(
-                "{}: lifecycle waits for the clocks, because on {host}, which leads it, {why}; \
+                "{}: lifecycle waits for the clocks, because on {host}, which leads it, {reason}; \
                  set the clock that is wrong",
                 called(&name_of(view, *store))
             ));
         }
     }
 
-    fn add_address(&mut self, address: IpAddr, records: &Records, view: &View) {
+    /// Checks that clients are served at the service address, now and after a failover.
+    fn check_service_address(&mut self, address: IpAddr, records: &ServiceRecords, view: &View) {
         for Record { service, .. } in records.values() {
-            if let Some(why) = &service.address_failure {
-                self.notes
-                    .push(format!("the service on {} cannot take the service address: {why}", service.host));
+            if let Some(reason) = &service.address_failure {
+                self.notes.push(format!(
+                    "the service on {} cannot take the service address: {reason}",
+                    service.host
+                ));
             }
         }
 
-        let volumes = Vec::from_iter(Kind::ALL.iter().flat_map(|kind| view.volumes(*kind)));
+        let volumes: Vec<(&Image, FsOptions)> =
+            Kind::ALL.iter().flat_map(|kind| view.volumes(*kind)).collect();
         if let Some(holder) = view.files.address_holder.as_ref().and_then(|session| records.get(session)) {
             let gaps = holder.gaps(address, volumes.iter().map(|(image, options)| (image.id, options)));
-            for (protocol, is_missing) in [("NFS", gaps.nfs), ("S3", gaps.s3)] {
-                if is_missing {
-                    self.warnings.push(format!(
-                        "the service address {address} is on {}, which does not answer {protocol} there; \
-                         run services that listen on all addresses, without --nfs and --s3",
-                        holder.service.host
-                    ));
-                }
+            if gaps.nfs {
+                self.warn_of_missing_protocol(address, holder, "NFS");
+            }
+            if gaps.s3 {
+                self.warn_of_missing_protocol(address, holder, "S3");
             }
         }
 
-        let with_nfs = records.values().filter(|it| it.has_nfs_at(address));
-        let nfs_ports = BTreeSet::from_iter(with_nfs.filter_map(|it| Some(it.service.nfs?.port())));
-        if nfs_ports.len() > 1 && volumes.iter().any(|(_, options)| !options.exports.is_empty()) {
+        if volumes.iter().any(|(_, options)| !options.exports.is_empty()) {
+            self.check_nfs_ports_agree(address, records);
+        }
+        if volumes.iter().any(|(_, options)| options.port.is_some()) {
+            self.check_tls_agrees(address, records);
+        }
+    }
+
+    fn warn_of_missing_protocol(&mut self, address: IpAddr, holder: &Record, protocol: &str) {
+        self.warnings.push(format!(
+            "the service address {address} is on {}, which does not answer {protocol} there; \
+             run services that listen on all addresses, without --nfs and --s3",
+            holder.service.host
+        ));
+    }
+
+    fn check_nfs_ports_agree(&mut self, address: IpAddr, records: &ServiceRecords) {
+        let servers = records.values().filter(|record| record.has_nfs_at(address));
+        let ports: BTreeSet<u16> =
+            servers.filter_map(|record| record.service.nfs).map(|nfs| nfs.port()).collect();
+
+        if ports.len() > 1 {
             self.warnings.push(format!(
-                "the services answer NFS at different ports ({}), so mounts hang when the service address moves; give all the same",
-                some_of(&Vec::from_iter(nfs_ports))
+                "the services answer NFS at different ports ({}), so mounts hang when the service address \
+                 moves; give all the same",
+                some_of(&Vec::from_iter(ports))
             ));
         }
+    }
 
-        let with_s3 = records.values().filter(|it| it.has_s3_at(address));
-        let schemes = BTreeSet::from_iter(with_s3.filter_map(|it| Some(it.s3.as_ref()?.is_tls)));
-        if schemes.len() > 1 && volumes.iter().any(|(_, options)| options.port.is_some()) {
-            self.warnings.push(
-                "only some services answer S3 with TLS, so clients fail when the service address moves; give all a certificate"
-                    .to_owned(),
-            );
+    fn check_tls_agrees(&mut self, address: IpAddr, records: &ServiceRecords) {
+        let servers = records.values().filter(|record| record.has_s3_at(address));
+        let tls_settings: BTreeSet<bool> =
+            servers.filter_map(|record| record.s3.as_ref()).map(|s3| s3.is_tls).collect();
+
+        if tls_settings.len() > 1 {
+            let warning = "only some services answer S3 with TLS, so clients fail when the service address \
+                           moves; give all a certificate";
+            self.warnings.push(warning.to_owned());
         }
     }
 }

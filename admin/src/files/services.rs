@@ -1,115 +1,164 @@
-//! The services that run, and the address that moves between them.
+//! The running instances of `drystone serve`, and the service address that fails over between them.
 
 use crate::Error;
 use crate::cluster::Cluster;
 use meta::services::Record;
 use meta::txn::{Keys, some_of};
 use meta::view::{FileMap, View};
-use placement::files::{Kind, Network, SERVICES, Service};
+use placement::files::{ADDRESS, Kind, Network, SERVICES, Service};
+use placement::key;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// The whole records of the services, by session. The view has only the fields that nodes need.
-pub(super) type Records = BTreeMap<String, Record>;
+/// The complete records of the services, by session. The view has only the fields that nodes need.
+pub(super) type ServiceRecords = BTreeMap<String, Record>;
 
-/// As in the view, a record that cannot be read is left out.
-pub(super) fn records(keys: &Keys, map: &FileMap) -> Records {
-    let read = |session: &String| Some((session.clone(), keys.get(&format!("{SERVICES}{session}")).ok()??));
-    map.services.keys().filter_map(read).collect()
+/// The prefixes of the keys that say which services run, and what they lead.
+pub(crate) fn reads_serving() -> Vec<String> {
+    [key::HOLDS, SERVICES, ADDRESS].map(str::to_owned).to_vec()
 }
 
-/// A running `drystone serve`.
+pub(super) fn service_records(keys: &Keys, map: &FileMap) -> ServiceRecords {
+    let mut records = ServiceRecords::new();
+    for session in map.services.keys() {
+        // As in the view, a malformed record is left out, so that it does not hide the others.
+        if let Ok(Some(record)) = keys.get(&format!("{SERVICES}{session}")) {
+            records.insert(session.clone(), record);
+        }
+    }
+    records
+}
+
+/// An IP address as it stands before a colon in a URL or in the source of a mount.
+pub(super) fn bracketed(ip: IpAddr) -> String {
+    if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
+}
+
+/// The host by which clients reach a service: its IP address, or its host name if it names no particular address.
+pub(super) fn reachable_host(service: &Service, ip: Option<IpAddr>) -> String {
+    match ip {
+        Some(ip) if !ip.is_unspecified() => bracketed(ip.to_canonical()),
+        _ => service.host.clone(),
+    }
+}
+
+/// A running instance of `drystone serve`.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
-pub struct ShownService {
-    /// Its host.
+#[schemars(rename = "ShownService")]
+pub struct ServiceDetails {
+    /// The service's host name.
     pub host: String,
-    /// Its release.
+    /// The release of Drystone that the service runs.
     pub version: String,
-    /// Where clients reach its NFS.
+    /// The address at which the service answers NFS. Null if it does not.
     pub nfs: Option<SocketAddr>,
-    /// Where they reach its S3, at the port of each store.
+    /// The IP address at which the service answers S3, on the port of each store. Null if it does not.
     pub s3: Option<IpAddr>,
-    /// Whether it may lead file systems and stores.
+    /// Whether the service may lead file systems and stores.
     pub may_lead: bool,
-    /// How many its host leads, of those that the key sees.
+    /// The number of file systems and stores that are led on this host, among those that the caller may see.
     pub leads: usize,
-    /// Whether it has the service address.
+    /// Whether the service holds the service address.
     pub has_address: bool,
-    /// Why it cannot take that, if so.
+    /// Why the service cannot take the service address. Null if nothing is in the way.
     pub address_failure: Option<String>,
 }
 
-/// See the module.
+/// The running services, and the address that fails over between them.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 pub struct Services {
-    /// The service address.
+    /// The service address with its prefix length. Null if none is set.
     pub address: Option<Network>,
-    /// By host.
-    pub services: Vec<ShownService>,
+    /// The running services, sorted by host name.
+    pub services: Vec<ServiceDetails>,
 }
 
 impl Services {
-    /// Reads them.
     pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
-        Ok(Self::of(&cluster.keys(&super::reads_serving())?.view()?.files))
+        let view = cluster.keys(&reads_serving())?.view()?;
+        Ok(Self::new(&view.files))
     }
 
-    fn of(map: &FileMap) -> Self {
-        let show = |(session, service): (&String, &Service)| {
-            let Service { host, version, nfs, may_lead, address_failure, .. } = service.clone();
-            let leads = map.leaders.values().filter(|leader| leader.host == host).count();
-            let has_address = map.address_holder.as_ref() == Some(session);
-            let s3 = map.s3.get(session).and_then(|s3| s3.address);
-            ShownService { host, version, nfs, s3, may_lead, leads, has_address, address_failure }
-        };
-        let mut services = Vec::from_iter(map.services.iter().map(show));
-        services.sort_by(|one, other| one.host.cmp(&other.host));
+    fn new(map: &FileMap) -> Self {
+        let mut services = Vec::new();
+        for (session, service) in &map.services {
+            services.push(ServiceDetails {
+                host: service.host.clone(),
+                version: service.version.clone(),
+                nfs: service.nfs,
+                s3: map.s3.get(session).and_then(|s3| s3.address),
+                may_lead: service.may_lead,
+                leads: map.leaders.values().filter(|leader| leader.host == service.host).count(),
+                has_address: map.address_holder.as_ref() == Some(session),
+                address_failure: service.address_failure.clone(),
+            });
+        }
+
+        services.sort_by(|left, right| left.host.cmp(&right.host));
         Self { address: map.address, services }
     }
 }
 
-/// What `status` says of file systems and stores.
+/// A summary of the file systems, the S3 stores and their services.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct FilesStatus {
-    /// How many there are outside the trash.
+    /// The number of file systems outside the trash.
     pub file_systems: usize,
-    /// Those that have a leader.
+    /// The number of file systems that have a leader.
     pub served: usize,
-    /// How many stores there are outside the trash.
+    /// The number of stores outside the trash.
     pub stores: usize,
-    /// Those that have a leader.
+    /// The number of stores that have a leader.
     pub stores_served: usize,
-    /// Who serves them.
     #[serde(flatten)]
     pub services: Services,
 }
 
 impl FilesStatus {
-    pub(crate) fn of(view: &View) -> Self {
-        let [(file_systems, served), (stores, stores_served)] = [Kind::FileSystem, Kind::Store].map(|kind| {
-            let led = view.volumes(kind).filter(|(image, _)| view.files.leaders.contains_key(&image.id));
-            (view.volumes(kind).count(), led.count())
-        });
-        Self { file_systems, served, stores, stores_served, services: Services::of(&view.files) }
+    pub(crate) fn new(view: &View) -> Self {
+        Self {
+            file_systems: view.volumes(Kind::FileSystem).count(),
+            served: count_served(view, Kind::FileSystem),
+            stores: view.volumes(Kind::Store).count(),
+            stores_served: count_served(view, Kind::Store),
+            services: Services::new(&view.files),
+        }
     }
 
-    /// For a person; `None` in a cluster that has nothing of the kind.
+    /// The line for `drystone status`, or `None` if the cluster has no volumes, no services and no service address.
+    // RENAME: summary
     pub fn line(&self) -> Option<String> {
         let Services { address, services } = &self.services;
-        let on = match Vec::from_iter(services.iter().map(|service| &service.host)) {
-            hosts if hosts.is_empty() => "no `drystone serve` runs".to_owned(),
-            hosts => format!("services on {}", some_of(&hosts)),
-        };
-        let holder =
-            services.iter().find(|service| service.has_address).map_or("no host", |service| &service.host);
-        let address = address.map(|address| format!("; {address} is on {holder}"));
-        let files = (self.file_systems > 0 || self.stores == 0)
-            .then(|| format!("{} file system(s), {} served; ", self.file_systems, self.served));
-        let stores = (self.stores > 0)
-            .then(|| format!("{} S3 store(s), {} served; ", self.stores, self.stores_served));
-        (self.file_systems + self.stores > 0 || !services.is_empty() || address.is_some())
-            .then(|| [files, stores, Some(on), address].into_iter().flatten().collect())
+        if self.file_systems == 0 && self.stores == 0 && services.is_empty() && address.is_none() {
+            return None;
+        }
+
+        let mut parts = Vec::new();
+        if self.file_systems > 0 || self.stores == 0 {
+            parts.push(format!("{} file system(s), {} served", self.file_systems, self.served));
+        }
+        if self.stores > 0 {
+            parts.push(format!("{} S3 store(s), {} served", self.stores, self.stores_served));
+        }
+
+        if services.is_empty() {
+            parts.push("no `drystone serve` runs".to_owned());
+        } else {
+            let hosts: Vec<&String> = services.iter().map(|service| &service.host).collect();
+            parts.push(format!("services on {}", some_of(&hosts)));
+        }
+
+        if let Some(address) = address {
+            let holder = services.iter().find(|service| service.has_address);
+            let host = holder.map_or("no host", |service| &service.host);
+            parts.push(format!("{address} is on {host}"));
+        }
+        Some(parts.join("; "))
     }
+}
+
+fn count_served(view: &View, kind: Kind) -> usize {
+    view.volumes(kind).filter(|(image, _)| view.files.leaders.contains_key(&image.id)).count()
 }

@@ -1,177 +1,180 @@
-//! Stores as administration sees them, and where their clients reach them.
+//! The description of an S3 store in the API and in `--json`, and the endpoints at which clients reach it.
 
-use super::services::Records;
-use super::{OfImage, ShownFs, State, Status, read_all, read_one};
+use super::details::{VolumeMetadata, read_volume_images};
+use super::services::{ServiceRecords, bracketed, reachable_host};
+use super::{OfImage, ShownFs, State, Status};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::family::ShownImage;
 use meta::problems::why_unanswered;
-use meta::txn::{last_word, some_of};
-use meta::view::{FileMap, View};
-use placement::Image;
+use meta::txn::last_word;
+use meta::view::FileMap;
 use placement::files::{KEEP_DELETED_S, Kind, ListenFailure, S3Service};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::net::IpAddr;
 use wire::ImageId;
 
-/// A store with all that the metadata says of it. Programs rely on these fields: none is ever left out.
+/// An S3 store with its state and settings. Every field is always present.
 #[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ShownStore")]
+// RENAME: StoreDetails
 pub struct ShownStore {
-    /// Without `s3/`.
+    /// The store's name, without the prefix `s3/`.
     pub name: String,
-    /// How it is.
     #[serde(flatten)]
     pub status: Status,
-    /// Without one no service answers for it.
+    /// The TCP port on which the services answer for the store. If it is null, none does.
     pub port: Option<u16>,
-    /// Its host names.
+    /// The store's domain names.
     pub domains: Vec<String>,
-    /// The URL that clients are best given.
+    /// The best URL to give to clients. Null if no service answers for the store.
     pub endpoint: Option<String>,
-    /// Those of the single services, for a balancer.
+    /// The URL of each service, for a load balancer.
     pub endpoints: Vec<String>,
-    /// Why some or all services do not answer at its port, and what to do.
+    /// Why some or all services do not answer on the store's port, and what to do about it.
     pub unanswered_because: Option<String>,
-    /// What its objects took a few seconds ago. Only a leader knows.
+    /// The space that the objects took a few seconds ago, in bytes. Null while there is no leader.
     pub used_bytes: Option<u64>,
-    /// How many there were, with old versions.
+    /// The number of objects a few seconds ago, including old versions. Null while there is no leader.
     pub objects: Option<u64>,
-    /// The limit on the first.
+    /// The limit on `used_bytes`. Null if there is none.
     pub quota_bytes: Option<u64>,
-    /// The limit on the second.
+    /// The limit on `objects`. Null if there is none.
     pub quota_objects: Option<u64>,
-    /// How long the data of a deleted object stays for downloads.
+    /// How long the data of a deleted object is kept for downloads in flight, in seconds.
     pub keep_deleted_s: u64,
-    /// What it has like any image.
     #[serde(flatten)]
+    // RENAME: attributes
     pub of_image: OfImage,
-    /// Some service is about to lead it, or to listen for it.
+    /// Whether some service is about to lead the store, or to listen for it.
     #[serde(skip)]
+    // RENAME: is_starting
     pub(crate) is_awaited: bool,
 }
 
-fn url(s3: &S3Service, host: &str, port: u16) -> String {
-    format!("http{}://{host}:{port}", if s3.is_tls { "s" } else { "" })
-}
-
-fn url_host(ip: IpAddr) -> String {
-    if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
-}
-
-/// The URLs of the services that have not failed to listen at a store's port.
-pub(crate) fn endpoints(map: &FileMap, store: ImageId, port: u16) -> Vec<String> {
-    let mut all = Vec::new();
-    for (service, s3) in map.gateways().filter(|(_, s3)| !s3.failures.contains_key(&store)) {
-        let own = s3.address.filter(|ip| !ip.is_unspecified());
-        all.push(url(s3, &own.map_or(service.host.clone(), |ip| url_host(ip.to_canonical())), port));
+impl ShownStore {
+    // RENAME: read
+    pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let details = ShownImage::one(cluster, image)?;
+        let metadata = VolumeMetadata::read_for(cluster, image)?;
+        Ok(Self::new(details, &metadata))
     }
-    all.sort();
-    all
+
+    /// Reads all stores outside the trash, sorted by name.
+    // RENAME: read_all
+    pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
+        let images = read_volume_images(cluster, Kind::Store)?;
+        let metadata = VolumeMetadata::read_for_all(cluster)?;
+        Ok(images.into_iter().map(|details| Self::new(details, &metadata)).collect())
+    }
+
+    fn new(details: ShownImage, metadata: &VolumeMetadata) -> Self {
+        // In the metadata a store has the records of a file system, and its objects count as files.
+        let volume = ShownFs::new(details, metadata);
+        let id = volume.status.id;
+        let options = metadata.options(id);
+        let map = &metadata.view.files;
+
+        let can_be_served = matches!(volume.status.state, State::Served | State::Unserved)
+            && volume.status.unserved_because.is_none();
+        let awaits_leader = can_be_served && volume.status.leader.is_none();
+        let mut awaits_listener = false;
+        let mut listen_problem = None;
+        if can_be_served && let Some(port) = options.port {
+            awaits_listener = !map.gateways().all(|(_, s3)| has_tried_to_listen(s3, id, port));
+            listen_problem = why_unanswered(&metadata.view, id, &last_word(&volume.name));
+        }
+
+        let domain = options.domains.first();
+        Self {
+            name: volume.name,
+            status: volume.status,
+            port: options.port,
+            endpoint: options.port.and_then(|port| best_endpoint(map, &metadata.services, id, port, domain)),
+            endpoints: options.port.map(|port| endpoints(map, id, port)).unwrap_or_default(),
+            domains: options.domains,
+            unanswered_because: listen_problem.map(|(reason, advice)| format!("{reason}; {advice}")),
+            used_bytes: volume.used_bytes,
+            objects: volume.files,
+            quota_bytes: volume.quota_bytes,
+            quota_objects: volume.quota_files,
+            keep_deleted_s: options.keep_deleted_s.unwrap_or(KEEP_DELETED_S),
+            of_image: volume.of_image,
+            is_awaited: awaits_leader || awaits_listener,
+        }
+    }
+
+    /// Says what keeps clients from the store, and what to do about it.
+    pub fn obstacle(&self) -> Option<String> {
+        let name = &self.name;
+        let argument = last_word(name);
+
+        if self.status.state == State::Stopped {
+            return Some(format!("store {name} is stopped: see `drystone s3 start {argument}`"));
+        }
+        let Some(port) = self.port else {
+            return Some(format!(
+                "store {name} has no port: `drystone s3 set --port auto {argument}` gives it one"
+            ));
+        };
+
+        let reason = self.status.unserved_because.as_ref().or(self.unanswered_because.as_ref())?;
+        Some(format!("store {name} has port {port}, but {reason}"))
+    }
 }
 
-/// The URL that outlives the loss of a host, if there is one.
+/// Whether a service listens for a store, or has failed to.
+fn has_tried_to_listen(s3: &S3Service, store: ImageId, port: u16) -> bool {
+    match s3.failures.get(&store) {
+        // The recorded failure may still be that of the store's previous port.
+        Some(text) => ListenFailure::parse(text).is_some_and(|failure| failure.address.port() == port),
+        None => s3.stores.contains(&store),
+    }
+}
+
+fn url(s3: &S3Service, host: &str, port: u16) -> String {
+    let scheme = if s3.is_tls { "https" } else { "http" };
+    format!("{scheme}://{host}:{port}")
+}
+
+/// The sorted URLs of the services that have not failed to listen on a store's port.
+pub(crate) fn endpoints(map: &FileMap, store: ImageId, port: u16) -> Vec<String> {
+    let mut urls = Vec::new();
+    for (service, s3) in map.gateways() {
+        if !s3.failures.contains_key(&store) {
+            urls.push(url(s3, &reachable_host(service, s3.address), port));
+        }
+    }
+
+    urls.sort();
+    urls
+}
+
+/// A URL that survives the loss of a host if there is one, or else that of a single service.
 fn best_endpoint(
     map: &FileMap,
-    records: &Records,
+    records: &ServiceRecords,
     store: ImageId,
     port: u16,
     domain: Option<&String>,
 ) -> Option<String> {
     let gateways = records.values().filter_map(|record| Some((record, record.s3.as_ref()?)));
-    let mut able = gateways.filter(|(_, s3)| s3.address.is_some() && !s3.failures.contains_key(&store));
+    let mut listening = gateways.filter(|(_, s3)| s3.address.is_some() && !s3.failures.contains_key(&store));
 
-    // A certificate names the domain.
+    // With TLS, clients must use the domain, because that is what the certificate names.
     if let Some(domain) = domain
-        && let Some((_, s3)) = able.clone().find(|(_, s3)| s3.is_tls)
+        && let Some((_, s3)) = listening.clone().find(|(_, s3)| s3.is_tls)
     {
         return Some(url(s3, domain, port));
     }
-    if let Some(moving) = map.address
-        && let Some((_, s3)) = able.find(|(record, _)| record.has_s3_at(moving.address))
+
+    if let Some(service_address) = map.address
+        && let Some((_, s3)) = listening.find(|(record, _)| record.has_s3_at(service_address.address))
     {
-        return Some(url(s3, &url_host(moving.address), port));
+        return Some(url(s3, &bracketed(service_address.address), port));
     }
+
     endpoints(map, store, port).into_iter().next()
-}
-
-impl ShownStore {
-    /// Of one store.
-    pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
-        read_one(cluster, image, Self::new)
-    }
-
-    /// Of all outside the trash, by name.
-    pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
-        read_all(cluster, Kind::Store, Self::new)
-    }
-
-    fn new(about: ShownImage, view: &View, records: &Records) -> Self {
-        let it = ShownFs::new(about, view);
-        let Status { id, state, ref leader, ref unserved_because, .. } = it.status;
-        let options = view.layers.options.get(&id).map(|options| options.fs.clone()).unwrap_or_default();
-        let endpoint = options
-            .port
-            .and_then(|port| best_endpoint(&view.files, records, id, port, options.domains.first()));
-        let endpoints = options.port.map(|port| endpoints(&view.files, id, port)).unwrap_or_default();
-        let is_wanted = matches!(state, State::Served | State::Unserved) && unserved_because.is_none();
-        let offered = options.port.filter(|_| is_wanted);
-        let why = offered.and_then(|_| why_unanswered(view, id, &last_word(&it.name)));
-        // A failure may still be that of the port before.
-        let is_of_port =
-            |why: &String| ListenFailure::parse(why).is_some_and(|it| Some(it.address.port()) == offered);
-        let has_tried = |s3: &S3Service| s3.failures.get(&id).map_or(s3.stores.contains(&id), is_of_port);
-        Self {
-            is_awaited: is_wanted && leader.is_none()
-                || offered.is_some() && !view.files.gateways().all(|(_, s3)| has_tried(s3)),
-            name: it.name,
-            status: it.status,
-            port: options.port,
-            domains: options.domains,
-            endpoint,
-            endpoints,
-            unanswered_because: why.map(|(why, advice)| format!("{why}; {advice}")),
-            used_bytes: it.used_bytes,
-            objects: it.files,
-            quota_bytes: it.quota_bytes,
-            quota_objects: it.quota_files,
-            keep_deleted_s: options.keep_deleted_s.unwrap_or(KEEP_DELETED_S),
-            of_image: it.of_image,
-        }
-    }
-
-    /// What keeps clients from it, and what to do.
-    pub fn obstacle(&self) -> Option<String> {
-        let (name, word) = (&self.name, last_word(&self.name));
-        match (self.port, self.status.unserved_because.as_ref().or(self.unanswered_because.as_ref())) {
-            _ if self.status.state == State::Stopped => {
-                Some(format!("store {name} is stopped: see `drystone s3 start {word}`"))
-            }
-            (None, _) => {
-                Some(format!("store {name} has no port: `drystone s3 set --port auto {word}` gives it one"))
-            }
-            (Some(port), why) => why.map(|why| format!("store {name} has port {port}, but {why}")),
-        }
-    }
-}
-
-impl Cluster {
-    /// The name of a store: this one, or that of the only store.
-    pub fn store_name(&mut self, named: Option<&str>) -> Result<String, Error> {
-        if let Some(name) = named {
-            return Ok(name.to_owned());
-        }
-        let images: Vec<Image> = self.images()?;
-        let why = match &Vec::from_iter(
-            images.iter().filter_map(|it| it.name.strip_prefix(Kind::Store.prefix())),
-        )[..]
-        {
-            [only] => return Ok((*only).to_owned()),
-            [] => "there is none: `drystone s3 create main` makes one".to_owned(),
-            all => format!("give --store: there are {}", some_of(all)),
-        };
-        Err(Error::refused("tell which store is meant", why))
-    }
 }
 
 #[cfg(test)]
@@ -183,7 +186,7 @@ mod tests {
     fn clients_are_sent_to_the_address_that_lasts_and_that_the_certificate_names() {
         let mut map = FileMap::default();
         map.address = "10.0.0.9/24".parse().ok();
-        let mut records = Records::new();
+        let mut records = ServiceRecords::new();
         let mut best_with = |host: &str, bound: Option<&str>, s3: Value| {
             let record = json!({"host": host, "version": "", "s3": s3, "details": {"s3_bound": bound}});
             map.services.insert(host.into(), from_value(record.clone()).unwrap());

@@ -1,40 +1,54 @@
-//! Nodes whose wall clock is wrong. Nothing expires early by such a clock (`meta::clock`). But people compare logs by it, scrubs
-//! are dated by it, and certificates and backups around the cluster may depend on it.
+//! Detects clock skew between nodes.
+//!
+//! Nothing expires early by a wrong wall clock (see `meta::clock`). But people compare logs by it, scrubs are dated by it, and
+//! certificates and backups around the cluster may depend on it.
 
+use crate::units::Seconds;
 use meta::clock::OFF_MAX_MS;
 use placement::{Node, NodeStats};
 use std::collections::BTreeMap;
 use wire::NodeId;
 
-/// What is to be said of clocks: a line for each that is wrong.
-pub(super) fn wrong(nodes: &[Node], stats: &BTreeMap<NodeId, NodeStats>) -> Vec<String> {
-    let clocks: BTreeMap<NodeId, u64> =
-        stats.iter().filter_map(|(node, stats)| Some((*node, stats.wall_ms?))).collect();
-    let problem = |(node, own): (&NodeId, &u64)| {
-        let mut others: Vec<u64> =
-            clocks.iter().filter(|(other, _)| *other != node).map(|(_, wall)| *wall).collect();
-        let right = median(&mut others, *own)?;
-        let off = own.abs_diff(right);
-        let record = nodes.iter().find(|known| known.id == *node);
-        let host = record.map_or("?", |known| known.host.as_str());
-        let effect = match record.is_some_and(|known| !known.is_at_least(0, 4)) {
-            true => "when it leads, its version empties the trash by that clock: set the clock",
-            false => "harmless to data",
+const MINUTE_MS: u64 = 60_000;
+
+/// Returns a warning for each node whose wall clock is far from the median of the others.
+pub(super) fn skew_warnings(nodes: &[Node], stats: &BTreeMap<NodeId, NodeStats>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (id, report) in stats {
+        let Some(wall_ms) = report.wall_ms else { continue };
+        let others = stats.iter().filter(|(other, _)| *other != id);
+        let mut other_clocks: Vec<u64> = others.filter_map(|(_, report)| report.wall_ms).collect();
+        let Some(median_ms) = median_nearest_to(&mut other_clocks, wall_ms) else { continue };
+
+        let skew_ms = wall_ms.abs_diff(median_ms);
+        if skew_ms <= OFF_MAX_MS {
+            continue;
+        }
+
+        let node = nodes.iter().find(|node| node.id == *id);
+        let host = node.map_or("?", |node| node.host.as_str());
+        let effect = if node.is_some_and(|node| !node.is_at_least(0, 4)) {
+            "when it leads, its version empties the trash by that clock: set the clock"
+        } else {
+            "harmless to data"
         };
-        let way = if *own > right { "ahead of" } else { "behind" };
-        let far = crate::units::Seconds(off / 60_000 * 60);
-        (off > OFF_MAX_MS).then(|| {
-            format!("node {node} ({host}) has a wrong wall clock: {far} {way} the other nodes' ({effect})")
-        })
-    };
-    clocks.iter().filter_map(problem).collect()
+        let direction = if wall_ms > median_ms { "ahead of" } else { "behind" };
+        let skew = Seconds(skew_ms / MINUTE_MS * 60);
+        warnings.push(format!(
+            "node {id} ({host}) has a wrong wall clock: {skew} {direction} the other nodes' ({effect})"
+        ));
+    }
+    warnings
 }
 
-/// The median; of an even number what lies between the two in the middle and nearest to `own`: of three nodes the two
-/// whose clocks agree must not be blamed for the third's.
-fn median(of: &mut [u64], own: u64) -> Option<u64> {
-    of.sort_unstable();
-    let (low, high) = (of.get(of.len().checked_sub(1)? / 2)?, of.get(of.len() / 2)?);
+/// The median of `values`. For an even count it is the point between the two middle values that is nearest to `own`, so that
+/// of three nodes the two whose clocks agree are not blamed for the third.
+fn median_nearest_to(values: &mut [u64], own: u64) -> Option<u64> {
+    values.sort_unstable();
+
+    let last_index = values.len().checked_sub(1)?;
+    let low = values.get(last_index / 2)?;
+    let high = values.get(values.len() / 2)?;
     Some(own.clamp(*low, *high))
 }
 
@@ -45,36 +59,36 @@ mod tests {
     const NOW: u64 = 1_700_000_000_000;
     const MINUTE: i64 = 60_000;
 
-    /// What is said of nodes whose clocks are off by this many minutes.
-    fn said(off: &[i64]) -> Vec<String> {
+    /// The warnings for nodes whose clocks are off by this many minutes.
+    fn warnings(off: &[i64]) -> Vec<String> {
         let stats = |off: &i64| NodeStats {
             wall_ms: Some(NOW.saturating_add_signed(off * MINUTE)),
             ..NodeStats::default()
         };
-        wrong(&[], &(1..).map(NodeId).zip(off.iter().map(stats)).collect())
+        skew_warnings(&[], &(1..).map(NodeId).zip(off.iter().map(stats)).collect())
     }
 
     #[test]
     fn the_clock_that_differs_from_the_others_is_named_and_only_that() {
-        let one = |node: u64, what: &str| {
+        let warning = |node: u64, what: &str| {
             vec![format!(
                 "node {node} (?) has a wrong wall clock: {what} the other nodes' (harmless to data)"
             )]
         };
-        assert_eq!(said(&[0, 1, 185]), one(3, "3 h 4 min ahead of"));
-        assert_eq!(said(&[-185, 1, 0]), one(1, "3 h 5 min behind"));
-        assert_eq!(said(&[0, 0, 60 * 24 * 366, 0, 1]), one(3, "366 d ahead of"));
-        // Of two nobody knows which.
-        assert_eq!(said(&[0, 60]).len(), 2);
+        assert_eq!(warnings(&[0, 1, 185]), warning(3, "3 h 4 min ahead of"));
+        assert_eq!(warnings(&[-185, 1, 0]), warning(1, "3 h 5 min behind"));
+        assert_eq!(warnings(&[0, 0, 60 * 24 * 366, 0, 1]), warning(3, "366 d ahead of"));
+        // With only two nodes, either clock may be the wrong one.
+        assert_eq!(warnings(&[0, 60]).len(), 2);
     }
 
     #[test]
     fn reports_of_different_age_are_no_difference_of_clocks() {
         for right in [&[][..], &[0], &[0, -1], &[0, 5, 0], &[-1, -1, 0, 0]] {
-            assert_eq!(said(right), Vec::<String>::new(), "{right:?}");
+            assert_eq!(warnings(right), Vec::<String>::new(), "{right:?}");
         }
         // A node of an older version says nothing of its clock.
         let silent = BTreeMap::from([(NodeId(1), NodeStats::default())]);
-        assert_eq!(wrong(&[], &silent), Vec::<String>::new());
+        assert_eq!(skew_warnings(&[], &silent), Vec::<String>::new());
     }
 }

@@ -1,145 +1,202 @@
-//! What the metadata cannot tell, asked of the nodes themselves: what one waits for, and whom one cannot reach.
+//! Probes of the nodes themselves, for what the metadata cannot tell: what a node waits for, and which peers it cannot reach.
 
 use super::{ClusterStatus, Health};
+use crate::Error;
 use crate::cluster::Cluster;
-use crate::scrape::{Answer, PageError, Reader};
-use crate::{Error, links};
+use crate::links::{self, LinkRow, NodeLinks};
+use crate::scrape::{HttpResponse, PageError, Reader, TOKEN_VARIABLE};
 use placement::Node;
 use reactor::backend::{LinkLoss, LinkState};
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::OnceLock;
 use std::time::Duration;
 use support_os::process::ask_each;
+use wire::NodeId;
 use wire::pages::{HEALTHY, UNREGISTERED};
 
-/// Longest wait for one node.
-const LIMIT: Duration = Duration::from_secs(1);
-/// Nodes that are asked, all at once.
-const ASKED_MAX: usize = 128;
-/// Sentences that are returned.
+/// The longest wait for one node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many nodes are probed, all in parallel. Further nodes are skipped.
+const TARGETS_MAX: usize = 128;
+/// How many findings are returned.
 const FINDINGS_MAX: usize = 10;
 
-/// Asks many at once, and returns the first sentences.
-pub fn ask_all<T: Sync>(all: &[T], ask: impl Fn(&T) -> Vec<String> + Sync) -> Vec<String> {
-    let asked = all.get(..ASKED_MAX).unwrap_or(all);
-    ask_each(asked, ASKED_MAX, ask).into_iter().flatten().take(FINDINGS_MAX).collect()
+/// Probes the targets in parallel, and returns the first findings.
+// RENAME: probe_all
+pub fn ask_all<T: Sync>(targets: &[T], probe: impl Fn(&T) -> Vec<String> + Sync) -> Vec<String> {
+    let targets = targets.get(..TARGETS_MAX).unwrap_or(targets);
+    ask_each(targets, TARGETS_MAX, probe).into_iter().flatten().take(FINDINGS_MAX).collect()
 }
 
-/// What the node behind this HTTP address waits for.
+/// Asks the node at this HTTP address what it waits for. A node that does not answer gives no reason.
+// RENAME: wait_reason
 pub fn awaited(reader: &Reader, http: SocketAddr) -> Option<String> {
-    awaited_in(&reader.answer(http, "/healthz", LIMIT).ok()?)
+    let response = reader.answer(http, "/healthz", PROBE_TIMEOUT).ok()?;
+    parse_wait_reason(&response)
 }
 
-fn awaited_in(answer: &Answer) -> Option<String> {
-    let state = [HEALTHY, UNREGISTERED].into_iter().find(|(code, _)| *code == answer.code)?;
-    // Another program may have the port.
-    match answer.body.strip_prefix(state.1)?.lines().next() {
+fn parse_wait_reason(response: &HttpResponse) -> Option<String> {
+    // Another program may have the port, so both the status code and the first line must be a node's.
+    let page = [HEALTHY, UNREGISTERED].into_iter().find(|(code, _)| *code == response.code)?;
+    let (_, first_line) = page;
+    let details = response.body.strip_prefix(first_line)?;
+
+    match details.lines().next() {
         Some(line) => Some(line.replace(char::is_control, " ")),
-        None if state == UNREGISTERED => Some(format!(
-            "not registered (a node that has a metrics token says why only if {} names it)",
-            crate::scrape::TOKEN_VARIABLE
+        None if page == UNREGISTERED => Some(format!(
+            "not registered (a node that has a metrics token says why only if {TOKEN_VARIABLE} names it)"
         )),
         None => None,
     }
 }
 
-fn blocked(who: &str, node: &Node, address: SocketAddr, why: &str) -> String {
-    let data = match node.cores.as_slice() {
+fn firewall_finding(source: &str, target: &Node, address: SocketAddr, reason: &str) -> String {
+    let Node { id, host, .. } = target;
+    let control_port = target.control.port();
+    let data_ports = match target.cores.as_slice() {
         [first, .., last] => format!("{} to {}", first.port(), last.port()),
-        _ => node.cores.first().unwrap_or(&address).port().to_string(),
+        [only] => only.port().to_string(),
+        [] => address.port().to_string(),
     };
-    let (Node { id, host, .. }, control) = (node, node.control.port());
+
     format!(
-        "{who} cannot reach node {id} ({host}) at {address} ({why}): a firewall must let TCP ports {control} and {data} through"
+        "{source} cannot reach node {id} ({host}) at {address} ({reason}): a firewall must let TCP ports \
+         {control_port} and {data_ports} through"
     )
 }
 
-/// Names a port of a node that this host does not reach.
-fn from_here(node: &Node) -> Vec<String> {
-    let closed = |address: &SocketAddr| {
-        let error = TcpStream::connect_timeout(address, LIMIT).err()?;
-        Some(blocked("this host", node, *address, &error.to_string()))
-    };
-    [&node.control].into_iter().chain(&node.cores).find_map(closed).into_iter().collect()
+/// Connects to each port of a node, and describes the first that this host cannot reach.
+fn probe_ports(node: &Node) -> Option<String> {
+    for address in std::iter::once(&node.control).chain(&node.cores) {
+        if let Err(error) = TcpStream::connect_timeout(address, PROBE_TIMEOUT) {
+            return Some(firewall_finding("this host", node, *address, &error.to_string()));
+        }
+    }
+    None
 }
 
-/// The same for several.
+/// Describes the nodes that have a port which this host cannot reach.
 pub fn unreachable(nodes: &[Node]) -> Vec<String> {
-    ask_all(nodes, from_here)
+    ask_all(nodes, |node| Vec::from_iter(probe_ports(node)))
 }
 
-/// Adds further problems to the status of a cluster that is not well, and a note if a token is lacking to look for them.
+/// Probes the nodes of an unhealthy cluster, and adds the findings to its status. A missing token becomes a note.
 pub fn add_to(status: &mut ClusterStatus, cluster: &mut Cluster) -> Result<(), Error> {
     if status.health == Health::Ok {
         return Ok(());
     }
-    let reader = &Reader::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
-    let nodes = &cluster.list::<Node>(placement::key::NODES)?;
-    let lack = OnceLock::new();
-    let is_up = |node: &Node| status.nodes.iter().any(|known| known.id == node.id && known.up);
-    let listening = links::listening(nodes);
-    let too_old = match status.pools.iter().any(|pool| pool.code.is_some()) {
-        true => {
-            ". If it runs an older release, upgrade it: an erasure-coded pool keeps out those before 0.4.0, and racks, classes and weights those before 0.6.0"
-        }
-        false => "",
+
+    let reader = Reader::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
+    let nodes: Vec<Node> = cluster.list(placement::key::NODES)?;
+    let prober = NodeProber {
+        status,
+        nodes: &nodes,
+        listeners: links::listeners(&nodes),
+        reader,
+        token_note: OnceLock::new(),
     };
-    let problems = ask_all(nodes, |node| {
-        let name = format!("node {} ({})", node.id, node.host);
-        if !is_up(node) {
-            return node
-                .http
-                .and_then(|http| awaited(reader, http))
-                .map(|why| format!("{name} runs, and is {why}{too_old}"))
-                .into_iter()
-                .collect();
+
+    let problems = ask_all(&nodes, |node| prober.probe(node));
+    let token_note = prober.token_note.into_inner();
+
+    status.problems.extend(problems);
+    status.notes.extend(token_note);
+    Ok(())
+}
+
+/// The state that the probing threads share.
+struct NodeProber<'a> {
+    status: &'a ClusterStatus,
+    nodes: &'a [Node],
+    listeners: BTreeMap<SocketAddr, NodeId>,
+    reader: Reader,
+    /// Set by the first probe that a node refuses for want of a token.
+    token_note: OnceLock<String>,
+}
+
+impl NodeProber<'_> {
+    fn is_up(&self, node: &Node) -> bool {
+        self.status.nodes.iter().any(|status| status.id == node.id && status.up)
+    }
+
+    fn probe(&self, node: &Node) -> Vec<String> {
+        if !self.is_up(node) {
+            return Vec::from_iter(self.probe_down_node(node));
         }
-        let rows = match links::fetch(reader, node.http, LIMIT) {
+
+        let rows = match links::fetch(&self.reader, node.http, PROBE_TIMEOUT) {
             Ok(rows) => rows,
             Err(error) => {
                 if let PageError::NeedsToken(advice) = error {
-                    lack.get_or_init(|| links::not_seen(&advice));
+                    self.token_note.get_or_init(|| links::not_inspected_note(&advice));
                 }
-                return from_here(node);
+                return Vec::from_iter(probe_ports(node));
             }
         };
-        let black_holes = links::findings(&[links::seen(node, Ok(rows.clone()), &listening)]);
+
+        let black_holes = links::findings(&[NodeLinks::new(node, Ok(rows.clone()), &self.listeners)]);
         if !black_holes.is_empty() {
             return black_holes;
         }
-        let cut_off = |peer: &Node| {
-            // Neither a connection that is no longer needed, nor one to a peer that has just restarted, is blocked.
-            let is_blocked = |why| matches!(LinkLoss::parse(why), LinkLoss::Silence | LinkLoss::Unreachable);
-            let mut down = rows.iter().filter(|row| {
-                LinkState::parse(&row.state) == Some(LinkState::Down)
-                    && (row.peer == peer.control || peer.cores.contains(&row.peer))
-            });
-            down.find_map(|row| {
-                let why = row.last_loss.as_deref()?;
-                (row.lost == 0 || is_blocked(why) || !from_here(peer).is_empty())
-                    .then(|| blocked(&name, peer, row.peer, why))
-            })
+
+        let live_peers = self.nodes.iter().filter(|peer| self.is_up(peer));
+        live_peers.filter_map(|peer| find_blocked_link(node, &rows, peer)).take(FINDINGS_MAX).collect()
+    }
+
+    /// A node that counts as down may be running, and unable to register.
+    fn probe_down_node(&self, node: &Node) -> Option<String> {
+        let reason = awaited(&self.reader, node.http?)?;
+
+        let has_coded_pool = self.status.pools.iter().any(|pool| pool.code.is_some());
+        let upgrade_hint = if has_coded_pool {
+            ". If it runs an older release, upgrade it: an erasure-coded pool keeps out those before 0.4.0, \
+             and racks, classes and weights those before 0.6.0"
+        } else {
+            ""
         };
-        nodes.iter().filter(|peer| is_up(peer)).filter_map(cut_off).take(FINDINGS_MAX).collect()
-    });
-    status.problems.extend(problems);
-    status.notes.extend(lack.into_inner());
-    Ok(())
+        Some(format!("{} runs, and is {reason}{upgrade_hint}", node_name(node)))
+    }
+}
+
+fn node_name(node: &Node) -> String {
+    format!("node {} ({})", node.id, node.host)
+}
+
+/// Describes a connection from `node` to `peer` that a firewall seems to block. `rows` are the connections of `node`.
+fn find_blocked_link(node: &Node, rows: &[LinkRow], peer: &Node) -> Option<String> {
+    for row in rows {
+        let is_down = LinkState::parse(&row.state) == Some(LinkState::Down);
+        let is_to_peer = row.peer == peer.control || peer.cores.contains(&row.peer);
+        if !is_down || !is_to_peer {
+            continue;
+        }
+        let Some(reason) = &row.last_loss else { continue };
+
+        // A connection is also down when it is no longer needed, or when its peer has just restarted.
+        let never_connected = row.lost == 0;
+        let packets_are_lost = matches!(LinkLoss::parse(reason), LinkLoss::Silence | LinkLoss::Unreachable);
+        if never_connected || packets_are_lost || probe_ports(peer).is_some() {
+            return Some(firewall_finding(&node_name(node), peer, row.peer, reason));
+        }
+    }
+    None
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The texts are written out: released nodes send them.
+    /// The texts are literals, because released nodes send them.
     #[test]
     fn health_pages_of_all_versions_are_understood_and_other_programs_are_not() {
-        let awaited = |code: u16, body: &str| awaited_in(&Answer { code, body: body.to_owned() });
-        assert_eq!(awaited(503, "not registered\nstarting\n").as_deref(), Some("starting"));
-        assert_eq!(awaited(200, "ok\nwaiting\x1bfor\n").as_deref(), Some("waiting for"));
-        assert!(awaited(503, "not registered\n").unwrap().contains("DRYSTONE_METRICS_TOKEN_FILE"));
+        let reason = |code: u16, body: &str| parse_wait_reason(&HttpResponse { code, body: body.to_owned() });
+        assert_eq!(reason(503, "not registered\nstarting\n").as_deref(), Some("starting"));
+        assert_eq!(reason(200, "ok\nwaiting\x1bfor\n").as_deref(), Some("waiting for"));
+        assert!(reason(503, "not registered\n").unwrap().contains("DRYSTONE_METRICS_TOKEN_FILE"));
+
         for (code, body) in [(200, "ok\n"), (200, "<html>\n<body>\n"), (404, "ok\nwhat\n"), (503, "")] {
-            assert_eq!(awaited(code, body), None, "{code} {body}");
+            assert_eq!(reason(code, body), None, "{code} {body}");
         }
     }
 }

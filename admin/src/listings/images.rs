@@ -1,249 +1,356 @@
-//! Images with their users, their space, their snapshots and their clones.
+//! Listings of images with their users, their space, their snapshots and their clones.
 
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::error::Silent;
-use crate::family::{Family, ShownImage, ShownSnapshot};
+use crate::family::{CloneDepth, Family, ShownImage, ShownSnapshot};
 use crate::units::Seconds;
 use crate::usage::ImageSpace;
-use crate::users::{self, Asked, Users};
+use crate::users::{self, Asked, UserReport};
 use meta::txn::last_word;
 use placement::files::Kind;
 use placement::layers::{self, Snapshot};
-use placement::{ImageState, ImageUser};
+use placement::{Image, ImageState, ImageUser};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::slice;
 use wire::ImageId;
 
-/// How long the space of one image is counted, unless the caller says it.
+/// The default timeout for counting the space of one image.
+// RENAME: DEFAULT_SPACE_TIMEOUT
 pub const INFO_LIMIT: Seconds = Seconds(5);
-/// Images in one tree of relatives.
-const RELATIVES_MAX: usize = 1000;
+/// How many images one tree of clones lists.
+const TREE_IMAGES_MAX: usize = 1000;
 
-/// An image with its users.
+/// An image with the clients that have it open.
 #[derive(Serialize, JsonSchema)]
 pub struct ListedImage {
-    /// What the metadata says of it.
     #[serde(flatten)]
+    // RENAME: details
     pub about: ShownImage,
-    /// Who has it open.
+    /// The clients that have the image open.
     pub users: Vec<ImageUser>,
-    /// Nodes whose clients are not among the users.
+    /// The nodes that were not asked or did not answer. Their clients are missing from `users`.
     pub nodes_not_asked: Vec<Silent>,
 }
 
 impl ListedImage {
-    fn new(about: ShownImage, users: &Users) -> Self {
-        Self {
-            users: users.of(about.image.id).cloned().collect(),
-            nodes_not_asked: users.silent.clone(),
-            about,
-        }
+    fn new(details: ShownImage, report: &UserReport) -> Self {
+        let users = report.of(details.image.id).cloned().collect();
+        Self { about: details, users, nodes_not_asked: report.silent.clone() }
     }
 
-    /// What is to be done about an import or a removal that nobody continues with.
+    /// Says what to do about an image that is damaged, or whose import or removal was abandoned.
     pub fn advice(&self) -> Option<String> {
-        let name = &self.about.image.name;
-        if !self.users.is_empty() || self.nodes_not_asked.iter().any(Silent::may_hide_users) {
+        let may_be_in_use = !self.users.is_empty() || self.nodes_not_asked.iter().any(Silent::may_hide_users);
+        if may_be_in_use {
             return None;
         }
-        let rm = format!("`drystone image rm {}`", last_word(name));
+
+        let name = &self.about.image.name;
+        let argument = last_word(name);
+        let remove = format!("`drystone image rm {argument}`");
         match self.about.image.state() {
             ImageState::Ready | ImageState::Trashed => None,
             ImageState::Damaged => Some(format!("{name} is damaged: see `drystone status`")),
             ImageState::Importing if self.about.receiving => Some(format!(
-                "the import of {name} was cut off: repeat the import, send or move, or undo it with `drystone image import --abort {}`",
-                last_word(name)
+                "the import of {name} was cut off: repeat the import, send or move, or undo it with \
+                 `drystone image import --abort {argument}`"
             )),
             ImageState::Importing => Some(format!(
-                "the import of {name} was cut off: {rm} removes what it left, `drystone image import --again` does \
-                 that and imports it again"
+                "the import of {name} was cut off: {remove} removes what it left, \
+                 `drystone image import --again` does that and imports it again"
             )),
-            ImageState::Removing => Some(format!("the removal of {name} was cut off: {rm} finishes it")),
+            ImageState::Removing => Some(format!("the removal of {name} was cut off: {remove} finishes it")),
         }
     }
 }
 
-/// Which images to list.
+/// Selects the images to list.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+// RENAME: ImageFilter
 pub struct Wanted {
-    /// Only those in this pool.
+    /// List only the images in this pool.
     pub pool: Option<String>,
-    /// Only those with all of these labels, each as `KEY` or `KEY=VALUE`.
+    /// List only the images that have all of these labels, each given as `KEY` or `KEY=VALUE`.
     pub label: Vec<String>,
-    /// Also those in the trash.
+    /// Include the images in the trash.
     pub all: bool,
-    /// Do not ask the nodes who has them open.
+    /// Do not ask the nodes who has the images open.
     pub no_users: bool,
 }
 
-/// The images that were wanted, and what was left out.
+/// The images that match a filter, and counts of those that were left out.
+// RENAME: ImageListing
 pub struct Found {
-    /// By number.
+    /// The images, sorted by ID.
+    // RENAME: images
     pub shown: Vec<ListedImage>,
-    /// How many file systems and stores there are besides, if any.
+    /// How many volumes were left out, for each kind that has any.
     pub volumes: Vec<(Kind, usize)>,
-    /// How many more are in the trash.
+    /// How many images were left out because they are in the trash.
     pub trashed: usize,
-    /// Nodes that have not named their users.
+    /// The nodes that have not named their clients.
     pub silent: Vec<Silent>,
 }
 
-fn has(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
-    match wanted.split_once('=') {
-        Some((key, value)) => labels.get(key).is_some_and(|own| own == value),
-        None => labels.contains_key(wanted),
+/// `selector` is `KEY` or `KEY=VALUE`.
+fn has_label(labels: &BTreeMap<String, String>, selector: &str) -> bool {
+    match selector.split_once('=') {
+        Some((key, wanted)) => labels.get(key).is_some_and(|value| value == wanted),
+        None => labels.contains_key(selector),
     }
 }
 
-fn asked(no_users: bool) -> Asked {
-    if no_users { Asked::Nobody } else { Asked::Live }
-}
-
-/// Lists disks: no file systems, and no stores.
-pub fn list(cluster: &mut Cluster, wanted: &Wanted) -> Result<Found, Error> {
+/// Lists the images that are disks. File systems and stores are only counted.
+pub fn list(cluster: &mut Cluster, filter: &Wanted) -> Result<Found, Error> {
     let mut images = ShownImage::all(cluster)?;
-    if let Some(name) = &wanted.pool {
-        cluster.pool(name)?;
-        images.retain(|about| about.pool_name == *name);
+    if let Some(pool_name) = &filter.pool {
+        // An unknown pool is an error, not an empty list.
+        cluster.pool(pool_name)?;
+        images.retain(|details| details.pool_name == *pool_name);
     }
-    images.retain(|about| wanted.label.iter().all(|label| has(&about.labels, label)));
-    let of_kind =
-        |kind: &Kind| (*kind, images.extract_if(.., |it| Kind::of(&it.image.name) == Some(*kind)).count());
-    let volumes = Vec::from_iter(Kind::ALL.iter().map(of_kind).filter(|(_, count)| *count > 0));
-    let trashed =
-        images.extract_if(.., |about| !wanted.all && about.image.state() == ImageState::Trashed).count();
-    let users = users::ask(cluster, None, asked(wanted.no_users))?;
-    let shown = images.into_iter().map(|about| ListedImage::new(about, &users)).collect();
-    Ok(Found { shown, volumes, trashed, silent: users.silent })
+    images.retain(|details| filter.label.iter().all(|selector| has_label(&details.labels, selector)));
+
+    let mut volumes = Vec::new();
+    for &kind in Kind::ALL.iter() {
+        let count = images.extract_if(.., |details| Kind::of(&details.image.name) == Some(kind)).count();
+        if count > 0 {
+            volumes.push((kind, count));
+        }
+    }
+
+    let mut trashed = 0;
+    if !filter.all {
+        trashed = images.extract_if(.., |details| details.image.state() == ImageState::Trashed).count();
+    }
+
+    let scope = if filter.no_users { Asked::Nobody } else { Asked::Live };
+    let report = users::ask(cluster, None, scope)?;
+    let images = images.into_iter().map(|details| ListedImage::new(details, &report)).collect();
+    Ok(Found { shown: images, volumes, trashed, silent: report.silent })
 }
 
-/// An image or a snapshot with its space.
+/// An image with its users, its snapshots and the space that they take.
 #[derive(Serialize, JsonSchema)]
 pub struct ImageInfo {
-    /// The image.
     #[serde(flatten)]
+    // RENAME: listed
     pub shown: ListedImage,
-    /// What it takes.
+    /// The space that the image and its snapshots take. Null if it was not counted.
     pub space: Option<ImageSpace>,
-    /// Why the space could not be counted.
+    /// Why the space could not be counted. Null unless that was tried and failed.
     pub space_error: Option<String>,
-    /// The one that was asked for.
+    /// The snapshot, if the request named one.
     pub snapshot: Option<CountedSnapshot>,
-    /// All, unless one was.
+    /// All snapshots of the image. Empty if the request named one.
     pub snapshots: Vec<CountedSnapshot>,
-    /// The record of the one that was asked for.
+    /// The record of the snapshot that the request named.
     #[serde(skip)]
+    // RENAME: snapshot_record
     pub named: Option<Snapshot>,
 }
 
-/// A snapshot with its space.
-#[derive(Serialize, JsonSchema)]
-pub struct CountedSnapshot {
-    /// The snapshot.
-    #[serde(flatten)]
-    pub about: ShownSnapshot,
-    /// What neither the image nor another snapshot has.
-    pub unique_bytes: Option<u64>,
-    /// The same, or 0 while clones need it. A key that may not see every clone cannot tell.
-    pub frees_bytes: Option<u64>,
+impl ImageInfo {
+    /// Reads `image` or `image@snapshot`. Without a `space_timeout` the space is not counted.
+    pub fn read(
+        cluster: &mut Cluster,
+        spec: &str,
+        space_timeout: Option<Seconds>,
+        user_scope: Asked,
+    ) -> Result<Self, Error> {
+        let (image, named_snapshot) = cluster.resolve(spec)?;
+        let details = ShownImage::one(cluster, image.id)?;
+        let snapshot_details = read_snapshot_details(cluster, &image, named_snapshot.as_ref())?;
+        let report = users::ask(cluster, Some(image.id), user_scope)?;
+
+        // The rest of the reply is useful even if the space cannot be counted.
+        let mut space = None;
+        let mut space_error = None;
+        if let Some(timeout) = space_timeout {
+            match ImageSpace::count(cluster, &image, named_snapshot.as_ref(), timeout) {
+                Ok(counted) => space = Some(counted),
+                Err(error) => space_error = Some(error.to_string()),
+            }
+        }
+
+        let mut snapshots = add_snapshot_space(cluster, snapshot_details, space.as_ref())?;
+        let snapshot = if named_snapshot.is_some() { snapshots.pop() } else { None };
+        Ok(Self {
+            shown: ListedImage::new(details, &report),
+            space,
+            space_error,
+            snapshot,
+            snapshots,
+            named: named_snapshot,
+        })
+    }
 }
 
-/// Of `image` or `image@snapshot`. Its space is counted for at most `limit`, and not at all without one.
+// TEMPORARY: use ImageInfo::read
 pub fn info(
     cluster: &mut Cluster,
     name: &str,
     limit: Option<Seconds>,
     no_users: bool,
 ) -> Result<ImageInfo, Error> {
-    let (image, named) = cluster.resolve(name)?;
-    let about = ShownImage::one(cluster, image.id)?;
-    let all = if named.is_some() { Vec::new() } else { cluster.snapshots(image.id)? };
-    let family = (named.is_some() || !all.is_empty()).then(|| Family::read(cluster)).transpose()?;
-    let users = users::ask(cluster, Some(image.id), asked(no_users))?;
-    let counted = limit.map(|limit| ImageSpace::count(cluster, &image, named.as_ref(), limit)).transpose();
-    let (space, space_error) =
-        counted.map_or_else(|error| (None, Some(error.to_string())), |space| (space, None));
-    let sees_all_clones = cluster.sees_all_images()?;
-    let count = |snapshot: &Snapshot| {
-        let about = family.as_ref()?.show(snapshot);
-        let unique_bytes = space.as_ref().map(|space| space.by_snapshot.get(&about.id).copied().unwrap_or(0));
-        let frees_bytes = unique_bytes.and_then(|bytes| {
-            if about.clones.is_empty() { sees_all_clones.then_some(bytes) } else { Some(0) }
-        });
-        Some(CountedSnapshot { about, unique_bytes, frees_bytes })
-    };
-    let (snapshot, snapshots) = (named.as_ref().and_then(count), all.iter().filter_map(count).collect());
-    Ok(ImageInfo { shown: ListedImage::new(about, &users), space, space_error, snapshot, snapshots, named })
+    ImageInfo::read(cluster, name, limit, if no_users { Asked::Nobody } else { Asked::Live })
 }
 
-/// The snapshots of one image or of all, hidden ones too.
-pub fn snapshots(cluster: &mut Cluster, image: Option<&str>) -> Result<Vec<ShownSnapshot>, Error> {
-    let all: Vec<Snapshot> = match image.map(|name| cluster.image(name)).transpose()? {
-        Some(image) => cluster.snapshots(image.id)?,
+/// A snapshot with the space that it takes.
+#[derive(Serialize, JsonSchema)]
+pub struct CountedSnapshot {
+    #[serde(flatten)]
+    // RENAME: details
+    pub about: ShownSnapshot,
+    /// The bytes that the snapshot shares neither with its image nor with another snapshot. Null if space was not counted.
+    pub unique_bytes: Option<u64>,
+    /// The bytes that removing the snapshot would free: `unique_bytes`, or 0 while clones need it. Null if space was not
+    /// counted, or if there may be clones that the caller cannot see.
+    pub frees_bytes: Option<u64>,
+}
+
+/// Describes the named snapshot, or else all snapshots of the image.
+fn read_snapshot_details(
+    cluster: &mut Cluster,
+    image: &Image,
+    named: Option<&Snapshot>,
+) -> Result<Vec<ShownSnapshot>, Error> {
+    if let Some(snapshot) = named {
+        return with_clones(cluster, slice::from_ref(snapshot));
+    }
+
+    let records = cluster.snapshots(image.id)?;
+    if records.is_empty() {
+        // This spares reading all images for the graph of clones.
+        return Ok(Vec::new());
+    }
+    with_clones(cluster, &records)
+}
+
+fn with_clones(cluster: &mut Cluster, records: &[Snapshot]) -> Result<Vec<ShownSnapshot>, Error> {
+    let graph = Family::read(cluster)?;
+    Ok(records.iter().map(|snapshot| graph.show(snapshot)).collect())
+}
+
+fn add_snapshot_space(
+    cluster: &mut Cluster,
+    snapshots: Vec<ShownSnapshot>,
+    space: Option<&ImageSpace>,
+) -> Result<Vec<CountedSnapshot>, Error> {
+    let sees_all_clones = cluster.sees_all_images()?;
+
+    let mut counted = Vec::new();
+    for details in snapshots {
+        let unique_bytes = space.map(|space| space.by_snapshot.get(&details.id).copied().unwrap_or(0));
+        let frees_bytes = match unique_bytes {
+            Some(_) if !details.clones.is_empty() => Some(0),
+            Some(bytes) if sees_all_clones => Some(bytes),
+            _ => None,
+        };
+        counted.push(CountedSnapshot { about: details, unique_bytes, frees_bytes });
+    }
+    Ok(counted)
+}
+
+/// Lists the snapshots of one image or of all, including hidden ones.
+pub fn snapshots(cluster: &mut Cluster, image_name: Option<&str>) -> Result<Vec<ShownSnapshot>, Error> {
+    let records = match image_name {
+        Some(name) => {
+            let image = cluster.image(name)?;
+            cluster.snapshots(image.id)?
+        }
         None => cluster.list(layers::SNAPSHOTS)?,
     };
-    let family = Family::read(cluster)?;
-    Ok(all.iter().map(|snapshot| family.show(snapshot)).collect())
+    with_clones(cluster, &records)
 }
 
-/// The clones of an image or a snapshot; with `descendants` theirs, too.
-pub fn children(cluster: &mut Cluster, name: &str, descendants: bool) -> Result<Vec<ShownImage>, Error> {
-    let (image, snapshot) = cluster.resolve(name)?;
+/// Lists the clones of `image` or `image@snapshot`.
+pub fn clones(cluster: &mut Cluster, spec: &str, depth: CloneDepth) -> Result<Vec<ShownImage>, Error> {
+    let (image, snapshot) = cluster.resolve(spec)?;
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
-    let children = BTreeSet::from_iter(Family::read(cluster)?.children(image.id, layer, descendants));
-    Ok(ShownImage::all(cluster)?.into_iter().filter(|about| children.contains(&about.image.id)).collect())
+    let clone_ids = BTreeSet::from_iter(Family::read(cluster)?.find_clones(image.id, layer, depth));
+
+    let mut images = ShownImage::all(cluster)?;
+    images.retain(|details| clone_ids.contains(&details.image.id));
+    Ok(images)
 }
 
-/// An image with all that descends from it.
+// TEMPORARY: use clones
+pub fn children(cluster: &mut Cluster, name: &str, descendants: bool) -> Result<Vec<ShownImage>, Error> {
+    clones(cluster, name, if descendants { CloneDepth::Descendants } else { CloneDepth::Children })
+}
+
+/// An image with its snapshots, and recursively their clones.
 #[derive(Serialize, JsonSchema)]
-pub struct Relative {
-    /// Its name, or the last one that it had.
+#[schemars(rename = "Relative")]
+pub struct CloneTree {
+    /// The image's name, or its last name if it was removed.
     name: String,
+    /// The image's ID.
     id: ImageId,
-    /// Null if it was removed, and only its clones keep it.
+    /// The image's state. Null if it was removed, and is kept only for its clones.
     state: Option<ImageState>,
+    /// The image's length as a disk, in bytes. Null if it was removed.
     disk_bytes: Option<u64>,
-    /// The oldest first.
-    snapshots: Vec<Fork>,
+    /// The image's snapshots, the oldest first.
+    snapshots: Vec<SnapshotSubtree>,
 }
 
 /// A snapshot with its clones.
 #[derive(Serialize, JsonSchema)]
-struct Fork {
+#[schemars(rename = "Fork")]
+struct SnapshotSubtree {
     #[serde(flatten)]
-    about: ShownSnapshot,
-    children: Vec<Relative>,
-    /// Clones that the tree has no room for.
+    details: ShownSnapshot,
+    /// The snapshot's direct clones.
+    children: Vec<CloneTree>,
+    /// The number of direct clones that are left out because the tree has reached its size limit.
     more: usize,
 }
 
-/// The tree below an image.
-pub fn relatives(cluster: &mut Cluster, name: &str) -> Result<Relative, Error> {
-    let (id, family, mut room) = (cluster.image(name)?.id, Family::read(cluster)?, RELATIVES_MAX);
-    relative(cluster, &family, id, &mut room)
+/// Reads the tree of snapshots and clones below an image.
+// RENAME: clone_tree
+pub fn relatives(cluster: &mut Cluster, name: &str) -> Result<CloneTree, Error> {
+    let root = cluster.image(name)?.id;
+    let graph = Family::read(cluster)?;
+
+    let mut budget = TREE_IMAGES_MAX;
+    read_subtree(cluster, &graph, root, &mut budget)
 }
 
-fn relative(
+/// `budget` is the number of images that the whole tree may still take.
+fn read_subtree(
     cluster: &mut Cluster,
-    family: &Family,
+    graph: &Family,
     id: ImageId,
-    room: &mut usize,
-) -> Result<Relative, Error> {
-    *room = room.saturating_sub(1);
+    budget: &mut usize,
+) -> Result<CloneTree, Error> {
+    *budget = budget.saturating_sub(1);
+
     let mut snapshots = Vec::new();
     for snapshot in cluster.snapshots(id)? {
-        let (clones, mut children) = (family.clones_of(&snapshot), Vec::new());
-        for clone in clones {
-            if *room > 0 {
-                children.push(relative(cluster, family, *clone, room)?);
+        let clones = graph.clones_of(&snapshot);
+        let mut children = Vec::new();
+        for &clone in clones {
+            if *budget == 0 {
+                break;
             }
+            children.push(read_subtree(cluster, graph, clone, budget)?);
         }
-        snapshots.push(Fork { about: family.show(&snapshot), more: clones.len() - children.len(), children });
+
+        let more = clones.len() - children.len();
+        snapshots.push(SnapshotSubtree { details: graph.show(&snapshot), children, more });
     }
-    let image = family.images.get(&id);
-    let (state, disk_bytes) = image.map(|image| (image.state(), image.disk_bytes())).unzip();
-    Ok(Relative { name: family.name(id), id, state, disk_bytes, snapshots })
+
+    let image = graph.images.get(&id);
+    Ok(CloneTree {
+        name: graph.name(id),
+        id,
+        state: image.map(Image::state),
+        disk_bytes: image.map(Image::disk_bytes),
+        snapshots,
+    })
 }

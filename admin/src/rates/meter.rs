@@ -1,5 +1,6 @@
-//! Asks all nodes for their load, from one thread, on connections that stay open.
+//! Polls all nodes for their load, from one thread, over connections that stay open.
 
+use super::aggregate::{NodeReply, aggregate};
 use super::{Absence, Sample};
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
@@ -14,103 +15,186 @@ use support_os::deadline::Deadline;
 use wire::NodeId;
 use wire::control::{MetaReply, MetaRequest};
 
-/// How long the nodes may take to answer, connecting included. All are asked at once.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// How long one node is waited for before the others are looked after.
-const TURN: Duration = Duration::from_millis(10);
-/// The nodes' records are read again after this long, and whenever one comes or goes.
+/// How long the nodes may take to reply, including the time to connect. All are asked at once.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the thread blocks on one node before it polls the others.
+const POLL_WAIT: Duration = Duration::from_millis(10);
+/// The nodes' records are read again after this time, and whenever a node comes or goes.
 const NODES_AGE_MAX: Duration = Duration::from_secs(30);
-/// Memory for one node's answers: less than a huge page, which the first answer would take whole.
+/// The memory for one node's replies. It is less than a huge page, which the first reply would take whole.
 const ARENA_BYTES: usize = 512 << 10;
 
-/// See the module.
+/// Measures the rates between one call of [`Self::sample`] and the next.
+// RENAME: RateMeter
 pub struct Meter {
     nodes: Vec<Node>,
-    nodes_due: Deadline,
-    /// The nodes that are up, each with its lease.
-    live: BTreeMap<NodeId, Option<u64>>,
-    clients: BTreeMap<(NodeId, SocketAddr), Client>,
+    nodes_expiry: Deadline,
+    /// The lease of each node that is up.
+    leases: BTreeMap<NodeId, Option<u64>>,
+    clients: BTreeMap<NodeEndpoint, Client>,
+}
+
+/// The key of a connection. It includes the address, so that a node which has moved gets a new one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct NodeEndpoint {
+    node: NodeId,
+    control: SocketAddr,
+}
+
+struct PendingRequest {
+    endpoint: NodeEndpoint,
+    ticket: AdminTicket,
 }
 
 impl Default for Meter {
     fn default() -> Self {
-        let nodes_due = Deadline::after(Duration::ZERO);
-        Self { nodes: Vec::new(), nodes_due, live: BTreeMap::new(), clients: BTreeMap::new() }
+        Self {
+            nodes: Vec::new(),
+            nodes_expiry: Deadline::after(Duration::ZERO),
+            leases: BTreeMap::new(),
+            clients: BTreeMap::new(),
+        }
     }
 }
 
 impl Meter {
-    /// The rates since the last call. In the first sample all nodes are missing.
+    /// Returns the rates since the last call. In the first sample all nodes are missing.
     pub fn sample(&mut self, cluster: &mut Cluster) -> Result<Sample, Error> {
-        self.follow_nodes(cluster)?;
-        let mut answers: BTreeMap<NodeId, Result<Report, Absence>> = BTreeMap::new();
-        let (mut before, mut waiting) = (std::mem::take(&mut self.clients), Vec::new());
+        self.refresh_nodes(cluster)?;
+
+        // The clients that are not taken back are closed at the end, so that closing them delays no request.
+        let mut old_clients = std::mem::take(&mut self.clients);
+        let pending = self.send_requests(&cluster.contact, &mut old_clients);
+        let mut received = self.receive_reports(pending);
+
+        let mut replies = Vec::new();
         for node in &self.nodes {
-            let place = (node.id, node.control);
-            let why = if !self.live.contains_key(&node.id) {
-                Absence::Down
-            } else if !node.is_at_least(0, 7) {
-                Absence::Old
-            } else {
-                if let Some(mut client) = before.remove(&place).or_else(|| connect(&cluster.contact, node)) {
-                    let ticket = client.meta(MetaRequest::Range { prefix: ASK_RATES.to_owned(), limit: 1 });
-                    waiting.push((place, ticket));
-                    self.clients.insert(place, client);
-                }
-                Absence::Unreachable
+            let report = match self.reason_to_skip(node) {
+                Some(reason) => Err(reason),
+                None => received.remove(&node.id).unwrap_or(Err(Absence::Unreachable)),
             };
-            answers.insert(node.id, Err(why));
+            replies.push(NodeReply { node: node.id, host: node.host.clone(), report });
         }
-        let (deadline, mut wait) = (Deadline::after(ANSWER_LIMIT), None);
-        while !waiting.is_empty() && !deadline.passed() {
-            waiting.retain(|(place, ticket)| {
-                let answer =
-                    self.clients.get_mut(place).and_then(|client| hear(client, *ticket, wait.take()));
-                let Some(answer) = answer else { return true };
-                // Another node may have the address by now.
-                let is_its = |report: Report| (report.node == place.0).then_some(report);
-                answers.insert(place.0, answer.and_then(|report| is_its(report).ok_or(Absence::Unreachable)));
-                false
-            });
-            wait = Some(TURN);
-        }
-        let of = |node: &Node| Some((node.id, node.host.clone(), answers.remove(&node.id)?));
-        Ok(Sample::of(self.nodes.iter().filter_map(of)))
+        Ok(aggregate(replies))
     }
 
-    fn follow_nodes(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
+    fn refresh_nodes(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
         let items = cluster.range(key::LIVE)?;
-        let live = items.iter().filter_map(|item| Some((key::parse_node(&item.key)?, item.lease))).collect();
-        if live != self.live || self.nodes_due.passed() {
+        let leases =
+            items.iter().filter_map(|item| Some((key::parse_node(&item.key)?, item.lease))).collect();
+
+        if leases != self.leases || self.nodes_expiry.passed() {
             self.nodes = cluster.list(key::NODES)?;
-            (self.live, self.nodes_due) = (live, Deadline::after(NODES_AGE_MAX));
+            self.leases = leases;
+            self.nodes_expiry = Deadline::after(NODES_AGE_MAX);
         }
         Ok(())
     }
+
+    fn reason_to_skip(&self, node: &Node) -> Option<Absence> {
+        if !self.leases.contains_key(&node.id) {
+            Some(Absence::Down)
+        } else if !node.is_at_least(0, 7) {
+            Some(Absence::Old)
+        } else {
+            None
+        }
+    }
+
+    fn send_requests(
+        &mut self,
+        contact: &Contact,
+        old_clients: &mut BTreeMap<NodeEndpoint, Client>,
+    ) -> Vec<PendingRequest> {
+        let mut pending = Vec::new();
+        for node in &self.nodes {
+            if self.reason_to_skip(node).is_some() {
+                continue;
+            }
+
+            let endpoint = NodeEndpoint { node: node.id, control: node.control };
+            let Some(mut client) = old_clients.remove(&endpoint).or_else(|| connect(contact, node)) else {
+                continue;
+            };
+
+            let ticket = client.meta(MetaRequest::Range { prefix: ASK_RATES.to_owned(), limit: 1 });
+            pending.push(PendingRequest { endpoint, ticket });
+            self.clients.insert(endpoint, client);
+        }
+        pending
+    }
+
+    /// Polls the clients in rounds until all have a reply or the time is over.
+    fn receive_reports(
+        &mut self,
+        mut pending: Vec<PendingRequest>,
+    ) -> BTreeMap<NodeId, Result<Report, Absence>> {
+        let deadline = Deadline::after(REPLY_TIMEOUT);
+        let mut reports = BTreeMap::new();
+
+        // The first round does not block, so that all requests go out. Each later round blocks only on its first client.
+        let mut wait = None;
+        while !pending.is_empty() && !deadline.passed() {
+            pending.retain(|request| {
+                let Some(client) = self.clients.get_mut(&request.endpoint) else { return true };
+                let Some(report) = poll_report(client, request, wait.take()) else { return true };
+
+                reports.insert(request.endpoint.node, report);
+                false
+            });
+            wait = Some(POLL_WAIT);
+        }
+        reports
+    }
 }
 
-/// A client of one node, with little memory and no RDMA device: there may be hundreds.
+/// Creates a client of one node. It has little memory and no RDMA device, because there may be hundreds.
 fn connect(contact: &Contact, node: &Node) -> Option<Client> {
-    let options = Options { admin_timeout_ms: ANSWER_LIMIT.as_millis() as u64, ..Options::default() };
-    let (spin, transport) = (Duration::ZERO, TransportChoice::Tcp);
-    let hosting = Hosting { movable: false, spin, transport, arena_bytes: ARENA_BYTES };
-    Client::with_key(&[node.control], options, hosting, contact.key.clone())
-        .inspect_err(|error| tracing::warn!("node {} cannot be asked for its load: {error}", node.id))
-        .ok()
+    let options = Options { admin_timeout_ms: REPLY_TIMEOUT.as_millis() as u64, ..Options::default() };
+    let hosting = Hosting {
+        movable: false,
+        spin: Duration::ZERO,
+        transport: TransportChoice::Tcp,
+        arena_bytes: ARENA_BYTES,
+    };
+
+    match Client::with_key(&[node.control], options, hosting, contact.key.clone()) {
+        Ok(client) => Some(client),
+        Err(error) => {
+            tracing::warn!("node {} cannot be asked for its load: {error}", node.id);
+            None
+        }
+    }
 }
 
-/// Lets a client work; the answer, if it has come.
-fn hear(client: &mut Client, asked: AdminTicket, wait: Option<Duration>) -> Option<Result<Report, Absence>> {
+/// Polls a client once. Returns `None` while the request is in flight. Late replies to earlier requests are dropped.
+fn poll_report(
+    client: &mut Client,
+    request: &PendingRequest,
+    wait: Option<Duration>,
+) -> Option<Result<Report, Absence>> {
     if client.poll(wait).is_err() {
         return Some(Err(Absence::Unreachable));
     }
-    std::iter::from_fn(|| client.next_admin()).find_map(|done| match done {
-        AdminDone::Meta { ticket, result } if ticket == asked => Some(match result {
-            Ok(MetaReply::Range { items, .. }) => {
-                items.first().and_then(|item| decode(item).ok()).ok_or(Absence::Old)
-            }
-            _ => Err(Absence::Unreachable),
-        }),
-        _ => None,
-    })
+
+    while let Some(done) = client.next_admin() {
+        if let AdminDone::Meta { ticket, result } = done
+            && ticket == request.ticket
+        {
+            return Some(parse_report(result, request.endpoint.node));
+        }
+    }
+    None
+}
+
+fn parse_report(reply: Result<MetaReply, client::AdminError>, node: NodeId) -> Result<Report, Absence> {
+    let Ok(MetaReply::Range { items, .. }) = reply else { return Err(Absence::Unreachable) };
+    let item = items.first().ok_or(Absence::Old)?;
+    let report: Report = decode(item).map_err(|_| Absence::Old)?;
+
+    // Another node may have the address by now.
+    if report.node != node {
+        return Err(Absence::Unreachable);
+    }
+    Ok(report)
 }

@@ -1,39 +1,106 @@
-//! The one thread of a service that asks the nodes for their load, however many callers look, and records the used space.
+//! A service's sampling thread. It polls the nodes once for all callers of the API, and records the used space.
 
-use super::history::{History, INTERVAL, RateHistory};
+use super::history::{INTERVAL, RateBuffer, RateHistory};
 use super::{Meter, Sample, capacity};
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
 use client::{AdminError, Options};
+use meta::date::WEEK_S;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch, wall_ms};
 use support_os::{process, random_u128};
 use wire::access::KeyRole;
 
-/// How long the metadata may take, in milliseconds: enough to leave a node that hangs.
-const METADATA_MS: u64 = 4_000;
-/// With more services than this, only those sample that somebody has asked: each of them costs every node a connection.
+/// The timeout for metadata requests. It is long enough to fail over from a node that hangs.
+const METADATA_TIMEOUT_MS: u64 = 4_000;
+/// With more services than this, each samples only on demand, because each costs every node a connection.
 const SERVICES_MAX: usize = 8;
-/// For how long they go on then.
-const INTEREST: Duration = Duration::from_secs(7 * 24 * 3600);
-/// How often the services are counted.
-const COUNT_INTERVAL: Duration = Duration::from_secs(300);
+/// How long sampling on demand goes on after the last request.
+const DEMAND_LIFETIME: Duration = Duration::from_secs(WEEK_S);
+/// How often the services are counted, and how often a key that may not record the used space is checked again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-struct State {
-    history: History,
-    /// With the time since the start.
-    latest: Result<(Arc<Sample>, Duration), AdminError>,
-    wanted_until: Deadline,
+#[derive(Clone)]
+struct TimedSample {
+    sample: Arc<Sample>,
+    /// The time since the sampler started.
+    taken_at: Duration,
 }
 
-/// See the module. Dropping it ends the thread.
+struct SharedState {
+    history: RateBuffer,
+    latest: Result<TimedSample, AdminError>,
+    demand_expiry: Deadline,
+}
+
+impl SharedState {
+    /// Stores the outcome of one round. `Ok(None)` means that there was no demand.
+    fn publish(&mut self, now: Duration, outcome: Result<Option<Sample>, Error>) {
+        match outcome {
+            Ok(None) => self.latest = Err(no_answer()),
+            Ok(Some(sample)) => {
+                self.history.add(now, Some(&sample));
+                self.latest = Ok(TimedSample { sample: Arc::new(sample), taken_at: now });
+            }
+            Err(error) => {
+                tracing::debug!("the nodes were not asked for their load: {error}");
+                self.history.add(now, None);
+                self.latest = match error {
+                    Error::Admin { source, .. } => Err(source),
+                    _ => Err(no_answer()),
+                };
+            }
+        }
+    }
+}
+
+/// The handle of the sampling thread. Dropping it ends the thread.
 pub struct Sampler {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SharedState>>,
     clock: Stopwatch,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+impl Sampler {
+    /// Starts the thread. If the cluster cannot be reached, `latest` reports that.
+    pub fn start(contact: Contact) -> Result<Self, Error> {
+        let state = Arc::new(Mutex::new(SharedState {
+            history: RateBuffer::new(random_u128()? as u64),
+            latest: Err(no_answer()),
+            demand_expiry: Deadline::after(Duration::ZERO),
+        }));
+        let clock = Stopwatch::start();
+
+        let weak_state = Arc::downgrade(&state);
+        process::thread("rates", move || run(&contact, &weak_state, clock))?;
+        Ok(Self { state, clock })
+    }
+
+    /// Returns the last sample and its age, or the reason why the last attempt failed.
+    pub fn latest(&self) -> Result<(Arc<Sample>, Duration), Error> {
+        let latest = self.lock_and_renew_demand().latest.clone();
+        match latest {
+            Ok(TimedSample { sample, taken_at }) => {
+                Ok((sample, self.clock.elapsed().saturating_sub(taken_at)))
+            }
+            Err(source) => Err(Error::Admin { what: "ask the nodes for their load".into(), source }),
+        }
+    }
+
+    /// Returns the points after a cursor, or those of the last hour.
+    pub fn history(&self, cursor: Option<&str>) -> RateHistory {
+        self.lock_and_renew_demand().history.since(cursor, self.clock.elapsed(), wall_ms())
+    }
+
+    fn lock_and_renew_demand(&self) -> MutexGuard<'_, SharedState> {
+        let mut state = lock(&self.state);
+        state.demand_expiry = Deadline::after(DEMAND_LIFETIME);
+        state
+    }
+}
+
+/// Poisoning is ignored, because the state is only statistics.
+fn lock(state: &Mutex<SharedState>) -> MutexGuard<'_, SharedState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -41,105 +108,87 @@ fn no_answer() -> AdminError {
     AdminError::NoAnswer { last: wire::Status::NotActive }
 }
 
-impl Sampler {
-    /// Starts the thread. A cluster that cannot be reached shows in `latest`.
-    pub fn start(contact: Contact) -> Result<Self, Error> {
-        let (history, wanted_until) = (History::new(random_u128()? as u64), Deadline::after(Duration::ZERO));
-        let state = Arc::new(Mutex::new(State { history, latest: Err(no_answer()), wanted_until }));
-        let (shared, clock) = (Arc::downgrade(&state), Stopwatch::start());
-        process::thread("rates", move || run(&contact, &shared, clock))?;
-        Ok(Self { state, clock })
-    }
-
-    fn asked(&self) -> MutexGuard<'_, State> {
-        let mut state = lock(&self.state);
-        state.wanted_until = Deadline::after(INTEREST);
-        state
-    }
-
-    /// The last sample and its age, or why the last try has failed.
-    pub fn latest(&self) -> Result<(Arc<Sample>, Duration), Error> {
-        let latest = self.asked().latest.clone();
-        let (sample, at) =
-            latest.map_err(|source| Error::Admin { what: "ask the nodes for their load".into(), source })?;
-        Ok((sample, self.clock.elapsed().saturating_sub(at)))
-    }
-
-    /// The points after a cursor, or those of the last hour.
-    pub fn history(&self, since: Option<&str>) -> RateHistory {
-        self.asked().history.since(since, self.clock.elapsed(), wall_ms())
-    }
-}
-
-/// What the thread has.
-struct Work {
+/// The thread's own state, once it has a client of the cluster.
+struct SamplerWorker {
     cluster: Cluster,
     meter: Meter,
-    are_services_few: bool,
-    count_due: Deadline,
-    record_due: Deadline,
+    is_on_demand: bool,
+    next_service_count: Deadline,
+    next_capacity_point: Deadline,
 }
 
-impl Work {
-    fn new(contact: &Contact) -> Result<Self, Error> {
-        let options = Options { admin_timeout_ms: METADATA_MS, ..Options::default() };
-        let (cluster, now) =
-            (contact.client_of(&contact.addresses()?, options)?, Deadline::after(Duration::ZERO));
-        Ok(Self { cluster, meter: Meter::default(), are_services_few: true, count_due: now, record_due: now })
+impl SamplerWorker {
+    fn connect(contact: &Contact) -> Result<Self, Error> {
+        let options = Options { admin_timeout_ms: METADATA_TIMEOUT_MS, ..Options::default() };
+        let cluster = contact.client_of(&contact.addresses()?, options)?;
+
+        let now = Deadline::after(Duration::ZERO);
+        Ok(Self {
+            cluster,
+            meter: Meter::default(),
+            is_on_demand: false,
+            next_service_count: now,
+            next_capacity_point: now,
+        })
     }
 
-    fn sample(&mut self, is_wanted: bool) -> Result<Option<Sample>, Error> {
-        if self.count_due.passed() {
-            self.are_services_few = self.cluster.range(placement::files::SERVICES)?.len() <= SERVICES_MAX;
-            self.count_due = Deadline::after(COUNT_INTERVAL);
+    fn run_round(&mut self, state: &Mutex<SharedState>, clock: Stopwatch) {
+        let demand_expiry = lock(state).demand_expiry;
+        let outcome = self.sample(demand_expiry);
+        let is_reachable = outcome.is_ok();
+
+        let now = clock.elapsed();
+        lock(state).publish(now, outcome);
+
+        if is_reachable && self.next_capacity_point.passed() {
+            let pause = self.record_capacity().unwrap_or_else(|error| {
+                tracing::info!("the used space was not recorded: {error}");
+                capacity::RETRY_INTERVAL
+            });
+            self.next_capacity_point = Deadline::after(pause);
         }
-        if is_wanted || self.are_services_few {
-            return self.meter.sample(&mut self.cluster).map(Some);
-        }
-        self.meter = Meter::default();
-        Ok(None)
     }
 
-    fn record(&mut self) {
-        if !self.record_due.passed() {
-            return;
+    fn sample(&mut self, demand_expiry: Deadline) -> Result<Option<Sample>, Error> {
+        if self.next_service_count.passed() {
+            self.is_on_demand = self.cluster.range(placement::files::SERVICES)?.len() > SERVICES_MAX;
+            self.next_service_count = Deadline::after(RECHECK_INTERVAL);
         }
-        let recorded = self.cluster.rights().and_then(|rights| match rights.role {
-            KeyRole::Admin => capacity::record(&mut self.cluster),
-            _ => Ok(COUNT_INTERVAL),
-        });
-        let recorded =
-            recorded.inspect_err(|error| tracing::info!("the used space was not recorded: {error}"));
-        self.record_due = Deadline::after(recorded.unwrap_or(capacity::RETRY));
+
+        if self.is_on_demand && demand_expiry.passed() {
+            // Dropping the meter closes its connections to the nodes.
+            self.meter = Meter::default();
+            return Ok(None);
+        }
+        self.meter.sample(&mut self.cluster).map(Some)
+    }
+
+    /// Returns the time until the next attempt.
+    fn record_capacity(&mut self) -> Result<Duration, Error> {
+        if self.cluster.rights()?.role != KeyRole::Admin {
+            return Ok(RECHECK_INTERVAL);
+        }
+        capacity::record(&mut self.cluster)
     }
 }
 
-fn run(contact: &Contact, state: &Weak<Mutex<State>>, clock: Stopwatch) {
-    let mut work = None;
+fn run(contact: &Contact, state: &Weak<Mutex<SharedState>>, clock: Stopwatch) {
+    let mut worker = None;
     while let Some(state) = state.upgrade() {
-        let (next, is_wanted) = (Deadline::after(INTERVAL), !lock(&state).wanted_until.passed());
-        let sampled = work
-            .take()
-            .map_or_else(|| Work::new(contact), Ok)
-            .and_then(|one| work.insert(one).sample(is_wanted));
-        let (now, is_reached) = (clock.elapsed(), sampled.is_ok());
-        let mut kept = lock(&state);
-        kept.latest = match sampled {
-            Ok(None) => Err(no_answer()),
-            Ok(Some(sample)) => {
-                kept.history.add(now, Some(&sample));
-                Ok((Arc::new(sample), now))
+        let next_round = Deadline::after(INTERVAL);
+
+        if worker.is_none() {
+            match SamplerWorker::connect(contact) {
+                Ok(connected) => worker = Some(connected),
+                Err(error) => lock(&state).publish(clock.elapsed(), Err(error)),
             }
-            Err(error) => {
-                tracing::debug!("the nodes were not asked for their load: {error}");
-                kept.history.add(now, None);
-                Err(if let Error::Admin { source, .. } = error { source } else { no_answer() })
-            }
-        };
-        drop(kept);
-        work.iter_mut().filter(|_| is_reached).for_each(Work::record);
-        while !next.passed() {
-            std::thread::park_timeout(next.left());
+        }
+        if let Some(worker) = &mut worker {
+            worker.run_round(&state, clock);
+        }
+
+        while !next_round.passed() {
+            std::thread::park_timeout(next_round.left());
         }
     }
 }

@@ -1,12 +1,12 @@
-//! An image's space, counted by its primaries when it is asked for.
+//! The space of a single image, including what it inherits from its ancestors.
 
+use super::provisioned_bytes;
+use super::scanner::{SpaceScanner, cannot_count};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::data::footprint::{Masks, overlay};
 use crate::units::{ByteSize, Seconds};
-use crate::usage::{Counter, provisioned};
-use client::ImageScan;
-use placement::layers::{self, ImageOptions, Snapshot};
+use placement::layers::{self, ImageOptions, Parent, Snapshot};
 use placement::{Image, Node};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -14,89 +14,120 @@ use std::collections::BTreeMap;
 use wire::layers::{Question, blocks};
 use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 
-/// Copies are not counted.
+/// The space that an image and its snapshots take, before replication or erasure coding.
 #[derive(Serialize, JsonSchema)]
 pub struct ImageSpace {
+    /// The size of the image, or of the snapshot that was named, in bytes. For a file system or a store it is the quota, or
+    /// `used_bytes` if there is none.
     provisioned_bytes: u64,
-    /// What the image and its snapshots store: the next four together.
+    /// The sum of `head_bytes`, `snapshot_bytes`, `shared_bytes` and `freeing_bytes`.
     used_bytes: u64,
-    /// What no snapshot has.
+    /// The bytes of the image that are in no snapshot.
     head_bytes: u64,
-    /// What just one snapshot has.
+    /// The bytes that belong to a single snapshot alone.
     snapshot_bytes: u64,
-    /// What a snapshot shares with the image or with another snapshot.
+    /// The bytes that a snapshot shares with the image or with another snapshot.
     shared_bytes: u64,
+    /// The bytes that are no longer referenced, and are still to be freed.
     freeing_bytes: u64,
-    /// What is read from ancestors, and counted there.
+    /// The bytes that a clone reads from its ancestors. They count as the ancestors' space.
     inherited_bytes: u64,
-    /// What just this snapshot has.
+    /// Each snapshot's part of `snapshot_bytes`.
     #[serde(skip)]
     pub by_snapshot: BTreeMap<Layer, u64>,
 }
 
 impl ImageSpace {
-    /// With a snapshot, the provisioned and inherited bytes are the snapshot's.
+    /// Counts an image's space. If a snapshot is given, the provisioned and the inherited bytes are those of the snapshot.
     pub fn count(
         cluster: &mut Cluster,
         image: &Image,
         snapshot: Option<&Snapshot>,
-        limit: Seconds,
+        timeout: Seconds,
     ) -> Result<Self, Error> {
         let ancestors = cluster.ancestors(image.id)?;
         for parent in &ancestors {
             if cluster.snapshot_at(parent.image, parent.layer)?.is_none() && !cluster.sees_all_images()? {
-                return Err(super::unknown("this key may not read the clone's ancestors".into()));
+                return Err(cannot_count("this key may not read the clone's ancestors".into()));
             }
         }
+
         let pools = ancestors.iter().map(|parent| parent.pool).chain([image.pool]).collect();
         let options = cluster.value::<ImageOptions>(&layers::key_of(layers::OPTIONS, image.id))?;
-        let counter = Counter::start(cluster, image, &pools, Node::knows_layers, limit)?;
-        let mut ask = |pool, image, question| counter.ask(cluster, ImageScan { pool, image, question });
-        let space = ask(image.pool, image.id, Question::Space)?.space();
+        let scanner = SpaceScanner::start(cluster, image, &pools, Node::knows_layers, timeout)?;
+
+        let space = scanner.scan(cluster, image.pool, image.id, Question::Space)?.space();
+        let inherited = inherited_blocks(cluster, &scanner, image, snapshot, &ancestors)?;
         let disk_bytes = snapshot.map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes);
-        let mut inherited = Masks::new();
-        for parent in ancestors.iter().rev() {
-            let question = Question::Blocks { snapshot: Some(parent.layer), since: None };
-            overlay(&mut inherited, &ask(parent.pool, parent.image, question)?);
-        }
-        if !inherited.is_empty() {
-            let question =
-                Question::Blocks { snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), since: None };
-            for (index, present, _) in ask(image.pool, image.id, question)?.blocks() {
-                inherited.entry(index).and_modify(|mask| *mask &= !present);
-            }
-        }
-        let offsets = inherited.into_iter().flat_map(|(index, mask)| {
-            blocks(mask).map(move |block| index * OBJECT_BYTES as u64 + (block * BLOCK_BYTES) as u64)
-        });
+
         Ok(Self {
-            provisioned_bytes: provisioned(disk_bytes, options.as_ref(), space.used_bytes()),
+            provisioned_bytes: provisioned_bytes(disk_bytes, options.as_ref(), space.used_bytes()),
             used_bytes: space.used_bytes(),
             head_bytes: space.head_bytes,
             snapshot_bytes: space.snapshot_bytes.values().sum(),
             shared_bytes: space.shared_bytes,
             freeing_bytes: space.garbage_bytes,
-            inherited_bytes: (offsets.filter(|offset| *offset < disk_bytes).count() * BLOCK_BYTES) as u64,
+            inherited_bytes: bytes_before(inherited, disk_bytes),
             by_snapshot: space.snapshot_bytes,
         })
     }
 
-    /// For a person.
+    /// The lines about space in `drystone image info`.
     pub fn lines(&self) -> String {
-        let [provisioned, used, head, snapshots, shared, freeing, inherited] = [
-            self.provisioned_bytes,
-            self.used_bytes,
-            self.head_bytes,
-            self.snapshot_bytes,
-            self.shared_bytes,
-            self.freeing_bytes,
-            self.inherited_bytes,
-        ]
-        .map(ByteSize);
+        let provisioned = ByteSize(self.provisioned_bytes);
+        let used = ByteSize(self.used_bytes);
+        let head = ByteSize(self.head_bytes);
+        let snapshots = ByteSize(self.snapshot_bytes);
+        let shared = ByteSize(self.shared_bytes);
+        let freeing = ByteSize(self.freeing_bytes);
+        let inherited = ByteSize(self.inherited_bytes);
+
         format!(
-            "used     {used} of {provisioned} provisioned: {head} by the image alone, {snapshots} by single snapshots\n\
+            "used     {used} of {provisioned} provisioned: {head} by the image alone, {snapshots} by single \
+             snapshots\n\
              shared   {shared} with snapshots; {inherited} more inherited from ancestors\n\
              freeing  {freeing}"
         )
     }
+}
+
+/// The blocks that the ancestors have, and that the image or its snapshot has not overwritten.
+fn inherited_blocks(
+    cluster: &mut Cluster,
+    scanner: &SpaceScanner,
+    image: &Image,
+    snapshot: Option<&Snapshot>,
+    ancestors: &[Parent],
+) -> Result<Masks, Error> {
+    let mut inherited = Masks::new();
+    for parent in ancestors.iter().rev() {
+        let question = Question::Blocks { snapshot: Some(parent.layer), since: None };
+        overlay(&mut inherited, &scanner.scan(cluster, parent.pool, parent.image, question)?);
+    }
+    if inherited.is_empty() {
+        return Ok(inherited);
+    }
+
+    let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
+    let question = Question::Blocks { snapshot: layer, since: None };
+    for (object, present, _) in scanner.scan(cluster, image.pool, image.id, question)?.blocks() {
+        if let Some(mask) = inherited.get_mut(&object) {
+            *mask &= !present;
+        }
+    }
+    Ok(inherited)
+}
+
+/// The total size of the blocks that start before the offset `end`.
+fn bytes_before(masks: Masks, end: u64) -> u64 {
+    let mut bytes = 0;
+    for (object, mask) in masks {
+        for block in blocks(mask) {
+            let offset = object * OBJECT_BYTES as u64 + (block * BLOCK_BYTES) as u64;
+            if offset < end {
+                bytes += BLOCK_BYTES as u64;
+            }
+        }
+    }
+    bytes
 }

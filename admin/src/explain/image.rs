@@ -1,0 +1,109 @@
+//! `explain image`: where an image, a file system or a store has its data, and who serves it.
+
+use super::Explainer;
+use crate::Error;
+use crate::files::{called, endpoints, own_name, start_command};
+use crate::units::ByteSize;
+use meta::problems::{Scope, name_of, why_unled};
+use meta::txn::{last_word, pgs_of_image, some_of, with_ancestors};
+use placement::files::{Kind, is_volume};
+use placement::{Image, Pool};
+use std::collections::BTreeSet;
+use wire::PgId;
+
+impl Explainer<'_> {
+    pub(super) fn explain_image(&mut self, name: &str) -> Result<(), Error> {
+        let state = self.state;
+        let not_found = || Error::not_found("image", name);
+        let image = state.images.iter().find(|image| image.name == name).ok_or_else(not_found)?;
+        let pool = state.view.pools().get(&image.pool).ok_or_else(not_found)?;
+
+        let mut pgs = BTreeSet::from_iter(pgs_of_image(&state.view, image));
+        self.report_image_placement(image, pool, &pgs);
+
+        // A clone also depends on the placement groups of its ancestors.
+        for ancestor in with_ancestors(&state.view, image.clone()).skip(1) {
+            let Some(pool) = state.view.pools().get(&ancestor.pool) else { continue };
+            let inherited = Vec::from_iter(pgs_of_image(&state.view, &ancestor));
+            self.report(format!(
+                "it inherits from {}, which has {}, in {} PG(s) of pool {}",
+                called(&name_of(&state.view, ancestor.id)),
+                pool.kept(),
+                inherited.len(),
+                pool.name
+            ));
+            pgs.extend(inherited);
+        }
+
+        self.report_pg_health(&pgs);
+        self.report_image_problems(|problem| problem.affects(image.id, name));
+        self.report_cluster_problems(|problem| pgs.iter().any(|pg| problem.scope == Scope::Pool(pg.pool)));
+
+        if is_volume(name) {
+            self.report_leader(image);
+        }
+        if Kind::of(name) == Some(Kind::Store) {
+            self.report_endpoints(image);
+        }
+        Ok(())
+    }
+
+    fn report_image_placement(&mut self, image: &Image, pool: &Pool, pgs: &BTreeSet<PgId>) {
+        let state = self.state;
+        let size =
+            if is_volume(&image.name) { String::new() } else { format!("{}, ", ByteSize(image.size_bytes)) };
+        self.report(format!(
+            "{} ({size}{}) has {}, in {} PG(s) of pool {}:",
+            called(&image.name),
+            image.state(),
+            pool.kept(),
+            pgs.len(),
+            pool.name
+        ));
+
+        let copy = pool.scheme().worded("copy");
+        for &node in state.view.nodes().keys() {
+            let count = state
+                .records()
+                .filter(|(pg, _)| pgs.contains(pg))
+                .filter(|(_, record)| record.in_sync.iter().any(|slice| state.is_on(*slice, node)))
+                .count();
+            if count > 0 {
+                self.report(format!("  {} has a complete {copy} of {count} of them", state.node_name(node)));
+            }
+        }
+    }
+
+    /// Reports which service leads a volume, or why none does.
+    fn report_leader(&mut self, volume: &Image) {
+        let view = &self.state.view;
+
+        if view.layers.options.get(&volume.id).is_some_and(|options| options.fs.stopped) {
+            self.report("it is stopped");
+            self.advise(format!("{} serves it again", start_command(&volume.name)));
+        } else if let Some(leader) = view.files.leaders.get(&volume.id) {
+            self.report(format!(
+                "the service on {} leads it; mounts and other services reach that at {}",
+                leader.host, leader.address
+            ));
+        } else if let Some((reason, advice)) = why_unled(view, volume.id) {
+            self.report(format!("it has no leader: {reason}"));
+            self.advise(advice);
+        } else {
+            self.report("it has no leader at this moment: a service takes it over within seconds");
+        }
+    }
+
+    fn report_endpoints(&mut self, store: &Image) {
+        let view = &self.state.view;
+        let Some(port) = view.layers.options.get(&store.id).and_then(|options| options.fs.port) else {
+            let argument = last_word(own_name(&store.name));
+            self.report("it has no port, so no service answers for it");
+            self.advise(format!("`drystone s3 set --port auto {argument}` gives it one"));
+            return;
+        };
+
+        let urls = endpoints(&view.files, store.id, port);
+        self.report(format!("its endpoints: {}", some_of(&urls)));
+    }
+}

@@ -1,0 +1,83 @@
+//! `explain node`: what a node holds, and whether it can be stopped.
+
+use super::Explainer;
+use crate::Error;
+use crate::state::PgCounts;
+use crate::units::ByteSize;
+use meta::problems::Scope;
+use meta::txn::votes;
+use wire::NodeId;
+
+impl Explainer<'_> {
+    /// Explains the node with this ID, or all nodes with this host name.
+    pub(super) fn explain_nodes(&mut self, name: &str) -> Result<(), Error> {
+        for node in self.state.view.nodes().values() {
+            if node.id.to_string() == name || node.host == name {
+                self.explain_node(node.id);
+            }
+        }
+
+        if self.findings.is_empty() {
+            return Err(Error::not_found("node", name));
+        }
+        Ok(())
+    }
+
+    fn explain_node(&mut self, node: NodeId) {
+        let state = self.state;
+        let liveness =
+            if state.is_up(node) { "up".to_owned() } else { format!("down; {}", state.fate(node)) };
+        self.report(format!("{} is {liveness}", state.node_name(node)));
+
+        let PgCounts { primaries, copies } = state.pg_counts(node);
+        self.report(format!("it has a place in {copies} PG(s), and is primary of {primaries}"));
+
+        self.report_disks(node);
+        self.report_vote(node);
+        self.report_cluster_problems(|problem| match problem.scope {
+            Scope::Node(affected) => affected == node,
+            Scope::Metadata => state.roster.has(node),
+            Scope::Pool(_) => false,
+        });
+
+        if state.view.drains().contains_key(&node) {
+            self.advise(format!("it is drained: `drystone node undrain {node}` puts it back into service"));
+        }
+        if state.is_up(node) {
+            self.report_stop_safety(node);
+        } else {
+            let flag = self.data_loss_flag_for_node(node);
+            self.advise(format!("start it; if it is lost for good: `drystone node rm {node}{flag}`"));
+        }
+    }
+
+    fn report_disks(&mut self, node: NodeId) {
+        for disk in self.state.disks().iter().filter(|disk| disk.node == node) {
+            let disk_state = disk.state();
+            let without_details = disk_state.split(':').next().unwrap_or(&disk_state);
+            self.report(format!("  {}, {}: {without_details}", disk.path, ByteSize(disk.size_bytes)));
+            self.report_disk_problem(disk);
+        }
+    }
+
+    fn report_vote(&mut self, node: NodeId) {
+        let state = self.state;
+        if !state.roster.has(node) {
+            self.report("it is no metadata voter");
+        } else if state.is_up(node) && !votes::is_dismissed(&state.view, node) {
+            self.report("it is a metadata voter");
+        } else {
+            self.report(format!("it is a metadata voter; {}", state.vote_fate(node)));
+        }
+    }
+
+    fn report_stop_safety(&mut self, node: NodeId) {
+        let warnings = self.state.needed_for(node);
+        if warnings.is_empty() {
+            self.report("it can be stopped now without stopping any client");
+        } else {
+            self.findings.extend(warnings);
+            self.advise("leave it running, or drain it before it is stopped");
+        }
+    }
+}

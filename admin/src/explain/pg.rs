@@ -1,0 +1,378 @@
+//! `explain pg`: where placement groups have their copies, and why they are not clean.
+
+use super::Explainer;
+use super::pool::too_few_domains_advice;
+use crate::Error;
+use crate::state::ClusterState;
+use meta::placing::fits;
+use meta::problems::{ClusterKind, Kind};
+use meta::txn::disks::slices_of;
+use meta::txn::{quoted, some_of};
+use placement::{PgRecord, PgWord, Pool, Topology};
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{ImageId, PgId, SliceId};
+
+impl Explainer<'_> {
+    pub(super) fn explain_all_pgs(&mut self) {
+        let state = self.state;
+        let mut pgs: BTreeSet<PgId> = state.expected_pgs().collect();
+        pgs.extend(state.view.pgs().keys());
+
+        self.report_pg_health(&pgs);
+        self.report_lost_blocks(state.view.pgs().keys().copied());
+        self.report_cluster_problems(|problem| problem.kind == ClusterKind::ScrubOverdue);
+    }
+
+    pub(super) fn explain_pg(&mut self, id: PgId) -> Result<(), Error> {
+        let state = self.state;
+        let pg = PgContext::find(state, id).ok_or_else(|| Error::not_found("placement group", id))?;
+
+        self.report(format!(
+            "PG {id} of pool {} is {}. It wants {}, and serves with {}:",
+            pg.pool.name,
+            state.state(id, pg.record),
+            pg.pool.kept(),
+            pg.pool.min_copies
+        ));
+        for slice in pg.record.slices() {
+            self.report(format!("  {}: {}", state.slice_name(slice), pg.describe_member(slice)));
+        }
+
+        let images = state.keys.images_in(&state.view, &[id])?;
+        self.report(format!("images with parts there: {}", some_of(&images)));
+
+        self.report_pg_health(&[id].into());
+        self.report_lost_blocks([id]);
+        Ok(())
+    }
+
+    /// Reports how many of these placement groups are clean, and groups the others by cause.
+    pub(super) fn report_pg_health(&mut self, pgs: &BTreeSet<PgId>) {
+        let state = self.state;
+        let view = &state.view;
+        let usable = view.room();
+
+        let mut clean = 0;
+        let mut pgs_by_cause: BTreeMap<String, Vec<PgId>> = BTreeMap::new();
+        let mut down_nodes = BTreeSet::new();
+        for pg in pgs.iter().filter_map(|id| PgContext::find(state, *id)) {
+            if pg.is_healthy() {
+                clean += 1;
+                continue;
+            }
+
+            for cause in self.diagnose_pg(&pg, &usable) {
+                pgs_by_cause.entry(cause).or_default().push(pg.id);
+            }
+            let homes = pg.record.slices().into_iter().filter_map(|slice| view.home(slice));
+            down_nodes.extend(homes.map(|home| home.node).filter(|node| !state.is_up(*node)));
+        }
+
+        let unplaced: Vec<PgId> = pgs.iter().copied().filter(|pg| !view.pgs().contains_key(pg)).collect();
+        if !unplaced.is_empty() {
+            pgs_by_cause.insert("NOT SERVING: they have not been placed yet".to_owned(), unplaced);
+            self.advise("`drystone status` says what the cluster waits for");
+        }
+
+        for pool in view.pools().values().filter(|pool| pgs.iter().any(|pg| pg.pool == pool.id)) {
+            if let Some((progress, _)) = meta::split::describe(view, pool) {
+                self.report(format!("pool {} {progress}", pool.name));
+            }
+        }
+        self.report(format!(
+            "{clean} of {} PG(s) are clean: they serve, with all copies in their places",
+            pgs.len()
+        ));
+        for (cause, affected) in &pgs_by_cause {
+            self.report(format!("{cause}: PG {}", some_of(affected)));
+        }
+        for node in down_nodes {
+            self.report(format!("{}: {}", state.node_name(node), state.fate(node)));
+        }
+    }
+
+    /// Reports the images that have lost blocks in these placement groups.
+    fn report_lost_blocks(&mut self, pgs: impl IntoIterator<Item = PgId>) {
+        let losses = pgs.into_iter().filter_map(|pg| self.state.view.troubles().lost(pg));
+        let images: BTreeSet<ImageId> =
+            losses.flat_map(|lost| &lost.objects).map(|object| object.image).collect();
+
+        self.report_image_problems(|problem| {
+            problem.kind == Kind::LostBlocks && images.contains(&problem.image_id)
+        });
+    }
+
+    /// Returns the reasons why a placement group is not clean, and adds the advice for them.
+    fn diagnose_pg(&mut self, pg: &PgContext, usable: &Topology) -> BTreeSet<String> {
+        let view = &self.state.view;
+        if pg.is(PgWord::Unfound) && view.troubles().lost(pg.id).is_none_or(|lost| lost.more) {
+            self.advise(format!(
+                "`drystone pg scrub --deep {}` finds its lost blocks; its primary's log names them all",
+                pg.id
+            ));
+        }
+
+        let mut causes = BTreeSet::new();
+        for slice in pg.record.slices() {
+            if !view.serves(slice) {
+                causes.insert(self.diagnose_down_slice(slice));
+            }
+        }
+        causes.extend(self.diagnose_unfound(pg));
+
+        // These causes speak of copies, and the scheme rewords them for a pool that has shards.
+        let mut generic_causes = Vec::new();
+        generic_causes.extend(self.diagnose_availability(pg));
+        generic_causes.extend(self.diagnose_placement(pg, usable));
+        generic_causes.extend(self.diagnose_recovery(pg));
+        generic_causes.extend(self.diagnose_flags(pg));
+        for cause in generic_causes {
+            causes.insert(pg.pool.scheme().worded(cause));
+        }
+
+        if causes.is_empty() {
+            let cause = if pg.is_coded() {
+                "shards are being compared"
+            } else {
+                "copies are being compared and made equal"
+            };
+            causes.insert(cause.to_owned());
+        }
+        causes
+    }
+
+    fn diagnose_unfound(&mut self, pg: &PgContext) -> Vec<String> {
+        let mut causes = Vec::new();
+
+        if self.state.has_unfound(pg.id, pg.record) {
+            let sources = self.state.absent_suppliers(pg.record);
+            if !sources.is_empty() {
+                causes.push(format!("{} may still have what is missing", some_of(&sources)));
+                self.advise(format!("bring back {} before anything is given up", some_of(&sources)));
+            }
+        }
+
+        if self.state.awaits_consent(pg.id) {
+            let cause = "too few disks have the same version of some objects: disks were lost, or have gone \
+                         back in time (a backup put back, or a drive that forgot)";
+            causes.push(cause.to_owned());
+            self.advise(format!(
+                "if no disk can supply them, give up the blocks that cannot be decoded: \
+                 `drystone pg accept {} --accept-data-loss`",
+                pg.id
+            ));
+        }
+        causes
+    }
+
+    fn diagnose_availability(&mut self, pg: &PgContext) -> Option<&'static str> {
+        if !self.state.has_enough_sources(pg.id, pg.record) {
+            if pg.is_coded() {
+                return Some("NOT SERVING: too few complete shards are up to decode it");
+            }
+            return Some("NOT SERVING: no complete copy is up");
+        }
+
+        let scheme = pg.pool.scheme();
+        if scheme.count(pg.record, pg.serving_slices()) < usize::from(pg.pool.min_copies) {
+            self.advise(format!(
+                "to serve with fewer, at the risk of new writes: `drystone pool set {} --min-copies {}`",
+                quoted(&pg.pool.name),
+                scheme.needed()
+            ));
+            return Some("NOT SERVING: fewer copies are up than the pool's minimum");
+        }
+
+        if !pg.is(PgWord::Active) {
+            return Some("a primary is taking over, which takes a moment");
+        }
+        None
+    }
+
+    /// Finds what keeps the copies from their proper places.
+    fn diagnose_placement(&mut self, pg: &PgContext, usable: &Topology) -> Vec<&'static str> {
+        let PgRecord { target, acting, .. } = pg.record;
+        let mut causes = Vec::new();
+
+        let has_unreached_target =
+            pg.serving_slices().any(|slice| target.contains(&slice) && !acting.contains(&slice));
+        if pg.is(PgWord::Active) && has_unreached_target {
+            causes.push("the primary has not reached a copy that is up");
+            self.advise("look at the network: `drystone status --links`");
+        }
+
+        if fits(usable, pg.pool).is_err() {
+            causes.push("the pool has too few failure domains for its copies");
+            self.advise(too_few_domains_advice(pg.pool));
+        }
+
+        let has_misplaced_copy = acting.iter().any(|slice| !target.contains(slice));
+        if has_misplaced_copy && self.state.view.holdings().unconfirmed().is_some() {
+            causes.push("no copy leaves its disk until the restored metadata is confirmed");
+            self.advise("check the images, and then `drystone meta confirm`");
+        }
+        causes
+    }
+
+    fn diagnose_recovery(&mut self, pg: &PgContext) -> Option<&'static str> {
+        let has_incomplete_member = pg.record.acting.iter().any(|slice| !pg.record.in_sync.contains(slice));
+        if !pg.is(PgWord::Active) || !has_incomplete_member {
+            return None;
+        }
+
+        let settings = self.state.view.settings();
+        let is_degraded = self.state.lacks(pg.id, pg.record) > 0;
+        if is_degraded && settings.norecover {
+            self.advise("`drystone unset norecover`");
+            Some("recovery is paused")
+        } else if is_degraded {
+            Some("a missing copy is being made")
+        } else if settings.norebalance {
+            self.advise("`drystone unset norebalance`");
+            Some("rebalancing is paused")
+        } else {
+            Some("all copies are there, and one is being moved")
+        }
+    }
+
+    /// Explains the flags in the state that the primary reports.
+    fn diagnose_flags(&mut self, pg: &PgContext) -> Vec<&'static str> {
+        let mut causes = Vec::new();
+        if pg.is(PgWord::TooFull) {
+            causes.push("the slice for a new copy has reached backfillfull");
+            self.advise("make room: `drystone explain full`");
+        }
+        if pg.is(PgWord::Inconsistent) {
+            causes.push("a scrub has found bad copies, which are being repaired");
+        }
+        if pg.is(PgWord::Unfound) {
+            if pg.is_coded() {
+                causes.push("some blocks have too few good shards, and reading them fails");
+            } else {
+                causes.push("some blocks have no good copy, and reading them fails");
+            }
+        }
+        causes
+    }
+
+    /// Returns the reason why a slice does not serve, and adds the advice for it.
+    fn diagnose_down_slice(&mut self, slice: SliceId) -> String {
+        let state = self.state;
+        let view = &state.view;
+        let recorded_node = state.disk_record_of(slice).map(|disk| disk.node);
+        let Some(node) = view.home(slice).map(|home| home.node).or(recorded_node) else {
+            return format!("slice {slice} is unknown");
+        };
+        let node_name = state.node_name(node);
+        let has_slice = |disk| slices_of(view, disk).any(|candidate| candidate == slice);
+
+        let statuses = state.disks();
+        if let Some(damaged) = statuses.iter().find(|status| status.is_damaged() && has_slice(status.disk)) {
+            self.advise(damaged.damage_advice());
+            return format!("the log or the index of {} is damaged", damaged.name());
+        }
+
+        if view.is_opening(slice) {
+            self.advise(format!(
+                "wait until node {node} has opened its disks: `drystone status` shows the progress"
+            ));
+            return format!("a disk of {node_name} is being opened");
+        }
+
+        // A disk is given up as a whole, so any of its slices can make the flag necessary.
+        let disk = view.disks_of(node).find(|disk| has_slice(*disk));
+        let disk_slices = disk.into_iter().flat_map(|disk| slices_of(view, disk));
+        let flag = self.data_loss_flag(disk_slices.chain([slice]));
+        let uuid = disk.map(|disk| disk.to_string()).unwrap_or_default();
+        let is_irreplaceable = self.irreplaceable.contains(&slice);
+
+        if view.gone().has(slice) {
+            if is_irreplaceable {
+                self.advise(format!("if no other copy comes back: `drystone disk retire {uuid}{flag}`"));
+            }
+            return format!("a disk of {node_name} was retired");
+        }
+
+        if !state.is_up(node) {
+            if is_irreplaceable || view.nodes().contains_key(&node) {
+                let flag = if is_irreplaceable { flag } else { self.data_loss_flag_for_node(node) };
+                self.advise(format!(
+                    "start node {node}; if it is lost for good: `drystone node rm {node}{flag}`"
+                ));
+            }
+            return format!("{node_name} is down");
+        }
+
+        let behind_ssd = statuses.iter().find(|status| Some(status.disk) == disk && status.behind.is_some());
+        if let Some(status) = behind_ssd {
+            self.advise(status.remedy(flag));
+            if let Some(ssd) = status.blamed_ssd {
+                return format!("SSD {ssd} of {node_name} does not serve");
+            }
+        } else {
+            self.advise(format!(
+                "put disk {uuid} of node {node} back, or there: `drystone disk replace {uuid} NEW{flag}`"
+            ));
+        }
+        format!("a disk of {node_name} does not serve")
+    }
+}
+
+/// A placement group with its record and its pool.
+struct PgContext<'a> {
+    state: &'a ClusterState,
+    id: PgId,
+    record: &'a PgRecord,
+    pool: &'a Pool,
+}
+
+impl<'a> PgContext<'a> {
+    fn find(state: &'a ClusterState, id: PgId) -> Option<Self> {
+        let record = &state.view.pgs().get(&id)?.record;
+        let pool = state.view.pools().get(&id.pool)?;
+        Some(Self { state, id, record, pool })
+    }
+
+    fn is(&self, flag: PgWord) -> bool {
+        self.state.is(self.id, self.record, flag)
+    }
+
+    fn is_coded(&self) -> bool {
+        self.pool.code.is_some()
+    }
+
+    /// Whether the placement group is clean, and there is nothing else to say of it.
+    fn is_healthy(&self) -> bool {
+        let Self { state, id, record, pool } = *self;
+        state.is_clean(id, record)
+            && PgWord::parse(state.state(id, record)).eq(PgWord::HEALTHY)
+            && record.is_whole(pool.copies)
+            && !(self.is_coded() && state.has_unfound(id, record))
+    }
+
+    fn serving_slices(&self) -> impl Iterator<Item = SliceId> {
+        self.record.slices().into_iter().filter(|slice| self.state.view.serves(*slice))
+    }
+
+    fn describe_member(&self, slice: SliceId) -> String {
+        let mut parts = Vec::new();
+        if let Some(shard) = self.pool.scheme().shard(self.record, slice) {
+            let role = if shard.is_parity() { "parity" } else { "data" };
+            parts.push(format!("shard {} ({role})", shard.position().0));
+        }
+        if self.record.primary == Some(slice) {
+            parts.push("primary".to_owned());
+        }
+
+        let completeness = if self.record.in_sync.contains(&slice) { "complete" } else { "incomplete" };
+        parts.push(completeness.to_owned());
+
+        if !self.state.view.serves(slice) {
+            parts.push("not up".to_owned());
+        }
+        if !self.record.target.contains(&slice) {
+            parts.push("to be replaced".to_owned());
+        }
+        parts.join(", ")
+    }
+}

@@ -1,0 +1,143 @@
+//! `explain slow`: everything that may keep clients waiting.
+
+use super::{Explainer, LISTED_MAX};
+use crate::disk_status::DiskStatus;
+use crate::links::{self, NodeLinks};
+use crate::operations::image::in_words;
+use crate::state::moves;
+use crate::units::millis;
+use meta::problems::{ClusterKind, ImageProblem, Kind};
+use placement::PgWord;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{NodeId, PgId};
+
+/// A round trip between two hosts is reported from this time on, which is ten times that of an ordinary network.
+const SLOW_LINK_US: u64 = 2_000;
+
+impl Explainer<'_> {
+    pub(super) fn explain_slow(&mut self, nodes: &[NodeLinks]) {
+        self.report_inactive_pgs();
+        self.report_image_problems(blocks_clients);
+
+        let disks = self.state.disks();
+        for disk in &disks {
+            self.report_disk_problem(disk);
+        }
+        self.report_cluster_problems(|problem| problem.kind == ClusterKind::SsdShareFull);
+
+        self.report_recovery_load();
+        self.report_poor_links(nodes);
+        self.report_rate_limits();
+        if self.findings.is_empty() {
+            self.report(
+                "all PGs serve, nothing is recovered or limited, and no disk or connection stands out",
+            );
+        }
+
+        self.findings.extend(links::lacking_token(nodes));
+        self.report_slowest_disk(&disks);
+        self.report("`drystone attach top` on a client's host shows the latency of each image");
+    }
+
+    fn report_inactive_pgs(&mut self) {
+        let state = self.state;
+        let inactive: BTreeSet<PgId> = state
+            .records()
+            .filter(|(pg, record)| !state.is(*pg, record, PgWord::Active))
+            .map(|(pg, _)| pg)
+            .collect();
+
+        if !inactive.is_empty() {
+            self.report(format!("clients wait for {} PG(s) that do not serve", inactive.len()));
+            self.report_pg_health(&inactive);
+        }
+    }
+
+    fn report_recovery_load(&mut self) {
+        let forecast = self.state.forecast();
+        if forecast.copies > 0 {
+            self.report(format!("recovery takes its share beside clients: {}", moves(&forecast)));
+            self.advise("wait for it; `drystone set norebalance` pauses moves that add no redundancy");
+        }
+    }
+
+    fn report_poor_links(&mut self, nodes: &[NodeLinks]) {
+        let poor_paths = paths_between(nodes).into_iter().filter(|(_, path)| path.is_poor());
+
+        for ((node, peer), path) in poor_paths.take(LISTED_MAX) {
+            let round_trip = match path.best_round_trip_us {
+                Some(round_trip_us) => millis(round_trip_us),
+                None => "unknown".to_owned(),
+            };
+            self.report(format!(
+                "between nodes {node} and {peer}: best round trip {round_trip}, {} RDMA failures",
+                path.rdma_failures
+            ));
+            self.advise("look at the network and at the hosts' load: `drystone status --links`");
+        }
+    }
+
+    fn report_rate_limits(&mut self) {
+        for image in self.state.images.iter().filter(|image| !image.limits.is_none()) {
+            self.report(format!("image {} is limited to {}", image.name, in_words(&image.limits)));
+            self.advise("`drystone image set` changes limits");
+        }
+    }
+
+    fn report_slowest_disk(&mut self, disks: &[DiskStatus]) {
+        let measured = disks.iter().filter(|disk| disk.service_us > 0);
+        if let Some(slowest) = measured.max_by_key(|disk| disk.service_us) {
+            self.report(format!(
+                "a write waits for its slowest copy; the slowest disk is {} of node {}, {} per operation",
+                slowest.path,
+                slowest.node,
+                millis(slowest.service_us)
+            ));
+        }
+    }
+}
+
+fn blocks_clients(problem: &ImageProblem) -> bool {
+    matches!(
+        problem.kind,
+        Kind::ParentUnavailable
+            | Kind::FsUnserved
+            | Kind::FsStopped
+            | Kind::FsAddressUnheld
+            | Kind::S3Unserved
+            | Kind::S3Stopped
+            | Kind::S3Unanswered
+    )
+}
+
+/// A summary of all connections between two nodes.
+#[derive(Default)]
+struct PathQuality {
+    /// Only the best connection counts, because delayed acknowledgements make an idle one look slow.
+    best_round_trip_us: Option<u64>,
+    rdma_failures: u32,
+}
+
+impl PathQuality {
+    fn is_poor(&self) -> bool {
+        self.best_round_trip_us.is_some_and(|best_us| best_us >= SLOW_LINK_US) || self.rdma_failures > 0
+    }
+}
+
+/// Summarises the connections by pair of nodes. The lower ID of a pair comes first.
+fn paths_between(nodes: &[NodeLinks]) -> BTreeMap<(NodeId, NodeId), PathQuality> {
+    let mut paths: BTreeMap<_, PathQuality> = BTreeMap::new();
+    for node in nodes {
+        for link in &node.links {
+            let Some(peer) = link.peer_node else { continue };
+
+            let path = paths.entry((node.node.min(peer), node.node.max(peer))).or_default();
+            path.rdma_failures += link.row.failures;
+            if let Some(round_trip_us) = link.row.round_trip_us {
+                let best_us = path.best_round_trip_us.get_or_insert(round_trip_us);
+                *best_us = round_trip_us.min(*best_us);
+            }
+        }
+    }
+    paths
+}

@@ -1,0 +1,176 @@
+//! Everything that the metadata says of an image, gathered from its several records.
+
+use super::{Period, Progress, name_of};
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::units::ByteSize;
+use meta::txn::{Keys, clones, images};
+use placement::files::is_volume;
+use placement::layers::{self, Layers, Trashed, key_of};
+use placement::{Image, ImageState, Pool, key};
+use schemars::JsonSchema;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fmt;
+use wire::{ImageId, Layer};
+
+/// The snapshot from which a clone was made.
+#[derive(Clone, Serialize, JsonSchema)]
+#[schemars(rename = "ShownParent")]
+pub struct ParentSnapshot {
+    /// The name of the snapshot's image, or its last name if it was removed.
+    pub image: String,
+    /// The ID of the snapshot's image.
+    image_id: ImageId,
+    /// The snapshot's name: the part after the `@`.
+    pub name: String,
+    /// The snapshot's ID within its image.
+    id: Layer,
+    /// Whether the snapshot or its image was removed.
+    pub hidden: bool,
+}
+
+impl ParentSnapshot {
+    fn read(cluster: &mut Cluster, image_id: ImageId, id: Layer) -> Result<Self, Error> {
+        let image = cluster.value::<Image>(&key::image(image_id))?;
+        let snapshot = cluster.snapshot_at(image_id, id)?;
+        let layers = cluster.layers(image_id)?;
+
+        let hidden = image.is_none() || snapshot.as_ref().is_none_or(|snapshot| snapshot.hidden);
+        let name = match snapshot {
+            Some(snapshot) => snapshot.name,
+            None => format!("number {id}"),
+        };
+        Ok(Self { image: name_of(image_id, image.as_ref(), layers.as_ref()), image_id, name, id, hidden })
+    }
+}
+
+impl fmt::Display for ParentSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let remark = if self.hidden { " (hidden)" } else { "" };
+        write!(f, "{}@{}{remark}", self.image, self.name)
+    }
+}
+
+/// Many clones share one parent, which is read only once.
+#[derive(Default)]
+struct ParentCache(BTreeMap<(ImageId, Layer), ParentSnapshot>);
+
+impl ParentCache {
+    fn parent_of(&mut self, cluster: &mut Cluster, record: &Layers) -> Result<Option<ParentSnapshot>, Error> {
+        let Some(parent) = record.parent else { return Ok(None) };
+        let key = (parent.image, parent.layer);
+        if let Some(cached) = self.0.get(&key) {
+            return Ok(Some(cached.clone()));
+        }
+
+        let snapshot = ParentSnapshot::read(cluster, parent.image, parent.layer)?;
+        self.0.insert(key, snapshot.clone());
+        Ok(Some(snapshot))
+    }
+}
+
+/// An image with its settings and its ancestry.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ShownImage")]
+// RENAME: ImageDetails
+pub struct ShownImage {
+    #[serde(flatten)]
+    pub image: Image,
+    /// The image's state.
+    state: ImageState,
+    /// The name of the image's pool.
+    pub pool_name: String,
+    /// The image's length as a disk, in bytes.
+    disk_bytes: u64,
+    /// The image's labels, by key.
+    pub labels: BTreeMap<String, String>,
+    /// The rules by which snapshots are taken. Empty if there is no schedule.
+    pub schedule: Vec<Period>,
+    /// The number of snapshots, including hidden ones.
+    pub snapshot_count: u32,
+    /// The snapshot from which the image was cloned. Null if it is no clone.
+    pub parent: Option<ParentSnapshot>,
+    /// The length of the chain of parents. It is 0 for an image that is no clone.
+    ancestors: usize,
+    /// The progress of flattening. Null unless the image is being flattened.
+    pub flattening: Option<Progress>,
+    /// The image's entry in the trash. Null unless it is there.
+    pub trashed: Option<Trashed>,
+    /// Whether a backup stream is being imported into the image.
+    pub receiving: bool,
+}
+
+impl ShownImage {
+    /// The image's length as a disk. File systems and stores have none.
+    pub fn size(&self) -> Option<ByteSize> {
+        let name = match &self.trashed {
+            Some(trashed) => &trashed.name,
+            None => &self.image.name,
+        };
+        if is_volume(name) { None } else { Some(ByteSize(self.disk_bytes)) }
+    }
+
+    // RENAME: read
+    pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let details = Self::read_matching(cluster, Some(image))?.pop();
+        details.ok_or_else(|| Error::not_found("image", format!("number {image}")))
+    }
+
+    // RENAME: read_all
+    pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
+        Self::read_matching(cluster, None)
+    }
+
+    fn read_matching(cluster: &mut Cluster, only: Option<ImageId>) -> Result<Vec<Self>, Error> {
+        let narrowed = |prefix: &str| match only {
+            Some(image) => key_of(prefix, image),
+            None => prefix.to_owned(),
+        };
+        let images: Vec<Image> = cluster.list(&narrowed(key::IMAGES))?;
+        // The layers of all images are read in any case, to follow the chain of parents.
+        let keys = cluster.keys(&[
+            narrowed(layers::FLATTENING),
+            layers::LAYERS.to_owned(),
+            narrowed(layers::OPTIONS),
+            key::POOLS.to_owned(),
+        ])?;
+
+        let mut parents = ParentCache::default();
+        let mut details = Vec::new();
+        for image in images {
+            let record: Layers = keys.get(&key_of(layers::LAYERS, image.id))?.unwrap_or_default();
+            let parent = parents.parent_of(cluster, &record)?;
+            details.push(Self::new(&keys, image, &record, parent)?);
+        }
+        Ok(details)
+    }
+
+    fn new(
+        keys: &Keys,
+        image: Image,
+        record: &Layers,
+        parent: Option<ParentSnapshot>,
+    ) -> Result<Self, Error> {
+        let options = images::options_of(keys, image.id)?;
+        let pool_name = match keys.get::<Pool>(&key::pool(image.pool))? {
+            Some(pool) => pool.name,
+            None => image.pool.to_string(),
+        };
+
+        Ok(Self {
+            state: image.state(),
+            pool_name,
+            disk_bytes: image.disk_bytes(),
+            schedule: Period::all(&options),
+            labels: options.labels,
+            snapshot_count: record.snapshots,
+            parent,
+            ancestors: clones::ancestors(keys, image.id)?.len(),
+            flattening: Progress::of_flattening(keys, image.id)?,
+            trashed: options.trashed,
+            receiving: options.receiving.is_some(),
+            image,
+        })
+    }
+}

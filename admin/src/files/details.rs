@@ -1,0 +1,235 @@
+//! The description of a file system in the API and in `--json`, with the parts that a store shares.
+
+use super::services::{ServiceRecords, service_records};
+use super::{MountCommands, own_name, reads_serving};
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::family::{ParentSnapshot, Period, ShownImage};
+use crate::units::ByteSize;
+use meta::problems::why_unled;
+use meta::view::View;
+use placement::files::{self, Export, FsOptions, Kind};
+use placement::layers::{self, key_of};
+use placement::{Image, ImageState, key};
+use schemars::JsonSchema;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fmt;
+use wire::ImageId;
+
+/// The state of a file system or an S3 store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "VolumeState")]
+#[serde(rename_all = "snake_case")]
+// RENAME: VolumeState
+pub enum State {
+    /// A service leads it.
+    Served,
+    /// No service leads it, so its clients wait.
+    Unserved,
+    /// It was stopped, and gets no leader until it is started.
+    Stopped,
+    /// A backup stream is being imported into it, or such an import was interrupted.
+    Importing,
+    /// A restore of the metadata could not bring it back.
+    Damaged,
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Served => "served",
+            Self::Unserved => "unserved",
+            Self::Stopped => "stopped",
+            Self::Importing => "importing",
+            Self::Damaged => "damaged",
+        })
+    }
+}
+
+/// Where a file system or an S3 store is kept, and which service leads it.
+#[derive(Serialize, JsonSchema)]
+// RENAME: VolumeStatus
+pub struct Status {
+    /// The ID of the image that holds the data.
+    pub id: ImageId,
+    /// The name of the pool that holds the data.
+    pub pool_name: String,
+    /// Whether clients are being served.
+    pub state: State,
+    /// The host of the leading service. Null if there is no leader.
+    pub leader: Option<String>,
+    /// Why no service becomes the leader, and what to do about it. Null if nothing is in the way.
+    pub unserved_because: Option<String>,
+}
+
+impl Status {
+    fn new(view: &View, image: &Image, pool_name: String, options: &FsOptions) -> Self {
+        let leader = view.files.leaders.get(&image.id).map(|leader| leader.host.clone());
+        let state = match image.state() {
+            ImageState::Importing => State::Importing,
+            ImageState::Damaged => State::Damaged,
+            _ if options.stopped => State::Stopped,
+            _ if leader.is_some() => State::Served,
+            _ => State::Unserved,
+        };
+        let unserved_because = if state == State::Unserved {
+            why_unled(view, image.id).map(|(reason, advice)| format!("{reason}; {advice}"))
+        } else {
+            None
+        };
+
+        Self { id: image.id, pool_name, state, leader, unserved_because }
+    }
+}
+
+/// The attributes that file systems and S3 stores have in common with images.
+#[derive(Serialize, JsonSchema)]
+// RENAME: ImageAttributes
+pub struct OfImage {
+    /// The time of creation, in milliseconds since 1970.
+    pub created_ms: u64,
+    /// The labels, by key.
+    pub labels: BTreeMap<String, String>,
+    /// The rules by which snapshots are taken. Empty if there is no schedule.
+    pub schedule: Vec<Period>,
+    /// The number of snapshots, including hidden ones.
+    pub snapshot_count: u32,
+    /// The snapshot from which this was cloned. Null if it is no clone.
+    pub parent: Option<ParentSnapshot>,
+}
+
+/// A file system with its state and settings. Every field is always present.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ShownFs")]
+// RENAME: FsDetails
+pub struct ShownFs {
+    /// The file system's name, without the prefix `fs/`.
+    pub name: String,
+    #[serde(flatten)]
+    pub status: Status,
+    /// The space that the files took a few seconds ago, in bytes. Null while there is no leader.
+    pub used_bytes: Option<u64>,
+    /// The number of files a few seconds ago. Null while there is no leader.
+    pub files: Option<u64>,
+    /// The limit on `used_bytes`. Null if there is none.
+    pub quota_bytes: Option<u64>,
+    /// The limit on `files`. Null if there is none.
+    pub quota_files: Option<u64>,
+    /// The networks that may mount the file system by NFS.
+    pub exports: Vec<Export>,
+    /// How to mount the file system by NFS. Null if it is not exported, or if no address is known.
+    pub mount: Option<MountCommands>,
+    #[serde(flatten)]
+    // RENAME: attributes
+    pub of_image: OfImage,
+}
+
+impl ShownFs {
+    // RENAME: read
+    pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let details = ShownImage::one(cluster, image)?;
+        let metadata = VolumeMetadata::read_for(cluster, image)?;
+        Ok(Self::new(details, &metadata))
+    }
+
+    /// Reads all file systems outside the trash, sorted by name.
+    // RENAME: read_all
+    pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
+        let images = read_volume_images(cluster, Kind::FileSystem)?;
+        let metadata = VolumeMetadata::read_for_all(cluster)?;
+        Ok(images.into_iter().map(|details| Self::new(details, &metadata)).collect())
+    }
+
+    pub(super) fn new(details: ShownImage, metadata: &VolumeMetadata) -> Self {
+        let ShownImage { image, pool_name, labels, schedule, snapshot_count, parent, .. } = details;
+        let view = &metadata.view;
+        let name = own_name(&image.name);
+        let options = metadata.options(image.id);
+        let leader = view.files.leaders.get(&image.id);
+        let mount = if options.exports.is_empty() { None } else { MountCommands::new(&view.files, name) };
+
+        Self {
+            name: name.to_owned(),
+            status: Status::new(view, &image, pool_name, &options),
+            used_bytes: leader.map(|leader| leader.used_bytes),
+            files: leader.map(|leader| leader.files),
+            quota_bytes: options.quota_bytes,
+            quota_files: options.quota_files,
+            exports: options.exports,
+            mount,
+            of_image: OfImage { created_ms: image.created_ms, labels, schedule, snapshot_count, parent },
+        }
+    }
+}
+
+/// The options and leaders of volumes, and the services.
+pub(super) struct VolumeMetadata {
+    pub view: View,
+    pub services: ServiceRecords,
+}
+
+impl VolumeMetadata {
+    pub(super) fn read_for(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let mut prefixes = vec![key::image(image), key_of(layers::OPTIONS, image), files::leader_key(image)];
+        prefixes.extend([key::POOLS, files::SERVICES, files::ADDRESS].map(str::to_owned));
+        Self::read(cluster, &prefixes)
+    }
+
+    pub(super) fn read_for_all(cluster: &mut Cluster) -> Result<Self, Error> {
+        let mut prefixes = reads_serving();
+        prefixes.extend([key::POOLS, key::IMAGES, layers::OPTIONS].map(str::to_owned));
+        Self::read(cluster, &prefixes)
+    }
+
+    fn read(cluster: &mut Cluster, prefixes: &[String]) -> Result<Self, Error> {
+        let keys = cluster.keys(prefixes)?;
+        let view = keys.view()?;
+        let services = service_records(&keys, &view.files);
+        Ok(Self { view, services })
+    }
+
+    /// A volume without a record of options has the default ones.
+    pub(super) fn options(&self, image: ImageId) -> FsOptions {
+        self.view.layers.options.get(&image).map(|options| options.fs.clone()).unwrap_or_default()
+    }
+}
+
+/// Reads the images of all volumes of one kind outside the trash, sorted by name.
+pub(super) fn read_volume_images(cluster: &mut Cluster, kind: Kind) -> Result<Vec<ShownImage>, Error> {
+    let mut images = ShownImage::all(cluster)?;
+    images.retain(|details| Kind::of(&details.image.name) == Some(kind));
+    images.sort_by(|left, right| left.image.name.cmp(&right.image.name));
+    Ok(images)
+}
+
+// RENAME: describe_fs_quota
+pub fn quota_in_words(bytes: Option<u64>, files: Option<u64>) -> String {
+    limits_in_words(bytes, files, "files")
+}
+
+/// Describes a quota, such as `1GiB and 100 objects`. `unit` is the plural of what `count` counts.
+// RENAME: describe_quota
+pub fn limits_in_words(bytes: Option<u64>, count: Option<u64>, unit: &str) -> String {
+    match (bytes.map(ByteSize), count) {
+        (Some(size), Some(count)) => format!("{size} and {count} {unit}"),
+        (Some(size), None) => size.to_string(),
+        (None, Some(count)) => format!("{count} {unit}"),
+        (None, None) => "none".to_owned(),
+    }
+}
+
+/// An export's options, named like the flags of the command.
+pub fn export_flags(export: &Export) -> Vec<&'static str> {
+    let mut flags = vec![if export.read_only { "read-only" } else { "read-write" }];
+    if export.no_root_squash {
+        flags.push("no-root-squash");
+    }
+    if export.look_up_groups {
+        flags.push("look-up-groups");
+    }
+    if export.any_port {
+        flags.push("any-port");
+    }
+    flags
+}

@@ -1,0 +1,68 @@
+//! The notes of the cluster's status: what an administrator should know, although it does not affect the health.
+
+use super::{ClusterStatus, PgShortages, PoolStatus};
+use crate::disk_status::DiskStatus;
+use crate::files::ServiceFindings;
+use crate::state::ClusterState;
+use crate::units::ByteSize;
+use crate::{layout, retirement};
+use meta::txn::some_of;
+use std::collections::BTreeMap;
+
+pub(super) fn collect(state: &ClusterState, status: &ClusterStatus) -> Vec<String> {
+    let mut notes = Vec::new();
+    notes.extend(mixed_versions(state));
+    notes.extend(status.pools.iter().filter_map(overcommitment));
+
+    for problem in &status.cluster_problems {
+        if problem.kind.is_note() {
+            notes.push(problem.to_string());
+        }
+    }
+    for node in &status.nodes {
+        // An exceeded budget is listed among the problems.
+        if !node.exceeds_memory_budget() {
+            notes.extend(node.memory_shortage(state));
+        }
+    }
+
+    notes.extend(status.disks.iter().filter_map(DiskStatus::note));
+    notes.extend(layout::unused(state));
+    notes.extend(layout::imbalance_notes(&status.disks));
+    notes.extend(retirement::replacement_reminders(state));
+    notes.extend(PgShortages::find(state, &status.pools).notes);
+    notes.extend(ServiceFindings::collect(&state.keys, &state.view).notes);
+    notes.extend(status.access.notes());
+    notes
+}
+
+fn mixed_versions(state: &ClusterState) -> Option<String> {
+    let mut hosts_by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for node in state.view.nodes().values() {
+        hosts_by_version.entry(&node.version).or_default().push(&node.host);
+    }
+    if hosts_by_version.len() <= 1 {
+        return None;
+    }
+
+    let versions: Vec<String> =
+        hosts_by_version.iter().map(|(version, hosts)| format!("{version} on {}", some_of(hosts))).collect();
+    Some(format!(
+        "versions are mixed ({}): some features wait until every node is upgraded and restarted",
+        versions.join("; ")
+    ))
+}
+
+fn overcommitment(pool: &PoolStatus) -> Option<String> {
+    let provisioned = ByteSize(pool.space.provisioned_bytes);
+    let capacity = ByteSize(pool.space.capacity_bytes);
+    if pool.active != pool.pgs || provisioned <= capacity {
+        return None;
+    }
+
+    Some(format!(
+        "pool {} is overcommitted: its images may grow to {provisioned}, and {capacity} fit: {} too much",
+        pool.name,
+        ByteSize(pool.space.overcommitted_bytes)
+    ))
+}
