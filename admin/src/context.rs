@@ -51,7 +51,7 @@ pub trait Context {
         Bar::hidden()
     }
 
-    /// Something unusual that is no failure.
+    /// Reports something unusual that is no failure.
     fn note(&self, _text: &str) {}
 
     /// A line that a service gives to whoever has started it.
@@ -67,16 +67,17 @@ impl Context for Unattended {}
 
 /// What a [`Bar`] is told.
 #[derive(Clone, Copy, Debug)]
+// RENAME: ProgressEvent
 pub enum Step<'a> {
     /// There are this many bytes in all.
     Length(u64),
     /// This many are done.
     Position(u64),
-    /// It begins again.
+    /// The work begins again.
     Restart,
-    /// Why it stands still.
+    /// Why the work stands still.
     Note(&'a str),
-    /// It is over.
+    /// The work is over.
     End,
 }
 
@@ -84,17 +85,18 @@ pub enum Step<'a> {
 pub struct Bar(Box<dyn Fn(Step<'_>)>);
 
 impl Bar {
-    /// One whose steps go to this function.
+    /// A bar whose steps go to this function.
     pub fn new(show: impl Fn(Step<'_>) + 'static) -> Self {
         Self(Box::new(show))
     }
 
-    /// One that nobody sees.
+    /// A bar that nobody sees.
     pub fn hidden() -> Self {
         Self::new(|_| {})
     }
 
     /// Reports a step.
+    // RENAME: report
     pub fn tell(&self, step: Step<'_>) {
         (self.0)(step);
     }

@@ -1,22 +1,24 @@
-//! The operations that change a cluster, each a request with its reply.
+//! The operations that change a cluster.
 //!
-//! An operation first *plans*: it finds what the request names, refuses what cannot be, and says what would follow. The caller's
-//! context agrees to that, or not. Then it *applies* the plan to the very things that it has found. [`Request::run`], or `run` of one
-//! request, is the only way in, so the rules hold for every caller. What the metadata can tell is checked in the transaction; who has an image open is
-//! asked of the nodes.
+//! An operation is one request struct. Its derives give the command its flags, and the route its body and schema. Its module's
+//! `OPERATIONS` names the route, and its [`Operation`] holds the rules.
+//!
+//! An operation first *plans*: it resolves the names in the request, refuses what is invalid, and says what would follow. Then it
+//! *applies* the plan to the very objects that it has resolved. Callers use [`Operation::run`], so the rules hold for all of them.
+//! What the metadata can tell is checked in the transaction; who has an image open is asked of the nodes.
 
 pub mod clone;
 mod cost;
+mod definition;
 pub mod disk;
 pub mod export;
+pub mod fields;
 pub mod files;
-mod foresight;
 pub mod image;
 pub mod import;
 pub mod join;
 pub mod key;
 pub mod layout;
-pub mod leader;
 pub mod node;
 pub mod pool;
 pub mod raw;
@@ -36,174 +38,122 @@ pub mod voters;
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::data::transfer::Moved;
-use crate::family::{Period, ShownImage, ShownSnapshot};
-use crate::files::{ShownFs, ShownStore};
+use crate::family::{ShownImage, ShownSnapshot};
 use crate::plan::Plan;
 use meta::txn::AdminError;
+use meta::txn::edit::Edit;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use serde::de::IgnoredAny;
 use wire::ImageId;
 use wire::access::KeyRole;
 
-macro_rules! operations {
-    ($($name:ident($request:ty) -> $reply:ty $(, $need:ident)?;)* => $($at_leader:ident;)*) => {
-        /// Which operation it is.
-        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        pub enum Name {
-            $($name,)*
-            $($at_leader,)*
-        }
+pub use definition::{Definition, Fields, Flow, Request, Response};
 
-        impl Name {
-            /// All of them.
-            pub const ALL: &[Self] = &[$(Self::$name,)* $(Self::$at_leader,)*];
-
-            /// The least key that may run it.
-            pub fn need(self) -> RequiredRole {
-                match self {
-                    $(Self::$name => [$(RequiredRole::$need,)? RequiredRole::Administrator][0],)*
-                    $(Self::$at_leader => RequiredRole::User,)*
-                }
-            }
-        }
-
-        /// Any operation.
-        #[derive(Debug)]
-        pub enum Request {
-            $($name($request),)*
-            AtLeader(leader::Any),
-        }
-
-        /// Its reply, which serializes to the JSON that programs rely on.
-        #[derive(Serialize)]
-        #[serde(untagged)]
-        pub enum Reply {
-            $($name($reply),)*
-            AtLeader(serde_json::Value),
-        }
-
-        $(impl From<$request> for Request {
-            fn from(request: $request) -> Self {
-                Self::$name(request)
-            }
-        }
-
-        impl InList for $request {
-            const NAME: Name = Name::$name;
-            type Reply = $reply;
-        }
-
-        impl Replies for $request {
-            type Reply = $reply;
-        }
-
-        impl $request {
-            /// As [`Request::run`], with its own reply.
-            pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Outcome<$reply>>, Error> {
-                Name::$name.need().check(cluster)?;
-                run(self, cluster, context)
-            }
-        })*
-
-        impl Request {
-            /// Plans it, and applies it unless this is a dry run or the context does not agree.
-            pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Outcome<Reply>>, Error> {
-                match self {
-                    $(Self::$name(request) => Ok(request.run(cluster, context)?.map(|outcome| outcome.map(Reply::$name))),)*
-                    Self::AtLeader(request) => request.run(cluster, context),
-                }
-            }
-        }
-    };
+/// The operations of this crate. Those that ask a volume's leader are in `admin_volumes`, which nodes do not link.
+pub fn definitions() -> impl Iterator<Item = &'static Definition> {
+    let modules = [
+        image::OPERATIONS,
+        resize::OPERATIONS,
+        clone::OPERATIONS,
+        relocate::OPERATIONS,
+        import::OPERATIONS,
+        export::OPERATIONS,
+        send::OPERATIONS,
+        snapshot::OPERATIONS,
+        trash::OPERATIONS,
+        pool::OPERATIONS,
+        split::OPERATIONS,
+        node::OPERATIONS,
+        layout::OPERATIONS,
+        disk::OPERATIONS,
+        scrub::OPERATIONS,
+        repair::OPERATIONS,
+        settings::OPERATIONS,
+        raw::OPERATIONS,
+        voters::OPERATIONS,
+        files::OPERATIONS,
+        stores::OPERATIONS,
+        key::OPERATIONS,
+        secure::OPERATIONS,
+        join::OPERATIONS,
+    ];
+    modules.into_iter().flatten()
 }
 
-// Each takes an administrator's key, unless it names another `RequiredRole`.
-operations! {
-    CreatePool(pool::Create) -> pool::Listed;
-    ChangePool(pool::Change) -> pool::Listed;
-    SplitPool(split::Split) -> split::Grown;
-    RemovePool(pool::Remove) -> Done;
-    CreateImage(image::Create) -> ShownImage, User;
-    RenameImage(image::Rename) -> ShownImage, User;
-    LabelImage(image::Label) -> BTreeMap<String, String>, Anyone;
-    LimitImage(image::Limit) -> Done;
-    AdmitHost(image::Admit) -> Done, User;
-    RemoveImage(image::Remove) -> Removal, User;
-    ResizeImage(resize::Resize) -> resize::Resized, User;
-    CloneImage(clone::Create) -> ShownImage, User;
-    CopyImage(clone::Duplicate) -> ShownImage, User;
-    MoveImage(relocate::MoveImage) -> ShownImage, User;
-    AbortMove(relocate::AbortMove) -> Done, User;
-    Flatten(clone::Flatten) -> ShownImage, User;
-    CancelFlatten(clone::CancelFlatten) -> ShownImage, User;
-    Import(import::Import) -> Moved, User;
-    AbortImport(import::Abort) -> Done, User;
-    Export(export::Export) -> export::Exported, Reader;
-    SendImage(send::SendImage) -> crate::data::stream::replicate::Report, Reader;
-    ForgetSends(send::ForgetSends) -> Done, User;
-    CreateSnapshots(snapshot::Create) -> Vec<ShownSnapshot>, User;
-    RemoveSnapshots(snapshot::Remove) -> Removal, Reader;
-    RenameSnapshot(snapshot::Rename) -> ShownSnapshot, User;
-    ProtectSnapshot(snapshot::Protect) -> ShownSnapshot, User;
-    RollBack(snapshot::RollBack) -> ShownImage, User;
-    Schedule(snapshot::Schedule) -> Vec<Period>, Anyone;
-    MoveToTrash(trash::Move) -> ShownImage, User;
-    RestoreFromTrash(trash::Restore) -> ShownImage, User;
-    PurgeTrash(trash::Purge) -> Removal, User;
-    CreateFileSystem(files::Create) -> ShownFs, User;
-    LimitFileSystem(files::Limit) -> ShownFs, User;
-    StopFileSystem(files::Stop) -> ShownFs, User;
-    StartFileSystem(files::Start) -> ShownFs, User;
-    AddExports(files::AddExports) -> ShownFs, User;
-    RemoveExports(files::RemoveExports) -> ShownFs, User;
-    SetServiceAddress(files::SetAddress) -> Done;
-    CreateStore(stores::Create) -> ShownStore, User;
-    ChangeStore(stores::Change) -> ShownStore, User;
-    StopStore(stores::Stop) -> ShownStore, User;
-    StartStore(stores::Start) -> ShownStore, User;
-    DrainNode(node::Drain) -> Done;
-    UndrainNode(node::Undrain) -> Done;
-    RemoveNode(node::Remove) -> Done;
-    SetNodes(layout::SetNodes) -> layout::Changed;
-    SetDisks(layout::SetDisks) -> layout::Changed;
-    DrainDomain(layout::DrainDomain) -> layout::Changed;
-    UndrainDomain(layout::UndrainDomain) -> layout::Changed;
-    ChangeVoters(voters::Change) -> Done;
-    CancelVoters(voters::Cancel) -> Done;
-    IssueToken(join::IssueToken) -> join::Invitation;
-    AdmitNode(join::Admit) -> join::Admitted;
-    CreateClientKey(key::Create) -> key::Made;
-    ChangeClientKey(key::Change) -> key::Made;
-    FinishClientKey(key::Finish) -> Done;
-    SetClientKey(key::Set) -> Done;
-    RemoveClientKey(key::Remove) -> Done;
-    Secure(secure::Secure) -> secure::Secured;
-    SetPolicy(secure::SetPolicy) -> secure::Secured;
-    ChangeSecret(secure::ChangeSecret) -> secure::Secured;
-    AddDisk(disk::Add) -> Done;
-    RetireDisk(disk::Retire) -> disk::Retired;
-    Scrub(scrub::Scrub) -> BTreeMap<String, scrub::Scrubbed>;
-    RepairPgs(scrub::Repair) -> Done;
-    AcceptDisk(repair::AcceptDisk) -> Done;
-    AcceptPg(repair::AcceptPg) -> Done;
-    ConfirmRestore(repair::ConfirmRestore) -> Done;
-    Set(settings::Set) -> Done;
-    PutKey(raw::Put) -> raw::Written;
-    DeleteKeys(raw::Delete) -> raw::Written;
-    // A volume's leader carries these out, for a user's key. Their requests are in the crate `manage`: see `leader`.
-    =>
-    SetInnerQuota;
-    BreakLocks;
-    FreeSpace;
-    CreateAccessKey;
-    RemoveAccessKey;
-    CreateBucket;
-    ChangeBucket;
-    RemoveBucket;
-    Allow;
-    Disallow;
+// TEMPORARY: use `Definition::connects_out`
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Name {
+    SendImage,
+    Other,
+}
+
+/// A request that changes a cluster.
+pub trait Operation {
+    const ROLE: RequiredRole;
+    /// What `plan` has resolved, and `apply` works on.
+    type Subject;
+    /// The JSON that programs rely on.
+    type Reply: Serialize + JsonSchema;
+
+    /// Validates the request and describes its effects. It must change nothing.
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self>;
+
+    /// Refuses what is in use. It comes after the confirmation, which may take long, and in a dry run, too.
+    fn check(&self, _: &mut Cluster, _: &Self::Subject) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        subject: Self::Subject,
+    ) -> ApplyResult<Self>;
+
+    /// Plans the operation and applies it. Returns `None` if the context declines the plan, or only wants to see it.
+    fn run(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+    ) -> Result<Option<Outcome<Self::Reply>>, Error> {
+        Self::ROLE.check(cluster)?;
+
+        let (subject, is_agreed) = match self.plan(cluster, context)? {
+            Planned::Finished(outcome, _) => return Ok(Some(outcome)),
+            Planned::Proceed(subject, _) if !context.is_dry_run() => (subject, true),
+            Planned::Proceed(subject, plan) | Planned::Confirm(subject, plan) => {
+                (subject, context.agrees(&plan)?)
+            }
+        };
+        self.check(cluster, &subject)?;
+
+        if !is_agreed || context.is_dry_run() {
+            return Ok(None);
+        }
+        self.apply(cluster, context, subject).map(Some)
+    }
+}
+
+pub type PlanResult<O> = Result<Planned<<O as Operation>::Subject, <O as Operation>::Reply>, Error>;
+pub type ApplyResult<O> = Result<Outcome<<O as Operation>::Reply>, Error>;
+
+/// An operation's plan, and what happens next.
+pub enum Planned<S, R> {
+    /// The plan is applied without asking. Only a dry run shows it.
+    Proceed(S, Plan),
+    /// The context has to agree to the plan first.
+    Confirm(S, Plan),
+    /// Nothing is left to apply, and the outcome is known.
+    Finished(Outcome<R>, Plan),
+}
+
+impl<S, R> Planned<S, R> {
+    /// The cluster is already as the request wants it.
+    fn unchanged(outcome: Outcome<R>) -> Self {
+        let plan = Plan::with(outcome.text.clone(), ["nothing has to be done"]);
+        Self::Finished(outcome, plan)
+    }
 }
 
 /// The least key that may run an operation. Which images it may run it on is checked when it plans. Both only spare a caller the
@@ -221,7 +171,7 @@ pub enum RequiredRole {
 }
 
 impl RequiredRole {
-    /// Refuses a key that is less.
+    /// Refuses a caller whose key has a lesser role.
     pub fn check(self, cluster: &mut Cluster) -> Result<(), Error> {
         let rights = cluster.rights()?;
         let why = match (self, rights.role) {
@@ -235,65 +185,17 @@ impl RequiredRole {
     }
 }
 
-/// The request of an operation of the list.
-pub trait InList: Into<Request> {
-    /// Its place there.
-    const NAME: Name;
-    /// What it replies.
-    type Reply: JsonSchema;
-}
-
 /// Refuses a request unless something holds of it.
 pub fn require(holds: bool, what: &str, why: &str) -> Result<(), Error> {
     if holds { Ok(()) } else { Err(Error::refused(what, why)) }
 }
 
-trait Replies {
-    type Reply;
-}
-
-trait Operation: Replies {
-    /// What the plan has found.
-    type Subject;
-
-    /// Changes nothing.
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self>;
-
-    /// Refuses what is in use. It comes after the question, which may take long, and in a dry run, too.
-    fn check(&self, _: &mut Cluster, _: &Self::Subject) -> Result<(), Error> {
-        Ok(())
+/// Makes a dry run refuse what this edit would. A real run saves the round trip, as its transaction makes the same checks.
+fn validate_in_dry_run(cluster: &mut Cluster, context: &dyn Context, edit: &Edit) -> Result<(), Error> {
+    if context.is_dry_run() {
+        cluster.foresee::<IgnoredAny>(edit.clone())?;
     }
-
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self>;
-}
-
-type Planned<O> = Result<Next<<O as Operation>::Subject, <O as Replies>::Reply>, Error>;
-type Applied<O> = Result<Outcome<<O as Replies>::Reply>, Error>;
-
-/// What follows on planning.
-enum Next<S, R> {
-    Apply(S),
-    /// The context has to agree first.
-    Ask(S, Plan),
-    /// There is nothing to do.
-    Nothing(Outcome<R>),
-}
-
-fn run<O: Operation>(
-    request: &O,
-    cluster: &mut Cluster,
-    context: &dyn Context,
-) -> Result<Option<Outcome<O::Reply>>, Error> {
-    let (subject, is_agreed) = match request.plan(cluster, context)? {
-        Next::Apply(subject) => (subject, true),
-        Next::Ask(subject, plan) => (subject, context.agrees(&plan)?),
-        Next::Nothing(outcome) => return Ok(Some(outcome)),
-    };
-    request.check(cluster, &subject)?;
-    if !is_agreed || context.is_dry_run() {
-        return Ok(None);
-    }
-    request.apply(cluster, context, subject).map(Some)
+    Ok(())
 }
 
 /// What an operation has done.
@@ -307,13 +209,8 @@ pub struct Outcome<R> {
 }
 
 impl<R> Outcome<R> {
-    /// One without notes.
     pub fn new(reply: R, text: impl Into<String>) -> Self {
         Self { reply, text: text.into(), notes: Vec::new() }
-    }
-
-    fn map<T>(self, wrap: fn(R) -> T) -> Outcome<T> {
-        Outcome { reply: wrap(self.reply), text: self.text, notes: self.notes }
     }
 }
 
@@ -343,7 +240,7 @@ fn removed(done: String, hidden: Vec<ShownSnapshot>) -> Result<Outcome<Removal>,
     Ok(Outcome::new(Removal { done: done.clone(), hidden }, done + &stays))
 }
 
-/// The image as it is now.
-fn shown(cluster: &mut Cluster, image: ImageId, text: String) -> Result<Outcome<ShownImage>, Error> {
+/// The outcome that replies with an image as it is now.
+fn image_outcome(cluster: &mut Cluster, image: ImageId, text: String) -> Result<Outcome<ShownImage>, Error> {
     Ok(Outcome::new(ShownImage::one(cluster, image)?, text))
 }

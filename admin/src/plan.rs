@@ -8,19 +8,19 @@ use serde::Serialize;
 use std::fmt::Display;
 use wire::control::MetaRequest;
 
-/// See the module.
+/// What an operation would do.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Plan {
-    /// In a few words.
+    /// The operation in a few words.
     pub what: String,
     /// What follows from it, a sentence each.
     pub effects: Vec<String>,
     /// Those of the effects that are warnings.
     #[serde(skip)]
     pub warnings: Vec<String>,
-    /// The same in numbers, where placement is concerned.
+    /// The effects in numbers, where placement is concerned.
     pub forecast: Option<Forecast>,
-    /// The same, where an image's data is copied.
+    /// The effects in numbers, where an image's data is copied.
     #[serde(flatten)]
     pub cost: Option<Cost>,
 }
@@ -28,9 +28,9 @@ pub struct Plan {
 /// What is copied, in bytes of images: copies are not counted.
 #[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
 pub struct Cost {
-    /// `None` if they could not be counted.
+    /// The bytes to copy; null if they could not be counted.
     pub copy_bytes: Option<u64>,
-    /// What the pool takes below `backfillfull`; `None` if none of its slices is up.
+    /// What the pool takes below `backfillfull`; null if none of its slices is up.
     pub fits_bytes: Option<u64>,
 }
 
@@ -62,12 +62,12 @@ impl Display for Effect {
 }
 
 impl Plan {
-    /// One that moves no copies.
+    /// A plan with one effect, and without a forecast.
     pub fn new(what: String, effect: String) -> Self {
         Self::with(what, [effect])
     }
 
-    /// The same with several effects.
+    /// A plan with several effects.
     pub fn with(what: String, effects: impl IntoIterator<Item = impl Into<Effect>>) -> Self {
         let mut plan = Self { what, effects: Vec::new(), warnings: Vec::new(), forecast: None, cost: None };
         plan.extend(effects);
@@ -92,7 +92,7 @@ impl Plan {
         self.extend([warning(of)]);
     }
 
-    /// That of a transaction, and the cluster as it leaves it.
+    /// The plan of a transaction, and the cluster as it leaves it.
     pub fn of(
         what: String,
         now: &ClusterState,
@@ -107,6 +107,7 @@ impl Plan {
                 "{count} PG(s) have fewer complete copies than their minimum until new ones are made"
             )),
         }
+
         for (pool, why) in &forecast.unplaced {
             plan.warn(format!("pool {pool} cannot get all its copies: {why}"));
         }
@@ -115,11 +116,13 @@ impl Plan {
                 "a slice of node {node} would be {percent}% full: copying stops at backfillfull"
             ));
         }
+
         if let waiting @ 1.. = forecast.waiting {
             plan.warn(format!(
                 "{waiting} copies of PGs cannot be made now: their place or their source is down"
             ));
         }
+
         let settings = after.view.settings();
         if forecast.copies > 0 && (settings.norecover || settings.norebalance) {
             plan.warn("norecover or norebalance is set: copying may wait until it is unset");
@@ -138,6 +141,7 @@ mod tests {
         plan.warn("data is lost");
         plan.extend(["last"]);
         assert_eq!(plan.warnings, ["WARNING: data is lost"]);
+
         let effects = ["WARNING: is the name of an image", "WARNING: data is lost", "last"];
         let shown = serde_json::json!({ "what": "what", "effects": effects, "forecast": null });
         assert_eq!(serde_json::to_value(plan).unwrap(), shown);

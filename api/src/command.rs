@@ -1,22 +1,77 @@
-//! The command line that does what a request does. Fields are named as flags are, so a *pattern* only says what is otherwise:
-//!
-//! | word of a pattern | |
-//! |---|---|
-//! | `image`, `--wait` | stands for itself |
-//! | `<name>` | that field is an argument |
-//! | `<->` | the argument `-` |
-//! | `to_key=--to-key-file:FILE` | that field is a secret, for which the command takes a file |
-//! | `name=--abort` | that field's flag has another name |
-//! | `label=level` | the field `level` says what the flag of `label` is called |
-//! | `token=` | that field is left out |
+//! The command line that does what a request does. A request's fields are its command's arguments, so clap knows how each is typed.
 
 use crate::fields::Fields;
+use admin::operations::{Definition, Flow};
+use clap::{Arg, Command};
 use meta::txn::quoted;
 use serde_json::Value;
 
-/// Fields whose flags have another name in every command.
-const FLAGS: [(&str, &str); 5] =
-    [("labels", "label"), ("pools", "pool"), ("images", "image"), ("domains", "domain"), ("downtime", "for")];
+/// The command line, quoted for a shell. Fields that have no argument are left out; all secrets are among them.
+pub(crate) fn line(operation: &Definition, fields: &Fields) -> String {
+    let command = (operation.augment_args)(Command::new("drystone"));
+    let positionals = positionals(&command, operation.flow, fields);
+
+    let mut flags = Vec::new();
+    if let Some((flag, value)) = (operation.substitute_flag)(fields) {
+        push_flag(&mut flags, flag, &value.into());
+    }
+
+    for (name, value) in fields {
+        if let Some(flag) = argument_for(&command, name).and_then(Arg::get_long) {
+            push_flag(&mut flags, flag, value);
+        }
+    }
+
+    let looks_like_flag = positionals.iter().any(|word| word.starts_with('-') && word != "-");
+    let arguments = if looks_like_flag {
+        [flags, vec!["--".to_owned()], positionals].concat()
+    } else {
+        [positionals, flags].concat()
+    };
+
+    let mut line = format!("drystone {}", operation.command_words().join(" "));
+    for word in &arguments {
+        line.push(' ');
+        line.push_str(&quoted(word));
+    }
+    line
+}
+
+/// A field that serde renames, like `as`, has the name of its flag.
+fn argument_for<'a>(command: &'a Command, field: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|arg| arg.get_id() == field || arg.get_long() == Some(field))
+}
+
+fn positionals(command: &Command, flow: Flow, fields: &Fields) -> Vec<String> {
+    let mut positionals = Vec::new();
+    for arg in command.get_positionals() {
+        if let Some(value) = fields.get(arg.get_id().as_str()) {
+            positionals.extend(words(value));
+        }
+    }
+
+    // Standard input or output takes the place of the HTTP body.
+    match flow {
+        Flow::In => positionals.insert(0, "-".to_owned()),
+        Flow::Out => positionals.push("-".to_owned()),
+        Flow::Nowhere => {}
+    }
+    positionals
+}
+
+fn push_flag(line: &mut Vec<String>, flag: &str, value: &Value) {
+    if *value == true {
+        line.push(format!("--{flag}"));
+    }
+
+    for word in words(value) {
+        if word.starts_with('-') {
+            line.push(format!("--{flag}={word}"));
+        } else {
+            line.extend([format!("--{flag}"), word]);
+        }
+    }
+}
 
 /// A word for each value in a field.
 fn words(value: &Value) -> Vec<String> {
@@ -31,69 +86,83 @@ fn words(value: &Value) -> Vec<String> {
     }
 }
 
-/// See the module.
-pub(crate) fn line(pattern: &str, fields: &Fields) -> String {
-    let (mut fields, mut line) = (fields.clone(), vec!["drystone".to_owned()]);
-    let (mut arguments, mut flags) = (Vec::new(), Vec::new());
-    for word in pattern.split(' ') {
-        let mut take = |name: &str| fields.remove(name).unwrap_or_default();
-        match (word.strip_prefix('<'), word.split_once('=')) {
-            (Some("->"), _) => arguments.push("-".to_owned()),
-            (Some(name), _) => arguments.extend(words(&take(name.trim_end_matches('>')))),
-            (_, Some((name, ""))) => drop(take(name)),
-            (_, Some((name, flag))) => {
-                let flag = flag.strip_prefix("--").map_or_else(|| words(&take(flag)).concat(), str::to_owned);
-                flags.push(match (flag.split_once(':'), take(name)) {
-                    (Some((flag, file)), Value::String(_)) => (flag.to_owned(), file.into()),
-                    (_, value) => (flag.clone(), value),
-                });
-            }
-            _ => line.push(word.to_owned()),
-        }
-    }
-    flags.extend(fields.into_iter().map(|(name, value)| {
-        (
-            FLAGS
-                .iter()
-                .find(|(field, _)| *field == name)
-                .map_or(name.replace('_', "-"), |(_, flag)| (*flag).into()),
-            value,
-        )
-    }));
-    if !arguments.iter().any(|word| word.starts_with('-') && word != "-") {
-        line.append(&mut arguments);
-    }
-    for (flag, value) in flags {
-        line.extend((value == true).then(|| format!("--{flag}")));
-        for word in words(&value) {
-            line.extend(if word.starts_with('-') {
-                vec![format!("--{flag}={word}")]
-            } else {
-                vec![format!("--{flag}"), word]
-            });
-        }
-    }
-    line.extend((!arguments.is_empty()).then(|| "--".to_owned()));
-    Vec::from_iter(line.iter().chain(&arguments).map(|word| quoted(word))).join(" ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fields::request_schema;
     use serde_json::json;
+
+    fn line_of(route: &str, fields: Value) -> String {
+        crate::command_of(route, fields.as_object().unwrap()).unwrap()
+    }
 
     #[test]
     fn text_stays_one_word_and_never_becomes_a_flag() {
-        let of = |pattern, fields: Value| line(pattern, fields.as_object().unwrap());
         let fields =
             json!({"name": "a b", "size": 512, "pool": null, "labels": {"k": "$(x)'"}, "force": false});
         assert_eq!(
-            of("image create <name>", fields),
+            line_of("image/create", fields),
             r"drystone image create 'a b' --label 'k=$(x)'\''' --size 512"
         );
+
         let fields = json!({"name": "--force", "size": "-1G", "shrink": true});
-        assert_eq!(of("image resize <name>", fields), "drystone image resize --shrink --size=-1G -- --force");
+        assert_eq!(line_of("image/resize", fields), "drystone image resize --shrink --size=-1G -- --force");
+
         let fields = json!({"level": "rack", "label": "r1", "downtime": "4h"});
-        assert_eq!(of("node drain label=level", fields), "drystone node drain --rack r1 --for 4h");
+        assert_eq!(line_of("node/drain-domain", fields), "drystone node drain --rack r1 --for 4h");
+    }
+
+    /// The fields of all routes for whose argument something holds, sorted.
+    fn fields_where(holds: fn(Option<&Arg>) -> bool) -> Vec<String> {
+        let mut found = Vec::new();
+        for operation in admin_volumes::all_operations() {
+            let command = (operation.augment_args)(Command::new("drystone"));
+            let schema = request_schema(operation.request_schema);
+
+            for (name, _) in schema["properties"].as_object().into_iter().flatten() {
+                if holds(argument_for(&command, name)) {
+                    found.push(format!("{} {name}", operation.route));
+                }
+            }
+        }
+
+        found.sort();
+        found
+    }
+
+    #[test]
+    fn only_known_fields_lack_an_argument() {
+        let known = [
+            "cluster/admit control",
+            "cluster/admit token",
+            "disk/add disk",
+            "image/send to_key",
+            "node/drain-domain label",
+            "node/drain-domain level",
+            "node/undrain-domain label",
+            "node/undrain-domain level",
+            "s3/key-create secret_key",
+        ];
+        assert_eq!(fields_where(|arg| arg.is_none()), known);
+    }
+
+    #[test]
+    fn no_field_names_a_file_of_the_service() {
+        let paths = fields_where(|arg| {
+            arg.is_some_and(|arg| {
+                arg.get_value_parser().type_id() == clap::builder::ValueParser::path_buf().type_id()
+            })
+        });
+
+        // The first lies on a node, and the second inside a file system.
+        assert_eq!(paths, ["disk/add path", "fs/quota-set tree"]);
+    }
+
+    #[test]
+    fn every_operation_refuses_unknown_fields() {
+        for operation in admin_volumes::all_operations() {
+            let schema = request_schema(operation.request_schema);
+            assert_eq!(schema["additionalProperties"], false, "{}", operation.route);
+        }
     }
 }

@@ -2,13 +2,16 @@
 
 use admin::Error;
 use percent_encoding::percent_decode_str;
-use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 /// A JSON object.
 pub(crate) type Fields = Map<String, Value>;
+
+/// More fields than any request has. Looking for the wrong one copies the body once for each.
+const FIELDS_SEARCHED_MAX: usize = 16;
 
 fn unusable(why: impl Into<String>) -> Error {
     Error::refused("use this request", why)
@@ -16,9 +19,16 @@ fn unusable(why: impl Into<String>) -> Error {
 
 /// The schema of a request, in one piece.
 pub(crate) fn schema_of<T: JsonSchema>() -> Value {
+    request_schema(SchemaGenerator::into_root_schema_for::<T>)
+}
+
+/// The schema that `generate` makes, with everything inlined.
+pub(crate) fn request_schema(generate: fn(SchemaGenerator) -> Schema) -> Value {
     let mut settings = SchemaSettings::draft2020_12().for_deserialize();
-    (settings.inline_subschemas, settings.meta_schema) = (true, None);
-    let mut schema = settings.into_generator().into_root_schema_for::<T>();
+    settings.inline_subschemas = true;
+    settings.meta_schema = None;
+
+    let mut schema = generate(settings.into_generator());
     schema.remove("title");
     schema.to_value()
 }
@@ -37,41 +47,26 @@ pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let decode = |text: &str| {
-            let decoded = percent_decode_str(&text.replace('+', " ")).decode_utf8().map(String::from);
-            decoded.map_err(|_| unusable("its query is not UTF-8"))
-        };
-        let pair = |pair: &str| {
+        let mut parameters = Vec::new();
+        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((decode(name)?, decode(value)?))
-        };
-        text.split('&').filter(|pair| !pair.is_empty()).map(pair).collect::<Result<_, _>>().map(Self)
+            parameters.push((decode(name)?, decode(value)?));
+        }
+        Ok(Self(parameters))
     }
 
     /// The parameters that a schema names, with its types.
     pub fn take(&mut self, schema: &Value) -> Result<Fields, Error> {
+        let properties = &schema["properties"];
         let mut fields = Fields::new();
-        for (name, text) in
-            self.0.extract_if(.., |(name, _)| schema["properties"].get(name.as_str()).is_some())
-        {
-            let types = &schema["properties"][&name]["type"];
-            let may_be = |kind: &str| {
-                types == kind || types.as_array().is_some_and(|all| all.iter().any(|one| one == kind))
-            };
-            let value = match text.as_str() {
-                _ if may_be("array") => {
-                    let all = fields.entry(name).or_insert(Value::Array(Vec::new()));
-                    all.as_array_mut().into_iter().for_each(|all| all.push(text.as_str().into()));
-                    continue;
+
+        for (name, text) in self.0.extract_if(.., |(name, _)| properties.get(name.as_str()).is_some()) {
+            let property = &properties[&name];
+            if allows_type(property, "array") {
+                if let Value::Array(items) = fields.entry(name).or_insert(Value::Array(Vec::new())) {
+                    items.push(text.into());
                 }
-                "true" | "True" if may_be("boolean") => Value::Bool(true),
-                "false" | "False" if may_be("boolean") => Value::Bool(false),
-                digits if may_be("integer") => {
-                    digits.parse::<u64>().map_or_else(|_| digits.into(), Value::from)
-                }
-                text => text.into(),
-            };
-            if fields.insert(name.clone(), value).is_some() {
+            } else if fields.insert(name.clone(), typed_value(property, &text)).is_some() {
                 return Err(unusable(format!("the parameter {name} is given twice")));
             }
         }
@@ -80,23 +75,70 @@ impl Query {
 
     /// Refuses what nobody has taken.
     pub fn end(self) -> Result<(), Error> {
-        self.0
-            .first()
-            .map_or(Ok(()), |(name, _)| Err(unusable(format!("this route has no parameter {name:?}"))))
+        match self.0.first() {
+            Some((name, _)) => Err(unusable(format!("this route has no parameter {name:?}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Undoes the encoding of a query's name or value.
+fn decode(text: &str) -> Result<String, Error> {
+    let spaced = text.replace('+', " ");
+    let decoded =
+        percent_decode_str(&spaced).decode_utf8().map_err(|_| unusable("its query is not UTF-8"))?;
+    Ok(decoded.into_owned())
+}
+
+fn allows_type(property: &Value, kind: &str) -> bool {
+    match &property["type"] {
+        Value::Array(kinds) => kinds.iter().any(|allowed| allowed == kind),
+        only => only == kind,
+    }
+}
+
+/// A parameter as the type that its schema names. What does not fit stays text, which the request's parser then refuses.
+fn typed_value(property: &Value, text: &str) -> Value {
+    match (text, text.parse::<u64>()) {
+        ("true" | "True", _) if allows_type(property, "boolean") => Value::Bool(true),
+        ("false" | "False", _) if allows_type(property, "boolean") => Value::Bool(false),
+        (_, Ok(number)) if allows_type(property, "integer") => number.into(),
+        _ => text.into(),
     }
 }
 
 /// The request that these fields make.
 pub(crate) fn parse<T: DeserializeOwned>(fields: &Fields) -> Result<T, Error> {
-    let read = |fields: Fields| serde_json::from_value::<T>(fields.into()).map_err(|error| error.to_string());
-    read(fields.clone()).map_err(|why| {
-        // The parser does not say which value it has refused: it is the one that alone is refused in the same words.
-        let alone = |(name, value): &(&String, &Value)| {
-            read(Fields::from_iter([((*name).clone(), (*value).clone())])).is_err_and(|same| same == why)
-        };
-        match fields.iter().find(alone).filter(|_| !why.contains(" field `")) {
-            Some((name, _)) => unusable(format!("{name}: {why}")),
-            None => unusable(why.clone()),
+    parse_with(serde_json::from_value, fields)
+}
+
+/// The request that `parser` makes of these fields. An error names the field that is wrong.
+pub(crate) fn parse_with<T>(parser: fn(Value) -> serde_json::Result<T>, fields: &Fields) -> Result<T, Error> {
+    let complaint = |fields: Fields| parser(fields.into()).err().map(|error| error.to_string());
+    parser(fields.clone().into()).map_err(|error| name_bad_field(fields, error.to_string(), &complaint))
+}
+
+/// Serde does not say which value it has refused, so this finds it by parsing again.
+fn name_bad_field(fields: &Fields, why: String, complaint: &dyn Fn(Fields) -> Option<String>) -> Error {
+    // Missing and unknown fields are named already.
+    if why.contains(" field `") {
+        return unusable(why);
+    }
+
+    for (name, value) in fields {
+        let alone = Fields::from_iter([(name.clone(), value.clone())]);
+        if complaint(alone).as_ref() == Some(&why) {
+            return unusable(format!("{name}: {why}"));
         }
-    })
+    }
+
+    // The field of a flattened struct is only read when the required ones are there.
+    for name in fields.keys().take(FIELDS_SEARCHED_MAX) {
+        let mut others = fields.clone();
+        others.remove(name);
+        if complaint(others).is_none() {
+            return unusable(format!("{name}: {why}"));
+        }
+    }
+    unusable(why)
 }

@@ -13,34 +13,45 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-fn of_json(schema: Value) -> Value {
+fn json_content(schema: Value) -> Value {
     json!({ "application/json": { "schema": schema } })
 }
 
-fn of_data() -> Value {
+fn binary_content() -> Value {
     json!({ "schema": { "type": "string", "format": "binary" } })
 }
 
 /// The fields of a request as the parameters of a query, which has no null.
 fn parameters(schema: &Value) -> Vec<Value> {
-    let one = |(name, field): (&String, &Value)| {
+    let mut parameters = Vec::new();
+    for (name, field) in schema["properties"].as_object().into_iter().flatten() {
         let mut field = field.clone();
-        let description = field.as_object_mut().and_then(|field| {
-            field.retain(|key, value| key != "default" || !value.is_null());
-            field.remove("description")
-        });
+        let mut description = None;
+        if let Some(keywords) = field.as_object_mut() {
+            keywords.retain(|key, value| key != "default" || !value.is_null());
+            description = keywords.remove("description");
+        }
+
         if let Some(Value::Array(types)) = field.get_mut("type") {
             types.retain(|kind| kind != "null");
         }
-        let required = schema["required"].as_array().is_some_and(|all| all.iter().any(|one| one == name));
-        json!({ "name": name, "in": "query", "required": required, "description": description.unwrap_or("".into()), "schema": field })
-    };
-    schema["properties"].as_object().into_iter().flatten().map(one).collect()
+
+        let required =
+            schema["required"].as_array().is_some_and(|names| names.iter().any(|other| other == name));
+        parameters.push(json!({
+            "name": name,
+            "in": "query",
+            "required": required,
+            "description": description.unwrap_or("".into()),
+            "schema": field,
+        }));
+    }
+    parameters
 }
 
 fn paging(order: Order) -> Vec<Value> {
-    let (mut schema, fields) =
-        (schema_of::<Paging>(), order.sorts.iter().map(|field| field.trim_start_matches('-')));
+    let mut schema = schema_of::<Paging>();
+    let fields = order.sorts.iter().map(|field| field.trim_start_matches('-'));
     let sort = &mut schema["properties"]["sort"];
     sort["enum"] = fields.flat_map(|field| [field.to_owned(), format!("-{field}")]).collect();
     sort["default"] = order.sorts[0].into();
@@ -56,58 +67,103 @@ fn page_of(item: &Value) -> Value {
     json!({ "type": "object", "properties": properties, "required": ["items", "total", "next"] })
 }
 
-fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
-    let reply = (route.reply)(generator).to_value();
-    let (order, flow) = match &route.action {
-        Action::Read { order, .. } => (*order, None),
-        Action::Own(Own::Tasks) => (Some(TASK_ORDER), None),
-        Action::Change(change) => (None, Some(change.flow)),
-        _ => (None, None),
-    };
-    let mut asked = order.map(paging).unwrap_or_default();
-    if route.path.contains("{id}") {
-        asked.push(json!({ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }));
+fn shared_parameter(name: &str) -> Value {
+    json!({ "$ref": format!("#/components/parameters/{name}") })
+}
+
+/// The order of a route that answers a listing.
+fn order_of(route: &Route) -> Option<Order> {
+    match &route.action {
+        Action::Read { order, .. } => *order,
+        Action::Own(Own::Tasks) => Some(TASK_ORDER),
+        _ => None,
     }
-    let mut described = json!({
+}
+
+/// The flow of a route that changes something.
+fn flow_of(route: &Route) -> Option<Flow> {
+    match &route.action {
+        Action::Change(change) => Some(change.flow),
+        _ => None,
+    }
+}
+
+fn route_parameters(route: &Route) -> Vec<Value> {
+    let flow = flow_of(route);
+    let mut all = order_of(route).map(paging).unwrap_or_default();
+    if route.path.contains("{id}") {
+        all.push(json!({ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }));
+    }
+    if !route.is_post() || flow == Some(Flow::In) {
+        all.extend(parameters(&route.fields));
+    }
+
+    if flow.is_some() {
+        all.push(shared_parameter("dry_run"));
+    }
+    if flow == Some(Flow::Nowhere) {
+        all.extend(["wait", "seal", "Idempotency-Key"].map(shared_parameter));
+    }
+    all
+}
+
+fn request_body(route: &Route) -> Value {
+    if flow_of(route) == Some(Flow::In) {
+        return json!({ "content": { "application/octet-stream": binary_content() } });
+    }
+
+    let is_required = route.fields.get("required").is_some();
+    json!({ "required": is_required, "content": json_content(route.fields.clone()) })
+}
+
+fn success_response(route: &Route, generator: &mut SchemaGenerator) -> Value {
+    let reply = (route.reply)(generator).to_value();
+    let Some(flow) = flow_of(route) else {
+        let schema = if order_of(route).is_some() { page_of(&reply) } else { reply };
+        return json!({ "description": "The answer.", "content": json_content(schema) });
+    };
+
+    let plan = generator.subschema_for::<DryRun>().to_value();
+    let content = if flow == Flow::Out {
+        json!({ "application/json": { "schema": plan }, "application/octet-stream": binary_content() })
+    } else {
+        json_content(json!({ "anyOf": [reply, plan] }))
+    };
+
+    let note = json!({ "description": "A warning or a note; there may be several.", "schema": { "type": "string" } });
+    json!({
+        "description": "The result, or the plan of a dry run.",
+        "content": content,
+        "headers": { "Drystone-Note": note },
+    })
+}
+
+fn path_item(route: &Route, generator: &mut SchemaGenerator) -> Value {
+    let flow = flow_of(route);
+    let mut operation = json!({
         "operationId": route.path.replace("{id}", "one").replace(['/', '-'], "_"),
         "summary": route.summary,
         "tags": [if flow.is_some() { route.path.split('/').next() } else { Some("reading") }],
-        "responses": { "default": { "$ref": "#/components/responses/Failure" } },
+        "parameters": route_parameters(route),
+        "responses": {
+            "200": success_response(route, generator),
+            "default": { "$ref": "#/components/responses/Failure" },
+        },
     });
-    if !route.is_post() || flow == Some(Flow::In) {
-        asked.extend(parameters(&route.fields));
-    } else {
-        described["requestBody"] = json!({ "required": route.fields.get("required").is_some(), "content": of_json(route.fields.clone()) });
-    }
-    let mut content = of_json(order.map_or(reply.clone(), |_| page_of(&reply)));
-    if let Some(flow) = flow {
-        let plan = generator.subschema_for::<DryRun>().to_value();
-        content = of_json(if flow == Flow::Out { plan } else { json!({ "anyOf": [reply, plan] }) });
-        asked.push(json!({ "$ref": "#/components/parameters/dry_run" }));
-        match flow {
-            Flow::In => {
-                described["requestBody"] = json!({ "content": { "application/octet-stream": of_data() } })
-            }
-            Flow::Out => content["application/octet-stream"] = of_data(),
-            Flow::Nowhere => {
-                asked.extend(
-                    ["wait", "seal", "Idempotency-Key"]
-                        .map(|name| json!({ "$ref": format!("#/components/parameters/{name}") })),
-                );
-                described["responses"]["202"] = json!({ "$ref": "#/components/responses/Task" });
-            }
-        }
+
+    if flow == Some(Flow::Nowhere) {
+        operation["responses"]["202"] = json!({ "$ref": "#/components/responses/Task" });
     }
     if matches!(route.action, Action::Own(Own::Login | Own::Logout)) {
-        described["security"] = json!([{}, { "key": [] }]);
+        operation["security"] = json!([{}, { "key": [] }]);
     }
-    described["responses"]["200"] = json!({ "description": if flow.is_some() { "The result, or the plan of a dry run." } else { "The answer." }, "content": content });
-    if flow.is_some() {
-        let note = json!({ "description": "A warning or a note; there may be several.", "schema": { "type": "string" } });
-        described["responses"]["200"]["headers"] = json!({ "Drystone-Note": note });
+
+    if !route.is_post() {
+        return json!({ "get": operation });
     }
-    described["parameters"] = asked.into();
-    json!({ (if route.is_post() { "post" } else { "get" }): described })
+
+    operation["requestBody"] = request_body(route);
+    json!({ "post": operation })
 }
 
 /// An answer may get more fields in any release.
@@ -127,18 +183,20 @@ pub(crate) fn document(routes: &[Route]) -> Value {
     settings.definitions_path = "/components/schemas".into();
     let generator = &mut settings.into_generator();
     let paths = Map::from_iter(
-        routes.iter().map(|route| (format!("{PREFIX}{}", route.path), operation(route, generator))),
+        routes.iter().map(|route| (format!("{PREFIX}{}", route.path), path_item(route, generator))),
     );
     let responses = json!({
-        "Task": { "description": "It goes on as a task.", "content": of_json(generator.subschema_for::<ShownTask>().to_value()) },
-        "Failure": { "description": "Why it has failed.", "content": of_json(generator.subschema_for::<Refusal>().to_value()) },
+        "Task": { "description": "It goes on as a task.", "content": json_content(generator.subschema_for::<ShownTask>().to_value()) },
+        "Failure": { "description": "Why it has failed.", "content": json_content(generator.subschema_for::<Refusal>().to_value()) },
     });
+
     let repeat = json!({
         "name": "Idempotency-Key",
         "in": "header",
         "description": "A request that is repeated with the same value is carried out once.",
         "schema": { "type": "string", "minLength": 1, "maxLength": 255 },
     });
+
     let shared = parameters(&schema_of::<Manner>()).into_iter().chain([repeat]);
     let shared = Map::from_iter(shared.map(|one| (one["name"].as_str().unwrap_or_default().to_owned(), one)));
     let mut schemas = Value::from(generator.take_definitions(true));

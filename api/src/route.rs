@@ -1,7 +1,7 @@
 //! What a route is, and how one is made of a function. Its types give it its schemas.
 
 use crate::answers::{Found, LASTS};
-use crate::fields::{Fields, parse, schema_of};
+use crate::fields::{Fields, parse, parse_with, request_schema, schema_of};
 use crate::paging::{Order, Rows};
 pub(crate) use crate::service::Reading;
 use crate::service::{Service, Work};
@@ -9,8 +9,8 @@ use crate::tasks::Did;
 use crate::viewer::Who;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::context::Context;
-use admin::operations::{InList, Name, Outcome, Request};
+pub(crate) use admin::operations::Flow;
+use admin::operations::{Definition, Name, Outcome, Response};
 use admin::plan::Plan;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
@@ -25,45 +25,31 @@ use std::time::Duration;
 pub(crate) struct NoFields {}
 
 /// What can be a request.
-pub(crate) trait Given: DeserializeOwned + JsonSchema + Send + 'static {}
+pub(crate) trait RequestType: DeserializeOwned + JsonSchema + Send + 'static {}
 
-impl<T: DeserializeOwned + JsonSchema + Send + 'static> Given for T {}
+impl<T: DeserializeOwned + JsonSchema + Send + 'static> RequestType for T {}
 
-/// What an operation has come to.
+/// How an operation has ended.
+// RENAME: Completion
 pub(crate) enum Ended {
+    // RENAME: Applied
     Did(Did),
     Planned(Plan),
 }
 
-impl Ended {
-    /// The notes go to the context.
-    pub fn of<R: Serialize>(outcome: Option<Outcome<R>>, context: &dyn Context) -> Result<Self, Error> {
-        let Outcome { reply, text, notes, .. } = outcome.ok_or(Error::Interrupted)?;
-        notes.iter().for_each(|note| context.note(note));
-        Ok(Self::Did(Did { result: serde_json::to_value(reply)?, text }))
-    }
-}
+/// Parses a request's fields into the work that runs it. The outcome's notes go to the context.
+fn prepare(operation: &Definition, fields: &Fields) -> Result<Work<Ended>, Error> {
+    let request = parse_with(operation.parse, fields)?;
 
-/// Runs a request, or in a dry run plans it.
-pub(crate) fn perform(
-    request: Request,
-    cluster: &mut Cluster,
-    context: &dyn Context,
-) -> Result<Ended, Error> {
-    match context.is_dry_run() {
-        true => request.foresee(cluster, context).map(Ended::Planned),
-        false => Ended::of(request.run(cluster, context)?, context),
-    }
-}
-
-/// Where the data of an operation goes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Flow {
-    Nowhere,
-    /// From the request's body, so its fields are in the query.
-    In,
-    /// Into the answer.
-    Out,
+    Ok(Box::new(move |cluster, context| match request(cluster, context)? {
+        Response::DryRun(plan) => Ok(Ended::Planned(plan)),
+        Response::Applied(Outcome { reply, text, notes }) => {
+            for note in &notes {
+                context.note(note);
+            }
+            Ok(Ended::Did(Did { result: reply, text }))
+        }
+    }))
 }
 
 type Prepare = Box<dyn Fn(&Fields) -> Result<Work<Ended>, Error>>;
@@ -72,10 +58,10 @@ type Instant = Box<dyn Fn(&Service, &Who, &Fields) -> Result<Value, Error>>;
 
 /// A route that changes something.
 pub(crate) struct Change {
-    /// Its place in the list of operations.
+    // TEMPORARY: use `pattern.connects_out`
     pub name: Name,
-    /// See `command`.
-    pub pattern: &'static str,
+    // RENAME: operation
+    pub pattern: &'static Definition,
     pub flow: Flow,
     pub prepare: Prepare,
 }
@@ -96,6 +82,7 @@ pub(crate) enum Action {
 
 /// The routes about the service itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
+// RENAME: ServiceRoute
 pub(crate) enum Own {
     Login,
     Logout,
@@ -104,30 +91,40 @@ pub(crate) enum Own {
     Cancel,
 }
 
-/// See the module.
 pub(crate) struct Route {
-    /// Below `/api/v1/`.
+    /// The path below `/api/v1/`.
     pub path: &'static str,
     pub summary: String,
     /// The schema of its request.
     pub fields: Value,
-    /// That of its answer, or of an item of its listing.
+    /// The schema of its answer, or of an item of its listing.
     pub reply: fn(&mut SchemaGenerator) -> Schema,
     pub action: Action,
 }
 
 impl Route {
-    /// Without a summary it has that of its request.
+    /// With an empty summary, the route has its request's doc comment.
     pub fn new<Q: JsonSchema, T: JsonSchema>(path: &'static str, summary: &str, action: Action) -> Self {
-        let mut fields = schema_of::<Q>();
-        let own = fields.as_object_mut().and_then(|schema| schema.remove("description")).unwrap_or_default();
-        let summary =
-            if summary.is_empty() { own.as_str().unwrap_or_default() } else { summary }.replace('\n', " ");
-        Self { path, summary, fields, reply: SchemaGenerator::subschema_for::<T>, action }
+        Self::with_schemas(path, summary, schema_of::<Q>(), SchemaGenerator::subschema_for::<T>, action)
     }
 
-    /// One that reads the cluster.
-    pub fn read<Q: Given, T: Serialize + JsonSchema + 'static>(
+    fn with_schemas(
+        path: &'static str,
+        summary: &str,
+        mut fields: Value,
+        reply: fn(&mut SchemaGenerator) -> Schema,
+        action: Action,
+    ) -> Self {
+        let description = fields.as_object_mut().and_then(|schema| schema.remove("description"));
+        let summary = match &description {
+            Some(Value::String(description)) if summary.is_empty() => description,
+            _ => summary,
+        };
+        Self { path, summary: summary.replace('\n', " "), fields, reply, action }
+    }
+
+    /// A route that reads the cluster.
+    pub fn read<Q: RequestType, T: Serialize + JsonSchema + 'static>(
         path: &'static str,
         summary: &str,
         read: fn(&mut Reading<'_>, Q) -> Result<T, Error>,
@@ -138,8 +135,8 @@ impl Route {
         Self::new::<Q, T>(path, summary, Action::Read { read, order: None, lasts: LASTS.0 })
     }
 
-    /// The same of a listing. See [`Order`].
-    pub fn list<Q: Given, T: Serialize + JsonSchema + 'static>(
+    /// A route that reads a listing. See [`Order`].
+    pub fn list<Q: RequestType, T: Serialize + JsonSchema + 'static>(
         path: &'static str,
         summary: &str,
         (sorts, searches): (&'static [&'static str], &'static [&'static str]),
@@ -160,8 +157,8 @@ impl Route {
         self
     }
 
-    /// One that answers from the service's memory. It must not wait.
-    pub fn instant<Q: Given, T: Serialize + JsonSchema + 'static>(
+    /// A route that answers from the service's memory. It must not wait.
+    pub fn instant<Q: RequestType, T: Serialize + JsonSchema + 'static>(
         path: &'static str,
         summary: &str,
         answer: fn(&Service, &Who, Q) -> Result<T, Error>,
@@ -172,52 +169,17 @@ impl Route {
         Self::new::<Q, T>(path, summary, Action::Instant(answer))
     }
 
-    /// An operation of the list, whose request is the body.
-    pub fn plain<O: Given + InList>(path: &'static str, pattern: &'static str) -> Self {
-        Self::change::<O, O>(path, pattern, Ok)
-    }
+    /// The route of an operation.
+    pub fn change(operation: &'static Definition) -> Self {
+        let change = Change {
+            name: if operation.connects_out { Name::SendImage } else { Name::Other },
+            pattern: operation,
+            flow: operation.flow,
+            prepare: Box::new(move |fields| prepare(operation, fields)),
+        };
 
-    /// An operation of the list, whose request is made of the body.
-    pub fn change<B: Given, O: InList + 'static>(
-        path: &'static str,
-        pattern: &'static str,
-        request: fn(B) -> Result<O, Error>,
-    ) -> Self {
-        let prepare: Prepare = Box::new(move |fields| {
-            let request: Request = request(parse(fields)?)?.into();
-            Ok(Box::new(move |cluster, context| perform(request, cluster, context)))
-        });
-        Self::new::<B, O::Reply>(
-            path,
-            "",
-            Action::Change(Change { name: O::NAME, pattern, flow: Flow::Nowhere, prepare }),
-        )
-    }
-
-    /// One that does more than run its operation, as its command does. It answers `R`.
-    pub fn composed<B: Given, R: JsonSchema>(
-        path: &'static str,
-        (name, pattern): (Name, &'static str),
-        run: fn(B, &mut Cluster, &dyn Context) -> Result<Ended, Error>,
-    ) -> Self {
-        let prepare: Prepare = Box::new(move |fields| {
-            let body = parse(fields)?;
-            Ok(Box::new(move |cluster, context| run(body, cluster, context)))
-        });
-        Self::new::<B, R>(path, "", Action::Change(Change { name, pattern, flow: Flow::Nowhere, prepare }))
-    }
-
-    /// Gives an operation data.
-    pub fn flowing(mut self, flow: Flow) -> Self {
-        if let Action::Change(change) = &mut self.action {
-            change.flow = flow;
-        }
-        self
-    }
-
-    /// In place of its request's summary.
-    pub fn saying(self, summary: &str) -> Self {
-        Self { summary: summary.to_owned(), ..self }
+        let fields = request_schema(operation.request_schema);
+        Self::with_schemas(operation.route, "", fields, operation.reply_schema, Action::Change(change))
     }
 
     pub fn is_post(&self) -> bool {

@@ -1,10 +1,10 @@
 //! All routes, and what those about the service itself take and answer.
 
 use crate::paging::Order;
+use crate::reads;
 use crate::route::{Action, NoFields, Own, Route};
 use crate::tasks::ShownTask;
 use crate::viewer::Who;
-use crate::{changes, reads};
 use admin::operations::Done;
 use admin::plan::Plan;
 use schemars::JsonSchema;
@@ -20,6 +20,7 @@ pub(crate) const TASK_ORDER: Order =
 
 /// How an operation is run.
 #[derive(Deserialize, JsonSchema)]
+// RENAME: RunOptions
 pub(crate) struct Manner {
     /// Change nothing, and answer the plan.
     #[serde(default)]
@@ -27,7 +28,7 @@ pub(crate) struct Manner {
     /// Seconds after which the answer is a task: 5 by default. With 0 it always is.
     #[schemars(range(max = WAIT_MAX_S))]
     pub wait: Option<u64>,
-    /// That of a dry run. The change then fails as `busy` if a name has come to mean another image or snapshot, or an image has another size.
+    /// The seal of a dry run. The change then fails as `busy` if a name has come to mean another image or snapshot, or an image has another size.
     pub seal: Option<String>,
 }
 
@@ -79,36 +80,33 @@ pub(crate) fn all() -> Vec<Route> {
             "The tasks of this key at this service.",
             Action::Own(Own::Tasks),
         ),
-        Route::new::<NoFields, ShownTask>("tasks/own/{id}", "One of them.", Action::Own(Own::Task)),
+        Route::new::<NoFields, ShownTask>("tasks/own/{id}", "One task of this key.", Action::Own(Own::Task)),
         Route::new::<NoFields, ShownTask>(
             "tasks/own/{id}/cancel",
             "Does what Ctrl-C does to the command.",
             Action::Own(Own::Cancel),
         ),
     ];
-    [own, reads::routes(), crate::rates::routes(), changes::routes()].into_iter().flatten().collect()
+
+    let changes = admin_volumes::all_operations().map(Route::change).collect();
+    [own, reads::routes(), crate::rates::routes(), changes].into_iter().flatten().collect()
 }
 
 /// The command line that does what a request to this route does, if that is an operation's.
 pub fn command_of(path: &str, fields: &serde_json::Map<String, serde_json::Value>) -> Option<String> {
-    match all().into_iter().find(|route| route.path == path)?.action {
-        Action::Change(change) => Some(crate::command::line(change.pattern, fields)),
-        _ => None,
-    }
+    let operation = admin_volumes::all_operations().find(|operation| operation.route == path)?;
+    Some(crate::command::line(operation, fields))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use admin::operations::Name;
 
     #[test]
-    fn every_operation_has_a_route_and_the_manual_has_every_route() {
-        let (routes, manual) = (all(), include_str!("../../docs/api.md"));
-        let has = |name: &Name| {
-            routes.iter().any(|route| matches!(&route.action, Action::Change(it) if it.name == *name))
-        };
-        assert_eq!(Vec::from_iter(Name::ALL.iter().filter(|name| !has(name))), [&Name::ALL[0]; 0]);
+    fn the_manual_has_every_route() {
+        let routes = all();
+        let manual = include_str!("../../docs/api.md");
+
         for route in &routes {
             assert_eq!(routes.iter().filter(|other| other.path == route.path).count(), 1, "{}", route.path);
             assert!(route.summary.ends_with('.'), "{} has no summary", route.path);

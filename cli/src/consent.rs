@@ -6,7 +6,7 @@ use cli_output as output;
 use std::io::{IsTerminal, Write};
 use support_os::procfs;
 
-/// Flags of such a command.
+/// The flags of every command that changes something.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub struct Consent {
     /// Do not ask. Without a terminal nothing is asked either
@@ -15,6 +15,16 @@ pub struct Consent {
     /// Say what would happen, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+}
+
+/// A request with `--yes` and `--dry-run`.
+#[derive(clap::Args, Debug)]
+#[group(skip)]
+pub struct WithConsent<R: clap::Args> {
+    #[command(flatten)]
+    pub request: R,
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// Whether a person is at the terminal.
@@ -32,20 +42,24 @@ impl Consent {
         let text = format!("plan: {}{effects}", plan.what);
         if self.dry_run {
             if json {
-                output::json(plan)
+                output::json(plan)?;
             } else {
-                output::line(&format!("{text}\ndry run: nothing was changed"))
-            }?;
+                output::line(&format!("{text}\ndry run: nothing was changed"))?;
+            }
             return Ok(false);
         }
+
         if json {
             return Ok(true);
         }
+
         output::aside(&text);
-        let (input, mut errors) = (std::io::stdin(), std::io::stderr());
+        let input = std::io::stdin();
+        let mut errors = std::io::stderr();
         if self.yes || !is_person() {
             return Ok(true);
         }
+
         let mut answer = String::new();
         write!(errors, "Go on? [y/N] ")
             .and_then(|()| input.read_line(&mut answer))

@@ -47,6 +47,7 @@ impl Error {
             Self::Node(error) => (error, None),
             Self::Host(error) => (error, None),
         };
+
         output::failure(error);
         if json {
             let line = serde_json::json!({ "error": admin::error::ShownError::of(error, subject) });

@@ -1,10 +1,10 @@
 //! The flags of every command, and the terminal as the context of its work.
 
-use crate::consent::Consent;
+use crate::consent::{Consent, WithConsent};
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
 use admin::context::{Bar, Context, Step};
-use admin::operations::{Outcome, Request};
+use admin::operations::{Operation, Outcome};
 use admin::plan::Plan;
 use clap::Args;
 use cli_output as output;
@@ -33,7 +33,7 @@ pub struct Global {
     /// Log more: -v what happens, -vv how, -vvv everything
     #[arg(short, long, action = clap::ArgAction::Count, global = true)]
     pub verbose: u8,
-    /// That of the command which runs.
+    /// The consent flags of the command that runs.
     #[arg(skip)]
     consent: Consent,
 }
@@ -49,7 +49,7 @@ impl Global {
         }
     }
 
-    /// A client of it.
+    /// Connects to the cluster.
     pub fn connect(&self) -> Result<Cluster, Error> {
         self.contact().connect()
     }
@@ -60,18 +60,27 @@ impl Global {
     }
 
     /// Runs an operation, and prints what it has done.
-    pub fn perform(&self, cluster: &mut Cluster, request: impl Into<Request>) -> Result<(), Error> {
-        match request.into().run(cluster, self)? {
+    pub fn perform(&self, cluster: &mut Cluster, request: impl Operation) -> Result<(), Error> {
+        match request.run(cluster, self)? {
             None => Ok(()),
             Some(outcome) if self.json => output::json(&outcome.reply),
-            Some(Outcome { text, notes, .. }) => {
-                if !text.is_empty() {
-                    output::line(&text)?;
-                }
-                notes.iter().for_each(|note| output::aside(note));
-                Ok(())
-            }
+            Some(Outcome { text, notes, .. }) => print_for_person(&text, &notes),
         }
+    }
+
+    /// Performs an operation under the consent flags that came with it.
+    pub fn change<O: Operation + Args>(
+        &self,
+        cluster: &mut Cluster,
+        change: WithConsent<O>,
+    ) -> Result<(), Error> {
+        self.asking(change.consent).perform(cluster, change.request)
+    }
+
+    /// Prints the plan of a dry run that is about this host, and so is no operation.
+    pub fn show_plan(&self, plan: &Plan) -> Result<(), Error> {
+        Consent { yes: false, dry_run: true }.given(self.json, plan)?;
+        Ok(())
     }
 
     /// A bar on standard error; indicatif hides it where that is no terminal.
@@ -83,6 +92,7 @@ impl Global {
                 }
             });
         }
+
         let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
         let bar = total
             .map_or_else(ProgressBar::new_spinner, ProgressBar::new)
@@ -99,7 +109,13 @@ impl Global {
 
     /// Says on standard error what only a person needs: programs have it in the JSON.
     pub fn remark(&self, lines: impl IntoIterator<Item = impl AsRef<str>>) {
-        lines.into_iter().filter(|_| !self.json).for_each(|line| output::aside(line.as_ref()));
+        if self.json {
+            return;
+        }
+
+        for line in lines {
+            output::aside(line.as_ref());
+        }
     }
 
     /// Confirms what was done: a sentence, or `{"done": sentence}`.
@@ -111,6 +127,17 @@ impl Global {
     pub fn either<T: Serialize>(&self, value: &T, text: &str) -> Result<(), Error> {
         if self.json { output::json(value) } else { output::line(text) }
     }
+}
+
+fn print_for_person(text: &str, notes: &[String]) -> Result<(), Error> {
+    if !text.is_empty() {
+        output::line(text)?;
+    }
+
+    for note in notes {
+        output::aside(note);
+    }
+    Ok(())
 }
 
 impl Context for Global {

@@ -14,7 +14,7 @@ use admin::disk_status::DiskStatus;
 use admin::error::at;
 use admin::layout::filling;
 use admin::operations::disk::{Add, Retire};
-use admin::operations::{Name, require};
+use admin::operations::{Operation, require};
 use admin::plan::Plan;
 use admin::retirement::{self, Found, loss_of};
 use admin::state::ClusterState;
@@ -93,6 +93,28 @@ impl NewDisk {
         pairs::prepare(&new.disk, new.fast.as_ref(), cluster, new.slices(), new.existing())
     }
 
+    /// Says what `prepare` would do, and refuses what it would. Writes nothing.
+    pub fn plan_prepare(self, cluster: ClusterId) -> Result<Vec<String>, Error> {
+        let kept_slices = self.kept().map(|superblock| superblock.slices.len() as u32);
+        let new = Self { slices: self.slices.or(kept_slices), ..self };
+        new.foresee(&new.disk, (cluster, None), new.slices(), |_| Vec::new())?;
+
+        let path = new.disk.display();
+        if kept_slices.is_some() {
+            return Ok(vec![format!("{path} is prepared already")]);
+        }
+
+        let mut effects = vec![format!("{path} gets {} slices", new.slices())];
+        if new.overwrite {
+            effects.push(format!("whatever is on {path} is destroyed"));
+        }
+        effects.extend(new.hard_disk_note());
+        if let Some(fast) = &new.fast {
+            effects.push(pairs::effect(fast, Some(cluster), new.overwrite));
+        }
+        Ok(effects)
+    }
+
     /// Its superblock, if it has one and is not prepared again.
     fn kept(&self) -> Option<DiskSuper> {
         disks::size_of(&self.disk).filter(|_| !self.overwrite).and_then(|_| disks::peek(&self.disk).ok())
@@ -126,16 +148,15 @@ impl NewDisk {
     fn foresee(
         &self,
         path: &Path,
-        (cluster, node): (ClusterId, NodeId),
+        (cluster, node): (ClusterId, Option<NodeId>),
         slices: usize,
         freed: impl FnOnce(&Path) -> Vec<DiskUuid>,
     ) -> Result<DiskUuid, Error> {
-        let (owner, existing, missing) = ((cluster, Some(node)), self.existing(), self.file.missing(path));
+        let (owner, existing, missing) = ((cluster, node), self.existing(), self.file.missing(path));
         if missing.is_some() {
             access(directory_of(path), Access::WRITE_OK).map_err(|error| at("create", path)(error.into()))?;
         }
-        let planned =
-            |bytes| disks::plan(path, bytes, cluster, Some(node), slices).map(|(plan, _)| plan.disk);
+        let planned = |bytes| disks::plan(path, bytes, cluster, node, slices).map(|(plan, _)| plan.disk);
         let (mut pairing, fast) = match (&self.fast, missing) {
             (Some(fast), Some(bytes)) => {
                 (Pairing::of_blank(path, bytes, fast, owner, slices, existing)?, fast)
@@ -186,7 +207,7 @@ pub fn add(
     args: &NewDisk,
 ) -> Result<Option<String>, Error> {
     // The operation would refuse the key only after the disk has been written.
-    Name::AddDisk.need().check(cluster)?;
+    Add::ROLE.check(cluster)?;
     let path = absolute(&args.disk)?;
     let what = || format!("add {}", path.display());
     let node = node.map_or_else(|| node_of(args), Ok)?;
@@ -206,7 +227,7 @@ pub fn add(
         && known_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?.is_none()
     {
         let freed = |ssd: &Path| pairs::retired(&current, ssd);
-        args.foresee(&path, (id, node), args.slices(), freed).map_err(Error::of_new_disk)?;
+        args.foresee(&path, (id, Some(node)), args.slices(), freed).map_err(Error::of_new_disk)?;
     }
     if !context.agrees(&plan)? {
         return Ok(None);
@@ -239,7 +260,7 @@ pub fn replace(
     going: &Retire,
     args: &NewDisk,
 ) -> Result<Option<String>, Error> {
-    Name::RetireDisk.need().check(cluster)?;
+    Retire::ROLE.check(cluster)?;
     let current = ClusterState::read(cluster)?;
     let old = retirement::find(&current, &going.disk, going.node)?;
     let usual = if args.is_hard_disk() { 1 } else { old.disk.slices.len() };
@@ -272,7 +293,9 @@ pub fn replace(
     let check_is_other =
         |disk| require(disk != old.disk.uuid, "replace a disk by itself", "--overwrite prepares it again");
     if context.is_dry_run() {
-        check_is_other(args.foresee(&args.disk, (id, old.node), slices, freed).map_err(Error::of_new_disk)?)?;
+        check_is_other(
+            args.foresee(&args.disk, (id, Some(old.node)), slices, freed).map_err(Error::of_new_disk)?,
+        )?;
     }
     if !context.agrees(&plan)? {
         return Ok(None);

@@ -13,13 +13,15 @@ use admin::access::new_secret;
 use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
 use admin::health::probes;
+use admin::operations::Operation;
+use admin::operations::fields::SecretText;
 use admin::operations::join::{Admit, IssueToken, TOKEN_TTL, join_line};
 use admin::state::ClusterState;
 use admin::units::Seconds;
 pub use draft::Options;
 use drystone::KeySource;
 use meta::clock::OFF_MAX_MS;
-use meta::txn::join::{Applicant, Grant, Token};
+use meta::txn::join::{Grant, Token};
 use meta::txn::votes::{self, Roster};
 use placement::layout::{self, Location};
 use placement::{Node, key};
@@ -160,18 +162,20 @@ pub fn join<'a>(
         .iter()
         .filter(|path| disks::size_of(path).is_some())
         .filter_map(|path| disks::peek(path).ok());
-    let admit = Admit(Applicant {
-        identity: host.identity(voters.first().map(|voter| voter.address))?,
-        token,
-        number: host.id,
+    let identity = host.identity(voters.first().map(|voter| voter.address))?;
+    let admit = Admit {
+        host: identity.host.clone(),
+        control: identity.control,
+        token: SecretText(token.to_string()),
+        id: host.id,
         disk_owners: own_disks.filter(|disk| disk.cluster == id).filter_map(|disk| disk.node).collect(),
         labels: host.labels.clone(),
-    });
+    };
     let off_ms = cluster.clock()?.date_ms.abs_diff(wall_ms());
     let setup_as =
-        |node| Setup::first(host, host.draft(id, node, &admit.0.identity, &voters)?, false, secret.clone());
+        |node| Setup::first(host, host.draft(id, node, &identity, &voters)?, false, secret.clone());
 
-    let mut setup = setup_as(admit.foresee(&mut cluster)?)?;
+    let mut setup = setup_as(admit.expected_node(&mut cluster)?)?;
     setup.warnings.extend(probes::unreachable(&live_nodes(&current)));
     setup.warnings.extend((off_ms > OFF_MAX_MS).then(|| {
         format!(

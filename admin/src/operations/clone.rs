@@ -1,54 +1,75 @@
 //! Clones, flattening and copies. A copy is a clone that is flattened: it is consistent, usable at once, and finished by the
 //! cluster if its caller is cut off.
 
-use super::{Applied, Next, Operation, Planned, cost, shown};
+use super::{
+    ApplyResult, Definition, Operation, PlanResult, Planned, RequiredRole, cost, fields, image_outcome,
+    validate_in_dry_run,
+};
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
 use crate::data::footprint::sum_bytes;
-use crate::family::Progress;
+use crate::family::{Progress, ShownImage};
 use crate::files::called;
+use crate::plan::Plan;
 use crate::state::ClusterState;
-use crate::units::ByteSize;
+use crate::units::{ByteSize, typed};
 use crate::{Error, users};
+use clap::Args;
 use meta::problems::{Wait, wait_of};
 use meta::txn::clones::{self, NewClone};
 use meta::txn::edit::Edit;
-use meta::txn::snapshots::LayerError;
-use meta::txn::{last_word, snapshots};
+use meta::txn::last_word;
+use meta::txn::snapshots::{self, LayerError};
 use placement::files::is_volume;
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
 use placement::{Image, Node, Pool, key};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::ImageId;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("image/clone"),
+    Definition::of::<Duplicate>("image/copy"),
+    Definition::of::<Flatten>("image/flatten"),
+    Definition::of::<CancelFlatten>("image/cancel-flatten").command("image flatten --cancel"),
+];
+
 /// Pause between two polls of a clone that is being flattened.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause between two checks of why it may be stalled, which take the whole map.
-const WHY_LOOK: Duration = Duration::from_secs(1);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a leader of version 0.3.0 may keep recording progress, which asks for flattening again.
 const OLD_LEADER_LAG: Duration = Duration::from_secs(2);
 
 /// The image that a clone or copy is to be.
-#[derive(Debug)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 pub struct Destination {
-    /// Its name, or `pool/name`.
+    /// Name of the new image, or POOL/NAME.
     pub name: String,
-    /// Its pool, unless that is the source's.
+    /// The pool it lives in [default: that of the source].
+    #[arg(short, long, alias = "dest-pool")]
     pub pool: Option<String>,
     /// Its size, if it is to be larger than the source.
+    #[arg(short, long)]
     pub size: Option<ByteSize>,
-    /// Its labels.
+    /// Labels to give it; the flag may be repeated.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
+    #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 
 impl Destination {
-    pub(super) fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
+    fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
         let (pool, _) = cluster.new_image_like(source, &self.name, self.pool.as_deref())?;
-        pool.map_or_else(|| Ok(cluster.pool_of(source)?.name), |pool| Ok(pool.to_owned()))
+        match pool {
+            Some(pool) => Ok(pool.to_owned()),
+            None => Ok(cluster.pool_of(source)?.name),
+        }
     }
 
     fn name(&self, cluster: &mut Cluster, source: ImageId) -> Result<&str, Error> {
@@ -57,50 +78,54 @@ impl Destination {
     }
 
     /// The clone of a snapshot that it is, in this pool.
-    pub(super) fn of(
-        &self,
-        cluster: &mut Cluster,
-        snapshot: &Snapshot,
-        pool: String,
-    ) -> Result<NewClone, Error> {
-        let (name, size_bytes) =
-            (self.name(cluster, snapshot.image)?.to_owned(), self.size.map(|size| size.for_image().0));
+    fn new_clone(&self, cluster: &mut Cluster, snapshot: &Snapshot, pool: String) -> Result<NewClone, Error> {
+        let name = self.name(cluster, snapshot.image)?.to_owned();
+        let size_bytes = self.size.map(|size| size.for_image().0);
         Ok(NewClone { image: snapshot.image, layer: snapshot.lineage.layer, name, pool, size_bytes })
-    }
-
-    /// What makes that clone. That of a copy is flattened, and may take a temporary snapshot with it.
-    pub(super) fn edit(&self, new: NewClone, flatten: bool, remove_snapshot: bool) -> Edit {
-        Edit::Clone { new, labels: self.labels.clone(), flatten, remove_snapshot }
     }
 }
 
-/// Makes a clone.
-#[derive(Debug)]
+/// Makes a new image from a snapshot, at once.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Create {
-    /// Of this `image@snapshot`.
+    /// The snapshot.
+    #[arg(value_name = "IMAGE@SNAPSHOT")]
     pub snapshot: String,
-    /// The clone.
+    #[command(flatten)]
+    #[serde(flatten)]
     pub to: Destination,
 }
 
 impl Operation for Create {
-    type Subject = (Snapshot, String);
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = Edit;
+    type Reply = ShownImage;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let (source, snapshot) = cluster.snapshot(&self.snapshot)?;
-        Ok(Next::Apply((snapshot, self.to.pool(cluster, &source)?)))
+        let pool = self.to.pool(cluster, &source)?;
+        let new = self.to.new_clone(cluster, &snapshot, pool)?;
+
+        let what = format!("clone {} to {} in pool {}", self.snapshot, called(&new.name), new.pool);
+        let plan = Plan::with(what, ["it is usable at once, and takes space only for what is written to it"]);
+
+        let edit =
+            Edit::Clone { new, labels: self.to.labels.clone(), flatten: false, remove_snapshot: false };
+        validate_in_dry_run(cluster, context, &edit)?;
+        Ok(Planned::Proceed(edit, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let (snapshot, pool) = subject;
-        let new = self.to.of(cluster, &snapshot, pool)?;
-        let image: Image = cluster.edit(self.to.edit(new, false, false))?;
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edit: Edit) -> ApplyResult<Self> {
+        let image: Image = cluster.edit(edit)?;
         warn_of_fewer_copies(context, cluster, &image)?;
-        let size = match is_volume(&image.name) {
-            true => String::new(),
-            false => format!(", {}", ByteSize(image.disk_bytes()).exact()),
+        let size = if is_volume(&image.name) {
+            String::new()
+        } else {
+            format!(", {}", ByteSize(image.disk_bytes()).exact())
         };
-        shown(
+
+        image_outcome(
             cluster,
             image.id,
             format!("{} cloned from {}: number {}{size}", called(&image.name), self.snapshot, image.id),
@@ -109,14 +134,19 @@ impl Operation for Create {
 }
 
 /// Copies a snapshot, or an image as it is now, to an independent image.
-#[derive(Debug)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Duplicate {
-    /// `image` or `image@snapshot`.
+    /// What to copy; its snapshots, schedule, limits and labels are not copied.
+    #[arg(value_name = "IMAGE[@SNAPSHOT]")]
     pub source: String,
-    /// The copy.
+    #[command(flatten)]
+    #[serde(flatten)]
     pub to: Destination,
-    /// Reply only when all data is there. Then a copy that does not fit is refused, or removed again.
-    pub wait: bool,
+    /// Return at once: the copy is usable, and a clone until all its data has followed.
+    #[arg(long)]
+    #[serde(default)]
+    pub no_wait: bool,
 }
 
 impl Duplicate {
@@ -125,51 +155,82 @@ impl Duplicate {
     }
 }
 
-impl Operation for Duplicate {
-    type Subject = (Image, Option<Snapshot>, String);
+pub struct PlannedCopy {
+    source: Image,
+    /// The snapshot that the request names. Without one, a temporary one is taken.
+    named: Option<Snapshot>,
+    pool: String,
+}
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+impl Operation for Duplicate {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = PlannedCopy;
+    type Reply = ShownImage;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let (source, named) = cluster.resolve(&self.source)?;
-        let (pool, name) = (self.to.pool(cluster, &source)?, self.to.name(cluster, source.id)?.to_owned());
+        let pool = self.to.pool(cluster, &source)?;
+        let name = self.to.name(cluster, source.id)?.to_owned();
+
         // A wrong name, pool or size is refused before the source gets a snapshot.
         let least = named.as_ref().map_or(source.disk_bytes(), |named| named.disk_bytes);
         if self.to.size.is_some_and(|size| size.for_image().0 < least) {
             return Err(Error::Plan(LayerError::SmallClone(least).into()));
         }
-        let (size_bytes, labels) = (source.size_bytes, Vec::new());
-        let create = match is_volume(&name) {
-            true => Edit::CreateFileSystem { pool: pool.clone(), name, labels, bytes: None, files: None },
-            false => Edit::Create { pool: pool.clone(), name, size_bytes, labels },
+
+        let size_bytes = source.size_bytes;
+        let labels = Vec::new();
+        let create = if is_volume(&name) {
+            Edit::CreateFileSystem { pool: pool.clone(), name, labels, bytes: None, files: None }
+        } else {
+            Edit::Create { pool: pool.clone(), name, size_bytes, labels }
         };
+
         let planned: Image = cluster.foresee(create)?;
-        let (target, layer) = (cluster.pool_of(&planned)?, named.as_ref().map(|named| named.lineage.layer));
+        let target = cluster.pool_of(&planned)?;
+        let layer = named.as_ref().map(|named| named.lineage.layer);
         let plan = cost::plan(cluster, self.what(), &source, &target, |scan| {
             Ok(scan.readable(&source, layer)?.map(sum_bytes))
         })?;
-        if let Some(why) = plan.cost.and_then(cost::lacks).filter(|_| self.wait && !context.is_dry_run()) {
+
+        // Whoever waits for all data is spared a copy that cannot finish.
+        if !self.no_wait
+            && !context.is_dry_run()
+            && let Some(why) = plan.cost.and_then(cost::lacks)
+        {
             return Err(Error::NoRoom { what: plan.what, why });
         }
-        Ok(Next::Ask((source, named, pool), plan))
+        Ok(Planned::Confirm(PlannedCopy { source, named, pool }, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let ((source, named, pool), Self { source: spec, to, wait }) = (subject, self);
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        subject: Self::Subject,
+    ) -> ApplyResult<Self> {
+        let PlannedCopy { source, named, pool } = subject;
+        let spec = &self.source;
         let is_temporary = named.is_none();
         let left_behind = if is_temporary { left_behind(cluster, &source)? } else { None };
         let snapshot = match named {
             Some(snapshot) => snapshot,
             None => crate::data::stream::source::take_temporary(cluster, source.id, "copy")?,
         };
-        let new = to.of(cluster, &snapshot, pool);
-        let created = new.and_then(|new| cluster.edit::<Image>(to.edit(new, true, is_temporary)));
+
+        let created = self.to.new_clone(cluster, &snapshot, pool).and_then(|new| {
+            let labels = self.to.labels.clone();
+            cluster.edit::<Image>(Edit::Clone { new, labels, flatten: true, remove_snapshot: is_temporary })
+        });
         if created.is_err()
             && is_temporary
             && let Err(error) = cluster.remove_snapshot(&snapshot)
         {
             tracing::warn!("snapshot {spec}@{} may be left: {error}", snapshot.name);
         }
+
         let image = created?;
-        if *wait {
+        if !self.no_wait {
             match wait_until_flat(context, cluster, &image, "copying") {
                 Err(Error::Full { .. }) => {
                     let why = format!("the pool is full up to backfillfull; {}", give_up(cluster, &image)?);
@@ -178,9 +239,11 @@ impl Operation for Duplicate {
                 waited => waited?,
             }
         }
-        let rest = if *wait { "" } else { "; it is usable now, and its data follows: see `drystone tasks`" };
+
+        let rest =
+            if !self.no_wait { "" } else { "; it is usable now, and its data follows: see `drystone tasks`" };
         let mut outcome =
-            shown(cluster, image.id, format!("{} copied from {spec}{rest}", called(&image.name)))?;
+            image_outcome(cluster, image.id, format!("{} copied from {spec}{rest}", called(&image.name)))?;
         outcome.notes.extend(left_behind);
         Ok(outcome)
     }
@@ -195,6 +258,7 @@ fn left_behind(cluster: &mut Cluster, source: &Image) -> Result<Option<String>, 
         ("limits", source.limits != placement::Limits::default()),
         ("labels", !options.labels.is_empty()),
     ];
+
     let names: Vec<&str> = parts.into_iter().filter_map(|(name, has)| has.then_some(name)).collect();
     if names.is_empty() {
         return Ok(None);
@@ -207,52 +271,63 @@ fn left_behind(cluster: &mut Cluster, source: &Image) -> Result<Option<String>, 
 }
 
 /// Has the cluster make a clone independent of its parent.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[group(skip)]
 pub struct Flatten {
-    /// The clone.
+    /// Its name.
     pub name: String,
-    /// Reply only when that is done.
+    /// Return only when that is done.
+    #[arg(long)]
     #[serde(default)]
     pub wait: bool,
 }
 
 impl Operation for Flatten {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownImage;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image(&self.name)?;
         cluster.check_right(Edit::Flatten { image: image.id, done_bytes: 0 })?;
         let is_clone = cluster.layers(image.id)?.is_some_and(|record| record.parent.is_some());
+
         // The cluster would begin only after that.
         if self.wait && is_clone && !cluster.range(placement::restored::RESTORED)?.is_empty() {
             return Err(Error::Plan(snapshots::LayerError::Restored.into()));
         }
-        // Programs get no plan unless they ask for it.
-        if context.is_dry_run() || is_clone && context.has_reader() {
-            let (what, pool) = (format!("flatten image {}", self.name), cluster.pool_of(&image)?);
-            let plan = cost::plan(cluster, what, &image, &pool, |scan| {
-                Ok(scan.left_to_flatten(&image)?.map(sum_bytes))
-            })?;
-            return Ok(Next::Ask(image, plan));
+
+        // Counting takes time, so programs get no figures unless they ask for them.
+        let what = format!("flatten image {}", self.name);
+        let wants_cost = context.is_dry_run() || (is_clone && context.has_reader());
+        if !wants_cost {
+            return Ok(Planned::Proceed(image, Plan::with(what, ["what it inherits is copied"])));
         }
-        Ok(Next::Apply(image))
+
+        let pool = cluster.pool_of(&image)?;
+        let plan = cost::plan(cluster, what, &image, &pool, |scan| {
+            Ok(scan.left_to_flatten(&image)?.map(sum_bytes))
+        })?;
+        Ok(Planned::Confirm(image, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, image: Image) -> Applied<Self> {
-        let state = match cluster.flatten(image.id, 0)? {
-            true => "has no parent",
-            false if self.wait => {
-                wait_until_flat(context, cluster, &image, "flattening").map(|()| "is flattened")?
-            }
-            false => "is being flattened: see `drystone tasks`",
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, image: Image) -> ApplyResult<Self> {
+        let is_flat = cluster.flatten(image.id, 0)?;
+        let state = if is_flat {
+            "has no parent"
+        } else if self.wait {
+            wait_until_flat(context, cluster, &image, "flattening")?;
+            "is flattened"
+        } else {
+            "is being flattened: see `drystone tasks`"
         };
-        shown(cluster, image.id, format!("image {} {state}", self.name))
+        image_outcome(cluster, image.id, format!("image {} {state}", self.name))
     }
 }
 
 /// Stops flattening a clone, or copying to it.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CancelFlatten {
     /// The clone.
@@ -260,24 +335,36 @@ pub struct CancelFlatten {
 }
 
 impl Operation for CancelFlatten {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownImage;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image(&self.name).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let image = cluster.image(&self.name)?;
+        let is_flattening: bool = cluster.foresee(Edit::CancelFlatten { image: image.id })?;
+
+        let effect = if is_flattening {
+            "it stays a clone, and what was copied keeps its space"
+        } else {
+            "it is not being flattened"
+        };
+        Ok(Planned::Proceed(image, Plan::with(format!("stop flattening image {}", self.name), [effect])))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let state = match stop_flattening(cluster, image.id)? {
-            true => "stays a clone: flattening is cancelled, and what was copied keeps its space",
-            false => "is not being flattened",
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
+        let state = if stop_flattening(cluster, image.id)? {
+            "stays a clone: flattening is cancelled, and what was copied keeps its space"
+        } else {
+            "is not being flattened"
         };
-        shown(cluster, image.id, format!("image {} {state}", self.name))
+        image_outcome(cluster, image.id, format!("image {} {state}", self.name))
     }
 }
 
 /// What a clone inherits is only as safe as the pool that it lies in.
 fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Image) -> Result<(), Error> {
-    let (pools, ancestors) = (cluster.pools()?, cluster.ancestors(clone.id)?);
+    let pools = cluster.pools()?;
+    let ancestors = cluster.ancestors(clone.id)?;
     let own = pools.iter().find(|pool| pool.id == clone.pool);
     let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
     let survived = |pool: &Pool| meta::txn::codes::Protection::of(pool).failures_survived;
@@ -302,12 +389,13 @@ fn give_up(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
     stop_flattening(cluster, image.id)?;
     let is_untouched = cluster.image_by_id(image.id)? == *image && cluster.snapshots(image.id)?.is_empty();
     if is_untouched && users::check_unused(cluster, image, "remove the copy").is_ok() {
-        return cluster.forget_image(image).map(|()| "the copy was removed again".to_owned());
+        cluster.forget_image(image)?;
+        return Ok("the copy was removed again".to_owned());
     }
     Ok(format!("copying has stopped, and image {} stays as a clone because it is in use", image.name))
 }
 
-/// Whether the image was being flattened.
+/// Cancels flattening, and returns whether the image was being flattened.
 fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
     let has_old_node = cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.is_at_least(0, 4));
     let mut was_asked = false;
@@ -321,7 +409,20 @@ fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error>
     Ok(was_asked)
 }
 
-/// Fails where a person has to act: for a full pool and for lost blocks. Other reasons to wait are said, and waited out.
+/// Why flattening stands still, if it does. Fails where a person has to act: for a full pool and for lost blocks.
+fn reason_to_wait(cluster: &mut Cluster, image: &Image) -> Result<Option<Wait>, Error> {
+    let wait = wait_of(&ClusterState::as_far_as_seen(cluster)?.view, image, Job::Flatten);
+    match &wait {
+        Some(Wait::Stall(Stall::Full)) => Err(Error::Full { image: image.name.clone() }),
+        Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {
+            let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
+            Err(Error::ImageIo { what: "flatten the image", offset: *offset, why, cause: None })
+        }
+        _ => Ok(wait),
+    }
+}
+
+/// Shows the progress of flattening, and each reason for which it waits, until the image has no parent.
 fn wait_until_flat(
     context: &dyn Context,
     cluster: &mut Cluster,
@@ -329,37 +430,31 @@ fn wait_until_flat(
     verb: &'static str,
 ) -> Result<(), Error> {
     let bar = context.image_bar(verb, image.size_bytes);
-    let (mut said, mut why_look) = (None, Deadline::after(WHY_LOOK));
+    let mut reported = None;
+    let mut next_stall_check = Deadline::after(STALL_CHECK_INTERVAL);
+
     loop {
         let now = Progress::of_flattening(&cluster.keys(&clones::reads_flatten(image.id))?, image.id)?;
+        // A removed image has no progress either, and must not count as flattened.
         cluster.image_by_id(image.id)?;
         let Some(now) = now else { break };
-        if why_look.passed() {
-            let wait = wait_of(&ClusterState::as_far_as_seen(cluster)?.view, image, Job::Flatten);
-            match &wait {
-                Some(Wait::Stall(Stall::Full)) => return Err(Error::Full { image: image.name.clone() }),
-                Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {
-                    let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
-                    return Err(Error::ImageIo {
-                        what: "flatten the image",
-                        offset: *offset,
-                        why,
-                        cause: None,
-                    });
-                }
-                Some(why) if wait != said => {
-                    bar.tell(Step::Note(&format!("waiting: {why}; {}", why.advice())))
-                }
-                _ => {}
+        if next_stall_check.passed() {
+            let wait = reason_to_wait(cluster, image)?;
+            if let Some(why) = &wait
+                && wait != reported
+            {
+                bar.tell(Step::Note(&format!("waiting: {why}; {}", why.advice())));
             }
-            (said, why_look) = (wait, Deadline::after(WHY_LOOK));
+            reported = wait;
+            next_stall_check = Deadline::after(STALL_CHECK_INTERVAL);
         }
         if let Some(now) = now.of_disk() {
             bar.tell(Step::Length(now.total_bytes));
             bar.tell(Step::Position(now.done_bytes));
         }
-        cluster.pause(LOOK)?;
+        cluster.pause(POLL_INTERVAL)?;
     }
+
     bar.tell(Step::End);
     match cluster.layers(image.id)?.and_then(|record| record.parent) {
         Some(_) => Err(Error::Changed { what: format!("the request to flatten image {}", image.name) }),

@@ -23,12 +23,14 @@ pub(super) fn plan(
     pool: &Pool,
     count: impl FnOnce(&mut Scan<'_>) -> Result<Option<u64>, Error>,
 ) -> Result<Plan, Error> {
-    let (via, stop) = (cluster.open_exactly(source, OpenMode::Maintenance)?, Stop::never());
+    let via = cluster.open_exactly(source, OpenMode::Maintenance)?;
+    let stop = Stop::never();
     let counted = count(&mut Scan { cluster, via, patience: Some(COUNT_LIMIT), stop: &stop, rest_factor: 0 });
     let copy_bytes = match counted {
         Err(Error::Scan(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
         bytes => bytes?,
     };
+
     let ClusterState { view, reports, .. } = &ClusterState::as_far_as_seen(cluster)?;
     let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, reports.slices());
 
@@ -37,15 +39,22 @@ pub(super) fn plan(
         (None, Some(size)) => format!("up to {size} are copied: the nodes could not count them now"),
         (None, None) => "the nodes could not count now how much is copied".to_owned(),
     };
-    let (cost, name, mut effects) = (Cost { copy_bytes, fits_bytes }, &pool.name, vec![copied]);
-    effects
-        .extend(fits_bytes.map(|bytes| format!("pool {name} takes {} below backfillfull", ByteSize(bytes))));
-    let others = view.troubles().flattening().iter().filter(|image| **image != source.id);
-    if let others @ 1.. =
-        others.filter_map(|image| view.layers().of(*image)).filter(|of| of.pool == pool.id).count()
-    {
-        effects.push(format!("{others} other clone(s) are being flattened into the same room"));
+
+    let mut effects = vec![copied];
+    if let Some(bytes) = fits_bytes {
+        effects.push(format!("pool {} takes {} below backfillfull", pool.name, ByteSize(bytes)));
     }
+
+    let other_clones = view.troubles().flattening().iter().filter(|image| **image != source.id);
+    let competing = other_clones
+        .filter_map(|image| view.layers().of(*image))
+        .filter(|layers| layers.pool == pool.id)
+        .count();
+    if competing > 0 {
+        effects.push(format!("{competing} other clone(s) are being flattened into the same room"));
+    }
+
+    let cost = Cost { copy_bytes, fits_bytes };
     let mut plan = Plan { cost: Some(cost), ..Plan::with(what, effects) };
     if lacks(cost).is_some() {
         plan.warn("it does not fit: copying stops at backfillfull until there is room");
@@ -55,8 +64,10 @@ pub(super) fn plan(
 
 /// Why it does not fit, if so.
 pub(super) fn lacks(cost: Cost) -> Option<String> {
-    let (copy, fits) = (ByteSize(cost.copy_bytes?), ByteSize(cost.fits_bytes?));
-    (copy > fits).then(|| {
-        format!("the pool is full before it ends: it needs {copy}, and {fits} fit below backfillfull")
-    })
+    let copy = ByteSize(cost.copy_bytes?);
+    let fits = ByteSize(cost.fits_bytes?);
+    if copy <= fits {
+        return None;
+    }
+    Some(format!("the pool is full before it ends: it needs {copy}, and {fits} fit below backfillfull"))
 }

@@ -1,12 +1,13 @@
 //! A running node takes a disk, or a disk leaves the cluster. What has to be done on the disk's host is in `node::drives`.
 
-use super::{Applied, Next, Operation, Outcome, Planned, done};
+use super::{ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
 use crate::retirement::{Found, LATER_DISK, find, planned_loss};
 use crate::state::ClusterState;
+use clap::Args;
 use meta::txn::disks::{retire_disk, unlist_retired};
 use meta::txn::{put, reads_map};
 use placement::{NewDisk, Node, key};
@@ -18,6 +19,9 @@ use support_os::deadline::{Deadline, wall_ms};
 use wire::control::{MetaRequest, Write};
 use wire::{DiskUuid, NodeId, PgId};
 
+pub(super) const OPERATIONS: &[Definition] =
+    &[Definition::of::<Add>("disk/add"), Definition::of::<Retire>("disk/retire")];
+
 /// How long a node may take to open an empty disk: some reads and writes of each slice, and two transactions. One that
 /// has data needs longer, and is taken all the same when this is over.
 const TAKE_LIMIT: Duration = Duration::from_secs(60);
@@ -25,79 +29,100 @@ const TAKE_LIMIT: Duration = Duration::from_secs(60);
 const LEAVE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Has a running node take a prepared disk, and replies when it has.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Add {
     /// The node.
+    #[arg(long)]
     pub node: NodeId,
     /// The disk's identity.
+    #[arg(skip)]
     pub disk: DiskUuid,
     /// Where the node finds it.
     pub path: PathBuf,
 }
 
 impl Operation for Add {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = ();
+    type Reply = Done;
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        Ok(Next::Apply(()))
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        // A real run waits for a node that has not registered yet.
+        if context.is_dry_run() && cluster.value::<Node>(&key::node(self.node))?.is_none() {
+            return Err(Error::not_found("node", self.node));
+        }
+
+        let what = format!("have node {} take {}", self.node, self.path.display());
+        Ok(Planned::Proceed((), Plan::with(what, ["the disk is filled with its share"])))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
         let Self { node, disk, ref path } = *self;
         let name = key::new_disk(node, disk);
         let new = NewDisk { path: path.display().to_string(), refused: None };
         cluster.apply("the new disk", &[], |_| {
             Ok(MetaRequest::Txn { compares: Vec::new(), writes: vec![put(name.clone(), &new)?] })
         })?;
-        let (path, what) = (path.display(), format!("have node {node} take {}", path.display()));
+
+        let path = path.display();
+        let what = format!("have node {node} take {path}");
         cluster.wait_until(TAKE_LIMIT, |cluster, is_late| match cluster.value::<NewDisk>(&name)? {
             Some(NewDisk { refused: Some(why), .. }) => {
                 cluster.txn(Vec::new(), vec![Write::Delete { key: name.clone() }])?;
                 Err(Error::refused(&what, why))
             }
+
             // It keeps opening a disk with data; only a node that does not even begin is not waited for.
             Some(_) if is_late => {
                 Err(Error::timed_out(format!("node {node} to take {path} (it keeps trying)"), TAKE_LIMIT))
             }
             waiting => Ok(waiting.is_none().then_some(())),
         })?;
-        let has = |record: Node| record.disks.iter().any(|one| one.uuid == disk);
-        match cluster.value(&key::node(node))?.is_some_and(has) {
-            true => done(format!(
-                "disk {disk} on {path} serves on node {node} and {}",
-                crate::layout::filling(cluster, disk)?
-            )),
-            false => Err(Error::refused(what, "the request was withdrawn: repeat it")),
+
+        let record = cluster.value::<Node>(&key::node(node))?;
+        let is_taken = record.is_some_and(|record| record.disks.iter().any(|listed| listed.uuid == disk));
+        if !is_taken {
+            return Err(Error::refused(what, "the request was withdrawn: repeat it"));
         }
+
+        let filling = crate::layout::filling(cluster, disk)?;
+        done(format!("disk {disk} on {path} serves on node {node} and {filling}"))
     }
 }
 
 /// Takes a disk out of the cluster for good, and replies when it is off the map.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Retire {
-    /// Its identity, or its path on its node.
+    /// The disk: its identity, or its path on its node, as `disk ls` shows them.
     pub disk: String,
-    /// Its node, when a path alone says too little.
+    /// The disk's node, when a path alone says too little.
+    #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
-    /// Also if nothing is wrong with it.
+    /// Although nothing is wrong with it: gives up one good copy of all that it holds.
+    #[arg(long)]
     #[serde(default)]
     pub force: bool,
-    /// Also if it has the only copy of something.
+    /// Although it holds the only copy of something, which is lost then.
+    #[arg(long)]
     #[serde(default)]
     pub accept_data_loss: bool,
     /// Keep its class and weight for the disk that `disk replace` brings later.
+    #[arg(long)]
     #[serde(default)]
     pub for_replacement: bool,
     /// The disk that takes its place.
+    #[arg(skip)]
     #[serde(skip)]
     pub replaced_by: Option<DiskUuid>,
 }
 
-/// The reply.
+/// A disk that has left the cluster.
 #[derive(Serialize, JsonSchema)]
-pub struct Retired {
+pub struct RetiredDisk {
+    /// The result in a sentence.
+    pub done: String,
     /// The disk.
     pub disk: DiskUuid,
     /// The placement groups of which nobody else has everything. Their loss has been accepted.
@@ -122,6 +147,7 @@ impl Retire {
                 "it serves; --force gives up its copies although they are good",
             ));
         }
+
         let (lost, request) = retire_disk(&current.keys, old.disk.uuid, &self.record())?;
         let (mut plan, after) = Plan::of(what, current, &request)?;
         plan.extend(planned_loss(&after, &lost)?);
@@ -135,27 +161,34 @@ impl Retire {
 }
 
 impl Operation for Retire {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = Found;
+    type Reply = RetiredDisk;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::read(cluster)?;
         let old = find(&current, &self.disk, self.node)?;
-        self.plan_on(&current, &old).map(|plan| Next::Ask(old, plan))
+        let plan = self.plan_on(&current, &old)?;
+        Ok(Planned::Confirm(old, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, old: Found) -> Applied<Self> {
-        let (disk, how) = (old.disk.uuid, self.record());
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, old: Found) -> ApplyResult<Self> {
+        let disk = old.disk.uuid;
+        let how = self.record();
         let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &how))?;
         let deadline = Deadline::after(LEAVE_LIMIT);
+
         loop {
             let view = cluster.keys(&reads_map())?.view()?;
             if !view.nodes().values().flat_map(|node| &node.disks).any(|listed| listed.uuid == disk) {
-                return Ok(Outcome::new(Retired { disk, lost }, format!("{} is retired", old.name())));
+                let done = format!("{} is retired", old.name());
+                return Ok(Outcome::new(RetiredDisk { done: done.clone(), disk, lost }, done));
             }
             if deadline.passed() {
                 let what = format!("placement groups to continue without {}", old.name());
                 return Err(Error::timed_out(what, LEAVE_LIMIT));
             }
+
             match unlist_retired(&view) {
                 Some(request) => cluster.attempt(request)?,
                 None => cluster.wait_for_change()?,

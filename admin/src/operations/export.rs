@@ -2,41 +2,63 @@
 
 mod target;
 
-use super::{Applied, Next, Operation, Outcome, Planned, require};
+use super::fields::{self, DEPTH_MAX};
+use super::{ApplyResult, Definition, Flow, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
 use crate::data::stream::send::{Estimate, Outgoing, base_of};
 use crate::data::stream::source::Source;
-use crate::data::transfer::{self, LostRange, Moved, OnLost, Pace, Sink, write_failed};
+use crate::data::transfer::{self, DEFAULT_DEPTH, LostRange, Moved, OnLost, Pace, Sink, write_failed};
+use crate::plan::Plan;
 use crate::units::ByteSize;
+use clap::{ArgGroup, Args};
+use placement::Image;
+use placement::files::Kind;
+use placement::layers::Snapshot;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use target::{Beside, Target};
+use target::{Device, Target};
 
-/// Copies an image or a snapshot out of the cluster.
-#[derive(Clone, Debug)]
+pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Export>("image/export").streaming(Flow::Out)];
+
+/// Copies an image or a snapshot out of the cluster, as a raw disk or a stream. Over HTTP that is the answer's body.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[command(group = ArgGroup::new("streamed").multiple(true))]
 pub struct Export {
-    /// `image` or `image@snapshot`.
+    /// The image, or IMAGE@SNAPSHOT.
     pub name: String,
-    /// A file, device or pipe; `-` is the context's output. Without one, the reply says how large it would be.
+    /// The file or block device, or - for standard output.
+    #[arg(required_unless_present = "dry_run")]
+    #[serde(skip, default = "context_output")]
     pub target: Option<PathBuf>,
-    /// A full stream in place of a raw disk.
+    /// Write a full stream instead of a raw disk. That of a snapshot starts a chain of backups.
+    #[arg(long, group = "streamed")]
+    #[serde(default)]
     pub stream: bool,
-    /// A stream of what differs from this snapshot.
+    /// Write a stream of what differs from this snapshot of the same image.
+    #[arg(long, value_name = "SNAPSHOT", group = "streamed", visible_alias = "from-snap")]
     pub since: Option<String>,
-    /// The byte of the image at which a stream continues.
+    /// Go on with a stream that was cut off, where `drystone image import --resume-point` says.
+    #[arg(long, value_name = "BYTE", requires = "streamed")]
     pub resume: Option<u64>,
     /// Overwrite a file that exists, or a block device.
+    #[arg(long)]
+    #[serde(skip)]
     pub force: bool,
-    /// Write zeroes for lost blocks, and list them.
+    /// Write zeroes for blocks of which no copy is good, and list them.
+    #[arg(long, conflicts_with = "resume", alias = "salvage")]
+    #[serde(default)]
     pub skip_lost: bool,
-    /// Requests in flight.
+    /// Requests of 1 MiB in flight.
+    #[arg(long, default_value_t = DEFAULT_DEPTH, value_parser = clap::value_parser!(u16).range(1..=DEPTH_MAX))]
+    #[serde(skip, default = "fields::default_depth")]
     pub depth: u16,
 }
 
-/// The reply.
+/// What an export has written, or would write.
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Exported {
@@ -50,7 +72,7 @@ pub enum Exported {
         /// The ranges that could not be read, and are zeroes in the output. Empty without `skip_lost`.
         lost: Vec<LostRange>,
     },
-    /// There was no target.
+    /// It was a dry run.
     Estimated {
         /// The most data that it would hold.
         data_bytes: u64,
@@ -59,91 +81,172 @@ pub enum Exported {
     },
 }
 
-impl Operation for Export {
-    type Subject = ();
+fn context_output() -> Option<PathBuf> {
+    Some("-".into())
+}
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        require(
-            !self.skip_lost || self.resume.is_none(),
-            "resume the export",
-            "a stream that skips lost blocks has to be written in one piece",
-        )?;
-        Ok(Next::Apply(()))
+/// What an export reads.
+pub struct ExportRange {
+    image: Image,
+    /// The snapshot that the request names.
+    named: Option<Snapshot>,
+    /// The snapshot that an incremental stream builds on.
+    base: Option<Snapshot>,
+    /// The byte of the image at which a stream begins.
+    from: u64,
+}
+
+impl Export {
+    fn is_stream(&self) -> bool {
+        self.stream || self.since.is_some()
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, (): ()) -> Applied<Self> {
-        let stop = context.stop()?;
+    fn resolve(&self, cluster: &mut Cluster) -> Result<ExportRange, Error> {
         let (image, named) = cluster.resolve(&self.name)?;
         let base = self.since.as_deref().map(|since| base_of(cluster, &image, since)).transpose()?;
-        let (base, is_stream) = (base.as_ref(), self.stream || self.since.is_some());
-        if !is_stream && let Some(kind) = cluster.kind_of(&image)? {
-            let why = match kind {
-                placement::files::Kind::Store => {
-                    "it is a store: give --stream for a backup, or copy its objects with an S3 client"
-                }
-                _ => {
-                    "it is a file system: give --stream for a backup, or copy its files from `drystone fs mount`"
-                }
+
+        if !self.is_stream()
+            && let Some(kind) = cluster.kind_of(&image)?
+        {
+            let why = if kind == Kind::Store {
+                "it is a store: give --stream for a backup, or copy its objects with an S3 client"
+            } else {
+                "it is a file system: give --stream for a backup, or copy its files from `drystone fs mount`"
             };
             return Err(Error::refused(format!("export {} as a raw disk", self.name), why));
         }
-        // No earlier transfer can have brought a part of this instant.
-        let from = self.resume.filter(|_| named.is_some()).unwrap_or(0);
-        let target =
-            self.target.as_deref().map(|path| Target::open(context, path, self.force)).transpose()?;
-        if let Some(target) = target.as_ref().filter(|_| !is_stream) {
-            // Before a snapshot is taken for nothing.
+
+        // Without a snapshot, no earlier transfer can have brought a part of this instant.
+        let from = if named.is_some() { self.resume.unwrap_or(0) } else { 0 };
+        Ok(ExportRange { image, named, base, from })
+    }
+
+    /// Says how large the output would be, without taking a snapshot.
+    fn estimate(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        range: &ExportRange,
+    ) -> ApplyResult<Self> {
+        let stop = context.stop()?;
+        let base = range.base.as_ref();
+        let source = match &range.named {
+            Some(snapshot) => Source::of_snapshot(cluster, &range.image, snapshot, base)?,
+            None => Source::unguarded(cluster, &range.image)?,
+        };
+
+        let disk_bytes = if self.is_stream() { None } else { Some(cluster.disk_bytes(source.open)) };
+        let estimated = Outgoing::find(cluster, &source, base, range.from, &stop)
+            .and_then(|stream| stream.estimate(cluster, &stop));
+        let estimate = source.finish(context, cluster, estimated)?.value;
+        Ok(estimate_outcome(&self.name, estimate, disk_bytes))
+    }
+
+    /// Writes the data, and returns its amount with the ranges that were skipped as lost.
+    fn write(
+        &self,
+        cluster: &mut Cluster,
+        source: &Source,
+        range: &ExportRange,
+        mut sink: Sink,
+        device: Option<&Device>,
+        pace: Pace<'_>,
+    ) -> Result<(Moved, Vec<LostRange>), Error> {
+        let mut on_lost = if self.skip_lost { OnLost::Skip(Vec::new()) } else { OnLost::Fail };
+        if !self.is_stream() {
+            if let Some(device) = device {
+                device.check_room(cluster.disk_bytes(source.open))?;
+            }
+
+            let moved = transfer::export(cluster, source.open, sink, &mut on_lost, pace)?;
+            return Ok((moved, on_lost.into_ranges()));
+        }
+
+        let mut stream = Outgoing::find(cluster, source, range.base.as_ref(), range.from, pace.stop)?;
+        if self.skip_lost {
+            stream.detach(cluster)?;
+        }
+        if let Some(device) = device {
+            device.check_room(stream.estimate(cluster, pace.stop)?.stream_bytes)?;
+        }
+
+        let moved = match &mut sink {
+            Sink::Stream(out) => stream.write(cluster, out, &mut on_lost, pace)?,
+            Sink::Sparse(file) => {
+                let moved = stream.write(cluster, file, &mut on_lost, pace)?;
+                file.sync_all().map_err(write_failed)?;
+                moved
+            }
+        };
+        Ok((moved, on_lost.into_ranges()))
+    }
+}
+
+impl Operation for Export {
+    const ROLE: RequiredRole = RequiredRole::Reader;
+    type Subject = ExportRange;
+    type Reply = Exported;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        if self.resume.is_some() {
+            require(self.is_stream(), "resume an export", "only a stream can be resumed")?;
+            require(
+                !self.skip_lost,
+                "resume the export",
+                "a stream that skips lost blocks has to be written in one piece",
+            )?;
+        }
+
+        let range = self.resolve(cluster)?;
+        let what = format!("export {}", self.name);
+        if !context.is_dry_run() {
+            return Ok(Planned::Proceed(range, Plan::with(what, ["it is read as it is at one instant"])));
+        }
+
+        let estimate = self.estimate(cluster, context, &range)?;
+        let plan = Plan::new(what, estimate.text.clone());
+        Ok(Planned::Finished(estimate, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, range: ExportRange) -> ApplyResult<Self> {
+        let ExportRange { image, named, base, .. } = &range;
+        let is_stream = self.is_stream();
+        let stop = context.stop()?;
+
+        let target = Target::open(context, fields::given(&self.target, "target")?, self.force)?;
+        if !is_stream {
+            // This is checked before a snapshot is taken for nothing.
             target.check_room(named.as_ref().map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes))?;
         }
-        let source = match (&named, &target) {
-            (Some(snapshot), _) => Source::of_snapshot(cluster, &image, snapshot, base)?,
-            (None, Some(_)) => Source::of_image(context, cluster, &image, base)?,
-            (None, None) => Source::unguarded(cluster, &image)?,
+
+        let source = match named {
+            Some(snapshot) => Source::of_snapshot(cluster, image, snapshot, base.as_ref())?,
+            None => Source::of_image(context, cluster, image, base.as_ref())?,
         };
-        let Some(Target { mut sink, beside, device }) = target else {
-            let disk_bytes = (!is_stream).then(|| cluster.disk_bytes(source.open));
-            let found = Outgoing::find(cluster, &source, base, from, &stop)
-                .and_then(|stream| stream.estimate(cluster, &stop));
-            return Ok(estimate(&self.name, source.close(context, cluster, found)?.0, disk_bytes));
-        };
-        let check_room = |bytes| device.as_ref().map_or(Ok(()), |device| device.check_room(bytes));
+
         let bar = context.image_bar("exporting", source.open.size_bytes);
         let pace = Pace { depth: self.depth.into(), bar: &bar, stop: &stop, patience: None };
-        let mut on_lost = if self.skip_lost { OnLost::Skip(Vec::new()) } else { OnLost::Fail };
-        let moved = if is_stream {
-            Outgoing::find(cluster, &source, base, from, &stop).and_then(|mut stream| {
-                if self.skip_lost {
-                    stream.detach(cluster)?;
-                }
-                if let Some(device) = &device {
-                    device.check_room(stream.estimate(cluster, &stop)?.stream_bytes)?;
-                }
-                match &mut sink {
-                    Sink::Stream(out) => stream.write(cluster, out, &mut on_lost, pace),
-                    Sink::Sparse(file) => {
-                        let moved = stream.write(cluster, file, &mut on_lost, pace)?;
-                        file.sync_all().map_err(write_failed).map(|()| moved)
-                    }
-                }
-            })
-        } else {
-            check_room(cluster.disk_bytes(source.open))
-                .and_then(|()| transfer::export(cluster, source.open, sink, &mut on_lost, pace))
-        };
+        let written = self.write(cluster, &source, &range, target.sink, target.device.as_ref(), pace);
         bar.tell(Step::End);
-        let (moved, one_instant) = source.close(context, cluster, moved)?;
-        device.map_or(Ok(()), |device| device.file.sync_all()).map_err(write_failed)?;
-        beside.map_or(Ok(()), Beside::take_its_place)?;
+        let read = source.finish(context, cluster, written)?;
+        let (moved, lost) = read.value;
+
+        if let Some(device) = target.device {
+            device.file.sync_all().map_err(write_failed)?;
+        }
+        if let Some(partial) = target.partial {
+            partial.persist()?;
+        }
+
         if is_stream && self.skip_lost {
             context.note("note: no later stream can build on one that skips lost blocks");
         } else if is_stream && named.is_none() {
             context.note("note: no later stream can build on this one: for a chain, export a snapshot");
         }
 
-        let lost = on_lost.into_ranges();
         warn_of_losses(context, &self.name, &lost);
         Ok(Outcome::new(
-            Exported::Written { moved, one_instant, lost },
+            Exported::Written { moved, one_instant: read.is_consistent, lost },
             moved.sentence(&format!("image {} exported", self.name)),
         ))
     }
@@ -168,8 +271,8 @@ fn warn_of_losses(context: &dyn Context, name: &str, lost: &[LostRange]) {
     }
 }
 
-/// That of a raw disk with this length, or else of a stream.
-fn estimate(name: &str, found: Estimate, disk_bytes: Option<u64>) -> Outcome<Exported> {
+/// The estimate for a raw disk of `disk_bytes`, or else for a stream.
+fn estimate_outcome(name: &str, found: Estimate, disk_bytes: Option<u64>) -> Outcome<Exported> {
     let Estimate { stream_bytes, data_bytes } = found;
     let (what, output_bytes) = disk_bytes.map_or(("stream", stream_bytes), |bytes| ("raw disk", bytes));
     let text = format!(

@@ -1,23 +1,40 @@
 //! File systems are made, limited, stopped and exported. All else is done to their images, as to those of disks.
 
-use super::{Applied, Next, Operation, Outcome, Planned, done, require};
+use super::fields::{self, OrNone, QuotaChange};
+use super::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
+    validate_in_dry_run,
+};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::error::Described;
 use crate::files::{self, ShownFs, called, export_flags, image_name, quota_in_words};
 use crate::plan::Plan;
+use crate::units::{ByteSize, typed};
+use clap::Args;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, is_same_network, set_address};
 use meta::txn::some_of;
 use placement::Image;
-use placement::files::{ADDRESS, Export, Network};
+use placement::files::{ADDRESS, Export, FsOptions, Network};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use wire::ImageId;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("fs/create"),
+    Definition::of::<Limit>("fs/set"),
+    Definition::of::<Stop>("fs/stop"),
+    Definition::of::<Start>("fs/start"),
+    Definition::of::<AddExports>("fs/export"),
+    Definition::of::<RemoveExports>("fs/unexport"),
+    Definition::of::<SetAddress>("fs/address"),
+];
+
 /// The file system as it is now. A person is told if its clients would wait.
-fn shown(
+fn fs_outcome(
     cluster: &mut Cluster,
     image: ImageId,
     text: impl FnOnce(&ShownFs) -> String,
@@ -45,21 +62,16 @@ pub(super) fn pool_for(
 }
 
 /// What a person is told of a volume whose quota has been set below what it has.
-pub(super) fn over_quota(used_and_limits: [(Option<u64>, Option<u64>); 2]) -> Option<String> {
-    let is_over = used_and_limits.iter().any(|(used, limit)| limit.is_some() && used > limit);
-    is_over.then(|| "it has more than that, and takes nothing new".to_owned())
-}
+pub(super) const OVER_QUOTA: &str = "it has more than that, and takes nothing new";
 
-/// A limit as operations take it: `None`, which is no limit, becomes 0.
-pub fn limit(most: Option<u64>) -> Result<u64, Error> {
-    require(most != Some(0), "set a limit of 0", "give at least 1, or none for no limit")?;
-    Ok(most.unwrap_or(0))
+pub(super) fn exceeds(used: Option<u64>, limit: Option<u64>) -> bool {
+    limit.is_some() && used > limit
 }
 
 /// Asks before a volume is stopped.
-pub(super) fn plan_stop<R>(image: Image, effect: &str) -> Next<Image, R> {
+pub(super) fn plan_stop<R>(image: Image, effect: &str) -> Planned<Image, R> {
     let plan = Plan::new(format!("stop {}", called(&image.name)), effect.to_owned());
-    Next::Ask(image, plan)
+    Planned::Confirm(image, plan)
 }
 
 /// Stops a volume, and says who else keeps it open.
@@ -70,86 +82,130 @@ pub(super) fn stop(cluster: &mut Cluster, image: &Image) -> Result<Vec<String>, 
 }
 
 /// Asks before a volume is started that has come as a copy.
-pub(super) fn plan_start<R>(cluster: &mut Cluster, image: Image) -> Result<Next<Image, R>, Error> {
+pub(super) fn plan_start<R>(cluster: &mut Cluster, image: Image) -> Result<Planned<Image, R>, Error> {
     let options = cluster.options(image.id)?;
     if options.fs.stopped && options.copy_of.is_some() {
         let effect = "it is a copy, and changes from now on: `drystone image send` continues only after a rollback to \
                       its last backup. A clone leaves it as it is";
         let plan = Plan::new(format!("start {}", called(&image.name)), effect.to_owned());
-        return Ok(Next::Ask(image, plan));
+        return Ok(Planned::Confirm(image, plan));
     }
-    Ok(Next::Apply(image))
+
+    let plan = Plan::with(format!("start {}", called(&image.name)), ["a service leads it"]);
+    Ok(Planned::Proceed(image, plan))
+}
+
+pub(super) fn creation_plan(image_name: &str, pool: &str) -> Plan {
+    let what = format!("create {} in pool {pool}", called(image_name));
+    Plan::with(what, ["it takes space only for what is written to it"])
+}
+
+/// The limits of a whole file system.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+pub struct FsLimits {
+    /// The most that its files may take, like 500GiB, or `none`; snapshots do not count.
+    #[arg(long, value_name = "SIZE|none")]
+    pub quota: Option<OrNone<ByteSize>>,
+    /// The most files and directories, or `none`.
+    #[arg(long, value_name = "N|none")]
+    pub max_files: Option<OrNone<u64>>,
 }
 
 /// Makes an empty file system.
-#[derive(Debug, Default)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Create {
     /// Its name.
     pub name: String,
-    /// Its pool, unless there is only one.
+    /// The pool it lives in [default: the only one].
+    #[arg(short, long)]
     pub pool: Option<String>,
-    /// The most that its files may take.
-    pub quota_bytes: Option<u64>,
-    /// The most files and directories.
-    pub quota_files: Option<u64>,
-    /// Its labels.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub limits: FsLimits,
+    /// Labels to give it; the flag may be repeated.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
+    #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 
-impl Create {
-    pub(super) fn edit(&self, pool: String) -> Edit {
-        let (name, labels) = (image_name(&self.name), self.labels.clone());
-        Edit::CreateFileSystem { pool, name, labels, bytes: self.quota_bytes, files: self.quota_files }
-    }
-}
-
 impl Operation for Create {
-    type Subject = String;
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = Edit;
+    type Reply = ShownFs;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        pool_for(cluster, &image_name(&self.name), self.pool.as_ref()).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let quota = QuotaChange::new(self.limits.quota, self.limits.max_files)?;
+        let name = image_name(&self.name);
+        let pool = pool_for(cluster, &name, self.pool.as_ref())?;
+        let plan = creation_plan(&name, &pool);
+
+        let labels = self.labels.clone();
+        let edit = Edit::CreateFileSystem { pool, name, labels, bytes: quota.bytes, files: quota.count };
+        validate_in_dry_run(cluster, context, &edit)?;
+        Ok(Planned::Proceed(edit, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
-        let Image { id, .. } = cluster.edit(self.edit(pool))?;
-        shown(cluster, id, |new| format!("file system {} created in pool {}", new.name, new.status.pool_name))
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, edit: Edit) -> ApplyResult<Self> {
+        let Image { id, .. } = cluster.edit(edit)?;
+        fs_outcome(cluster, id, |new| {
+            format!("file system {} created in pool {}", new.name, new.status.pool_name)
+        })
     }
 }
 
-/// Limits a file system. `None` leaves a limit as it is, and 0 removes it.
-#[derive(Debug, Default)]
+/// Limits a file system. What is not given stays as it is.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[group(required = true, multiple = true, args = ["quota", "max_files"])]
 pub struct Limit {
     /// The file system.
     pub name: String,
-    /// The most that its files may take.
-    pub quota_bytes: Option<u64>,
-    /// The most files and directories.
-    pub quota_files: Option<u64>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub limits: FsLimits,
 }
 
 impl Operation for Limit {
-    type Subject = Image;
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = (Image, FsChange);
+    type Reply = ShownFs;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.file_system(&self.name).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let quota = QuotaChange::new(self.limits.quota, self.limits.max_files)?;
+        require(!quota.is_empty(), "set no limit", "give one")?;
+
+        let image = cluster.file_system(&self.name)?;
+        let change = FsChange::Quota { bytes: quota.bytes, files: quota.count };
+        let after: FsOptions =
+            cluster.foresee(Edit::FileSystem { image: image.id, change: change.clone() })?;
+
+        let effect =
+            format!("its quota from now on: {}", quota_in_words(after.quota_bytes, after.quota_files));
+        Ok(Planned::Proceed((image, change), Plan::new(format!("limit file system {}", self.name), effect)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        cluster.change_file_system(
-            image.id,
-            FsChange::Quota { bytes: self.quota_bytes, files: self.quota_files },
-        )?;
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        _: &dyn Context,
+        (image, change): Self::Subject,
+    ) -> ApplyResult<Self> {
+        cluster.change_file_system(image.id, change)?;
         let now = ShownFs::one(cluster, image.id)?;
         let text =
             format!("{}: quota {}", called(&image.name), quota_in_words(now.quota_bytes, now.quota_files));
-        let notes =
-            Vec::from_iter(over_quota([(now.used_bytes, now.quota_bytes), (now.files, now.quota_files)]));
+        let mut notes = Vec::new();
+        if exceeds(now.used_bytes, now.quota_bytes) || exceeds(now.files, now.quota_files) {
+            notes.push(OVER_QUOTA.to_owned());
+        }
         Ok(Outcome { reply: now, text, notes })
     }
 }
 
 /// Has all services close a file system. Its clients wait until it is started.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Stop {
     /// The file system.
@@ -157,23 +213,25 @@ pub struct Stop {
 }
 
 impl Operation for Stop {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownFs;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.file_system_to_change(&self.name)?;
         Ok(plan_stop(image, "programs that use it wait until it is started again"))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         let others = stop(cluster, &image)?;
-        let mut outcome = shown(cluster, image.id, |now| format!("file system {} stopped", now.name))?;
+        let mut outcome = fs_outcome(cluster, image.id, |now| format!("file system {} stopped", now.name))?;
         outcome.notes.extend(others);
         Ok(outcome)
     }
 }
 
 /// Lets services open a file system again.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Start {
     /// The file system.
@@ -181,45 +239,94 @@ pub struct Start {
 }
 
 impl Operation for Start {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownFs;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.file_system_to_change(&self.name)?;
         plan_start(cluster, image)
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         cluster.change_file_system(image.id, FsChange::Stopped(false))?;
-        shown(cluster, image.id, |now| format!("file system {} started", now.name))
+        fs_outcome(cluster, image.id, |now| format!("file system {} started", now.name))
     }
 }
 
 /// Lets hosts mount a file system by NFS. Each export takes the place of one for the same network.
-#[derive(Debug)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct AddExports {
     /// The file system.
     pub name: String,
-    /// Who may do what.
-    pub exports: Vec<Export>,
+    /// An address or network, like 10.0.0.0/24; may be repeated. An export to the same network is replaced.
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', required = true)]
+    pub to: Vec<Network>,
+    /// Let them change nothing.
+    #[arg(long)]
+    #[serde(default)]
+    pub read_only: bool,
+    /// Let their root be root here, too [default: it is user and group 65534].
+    #[arg(long)]
+    #[serde(default)]
+    pub no_root_squash: bool,
+    /// Take a user's groups from the service's host: NFS carries only 16.
+    #[arg(long)]
+    #[serde(default)]
+    pub look_up_groups: bool,
+    /// Also admit clients that use a port above 1023, as any user of those hosts can.
+    #[arg(long)]
+    #[serde(default)]
+    pub any_port: bool,
+}
+
+impl AddExports {
+    fn exports(&self) -> Vec<Export> {
+        let Self { read_only, no_root_squash, look_up_groups, any_port, .. } = *self;
+        self.to.iter().map(|&to| Export { to, read_only, no_root_squash, look_up_groups, any_port }).collect()
+    }
+
+    fn describe(&self, file_system: &ShownFs) -> String {
+        let mut networks = Vec::new();
+        for export in self.exports() {
+            networks.push(format!("{} ({})", export.to, export_flags(&export).join(", ")));
+        }
+
+        let mut text = format!("file system {} exported to {}", file_system.name, some_of(&networks));
+        if let Some(lines) = &file_system.mount {
+            text += &format!(". On a client:\n  {}\nor, without locks:\n  {}", lines.nfs4, lines.nfs3);
+        }
+        text
+    }
 }
 
 impl Operation for AddExports {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownFs;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.file_system(&self.name).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        require(!self.to.is_empty(), "export to nobody", "give a network in to")?;
+        let image = cluster.file_system(&self.name)?;
+        let edit = Edit::FileSystem { image: image.id, change: FsChange::Export(self.exports()) };
+        validate_in_dry_run(cluster, context, &edit)?;
+
+        let mut effects = Vec::new();
+        for export in self.exports() {
+            effects.push(format!(
+                "hosts in {} may mount it: {}",
+                export.to,
+                export_flags(&export).join(", ")
+            ));
+        }
+        Ok(Planned::Proceed(image, Plan::with(format!("export file system {}", self.name), effects)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let options = cluster.change_file_system(image.id, FsChange::Export(self.exports.clone()))?;
-        let mut outcome = shown(cluster, image.id, |now| {
-            let each = |export: &Export| format!("{} ({})", export.to, export_flags(export).join(", "));
-            let to = some_of(&Vec::from_iter(self.exports.iter().map(each)));
-            let how = now.mount.as_ref().map_or_else(String::new, |lines| {
-                format!(". On a client:\n  {}\nor, without locks:\n  {}", lines.nfs4, lines.nfs3)
-            });
-            format!("file system {} exported to {to}{how}", now.name)
-        })?;
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
+        let options = cluster.change_file_system(image.id, FsChange::Export(self.exports()))?;
+        let mut outcome = fs_outcome(cluster, image.id, |file_system| self.describe(file_system))?;
+
         let word = meta::txn::last_word(&outcome.reply.name);
         outcome.notes.extend(match &outcome.reply.mount {
             None => Some(format!(
@@ -230,40 +337,60 @@ impl Operation for AddExports {
             }
             Some(_) => None,
         });
-        outcome
-            .notes
-            .extend(options.stopped.then(|| format!("it is stopped: see `drystone fs start {word}`")));
+
+        if options.stopped {
+            outcome.notes.push(format!("it is stopped: see `drystone fs start {word}`"));
+        }
         Ok(outcome)
     }
 }
 
-/// Ends exports.
-#[derive(Debug)]
+/// Ends exports of a file system.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct RemoveExports {
-    /// The file system.
+    /// Its name.
     pub name: String,
-    /// Those for these networks; `None`: all.
-    pub to: Option<Vec<Network>>,
+    /// The network of an export; may be repeated.
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', required_unless_present = "all")]
+    #[serde(default)]
+    pub to: Vec<Network>,
+    /// End all of them.
+    #[arg(long, conflicts_with = "to")]
+    #[serde(default)]
+    pub all: bool,
 }
 
 impl Operation for RemoveExports {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Image, Vec<Network>);
+    type Reply = ShownFs;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        require(self.to.is_empty() == self.all, "end exports", "give to or all")?;
+
         let image = cluster.file_system_to_change(&self.name)?;
         let all = Vec::from_iter(cluster.options(image.id)?.fs.exports.iter().map(|export| export.to));
-        let going = self.to.clone().unwrap_or_else(|| all.clone());
-        if let Some(missing) = going.iter().find(|to| !all.iter().any(|own| is_same_network(*own, **to))) {
+        let networks = if self.all { all.clone() } else { self.to.clone() };
+        if let Some(missing) = networks.iter().find(|to| !all.iter().any(|own| is_same_network(*own, **to))) {
             return Err(Error::not_found("export", missing));
         }
+
         let effect = "mounts there get errors, unless another export has their hosts".to_owned();
-        let plan =
-            Plan::new(format!("end the exports of {} to {}", called(&image.name), some_of(&going)), effect);
-        Ok(Next::Ask((image, going), plan))
+        let plan = Plan::new(
+            format!("end the exports of {} to {}", called(&image.name), some_of(&networks)),
+            effect,
+        );
+        Ok(Planned::Confirm((image, networks), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (image, going): Self::Subject) -> Applied<Self> {
-        let left = cluster.change_file_system(image.id, FsChange::Unexport(going))?.exports;
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        _: &dyn Context,
+        (image, networks): Self::Subject,
+    ) -> ApplyResult<Self> {
+        let left = cluster.change_file_system(image.id, FsChange::Unexport(networks))?.exports;
         let text = match Vec::from_iter(left.iter().map(|export| export.to)) {
             left if left.is_empty() => format!("{} is not exported", called(&image.name)),
             left => format!("{} stays exported to {}", called(&image.name), some_of(&left)),
@@ -273,10 +400,14 @@ impl Operation for RemoveExports {
 }
 
 /// Sets the address that moves between services.
-#[derive(Debug)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct SetAddress {
-    /// With the length of its network's prefix; `None` removes it.
-    pub address: Option<Network>,
+    /// A free IPv4 or IPv6 address in the services' network, with the length of its prefix; or `none`.
+    #[arg(value_name = "ADDRESS/BITS|none")]
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "String")]
+    pub address: Option<OrNone<Network>>,
 }
 
 /// Networks of one or two addresses have neither.
@@ -286,51 +417,59 @@ fn is_network_or_broadcast(Network { address, bits, .. }: Network) -> bool {
     host_mask > 1 && [0, host_mask].contains(&(address.to_bits() & host_mask))
 }
 
-impl Operation for SetAddress {
-    type Subject = ();
-
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let what = self
-            .address
-            .map_or("remove the service address".into(), |new| format!("set the service address to {new}"));
-        let mut effects = Vec::new();
-        if let Some(network @ Network { address, .. }) = self.address {
-            if let std::net::IpAddr::V6(v6) = address
-                && (v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some())
-            {
-                return Err(Error::refused(what, "it must not be link-local, or IPv4 in the form of IPv6"));
-            }
-            let is_a_nodes = cluster
-                .list::<placement::Node>(placement::key::NODES)?
-                .iter()
-                .any(|node| node.control.ip() == address);
-            if is_a_nodes
-                || address.is_unspecified()
-                || address.is_multicast()
-                || is_network_or_broadcast(network)
-            {
-                return Err(Error::refused(
-                    what,
-                    "it has to be a free address in the services' network, which no host has",
-                ));
-            }
-            effects.push("one service adds it to its host, unless another machine answers for it".to_owned());
-        }
-        let old = cluster
-            .value::<Network>(ADDRESS)?
-            .filter(|old| Some(old.address) != self.address.map(|new| new.address));
-        effects.extend(old.map(|old| {
-            format!("clients that have mounted from {} wait until they are mounted again", old.address)
-        }));
-        Ok(Next::Ask((), Plan::with(what, effects)))
+/// Refuses an address that no service could add to its host.
+fn check_address(cluster: &mut Cluster, network: Network, what: &str) -> Result<(), Error> {
+    let address = network.address;
+    if let std::net::IpAddr::V6(v6) = address
+        && (v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some())
+    {
+        return Err(Error::refused(what, "it must not be link-local, or IPv4 in the form of IPv6"));
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        cluster
-            .apply("the service address", &[ADDRESS.to_owned()], |keys| set_address(keys, self.address))?;
-        done(
-            self.address
-                .map_or("there is no service address".into(), |new| format!("the service address is {new}")),
-        )
+    let nodes = cluster.list::<placement::Node>(placement::key::NODES)?;
+    let is_taken = nodes.iter().any(|node| node.control.ip() == address);
+    let is_reserved = address.is_unspecified() || address.is_multicast() || is_network_or_broadcast(network);
+    require(
+        !is_taken && !is_reserved,
+        what,
+        "it has to be a free address in the services' network, which no host has",
+    )
+}
+
+impl Operation for SetAddress {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = Option<Network>;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let OrNone(new) = *fields::given(&self.address, "address")?;
+        let what = match new {
+            Some(new) => format!("set the service address to {new}"),
+            None => "remove the service address".to_owned(),
+        };
+
+        let mut effects = Vec::new();
+        if let Some(new) = new {
+            check_address(cluster, new, &what)?;
+            effects.push("one service adds it to its host, unless another machine answers for it".to_owned());
+        }
+        if let Some(old) = cluster.value::<Network>(ADDRESS)?
+            && new.is_none_or(|new| new.address != old.address)
+        {
+            effects.push(format!(
+                "clients that have mounted from {} wait until they are mounted again",
+                old.address
+            ));
+        }
+        Ok(Planned::Confirm(new, Plan::with(what, effects)))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, new: Option<Network>) -> ApplyResult<Self> {
+        cluster.apply("the service address", &[ADDRESS.to_owned()], |keys| set_address(keys, new))?;
+
+        match new {
+            Some(new) => done(format!("the service address is {new}")),
+            None => done("there is no service address".to_owned()),
+        }
     }
 }

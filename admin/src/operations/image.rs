@@ -1,18 +1,22 @@
 //! Images are made, named, labelled, limited and removed.
 
-use super::{Applied, Next, Operation, Outcome, Planned, done, removed, require, shown};
+use super::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, Removal, RequiredRole, done,
+    fields, image_outcome, removed, require, validate_in_dry_run,
+};
 use crate::cluster::Cluster;
 use crate::context::{Bar, Context, Step};
 use crate::data::transfer::{self, Pace};
-use crate::family::{Family, ShownSnapshot};
+use crate::family::{Family, ShownImage, ShownSnapshot};
 use crate::files::{self, called};
-use crate::plan::{Plan, warning};
+use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
 use crate::{Error, users};
+use clap::Args;
 use client::OpenMode;
 use meta::txn::edit::Edit;
-use meta::txn::images;
+use meta::txn::{images, some_of};
 use placement::files::{Kind, is_volume};
 use placement::layers::ImageOptions;
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
@@ -22,6 +26,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("image/create"),
+    Definition::of::<Rename>("image/rename"),
+    Definition::of::<Label>("image/label"),
+    Definition::of::<Limit>("image/set"),
+    Definition::of::<Admit>("image/admit").command("attach admit"),
+    Definition::of::<Remove>("image/rm"),
+];
+
 /// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
 const ERASE_LIMIT: Duration = Duration::from_secs(5);
 /// What it erases between two checks of the clock.
@@ -29,162 +42,210 @@ const ERASE_STEP_BYTES: u64 = 1 << 30;
 
 /// The longest burst, in seconds.
 pub const BURST_MAX_S: u32 = 3600;
-/// How long a migration may take to begin, in minutes: by default, and at most.
-pub const ADMIT_MINUTES: (u64, u64) = (60, 7 * 24 * 60);
+/// How long a migration may take to begin.
+const ADMIT_MINUTES_DEFAULT: u64 = 60;
+const ADMIT_MINUTES_MAX: u64 = 7 * 24 * 60;
 
-fn usual_minutes() -> u64 {
-    ADMIT_MINUTES.0
+fn default_minutes() -> u64 {
+    ADMIT_MINUTES_DEFAULT
 }
 
 /// Makes an image of zeroes.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Create {
-    /// Its name.
+    /// Its name. The command also takes POOL/NAME.
     pub name: String,
-    /// Its pool.
-    pub pool: String,
-    /// Its size, which may be rounded up.
+    /// The pool it lives in.
+    #[arg(short, long)]
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "String")]
+    pub pool: Option<String>,
+    /// Its size, like 100GiB or 1.5T; units are binary (1G = 1GB = 1GiB). Rounded up to 4096 bytes unless it is a multiple of 512.
+    #[arg(short, long)]
     pub size: ByteSize,
-    /// Its labels.
+    /// Labels to give it; the flag may be repeated.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 
-impl Create {
-    pub(super) fn edit(&self) -> Edit {
-        let (pool, name, labels) = (self.pool.clone(), self.name.clone(), self.labels.clone());
-        Edit::Create { pool, name, size_bytes: self.size.for_image().0, labels }
-    }
-}
-
 impl Operation for Create {
-    type Subject = ();
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = Edit;
+    type Reply = ShownImage;
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        Ok(Next::Apply(()))
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let pool = fields::given(&self.pool, "pool")?;
+        let size = self.size.for_image();
+        let edit = Edit::Create {
+            pool: pool.clone(),
+            name: self.name.clone(),
+            size_bytes: size.0,
+            labels: self.labels.clone(),
+        };
+        validate_in_dry_run(cluster, context, &edit)?;
+
+        let what = format!("create image {} of {size} in pool {pool}", self.name);
+        let plan = Plan::with(what, ["it reads as zeroes, and takes no space until it is written"]);
+        Ok(Planned::Proceed(edit, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        let (name, size) = (&self.name, self.size.for_image());
-        let Image { id, .. } = cluster.edit(self.edit())?;
-        shown(cluster, id, format!("image {name} created: number {id}, {}", size.exact()))
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, edit: Edit) -> ApplyResult<Self> {
+        let Image { id, .. } = cluster.edit(edit)?;
+
+        let size = self.size.for_image().exact();
+        image_outcome(cluster, id, format!("image {} created: number {id}, {size}", self.name))
     }
 }
 
 /// Gives an image another name.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Rename {
     /// Its name.
     pub name: String,
     /// Its new name.
     pub new_name: String,
-    /// Also while it is open.
+    /// Rename it even while it is open: its users continue, but one that reconnects asks for the old name.
+    #[arg(long)]
     #[serde(default)]
     pub force: bool,
 }
 
 impl Operation for Rename {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownImage;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image_to_change(&self.name).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let image = cluster.image_to_change(&self.name)?;
+        let new_name = cluster.name_in_pool_of(&image, &self.new_name)?;
+
+        let what = format!("rename {} to {new_name}", called(&self.name));
+        let plan = Plan::with(what, ["keys have their rights by names, so others may be able to use it"]);
+        Ok(Planned::Proceed(image, plan))
     }
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
-        let what = format!("rename image {}", self.name);
         // The users of a volume go by its number.
-        if self.force || is_volume(&image.name) { Ok(()) } else { users::check_unused(cluster, image, &what) }
+        if !self.force && !is_volume(&image.name) {
+            users::check_unused(cluster, image, &format!("rename image {}", self.name))?;
+        }
+
+        let name = cluster.name_in_pool_of(image, &self.new_name)?.to_owned();
+        cluster.foresee(Edit::Rename { image: image.id, name })
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let (id, new_name) = (image.id, cluster.name_in_pool_of(&image, &self.new_name)?);
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
+        let id = image.id;
+        let new_name = cluster.name_in_pool_of(&image, &self.new_name)?;
         cluster.edit::<()>(Edit::Rename { image: id, name: new_name.to_owned() })?;
-        shown(cluster, id, format!("{} is now {}", called(&self.name), files::own_name(new_name)))
+        image_outcome(cluster, id, format!("{} is now {}", called(&self.name), files::own_name(new_name)))
     }
 }
 
 /// Sets and removes labels, and replies with all of them.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Label {
     /// The image.
     pub name: String,
-    /// Keys and values to set.
+    /// Labels to set.
+    #[arg(value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "BTreeMap<String, String>")]
     pub set: Vec<(String, String)>,
-    /// Keys to remove.
+    /// Remove a label; may be repeated.
+    #[arg(long, value_name = "KEY")]
     #[serde(default)]
     pub remove: Vec<String>,
 }
 
 impl Operation for Label {
-    type Subject = Image;
+    const ROLE: RequiredRole = RequiredRole::Anyone;
+    type Subject = Edit;
+    type Reply = BTreeMap<String, String>;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image(&self.name).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let image = cluster.image(&self.name)?.id;
+        let edit = Edit::Label { image, set: self.set.clone(), remove: self.remove.clone() };
+        let only_shows = self.set.is_empty() && self.remove.is_empty();
+        let options = if only_shows { cluster.options(image)? } else { cluster.foresee(edit.clone())? };
+
+        let effect = format!("its labels from now on: {}", some_of(&label_lines(&options)));
+        let plan = Plan::new(format!("label {}", called(&self.name)), effect);
+        if only_shows {
+            return Ok(Planned::Finished(labels_outcome(options), plan));
+        }
+        Ok(Planned::Proceed(edit, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let options: ImageOptions = match self.set.is_empty() && self.remove.is_empty() {
-            true => cluster.options(image.id)?,
-            false => cluster.edit(Edit::Label {
-                image: image.id,
-                set: self.set.clone(),
-                remove: self.remove.clone(),
-            })?,
-        };
-        let lines: Vec<String> = options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        Ok(Outcome::new(options.labels, lines.join("\n")))
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, edit: Edit) -> ApplyResult<Self> {
+        Ok(labels_outcome(cluster.edit(edit)?))
     }
 }
 
-/// Limits what each client may do with an image. `None` leaves a limit as it is, and 0 removes it.
-#[derive(Debug, Deserialize, JsonSchema)]
+fn label_lines(options: &ImageOptions) -> Vec<String> {
+    options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
+}
+
+fn labels_outcome(options: ImageOptions) -> Outcome<BTreeMap<String, String>> {
+    let text = label_lines(&options).join("\n");
+    Outcome::new(options.labels, text)
+}
+
+/// Limits what each client may do with an image. 0 removes a limit.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Limit {
-    /// The image.
+    /// Its name.
     pub name: String,
-    /// Operations per second.
+    /// Operations per second; 0 removes the limit.
+    #[arg(long, value_name = "N", required_unless_present_any = ["bandwidth", "burst"])]
     pub iops: Option<u64>,
-    /// Bytes per second.
+    /// Bytes per second, like 200MiB; 0 removes the limit.
+    #[arg(long, value_name = "SIZE")]
     pub bandwidth: Option<ByteSize>,
-    /// Seconds' worth of both that may be used at once.
+    /// Seconds' worth of both limits that may be used at once after a pause.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=i64::from(BURST_MAX_S)))]
     pub burst: Option<u32>,
 }
 
-impl Limit {
-    pub(super) fn edit(&self, Image { id: image, name, .. }: Image) -> Edit {
-        let bytes_per_second = self.bandwidth.map(|bandwidth| bandwidth.0);
-        Edit::Limit { image, name, iops: self.iops, bytes_per_second, burst_s: self.burst }
-    }
-}
-
 impl Operation for Limit {
-    type Subject = Image;
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = Edit;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let (what, is_given) =
-            ("limit an image", self.iops.is_some() || self.bandwidth.is_some() || self.burst.is_some());
-        require(is_given, what, "give iops, bandwidth or burst")?;
-        require(
-            self.burst.is_none_or(|burst| (1..=BURST_MAX_S).contains(&burst)),
-            what,
-            "a burst lasts from a second to an hour",
-        )?;
-        cluster.image(&self.name).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let has_limit = self.iops.is_some() || self.bandwidth.is_some() || self.burst.is_some();
+        require(has_limit, "limit an image", "give iops, bandwidth or burst")?;
+        let is_burst_valid = self.burst.is_none_or(|burst| (1..=BURST_MAX_S).contains(&burst));
+        require(is_burst_valid, "limit an image", "a burst lasts from a second to an hour")?;
+
+        let image = cluster.image(&self.name)?;
+        let edit = Edit::Limit {
+            image: image.id,
+            name: image.name,
+            iops: self.iops,
+            bytes_per_second: self.bandwidth.map(|bandwidth| bandwidth.0),
+            burst_s: self.burst,
+        };
+        let after: Image = cluster.foresee(edit.clone())?;
+
+        let effect = format!("for each client from now on: {}", in_words(&after.limits));
+        Ok(Planned::Proceed(edit, Plan::new(format!("limit image {}", self.name), effect)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let image: Image = cluster.edit(self.edit(image))?;
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, edit: Edit) -> ApplyResult<Self> {
+        let image: Image = cluster.edit(edit)?;
         done(format!("image {}: {}", self.name, in_words(&image.limits)))
     }
 }
 
 /// What limits say, for a person.
+// RENAME: describe_limits
 pub fn in_words(limits: &Limits) -> String {
     let mut words = Vec::new();
     if limits.iops > 0 {
@@ -193,50 +254,69 @@ pub fn in_words(limits: &Limits) -> String {
     if limits.bytes_per_second > 0 {
         words.push(format!("{}/s", ByteSize(limits.bytes_per_second)));
     }
-    match limits.burst_s.max(1) {
-        _ if words.is_empty() => return "no limits".to_owned(),
-        1 => {}
-        seconds => words.push(format!("bursts of {seconds} s")),
+
+    if words.is_empty() {
+        return "no limits".to_owned();
+    }
+
+    if limits.burst_s > 1 {
+        words.push(format!("bursts of {} s", limits.burst_s));
     }
     words.join(", ")
 }
 
 /// Lets a host attach an image beside its holder, for a live migration. It has the image with its first write.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Admit {
-    /// The image.
+    /// The image's name.
+    #[arg(value_name = "IMAGE")]
     pub name: String,
-    /// The destination's host name.
-    pub host: String,
+    /// The destination's host name, as `hostname` prints it there [the command's default: this host].
+    #[arg(long)]
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "String")]
+    pub host: Option<String>,
     /// How long the migration may take to begin writing there.
-    #[serde(default = "usual_minutes")]
+    #[arg(long, value_name = "MINUTES", default_value_t = ADMIT_MINUTES_DEFAULT, value_parser = clap::value_parser!(u64).range(1..=ADMIT_MINUTES_MAX))]
+    #[serde(default = "default_minutes")]
     pub minutes: u64,
 }
 
 impl Operation for Admit {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(
-            (1..=ADMIT_MINUTES.1).contains(&self.minutes),
+            (1..=ADMIT_MINUTES_MAX).contains(&self.minutes),
             "admit a host",
             "give from a minute to a week",
         )?;
         let image = cluster.image_to_change(&self.name)?;
-        files::check_disk(&image.name, "attach").map(|()| Next::Apply(image))
+        files::check_disk(&image.name, "attach")?;
+
+        let what = format!("admit host {} to image {}", fields::given(&self.host, "host")?, self.name);
+        let effect = format!(
+            "it has the image with its first write within {} minute(s), and the present holder is fenced then",
+            self.minutes
+        );
+        Ok(Planned::Proceed(image, Plan::new(what, effect)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let host = &self.host;
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
+        let host = fields::given(&self.host, "host")?;
         let holder = cluster.value::<Hold>(&key::hold(image.id))?.filter(|hold| !hold.free);
         // Also without a holder: a source that has not written since its own migration holds nothing yet.
-        let (now, lasts_ms) = (cluster.clock()?, self.minutes.saturating_mul(60_000));
+        let now = cluster.clock()?;
+        let lasts_ms = self.minutes.saturating_mul(60_000);
         let successor = Successor {
             host: host.clone(),
             until_ms: now.date_ms.saturating_add(lasts_ms),
             lasts_ms: now.counts_down.then_some(lasts_ms),
         };
+
         cluster.edit::<()>(Edit::Admit { image: image.id, successor })?;
         done(match holder.map(|holder| holder.program.host) {
             Some(now) => {
@@ -247,13 +327,14 @@ impl Operation for Admit {
     }
 }
 
-/// Removes an image with its snapshots. The record goes first, so that primaries refuse late writes; then the data is erased.
-#[derive(Debug, Deserialize, JsonSchema)]
+/// Removes an image with its snapshots.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
     /// Its name.
     pub name: String,
-    /// Also while it is open.
+    /// Remove it even while somebody has it open: whoever uses it gets errors.
+    #[arg(long)]
     #[serde(default)]
     pub force: bool,
 }
@@ -264,10 +345,18 @@ impl Remove {
     }
 }
 
-impl Operation for Remove {
-    type Subject = (Image, Vec<ShownSnapshot>);
+pub struct ImageRemoval {
+    pub(super) image: Image,
+    /// The snapshots that stay for their clones.
+    hidden: Vec<ShownSnapshot>,
+}
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = ImageRemoval;
+    type Reply = Removal;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let name = &self.name;
         let image = cluster.image_to_change(name)?;
         let kind = cluster.kind_of(&image)?;
@@ -276,22 +365,27 @@ impl Operation for Remove {
             Some(_) => "files".into(),
             None => ByteSize(image.size_bytes).to_string(),
         };
+
         let effect = format!("all of its {all} are destroyed at once; that cannot be undone");
         let mut plan = Plan::new(self.what(), effect);
-        plan.extend((kind == Some(Kind::Store)).then(|| warning(files::OVERRIDES_LOCK)));
+        if kind == Some(Kind::Store) {
+            plan.warn(files::OVERRIDES_LOCK);
+        }
+
         let keys = cluster.keys(&images::reads_remove(image.id))?;
         // What would be refused is not asked about.
         images::remove(&keys, image.id)?;
-        let (snapshots, mut hidden) = (keys.all(placement::layers::SNAPSHOTS)?, Vec::new());
+        let snapshots = keys.all(placement::layers::SNAPSHOTS)?;
+        let mut hidden = Vec::new();
         if !snapshots.is_empty() {
             hidden = Family::read(cluster)?.staying(&snapshots);
             plan.effects.push(format!("its {} snapshot(s) go with it", snapshots.len()));
             plan.effects.extend(hidden.iter().map(ShownSnapshot::stays));
         }
-        Ok(Next::Ask((image, hidden), plan))
+        Ok(Planned::Confirm(ImageRemoval { image, hidden }, plan))
     }
 
-    fn check(&self, cluster: &mut Cluster, (image, _): &Self::Subject) -> Result<(), Error> {
+    fn check(&self, cluster: &mut Cluster, ImageRemoval { image, .. }: &Self::Subject) -> Result<(), Error> {
         // Of an image whose removal has begun its users know already.
         if self.force || image.state() == ImageState::Removing {
             return Ok(());
@@ -299,8 +393,13 @@ impl Operation for Remove {
         files::check_removable(cluster, image, &self.what())
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let (image, hidden) = subject;
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        subject: Self::Subject,
+    ) -> ApplyResult<Self> {
+        let ImageRemoval { image, hidden } = subject;
         let bar = context.image_bar("removing", image.size_bytes);
         let stop = context.stop()?;
         let remove = |cluster: &mut Cluster| erase(cluster, &image, Pace::new(&bar, &stop));
@@ -313,26 +412,37 @@ impl Operation for Remove {
     }
 }
 
-/// Removes an image; whether all of its data is erased already. A restricted key leaves that to the cluster, and so does
-/// a volume, which has too many addresses to walk through.
+/// Removes an image, and returns whether all of its data is erased already. The record goes first, so that primaries refuse late
+/// writes. A restricted key leaves erasing to the cluster, and so does a volume, which has too many addresses to walk through.
 pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, Error> {
     if image.state() == ImageState::Damaged || cluster.is_restricted()? || cluster.kind_of(image)?.is_some() {
-        return cluster.forget_image(image).map(|()| false);
+        cluster.forget_image(image)?;
+        return Ok(false);
     }
+
     let open = cluster.open_exactly(image, OpenMode::Removal)?;
     let current = ClusterState::read(cluster)?;
     cluster.forget_image(image)?;
+
     // Only now can it get no more snapshots. Which layers clones need is for the primaries to say.
     if cluster.layers(image.id)?.is_some()
         || current.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
     {
         return Ok(false);
     }
-    let (deadline, bar) = (Deadline::after(ERASE_LIMIT), Bar::hidden());
+
+    let deadline = Deadline::after(ERASE_LIMIT);
+    let bar = Bar::hidden();
     let step = Pace { patience: Some(ERASE_LIMIT), bar: &bar, ..pace };
-    Ok((0..open.size_bytes).step_by(ERASE_STEP_BYTES as usize).all(|from| {
+
+    for from in (0..open.size_bytes).step_by(ERASE_STEP_BYTES as usize) {
         pace.bar.tell(Step::Position(from));
-        !deadline.passed()
-            && transfer::wipe(cluster, open, from, open.size_bytes.min(from + ERASE_STEP_BYTES), step).is_ok()
-    }))
+        let to = open.size_bytes.min(from + ERASE_STEP_BYTES);
+
+        // A failure is no error, as the cluster erases whatever is left.
+        if deadline.passed() || transfer::wipe(cluster, open, from, to, step).is_err() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }

@@ -1,19 +1,27 @@
 //! A disk's bytes become an image, or a stream becomes a snapshot.
 
+use super::fields::{self, DEPTH_MAX};
 use super::image::erase;
-use super::{Applied, Next, Operation, Outcome, Planned, done};
+use super::{
+    ApplyResult, Definition, Done, Flow, Operation, Outcome, PlanResult, Planned, RequiredRole, done,
+    require, validate_in_dry_run,
+};
 use crate::cluster::Cluster;
 use crate::cluster::names::new_image;
 use crate::context::{Bar, Context, Step};
 use crate::data::stream::format::{self, Reader, Summary, is_stream};
 use crate::data::stream::receive::{self, Target};
-use crate::data::transfer::{self, Beyond, Moved, Pace, Polled, Source, read_full};
+use crate::data::transfer::{self, Beyond, DEFAULT_DEPTH, Moved, Pace, Polled, Source, read_full};
+use crate::error::StreamError;
 use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
+use crate::plan::Plan;
 use crate::units::ByteSize;
 use crate::{Error, users};
+use clap::Args;
+use clap::builder::ArgPredicate;
 use client::OpenMode;
 use meta::txn::edit::Edit;
-use meta::txn::last_word;
+use meta::txn::{AdminError, last_word};
 use placement::{Image, ImageState};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -23,49 +31,128 @@ use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use support_os::Stop;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Import>("image/import").streaming(Flow::In),
+    Definition::of::<Abort>("image/abort-import").command("image import"),
+];
+
 /// Size of an image that is imported from a pipe without `--size`, until it has to grow. It ends with the
 /// size of what came.
 const PIPE_SIZE_FIRST_BYTES: u64 = 64 << 20;
 
-/// Makes an image of a disk's bytes, or applies a stream.
-#[derive(Clone, Debug)]
+/// Makes an image of a disk's bytes, or applies a stream. Over HTTP the source is the request's body.
+#[derive(Clone, Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Import {
-    /// A file, device or pipe; `-` is the context's input.
+    /// The file, or - for standard input.
+    #[arg(
+        required_unless_present = "cut",
+        default_value_if("cut", ArgPredicate::IsPresent, "-"),
+        required = false
+    )]
+    #[serde(skip, default = "context_input")]
     pub source: PathBuf,
-    /// The image, or `pool/name`.
+    /// Name of the new image (or POOL/NAME), or of the one that an incremental stream is for.
+    #[arg(
+        required_unless_present = "cut",
+        default_value_if("cut", ArgPredicate::IsPresent, ""),
+        required = false
+    )]
     pub name: String,
     /// The pool of a new image.
+    #[arg(long)]
     pub pool: Option<String>,
-    /// The source must be a stream.
+    /// Refuse a source that is not a stream, like the empty pipe of an export that has failed.
+    #[arg(long, conflicts_with = "raw")]
+    #[serde(default)]
     pub stream: bool,
-    /// The image's size, unless it is the source's.
+    /// Size of the image [default: the size of what is imported].
+    #[arg(long)]
     pub size: Option<ByteSize>,
-    /// Bytes that must come.
+    /// Bytes that must come: a pipe that is shorter or longer fails.
+    #[arg(long, value_name = "SIZE")]
     pub expect: Option<ByteSize>,
-    /// Take the source byte by byte, whatever it looks like.
+    /// Import byte by byte what looks like a stream, or a qcow2, VMDK, VHDX or compressed file.
+    #[arg(long, requires = "pool")]
+    #[serde(default)]
     pub raw: bool,
-    /// First remove what an import of this name has left.
+    /// First remove what an import of this name left that was cut off.
+    #[arg(long)]
+    #[serde(default)]
     pub again: bool,
-    /// Requests in flight.
+    /// Requests of 1 MiB in flight.
+    #[arg(long, default_value_t = DEFAULT_DEPTH, value_parser = clap::value_parser!(u16).range(1..=DEPTH_MAX))]
+    #[serde(skip, default = "fields::default_depth")]
     pub depth: u16,
 }
 
-impl Operation for Import {
-    type Subject = Self;
+fn context_input() -> PathBuf {
+    "-".into()
+}
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let (pool, name) = match cluster.means_volume(&self.name)? {
-            true => (self.pool.as_deref(), self.name.as_str()),
-            false => new_image(&self.name, self.pool.as_deref())?,
-        };
-        // Refuses an image of that name in another pool.
-        if let Some(image) = receive::existing(cluster, &self.name)? {
-            cluster.check_right(Edit::Nothing { image: image.id })?;
+impl Import {
+    /// Whether the source is a disk or a stream is not known before it is read.
+    fn effect_on_existing(&self, context: &dyn Context) -> Result<&'static str, Error> {
+        if self.again {
+            return Ok("what an import of this name has left is removed first");
         }
-        Ok(Next::Apply(Self { name: name.to_owned(), pool: pool.map(str::to_owned), ..self.clone() }))
+
+        // A real run finds this out in `begin`, which has advice on how to continue.
+        if self.raw && context.is_dry_run() {
+            return Err(AdminError::Exists { kind: "image", name: self.name.clone() }.into());
+        }
+        Ok("the image exists: only a stream that builds on one of its snapshots is taken")
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, args: Self) -> Applied<Self> {
+    fn effect_on_new(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<String, Error> {
+        match &self.pool {
+            Some(pool) if !self.name.contains('/') => {
+                let size_bytes = self.size.or(self.expect).unwrap_or(ByteSize(1)).for_image().0;
+                let begin = Edit::BeginImport { pool: pool.clone(), name: self.name.clone(), size_bytes };
+                validate_in_dry_run(cluster, context, &begin)?;
+                Ok(format!(
+                    "it is a new image in pool {pool}, which nobody can open until all of it is there"
+                ))
+            }
+            _ => Ok("it is a new image, which nobody can open until all of it is there".to_owned()),
+        }
+    }
+}
+
+impl Operation for Import {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = Self;
+    type Reply = Moved;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        if self.raw {
+            require(
+                self.pool.is_some() && !self.stream,
+                "import byte by byte",
+                "give a pool, and leave stream out",
+            )?;
+        }
+
+        let (pool, name) = if cluster.means_volume(&self.name)? {
+            (self.pool.as_deref(), self.name.as_str())
+        } else {
+            new_image(&self.name, self.pool.as_deref())?
+        };
+
+        // Refuses an image of that name in another pool.
+        let effect = match receive::existing(cluster, &self.name)? {
+            Some(image) => {
+                cluster.check_right(Edit::Nothing { image: image.id })?;
+                self.effect_on_existing(context)?.to_owned()
+            }
+            None => self.effect_on_new(cluster, context)?,
+        };
+
+        let resolved = Self { name: name.to_owned(), pool: pool.map(str::to_owned), ..self.clone() };
+        Ok(Planned::Proceed(resolved, Plan::new(format!("import {}", self.name), effect)))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, args: Self) -> ApplyResult<Self> {
         let stop = context.stop()?;
         let opened = open_source(context, &args.source, &stop)?;
         match &args.pool {
@@ -78,21 +165,32 @@ impl Operation for Import {
 }
 
 /// Gives up a stream that was cut off: the image is as it was before.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Abort {
     /// The image.
+    #[arg(long = "abort")]
     pub name: String,
 }
 
 impl Operation for Abort {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = ();
+    type Reply = Done;
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        Ok(Next::Apply(()))
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let name = &self.name;
+        cluster.image_to_change(name)?;
+        if receive::unfinished(cluster, name)?.is_none() {
+            return Err(StreamError::NotReceiving(name.clone()).into());
+        }
+
+        let plan =
+            Plan::with(format!("give up the import into image {name}"), ["the image is as it was before"]);
+        Ok(Planned::Proceed((), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
         receive::abort(cluster, &self.name)?;
         done(format!("import into image {} given up", self.name))
     }
@@ -104,7 +202,7 @@ fn import_stream(
     args: &Import,
     source: Source,
     stop: &Stop,
-) -> Applied<Import> {
+) -> ApplyResult<Import> {
     let idle = &mut || Ok(stop.check()?);
     let mut source: Box<dyn Read> = match source {
         Source::Stream(pipe) => pipe,
@@ -115,6 +213,7 @@ fn import_stream(
             Box::new(file)
         }
     };
+
     let mut reader = Reader::new(&mut source, idle)?;
     if args.size.or(args.expect).is_some() {
         return Err(Error::refused("import a stream", "it has its own size: leave out --size and --expect"));
@@ -122,6 +221,7 @@ fn import_stream(
     if args.again {
         remove_leftover(context, cluster, &args.name, stop)?;
     }
+
     let bar = context.image_bar("importing", reader.header.size_bytes());
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
     let target = Target { name: &args.name, pool: args.pool.as_deref(), sent: None };
@@ -136,38 +236,28 @@ fn import_disk(
     cluster: &mut Cluster,
     args: &Import,
     pool: &str,
-    opened: Opened,
+    opened: OpenedSource,
     stop: Stop,
-) -> Applied<Import> {
+) -> ApplyResult<Import> {
     if let Some(kind) = placement::files::Kind::of(&args.name) {
-        let (noun, command) = (kind.noun(), kind.command());
+        let noun = kind.noun();
+        let command = kind.command();
         let why = format!(
             "that is the name of a {noun}: make it with `drystone {command} create`, and copy files into it"
         );
         return Err(Error::refused(format!("import a disk as {}", args.name), why));
     }
+
     if !args.raw {
         check_raw(&opened, args, pool)?;
     }
-    let expect = match (args.expect, opened.length) {
-        (Some(ByteSize(expect)), Some(length)) if expect != length => {
-            let (got, expect) = (ByteSize(length).exact(), ByteSize(expect).exact());
-            return Err(Error::Length { got, expect });
-        }
-        (expect, length) => length.or(expect.map(|size| size.0)),
-    };
-    let size = match (args.size, expect) {
-        (Some(size), Some(length)) if size.0 < length => {
-            return Err(Error::refused(
-                format!("import {}", args.source.display()),
-                format!("it has {length} bytes, more than --size {size}: give more, or leave it out"),
-            ));
-        }
-        (size, length) => size.or(length.map(ByteSize)).map(|size| size.for_image().0),
-    };
+
+    let expect = expected_bytes(args, &opened)?;
+    let size = image_bytes(args, expect)?;
     if args.again {
         remove_leftover(context, cluster, &args.name, &stop)?;
     }
+
     // A pipe does not say how much will come: the image grows with it.
     let image = begin(cluster, args, pool, size.unwrap_or(PIPE_SIZE_FIRST_BYTES))?;
     let bar = context.bar("importing", expect.or(size));
@@ -176,32 +266,55 @@ fn import_disk(
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None };
     let imported = fill(cluster, &image, import, size, pace);
     bar.tell(Step::End);
-    match imported {
-        Ok(moved) => {
-            let mut outcome = Outcome::new(moved, moved.sentence(&format!("image {} imported", args.name)));
-            let length = ByteSize(expect.unwrap_or(moved.total_bytes));
-            let added = length.for_image().0 - length.0;
-            if added > 0 && args.size.is_none() {
-                // Who looks for something at the very end, as for a second partition table, should know.
-                outcome.notes.push(format!(
-                    "the image is padded with {added} zero bytes: the source ends within a sector"
-                ));
-            }
-            Ok(outcome)
+
+    let moved = imported.inspect_err(|_| clean_up_failure(cluster, &image))?;
+
+    let mut outcome = Outcome::new(moved, moved.sentence(&format!("image {} imported", args.name)));
+    let length = ByteSize(expect.unwrap_or(moved.total_bytes));
+    let added = length.for_image().0 - length.0;
+    if added > 0 && args.size.is_none() {
+        // Whoever looks for something at the very end, such as a second partition table, should know.
+        let note = format!("the image is padded with {added} zero bytes: the source ends within a sector");
+        outcome.notes.push(note);
+    }
+    Ok(outcome)
+}
+
+/// How many bytes must come, if the source or the request says it.
+fn expected_bytes(args: &Import, opened: &OpenedSource) -> Result<Option<u64>, Error> {
+    match (args.expect, opened.length) {
+        (Some(expect), Some(length)) if expect.0 != length => {
+            Err(Error::Length { got: ByteSize(length).exact(), expect: expect.exact() })
         }
-        Err(error) => {
-            let note = match remove_failed(cluster, &image) {
-                Ok(()) => format!("image {} was removed again", args.name),
-                Err(why) => format!(
-                    "what was imported of image {} is still there, and nobody can open it ({why}): `drystone image \
-                     rm {}` removes it",
-                    args.name,
-                    last_word(&args.name)
-                ),
-            };
-            tracing::warn!("{note}");
-            Err(error)
-        }
+        (Some(expect), _) => Ok(Some(expect.0)),
+        (None, length) => Ok(length),
+    }
+}
+
+/// The size of the new image, if that is known before the source has ended.
+fn image_bytes(args: &Import, source_bytes: Option<u64>) -> Result<Option<u64>, Error> {
+    if let Some(size) = args.size
+        && let Some(length) = source_bytes
+        && size.0 < length
+    {
+        let why = format!("it has {length} bytes, more than --size {size}: give more, or leave it out");
+        return Err(Error::refused(format!("import {}", args.source.display()), why));
+    }
+
+    let size = args.size.or(source_bytes.map(ByteSize));
+    Ok(size.map(|size| size.for_image().0))
+}
+
+/// Removes the image of a failed import. The result is only logged, as the caller needs the import's own error.
+fn clean_up_failure(cluster: &mut Cluster, image: &Image) {
+    let name = &image.name;
+    match remove_failed(cluster, image) {
+        Ok(()) => tracing::warn!("image {name} was removed again"),
+        Err(why) => tracing::warn!(
+            "what was imported of image {name} is still there, and nobody can open it ({why}): `drystone image \
+             rm {}` removes it",
+            last_word(name)
+        ),
     }
 }
 
@@ -213,6 +326,7 @@ fn begin(cluster: &mut Cluster, args: &Import, pool: &str, size_bytes: u64) -> R
         Err(Error::Plan(exists @ meta::txn::AdminError::Exists { .. })) => exists,
         result => return result,
     };
+
     match cluster.image(&args.name) {
         Ok(image) if image.state() != ImageState::Ready => Err(Error::refused(
             format!("import image {}", args.name),
@@ -247,6 +361,7 @@ fn remove_leftover(
     if receive::unfinished(cluster, name)?.is_some() {
         return receive::abort(cluster, name);
     }
+
     let image = match cluster.image(name) {
         Ok(image) if image.state() != ImageState::Ready => image,
         Ok(_) | Err(Error::NotFound { .. }) => return Ok(()),
@@ -255,6 +370,7 @@ fn remove_leftover(
     if image.state() == ImageState::Importing {
         users::check_importable(cluster, &image)?;
     }
+
     let bar = context.image_bar("removing what was left", image.size_bytes);
     // By a client of its own: deletions that are left in flight must not be taken for the import's operations.
     erase(&mut cluster.contact.connect()?, &image, Pace::new(&bar, stop))?;
@@ -267,7 +383,9 @@ fn remove_failed(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
         // The cluster does not serve now, and erases the data when it does.
         return cluster.forget_image(image);
     }
-    let (bar, keep_going) = (Bar::hidden(), Stop::never());
+
+    let bar = Bar::hidden();
+    let keep_going = Stop::never();
     match erase(cluster, image, Pace::new(&bar, &keep_going)) {
         // Somebody was faster.
         Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
@@ -286,7 +404,7 @@ pub fn verify(context: &dyn Context, path: &Path) -> Result<Summary, Error> {
 }
 
 /// What is imported.
-struct Opened {
+struct OpenedSource {
     /// All of its bytes.
     source: Source,
     /// Known for files and block devices.
@@ -297,7 +415,7 @@ struct Opened {
     tail: Vec<u8>,
 }
 
-fn check_raw(opened: &Opened, args: &Import, pool: &str) -> Result<(), Error> {
+fn check_raw(opened: &OpenedSource, args: &Import, pool: &str) -> Result<(), Error> {
     let Some(format) = Format::of(&opened.head).or(Format::of_tail(&opened.tail)) else { return Ok(()) };
     let pipe = args.source.as_os_str() == "-";
     Err(Error::NotRaw {
@@ -308,11 +426,12 @@ fn check_raw(opened: &Opened, args: &Import, pool: &str) -> Result<(), Error> {
 }
 
 /// Opens a source, and looks at how it begins.
-fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened, Error> {
+fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<OpenedSource, Error> {
     if path.as_os_str() == "-" {
         let failed = |source| Error::io("read standard input", source);
         return open_stream(context.input().map_err(failed)?, None, stop);
     }
+
     let failed = |source| Error::io(format!("open {}", path.display()), source);
     let mut file = OpenOptions::new().read(true).open(path).map_err(failed)?;
     let meta = file.metadata().map_err(failed)?;
@@ -323,15 +442,17 @@ fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened
             bytes.truncate(got);
             Ok(bytes)
         };
+
         let head = part(0, HEAD_BYTES)?;
         let tail = part(meta.len().saturating_sub(VHD_FOOTER_BYTES), VHD_FOOTER_BYTES as usize)?;
-        return Ok(Opened { source: Source::Sparse(file), length: Some(meta.len()), head, tail });
+        return Ok(OpenedSource { source: Source::Sparse(file), length: Some(meta.len()), head, tail });
     }
     if meta.file_type().is_block_device() {
-        let length =
-            file.seek(SeekFrom::End(0)).and_then(|end| file.rewind().map(|()| end)).map_err(failed)?;
+        let length = file.seek(SeekFrom::End(0)).map_err(failed)?;
+        file.rewind().map_err(failed)?;
         return open_stream(file, Some(length), stop);
     }
+
     if meta.is_dir() {
         return Err(failed(std::io::ErrorKind::IsADirectory.into()));
     }
@@ -339,11 +460,11 @@ fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened
 }
 
 /// Looks at the start of a stream, which is then read as if nobody had.
-fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<Opened, Error> {
+fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<OpenedSource, Error> {
     let mut stream = Polled(file);
     let mut head = vec![0; HEAD_BYTES];
     let got = read_full(&mut stream, &mut head, stop)?;
     head.truncate(got);
     let source = Source::Stream(Box::new(Cursor::new(head.clone()).chain(stream)));
-    Ok(Opened { source, length, head, tail: Vec::new() })
+    Ok(OpenedSource { source, length, head, tail: Vec::new() })
 }

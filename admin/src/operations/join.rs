@@ -1,23 +1,32 @@
 //! Hosts are invited to join the cluster, get its secret, and are admitted.
 
-use super::{Applied, Next, Operation, Outcome, Planned, require};
+use super::fields::SecretText;
+use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
 use crate::Error;
 use crate::access::{denial_of, new_secret};
-use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, decode};
+use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, Validity, decode};
 use crate::context::Context;
+use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::{End, Seconds, typed};
+use clap::Args;
 use meta::date::date;
 use meta::txn::AdminError;
-use meta::txn::join::{self, Applicant, Grant, JoinError, Token};
+use meta::txn::join::{self, Applicant, Grant, Identity, JoinError, Token};
 use meta::txn::votes::Roster;
 use placement::access::{ACCESS, ASK_SECRETS};
 use placement::key;
+use placement::layout::Location;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 use std::net::SocketAddr;
 use wire::NodeId;
 use wire::access::{Denial, NodeSecrets, Policy};
+
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<IssueToken>("cluster/token"),
+    Definition::of::<Admit>("cluster/admit").command("cluster join HOST"),
+];
 
 /// How long a token lasts unless the request says it.
 pub const TOKEN_TTL: Seconds = Seconds(24 * 3600);
@@ -43,25 +52,27 @@ pub fn explained(error: Error) -> Error {
 
 /// The cluster's secret, for a client whose key is a token.
 pub fn fetch_secrets(cluster: &mut Cluster) -> Result<NodeSecrets, Error> {
-    let (items, _) = cluster.range_part(ASK_SECRETS).map_err(explained)?;
+    let items = cluster.first_page(ASK_SECRETS).map_err(explained)?.items;
     // The parser's complaint could quote a secret.
     let secrets = items.first().and_then(|item| decode(item).ok());
     Ok(secrets.ok_or_else(|| AdminError::Damaged(ASK_SECRETS.to_owned()))?)
 }
 
-/// Makes a token.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
+/// Makes a token with which a host joins.
+#[derive(Debug, Default, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IssueToken {
-    /// When it expires, unless after a day.
+    /// How long it lasts, like 2h or 7d; or its last day, like 2031-04-05; or never [default: 1d].
+    #[arg(long, value_name = "TIME", value_parser = End::of_permission)]
     #[serde(default, deserialize_with = "typed::end_of_permission")]
     #[schemars(with = "Option<typed::Typed>")]
     pub ttl: Option<End>,
-    /// How many hosts it admits, unless any number.
+    /// How many hosts it admits [default: any number].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: Option<u32>,
 }
 
-/// The reply.
+/// A new token.
 #[derive(Serialize, JsonSchema)]
 pub struct Invitation {
     /// When the token expires.
@@ -79,27 +90,35 @@ fn as_text<S: Serializer>(token: &Token, serializer: S) -> Result<S::Ok, S::Erro
 }
 
 impl Operation for IssueToken {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     /// A node that is up.
     type Subject = SocketAddr;
+    type Reply = Invitation;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(self.uses != Some(0), "make a token for no host", "give at least one use")?;
         let current = ClusterState::read(cluster)?;
         let live = current.view.nodes().values().find(|node| current.is_up(node.id));
-        Ok(Next::Apply(live.ok_or_else(|| Error::refused("set this host up", "no node is up"))?.control))
+        let contact = live.ok_or_else(|| Error::refused("set this host up", "no node is up"))?.control;
+
+        let plan =
+            Plan::with("make a token".into(), ["whoever has it can make a host a node of this cluster"]);
+        Ok(Planned::Proceed(contact, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, contact: SocketAddr) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, contact: SocketAddr) -> ApplyResult<Self> {
         let has_secret = cluster.value::<Policy>(ACCESS)?.is_some();
-        let (token, now) = (Token::new(cluster.id()?, has_secret, new_secret()?), cluster.clock()?);
-        let (since_ms, expires_ms) = self.ttl.unwrap_or(End::After(TOKEN_TTL.0)).span(now)?;
-        let lasts_ms = expires_ms.filter(|_| now.counts_down).map(|ms| ms - since_ms);
+        let token = Token::new(cluster.id()?, has_secret, new_secret()?);
+        let now = cluster.clock()?;
+        let Validity { since_ms, expires_ms } = self.ttl.unwrap_or(End::After(TOKEN_TTL.0)).validity(now)?;
+        let lasts_ms = if now.counts_down { expires_ms.map(|ms| ms - since_ms) } else { None };
         let grant = Grant {
             expires_ms: expires_ms.unwrap_or(u64::MAX),
             lasts_ms,
             uses_left: self.uses,
             verifier: token.verifier(),
         };
+
         cluster
             .apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
 
@@ -114,40 +133,79 @@ impl Operation for IssueToken {
 }
 
 /// Gives a host its node's number, and counts that as a use of its token.
-#[derive(Debug)]
-pub struct Admit(pub Applicant);
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Admit {
+    /// Its name as a failure domain.
+    #[arg(long)]
+    pub host: String,
+    /// Its control address, as `IP:PORT`.
+    #[arg(skip = SocketAddr::from(([0; 4], DEFAULT_CONTROL_PORT)))]
+    pub control: SocketAddr,
+    /// The token that admits it.
+    #[arg(skip)]
+    pub token: SecretText,
+    /// The number that it asks for.
+    #[arg(long)]
+    pub id: Option<NodeId>,
+    /// The nodes of this cluster whose disks it brings.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub disk_owners: Vec<NodeId>,
+    /// Its rack, room and site.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub labels: Location,
+}
 
-/// The reply.
+/// A host that was admitted.
 #[derive(Serialize, JsonSchema)]
 pub struct Admitted {
-    /// The number.
+    /// Its node's number.
     pub node: NodeId,
 }
 
 impl Admit {
-    /// The number that the host would get now, or why it would get none.
-    pub fn foresee(&self, cluster: &mut Cluster) -> Result<NodeId, Error> {
-        let (roster, now_ms) = circumstances(cluster)?;
-        Ok(join::admit(&cluster.keys(&join::reads_admit(self.0.token))?, &roster, &self.0, now_ms)?.0)
+    fn applicant(&self) -> Result<Applicant, Error> {
+        Ok(Applicant {
+            identity: Identity { host: self.host.clone(), control: self.control },
+            token: self.token.0.parse::<Token>().map_err(AdminError::from)?,
+            number: self.id,
+            disk_owners: self.disk_owners.clone(),
+            labels: self.labels.clone(),
+        })
     }
-}
 
-/// Who votes, and the cluster's date.
-fn circumstances(cluster: &mut Cluster) -> Result<(Roster, u64), Error> {
-    Ok((Roster::of(&cluster.voters()?.members), cluster.clock()?.date_ms))
+    /// The number that the host would get now, or why it would get none.
+    pub fn expected_node(&self, cluster: &mut Cluster) -> Result<NodeId, Error> {
+        let applicant = self.applicant()?;
+        let roster = Roster::of(&cluster.voters()?.members);
+        let now_ms = cluster.clock()?.date_ms;
+
+        let keys = cluster.keys(&join::reads_admit(applicant.token))?;
+        let (node, _) = join::admit(&keys, &roster, &applicant, now_ms)?;
+        Ok(node)
+    }
 }
 
 impl Operation for Admit {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = ();
+    type Reply = Admitted;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        self.foresee(cluster).map(|_| Next::Apply(()))
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let node = self.expected_node(cluster)?;
+        Ok(Planned::Proceed((), Plan::new(format!("admit host {}", self.host), format!("it is node {node}"))))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        let ((roster, now_ms), reads) = (circumstances(cluster)?, join::reads_admit(self.0.token));
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
+        let applicant = self.applicant()?;
+        let roster = Roster::of(&cluster.voters()?.members);
+        let now_ms = cluster.clock()?.date_ms;
+
+        let reads = join::reads_admit(applicant.token);
         let node = cluster
-            .change("the list of nodes", &reads, |keys| join::admit(keys, &roster, &self.0, now_ms))?;
-        Ok(Outcome::new(Admitted { node }, format!("host {} is node {node}", self.0.identity.host)))
+            .change("the list of nodes", &reads, |keys| join::admit(keys, &roster, &applicant, now_ms))?;
+        Ok(Outcome::new(Admitted { node }, format!("host {} is node {node}", self.host)))
     }
 }

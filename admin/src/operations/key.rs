@@ -1,12 +1,16 @@
 //! Clients' keys are made, listed, changed and removed. A secret is shown once, by the operation that draws it.
 
-use super::{Applied, Done, Next, Operation, Outcome, Planned, done};
+use super::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
+};
 use crate::Error;
-use crate::access::key_file::{Contents, KeyFile, Staged};
+use crate::access::key_file::{Contents, KeyFile};
 use crate::access::{Callers, TAKING_LIMIT, check_administrator, new_secret, rights_in_words, some_clients};
 use crate::cluster::{Cluster, decode};
 use crate::context::Context;
 use crate::plan::{Plan, warning};
+use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::access::{self, AccessRefusal, find_key, reads_keys};
 use meta::txn::{AdminError, Keys};
 use placement::access::{
@@ -19,6 +23,14 @@ use std::path::PathBuf;
 use wire::access::{Key, KeyRole, Rights, SecretId};
 use wire::control::MetaRequest;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("key/create"),
+    Definition::of::<Change>("key/change"),
+    Definition::of::<Finish>("key/finish").command("key change --finish"),
+    Definition::of::<Set>("key/set"),
+    Definition::of::<Remove>("key/rm"),
+];
+
 fn read(cluster: &mut Cluster) -> Result<Keys, Error> {
     check_administrator(cluster)?;
     cluster.keys(&reads_keys())
@@ -27,7 +39,7 @@ fn read(cluster: &mut Cluster) -> Result<Keys, Error> {
 /// A secret of a key, by its public name.
 #[derive(Serialize, JsonSchema)]
 pub struct ListedSecret {
-    /// That name.
+    /// The public name of the secret.
     pub id: SecretId,
     /// When it was made.
     pub created_ms: u64,
@@ -36,6 +48,7 @@ pub struct ListedSecret {
 /// A key, without what opens anything.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ListedKey")]
+// RENAME: ListedKey
 pub struct Listed {
     /// Its name.
     pub name: String,
@@ -53,40 +66,47 @@ pub struct Listed {
 /// All keys. What the list may lack is a note to the context.
 pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<Listed>, Error> {
     check_administrator(cluster)?;
-    let (keys, items) = (cluster.keys(&[ACCESS, KEY_USES].map(str::to_owned))?, cluster.range(KEYS)?);
+    let keys = cluster.keys(&[ACCESS, KEY_USES].map(str::to_owned))?;
+    let items = cluster.range(KEYS)?;
     if let Err(open) = access::policy(&keys) {
         context.note(&open.to_string());
         return Ok(Vec::new());
     }
+
     let callers = Callers::ask(cluster)?;
-    callers.gap().inspect(|gap| context.note(gap));
-    let listed = items.iter().map(|item| {
+    if let Some(gap) = callers.gap() {
+        context.note(&gap);
+    }
+
+    let mut listed = Vec::new();
+    for item in &items {
         let name = item.key.trim_start_matches(KEYS).to_owned();
+
+        // A key whose records are damaged is listed all the same, so that it can be removed.
         let (rights, secrets) =
             decode::<KeyRecord>(item).map(|key| (key.rights, key.secrets)).unwrap_or_default();
-        let shown =
-            |secret: &KeySecret| ListedSecret { id: secret.verifier.id, created_ms: secret.created_ms };
-        Listed {
-            rights,
-            secrets: secrets.iter().map(shown).collect(),
-            last_use: keys.get(&use_of(&name)).ok().flatten(),
-            connected: callers.others(|one| one.key.as_ref() == Some(&name)),
-            name,
-        }
-    });
-    Ok(listed.collect())
+        let last_use = keys.get(&use_of(&name)).ok().flatten();
+
+        let secrets = secrets
+            .iter()
+            .map(|secret| ListedSecret { id: secret.verifier.id, created_ms: secret.created_ms })
+            .collect();
+        let connected = callers.others(|client| client.key.as_ref() == Some(&name));
+        listed.push(Listed { name, rights, secrets, last_use, connected });
+    }
+    Ok(listed)
 }
 
-/// The reply with a new secret.
+/// A key with its new secret.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "MadeKey")]
-pub struct Made {
+pub struct IssuedKey {
     /// The key's name.
     pub name: String,
     /// The key, unless it has gone to a file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// That file.
+    /// The file to which the key was written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
     /// The public name of the secret.
@@ -97,14 +117,16 @@ pub struct Made {
 }
 
 /// A secret that the cluster does not know yet.
-pub struct Drawn {
+pub struct NewSecret {
     key: Key,
     record: KeySecret,
     output: Option<(PathBuf, KeyFile)>,
 }
 
-impl Drawn {
+impl NewSecret {
     fn new(cluster: &mut Cluster, output: Option<&PathBuf>) -> Result<Self, Error> {
+        // The file `-` is standard output, where the reply goes anyway.
+        let output = output.filter(|path| path.as_os_str() != "-");
         let secret = new_secret()?;
         Ok(Self {
             key: Key::new(cluster.id()?, secret),
@@ -131,64 +153,137 @@ impl Drawn {
         self,
         cluster: &mut Cluster,
         plan: impl Fn(&Keys, KeySecret) -> Result<(KeyRecord, MetaRequest), AdminError>,
-    ) -> Result<Outcome<Made>, Error> {
+    ) -> Result<Outcome<IssuedKey>, Error> {
         let staged = self.output.as_ref().map(|(_, file)| file.stage(self.key)).transpose()?;
         let KeyRecord { name, rights, .. } =
             cluster.change("the key", &reads_keys(), |keys| plan(keys, self.record))?;
-        staged.map(Staged::publish).transpose()?;
+        if let Some(staged) = staged {
+            staged.publish()?;
+        }
+
         let file = self.output.map(|(path, _)| path.display().to_string());
-        let key = file.is_none().then(|| self.key.reveal());
-        let text = file.as_ref().map_or_else(|| self.key.reveal(), |file| format!("key {name} is in {file}"));
         let mut notes = vec![format!("key {name}: {}", rights_in_words(&rights))];
-        notes.extend(key.is_some().then(|| "it is not shown again".to_owned()));
-        Ok(Outcome { reply: Made { name, key, file, id: self.record.verifier.id, rights }, text, notes })
+        let (key, text) = match &file {
+            Some(file) => (None, format!("key {name} is in {file}")),
+            None => {
+                notes.push("it is not shown again".to_owned());
+                (Some(self.key.reveal()), self.key.reveal())
+            }
+        };
+        Ok(Outcome { reply: IssuedKey { name, key, file, id: self.record.verifier.id, rights }, text, notes })
     }
 }
 
-/// Makes a key.
-#[derive(Debug)]
+fn role_parser() -> impl TypedValueParser<Value = KeyRole> {
+    let roles = [
+        PossibleValue::new("user").help("Its images"),
+        PossibleValue::new("admin").help("Everything"),
+        PossibleValue::new("monitor").help("Sees the cluster's state but no contents, and changes nothing"),
+    ];
+    PossibleValuesParser::new(roles).try_map(|name| serde_json::from_value::<KeyRole>(name.into()))
+}
+
+/// What a key allows.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+pub struct RightsArgs {
+    /// What it is for. A new key is a user's by default, and another keeps its role.
+    #[arg(long, value_parser = role_parser())]
+    pub role: Option<KeyRole>,
+    /// A pool that its images are in; once for each [default: all].
+    #[arg(short, long = "pool", value_name = "POOL")]
+    #[serde(default)]
+    pub pools: Vec<String>,
+    /// The names of its images, with * and ?; once for each pattern [default: all].
+    #[arg(long = "image", value_name = "PATTERN")]
+    #[serde(default)]
+    pub images: Vec<String>,
+    /// It only reads them.
+    #[arg(long)]
+    #[serde(default)]
+    pub read_only: bool,
+    /// Further images that it may read, such as the parents of its clones.
+    #[arg(long, value_name = "[POOL/]PATTERN")]
+    #[serde(default)]
+    pub also_read: Vec<String>,
+}
+
+impl RightsArgs {
+    fn to_rights(&self, default_role: KeyRole) -> Rights {
+        Rights {
+            role: self.role.unwrap_or(default_role),
+            pools: self.pools.clone(),
+            images: self.images.clone(),
+            read_only: self.read_only,
+            also_read: self.also_read.clone(),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.role.is_none() && self.to_rights(KeyRole::default()) == Rights::default()
+    }
+}
+
+/// Makes a key. It is not shown again.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Create {
     /// Its name.
     pub name: String,
-    /// What it allows.
-    pub rights: Rights,
-    /// A new or empty file that gets it in place of the reply.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub rights: RightsArgs,
+    /// Write it to this new file instead, readable by its owner alone.
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
     pub output: Option<PathBuf>,
 }
 
 impl Operation for Create {
-    type Subject = Drawn;
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = NewSecret;
+    type Reply = IssuedKey;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let drawn = Drawn::new(cluster, self.output.as_ref())?;
-        access::create_key(&read(cluster)?, &self.name, &self.rights, drawn.record)?;
-        match drawn.replaces() {
-            Contents::Nothing => Ok(Next::Apply(drawn)),
-            _ => Err(drawn.occupied("it exists")),
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let rights = self.rights.to_rights(KeyRole::User);
+        let drawn = NewSecret::new(cluster, self.output.as_ref())?;
+        access::create_key(&read(cluster)?, &self.name, &rights, drawn.record)?;
+        if !matches!(drawn.replaces(), Contents::Nothing) {
+            return Err(drawn.occupied("it exists"));
         }
+
+        let effect = format!("its rights: {}", rights_in_words(&rights));
+        Ok(Planned::Proceed(drawn, Plan::new(format!("create key {}", self.name), effect)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, drawn: Drawn) -> Applied<Self> {
-        drawn.commit(cluster, |keys, secret| access::create_key(keys, &self.name, &self.rights, secret))
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, drawn: NewSecret) -> ApplyResult<Self> {
+        let rights = self.rights.to_rights(KeyRole::User);
+        drawn.commit(cluster, |keys, secret| access::create_key(keys, &self.name, &rights, secret))
     }
 }
 
 /// Gives a key a new secret beside those that it has.
-#[derive(Debug)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[group(skip)]
 pub struct Change {
     /// Its name.
     pub name: String,
-    /// The file that gets it in place of the reply. It may hold an earlier secret of this key.
+    /// Write it to this file instead of printing it. The file keeps its owner and mode.
+    #[arg(long, value_name = "FILE", conflicts_with = "finish")]
+    #[serde(skip)]
     pub output: Option<PathBuf>,
 }
 
 impl Operation for Change {
-    /// With the secrets that may make room.
-    type Subject = (Drawn, BTreeSet<SecretId>);
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    /// The new secret, and the old ones that may be dropped to make room for it.
+    type Subject = (NewSecret, BTreeSet<SecretId>);
+    type Reply = IssuedKey;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let keys = read(cluster)?;
-        let (record, drawn) = (find_key(&keys, &self.name)?, Drawn::new(cluster, self.output.as_ref())?);
+        let record = find_key(&keys, &self.name)?;
+        let drawn = NewSecret::new(cluster, self.output.as_ref())?;
         let in_file = match drawn.replaces() {
             Contents::Nothing => None,
             Contents::Other => return Err(drawn.occupied("it holds something else than a client's key")),
@@ -197,30 +292,43 @@ impl Operation for Change {
             }
             Contents::Key(old) => Some(old.secret().id()),
         };
+
         if let Some(other) =
             in_file.and_then(|id| access::owner_of(&keys, id)).filter(|key| *key != self.name)
         {
             return Err(drawn.occupied(&format!("it holds key {other}")));
         }
+
         let mut unused = BTreeSet::new();
         if record.secrets.len() >= KEY_SECRETS_MAX {
             let callers = Callers::ask(cluster)?;
+
             // What the file holds stays, too: this command may be cut off before it has replaced that.
-            let used = Vec::from_iter(callers.connected.iter().filter_map(|one| one.secret).chain(in_file));
+            let used =
+                Vec::from_iter(callers.connected.iter().filter_map(|client| client.secret).chain(in_file));
             let all = record.secrets.iter().map(|secret| secret.verifier.id);
             unused.extend(all.filter(|id| !used.contains(id) && callers.gap().is_none()));
         }
         access::add_secret(&keys, &self.name, drawn.record, &unused)?;
-        Ok(Next::Apply((drawn, unused)))
+
+        let what = format!("give key {} a new secret", self.name);
+        let plan = Plan::with(what, ["the older ones hold until the change is finished"]);
+        Ok(Planned::Proceed((drawn, unused), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (drawn, unused): Self::Subject) -> Applied<Self> {
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        _: &dyn Context,
+        (drawn, unused): Self::Subject,
+    ) -> ApplyResult<Self> {
         let name = &self.name;
         let mut made =
             drawn.commit(cluster, |keys, secret| access::add_secret(keys, name, secret, &unused))?;
-        made.notes.extend((!unused.is_empty()).then(|| {
-            format!("a key has {KEY_SECRETS_MAX} secrets at most: the oldest that nobody is connected with was dropped")
-        }));
+        if !unused.is_empty() {
+            made.notes.push(format!("a key has {KEY_SECRETS_MAX} secrets at most: the oldest that nobody is connected with was dropped"));
+        }
+
         made.notes
             .push(format!("when all its clients have the new secret: drystone key change {name} --finish"));
         Ok(made)
@@ -228,12 +336,13 @@ impl Operation for Change {
 }
 
 /// Drops all secrets of a key but the newest.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Finish {
     /// Its name.
     pub name: String,
     /// Also while clients use older ones.
+    #[arg(long)]
     #[serde(default)]
     pub force: bool,
 }
@@ -242,21 +351,27 @@ impl Finish {
     /// Who would be locked out.
     fn obstacle(&self, cluster: &mut Cluster, newest: SecretId) -> Result<Option<String>, Error> {
         let mut callers = Callers::with_key(cluster, &self.name)?;
-        callers.connected.retain(|one| one.secret != Some(newest));
-        let (name, users) = (&self.name, some_clients(&callers.connected));
-        let used = format!("an older secret of key {name} is still used by {users}");
-        Ok((!callers.connected.is_empty()).then_some(used).or(callers.gap()))
+        callers.connected.retain(|client| client.secret != Some(newest));
+        if callers.connected.is_empty() {
+            return Ok(callers.gap());
+        }
+
+        let users = some_clients(&callers.connected);
+        Ok(Some(format!("an older secret of key {} is still used by {users}", self.name)))
     }
 }
 
 impl Operation for Finish {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = SecretId;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let KeyRecord { name, secrets, .. } = find_key(&read(cluster)?, &self.name)?;
         let [older @ .., _, newest] = secrets.as_slice() else {
-            return done(format!("key {name} has only one secret")).map(Next::Nothing);
+            return done(format!("key {name} has only one secret")).map(Planned::unchanged);
         };
+
         let what = format!("drop {} older secret(s) of key {name}", older.len() + 1);
         let made = meta::date::date(newest.created_ms);
         let effect =
@@ -265,69 +380,78 @@ impl Operation for Finish {
         if self.force {
             plan.extend(self.obstacle(cluster, newest.verifier.id)?.map(warning));
         }
-        Ok(Next::Ask(newest.verifier.id, plan))
+        Ok(Planned::Confirm(newest.verifier.id, plan))
     }
 
     fn check(&self, cluster: &mut Cluster, newest: &SecretId) -> Result<(), Error> {
         if self.force {
             return Ok(());
         }
+
         cluster.wait_until(TAKING_LIMIT, |cluster, is_late| match self.obstacle(cluster, *newest)? {
             Some(why) if is_late => Err(AccessRefusal::InUse(why).into()),
             obstacle => Ok(obstacle.is_none().then_some(())),
         })
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, newest: SecretId) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, newest: SecretId) -> ApplyResult<Self> {
         cluster.change("the key", &reads_keys(), |keys| access::keep_newest(keys, &self.name, newest))?;
         done(format!("key {} has only its newest secret", self.name))
     }
 }
 
 /// Gives a key other rights in place of all that it has.
-#[derive(Debug)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[command(mut_group("RightsArgs", |group| group.required(true)))]
 pub struct Set {
     /// Its name.
     pub name: String,
-    /// The new ones.
-    pub rights: Rights,
-    /// Its role stays, whatever `rights` says.
-    pub keeps_role: bool,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub rights: RightsArgs,
 }
 
 impl Operation for Set {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = Rights;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let (keys, name) = (read(cluster)?, &self.name);
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        // A request that has lost its fields would give a user everything.
+        require(!self.rights.is_empty(), "replace a key's rights", "give some, or a role")?;
+
+        let keys = read(cluster)?;
+        let name = &self.name;
         let before = find_key(&keys, name)?.rights;
-        let role: KeyRole = if self.keeps_role { before.role } else { self.rights.role };
-        let rights = Rights { role, ..self.rights.clone() };
+        let rights = self.rights.to_rights(before.role);
         access::set_rights(&keys, name, &rights)?;
         if rights == before {
-            return done(format!("key {name} has these rights already")).map(Next::Nothing);
+            return done(format!("key {name} has these rights already")).map(Planned::unchanged);
         }
-        let mut effects = [("until now", &before), ("from now on", &rights)]
-            .map(|(when, rights)| format!("{when}: {}", rights_in_words(rights)))
-            .to_vec();
-        let users = Callers::ask(cluster)?.others(|one| one.key.as_ref() == Some(name));
-        effects.extend((!users.is_empty()).then(|| {
-            format!(
+
+        let mut effects = vec![
+            format!("until now: {}", rights_in_words(&before)),
+            format!("from now on: {}", rights_in_words(&rights)),
+        ];
+        let users = Callers::ask(cluster)?.others(|client| client.key.as_ref() == Some(name));
+        if !users.is_empty() {
+            effects.push(format!(
                 "connected with it: {}. An image that is open with a right that the key loses fails until it is opened again",
                 some_clients(&users)
-            )
-        }));
-        Ok(Next::Ask(rights, Plan::with(format!("replace the rights of key {name}"), effects)))
+            ));
+        }
+        Ok(Planned::Confirm(rights, Plan::with(format!("replace the rights of key {name}"), effects)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, rights: Rights) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, rights: Rights) -> ApplyResult<Self> {
         cluster.change("the key", &reads_keys(), |keys| access::set_rights(keys, &self.name, &rights))?;
         done(format!("key {}: {}", self.name, rights_in_words(&rights)))
     }
 }
 
 /// Removes a key. Nodes close its connections.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
     /// Its name.
@@ -335,17 +459,20 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = ();
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         access::remove_key(&read(cluster)?, &self.name)?;
         let callers = Callers::with_key(cluster, &self.name)?;
         let effect = match callers.connected.as_slice() {
             [] => "nobody is connected with it".into(),
             users => warning(format!("these are cut off, and get errors: {}", some_clients(users))),
         };
+
         let effects = std::iter::once(effect).chain(callers.gap().map(Into::into));
-        Ok(Next::Ask((), Plan::with(format!("remove key {}", self.name), effects)))
+        Ok(Planned::Confirm((), Plan::with(format!("remove key {}", self.name), effects)))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Result<Outcome<Done>, Error> {

@@ -1,15 +1,18 @@
 //! Hosts get labels, disks get classes and weights, and a whole rack goes into maintenance.
 
-use super::{Applied, Next, Operation, Outcome, Planned, Replies, require};
+use super::{
+    ApplyResult, Definition, Fields, Operation, Outcome, PlanResult, Planned, RequiredRole, fields, require,
+};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
 use crate::retirement::find;
 use crate::state::ClusterState;
-use crate::units::Seconds;
+use crate::units::{Seconds, typed};
+use clap::Args;
 use meta::txn::disks::slices_of;
-use meta::txn::layout::{self, DiskChange, factor, nodes_in};
+use meta::txn::layout::{self, DiskChange, factor, nodes_in, parse_weight};
 use meta::txn::{AdminError, Keys, reads_map, some_of};
 use placement::layout::{Level, Location, Weight};
 use schemars::JsonSchema;
@@ -20,7 +23,16 @@ use support_os::deadline::wall_ms;
 use wire::control::MetaRequest;
 use wire::{DiskUuid, NodeId};
 
-/// The reply of all of them.
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<SetNodes>("node/set"),
+    Definition::of::<DrainDomain>("node/drain-domain").command("node drain").substituting(domain_flag),
+    Definition::of::<UndrainDomain>("node/undrain-domain").command("node undrain").substituting(domain_flag),
+    Definition::of::<SetDisks>("disk/set"),
+    Definition::of::<DrainDisks>("disk/drain"),
+    Definition::of::<UndrainDisks>("disk/undrain"),
+];
+
+/// The result of a change of labels, classes, weights or maintenance.
 #[derive(Serialize, JsonSchema)]
 pub struct Changed {
     /// What is so now.
@@ -34,7 +46,7 @@ fn outcome(done: String, changed: bool) -> Outcome<Changed> {
     Outcome::new(Changed { done, changed }, text)
 }
 
-/// Whether there was something to write.
+/// Commits a change of the layout, and returns whether there was something to write.
 fn commit(
     cluster: &mut Cluster,
     plan: impl Fn(&Keys) -> Result<Option<MetaRequest>, AdminError>,
@@ -42,180 +54,340 @@ fn commit(
     if plan(&cluster.keys(&reads_map())?)?.is_none() {
         return Ok(false);
     }
-    let nothing = || MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
-    cluster.change("the layout", &reads_map(), |keys| {
-        Ok(plan(keys)?.map_or_else(|| (false, nothing()), |request| (true, request)))
+
+    cluster.change("the layout", &reads_map(), |keys| match plan(keys)? {
+        Some(request) => Ok((true, request)),
+        // Somebody else has made the same change meanwhile.
+        None => Ok((false, MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() })),
     })
 }
 
-/// Asks, unless there is nothing to write. A dry run has a plan either way.
-fn ask<O: Operation + Replies<Reply = Changed>>(
-    subject: O::Subject,
+/// Asks for confirmation, unless there is nothing to write. `effects` gets the cluster as the request leaves it.
+fn plan_change<S>(
+    subject: S,
     what: String,
-    (current, context): (&ClusterState, &dyn Context),
+    current: &ClusterState,
     request: Option<MetaRequest>,
-    more: impl FnOnce(&ClusterState) -> Vec<String>,
-) -> Planned<O> {
-    Ok(match request {
-        Some(request) => {
-            let (mut plan, after) = Plan::of(what, current, &request)?;
-            plan.effects.extend(more(&after));
-            Next::Ask(subject, plan)
-        }
-        None if context.is_dry_run() => Next::Ask(subject, Plan::new(what, "it is so already".into())),
-        None => Next::Apply(subject),
-    })
+    effects: impl FnOnce(&ClusterState) -> Vec<String>,
+) -> Result<Planned<S, Changed>, Error> {
+    let Some(request) = request else {
+        return Ok(Planned::Proceed(subject, Plan::with(what, ["it is so already"])));
+    };
+
+    let (mut plan, after) = Plan::of(what, current, &request)?;
+    plan.effects.extend(effects(&after));
+    Ok(Planned::Confirm(subject, plan))
 }
 
-/// Gives hosts labels.
-#[derive(Debug)]
+/// Where hosts stand.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+pub struct LocationArgs {
+    /// The rack, like r2.
+    #[arg(long, value_name = "LABEL")]
+    pub rack: Option<String>,
+    /// The room.
+    #[arg(long, value_name = "LABEL")]
+    pub room: Option<String>,
+    /// The site.
+    #[arg(long, value_name = "LABEL")]
+    pub site: Option<String>,
+}
+
+impl LocationArgs {
+    pub fn of(labels: &Location) -> Self {
+        Self {
+            rack: labels.get(&Level::Rack).cloned(),
+            room: labels.get(&Level::Room).cloned(),
+            site: labels.get(&Level::Site).cloned(),
+        }
+    }
+
+    /// The labels that were given.
+    pub fn labels(&self) -> Location {
+        let levels = Level::ALL.into_iter().zip([&self.rack, &self.room, &self.site]);
+        levels.filter_map(|(level, label)| Some((level, label.clone()?))).collect()
+    }
+}
+
+/// Says in which rack, room and site hosts stand. An empty label removes that of its level.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[group(required = true, multiple = true, args = ["rack", "room", "site", "no_rack", "no_room", "no_site"])]
 pub struct SetNodes {
     /// Numbers of nodes, or names of hosts.
+    #[arg(required = true, value_name = "NODE")]
+    #[serde(deserialize_with = "fields::texts")]
+    #[schemars(with = "Vec<typed::Typed>")]
     pub nodes: Vec<String>,
-    /// An empty label removes that of its level.
-    pub labels: Location,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub location: LocationArgs,
+    /// Remove their rack, as an empty label does.
+    #[arg(long, conflicts_with = "rack")]
+    #[serde(skip)]
+    pub no_rack: bool,
+    /// Remove their room.
+    #[arg(long, conflicts_with = "room")]
+    #[serde(skip)]
+    pub no_room: bool,
+    /// Remove their site.
+    #[arg(long, conflicts_with = "site")]
+    #[serde(skip)]
+    pub no_site: bool,
 }
 
 impl SetNodes {
-    fn words(&self) -> String {
-        let each = self.labels.iter().map(|(level, label)| match label.is_empty() {
-            true => format!("no {level}"),
-            false => format!("{level} {label}"),
-        });
-        format!("node {}: {}", some_of(&self.nodes), Vec::from_iter(each).join(", "))
+    pub fn new(nodes: Vec<String>, labels: &Location) -> Self {
+        Self { nodes, location: LocationArgs::of(labels), no_rack: false, no_room: false, no_site: false }
+    }
+
+    fn labels(&self) -> Location {
+        let mut labels = self.location.labels();
+        for (level, is_removed) in Level::ALL.into_iter().zip([self.no_rack, self.no_room, self.no_site]) {
+            if is_removed {
+                labels.insert(level, String::new());
+            }
+        }
+        labels
+    }
+
+    fn describe(&self) -> String {
+        let mut parts = Vec::new();
+        for (level, label) in self.labels() {
+            parts.push(if label.is_empty() { format!("no {level}") } else { format!("{level} {label}") });
+        }
+        format!("node {}: {}", some_of(&self.nodes), parts.join(", "))
     }
 }
 
 impl Operation for SetNodes {
-    type Subject = ();
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = Location;
+    type Reply = Changed;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let labels = self.labels();
         require(
-            !self.nodes.is_empty() && !self.labels.is_empty(),
+            !self.nodes.is_empty() && !labels.is_empty(),
             "label nodes",
             "name a node, and a rack, room or site",
         )?;
+
         let current = ClusterState::read(cluster)?;
-        let request = layout::set_nodes(&current.keys, &self.nodes, &self.labels)?;
-        ask::<Self>(
-            (),
-            format!("label {}", self.words()),
-            (&current, context),
-            request,
-            crate::layout::unused,
-        )
+        let request = layout::set_nodes(&current.keys, &self.nodes, &labels)?;
+        plan_change(labels, format!("label {}", self.describe()), &current, request, crate::layout::unused)
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        Ok(outcome(self.words(), commit(cluster, |keys| layout::set_nodes(keys, &self.nodes, &self.labels))?))
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, labels: Location) -> ApplyResult<Self> {
+        let changed = commit(cluster, |keys| layout::set_nodes(keys, &self.nodes, &labels))?;
+        Ok(outcome(self.describe(), changed))
     }
 }
 
-/// Gives disks a class or a weight, drains them, or ends that.
-#[derive(Debug)]
-pub struct SetDisks {
-    /// Their identities, paths, or `HOST:PATH`.
+/// The disks that a request is about.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+pub struct DiskSelection {
+    /// Identities, paths on their node, or HOST:PATH, as `disk ls` shows them.
+    #[arg(required = true, value_name = "DISK")]
     pub disks: Vec<String>,
     /// Their node, when a path alone says too little.
+    #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
-    /// What is to be different.
-    pub change: DiskChange,
-    /// After a drain: reply when they hold nothing, or fail after this many seconds.
-    pub wait: Option<u64>,
 }
 
-impl SetDisks {
-    fn find(&self, current: &ClusterState) -> Result<BTreeSet<DiskUuid>, Error> {
-        self.disks.iter().map(|name| Ok(find(current, name, self.node)?.disk.uuid)).collect()
+impl DiskSelection {
+    /// `state` says in words what the disks are afterwards.
+    fn plan(
+        &self,
+        cluster: &mut Cluster,
+        change: DiskChange,
+        state: &str,
+    ) -> Result<Planned<PlannedDisks, Changed>, Error> {
+        require(!self.disks.is_empty(), "change no disk", "name one")?;
+
+        let current = ClusterState::read(cluster)?;
+        let mut disks = BTreeSet::new();
+        for name in &self.disks {
+            disks.insert(find(&current, name, self.node)?.disk.uuid);
+        }
+        let request = layout::set_disks(&current.keys, &disks, &change)?;
+
+        let summary = format!("disk {}: {state}", some_of(&self.disks));
+        let what = format!("change {summary}");
+        let planned = PlannedDisks { disks, change, summary };
+        plan_change(planned, what, &current, request, |after| disk_effects(&current, after))
+    }
+}
+
+fn disk_effects(before: &ClusterState, after: &ClusterState) -> Vec<String> {
+    let old = &before.view.layout;
+    let new = &after.view.layout;
+    let mut effects = crate::layout::unused(after);
+    effects.extend(crate::layout::driven(old, new));
+
+    for (disk, traits) in &new.disks {
+        let was_drained = old.disks.get(disk).is_some_and(|traits| traits.weight == Weight::NONE);
+        if was_drained && traits.weight != Weight::NONE {
+            effects.push(format!("the drain of disk {disk} ends: its weight is {}", factor(traits.weight)));
+        }
     }
 
-    fn words(&self) -> String {
-        let state = match &self.change {
-            DiskChange::Set { class, weight } => {
-                let class = class.iter().map(|class| format!("class {class}"));
-                Vec::from_iter(class.chain(weight.map(|weight| format!("weight {}", factor(weight)))))
-                    .join(", ")
-            }
-            DiskChange::Drain if self.wait.is_some() => "drained, holds nothing".into(),
-            DiskChange::Drain => "drained, gives its copies away".into(),
-            _ => "in service".into(),
-        };
-        format!("disk {}: {state}", some_of(&self.disks))
+    for pool in after.view.pools().values() {
+        if old.pools.get(&pool.id) != new.pools.get(&pool.id) {
+            effects.push(format!("the class is renamed, and pool {} follows", pool.name));
+        }
     }
+    effects
+}
+
+pub struct PlannedDisks {
+    disks: BTreeSet<DiskUuid>,
+    change: DiskChange,
+    summary: String,
+}
+
+impl PlannedDisks {
+    fn commit(&self, cluster: &mut Cluster) -> Result<Outcome<Changed>, Error> {
+        let changed = commit(cluster, |keys| layout::set_disks(keys, &self.disks, &self.change))?;
+        Ok(outcome(self.summary.clone(), changed))
+    }
+
+    fn wait_until_empty(&self, cluster: &mut Cluster, seconds: u64) -> Result<(), Error> {
+        cluster.wait_until(Duration::from_secs(seconds), |cluster, is_late| {
+            let view = cluster.keys(&reads_map())?.view()?;
+            let mut traits = self.disks.iter().filter_map(|disk| view.layout.disks.get(disk));
+            if traits.any(|traits| traits.weight != Weight::NONE) {
+                return Err(Error::refused("finish the drain", "a disk was undrained in the meantime"));
+            }
+
+            let slices = self.disks.iter().flat_map(|disk| slices_of(&view, *disk));
+            match slices.flat_map(|slice| view.pgs_of_slice(slice)).count() {
+                0 => Ok(Some(())),
+                left if is_late => Err(Error::TimedOut { what: format!("{left} copies to leave"), seconds }),
+                _ => Ok(None),
+            }
+        })
+    }
+}
+
+/// Gives disks a class or a weight.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[group(required = true, multiple = true, args = ["class", "weight"])]
+pub struct SetDisks {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub selection: DiskSelection,
+    /// nvme, ssd, hdd, or a word of your own. Pools choose their disks by it.
+    #[arg(long, value_name = "WORD")]
+    pub class: Option<String>,
+    /// A factor on their size, from 0.001 to 100: with 0.5 a disk gets half of its share.
+    #[arg(long, value_name = "FACTOR", allow_hyphen_values = true)]
+    #[serde(default, deserialize_with = "fields::number_as_text::<_, f64>")]
+    #[schemars(with = "Option<f64>")]
+    pub weight: Option<String>,
 }
 
 impl Operation for SetDisks {
-    type Subject = BTreeSet<DiskUuid>;
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedDisks;
+    type Reply = Changed;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
-        require(!self.disks.is_empty(), "change no disk", "name one")?;
-        require(
-            self.change != DiskChange::Set { class: None, weight: None },
-            "change a disk",
-            "give a class or a weight",
-        )?;
-        let current = ClusterState::read(cluster)?;
-        let disks = self.find(&current)?;
-        let request = layout::set_disks(&current.keys, &disks, &self.change)?;
-        let more = |after: &ClusterState| {
-            let (old, new, mut effects) =
-                (&current.view.layout, &after.view.layout, crate::layout::unused(after));
-            effects.extend(crate::layout::driven(old, new));
-            for (disk, traits) in new.disks.iter().filter(|(_, traits)| traits.weight != Weight::NONE) {
-                if old.disks.get(disk).is_some_and(|before| before.weight == Weight::NONE) {
-                    effects.push(format!(
-                        "the drain of disk {disk} ends: its weight is {}",
-                        factor(traits.weight)
-                    ));
-                }
-            }
-            for pool in
-                after.view.pools().values().filter(|pool| old.pools.get(&pool.id) != new.pools.get(&pool.id))
-            {
-                effects.push(format!("the class is renamed, and pool {} follows", pool.name));
-            }
-            effects
-        };
-        ask::<Self>(disks, format!("change {}", self.words()), (&current, context), request, more)
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let weight = self.weight.as_deref().map(parse_weight).transpose().map_err(AdminError::from)?;
+
+        let mut state = Vec::new();
+        if let Some(class) = &self.class {
+            state.push(format!("class {class}"));
+        }
+        if let Some(weight) = weight {
+            state.push(format!("weight {}", factor(weight)));
+        }
+        require(!state.is_empty(), "change a disk", "give a class or a weight")?;
+
+        self.selection.plan(cluster, DiskChange::Set { class: self.class.clone(), weight }, &state.join(", "))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, disks: Self::Subject) -> Applied<Self> {
-        let changed = commit(cluster, |keys| layout::set_disks(keys, &disks, &self.change))?;
-        if let Some(seconds) = self.wait {
-            cluster.wait_until(Duration::from_secs(seconds), |cluster, is_late| {
-                let view = cluster.keys(&reads_map())?.view()?;
-                if disks
-                    .iter()
-                    .filter_map(|disk| view.layout.disks.get(disk))
-                    .any(|own| own.weight != Weight::NONE)
-                {
-                    return Err(Error::refused("finish the drain", "a disk was undrained in the meantime"));
-                }
-                let slices = disks.iter().flat_map(|disk| slices_of(&view, *disk));
-                match slices.flat_map(|slice| view.pgs_of_slice(slice)).count() {
-                    0 => Ok(Some(())),
-                    left if is_late => {
-                        Err(Error::TimedOut { what: format!("{left} copies to leave"), seconds })
-                    }
-                    _ => Ok(None),
-                }
-            })?;
-        }
-        Ok(outcome(self.words(), changed))
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, disks: PlannedDisks) -> ApplyResult<Self> {
+        disks.commit(cluster)
     }
 }
 
+/// Moves everything off disks while they keep working.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DrainDisks {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub selection: DiskSelection,
+    /// Return when it holds nothing, or fail after this many seconds.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = fields::DRAIN_WAIT_SECS)]
+    pub wait: Option<u64>,
+}
+
+impl Operation for DrainDisks {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedDisks;
+    type Reply = Changed;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let state =
+            if self.wait.is_some() { "drained, holds nothing" } else { "drained, gives its copies away" };
+        self.selection.plan(cluster, DiskChange::Drain, state)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, disks: PlannedDisks) -> ApplyResult<Self> {
+        let outcome = disks.commit(cluster)?;
+        if let Some(seconds) = self.wait {
+            disks.wait_until_empty(cluster, seconds)?;
+        }
+        Ok(outcome)
+    }
+}
+
+/// Ends the drain of disks.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UndrainDisks {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub selection: DiskSelection,
+}
+
+impl Operation for UndrainDisks {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedDisks;
+    type Reply = Changed;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        self.selection.plan(cluster, DiskChange::Undrain, "in service")
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, disks: PlannedDisks) -> ApplyResult<Self> {
+        disks.commit(cluster)
+    }
+}
+
+/// The command line names a failure domain as `--rack r1`.
+fn domain_flag(fields: &Fields) -> Option<(&str, &str)> {
+    Some((fields.get("level")?.as_str()?, fields.get("label")?.as_str()?))
+}
+
 /// Puts a rack, a room or a site into maintenance: its nodes give their primaries away, and keep their copies.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrainDomain {
-    /// Its kind.
+    /// The kind of failure domain.
+    #[arg(skip = Level::Rack)]
     pub level: Level,
     /// Its name.
+    #[arg(skip)]
     pub label: String,
     /// Reply when it is primary of nothing, or fail after this many seconds.
+    #[arg(long)]
     pub wait: Option<u64>,
     /// How long its nodes may be down before others take their copies and votes.
+    #[arg(long = "for")]
     pub downtime: Option<Seconds>,
 }
 
@@ -226,18 +398,21 @@ impl DrainDomain {
 }
 
 impl Operation for DrainDomain {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = BTreeSet<NodeId>;
+    type Reply = Changed;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::read(cluster)?;
-        let (nodes, request) =
-            (nodes_in(&current.view, self.level, &self.label)?, self.request(&current.keys)?);
+        let nodes = nodes_in(&current.view, self.level, &self.label)?;
+        let request = self.request(&current.keys)?;
         let what = format!("put {} {} into maintenance", self.level, self.label);
         let voters = &current.roster.voters;
         let stays = |node: &&NodeId| {
             let is_away = nodes.contains(node) || current.view.drains().contains_key(node);
             !is_away && current.is_up(**node) && current.cannot_vote(**node).is_none()
         };
+
         let left = voters.iter().filter(stays).count();
         if request.is_some() && 2 * left <= voters.len() {
             let why = format!(
@@ -246,16 +421,17 @@ impl Operation for DrainDomain {
             );
             return Err(Error::refused(what, why));
         }
+
         let names = some_of(&Vec::from_iter(&nodes));
         let effect = format!(
             "nodes {names} give their primaries away and keep their copies; all pools serve without them"
         );
-        ask::<Self>(nodes, what, (&current, context), request, |_| vec![effect])
+        plan_change(nodes, what, &current, request, |_| vec![effect])
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, nodes: Self::Subject) -> Applied<Self> {
-        let (changed, name) =
-            (commit(cluster, |keys| self.request(keys))?, format!("{} {}", self.level, self.label));
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, nodes: Self::Subject) -> ApplyResult<Self> {
+        let changed = commit(cluster, |keys| self.request(keys))?;
+        let name = format!("{} {}", self.level, self.label);
         if let Some(seconds) = self.wait {
             cluster.wait_until(Duration::from_secs(seconds), |cluster, is_late| {
                 let current = ClusterState::read(cluster)?;
@@ -276,20 +452,24 @@ impl Operation for DrainDomain {
     }
 }
 
-/// Ends that.
-#[derive(Debug, Deserialize, JsonSchema)]
+/// Ends the maintenance of a rack, a room or a site.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UndrainDomain {
-    /// Its kind.
+    /// The kind of failure domain.
+    #[arg(skip = Level::Rack)]
     pub level: Level,
     /// Its name.
+    #[arg(skip)]
     pub label: String,
 }
 
 impl Operation for UndrainDomain {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = ();
+    type Reply = Changed;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::read(cluster)?;
         let request = layout::undrain_domain(&current.keys, (self.level, &self.label))?;
         let nodes = nodes_in(&current.view, self.level, &self.label)?;
@@ -297,10 +477,10 @@ impl Operation for UndrainDomain {
             |node| format!("node {node} stays drained of its copies, until `drystone node undrain {node}`");
         let effects = nodes.intersection(&current.view.emptied()).map(|node| stays(*node)).collect();
         let what = format!("end the maintenance of {} {}", self.level, self.label);
-        ask::<Self>((), what, (&current, context), request, |_| effects)
+        plan_change((), what, &current, request, |_| effects)
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
         let changed = commit(cluster, |keys| layout::undrain_domain(keys, (self.level, &self.label)))?;
         Ok(outcome(format!("{} {} is in service", self.level, self.label), changed))
     }

@@ -1,7 +1,7 @@
 //! Nodes are drained, put back in service, and forgotten.
 
 use super::voters::transfer_vote;
-use super::{Applied, Next, Operation, Planned, done};
+use super::{ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, fields};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -9,6 +9,7 @@ use crate::plan::{Effect, Plan};
 use crate::retirement::{loss_of, planned_loss};
 use crate::state::{ClusterState, PgCounts};
 use crate::units::Seconds;
+use clap::Args;
 use meta::txn::{AdminError, Keys, nodes, reads_map};
 use placement::{DrainScope, Retired};
 use schemars::JsonSchema;
@@ -18,18 +19,29 @@ use support_os::deadline::wall_ms;
 use wire::control::MetaRequest;
 use wire::{NodeId, SliceId};
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Drain>("node/drain"),
+    Definition::of::<Undrain>("node/undrain"),
+    Definition::of::<Remove>("node/rm"),
+];
+
 /// Has a node give away its primaries and copies.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
-    /// The node.
-    pub node: NodeId,
-    /// It keeps its copies.
+    /// The node's number.
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "NodeId")]
+    pub node: Option<NodeId>,
+    /// Keep the copies and give away primaries only (maintenance).
+    #[arg(long)]
     #[serde(default)]
     pub primaries_only: bool,
-    /// Reply when it has given everything away, or fail after this many seconds.
+    /// Return when the node has given everything away, or fail after this many seconds.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = fields::DRAIN_WAIT_SECS)]
     pub wait: Option<u64>,
-    /// How long it may be down before others take its copies and its vote.
+    /// How long the node may be down before others take its copies and its vote, like 4h.
+    #[arg(long = "for", value_name = "TIME")]
     pub downtime: Option<Seconds>,
 }
 
@@ -39,9 +51,16 @@ fn given_away(scope: DrainScope) -> &'static str {
     if scope == DrainScope::Primaries { "its primaries" } else { "its primaries and copies" }
 }
 
+pub struct PlannedDrain {
+    node: NodeId,
+    drain: placement::Drain,
+    transaction: Transaction,
+    was_voter: bool,
+}
+
 impl Drain {
-    fn plan_with(&self, current: &ClusterState, context: &dyn Context) -> Planned<Self> {
-        let node = self.node;
+    fn plan_with(&self, current: &ClusterState, context: &dyn Context) -> PlanResult<Self> {
+        let node = *fields::given(&self.node, "node")?;
         let scope = if self.primaries_only { DrainScope::Primaries } else { DrainScope::Everything };
         let drain =
             placement::Drain { scope, since_ms: wall_ms(), downtime_s: self.downtime.map(|time| time.0) };
@@ -50,6 +69,7 @@ impl Drain {
         let lack = lack.filter(|why| {
             self.wait.is_none() && matches!(why, AdminError::NoRoom { .. } | AdminError::TooFull { .. })
         });
+
         if let Some(why) = &lack {
             context.note(&format!(
                 "WARNING: {why}\nWARNING: node {node} will not become empty, and must not be taken away"
@@ -58,6 +78,7 @@ impl Drain {
                 return Self { primaries_only: true, ..*self }.plan_with(current, context);
             }
         }
+
         let transaction: Transaction = if lack.is_some() { nodes::drain_what_fits } else { nodes::drain };
         let request = transaction(&current.keys, node, &drain)?;
         let (mut plan, after) = Plan::of(
@@ -65,42 +86,46 @@ impl Drain {
             current,
             &request,
         )?;
-        let voted = current.roster.has(node);
+
+        let was_voter = current.roster.has(node);
         if !self.primaries_only {
-            plan.effects.extend(voted.then(|| after.vote_fate(node)));
+            if was_voter {
+                plan.effects.push(after.vote_fate(node));
+            }
         } else if after.view.emptied().contains(&node) {
             plan.effects.push("it stays drained of its copies, too, until `drystone node undrain`".into());
         } else {
-            plan.effects.extend(
-                after
-                    .view
-                    .grace_s(node)
-                    .map(|grace| format!("it may be down for {} before it is marked out", Seconds(grace))),
-            );
+            if let Some(grace) = after.view.grace_s(node) {
+                plan.effects.push(format!("it may be down for {} before it is marked out", Seconds(grace)));
+            }
             plan.extend(after.needed_for(node).into_iter().map(Effect::Warning));
         }
-        Ok(Next::Ask((drain, transaction, voted), plan))
+        Ok(Planned::Confirm(PlannedDrain { node, drain, transaction, was_voter }, plan))
     }
 }
 
 impl Operation for Drain {
-    type Subject = (placement::Drain, Transaction, bool);
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedDrain;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         self.plan_with(&ClusterState::read(cluster)?, context)
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let ((drain, transaction, voted), node) = (subject, self.node);
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
+        let PlannedDrain { node, drain, transaction, was_voter } = subject;
         cluster.apply("the node", &reads_map(), |keys| transaction(keys, node, &drain))?;
         if let Some(seconds) = self.wait {
             wait_until_drained(cluster, node, drain.scope, seconds)?;
         }
+
         let vote = if drain.scope == DrainScope::Primaries {
             String::new()
         } else {
-            transfer_vote(cluster, node, voted)?
+            transfer_vote(cluster, node, was_voter)?
         };
+
         let state = match (self.wait, drain.scope) {
             (None, scope) => &format!("is giving away {}", given_away(scope)),
             (_, DrainScope::Primaries) => "is primary of nothing",
@@ -108,6 +133,34 @@ impl Operation for Drain {
         };
         done(format!("node {node} {state}{vote}"))
     }
+}
+
+/// Fails if all of the node's remaining primaries have no copy elsewhere.
+fn check_primaries_can_move(current: &ClusterState, node: NodeId, primaries: usize) -> Result<(), Error> {
+    let is_here = |slice: &SliceId| current.is_on(*slice, node);
+    let alone = current.records().filter(|(_, record)| {
+        record.primary.as_ref().is_some_and(is_here) && record.target.iter().all(is_here)
+    });
+    if alone.count() != primaries {
+        return Ok(());
+    }
+
+    let why = format!(
+        "{primaries} placement group(s) have no copy on another node, and stop serving while it is down. \
+         Drain it without --primaries-only to move them"
+    );
+    Err(Error::refused(format!("finish the drain of node {node}"), why))
+}
+
+/// Fails if a pool that cannot do without the node still places copies there.
+fn check_copies_can_move(current: &ClusterState, node: NodeId) -> Result<(), Error> {
+    let is_here = |slice: &SliceId| current.is_on(*slice, node);
+    for (pool, why) in nodes::pools_that_need(&current.view, node) {
+        if current.records().any(|(pg, record)| pg.pool == pool && record.target.iter().any(is_here)) {
+            return Err(why.into());
+        }
+    }
+    Ok(())
 }
 
 fn wait_until_drained(
@@ -123,29 +176,16 @@ fn wait_until_drained(
             let why = "it was undrained or removed in the meantime";
             return Err(Error::refused(format!("finish the drain of node {node}"), why));
         }
+
         let PgCounts { primaries, copies } = current.pg_counts(node);
         if primaries == 0 && (keeps_copies || copies == 0) {
             return Ok(Some(()));
         }
-        let is_here = |slice: &SliceId| current.is_on(*slice, node);
-        let alone = current.records().filter(|(_, record)| {
-            record.primary.as_ref().is_some_and(is_here) && record.target.iter().all(is_here)
-        });
-        if keeps_copies && alone.count() == primaries {
-            let why = format!(
-                "{primaries} placement group(s) have no copy on another node, and stop serving while it is down. \
-                 Drain it without --primaries-only to move them"
-            );
-            return Err(Error::refused(format!("finish the drain of node {node}"), why));
-        }
-        let stays = |pool| {
-            current.records().any(|(pg, record)| {
-                pg.pool == pool && record.target.iter().any(|slice| current.is_on(*slice, node))
-            })
-        };
-        let mut stuck = nodes::pools_that_need(&current.view, node).into_iter();
-        if let Some((_, why)) = stuck.find(|(pool, _)| !keeps_copies && stays(*pool)) {
-            return Err(why.into());
+
+        if keeps_copies {
+            check_primaries_can_move(&current, node, primaries)?;
+        } else {
+            check_copies_can_move(&current, node)?;
         }
         if is_late {
             let what = format!("node {node} to be drained: it has {primaries} primaries, {copies} copies");
@@ -156,60 +196,78 @@ fn wait_until_drained(
 }
 
 /// Ends a drain.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Undrain {
-    /// The node.
-    pub node: NodeId,
+    /// The node's number.
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "NodeId")]
+    pub node: Option<NodeId>,
 }
 
 impl Operation for Undrain {
-    type Subject = ();
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = NodeId;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let node = *fields::given(&self.node, "node")?;
         let current = ClusterState::read(cluster)?;
-        let request = nodes::undrain_node(&current.keys, self.node)?;
-        Ok(Next::Ask(
-            (),
-            Plan::of(format!("undrain {}", current.node_name(self.node)), &current, &request)?.0,
-        ))
+        let request = nodes::undrain_node(&current.keys, node)?;
+
+        let (plan, _) = Plan::of(format!("undrain {}", current.node_name(node)), &current, &request)?;
+        Ok(Planned::Confirm(node, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        cluster.apply("the node", &nodes::reads_drain(), |keys| nodes::undrain_node(keys, self.node))?;
-        done(format!("node {} is in service", self.node))
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, node: NodeId) -> ApplyResult<Self> {
+        cluster.apply("the node", &nodes::reads_drain(), |keys| nodes::undrain_node(keys, node))?;
+        done(format!("node {node} is in service"))
     }
 }
 
 /// Forgets a node that is down for good.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
-    /// The node.
+    /// Its number.
     pub node: NodeId,
-    /// Also if it has the only copy of something.
+    /// Although it holds the only copy of something, which is lost then.
+    #[arg(long)]
     #[serde(default)]
     pub accept_data_loss: bool,
 }
 
-impl Operation for Remove {
-    type Subject = (Retired, bool);
+pub struct NodeRemoval {
+    /// What is recorded for each of its disks.
+    record: Retired,
+    was_voter: bool,
+}
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = NodeRemoval;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let Self { node, accept_data_loss } = *self;
         let current = ClusterState::read(cluster)?;
-        let how = Retired { at_ms: wall_ms(), replaced_by: None, loss_accepted: accept_data_loss };
-        let (lost, request) = nodes::forget_node(&current.keys, node, &how)?;
+        let record = Retired { at_ms: wall_ms(), replaced_by: None, loss_accepted: accept_data_loss };
+        let (lost, request) = nodes::forget_node(&current.keys, node, &record)?;
         let (mut plan, after) = Plan::of(format!("forget {}", current.node_name(node)), &current, &request)?;
         plan.extend(planned_loss(&after, &lost)?);
-        plan.effects.extend(after.roster.has(node).then(|| after.vote_fate(node)));
-        Ok(Next::Ask((how, current.roster.has(node)), plan))
+        if after.roster.has(node) {
+            plan.effects.push(after.vote_fate(node));
+        }
+        Ok(Planned::Confirm(NodeRemoval { record, was_voter: current.roster.has(node) }, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let ((how, voted), node) = (subject, self.node);
-        let lost = cluster.change("the node", &reads_map(), |keys| nodes::forget_node(keys, node, &how))?;
-        let vote = transfer_vote(cluster, node, voted)?;
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
+        let NodeRemoval { record, was_voter } = subject;
+        let node = self.node;
+        let lost =
+            cluster.change("the node", &reads_map(), |keys| nodes::forget_node(keys, node, &record))?;
+        let vote = transfer_vote(cluster, node, was_voter)?;
+
         let mut outcome = done(format!("node {node} is forgotten{vote}{}", loss_of(cluster, &lost)?))?;
         if cluster.value::<wire::access::Policy>(placement::access::ACCESS)?.is_some() {
             let advice = "its host still has the cluster's secret, and is a node again if it is started. Stop it for good; then \

@@ -1,33 +1,48 @@
 //! Pools are made, changed and removed.
 
-use super::{Applied, Next, Operation, Outcome, Planned, done};
+use super::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
+};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::layout::spread_words;
-use crate::plan::{Plan, warning};
+use crate::plan::Plan;
 use crate::state::ClusterState;
+use clap::{Args, ValueEnum};
 use meta::space::PoolSpace;
 use meta::txn::change::{PoolChange, change_pool, reads_change_pool};
 use meta::txn::codes::{self, Protection};
 use meta::txn::spread::{Domain, SpreadChange};
-use meta::txn::{self, PoolSpec, last_word};
+use meta::txn::{self, COPIES_MAX, PoolSpec, last_word};
 use placement::access::KEYS;
-use placement::layout::{self, Spread};
+use placement::layout::{self, Level, Spread};
 use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use wire::access::KeyRole;
 use wire::shard::Code;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("pool/create"),
+    Definition::of::<Change>("pool/set"),
+    Definition::of::<Remove>("pool/rm"),
+];
+
 /// Longest time between two scrubs, in hours: ten years.
 pub const SCRUB_HOURS_MAX: u64 = 10 * 365 * 24;
 /// Copies of a new pool, unless the request says it.
-const USUAL_COPIES: u8 = 3;
+const DEFAULT_COPIES: u8 = 3;
+/// Highest minimum: all shards of the widest code.
+const MINIMUM_MAX: i64 = placement::COPIES_MAX as i64;
+/// Most placement groups of a pool: their records are read by every node.
+const PGS_MAX: i64 = placement::PG_COUNT_MAX as i64;
+const SECS_PER_HOUR: u64 = 3600;
 
 /// A pool with what it survives.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ListedPool")]
+// RENAME: ListedPool
 pub struct Listed {
     /// Its record.
     #[serde(flatten)]
@@ -50,7 +65,8 @@ pub struct Listed {
 
 impl Listed {
     fn of(pool: Pool, spread: Spread, space: Option<PoolSpace>) -> Self {
-        let ((domain, per_domain), protection) = (Domain::of(&pool, &spread), Protection::of(&pool));
+        let (domain, per_domain) = Domain::of(&pool, &spread);
+        let protection = Protection::of(&pool);
         let Spread { classes, primary_class, .. } = spread;
         Self { pool, protection, classes, primary_class, domain, per_domain, space }
     }
@@ -62,163 +78,327 @@ fn spread_of(cluster: &mut Cluster, pool: &Pool) -> Result<Spread, Error> {
 
 /// All pools.
 pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
+    let mut listed = Vec::new();
     if cluster.rights()?.role == KeyRole::User {
-        let pools = cluster.pools()?.into_iter();
-        return pools
-            .map(|pool| spread_of(cluster, &pool).map(|spread| Listed::of(pool, spread, None)))
-            .collect();
+        for pool in cluster.pools()? {
+            let spread = spread_of(cluster, &pool)?;
+            listed.push(Listed::of(pool, spread, None));
+        }
+        return Ok(listed);
     }
+
     let ClusterState { view, reports, .. } = ClusterState::with_quotas(cluster)?;
-    let all = view.pools().values().cloned().zip(PoolSpace::of_all(&view, &reports).into_values());
-    let listed = |(pool, space): (Pool, _)| {
+    let spaces = PoolSpace::of_all(&view, &reports).into_values();
+    for (pool, space) in view.pools().values().zip(spaces) {
         let spread = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
-        Listed::of(pool, spread, Some(space))
-    };
-    Ok(all.map(listed).collect())
+        listed.push(Listed::of(pool.clone(), spread, Some(space)));
+    }
+    Ok(listed)
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum DomainName {
+    #[value(help = "A host")]
+    Host,
+    #[value(help = "A disk: survives a disk's death, not a host's")]
+    Disk,
+    #[value(help = "A rack: see `drystone node set`")]
+    Rack,
+    #[value(help = "A room")]
+    Room,
+    #[value(help = "A site")]
+    Site,
+}
+
+impl From<DomainName> for Domain {
+    fn from(name: DomainName) -> Self {
+        match name {
+            DomainName::Host => Self::Host,
+            DomainName::Disk => Self::Disk,
+            DomainName::Rack => Self::Above(Level::Rack),
+            DomainName::Room => Self::Above(Level::Room),
+            DomainName::Site => Self::Above(Level::Site),
+        }
+    }
+}
+
+/// What a pool is made with, and what can be changed later.
+#[derive(Debug, Default, Args, Deserialize, JsonSchema)]
+pub struct PoolSettings {
+    /// Copies of each object [a new pool: 3].
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
+    pub copies: Option<u8>,
+    /// Live copies or shards below which a placement group stops serving [a new pool, or with --copies: more than half of the
+    /// copies; N+1 shards, or N if K is 1].
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=MINIMUM_MAX))]
+    pub min_copies: Option<u8>,
+    /// What two copies or shards may not share [a new pool: host].
+    #[arg(long, value_enum)]
+    pub failure_domain: Option<DomainName>,
+    /// Most copies or shards of an object in one failure domain [default: 1].
+    #[arg(long, value_name = "M")]
+    pub per_domain: Option<u8>,
+    /// The classes of its disks, or `any` for all that there are now [a new pool: all, but not hard disks together with others].
+    #[arg(long, value_name = "WORD[,WORD]", value_delimiter = ',')]
+    pub class: Option<Vec<String>>,
+    /// Primaries are on disks of this class where they can be; `any` for no preference.
+    #[arg(long, value_name = "WORD")]
+    pub primary_class: Option<String>,
+    /// Hours between two light scrubs of a placement group (versions and presence of all copies); 0: none [a new pool: 24].
+    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=SCRUB_HOURS_MAX))]
+    pub light_scrub: Option<u64>,
+    /// Hours between two deep scrubs (every block of every copy is read and compared); 0: none [a new pool: 168].
+    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=SCRUB_HOURS_MAX))]
+    pub deep_scrub: Option<u64>,
+}
+
+impl PoolSettings {
+    fn to_change(&self) -> Result<PoolChange, Error> {
+        let spread = SpreadChange {
+            classes: self.class.clone(),
+            primary_class: self.primary_class.clone(),
+            domain: self.failure_domain.map(Domain::from),
+            per_domain: self.per_domain,
+        };
+
+        Ok(PoolChange {
+            name: None,
+            copies: self.copies,
+            min_copies: self.min_copies,
+            spread,
+            light_scrub_secs: scrub_secs(self.light_scrub)?,
+            deep_scrub_secs: scrub_secs(self.deep_scrub)?,
+        })
+    }
+}
+
+fn scrub_secs(hours: Option<u64>) -> Result<Option<u64>, Error> {
+    let Some(hours) = hours else { return Ok(None) };
+    require(hours <= SCRUB_HOURS_MAX, "scrub so seldom", "give ten years at most, or 0 for never")?;
+    Ok(Some(hours * SECS_PER_HOUR))
 }
 
 /// Makes a pool.
-#[derive(Debug)]
-pub struct Create(pub PoolSpec, pub SpreadChange);
+#[derive(Debug, Default, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Create {
+    /// Its name.
+    pub name: String,
+    /// An erasure code in place of copies: N data shards (2 to 8) and K parity shards (1 to 4), of which any K may be lost.
+    #[arg(long, value_name = "N+K", conflicts_with = "copies")]
+    pub ec: Option<String>,
+    /// The rest of a code that was typed with spaces.
+    #[arg(hide = true)]
+    #[serde(skip)]
+    pub rest: Vec<String>,
+    /// Placement groups [default: enough for ten times the disks].
+    #[arg(long, alias = "pg-num", value_parser = clap::value_parser!(u32).range(1..=PGS_MAX))]
+    pub pgs: Option<u32>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub settings: PoolSettings,
+}
+
+pub struct NewPool {
+    spec: PoolSpec,
+    spread: SpreadChange,
+}
 
 impl Create {
-    /// One that differs from the usual pool as asked. `code` is `N+K`.
-    pub fn new(
-        name: &str,
-        asked: PoolChange,
-        code: Option<&str>,
-        pg_count: Option<u32>,
-    ) -> Result<Self, Error> {
-        let usual = PoolSpec::new(name, asked.copies.unwrap_or(USUAL_COPIES));
+    fn code(&self) -> Result<Option<Code>, Error> {
+        match (&self.ec, self.rest.first()) {
+            (None, None) => Ok(None),
+            (None, Some(word)) => {
+                let why = format!(
+                    "{word:?} is one word too many: the kind of pool is chosen with `--copies 3` or `--ec 4+2`"
+                );
+                Err(Error::refused(format!("create pool {}", self.name), why))
+            }
+            (Some(first), _) => {
+                require(self.settings.copies.is_none(), "create the pool", "give copies or ec, not both")?;
+                let words = [std::slice::from_ref(first), &self.rest].concat();
+                parse_code(&words.join(" ")).map(Some)
+            }
+        }
+    }
+
+    /// The default pool, with what the request says in its place.
+    fn new_pool(&self) -> Result<NewPool, Error> {
+        let code = self.code()?;
+        let asked = self.settings.to_change()?;
+        let defaults = PoolSpec::new(&self.name, asked.copies.unwrap_or(DEFAULT_COPIES));
+
         let scrub = ScrubPlan {
-            light_secs: asked.light_scrub_secs.unwrap_or(usual.scrub.light_secs),
-            deep_secs: asked.deep_scrub_secs.unwrap_or(usual.scrub.deep_secs),
+            light_secs: asked.light_scrub_secs.unwrap_or(defaults.scrub.light_secs),
+            deep_secs: asked.deep_scrub_secs.unwrap_or(defaults.scrub.deep_secs),
         };
-        let code = code.map(parse_code).transpose()?;
-        Ok(Self(PoolSpec { min_copies: asked.min_copies, code, pg_count, scrub, ..usual }, asked.spread))
+
+        let spec = PoolSpec { min_copies: asked.min_copies, code, pg_count: self.pgs, scrub, ..defaults };
+        Ok(NewPool { spec, spread: asked.spread })
+    }
+
+    /// Adds to a refusal for too few hosts that several nodes share one, if that is so.
+    fn explain(&self, cluster: &mut Cluster, why: txn::AdminError) -> Error {
+        let lacks_hosts = matches!(
+            why,
+            txn::AdminError::Placement(PlacementError::NotEnoughDomains { kind: "host", .. })
+                | txn::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })
+        );
+        if lacks_hosts
+            && let Ok(current) = ClusterState::read(cluster)
+            && let Some(shared) = current.shared_host()
+        {
+            return Error::refused(format!("create pool {}", self.name), format!("{why}\n  {shared}"));
+        }
+        why.into()
     }
 }
 
 /// Reads `N+K`.
-pub fn parse_code(text: &str) -> Result<Code, Error> {
+fn parse_code(text: &str) -> Result<Code, Error> {
     Ok(codes::parse(text).map_err(txn::AdminError::from)?)
 }
 
 impl Operation for Create {
-    type Subject = ();
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = NewPool;
+    type Reply = Listed;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let new = self.new_pool()?;
         let keys = cluster.keys(&txn::reads_create_pool())?;
-        let planned = txn::create_pool_on(&keys, &self.0, &self.1);
-        if let Ok((pool, request)) = &planned {
-            crate::pg_room::check_metadata(cluster, pool, 0, pool.pg_count)?;
-            crate::pg_room::check_cores(&keys.after(request), pool)?;
-        }
-        if !context.is_dry_run() {
-            return Ok(Next::Apply(()));
-        }
-        let (pool, request) = planned?;
+        let (pool, request) =
+            txn::create_pool_on(&keys, &new.spec, &new.spread).map_err(|why| self.explain(cluster, why))?;
+
+        crate::pg_room::check_metadata(cluster, &pool, 0, pool.pg_count)?;
+        crate::pg_room::check_cores(&keys.after(&request), &pool)?;
         let spread = keys.after(&request).get(&layout::pool_key(pool.id))?.unwrap_or_default();
         let what =
             format!("create pool {} with {} in {} placement groups", pool.name, pool.kept(), pool.pg_count);
-        Ok(Next::Ask((), Plan::with(what, vec![spread_words(&pool, &spread), tolerance(&pool, &spread)])))
+        let plan = Plan::with(what, [spread_words(&pool, &spread), tolerance(&pool, &spread)]);
+        Ok(Planned::Proceed(new, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, new: NewPool) -> ApplyResult<Self> {
         let pool = cluster.change("the list of pools", &txn::reads_create_pool(), |keys| {
-            txn::create_pool_on(keys, &self.0, &self.1)
-        });
+            txn::create_pool_on(keys, &new.spec, &new.spread)
+        })?;
+
+        // The state only adds advice, so a failure to read it must not hide that the pool exists.
         let current = ClusterState::read(cluster).unwrap_or_default();
-        if let (
-            Err(Error::Plan(
-                why @ (txn::AdminError::Placement(PlacementError::NotEnoughDomains { kind: "host", .. })
-                | txn::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })),
-            )),
-            Some(shared),
-        ) = (&pool, current.shared_host())
-        {
-            return Err(Error::refused(format!("create pool {}", self.0.name), format!("{why}\n  {shared}")));
-        }
-        let pool = pool?;
         let Pool { name, id, pg_count, .. } = &pool;
+
         let text = format!("pool {name} created: number {id}, {}, {pg_count} placement groups", pool.kept());
         let spread = spread_of(cluster, &pool)?;
         let mut notes = vec![tolerance(&pool, &spread)];
         let all = current.view.topology();
-        if self.1.classes.is_none() && !all.classes().into_iter().all(|class| spread.takes(Some(class))) {
+        if new.spread.classes.is_none() && !all.classes().into_iter().all(|class| spread.takes(Some(class))) {
             let classes = spread.classes.join(",");
             notes.push(format!(
                 "It takes only disks of the class {classes}, so as not to mix hard disks with others."
             ));
         }
-        let voters = current.roster.voters.len();
-        if pool.code.is_some()
-            && pool.failure_domain == FailureDomain::Host
-            && voters > 1
-            && usize::from(Protection::of(&pool).failures_served) >= voters.div_ceil(2)
-        {
-            notes.push(format!(
-                "Nothing serves while {} of the {voters} metadata voters are down.",
-                voters.div_ceil(2)
-            ));
-        }
-        if let ([only], FailureDomain::Host, 2..) =
-            (current.roster.voters.as_slice(), pool.failure_domain, pool.copies)
-        {
-            notes.push(format!(
-                "Nothing serves while {}, the only metadata voter, is down.",
-                current.node_name(*only)
-            ));
-        }
+
+        notes.extend(voter_caveat(&pool, &current));
         Ok(Outcome { reply: Listed::of(pool, spread, None), text, notes })
     }
 }
 
+/// Says so if the metadata survives fewer failed hosts than the pool does.
+fn voter_caveat(pool: &Pool, current: &ClusterState) -> Option<String> {
+    if pool.failure_domain != FailureDomain::Host {
+        return None;
+    }
+
+    let voters = current.roster.voters.as_slice();
+    if let [only] = voters
+        && pool.copies > 1
+    {
+        return Some(format!(
+            "Nothing serves while {}, the only metadata voter, is down.",
+            current.node_name(*only)
+        ));
+    }
+
+    let fatal = voters.len().div_ceil(2);
+    let tolerated = usize::from(Protection::of(pool).failures_served);
+    if pool.code.is_some() && voters.len() > 1 && tolerated >= fatal {
+        return Some(format!(
+            "Nothing serves while {fatal} of the {} metadata voters are down.",
+            voters.len()
+        ));
+    }
+    None
+}
+
 /// What may fail while writes continue, and how to change that.
 fn tolerance(pool: &Pool, spread: &Spread) -> String {
-    let (domain, most) = Domain::of(pool, spread);
-    let (kind, name) = (domain.word(), last_word(&pool.name));
+    let (domain, per_domain) = Domain::of(pool, spread);
+    if per_domain > 1 {
+        return tolerance_of_shared_domains(pool, domain.word(), per_domain);
+    }
+
+    match pool.code {
+        Some(code) => tolerance_of_code(pool, domain.word(), code),
+        None => tolerance_of_copies(pool, domain.word()),
+    }
+}
+
+fn tolerance_of_shared_domains(pool: &Pool, kind: &str, per_domain: u8) -> String {
+    let name = last_word(&pool.name);
     let Pool { copies, min_copies, .. } = *pool;
-    if most > 1 {
-        let Protection { failures_served, failures_survived, .. } = Protection::of(pool);
-        let (served, survived, left) = (failures_served / most, failures_survived / most, copies - most);
-        let more = match (served, survived) {
-            (_, 0) => format!(" WARNING: data is lost with a single {kind}."),
-            (0, _) => format!(
-                " To continue without one, with less protection of new writes: drystone pool set --min-copies {left} {name}"
-            ),
-            _ if usize::from(min_copies) == pool.scheme().needed() => {
-                format!(
-                    " While {served} {kind}(s) are down, writes are unprotected: one more failure loses them."
-                )
-            }
-            _ => String::new(),
-        };
-        return format!(
-            "A {kind} has up to {most} of the {}, and the minimum is {min_copies}: {served} {kind}(s) may fail with I/O going on, and \
+    let Protection { failures_served, failures_survived, .. } = Protection::of(pool);
+    let served = failures_served / per_domain;
+    let survived = failures_survived / per_domain;
+    let left = copies - per_domain;
+    let more = match (served, survived) {
+        (_, 0) => format!(" WARNING: data is lost with a single {kind}."),
+        (0, _) => format!(
+            " To continue without one, with less protection of new writes: drystone pool set --min-copies {left} {name}"
+        ),
+        _ if usize::from(min_copies) == pool.scheme().needed() => {
+            format!(
+                " While {served} {kind}(s) are down, writes are unprotected: one more failure loses them."
+            )
+        }
+        _ => String::new(),
+    };
+
+    format!(
+        "A {kind} has up to {per_domain} of the {}, and the minimum is {min_copies}: {served} {kind}(s) may fail with I/O going on, and \
              {survived} without loss of data.{more}",
-            pool.kept()
-        );
-    }
-    if let Some(code) = pool.code {
-        let Protection { usable_ratio, failures_served, failures_survived } = Protection::of(pool);
-        let more = if min_copies == code.data() {
-            format!(
-                "While {failures_served} {kind}(s) are down, writes are unprotected: one more failure loses them. To stop I/O \
+        pool.kept()
+    )
+}
+
+fn tolerance_of_code(pool: &Pool, kind: &str, code: Code) -> String {
+    let name = last_word(&pool.name);
+    let Pool { copies, min_copies, .. } = *pool;
+    let Protection { usable_ratio, failures_served, failures_survived } = Protection::of(pool);
+    let more = if min_copies == code.data() {
+        format!(
+            "While {failures_served} {kind}(s) are down, writes are unprotected: one more failure loses them. To stop I/O \
                  instead: drystone pool set --min-copies {} {name}",
-                min_copies + 1
-            )
-        } else {
-            format!(
-                "The minimum is {min_copies} of {copies} shards: `drystone pool set --min-copies` changes it."
-            )
-        };
-        return format!(
-            "{:.0}% of the disks' space is usable. {failures_served} {kind}(s) may fail with writes going on, and \
+            min_copies + 1
+        )
+    } else {
+        format!(
+            "The minimum is {min_copies} of {copies} shards: `drystone pool set --min-copies` changes it."
+        )
+    };
+
+    format!(
+        "{:.0}% of the disks' space is usable. {failures_served} {kind}(s) may fail with writes going on, and \
              {failures_survived} without loss of data.\n{more}",
-            usable_ratio * 100.0
-        );
-    }
+        usable_ratio * 100.0
+    )
+}
+
+fn tolerance_of_copies(pool: &Pool, kind: &str) -> String {
+    let name = last_word(&pool.name);
+    let Pool { copies, min_copies, .. } = *pool;
+
     match copies.saturating_sub(min_copies) {
         _ if copies == 1 => format!(
             "Data is lost when any disk fails. With three {kind}s: drystone pool set --copies 3 {name}"
@@ -235,62 +415,83 @@ fn tolerance(pool: &Pool, spread: &Spread) -> String {
     }
 }
 
-/// Changes a pool that is in use.
-#[derive(Debug)]
+/// Changes a pool that is in use. What is not given stays as it is.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Change {
-    /// Its name.
+    /// The pool.
     pub pool: String,
-    /// What is to be different.
-    pub change: PoolChange,
-    /// Refused unless it is the code that the pool has.
-    pub code: Option<Code>,
+    /// Another name.
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Only to say why it cannot be changed.
+    #[arg(long, value_name = "N+K", hide = true)]
+    #[serde(skip)]
+    pub ec: Option<String>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub settings: PoolSettings,
+}
+
+impl Change {
+    fn to_change(&self) -> Result<PoolChange, Error> {
+        Ok(PoolChange { name: self.name.clone(), ..self.settings.to_change()? })
+    }
+
+    /// Whether the request names nothing but the pool.
+    pub fn is_empty(&self) -> Result<bool, Error> {
+        Ok(self.ec.is_none() && self.to_change()? == PoolChange::default())
+    }
 }
 
 impl Operation for Change {
-    type Subject = ();
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PoolChange;
+    type Reply = Listed;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
-        let (current, change) = (ClusterState::read(cluster)?, &self.change);
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        require(!self.is_empty()?, "change the pool", "say what is to be different")?;
+        let change = self.to_change()?;
+        let code = self.ec.as_deref().map(parse_code).transpose()?;
 
-        if let Some(code) = self.code {
+        let current = ClusterState::read(cluster)?;
+        if let Some(code) = code {
             codes::check_unchanged(&current.keys, &self.pool, code)?;
         }
-        let (pool, request) = change_pool(&current.keys, &self.pool, change)?;
+
+        let (pool, request) = change_pool(&current.keys, &self.pool, &change)?;
         let what = format!(
             "keep {} in pool {}, and serve with at least {}",
             pool.kept(),
             pool.name,
             pool.min_copies
         );
+
         let (mut plan, after) = Plan::of(what, &current, &request)?;
         let spreads = change.spread != SpreadChange::default();
         if spreads {
             let spread = after.view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
             plan.effects.extend([spread_words(&pool, &spread), tolerance(&pool, &spread).replace('\n', " ")]);
         }
+
         for (depth, secs) in [("light", change.light_scrub_secs), ("deep", change.deep_scrub_secs)] {
             plan.effects.extend(secs.map(|secs| format!("{depth} scrubs: {}", interval(secs))));
         }
+
         let before = current.view.pools().get(&pool.id).map_or(0, |before| before.copies);
-        if pool.copies < before {
-            plan.effects
-                .push(format!("{} of {before} copies of everything are erased", before - pool.copies));
+        describe_lost_redundancy(&mut plan, &pool, before);
+        if change.copies.is_some() || change.min_copies.is_some() || spreads {
+            return Ok(Planned::Confirm(change, plan));
         }
-        if pool.min_copies == 1 {
-            plan.warn("a write may be acknowledged by a single disk, and lost with it");
-        }
-        if pool.code.is_some_and(|code| code.data() == pool.min_copies) {
-            plan.warn("a write may be acknowledged without a shard to spare, and lost with one disk");
-        }
-        let matters = change.copies.is_some() || change.min_copies.is_some() || spreads;
-        Ok(if matters || context.is_dry_run() { Next::Ask((), plan) } else { Next::Apply(()) })
+        Ok(Planned::Proceed(change, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, change: PoolChange) -> ApplyResult<Self> {
         let pool = cluster
-            .change("the pool", &reads_change_pool(), |keys| change_pool(keys, &self.pool, &self.change))?;
+            .change("the pool", &reads_change_pool(), |keys| change_pool(keys, &self.pool, &change))?;
         let [light, deep] = [pool.scrub.light_secs, pool.scrub.deep_secs].map(interval);
         let spread = spread_of(cluster, &pool)?;
+
         let text = format!(
             "pool {}: {}, at least {}; scrubs {light} light, {deep} deep; {}",
             pool.name,
@@ -302,16 +503,30 @@ impl Operation for Change {
     }
 }
 
+fn describe_lost_redundancy(plan: &mut Plan, pool: &Pool, copies_before: u8) {
+    if pool.copies < copies_before {
+        let erased = copies_before - pool.copies;
+        plan.effects.push(format!("{erased} of {copies_before} copies of everything are erased"));
+    }
+
+    if pool.min_copies == 1 {
+        plan.warn("a write may be acknowledged by a single disk, and lost with it");
+    }
+    if pool.code.is_some_and(|code| code.data() == pool.min_copies) {
+        plan.warn("a write may be acknowledged without a shard to spare, and lost with one disk");
+    }
+}
+
 /// A scrub's interval, for people.
 pub fn interval(secs: u64) -> String {
     match secs {
         0 => "never".to_owned(),
-        secs => format!("every {} h", secs.div_ceil(3600)),
+        secs => format!("every {} h", secs.div_ceil(SECS_PER_HOUR)),
     }
 }
 
-/// Begins the removal of a pool without images; the director finishes it.
-#[derive(Debug, Deserialize, JsonSchema)]
+/// Removes a pool that has no images. The cluster finishes that in the background.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
     /// Its name.
@@ -319,22 +534,24 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = ();
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let keys = cluster.keys(&[txn::reads_remove_pool(), vec![KEYS.to_owned()]].concat())?;
         txn::remove_pool(&keys, &self.name)?;
         let mut plan =
             Plan::new(format!("remove pool {}", self.name), "it has no images: no data is lost".into());
         let names =
             Vec::from_iter(txn::access::keys_of_pool(&keys, &self.name).into_iter().map(|key| key.name));
-        plan.extend((!names.is_empty()).then(|| {
-            warning(format!("these keys hold for any later pool of this name: {}", txn::some_of(&names)))
-        }));
-        Ok(Next::Ask((), plan))
+        if !names.is_empty() {
+            plan.warn(format!("these keys hold for any later pool of this name: {}", txn::some_of(&names)));
+        }
+        Ok(Planned::Confirm((), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
         cluster.apply("the pool", &txn::reads_remove_pool(), |keys| txn::remove_pool(keys, &self.name))?;
         done(format!("pool {} is being removed", self.name))
     }

@@ -1,20 +1,25 @@
 //! Keys of the metadata are written by hand. No rule protects the keys that belong to Drystone.
 
-use super::{Applied, Next, Operation, Outcome, Planned};
+use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
+use clap::Args;
 use meta::txn::some_of;
 use schemars::JsonSchema;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use wire::Revision;
 use wire::control::{Compare, MetaReply, Write};
 
-/// The reply.
+pub(super) const OPERATIONS: &[Definition] =
+    &[Definition::of::<Put>("meta/put"), Definition::of::<Delete>("meta/del")];
+
+/// A change of the metadata.
 #[derive(Serialize, JsonSchema)]
 pub struct Written {
-    /// Of the change.
+    /// The revision of the change.
     pub revision: Revision,
 }
 
@@ -27,28 +32,41 @@ fn write(cluster: &mut Cluster, compares: Vec<Compare>, write: Write) -> Result<
     }
 }
 
-/// Sets a key.
-#[derive(Debug, Deserialize, JsonSchema)]
+/// Sets a key of the metadata, without any check.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Put {
     /// The key.
     pub key: String,
-    /// JSON text.
+    /// The value: JSON text.
     pub value: String,
     /// Only if the key was last changed at this revision; 0 means that it must not exist.
+    #[arg(long, value_name = "REVISION")]
     pub if_revision: Option<u64>,
 }
 
 impl Operation for Put {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = ();
+    type Reply = Written;
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         serde_json::from_str::<serde_json::Value>(&self.value)
             .map_err(|error| Error::NotJson { text: self.value.clone(), problem: error.to_string() })?;
-        Ok(Next::Apply(()))
+
+        let mut plan = Plan::with(format!("write {}, without any check", self.key), Vec::<String>::new());
+        // A real run only writes, so that it also replaces a value that cannot be read.
+        if context.is_dry_run() {
+            let current = cluster.get::<IgnoredAny>(&self.key)?.map_or(0, |(_, revision)| revision.0);
+            if self.if_revision.is_some_and(|wanted| wanted != current) {
+                return Err(Error::Changed { what: "the key".into() });
+            }
+            plan.extend([if current == 0 { "it is a new key" } else { "its value is replaced" }]);
+        }
+        Ok(Planned::Proceed((), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
         let unchanged =
             |revision| Compare::ModRevision { key: self.key.clone(), revision: Revision(revision) };
         let put = Write::Put { key: self.key.clone(), value: self.value.clone(), lease: None };
@@ -56,32 +74,34 @@ impl Operation for Put {
     }
 }
 
-/// Removes keys.
-#[derive(Debug, Deserialize, JsonSchema)]
+/// Removes keys of the metadata, without any check.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Delete {
     /// The key.
     pub key: String,
-    /// Also all that begin with it.
+    /// Remove every key that begins with this.
+    #[arg(long)]
     #[serde(default)]
     pub prefix: bool,
 }
 
 impl Operation for Delete {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = Write;
+    type Reply = Written;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let key = self.key.clone();
         let found = cluster.range(&key)?.into_iter().map(|item| item.key);
         let found: Vec<String> = found.filter(|name| self.prefix || *name == key).collect();
         let plan = Plan::new(format!("delete {} key(s), without any check", found.len()), some_of(&found));
-        Ok(Next::Ask(
-            if self.prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } },
-            plan,
-        ))
+
+        let deletion = if self.prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } };
+        Ok(Planned::Confirm(deletion, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, deletion: Write) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, deletion: Write) -> ApplyResult<Self> {
         write(cluster, Vec::new(), deletion)
     }
 }

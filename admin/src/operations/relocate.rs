@@ -1,14 +1,17 @@
 //! An image moves to another pool with all that belongs to it.
 
-use super::{Applied, Next, Operation, Planned, cost, done, shown};
+use super::{
+    ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, cost, done, image_outcome,
+};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
 use crate::data::stream::relocate;
 use crate::data::transfer::Pace;
-use crate::family::Family;
+use crate::family::{Family, ShownImage};
 use crate::files::called;
 use crate::plan::Plan;
+use clap::Args;
 use meta::txn::codes::Protection;
 use meta::txn::edit::Edit;
 use meta::txn::{last_word, moves};
@@ -16,18 +19,25 @@ use placement::{Image, Pool};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<MoveImage>("image/move"),
+    Definition::of::<AbortMove>("image/abort-move").command("image move --abort"),
+];
+
 /// Moves an image that nobody has open to another pool, with its snapshots, schedule, limits and labels.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MoveImage {
     /// The image.
     pub name: String,
     /// Its new pool. A move there that was interrupted is resumed.
+    #[arg(short, long, alias = "dest-pool", required = false, required_unless_present = "abort")]
+    #[arg(default_value_if("abort", "true", ""))]
     pub pool: String,
 }
 
 /// The images of a move.
-pub(super) struct Images {
+pub struct MoveImages {
     source: Image,
     /// What an earlier run has left.
     staging: Option<Image>,
@@ -42,13 +52,14 @@ impl MoveImage {
         Edit::BeginMove { image: source.id, pool: self.pool.clone(), name: moves::staging_name(source) }
     }
 
-    fn describe(&self, cluster: &mut Cluster, images: &Images, pool: &Pool) -> Result<Plan, Error> {
-        let Images { source, staging } = images;
+    fn describe(&self, cluster: &mut Cluster, images: &MoveImages, pool: &Pool) -> Result<Plan, Error> {
+        let MoveImages { source, staging } = images;
         // By a client of its own: a count that is given up stays in flight, and must not be taken for a write of the move.
         let mut plan = cost::plan(&mut cluster.contact.connect()?, self.what(), source, pool, |scan| {
             let arrived = staging.as_ref().map_or(Ok(Some(0)), |staging| scan.total_bytes(staging))?;
             Ok(scan.total_bytes(source)?.zip(arrived).map(|(all, arrived)| all.saturating_sub(arrived)))
         })?;
+
         plan.extend(["it keeps its name, snapshots, schedule, limits and labels, and gets a new number"]);
         if staging.is_some() {
             plan.extend(["the move that was interrupted is resumed"]);
@@ -65,6 +76,7 @@ impl MoveImage {
                 former.name
             )]);
         }
+
         if Protection::of(pool).failures_survived < Protection::of(&former).failures_survived {
             plan.warn(format!(
                 "pool {} keeps {}, and pool {} only {}",
@@ -79,9 +91,11 @@ impl MoveImage {
 }
 
 impl Operation for MoveImage {
-    type Subject = Images;
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = MoveImages;
+    type Reply = ShownImage;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let source = cluster.image_to_change(&self.name)?;
         let pool = cluster.pool(&self.pool)?;
         let staging = relocate::staging_of(cluster, source.id)?;
@@ -97,29 +111,29 @@ impl Operation for MoveImage {
             Some(_) => {}
             None if source.pool == pool.id => {
                 let text = format!("{} is in pool {} already", called(&self.name), pool.name);
-                return shown(cluster, source.id, text).map(Next::Nothing);
+                return image_outcome(cluster, source.id, text).map(Planned::unchanged);
             }
             None => drop(cluster.foresee::<Image>(self.begin(&source))?),
         }
 
-        let images = Images { source, staging };
+        let images = MoveImages { source, staging };
         let plan = self.describe(cluster, &images, &pool)?;
         if !context.is_dry_run()
             && let Some(why) = plan.cost.and_then(cost::lacks)
         {
             return Err(Error::NoRoom { what: plan.what, why });
         }
-        Ok(Next::Ask(images, plan))
+        Ok(Planned::Confirm(images, plan))
     }
 
-    fn check(&self, cluster: &mut Cluster, images: &Images) -> Result<(), Error> {
+    fn check(&self, cluster: &mut Cluster, images: &MoveImages) -> Result<(), Error> {
         if let Some(staging) = &images.staging {
             relocate::check_idle(cluster, staging, &self.what())?;
         }
         relocate::check_movable(cluster, &images.source)
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, images: Images) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, images: MoveImages) -> ApplyResult<Self> {
         let stop = context.stop()?;
         let source = images.source;
         let staging = match images.staging {
@@ -138,7 +152,7 @@ impl Operation for MoveImage {
         }
         moved?;
 
-        shown(cluster, staging.id, format!("{} moved to pool {}", called(&source.name), self.pool))
+        image_outcome(cluster, staging.id, format!("{} moved to pool {}", called(&source.name), self.pool))
     }
 }
 
@@ -147,7 +161,7 @@ fn abort_command(image: &Image) -> String {
 }
 
 /// Gives up a move that was interrupted: the image stays in its pool, and what was copied is removed.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AbortMove {
     /// The image.
@@ -161,11 +175,13 @@ impl AbortMove {
 }
 
 impl Operation for AbortMove {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image_to_change(&self.name)?;
-        Ok(Next::Ask(
+        Ok(Planned::Confirm(
             image,
             Plan::with(self.what(), ["it stays in its pool, and what was copied is removed"]),
         ))
@@ -178,10 +194,11 @@ impl Operation for AbortMove {
         }
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        done(match relocate::abort(cluster, image.id)? {
-            true => format!("the move of {} is given up", called(&self.name)),
-            false => format!("{} is not being moved", called(&self.name)),
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
+        done(if relocate::abort(cluster, image.id)? {
+            format!("the move of {} is given up", called(&self.name))
+        } else {
+            format!("{} is not being moved", called(&self.name))
         })
     }
 }

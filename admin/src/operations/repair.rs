@@ -1,13 +1,14 @@
 //! What only a person may decide after a loss: the cluster continues with what is left.
 
-use super::{Applied, Next, Operation, Planned, done};
+use super::{ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, fields};
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::plan::{Effect, Plan, warning};
+use crate::plan::{Effect, Plan};
 use crate::restored::awaited;
 use crate::retirement::{Found, find};
 use crate::state::ClusterState;
-use crate::{Error, salvage};
+use crate::{Error, listings, salvage};
+use clap::Args;
 use meta::restored::{NotYet, confirm};
 use meta::txn::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
 use meta::txn::{reads_map, some_of};
@@ -16,26 +17,37 @@ use serde::Deserialize;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId};
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<AcceptDisk>("disk/accept"),
+    Definition::of::<AcceptPg>("pg/accept"),
+    Definition::of::<ConfirmRestore>("meta/confirm"),
+];
+
 /// Lets an older copy of a disk serve, merged with the other copies.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptDisk {
-    /// Its identity, or its path on its node.
+    /// The disk: its identity, or its path on its node, as `disk ls` shows them.
     pub disk: String,
-    /// Its node, when a path alone says too little.
+    /// The disk's node, when a path alone says too little.
+    #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
 }
 
 impl Operation for AcceptDisk {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = Found;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::read(cluster)?;
         let found = find(&current, &self.disk, self.node)?;
-        let (disk, what) = (found.disk.uuid, format!("accept {}", found.name()));
+        let disk = found.disk.uuid;
+        let what = format!("accept {}", found.name());
         if found.good {
             return Err(Error::refused(what, "it serves: nothing has to be accepted"));
         }
+
         let (alone, _) = accept_disk(&current.keys, disk)?;
         let loss = if found.is_damaged {
             "what only this disk had in the damaged part: twelve objects for each page of the index, or the writes after the gap \
@@ -45,31 +57,35 @@ impl Operation for AcceptDisk {
             "writes that only this disk had, and that the older copy lacks. If the disk as it was still exists, start the node \
              with that instead"
         };
+
         let own = slices_of(&current.view, disk).flat_map(|slice| current.view.pgs_of_slice(slice));
         let mut records = own.filter_map(|pg| Some(&current.view.pgs().get(&pg)?.record));
         let others_serve =
             records.all(|record| record.in_sync.iter().any(|slice| current.view.serves(*slice)));
 
-        let effect = match alone.is_empty() {
-            true if !others_serve => "some of its PGs then depend on complete copies that are down or damaged, and wait for those. \
-                                      `drystone explain pg` names them"
-                .to_owned(),
-            true => "every PG has a complete copy on another disk, and this one is recovered from those"
-                .to_owned(),
-            false => format!(
+        let effect = if alone.is_empty() && !others_serve {
+            "some of its PGs then depend on complete copies that are down or damaged, and wait for those. \
+             `drystone explain pg` names them"
+                .to_owned()
+        } else if alone.is_empty() {
+            "every PG has a complete copy on another disk, and this one is recovered from those".to_owned()
+        } else {
+            format!(
                 "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: {loss}",
                 some_of(&alone),
                 some_of(&current.keys.images_in(&current.view, &alone)?)
-            ),
+            )
         };
+
         let mut plan = Plan::new(what, effect);
         plan.extend(salvage::plan(&current, &alone, &slices_of(&current.view, disk).collect()));
-        Ok(Next::Ask(found, plan))
+        Ok(Planned::Confirm(found, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, found: Found) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, found: Found) -> ApplyResult<Self> {
         cluster.change("the disk", &reads_map(), |keys| accept_disk(keys, found.disk.uuid))?;
-        let (name, node) = (found.name(), found.node);
+        let name = found.name();
+        let node = found.node;
         if found.is_damaged {
             return done(format!(
                 "{name} is accepted: it opens with what is left, and is merged with the other copies"
@@ -80,29 +96,39 @@ impl Operation for AcceptDisk {
 }
 
 /// Gives up what a placement group of an erasure-coded pool cannot decode.
-#[derive(Debug)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct AcceptPg {
-    /// The placement group.
+    /// As POOL.INDEX.
+    #[arg(value_parser = listings::parse_pg)]
+    #[serde(deserialize_with = "fields::pg")]
+    #[schemars(with = "String")]
     pub pg: PgId,
-    /// Without this it is refused.
+    /// Although data is lost for good then.
+    #[arg(long)]
+    #[serde(default)]
     pub accept_data_loss: bool,
 }
 
 impl Operation for AcceptPg {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = PgId;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let pg = self.pg;
         let current = ClusterState::with_problems(cluster)?;
         accept_pg(&current.keys, pg)?;
         let what = format!("give up what placement group {pg} cannot decode");
-        let record = current.view.pgs().get(&pg).map(|entry| &entry.record);
-        let Some(record) = record.filter(|_| current.awaits_consent(pg)) else {
-            return Err(Error::refused(
-                what,
-                "all its objects can be decoded or are marked as lost, so nothing has to be accepted. Blocks that are lost already only need to be written again",
-            ));
+        let record = match current.view.pgs().get(&pg) {
+            Some(entry) if current.awaits_consent(pg) => &entry.record,
+            _ => {
+                let why = "all its objects can be decoded or are marked as lost, so nothing has to be accepted. Blocks that \
+                           are lost already only need to be written again";
+                return Err(Error::refused(what, why));
+            }
         };
+
         let effect = format!(
             "LOST: the blocks that too few shards are left of. Images with parts there: {}",
             some_of(&current.keys.images_in(&current.view, &[pg])?)
@@ -116,16 +142,17 @@ impl Operation for AcceptPg {
                 some_of(&absent)
             ));
         }
+
         if !self.accept_data_loss && !context.is_dry_run() {
             return Err(Error::refused(
                 plan.what,
                 format!("{}. --accept-data-loss gives that up", plan.effects.join(". ")),
             ));
         }
-        Ok(Next::Ask(pg, plan))
+        Ok(Planned::Confirm(pg, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pg: PgId) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pg: PgId) -> ApplyResult<Self> {
         cluster.apply("the placement group", &reads_accept_pg(pg), |keys| accept_pg(keys, pg))?;
         done(format!(
             "placement group {pg} continues with what is left; `drystone status` names the lost blocks"
@@ -134,22 +161,33 @@ impl Operation for AcceptPg {
 }
 
 /// Ends the caution after the metadata was restored.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConfirmRestore {
-    /// Go on without the disks that have not said what they hold, or came too late.
+    /// Go on without the disks that have not said what they hold, or came too late: what only they have is lost.
+    #[arg(long)]
     #[serde(default)]
     pub without_missing: bool,
 }
 
-impl Operation for ConfirmRestore {
-    type Subject = (Vec<Compare>, Vec<Write>, String);
+/// The transaction that confirms exactly the state that the plan has shown.
+pub struct Confirmation {
+    compares: Vec<Compare>,
+    writes: Vec<Write>,
+    result: String,
+}
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+impl Operation for ConfirmRestore {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = Confirmation;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let nothing = || {
             done("nothing to confirm: the metadata was not restored, or that was confirmed already".into())
-                .map(Next::Nothing)
+                .map(Planned::unchanged)
         };
+
         let Some(now) = awaited(cluster)? else { return nothing() };
         let what = "confirm the restored metadata";
         let step =
@@ -158,6 +196,7 @@ impl Operation for ConfirmRestore {
         if self.without_missing {
             writes.push(disks::count_loss(&cluster.keys(&[disks::LOSSES.to_owned()])?)?);
         }
+
         let (prefix, then) = match now.obstacle {
             Some(NotYet::Unheard(_)) => (
                 "",
@@ -165,29 +204,36 @@ impl Operation for ConfirmRestore {
             ),
             _ => ("confirmed: ", "what no record claims may be erased from now on"),
         };
+
         let mut plan = Plan::new(what.into(), then.to_owned());
         plan.effects.push(format!("the metadata was restored from {}", now.from));
-        plan.extend(match &now.obstacle {
-            Some(NotYet::Unheard(nodes)) => Some(Effect::Plain(format!(
-                "if nodes {nodes} ran longer than all others, what was changed and written in that time is missing"
-            ))),
-            Some(NotYet::NoPool(pools)) => Some(warning(format!("all images of pool(s) number {pools} are erased"))),
-            Some(NotYet::Late(nodes)) => Some(warning(format!("what only nodes {nodes} know or hold is destroyed"))),
-            _ => None,
-        });
+        match &now.obstacle {
+            Some(NotYet::Unheard(nodes)) => plan.effects.push(format!(
+                "if nodes {nodes} ran longer than all others, what was changed and written in that time \
+                 is missing"
+            )),
+            Some(NotYet::NoPool(pools)) => {
+                plan.warn(format!("all images of pool(s) number {pools} are erased"))
+            }
+            Some(NotYet::Late(nodes)) => {
+                plan.warn(format!("what only nodes {nodes} know or hold is destroyed"))
+            }
+            _ => {}
+        }
+
         plan.extend(now.warnings.into_iter().map(Effect::Warning));
         let damaged = now.view.image_records().values().filter(|image| image.damaged.is_some());
         let damaged: Vec<&str> = damaged.map(|image| image.name.as_str()).collect();
         if !damaged.is_empty() {
             plan.effects.push(format!("image(s) {} stay damaged until they are removed", some_of(&damaged)));
         }
-        Ok(Next::Ask((compares, writes, [prefix, then].concat()), plan))
+        Ok(Planned::Confirm(Confirmation { compares, writes, result: [prefix, then].concat() }, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let (compares, writes, then) = subject;
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
+        let Confirmation { compares, writes, result } = subject;
         match cluster.txn(compares, writes)? {
-            MetaReply::Applied { .. } => done(then),
+            MetaReply::Applied { .. } => done(result),
             _ => Err(Error::Changed { what: "the restored metadata".into() }),
         }
     }

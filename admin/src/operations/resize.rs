@@ -1,19 +1,21 @@
 //! An image's size changes. When it shrinks, the record changes first, so that primaries refuse late writes.
 
-use super::{Applied, Next, Operation, Outcome, Planned, require};
+use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
 use crate::data::transfer::Pace;
 use crate::plan::Plan;
 use crate::units::{ByteSize, SizeError};
 use crate::{Error, users};
+use clap::Args;
 use meta::txn::AdminError;
 use meta::txn::edit::Edit;
-use schemars::JsonSchema;
-
 use placement::{Hold, Image, key};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
+
+pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Resize>("image/resize")];
 
 /// A size, or a change of one.
 #[derive(Clone, Copy, Debug)]
@@ -57,32 +59,35 @@ impl NewSize {
 }
 
 /// Gives an image another size.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Resize {
-    /// The image.
+    /// Its name.
     pub name: String,
-    /// Its new size.
+    /// Its new size; with + or - in front, by how much it changes.
+    #[arg(short, long, allow_hyphen_values = true)]
     pub size: NewSize,
-    /// That may be smaller.
+    /// Allow a smaller size: it is rounded up to 4096 bytes, and what lies past it is destroyed.
+    #[arg(long, alias = "allow-shrink")]
     #[serde(default)]
     pub shrink: bool,
-    /// Also while it is open.
+    /// Make it smaller even while somebody has it open.
+    #[arg(long, requires = "shrink")]
     #[serde(default)]
     pub force: bool,
 }
 
-/// The reply.
+/// An image's size after the change.
 #[derive(Serialize, JsonSchema)]
 pub struct Resized {
     /// The new size.
     pub disk_bytes: ByteSize,
-    /// The same in a sentence.
+    /// The result in a sentence.
     pub done: String,
 }
 
-/// What is destroyed.
-fn cut(image: &Image, size: ByteSize) -> ByteSize {
+/// How much of an image is destroyed when it gets this size.
+fn truncated_bytes(image: &Image, size: ByteSize) -> ByteSize {
     ByteSize(image.size_bytes.saturating_sub(size.in_blocks().0))
 }
 
@@ -94,36 +99,44 @@ impl Resize {
 }
 
 impl Operation for Resize {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Image, ByteSize);
+    type Reply = Resized;
 
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(self.shrink || !self.force, "resize an image by force", "that goes with shrink")?;
         let image = cluster.image(&self.name)?;
         if placement::files::is_volume(&image.name) {
             return Err(Error::Plan(meta::txn::files::FilesRefusal::HasNoSize(image.name).into()));
         }
+
         let size = self.size.of(&image)?;
         match cluster.foresee::<Image>(self.edit(&image, size)) {
             Ok(_) | Err(Error::Plan(AdminError::Shrinking { .. })) => {}
             Err(error) => return Err(error),
         }
-        let effect = match cut(&image, size) {
-            ByteSize(0) if !context.is_dry_run() => return Ok(Next::Apply((image, size))),
-            ByteSize(0) => "no data is lost".to_owned(),
-            cut => format!("its last {cut} are destroyed"),
-        };
+
         let what = format!("resize image {} from {} to {size}", image.name, ByteSize(image.size_bytes));
-        Ok(Next::Ask((image, size), Plan::new(what, effect)))
+        let truncated = truncated_bytes(&image, size);
+        if truncated.0 == 0 {
+            return Ok(Planned::Proceed((image, size), Plan::with(what, ["no data is lost"])));
+        }
+        Ok(Planned::Confirm((image, size), Plan::new(what, format!("its last {truncated} are destroyed"))))
     }
 
     fn check(&self, cluster: &mut Cluster, (image, size): &Self::Subject) -> Result<(), Error> {
-        if self.force || cut(image, *size).0 == 0 {
+        if self.force || truncated_bytes(image, *size).0 == 0 {
             return Ok(());
         }
         users::check_unused(cluster, image, &format!("make image {} smaller", image.name))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        subject: Self::Subject,
+    ) -> ApplyResult<Self> {
         let (image, size) = subject;
         finish_shrink(context, cluster, &image)?;
         let resized: Image = cluster.edit(self.edit(&image, size))?;
@@ -138,6 +151,7 @@ impl Operation for Resize {
         ));
             }
         }
+
         let done = format!("image {} now has {}", image.name, disk_bytes.exact());
         Ok(Outcome::new(Resized { disk_bytes, done: done.clone() }, done))
     }
@@ -160,6 +174,7 @@ fn finish_shrink(context: &dyn Context, cluster: &mut Cluster, image: &Image) ->
     if cluster.image_by_id(image.id)?.shrinking_from.is_none() {
         return Ok(());
     }
+
     let bar = context.bar("wiping", Some(0));
     let finished = crate::data::shrink::finish(cluster, image.id, Pace::new(&bar, &context.stop()?));
     bar.tell(Step::End);

@@ -1,18 +1,26 @@
 //! The copies of placement groups are compared now. What is bad is repaired from a good copy.
 
-use super::{Applied, Next, Operation, Outcome, Planned, done};
-use crate::Error;
+use super::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, fields,
+    require,
+};
 use crate::cluster::{Cluster, decode};
 use crate::context::{Context, Step};
+use crate::plan::Plan;
 use crate::state::ClusterState;
+use crate::{Error, listings};
+use clap::Args;
 use meta::txn::{reads_want_scrub, some_of, want_scrub};
 use placement::{PgRecord, ScrubDepth, ScrubRecord, key};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::PgId;
 use wire::control::Change;
+
+pub(super) const OPERATIONS: &[Definition] =
+    &[Definition::of::<Scrub>("pg/scrub"), Definition::of::<Repair>("pg/repair")];
 
 /// Deep scrubs of one repair: the first finds, the second confirms; more only if something decays meanwhile.
 const REPAIR_ROUNDS: usize = 3;
@@ -21,40 +29,60 @@ const REPAIR_ROUNDS: usize = 3;
 /// node has just died, has another one by then.
 const HAND_OVER_LIMIT: Duration = Duration::from_secs(5);
 
-/// Some placement groups.
-#[derive(Debug)]
-pub enum Which {
-    /// These.
-    Named(Vec<PgId>),
-    /// All of this pool.
-    AllOf(String),
+/// The placement groups that a request is about.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+pub struct PgSelection {
+    /// Placement groups, as POOL.INDEX (`drystone pg ls` shows them).
+    #[arg(value_name = "PG", required_unless_present = "pool", conflicts_with = "pool", value_parser = listings::parse_pg)]
+    #[serde(default, deserialize_with = "fields::pgs")]
+    #[schemars(with = "Vec<String>")]
+    pub pgs: Vec<PgId>,
+    /// All placement groups of this pool.
+    #[arg(long)]
+    pub pool: Option<String>,
 }
 
-impl Which {
-    pub(super) fn find(&self, cluster: &mut Cluster) -> Result<Vec<PgId>, Error> {
-        match self {
-            Self::Named(pgs) => Ok(pgs.clone()),
-            Self::AllOf(pool) => {
-                let prefix = key::pgs_of(cluster.pool(pool)?.id);
-                Ok(cluster.by_pg::<PgRecord>(&prefix, key::parse_pg)?.into_keys().collect())
-            }
+impl PgSelection {
+    fn resolve(&self, cluster: &mut Cluster) -> Result<Vec<PgId>, Error> {
+        require(self.pgs.is_empty() == self.pool.is_some(), "compare copies", "give pgs or a pool")?;
+        let Some(pool) = &self.pool else { return Ok(self.pgs.clone()) };
+
+        let prefix = key::pgs_of(cluster.pool(pool)?.id);
+        Ok(cluster.by_pg::<PgRecord>(&prefix, key::parse_pg)?.into_keys().collect())
+    }
+
+    fn plan<R>(&self, cluster: &mut Cluster, depth: ScrubDepth) -> Result<Planned<Vec<PgId>, R>, Error> {
+        let pgs = self.resolve(cluster)?;
+        for pg in &self.pgs {
+            want_scrub(&cluster.keys(&reads_want_scrub(*pg))?, *pg, depth)?;
         }
+
+        let effect = match depth {
+            ScrubDepth::Deep => "every block of every copy is read; what is bad is repaired from a good copy",
+            _ => "their versions are compared; what is bad is repaired from a good copy",
+        };
+
+        let plan = Plan::with(format!("compare the copies of {} placement group(s)", pgs.len()), [effect]);
+        Ok(Planned::Proceed(pgs, plan))
     }
 }
 
-/// Compares all copies once, and replies when that is done.
-#[derive(Debug)]
+/// Compares all copies of placement groups, and repairs what is bad.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Scrub {
-    /// Of these placement groups.
-    pub which: Which,
-    /// Every block is read.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub selection: PgSelection,
+    /// Read every block of every copy, instead of comparing versions only.
+    #[arg(long)]
+    #[serde(default)]
     pub deep: bool,
 }
 
 /// What a scrub has found.
 #[derive(Serialize, JsonSchema)]
 pub struct Scrubbed {
-    /// Where.
     #[serde(skip)]
     pub pg: PgId,
     /// What its primary has recorded.
@@ -64,22 +92,29 @@ pub struct Scrubbed {
     pub copies_missing: usize,
 }
 
-impl Operation for Scrub {
-    type Subject = Vec<PgId>;
+impl Scrub {
+    fn depth(&self) -> ScrubDepth {
+        if self.deep { ScrubDepth::Deep } else { ScrubDepth::Light }
+    }
+}
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        self.which.find(cluster).map(Next::Apply)
+impl Operation for Scrub {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = Vec<PgId>;
+    type Reply = BTreeMap<String, Scrubbed>;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        self.selection.plan(cluster, self.depth())
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, pgs: Vec<PgId>) -> Applied<Self> {
-        let mut missing = lacking(cluster, &pgs)?;
-        let found =
-            scrub(context, cluster, &pgs, if self.deep { ScrubDepth::Deep } else { ScrubDepth::Light })?;
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, pgs: Vec<PgId>) -> ApplyResult<Self> {
+        let mut missing = missing_copies(cluster, &pgs)?;
+        let found = scrub(context, cluster, &pgs, self.depth())?;
         // A copy that has come or gone meanwhile was not compared in full.
-        missing.extend(lacking(cluster, &pgs)?);
-        let (objects, bad) = found
-            .values()
-            .fold((0, 0), |(objects, bad), record| (objects + record.objects, bad + record.errors));
+        missing.extend(missing_copies(cluster, &pgs)?);
+
+        let objects: u64 = found.values().map(|record| record.objects).sum();
+        let bad: u64 = found.values().map(|record| record.errors).sum();
         let mut text = match bad {
             0 if missing.is_empty() => format!("{objects} objects compared: all copies are there and equal"),
             0 if self.deep => {
@@ -90,58 +125,62 @@ impl Operation for Scrub {
                 "{objects} objects compared, {bad} with a bad or different copy: they are repaired from good copies, and `drystone status` names what has none"
             ),
         };
+
         if !missing.is_empty() {
             text += &format!("\n{}", not_compared(&missing));
         }
-        let named = |(pg, record): (PgId, ScrubRecord)| {
-            (pg.to_string(), Scrubbed { pg, record, copies_missing: missing.get(&pg).copied().unwrap_or(0) })
-        };
-        Ok(Outcome::new(found.into_iter().map(named).collect(), worded(is_coded(cluster, &pgs)?, &text)))
+
+        let mut reply = BTreeMap::new();
+        for (pg, record) in found {
+            let copies_missing = missing.get(&pg).copied().unwrap_or(0);
+            reply.insert(pg.to_string(), Scrubbed { pg, record, copies_missing });
+        }
+        Ok(Outcome::new(reply, in_terms_of_pool(cluster, &pgs, text)?))
     }
 }
 
 /// Compares all copies deeply until nothing bad is left.
-#[derive(Debug)]
-pub struct Repair(pub Which);
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Repair {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub selection: PgSelection,
+}
 
 impl Operation for Repair {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = Vec<PgId>;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        self.0.find(cluster).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        self.selection.plan(cluster, ScrubDepth::Deep)
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, pgs: Vec<PgId>) -> Applied<Self> {
-        let (mut bad, is_coded) = (0, is_coded(cluster, &pgs)?);
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, pgs: Vec<PgId>) -> ApplyResult<Self> {
+        let mut bad = 0;
         for round in 0..REPAIR_ROUNDS {
             let found = scrub(context, cluster, &pgs, ScrubDepth::Deep)?;
-            let now: u64 = found.values().map(|record| record.errors).sum();
-            if now == 0 {
-                let missing = lacking(cluster, &pgs)?;
-                return done(worded(
-                    is_coded,
-                    &match (round, bad) {
-                        _ if !missing.is_empty() => {
-                            format!("{bad} objects were repaired; {}", not_compared(&missing))
-                        }
-                        (0, _) => "nothing to repair: all copies are there and equal".to_string(),
-                        (_, bad) => {
-                            format!("{bad} objects had a bad or different copy; all copies are equal now")
-                        }
-                    },
-                ));
+            let errors: u64 = found.values().map(|record| record.errors).sum();
+            if errors > 0 {
+                bad = bad.max(errors);
+                continue;
             }
-            bad = bad.max(now);
+
+            let missing = missing_copies(cluster, &pgs)?;
+            let text = if !missing.is_empty() {
+                format!("{bad} objects were repaired; {}", not_compared(&missing))
+            } else if round == 0 {
+                "nothing to repair: all copies are there and equal".to_owned()
+            } else {
+                format!("{bad} objects had a bad or different copy; all copies are equal now")
+            };
+            return done(in_terms_of_pool(cluster, &pgs, text)?);
         }
-        Err(Error::refused(
-            "repair every object",
-            worded(
-                is_coded,
-                &format!(
-                    "{bad} still have a bad copy; `drystone status` names the images that have lost blocks"
-                ),
-            ),
-        ))
+
+        let why =
+            format!("{bad} still have a bad copy; `drystone status` names the images that have lost blocks");
+        Err(Error::refused("repair every object", in_terms_of_pool(cluster, &pgs, why)?))
     }
 }
 
@@ -161,9 +200,11 @@ fn scrub(
         let what = format!("compare the copies of placement group {pg}");
         return Err(Error::refused(what, "it has no primary now; see `drystone status`"));
     }
+
     for pg in pgs {
         cluster.apply("the placement group", &reads_want_scrub(*pg), |keys| want_scrub(keys, *pg, depth))?;
     }
+
     let bar = context.pg_bar("comparing copies", pgs.len() as u64);
     let mut known = BTreeMap::new();
     cluster.watch(key::SCRUBS, |_, changes| {
@@ -174,18 +215,20 @@ fn scrub(
                 known.insert(pg, decode::<ScrubRecord>(item)?);
             }
         }
+
         let waiting = |pg: &&PgId| known.get(pg).is_none_or(|record| record.wanted.is_some());
         let left = pgs.iter().filter(waiting).count();
         bar.tell(Step::Position((pgs.len() - left) as u64));
         Ok(left > 0)
     })?;
+
     bar.tell(Step::End);
     known.retain(|pg, _| pgs.contains(pg));
     Ok(known)
 }
 
 /// Those of these placement groups that lack complete copies, and how many.
-fn lacking(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, Error> {
+fn missing_copies(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, Error> {
     let current = ClusterState::read(cluster)?;
     let lacks = |pg: &PgId| Some((*pg, current.lacks(*pg, &current.view.pgs().get(pg)?.record)));
     Ok(pgs.iter().filter_map(lacks).filter(|(_, copies)| *copies > 0).collect())
@@ -197,23 +240,23 @@ fn is_coded(cluster: &mut Cluster, pgs: &[PgId]) -> Result<bool, Error> {
     Ok(pgs.iter().all(|pg| pools.iter().any(|pool| pool.id == pg.pool && pool.code.is_some())))
 }
 
-/// A result in the words for shards, which are consistent where copies are equal.
-fn worded(is_coded: bool, text: &str) -> String {
-    let words = [
-        ("what has none", "what has too few"),
-        ("copies", "shards"),
-        ("copy", "shard"),
-        ("equal", "consistent"),
-    ];
-    words
-        .iter()
-        .filter(|_| is_coded)
-        .fold(text.to_owned(), |text, (copies, shards)| text.replace(copies, shards))
+/// Rewords a result if it is about erasure-coded pools: their shards are consistent where copies are equal.
+fn in_terms_of_pool(cluster: &mut Cluster, pgs: &[PgId], text: String) -> Result<String, Error> {
+    if !is_coded(cluster, pgs)? {
+        return Ok(text);
+    }
+
+    Ok(text
+        .replace("what has none", "what has too few")
+        .replace("copies", "shards")
+        .replace("copy", "shard")
+        .replace("equal", "consistent"))
 }
 
 /// What a scrub could not look at.
 fn not_compared(missing: &BTreeMap<PgId, usize>) -> String {
-    let (copies, pgs) = (missing.values().sum::<usize>(), some_of(&missing.keys().collect::<Vec<_>>()));
+    let copies = missing.values().sum::<usize>();
+    let pgs = some_of(&missing.keys().collect::<Vec<_>>());
     format!(
         "{copies} copies are missing and were not compared, of placement group(s) {pgs}: see `drystone explain pg`"
     )

@@ -1,46 +1,200 @@
 //! An image's copy on another cluster is brought up to date.
 
-use super::{Applied, Next, Operation, Outcome, Planned, done};
+use super::fields::{self, DEPTH_MAX, SecretText};
+use super::snapshot::Retention;
+use super::{
+    ApplyResult, Definition, Done, Fields, Operation, Outcome, PlanResult, Planned, RequiredRole, done,
+};
+use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
-use crate::data::stream::replicate::{Report, Transfer, replicate};
-use crate::data::transfer::Pace;
+use crate::data::stream::remote::Route;
+use crate::data::stream::replicate::{Job, Report, Transfer, replicate};
+use crate::data::stream::retention::Keep;
+use crate::data::transfer::{DEFAULT_DEPTH, Pace};
+use crate::error::doing;
 use crate::plan::Plan;
-use crate::units::ByteSize;
+use crate::units::{ByteSize, Seconds};
+use clap::builder::Resettable;
+use clap::{ArgGroup, Args};
 use meta::txn::edit::Edit;
 use meta::txn::some_of;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+use tempfile::NamedTempFile;
 use wire::ImageId;
+use wire::access::Key;
 
-pub use crate::data::stream::replicate::Job as SendImage;
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<SendImage>("image/send").connecting_out().substituting(key_file_flag),
+    Definition::of::<ForgetSends>("image/forget-sends").command("image send --forget"),
+];
 
-impl Operation for SendImage {
-    type Subject = Self;
+/// How long a send waits for data to move, unless the request says it.
+const DEFAULT_TIMEOUT: Seconds = Seconds(15 * 60);
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let mut job = self.clone();
-        if let Some(name) = &self.name {
-            let source = cluster.resolve(&self.spec)?.0;
-            let (pool, name) = cluster.new_image_like(&source, name, self.pool.as_deref())?;
-            (job.pool, job.name) = (pool.map(str::to_owned), Some(name.to_owned()));
+/// Brings an image's copy on another cluster up to date. Over HTTP it takes an administrator's key.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[command(group = ArgGroup::new("route").required(true))]
+#[command(mut_arg("keep", |keep| keep
+    .requires(Resettable::<clap::Id>::Reset)
+    .help("Keep this many of the newest snapshots; with --every, this many of that period")))]
+pub struct SendImage {
+    /// The image. With IMAGE@SNAPSHOT that snapshot is sent, and none is taken.
+    #[arg(value_name = "IMAGE[@SNAPSHOT]")]
+    pub image: String,
+    /// Control address of any node of the target, or several separated by commas.
+    #[arg(long, value_name = "HOST:PORT[,…]", group = "route")]
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "String")]
+    pub to: Option<String>,
+    /// The file with a key of the target, if that is closed. The source's key is never tried there.
+    #[arg(long, value_name = "FILE", conflicts_with = "via")]
+    #[serde(skip)]
+    pub to_key_file: Option<std::path::PathBuf>,
+    /// A key of the target, if that is closed.
+    #[arg(skip)]
+    pub to_key: Option<SecretText>,
+    /// A shell command that runs its arguments on a host of the target, like 'ssh backup'.
+    #[arg(long, value_name = "COMMAND", group = "route")]
+    #[serde(skip)]
+    pub via: Option<String>,
+    /// The image's name on the target [default: the same].
+    #[arg(long = "as", value_name = "NAME")]
+    #[serde(rename = "as")]
+    pub name: Option<String>,
+    /// The pool of a new image on the target [default: the one with the name of the source's, or the only one].
+    #[arg(short, long)]
+    pub pool: Option<String>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub retention: Retention,
+    /// Give up when no data has moved for this long [default: 15m].
+    #[arg(long, value_name = "TIME")]
+    pub timeout: Option<Seconds>,
+    /// Have the target read all of the new backup, and repair what it has lost.
+    #[arg(long)]
+    #[serde(default)]
+    pub verify: bool,
+    /// Requests of 1 MiB in flight.
+    #[arg(long, default_value_t = DEFAULT_DEPTH, value_parser = clap::value_parser!(u16).range(1..=DEPTH_MAX))]
+    #[serde(skip, default = "fields::default_depth")]
+    pub depth: u16,
+    /// The request came as JSON, so it is a service that connects to the target on the caller's behalf.
+    #[arg(skip)]
+    #[serde(skip, default = "always")]
+    pub is_delegated: bool,
+}
+
+fn always() -> bool {
+    true
+}
+
+fn key_file_flag(fields: &Fields) -> Option<(&str, &str)> {
+    fields.get("to_key")?.is_string().then_some(("to-key-file", "FILE"))
+}
+
+/// The receiver is a process of its own, which finds the target's key in a file.
+fn write_key_file(text: &SecretText) -> Result<NamedTempFile, Error> {
+    const WHAT: &str = "hand the target's key over";
+    let key = text.0.parse::<Key>().map_err(|why| Error::refused("use to_key", why.to_string()))?;
+
+    let mut file = NamedTempFile::new().map_err(doing(WHAT))?;
+    file.write_all(key.reveal().as_bytes()).map_err(doing(WHAT))?;
+    Ok(file)
+}
+
+pub struct PlannedSend {
+    job: Job,
+    /// The job's route names this file, which is removed when it is dropped.
+    _key_file: Option<NamedTempFile>,
+}
+
+impl SendImage {
+    fn route(&self, key_file: Option<&NamedTempFile>) -> Result<Route, Error> {
+        if let Some(command) = &self.via {
+            return Ok(Route::Via(command.clone()));
         }
-        Ok(Next::Apply(job))
+
+        let key_path = key_file.map(NamedTempFile::path).or(self.to_key_file.as_deref());
+        Ok(Route::To(fields::given(&self.to, "to")?.clone(), key_path.map(PathBuf::from)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, job: Self) -> Applied<Self> {
-        let (stop, bar) = (context.stop()?, context.bar("sending", Some(0)));
-        let report = replicate(cluster, &job, Pace { depth: job.depth.into(), ..Pace::new(&bar, &stop) });
-        bar.tell(Step::End);
-        let report = report?;
-        report.warnings.iter().for_each(|warning| context.note(&format!("warning: {warning}")));
-        let text = in_words(&report);
-        Ok(Outcome::new(report, text))
+    fn keep(&self) -> Result<Keep, Error> {
+        let last = if self.retention.every.is_none() { self.retention.keep.unwrap_or(0) } else { 0 };
+        Ok(Keep { last, periods: self.retention.periods()? })
     }
 }
 
+impl Operation for SendImage {
+    const ROLE: RequiredRole = RequiredRole::Reader;
+    type Subject = PlannedSend;
+    type Reply = Report;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        if self.is_delegated {
+            RequiredRole::Administrator.check(cluster)?;
+            crate::cluster::addresses(fields::given(&self.to, "to")?)?;
+        }
+
+        let key_file = self.to_key.as_ref().map(write_key_file).transpose()?;
+        let mut job = Job {
+            spec: self.image.clone(),
+            route: self.route(key_file.as_ref())?,
+            name: None,
+            pool: self.pool.clone(),
+            keep: self.keep()?,
+            timeout: Duration::from_secs(self.timeout.unwrap_or(DEFAULT_TIMEOUT).0),
+            verify: self.verify,
+            dry_run: context.is_dry_run(),
+            depth: self.depth,
+        };
+
+        if let Some(name) = &self.name {
+            let (source, _) = cluster.resolve(&self.image)?;
+            let (pool, name) = cluster.new_image_like(&source, name, self.pool.as_deref())?;
+            job.pool = pool.map(str::to_owned);
+            job.name = Some(name.to_owned());
+        }
+
+        let what = format!("send {}", self.image);
+        if job.dry_run {
+            // Only the target knows what it lacks, so the job itself makes the forecast.
+            let forecast = run_job(cluster, context, &job)?;
+            let plan = Plan::with(what, forecast.text.lines());
+            return Ok(Planned::Finished(forecast, plan));
+        }
+
+        let plan = Plan::with(what, ["the target gets what it lacks"]);
+        Ok(Planned::Proceed(PlannedSend { job, _key_file: key_file }, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, send: PlannedSend) -> ApplyResult<Self> {
+        run_job(cluster, context, &send.job)
+    }
+}
+
+fn run_job(cluster: &mut Cluster, context: &dyn Context, job: &Job) -> Result<Outcome<Report>, Error> {
+    let stop = context.stop()?;
+    let bar = context.bar("sending", Some(0));
+    let report = replicate(cluster, job, Pace { depth: job.depth.into(), ..Pace::new(&bar, &stop) });
+    bar.tell(Step::End);
+
+    let report = report?;
+    for warning in &report.warnings {
+        context.note(&format!("warning: {warning}"));
+    }
+
+    let text = describe_report(&report);
+    Ok(Outcome::new(report, text))
+}
+
 /// Forgets the failed runs of `image send`, so that `status` stops warning of a target that is no longer used.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ForgetSends {
     /// The image.
@@ -48,24 +202,27 @@ pub struct ForgetSends {
 }
 
 impl Operation for ForgetSends {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = ImageId;
+    type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image_to_change(&self.image)?;
         let what = format!("forget the failed backups of image {}", self.image);
-        Ok(Next::Ask(image.id, Plan::with(what, ["no snapshot and no backup is removed"])))
+        Ok(Planned::Confirm(image.id, Plan::with(what, ["no snapshot and no backup is removed"])))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: ImageId) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: ImageId) -> ApplyResult<Self> {
         cluster.edit::<()>(Edit::ForgetSends { image })?;
         done(format!("the failed backups of image {} are forgotten", self.image))
     }
 }
 
-fn in_words(report: &Report) -> String {
+fn describe_report(report: &Report) -> String {
     let (send, at_most, remove) =
         if report.dry_run { ("would send", "at most ", "would remove") } else { ("sent", "", "removed") };
     let mut lines = Vec::new();
+
     for Transfer { snapshot, base, resumed_bytes, data_bytes } in &report.transfers {
         let rest = if *resumed_bytes > 0 { "the rest of " } else { "" };
         let since = base.as_ref().map_or("in full".to_owned(), |base| format!("since {base}"));
@@ -75,12 +232,18 @@ fn in_words(report: &Report) -> String {
             ByteSize(*data_bytes)
         ));
     }
+
     if lines.is_empty() {
         lines.push("the target has that snapshot already".to_owned());
     }
+
     for (side, names) in [("source", &report.pruned_source), ("target", &report.pruned_target)] {
-        lines.extend((!names.is_empty()).then(|| format!("{remove} from the {side}: {}", some_of(names))));
+        if !names.is_empty() {
+            lines.push(format!("{remove} from the {side}: {}", some_of(names)));
+        }
     }
-    lines.extend(report.dry_run.then(|| "dry run: nothing was changed".to_owned()));
+    if report.dry_run {
+        lines.push("dry run: nothing was changed".to_owned());
+    }
     lines.join("\n")
 }

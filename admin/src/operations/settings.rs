@@ -1,13 +1,25 @@
 //! Flags and thresholds of the whole cluster.
 
-use super::{Applied, Next, Operation, Planned, done};
+use super::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, fields,
+};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::units::Seconds;
+use crate::plan::Plan;
+use crate::units::{Seconds, typed};
+use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::change::{change_settings, reads_settings};
 use placement::Settings;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use std::fmt;
+
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Set>("settings/set").command("set"),
+    Definition::of::<Unset>("settings/unset").command("unset"),
+];
 
 /// The value of a setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,12 +58,12 @@ pub fn values(settings: &Settings) -> [(&'static str, Value); 9] {
 }
 
 /// A setting's value in a new cluster.
-pub fn default_of(name: &str) -> Result<Value, Error> {
+fn default_of(name: &str) -> Result<Value, Error> {
     let found = values(&Settings::default()).into_iter().find(|(known, _)| *known == name);
     found.map(|(_, value)| value).ok_or_else(|| Error::not_found("setting", name))
 }
 
-fn percent(text: &str) -> Result<u8, String> {
+fn parse_percent(text: &str) -> Result<u8, String> {
     let bad = || format!("'{text}' is no threshold: write 85% or 0.85");
     let value = match text.strip_suffix('%') {
         Some(percent) => percent.trim().parse::<u8>().map_err(|_| bad())?,
@@ -67,32 +79,129 @@ fn percent(text: &str) -> Result<u8, String> {
     if value <= 100 { Ok(value) } else { Err(bad()) }
 }
 
-/// Gives one setting a value.
-#[derive(Debug)]
+/// The command line's parser for the names in [`values`].
+fn name_parser() -> impl clap::builder::TypedValueParser<Value = String> {
+    let setting = |name: &'static str, help: &'static str| PossibleValue::new(name).help(help);
+    let names = [
+        setting(
+            "norecover",
+            "No recovery in the background where copies are lacking; a write still recovers its object first",
+        ),
+        setting(
+            "norebalance",
+            "No copying in the background where all copies are there and only in the wrong place",
+        ),
+        setting("noscrub", "No scrubs by schedule; those asked for are made"),
+        setting("noout", "Nodes that are down keep their copies and votes, however long it takes"),
+        setting("out_after", "How long a node may be down before others take its copies and its vote")
+            .alias("out-after"),
+        setting("nearfull", "How full a slice may be until `status` warns"),
+        setting(
+            "backfillfull",
+            "How full a slice may be until recovery in the background puts no more on it",
+        ),
+        setting("full", "How full a slice may be until writes that need more space fail"),
+        setting(
+            "accept_stale",
+            "When a loss in an erasure-coded pool is accepted, blocks read as an older state where one \
+                 is left, instead of failing",
+        )
+        .alias("accept-stale"),
+    ];
+    PossibleValuesParser::new(names).map(|name| name.replace('-', "_"))
+}
+
+/// Sets a flag or a threshold of the whole cluster.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Set {
-    /// One of the names in [`values`].
-    pub name: String,
-    /// Its new value.
-    pub value: Value,
+    /// `norecover`, `norebalance`, `noscrub`, `noout`, `accept_stale`, `out_after`, `nearfull`, `backfillfull` or `full`.
+    #[arg(value_parser = name_parser(), help = "The setting")]
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "String")]
+    pub name: Option<String>,
+    /// For a threshold: 85% or 0.85. For a time: 90s, 10m or 2h. A flag has none.
+    #[serde(default, deserialize_with = "fields::optional_text")]
+    #[schemars(with = "Option<typed::Typed>")]
+    pub value: Option<String>,
 }
 
 impl Set {
-    /// From a value as people type it. The inner error says why that cannot be read.
-    pub fn typed(name: &str, text: Option<&str>) -> Result<Result<Self, String>, Error> {
-        let refused = |why: &str| Err(Error::refused(format!("set {name}"), why));
-        let value = match (default_of(name)?, text) {
-            (Value::Percent(_), Some(text)) => percent(text).map(Value::Percent),
-            (Value::Percent(_), None) => return refused("a threshold needs a value, like 85%"),
-            (Value::Time(_), Some(text)) => text.parse().map(Value::Time),
-            (Value::Time(_), None) => return refused("it needs a time, like 10m"),
-            (_, Some(_)) => return refused("a flag has no value; `drystone unset` clears it"),
-            (_, None) => Ok(Value::Flag(true)),
+    /// The inner error says why the value cannot be read, which on a command line is wrong usage.
+    pub fn parse_value(&self) -> Result<Result<Value, String>, Error> {
+        let name = fields::given(&self.name, "name")?;
+        let why = match (default_of(name)?, self.value.as_deref()) {
+            (Value::Percent(_), Some(text)) => return Ok(parse_percent(text).map(Value::Percent)),
+            (Value::Time(_), Some(text)) => return Ok(text.parse().map(Value::Time)),
+            (Value::Flag(_), None) => return Ok(Ok(Value::Flag(true))),
+            (Value::Percent(_), None) => "a threshold needs a value, like 85%",
+            (Value::Time(_), None) => "it needs a time, like 10m",
+            (Value::Flag(_), Some(_)) => "a flag has no value; `drystone unset` clears it",
         };
-        Ok(value.map(|value| Self { name: name.to_owned(), value }))
+        Err(Error::refused(format!("set {name}"), why))
+    }
+}
+
+impl Operation for Set {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = Assignment;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let name = fields::given(&self.name, "name")?.clone();
+        let value = self.parse_value()?.map_err(|why| Error::refused(format!("set {name}"), why))?;
+        Assignment { name, value }.plan(cluster)
     }
 
-    /// `None` unless there is such a setting with this kind of value.
-    pub(super) fn store(&self, settings: &mut Settings) -> Option<()> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, assignment: Assignment) -> ApplyResult<Self> {
+        assignment.apply(cluster)
+    }
+}
+
+/// Clears a flag, or puts a threshold back to its default.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Unset {
+    /// The setting.
+    #[arg(value_parser = name_parser())]
+    pub name: String,
+}
+
+impl Operation for Unset {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = Assignment;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        Assignment { name: self.name.clone(), value: default_of(&self.name)? }.plan(cluster)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, assignment: Assignment) -> ApplyResult<Self> {
+        assignment.apply(cluster)
+    }
+}
+
+/// One of the settings in [`values`], with a value of its kind.
+pub struct Assignment {
+    name: String,
+    value: Value,
+}
+
+impl Assignment {
+    fn plan(self, cluster: &mut Cluster) -> Result<Planned<Self, Done>, Error> {
+        change_settings(&cluster.keys(&reads_settings())?, |settings: &mut Settings| self.store(settings))?;
+
+        let plan = Plan::new(format!("set {}", self.name), format!("it is {} from now on", self.value));
+        Ok(Planned::Proceed(self, plan))
+    }
+
+    fn apply(self, cluster: &mut Cluster) -> Result<Outcome<Done>, Error> {
+        let store = |settings: &mut Settings| self.store(settings);
+        cluster.change("the settings", &reads_settings(), |keys| change_settings(keys, store))?;
+        done(format!("{} is {}", self.name, self.value))
+    }
+
+    fn store(&self, settings: &mut Settings) {
         match (self.name.as_str(), self.value) {
             ("norecover", Value::Flag(on)) => settings.norecover = on,
             ("norebalance", Value::Flag(on)) => settings.norebalance = on,
@@ -103,26 +212,8 @@ impl Set {
             ("noout", Value::Flag(on)) => settings.noout = on,
             ("out_after", Value::Time(time)) => settings.out_after_s = time.0,
             ("accept_stale", Value::Flag(on)) => settings.accept_stale = on,
-            _ => return None,
+            (name, value) => debug_assert!(false, "{name} takes no {value:?}"),
         }
-        Some(())
-    }
-}
-
-impl Operation for Set {
-    type Subject = ();
-
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let usual = default_of(&self.name)?;
-        let refusal =
-            || Error::refused(format!("set {}", self.name), format!("it needs a value like {usual}"));
-        self.store(&mut Settings::default()).map(Next::Apply).ok_or_else(refusal)
-    }
-
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        let store = |settings: &mut Settings| _ = self.store(settings);
-        cluster.change("the settings", &reads_settings(), |keys| change_settings(keys, store))?;
-        done(format!("{} is {}", self.name, self.value))
     }
 }
 
@@ -133,11 +224,12 @@ mod tests {
     #[test]
     fn thresholds_are_percentages_or_parts_of_one() {
         assert_eq!(
-            (percent("85%"), percent("0.85"), percent("1"), percent("0.07")),
+            (parse_percent("85%"), parse_percent("0.85"), parse_percent("1"), parse_percent("0.07")),
             (Ok(85), Ok(85), Ok(100), Ok(7))
         );
+
         for bad in ["85", "101%", "-1%", "1.01", "0.855", "NaN", "inf", "", "%", "8 5%"] {
-            assert!(percent(bad).is_err(), "{bad:?} is taken");
+            assert!(parse_percent(bad).is_err(), "{bad:?} is taken");
         }
     }
 
@@ -150,8 +242,9 @@ mod tests {
                 Value::Percent(percent) => Value::Percent(percent + 1),
                 Value::Time(time) => Value::Time(Seconds(time.0 + 1)),
             };
+
             let mut settings = Settings::default();
-            Set { name: name.into(), value }.store(&mut settings).unwrap();
+            Assignment { name: name.into(), value }.store(&mut settings);
             let changed = values(&settings).into_iter().filter(|one| !usual.contains(one));
             assert_eq!(changed.collect::<Vec<_>>(), [(name, value)]);
         }

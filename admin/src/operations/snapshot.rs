@@ -1,14 +1,18 @@
 //! Snapshots are taken, named, protected, scheduled and removed, and images are rolled back to them.
 
-use super::{Applied, Next, Operation, Outcome, Planned, removed, require, shown};
+use super::{
+    ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, Removal, RequiredRole, image_outcome,
+    removed, require, validate_in_dry_run,
+};
 use crate::cluster::{Cluster, layers};
 use crate::context::Context;
 use crate::error::InUse;
-use crate::family::{Family, Period, ShownSnapshot};
+use crate::family::{Family, Period, ShownImage, ShownSnapshot};
 use crate::files::{OVERRIDES_LOCK, called};
 use crate::plan::Plan;
-use crate::units::{ByteSize, TimeOfDay};
+use crate::units::{ByteSize, Lifetime, TimeOfDay};
 use crate::{Error, users};
+use clap::Args;
 use meta::date::date;
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::LayerError;
@@ -17,155 +21,231 @@ use placement::layers::Snapshot;
 use placement::{Hold, Image, key};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("snap/create"),
+    Definition::of::<Remove>("snap/rm"),
+    Definition::of::<Purge>("snap/purge"),
+    Definition::of::<Rename>("snap/rename"),
+    Definition::of::<Protect>("snap/protect"),
+    Definition::of::<Unprotect>("snap/unprotect"),
+    Definition::of::<RollBack>("snap/rollback"),
+    Definition::of::<Schedule>("snap/schedule"),
+];
+
 /// Takes snapshots at one instant.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Create {
-    /// Each as `image@snapshot`.
+    /// The images, and the names of their snapshots.
+    #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
     pub snapshots: Vec<String>,
 }
 
 impl Operation for Create {
-    type Subject = ();
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = Vec<(ImageId, String)>;
+    type Reply = Vec<ShownSnapshot>;
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         require(!self.snapshots.is_empty(), "take no snapshot", "name one as IMAGE@SNAPSHOT")?;
-        Ok(Next::Apply(()))
-    }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        let (mut group, mut images) = (Vec::new(), Vec::new());
+        let mut group = Vec::new();
         for spec in &self.snapshots {
             let (image, name) = layers::split(spec)?;
-            group.push((cluster.image(image)?.id, name));
-            images.push(image.to_owned());
+            group.push((cluster.image(image)?.id, name.to_owned()));
         }
-        let taken = cluster.take_snapshots(&group)?;
-        let shown: Vec<_> = images
-            .into_iter()
-            .zip(&taken)
-            .map(|(image, snapshot)| Family::show_alone(image, snapshot))
-            .collect();
-        Ok(Outcome::new(shown, format!("snapshot {} created", self.snapshots.join(", "))))
+        validate_in_dry_run(cluster, context, &Edit::Snapshots { group: group.clone() })?;
+
+        let what = format!("take snapshot {}", some_of(&self.snapshots));
+        let effect = "it holds what a power cut would leave, and takes space as the image changes";
+        Ok(Planned::Proceed(group, Plan::with(what, [effect])))
     }
-}
 
-/// Some snapshots.
-#[derive(Debug)]
-pub enum Which {
-    /// These, each as `image@snapshot`.
-    Named(Vec<String>),
-    /// All of this image.
-    AllOf(String),
-}
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, group: Self::Subject) -> ApplyResult<Self> {
+        let group: Vec<_> = group.iter().map(|(image, name)| (*image, name.as_str())).collect();
+        let taken = cluster.take_snapshots(&group)?;
 
-impl Which {
-    /// The snapshots, and what they are called together.
-    fn find(&self, cluster: &mut Cluster) -> Result<(Vec<Snapshot>, String), Error> {
-        match self {
-            Self::Named(specs) => {
-                require(!specs.is_empty(), "remove no snapshot", "name one as IMAGE@SNAPSHOT")?;
-                let specs = Vec::from_iter(BTreeSet::from_iter(specs));
-                let found =
-                    specs.iter().map(|spec| Ok(cluster.snapshot(spec)?.1)).collect::<Result<_, Error>>()?;
-                Ok((found, format!("snapshot {}", some_of(&specs))))
-            }
-            Self::AllOf(image) => {
-                let mut found = cluster.image(image).and_then(|image| cluster.snapshots(image.id))?;
-                found.retain(|snapshot| !snapshot.hidden);
-                let what = format!("{} snapshot(s) of {image}", found.len());
-                Ok((found, what))
-            }
+        let mut reply = Vec::new();
+        for (spec, snapshot) in self.snapshots.iter().zip(&taken) {
+            let (image, _) = layers::split(spec)?;
+            reply.push(Family::show_alone(image.to_owned(), snapshot));
         }
+        Ok(Outcome::new(reply, format!("snapshot {} created", self.snapshots.join(", "))))
     }
 }
 
 /// Removes snapshots. One that has clones stays hidden.
-#[derive(Debug)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Remove {
     /// The snapshots.
-    pub which: Which,
-    /// Also while somebody reads them.
+    #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
+    pub snapshots: Vec<String>,
+    /// Remove them even while somebody reads them: the reader gets errors.
+    #[arg(long)]
+    #[serde(default)]
     pub force: bool,
 }
 
 impl Operation for Remove {
-    type Subject = (Vec<Snapshot>, String);
+    const ROLE: RequiredRole = RequiredRole::Reader;
+    type Subject = SnapshotRemoval;
+    type Reply = Removal;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let (going, what) = self.which.find(cluster)?;
-        for snapshot in &going {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        require(!self.snapshots.is_empty(), "remove no snapshot", "name one as IMAGE@SNAPSHOT")?;
+
+        let specs = Vec::from_iter(BTreeSet::from_iter(&self.snapshots));
+        let mut snapshots = Vec::new();
+        for spec in &specs {
+            let (_, snapshot) = cluster.snapshot(spec)?;
+            snapshots.push(snapshot);
+        }
+
+        let what = format!("snapshot {}", some_of(&specs));
+        SnapshotRemoval { snapshots, what, force: self.force }.plan(cluster)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, removal: SnapshotRemoval) -> ApplyResult<Self> {
+        removal.apply(cluster)
+    }
+}
+
+/// Removes all snapshots of an image.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Purge {
+    /// The image.
+    pub image: String,
+    /// Remove them even while somebody reads them: the reader gets errors.
+    #[arg(long)]
+    #[serde(default)]
+    pub force: bool,
+}
+
+impl Operation for Purge {
+    const ROLE: RequiredRole = RequiredRole::Reader;
+    type Subject = SnapshotRemoval;
+    type Reply = Removal;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let image = cluster.image(&self.image)?;
+        let mut snapshots = cluster.snapshots(image.id)?;
+        snapshots.retain(|snapshot| !snapshot.hidden);
+
+        let what = format!("{} snapshot(s) of {}", snapshots.len(), self.image);
+        SnapshotRemoval { snapshots, what, force: self.force }.plan(cluster)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, removal: SnapshotRemoval) -> ApplyResult<Self> {
+        removal.apply(cluster)
+    }
+}
+
+pub struct SnapshotRemoval {
+    snapshots: Vec<Snapshot>,
+    /// What messages call them together.
+    what: String,
+    force: bool,
+}
+
+impl SnapshotRemoval {
+    fn plan(self, cluster: &mut Cluster) -> Result<Planned<Self, Removal>, Error> {
+        for snapshot in &self.snapshots {
             cluster
                 .check_right(Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer })?;
         }
+
         let family = Family::read(cluster)?;
         // An import that is in progress needs them to continue, or to be undone.
-        let mut images = going.iter().filter_map(|snapshot| family.images.get(&snapshot.image));
+        let mut images = self.snapshots.iter().filter_map(|snapshot| family.images.get(&snapshot.image));
         if let Some(image) = images.find(|image| image.state() == placement::ImageState::Importing) {
             return Err(AdminError::Importing { name: image.name.clone() }.into());
         }
-        if let Some(protected) = going.iter().find(|snapshot| snapshot.protected) {
+        if let Some(protected) = self.snapshots.iter().find(|snapshot| snapshot.protected) {
             return Err(Error::Plan(LayerError::Protected(family.show(protected).spec()).into()));
         }
+
         let mut plan = Plan::new(
-            format!("remove {what}"),
+            format!("remove {}", self.what),
             "data that nothing else has is destroyed; that cannot be undone".into(),
         );
         if !self.force {
-            users::check_unread(cluster, &going, &plan.what)?;
+            users::check_unread(cluster, &self.snapshots, &plan.what)?;
         }
-        plan.effects.extend(family.staying(&going).iter().map(ShownSnapshot::stays));
-        Ok(Next::Ask((going, what), plan))
+
+        plan.effects.extend(family.staying(&self.snapshots).iter().map(ShownSnapshot::stays));
+        Ok(Planned::Confirm(self, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let (going, what) = subject;
-        for snapshot in &going {
+    fn apply(self, cluster: &mut Cluster) -> Result<Outcome<Removal>, Error> {
+        for snapshot in &self.snapshots {
             match cluster.remove_snapshot(snapshot) {
                 // The schedule was faster.
                 Err(Error::Plan(AdminError::NotFound { .. })) => {}
                 result => result?,
             }
         }
-        removed(format!("{what} removed"), Family::read(cluster)?.staying(&going))
+        removed(format!("{} removed", self.what), Family::read(cluster)?.staying(&self.snapshots))
     }
 }
 
 /// Gives a snapshot another name.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Rename {
-    /// `image@snapshot`.
+    /// The snapshot.
+    #[arg(value_name = "IMAGE@SNAPSHOT")]
     pub snapshot: String,
-    /// `name` or `image@name`.
+    /// Its new name.
+    #[arg(value_name = "[IMAGE@]NAME")]
     pub new_name: String,
-    /// Also while somebody reads it.
+    /// Rename it even while it is read: its readers continue, but one that reconnects asks for the old name.
+    #[arg(long)]
     #[serde(default)]
     pub force: bool,
 }
 
-impl Operation for Rename {
-    type Subject = (Image, Snapshot);
+impl Rename {
+    fn edit(&self, cluster: &mut Cluster, image: &Image, snapshot: &Snapshot) -> Result<Edit, Error> {
+        let name = cluster.snapshot_name_in(image, &self.new_name)?.to_owned();
+        Ok(Edit::RenameSnapshot { image: image.id, layer: snapshot.lineage.layer, name })
+    }
+}
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+impl Operation for Rename {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = (Image, Snapshot);
+    type Reply = ShownSnapshot;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let (image, snapshot) = cluster.snapshot(&self.snapshot)?;
         cluster.check_right(Edit::Nothing { image: image.id })?;
-        Ok(Next::Apply((image, snapshot)))
+
+        let what = format!("rename snapshot {} to {}", self.snapshot, self.new_name);
+        Ok(Planned::Proceed((image, snapshot), Plan::with(what, ["no schedule removes it from then on"])))
     }
 
-    fn check(&self, cluster: &mut Cluster, (_, snapshot): &Self::Subject) -> Result<(), Error> {
-        let what = format!("rename snapshot {}", self.snapshot);
-        if self.force { Ok(()) } else { users::check_unread(cluster, std::slice::from_ref(snapshot), &what) }
+    fn check(&self, cluster: &mut Cluster, (image, snapshot): &Self::Subject) -> Result<(), Error> {
+        if !self.force {
+            let what = format!("rename snapshot {}", self.snapshot);
+            users::check_unread(cluster, std::slice::from_ref(snapshot), &what)?;
+        }
+
+        let edit = self.edit(cluster, image, snapshot)?;
+        cluster.foresee::<IgnoredAny>(edit)?;
+        Ok(())
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
         let (image, snapshot) = subject;
-        let (id, layer, name) =
-            (image.id, snapshot.lineage.layer, cluster.snapshot_name_in(&image, &self.new_name)?);
-        let renamed = cluster.edit(Edit::RenameSnapshot { image: id, layer, name: name.to_owned() })?;
+        let edit = self.edit(cluster, &image, &snapshot)?;
+        let renamed = cluster.edit(edit)?;
+
         let shown = Family::read(cluster)?.show(&renamed);
         let kept = if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
         let text = format!("snapshot {} is now {}{kept}", self.snapshot, shown.spec());
@@ -173,71 +253,122 @@ impl Operation for Rename {
     }
 }
 
-/// Keeps a snapshot and its image from being removed, or ends that.
-#[derive(Debug)]
+/// Keeps a snapshot and its image from being removed.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Protect {
-    /// `image@snapshot`.
+    /// The snapshot.
+    #[arg(value_name = "IMAGE@SNAPSHOT")]
     pub snapshot: String,
-    /// What it is to be.
-    pub protected: bool,
 }
 
 impl Operation for Protect {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Snapshot;
+    type Reply = ShownSnapshot;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        Ok(Next::Apply(Snapshot { protected: self.protected, ..cluster.snapshot(&self.snapshot)?.1 }))
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let (_, mut snapshot) = cluster.snapshot(&self.snapshot)?;
+        snapshot.protected = true;
+        validate_in_dry_run(cluster, context, &protection_edit(&snapshot))?;
+
+        let what = format!("protect snapshot {}", self.snapshot);
+        Ok(Planned::Proceed(snapshot, Plan::with(what, ["neither it nor its image can be removed"])))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, snapshot: Snapshot) -> Applied<Self> {
-        let (image, layer, protected) = (snapshot.image, snapshot.lineage.layer, self.protected);
-        cluster.edit::<()>(Edit::Protect { image, layer, protected })?;
-        let text = format!(
-            "snapshot {} is {}",
-            self.snapshot,
-            if protected { "protected" } else { "not protected" }
-        );
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, snapshot: Snapshot) -> ApplyResult<Self> {
+        cluster.edit::<()>(protection_edit(&snapshot))?;
+
+        let text = format!("snapshot {} is protected", self.snapshot);
         Ok(Outcome::new(Family::read(cluster)?.show(&snapshot), text))
     }
 }
 
+/// Allows a snapshot to be removed again.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Unprotect {
+    /// The snapshot.
+    #[arg(value_name = "IMAGE@SNAPSHOT")]
+    pub snapshot: String,
+}
+
+impl Operation for Unprotect {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = Snapshot;
+    type Reply = ShownSnapshot;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let (_, mut snapshot) = cluster.snapshot(&self.snapshot)?;
+        snapshot.protected = false;
+        validate_in_dry_run(cluster, context, &protection_edit(&snapshot))?;
+
+        let what = format!("end the protection of snapshot {}", self.snapshot);
+        Ok(Planned::Proceed(snapshot, Plan::with(what, ["it can be removed again"])))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, snapshot: Snapshot) -> ApplyResult<Self> {
+        cluster.edit::<()>(protection_edit(&snapshot))?;
+
+        let text = format!("snapshot {} is not protected", self.snapshot);
+        Ok(Outcome::new(Family::read(cluster)?.show(&snapshot), text))
+    }
+}
+
+/// The edit that stores `snapshot.protected`.
+fn protection_edit(snapshot: &Snapshot) -> Edit {
+    Edit::Protect { image: snapshot.image, layer: snapshot.lineage.layer, protected: snapshot.protected }
+}
+
 /// Gives an image the contents and size of one of its snapshots.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RollBack {
-    /// `image@snapshot`.
+    /// The snapshot.
+    #[arg(value_name = "IMAGE@SNAPSHOT")]
     pub snapshot: String,
-    /// Also while it is open: its users are fenced.
+    /// Also while it is open: whoever uses it is fenced, and gets errors.
+    #[arg(long)]
     #[serde(default)]
     pub force: bool,
 }
 
 impl Operation for RollBack {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Image, Snapshot);
+    type Reply = ShownImage;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let spec = &self.snapshot;
         let (image, snapshot) = cluster.snapshot(spec)?;
         cluster.check_right(Edit::Nothing { image: image.id })?;
+
         let effect = format!(
             "it becomes what it was at {}; data that no snapshot has is destroyed",
             date(snapshot.created_ms)
         );
         let mut plan = Plan::new(format!("roll {} back to {spec}", called(&image.name)), effect);
-        let (now, then) = (ByteSize(image.disk_bytes()), ByteSize(snapshot.disk_bytes));
-        plan.effects.extend((now != then).then(|| format!("its size changes from {now} to {then}")));
+        let now = ByteSize(image.disk_bytes());
+        let then = ByteSize(snapshot.disk_bytes);
+        if now != then {
+            plan.effects.push(format!("its size changes from {now} to {then}"));
+        }
+
         if placement::files::Kind::of(&image.name) == Some(placement::files::Kind::Store) {
             plan.warn(OVERRIDES_LOCK);
             plan.warn("access keys and policies go back, too: a key that was removed since works again");
         }
-        plan.effects.extend(self.force.then(|| "whoever has it open gets errors from then on".to_owned()));
-        Ok(Next::Ask((image, snapshot), plan))
+        if self.force {
+            plan.effects.push("whoever has it open gets errors from then on".to_owned());
+        }
+        Ok(Planned::Confirm((image, snapshot), plan))
     }
 
     fn check(&self, cluster: &mut Cluster, (image, _): &Self::Subject) -> Result<(), Error> {
         if self.force {
             return Ok(());
         }
+
         match users::check_unused(
             cluster,
             image,
@@ -248,11 +379,12 @@ impl Operation for RollBack {
         }
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let (Image { id, name, .. }, layer) = (subject.0, subject.1.lineage.layer);
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
+        let (Image { id, name, .. }, snapshot) = subject;
+        let layer = snapshot.lineage.layer;
         cluster.edit::<()>(Edit::RollBack { image: id, layer, force: self.force })?;
         cluster.settle(cluster.committed())?;
-        shown(cluster, id, format!("{} rolled back to {}", called(&name), self.snapshot))
+        image_outcome(cluster, id, format!("{} rolled back to {}", called(&name), self.snapshot))
     }
 }
 
@@ -261,43 +393,104 @@ fn only_a_silent_holder(cluster: &mut Cluster, id: ImageId, why: &InUse) -> Resu
     let Some((hold, _)) = cluster.get::<Hold>(&key::hold(id))?.filter(|(hold, _)| !hold.free) else {
         return Ok(false);
     };
+
     Ok(why.silent.is_empty()
         && why.users.iter().all(|user| user.program.as_ref() == Some(&hold.program))
         && cluster.range(&key::holder_alive(id))?.is_empty())
 }
 
-/// Changes an image's schedule, and replies with all of it.
-#[derive(Debug)]
+/// Has the cluster take and remove snapshots regularly. Periods that are not named stay as they are, and 0 ends one.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Schedule {
     /// The image.
     pub image: String,
-    /// By the length of a period in seconds, how many snapshots are kept. 0 ends the period.
-    pub periods: BTreeMap<u64, u32>,
-    /// When all periods begin, in UTC.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub retention: Retention,
+    /// The time of day, in UTC, from which all periods count [default: 00:00].
+    #[arg(long, value_name = "HH:MM")]
     pub at: Option<TimeOfDay>,
-    /// End the schedule.
+    /// End the schedule; its snapshots stay.
+    #[arg(long, conflicts_with_all = ["periods", "at"])]
+    #[serde(default)]
     pub off: bool,
 }
 
-impl Operation for Schedule {
-    type Subject = Image;
+/// How many snapshots of which periods are kept.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[group(id = "periods")]
+pub struct Retention {
+    /// Keep this many hourly snapshots.
+    #[arg(long, value_name = "N")]
+    pub hourly: Option<u32>,
+    /// Keep this many daily snapshots.
+    #[arg(long, value_name = "N")]
+    pub daily: Option<u32>,
+    /// Keep this many weekly snapshots.
+    #[arg(long, value_name = "N")]
+    pub weekly: Option<u32>,
+    /// Keep this many monthly snapshots.
+    #[arg(long, value_name = "N")]
+    pub monthly: Option<u32>,
+    /// Another period, like 15m, 2w or 1y.
+    #[arg(long, value_name = "TIME", requires = "keep")]
+    pub every: Option<Lifetime>,
+    /// Keep this many snapshots of that period.
+    #[arg(long, value_name = "N", requires = "every")]
+    pub keep: Option<u32>,
+}
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image(&self.image).map(Next::Apply)
+impl Retention {
+    /// The number to keep of each period that was named, by its length in seconds.
+    pub(super) fn periods(&self) -> Result<BTreeMap<u64, u32>, Error> {
+        require(self.every.is_none() || self.keep.is_some(), "use that period", "every needs keep")?;
+        Ok(Period::to_keep([self.hourly, self.daily, self.weekly, self.monthly], self.every, self.keep))
     }
+}
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let (periods, at_s) = (Vec::from_iter(self.periods.clone()), self.at.map(|at| at.0));
-        let options = match periods.is_empty() && at_s.is_none() && !self.off {
-            true => cluster.options(image.id)?,
-            false => cluster.edit(Edit::Schedule { image: image.id, periods, at_s, off: self.off })?,
-        };
+impl Operation for Schedule {
+    const ROLE: RequiredRole = RequiredRole::Anyone;
+    type Subject = (Image, Edit);
+    type Reply = Vec<Period>;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let periods = Vec::from_iter(self.retention.periods()?);
+        let Retention { every, keep, .. } = self.retention;
+        let sets_nothing = periods.is_empty() && self.at.is_none();
+        require(every.is_some() || keep.is_none(), "change the schedule", "keep needs every")?;
+        require(!self.off || sets_nothing, "end the schedule", "give off by itself")?;
+
+        let image = cluster.image(&self.image)?;
+        let edit = Edit::Schedule { image: image.id, periods, at_s: self.at.map(|at| at.0), off: self.off };
+        let only_shows = sets_nothing && !self.off;
+        let options = if only_shows { cluster.options(image.id)? } else { cluster.foresee(edit.clone())? };
         if self.at.is_some() && options.schedule.is_empty() {
             let why = "it has no schedule: add a period, like --daily 7";
             return Err(Error::refused(format!("set a time of day for image {}", image.name), why));
         }
+
         let schedule = Period::all(&options);
-        let text = format!("{}: {}", called(&image.name), Period::in_words(&schedule));
-        Ok(Outcome::new(schedule, text))
+        let what = format!("change the schedule of {}", called(&self.image));
+        let plan = Plan::new(what, format!("from now on: {}", Period::in_words(&schedule)));
+        if only_shows {
+            return Ok(Planned::Finished(schedule_outcome(&image, schedule), plan));
+        }
+        Ok(Planned::Proceed((image, edit), plan))
     }
+
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        _: &dyn Context,
+        (image, edit): Self::Subject,
+    ) -> ApplyResult<Self> {
+        let options = cluster.edit(edit)?;
+        Ok(schedule_outcome(&image, Period::all(&options)))
+    }
+}
+
+fn schedule_outcome(image: &Image, schedule: Vec<Period>) -> Outcome<Vec<Period>> {
+    let text = format!("{}: {}", called(&image.name), Period::in_words(&schedule));
+    Outcome::new(schedule, text)
 }

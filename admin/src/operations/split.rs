@@ -1,45 +1,45 @@
 //! A pool gets more placement groups. The cluster does the work; the command only asks, and watches.
 
-use super::{Applied, Next, Operation, Outcome, Planned};
+use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
 use crate::plan::{Plan, warning};
 use crate::state::{ClusterState, moves};
 use crate::units::{ByteSize, Seconds};
+use clap::Args;
 use meta::split::{self, Asked};
 use meta::txn::reads_map;
 use placement::{PgWord, Pool};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::NodeId;
 use wire::control::MetaRequest;
 
+pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Split>("pool/split").command("pool set")];
+
 /// For the forecast of the pause, as docs/growing.md has measured them: PGs, old and new together, that a second of it is enough for.
 const PGS_PER_SECOND: u64 = 2_000;
-/// And objects that a core counts in a second.
+/// For the same forecast: the objects that a core counts in a second.
 const OBJECTS_PER_SECOND: u64 = 10_000_000;
 /// Longer than anybody watches.
 const WATCH_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Splits a pool's placement groups. Asking for the number that the pool has calls a split off.
-#[derive(Debug)]
+/// Gives a pool more placement groups. Its present number calls a split off.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Split {
-    /// The pool's name.
+    /// The pool.
     pub pool: String,
-    /// How many it is to have.
+    /// A whole multiple of the present number.
+    #[arg(long)]
     pub pgs: u32,
-    /// Reply when the split is over. Copies move after that.
-    pub wait: bool,
-}
-
-impl Split {
-    /// One that waits.
-    pub fn new(pool: &str, pgs: u32) -> Self {
-        Self { pool: pool.to_owned(), pgs, wait: true }
-    }
+    /// End at once, and leave the split to the cluster.
+    #[arg(long)]
+    #[serde(default)]
+    pub no_wait: bool,
 }
 
 /// A pool after the request.
@@ -86,11 +86,13 @@ fn forecast(
     if let Some((now, then)) =
         split::capacity(&current.keys, pool.id)?.zip(split::capacity(&after.keys, pool.id)?)
     {
-        let (now, then) = (ByteSize(now), ByteSize(then));
+        let now = ByteSize(now);
+        let then = ByteSize(then);
         plan.effects.push(format!(
             "when the copies have moved, its capacity is about {then}; without the split {now}"
         ));
     }
+
     let wait = split::wait_of(&current.keys.after(request).view()?, pool).filter(|wait| !wait.is_brief());
     plan.extend(wait.map(|wait| warning(format!("the split first waits for {wait}"))));
     plan.effects.push("the number of placement groups cannot be lowered again".to_owned());
@@ -98,52 +100,62 @@ fn forecast(
 }
 
 impl Operation for Split {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = ();
+    type Reply = Grown;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::read(cluster)?;
         let ((pool, asked), request) = split::ask(&current.keys, &self.pool, self.pgs)?;
         Ok(match asked {
             Asked::Begins(asked) => {
                 crate::pg_room::check_metadata(cluster, &pool, asked.from, asked.to)?;
-                Next::Ask((), forecast(&current, &pool, asked, &request)?)
+                Planned::Confirm((), forecast(&current, &pool, asked, &request)?)
             }
             Asked::CallsOff(asked) => {
                 let what =
                     format!("call off the split of pool {} into {} placement groups", pool.name, asked.to);
-                Next::Ask((), Plan::new(what, format!("it keeps its {}, and nothing moves", asked.from)))
+                Planned::Confirm(
+                    (),
+                    Plan::new(what, format!("it keeps its {}, and nothing moves", asked.from)),
+                )
             }
-            Asked::Continues => Next::Apply(()),
+            Asked::Continues => {
+                let plan = Plan::with(format!("split pool {}", self.pool), ["that is in progress already"]);
+                Planned::Proceed((), plan)
+            }
             Asked::Nothing => {
                 let text = format!("pool {} has {} placement groups already", pool.name, pool.pg_count);
-                Next::Nothing(Outcome::new(Grown { pool, splitting_to: None, changed: false }, text))
+                Planned::unchanged(Outcome::new(Grown { pool, splitting_to: None, changed: false }, text))
             }
         })
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, (): ()) -> ApplyResult<Self> {
         let (pool, asked) =
             cluster.change("the pool", &reads_map(), |keys| split::ask(keys, &self.pool, self.pgs))?;
-        let (name, pgs) = (pool.name.clone(), self.pgs);
+        let name = pool.name.clone();
+        let pgs = self.pgs;
         let changed = matches!(asked, Asked::Begins(_) | Asked::CallsOff(_));
         if matches!(asked, Asked::CallsOff(_) | Asked::Nothing) {
             let text = format!("pool {name} keeps its {pgs} placement groups");
             return Ok(Outcome::new(Grown { pool, splitting_to: None, changed }, text));
         }
-        if !self.wait {
+
+        if self.no_wait {
             let text = format!(
                 "pool {name} is being split into {pgs} placement groups; `drystone tasks` shows how far it is"
             );
             return Ok(Outcome::new(Grown { pool, splitting_to: Some(pgs), changed }, text));
         }
+
         let (pool, current) = self.watch(cluster, context, &pool)?;
         let text = format!("pool {name} has {pgs} placement groups");
         let mut outcome = Outcome::new(Grown { pool, splitting_to: None, changed }, text);
         let forecast = current.forecast();
-        outcome.notes.extend(
-            (forecast.copies > 0)
-                .then(|| format!("{}; `drystone status` shows how far it is", moves(&forecast))),
-        );
+        if forecast.copies > 0 {
+            outcome.notes.push(format!("{}; `drystone status` shows how far it is", moves(&forecast)));
+        }
         Ok(outcome)
     }
 }
@@ -156,7 +168,8 @@ impl Split {
         context: &dyn Context,
         pool: &Pool,
     ) -> Result<(Pool, ClusterState), Error> {
-        let (bar, mut said) = (context.pg_bar("splitting", self.pgs.into()), String::new());
+        let bar = context.pg_bar("splitting", self.pgs.into());
+        let mut said = String::new();
         let over = cluster.wait_until(WATCH_LIMIT, |cluster, _| {
             let current = ClusterState::read(cluster)?;
             let now = current.view.pools().get(&pool.id).filter(|now| !now.removing);
@@ -164,10 +177,12 @@ impl Split {
                 now.pg_count.is_multiple_of(self.pgs)
                     || current.view.splits.of(now.id).is_some_and(|split| split.to == self.pgs)
             };
+
             let Some(now) = now.filter(is_meant).cloned() else {
                 let what = format!("finish the split of pool {}", pool.name);
                 return Err(Error::refused(what, "it was called off, or the pool was removed"));
             };
+
             let Some((text, needs_help)) = split::describe(&current.view, &now) else {
                 return Ok(Some((now, current)));
             };
@@ -175,12 +190,14 @@ impl Split {
                 context.note(&format!("pool {} {text}. The cluster goes on without this command", now.name));
                 said = text;
             }
+
             let serves = current
                 .records()
                 .filter(|(pg, record)| pg.pool == now.id && current.is(*pg, record, PgWord::Active));
             bar.tell(Step::Position(if now.pg_count == self.pgs { serves.count() as u64 } else { 0 }));
             Ok(None)
         });
+
         bar.tell(Step::End);
         over
     }

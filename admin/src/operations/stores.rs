@@ -1,35 +1,59 @@
 //! Stores are made, given ports and limits, and stopped. All else is done to their images, or by their leaders.
 
-use super::files::{over_quota, plan_start, plan_stop, pool_for, stop};
-use super::{Applied, Next, Operation, Outcome, Planned};
+use super::fields::{self, OrNone, QuotaChange};
+use super::files::{OVER_QUOTA, creation_plan, exceeds, plan_start, plan_stop, pool_for, stop};
+use super::{
+    ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
+    validate_in_dry_run,
+};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::files::{ShownStore, called, check_store_port, volume_name};
+use crate::plan::Plan;
+use crate::units::{ByteSize, Seconds, typed};
+use clap::Args;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, Port};
+use meta::txn::some_of;
 use placement::Image;
-use placement::files::Kind;
+use placement::files::{FsOptions, Kind};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ImageId;
+
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("s3/create"),
+    Definition::of::<Change>("s3/set"),
+    Definition::of::<Stop>("s3/stop"),
+    Definition::of::<Start>("s3/start"),
+];
 
 /// How long a command waits to see whether the services answer for a store.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// The store once the services have taken it up, or have failed to. `done` is followed by its endpoint.
-fn offered(cluster: &mut Cluster, image: ImageId, done: &str) -> Result<Outcome<ShownStore>, Error> {
-    let now = cluster.wait_until(ANSWER_LIMIT, |cluster, is_late| {
-        Ok(Some(ShownStore::one(cluster, image)?).filter(|now| is_late || !now.is_awaited))
+fn wait_until_served(
+    cluster: &mut Cluster,
+    image: ImageId,
+    done: &str,
+) -> Result<Outcome<ShownStore>, Error> {
+    let store = cluster.wait_until(ANSWER_LIMIT, |cluster, is_late| {
+        let store = ShownStore::one(cluster, image)?;
+        Ok(if is_late || !store.is_awaited { Some(store) } else { None })
     })?;
-    let text = format!("store {} {done}", now.name);
-    let text = now.endpoint.as_ref().map_or(text.clone(), |endpoint| format!("{text}\nendpoint: {endpoint}"));
-    Ok(Outcome { text, notes: Vec::from_iter(now.obstacle()), reply: now })
+
+    let mut text = format!("store {} {done}", store.name);
+    if let Some(endpoint) = &store.endpoint {
+        text += &format!("\nendpoint: {endpoint}");
+    }
+    Ok(Outcome { text, notes: Vec::from_iter(store.obstacle()), reply: store })
 }
 
 /// Reads a number, `auto` or `none`.
-pub fn parse_port(text: &str) -> Result<Port, &'static str> {
+fn parse_port(text: &str) -> Result<Port, &'static str> {
     match text {
         "auto" => Ok(Port::FirstFree),
         "none" => Ok(Port::None),
@@ -37,22 +61,36 @@ pub fn parse_port(text: &str) -> Result<Port, &'static str> {
     }
 }
 
-/// What can be set for a store. `None` leaves a thing as it is.
-#[derive(Clone, Debug, Default)]
-pub struct Settings {
-    /// A new store takes the first free one.
-    pub port: Option<Port>,
-    /// All its host names.
-    pub domains: Option<Vec<String>>,
-    /// The most that its objects may take; 0 for no limit.
-    pub quota_bytes: Option<u64>,
-    /// The most objects; 0 for no limit.
-    pub quota_objects: Option<u64>,
-    /// How long the data of a deleted object stays for downloads; 0 for the default.
-    pub keep_deleted_s: Option<u64>,
+/// Reads a port from JSON.
+fn port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Port>, D::Error> {
+    let text = fields::optional_text(deserializer)?;
+    text.as_deref().map(parse_port).transpose().map_err(de::Error::custom)
 }
 
-impl Settings {
+/// What a store is made with, and what can be changed later.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+pub struct StoreSettings {
+    /// Where every service answers for it: a number, `none`, or `auto`, which a new store gets: the first from 9000 that no store has.
+    #[arg(long, value_name = "N|auto|none", value_parser = parse_port)]
+    #[serde(default, deserialize_with = "port")]
+    #[schemars(with = "Option<typed::Typed>")]
+    pub port: Option<Port>,
+    /// Its host names, so that BUCKET.NAME means that bucket, or `none`. They replace all earlier ones; the flag may be repeated.
+    #[arg(long = "domain", value_name = "NAME|none", value_delimiter = ',')]
+    #[serde(default)]
+    pub domains: Vec<String>,
+    /// The most that its objects may take, like 500GiB, or `none`; old versions and uploads count, snapshots do not.
+    #[arg(long, value_name = "SIZE|none")]
+    pub quota: Option<OrNone<ByteSize>>,
+    /// The most objects, with their old versions, or `none`.
+    #[arg(long, value_name = "N|none")]
+    pub max_objects: Option<OrNone<u64>>,
+    /// How long the data of a deleted object stays for downloads in flight, up to a day [a new store: 15m].
+    #[arg(long, value_name = "TIME")]
+    pub keep_deleted: Option<Seconds>,
+}
+
+impl StoreSettings {
     fn check_port(&self, cluster: &mut Cluster) -> Result<(), Error> {
         match self.port {
             Some(Port::Number(port)) => check_store_port(cluster, port.get()),
@@ -60,47 +98,80 @@ impl Settings {
         }
     }
 
-    pub(super) fn change(&self, port: Option<Port>) -> FsChange {
-        FsChange::Store { port, domains: self.domains.clone(), keep_deleted_s: self.keep_deleted_s }
+    fn is_empty(&self) -> bool {
+        self.port.is_none()
+            && self.domains.is_empty()
+            && self.quota.is_none()
+            && self.max_objects.is_none()
+            && self.keep_deleted.is_none()
+    }
+
+    fn quota_change(&self) -> Result<QuotaChange, Error> {
+        QuotaChange::new(self.quota, self.max_objects)
+    }
+
+    /// The change of all but the quota.
+    fn change(&self, port: Option<Port>) -> FsChange {
+        let names = self.domains.iter().filter(|name| *name != "none").cloned();
+        let domains = if self.domains.is_empty() { None } else { Some(names.collect()) };
+        FsChange::Store { port, domains, keep_deleted_s: self.keep_deleted.map(|time| time.0) }
     }
 }
 
 /// Makes an empty store.
-#[derive(Debug, Default)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Create {
     /// Its name.
     pub name: String,
-    /// Its pool, unless there is only one.
+    /// The pool it lives in [default: the only one].
+    #[arg(short, long)]
     pub pool: Option<String>,
-    /// See there.
-    pub settings: Settings,
-    /// Its labels.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub settings: StoreSettings,
+    /// Labels to give it; the flag may be repeated.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
+    #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 
-impl Create {
-    pub(super) fn edit(&self, pool: String) -> Edit {
-        let Settings { port, quota_bytes: bytes, quota_objects: files, .. } = self.settings;
-        let changes = Box::new([
-            FsChange::Quota { bytes, files },
-            self.settings.change(port.or(Some(Port::FirstFree))),
-        ]);
-        let (name, labels) = (volume_name(Kind::Store, &self.name), self.labels.clone());
-        Edit::CreateStore { pool, name, labels, changes }
-    }
+pub struct NewStore {
+    edit: Edit,
+    pool: String,
 }
 
 impl Operation for Create {
-    type Subject = String;
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = NewStore;
+    type Reply = ShownStore;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let quota = self.settings.quota_change()?;
         self.settings.check_port(cluster)?;
-        pool_for(cluster, &volume_name(Kind::Store, &self.name), self.pool.as_ref()).map(Next::Apply)
+        let name = volume_name(Kind::Store, &self.name);
+        let pool = pool_for(cluster, &name, self.pool.as_ref())?;
+        let plan = creation_plan(&name, &pool);
+
+        let port = self.settings.port.unwrap_or(Port::FirstFree);
+        let changes = Box::new([
+            FsChange::Quota { bytes: quota.bytes, files: quota.count },
+            self.settings.change(Some(port)),
+        ]);
+        let edit = Edit::CreateStore { pool: pool.clone(), name, labels: self.labels.clone(), changes };
+        validate_in_dry_run(cluster, context, &edit)?;
+        Ok(Planned::Proceed(NewStore { edit, pool }, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
-        let image: Image = cluster.edit(self.edit(pool.clone()))?;
-        let mut outcome = offered(cluster, image.id, &format!("created in pool {pool}"))?;
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        _: &dyn Context,
+        NewStore { edit, pool }: NewStore,
+    ) -> ApplyResult<Self> {
+        let image: Image = cluster.edit(edit)?;
+        let mut outcome = wait_until_served(cluster, image.id, &format!("created in pool {pool}"))?;
         if outcome.notes.is_empty() {
             let store = meta::txn::quoted(&outcome.reply.name);
             outcome.notes.push(format!("`drystone s3 key create USER --store={store}` makes an access key"));
@@ -109,41 +180,60 @@ impl Operation for Create {
     }
 }
 
-/// Changes what is set for a store, also while it is in use.
-#[derive(Debug, Default)]
+/// Changes what is set for a store, also while it is in use. What is not given stays as it is.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[group(required = true, multiple = true, args = ["port", "domains", "quota", "max_objects", "keep_deleted"])]
 pub struct Change {
     /// The store.
     pub name: String,
-    /// See there.
-    pub settings: Settings,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub settings: StoreSettings,
 }
 
 impl Operation for Change {
-    type Subject = Image;
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = (Image, QuotaChange);
+    type Reply = ShownStore;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        require(!self.settings.is_empty(), "change the store", "say what is to be different")?;
+        let quota = self.settings.quota_change()?;
         let image = cluster.volume_to_change(Kind::Store, &self.name)?;
         self.settings.check_port(cluster)?;
-        Ok(Next::Apply(image))
+
+        let change = self.settings.change(self.settings.port);
+        let after: FsOptions = cluster.foresee(Edit::FileSystem { image: image.id, change })?;
+        let port = after.port.map_or("no port".into(), |port| format!("port {port}"));
+
+        let effect = format!("from now on it has {port}, and these domains: {}", some_of(&after.domains));
+        Ok(Planned::Proceed((image, quota), Plan::new(format!("change store {}", self.name), effect)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let Settings { port, quota_bytes: bytes, quota_objects: files, .. } = self.settings;
-        cluster.change_file_system(image.id, self.settings.change(port))?;
-        if bytes.or(files).is_some() {
-            cluster.change_file_system(image.id, FsChange::Quota { bytes, files })?;
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        _: &dyn Context,
+        (image, quota): Self::Subject,
+    ) -> ApplyResult<Self> {
+        cluster.change_file_system(image.id, self.settings.change(self.settings.port))?;
+        if !quota.is_empty() {
+            cluster
+                .change_file_system(image.id, FsChange::Quota { bytes: quota.bytes, files: quota.count })?;
         }
-        let mut outcome = offered(cluster, image.id, "changed")?;
+
+        let mut outcome = wait_until_served(cluster, image.id, "changed")?;
         let now = &outcome.reply;
-        outcome
-            .notes
-            .extend(over_quota([(now.used_bytes, now.quota_bytes), (now.objects, now.quota_objects)]));
+        if exceeds(now.used_bytes, now.quota_bytes) || exceeds(now.objects, now.quota_objects) {
+            outcome.notes.push(OVER_QUOTA.to_owned());
+        }
         Ok(outcome)
     }
 }
 
 /// Has all services close a store.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Stop {
     /// The store.
@@ -151,14 +241,16 @@ pub struct Stop {
 }
 
 impl Operation for Stop {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownStore;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.volume_to_change(Kind::Store, &self.name)?;
         Ok(plan_stop(image, "until it is started again, requests wait for up to 30 s, and then get 503"))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         let notes = stop(cluster, &image)?;
         Ok(Outcome {
             reply: ShownStore::one(cluster, image.id)?,
@@ -169,7 +261,7 @@ impl Operation for Stop {
 }
 
 /// Lets services open a store again.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Start {
     /// The store.
@@ -177,15 +269,17 @@ pub struct Start {
 }
 
 impl Operation for Start {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownStore;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.volume_to_change(Kind::Store, &self.name)?;
         plan_start(cluster, image)
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         cluster.change_file_system(image.id, FsChange::Stopped(false))?;
-        offered(cluster, image.id, "started")
+        wait_until_served(cluster, image.id, "started")
     }
 }

@@ -1,13 +1,18 @@
 //! The trash: removals that can be taken back.
 
-use super::{Applied, Next, Operation, Planned, removed, shown};
+use super::image::{self, ImageRemoval};
+use super::{
+    ApplyResult, Definition, Operation, PlanResult, Planned, Removal, RequiredRole, image_outcome, removed,
+    validate_in_dry_run,
+};
 use crate::Error;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Validity};
 use crate::context::Context;
 use crate::family::{Family, ShownImage};
 use crate::files::{self, OVERRIDES_LOCK, ShownStore, called};
 use crate::plan::{Plan, warning};
 use crate::units::{End, typed};
+use clap::Args;
 use meta::date::date;
 use meta::txn::edit::Edit;
 use meta::txn::some_of;
@@ -16,19 +21,29 @@ use placement::layers::TRASH;
 use placement::{Image, ImageState};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use wire::ImageId;
 use wire::access::Right;
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Move>("trash/move"),
+    Definition::of::<Restore>("trash/restore"),
+    Definition::of::<Remove>("trash/rm"),
+    Definition::of::<Purge>("trash/purge"),
+];
+
 /// Moves an image to the trash.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Move {
     /// The image.
     pub name: String,
-    /// When the cluster removes it.
+    /// Have the cluster remove it after a time, like 12h, 7d, 4w, 3mo or 1y, or after a day, like 2031-04-05.
+    #[arg(long, value_name = "TIME", default_value = "never", value_parser = End::of_data)]
     #[serde(default, deserialize_with = "typed::end_of_data")]
     #[schemars(with = "typed::Typed")]
     pub expires: End,
-    /// Also while it is open.
+    /// Move it even while somebody has it open: whoever uses it gets errors.
+    #[arg(long)]
     #[serde(default)]
     pub force: bool,
 }
@@ -40,100 +55,168 @@ impl Move {
 }
 
 impl Operation for Move {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
+    type Reply = ShownImage;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image_to_change(&self.name)?;
         if Kind::of(&image.name) != Some(Kind::Store) {
-            return Ok(Next::Apply(image));
+            let Validity { expires_ms, .. } = self.expires.validity(cluster.clock()?)?;
+            let expiry = match expires_ms {
+                Some(ms) => format!("it is destroyed after {}", date(ms)),
+                None => "it keeps its space until somebody removes it".to_owned(),
+            };
+
+            let effects = ["its name is free, and it can be restored with its snapshots", &expiry];
+            return Ok(Planned::Proceed(image, Plan::with(self.what(), effects)));
         }
+
         let effects = [
             "its clients get errors, and another store may take its port".into(),
             warning("object lock does not hold in the trash: locked objects are destroyed when the store is"),
         ];
-        Ok(Next::Ask(image, Plan::with(self.what(), effects)))
+        Ok(Planned::Confirm(image, Plan::with(self.what(), effects)))
     }
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
-        if self.force { Ok(()) } else { files::check_removable(cluster, image, &self.what()) }
+        if !self.force {
+            files::check_removable(cluster, image, &self.what())?;
+        }
+
+        // A volume's edit would be refused now: the services that hold it are sent away only in `apply`.
+        if Kind::of(&image.name).is_none() {
+            let Validity { since_ms, expires_ms } = self.expires.validity(cluster.clock()?)?;
+            cluster.foresee::<()>(Edit::Trash { image: image.id, since_ms, expires_ms })?;
+        }
+        Ok(())
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let (name, id, (since_ms, expires_ms)) =
-            (called(&self.name), image.id, self.expires.span(cluster.clock()?)?);
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
+        let name = called(&self.name);
+        let id = image.id;
+        let Validity { since_ms, expires_ms } = self.expires.validity(cluster.clock()?)?;
         let trash =
             |cluster: &mut Cluster| cluster.edit::<()>(Edit::Trash { image: id, since_ms, expires_ms });
         files::without_services(cluster, &image, (&self.what(), self.force), trash)?;
         let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
+
         let text =
             format!("{name} is in the trash{until}: `drystone trash restore {TRASH}{id}` brings it back");
-        shown(cluster, id, text)
+        image_outcome(cluster, id, text)
     }
 }
 
 /// Takes an image out of the trash.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Restore {
-    /// Its former name, or `trash/number`.
+    /// Its former name, or trash/NUMBER.
     pub entry: String,
-    /// Its new name, unless it is the former one.
+    /// Its name from now on [default: the former one].
     pub name: Option<String>,
 }
 
 impl Operation for Restore {
-    type Subject = ShownImage;
+    const ROLE: RequiredRole = RequiredRole::User;
+    /// The image, and its name from now on.
+    type Subject = (ImageId, String);
+    type Reply = ShownImage;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        find(cluster, &self.entry).map(Next::Apply)
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let entry = find(cluster, &self.entry)?;
+        let wanted = self.name.as_deref().unwrap_or(former_name(&entry));
+        let name = cluster.name_in_pool_of(&entry.image, wanted)?.to_owned();
+        validate_in_dry_run(cluster, context, &Edit::Restore { image: entry.image.id, name: name.clone() })?;
+
+        let what = format!("take {} out of the trash", entry.image.name);
+        let plan = Plan::new(what, format!("it is {} again", called(&name)));
+        Ok(Planned::Proceed((entry.image.id, name), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, entry: ShownImage) -> Applied<Self> {
-        let (id, name) = (entry.image.id, self.name.as_deref().unwrap_or(former_name(&entry)));
-        let name = cluster.name_in_pool_of(&entry.image, name)?;
-        cluster.edit::<()>(Edit::Restore { image: id, name: name.to_owned() })?;
-        let mut outcome = shown(cluster, id, format!("{} restored", called(name)))?;
-        if Kind::of(name) == Some(Kind::Store) {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (id, name): Self::Subject) -> ApplyResult<Self> {
+        cluster.edit::<()>(Edit::Restore { image: id, name: name.clone() })?;
+
+        let mut outcome = image_outcome(cluster, id, format!("{} restored", called(&name)))?;
+        if Kind::of(&name) == Some(Kind::Store) {
             outcome.notes.extend(ShownStore::one(cluster, id)?.obstacle());
         }
         Ok(outcome)
     }
 }
 
+/// Removes an image from the trash for good.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Remove {
+    /// Its former name, or trash/NUMBER.
+    pub entry: String,
+}
+
+impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = ImageRemoval;
+    type Reply = Removal;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let name = find(cluster, &self.entry)?.image.name;
+        image::Remove { name, force: true }.plan(cluster, context)
+    }
+
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        removal: ImageRemoval,
+    ) -> ApplyResult<Self> {
+        let name = removal.image.name.clone();
+        image::Remove { name, force: true }.apply(cluster, context, removal)
+    }
+}
+
 /// Removes the images in the trash for good: those without an expiry, or all.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Purge {
-    /// Also those whose expiry is still to come.
+    /// Also remove those whose expiry is still to come.
+    #[arg(long)]
     #[serde(default)]
     pub all: bool,
 }
 
 impl Operation for Purge {
+    const ROLE: RequiredRole = RequiredRole::User;
+    /// The entries to remove, and how many others stay.
     type Subject = (Vec<ShownImage>, usize);
+    type Reply = Removal;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let (rights, mut own) = (cluster.rights()?, entries(cluster)?);
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let rights = cluster.rights()?;
+        let mut own = entries(cluster)?;
         own.retain(|entry| rights.to_image(&entry.pool_name, former_name(entry)) == Right::Write);
+
         // Only the leader knows when an entry has expired, and removes it then.
-        let (going, kept): (Vec<_>, Vec<_>) =
+        let (purged, kept): (Vec<_>, Vec<_>) =
             own.into_iter().partition(|entry| self.all || expires_ms(entry).is_none());
         let effect =
-            format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&going));
+            format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&purged));
         let mut plan = Plan::new("empty the trash".into(), effect);
-        let has_store = going.iter().any(|entry| Kind::of(former_name(entry)) == Some(Kind::Store));
-        plan.extend(has_store.then(|| warning(OVERRIDES_LOCK)));
-        Ok(Next::Ask((going, kept.len()), plan))
+        let has_store = purged.iter().any(|entry| Kind::of(former_name(entry)) == Some(Kind::Store));
+        if has_store {
+            plan.warn(OVERRIDES_LOCK);
+        }
+        Ok(Planned::Confirm((purged, kept.len()), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let (going, kept) = subject;
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
+        let (purged, kept) = subject;
         let mut snapshots = Vec::new();
-        for entry in &going {
+        for entry in &purged {
             snapshots.extend(cluster.snapshots(entry.image.id)?);
             cluster.forget_image(&entry.image)?;
         }
-        let mut done = format!("{} image(s) removed", going.len());
+
+        let mut done = format!("{} image(s) removed", purged.len());
         if kept > 0 {
             done += &format!("; {kept} not expired yet: --all removes those, too");
         }

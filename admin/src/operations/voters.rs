@@ -1,41 +1,141 @@
 //! The nodes that keep the metadata change.
 
-use super::{Applied, Next, Operation, Planned, done, require};
+use super::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
+};
 use crate::Error;
 use crate::cluster::{Cluster, Members};
 use crate::context::Context;
 use crate::error::VotersProblem;
 use crate::plan::Plan;
 use crate::state::ClusterState;
+use clap::Args;
 use meta::txn::votes::{self, Roster};
 use placement::key;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::control::{MetaRequest, VoterAddress, VoterRole, Write};
 use wire::{NodeId, Status};
 
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Add>("meta/voters-add"),
+    Definition::of::<Remove>("meta/voters-rm"),
+    Definition::of::<Replace>("meta/voters-replace"),
+    Definition::of::<Cancel>("meta/voters-cancel"),
+];
+
 /// How long a change may take when nothing is said: most of it is filling the new voters.
 pub const WAIT_SECS: u64 = 120;
 /// How long a refusal for voters that were not heard is tried again: the leader forgets whom it has heard twice a second.
 const HEARD_LIMIT: Duration = Duration::from_secs(2);
 /// Pause between two polls of a change.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Adds and removes voters in one step. The request may be repeated while that continues.
-#[derive(Debug)]
-pub struct Change {
-    /// Nodes that are to vote.
-    pub add: Vec<NodeId>,
-    /// Voters that are to go.
-    pub remove: Vec<NodeId>,
-    /// It fails after this many seconds; the change goes on all the same.
-    pub wait_s: u64,
+/// Has more nodes vote.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Add {
+    /// The nodes, two at a time.
+    #[arg(required = true)]
+    pub nodes: Vec<NodeId>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub timeout: Timeout,
 }
 
-impl Change {
+impl Operation for Add {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedVoters;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        VoterChange { add: self.nodes.clone(), remove: Vec::new() }.plan(cluster)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, planned: PlannedVoters) -> ApplyResult<Self> {
+        planned.apply(cluster, self.timeout.duration())
+    }
+}
+
+/// Has fewer nodes vote.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Remove {
+    /// The voters, two at a time.
+    #[arg(required = true)]
+    pub nodes: Vec<NodeId>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub timeout: Timeout,
+}
+
+impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedVoters;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        VoterChange { add: Vec::new(), remove: self.nodes.clone() }.plan(cluster)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, planned: PlannedVoters) -> ApplyResult<Self> {
+        planned.apply(cluster, self.timeout.duration())
+    }
+}
+
+/// Has another node vote in place of a voter.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Replace {
+    /// The voter that is to go.
+    pub old: NodeId,
+    /// The node that is to vote.
+    pub new: NodeId,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub timeout: Timeout,
+}
+
+impl Operation for Replace {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedVoters;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        VoterChange { add: vec![self.new], remove: vec![self.old] }.plan(cluster)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, planned: PlannedVoters) -> ApplyResult<Self> {
+        planned.apply(cluster, self.timeout.duration())
+    }
+}
+
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+pub struct Timeout {
+    /// Fail when it takes more seconds than this; the change itself continues [default: 120].
+    #[arg(long, value_name = "SECONDS")]
+    pub wait: Option<u64>,
+}
+
+impl Timeout {
+    fn duration(&self) -> Duration {
+        Duration::from_secs(self.wait.unwrap_or(WAIT_SECS))
+    }
+}
+
+/// Voters that come and go in one step. The request may be repeated while that is in progress.
+struct VoterChange {
+    add: Vec<NodeId>,
+    remove: Vec<NodeId>,
+}
+
+impl VoterChange {
     fn what(&self) -> String {
-        let (add, remove) = (&self.add[..], &self.remove[..]);
+        let add = &self.add[..];
+        let remove = &self.remove[..];
         match (add, remove) {
             ([new], [old]) => format!("replace voter {old} by node {new}"),
             (_, []) => format!("let nodes {} vote", list(add)),
@@ -44,8 +144,9 @@ impl Change {
     }
 
     fn is_done(&self, now: &Members) -> bool {
-        let votes =
-            |node: &NodeId| now.members.iter().any(|m| m.node == *node && m.role != VoterRole::Learner);
+        let votes = |node: &NodeId| {
+            now.members.iter().any(|member| member.node == *node && member.role != VoterRole::Learner)
+        };
         self.add.iter().all(votes) && !self.remove.iter().any(votes)
     }
 
@@ -55,35 +156,39 @@ impl Change {
         self.is_done(now)
             || !now.target.is_empty() && self.add.iter().all(joins) && !self.remove.iter().any(joins)
     }
-}
 
-impl Operation for Change {
-    type Subject = (Members, MetaRequest, bool);
-
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(self, cluster: &mut Cluster) -> Result<Planned<PlannedVoters, Done>, Error> {
         require(self.add.len() + self.remove.len() > 0, "change the voters", "name a node")?;
-        let (what, add, remove) = (self.what(), &self.add, &self.remove);
+        let what = self.what();
+        let add = &self.add;
+        let remove = &self.remove;
         let now = cluster.voters()?;
         if now.settled && self.is_done(&now) {
-            return done("nothing to do: these are the voters already".into()).map(Next::Nothing);
+            return done("nothing to do: these are the voters already".into()).map(Planned::unchanged);
         }
+
         if !now.target.is_empty() && !self.has_begun(&now) {
-            return Err(refusal(&what, Status::ChangeUnderWay, false));
+            return Err(refusal(&what, Status::ChangeUnderWay));
         }
+
         let failed = |problem| Error::Voters { what: what.clone(), problem };
         let mut current = ClusterState::read(cluster)?;
-        let new = add.iter().filter(|_| !self.has_begun(&now)).map(|node| address(&current, *node));
-        let request = MetaRequest::ChangeVoters {
-            add: new.collect::<Result<_, _>>().map_err(failed)?,
-            remove: remove.to_vec(),
-        };
+        let mut addresses = Vec::new();
+        if !self.has_begun(&now) {
+            for node in add {
+                addresses.push(address(&current, *node).map_err(failed)?);
+            }
+
+            if add.iter().any(|node| current.roster.voters.contains(node)) {
+                return Err(failed(VotersProblem::AlreadyVoter));
+            }
+            if remove.iter().any(|node| !current.roster.voters.contains(node)) {
+                return Err(failed(VotersProblem::NoVoter));
+            }
+        }
+        let request = MetaRequest::ChangeVoters { add: addresses, remove: remove.to_vec() };
+
         let voters = &mut current.roster.voters;
-        if !self.has_begun(&now) && add.iter().any(|node| voters.contains(node)) {
-            return Err(failed(VotersProblem::AlreadyVoter));
-        }
-        if !self.has_begun(&now) && remove.iter().any(|node| !voters.contains(node)) {
-            return Err(failed(VotersProblem::NoVoter));
-        }
         voters.retain(|node| !remove.contains(node) && !add.contains(node));
         voters.extend(add);
         voters.sort_unstable();
@@ -91,54 +196,88 @@ impl Operation for Change {
         if voters.len().is_multiple_of(2) {
             return Err(failed(VotersProblem::Count));
         }
+
         let effect = format!(
             "within seconds nodes {} keep the metadata; {} of them may fail then",
             list(voters),
             current.spare_voters()
         );
+
         // The number is the administrator's from now on.
         let forgets_number = add.len() != remove.len() && current.view.voters_wanted().is_some();
-        Ok(Next::Ask((now, request, forgets_number), Plan::new(what, effect)))
+        let planned = PlannedVoters { change: self, before: now, request, forgets_number };
+        Ok(Planned::Confirm(planned, Plan::new(what, effect)))
     }
+}
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
-        let ((now, request, forgets_number), what, wait) =
-            (subject, self.what(), Duration::from_secs(self.wait_s));
-        if forgets_number {
+pub struct PlannedVoters {
+    change: VoterChange,
+    before: Members,
+    request: MetaRequest,
+    /// The cluster stops aiming for the number of voters that it was founded with.
+    forgets_number: bool,
+}
+
+impl PlannedVoters {
+    fn apply(self, cluster: &mut Cluster, wait: Duration) -> Result<Outcome<Done>, Error> {
+        if self.forgets_number {
             let forget = Write::Delete { key: key::VOTERS_WANTED.to_owned() };
-            patiently(cluster, Deadline::after(wait), |cluster| {
+            retry_until(cluster, Deadline::after(wait), |cluster| {
                 cluster.txn(Vec::new(), vec![forget.clone()])
             })?;
         }
-        let (deadline, heard) = (Deadline::after(wait), Deadline::after(HEARD_LIMIT));
-        while !self.has_begun(&now) {
-            let answer = cluster.change_voters(&what, request.clone());
+
+        let deadline = Deadline::after(wait);
+        if !self.change.has_begun(&self.before) {
+            self.submit(cluster, deadline)?;
+        }
+        self.wait_until_settled(cluster, deadline, wait)
+    }
+
+    fn submit(&self, cluster: &mut Cluster, deadline: Deadline) -> Result<(), Error> {
+        let what = self.change.what();
+        let heard = Deadline::after(HEARD_LIMIT);
+        loop {
+            let answer = cluster.change_voters(&what, self.request.clone());
+
             // The request may have been carried out and its answer lost: the members tell.
-            if matches!(answer, Ok(Ok(()))) || self.has_begun(&patiently(cluster, deadline, Cluster::voters)?)
+            if matches!(answer, Ok(Ok(())))
+                || self.change.has_begun(&retry_until(cluster, deadline, Cluster::voters)?)
             {
-                break;
+                return Ok(());
             }
+
             match answer {
                 Err(error) if deadline.passed() => return Err(error),
                 Ok(Err(status)) if status != Status::QuorumAtRisk || heard.passed() => {
-                    return Err(refusal(&what, status, false));
+                    return Err(refusal(&what, status));
                 }
-                _ => cluster.pause(LOOK_PAUSE)?,
+                _ => cluster.pause(POLL_INTERVAL)?,
             }
         }
+    }
+
+    fn wait_until_settled(
+        &self,
+        cluster: &mut Cluster,
+        deadline: Deadline,
+        wait: Duration,
+    ) -> Result<Outcome<Done>, Error> {
+        let what = self.change.what();
         loop {
-            let now = patiently(cluster, deadline, Cluster::voters)?;
-            if now.settled && self.is_done(&now) {
+            let now = retry_until(cluster, deadline, Cluster::voters)?;
+            if now.settled && self.change.is_done(&now) {
                 let voters: Vec<NodeId> = now.members.iter().map(|member| member.node).collect();
                 return done(format!("nodes {} keep the metadata now", list(&voters)));
             }
-            if now.target.is_empty() && !self.is_done(&now) {
+
+            if now.target.is_empty() && !self.change.is_done(&now) {
                 return Err(Error::Voters { what, problem: VotersProblem::Cancelled });
             }
             if deadline.passed() {
                 let lags = now.members.iter().find(|member| member.role == VoterRole::Learner);
                 let problem = VotersProblem::TakesLong {
-                    seconds: self.wait_s,
+                    seconds: wait.as_secs(),
                     learner: lags.map(|member| (member.node, member.behind, member.heard)),
                 };
                 return Err(Error::Voters { what, problem });
@@ -149,19 +288,28 @@ impl Operation for Change {
 }
 
 /// Gives up a change whose new voters do not vote yet.
-#[derive(Debug)]
-pub struct Cancel;
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Cancel {}
 
 impl Operation for Cancel {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = ();
+    type Reply = Done;
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        Ok(Next::Apply(()))
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        // In a real run the leader decides.
+        if context.is_dry_run() && cluster.voters()?.target.is_empty() {
+            return Err(cancel_refusal(Status::NotFound));
+        }
+
+        let plan = Plan::with("give up the change of the voters".into(), ["they stay those that they were"]);
+        Ok(Planned::Proceed((), plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
         let answer = cluster.change_voters("give up the change", MetaRequest::CancelVoters)?;
-        answer.map_err(|status| refusal("give up the change", status, true))?;
+        answer.map_err(cancel_refusal)?;
         done("the change is given up; the voters are those they were".into())
     }
 }
@@ -171,10 +319,18 @@ pub fn list(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn refusal(what: &str, status: Status, cancels: bool) -> Error {
+fn cancel_refusal(status: Status) -> Error {
+    let what = "give up the change";
     let problem = match status {
-        Status::ChangeUnderWay if cancels => VotersProblem::TooLate,
-        Status::NotFound if cancels => VotersProblem::NothingToCancel,
+        Status::ChangeUnderWay => VotersProblem::TooLate,
+        Status::NotFound => VotersProblem::NothingToCancel,
+        other => return refusal(what, other),
+    };
+    Error::Voters { what: what.to_owned(), problem }
+}
+
+fn refusal(what: &str, status: Status) -> Error {
+    let problem = match status {
         Status::ChangeUnderWay => VotersProblem::InProgress,
         Status::VoterCount => VotersProblem::Count,
         Status::QuorumAtRisk => VotersProblem::Quorum,
@@ -196,14 +352,14 @@ fn address(current: &ClusterState, node: NodeId) -> Result<VoterAddress, VotersP
 }
 
 /// Asks again while there is no answer: a change of the voters may change the leader, and the node that is asked.
-fn patiently<T>(
+fn retry_until<T>(
     cluster: &mut Cluster,
     deadline: Deadline,
     ask: impl Fn(&mut Cluster) -> Result<T, Error>,
 ) -> Result<T, Error> {
     loop {
         match ask(cluster) {
-            Err(Error::Admin { .. }) if !deadline.passed() => cluster.pause(LOOK_PAUSE)?,
+            Err(Error::Admin { .. }) if !deadline.passed() => cluster.pause(POLL_INTERVAL)?,
             result => return result,
         }
     }
@@ -211,14 +367,14 @@ fn patiently<T>(
 
 /// Waits until a node that was emptied or forgotten has given its vote away, or cannot; what is to be said of that. It takes the
 /// reconciler's steps itself, for a leader that runs 0.1.0 has no reconciler.
-pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, voted: bool) -> Result<String, Error> {
+pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, was_voter: bool) -> Result<String, Error> {
     let deadline = Deadline::after(Duration::from_secs(WAIT_SECS));
     loop {
-        let keys = patiently(cluster, deadline, |cluster| cluster.keys(&meta::txn::reads_map()))?;
-        let now = patiently(cluster, deadline, Cluster::voters)?;
+        let keys = retry_until(cluster, deadline, |cluster| cluster.keys(&meta::txn::reads_map()))?;
+        let now = retry_until(cluster, deadline, Cluster::voters)?;
         let current = ClusterState::of(keys, Roster::of(&now.members))?;
         match (current.roster.has(node), votes::next_step(&current.view, &current.roster, &BTreeSet::new())) {
-            (false, _) if !voted => return Ok(String::new()),
+            (false, _) if !was_voter => return Ok(String::new()),
             _ if !now.settled => {}
             (false, _) => {
                 return Ok(format!(
@@ -226,6 +382,8 @@ pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, voted: bool) ->
                     list(&current.roster.voters)
                 ));
             }
+
+            // A step that fails is planned again in the next round.
             (true, Some(step)) => drop(cluster.attempt(step)),
             (true, None) => {
                 let risks: String = current.needed_for(node).iter().map(|risk| format!("\n{risk}")).collect();
@@ -235,12 +393,13 @@ pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, voted: bool) ->
                 ));
             }
         }
+
         if deadline.passed() {
             return Err(Error::TimedOut {
                 what: format!("the vote of node {node} to move"),
                 seconds: WAIT_SECS,
             });
         }
-        cluster.pause(LOOK_PAUSE)?;
+        cluster.pause(POLL_INTERVAL)?;
     }
 }

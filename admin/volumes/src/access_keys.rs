@@ -1,19 +1,28 @@
 //! The keys with which S3's clients sign. Each belongs to a user, who exists by having one.
 
+use crate::leader::audit;
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::files::ShownStore;
-use admin::operations::leader::{AtLeader, Made};
-use admin::operations::{Done, Name, Outcome, done};
+use admin::operations::fields::SecretText;
+use admin::operations::{
+    ApplyResult, Definition, Done, Fields, Operation, Outcome, PlanResult, Planned, RequiredRole, done,
+};
 use admin::plan::Plan;
+use clap::Args;
 use meta::note::{Act, Note};
-use meta::txn::{AdminError, quoted, some_of};
-use s3_protocol::{AccessKey, Begin, Begun, Error as Refusal, NAME_BYTES_MAX, Op, make};
+use meta::txn::{quoted, some_of};
+use s3_protocol::{AccessKey, Begin, Begun, NAME_BYTES_MAX, Op};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use support_os::random_bytes;
+
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("s3/key-create").substituting(secret_file_flag),
+    Definition::of::<Remove>("s3/key-rm"),
+];
 
 /// Longest name of a user, as in AWS.
 const USER_BYTES_MAX: usize = 64;
@@ -21,14 +30,17 @@ const USER_BYTES_MAX: usize = 64;
 const SECRET_BYTES_MIN: usize = 8;
 /// Any region is accepted. Clients that need one know this one.
 const REGION: &str = "us-east-1";
-/// Those of an id, and those of a secret. Neither needs quotes in a shell, or escapes in a URL.
-const LETTERS: [&[u8]; 2] =
-    [b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"];
+/// The alphabets of new keys. Neither needs quotes in a shell, or escapes in a URL.
+const ID_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
+/// The lengths of new keys, as in AWS.
+const ID_BYTES: usize = 20;
+const SECRET_BYTES: usize = 40;
 
 /// An access key without its secret.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "ShownAccessKey")]
-pub struct ShownKey {
+pub struct AccessKeyInfo {
     /// Its id.
     pub access_key: String,
     /// Whose it is.
@@ -40,10 +52,10 @@ pub struct ShownKey {
 }
 
 /// The access keys of a store, by user and age.
-pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<ShownKey>, Error> {
+pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<AccessKeyInfo>, Error> {
     let mut all = Store::to_read(cluster, store, "list the access keys of")?.keys(None)?;
     all.sort_by(|one, other| (&one.user, one.created_ms).cmp(&(&other.user, other.created_ms)));
-    let show = |AccessKey { id, user, may_create_buckets, created_ms, .. }| ShownKey {
+    let show = |AccessKey { id, user, may_create_buckets, created_ms, .. }| AccessKeyInfo {
         access_key: id,
         user,
         may_create_buckets,
@@ -52,16 +64,10 @@ pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<ShownKey>,
     Ok(all.into_iter().map(show).collect())
 }
 
-/// A key that clients have already, as from another server.
-pub struct Given {
+/// What a client signs with.
+struct KeyPair {
     id: String,
     secret: String,
-}
-
-impl std::fmt::Debug for Given {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "access key {}", self.id)
-    }
 }
 
 fn is_word(text: &str, bytes_max: usize, further: &str) -> bool {
@@ -69,9 +75,15 @@ fn is_word(text: &str, bytes_max: usize, further: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || further.contains(c))
 }
 
-impl Given {
+impl KeyPair {
+    fn random() -> Result<Self, Error> {
+        Ok(Self {
+            id: random_text::<ID_BYTES>(ID_ALPHABET)?,
+            secret: random_text::<SECRET_BYTES>(SECRET_ALPHABET)?,
+        })
+    }
     /// Refuses what no client could sign with. The error repeats neither: they may have been swapped.
-    pub fn new(id: &str, secret: &str) -> Result<Self, Error> {
+    fn imported(id: &str, secret: &str) -> Result<Self, Error> {
         let why = if !is_word(id, NAME_BYTES_MAX, "._@-") {
             format!("its id has 1 to {NAME_BYTES_MAX} letters, digits, '.', '_', '@' or '-'")
         } else if !(SECRET_BYTES_MIN..=NAME_BYTES_MAX).contains(&secret.len())
@@ -91,17 +103,25 @@ fn random_text<const N: usize>(letters: &[u8]) -> Result<String, Error> {
 }
 
 /// Gives a user an access key, beside those that it has.
-#[derive(Debug, Default)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[group(skip)]
 pub struct Create {
-    /// The store, unless there is only one.
-    pub store: Option<String>,
-    /// The user, who may be new.
+    /// The user, who need not exist yet.
     pub user: String,
-    /// The key may create no buckets: it reaches those that its user owns, or is allowed to use. So it is if none of the user's
-    /// other keys may.
+    /// The store [default: the only one].
+    #[arg(long, value_name = "NAME")]
+    pub store: Option<String>,
+    /// The key may create no buckets; so it is anyway if none of the user's other keys may.
+    #[arg(long)]
+    #[serde(default)]
     pub no_buckets: bool,
-    /// In place of a random one.
-    pub given: Option<Given>,
+    /// Take over a key that clients have already: its id.
+    #[arg(long, value_name = "ID")]
+    pub access_key: Option<String>,
+    /// The secret of that key.
+    #[arg(skip)]
+    pub secret_key: Option<SecretText>,
 }
 
 /// All that a client needs.
@@ -114,17 +134,29 @@ pub struct NewKey {
     pub user: String,
     /// Its id.
     pub access_key: String,
-    /// Unless it was given. No command shows it again.
+    /// Its secret, unless the request gave that. No command shows it again.
     pub secret_key: Option<String>,
     /// Whether it may create buckets.
     pub may_create_buckets: bool,
-    /// That of the store, if a service answers for it.
+    /// The store's endpoint, if a service answers for it.
     pub endpoint: Option<String>,
-    /// For clients that want one.
+    /// The region, for clients that want one.
     pub region: &'static str,
 }
 
 impl NewKey {
+    fn into_outcome(self) -> Outcome<Self> {
+        let created =
+            format!("access key {} of user {} created in store {}", self.access_key, self.user, self.store);
+        let Some(secret) = &self.secret_key else { return Outcome::new(self, created) };
+
+        let usage = format!(
+            "{created}; its secret is not shown again. With these lines in a shell:\n  \
+             aws --endpoint-url \"$AWS_ENDPOINT_URL\" s3 ls\n  rclone lsd drystone:\n  \
+             restic --repo \"s3:$AWS_ENDPOINT_URL/BUCKET\" init"
+        );
+        Outcome { text: self.exports(secret), reply: self, notes: vec![usage] }
+    }
     /// Lines for a shell, after which aws, rclone and restic work.
     fn exports(&self, secret: &str) -> String {
         let own = [
@@ -145,97 +177,112 @@ impl NewKey {
     }
 }
 
-impl AtLeader for Create {
-    const NAME: Name = Name::CreateAccessKey;
-    type Subject = (Store, ShownStore);
+fn secret_file_flag(fields: &Fields) -> Option<(&str, &str)> {
+    fields.get("secret_key")?.is_string().then_some(("secret-file", "FILE"))
+}
+
+pub struct PlannedKey {
+    store: Store,
+    status: ShownStore,
+    pair: KeyPair,
+    /// The keys that the user has already.
+    others: Vec<AccessKey>,
+}
+
+impl Operation for Create {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = PlannedKey;
     type Reply = NewKey;
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Self::Subject, Option<Plan>), Error> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let pair = match (&self.access_key, &self.secret_key) {
+            (None, None) => KeyPair::random()?,
+            (Some(id), Some(secret)) => KeyPair::imported(id, &secret.0)?,
+            _ => return Err(Error::refused("take over a key", "give access_key and secret_key")),
+        };
         if !is_word(&self.user, USER_BYTES_MAX, "+=,.@_-") {
             let why =
                 format!("a user's name has 1 to {USER_BYTES_MAX} letters, digits, or any of + = , . @ _ -");
             return Err(Error::refused(format!("make an access key for {:?}", self.user), why));
         }
+
         let store = Store::to_change(cluster, self.store.as_deref(), "make an access key in")?;
-        let shown = ShownStore::one(cluster, store.id)?;
-        Ok(((store, shown), None))
+        let status = ShownStore::one(cluster, store.id)?;
+        let others = store.keys(Some(&self.user))?;
+
+        let what = format!("give user {} an access key in store {}", self.user, store.name);
+        let plan = Plan::new(what, format!("the user has {} key(s) then", others.len() + 1));
+        Ok(Planned::Proceed(PlannedKey { store, status, pair, others }, plan))
     }
 
-    fn foresee(&self, (store, _): &Self::Subject) -> Result<Option<Plan>, Error> {
-        let (user, own) = (&self.user, store.keys(Some(&self.user))?);
-        let what = format!("give user {user} an access key in store {}", store.name);
-        Ok(Some(Plan::new(what, format!("the user has {} key(s) then", own.len() + 1))))
-    }
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, planned: PlannedKey) -> ApplyResult<Self> {
+        let PlannedKey { store, status, pair: KeyPair { id, secret }, others } = planned;
+        let user = &self.user;
 
-    fn apply(&self, _: &dyn Context, (store, shown): Self::Subject) -> Made<NewKey> {
-        let (id, secret) = match &self.given {
-            Some(given) => (given.id.clone(), given.secret.clone()),
-            None => (random_text::<20>(LETTERS[0])?, random_text::<40>(LETTERS[1])?),
-        };
-        let (user, own) = (&self.user, store.keys(Some(&self.user))?);
         // A key that replaces another gives no more than that did.
-        let is_trusted = own.is_empty() || own.iter().any(|key| key.may_create_buckets);
-        let (others, may_create_buckets) = (own.len(), is_trusted && !self.no_buckets);
-        let key = make!(AccessKey {
+        let is_trusted = others.is_empty() || others.iter().any(|key| key.may_create_buckets);
+        let may_create_buckets = is_trusted && !self.no_buckets;
+        let key = AccessKey {
             id: id.clone(),
             secret: secret.clone(),
             user: user.clone(),
-            may_create_buckets
-        });
-        let taken = |why| {
-            (why == Refusal::Exists)
-                .then(|| AdminError::Exists { kind: "access key", name: id.clone() }.into())
+            may_create_buckets,
+            created_ms: 0,
         };
-        store.ask::<()>(Op::AddAccessKey(key), taken)?;
-        let note = Note::new(Act::CreatedAccessKey).with("user", user).with("access_key", &id);
-        let said = format!("access key {id} of user {user} created in store {}", store.name);
+        store.create(Op::AddAccessKey(key), "access key", &id)?;
+
+        let note = Note::new(Act::CreatedAccessKey)
+            .with("user", user)
+            .with("access_key", &id)
+            .with("no_buckets", (!may_create_buckets).then_some(true));
+        audit(cluster, context, store.id, note);
+
         let reply = NewKey {
             store: store.name,
             user: user.clone(),
             access_key: id,
-            secret_key: self.given.is_none().then_some(secret),
+            secret_key: self.secret_key.is_none().then_some(secret),
             may_create_buckets,
-            endpoint: shown.endpoint.clone(),
+            endpoint: status.endpoint.clone(),
             region: REGION,
         };
-        let (text, how) = match &reply.secret_key {
-            None => (said, None),
-            Some(secret) => (
-                reply.exports(secret),
-                Some(format!(
-                    "{said}; its secret is not shown again. With these lines in a shell:\n  \
-                 aws --endpoint-url \"$AWS_ENDPOINT_URL\" s3 ls\n  rclone lsd drystone:\n  \
-                 restic --repo \"s3:$AWS_ENDPOINT_URL/BUCKET\" init"
-                )),
-            ),
-        };
-        let mut outcome = Outcome::new(reply, text);
-        let beside =
-            (others > 0).then(|| format!("user {user} has {others} more key(s): see `drystone s3 key ls`"));
-        let like = (!is_trusted).then(|| "like those, this one may create no buckets".to_owned());
-        outcome.notes.extend([how, beside, like, shown.obstacle()].into_iter().flatten());
-        Ok((outcome, store.id, note.with("no_buckets", (!may_create_buckets).then_some(true))))
+
+        let mut outcome = reply.into_outcome();
+        if !others.is_empty() {
+            outcome
+                .notes
+                .push(format!("user {user} has {} more key(s): see `drystone s3 key ls`", others.len()));
+        }
+        if !is_trusted {
+            outcome.notes.push("like those, this one may create no buckets".to_owned());
+        }
+
+        outcome.notes.extend(status.obstacle());
+        Ok(outcome)
     }
 }
 
 /// Ends an access key: no request that begins afterwards is accepted with it.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
-    /// The store, unless there is only one.
-    pub store: Option<String>,
-    /// Its id, or the name of a user who has only one.
+    /// Its id, or a user who has only one.
+    #[arg(value_name = "ID|USER")]
     pub key: String,
+    /// The store [default: the only one].
+    #[arg(long, value_name = "NAME")]
+    pub store: Option<String>,
 }
 
-impl AtLeader for Remove {
-    const NAME: Name = Name::RemoveAccessKey;
+impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Store, AccessKey);
     type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Self::Subject, Option<Plan>), Error> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let store = Store::to_change(cluster, self.store.as_deref(), "remove an access key of")?;
-        let begun: Begun = store.call(Op::Begin(make!(Begin { access_key: Some(self.key.clone()) })))?;
+        let begin = Begin { access_key: Some(self.key.clone()), ..Begin::default() };
+        let begun: Begun = store.call(Op::Begin(begin))?;
         let own = store.keys(Some(begun.access_key.as_ref().map_or(&self.key, |key| &key.user)))?;
         let key = match (begun.access_key, &own[..]) {
             (Some(key), _) => key,
@@ -246,16 +293,25 @@ impl AtLeader for Remove {
                 return Err(Error::refused(format!("tell which key of user {} is meant", self.key), why));
             }
         };
+
         let effect = "clients and presigned URLs that use it are refused from then on";
         let mut plan = Plan::new(format!("remove {key:?}"), effect.to_owned());
         let last = "it is the user's last: its buckets and rights stay, for the next key of that name";
-        plan.effects.extend((own.len() == 1).then(|| last.to_owned()));
-        Ok(((store, key), Some(plan)))
+        if own.len() == 1 {
+            plan.effects.push(last.to_owned());
+        }
+        Ok(Planned::Confirm((store, key), plan))
     }
 
-    fn apply(&self, _: &dyn Context, (store, key): Self::Subject) -> Made<Done> {
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        (store, key): Self::Subject,
+    ) -> ApplyResult<Self> {
         store.call::<()>(Op::RemoveAccessKey(key.id.clone()))?;
         let note = Note::new(Act::RemovedAccessKey).with("user", &key.user).with("access_key", &key.id);
-        Ok((done(format!("{key:?} removed"))?, store.id, note))
+        audit(cluster, context, store.id, note);
+        done(format!("{key:?} removed"))
     }
 }

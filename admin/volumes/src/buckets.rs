@@ -1,31 +1,38 @@
 //! A store's buckets, as its administrator sees and changes them.
 
-use crate::grants::{self, ShownGrant};
-use crate::leader::text;
+use crate::grants::{self, GrantSummary};
+use crate::leader::{audit, text};
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::files::limits_in_words;
-use admin::operations::leader::{AtLeader, Made};
-use admin::operations::{Done, Name, Outcome, done};
+use admin::operations::fields::{OrNone, QuotaChange};
+use admin::operations::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
+};
 use admin::plan::Plan;
 use admin::units::ByteSize;
+use clap::{ArgGroup, Args};
 use meta::note::{Act, Note};
 use meta::txn::AdminError;
-use s3_protocol::{
-    Bucket, Error as Refusal, Listed, Listing, Op, PAGE_MAX, Page, Quota, Setting, Versioning,
-    is_bucket_name, make,
-};
+use s3_protocol::{Bucket, Listed, Listing, Op, PAGE_MAX, Page, Quota, Setting, Versioning, is_bucket_name};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+pub(super) const OPERATIONS: &[Definition] = &[
+    Definition::of::<Create>("s3/bucket-create"),
+    Definition::of::<Change>("s3/bucket-set"),
+    Definition::of::<Remove>("s3/bucket-rm"),
+];
 
 /// Uploads that are shown of one bucket.
 const UPLOADS_SHOWN_MAX: u32 = 100;
 
 /// A bucket.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct ShownBucket {
+#[schemars(rename = "ShownBucket")]
+pub struct BucketSummary {
     /// Its name.
     pub name: String,
     /// The user who owns it.
@@ -38,11 +45,11 @@ pub struct ShownBucket {
     pub object_lock: bool,
     /// All versions, and delete markers.
     pub objects: u64,
-    /// Theirs, and those of the uploads.
+    /// The bytes of its objects and uploads.
     pub used_bytes: u64,
     /// Multipart uploads that are neither complete nor aborted.
     pub uploads: u64,
-    /// Their parts.
+    /// The bytes of those uploads' parts.
     pub upload_bytes: u64,
     /// The limit on its bytes.
     pub quota_bytes: Option<u64>,
@@ -50,7 +57,7 @@ pub struct ShownBucket {
     pub quota_objects: Option<u64>,
 }
 
-impl ShownBucket {
+impl BucketSummary {
     fn new(bucket: Bucket) -> Self {
         let Bucket { name, owner, created_ms, usage, quota, .. } = bucket;
         Self {
@@ -79,7 +86,7 @@ impl ShownBucket {
 }
 
 /// All buckets of a store.
-pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<ShownBucket>, Error> {
+pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<BucketSummary>, Error> {
     let all =
         Store::to_read(cluster, store, "list the buckets of")?.list(|last: Option<&Bucket>| Op::Buckets {
             owner: None,
@@ -87,202 +94,245 @@ pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<ShownBucke
             after: last.map(|last| last.name.clone()).unwrap_or_default(),
             most: PAGE_MAX,
         })?;
-    Ok(all.into_iter().map(ShownBucket::new).collect())
+    Ok(all.into_iter().map(BucketSummary::new).collect())
 }
 
 /// A multipart upload that is not complete.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct ShownUpload {
+#[schemars(rename = "ShownUpload")]
+pub struct UploadSummary {
     /// The object's key, safe for a terminal.
     pub key: String,
-    /// As S3 names it.
+    /// The upload's id, as S3 names it.
     pub upload_id: String,
     /// When it began, milliseconds since 1970.
     pub created_ms: u64,
-    /// Its parts so far.
+    /// The bytes of its parts so far.
     pub used_bytes: u64,
 }
 
 /// A bucket with who may use it, and what is on its way into it.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct BucketInfo {
-    /// See there.
     #[serde(flatten)]
-    pub bucket: ShownBucket,
+    pub bucket: BucketSummary,
     /// What `s3 allow` has written into its policy.
-    pub allowed: Vec<ShownGrant>,
+    pub allowed: Vec<GrantSummary>,
     /// How many statements others have written there.
     pub other_statements: usize,
     /// The first of its uploads.
-    pub open_uploads: Vec<ShownUpload>,
+    pub open_uploads: Vec<UploadSummary>,
 }
 
-/// See [`BucketInfo`].
+/// Describes one bucket.
 pub fn info(cluster: &mut Cluster, store: Option<&str>, name: &str) -> Result<BucketInfo, Error> {
     let store = Store::to_read(cluster, store, "look at a bucket of")?;
     let (bucket, policy) = store.bucket(name)?;
-    let listing = make!(Listing { bucket: bucket.id, what: Listed::Uploads(None), most: UPLOADS_SHOWN_MAX });
-    let uploads = store.call::<Page>(Op::List(listing))?.entries.into_iter().map(|entry| ShownUpload {
+    let listing = Listing {
+        bucket: bucket.id,
+        what: Listed::Uploads(None),
+        most: UPLOADS_SHOWN_MAX,
+        ..Listing::default()
+    };
+
+    let uploads = store.call::<Page>(Op::List(listing))?.entries.into_iter().map(|entry| UploadSummary {
         key: text(entry.key.as_bytes()),
         upload_id: entry.upload.unwrap_or_default().to_string(),
         created_ms: entry.modified_ms,
         used_bytes: entry.size,
     });
+
     let (allowed, other_statements) = grants::in_policy(policy.as_deref())?;
     Ok(BucketInfo {
-        bucket: ShownBucket::new(bucket),
+        bucket: BucketSummary::new(bucket),
         allowed,
         other_statements,
         open_uploads: uploads.collect(),
     })
 }
 
-/// Makes an empty bucket for a user.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Create {
-    /// The store, unless there is only one.
-    pub store: Option<String>,
-    /// Its name.
-    pub name: String,
-    /// A user who has an access key.
-    pub owner: String,
-    /// With object lock, and so with versioning, for good.
-    #[serde(default)]
-    pub lock: bool,
+/// Reads a bucket's name on the command line, also as S3's clients write it.
+pub fn bucket_name(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.strip_prefix("s3://").unwrap_or(text).trim_end_matches('/').to_owned())
 }
 
-impl AtLeader for Create {
-    const NAME: Name = Name::CreateBucket;
-    type Subject = Store;
-    type Reply = ShownBucket;
+/// Makes an empty bucket for a user.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Create {
+    /// Its name.
+    #[arg(value_parser = bucket_name)]
+    pub name: String,
+    /// The user who may do anything with it.
+    #[arg(long, value_name = "USER")]
+    pub owner: String,
+    /// With object lock and versioning, for good.
+    #[arg(long)]
+    #[serde(default)]
+    pub lock: bool,
+    /// The store [default: the only one].
+    #[arg(long, value_name = "NAME")]
+    pub store: Option<String>,
+}
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Store, Option<Plan>), Error> {
+impl Operation for Create {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = Store;
+    type Reply = BucketSummary;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         if !is_bucket_name(&self.name) {
             let why = "a bucket's name has 3 to 63 small letters, digits, '-' or '.', begins and ends with a letter or digit, \
                        and is no IP address";
             return Err(Error::refused(format!("make bucket {:?}", self.name), why));
         }
-        let store = Store::to_change(cluster, self.store.as_deref(), "make a bucket in")?;
-        store.check_user(&self.owner).map(|()| (store, None))
-    }
 
-    fn foresee(&self, store: &Store) -> Result<Option<Plan>, Error> {
+        let store = Store::to_change(cluster, self.store.as_deref(), "make a bucket in")?;
+        store.check_user(&self.owner)?;
         match store.bucket(&self.name) {
             Ok(_) => return Err(AdminError::Exists { kind: "bucket", name: self.name.clone() }.into()),
             Err(Error::NotFound { .. }) => {}
             Err(error) => return Err(error),
         }
+
         let what = format!("create bucket {} in store {}", self.name, store.name);
         let mut plan = Plan::new(what, format!("user {} may do anything with it", self.owner));
-        plan.effects.extend(self.lock.then(|| "it has object lock and versioning, for good".to_owned()));
-        Ok(Some(plan))
+        if self.lock {
+            plan.extend(["it has object lock and versioning, for good"]);
+        }
+        Ok(Planned::Proceed(store, plan))
     }
 
-    fn apply(&self, _: &dyn Context, store: Store) -> Made<ShownBucket> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, store: Store) -> ApplyResult<Self> {
         let Self { name, owner, lock, .. } = self;
-        let taken = |why| {
-            (why == Refusal::Exists).then(|| AdminError::Exists { kind: "bucket", name: name.clone() }.into())
-        };
-        store.ask::<()>(
-            Op::CreateBucket { name: name.clone(), owner: owner.clone(), is_lockable: *lock },
-            taken,
-        )?;
+        let op = Op::CreateBucket { name: name.clone(), owner: owner.clone(), is_lockable: *lock };
+        store.create(op, "bucket", name)?;
+        let (bucket, _) = store.bucket(name)?;
+
         let note = Note::new(Act::CreatedBucket)
             .with("bucket", name)
             .with("owner", owner)
             .with("object_lock", lock.then_some(true));
         let text = format!("bucket {name} of user {owner} created in store {}", store.name);
-        Ok((Outcome::new(ShownBucket::new(store.bucket(name)?.0), text), store.id, note))
+        audit(cluster, context, store.id, note);
+        Ok(Outcome::new(BucketSummary::new(bucket), text))
     }
 }
 
-/// Limits a bucket, or gives it to another user. `None` leaves a thing as it is, and 0 removes a limit.
-#[derive(Debug, Default)]
+/// Limits a bucket, or gives it to another user. What is not given stays as it is.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[command(group = ArgGroup::new("setting").args(["quota", "max_objects", "owner"]).required(true).multiple(true))]
 pub struct Change {
-    /// The store, unless there is only one.
-    pub store: Option<String>,
-    /// The bucket.
+    /// Its name.
+    #[arg(value_parser = bucket_name)]
     pub name: String,
-    /// The most that its objects and uploads may take.
-    pub quota_bytes: Option<u64>,
-    /// The most objects.
-    pub quota_objects: Option<u64>,
-    /// A user who has an access key.
+    /// The most that its objects may take, like 500GiB, or `none`; old versions and uploads count, snapshots do not.
+    #[arg(long, value_name = "SIZE|none")]
+    pub quota: Option<OrNone<ByteSize>>,
+    /// The most objects, with their old versions, or `none`.
+    #[arg(long, value_name = "N|none")]
+    pub max_objects: Option<OrNone<u64>>,
+    /// Its new owner.
+    #[arg(long, value_name = "USER")]
     pub owner: Option<String>,
+    /// The store [default: the only one].
+    #[arg(long, value_name = "NAME")]
+    pub store: Option<String>,
 }
 
-impl Change {
-    /// Bytes and objects from now on.
-    fn limits(&self, old: &Quota) -> (Option<u64>, Option<u64>) {
-        let limit = |new: Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit > 0);
-        (limit(self.quota_bytes, old.bytes), limit(self.quota_objects, old.objects))
-    }
+pub struct BucketChange {
+    store: Store,
+    bucket: Bucket,
+    /// The whole quota from now on.
+    quota: Quota,
 }
 
-impl AtLeader for Change {
-    const NAME: Name = Name::ChangeBucket;
-    type Subject = (Store, Bucket);
-    type Reply = ShownBucket;
+impl Operation for Change {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = BucketChange;
+    type Reply = BucketSummary;
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Self::Subject, Option<Plan>), Error> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let change = QuotaChange::new(self.quota, self.max_objects)?;
+        require(self.owner.is_some() || !change.is_empty(), "set no limit", "give one")?;
+
         let store = Store::to_change(cluster, self.store.as_deref(), "change a bucket of")?;
         let (bucket, _) = store.bucket(&self.name)?;
-        self.owner.iter().try_for_each(|owner| store.check_user(owner))?;
-        Ok(((store, bucket), None))
-    }
-
-    fn foresee(&self, (_, bucket): &Self::Subject) -> Result<Option<Plan>, Error> {
-        let (bytes, objects) = self.limits(&bucket.quota);
-        let (owner, quota) =
-            (self.owner.as_ref().unwrap_or(&bucket.owner), limits_in_words(bytes, objects, "objects"));
-        Ok(Some(Plan::new(
-            format!("change bucket {}", bucket.name),
-            format!("from now on: owner {owner}, quota {quota}"),
-        )))
-    }
-
-    fn apply(&self, _: &dyn Context, (store, bucket): Self::Subject) -> Made<ShownBucket> {
-        let (bytes, objects) = self.limits(&bucket.quota);
-        let quota =
-            self.quota_bytes.or(self.quota_objects).map(|_| Setting::Quota(make!(Quota { bytes, objects })));
-        for setting in quota.into_iter().chain(self.owner.clone().map(Setting::Owner)) {
-            store.call::<()>(Op::SetBucket { bucket: bucket.id, setting })?;
+        if let Some(owner) = &self.owner {
+            store.check_user(owner)?;
         }
-        let now = ShownBucket::new(store.bucket(&self.name)?.0);
-        let note = Note::new(Act::ChangedBucket).with("bucket", &now.name).with("owner", &self.owner);
-        let text = format!("bucket {}: owner {}, quota {}", now.name, now.owner, now.quota());
-        Ok((Outcome::new(now, text), store.id, note.with("quota_bytes", bytes).with("objects", objects)))
+
+        let quota = Quota {
+            bytes: change.bytes_after(bucket.quota.bytes),
+            objects: change.count_after(bucket.quota.objects),
+        };
+
+        let owner = self.owner.as_ref().unwrap_or(&bucket.owner);
+        let limits = limits_in_words(quota.bytes, quota.objects, "objects");
+        let plan = Plan::new(
+            format!("change bucket {}", bucket.name),
+            format!("from now on: owner {owner}, quota {limits}"),
+        );
+        Ok(Planned::Proceed(BucketChange { store, bucket, quota }, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, change: BucketChange) -> ApplyResult<Self> {
+        let BucketChange { store, bucket, quota } = change;
+        let note = Note::new(Act::ChangedBucket)
+            .with("bucket", &bucket.name)
+            .with("owner", &self.owner)
+            .with("quota_bytes", quota.bytes)
+            .with("objects", quota.objects);
+
+        if self.quota.is_some() || self.max_objects.is_some() {
+            store.call::<()>(Op::SetBucket { bucket: bucket.id, setting: Setting::Quota(quota) })?;
+        }
+        if let Some(owner) = &self.owner {
+            store.call::<()>(Op::SetBucket { bucket: bucket.id, setting: Setting::Owner(owner.clone()) })?;
+        }
+
+        let (changed, _) = store.bucket(&self.name)?;
+        audit(cluster, context, store.id, note);
+
+        let reply = BucketSummary::new(changed);
+        let text = format!("bucket {}: owner {}, quota {}", reply.name, reply.owner, reply.quota());
+        Ok(Outcome::new(reply, text))
     }
 }
 
 /// Removes a bucket. Its uploads go with it.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
-    /// The store, unless there is only one.
-    pub store: Option<String>,
-    /// The bucket.
+    /// Its name.
+    #[arg(value_parser = bucket_name)]
     pub name: String,
-    /// Also if it is not empty, unless it has object lock.
+    /// Destroy its objects, too; refused if it has object lock.
+    #[arg(long)]
     #[serde(default)]
     pub with_objects: bool,
+    /// The store [default: the only one].
+    #[arg(long, value_name = "NAME")]
+    pub store: Option<String>,
 }
 
-impl AtLeader for Remove {
-    const NAME: Name = Name::RemoveBucket;
+impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Store, Bucket);
     type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Self::Subject, Option<Plan>), Error> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let store = Store::to_change(cluster, self.store.as_deref(), "remove a bucket of")?;
         let (bucket, _) = store.bucket(&self.name)?;
-        let (what, usage) = (format!("remove bucket {} of user {}", bucket.name, bucket.owner), bucket.usage);
+        let what = format!("remove bucket {} of user {}", bucket.name, bucket.owner);
+        let usage = bucket.usage;
         let has = format!(
             "{} object(s) of {}",
             usage.objects,
             ByteSize(usage.bytes.saturating_sub(usage.upload_bytes))
         );
+
         let mut plan = match usage.objects {
             0 => {
                 Plan::new(what, "it has no objects; its policy and its other settings go with it".to_owned())
@@ -298,15 +348,23 @@ impl AtLeader for Remove {
             }
             _ => return Err(Error::refused(what, format!("it has {has}: --with-objects destroys them"))),
         };
-        plan.effects
-            .extend((usage.uploads > 0).then(|| format!("its {} upload(s) are aborted", usage.uploads)));
-        Ok(((store, bucket), Some(plan)))
+
+        if usage.uploads > 0 {
+            plan.effects.push(format!("its {} upload(s) are aborted", usage.uploads));
+        }
+        Ok(Planned::Confirm((store, bucket), plan))
     }
 
-    fn apply(&self, _: &dyn Context, (store, bucket): Self::Subject) -> Made<Done> {
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        (store, bucket): Self::Subject,
+    ) -> ApplyResult<Self> {
         store.call::<()>(Op::DeleteBucket { bucket: bucket.id, with_objects: self.with_objects })?;
         let note =
             Note::new(Act::RemovedBucket).with("bucket", &bucket.name).with("objects", bucket.usage.objects);
-        Ok((done(format!("bucket {} removed", bucket.name))?, store.id, note))
+        audit(cluster, context, store.id, note);
+        done(format!("bucket {} removed", bucket.name))
     }
 }

@@ -1,35 +1,113 @@
 //! A volume's database is checked against itself and against what is stored, in a snapshot and while it is in use.
 
-use crate::leader::{CALL_LIMIT, Leader, check_led, failed, setup};
+use crate::leader::{CALL_LIMIT, Leader, audit, check_led, failed, setup};
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::data::stream::source::take_temporary;
 use admin::files::{called, own_name, volume_name};
-use admin::operations::leader::{AtLeader, Made};
-use admin::operations::{Done, Name, done};
+use admin::operations::{
+    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, fields,
+    require,
+};
 use admin::plan::Plan;
 use admin::units::ByteSize;
+use clap::Args;
 use meta::note::{Act, Note};
 use placement::files::Kind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use wire::ImageId;
+
+pub(super) const OPERATIONS: &[Definition] =
+    &[Definition::of::<CheckFileSystem>("fs/check"), Definition::of::<CheckStore>("s3/check")];
 
 /// Ranges that one call frees.
 const FREED_AT_ONCE_MAX: usize = 1000;
-/// What errors call that.
+/// What errors call freeing.
 const VERB: &str = "free space in";
 
-/// Checks a volume as it is now, or a snapshot of it.
-#[derive(Debug, Deserialize, JsonSchema)]
+/// Checks a file system as it is now, or a snapshot of it.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Check {
-    /// `name` or `name@snapshot`.
+pub struct CheckFileSystem {
+    /// The file system, or one of its snapshots.
+    #[arg(value_name = "NAME[@SNAPSHOT]")]
     pub name: String,
-    /// Also free the space that nothing has. That needs a leader, and is not done after any problem.
+    /// Also free the space that no file has, as crashes can leave it.
+    #[arg(long)]
     #[serde(default)]
     pub free: bool,
+}
+
+impl CheckFileSystem {
+    pub fn resolve(&self) -> VolumeCheck {
+        VolumeCheck { kind: Kind::FileSystem, name: self.name.clone(), free: self.free }
+    }
+}
+
+impl Operation for CheckFileSystem {
+    const ROLE: RequiredRole = RequiredRole::Anyone;
+    type Subject = VolumeCheck;
+    type Reply = Checked;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        self.resolve().plan(cluster)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, check: VolumeCheck) -> ApplyResult<Self> {
+        check.apply(cluster, context)
+    }
+}
+
+/// Checks a store as it is now, or a snapshot of it.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CheckStore {
+    /// The store, or one of its snapshots [the command's default: the only store].
+    #[arg(value_name = "NAME[@SNAPSHOT]")]
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "String")]
+    pub name: Option<String>,
+    /// Also free the space that no object has, as crashes can leave it.
+    #[arg(long)]
+    #[serde(default)]
+    pub free: bool,
+}
+
+impl CheckStore {
+    pub fn resolve(&self, cluster: &mut Cluster) -> Result<VolumeCheck, Error> {
+        Ok(VolumeCheck {
+            kind: Kind::Store,
+            name: cluster.store_name(self.name.as_deref())?,
+            free: self.free,
+        })
+    }
+}
+
+impl Operation for CheckStore {
+    const ROLE: RequiredRole = RequiredRole::Anyone;
+    type Subject = VolumeCheck;
+    type Reply = CheckedStore;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        self.resolve(cluster)?.plan(cluster)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, check: VolumeCheck) -> ApplyResult<Self> {
+        let outcome = check.apply(cluster, context)?;
+        Ok(Outcome::new(CheckedStore::from(&outcome.reply), outcome.text))
+    }
+}
+
+/// The check of a volume of either kind.
+pub struct VolumeCheck {
+    kind: Kind,
+    /// `name` or `name@snapshot`.
+    pub name: String,
+    /// Leaked space is freed, too. That needs a leader, and is not done after any problem.
+    free: bool,
 }
 
 /// What a check has found.
@@ -43,7 +121,7 @@ pub struct Checked {
     pub used_bytes: u64,
     /// What is wrong, a sentence each.
     pub problems: Vec<String>,
-    /// See `CheckedStore`.
+    /// Only stores have warnings, which `CheckedStore` shows.
     #[serde(skip)]
     pub warnings: Vec<String>,
     /// Bytes that are stored and belong to nothing. That is no damage.
@@ -52,7 +130,7 @@ pub struct Checked {
     pub freed: bool,
 }
 
-/// The same in the words for a store.
+/// What the check of a store has found.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct CheckedStore {
     objects: u64,
@@ -92,114 +170,154 @@ impl Checked {
     }
 }
 
-impl Check {
-    /// `None` if the context does not agree to freeing.
-    pub fn run_on(
-        &self,
-        kind: Kind,
-        cluster: &mut Cluster,
-        context: &dyn Context,
-    ) -> Result<Option<Checked>, Error> {
-        let (name, named) =
-            self.name.split_once('@').map_or((&*self.name, None), |(name, at)| (name, Some(at)));
-        let (image, stop) = (cluster.volume(kind, name)?, context.stop()?);
-        let what = format!("check {}", called(&image.name));
-        if self.free && named.is_some() {
-            return Err(Error::refused(what, "nothing can be freed in a snapshot: leave out --free"));
-        }
-        // Before the check, which may take long.
-        self.free.then(|| check_led(cluster, &image, VERB)).transpose()?;
-        let snapshot = match named {
-            Some(_) => cluster.snapshot(&volume_name(kind, &self.name))?.1,
-            None => take_temporary(cluster, image.id, "check")?,
+impl VolumeCheck {
+    fn volume(&self) -> &str {
+        self.name.split_once('@').map_or(&self.name, |(volume, _)| volume)
+    }
+
+    fn names_snapshot(&self) -> bool {
+        self.name.contains('@')
+    }
+
+    fn plan<R>(self, cluster: &mut Cluster) -> Result<Planned<Self, R>, Error> {
+        let image = if self.free {
+            cluster.volume_to_change(self.kind, self.volume())?
+        } else {
+            cluster.volume(self.kind, self.volume())?
         };
+        cluster.resolve(&volume_name(self.kind, &self.name))?;
+
+        let mut plan =
+            Plan::with(format!("check {}", called(&image.name)), ["a snapshot is read, so it may be in use"]);
+        if self.free {
+            require(!self.names_snapshot(), "free space in a snapshot", "leave out free")?;
+            plan.extend(["if nothing is wrong, space that belongs to nothing is freed"]);
+        }
+        Ok(Planned::Proceed(self, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Outcome<Checked>, Error> {
+        let checked = self.run(cluster, context)?.ok_or(Error::Interrupted)?;
+        let text = format!("{}: {} problem(s)", self.name, checked.problems.len());
+        Ok(Outcome::new(checked, text))
+    }
+
+    /// Reads the volume, also in a dry run, which then shows how much would be freed. Returns `None` if the context does not agree
+    /// to freeing.
+    pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Checked>, Error> {
+        let kind = self.kind;
+        let image = cluster.volume(kind, self.volume())?;
+        let stop = context.stop()?;
+
+        let what = format!("check {}", called(&image.name));
+        if self.free {
+            require(!self.names_snapshot(), &what, "nothing can be freed in a snapshot: leave out --free")?;
+
+            // A missing leader is reported before the check, which may take long.
+            check_led(cluster, &image, VERB)?;
+        }
+
+        let snapshot = if self.names_snapshot() {
+            cluster.snapshot(&volume_name(kind, &self.name))?.1
+        } else {
+            take_temporary(cluster, image.id, "check")?
+        };
+
         let spec = format!("{}@{}", own_name(&image.name), snapshot.name);
-        let asked = stop.clone();
-        let (setup, is_cancelled) = (setup(cluster, kind)?, move || asked.asked());
+        let setup = setup(cluster, kind)?;
+        let signal = stop.clone();
+        let is_cancelled = move || signal.asked();
         let mut warnings = Vec::new();
         let mut check_policy = |bucket: &str, text: &str| {
-            let flaw = s3_http::policy_flaw(bucket, text);
-            warnings.extend(
-                flaw.map(|flaw| format!("the policy of bucket {bucket} has a part without effect: {flaw}")),
-            );
+            if let Some(flaw) = s3_http::policy_flaw(bucket, text) {
+                warnings.push(format!("the policy of bucket {bucket} has a part without effect: {flaw}"));
+            }
         };
+
         let found = match kind {
             Kind::Store => s3_gateway::check(&setup, &spec, &mut check_policy, is_cancelled),
             _ => files_gateway::check(&setup, &spec, is_cancelled),
         };
-        if named.is_none()
+        if !self.names_snapshot()
             && let Err(error) = cluster.remove_snapshot(&snapshot)
         {
             tracing::info!("snapshot {spec} is left to the cluster: {error}");
         }
+
         let found = found.map_err(|error| failed(&what, error))?;
         let leaked_bytes = found.leaked.iter().map(|(_, len)| len).sum();
         let freed = self.free && found.problems.is_empty() && leaked_bytes > 0;
         let files_gateway::Findings { files, directories, used_bytes, problems, generation, leaked, .. } =
             found;
-        let free = Free { kind, name: image.name, id: Some(image.id), generation, ranges: leaked };
-        if freed && free.perform(cluster, context)?.is_none() {
+        let free = Free { kind, name: image.name, id: image.id, generation, ranges: leaked };
+        if freed && free.run(cluster, context)?.is_none() {
             return Ok(None);
         }
         Ok(Some(Checked { files, directories, used_bytes, problems, warnings, leaked_bytes, freed }))
     }
 }
 
-/// Discards what a check has found without an owner. Only a check can make one that has ranges.
+/// Discards what a check has found without an owner.
 #[derive(Debug)]
-pub struct Free {
+struct Free {
     kind: Kind,
     name: String,
     /// The name may have passed to another volume during the check.
-    id: Option<wire::ImageId>,
+    id: ImageId,
     generation: u64,
+    /// Offsets and lengths.
     ranges: Vec<(u64, u64)>,
 }
 
 impl Free {
-    /// One that frees nothing, and needs the same rights.
-    pub fn nothing(kind: Kind, name: &str) -> Self {
-        Self { kind, name: name.to_owned(), id: None, generation: 0, ranges: Vec::new() }
-    }
-
     fn bytes(&self) -> u64 {
         self.ranges.iter().map(|(_, len)| len).sum()
     }
 }
 
-impl AtLeader for Free {
-    const NAME: Name = Name::FreeSpace;
-    /// The volume, and the call that frees some ranges.
-    type Subject = (wire::ImageId, Box<dyn Fn(Vec<(u64, u64)>) -> Result<(), Error>>);
+enum VolumeLeader {
+    FileSystem(Box<Leader>),
+    Store(Box<Store>),
+}
+
+impl Operation for Free {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = VolumeLeader;
     type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Self::Subject, Option<Plan>), Error> {
-        let (image, generation) = (cluster.volume_to_change(self.kind, &self.name)?, self.generation);
-        if self.id.is_some_and(|id| id != image.id) {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let image = cluster.volume_to_change(self.kind, &self.name)?;
+        if image.id != self.id {
             return Err(Error::Changed { what: called(&image.name) });
         }
-        let free: Box<dyn Fn(_) -> _> = if self.kind == Kind::Store {
-            let store = Store::to_read(cluster, Some(&image.name), VERB)?;
-            Box::new(move |ranges| store.call(s3_protocol::Op::Free { generation, ranges }))
+
+        let leader = if self.kind == Kind::Store {
+            VolumeLeader::Store(Box::new(Store::to_read(cluster, Some(&image.name), VERB)?))
         } else {
-            let leader = Leader::of(cluster, &image, VERB)?;
-            Box::new(move |ranges| {
-                leader
-                    .call(leader.root, files_protocol::Op::Free { generation, ranges }, CALL_LIMIT)
-                    .map(drop)
-            })
+            VolumeLeader::FileSystem(Box::new(Leader::of(cluster, &image, VERB)?))
         };
+
         let effect = format!("{} that belong to nothing are discarded", ByteSize(self.bytes()));
-        Ok(((image.id, free), Some(Plan::new(format!("{VERB} {}", called(&image.name)), effect))))
+        Ok(Planned::Confirm(leader, Plan::new(format!("{VERB} {}", called(&image.name)), effect)))
     }
 
-    fn apply(&self, context: &dyn Context, (image, free): Self::Subject) -> Made<Done> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, leader: VolumeLeader) -> ApplyResult<Self> {
         let stop = context.stop()?;
-        self.ranges.chunks(FREED_AT_ONCE_MAX).try_for_each(|ranges| {
+        let generation = self.generation;
+        for chunk in self.ranges.chunks(FREED_AT_ONCE_MAX) {
             stop.check()?;
-            free(ranges.to_vec())
-        })?;
-        let note = Note::new(Act::FreedSpace).with("freed_bytes", self.bytes());
-        Ok((done(format!("{} freed", ByteSize(self.bytes())))?, image, note))
+            let ranges = chunk.to_vec();
+            match &leader {
+                VolumeLeader::Store(store) => {
+                    store.call::<()>(s3_protocol::Op::Free { generation, ranges })?
+                }
+                VolumeLeader::FileSystem(leader) => {
+                    leader.call(leader.root, files_protocol::Op::Free { generation, ranges }, CALL_LIMIT)?;
+                }
+            }
+        }
+
+        audit(cluster, context, self.id, Note::new(Act::FreedSpace).with("freed_bytes", self.bytes()));
+        done(format!("{} freed", ByteSize(self.bytes())))
     }
 }

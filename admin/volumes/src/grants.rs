@@ -1,21 +1,25 @@
 //! Who may use a bucket beside its owner, written as statements of its policy. Their `Sid`s say whom and what they are for; all
 //! other statements stay as they are.
 
-use crate::leader::text;
+use crate::leader::{audit, text};
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::operations::leader::{AtLeader, Made};
-use admin::operations::{Done, Name, done};
+use admin::operations::{
+    ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
+};
 use admin::plan::Plan;
+use clap::{ArgGroup, Args};
 use meta::note::{Act, Note};
 use meta::txn::some_of;
 use s3_protocol::{BucketId, KEY_BYTES_MAX, Op, POLICY, Setting};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use wire::ImageId;
+
+pub(super) const OPERATIONS: &[Definition] =
+    &[Definition::of::<Allow>("s3/allow"), Definition::of::<Disallow>("s3/disallow")];
 
 /// Longest policy, as in AWS: the owner can put back what it gets.
 const POLICY_BYTES_MAX: usize = 20 << 10;
@@ -34,22 +38,45 @@ const WRITE: [&str; 6] = [
 ];
 
 /// Somebody, and a part of a bucket.
-#[derive(Clone, Debug, Default)]
-pub struct Grant {
-    /// The store, unless there is only one.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[command(group = ArgGroup::new("whom").required(true))]
+pub struct GrantArgs {
+    /// The bucket, or the objects in it whose keys begin so, as `BUCKET[/PREFIX]`.
+    #[arg(value_name = "BUCKET[/PREFIX]")]
+    pub path: String,
+    /// A user who has an access key.
+    #[arg(long, value_name = "USER", group = "whom", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub to: Option<String>,
+    /// Everybody, without a key: they may read objects whose keys they know.
+    #[arg(long, group = "whom")]
+    #[serde(default)]
+    pub public: bool,
+    /// The store [default: the only one].
+    #[arg(long, value_name = "NAME")]
     pub store: Option<String>,
-    /// The bucket.
-    pub bucket: String,
-    /// How the keys begin.
-    pub prefix: String,
-    /// `None`: everybody, without a signature.
-    pub user: Option<String>,
+}
+
+impl GrantArgs {
+    fn parse(&self) -> Result<Grant, Error> {
+        let is_clear = self.to.is_none() == self.public && self.to.as_deref() != Some("");
+        require(is_clear, "tell who is meant", "give to or public")?;
+        Ok(Grant::new(&self.path, self.to.clone()))
+    }
+}
+
+struct Grant {
+    bucket: String,
+    /// How the objects' keys begin.
+    prefix: String,
+    /// `None` means everybody, without a signature.
+    user: Option<String>,
 }
 
 /// A grant that a policy has.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ShownGrant {
-    /// `None`: everybody.
+#[schemars(rename = "ShownGrant")]
+pub struct GrantSummary {
+    /// The user; null means everybody.
     pub user: Option<String>,
     /// How the keys begin, safe for a terminal.
     pub prefix: String,
@@ -57,7 +84,7 @@ pub struct ShownGrant {
     pub read_only: bool,
 }
 
-impl std::fmt::Display for ShownGrant {
+impl std::fmt::Display for GrantSummary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let who = self.user.as_ref().map_or("everybody".to_owned(), |user| format!("user {user}"));
         write!(f, "{who} may read{} ", if self.read_only { "" } else { " and write" })?;
@@ -75,6 +102,7 @@ fn parse(policy: Option<&str>) -> Result<(Map<String, Value>, Vec<Value>), Error
         what: "read the bucket's policy".into(),
         why: error.to_string(),
     };
+
     let mut rest: Map<String, Value> =
         serde_json::from_str(policy.unwrap_or(r#"{"Version": "2012-10-17"}"#)).map_err(unreadable)?;
     let statements = match rest.remove("Statement") {
@@ -89,13 +117,12 @@ fn mark_of(statement: &Value) -> Option<&str> {
     SIDS.iter().find_map(|start| statement["Sid"].as_str()?.strip_prefix(start))
 }
 
-fn shown(statement: &Value) -> Option<ShownGrant> {
+fn grant_of(statement: &Value) -> Option<GrantSummary> {
     let mark = statement["Sid"].as_str()?.strip_prefix(SIDS[0])?;
-    let bytes = (0..mark.len()).step_by(2).map(|at| u8::from_str_radix(mark.get(at..at + 2)?, 16).ok());
-    let whole = text(&bytes.collect::<Option<Vec<u8>>>()?);
+    let whole = text(&hex::decode(mark).ok()?);
     let (user, prefix) = whole.split_once('/')?;
     let read_only = !statement["Action"].as_array()?.contains(&WRITE[0].into());
-    Some(ShownGrant {
+    Some(GrantSummary {
         user: (!user.is_empty()).then(|| user.to_owned()),
         prefix: prefix.to_owned(),
         read_only,
@@ -103,35 +130,51 @@ fn shown(statement: &Value) -> Option<ShownGrant> {
 }
 
 /// The grants in a policy, and how many other statements it has.
-pub(crate) fn in_policy(policy: Option<&str>) -> Result<(Vec<ShownGrant>, usize), Error> {
+pub(crate) fn in_policy(policy: Option<&str>) -> Result<(Vec<GrantSummary>, usize), Error> {
     let (_, all) = parse(policy)?;
-    Ok((all.iter().filter_map(shown).collect(), all.iter().filter(|it| mark_of(it).is_none()).count()))
+    Ok((
+        all.iter().filter_map(grant_of).collect(),
+        all.iter().filter(|statement| mark_of(statement).is_none()).count(),
+    ))
 }
 
 impl Grant {
-    /// Of `BUCKET[/PREFIX]`, which may begin with `s3://`.
-    pub fn new(store: Option<String>, path: &str, user: Option<String>) -> Self {
+    /// `path` is `BUCKET[/PREFIX]`, which may begin with `s3://`.
+    fn new(path: &str, user: Option<String>) -> Self {
         let path = path.strip_prefix("s3://").unwrap_or(path);
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-        Self { store, bucket: bucket.to_owned(), prefix: prefix.to_owned(), user }
+        Self { bucket: bucket.to_owned(), prefix: prefix.to_owned(), user }
     }
 
     fn mark(&self) -> String {
         let whole = format!("{}/{}", self.user.as_deref().unwrap_or_default(), self.prefix);
-        whole.bytes().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(whole)
     }
 
     fn statements(&self, read_only: bool) -> Vec<Value> {
-        let (bucket, prefix) = (format!("arn:aws:s3:::{}", self.bucket), &self.prefix);
-        let who = self
-            .user
-            .as_ref()
-            .map_or(json!("*"), |user| json!({"AWS": format!("arn:aws:iam:::user/{user}")}));
-        let statement = |sid: &str, actions: &[&str], resource: &str| json!({"Sid": sid.to_owned() + &self.mark(), "Effect": "Allow", "Principal": who, "Action": actions, "Resource": resource});
-        let ([objects, listing, whole], keys) = (SIDS, format!("{bucket}/{prefix}*"));
+        let bucket = format!("arn:aws:s3:::{}", self.bucket);
+        let prefix = &self.prefix;
+        let principal = match &self.user {
+            Some(user) => json!({"AWS": format!("arn:aws:iam:::user/{user}")}),
+            None => json!("*"),
+        };
+
+        let statement = |sid: &str, actions: &[&str], resource: &str| {
+            json!({
+                "Sid": sid.to_owned() + &self.mark(),
+                "Effect": "Allow",
+                "Principal": principal,
+                "Action": actions,
+                "Resource": resource,
+            })
+        };
+
+        let [objects, listing, whole] = SIDS;
+        let keys = format!("{bucket}/{prefix}*");
         if self.user.is_none() {
             return vec![statement(objects, &READ[..1], &keys)];
         }
+
         let mut listing = statement(listing, &["s3:ListBucket", "s3:ListBucketVersions"], &bucket);
         let mut of_bucket = vec!["s3:GetBucketLocation", "s3:GetBucketVersioning"];
         if !prefix.is_empty() {
@@ -139,18 +182,21 @@ impl Grant {
         } else if !read_only {
             of_bucket.push("s3:ListBucketMultipartUploads");
         }
+
         let actions = [&READ[..], if read_only { &[] } else { &WRITE }].concat();
         vec![statement(objects, &actions, &keys), listing, statement(whole, &of_bucket, &bucket)]
     }
 
     /// A policy with these statements in place of this grant's. One without statements is none.
     fn edited(&self, policy: Option<&str>, new: Vec<Value>) -> Result<Option<String>, Error> {
-        let ((mut rest, mut all), mark) = (parse(policy)?, self.mark());
+        let (mut rest, mut all) = parse(policy)?;
+        let mark = self.mark();
         all.retain(|statement| mark_of(statement) != Some(&mark));
         all.extend(new);
         if all.is_empty() {
             return Ok(None);
         }
+
         rest.insert("Statement".to_owned(), all.into());
         Ok(Some(Value::from(rest).to_string()))
     }
@@ -158,40 +204,47 @@ impl Grant {
     fn note(&self, act: Act) -> Note {
         let note = Note::new(act)
             .with("bucket", &self.bucket)
-            .with("prefix", Some(&self.prefix).filter(|it| !it.is_empty()));
+            .with("prefix", Some(&self.prefix).filter(|prefix| !prefix.is_empty()));
         note.with("user", &self.user).with("public", self.user.is_none().then_some(true))
     }
 }
 
 /// A new policy that is not stored yet.
-pub struct Edited {
+pub struct PolicyEdit {
+    grant: Grant,
     store: Store,
     bucket: BucketId,
     was: Option<String>,
     text: Option<String>,
 }
 
-impl Edited {
+impl PolicyEdit {
     /// Refused if somebody else has changed the policy meanwhile.
-    fn put(self) -> Result<ImageId, Error> {
+    fn commit(self, cluster: &mut Cluster, context: &dyn Context, note: Note) -> Result<(), Error> {
         let setting = Setting::Document { name: POLICY.to_owned(), text: self.text, was: Some(self.was) };
-        self.store.call(Op::SetBucket { bucket: self.bucket, setting }).map(|()| self.store.id)
+        self.store.call::<()>(Op::SetBucket { bucket: self.bucket, setting })?;
+        audit(cluster, context, self.store.id, note);
+        Ok(())
     }
 }
 
 /// Lets a user read and write a part of a bucket, or lets everybody read it. It takes the place of an equal grant.
-#[derive(Debug, Default)]
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Allow {
-    /// Who, and what.
-    pub grant: Grant,
-    /// The user may change nothing. Everybody never may.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub grant: GrantArgs,
+    /// Let the user change nothing; everybody never may.
+    #[arg(long)]
+    #[serde(default)]
     pub read_only: bool,
 }
 
 impl Allow {
-    fn shown(&self) -> ShownGrant {
-        let Grant { user, prefix, .. } = &self.grant;
-        ShownGrant {
+    fn summary(&self, grant: &Grant) -> GrantSummary {
+        let Grant { user, prefix, .. } = grant;
+        GrantSummary {
             user: user.clone(),
             prefix: text(prefix.as_bytes()),
             read_only: self.read_only || user.is_none(),
@@ -199,28 +252,33 @@ impl Allow {
     }
 }
 
-impl AtLeader for Allow {
-    const NAME: Name = Name::Allow;
-    type Subject = Edited;
+impl Operation for Allow {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = PolicyEdit;
     type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Edited, Option<Plan>), Error> {
-        let (grant, what) = (&self.grant, format!("allow access to bucket {}", self.grant.bucket));
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let grant = self.grant.parse()?;
+        let what = format!("allow access to bucket {}", grant.bucket);
         // A policy would read these as patterns and variables.
         if grant.prefix.contains(['*', '?', '$']) || grant.prefix.len() > KEY_BYTES_MAX {
             let why =
                 format!("a prefix is how keys begin: at most {KEY_BYTES_MAX} bytes, without '*', '?' or '$'");
             return Err(Error::refused(what, why));
         }
-        let store = Store::to_change(cluster, grant.store.as_deref(), "allow access in")?;
+
+        let store = Store::to_change(cluster, self.grant.store.as_deref(), "allow access in")?;
         let (bucket, was) = store.bucket(&grant.bucket)?;
-        grant.user.iter().try_for_each(|user| store.check_user(user))?;
+        if let Some(user) = &grant.user {
+            store.check_user(user)?;
+        }
         if grant.user.as_ref() == Some(&bucket.owner) {
             return Err(Error::refused(
                 what,
                 format!("user {} owns it, and may do anything there", bucket.owner),
             ));
         }
+
         let text = grant.edited(was.as_deref(), grant.statements(self.read_only))?;
         if text.as_ref().is_some_and(|text| text.len() > POLICY_BYTES_MAX) {
             let why = format!(
@@ -228,57 +286,78 @@ impl AtLeader for Allow {
             );
             return Err(Error::refused(what, why));
         }
-        let plan = grant.user.is_none().then(|| Plan::new(what, format!("{}, without a key", self.shown())));
-        Ok((Edited { store, bucket: bucket.id, was, text }, plan))
+
+        let summary = self.summary(&grant);
+        let edit = PolicyEdit { grant, store, bucket: bucket.id, was, text };
+        if self.grant.public {
+            return Ok(Planned::Confirm(edit, Plan::new(what, format!("{summary}, without a key"))));
+        }
+        Ok(Planned::Proceed(edit, Plan::new(what, summary.to_string())))
     }
 
-    fn foresee(&self, _: &Edited) -> Result<Option<Plan>, Error> {
-        Ok(Some(Plan::new(format!("allow access to bucket {}", self.grant.bucket), self.shown().to_string())))
-    }
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edited: PolicyEdit) -> ApplyResult<Self> {
+        let summary = self.summary(&edited.grant);
+        let text = format!("bucket {}: {summary}", edited.grant.bucket);
 
-    fn apply(&self, _: &dyn Context, edited: Edited) -> Made<Done> {
-        let note = self.grant.note(Act::Allowed).with("read_only", self.shown().read_only.then_some(true));
-        Ok((done(format!("bucket {}: {}", self.grant.bucket, self.shown()))?, edited.put()?, note))
+        let note = edited.grant.note(Act::Allowed).with("read_only", summary.read_only.then_some(true));
+        edited.commit(cluster, context, note)?;
+        done(text)
     }
 }
 
-/// Ends what [`Allow`] has given.
-#[derive(Debug, Default)]
-pub struct Disallow(pub Grant);
+/// Ends what `s3/allow` has given.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Disallow {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub grant: GrantArgs,
+}
 
-impl AtLeader for Disallow {
-    const NAME: Name = Name::Disallow;
-    type Subject = Edited;
+impl Operation for Disallow {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = PolicyEdit;
     type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Edited, Option<Plan>), Error> {
-        let store = Store::to_change(cluster, self.0.store.as_deref(), "end access in")?;
-        let ((bucket, was), mark) = (store.bucket(&self.0.bucket)?, self.0.mark());
-        if !parse(was.as_deref())?.1.iter().any(|statement| mark_of(statement) == Some(&mark)) {
-            let why = format!(
-                "`drystone s3 allow` has not given just that. It has given: {}",
-                some_of(&in_policy(was.as_deref())?.0)
-            );
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let grant = self.grant.parse()?;
+        let store = Store::to_change(cluster, self.grant.store.as_deref(), "end access in")?;
+        let (bucket, was) = store.bucket(&grant.bucket)?;
+
+        let mark = grant.mark();
+        let (_, statements) = parse(was.as_deref())?;
+        if !statements.iter().any(|statement| mark_of(statement) == Some(&mark)) {
+            let (given, _) = in_policy(was.as_deref())?;
+            let why =
+                format!("`drystone s3 allow` has not given just that. It has given: {}", some_of(&given));
             return Err(Error::refused(format!("end access to bucket {}", bucket.name), why));
         }
-        let text = self.0.edited(was.as_deref(), Vec::new())?;
-        Ok((Edited { store, bucket: bucket.id, was, text }, None))
-    }
 
-    fn foresee(&self, edited: &Edited) -> Result<Option<Plan>, Error> {
-        let left = format!("these grants stay: {}", some_of(&in_policy(edited.text.as_deref())?.0));
-        Ok(Some(Plan::new(format!("end an access to bucket {}", self.0.bucket), left)))
-    }
-
-    fn apply(&self, _: &dyn Context, edited: Edited) -> Made<Done> {
-        let (left, others) = in_policy(edited.text.as_deref())?;
-        let mut outcome = done(format!("bucket {}: that access has ended", self.0.bucket))?;
-        let still = left.iter().filter(|it| it.user.is_none() || it.user == self.0.user);
-        outcome.notes.extend(still.map(|grant| format!("as before, {grant}")));
-        outcome.notes.extend(
-            (others > 0).then(|| format!("{others} other statement(s) of its policy may allow it still")),
+        let text = grant.edited(was.as_deref(), Vec::new())?;
+        let (left, _) = in_policy(text.as_deref())?;
+        let plan = Plan::new(
+            format!("end an access to bucket {}", grant.bucket),
+            format!("these grants stay: {}", some_of(&left)),
         );
-        Ok((outcome, edited.put()?, self.0.note(Act::Disallowed)))
+        Ok(Planned::Proceed(PolicyEdit { grant, store, bucket: bucket.id, was, text }, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edited: PolicyEdit) -> ApplyResult<Self> {
+        let (left, others) = in_policy(edited.text.as_deref())?;
+        let mut outcome = done(format!("bucket {}: that access has ended", edited.grant.bucket))?;
+        for grant in left {
+            if grant.user.is_none() || grant.user == edited.grant.user {
+                outcome.notes.push(format!("as before, {grant}"));
+            }
+        }
+
+        if others > 0 {
+            outcome.notes.push(format!("{others} other statement(s) of its policy may allow it still"));
+        }
+
+        let note = edited.grant.note(Act::Disallowed);
+        edited.commit(cluster, context, note)?;
+        Ok(outcome)
     }
 }
 
@@ -289,23 +368,27 @@ mod tests {
     #[test]
     fn a_grant_replaces_only_itself() {
         let foreign = json!({"Id": "mine", "Statement": {"Sid": "x", "Effect": "Deny"}}).to_string();
-        let [bob, everybody] = [Some("bob".into()), None].map(|user| Grant::new(None, "s3://b/ü/", user));
+        let [bob, everybody] = [Some("bob".into()), None].map(|user| Grant::new("s3://b/ü/", user));
         let mut policy = Some(foreign);
+
         for (grant, read_only) in [(&bob, true), (&everybody, false), (&bob, false)] {
             policy = grant.edited(policy.as_deref(), grant.statements(read_only)).unwrap();
         }
+
         let (grants, others) = in_policy(policy.as_deref()).unwrap();
         let said = [
             "everybody may read the objects that begin with 'ü/'",
             "user bob may read and write the objects that begin with 'ü/'",
         ];
         assert_eq!(
-            (Vec::from_iter(grants.iter().map(ShownGrant::to_string)), others),
+            (Vec::from_iter(grants.iter().map(GrantSummary::to_string)), others),
             (said.map(String::from).to_vec(), 1)
         );
+
         for grant in [&bob, &everybody] {
             policy = grant.edited(policy.as_deref(), Vec::new()).unwrap();
         }
+
         let left: Value = policy.unwrap().parse().unwrap();
         assert_eq!(left, json!({"Id": "mine", "Statement": [{"Sid": "x", "Effect": "Deny"}]}));
         let only = bob.edited(None, bob.statements(true)).unwrap();

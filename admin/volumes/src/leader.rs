@@ -2,13 +2,18 @@
 
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::context::Context;
 use admin::files::{ShownFs, State, called, own_name, start_command};
 use files_gateway::{Gateway, Setup};
 use files_protocol::{Credentials, Files, Handle, Op, Reply};
+use meta::note::Note;
 use meta::txn::AdminError;
+use meta::txn::edit::Edit;
+use meta::txn::files::FsChange;
 use placement::Image;
-use placement::files::Kind;
+use placement::files::{FsOptions, Kind};
 use std::time::Duration;
+use wire::ImageId;
 
 /// How long a call may take: several takeovers.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(30);
@@ -32,22 +37,35 @@ pub(crate) fn failed(what: &str, error: files_gateway::Error) -> Error {
 
 /// Refuses at once if a volume has no leader and is not about to get one. Returns what errors say cannot be done.
 pub(crate) fn check_led(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<String, Error> {
-    let (what, now) = (format!("{verb} {}", called(&image.name)), ShownFs::one(cluster, image.id)?.status);
+    let what = format!("{verb} {}", called(&image.name));
+    let now = ShownFs::one(cluster, image.id)?.status;
     let why = match now.state {
         State::Served | State::Unserved => now.unserved_because,
         State::Stopped => Some(format!("it is stopped; {} serves it again", start_command(&image.name))),
         state => Some(format!("it is {state}")),
     };
-    why.map_or(Ok(what.clone()), |why| Err(Error::NoLeader { what, why }))
+
+    match why {
+        Some(why) => Err(Error::NoLeader { what, why }),
+        None => Ok(what),
+    }
 }
 
-/// A leader has not answered in this time.
+/// Enters in the audit log what a leader has done. A failure is only a note: the caller needs its outcome, which may hold a secret.
+pub(crate) fn audit(cluster: &mut Cluster, context: &dyn Context, volume: ImageId, note: Note) {
+    let edit = Edit::FileSystem { image: volume, change: FsChange::Note(note) };
+    if let Err(error) = cluster.edit::<FsOptions>(edit) {
+        context.note(&format!("this is done, but missing from `drystone log`: {error}"));
+    }
+}
+
+/// The error for a leader that has not answered in this time.
 pub(crate) fn silent(what: String, limit: Duration) -> Error {
     let why = format!("none has answered for {} s; can this host reach the services?", limit.as_secs());
     Error::NoLeader { what, why }
 }
 
-/// See the module.
+/// A connection to the leader of a file system.
 pub struct Leader {
     gateway: Gateway,
     /// The file system's root.
@@ -57,9 +75,10 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Errors say "cannot `verb` file system…".
+    /// Connects to a file system's leader. Errors say "cannot `verb` file system…".
     pub(crate) fn of(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<Self, Error> {
-        let (what, name) = (check_led(cluster, image, verb)?, own_name(&image.name));
+        let what = check_led(cluster, image, verb)?;
+        let name = own_name(&image.name);
         let gateway =
             Gateway::start(&setup(cluster, Kind::FileSystem)?).map_err(|error| failed(&what, error))?;
         match gateway.block_on(CALL_LIMIT, gateway.open(name)).and_then(|opened| opened) {
@@ -69,7 +88,7 @@ impl Leader {
         }
     }
 
-    /// One call, for at most this long.
+    /// Calls the leader, and waits for at most `limit`.
     pub(crate) fn call(&self, at: Handle, op: Op, limit: Duration) -> Result<Reply, Error> {
         use files_protocol::Error as Refusal;
         let what = self.what.clone();
@@ -78,6 +97,7 @@ impl Leader {
             Ok(Err(Refusal::ReadOnly | Refusal::Denied | Refusal::NotPermitted)) => {
                 Err(AdminError::Denied(what).into())
             }
+
             Ok(Err(
                 why @ (Refusal::NotFound | Refusal::NotDirectory | Refusal::NameTooLong | Refusal::Invalid),
             )) => Err(Error::refused(what, why.to_string())),
@@ -96,6 +116,7 @@ impl Leader {
         /// More than a file system can have locks, and than anybody has users.
         const LISTED_MAX: usize = 4 << 20;
         let mut all = Vec::new();
+
         while all.len() < LISTED_MAX {
             match items(self.call(self.root, next(all.last()), CALL_LIMIT)?) {
                 part if part.is_empty() => return Ok(all),

@@ -1,6 +1,6 @@
 //! `admin_volumes`: administration of what lies inside a volume, not in the cluster's metadata: a file system's quotas and locks, a
 //! store's access keys, buckets and rights, and the check of both. It asks the volume's leader, as root, so `admin` itself needs
-//! no gateway. Each change is an operation of `admin`'s list: see `admin::operations::leader`.
+//! no gateway. Each change is an `admin::operations::Operation`.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
@@ -12,3 +12,18 @@ mod leader;
 pub mod locks;
 pub mod quota;
 mod store;
+
+use admin::operations::Definition;
+
+/// All operations: those of `admin`, and those of this crate.
+pub fn all_operations() -> impl Iterator<Item = &'static Definition> {
+    let modules = [
+        quota::OPERATIONS,
+        locks::OPERATIONS,
+        check::OPERATIONS,
+        access_keys::OPERATIONS,
+        buckets::OPERATIONS,
+        grants::OPERATIONS,
+    ];
+    admin::operations::definitions().chain(modules.into_iter().flatten())
+}

@@ -1,41 +1,36 @@
 //! Quotas of users, groups and trees.
 
-use crate::leader::{CALL_LIMIT, Leader, text};
+use crate::leader::{CALL_LIMIT, Leader, audit, text};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::context::{Context, Unattended};
+use admin::context::Context;
 use admin::files::quota_in_words;
-use admin::operations::leader::{AtLeader, Made};
-use admin::operations::{Name, Outcome};
+use admin::operations::fields::{self, OrNone, QuotaChange};
+use admin::operations::{
+    ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
+};
 use admin::plan::Plan;
 use admin::units::ByteSize;
+use clap::{ArgGroup, Args};
 use files_protocol::{Account, Body, Handle, Kind, Op, Quota, Reply};
 use meta::note::{Act, Note};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use support_os::process::run_to_end;
 
+pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Set>("fs/quota-set")];
+
 /// How long the leader may take to count the files of a tree.
 const COUNT_LIMIT: Duration = Duration::from_secs(6 * 3600);
 
-/// Whose files are counted together.
-#[derive(Clone, Debug)]
-pub enum Whose {
-    /// A user's, by number, or by a name that this host knows.
-    User(String),
-    /// A group's, likewise.
-    Group(String),
-    /// Those below a directory, from the file system's root.
-    Tree(PathBuf),
-}
-
 /// What an account has, and may have.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct ShownQuota {
+#[schemars(rename = "ShownQuota")]
+pub struct QuotaUsage {
     /// `user`, `group` or `tree`.
     pub kind: &'static str,
     /// The number of the user or group.
@@ -46,19 +41,20 @@ pub struct ShownQuota {
     pub used_bytes: u64,
     /// Files and directories.
     pub files: u64,
-    /// The limit on the first.
+    /// The limit on bytes.
     pub quota_bytes: Option<u64>,
-    /// The limit on the second.
+    /// The limit on files and directories.
     pub quota_files: Option<u64>,
 }
 
-impl ShownQuota {
+impl QuotaUsage {
     fn new(quota: &Quota) -> Self {
         let (kind, id) = match quota.account {
             Account::User(id) => ("user", Some(id)),
             Account::Group(id) => ("group", Some(id)),
             Account::Tree(_) => ("tree", None),
         };
+
         let Quota { used_bytes, used_files: files, bytes: quota_bytes, files: quota_files, .. } = *quota;
         let path = id.is_none().then(|| text(&quota.path));
         Self { kind, id, path, used_bytes, files, quota_bytes, quota_files }
@@ -74,14 +70,14 @@ fn quotas_in(reply: Reply) -> Vec<Quota> {
     if let Body::Quotas(quotas) = reply.body { quotas } else { Vec::new() }
 }
 
-fn all(leader: &Leader) -> Result<Vec<Quota>, Error> {
+fn all_quotas(leader: &Leader) -> Result<Vec<Quota>, Error> {
     leader.list(|last: Option<&Quota>| Op::ListQuotas { after: last.map(|last| last.account) }, quotas_in)
 }
 
 /// All accounts of a file system that have files or a limit.
-pub fn list(cluster: &mut Cluster, name: &str) -> Result<Vec<ShownQuota>, Error> {
+pub fn list(cluster: &mut Cluster, name: &str) -> Result<Vec<QuotaUsage>, Error> {
     let image = cluster.file_system(name)?;
-    Ok(all(&Leader::of(cluster, &image, "list the quotas of")?)?.iter().map(ShownQuota::new).collect())
+    Ok(all_quotas(&Leader::of(cluster, &image, "list the quotas of")?)?.iter().map(QuotaUsage::new).collect())
 }
 
 /// A number, or the number of a name. `getent` also knows the directories that this host uses.
@@ -108,89 +104,140 @@ fn directory(leader: &Leader, path: &Path) -> Result<Handle, Error> {
     Ok(at)
 }
 
-/// Limits an account. `None` leaves a limit as it is, and 0 removes it.
-#[derive(Debug)]
+/// Limits a user, a group, or what lies below a directory. A limit that is not given stays as it is.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[command(group = ArgGroup::new("whose").required(true), group = ArgGroup::new("limit").required(true).multiple(true))]
 pub struct Set {
     /// The file system.
     pub name: String,
-    /// The account.
-    pub whose: Whose,
-    /// Bytes of file data.
-    pub bytes: Option<u64>,
-    /// Files and directories.
-    pub files: Option<u64>,
+    /// A user's number. The command also takes a name.
+    #[arg(long, group = "whose")]
+    #[serde(default, deserialize_with = "fields::number_as_text::<_, u32>")]
+    #[schemars(with = "Option<u32>")]
+    pub user: Option<String>,
+    /// A group's number. The command also takes a name.
+    #[arg(long, group = "whose")]
+    #[serde(default, deserialize_with = "fields::number_as_text::<_, u32>")]
+    #[schemars(with = "Option<u32>")]
+    pub group: Option<String>,
+    /// A directory, from the root of the file system.
+    #[arg(long, value_name = "PATH", group = "whose")]
+    pub tree: Option<PathBuf>,
+    /// The most that its files may take, or `none`.
+    #[arg(long, value_name = "SIZE|none", group = "limit")]
+    pub bytes: Option<OrNone<ByteSize>>,
+    /// The most files and directories, or `none`.
+    #[arg(long, value_name = "N|none", group = "limit")]
+    pub files: Option<OrNone<u64>>,
+}
+
+/// The account that a request names.
+struct QuotaTarget {
+    account: Account,
+    /// The top of the tree, or else the root.
+    directory: Handle,
+    /// What the plan calls the account.
+    name: String,
 }
 
 impl Set {
-    /// Returns when the account's files are counted.
-    pub fn run(&self, cluster: &mut Cluster) -> Result<ShownQuota, Error> {
-        self.perform(cluster, &Unattended)?.map(|outcome| outcome.reply).ok_or(Error::Interrupted)
+    fn target(&self, leader: &Leader) -> Result<QuotaTarget, Error> {
+        if let Some(user) = &self.user {
+            let id = number_of("user", "passwd", user)?;
+            return Ok(QuotaTarget {
+                account: Account::User(id),
+                directory: leader.root,
+                name: format!("user {id}"),
+            });
+        }
+
+        if let Some(group) = &self.group {
+            let id = number_of("group", "group", group)?;
+            return Ok(QuotaTarget {
+                account: Account::Group(id),
+                directory: leader.root,
+                name: format!("group {id}"),
+            });
+        }
+
+        let path = fields::given(&self.tree, "tree")?;
+        let directory = directory(leader, path)?;
+        require(
+            directory.inode != leader.root.inode,
+            "set a quota on the root",
+            "`drystone fs set` limits the whole file system",
+        )?;
+        Ok(QuotaTarget {
+            account: Account::Tree(directory.inode),
+            directory,
+            name: format!("tree {}", path.display()),
+        })
     }
 
-    fn set(&self, leader: &Leader) -> Result<ShownQuota, Error> {
-        let (at, account, limit) = match &self.whose {
-            Whose::User(user) => (leader.root, Account::User(number_of("user", "passwd", user)?), CALL_LIMIT),
-            Whose::Group(group) => {
-                (leader.root, Account::Group(number_of("group", "group", group)?), CALL_LIMIT)
-            }
-            Whose::Tree(path) => {
-                directory(leader, path).map(|at| (at, Account::Tree(at.inode), COUNT_LIMIT))?
-            }
-        };
-        if matches!(self.whose, Whose::Tree(_)) && at.inode == leader.root.inode {
-            return Err(Error::refused(
-                "set a quota on the root",
-                "`drystone fs set` limits the whole file system",
-            ));
+    /// Stores the limits, and returns when the account's files are counted.
+    fn store(&self, planned: &PlannedQuota) -> Result<Quota, Error> {
+        let PlannedQuota { leader, target, change } = planned;
+        let account = target.account;
+
+        let old = all_quotas(leader)?.into_iter().find(|quota| quota.account == account);
+        let bytes = change.bytes_after(old.as_ref().and_then(|old| old.bytes));
+        let files = change.count_after(old.as_ref().and_then(|old| old.files));
+
+        let limit = if self.tree.is_some() { COUNT_LIMIT } else { CALL_LIMIT };
+        let reply = leader.call(target.directory, Op::SetQuota { account, bytes, files }, limit)?;
+        if let Some(quota) = quotas_in(reply).pop() {
+            return Ok(quota);
         }
-        let old = all(leader)?.into_iter().find(|quota| quota.account == account);
-        let (old_bytes, old_files) = old.map_or((None, None), |old| (old.bytes, old.files));
-        let [bytes, files] = [self.bytes.or(old_bytes), self.files.or(old_files)]
-            .map(|limit| limit.filter(|limit| *limit > 0));
-        let now = quotas_in(leader.call(at, Op::SetQuota { account, bytes, files }, limit)?).pop();
-        let path = if let Whose::Tree(path) = &self.whose {
-            path.as_os_str().as_bytes().to_vec()
-        } else {
-            Vec::new()
-        };
-        Ok(ShownQuota::new(&now.unwrap_or(Quota {
-            account,
-            path,
-            used_bytes: 0,
-            used_files: 0,
-            bytes,
-            files,
-        })))
+
+        // The leader keeps no record of this account any more.
+        let path = self.tree.as_ref().map_or(Vec::new(), |path| path.as_os_str().as_bytes().to_vec());
+        Ok(Quota { account, path, used_bytes: 0, used_files: 0, bytes, files })
     }
 }
 
-impl AtLeader for Set {
-    const NAME: Name = Name::SetInnerQuota;
-    type Subject = Leader;
-    type Reply = ShownQuota;
+pub struct PlannedQuota {
+    leader: Leader,
+    target: QuotaTarget,
+    change: QuotaChange,
+}
 
-    fn plan(&self, cluster: &mut Cluster) -> Result<(Leader, Option<Plan>), Error> {
+impl Operation for Set {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = PlannedQuota;
+    type Reply = QuotaUsage;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let accounts = self.user.iter().len() + self.group.iter().len() + self.tree.iter().len();
+        require(accounts == 1, "set a quota", "give one of user, group and tree")?;
+        let change = QuotaChange::new(self.bytes, self.files)?;
+        require(!change.is_empty(), "set no limit", "give one")?;
+
         let image = cluster.file_system_to_change(&self.name)?;
-        Ok((Leader::of(cluster, &image, "set a quota in")?, None))
+        let leader = Leader::of(cluster, &image, "set a quota in")?;
+        let target = self.target(&leader)?;
+
+        let what = format!("set the quota of {} in file system {}", target.name, self.name);
+        let plan = Plan::with(what, ["writes beyond it fail; no file is removed"]);
+        Ok(Planned::Proceed(PlannedQuota { leader, target, change }, plan))
     }
 
-    fn foresee(&self, leader: &Leader) -> Result<Option<Plan>, Error> {
-        let whose = match &self.whose {
-            Whose::User(user) => format!("user {}", number_of("user", "passwd", user)?),
-            Whose::Group(group) => format!("group {}", number_of("group", "group", group)?),
-            Whose::Tree(path) => directory(leader, path).map(|_| format!("tree {}", path.display()))?,
-        };
-        let what = format!("set the quota of {whose} in file system {}", self.name);
-        Ok(Some(Plan::new(what, "writes beyond it fail; no file is removed".to_owned())))
-    }
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        planned: PlannedQuota,
+    ) -> ApplyResult<Self> {
+        let now = QuotaUsage::new(&self.store(&planned)?);
+        let limits = quota_in_words(now.quota_bytes, now.quota_files);
+        let used = ByteSize(now.used_bytes);
 
-    fn apply(&self, _: &dyn Context, leader: Leader) -> Made<ShownQuota> {
-        let now = self.set(&leader)?;
-        let (limits, used) = (quota_in_words(now.quota_bytes, now.quota_files), ByteSize(now.used_bytes));
         let text =
             format!("{} {}: quota {limits}; it has {used} in {} file(s)", now.kind, now.name(), now.files);
         let note = Note::new(Act::SetInnerQuota).with(now.kind, now.name());
+
         let note = note.with("quota_bytes", now.quota_bytes).with("files", now.quota_files);
-        Ok((Outcome::new(now, text), leader.root.image, note))
+        audit(cluster, context, planned.leader.root.image, note);
+        Ok(Outcome::new(now, text))
     }
 }

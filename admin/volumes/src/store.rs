@@ -7,22 +7,22 @@ use admin::files::own_name;
 use meta::txn::AdminError;
 use placement::files::Kind;
 use s3_gateway::Client;
-use s3_protocol::{AccessKey, Begin, Begun, Bucket, Error as Refusal, Op, POLICY, Reply, make};
+use s3_protocol::{AccessKey, Begin, Begun, Bucket, Error as Refusal, Op, POLICY, Reply};
 use wire::ImageId;
 
-/// See the module.
+/// A connection to the leader of a store.
 pub struct Store {
     client: Client,
     /// Its volume.
     pub(crate) id: ImageId,
-    /// Without `s3/`.
+    /// The store's name, without `s3/`.
     pub(crate) name: String,
     /// What the calls are for, in errors.
     what: String,
 }
 
 impl Store {
-    /// Of the store that is named, or of the only one. Errors say "cannot `verb` store…".
+    /// Connects to the store that is named, or to the only one. Errors say "cannot `verb` store…".
     pub(crate) fn to_read(cluster: &mut Cluster, name: Option<&str>, verb: &str) -> Result<Self, Error> {
         let name = cluster.store_name(name)?;
         let image = cluster.volume(Kind::Store, &name)?;
@@ -32,35 +32,36 @@ impl Store {
         Ok(Self { client, id: image.id, name: own_name(&image.name).to_owned(), what })
     }
 
-    /// The same of one that the key may change.
+    /// Connects as `to_read` does, and refuses a key that may not change the store.
     pub(crate) fn to_change(cluster: &mut Cluster, name: Option<&str>, verb: &str) -> Result<Self, Error> {
         let name = cluster.store_name(name)?;
         cluster.volume_to_change(Kind::Store, &name)?;
         Self::to_read(cluster, Some(&name), verb)
     }
 
-    /// One call. `known` has the errors for the refusals that the caller expects.
-    pub(crate) fn ask<T: TryFrom<Reply, Error = Refusal>>(
-        &self,
-        op: Op,
-        known: impl FnOnce(Refusal) -> Option<Error>,
-    ) -> Result<T, Error> {
-        self.client.call(op).map_err(|why| {
-            let what = self.what.clone();
-            known(why).unwrap_or_else(|| match why {
-                Refusal::Denied | Refusal::ReadOnly => AdminError::Denied(what).into(),
-                Refusal::Unavailable => silent(what, CALL_LIMIT),
-                Refusal::NoSpace => Error::NoRoom { what, why: why.to_string() },
-                Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
-                Refusal::Io | Refusal::Unsupported => Error::Inside { what, why: why.to_string() },
-                _ => Error::refused(what, why.to_string()),
-            })
-        })
+    /// Has the leader create something, and refuses a name that is taken. `kind` says what it is in that error.
+    pub(crate) fn create(&self, op: Op, kind: &'static str, name: &str) -> Result<(), Error> {
+        match self.client.call(op) {
+            Err(Refusal::Exists) => Err(AdminError::Exists { kind, name: name.to_owned() }.into()),
+            result => result.map_err(|why| self.error_for(why)),
+        }
     }
 
-    /// One call.
+    fn error_for(&self, why: Refusal) -> Error {
+        let what = self.what.clone();
+        match why {
+            Refusal::Denied | Refusal::ReadOnly => AdminError::Denied(what).into(),
+            Refusal::Unavailable => silent(what, CALL_LIMIT),
+            Refusal::NoSpace => Error::NoRoom { what, why: why.to_string() },
+            Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
+            Refusal::Io | Refusal::Unsupported => Error::Inside { what, why: why.to_string() },
+            _ => Error::refused(what, why.to_string()),
+        }
+    }
+
+    /// Calls the leader.
     pub(crate) fn call<T: TryFrom<Reply, Error = Refusal>>(&self, op: Op) -> Result<T, Error> {
-        self.ask(op, |_| None)
+        self.client.call(op).map_err(|why| self.error_for(why))
     }
 
     /// All of a listing that comes in pages. `next` asks for those after an item. The leader bounds how many it keeps.
@@ -69,6 +70,7 @@ impl Store {
         Vec<T>: TryFrom<Reply, Error = Refusal>,
     {
         let mut all = Vec::new();
+
         loop {
             match self.call::<Vec<T>>(next(all.last()))? {
                 page if page.is_empty() => return Ok(all),
@@ -92,10 +94,9 @@ impl Store {
 
     /// A bucket and its policy.
     pub(crate) fn bucket(&self, name: &str) -> Result<(Bucket, Option<String>), Error> {
-        let begun: Begun = self.call(Op::Begin(make!(Begin {
-            bucket: Some(name.to_owned()),
-            documents: vec![POLICY.to_owned()]
-        })))?;
+        let begin =
+            Begin { bucket: Some(name.to_owned()), documents: vec![POLICY.to_owned()], ..Begin::default() };
+        let begun: Begun = self.call(Op::Begin(begin))?;
         let policy = begun.document(POLICY).map(str::to_owned);
         Ok((begun.bucket.ok_or_else(|| Error::not_found("bucket", name))?, policy))
     }

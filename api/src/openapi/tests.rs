@@ -11,8 +11,8 @@ fn file(path: &str) -> PathBuf {
 
 /// With a line for each route and each schema.
 fn written(value: &Value, depth: usize) -> String {
-    match value.as_object().filter(|_| depth < 3) {
-        Some(all) => {
+    match value {
+        Value::Object(all) if depth < 3 => {
             let indent = "  ".repeat(depth);
             let line = |(name, value): (&String, &Value)| {
                 format!(
@@ -22,7 +22,7 @@ fn written(value: &Value, depth: usize) -> String {
             };
             format!("{{\n{}\n{indent}}}", Vec::from_iter(all.iter().map(line)).join(",\n"))
         }
-        None => value.to_string(),
+        _ => value.to_string(),
     }
 }
 
@@ -32,6 +32,7 @@ fn the_committed_document_is_that_of_the_routes() {
     if std::env::var_os("DRYSTONE_BLESS").is_some() {
         std::fs::write(file("openapi.json"), &text).unwrap();
     }
+
     let is_fresh = std::fs::read_to_string(file("openapi.json")).unwrap() == text;
     assert!(is_fresh, "api/openapi.json is stale: run `DRYSTONE_BLESS=1 cargo test -p api openapi`");
 }
@@ -42,20 +43,26 @@ fn promises(place: &str, schema: &Value, is_request: bool, lines: &mut BTreeSet<
         schema
             .get(key)
             .into_iter()
-            .flat_map(|it| it.as_array().map_or(std::slice::from_ref(it), Vec::as_slice))
+            .flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice))
     };
+
     let word = |value: &Value| {
         value.as_str().map_or(value.to_string(), |text| text.rsplit('/').next().unwrap().to_owned())
     };
+
     let types = Vec::from_iter(listed("type").chain(listed("$ref")).map(word));
     // An answer that may newly be null breaks its readers, so its types are one line.
     let types = if is_request || types.is_empty() { types } else { vec![types.join("|")] };
     lines.extend(types.iter().map(|kind| format!("{place}: {kind}")));
     lines.extend(listed("enum").chain(listed("const")).map(|value| format!("{place} = {}", word(value))));
-    listed("anyOf").chain(listed("oneOf")).for_each(|one| promises(place, one, is_request, lines));
-    listed("items")
-        .chain(listed("additionalProperties"))
-        .for_each(|one| promises(&format!("{place}[]"), one, is_request, lines));
+
+    for variant in listed("anyOf").chain(listed("oneOf")) {
+        promises(place, variant, is_request, lines);
+    }
+    for item in listed("items").chain(listed("additionalProperties")) {
+        promises(&format!("{place}[]"), item, is_request, lines);
+    }
+
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
         let is_required = listed("required").any(|one| one == name);
         let mark = if is_request && is_required {
@@ -74,22 +81,24 @@ fn surface(document: &Value) -> BTreeSet<String> {
     for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
         promises(name, schema, false, &mut lines);
     }
+
     for (path, methods) in document["paths"].as_object().unwrap() {
-        for (method, it) in methods.as_object().unwrap() {
+        for (method, operation) in methods.as_object().unwrap() {
             let route = format!("{method} {path} ");
             promises(
                 &format!("{route}answer"),
-                &it["responses"]["200"]["content"]["application/json"]["schema"],
+                &operation["responses"]["200"]["content"]["application/json"]["schema"],
                 false,
                 &mut lines,
             );
             promises(
                 &format!("{route}body"),
-                &it["requestBody"]["content"]["application/json"]["schema"],
+                &operation["requestBody"]["content"]["application/json"]["schema"],
                 true,
                 &mut lines,
             );
-            for one in it["parameters"].as_array().unwrap().iter().filter(|one| one["in"] == "query") {
+
+            for one in operation["parameters"].as_array().unwrap().iter().filter(|one| one["in"] == "query") {
                 let mark = if one["required"] == true { "!" } else { "" };
                 promises(
                     &format!("{route}query.{}{mark}", one["name"].as_str().unwrap()),
@@ -118,13 +127,15 @@ fn broken(released: &BTreeSet<String>, now: &BTreeSet<String>) -> Vec<String> {
 
 #[test]
 fn what_was_released_stays() {
-    let (path, mut document) = (file("../cli/tests/released/api.txt"), document(&crate::routes::all()));
+    let path = file("../cli/tests/released/api.txt");
+    let mut document = document(&crate::routes::all());
     let released = BTreeSet::from_iter(std::fs::read_to_string(&path).unwrap().lines().map(str::to_owned));
     let now = surface(&document);
     assert_eq!(broken(&released, &now), [""; 0]);
     if std::env::var_os("DRYSTONE_WRITE_SURFACE").is_some() {
         return std::fs::write(path, String::from_iter(now.iter().map(|line| format!("{line}\n")))).unwrap();
     }
+
     let body = "/paths/~1api~1v1~1image~1rm/post/requestBody/content/application~1json/schema/required";
     document.pointer_mut(body).unwrap().as_array_mut().unwrap().push("force".into());
     document["components"]["schemas"]["Done"]["properties"]["done"]["type"] = "integer".into();

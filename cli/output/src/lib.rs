@@ -85,10 +85,12 @@ impl Table {
         let width = |column: usize| {
             self.rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max().unwrap_or(0)
         };
+
         let widths: Vec<usize> = (0..self.right.len()).map(width).collect();
         let padded = |((cell, &width), &right): ((&String, &usize), &bool)| {
             if right { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
         };
+
         let line = |row: &Vec<String>| {
             let cells = Vec::from_iter(row.iter().zip(&widths).zip(&self.right).map(padded));
             cells.join("  ").trim_end().to_string()

@@ -5,7 +5,9 @@ mod show;
 
 use super::top::{Rounds, ms, with_rates};
 use super::{Global, Table};
-use admin::operations::image::{ADMIT_MINUTES, Admit};
+use crate::consent::WithConsent;
+use admin::operations::image::Admit;
+use admin::plan::Plan;
 use attach_service::Error;
 use attach_service::service::{self, MACHINES, SOCKET, Settings};
 use attach_service::threading::{DEFAULT_SPIN_US, SPIN_US_MAX, THREADS_MAX, Threading};
@@ -92,25 +94,37 @@ pub enum AttachCommand {
     /// Show what is done with the images of this host, every second
     Top(TopArgs),
     /// Let another host attach an image for a live migration: it has it with its first write
-    Admit(AdmitArgs),
+    #[command(after_help = "Examples, on the host to which the virtual machine goes:
+  drystone attach admit vm1
+or anywhere, for any host:
+  drystone attach admit vm1 --host node2
+
+Then migrate. The virtual machine at the destination has the image with its first write; from then on nothing is written from
+where it came from. If the migration fails before that, nothing has changed.")]
+    Admit(WithConsent<Admit>),
     /// Make this host's NBD clients of a grown image connect again, so that they learn its size
     Reconnect(ReconnectArgs),
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
-    match &args.command {
-        Some(AttachCommand::Show(args)) => Ok(show::run(global, args)?),
+pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
+    match args.command {
+        Some(AttachCommand::Show(args)) => Ok(show::run(global, &args)?),
         Some(AttachCommand::Top(TopArgs { rounds, socket })) => {
-            let mut meter = Meter::start(socket)?;
+            let mut meter = Meter::start(&socket)?;
             Ok(rounds.show(global, || meter.sample(), |lines| table(lines))?)
         }
-        Some(AttachCommand::Admit(AdmitArgs { image, host, minutes })) => {
-            let (name, host) = (image.clone(), host.clone().unwrap_or_else(support_os::host_name));
-            Ok(global.perform(&mut global.connect()?, Admit { name, host, minutes: *minutes })?)
+        Some(AttachCommand::Admit(mut change)) => {
+            change.request.host.get_or_insert_with(support_os::host_name);
+            Ok(global.change(&mut global.connect()?, change)?)
         }
-        Some(AttachCommand::Reconnect(ReconnectArgs { image, socket })) => {
-            attach_service::reconnect::run(socket, image)?;
+        Some(AttachCommand::Reconnect(ReconnectArgs { image, dry_run: true, .. })) => {
+            let effect =
+                "each NBD connection that was made before the image grew is closed at its next request";
+            Ok(global.show_plan(&Plan::with(format!("reconnect the clients of {image}"), [effect]))?)
+        }
+        Some(AttachCommand::Reconnect(ReconnectArgs { image, socket, .. })) => {
+            attach_service::reconnect::run(&socket, &image)?;
             Ok(global.done(&format!(
                 "{image}: clients that have an older size reconnect with their next request"
             ))?)
@@ -121,6 +135,7 @@ pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
                 (_, true) => OpenMode::ReadWrite,
                 _ => OpenMode::Exclusive,
             };
+
             let settings = Settings {
                 socket: args.socket.clone(),
                 listen: args.listen,
@@ -138,26 +153,6 @@ pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
     }
 }
 
-/// Which image, and where it goes.
-#[derive(Args, Debug)]
-#[command(after_help = "Examples, on the host to which the virtual machine goes:
-  drystone attach admit vm1
-or anywhere, for any host:
-  drystone attach admit vm1 --host node2
-
-Then migrate. The virtual machine at the destination has the image with its first write; from then on nothing is written from
-where it came from. If the migration fails before that, nothing has changed.")]
-pub struct AdmitArgs {
-    /// The image's name
-    pub image: String,
-    /// The destination's host name, as `hostname` prints it there [default: this host]
-    #[arg(long)]
-    pub host: Option<String>,
-    /// How long the migration may take to begin writing there
-    #[arg(long, value_name = "MINUTES", default_value_t = ADMIT_MINUTES.0, value_parser = clap::value_parser!(u64).range(1..=ADMIT_MINUTES.1))]
-    pub minutes: u64,
-}
-
 /// Which image, at which service.
 #[derive(Args, Debug)]
 #[command(after_help = "Example, on the virtual machine's host:
@@ -173,6 +168,9 @@ pub struct ReconnectArgs {
     /// The service's unix socket
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
+    /// Say what would happen, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// How often, and of which service.
@@ -195,6 +193,7 @@ fn table(lines: &[Line]) -> String {
     if lines.is_empty() {
         return "no image is in use".to_owned();
     }
+
     let table = Table::of(lines).with("IMAGE", |line| &line.image).with(">CONN", |line| line.connections);
     with_rates(table, |line| &line.rates)
         .with(">FAILED", |line| line.failures)

@@ -1,12 +1,11 @@
 //! `drystone cluster`: makes this host a node, and closes a cluster.
 
 use super::disk::FastArgs;
-use super::layout::Place;
 use super::{Consent, Global, output};
-use crate::consent::is_person;
+use crate::consent::{WithConsent, is_person};
 use admin::operations::join::IssueToken;
-use admin::operations::secure::{ChangeSecret, Secure, SetPolicy};
-use admin::units::End;
+use admin::operations::layout::LocationArgs;
+use admin::operations::secure::{AllowKeyless, ChangeSecret, Close, Encrypt, Secure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
 use meta::txn::join::Token;
@@ -15,7 +14,6 @@ use node::setup::{self, Founding, Options, Setup};
 use node::{Error, config};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 use wire::{ClusterId, NodeId};
 
 /// What to do.
@@ -35,14 +33,7 @@ A host that was reinstalled and brings its old disks becomes the node that it wa
 A node that has lost the cluster's secret, or was left out when that was changed, gets it again.")]
     Join(JoinArgs),
     /// Print the command with which a host joins, with a new token
-    Token {
-        /// How long it lasts, like 2h or 7d; or its last day, like 2031-04-05; or never [default: 1d]
-        #[arg(long, value_name = "TIME", value_parser = End::of_permission)]
-        ttl: Option<End>,
-        /// How many hosts it admits [default: any number]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-        uses: Option<u32>,
-    },
+    Token(WithConsent<IssueToken>),
     /// Close an open cluster while it serves; change its secret; have data encrypted
     #[command(after_help = "Examples:
   drystone cluster secure                  an open cluster gets a secret; lists the clients without a key
@@ -57,38 +48,36 @@ pub struct SecureArgs {
     /// Let only clients with a key in
     #[arg(long, group = "step")]
     finish: bool,
-    /// Also while clients without a key are connected: they are cut off
-    #[arg(long, requires = "finish", conflicts_with_all = ["allow_keyless", "encrypt", "new_secret"])]
-    force: bool,
+    #[command(flatten)]
+    close: Close,
     /// Let clients without a key in again
     #[arg(long, group = "step")]
     allow_keyless: bool,
-    /// Encrypt data connections, too
-    #[arg(long, group = "step", value_parser = PossibleValuesParser::new(["on", "off"]).map(|text| text == "on"))]
-    encrypt: Option<bool>,
+    #[command(flatten)]
+    encryption: Encrypt,
     /// Replace the secret that the nodes share
     #[arg(long, group = "step")]
     new_secret: bool,
-    /// Do not wait for nodes that are down: they have to join again
-    #[arg(long, requires = "new_secret", conflicts_with_all = ["finish", "allow_keyless", "encrypt"])]
-    without_missing: bool,
-    /// Fail if the nodes need longer for a secret. The cluster continues all the same
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    wait: u32,
+    #[command(flatten)]
+    secret: ChangeSecret,
     #[command(flatten)]
     consent: Consent,
 }
 
-impl SecureArgs {
-    fn request(&self) -> admin::operations::Request {
-        let wait = Duration::from_secs(self.wait.into());
-        match *self {
-            Self { finish: true, force, .. } => SetPolicy::Close { force }.into(),
-            Self { allow_keyless: true, .. } => SetPolicy::AllowKeyless.into(),
-            Self { encrypt: Some(on), .. } => SetPolicy::Encrypt(on).into(),
-            Self { new_secret: true, without_missing, .. } => ChangeSecret { without_missing, wait }.into(),
-            _ => Secure { wait }.into(),
-        }
+fn secure(global: &Global, args: SecureArgs) -> Result<(), admin::Error> {
+    let global = global.asking(args.consent);
+    let cluster = &mut global.connect()?;
+
+    if args.finish {
+        global.perform(cluster, args.close)
+    } else if args.allow_keyless {
+        global.perform(cluster, AllowKeyless {})
+    } else if args.encryption.encrypt.is_some() {
+        global.perform(cluster, args.encryption)
+    } else if args.new_secret {
+        global.perform(cluster, args.secret)
+    } else {
+        global.perform(cluster, Secure { wait: args.secret.wait })
     }
 }
 
@@ -137,7 +126,7 @@ pub struct HostArgs {
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     host: Option<String>,
     #[command(flatten)]
-    place: Place,
+    location: LocationArgs,
     /// Its node's number [default: the next free one]
     #[arg(long, value_name = "NUMBER")]
     id: Option<NodeId>,
@@ -182,9 +171,10 @@ const NAME_BYTES_MAX: usize = 253;
 
 fn host_name(text: &str) -> Result<String, String> {
     let name = text.trim();
-    match (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control) {
-        true => Ok(name.to_owned()),
-        false => Err(format!("a name has 1 to {NAME_BYTES_MAX} bytes and no control characters")),
+    if (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control) {
+        Ok(name.to_owned())
+    } else {
+        Err(format!("a name has 1 to {NAME_BYTES_MAX} bytes and no control characters"))
     }
 }
 
@@ -196,7 +186,7 @@ impl HostArgs {
             disks,
             address,
             host,
-            labels: self.place.labels(),
+            labels: self.location.labels(),
             id,
             slices,
             fast: self.fast.options(),
@@ -217,7 +207,8 @@ impl HostArgs {
 /// Shows the plan; whether it is to be carried out.
 fn agrees(global: &Global, consent: Consent, setup: &Setup<'_>) -> Result<bool, admin::Error> {
     if consent.dry_run && global.json {
-        return output::json(&setup.summary()).map(|()| false);
+        output::json(&setup.summary())?;
+        return Ok(false);
     }
     setup.plan().map_or(Ok(true), |plan| consent.given(global.json, &plan))
 }
@@ -228,28 +219,29 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
         ClusterCommand::Create(CreateArgs { voters, cluster_id, closed, open, host }) => {
             let closed = (closed || open).then_some(closed);
             let founding = Founding { cluster_id, voters, closed, closed_by_default: is_person() };
-            let (consent, host) = (host.consent, host.options());
+            let consent = host.consent;
+            let host = host.options();
             if let Some(done) = setup::create(&host, founding, &|setup| agrees(global, consent, setup))? {
                 global.either(&done.summary(), &done.text())?;
             }
         }
         ClusterCommand::Join(JoinArgs { contact, token, host }) => {
-            let (consent, host) = (host.consent, host.options());
+            let consent = host.consent;
+            let host = host.options();
             let joined =
                 setup::join(&host, &contact, token, global, &|setup| agrees(global, consent, setup))?;
             let Some((done, roster)) = joined else { return Ok(()) };
-            let voters = roster.map(|roster| match roster.is_changing() {
-                true => "\nthe voters are still being changed: `drystone status` says why".to_owned(),
-                false => format!("\nmetadata voters: {}", some_of(&roster.voters)),
+            let voters = roster.map(|roster| {
+                if roster.is_changing() {
+                    "\nthe voters are still being changed: `drystone status` says why".to_owned()
+                } else {
+                    format!("\nmetadata voters: {}", some_of(&roster.voters))
+                }
             });
             global.either(&done.summary(), &(done.text() + &voters.unwrap_or_default()))?;
         }
-        ClusterCommand::Secure(args) => {
-            global.asking(args.consent).perform(&mut global.connect()?, args.request())?
-        }
-        ClusterCommand::Token { ttl, uses } => {
-            global.perform(&mut global.connect()?, IssueToken { ttl, uses })?
-        }
+        ClusterCommand::Secure(args) => secure(global, args)?,
+        ClusterCommand::Token(change) => global.change(&mut global.connect()?, change)?,
     }
     Ok(())
 }

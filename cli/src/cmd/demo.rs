@@ -57,7 +57,9 @@ impl Audience for Screen {
     }
 
     fn busy(&self, doing: Option<String>) {
-        doing.into_iter().for_each(|doing| self.bar.set_message(doing));
+        if let Some(doing) = doing {
+            self.bar.set_message(doing);
+        }
         self.bar.tick();
     }
 
@@ -89,16 +91,19 @@ pub fn run(
     let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_spinner());
     let screen = Screen { json: global.json, bar: ProgressBar::no_length().with_style(style) };
-    let (settings, mut report) = (Settings { keep, dir, image_size, seconds, engine }, Report::default());
+    let settings = Settings { keep, dir, image_size, seconds, engine };
+    let mut report = Report::default();
     let outcome = global.stop().and_then(|stop| story::run(&settings, &screen, stop, &mut report));
     if let Err(error) = &outcome {
         output::report(error);
         report.error = Some(error.to_string().lines().next().unwrap_or("?").to_owned());
     }
+
     // One document: that of a cluster which is kept has been printed when it was ready.
     if global.json && report.cluster.is_none() {
         output::json(&report)?;
     }
+
     match report.error {
         None => screen.print("demo: ok"),
         Some(why) => screen.print(&format!("demo: FAILED: {why}")).and(Err(Error::Reported)),

@@ -4,9 +4,12 @@ mod change;
 mod offline;
 
 use super::{Global, output};
+use crate::consent::WithConsent;
+use admin::operations::disk::Retire;
 use admin::operations::repair::AcceptDisk;
+use admin::plan::Plan;
 use admin::units::ByteSize;
-use change::{AcceptArgs, AddArgs, ReplaceArgs, RetireArgs};
+use change::{AddArgs, ReplaceArgs};
 use clap::{Args, Subcommand};
 use node::Error;
 use node::disks::Prepared;
@@ -72,14 +75,7 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
     #[command(after_help = "Examples:
   drystone disk retire 5d0c…                        a disk that has failed, by its identity
   drystone disk retire /dev/sdb --node 3            the same by its path")]
-    Retire {
-        /// The disk that goes
-        #[command(flatten)]
-        old: RetireArgs,
-        /// Keep its class and weight for the disk that `disk replace` brings later
-        #[arg(long)]
-        for_replacement: bool,
-    },
+    Retire(WithConsent<Retire>),
     /// Retire a disk and prepare another one in its place; to be run on the disk's host
     ///
     /// The node takes the new disk while it runs, and the disk is filled from the other copies. A node that is not
@@ -96,7 +92,7 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
     #[command(after_help = "Examples:
   drystone disk accept 5d0c… --dry-run              which disks have copies, and what would be lost
   drystone disk accept 5d0c…                        by its identity, which `disk ls` shows with the reason")]
-    Accept(AcceptArgs),
+    Accept(WithConsent<AcceptDisk>),
     /// Classes and weights
     #[command(flatten)]
     Layout(super::layout::DiskLayout),
@@ -129,6 +125,22 @@ pub struct PrepareArgs {
     /// Destroy whatever is on the disk, and on an SSD that is new to the cluster
     #[arg(long)]
     pub force: bool,
+    /// Say what would happen, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+impl PrepareArgs {
+    fn new_disk(&self, disk: PathBuf) -> NewDisk {
+        NewDisk {
+            disk,
+            slices: self.slices,
+            file: self.file.into(),
+            fast: self.fast.clone().options(),
+            overwrite: self.force,
+            config: None,
+        }
+    }
 }
 
 /// A file that is to be a disk.
@@ -158,39 +170,37 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
         DiskCommand::Rescue(args) => offline::rescue(global, &args),
         DiskCommand::Ls => change::list(global),
         DiskCommand::Add(args) => change::add(global, args),
-        DiskCommand::Retire { old, for_replacement } => change::retire(global, old, None, for_replacement),
-        DiskCommand::Replace(ReplaceArgs { old, new: disk, slices, file, fast, overwrite, config }) => {
-            let new = NewDisk { disk, slices, file: file.into(), fast: fast.options(), overwrite, config };
-            change::retire(global, old, Some(new), true)
-        }
-        DiskCommand::Accept(AcceptArgs { disk, node, consent }) => {
-            Ok(global.asking(consent).perform(&mut global.connect()?, AcceptDisk { disk, node })?)
-        }
+        DiskCommand::Retire(old) => change::retire(global, old),
+        DiskCommand::Replace(args) => change::replace(global, args),
+        DiskCommand::Accept(change) => Ok(global.change(&mut global.connect()?, change)?),
         DiskCommand::Layout(command) => Ok(super::layout::run(global, command)?),
         DiskCommand::Note(args) => offline::note(&args),
     }
 }
 
 fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
-    let (cluster, mut done) =
-        (args.cluster_id.map_or_else(|| drives::cluster_of(args.config.as_deref()), Ok)?, Vec::new());
+    let cluster = args.cluster_id.map_or_else(|| drives::cluster_of(args.config.as_deref()), Ok)?;
+    if args.dry_run {
+        let mut effects = Vec::new();
+
+        for path in &args.disks {
+            effects.extend(args.new_disk(path.clone()).plan_prepare(cluster)?);
+        }
+
+        let what = format!("prepare {} disk(s) for cluster {cluster}", args.disks.len());
+        return Ok(global.show_plan(&Plan::with(what, effects))?);
+    }
+
+    let mut done = Vec::new();
     for path in &args.disks {
-        let (file, fast) = (args.file.into(), args.fast.clone().options());
-        let new = NewDisk {
-            disk: path.clone(),
-            slices: args.slices,
-            file,
-            fast,
-            overwrite: args.force,
-            config: None,
-        };
-        let (superblock, fresh) = match new.prepare(cluster)? {
+        let (superblock, fresh) = match args.new_disk(path.clone()).prepare(cluster)? {
             Prepared::Fresh(superblock) => (superblock, true),
             Prepared::Already(superblock) => (superblock, false),
         };
         if !global.json {
             let what = if fresh { "prepared" } else { "was prepared already, nothing changed" };
-            let (count, disk) = (superblock.slices.len(), superblock.disk);
+            let count = superblock.slices.len();
+            let disk = superblock.disk;
             let behind = superblock.fast.as_ref().map_or(String::new(), |fast| {
                 format!(", behind {} of {}", ByteSize(fast.share.len), fast.path)
             });
@@ -198,6 +208,7 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
         }
         done.push(DiskView::of(path, &superblock, Some(fresh)));
     }
+
     if global.json {
         output::json(&done)?;
     }

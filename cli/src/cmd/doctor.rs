@@ -52,12 +52,14 @@ fn text(findings: &[Finding]) -> String {
         Verdict::Note => "note",
         Verdict::Problem => "PROBLEM",
     };
+
     let text = Table::of(findings)
         .with("", verdict)
         .with("CHECK", |one| one.check)
         .with("FOUND", |one| &one.found)
         .text();
     let mut lines = Vec::new();
+
     // The first line is the headings.
     for (line, finding) in text.lines().skip(1).zip(findings) {
         lines.push(line.to_owned());

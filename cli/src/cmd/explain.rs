@@ -44,6 +44,7 @@ pub fn run(global: &Global, subject: Subject) -> Result<(), Error> {
         Subject::Slow => explain::Subject::Slow,
         Subject::Full => explain::Subject::Full,
     };
+
     let said = explain::explain(&mut global.connect()?, &subject)?;
     let advice: String = said.advice.iter().map(|step| format!("\n  - {step}")).collect();
     let advice =

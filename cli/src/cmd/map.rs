@@ -1,6 +1,7 @@
 //! `drystone map` and `unmap`: images as block devices of this host.
 
 use super::{Global, Table, or_dash, yes_no};
+use admin::plan::Plan;
 use admin::units::ByteSize;
 use attach_service::Error;
 use attach_service::device::Driver;
@@ -34,6 +35,9 @@ pub struct MapArgs {
     /// What makes the device in the kernel [default: DRYSTONE_MAP_DRIVER, from the environment or /etc/drystone/attach.env; else nbd]
     #[arg(long, value_name = "NAME")]
     pub driver: Option<DriverName>,
+    /// Say what would happen, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// A driver, as people name it.
@@ -79,6 +83,9 @@ pub struct UnmapArgs {
     /// Also when it is mounted or open: whoever uses it gets errors, and what was not written yet is lost
     #[arg(long)]
     pub force: bool,
+    /// Say what would happen, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// Runs `map`.
@@ -91,11 +98,13 @@ pub fn run(global: &Global, args: &MapArgs) -> Result<(), Error> {
         (Some(MapCommand::Watch { replace, threads }), _) => {
             map::watch::run(&global.contact(), *replace, threads.threading(), global)
         }
+        (None, Some(image)) if args.dry_run => Ok(global.show_plan(&plan_map(global, image, args)?)?),
         (None, Some(image)) => {
             let driver = args.driver.map(|name| match name {
                 DriverName::Nbd => Driver::Nbd,
                 DriverName::Ublk => Driver::Ublk,
             });
+
             let Mapped { record, device, path } =
                 map::map(&global.contact(), image, &args.socket, driver, args.persist, global)?;
             let path = path.display().to_string();
@@ -110,8 +119,25 @@ pub fn run(global: &Global, args: &MapArgs) -> Result<(), Error> {
     }
 }
 
+fn plan_map(global: &Global, name: &str, args: &MapArgs) -> Result<Plan, admin::Error> {
+    let (image, _) = global.connect()?.resolve(name)?;
+    admin::files::check_disk(&image.name, "map")?;
+
+    let mut plan = Plan::with(format!("map {name}"), ["it is a block device of this host"]);
+    if args.persist {
+        plan.extend(["it is mapped again after each restart"]);
+    }
+    Ok(plan)
+}
+
 /// Runs `unmap`.
 pub fn unmap(global: &Global, args: &UnmapArgs) -> Result<(), Error> {
+    if args.dry_run {
+        let in_use =
+            if args.force { "whoever uses it gets errors" } else { "that is refused while it is in use" };
+        let effects = ["its device is given back, and not mapped again after a restart", in_use];
+        return Ok(global.show_plan(&Plan::with(format!("unmap {}", args.image), effects))?);
+    }
     Ok(global.done(&map::unmap::run(&args.image, args.force)?)?)
 }
 

@@ -3,7 +3,8 @@
 pub(super) mod stopped;
 
 use super::voters::{self, VotersCommand};
-use super::{Consent, Global, output};
+use super::{Global, output};
+use crate::consent::WithConsent;
 use admin::Error;
 use admin::access::hide_secrets;
 use admin::cluster::Cluster;
@@ -45,29 +46,12 @@ pub enum MetaCommand {
     #[command(after_help = "Examples:
   drystone meta put /notes/rack2 '\"power work on Friday\"'
   drystone meta put /notes/rack2 '{\"until\": 9}' --if-revision 42")]
-    Put {
-        /// The key
-        key: String,
-        /// The value: JSON text
-        value: String,
-        /// Only if the key was last changed at this revision; 0 means that it must not exist
-        #[arg(long, value_name = "REVISION")]
-        if_revision: Option<u64>,
-    },
+    Put(WithConsent<Put>),
     /// Remove a key, or all keys with a prefix
     #[command(after_help = "Examples:
   drystone meta del /notes/rack2
   drystone meta del /notes/ --prefix")]
-    Del {
-        /// The key
-        key: String,
-        /// Remove every key that begins with this
-        #[arg(long)]
-        prefix: bool,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Del(WithConsent<Delete>),
     /// Print current values and then every change, until interrupted
     #[command(after_help = "Examples:
   drystone meta watch /pg/
@@ -116,7 +100,7 @@ pub enum MetaCommand {
     #[command(after_help = "Examples:
   drystone meta confirm
   drystone meta confirm --without-missing          a host is lost, too: continue with what the others have")]
-    Confirm(ConfirmArgs),
+    Confirm(WithConsent<ConfirmRestore>),
     /// List the nodes that keep the metadata, replace one that is lost, add and remove some
     #[command(subcommand)]
     Voters(VotersCommand),
@@ -142,17 +126,6 @@ fn value_of(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.to_string()))
 }
 
-/// What to confirm.
-#[derive(clap::Args, Debug)]
-pub struct ConfirmArgs {
-    /// Go on without the disks that have not said what they hold, or came too late: what only they have is lost
-    #[arg(long)]
-    pub without_missing: bool,
-    /// Whether to ask
-    #[command(flatten)]
-    pub consent: Consent,
-}
-
 /// Runs the command.
 pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
     let connect = || global.connect();
@@ -162,17 +135,11 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
         MetaCommand::Restore(args) => stopped::restore(global, Some(&args.file), &args.on)?,
         MetaCommand::Rebuild(on) => stopped::restore(global, None, &on)?,
         MetaCommand::SetAside(on) => stopped::set_aside(global, &on)?,
-        MetaCommand::Confirm(ConfirmArgs { without_missing, consent }) => {
-            global.asking(consent).perform(&mut connect()?, ConfirmRestore { without_missing })?
-        }
+        MetaCommand::Confirm(change) => global.change(&mut connect()?, change)?,
         MetaCommand::Voters(command) => voters::run(global, command)?,
         MetaCommand::Get { prefix, exact, keys } => get(global, &mut connect()?, &prefix, exact, keys)?,
-        MetaCommand::Put { key, value, if_revision } => {
-            global.perform(&mut connect()?, Put { key, value, if_revision })?
-        }
-        MetaCommand::Del { key, prefix, consent } => {
-            global.asking(consent).perform(&mut connect()?, Delete { key, prefix })?
-        }
+        MetaCommand::Put(change) => global.change(&mut connect()?, change)?,
+        MetaCommand::Del(change) => global.change(&mut connect()?, change)?,
         MetaCommand::Watch { prefix, events } => watch(global, &mut connect()?, &prefix, events)?,
     }
     Ok(())
@@ -187,6 +154,7 @@ fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: 
     if global.json {
         return output::json(&items.iter().map(Item::of).collect::<Vec<_>>());
     }
+
     for item in &items {
         output::line(&if keys { item.key.clone() } else { format!("{} {}", item.key, item.value) })?;
     }
@@ -200,6 +168,7 @@ fn watch(global: &Global, cluster: &mut Cluster, prefix: &str, events: Option<u6
             Change::Put(item) => Change::Put(hide_secrets(item)),
             deletion => deletion,
         });
+
         print_event(global, revision, &Vec::from_iter(shown))?;
         left = left.saturating_sub(1);
         Ok(left > 0)
@@ -218,6 +187,7 @@ fn print_event(global: &Global, revision: Revision, changes: &[Change]) -> Resul
             .collect();
         return output::json_line(&serde_json::json!({ "revision": revision, "changes": changes }));
     }
+
     for change in changes {
         output::line(&match change {
             Change::Put(item) => format!("{revision} put {} {}", item.key, item.value),
@@ -227,7 +197,7 @@ fn print_event(global: &Global, revision: Revision, changes: &[Change]) -> Resul
     Ok(())
 }
 
-/// Where to.
+/// Where a backup of the metadata goes.
 #[derive(clap::Args, Debug)]
 pub struct BackupArgs {
     /// The file, readable by its owner alone; `-` is standard output
@@ -244,7 +214,10 @@ fn backup(global: &Global, args: &BackupArgs) -> Result<(), node::Error> {
             .and_then(|()| out.flush())
             .map_err(|source| node::Error::io("print to standard output", source));
     }
+
     write_private(&args.file, &text)?;
-    let (keys, revision, made) = (backup.keys.len(), backup.revision, date(backup.at_ms));
+    let keys = backup.keys.len();
+    let revision = backup.revision;
+    let made = date(backup.at_ms);
     Ok(global.done(&format!("{}: {keys} keys, revision {revision}, {made}", args.file.display()))?)
 }

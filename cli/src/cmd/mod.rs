@@ -31,10 +31,11 @@ mod volume;
 pub mod voters;
 
 // The commands take from here what they ask and print with.
-use crate::consent::Consent;
+use crate::consent::{Consent, WithConsent};
 use crate::error::Error;
 use crate::global::Global;
 use ::node::config::{self, ConfigFile};
+use admin::operations::settings::{Set, Unset};
 use clap::{Parser, Subcommand};
 use cli_output::{self as output, Columns, Table, or_dash, or_unknown, yes_no};
 use deferred::Deferred;
@@ -96,9 +97,18 @@ pub enum Command {
     #[command(alias = "audit")]
     Log(log::LogArgs),
     /// Show what is set for the whole cluster, or set it: flags and thresholds
-    Set(settings::SetArgs),
+    #[command(after_help = "Examples:
+  drystone set                        what is set now
+  drystone set norebalance            before several nodes are added
+  drystone set nearfull 80%
+  drystone set out_after 30m
+
+`drystone status` warns of flags that are set.")]
+    Set(WithConsent<Set>),
     /// Clear a flag, or put a threshold back to its default
-    Unset(settings::UnsetArgs),
+    #[command(after_help = "Example:
+  drystone unset norebalance")]
+    Unset(WithConsent<Unset>),
     /// Create, list, change and remove pools
     #[command(subcommand)]
     Pool(Deferred<pool::PoolCommand>),
@@ -198,8 +208,11 @@ pub fn run(cli: Cli) -> Result<(), Error> {
         let own = || ::node::secrets::of_host(local.as_ref()?, global.cluster.as_deref());
         let key = global.key_file.clone().map(KeySource::file).or_else(KeySource::named);
         let key = key.or_else(|| service_key(&command)).or_else(own);
-        key.into_iter().for_each(KeySource::use_in_this_process);
+        if let Some(key) = key {
+            key.use_in_this_process();
+        }
     }
+
     global.cluster = global.cluster.or_else(|| local?.contacts());
     dispatch(global.clone(), command).map_err(|error| match error {
         Error::Admin(error) => admin::cluster::names::look_in_trash(&global.contact(), error).into(),
@@ -220,8 +233,8 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Explain(Deferred(subject)) => explain::run(&global, subject)?,
         Command::Tasks => status::tasks(&global)?,
         Command::Log(args) => log::run(&global, args)?,
-        Command::Set(args) => settings::set(&global, &args)?,
-        Command::Unset(args) => settings::unset(&global, &args)?,
+        Command::Set(args) => settings::set(&global, args)?,
+        Command::Unset(change) => global.change(&mut global.connect()?, change)?,
         Command::Pool(Deferred(command)) => pool::run(&global, command)?,
         Command::Pg(Deferred(command)) => pg::run(&global, command)?,
         Command::Image(Deferred(command)) => image::run(&global, command)?,
@@ -231,7 +244,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::S3(Deferred(command)) => s3::run(&global, command)?,
         Command::Serve(args) => serve::run(&global, *args)?,
         Command::Console(args) => serve::console(&global, &args)?,
-        Command::Attach(args) => attach::run(&global, &args)?,
+        Command::Attach(args) => attach::run(&global, args)?,
         Command::Map(args) => map::run(&global, &args)?,
         Command::Unmap(args) => map::unmap(&global, &args)?,
         Command::Disk(Deferred(command)) => disk::run(&global, command)?,

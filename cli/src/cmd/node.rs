@@ -116,6 +116,7 @@ fn cpu_list(text: &str) -> Result<Cpus, String> {
     if text == "none" {
         return Ok(Cpus(Vec::new()));
     }
+
     let one = |part: &str| part.trim().parse().map_err(|_| format!("'{part}' is not a CPU number"));
     text.split(',').map(one).collect::<Result<_, _>>().map(Cpus)
 }
@@ -174,25 +175,29 @@ pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), Error> {
         let cluster = ClusterId(support_os::random_u128()?);
         return Ok(output::line(starter(cluster, IpAddr::from([127, 0, 0, 1])).trim_end())?);
     }
+
     if args.die_with_parent {
         node::run::die_with_parent()?;
     }
     if args.check && args.local.id.is_none() {
         args.local.config.get_or_insert_with(node::config::default_path);
     }
+
     let config = args.local.resolve_with(args.as_file(global.transport))?;
     if args.check {
         let problems = node::check::all(&config);
         problems.iter().for_each(|problem| output::failure(problem));
-        return match problems.is_empty() {
-            true => Ok(global.done(&format!(
+        return if problems.is_empty() {
+            Ok(global.done(&format!(
                 "node {} can run on this host with {} disk(s)",
                 config.id,
                 config.disks.len()
-            ))?),
-            false => Err(Error::Admin(admin::Error::Reported)),
+            ))?)
+        } else {
+            Err(Error::Admin(admin::Error::Reported))
         };
     }
+
     // Before any thread is started: signals that arrive early must not kill half a node.
     let mut signals =
         Signals::new([SIGHUP, SIGINT, SIGTERM]).map_err(|source| Error::io("catch signals", source))?;

@@ -1,16 +1,15 @@
 //! `drystone node ls|tree|set|drain|undrain|rm`: the nodes of a cluster, and taking one out of service gently.
 
-use super::layout::{self, Labels, WAIT_SECS, Which};
-use super::{Consent, Global, Table, or_dash};
+use super::{Global, Table, layout, or_dash};
+use crate::consent::WithConsent;
 use admin::Error;
-use admin::operations::layout::{DrainDomain, UndrainDomain};
+use admin::operations::layout::{DrainDomain, LocationArgs, SetNodes, UndrainDomain};
 use admin::operations::node;
 use admin::state::ClusterState;
-use admin::units::{ByteSize, Seconds};
+use admin::units::ByteSize;
 use clap::{Args, Subcommand};
 use placement::DrainScope;
 use placement::layout::Level;
-use wire::NodeId;
 
 /// What to do with nodes.
 #[derive(Subcommand, Debug)]
@@ -23,17 +22,7 @@ pub enum NodeCommand {
     #[command(after_help = "Examples:
   drystone node set 1 2 --rack r1 --room east
   drystone node set host7 --no-room --dry-run")]
-    Set {
-        /// Numbers of nodes, or names of hosts
-        #[arg(required = true, value_name = "NODE")]
-        nodes: Vec<String>,
-        /// Where they stand
-        #[command(flatten)]
-        labels: Labels,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Set(WithConsent<SetNodes>),
     /// Have a node give away its primaries and copies, while it keeps working
     #[command(after_help = "Examples:
   drystone node drain 3 --primaries-only --wait      before a restart or an upgrade
@@ -44,47 +33,24 @@ pub enum NodeCommand {
 Clients notice nothing. A drain of everything also moves the node's vote. Where the other nodes have no room
 it is refused with --wait, and moves what fits without. A drain continues without this command: `drystone tasks`
 shows it, `drystone node undrain` ends it.")]
-    Drain(DrainArgs),
+    Drain(WithConsent<NodeOrDomain<node::Drain>>),
     /// End a drain: the node gets its share of primaries and copies again
-    Undrain {
-        /// Which
-        #[command(flatten)]
-        which: Which,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Undrain(WithConsent<NodeOrDomain<node::Undrain>>),
     /// Forget a node that is down and will not come back; others take its copies and its vote
-    Rm {
-        /// Its number
-        node: NodeId,
-        /// Although it holds the only copy of something, which is lost then
-        #[arg(long)]
-        accept_data_loss: bool,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Rm(WithConsent<node::Remove>),
 }
 
-/// A drain.
+/// A request about one node, which may name a rack, a room or a site in its place.
 #[derive(Args, Debug)]
-pub struct DrainArgs {
-    /// Which
+#[group(required = true, multiple = false, args = ["node", "rack", "room", "site"])]
+#[command(mut_arg("node", |node| node.help(
+    "Its number. Or name a whole rack, room or site, for maintenance: those nodes keep their copies"
+)))]
+pub struct NodeOrDomain<R: Args> {
     #[command(flatten)]
-    pub which: Which,
-    /// Keep the copies and give away primaries only (maintenance)
-    #[arg(long)]
-    pub primaries_only: bool,
-    /// Return when the node has given everything away, or fail after this many seconds
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = WAIT_SECS)]
-    pub wait: Option<u64>,
-    /// How long the node may be down before others take its copies and its vote, like 4h
-    #[arg(long = "for", value_name = "TIME")]
-    pub downtime: Option<Seconds>,
-    /// Whether to ask
+    of_node: R,
     #[command(flatten)]
-    pub consent: Consent,
+    domain: LocationArgs,
 }
 
 /// Runs the command.
@@ -93,25 +59,22 @@ pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
     match command {
         NodeCommand::Ls => list(global, &ClusterState::read(cluster)?),
         NodeCommand::Tree => layout::tree(global, &ClusterState::read(cluster)?),
-        NodeCommand::Set { nodes, labels, consent } => {
-            global.asking(consent).perform(cluster, labels.of(nodes))
-        }
-        NodeCommand::Drain(DrainArgs { which, primaries_only, wait, downtime, consent }) => {
-            let (global, node) = (global.asking(consent), which.node.unwrap_or_default());
-            match which.domain() {
+        NodeCommand::Set(change) => global.change(cluster, change),
+        NodeCommand::Rm(change) => global.change(cluster, change),
+        NodeCommand::Drain(WithConsent { request, consent }) => {
+            let global = global.asking(consent);
+            let node::Drain { wait, downtime, .. } = request.of_node;
+            match request.domain.labels().pop_first() {
                 Some((level, label)) => global.perform(cluster, DrainDomain { level, label, wait, downtime }),
-                None => global.perform(cluster, node::Drain { node, primaries_only, wait, downtime }),
+                None => global.perform(cluster, request.of_node),
             }
         }
-        NodeCommand::Undrain { which, consent } => {
-            let (global, node) = (global.asking(consent), which.node.unwrap_or_default());
-            match which.domain() {
+        NodeCommand::Undrain(WithConsent { request, consent }) => {
+            let global = global.asking(consent);
+            match request.domain.labels().pop_first() {
                 Some((level, label)) => global.perform(cluster, UndrainDomain { level, label }),
-                None => global.perform(cluster, node::Undrain { node }),
+                None => global.perform(cluster, request.of_node),
             }
-        }
-        NodeCommand::Rm { node, accept_data_loss, consent } => {
-            global.asking(consent).perform(cluster, node::Remove { node, accept_data_loss })
         }
     }
 }
@@ -123,6 +86,7 @@ fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
     {
         table = table.with(&level.word().to_uppercase(), |line| or_dash(line.location.get(level)));
     }
+
     let table = table
         .with("ADDRESS", |line| line.node.control)
         .with("STATE", |line| if line.up { "up" } else { "DOWN" })

@@ -1,14 +1,15 @@
 //! `drystone pg`: placement groups, and having their copies compared.
 
-use super::{Consent, Global, Table};
+use super::{Global, Table};
+use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::listings::{self, PgLine};
+use admin::operations::Operation;
 use admin::operations::repair::AcceptPg;
-use admin::operations::scrub::{self, Repair, Scrub};
-use clap::{Args, Subcommand};
+use admin::operations::scrub::{Repair, Scrub};
+use clap::Subcommand;
 use placement::PgRecord;
-use wire::PgId;
 
 /// What to do with placement groups.
 #[derive(Subcommand, Debug)]
@@ -23,80 +24,41 @@ pub enum PgCommand {
     #[command(after_help = "Examples:
   drystone pg scrub 1.7 --deep
   drystone pg scrub --pool ssd")]
-    Scrub {
-        /// Which
-        #[command(flatten)]
-        which: Which,
-        /// Read every block of every copy, instead of comparing versions only
-        #[arg(long)]
-        deep: bool,
-    },
+    Scrub(WithConsent<Scrub>),
     /// Compare all copies deeply until nothing bad is left; fail when something cannot be repaired
     #[command(after_help = "Example:
   drystone pg repair 1.7")]
-    Repair {
-        /// Which
-        #[command(flatten)]
-        which: Which,
-    },
+    Repair(WithConsent<Repair>),
     /// Give up what a placement group of an erasure-coded pool cannot decode
     ///
     /// Such objects keep what their data shards have. Blocks that none of these has fail to read until they are written
     /// again. Bring back every disk that may have shards first: `drystone explain pg PG` names them.
     #[command(after_help = "Example:
   drystone pg accept 2.7 --accept-data-loss")]
-    Accept {
-        /// As POOL.INDEX
-        #[arg(value_parser = listings::parse_pg)]
-        pg: PgId,
-        /// Although data is lost for good then
-        #[arg(long)]
-        accept_data_loss: bool,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
-}
-
-/// Placement groups.
-#[derive(Args, Debug)]
-pub struct Which {
-    /// Placement groups, as POOL.INDEX (`drystone pg ls` shows them)
-    #[arg(value_name = "PG", required_unless_present = "pool", conflicts_with = "pool", value_parser = listings::parse_pg)]
-    pub pgs: Vec<PgId>,
-    /// All placement groups of this pool
-    #[arg(long)]
-    pub pool: Option<String>,
-}
-
-impl From<Which> for scrub::Which {
-    fn from(Which { pgs, pool }: Which) -> Self {
-        pool.map_or(Self::Named(pgs), Self::AllOf)
-    }
+    Accept(WithConsent<AcceptPg>),
 }
 
 /// Runs the command.
 pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
-    let mut cluster = global.connect()?;
+    let cluster = &mut global.connect()?;
     match command {
-        PgCommand::Ls { pool } => list(global, &mut cluster, pool.as_deref()),
-        PgCommand::Scrub { which, deep } => {
-            let Some(outcome) = Scrub { which: which.into(), deep }.run(&mut cluster, global)? else {
-                return Ok(());
-            };
-            let mut found = Vec::from_iter(outcome.reply.values());
-            found.sort_by_key(|one| one.pg);
-            let table = Table::of(&found)
-                .with("PG", |one| one.pg)
-                .with(">OBJECTS", |one| one.record.objects)
-                .with(">BAD", |one| one.record.errors);
-            global.either(&outcome.reply, &format!("{}\n{}", table.text(), outcome.text))
-        }
-        PgCommand::Repair { which } => global.perform(&mut cluster, Repair(which.into())),
-        PgCommand::Accept { pg, accept_data_loss, consent } => {
-            global.asking(consent).perform(&mut cluster, AcceptPg { pg, accept_data_loss })
-        }
+        PgCommand::Ls { pool } => list(global, cluster, pool.as_deref()),
+        PgCommand::Scrub(change) => scrub(&global.asking(change.consent), cluster, &change.request),
+        PgCommand::Repair(change) => global.change(cluster, change),
+        PgCommand::Accept(change) => global.change(cluster, change),
     }
+}
+
+fn scrub(global: &Global, cluster: &mut Cluster, request: &Scrub) -> Result<(), Error> {
+    let Some(outcome) = request.run(cluster, global)? else { return Ok(()) };
+
+    let mut rows = Vec::from_iter(outcome.reply.values());
+    rows.sort_by_key(|row| row.pg);
+    let table = Table::of(&rows)
+        .with("PG", |row| row.pg)
+        .with(">OBJECTS", |row| row.record.objects)
+        .with(">BAD", |row| row.record.errors);
+    global.either(&outcome.reply, &format!("{}\n{}", table.text(), outcome.text))
 }
 
 fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<(), Error> {
@@ -108,6 +70,7 @@ fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<()
         };
         record.acting.iter().map(name).collect::<Vec<_>>().join(",")
     };
+
     let stat = |line: &PgLine| line.stat.clone().unwrap_or_default();
     let table = Table::of(&lines)
         .with("PG", |line| line.pg)
@@ -129,6 +92,7 @@ fn ago(at_ms: u64) -> String {
     if at_ms == 0 {
         return "never".into();
     }
+
     format!(
         "{} ago",
         admin::units::rounded(support_os::deadline::wall_ms().saturating_sub(at_ms) / 1000, "d")

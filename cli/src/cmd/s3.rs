@@ -2,19 +2,19 @@
 
 mod inside;
 
-use super::fs::{OrNone, limit};
-use super::image::NewLabels;
-use super::snap::{ScheduleArgs, SnapCommand};
-use super::volume::{self, RenameArgs, StartArgs, StopArgs, Volumes};
+use super::snap::SnapCommand;
+use super::volume::{self, CloneArgs, RenameArgs, Volumes};
 use super::{Consent, Global, or_dash, or_unknown};
+use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::files::{ShownStore, limits_in_words};
+use admin::operations::snapshot::Schedule;
 use admin::operations::stores;
 use admin::units::{ByteSize, Seconds};
-use admin_volumes::check::Check;
-use clap::{ArgGroup, Args, Subcommand};
-use meta::txn::files::Port;
+use admin_volumes::check::CheckStore;
+use admin_volumes::grants;
+use clap::Subcommand;
 use placement::files::Kind;
 
 /// What to do with stores.
@@ -26,19 +26,7 @@ pub enum S3Command {
   drystone s3 create archive --pool cold --port 9100 --quota 50T
 
 `drystone serve` has to run on some host. Nobody can use a store until `drystone s3 key create` has made a key.")]
-    Create {
-        /// Its name
-        name: String,
-        /// The pool it lives in [default: the only one]
-        #[arg(short, long)]
-        pool: Option<String>,
-        /// What is set for it
-        #[command(flatten)]
-        settings: SettingArgs,
-        /// Its labels
-        #[command(flatten)]
-        labels: NewLabels,
-    },
+    Create(WithConsent<stores::Create>),
     /// List stores, what they take, and their endpoints
     #[command(visible_alias = "list")]
     Ls,
@@ -48,14 +36,7 @@ pub enum S3Command {
         name: Option<String>,
     },
     /// Change the port, domains or quota of a store, also while it is in use
-    #[command(group = ArgGroup::new("setting").args(["port", "domain", "quota", "max_objects", "keep_deleted"]).required(true).multiple(true))]
-    Set {
-        /// Its name
-        name: String,
-        /// What is set for it
-        #[command(flatten)]
-        settings: SettingArgs,
-    },
+    Set(WithConsent<stores::Change>),
     /// Create, list and remove the keys with which S3's clients sign
     #[command(subcommand)]
     Key(inside::KeyCommand),
@@ -69,22 +50,12 @@ pub enum S3Command {
   drystone s3 allow site --public
 
 It writes statements into the bucket's policy, and leaves the others there alone. `drystone s3 bucket info` shows them.")]
-    Allow {
-        /// Who, and what
-        #[command(flatten)]
-        grant: inside::GrantArgs,
-        /// Let the user change nothing; --public is always so
-        #[arg(long)]
-        read_only: bool,
-        /// Whether to ask before something becomes public
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Allow(WithConsent<grants::Allow>),
     /// End what `allow` has given
-    Disallow(inside::GrantArgs),
+    Disallow(WithConsent<grants::Disallow>),
     /// Give a store another name. Its endpoint stays; a gateway whose key names the old one stops answering for it
     #[command(visible_alias = "mv")]
-    Rename(RenameArgs),
+    Rename(WithConsent<RenameArgs>),
     /// Remove a store with all its buckets, keys and snapshots; object lock does not hold against this
     #[command(visible_aliases = ["remove", "destroy"])]
     #[command(
@@ -96,14 +67,13 @@ It writes statements into the bucket's policy, and leaves the others there alone
         /// Do not wait until services and commands have closed it
         #[arg(long)]
         force: bool,
-        /// Whether to ask
         #[command(flatten)]
         consent: Consent,
     },
     /// Have all services close a store, as for a rollback; requests wait for up to 30 s, and then get 503
-    Stop(StopArgs),
+    Stop(WithConsent<stores::Stop>),
     /// Serve a store that was stopped, or that has come as a copy
-    Start(StartArgs),
+    Start(WithConsent<stores::Start>),
     /// Take, list and remove snapshots of stores; roll back to one
     #[command(subcommand, visible_alias = "snapshot")]
     #[command(
@@ -112,81 +82,14 @@ It writes statements into the bucket's policy, and leaves the others there alone
     Snap(SnapCommand),
     /// Have the cluster take and remove snapshots of a store regularly
     #[command(after_help = "Example:\n  drystone s3 schedule main --daily 7 --at 02:30")]
-    Schedule(ScheduleArgs),
+    Schedule(WithConsent<Schedule>),
     /// Make a new store from a snapshot, at once; it has the same keys, and no port yet
-    Clone {
-        /// The snapshot
-        #[arg(value_name = "NAME@SNAPSHOT")]
-        snapshot: String,
-        /// The name of the new store
-        new_name: String,
-        /// The pool it lives in [default: that of the source]
-        #[arg(short, long)]
-        pool: Option<String>,
-        /// Its labels
-        #[command(flatten)]
-        labels: NewLabels,
-    },
+    Clone(WithConsent<CloneArgs>),
     /// Check a store's names, sizes and space, also while it is in use
     #[command(
         after_help = "It reads a snapshot, so the store may be in use. The exit code is 1 if something is wrong."
     )]
-    Check {
-        /// The store, or one of its snapshots [default: the only store]
-        #[arg(value_name = "NAME[@SNAPSHOT]")]
-        name: Option<String>,
-        /// Also free the space that no object has, as crashes can leave it
-        #[arg(long)]
-        free: bool,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
-}
-
-/// The limits of a store or a bucket.
-#[derive(Args, Debug)]
-pub struct Limits {
-    /// The most that its objects may take, like 500GiB; old versions and uploads count, snapshots do not
-    #[arg(long, value_name = "SIZE|none")]
-    quota: Option<OrNone<ByteSize>>,
-    /// The most objects, with their old versions
-    #[arg(long, value_name = "N|none")]
-    max_objects: Option<OrNone<u64>>,
-}
-
-impl Limits {
-    /// Bytes and objects; 0 for `none`.
-    fn given(&self) -> Result<(Option<u64>, Option<u64>), Error> {
-        Ok((limit(self.quota, |size| size.0)?, limit(self.max_objects, |most| most)?))
-    }
-}
-
-/// What can be set for a store.
-#[derive(Args, Debug)]
-pub struct SettingArgs {
-    /// Where every service answers for it; auto, which a new store gets, is the first from 9000 that no store has
-    #[arg(long, value_name = "N|auto|none", value_parser = stores::parse_port)]
-    port: Option<Port>,
-    /// A host name of it, so that BUCKET.NAME means that bucket; may be repeated, and replaces all earlier ones
-    #[arg(long, value_name = "NAME|none", value_delimiter = ',')]
-    domain: Vec<OrNone<String>>,
-    #[command(flatten)]
-    limits: Limits,
-    /// How long the data of a deleted object stays for downloads in flight, up to a day [a new store: 15m]
-    #[arg(long, value_name = "TIME")]
-    keep_deleted: Option<Seconds>,
-}
-
-impl SettingArgs {
-    fn given(self) -> Result<stores::Settings, Error> {
-        let mut given = stores::Settings::default();
-        (given.quota_bytes, given.quota_objects) = self.limits.given()?;
-        (given.port, given.keep_deleted_s) = (self.port, self.keep_deleted.map(|time| time.0));
-        given.domains =
-            (!self.domain.is_empty()).then(|| self.domain.into_iter().filter_map(|it| it.0).collect());
-        Ok(given)
-    }
+    Check(WithConsent<CheckStore>),
 }
 
 /// Runs the command.
@@ -194,47 +97,35 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
     let cluster = &mut global.connect()?;
     let volumes = Volumes { global, cluster, kind: Kind::Store };
     match command {
-        S3Command::Create { name, pool, settings, labels } => global.perform(
-            cluster,
-            stores::Create { name, pool, settings: settings.given()?, labels: labels.label },
-        ),
         S3Command::Ls => list(global, cluster),
         S3Command::Info { name } => info(global, cluster, name.as_deref()),
-        S3Command::Set { name, settings } => {
-            global.perform(cluster, stores::Change { name, settings: settings.given()? })
-        }
         S3Command::Key(command) => inside::key(global, cluster, command),
         S3Command::Bucket(command) => inside::bucket(global, cluster, command),
-        S3Command::Allow { grant, read_only, consent } => global
-            .asking(consent)
-            .perform(cluster, admin_volumes::grants::Allow { grant: grant.into(), read_only }),
-        S3Command::Disallow(grant) => global.perform(cluster, admin_volumes::grants::Disallow(grant.into())),
-        S3Command::Rename(args) => volumes.rename(&args),
+        S3Command::Create(change) => global.change(cluster, change),
+        S3Command::Set(change) => global.change(cluster, change),
+        S3Command::Allow(change) => global.change(cluster, change),
+        S3Command::Disallow(change) => global.change(cluster, change),
+        S3Command::Stop(change) => global.change(cluster, change),
+        S3Command::Start(change) => global.change(cluster, change),
+        S3Command::Rename(change) => volumes.rename(change),
         S3Command::Rm { name, force, consent } => volumes.remove(&name, force, consent),
-        S3Command::Stop(StopArgs { name, consent }) => {
-            global.asking(consent).perform(cluster, stores::Stop { name })
-        }
-        S3Command::Start(StartArgs { name, yes }) => {
-            global.asking(Consent { yes, dry_run: false }).perform(cluster, stores::Start { name })
-        }
         S3Command::Snap(command) => volumes.snapshots(command),
-        S3Command::Schedule(args) => volumes.snapshots(SnapCommand::Schedule(args)),
-        S3Command::Clone { snapshot, new_name, pool, labels } => {
-            volumes.clone_to(&snapshot, &new_name, pool, labels.label)
-        }
-        S3Command::Check { name, free, consent } => {
-            let name = volumes.cluster.store_name(name.as_deref())?;
-            volumes.check(&Check { name, free }, consent)
+        S3Command::Schedule(change) => volumes.snapshots(SnapCommand::Schedule(change)),
+        S3Command::Clone(change) => volumes.clone_to(change),
+        S3Command::Check(change) => {
+            let check = change.request.resolve(volumes.cluster)?;
+            volumes.check(&check, change.consent)
         }
     }
 }
 
 fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let all = ShownStore::all(cluster)?;
-    let table = volume::columns(&all, |it| (&it.name, &it.status, it.used_bytes, it.quota_bytes))
-        .with(">OBJECTS", |line| or_unknown(line.objects))
-        .with(">PORT", |line| or_dash(line.port))
-        .with("ENDPOINT", |line| or_dash(line.endpoint.as_ref()));
+    let table =
+        volume::columns(&all, |store| (&store.name, &store.status, store.used_bytes, store.quota_bytes))
+            .with(">OBJECTS", |line| or_unknown(line.objects))
+            .with(">PORT", |line| or_dash(line.port))
+            .with("ENDPOINT", |line| or_dash(line.endpoint.as_ref()));
     global.either(&all, &table.text())?;
     global.remark(all.iter().filter(|line| line.port.is_some()).filter_map(ShownStore::obstacle));
     Ok(())
@@ -248,6 +139,7 @@ fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<()
         format!("quota     {}", limits_in_words(about.quota_bytes, about.quota_objects, "objects")),
         format!("deleted   data stays for {}", Seconds(about.keep_deleted_s)),
     ];
+
     let used = about.used_bytes.zip(about.objects);
     let used = used.map(|(bytes, objects)| format!("{} in {objects} object(s)", ByteSize(bytes)));
     let mut lines = volume::info_lines((Kind::Store, name), (status, of_image), "", &settings, used);

@@ -1,8 +1,8 @@
 //! `drystone serve`: file systems, NFS, S3 and the API, until told to stop. `console`: a link to its page.
 
 use super::Global;
-use super::fs::OrNone;
 use admin::Error;
+use admin::operations::fields::OrNone;
 use admin::units::Seconds;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
@@ -75,15 +75,19 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     settings.nfs = args.nfs.map_or(settings.nfs, |given| given.0);
     settings.portmap = args.portmap.map_or(settings.portmap, |given| given.0);
     settings.s3 = args.s3.map_or(settings.s3, |given| given.0);
-    (settings.s3_cert, settings.s3_key) = (args.s3_cert, args.s3_key);
+    settings.s3_cert = args.s3_cert;
+    settings.s3_key = args.s3_key;
     settings.s3_threads = args.s3_threads.map(|count| count.get().into());
-    (settings.listen, settings.host) = (args.listen, args.host);
-    (settings.metrics, settings.metrics_token_file) = (args.metrics, args.metrics_token_file);
+    settings.listen = args.listen;
+    settings.host = args.host;
+    settings.metrics = args.metrics;
+    settings.metrics_token_file = args.metrics_token_file;
     settings.migrate_after =
-        args.migrate_after.map_or(settings.migrate_after, |it| Duration::from_secs(it.0));
+        args.migrate_after.map_or(settings.migrate_after, |delay| Duration::from_secs(delay.0));
     let mut api = api::Settings::default();
-    (api.certificate, api.without_tls, api.hosts) =
-        (args.api_cert.zip(args.api_key), args.api_without_tls, args.api_host);
+    api.certificate = args.api_cert.zip(args.api_key);
+    api.without_tls = args.api_without_tls;
+    api.hosts = args.api_host;
     api.listen = args.api.and_then(|given| given.0);
     settings.api = args.api.is_none_or(|given| given.0.is_some()).then_some(api);
     serve::serve(&global.contact(), &settings, global)

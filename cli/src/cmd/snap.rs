@@ -2,15 +2,13 @@
 
 mod tree;
 
-use super::{Consent, Global, Table};
+use super::{Global, Table};
+use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::data::stream::diff;
-use admin::family::Period;
-use admin::operations::snapshot::{Create, Protect, Remove, Rename, RollBack, Schedule, Which};
-use admin::units::{Lifetime, TimeOfDay};
+use admin::operations::snapshot::{Create, Protect, Purge, Remove, Rename, RollBack, Schedule, Unprotect};
 use clap::{Args, Subcommand};
-use std::collections::BTreeMap;
 
 /// What to do with snapshots.
 #[derive(Subcommand, Debug)]
@@ -24,11 +22,7 @@ pub enum SnapCommand {
 
 The images may be in use. A snapshot is what a power cut would have left at that instant."
     )]
-    Create {
-        /// The images, and the names of their snapshots
-        #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
-        snapshots: Vec<String>,
-    },
+    Create(WithConsent<Create>),
     /// List the ranges that have changed since a snapshot
     Diff(DiffArgs),
     /// Show snapshots and their clones as a tree, hidden ones too
@@ -39,71 +33,30 @@ The images may be in use. A snapshot is what a power cut would have left at that
     },
     /// Remove snapshots; one that has clones stays hidden until they are flattened or removed
     #[command(visible_alias = "remove")]
-    Rm {
-        /// The snapshots
-        #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
-        snapshots: Vec<String>,
-        /// Remove them even while somebody reads them: the reader gets errors
-        #[arg(long)]
-        force: bool,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Rm(WithConsent<Remove>),
     /// Remove all snapshots of an image
-    Purge {
-        /// The image
-        image: String,
-        /// Remove them even while somebody reads them: the reader gets errors
-        #[arg(long)]
-        force: bool,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Purge(WithConsent<Purge>),
     /// Give a snapshot another name; a schedule that took it leaves it alone from then on
     #[command(
         visible_alias = "mv",
         after_help = "Example:\n  drystone snap rename vm1@monday before-upgrade"
     )]
-    Rename {
-        /// The snapshot
-        #[arg(value_name = "IMAGE@SNAPSHOT")]
-        snapshot: String,
-        /// Its new name
-        #[arg(value_name = "[IMAGE@]NAME")]
-        new_name: String,
-        /// Rename it even while it is read: its readers continue, but one that reconnects asks for the old name
-        #[arg(long)]
-        force: bool,
-    },
+    Rename(WithConsent<Rename>),
     /// Keep a snapshot, and its image, from being removed
-    Protect {
-        /// The snapshot
-        #[arg(value_name = "IMAGE@SNAPSHOT")]
-        snapshot: String,
-    },
+    Protect(WithConsent<Protect>),
     /// Allow a snapshot to be removed again
-    Unprotect {
-        /// The snapshot
-        #[arg(value_name = "IMAGE@SNAPSHOT")]
-        snapshot: String,
-    },
+    Unprotect(WithConsent<Unprotect>),
     /// Give an image the contents and size of its snapshot; all snapshots stay. Refused while it is open
     #[command(visible_alias = "revert")]
-    Rollback {
-        /// The snapshot
-        #[arg(value_name = "IMAGE@SNAPSHOT")]
-        snapshot: String,
-        /// Also while it is open: whoever uses it is fenced, and gets errors
-        #[arg(long)]
-        force: bool,
-        /// Whether to ask
-        #[command(flatten)]
-        consent: Consent,
-    },
+    Rollback(WithConsent<RollBack>),
     /// Have the cluster take and remove snapshots regularly
-    Schedule(ScheduleArgs),
+    #[command(after_help = "Examples:
+  drystone snap schedule vm1 --hourly 24 --daily 7 --monthly 12 --at 02:30
+  drystone snap schedule vm1 --every 15m --keep 8
+  drystone snap schedule vm1                            show it
+
+Periods that are not named stay as they are. 0 ends a period; its snapshots stay.")]
+    Schedule(WithConsent<Schedule>),
 }
 
 impl SnapCommand {
@@ -111,16 +64,19 @@ impl SnapCommand {
     pub(super) fn specs(&mut self) -> Vec<&mut String> {
         let has_image = |spec: &&mut String| spec.find('@').is_some_and(|at| at > 0);
         match self {
-            Self::Create { snapshots } | Self::Rm { snapshots, .. } => snapshots.iter_mut().collect(),
+            Self::Create(change) => change.request.snapshots.iter_mut().collect(),
+            Self::Rm(change) => change.request.snapshots.iter_mut().collect(),
             Self::Diff(args) => args.until.iter_mut().filter(has_image).chain([&mut args.since]).collect(),
             Self::Ls { image } => image.iter_mut().collect(),
-            Self::Rename { snapshot, new_name, .. } => {
+            Self::Rename(change) => {
+                let Rename { snapshot, new_name, .. } = &mut change.request;
                 [new_name].into_iter().filter(has_image).chain([snapshot]).collect()
             }
-            Self::Purge { image, .. } | Self::Schedule(ScheduleArgs { image, .. }) => vec![image],
-            Self::Protect { snapshot } | Self::Unprotect { snapshot } | Self::Rollback { snapshot, .. } => {
-                vec![snapshot]
-            }
+            Self::Purge(change) => vec![&mut change.request.image],
+            Self::Schedule(change) => vec![&mut change.request.image],
+            Self::Protect(change) => vec![&mut change.request.snapshot],
+            Self::Unprotect(change) => vec![&mut change.request.snapshot],
+            Self::Rollback(change) => vec![&mut change.request.snapshot],
         }
     }
 }
@@ -142,27 +98,15 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), Error> {
 pub(super) fn perform(global: &Global, cluster: &mut Cluster, command: SnapCommand) -> Result<(), Error> {
     match command {
         SnapCommand::Diff(args) => diff(global, cluster, &args),
-        SnapCommand::Create { snapshots } => global.perform(cluster, Create { snapshots }),
         SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref(), |_| true),
-        SnapCommand::Rm { snapshots, force, consent } => {
-            global.asking(consent).perform(cluster, Remove { which: Which::Named(snapshots), force })
-        }
-        SnapCommand::Purge { image, force, consent } => {
-            global.asking(consent).perform(cluster, Remove { which: Which::AllOf(image), force })
-        }
-        SnapCommand::Rename { snapshot, new_name, force } => {
-            global.perform(cluster, Rename { snapshot, new_name, force })
-        }
-        SnapCommand::Protect { snapshot } => global.perform(cluster, Protect { snapshot, protected: true }),
-        SnapCommand::Unprotect { snapshot } => {
-            global.perform(cluster, Protect { snapshot, protected: false })
-        }
-        SnapCommand::Rollback { snapshot, force, consent } => {
-            global.asking(consent).perform(cluster, RollBack { snapshot, force })
-        }
-        SnapCommand::Schedule(ScheduleArgs { image, periods, at, off }) => {
-            global.perform(cluster, Schedule { image, periods: periods.named(), at, off })
-        }
+        SnapCommand::Create(change) => global.change(cluster, change),
+        SnapCommand::Rm(change) => global.change(cluster, change),
+        SnapCommand::Purge(change) => global.change(cluster, change),
+        SnapCommand::Rename(change) => global.change(cluster, change),
+        SnapCommand::Protect(change) => global.change(cluster, change),
+        SnapCommand::Unprotect(change) => global.change(cluster, change),
+        SnapCommand::Rollback(change) => global.change(cluster, change),
+        SnapCommand::Schedule(change) => global.change(cluster, change),
     }
 }
 
@@ -189,56 +133,4 @@ fn diff(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Result<(), E
         .with(">LENGTH", |extent| extent.length)
         .with("TYPE", |extent| if extent.data { "data" } else { "zero" });
     global.either(&extents, &table.text())
-}
-
-/// A change of a schedule.
-#[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:
-  drystone snap schedule vm1 --hourly 24 --daily 7 --monthly 12 --at 02:30
-  drystone snap schedule vm1 --every 15m --keep 8
-  drystone snap schedule vm1                            show it
-
-Periods that are not named stay as they are. 0 ends a period; its snapshots stay.")]
-pub struct ScheduleArgs {
-    /// The image
-    image: String,
-    #[command(flatten)]
-    periods: PeriodArgs,
-    /// The time of day, in UTC, from which all periods count [default: 00:00]
-    #[arg(long, value_name = "HH:MM")]
-    at: Option<TimeOfDay>,
-    /// End the schedule; its snapshots stay
-    #[arg(long, conflicts_with_all = ["periods", "at"])]
-    off: bool,
-}
-
-/// How many snapshots of which periods are kept. Other flags can conflict with all of them as the group `periods`.
-#[derive(clap::Args, Clone, Debug)]
-#[group(id = "periods")]
-pub struct PeriodArgs {
-    /// Keep this many hourly snapshots
-    #[arg(long, value_name = "N")]
-    pub hourly: Option<u32>,
-    /// Keep this many daily snapshots
-    #[arg(long, value_name = "N")]
-    pub daily: Option<u32>,
-    /// Keep this many weekly snapshots
-    #[arg(long, value_name = "N")]
-    pub weekly: Option<u32>,
-    /// Keep this many monthly snapshots
-    #[arg(long, value_name = "N")]
-    pub monthly: Option<u32>,
-    /// Another period, like 15m, 2w or 1y
-    #[arg(long, value_name = "TIME", requires = "keep")]
-    pub every: Option<Lifetime>,
-    /// Keep this many snapshots of that period
-    #[arg(long, value_name = "N", requires = "every")]
-    pub keep: Option<u32>,
-}
-
-impl PeriodArgs {
-    /// The periods that were named, as `meta::date::Period::seconds`, each with its number to keep.
-    pub fn named(&self) -> BTreeMap<u64, u32> {
-        Period::to_keep([self.hourly, self.daily, self.weekly, self.monthly], self.every, self.keep)
-    }
 }

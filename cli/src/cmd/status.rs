@@ -46,6 +46,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
         let nodes = links::read(&mut cluster, args.node)?;
         return global.either(&nodes, &links_text(&nodes));
     }
+
     let status = match args.wait_clean {
         Some(seconds) => ClusterStatus::wait_for(
             &mut cluster,
@@ -55,6 +56,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
         ),
         None => ClusterStatus::watched(&mut cluster, SERVE_PATIENCE),
     };
+
     let mut status = match status {
         Err(error @ Error::Admin { .. }) => {
             let contacts = addresses(global.cluster.as_deref().unwrap_or_default())?;
@@ -63,6 +65,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
         }
         status => status?,
     };
+
     probes::add_to(&mut status, &mut cluster)?;
     global.either(&status, &text(&status))
 }
@@ -73,6 +76,7 @@ fn text(status: &ClusterStatus) -> String {
         Health::Warning => "warning",
         Health::Error => "ERROR",
     };
+
     let nodes = Table::of(&status.nodes)
         .with("NODE", |node| node.id)
         .with("HOST", |node| &node.host)
@@ -127,10 +131,13 @@ fn links_text(nodes: &[NodeLinks]) -> String {
         .with(">RDMA FAILURES", |(_, link)| link.row.failures)
         .with("LAST RDMA FAILURE", |(_, link)| or_dash(link.row.last_failure.as_ref()));
     let mut lines = vec![table.text()];
+
     for NodeLinks { node, host, problem, needs_token, more, links } in nodes {
         let lack = if *needs_token { "not shown" } else { "no answer" };
         lines.extend(problem.iter().map(|why| format!("node {node} ({host})  {lack}: {why}")));
-        lines.extend(more.then(|| format!("node {node} ({host})  shows {} and may have more", links.len())));
+        if *more {
+            lines.push(format!("node {node} ({host})  shows {} and may have more", links.len()));
+        }
     }
     lines.join("\n")
 }

@@ -87,7 +87,8 @@ pub struct TopArgs {
 
 /// Runs the command.
 pub fn run(global: &Global, args: &TopArgs) -> Result<(), Error> {
-    let (mut cluster, mut meter) = (global.connect()?, Meter::default());
+    let mut cluster = global.connect()?;
+    let mut meter = Meter::default();
     meter.sample(&mut cluster)?;
     let poll = || {
         let mut sample = meter.sample(&mut cluster)?;
@@ -105,22 +106,30 @@ fn text(sample: &Sample, args: &TopArgs) -> String {
         nodes.sort_by(|a, b| b.1.by(args.sort).total_cmp(&a.1.by(args.sort)));
         nodes.truncate(args.limit.into());
     }
+
     let total = match sample.missing.len() {
         0 => "all".to_owned(),
         missing => format!("{} of {}", sample.nodes.len(), sample.nodes.len() + missing),
     };
+
     nodes.insert(0, (total, sample.rates));
     let mut parts = vec![with_rates(Table::of(&nodes).with("NODE", |line| &line.0), |line| &line.1).text()];
     parts.push(match sample.images.as_slice() {
         [] => "no image was read or written".to_owned(),
         images => with_rates(Table::of(images).with("IMAGE", |line| &line.image), |line| &line.rates).text(),
     });
+
     let mut notes = Vec::from_iter(sample.missing.iter().map(|node| format!("left out: {node}")));
     if notes.len() > args.limit.into() {
         let more = notes.split_off(args.limit.into()).len();
         notes.push(format!("left out: {more} more"));
     }
-    notes.extend(sample.own_images_only.then(|| "only the images of this key are counted".to_owned()));
-    parts.extend((!notes.is_empty()).then(|| notes.join("\n")));
+    if sample.own_images_only {
+        notes.push("only the images of this key are counted".to_owned());
+    }
+
+    if !notes.is_empty() {
+        parts.push(notes.join("\n"));
+    }
     parts.join("\n\n")
 }

@@ -2,13 +2,14 @@
 
 use super::snap::{self, SnapCommand};
 use super::{Columns, Consent, Global, Table, or_dash, or_unknown};
+use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::{Period, ShownImage};
 use admin::files::{OfImage, ShownFs, ShownStore, Status, volume_name};
-use admin::operations::{Outcome, clone, image};
+use admin::operations::{Operation, Outcome, clone, fields, image};
 use admin::units::ByteSize;
-use admin_volumes::check::{Check, CheckedStore};
+use admin_volumes::check::{CheckedStore, VolumeCheck};
 use placement::files::Kind;
 
 /// A command about volumes of one kind.
@@ -25,6 +26,7 @@ impl Volumes<'_> {
         if self.kind != Kind::Store {
             return self.global.either(&ShownFs::one(self.cluster, reply.image.id)?, &text);
         }
+
         let store = ShownStore::one(self.cluster, reply.image.id)?;
         self.global.either(&store, &text)?;
         self.global.remark(store.obstacle());
@@ -35,15 +37,21 @@ impl Volumes<'_> {
         if let SnapCommand::Ls { image: None } = command {
             return snap::list_of_volumes(self.global, self.cluster, self.kind);
         }
+
         for spec in command.specs() {
             *spec = self.cluster.volume_spec(self.kind, spec)?;
         }
         snap::perform(self.global, self.cluster, command)
     }
 
-    pub fn rename(self, RenameArgs { name, new_name }: &RenameArgs) -> Result<(), Error> {
-        let (name, new_name) = (self.cluster.volume(self.kind, name)?.name, volume_name(self.kind, new_name));
-        let outcome = image::Rename { name, new_name, force: false }.run(self.cluster, self.global)?;
+    pub fn rename(self, change: WithConsent<RenameArgs>) -> Result<(), Error> {
+        let rename = image::Rename {
+            name: self.cluster.volume(self.kind, &change.request.name)?.name,
+            new_name: volume_name(self.kind, &change.request.new_name),
+            force: false,
+        };
+
+        let outcome = rename.run(self.cluster, &self.global.asking(change.consent))?;
         self.report(outcome)
     }
 
@@ -52,24 +60,24 @@ impl Volumes<'_> {
         self.global.asking(consent).perform(self.cluster, image::Remove { name, force })
     }
 
-    pub fn clone_to(
-        self,
-        snapshot: &str,
-        new_name: &str,
-        pool: Option<String>,
-        labels: Vec<(String, String)>,
-    ) -> Result<(), Error> {
-        let to = clone::Destination { name: volume_name(self.kind, new_name), pool, size: None, labels };
-        let snapshot = self.cluster.volume_spec(self.kind, snapshot)?;
-        let outcome = clone::Create { snapshot, to }.run(self.cluster, self.global)?;
+    pub fn clone_to(self, change: WithConsent<CloneArgs>) -> Result<(), Error> {
+        let CloneArgs { snapshot, new_name, pool, labels } = change.request;
+        let to = clone::Destination { name: volume_name(self.kind, &new_name), pool, size: None, labels };
+        let snapshot = self.cluster.volume_spec(self.kind, &snapshot)?;
+
+        let outcome =
+            clone::Create { snapshot, to }.run(self.cluster, &self.global.asking(change.consent))?;
         self.report(outcome)
     }
 
-    pub fn check(self, request: &Check, consent: Consent) -> Result<(), Error> {
-        let Some(found) = request.run_on(self.kind, self.cluster, &self.global.asking(consent))? else {
+    pub fn check(self, request: &VolumeCheck, consent: Consent) -> Result<(), Error> {
+        let Some(found) = request.run(self.cluster, &self.global.asking(consent))? else {
             return Ok(());
         };
-        let (name, used, leaked) = (&request.name, ByteSize(found.used_bytes), ByteSize(found.leaked_bytes));
+
+        let name = &request.name;
+        let used = ByteSize(found.used_bytes);
+        let leaked = ByteSize(found.leaked_bytes);
         let (thing, holders) =
             if self.kind == Kind::Store { ("object", "bucket(s)") } else { ("file", "directories") };
         let verdict = if found.problems.is_empty() { "no problems" } else { "PROBLEMS:" };
@@ -86,8 +94,12 @@ impl Volumes<'_> {
                 .iter()
                 .map(|warning| format!("warning: {}", admin::audit::escape_controls(warning))),
         );
+
         let fate = if found.freed { "were freed" } else { "can be freed with --free" };
-        lines.extend((found.leaked_bytes > 0).then(|| format!("{leaked} that no {thing} has {fate}")));
+        if found.leaked_bytes > 0 {
+            lines.push(format!("{leaked} that no {thing} has {fate}"));
+        }
+
         match self.kind {
             Kind::Store => self.global.either(&CheckedStore::from(&found), &lines.join("\n"))?,
             _ => self.global.either(&found, &lines.join("\n"))?,
@@ -105,23 +117,20 @@ pub struct RenameArgs {
     new_name: String,
 }
 
-/// What is to be stopped.
+/// The clone of a volume, which has no size.
 #[derive(clap::Args, Debug)]
-pub struct StopArgs {
-    /// Its name
-    pub(super) name: String,
-    #[command(flatten)]
-    pub(super) consent: Consent,
-}
-
-/// What is to be started.
-#[derive(clap::Args, Debug)]
-pub struct StartArgs {
-    /// Its name
-    pub(super) name: String,
-    /// Do not ask before a copy is started
+pub struct CloneArgs {
+    /// The snapshot
+    #[arg(value_name = "NAME@SNAPSHOT")]
+    snapshot: String,
+    /// The name of the clone
+    new_name: String,
+    /// The pool it lives in [default: that of the source]
     #[arg(short, long)]
-    pub(super) yes: bool,
+    pool: Option<String>,
+    /// Give it a label; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
+    labels: Vec<(String, String)>,
 }
 
 /// A volume's name, its status, the bytes that it uses, and its quota of them.
@@ -158,9 +167,10 @@ pub(super) fn info_lines(
     lines.extend(used.map(|used| format!("used      {used}")));
     lines.extend(status.leader.iter().map(|host| format!("leader    {host}")));
     lines.extend(image.parent.iter().map(|parent| format!("parent    {parent}")));
-    lines.extend(
-        (!image.schedule.is_empty()).then(|| format!("schedule  {}", Period::in_words(&image.schedule))),
-    );
+    if !image.schedule.is_empty() {
+        lines.push(format!("schedule  {}", Period::in_words(&image.schedule)));
+    }
+
     lines.extend(image.labels.iter().map(|(key, value)| format!("label     {key}={value}")));
     lines
 }

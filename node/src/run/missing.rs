@@ -8,6 +8,7 @@ use crate::mapper::{is_drive_name, unclaimed_drives};
 use crate::{Error, disks};
 use admin::cluster::Cluster;
 use admin::context::Unattended;
+use admin::operations::Operation;
 use admin::operations::disk::Add;
 use placement::{Live, Node, key};
 use std::collections::BTreeMap;

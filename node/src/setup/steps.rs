@@ -12,6 +12,7 @@ use crate::{Error, check, found, own_secret, systemd};
 use admin::cluster::Cluster;
 use admin::context::Unattended;
 use admin::error::at;
+use admin::operations::Operation;
 use admin::operations::layout::SetNodes;
 use admin::plan::Plan;
 use admin::state::ClusterState;
@@ -241,7 +242,7 @@ impl<'a> Setup<'a> {
     }
 
     fn labels(&self) -> SetNodes {
-        SetNodes { nodes: vec![self.config.id.to_string()], labels: self.args.labels.clone() }
+        SetNodes::new(vec![self.config.id.to_string()], &self.args.labels)
     }
 
     /// Of a host that is a node already.
@@ -254,9 +255,9 @@ impl<'a> Setup<'a> {
             self.unheeded = Some(why);
             return Ok(());
         };
-        let SetNodes { nodes, labels } = self.labels();
+        let nodes = self.labels().nodes;
         if let Some(request) =
-            layout::set_nodes(&current.keys, &nodes, &labels).map_err(admin::Error::from)?
+            layout::set_nodes(&current.keys, &nodes, &self.args.labels).map_err(admin::Error::from)?
         {
             self.relabelling = Some(Plan::of(String::new(), &current, &request)?.0);
             self.changed = true;

@@ -16,7 +16,7 @@ use tempfile::NamedTempFile;
 /// Where an export goes.
 pub(super) struct Target {
     pub sink: Sink,
-    pub beside: Option<Beside>,
+    pub partial: Option<PartialFile>,
     pub device: Option<Device>,
 }
 
@@ -30,7 +30,8 @@ pub(super) struct Device {
 impl Device {
     /// Leaves the position where it is.
     fn of(mut file: File, path: &Path) -> std::io::Result<Self> {
-        let (at, end) = (file.stream_position()?, file.seek(SeekFrom::End(0))?);
+        let at = file.stream_position()?;
+        let end = file.seek(SeekFrom::End(0))?;
         file.seek(SeekFrom::Start(at))?;
         Ok(Self { file, path: path.to_owned(), room_bytes: end.saturating_sub(at) })
     }
@@ -39,7 +40,9 @@ impl Device {
         if bytes <= self.room_bytes {
             return Ok(());
         }
-        let (room, needed) = (ByteSize(self.room_bytes).exact(), ByteSize(bytes).exact());
+
+        let room = ByteSize(self.room_bytes).exact();
+        let needed = ByteSize(bytes).exact();
         Err(refused(
             &self.path,
             &format!("the device has {room}, and {needed} are needed; nothing was written"),
@@ -56,15 +59,21 @@ impl Target {
             Ok(meta) if meta.file_type().is_block_device() => open_device(path, force)?,
             Ok(meta) if !meta.is_file() => OpenOptions::new().write(true).open(path).map_err(failed)?,
             Ok(_) if !force => return Err(failed(ErrorKind::AlreadyExists.into())),
-            _ => return open_file(path, force).map(|(sink, beside)| Self { sink, beside, device: None }),
+            _ => return open_file(path, force).map(|(sink, partial)| Self { sink, partial, device: None }),
         };
+
         if file.is_terminal() {
             let why = "it is binary data: name a file, or redirect the output";
             return Err(Error::refused("export to a terminal", why));
         }
+
         let is_device = file.metadata().map_err(failed)?.file_type().is_block_device();
-        let device = is_device.then(|| Device::of(file.try_clone()?, path)).transpose().map_err(failed)?;
-        Ok(Self { sink: Sink::Stream(Box::new(file)), beside: None, device })
+        let device = if is_device {
+            Some(Device::of(file.try_clone().map_err(failed)?, path).map_err(failed)?)
+        } else {
+            None
+        };
+        Ok(Self { sink: Sink::Stream(Box::new(file)), partial: None, device })
     }
 
     pub fn check_room(&self, bytes: u64) -> Result<(), Error> {
@@ -83,9 +92,12 @@ fn open_device(path: &Path, force: bool) -> Result<File, Error> {
         }
         _ => failure(path, error),
     })?;
+
     if force {
         return Ok(file);
     }
+
+    // The device is refused in any case; what it holds only improves the message.
     let found = signatures::Disk::new(&file).and_then(|disk| disk.known()).unwrap_or_default();
     let holds =
         if found.is_empty() { String::new() } else { format!(" that holds {}", signatures::listed(&found)) };
@@ -97,13 +109,13 @@ fn refused(target: &Path, why: &str) -> Error {
 }
 
 /// A file that gets its name when it is complete; dropped earlier, it is removed.
-pub(super) struct Beside {
+pub(super) struct PartialFile {
     file: NamedTempFile,
     target: PathBuf,
     force: bool,
 }
 
-impl Beside {
+impl PartialFile {
     /// In the target's directory, under a name that says what it is if nobody is left to remove it.
     fn create(target: PathBuf, force: bool) -> std::io::Result<Self> {
         let mut prefix = target.file_name().unwrap_or_default().to_os_string();
@@ -119,10 +131,11 @@ impl Beside {
     }
 
     /// Its data is on disk; now it gets its name, at once and whole.
-    pub fn take_its_place(self) -> Result<(), Error> {
+    pub fn persist(self) -> Result<(), Error> {
         let Self { file, target, force } = self;
         let persisted = if force { file.persist(&target) } else { file.persist_noclobber(&target) };
         persisted.map_err(|error| failure(&target, error.error))?;
+
         // The name itself is to survive a power cut, too. Not every file system can do it.
         let _ = open_directory_of(&target).and_then(|directory| directory.sync_all());
         Ok(())
@@ -136,15 +149,16 @@ fn failure(target: &Path, source: std::io::Error) -> Error {
     Error::io(format!("write {}", target.display()), source)
 }
 
-fn open_file(path: &Path, force: bool) -> Result<(Sink, Option<Beside>), Error> {
+fn open_file(path: &Path, force: bool) -> Result<(Sink, Option<PartialFile>), Error> {
     let failed = |source| failure(path, source);
     // Through a symbolic link the file is replaced to which it leads.
     let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
-    match Beside::create(target, force) {
-        Ok(beside) => {
-            let file = beside.file.as_file().try_clone().map_err(failed)?;
-            Ok((Sink::Sparse(file), Some(beside)))
+    match PartialFile::create(target, force) {
+        Ok(partial) => {
+            let file = partial.file.as_file().try_clone().map_err(failed)?;
+            Ok((Sink::Sparse(file), Some(partial)))
         }
+
         // A file that may be written in a directory that may not.
         Err(error) if force && error.kind() == ErrorKind::PermissionDenied && path.exists() => {
             let file = OpenOptions::new().write(true).truncate(true).open(path).map_err(failed)?;

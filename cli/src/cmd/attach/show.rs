@@ -99,15 +99,18 @@ fn export(global: &Global, args: &ShowArgs, image: &str) -> Result<String, Error
 
 /// Runs the command.
 pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
-    let image = &match args.image.contains('/') {
-        true => global.connect()?.without_pool(&args.image)?,
-        false => args.image.clone(),
+    let image = &if args.image.contains('/') {
+        global.connect()?.without_pool(&args.image)?
+    } else {
+        args.image.clone()
     };
+
     names::check(&global.contact(), image, args.program.uses_vhost_user(), global)?;
     let server = &match &args.tcp {
         Some((host, port)) => Server::Inet { host: host.clone(), port: port.to_string() },
         None => Server::at(&args.socket)?,
     };
+
     let export = &export(global, args, image)?;
     let tls = args.tls_psk.as_deref().map(|file| Credentials::new(file, &args.tls_user)).transpose()?;
     let text = match args.program {
@@ -137,6 +140,7 @@ mod tests {
             let (host, port) = host_and_port(given).unwrap();
             assert_eq!(snippets::uri("i", &Server::Inet { host, port: port.to_string() }, None), said);
         }
+
         assert!(
             host_and_port("h1").is_err() && host_and_port(":1").is_err() && host_and_port("h:x").is_err()
         );

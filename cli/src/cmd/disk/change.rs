@@ -2,6 +2,7 @@
 
 use super::{FastArgs, FileArgs};
 use crate::cmd::{Consent, Global, Table, or_dash};
+use crate::consent::WithConsent;
 use admin::health::ClusterStatus;
 use admin::operations::disk::Retire;
 use admin::units::{ByteSize, millis};
@@ -34,49 +35,17 @@ pub struct AddArgs {
     /// The node's configuration file
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Whether to ask
     #[command(flatten)]
     pub consent: Consent,
 }
 
-/// Which disk.
+/// A disk that is retired, and the one that takes its place.
 #[derive(Args, Debug)]
-pub struct AcceptArgs {
-    /// The disk: its identity, or its path on its node, as `disk ls` shows them
-    pub disk: String,
-    /// The disk's node, when a path alone says too little
-    #[arg(long, value_name = "ID")]
-    pub node: Option<NodeId>,
-    /// Whether to ask
-    #[command(flatten)]
-    pub consent: Consent,
-}
-
-/// Which disk, and how much may be lost with it.
-#[derive(Args, Debug)]
-pub struct RetireArgs {
-    /// The disk: its identity, or its path on its node, as `disk ls` shows them
-    pub disk: String,
-    /// The disk's node, when a path alone says too little
-    #[arg(long, value_name = "ID")]
-    pub node: Option<NodeId>,
-    /// Although nothing is wrong with it: gives up one good copy of all that it holds
-    #[arg(long)]
-    pub force: bool,
-    /// Although it holds the only copy of something, which is lost then
-    #[arg(long)]
-    pub accept_data_loss: bool,
-    /// Whether to ask
-    #[command(flatten)]
-    pub consent: Consent,
-}
-
-/// The same, and what takes its place.
-#[derive(Args, Debug)]
+#[command(mut_arg("for_replacement", |implied| implied.hide(true)))]
 pub struct ReplaceArgs {
     /// The disk that goes
     #[command(flatten)]
-    pub old: RetireArgs,
+    pub old: WithConsent<Retire>,
     /// The disk that takes its place: a block device or file on this host
     pub new: PathBuf,
     /// Slices of the new disk; when not given, as many as the old one has, and 1 for a hard disk
@@ -125,21 +94,16 @@ pub fn add(global: &Global, args: AddArgs) -> Result<(), Error> {
     finish(global, drives::add(&mut global.connect()?, &global.asking(consent), node, &new)?)
 }
 
-/// `disk retire`, and with a new disk `disk replace`.
-pub fn retire(
-    global: &Global,
-    args: RetireArgs,
-    new: Option<NewDisk>,
-    for_replacement: bool,
-) -> Result<(), Error> {
-    let RetireArgs { disk, node, force, accept_data_loss, consent } = args;
-    let (old, context) = (
-        Retire { disk, node, force, accept_data_loss, for_replacement, replaced_by: None },
-        global.asking(consent),
-    );
-    let done = match new {
-        Some(new) => drives::replace(&mut global.connect()?, &context, &old, &new)?,
-        None => drives::retire(&mut global.connect()?, &context, &old)?,
-    };
-    finish(global, done)
+/// `disk retire`.
+pub fn retire(global: &Global, old: WithConsent<Retire>) -> Result<(), Error> {
+    finish(global, drives::retire(&mut global.connect()?, &global.asking(old.consent), &old.request)?)
+}
+
+/// `disk replace`.
+pub fn replace(global: &Global, args: ReplaceArgs) -> Result<(), Error> {
+    let ReplaceArgs { old, new: disk, slices, file, fast, overwrite, config } = args;
+    let retire = Retire { for_replacement: true, ..old.request };
+    let new = NewDisk { disk, slices, file: file.into(), fast: fast.options(), overwrite, config };
+
+    finish(global, drives::replace(&mut global.connect()?, &global.asking(old.consent), &retire, &new)?)
 }

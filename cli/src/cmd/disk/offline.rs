@@ -27,27 +27,30 @@ pub fn info(global: &Global, paths: &[PathBuf]) -> Result<(), Error> {
 
 fn disk_text(view: &DiskView<'_>) -> String {
     let DiskView { path, disk, cluster, node, unused_bytes, .. } = *view;
-    let (owner, size) =
-        (node.map_or("none yet".to_string(), |node| node.to_string()), ByteSize(view.size_bytes));
+    let owner = node.map_or("none yet".to_string(), |node| node.to_string());
+    let size = ByteSize(view.size_bytes);
     let mut lines = vec![format!(
         "{}\n  disk     {disk}\n  cluster  {cluster}\n  node     {owner}\n  size     {size}",
         path.display()
     )];
-    lines.extend(
-        (unused_bytes > 0).then(|| format!("  note     it {}", disk_status::grown(unused_bytes, path, node))),
-    );
+    if unused_bytes > 0 {
+        lines.push(format!("  note     it {}", disk_status::grown(unused_bytes, path, node)));
+    }
+
     lines.extend(view.fast.iter().map(|FastView { ssd, path, size_bytes, .. }| {
         let place = path.as_ref().map_or("which is missing".into(), |path| format!("at {}", path.display()));
         format!("  fast     {} of SSD {ssd}, {place}", ByteSize(*size_bytes))
     }));
     lines.extend(view.device.iter().map(|device| format!("  device   {}", device_text(device))));
     if !view.leftovers.is_empty() {
-        let (left, word) = (listed(&view.leftovers), shell_word(path));
+        let left = listed(&view.leftovers);
+        let word = shell_word(path);
         lines.push(format!(
             "  warning  left of an earlier use, and others may take the disk for theirs: {left}\n           \
                  with its node stopped: drystone disk check --repair {word}"
         ));
     }
+
     let table = Table::of(&view.slices)
         .with("  SLICE", |one| format!("  {}", one.slice))
         .with(">OFFSET", |one| one.offset)
@@ -61,19 +64,25 @@ fn device_text(DeviceView(device): &DeviceView) -> String {
         (true, true) => "volatile cache, durable writes one by one (FUA)",
         (true, false) => "volatile cache, durable writes by flushing",
     };
+
     let atomic = match device.atomic_write_bytes {
         0 => "nothing said of atomic writes".to_owned(),
         bytes => format!("atomic writes up to {}", ByteSize(u64::from(bytes))),
     };
+
     let discard = if device.discard_max_bytes > 0 { "discards" } else { "does not discard" };
     let polls = if device.polls { "has poll queues" } else { "no poll queues" };
-    let (logical, physical) = (device.logical_block_bytes, device.physical_block_bytes);
+    let logical = device.logical_block_bytes;
+    let physical = device.physical_block_bytes;
     format!("sectors of {logical} bytes ({physical} physical); {cache}; {atomic}; {discard}; {polls}")
 }
 
 fn ssd_text(view: &SsdView<'_>) -> String {
     let SsdView { path, ssd, cluster, .. } = *view;
-    let (path, size, free) = (path.display(), ByteSize(view.size_bytes), ByteSize(view.free_bytes));
+    let path = path.display();
+    let size = ByteSize(view.size_bytes);
+    let free = ByteSize(view.free_bytes);
+
     let table = Table::of(&view.shares)
         .with("  SHARE OF DISK", |one| format!("  {}", one.disk))
         .with(">OFFSET", |one| one.offset)
@@ -98,11 +107,14 @@ pub struct CheckArgs {
     /// Repair what is safe to repair: a damaged copy of a superblock from the good one, and a commit from the next
     #[arg(long)]
     pub repair: bool,
+    /// Say what --repair would do, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// `disk check`.
 pub fn check(global: &Global, args: &CheckArgs) -> Result<(), Error> {
-    let checked = offline::check(&args.disk, &args.fast, args.data, args.repair)?;
+    let checked = offline::check(&args.disk, &args.fast, args.data, args.repair && !args.dry_run)?;
     global.either(&checked.summary(), &check_text(args, &checked))?;
     checked.verdict()
 }
@@ -112,6 +124,7 @@ fn check_text(args: &CheckArgs, Checked { report, repaired, leftovers, .. }: &Ch
     if let Some(disk) = &report.disk {
         lines.push(format!("{}: disk {} of cluster {}", args.disk.display(), disk.disk, disk.cluster));
         let size = |blocks: u64| ByteSize(blocks.saturating_mul(BLOCK_BYTES as u64));
+
         let table = Table::of(&report.slices)
             .with("SLICE", |slice| slice.slice)
             .with(">OBJECTS", |slice| slice.objects)
@@ -124,10 +137,22 @@ fn check_text(args: &CheckArgs, Checked { report, repaired, leftovers, .. }: &Ch
             .with(">PIECES/MIB", |slice| or_dash(slice.pieces_per_mib()));
         lines.push(table.text());
     }
+
     lines.extend(report.findings.iter().map(|finding| format!("{}: {finding}", severity(finding))));
     lines.extend(report.repairs.iter().take(*repaired).map(|repair| format!("repaired: {}", repair.what)));
-    lines.extend(report.findings.is_empty().then(|| "nothing wrong".to_owned()));
-    let done = if args.repair { "erased" } else { "note: left of an earlier use, --repair erases it" };
+    if args.dry_run {
+        lines.extend(report.repairs.iter().map(|repair| format!("would repair: {}", repair.what)));
+    }
+    if report.findings.is_empty() {
+        lines.push("nothing wrong".to_owned());
+    }
+
+    let done = if args.repair && !args.dry_run {
+        "erased"
+    } else {
+        "note: left of an earlier use, --repair erases it"
+    };
+
     lines.extend(leftovers.iter().map(|signature| format!("{done}: {signature}")));
     lines.join("\n")
 }
@@ -151,8 +176,11 @@ pub fn rescue(global: &Global, args: &RescueArgs) -> Result<(), Error> {
     let Some((image, to)) = args.image.as_ref().zip(args.to.as_ref()) else {
         return list_rescuable(global, &args.disks);
     };
+
     let outcome = rescue::export(&args.disks, image, to)?;
-    let (mut lines, size, to) = (noted(&outcome.notes), ByteSize(outcome.size_bytes), to.display());
+    let mut lines = noted(&outcome.notes);
+    let size = ByteSize(outcome.size_bytes);
+    let to = to.display();
     lines
         .extend(outcome.lost.iter().map(|range| format!("lost: bytes {} to {}", range.start, range.end - 1)));
     lines.push(match outcome.lost_bytes {
@@ -161,6 +189,7 @@ pub fn rescue(global: &Global, args: &RescueArgs) -> Result<(), Error> {
             format!("{image}: {} of {size} could not be brought back, and are zeroes in {to}", ByteSize(lost))
         }
     });
+
     global.either(&outcome, &lines.join("\n"))?;
     if outcome.lost.is_empty() { Ok(()) } else { Err(Error::Admin(admin::Error::Reported)) }
 }

@@ -18,7 +18,7 @@ fn networks(shown: &ShownFs) -> Option<String> {
 
 pub(super) fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let all = ShownFs::all(cluster)?;
-    let table = volume::columns(&all, |it| (&it.name, &it.status, it.used_bytes, it.quota_bytes))
+    let table = volume::columns(&all, |fs| (&fs.name, &fs.status, fs.used_bytes, fs.quota_bytes))
         .with(">FILES", |line| or_unknown(line.files))
         .with("EXPORTED TO", |line| or_dash(networks(line)));
     global.either(&all, &table.text())?;
@@ -37,7 +37,10 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result
         .map(|(bytes, files)| format!("{} in {files} file(s)", ByteSize(bytes)));
     let mut lines = volume::info_lines((Kind::FileSystem, name), (status, of_image), &why, &[quota], used);
     lines.extend(
-        about.exports.iter().map(|it| format!("export    {} ({})", it.to, export_flags(it).join(", "))),
+        about
+            .exports
+            .iter()
+            .map(|export| format!("export    {} ({})", export.to, export_flags(export).join(", "))),
     );
     lines.extend(about.mount.iter().map(|mount| format!("mount     {}", mount.nfs4)));
     lines.extend(info.users.iter().map(|user| format!("open      {}", Described(user))));
@@ -56,9 +59,11 @@ pub(super) fn exports(global: &Global, cluster: &mut Cluster, name: Option<&str>
         Some(image) => vec![ShownFs::one(cluster, image.id)?],
         None => ShownFs::all(cluster)?,
     };
+
     let each =
         all.iter().flat_map(|fs| fs.exports.iter().map(|export| ShownExport { name: &fs.name, export }));
     let lines = Vec::from_iter(each);
+
     let table = Table::of(&lines)
         .with("NAME", |line| line.name)
         .with("TO", |line| line.export.to)

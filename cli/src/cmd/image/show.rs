@@ -66,12 +66,15 @@ fn remarks(silent: &[Silent], shown: &[ListedImage]) -> Vec<String> {
 
 pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> Result<(), Error> {
     let mut wanted = Wanted::default();
-    (wanted.pool, wanted.label) = (args.pool.clone(), args.label.clone());
-    (wanted.all, wanted.no_users) = (args.all, args.no_users);
+    wanted.pool = args.pool.clone();
+    wanted.label = args.label.clone();
+    wanted.all = args.all;
+    wanted.no_users = args.no_users;
     let Found { shown, volumes, trashed, silent, .. } = images::list(cluster, &wanted)?;
     if global.json {
         return output::json(&shown);
     }
+
     let pools = shown.iter().map(|line| line.about.image.pool).collect();
     let counted = (!args.no_users).then(|| usage::count(cluster, &pools, LIST_LIMIT));
     let used: BTreeMap<ImageId, ByteSize> =
@@ -89,12 +92,14 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     if let Some(Err(_)) = counted {
         output::aside("the space could not be counted at once: see `drystone image du`");
     }
+
     for (kind, count) in volumes {
         output::aside(&format!("{count} {}(s) besides: see `drystone {} ls`", kind.noun(), kind.command()));
     }
     if trashed > 0 {
         output::aside(&format!("{trashed} more in the trash: see `drystone trash ls`"));
     }
+
     global.remark(remarks(&silent, &shown));
     Ok(())
 }
@@ -122,18 +127,26 @@ fn text(info: &ImageInfo, name: &str) -> String {
         lines.push(format!("size     {size} ({bytes} bytes)"));
         lines.push(format!("objects  {} at most", bytes.div_ceil(wire::OBJECT_BYTES as u64)));
     }
+
     lines.extend([format!("state    {}", image.state()), format!("created  {}", date(created_ms))]);
     lines.extend(trashed.iter().map(|trashed| format!("was      {}", trashed.name)));
     lines.extend(parent.iter().map(|parent| format!("parent   {parent}")));
     lines.extend(flattening.map(|progress| format!("flatten  {progress}")));
-    lines.extend((!image.limits.is_none()).then(|| format!("limits   {}", in_words(&image.limits))));
-    lines.extend((!schedule.is_empty()).then(|| format!("schedule {}", Period::in_words(schedule))));
+    if !image.limits.is_none() {
+        lines.push(format!("limits   {}", in_words(&image.limits)));
+    }
+
+    if !schedule.is_empty() {
+        lines.push(format!("schedule {}", Period::in_words(schedule)));
+    }
+
     lines.extend(labels.iter().map(|(key, value)| format!("label    {key}={value}")));
     lines.extend(info.shown.users.iter().map(|user| format!("open     {}", Described(user))));
     lines.extend(info.space.iter().map(ImageSpace::lines));
     lines.extend(info.space_error.iter().map(|why| format!("used     ? ({why})")));
     if info.snapshot.is_some() || !info.snapshots.is_empty() {
         let mut table = Table::new(&["SNAPSHOT", ">UNIQUE", ">REMOVAL FREES", "CLONES", "NOTES"]);
+
         for CountedSnapshot { about, unique_bytes, frees_bytes, .. } in
             info.snapshot.iter().chain(&info.snapshots)
         {
@@ -183,6 +196,7 @@ pub(super) fn du(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Resul
     if let Some(name) = &args.name {
         return info(global, cluster, name, &args.ask);
     }
+
     let all = usage::count_in(cluster, args.pool.as_deref(), args.ask.timeout.unwrap_or(DU_LIMIT))?;
     let mut table =
         Table::new(&["NAME", "POOL", ">SIZE", ">USED", ">IMAGE ALONE", ">ONE SNAPSHOT", ">SHARED", "NOTES"]);
@@ -200,6 +214,7 @@ pub(super) fn du(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Resul
             note.unwrap_or_default(),
         ]);
     };
+
     all.iter().for_each(|used| add(&used.name, &used.pool_name, std::slice::from_ref(used), used.note()));
     add("(total)", "", &all, None);
     global.either(&all, &table.text())

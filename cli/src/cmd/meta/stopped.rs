@@ -61,7 +61,7 @@ impl LocalNode {
         }?)
     }
 
-    /// The same with these flags alone.
+    /// The node's configuration, with only these flags in the place of the file's keys.
     pub fn resolve(&self) -> Result<NodeConfig, Error> {
         self.resolve_with(self.as_file())
     }
@@ -90,6 +90,7 @@ pub fn found(global: &Global, args: &Here) -> Result<(), Error> {
         let why = "nothing was changed. Make sure that no other node has founded it, and repeat with --yes";
         return Err(Error::refused(format!("found a cluster with node {}", config.id), why));
     }
+
     found::by_hand(&config)?;
     Ok(global.done(&format!("{would} Start it now."))?)
 }
@@ -124,6 +125,7 @@ pub fn restore(global: &Global, file: Option<&Path>, args: &RebuildArgs) -> Resu
     if !global.json {
         output::line(&found.plan)?;
     }
+
     if !on.yes {
         let why = "nothing was changed. If no other host has done it yet, repeat the command with --yes";
         return Err(Error::refused("bring the metadata back", why));

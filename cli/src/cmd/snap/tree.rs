@@ -22,6 +22,7 @@ pub(super) fn run(
         all.retain(|shown| wanted(&shown.image));
         return output::json(&all);
     }
+
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
     let family = Family::read(cluster)?;
     let with_snapshots = family
@@ -30,9 +31,12 @@ pub(super) fn run(
         .filter(|record| record.snapshots > 0 && wanted(&family.name(record.image)))
         .map(|record| record.image);
     let roots = only.map_or_else(|| with_snapshots.collect(), |image| vec![image]);
+
     let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);
     let mut tree = Tree { cluster, family: &family, table, drawn: BTreeSet::new() };
-    roots.into_iter().try_for_each(|root| tree.draw(root, Default::default()))?;
+    for root in roots {
+        tree.draw(root, Default::default())?;
+    }
     output::line(&tree.table.text())
 }
 
@@ -61,7 +65,9 @@ impl Tree<'_> {
         if !self.drawn.insert(id) {
             return Ok(());
         }
-        let (family, snapshots) = (self.family, self.cluster.snapshots(id)?);
+
+        let family = self.family;
+        let snapshots = self.cluster.snapshots(id)?;
         let name = format!("{lead}{}", family.name(id));
         if let Some(image) = family.images.get(&id) {
             let trashed = self
@@ -74,15 +80,17 @@ impl Tree<'_> {
         } else {
             self.table.row([name, "-".into(), "-".into(), "removed".into()]);
         }
+
         for (at, snapshot) in snapshots.iter().enumerate() {
-            let ([lead, indent], shown) = (branch(&indent, at + 1 == snapshots.len()), family.show(snapshot));
+            let [lead, indent] = branch(&indent, at + 1 == snapshots.len());
+            let shown = family.show(snapshot);
             let mut notes = shown.notes();
             notes.extend(rolled_back(&snapshot.lineage, snapshots.split_at(at).0));
             self.row(format!("{lead}{}", shown.spec()), snapshot.disk_bytes, snapshot.created_ms, notes);
             let clones = family.clones_of(snapshot);
-            clones
-                .iter()
-                .try_for_each(|clone| self.draw(*clone, branch(&indent, clones.last() == Some(clone))))?;
+            for clone in clones.iter() {
+                self.draw(*clone, branch(&indent, clones.last() == Some(clone)))?;
+            }
         }
         Ok(())
     }

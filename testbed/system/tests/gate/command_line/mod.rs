@@ -2,6 +2,7 @@
 
 mod demo;
 mod doctor;
+mod dry_runs;
 mod habits;
 mod messages;
 mod operations;

@@ -1,21 +1,26 @@
 //! The rules of operations hold for a caller that is not the command line.
 
 use admin::context::{Context, Unattended};
-use admin::operations::{Request, disk, image, pool, settings};
+use admin::operations::{Operation, disk, image, pool};
 use admin::{Error, Failure, Kind};
 use client::OpenMode;
-use meta::txn::change::PoolChange;
-use meta::txn::{AdminError, PoolSpec};
+use meta::txn::AdminError;
+use meta::txn::change::{change_settings, reads_settings};
 use testbed_system::TestCluster;
 
-fn refusal(cluster: &TestCluster, request: impl Into<Request>) -> Error {
-    request.into().run(&mut cluster.admin(), &Unattended).err().expect("it was carried out")
+fn refusal(cluster: &TestCluster, request: impl Operation) -> Error {
+    request.run(&mut cluster.admin(), &Unattended).err().expect("it was carried out")
+}
+
+fn new_pool(name: &str, copies: u8) -> pool::Create {
+    let settings = pool::PoolSettings { copies: Some(copies), ..Default::default() };
+    pool::Create { name: name.into(), settings, ..Default::default() }
 }
 
 /// One node, with the image `i` in a pool of one copy.
 fn with_image() -> TestCluster {
     let cluster = TestCluster::start(1);
-    pool::Create(PoolSpec::new("p", 1), Default::default()).run(&mut cluster.admin(), &Unattended).unwrap();
+    new_pool("p", 1).run(&mut cluster.admin(), &Unattended).unwrap();
     cluster.wait_clean();
     cluster.admin().create_image("i", "p", 1 << 20).unwrap();
     cluster
@@ -24,15 +29,19 @@ fn with_image() -> TestCluster {
 #[test]
 fn limits_hold_in_the_transaction() {
     let cluster = with_image();
-    let change = PoolChange { copies: Some(8), ..PoolChange::default() };
+    let settings = pool::PoolSettings { copies: Some(8), ..Default::default() };
     for error in [
-        refusal(&cluster, pool::Create(PoolSpec::new("q", 8), Default::default())),
-        refusal(&cluster, pool::Change { pool: "p".into(), change, code: None }),
+        refusal(&cluster, new_pool("q", 8)),
+        refusal(&cluster, pool::Change { pool: "p".into(), name: None, ec: None, settings }),
     ] {
         assert!(matches!(error, Error::Plan(AdminError::TooManyCopies(8))), "{error}");
     }
-    let error =
-        refusal(&cluster, settings::Set { name: "full".into(), value: settings::Value::Percent(101) });
+    // No request can hold such a value, so the transaction is called directly.
+    let over_100 = |settings: &mut placement::Settings| settings.full_percent = 101;
+    let error = cluster
+        .admin()
+        .change("the settings", &reads_settings(), |keys| change_settings(keys, over_100))
+        .unwrap_err();
     assert!(matches!(error, Error::Plan(AdminError::Thresholds { .. })), "{error}");
     assert_eq!(refusal(&cluster, pool::Remove { name: "p".into() }).kind(), Kind::InUse);
 }

@@ -2,6 +2,7 @@
 
 use crate::recovery::damage::assert_has;
 use admin::context::{Bar, Context, Step};
+use admin::operations::Operation;
 use admin::operations::relocate::MoveImage;
 use admin::{Failure, Kind};
 use drystone::OpenMode;

@@ -2,6 +2,7 @@
 
 use admin::context::Unattended;
 use admin::data::stream::diff;
+use admin::operations::Operation;
 use admin::operations::export::Export;
 use admin::operations::import::Import;
 use drystone::OpenMode;

@@ -2,27 +2,23 @@
 
 use admin::cluster::{Cluster, Contact};
 use admin::context::Unattended;
-use admin::data::stream::remote::Route;
-use admin::operations::{self as op, Name, Request, RequiredRole};
-use admin::units::{ByteSize, End};
-use admin::{Error, Failure, Kind};
-use admin_volumes::{access_keys, buckets, check, grants, locks, quota};
+use admin::operations::{Definition, Operation, RequiredRole};
+use admin::units::End;
+use admin::{Error, Failure, Kind, operations as op};
 use client::OpenMode;
 use drystone::KeySource;
 use meta::txn::edit::Edit;
 use meta::txn::edit::claim::{Arrival, Claimed};
-use meta::txn::join::{Applicant, Identity, Token};
-use meta::txn::{PoolSpec, put};
+use meta::txn::join::Token;
+use meta::txn::put;
 use placement::access::{KeyRecord, KeySecret, key_of};
 use placement::key;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Output;
-use std::time::Duration;
 use testbed_system::{TestCluster, binary, pattern, said, wait_until};
 use wire::access::{Key, KeyRole, Rights, Secret};
 use wire::control::{Change, Write};
-use wire::{NodeId, PgId, PoolId};
 
 const BYTES: usize = 1 << 20;
 
@@ -120,219 +116,148 @@ fn closed() -> TestCluster {
     cluster
 }
 
-/// A request that works for the right key, after those before it. Those about nodes and disks name none that exists.
-fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
-    let (text, size, force) = (str::to_owned, ByteSize(BYTES as u64), false);
-    let (node, pg) = (NodeId(9), PgId { pool: PoolId(9), index: 0 });
-    let to =
-        |name: &str| op::clone::Destination { name: name.into(), pool: None, size: None, labels: Vec::new() };
-    let (store, level) = (Some(text("vm")), placement::layout::Level::Rack);
-    match name {
-        Name::CreatePool => op::pool::Create(PoolSpec::new("r", 1), Default::default()).into(),
-        Name::ChangePool => {
-            op::pool::Change { pool: text("p"), change: Default::default(), code: None }.into()
+/// For each route, a request that works for the right key after those before it. Those about nodes and disks name none that exists.
+const REQUESTS: &str = r#"
+pool/create {"name": "r", "copies": 1}
+pool/set {"pool": "p", "light_scrub": 24}
+pool/split {"pool": "p", "pgs": 1}
+pool/rm {"name": "q"}
+image/create {"name": "vm-new", "pool": "p", "size": BYTES, "labels": {"a": "b"}}
+image/rename {"name": "vm-old", "new_name": "vm-renamed"}
+image/label {"name": "vm", "set": {"a": "b"}}
+image/set {"name": "vm", "iops": 100000}
+image/admit {"name": "vm", "host": "there", "minutes": 5}
+image/rm {"name": "vm-gone"}
+image/resize {"name": "vm-large", "size": BYTES, "shrink": true}
+image/clone {"snapshot": "vm@s", "name": "vm-cloned"}
+image/copy {"source": "vm", "name": "vm-copied"}
+image/move {"name": "vm", "pool": "p"}
+image/abort-move {"name": "vm"}
+image/flatten {"name": "vm-clone", "wait": true}
+image/cancel-flatten {"name": "vm-clone"}
+image/import {"name": "vm-imported", "pool": "p", "raw": true}
+image/abort-import {"name": "vm-cut"}
+image/export {"name": "vm"}
+image/send {"image": "vm", "to": "", "as": "vm-sent", "timeout": "60s"}
+image/forget-sends {"image": "vm"}
+snap/create {"snapshots": ["vm@new"]}
+snap/rm {"snapshots": ["vm@gone"]}
+snap/purge {"image": "vm-spare"}
+snap/rename {"snapshot": "vm@old", "new_name": "renamed"}
+snap/protect {"snapshot": "vm@s"}
+snap/unprotect {"snapshot": "vm@s"}
+snap/rollback {"snapshot": "vm@s"}
+snap/schedule {"image": "vm", "daily": 2}
+trash/move {"name": "vm-spare"}
+trash/restore {"entry": "vm-trashed"}
+trash/rm {"entry": "vm-junk"}
+trash/purge {"all": true}
+fs/create {"name": "vm-made", "pool": "p", "max_files": 9}
+fs/set {"name": "vm", "quota": 1}
+fs/stop {"name": "vm"}
+fs/start {"name": "vm"}
+fs/export {"name": "vm", "to": ["10.0.0.0/8"]}
+fs/unexport {"name": "vm", "all": true}
+fs/address {"address": "192.0.2.1/24"}
+s3/create {"name": "vm-made", "pool": "p"}
+s3/set {"name": "vm", "port": "auto"}
+s3/stop {"name": "vm"}
+s3/start {"name": "vm"}
+node/drain {"node": 9, "primaries_only": true}
+node/undrain {"node": 9}
+node/rm {"node": 9}
+node/set {"nodes": [9]}
+disk/set {"disks": ["none"], "class": "ssd"}
+disk/drain {"disks": ["none"]}
+disk/undrain {"disks": ["none"]}
+node/drain-domain {"level": "rack", "label": "none"}
+node/undrain-domain {"level": "rack", "label": "none"}
+meta/voters-add {"nodes": [9], "wait": 1}
+meta/voters-rm {"nodes": [9], "wait": 1}
+meta/voters-replace {"old": 8, "new": 9, "wait": 1}
+meta/voters-cancel {}
+cluster/token {}
+cluster/admit {"host": "new", "control": "127.0.0.1:1", "token": "TOKEN"}
+key/create {"name": "new", "pools": ["p"], "images": ["new*"]}
+key/change {"name": "other"}
+key/finish {"name": "other", "force": true}
+key/set {"name": "other", "pools": ["p"], "images": ["*"]}
+key/rm {"name": "other"}
+cluster/secure {"wait": 30}
+cluster/allow-keyless {}
+cluster/finish-secure {"force": true}
+cluster/encrypt {"encrypt": "on"}
+cluster/new-secret {"wait": 30}
+disk/add {"node": 9, "disk": "00000000000000000000000000000000", "path": "none"}
+disk/retire {"disk": "none"}
+pg/scrub {"pgs": ["9.0"]}
+pg/repair {"pgs": ["9.0"]}
+disk/accept {"disk": "none"}
+pg/accept {"pg": "9.0"}
+meta/confirm {}
+settings/set {"name": "full", "value": "96%"}
+settings/unset {"name": "full"}
+meta/put {"key": "/mine", "value": "1"}
+meta/del {"key": "/mine"}
+fs/quota-set {"name": "vm", "user": 7, "files": 9}
+fs/break-locks {"name": "vm", "client": "0"}
+fs/check {"name": "vm", "free": true}
+s3/check {"name": "vm", "free": true}
+s3/key-create {"store": "vm", "user": "u"}
+s3/key-rm {"store": "vm", "key": "u"}
+s3/bucket-create {"store": "vm", "name": "one", "owner": "u"}
+s3/bucket-set {"store": "vm", "name": "one", "max_objects": 9}
+s3/bucket-rm {"store": "vm", "name": "one", "with_objects": true}
+s3/allow {"store": "vm", "path": "one", "public": true, "read_only": true}
+s3/disallow {"store": "vm", "path": "one", "public": true}
+"#;
+
+/// Every operation with its fields, in the order of `REQUESTS`.
+fn requests(cluster: &TestCluster) -> Vec<(&'static Definition, Value)> {
+    let token = Token::new(cluster.fleet.cluster, true, Secret::new([9; 32]));
+    let text = REQUESTS.replace("BYTES", &BYTES.to_string()).replace("TOKEN", &token.to_string());
+
+    let mut untested = Vec::from_iter(admin_volumes::all_operations());
+    let mut requests = Vec::new();
+    for line in text.trim().lines() {
+        let (route, fields) = line.split_once(' ').unwrap();
+        let index = untested.iter().position(|operation| operation.route == route).expect(route);
+        requests.push((untested.remove(index), fields.parse().unwrap()));
+    }
+    assert_eq!(untested.first().map(|operation| operation.route), None, "it lacks a request");
+    requests
+}
+
+/// Runs a request. Those that move data get the fields that only the command line has.
+fn perform(
+    operation: &Definition,
+    fields: Value,
+    cluster: &TestCluster,
+    via: &str,
+    caller: &mut Cluster,
+) -> Result<(), Error> {
+    match operation.route {
+        "image/import" => {
+            let mut import: op::import::Import = serde_json::from_value(fields).unwrap();
+            import.source = cluster.dir.path().join("import");
+            import.run(caller, &Unattended).map(drop)
         }
-        Name::SplitPool => op::split::Split::new("p", 1).into(),
-        Name::RemovePool => op::pool::Remove { name: text("q") }.into(),
-        Name::CreateImage => op::image::Create {
-            name: text("vm-new"),
-            pool: text("p"),
-            size,
-            labels: vec![(text("a"), text("b"))],
+        "image/export" => {
+            let mut export: op::export::Export = serde_json::from_value(fields).unwrap();
+            export.target = Some(cluster.dir.path().join("export"));
+            export.force = true;
+            export.run(caller, &Unattended).map(drop)
         }
-        .into(),
-        Name::RenameImage => {
-            op::image::Rename { name: text("vm-old"), new_name: text("vm-renamed"), force }.into()
+        "image/send" => {
+            let mut send: op::send::SendImage = serde_json::from_value(fields).unwrap();
+            send.via = Some(via.to_owned());
+            send.is_delegated = false;
+            send.run(caller, &Unattended).map(drop)
         }
-        Name::LabelImage => {
-            op::image::Label { name: text("vm"), set: vec![(text("a"), text("b"))], remove: Vec::new() }
-                .into()
+        route => {
+            let request = (operation.parse)(fields).expect(route);
+            request(caller, &Unattended).map(drop)
         }
-        Name::LimitImage => {
-            op::image::Limit { name: text("vm"), iops: Some(100_000), bandwidth: None, burst: None }.into()
-        }
-        Name::AdmitHost => op::image::Admit { name: text("vm"), host: text("there"), minutes: 5 }.into(),
-        Name::RemoveImage => op::image::Remove { name: text("vm-gone"), force }.into(),
-        Name::ResizeImage => op::resize::Resize {
-            name: text("vm-large"),
-            size: op::resize::NewSize::Exactly(size),
-            shrink: true,
-            force,
-        }
-        .into(),
-        Name::CloneImage => op::clone::Create { snapshot: text("vm@s"), to: to("vm-cloned") }.into(),
-        Name::CopyImage => {
-            op::clone::Duplicate { source: text("vm"), to: to("vm-copied"), wait: true }.into()
-        }
-        Name::MoveImage => op::relocate::MoveImage { name: text("vm"), pool: text("p") }.into(),
-        Name::AbortMove => op::relocate::AbortMove { name: text("vm") }.into(),
-        Name::ForgetSends => op::send::ForgetSends { image: text("vm") }.into(),
-        Name::Flatten => op::clone::Flatten { name: text("vm-clone"), wait: true }.into(),
-        Name::CancelFlatten => op::clone::CancelFlatten { name: text("vm-clone") }.into(),
-        Name::Import => {
-            let (source, name, pool) =
-                (cluster.dir.path().join("import"), text("vm-imported"), Some(text("p")));
-            op::import::Import {
-                source,
-                name,
-                pool,
-                stream: false,
-                size: None,
-                expect: None,
-                raw: true,
-                again: false,
-                depth: 4,
-            }
-            .into()
-        }
-        Name::AbortImport => op::import::Abort { name: text("vm-cut") }.into(),
-        Name::Export => {
-            let (name, target) = (text("vm"), Some(cluster.dir.path().join("export")));
-            op::export::Export {
-                name,
-                target,
-                stream: false,
-                since: None,
-                resume: None,
-                skip_lost: false,
-                force: true,
-                depth: 4,
-            }
-            .into()
-        }
-        Name::SendImage => {
-            let (spec, route, name) = (text("vm"), Route::Via(via.into()), Some(text("vm-sent")));
-            let (keep, timeout) = (Default::default(), Duration::from_secs(60));
-            op::send::SendImage {
-                spec,
-                route,
-                name,
-                pool: None,
-                keep,
-                timeout,
-                verify: false,
-                dry_run: false,
-                depth: 4,
-            }
-            .into()
-        }
-        Name::CreateSnapshots => op::snapshot::Create { snapshots: vec![text("vm@new")] }.into(),
-        Name::RemoveSnapshots => {
-            op::snapshot::Remove { which: op::snapshot::Which::Named(vec![text("vm@gone")]), force }.into()
-        }
-        Name::RenameSnapshot => {
-            op::snapshot::Rename { snapshot: text("vm@old"), new_name: text("renamed"), force }.into()
-        }
-        Name::ProtectSnapshot => op::snapshot::Protect { snapshot: text("vm@s"), protected: true }.into(),
-        Name::RollBack => op::snapshot::RollBack { snapshot: text("vm@s"), force }.into(),
-        Name::Schedule => {
-            op::snapshot::Schedule { image: text("vm"), periods: [(86_400, 2)].into(), at: None, off: false }
-                .into()
-        }
-        Name::MoveToTrash => op::trash::Move { name: text("vm-spare"), expires: End::Never, force }.into(),
-        Name::RestoreFromTrash => op::trash::Restore { entry: text("vm-trashed"), name: None }.into(),
-        Name::PurgeTrash => op::trash::Purge { all: true }.into(),
-        Name::CreateFileSystem => {
-            let (name, pool) = (text("vm-made"), Some(text("p")));
-            op::files::Create { name, pool, quota_files: Some(9), ..Default::default() }.into()
-        }
-        Name::LimitFileSystem => {
-            op::files::Limit { name: text("vm"), quota_bytes: Some(1), quota_files: None }.into()
-        }
-        Name::StopFileSystem => op::files::Stop { name: text("vm") }.into(),
-        Name::StartFileSystem => op::files::Start { name: text("vm") }.into(),
-        Name::AddExports => {
-            let exports = vec![placement::files::Export::to("10.0.0.0/8".parse().unwrap())];
-            op::files::AddExports { name: text("vm"), exports }.into()
-        }
-        Name::RemoveExports => op::files::RemoveExports { name: text("vm"), to: None }.into(),
-        Name::SetServiceAddress => op::files::SetAddress { address: "192.0.2.1/24".parse().ok() }.into(),
-        Name::CreateStore => {
-            op::stores::Create { name: text("vm-made"), pool: Some(text("p")), ..Default::default() }.into()
-        }
-        Name::ChangeStore => {
-            let mut settings = op::stores::Settings::default();
-            settings.port = Some(meta::txn::files::Port::FirstFree);
-            op::stores::Change { name: text("vm"), settings }.into()
-        }
-        Name::StopStore => op::stores::Stop { name: text("vm") }.into(),
-        Name::StartStore => op::stores::Start { name: text("vm") }.into(),
-        Name::SetInnerQuota => {
-            quota::Set { name: text("vm"), whose: quota::Whose::User(text("7")), bytes: None, files: Some(9) }
-                .into()
-        }
-        Name::BreakLocks => locks::Break { name: text("vm"), client: text("0") }.into(),
-        Name::FreeSpace => check::Free::nothing(placement::files::Kind::Store, "vm").into(),
-        Name::CreateAccessKey => access_keys::Create { store, user: text("u"), ..Default::default() }.into(),
-        Name::RemoveAccessKey => access_keys::Remove { store, key: text("u") }.into(),
-        Name::CreateBucket => {
-            buckets::Create { store, name: text("one"), owner: text("u"), lock: false }.into()
-        }
-        Name::ChangeBucket => buckets::Change { store, name: text("one"), ..Default::default() }.into(),
-        Name::RemoveBucket => buckets::Remove { store, name: text("one"), with_objects: true }.into(),
-        Name::Allow => {
-            grants::Allow { grant: grants::Grant::new(store, "one", None), read_only: true }.into()
-        }
-        Name::Disallow => grants::Disallow(grants::Grant::new(store, "one", None)).into(),
-        Name::DrainNode => op::node::Drain { node, primaries_only: true, wait: None, downtime: None }.into(),
-        Name::UndrainNode => op::node::Undrain { node }.into(),
-        Name::SetNodes => op::layout::SetNodes { nodes: vec![text("9")], labels: Default::default() }.into(),
-        Name::SetDisks => {
-            let change = meta::txn::layout::DiskChange::Drain;
-            op::layout::SetDisks { disks: vec![text("none")], node: None, change, wait: None }.into()
-        }
-        Name::DrainDomain => {
-            op::layout::DrainDomain { level, label: text("none"), wait: None, downtime: None }.into()
-        }
-        Name::UndrainDomain => op::layout::UndrainDomain { level, label: text("none") }.into(),
-        Name::RemoveNode => op::node::Remove { node, accept_data_loss: false }.into(),
-        Name::ChangeVoters => op::voters::Change { add: vec![node], remove: Vec::new(), wait_s: 1 }.into(),
-        Name::CancelVoters => op::voters::Cancel.into(),
-        Name::IssueToken => op::join::IssueToken { ttl: None, uses: None }.into(),
-        Name::AddDisk => op::disk::Add { node, disk: Default::default(), path: "none".into() }.into(),
-        Name::RetireDisk => op::disk::Retire {
-            disk: text("none"),
-            node: None,
-            force,
-            accept_data_loss: false,
-            for_replacement: false,
-            replaced_by: None,
-        }
-        .into(),
-        Name::Scrub => op::scrub::Scrub { which: op::scrub::Which::Named(vec![pg]), deep: false }.into(),
-        Name::RepairPgs => op::scrub::Repair(op::scrub::Which::Named(vec![pg])).into(),
-        Name::AcceptDisk => op::repair::AcceptDisk { disk: text("none"), node: None }.into(),
-        Name::AcceptPg => op::repair::AcceptPg { pg, accept_data_loss: false }.into(),
-        Name::ConfirmRestore => op::repair::ConfirmRestore { without_missing: false }.into(),
-        Name::Set => op::settings::Set { name: text("full"), value: op::settings::Value::Percent(96) }.into(),
-        Name::AdmitNode => {
-            let identity = Identity { host: text("new"), control: ([127, 0, 0, 1], 1).into() };
-            let token = Token::new(cluster.fleet.cluster, true, Secret::new([9; 32]));
-            op::join::Admit(Applicant {
-                identity,
-                token,
-                number: None,
-                disk_owners: Vec::new(),
-                labels: Default::default(),
-            })
-            .into()
-        }
-        Name::CreateClientKey => {
-            op::key::Create { name: text("new"), rights: user_of("new*"), output: None }.into()
-        }
-        Name::ChangeClientKey => op::key::Change { name: text("other"), output: None }.into(),
-        Name::FinishClientKey => op::key::Finish { name: text("other"), force: true }.into(),
-        Name::SetClientKey => {
-            op::key::Set { name: text("other"), rights: user_of("*"), keeps_role: true }.into()
-        }
-        Name::RemoveClientKey => op::key::Remove { name: text("other") }.into(),
-        Name::Secure => op::secure::Secure { wait: Duration::from_secs(30) }.into(),
-        Name::SetPolicy => op::secure::SetPolicy::Encrypt(true).into(),
-        Name::ChangeSecret => {
-            op::secure::ChangeSecret { without_missing: false, wait: Duration::from_secs(30) }.into()
-        }
-        Name::PutKey => op::raw::Put { key: text("/mine"), value: text("1"), if_revision: None }.into(),
-        Name::DeleteKeys => op::raw::Delete { key: text("/mine"), prefix: false }.into(),
     }
 }
 
@@ -348,11 +273,12 @@ fn records(cluster: &mut Cluster) -> Vec<wire::control::KeyValue> {
 fn every_operation_takes_the_right_key() {
     let cluster = closed();
     let mut admin = Holder::root(&cluster).connect();
-    for name in ["vm-old", "vm-gone", "vm-large", "vm-spare", "vm-trashed"] {
+    for name in ["vm-old", "vm-gone", "vm-large", "vm-spare", "vm-trashed", "vm-junk"] {
         admin.create_image(name, "p", 2 * BYTES as u64).unwrap();
     }
     Holder::root(&cluster)
         .ok("snap create vm@gone; snap create vm@old; image clone vm@s vm-clone; fs create vm --pool p; s3 create vm --pool p");
+    Holder::root(&cluster).ok("snap create vm-spare@s; trash move vm-junk");
     op::trash::Move { name: "vm-trashed".into(), expires: End::Never, force: true }
         .run(&mut admin, &Unattended)
         .unwrap();
@@ -371,43 +297,46 @@ fn every_operation_takes_the_right_key() {
     admin.txn(Vec::new(), vec![Write::Delete { key: key_of("removed") }]).unwrap();
     wait_until("the key to be refused", || removed.connect().id().is_err());
 
-    let run =
-        |name, caller: &mut Cluster| request(name, &cluster, &own.via()).run(caller, &Unattended).map(drop);
+    let requests = requests(&cluster);
+    let run = |operation: &Definition, fields: &Value, caller: &mut Cluster| {
+        perform(operation, fields.clone(), &cluster, &own.via(), caller)
+    };
     let before = records(&mut admin);
     // A new client tries for a moment before it gives up on its key.
     let (mut keyless, mut revoked) = (connect(&cluster, KeySource::none()), removed.connect());
-    for &name in Name::ALL {
+    for (operation, fields) in &requests {
+        let name = operation.route;
         let [mut monitor, mut reader, mut user] = [&monitor, &reader, &own].map(Holder::connect);
         let mut callers =
             vec![("no", &mut keyless), ("a removed", &mut revoked), ("a monitor's", &mut monitor)];
-        callers.extend(
-            (!matches!(name, Name::Export | Name::SendImage)).then_some(("a read-only", &mut reader)),
-        );
-        callers.extend((name.need() == RequiredRole::Administrator).then_some(("a user's", &mut user)));
+        callers
+            .extend((!matches!(name, "image/export" | "image/send")).then_some(("a read-only", &mut reader)));
+        callers.extend((operation.role == RequiredRole::Administrator).then_some(("a user's", &mut user)));
         for (whose, caller) in callers {
-            let result = run(name, caller);
+            let result = run(operation, fields, caller);
             assert_eq!(
                 result.as_ref().map_err(Error::kind),
                 Err(Kind::Denied),
                 "{name:?} with {whose} key: {result:?}"
             );
         }
-        match run(name, &mut other.connect()).map_err(|error| error.kind()) {
+        match run(operation, fields, &mut other.connect()).map_err(|error| error.kind()) {
             // Its own part of the trash is empty.
-            Ok(()) if name == Name::PurgeTrash => {}
+            Ok(()) if name == "trash/purge" => {}
             Err(Kind::Denied | Kind::NotFound) => {}
             result => panic!("{name:?} with a key for other images: {result:?}"),
         }
         assert_eq!(records(&mut admin), before, "{name:?}");
     }
-    for &name in Name::ALL {
-        match name.need() {
+    for (operation, fields) in &requests {
+        let name = operation.route;
+        match operation.role {
             RequiredRole::Administrator => assert_ne!(
-                run(name, &mut boss.connect()).map_err(|error| error.kind()),
+                run(operation, fields, &mut boss.connect()).map_err(|error| error.kind()),
                 Err(Kind::Denied),
                 "{name:?}"
             ),
-            _ => match run(name, &mut own.connect()) {
+            _ => match run(operation, fields, &mut own.connect()) {
                 // No service runs here: `s3::commands` has a user's key reach a leader.
                 Err(Error::NoLeader { .. }) => {}
                 result => result.unwrap_or_else(|error| panic!("{name:?}: {error}")),
