@@ -1,42 +1,77 @@
-//! Who asks, what the exports allow them, and the one way from a request to a file system.
+//! The sender of a request, what the exports allow it, and the only path from a request to a file system.
 
-use crate::handle::{self, Form};
-use crate::rpc::{NOBODY, User};
+use crate::handle::{self, HandleFormat};
+use crate::peer::NOT_EXPORTED;
+use crate::rpc::{NO_ID, NOBODY, ROOT, User};
 use crate::{Host, Peer, Server, Status};
 use files_protocol::{
-    Attr, Body, Credentials, FileSystem, Files, Handle, IO_BYTES_MAX, Kind, NAME_BYTES_MAX, Op, Reply,
-    SECOND_FORMAT,
+    Attr, Body, Changes, Create, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, Kind,
+    NAME_BYTES_MAX, Op, Reply, SECOND_FORMAT, TARGET_BYTES_MAX,
 };
 use placement::files::Export;
 use reactor::IoBuf;
 use std::cell::Cell;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use wire::ImageId;
+
+// The bits of ACCESS. RFC 1813 (`ACCESS3_*`) and RFC 8881 (`ACCESS4_*`) give them the same values.
+pub(crate) const ACCESS_READ: u32 = 0x01;
+pub(crate) const ACCESS_LOOKUP: u32 = 0x02;
+const ACCESS_MODIFY: u32 = 0x04;
+const ACCESS_EXTEND: u32 = 0x08;
+const ACCESS_DELETE: u32 = 0x10;
+pub(crate) const ACCESS_EXECUTE: u32 = 0x20;
+
+// The permissions in `Body::Access`, as in access(2).
+const R_OK: u8 = 4;
+const W_OK: u8 = 2;
+const X_OK: u8 = 1;
+
+/// The bits of a mode that a client may set.
+pub(crate) const MODE_MASK: u32 = 0o7777;
 
 /// The sender of one request.
 pub(crate) struct Caller<'a, H> {
     pub(crate) server: &'a Server<H>,
     pub(crate) peer: &'a Rc<Peer>,
-    /// The request as it came.
+    /// The request as it was received.
     pub(crate) record: &'a IoBuf,
     pub(crate) user: User,
     pub(crate) xid: u32,
-    /// About the most that the reply may take.
-    pub(crate) room: usize,
-    /// That of the handles in the reply.
-    pub(crate) form: Cell<Form>,
+    /// Roughly the most bytes that the reply may take.
+    pub(crate) reply_budget: usize,
+    /// The format of the handles in the reply.
+    pub(crate) handle_format: Cell<HandleFormat>,
 }
 
-/// A caller whom an export has let into a file system.
-pub(crate) struct Guest<'a, H> {
+/// A caller's access to one file system, on the terms of its export.
+pub(crate) struct FsAccess<'a, H> {
     server: &'a Server<H>,
     peer: &'a Rc<Peer>,
     record: &'a IoBuf,
-    pub(crate) who: Credentials,
+    pub(crate) credentials: Credentials,
     pub(crate) is_read_only: bool,
-    /// The request can be made again from its start, so it may end with `Status::DELAY`.
-    pub(crate) may_give_up: bool,
+    /// The request can safely be made again from its start, so it may end with `Status::DELAY`.
+    pub(crate) may_delay: bool,
+}
+
+pub(crate) struct ReadResult {
+    pub(crate) attr: Attr,
+    pub(crate) data: IoBuf,
+    pub(crate) eof: bool,
+}
+
+pub(crate) struct WriteResult {
+    pub(crate) reply: Reply,
+    /// The number of bytes written, which may be fewer than were sent.
+    pub(crate) count: u32,
+}
+
+pub(crate) struct AccessResult {
+    pub(crate) attr: Attr,
+    /// The `ACCESS_*` bits that the caller has.
+    pub(crate) granted: u32,
 }
 
 impl<'a, H: Host> Caller<'a, H> {
@@ -44,101 +79,128 @@ impl<'a, H: Host> Caller<'a, H> {
         self.server.host.files().file_systems().ok_or(Status::DELAY)
     }
 
-    pub(crate) fn export(&self, image: ImageId) -> Result<Export, Status> {
-        let all = self.file_systems()?;
-        let file_system = all.iter().find(|it| it.image == image).ok_or(Status::STALE)?;
-        self.peer.export(file_system).map_err(|why| self.refuse(&file_system.name, why))
+    /// The export that admits the caller to a file system. A refusal is counted and logged.
+    pub(crate) fn check_export(&self, image: ImageId) -> Result<Export, Status> {
+        let file_systems = self.file_systems()?;
+        let file_system = file_systems.iter().find(|fs| fs.image == image).ok_or(Status::STALE)?;
+        self.peer.export(file_system).map_err(|reason| self.refuse(&file_system.name, reason))
     }
 
-    /// The file of a handle in the request.
-    pub(crate) fn take_handle(&self, bytes: &[u8]) -> Result<Handle, Status> {
-        let (file, form) = handle::parse(bytes)?;
-        Status::STALE.when(form != Form::Unbound && form != self.bound_form()?)?;
-        self.form.set(form);
+    /// Decodes a handle of the request, and adopts its format for the reply.
+    pub(crate) fn accept_handle(&self, bytes: &[u8]) -> Result<Handle, Status> {
+        let (file, format) = handle::parse(bytes)?;
+        if format != HandleFormat::Unbound && format != self.bound_format()? {
+            return Err(Status::STALE);
+        }
+
+        self.handle_format.set(format);
         Ok(file)
     }
 
-    fn bound_form(&self) -> Result<Form, Status> {
-        self.server.host.cluster().map(Form::bound_to).ok_or(Status::DELAY)
+    fn bound_format(&self) -> Result<HandleFormat, Status> {
+        self.server.host.cluster().map(HandleFormat::bound_to).ok_or(Status::DELAY)
     }
 
-    /// Chooses the form of a new mount's handles. Until its file system is migrated, it may move to a service of release 0.7.0.
-    pub(crate) async fn begin_mount(&self, guest: &Guest<'_, H>, image: ImageId) -> Result<(), Status> {
-        self.form.set(if guest.is_migrated(image).await? { self.bound_form()? } else { Form::Unbound });
+    /// Chooses the format of a new mount's handles. Until its file system is migrated, a mount may move to a service of release 0.7.0.
+    pub(crate) async fn choose_handle_format(
+        &self,
+        fs: &FsAccess<'_, H>,
+        image: ImageId,
+    ) -> Result<(), Status> {
+        let format = if fs.is_migrated(image).await? { self.bound_format()? } else { HandleFormat::Unbound };
+        self.handle_format.set(format);
         Ok(())
     }
 
-    /// The root of the file system with this name. Strangers do not learn which names there are.
+    /// The root of the file system with this name.
     pub(crate) fn root(&self, name: &[u8]) -> Result<Handle, Status> {
-        match self.file_systems()?.iter().find(|it| it.name.as_bytes() == name) {
-            Some(found) => self.export(found.image).map(|_| Handle::root(found.image)),
-            None => self.check_known().and(Err(Status::NOENT)),
-        }
+        let file_systems = self.file_systems()?;
+        let Some(file_system) = file_systems.iter().find(|fs| fs.name.as_bytes() == name) else {
+            // A caller without any export must not learn which names exist.
+            self.check_any_export()?;
+            return Err(Status::NOENT);
+        };
+
+        self.check_export(file_system.image)?;
+        Ok(Handle::root(file_system.image))
     }
 
-    /// Fails unless some export lets the caller in.
-    pub(crate) fn check_known(&self) -> Result<(), Status> {
-        let all = self.file_systems()?;
-        if all.iter().any(|it| self.peer.export(it).is_ok()) {
+    /// Fails unless some export admits the caller.
+    pub(crate) fn check_any_export(&self) -> Result<(), Status> {
+        let file_systems = self.file_systems()?;
+        if file_systems.iter().any(|fs| self.peer.export(fs).is_ok()) {
             return Ok(());
         }
-        let named = all.iter().find(|it| self.peer.named_in(it).is_some());
-        named.map_or_else(
-            || Err(self.refuse("any", "no export names its address")),
-            |it| self.export(it.image).map(drop),
-        )
+
+        // An export that matches the address gives the log a more useful reason.
+        match file_systems.iter().find(|fs| self.peer.matching_export(fs).is_some()) {
+            Some(file_system) => self.check_export(file_system.image).map(drop),
+            None => Err(self.refuse("any", NOT_EXPORTED)),
+        }
     }
 
-    fn refuse(&self, file_system: &str, why: &str) -> Status {
+    fn refuse(&self, file_system: &str, reason: &str) -> Status {
         self.server.count(|counts| counts.refused += 1);
-        if self.server.may_warn(&self.server.refusal_warned) {
-            tracing::warn!(client = %self.peer.from, file_system, "an NFS client is refused: {why}");
+        if self.server.refusal_warnings.try_acquire(self.server.now()) {
+            tracing::warn!(client = %self.peer.remote, file_system, "an NFS client is refused: {reason}");
         }
         Status::ACCESS
     }
 
-    pub(crate) async fn enter(&self, file: Handle) -> Result<Guest<'a, H>, Status> {
-        let export = self.export(file.image)?;
+    /// Checks the export of a file's file system, and maps the caller's identity as that export says.
+    pub(crate) async fn authorize(&self, file: Handle) -> Result<FsAccess<'a, H>, Status> {
+        let export = self.check_export(file.image)?;
         self.peer.note_file_system(file.image);
-        let squash =
-            |id: u32| if id == u32::MAX || (id == 0 && !export.no_root_squash) { NOBODY } else { id };
-        let (uid, gid) = (squash(self.user.uid), squash(self.user.gid));
-        let known = match export.look_up_groups && uid == self.user.uid {
-            true => self.server.host.groups(uid).await,
-            false => None,
+
+        let uid = squash(self.user.uid, &export);
+        let gid = squash(self.user.gid, &export);
+        let looked_up = if export.look_up_groups && uid == self.user.uid {
+            self.server.host.groups(uid).await
+        } else {
+            None
         };
-        let groups = known.as_ref().unwrap_or(&self.user.groups).iter().copied().map(squash).collect();
-        let who = Credentials { uid, gid, groups, ..Credentials::default() };
-        let is_read_only = export.read_only || file.snapshot.is_some();
-        Ok(Guest {
+        let groups = looked_up.as_ref().unwrap_or(&self.user.groups);
+        let groups = groups.iter().map(|group| squash(*group, &export)).collect();
+
+        Ok(FsAccess {
             server: self.server,
             peer: self.peer,
             record: self.record,
-            who,
-            is_read_only,
-            may_give_up: true,
+            credentials: Credentials { uid, gid, groups, ..Credentials::default() },
+            is_read_only: export.read_only || file.snapshot.is_some(),
+            may_delay: true,
         })
     }
 }
 
-/// Whether doing it twice differs from doing it once.
-pub(crate) fn is_once_only(op: &Op) -> bool {
+fn squash(id: u32, export: &Export) -> u32 {
+    if id == NO_ID || (id == ROOT && !export.no_root_squash) { NOBODY } else { id }
+}
+
+/// Whether executing an operation twice differs from executing it once.
+pub(crate) fn is_non_idempotent(op: &Op) -> bool {
     op.changes() && !matches!(op, Op::Open { .. } | Op::Lock { .. })
 }
 
-impl<H: Host> Guest<'_, H> {
+impl<H: Host> FsAccess<'_, H> {
+    /// The connection on which this request may be answered with `Status::DELAY`, if it may.
+    fn delay_peer(&self) -> Option<&Rc<Peer>> {
+        if self.may_delay { Some(self.peer) } else { None }
+    }
+
     async fn wait<T>(
         &self,
         file: Handle,
-        may_give_up: bool,
-        call: std::pin::Pin<&mut impl Future<Output = Result<T, files_protocol::Error>>>,
+        delay_peer: Option<&Rc<Peer>>,
+        call: Pin<&mut impl Future<Output = Result<T, Error>>>,
     ) -> Result<T, Status> {
-        let returns_to = (may_give_up && self.may_give_up).then_some(self.peer);
-        let answer = self.server.patience.wait(file.image, || self.server.now(), returns_to, call).await;
-        if matches!(answer, Some(Err(files_protocol::Error::Unsupported))) {
+        let answer = self.server.wait_queues.wait(file.image, || self.server.now(), delay_peer, call).await;
+        let Some(result) = answer else { return Err(Status::DELAY) };
+
+        if matches!(result, Err(Error::Unsupported)) {
             self.server.migrated.borrow_mut().remove(&file.image);
         }
-        Ok(answer.ok_or(Status::DELAY)??)
+        result.map_err(Status::from)
     }
 
     /// Whether a file system has the second format, which says that no service of release 0.7.0 is left.
@@ -146,6 +208,7 @@ impl<H: Host> Guest<'_, H> {
         if self.server.migrated.borrow().contains(&image) {
             return Ok(true);
         }
+
         match self.call(Handle::root(image), Op::Format).await.map(|reply| reply.body) {
             Ok(Body::Format(SECOND_FORMAT..)) => {
                 self.server.migrated.borrow_mut().insert(image);
@@ -157,83 +220,107 @@ impl<H: Host> Guest<'_, H> {
     }
 
     pub(crate) async fn call(&self, file: Handle, op: Op) -> Result<Reply, Status> {
-        Status::ROFS.when(self.is_read_only && op.changes())?;
-        // A client that is told to try later does so under another name, or not at all.
-        let may_give_up =
-            !is_once_only(&op) && !matches!(op, Op::Open { .. } | Op::Lock { .. } | Op::AddShare(_));
-        self.wait(file, may_give_up, pin!(self.server.host.files().call(&self.who, file, op))).await
+        if self.is_read_only && op.changes() {
+            return Err(Status::ROFS);
+        }
+
+        // A client that is told to try later does so under another idempotency key, or not at all.
+        let has_effect =
+            is_non_idempotent(&op) || matches!(op, Op::Open { .. } | Op::Lock { .. } | Op::AddShare(_));
+        let delay_peer = if has_effect { None } else { self.delay_peer() };
+
+        let call = pin!(self.server.host.files().call(&self.credentials, file, op));
+        self.wait(file, delay_peer, call).await
     }
 
-    /// With whether the file ends there.
-    pub(crate) async fn read(
-        &self,
-        file: Handle,
-        offset: u64,
-        len: usize,
-    ) -> Result<(Attr, IoBuf, bool), Status> {
-        let read = self.server.host.files().read(&self.who, file, offset, len.min(IO_BYTES_MAX) as u32);
-        let (attr, data) = self.wait(file, true, pin!(read)).await?;
+    pub(crate) async fn read(&self, file: Handle, offset: u64, len: usize) -> Result<ReadResult, Status> {
+        let len = len.min(IO_BYTES_MAX) as u32;
+        let read = self.server.host.files().read(&self.credentials, file, offset, len);
+        let (attr, data) = self.wait(file, self.delay_peer(), pin!(read)).await?;
         self.server.count(|counts| counts.read_bytes += data.len() as u64);
-        let is_end = offset.saturating_add(data.len() as u64) >= attr.size;
-        Ok((attr, data, is_end))
+
+        let eof = offset.saturating_add(data.len() as u64) >= attr.size;
+        Ok(ReadResult { attr, data, eof })
     }
 
-    /// Writes bytes of the request. Returns how many, too.
-    pub(crate) async fn write(
-        &self,
-        file: Handle,
-        offset: u64,
-        bytes: &[u8],
-    ) -> Result<(Reply, u32), Status> {
-        Status::ROFS.when(self.is_read_only)?;
+    /// Writes without a copy, so `bytes` must be part of the request's record.
+    pub(crate) async fn write(&self, file: Handle, offset: u64, bytes: &[u8]) -> Result<WriteResult, Status> {
+        if self.is_read_only {
+            return Err(Status::ROFS);
+        }
+
         let bytes = bytes.get(..IO_BYTES_MAX).unwrap_or(bytes);
         let buf = self.record.slice_of(bytes).ok_or(Status::SERVERFAULT)?;
-        let write = self.server.host.files().write_from(&self.who, file, Some(offset), buf);
-        let reply = self.wait(file, true, pin!(write)).await?;
+        let write = self.server.host.files().write_from(&self.credentials, file, Some(offset), buf);
+        let reply = self.wait(file, self.delay_peer(), pin!(write)).await?;
+
         self.server.count(|counts| counts.written_bytes += bytes.len() as u64);
-        Ok((reply, bytes.len() as u32))
+        Ok(WriteResult { reply, count: bytes.len() as u32 })
     }
 
-    /// The file, the bits of ACCESS that have a meaning for it, and those of them that the caller has.
-    pub(crate) async fn access(&self, file: Handle) -> Result<(Attr, u32, u32), Status> {
+    pub(crate) async fn access(&self, file: Handle) -> Result<AccessResult, Status> {
         let reply = self.call(file, Op::Access).await?;
-        let Body::Access(may) = reply.body else { return Err(Status::SERVERFAULT) };
-        let may = if self.is_read_only { may & !2 } else { may };
-        let rights: [(u8, u32); 3] = match reply.attr.kind {
-            Kind::Directory => [(4, READ), (3, MODIFY | EXTEND | DELETE), (1, LOOKUP)],
-            _ => [(4, READ), (2, MODIFY | EXTEND), (1, EXECUTE)],
-        };
-        let bits =
-            |may: u8| rights.iter().filter(|(needs, _)| may & needs == *needs).map(|(_, bits)| bits).sum();
-        Ok((reply.attr, bits(7), bits(may)))
+        let Body::Access(mut permissions) = reply.body else { return Err(Status::SERVERFAULT) };
+        if self.is_read_only {
+            permissions &= !W_OK;
+        }
+
+        Ok(AccessResult { attr: reply.attr, granted: access_bits(reply.attr.kind, permissions) })
     }
 }
 
-pub(crate) const READ: u32 = 1;
-pub(crate) const LOOKUP: u32 = 2;
-const MODIFY: u32 = 4;
-const EXTEND: u32 = 8;
-const DELETE: u32 = 16;
-pub(crate) const EXECUTE: u32 = 32;
+/// Translates POSIX permissions into `ACCESS_*` bits.
+fn access_bits(kind: Kind, permissions: u8) -> u32 {
+    let rules = match kind {
+        Kind::Directory => [
+            (R_OK, ACCESS_READ),
+            (W_OK | X_OK, ACCESS_MODIFY | ACCESS_EXTEND | ACCESS_DELETE),
+            (X_OK, ACCESS_LOOKUP),
+        ],
+        _ => [(R_OK, ACCESS_READ), (W_OK, ACCESS_MODIFY | ACCESS_EXTEND), (X_OK, ACCESS_EXECUTE)],
+    };
 
-/// A name for the leader, which judges all but its length.
-pub(crate) fn name(bytes: &[u8]) -> Result<Vec<u8>, Status> {
-    Status::NAMETOOLONG.when(bytes.len() > NAME_BYTES_MAX).map(|()| bytes.to_vec())
+    let mut granted = 0;
+    for (required, bits) in rules {
+        if permissions & required == required {
+            granted |= bits;
+        }
+    }
+    granted
 }
 
-/// The same for the target of a symbolic link.
-pub(crate) fn target(bytes: &[u8]) -> Result<Vec<u8>, Status> {
-    Status::NAMETOOLONG.when(bytes.len() > files_protocol::TARGET_BYTES_MAX).map(|()| bytes.to_vec())
+/// The `ACCESS_*` bits that have a meaning for a kind of file.
+pub(crate) fn supported_access(kind: Kind) -> u32 {
+    access_bits(kind, R_OK | W_OK | X_OK)
 }
 
-/// A new file with these attributes. Where the client names no mode, the file is its owner's alone.
-pub(crate) fn new_file(name: &[u8], kind: Kind, changes: files_protocol::Changes) -> files_protocol::Create {
+/// Checks the length of a name. The leader checks everything else about it.
+pub(crate) fn checked_name(bytes: &[u8]) -> Result<Vec<u8>, Status> {
+    if bytes.len() > NAME_BYTES_MAX {
+        return Err(Status::NAMETOOLONG);
+    }
+    Ok(bytes.to_vec())
+}
+
+/// Checks the length of a symbolic link's target.
+pub(crate) fn checked_target(bytes: &[u8]) -> Result<Vec<u8>, Status> {
+    if bytes.len() > TARGET_BYTES_MAX {
+        return Err(Status::NAMETOOLONG);
+    }
+    Ok(bytes.to_vec())
+}
+
+/// The request to create a file with these attributes. If the client gives no mode, only the owner has access.
+pub(crate) fn new_file(name: &[u8], kind: Kind, mut changes: Changes) -> Create {
     let mode = match kind {
         Kind::Directory => changes.mode.unwrap_or(0o700),
         Kind::Symlink => 0o777,
         _ => changes.mode.unwrap_or(0o600),
     };
-    let size = changes.size.filter(|_| kind == Kind::File);
-    let changes = files_protocol::Changes { mode: Some(mode), size, ..changes };
-    files_protocol::Create { changes, ..files_protocol::Create::new(name, kind, mode) }
+    changes.mode = Some(mode);
+    if kind != Kind::File {
+        changes.size = None;
+    }
+
+    Create { changes, ..Create::new(name, kind, mode) }
 }

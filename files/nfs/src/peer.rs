@@ -1,15 +1,18 @@
 //! A client's connection: whose it is, and what it carries.
 
-use crate::retransmit::History;
+use crate::retransmit::ConnectionHistory;
 use files_protocol::FileSystem;
 use placement::files::Export;
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 use wire::ImageId;
 
-/// Only root may use the ports below.
-const FIRST_FREE_PORT: u16 = 1024;
+pub(crate) const NOT_EXPORTED: &str = "no export names its address";
 
+/// Only root may bind the ports below this one.
+const IPPORT_RESERVED: u16 = 1024;
+
+/// What a connection has carried so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Traffic {
     None,
@@ -19,36 +22,51 @@ enum Traffic {
     Mixed,
 }
 
-/// A connection. It counts as open for as long as somebody holds this.
+/// A connection. It counts as open for as long as a strong reference to this exists.
 #[derive(Debug)]
 pub struct Peer {
-    pub(crate) from: SocketAddr,
-    pub(crate) own: SocketAddr,
+    pub(crate) remote: SocketAddr,
+    pub(crate) local: SocketAddr,
     /// The address that the client's host has towards other hosts.
     pub(crate) host: IpAddr,
-    pub(crate) history: History,
+    pub(crate) history: ConnectionHistory,
     traffic: Cell<Traffic>,
     is_congested: Cell<bool>,
 }
 
 impl Peer {
-    pub(crate) fn new(from: SocketAddr, own: SocketAddr, host: IpAddr, history: History) -> Self {
-        Self { from, own, host, history, traffic: Cell::new(Traffic::None), is_congested: Cell::new(false) }
+    pub(crate) fn new(
+        remote: SocketAddr,
+        local: SocketAddr,
+        host: IpAddr,
+        history: ConnectionHistory,
+    ) -> Self {
+        Self {
+            remote,
+            local,
+            host,
+            history,
+            traffic: Cell::new(Traffic::None),
+            is_congested: Cell::new(false),
+        }
     }
 
-    /// The client's end.
+    /// The address of the client's end.
     pub fn address(&self) -> SocketAddr {
-        self.from
+        self.remote
     }
 
-    /// Says whether its next request has to wait for those in flight.
+    /// Records whether the connection's next request has to wait for those in flight.
     pub fn set_congested(&self, is_congested: bool) {
         self.is_congested.set(is_congested);
     }
 
     pub(crate) fn note_file_system(&self, image: ImageId) {
-        let is_alone = [Traffic::None, Traffic::Only(image)].contains(&self.traffic.get());
-        self.traffic.set(if is_alone { Traffic::Only(image) } else { Traffic::Mixed });
+        match self.traffic.get() {
+            Traffic::None => self.traffic.set(Traffic::Only(image)),
+            Traffic::Only(earlier) if earlier != image => self.traffic.set(Traffic::Mixed),
+            Traffic::Only(_) | Traffic::Mixed => {}
+        }
     }
 
     pub(crate) fn note_v4(&self) {
@@ -58,21 +76,21 @@ impl Peer {
     /// Whether calls that wait for one file system may be in the way of another's. Only then are they told to try later, which
     /// libnfs reports as an error. Of a client that has reconnected, it is not known what else it has mounted.
     pub(crate) fn may_block_others(&self) -> bool {
-        self.traffic.get() == Traffic::Mixed || self.is_congested.get() && !self.history.is_first()
+        self.traffic.get() == Traffic::Mixed || (self.is_congested.get() && !self.history.is_first())
     }
 
-    /// The narrowest export that names it.
-    pub(crate) fn named_in(&self, file_system: &FileSystem) -> Option<Export> {
-        let exports = [self.from.ip(), self.host].map(|address| file_system.options.export_for(address));
+    /// The narrowest export that matches the client's address.
+    pub(crate) fn matching_export(&self, file_system: &FileSystem) -> Option<Export> {
+        let exports = [self.remote.ip(), self.host].map(|address| file_system.options.export_for(address));
         exports.into_iter().flatten().max_by_key(|export| export.to.bits).copied()
     }
 
-    /// The export that lets it in, or why there is none.
+    /// The export that admits the client, or the reason why there is none.
     pub(crate) fn export(&self, file_system: &FileSystem) -> Result<Export, &'static str> {
-        let export = self.named_in(file_system).ok_or("no export names its address")?;
-        match export.any_port || self.from.port() < FIRST_FREE_PORT {
-            true => Ok(export),
-            false => Err("its port is not below 1024, and the export lacks --any-port"),
+        let export = self.matching_export(file_system).ok_or(NOT_EXPORTED)?;
+        if !export.any_port && self.remote.port() >= IPPORT_RESERVED {
+            return Err("its port is not below 1024, and the export lacks --any-port");
         }
+        Ok(export)
     }
 }

@@ -3,83 +3,99 @@
 use files_protocol::IO_BYTES_MAX;
 use thiserror::Error;
 
-/// Longest message in either direction: the longest write or read, and what is around it.
+/// The longest message in either direction: the longest write or read, and what is around it.
 pub const RECORD_BYTES_MAX: usize = IO_BYTES_MAX + (16 << 10);
-/// Most fragments of one message. Some libraries send one for every 4,000 bytes.
+/// The most fragments of one message. Some libraries send one for every 4,000 bytes.
 pub const FRAGMENTS_MAX: usize = 1024;
-/// In a fragment's first word: the message ends with it.
-pub(crate) const LAST: u32 = 1 << 31;
+/// The size of the record mark that precedes each fragment.
+pub(crate) const RECORD_MARK_BYTES: usize = 4;
+/// The bit of a record mark which says that the message ends with this fragment. The other bits are the fragment's length.
+pub(crate) const LAST_FRAGMENT: u32 = 1 << 31;
 
 /// The stream cannot be followed any further.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum BadRecord {
-    /// See [`RECORD_BYTES_MAX`].
     #[error("a request is longer than {RECORD_BYTES_MAX} bytes")]
     TooLong,
-    /// See [`FRAGMENTS_MAX`].
     #[error("a request has more than {FRAGMENTS_MAX} fragments")]
     TooManyFragments,
 }
 
-/// What has come of a connection's next message.
+/// Reassembles the messages of one connection.
 #[derive(Default, Debug)]
+// RENAME: RecordDecoder
 pub struct Records {
     record: Vec<u8>,
-    /// The current fragment's first word, and how many of its bytes have come.
-    head: (u32, u8),
-    /// Bytes that the current fragment lacks.
-    lacking: usize,
-    /// Bytes that all fragments so far have announced.
+    /// The current fragment's record mark, of which `mark_bytes` bytes have arrived.
+    mark: u32,
+    mark_bytes: usize,
+    /// The bytes of the current fragment that are still to come.
+    remaining: usize,
+    /// The total length of the message's fragments so far, according to their marks.
     announced: usize,
     fragments: usize,
 }
 
 impl Records {
-    /// Whether a message has begun.
+    /// Whether part of a message has arrived.
+    // RENAME: has_partial_record
     pub fn is_amid(&self) -> bool {
-        self.fragments > 0 || self.head.1 > 0
+        self.fragments > 0 || self.mark_bytes > 0
     }
 
-    /// Takes bytes from the front of `input` until a message is whole or none are left. Of a message only the first `keep` bytes
+    /// Takes bytes from the front of `input` until a message is whole or none are left. Only the first `keep` bytes of a message
     /// are kept.
     pub fn take(&mut self, input: &mut &[u8], keep: usize) -> Result<Option<Vec<u8>>, BadRecord> {
         loop {
-            if self.head.1 < 4 {
+            while self.mark_bytes < RECORD_MARK_BYTES {
                 let Some(byte) = input.split_off_first() else { return Ok(None) };
-                self.head = (self.head.0 << 8 | u32::from(*byte), self.head.1 + 1);
-                if self.head.1 == 4 {
+                self.mark = (self.mark << 8) | u32::from(*byte);
+                self.mark_bytes += 1;
+                if self.mark_bytes == RECORD_MARK_BYTES {
                     self.begin_fragment(keep)?;
                 }
-                continue;
             }
-            let part = input.split_off(..self.lacking.min(input.len())).unwrap_or_default();
-            // Nothing is added behind bytes that were left out.
-            if self.record.len() == self.announced - self.lacking {
-                self.record
-                    .extend_from_slice(part.get(..keep.saturating_sub(self.record.len())).unwrap_or(part));
-            }
-            self.lacking -= part.len();
-            if self.lacking > 0 {
+
+            let (part, rest) = input.split_at(self.remaining.min(input.len()));
+            *input = rest;
+            self.append(part, keep);
+            if self.remaining > 0 {
                 return Ok(None);
             }
-            if std::mem::take(&mut self.head).0 & LAST != 0 {
+
+            if self.mark & LAST_FRAGMENT != 0 {
                 return Ok(Some(std::mem::take(self).record));
             }
+            self.mark = 0;
+            self.mark_bytes = 0;
         }
     }
 
     fn begin_fragment(&mut self, keep: usize) -> Result<(), BadRecord> {
-        self.lacking = (self.head.0 & !LAST) as usize;
-        self.announced += self.lacking;
+        self.remaining = (self.mark & !LAST_FRAGMENT) as usize;
+        self.announced += self.remaining;
         self.fragments += 1;
+
         if self.announced > RECORD_BYTES_MAX {
             return Err(BadRecord::TooLong);
         }
         if self.fragments > FRAGMENTS_MAX {
             return Err(BadRecord::TooManyFragments);
         }
+
         self.record.reserve_exact(self.announced.min(keep).saturating_sub(self.record.len()));
         Ok(())
+    }
+
+    fn append(&mut self, part: &[u8], keep: usize) {
+        // Nothing is added behind bytes that were left out, even if `keep` has grown since.
+        let received = self.announced - self.remaining;
+        if self.record.len() == received {
+            let room = keep.saturating_sub(received);
+            self.record.extend_from_slice(part.get(..room).unwrap_or(part));
+        }
+
+        self.remaining -= part.len();
     }
 }
 
@@ -92,12 +108,14 @@ mod tests {
         let stream = b"\0\0\0\x02ab\0\0\0\0\x80\0\0\x03cde\x80\0\0\0\x80\0\0\x01f";
         for (keep, first) in [(9, &b"abcde"[..]), (3, b"abc")] {
             for step in 1..=stream.len() {
-                let (mut records, mut found) = (Records::default(), Vec::new());
+                let mut records = Records::default();
+                let mut found = Vec::new();
                 for mut input in stream.chunks(step) {
                     while let Some(record) = records.take(&mut input, keep).unwrap() {
                         found.push(record);
                     }
                 }
+
                 assert_eq!(found, [first, b"", b"f"]);
                 assert!(!records.is_amid());
             }

@@ -1,12 +1,12 @@
 //! Telling an NFSv3 client's retransmissions from its new requests, so that each change is made once.
 //!
-//! The programs of one host may use the same call numbers for the same arguments. So a change's name has two parts: a digest of the
-//! request, and the tag of its connection. The leader makes each name once.
+//! The programs of one host may use the same XIDs for the same arguments. So a change's idempotency key has two parts: a digest of the
+//! request, and the tag of its connection. The leader executes each key once.
 //!
 //! A client that has lost its connection begins the next one with its retransmissions. There the gateway asks the leader for changes
-//! with the same digest, and takes over the name of one whose connection has ended.
+//! with the same digest, and takes over the key of one whose connection has ended.
 
-use crate::caller::{Caller, Guest};
+use crate::caller::{Caller, FsAccess};
 use crate::{Host, Status, digest, octets};
 use files_protocol::{Body, Handle, IdempotencyKey, Inode, Op, Recalled};
 use reactor::Mono;
@@ -19,151 +19,162 @@ const EARLY_SECONDS: u32 = 5;
 const HALF_OPEN_MS: u64 = 11_000;
 const POLL_MS: u64 = 50;
 
-/// The end of the names of a connection's changes: the client's port, and random bytes.
+/// Identifies a connection, and is the suffix of its idempotency keys: the client's port, and random bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Tag([u8; size_of::<IdempotencyKey>() - IdempotencyKey::PREFIX_BYTES]);
+pub(crate) struct ConnectionTag {
+    port: u16,
+    random: [u8; 4],
+}
 
-impl Tag {
-    pub(crate) fn new(port: u16, [a, b, c, d]: [u8; 4]) -> Self {
-        let [high, low] = port.to_be_bytes();
-        Self([high, low, a, b, c, d])
+const _: () =
+    assert!(IdempotencyKey::PREFIX_BYTES + size_of::<ConnectionTag>() == size_of::<IdempotencyKey>());
+
+impl ConnectionTag {
+    pub(crate) fn new(port: u16, random: [u8; 4]) -> Self {
+        Self { port, random }
     }
 
-    fn of(IdempotencyKey([.., high, low, a, b, c, d]): IdempotencyKey) -> Self {
-        Self([high, low, a, b, c, d])
+    fn of_key(key: IdempotencyKey) -> Self {
+        let [.., port_high, port_low, a, b, c, d] = key.0;
+        Self { port: u16::from_be_bytes([port_high, port_low]), random: [a, b, c, d] }
     }
 
-    fn port(self) -> u16 {
-        let Self([high, low, ..]) = self;
-        u16::from_be_bytes([high, low])
-    }
-
-    fn put_on(self, mut once: IdempotencyKey) -> IdempotencyKey {
-        once.0.split_at_mut(IdempotencyKey::PREFIX_BYTES).1.copy_from_slice(&self.0);
-        once
+    /// Replaces the suffix of a key by this tag.
+    fn apply_to(self, mut key: IdempotencyKey) -> IdempotencyKey {
+        let (port, random) = key.0[IdempotencyKey::PREFIX_BYTES..].split_at_mut(size_of::<u16>());
+        port.copy_from_slice(&self.port.to_be_bytes());
+        random.copy_from_slice(&self.random);
+        key
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum ConnectionPhase {
     /// Neither a mount nor a change has come.
     Unused,
-    /// It began with a mount, so its client has nothing to retransmit from an earlier connection.
+    /// The connection began with a mount, so its client has nothing to retransmit from an earlier connection.
     First,
-    /// It began without one. Changes were answered in this many seconds, of which the last ends then.
+    /// The connection began without a mount. Changes were answered in `seconds` seconds, the last of which ends at `until`.
     Resumed { seconds: u32, until: Mono },
 }
 
-/// What says whether a connection may carry retransmissions from an earlier one.
+/// Tracks whether a connection may carry retransmissions from an earlier one.
 #[derive(Debug)]
-pub(crate) struct History {
-    tag: Tag,
+pub(crate) struct ConnectionHistory {
+    tag: ConnectionTag,
     accepted: Mono,
-    phase: Cell<Phase>,
+    phase: Cell<ConnectionPhase>,
 }
 
-impl History {
-    pub(crate) fn new(tag: Tag, accepted: Mono) -> Self {
-        Self { tag, accepted, phase: Cell::new(Phase::Unused) }
+impl ConnectionHistory {
+    pub(crate) fn new(tag: ConnectionTag, accepted: Mono) -> Self {
+        Self { tag, accepted, phase: Cell::new(ConnectionPhase::Unused) }
     }
 
     pub(crate) fn is_first(&self) -> bool {
-        self.phase.get() == Phase::First
+        self.phase.get() == ConnectionPhase::First
     }
 
     pub(crate) fn note_mount(&self) {
-        if self.phase.get() == Phase::Unused {
-            self.phase.set(Phase::First);
+        if self.phase.get() == ConnectionPhase::Unused {
+            self.phase.set(ConnectionPhase::First);
         }
     }
 
-    /// A change has come. Returns whether an earlier connection may have carried it.
+    /// Notes that a change has arrived. Returns whether an earlier connection may have carried it.
     fn note_change(&self) -> bool {
-        if self.phase.get() == Phase::Unused {
-            self.phase.set(Phase::Resumed { seconds: 0, until: Mono(0) });
+        if self.phase.get() == ConnectionPhase::Unused {
+            self.phase.set(ConnectionPhase::Resumed { seconds: 0, until: Mono(0) });
         }
-        matches!(self.phase.get(), Phase::Resumed { seconds: ..=EARLY_SECONDS, .. })
+        matches!(self.phase.get(), ConnectionPhase::Resumed { seconds: ..=EARLY_SECONDS, .. })
     }
 
     fn note_answer(&self, now: Mono) {
-        if let Phase::Resumed { seconds, until } = self.phase.get()
+        if let ConnectionPhase::Resumed { seconds, until } = self.phase.get()
             && now >= until
         {
-            self.phase.set(Phase::Resumed { seconds: seconds + 1, until: now.plus_ms(1000) });
+            self.phase.set(ConnectionPhase::Resumed { seconds: seconds + 1, until: now.plus_ms(1000) });
         }
     }
 }
 
 impl<H: Host> Caller<'_, H> {
-    /// The caller has asked for FSINFO, as clients do when they mount.
-    pub(crate) async fn note_mount(&self, guest: &Guest<'_, H>, at: Handle) -> Result<(), Status> {
-        if !guest.is_read_only {
-            match guest.call(Handle::root(at.image), Op::Mount).await {
+    /// Notes that the caller has asked for FSINFO, as clients do when they mount.
+    pub(crate) async fn note_mount(&self, fs: &FsAccess<'_, H>, file: Handle) -> Result<(), Status> {
+        if !fs.is_read_only {
+            match fs.call(Handle::root(file.image), Op::Mount).await {
                 Ok(_) | Err(Status::NOTSUPP) => {}
                 Err(status) => return Err(status),
             }
         }
+
         self.peer.history.note_mount();
         Ok(())
     }
 
-    /// Gives the guest the name of the change that this request asks for.
-    pub(crate) async fn name_change(
+    /// Puts the key of the change that this request asks for into the credentials of `fs`.
+    pub(crate) async fn assign_idempotency_key(
         &self,
-        guest: &mut Guest<'_, H>,
-        at: Handle,
+        fs: &mut FsAccess<'_, H>,
+        file: Handle,
         procedure: u32,
         arguments: &[u8],
         data: &[u8],
     ) -> Result<(), Status> {
-        if guest.is_read_only || at.inode == Inode::SNAPSHOTS {
+        if fs.is_read_only || file.inode == Inode::SNAPSHOTS {
             return Ok(());
         }
-        // Told to try later, the client would send under a new number what may have been made. Only a write can bear that.
-        guest.may_give_up = procedure == crate::procedure::WRITE;
 
-        // Release 0.7.0 names a change by this alone. So do we for as long as the client may move to such a service.
+        // Told to try later, the client would send under a new XID what may have been executed. Only a write can bear that.
+        fs.may_delay = procedure == crate::procedure::WRITE;
+
+        // Release 0.7.0 uses the untagged key. So do we for as long as the client may move to such a service.
         let numbers = [self.xid, procedure, self.user.uid, wire::crc::block_crc(data)].map(u32::to_be_bytes);
         let untagged = IdempotencyKey(digest(&[&octets(self.peer.host), numbers.as_flattened(), arguments]));
-        let tagged = self.peer.history.tag.put_on(untagged);
+        let tagged = self.peer.history.tag.apply_to(untagged);
 
-        let once = if self.peer.history.note_change() {
-            match guest.call(at, Op::Recall(tagged)).await.map(|reply| reply.body) {
-                Ok(Body::Recalled(earlier)) => self.original(tagged, &earlier).await,
+        let may_be_retransmission = self.peer.history.note_change();
+        let key = if may_be_retransmission {
+            match fs.call(file, Op::Recall(tagged)).await.map(|reply| reply.body) {
+                Ok(Body::Recalled(earlier)) => self.find_original_key(tagged, &earlier).await,
                 Ok(_) => return Err(Status::SERVERFAULT),
                 Err(Status::NOTSUPP) => untagged,
                 Err(status) => return Err(status),
             }
-        } else if guest.is_migrated(at.image).await? {
+        } else if fs.is_migrated(file.image).await? {
             tagged
         } else {
             untagged
         };
-        guest.who.once = Some(once);
+
+        fs.credentials.once = Some(key);
         Ok(())
     }
 
-    /// The name of the change that a request retransmits, or else its own.
-    async fn original(&self, own: IdempotencyKey, earlier: &[Recalled]) -> IdempotencyKey {
+    /// The key of the earlier change that a request retransmits, or else the request's own.
+    async fn find_original_key(&self, own: IdempotencyKey, earlier: &[Recalled]) -> IdempotencyKey {
         self.peer.history.note_answer(self.server.now());
         if earlier.iter().any(|change| change.once == own) {
             return own;
         }
+
         for change in earlier {
             // Kernels reconnect from the same port, however long the network was down.
-            let tag = Tag::of(change.once);
-            let is_plausible = change.is_recent || tag.port() == self.peer.from.port();
-            if is_plausible && self.has_ended(tag).await {
+            let tag = ConnectionTag::of_key(change.once);
+            let is_plausible = change.is_recent || tag.port == self.peer.remote.port();
+            if is_plausible && self.wait_for_close(tag).await {
                 return change.once;
             }
         }
         own
     }
 
-    /// Whether a connection has ended, or was at another gateway. One that goes on beside the caller's is another client's.
-    async fn has_ended(&self, connection: Tag) -> bool {
+    /// Returns true once a connection has ended, or if it was at another gateway. One that stays open beside the caller's belongs to
+    /// another client.
+    async fn wait_for_close(&self, connection: ConnectionTag) -> bool {
+        let deadline = self.peer.history.accepted.plus_ms(HALF_OPEN_MS);
         while self.server.is_open(connection) {
-            if self.server.now() >= self.peer.history.accepted.plus_ms(HALF_OPEN_MS) {
+            if self.server.now() >= deadline {
                 return false;
             }
             self.server.host.sleep(POLL_MS).await;
@@ -178,7 +189,7 @@ mod tests {
 
     #[test]
     fn retransmissions_are_expected_for_some_seconds_of_answers_however_long_the_leader_is_away() {
-        let history = History::new(Tag::new(700, [0; 4]), Mono(0));
+        let history = ConnectionHistory::new(ConnectionTag::new(700, [0; 4]), Mono(0));
         for hour in 0..=u64::from(EARLY_SECONDS) {
             assert!(history.note_change());
             history.note_mount();

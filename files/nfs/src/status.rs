@@ -1,36 +1,77 @@
-//! What a request ends with. NFSv3, MOUNT and NFSv4.1 have the same numbers for what they share.
+//! Status codes. NFSv3, MOUNT and NFSv4.1 have the same numbers for what they share.
 
 use files_protocol::Error;
 
-/// A status of RFC 1813 or RFC 8881.
+/// An `nfsstat3` (RFC 1813) or `nfsstat4` (RFC 8881). The names are those of the RFCs without `NFS3ERR_` or `NFS4ERR_`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Status(pub u32);
 
-macro_rules! statuses {
-    ($($name:ident = $number:literal),* $(,)?) => {
-        impl Status { $(pub const $name: Self = Self($number);)* }
-    };
-}
-
-statuses! {
-    OK = 0, PERM = 1, NOENT = 2, IO = 5, NXIO = 6, ACCESS = 13, EXIST = 17, XDEV = 18, NOTDIR = 20, ISDIR = 21, INVAL = 22,
-    FBIG = 27, NOSPC = 28, ROFS = 30, MLINK = 31, NAMETOOLONG = 63, NOTEMPTY = 66, DQUOT = 69, STALE = 70,
-    BADHANDLE = 10001, NOT_SYNC = 10002, BAD_COOKIE = 10003, NOTSUPP = 10004, TOOSMALL = 10005, SERVERFAULT = 10006,
-    BADTYPE = 10007, DELAY = 10008, SAME = 10009, DENIED = 10010, EXPIRED = 10011, LOCKED = 10012, GRACE = 10013,
-    SHARE_DENIED = 10015, CLID_INUSE = 10017, NOFILEHANDLE = 10020, MINOR_VERS_MISMATCH = 10021, STALE_CLIENTID = 10022,
-    OLD_STATEID = 10024, BAD_STATEID = 10025, NOT_SAME = 10027, SYMLINK = 10029, ATTRNOTSUPP = 10032, NO_GRACE = 10033,
-    RECLAIM_BAD = 10034, BADXDR = 10036, LOCKS_HELD = 10037, OPENMODE = 10038, BADOWNER = 10039, BADNAME = 10041,
-    OP_ILLEGAL = 10044, BADSESSION = 10052, BADSLOT = 10053, COMPLETE_ALREADY = 10054, SEQ_MISORDERED = 10063,
-    SEQUENCE_POS = 10064, REQ_TOO_BIG = 10065, REP_TOO_BIG = 10066, REP_TOO_BIG_TO_CACHE = 10067,
-    RETRY_UNCACHED_REP = 10068, TOO_MANY_OPS = 10070, OP_NOT_IN_SESSION = 10071, CLIENTID_BUSY = 10074,
-    ENCR_ALG_UNSUPP = 10079, NOT_ONLY_OP = 10081, WRONG_TYPE = 10083,
-}
-
 impl Status {
-    /// Fails with this if something is so.
-    pub(crate) fn when(self, is_so: bool) -> Result<(), Self> {
-        if is_so { Err(self) } else { Ok(()) }
-    }
+    pub const OK: Self = Self(0);
+    pub const PERM: Self = Self(1);
+    pub const NOENT: Self = Self(2);
+    pub const IO: Self = Self(5);
+    pub const NXIO: Self = Self(6);
+    pub const ACCESS: Self = Self(13);
+    pub const EXIST: Self = Self(17);
+    pub const XDEV: Self = Self(18);
+    pub const NOTDIR: Self = Self(20);
+    pub const ISDIR: Self = Self(21);
+    pub const INVAL: Self = Self(22);
+    pub const FBIG: Self = Self(27);
+    pub const NOSPC: Self = Self(28);
+    pub const ROFS: Self = Self(30);
+    pub const MLINK: Self = Self(31);
+    pub const NAMETOOLONG: Self = Self(63);
+    pub const NOTEMPTY: Self = Self(66);
+    pub const DQUOT: Self = Self(69);
+    pub const STALE: Self = Self(70);
+    pub const BADHANDLE: Self = Self(10001);
+    pub const NOT_SYNC: Self = Self(10002);
+    pub const BAD_COOKIE: Self = Self(10003);
+    pub const NOTSUPP: Self = Self(10004);
+    pub const TOOSMALL: Self = Self(10005);
+    pub const SERVERFAULT: Self = Self(10006);
+    pub const BADTYPE: Self = Self(10007);
+    pub const DELAY: Self = Self(10008);
+    pub const SAME: Self = Self(10009);
+    pub const DENIED: Self = Self(10010);
+    pub const EXPIRED: Self = Self(10011);
+    pub const LOCKED: Self = Self(10012);
+    pub const GRACE: Self = Self(10013);
+    pub const SHARE_DENIED: Self = Self(10015);
+    pub const CLID_INUSE: Self = Self(10017);
+    pub const NOFILEHANDLE: Self = Self(10020);
+    pub const MINOR_VERS_MISMATCH: Self = Self(10021);
+    pub const STALE_CLIENTID: Self = Self(10022);
+    pub const OLD_STATEID: Self = Self(10024);
+    pub const BAD_STATEID: Self = Self(10025);
+    pub const NOT_SAME: Self = Self(10027);
+    pub const SYMLINK: Self = Self(10029);
+    pub const ATTRNOTSUPP: Self = Self(10032);
+    pub const NO_GRACE: Self = Self(10033);
+    pub const RECLAIM_BAD: Self = Self(10034);
+    pub const BADXDR: Self = Self(10036);
+    pub const LOCKS_HELD: Self = Self(10037);
+    pub const OPENMODE: Self = Self(10038);
+    pub const BADOWNER: Self = Self(10039);
+    pub const BADNAME: Self = Self(10041);
+    pub const OP_ILLEGAL: Self = Self(10044);
+    pub const BADSESSION: Self = Self(10052);
+    pub const BADSLOT: Self = Self(10053);
+    pub const COMPLETE_ALREADY: Self = Self(10054);
+    pub const SEQ_MISORDERED: Self = Self(10063);
+    pub const SEQUENCE_POS: Self = Self(10064);
+    pub const REQ_TOO_BIG: Self = Self(10065);
+    pub const REP_TOO_BIG: Self = Self(10066);
+    pub const REP_TOO_BIG_TO_CACHE: Self = Self(10067);
+    pub const RETRY_UNCACHED_REP: Self = Self(10068);
+    pub const TOO_MANY_OPS: Self = Self(10070);
+    pub const OP_NOT_IN_SESSION: Self = Self(10071);
+    pub const CLIENTID_BUSY: Self = Self(10074);
+    pub const ENCR_ALG_UNSUPP: Self = Self(10079);
+    pub const NOT_ONLY_OP: Self = Self(10081);
+    pub const WRONG_TYPE: Self = Self(10083);
 }
 
 impl From<Error> for Status {

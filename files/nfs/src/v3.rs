@@ -1,16 +1,22 @@
 //! NFS version 3 (RFC 1813).
 
-use crate::caller::{self, Caller, Guest, new_file};
-use crate::handle::{self, Form};
-use crate::rpc::Refusal;
+use crate::caller::{
+    Caller, FsAccess, MODE_MASK, ReadResult, WriteResult, checked_name, checked_target, new_file,
+};
+use crate::handle::HandleFormat;
+use crate::rpc::{NO_ID, RpcError};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, SMALL_REPLY_BYTES, Status};
 use files_protocol::{
     Attr, Body, Changes, Create, ENTRIES_MAX, Existing, FILE_BYTES_MAX, Handle, IO_BYTES_MAX, Kind,
-    LINKS_MAX, NAME_BYTES_MAX, Op, Removal, Renaming, Stamp, Time, When,
+    LINKS_MAX, NAME_BYTES_MAX, Op, Removal, Renaming, Reply, Space, Stamp, Time, When,
+};
+use procedure::{
+    ACCESS, COMMIT, CREATE, FSINFO, FSSTAT, GETATTR, LINK, LOOKUP, MKDIR, MKNOD, PATHCONF, READ, READDIR,
+    READDIRPLUS, READLINK, REMOVE, RENAME, RMDIR, SETATTR, SYMLINK, WRITE,
 };
 
-/// The numbers of the procedures.
+/// The numbers of the procedures (`NFSPROC3_*`).
 pub mod procedure {
     pub const GETATTR: u32 = 1;
     pub const SETATTR: u32 = 2;
@@ -34,270 +40,413 @@ pub mod procedure {
     pub const PATHCONF: u32 = 20;
     pub const COMMIT: u32 = 21;
 }
-use procedure::*;
 
-const HANDLE_BYTES_MAX: u32 = 64;
-/// How far a write has come: data and attributes are durable.
+const NFS3_FHSIZE: u32 = 64;
+
+// enum time_how
+const DONT_CHANGE: u32 = 0;
+const SET_TO_SERVER_TIME: u32 = 1;
+const SET_TO_CLIENT_TIME: u32 = 2;
+
+// enum createmode3
+const UNCHECKED: u32 = 0;
+const GUARDED: u32 = 1;
+const EXCLUSIVE: u32 = 2;
+
+// The properties in the result of FSINFO.
+const FSF3_LINK: u32 = 0x01;
+const FSF3_SYMLINK: u32 = 0x02;
+const FSF3_HOMOGENEOUS: u32 = 0x08;
+const FSF3_CANSETTIME: u32 = 0x10;
+
+/// The highest `stable_how`: data and attributes are durable. Every write is answered with it.
 pub(crate) const FILE_SYNC: u32 = 2;
-/// Clients write again when this changes. Nothing that was confirmed is ever lost.
+/// Clients write again when the verifier changes. It never does, since nothing that was acknowledged is ever lost.
 pub(crate) const WRITE_VERIFIER: u64 = 0;
+/// Cookies stay valid for good, so their verifier says nothing.
+pub(crate) const COOKIE_VERIFIER: u64 = 0;
+pub(crate) const DOT_COOKIE: u64 = 1;
+pub(crate) const DOT_DOT_COOKIE: u64 = 2;
 
-fn read_name(args: &mut Reader) -> Result<Vec<u8>, Status> {
-    caller::name(args.bytes()?)
+pub(crate) const NANOSECONDS_PER_SECOND: u32 = 1_000_000_000;
+/// Times have a resolution of one nanosecond.
+pub(crate) const TIME_RESOLUTION: Time = Time(1);
+
+// The sizes of an `entry3` and an `entryplus3` with a name of 12 bytes. They decide how many entries the leader is asked for.
+const USUAL_ENTRY_BYTES: usize = 36;
+const USUAL_ENTRY_PLUS_BYTES: usize = 164;
+
+fn read_name(args: &mut Reader<'_>) -> Result<Vec<u8>, Status> {
+    checked_name(args.bytes()?)
 }
 
-fn read_time(args: &mut Reader) -> Result<Time, Status> {
-    let (seconds, nanoseconds) = (args.u32()?, args.u32()?);
-    Status::INVAL.when(nanoseconds >= 1_000_000_000).map(|()| Time::new(seconds.into(), nanoseconds))
+fn read_time(args: &mut Reader<'_>) -> Result<Time, Status> {
+    let seconds = args.u32()?;
+    let nanoseconds = args.u32()?;
+    if nanoseconds >= NANOSECONDS_PER_SECOND {
+        return Err(Status::INVAL);
+    }
+    Ok(Time::new(seconds.into(), nanoseconds))
 }
 
-fn read_changes(args: &mut Reader) -> Result<Changes, Status> {
-    let when = |args: &mut Reader| match args.up_to(2)? {
-        0 => Ok(None),
-        1 => Ok(Some(When::Now)),
-        _ => read_time(args).map(|time| Some(When::At(time))),
-    };
+/// Reads a `set_atime` or `set_mtime`.
+fn read_set_time(args: &mut Reader<'_>) -> Result<Option<When>, Status> {
+    match args.u32()? {
+        DONT_CHANGE => Ok(None),
+        SET_TO_SERVER_TIME => Ok(Some(When::Now)),
+        SET_TO_CLIENT_TIME => Ok(Some(When::At(read_time(args)?))),
+        _ => Err(Status::BADXDR),
+    }
+}
+
+fn read_sattr3(args: &mut Reader<'_>) -> Result<Changes, Status> {
     Ok(Changes {
-        mode: args.option(Reader::u32)?.map(|mode| mode & 0o7777),
-        uid: args.option(Reader::u32)?.filter(|id| *id != u32::MAX),
-        gid: args.option(Reader::u32)?.filter(|id| *id != u32::MAX),
+        mode: args.option(Reader::u32)?.map(|mode| mode & MODE_MASK),
+        uid: args.option(Reader::u32)?.filter(|id| *id != NO_ID),
+        gid: args.option(Reader::u32)?.filter(|id| *id != NO_ID),
         size: args.option(Reader::u64)?,
-        atime: when(args)?,
-        mtime: when(args)?,
+        atime: read_set_time(args)?,
+        mtime: read_set_time(args)?,
     })
 }
 
-fn read_create(procedure: u32, args: &mut Reader) -> Result<Create, Status> {
+fn read_create(args: &mut Reader<'_>) -> Result<Create, Status> {
     let name = read_name(args)?;
-    let new = |kind, args: &mut Reader| read_changes(args).map(|changes| new_file(&name, kind, changes));
-    Ok(match procedure {
-        CREATE => match args.up_to(2)? {
-            0 => Create { existing: Existing::Use, ..new(Kind::File, args)? },
-            1 => new(Kind::File, args)?,
-            _ => Create {
-                existing: Existing::Verifier(args.u64()?),
-                ..new_file(&name, Kind::File, Changes::default())
-            },
-        },
-        MKDIR => new(Kind::Directory, args)?,
-        SYMLINK => {
-            let link = new(Kind::Symlink, args)?;
-            Create { target: caller::target(args.bytes()?)?, ..link }
-        }
-        _ => match Kind::from_number(args.u32()?) {
-            Some(kind @ (Kind::BlockDevice | Kind::CharDevice)) => {
-                let device = new(kind, args)?;
-                Create { device: (args.u32()?, args.u32()?), ..device }
-            }
-            Some(kind @ (Kind::Socket | Kind::Fifo)) => new(kind, args)?,
-            _ => return Err(Status::BADTYPE),
-        },
-    })
+    let mode = args.u32()?;
+    let existing = match mode {
+        UNCHECKED => Existing::Use,
+        GUARDED => Existing::Refuse,
+        EXCLUSIVE => Existing::Verifier(args.u64()?),
+        _ => return Err(Status::BADXDR),
+    };
+    let changes = if mode == EXCLUSIVE { Changes::default() } else { read_sattr3(args)? };
+
+    Ok(Create { existing, ..new_file(&name, Kind::File, changes) })
 }
 
+fn read_mkdir(args: &mut Reader<'_>) -> Result<Create, Status> {
+    let name = read_name(args)?;
+    let changes = read_sattr3(args)?;
+    Ok(new_file(&name, Kind::Directory, changes))
+}
+
+fn read_symlink(args: &mut Reader<'_>) -> Result<Create, Status> {
+    let name = read_name(args)?;
+    let changes = read_sattr3(args)?;
+    let target = checked_target(args.bytes()?)?;
+    Ok(Create { target, ..new_file(&name, Kind::Symlink, changes) })
+}
+
+fn read_mknod(args: &mut Reader<'_>) -> Result<Create, Status> {
+    let name = read_name(args)?;
+    match Kind::from_number(args.u32()?) {
+        Some(kind @ (Kind::BlockDevice | Kind::CharDevice)) => {
+            let changes = read_sattr3(args)?;
+            let major = args.u32()?;
+            let minor = args.u32()?;
+            Ok(Create { device: (major, minor), ..new_file(&name, kind, changes) })
+        }
+        Some(kind @ (Kind::Socket | Kind::Fifo)) => Ok(new_file(&name, kind, read_sattr3(args)?)),
+        _ => Err(Status::BADTYPE),
+    }
+}
+
+/// Each method writes the type of RFC 1813 that it is named after.
 impl Writer {
-    fn time3(&mut self, time: Time) -> &mut Self {
+    fn nfstime3(&mut self, time: Time) -> &mut Self {
         let (seconds, nanoseconds) = time.parts();
         self.u32(seconds.clamp(0, u32::MAX.into()) as u32).u32(nanoseconds)
     }
 
-    fn attr3(&mut self, attr: &Attr) -> &mut Self {
+    fn fattr3(&mut self, attr: &Attr) -> &mut Self {
+        let (major, minor) = attr.device;
+        let fsid = attr.handle.image.0;
+        let fileid = attr.handle.number();
+
         self.words(&[attr.kind as u32, attr.mode, attr.links, attr.uid, attr.gid]);
-        self.u64(attr.size).u64(attr.used_bytes).words(&[attr.device.0, attr.device.1]);
-        self.u64(attr.handle.image.0).u64(attr.handle.number());
-        self.time3(attr.atime).time3(attr.mtime).time3(attr.ctime)
+        self.u64(attr.size).u64(attr.used_bytes).words(&[major, minor]);
+        self.u64(fsid).u64(fileid);
+        self.nfstime3(attr.atime).nfstime3(attr.mtime).nfstime3(attr.ctime)
     }
 
-    /// Attributes where they might be left out.
-    fn after(&mut self, attr: &Attr) -> &mut Self {
-        self.bool(true).attr3(attr)
+    fn post_op_attr(&mut self, attr: &Attr) -> &mut Self {
+        self.present().fattr3(attr)
     }
 
-    /// A file before and after a change: by this a client knows that nobody else has changed it.
-    fn change(&mut self, before: Option<Stamp>, after: &Attr) -> &mut Self {
-        self.bool(before.is_some());
-        if let Some(before) = before {
-            self.u64(before.size).time3(before.mtime).time3(before.ctime);
-        }
-        self.after(after)
+    fn post_op_fh3(&mut self, file: Handle, format: HandleFormat) -> &mut Self {
+        self.present().file_handle(file, format)
+    }
+
+    /// From the attributes before and after its change, a client learns whether anybody else has changed the file.
+    fn wcc_data(&mut self, before: Option<Stamp>, after: &Attr) -> &mut Self {
+        match before {
+            Some(before) => self.present().u64(before.size).nfstime3(before.mtime).nfstime3(before.ctime),
+            None => self.absent(),
+        };
+        self.post_op_attr(after)
+    }
+
+    fn empty_wcc_data(&mut self) -> &mut Self {
+        self.absent().absent()
+    }
+
+    fn fsstat3_resok(&mut self, attr: &Attr, space: &Space) -> &mut Self {
+        let total_bytes = space.used_bytes.saturating_add(space.free_bytes);
+        let total_files = space.files.saturating_add(space.free_files);
+        let invarsec = 0;
+
+        // All that is free is also available to the caller.
+        self.post_op_attr(attr);
+        self.u64(total_bytes).u64(space.free_bytes).u64(space.free_bytes);
+        self.u64(total_files).u64(space.free_files).u64(space.free_files);
+        self.u32(invarsec)
+    }
+
+    fn fsinfo3_resok(&mut self, attr: &Attr) -> &mut Self {
+        let io_max = IO_BYTES_MAX as u32;
+        let io_multiple = wire::BLOCK_BYTES as u32;
+
+        self.post_op_attr(attr);
+        self.words(&[io_max, io_max, io_multiple]); // rtmax, rtpref, rtmult
+        self.words(&[io_max, io_max, io_multiple]); // wtmax, wtpref, wtmult
+        self.u32(SMALL_REPLY_BYTES as u32); // dtpref
+        self.u64(FILE_BYTES_MAX).nfstime3(TIME_RESOLUTION);
+        self.u32(FSF3_LINK | FSF3_SYMLINK | FSF3_HOMOGENEOUS | FSF3_CANSETTIME)
+    }
+
+    fn pathconf3_resok(&mut self, attr: &Attr) -> &mut Self {
+        self.post_op_attr(attr).words(&[LINKS_MAX, NAME_BYTES_MAX as u32]);
+        self.bool(true); // no_trunc
+        self.bool(true); // chown_restricted
+        self.bool(false); // case_insensitive
+        self.bool(true) // case_preserving
     }
 }
 
-/// How many bytes of data a call asks for.
-pub(crate) fn wanted(procedure: u32, args: &mut Reader) -> Result<u32, Status> {
+/// The number of bytes of file data that a call asks for.
+pub(crate) fn peek_read_count(procedure: u32, args: &mut Reader<'_>) -> Result<u32, Status> {
     if procedure != READ {
         return Ok(0);
     }
-    let _file_and_offset = (args.bytes()?, args.u64()?);
+
+    let _file = args.bytes()?;
+    let _offset = args.u64()?;
     args.u32()
 }
 
+/// The number of optional attributes in a procedure's `resfail`: one for a `post_op_attr`, and two for a `wcc_data`.
+fn attributes_in_failure(procedure: u32) -> Result<usize, RpcError> {
+    match procedure {
+        GETATTR => Ok(0),
+        LOOKUP | ACCESS | READLINK | READ | READDIR | READDIRPLUS | FSSTAT | FSINFO | PATHCONF => Ok(1),
+        SETATTR | WRITE | CREATE | MKDIR | SYMLINK | MKNOD | REMOVE | RMDIR | COMMIT => Ok(2),
+        LINK => Ok(3),
+        RENAME => Ok(4),
+        _ => Err(RpcError::ProcUnavail),
+    }
+}
+
 impl<H: Host> Caller<'_, H> {
-    pub(crate) async fn v3(
+    pub(crate) async fn answer_v3(
         &self,
         procedure: u32,
         args: &mut Reader<'_>,
         out: &mut Writer,
-    ) -> Result<(), Refusal> {
-        // A failure says of this many attributes that they are left out.
-        let left_out = match procedure {
-            GETATTR => 0,
-            LOOKUP..=READ | READDIR..=PATHCONF => 1,
-            SETATTR | WRITE..=RMDIR | COMMIT => 2,
-            LINK => 3,
-            RENAME => 4,
-            _ => return Err(Refusal::Procedure),
-        };
-        let start = out.gap();
-        if let Err(status) = self.carry_out(procedure, args, out).await {
-            Status::BADXDR.when(status == Status::BADXDR)?;
-            out.rewind(start);
-            (0..left_out).fold(out.u32(status.0), |out, _| out.bool(false));
-        }
-        Ok(())
-    }
+    ) -> Result<(), RpcError> {
+        let omitted_attributes = attributes_in_failure(procedure)?;
+        let start = out.mark();
+        out.u32(Status::OK.0);
 
-    fn read_handle(&self, args: &mut Reader) -> Result<Handle, Status> {
-        self.take_handle(args.bytes_up_to(HANDLE_BYTES_MAX)?)
-    }
-
-    async fn carry_out(&self, procedure: u32, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let arguments = args.0;
-        let at = self.read_handle(args)?;
-        let mut guest = self.enter(at).await?;
-        if matches!(procedure, SETATTR | CREATE..=LINK) {
-            self.name_change(&mut guest, at, procedure, arguments, &[]).await?;
-        }
-        match procedure {
-            READ => {
-                let (attr, data, is_end) = guest.read(at, args.u64()?, args.u32()? as usize).await?;
-                out.after(&attr).u32(data.len() as u32).bool(is_end).data(data);
-            }
-            WRITE => {
-                let (offset, len, _stable) = (args.u64()?, args.u32()?, args.up_to(FILE_SYNC)?);
-                let before_data = arguments.get(..arguments.len() - args.0.len()).unwrap_or_default();
-                let data = args.bytes()?.get(..len as usize).ok_or(Status::BADXDR)?;
-                self.name_change(&mut guest, at, procedure, before_data, data).await?;
-                let (reply, len) = guest.write(at, offset, data).await?;
-                out.change(reply.before, &reply.attr).words(&[len, FILE_SYNC]).u64(WRITE_VERIFIER);
-            }
-            COMMIT => _ = out.bool(false).bool(false).u64(WRITE_VERIFIER),
-            ACCESS => {
-                let asked = args.u32()?;
-                let (attr, _, granted) = guest.access(at).await?;
-                out.after(&attr).u32(asked & granted);
-            }
-            READDIR | READDIRPLUS => {
-                list(&guest, at, self.form.get(), procedure == READDIRPLUS, args, out).await?
-            }
-            _ => {
-                let (at, op) = read_op(self, procedure, at, args)?;
-                write_results(procedure, &guest.call(at, op).await?, self.form.get(), out)?;
-                if procedure == FSINFO {
-                    self.note_mount(&guest, at).await?;
+        match self.execute_v3(procedure, args, out).await {
+            Ok(()) => {}
+            Err(Status::BADXDR) => return Err(RpcError::GarbageArgs),
+            Err(status) => {
+                out.rewind(start);
+                out.u32(status.0);
+                for _ in 0..omitted_attributes {
+                    out.absent();
                 }
             }
         }
         Ok(())
     }
+
+    async fn execute_v3(
+        &self,
+        procedure: u32,
+        args: &mut Reader<'_>,
+        out: &mut Writer,
+    ) -> Result<(), Status> {
+        let all_arguments = args.0;
+        let file = self.read_handle(args)?;
+        let mut fs = self.authorize(file).await?;
+
+        if matches!(procedure, SETATTR | CREATE | MKDIR | SYMLINK | MKNOD | REMOVE | RMDIR | RENAME | LINK) {
+            self.assign_idempotency_key(&mut fs, file, procedure, all_arguments, &[]).await?;
+        }
+
+        match procedure {
+            READ => {
+                let offset = args.u64()?;
+                let count = args.u32()?;
+
+                let ReadResult { attr, data, eof } = fs.read(file, offset, count as usize).await?;
+                out.post_op_attr(&attr).u32(data.len() as u32).bool(eof).data(data);
+            }
+            WRITE => {
+                let offset = args.u64()?;
+                let count = args.u32()?;
+                let _stable = args.up_to(FILE_SYNC)?;
+                let before_data = &all_arguments[..all_arguments.len() - args.0.len()];
+                let data = args.bytes()?.get(..count as usize).ok_or(Status::BADXDR)?;
+
+                self.assign_idempotency_key(&mut fs, file, procedure, before_data, data).await?;
+                let WriteResult { reply, count } = fs.write(file, offset, data).await?;
+                out.wcc_data(reply.before, &reply.attr).words(&[count, FILE_SYNC]).u64(WRITE_VERIFIER);
+            }
+            COMMIT => {
+                out.empty_wcc_data().u64(WRITE_VERIFIER);
+            }
+            ACCESS => {
+                let requested = args.u32()?;
+                let access = fs.access(file).await?;
+                out.post_op_attr(&access.attr).u32(requested & access.granted);
+            }
+            READDIR | READDIRPLUS => self.readdir(&fs, file, procedure, args, out).await?,
+            _ => {
+                let (target, op) = self.read_op(procedure, file, args)?;
+                write_results(procedure, &fs.call(target, op).await?, self.handle_format.get(), out)?;
+                if procedure == FSINFO {
+                    self.note_mount(&fs, target).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_handle(&self, args: &mut Reader<'_>) -> Result<Handle, Status> {
+        self.accept_handle(args.bytes_up_to(NFS3_FHSIZE)?)
+    }
+
+    /// Both handles of a call must be in one file system, so the export that was checked for the first covers the second.
+    fn read_second_handle(&self, first: Handle, args: &mut Reader<'_>) -> Result<Handle, Status> {
+        let second = self.read_handle(args)?;
+        if second.image != first.image {
+            return Err(Status::XDEV);
+        }
+        Ok(second)
+    }
+
+    /// Decodes a procedure that is a single operation of the leader. Returns the file to send it to, and the operation.
+    fn read_op(&self, procedure: u32, file: Handle, args: &mut Reader<'_>) -> Result<(Handle, Op), Status> {
+        let op = match procedure {
+            SETATTR => Op::SetAttr { changes: read_sattr3(args)?, ctime: args.option(read_time)? },
+            LOOKUP => Op::Lookup { name: read_name(args)? },
+            READLINK => Op::ReadLink,
+            CREATE => Op::Create(read_create(args)?),
+            MKDIR => Op::Create(read_mkdir(args)?),
+            SYMLINK => Op::Create(read_symlink(args)?),
+            MKNOD => Op::Create(read_mknod(args)?),
+            REMOVE => Op::Remove { name: read_name(args)?, what: Removal::File },
+            RMDIR => Op::Remove { name: read_name(args)?, what: Removal::Directory },
+            RENAME => Op::Rename {
+                name: read_name(args)?,
+                to: self.read_second_handle(file, args)?,
+                to_name: read_name(args)?,
+                how: Renaming::Replace,
+            },
+            LINK => {
+                let directory = self.read_second_handle(file, args)?;
+                return Ok((directory, Op::Link { name: read_name(args)?, file }));
+            }
+            FSSTAT => Op::Space,
+            // GETATTR, FSINFO and PATHCONF need only the attributes.
+            _ => Op::GetAttr,
+        };
+        Ok((file, op))
+    }
+
+    async fn readdir(
+        &self,
+        fs: &FsAccess<'_, H>,
+        directory: Handle,
+        procedure: u32,
+        args: &mut Reader<'_>,
+        out: &mut Writer,
+    ) -> Result<(), Status> {
+        let is_plus = procedure == READDIRPLUS;
+        let cookie = args.u64()?;
+        let _cookie_verifier = args.u64()?;
+        if is_plus {
+            let _dircount = args.u32()?;
+        }
+        let max_bytes = (args.u32()? as usize).min(SMALL_REPLY_BYTES);
+        let size_limit = out.size() + max_bytes;
+
+        let entry_bytes = if is_plus { USUAL_ENTRY_PLUS_BYTES } else { USUAL_ENTRY_BYTES };
+        let limit = ((max_bytes / entry_bytes) as u32).clamp(1, ENTRIES_MAX);
+        let reply = fs.call(directory, Op::List { cookie, most: limit }).await?;
+        let Body::Entries { entries, is_end } = reply.body else { return Err(Status::SERVERFAULT) };
+
+        // The leader lists neither "." nor "..", but returns the parent as `child`.
+        let parent = reply.child.as_ref().unwrap_or(&reply.attr);
+        let dots = [
+            DirEntry { cookie: DOT_COOKIE, name: b".", attr: &reply.attr },
+            DirEntry { cookie: DOT_DOT_COOKIE, name: b"..", attr: parent },
+        ];
+        let children = entries.iter().map(|entry| DirEntry {
+            cookie: entry.cookie,
+            name: &entry.name,
+            attr: &entry.attr,
+        });
+        let listed = dots.into_iter().filter(|dot| dot.cookie > cookie).chain(children);
+
+        let format = self.handle_format.get();
+        out.post_op_attr(&reply.attr).u64(COOKIE_VERIFIER);
+        out.dirlist(listed, is_end, size_limit, |out, entry| {
+            out.u64(entry.attr.handle.number()).bytes(entry.name).u64(entry.cookie);
+            if is_plus {
+                out.post_op_attr(entry.attr).post_op_fh3(entry.attr.handle, format);
+            }
+        })
+    }
 }
 
-/// What a procedure that is one operation asks for, and of which file. Both handles of a call are in one file system, so one
-/// export counts for them.
-fn read_op<H: Host>(
-    caller: &Caller<'_, H>,
-    procedure: u32,
-    at: Handle,
-    args: &mut Reader,
-) -> Result<(Handle, Op), Status> {
-    let beside = |args: &mut Reader| {
-        caller.read_handle(args).and_then(|other| Status::XDEV.when(other.image != at.image).map(|()| other))
-    };
-    let op = match procedure {
-        SETATTR => Op::SetAttr { changes: read_changes(args)?, ctime: args.option(read_time)? },
-        LOOKUP => Op::Lookup { name: read_name(args)? },
-        READLINK => Op::ReadLink,
-        CREATE..=MKNOD => Op::Create(read_create(procedure, args)?),
-        REMOVE => Op::Remove { name: read_name(args)?, what: Removal::File },
-        RMDIR => Op::Remove { name: read_name(args)?, what: Removal::Directory },
-        RENAME => Op::Rename {
-            name: read_name(args)?,
-            to: beside(args)?,
-            to_name: read_name(args)?,
-            how: Renaming::Replace,
-        },
-        LINK => return Ok((beside(args)?, Op::Link { name: read_name(args)?, file: at })),
-        FSSTAT => Op::Space,
-        _ => Op::GetAttr,
-    };
-    Ok((at, op))
+struct DirEntry<'a> {
+    cookie: u64,
+    name: &'a [u8],
+    attr: &'a Attr,
 }
 
+/// Writes the `resok` of a procedure that `read_op` has decoded.
 fn write_results(
     procedure: u32,
-    reply: &files_protocol::Reply,
-    form: Form,
+    reply: &Reply,
+    format: HandleFormat,
     out: &mut Writer,
 ) -> Result<(), Status> {
-    let (attr, before) = (&reply.attr, reply.before);
+    let attr = &reply.attr;
+    let before = reply.before;
+
     match (procedure, &reply.child, &reply.body) {
-        (GETATTR, ..) => out.attr3(attr),
-        (SETATTR | REMOVE | RMDIR, ..) => out.change(before, attr),
-        (LOOKUP, Some(child), _) => handle::write(out, child.handle, form).after(child).after(attr),
-        (READLINK, _, Body::Bytes(target)) => out.after(attr).bytes(target),
-        (CREATE..=MKNOD, Some(child), _) => {
-            handle::write(out.bool(true), child.handle, form).after(child).change(before, attr)
+        (GETATTR, ..) => out.fattr3(attr),
+        (SETATTR | REMOVE | RMDIR, ..) => out.wcc_data(before, attr),
+        (LOOKUP, Some(child), _) => {
+            out.file_handle(child.handle, format).post_op_attr(child).post_op_attr(attr)
+        }
+        (READLINK, _, Body::Bytes(target)) => out.post_op_attr(attr).bytes(target),
+        (CREATE | MKDIR | SYMLINK | MKNOD, Some(child), _) => {
+            out.post_op_fh3(child.handle, format).post_op_attr(child).wcc_data(before, attr)
         }
         (RENAME, ..) => match &reply.target {
-            Some((target_before, target)) => out.change(before, attr).change(*target_before, target),
-            None => out.change(before, attr).bool(false).bool(false),
+            Some((target_before, target)) => out.wcc_data(before, attr).wcc_data(*target_before, target),
+            None => out.wcc_data(before, attr).empty_wcc_data(),
         },
-        (LINK, Some(file), _) => out.after(file).change(before, attr),
-        (FSSTAT, _, Body::Space(space)) => {
-            out.after(attr);
-            for (used, free) in [(space.used_bytes, space.free_bytes), (space.files, space.free_files)] {
-                out.u64(used.saturating_add(free)).u64(free).u64(free);
-            }
-            out.u32(0)
-        }
-        (FSINFO, ..) => {
-            let sizes = [IO_BYTES_MAX as u32, IO_BYTES_MAX as u32, wire::BLOCK_BYTES as u32];
-            out.after(attr).words(&sizes).words(&sizes).u32(SMALL_REPLY_BYTES as u32).u64(FILE_BYTES_MAX);
-            // Times have nanoseconds and can be set, there are links of both kinds, and PATHCONF is the same for all files.
-            out.words(&[0, 1, 0x1b])
-        }
-        // Long names are refused, only root gives files away, and case counts.
-        (PATHCONF, ..) => out.after(attr).words(&[LINKS_MAX, NAME_BYTES_MAX as u32, 1, 1, 0, 1]),
+        (LINK, Some(file), _) => out.post_op_attr(file).wcc_data(before, attr),
+        (FSSTAT, _, Body::Space(space)) => out.fsstat3_resok(attr, space),
+        (FSINFO, ..) => out.fsinfo3_resok(attr),
+        (PATHCONF, ..) => out.pathconf3_resok(attr),
         _ => return Err(Status::SERVERFAULT),
     };
     Ok(())
-}
-
-async fn list<H: Host>(
-    guest: &Guest<'_, H>,
-    at: Handle,
-    form: Form,
-    with_attributes: bool,
-    args: &mut Reader<'_>,
-    out: &mut Writer,
-) -> Result<(), Status> {
-    // Cookies stay valid for good, so their verifier says nothing.
-    let (cookie, _verifier, names_bytes) = (args.u64()?, args.u64()?, args.u32()?);
-    let bytes = (if with_attributes { args.u32()? } else { names_bytes } as usize).min(SMALL_REPLY_BYTES);
-    let end = out.size() + bytes;
-    // An entry whose name has 12 bytes.
-    let usual = if with_attributes { 164 } else { 36 };
-    let reply =
-        guest.call(at, Op::List { cookie, most: ((bytes / usual) as u32).clamp(1, ENTRIES_MAX) }).await?;
-    let Body::Entries { entries, is_end } = reply.body else { return Err(Status::SERVERFAULT) };
-    out.after(&reply.attr).u64(0);
-    let dots = [(1, &b"."[..], &reply.attr), (2, b"..", reply.child.as_ref().unwrap_or(&reply.attr))];
-    let names = entries.iter().map(|entry| (entry.cookie, entry.name.as_slice(), &entry.attr));
-    let all = dots.into_iter().filter(|dot| dot.0 > cookie).chain(names);
-    out.listing(all, is_end, end, |out, (cookie, name, attr)| {
-        out.u64(attr.handle.number()).bytes(name).u64(cookie);
-        if with_attributes {
-            handle::write(out.after(attr).bool(true), attr.handle, form);
-        }
-    })
 }

@@ -1,15 +1,20 @@
 //! Attributes: a bitmap says which there are, and their values follow in its order.
 
-use super::open::WRITING;
+use super::share::OPEN4_SHARE_ACCESS_WRITE;
 use super::{Compound, operation};
+use crate::caller::MODE_MASK;
+use crate::handle::{self, HandleFormat};
+use crate::rpc::{NO_ID, NOBODY, ROOT};
+use crate::v3::{DOT_DOT_COOKIE, NANOSECONDS_PER_SECOND, TIME_RESOLUTION};
 use crate::xdr::{Reader, Writer};
-use crate::{Host, Status, handle};
+use crate::{Host, Status};
 use files_protocol::{
-    Attr, Body, Changes, FILE_BYTES_MAX, Files, Handle, IO_BYTES_MAX, Inode, Kind, LEASE_S, LINKS_MAX,
+    Attr, Body, Changes, FILE_BYTES_MAX, Handle, IO_BYTES_MAX, Inode, Kind, LEASE_S, LINKS_MAX,
     NAME_BYTES_MAX, Op, Space, Time, When,
 };
 use wire::ImageId;
 
+// The numbers of the attributes (`FATTR4_*`).
 const SUPPORTED_ATTRS: u32 = 0;
 const TYPE: u32 = 1;
 const FH_EXPIRE_TYPE: u32 = 2;
@@ -57,16 +62,25 @@ const TIME_MODIFY_SET: u32 = 54;
 const MOUNTED_ON_FILEID: u32 = 55;
 const SUPPATTR_EXCLCREAT: u32 = 75;
 
-/// The bits from one attribute to another.
-const fn span(first: u32, last: u32) -> u128 {
+const FH4_PERSISTENT: u32 = 0;
+
+// enum time_how4
+const SET_TO_SERVER_TIME4: u32 = 0;
+const SET_TO_CLIENT_TIME4: u32 = 1;
+
+/// A set of attributes, with one bit for each number.
+pub(super) type Bitmap = u128;
+
+/// The attributes from `first` to `last`, both included.
+const fn span(first: u32, last: u32) -> Bitmap {
     (2 << last) - (1 << first)
 }
 
-const WRITE_ONLY: u128 = 1 << TIME_ACCESS_SET | 1 << TIME_MODIFY_SET;
-const SETTABLE: u128 = 1 << SIZE | 1 << MODE | span(OWNER, OWNER_GROUP) | WRITE_ONLY;
-/// Those that take `Op::Space`.
-const OF_SPACE: u128 = span(FILES_AVAIL, FILES_TOTAL) | span(SPACE_AVAIL, SPACE_TOTAL);
-const SUPPORTED: u128 = span(SUPPORTED_ATTRS, RDATTR_ERROR)
+const WRITE_ONLY: Bitmap = 1 << TIME_ACCESS_SET | 1 << TIME_MODIFY_SET;
+const SETTABLE: Bitmap = 1 << SIZE | 1 << MODE | span(OWNER, OWNER_GROUP) | WRITE_ONLY;
+/// The attributes whose values come from `Op::Space`.
+const SPACE_ATTRS: Bitmap = span(FILES_AVAIL, FILES_TOTAL) | span(SPACE_AVAIL, SPACE_TOTAL);
+const SUPPORTED: Bitmap = span(SUPPORTED_ATTRS, RDATTR_ERROR)
     | 1 << ACLSUPPORT
     | span(CANSETTIME, FILES_TOTAL)
     | span(HOMOGENEOUS, MAXWRITE)
@@ -76,217 +90,298 @@ const SUPPORTED: u128 = span(SUPPORTED_ATTRS, RDATTR_ERROR)
     | span(TIME_DELTA, MOUNTED_ON_FILEID)
     | 1 << SUPPATTR_EXCLCREAT;
 
-/// Stands for the top where a file system is needed.
-const NO_IMAGE: ImageId = ImageId(u64::MAX);
+/// Stands for the pseudo root where an image is needed.
+const PSEUDO_IMAGE: ImageId = ImageId(u64::MAX);
 
-/// The top bit stands for all further ones.
-fn read_bitmap(args: &mut Reader) -> Result<u128, Status> {
-    (0..args.u32()?).try_fold(0, |bits, index| {
-        let word = u128::from(args.u32()?);
-        Ok(bits | if index < 4 { word << (32 * index) } else { word.min(1) << 127 })
-    })
+/// The attributes that a client wants to set.
+#[derive(Default)]
+pub(super) struct NewAttrs {
+    pub(super) changes: Changes,
+    pub(super) bitmap: Bitmap,
 }
 
-/// Which attributes a client wants to have, of those that there are.
-pub(super) fn read_wanted(args: &mut Reader) -> Result<u128, Status> {
-    let wanted = read_bitmap(args)?;
-    Status::INVAL.when(wanted & WRITE_ONLY != 0).map(|()| wanted & SUPPORTED)
+/// Reads a `bitmap4`. The highest bit of the result also stands for all attributes beyond it, none of which is supported.
+fn read_bitmap(args: &mut Reader<'_>) -> Result<Bitmap, Status> {
+    let mut bitmap = 0;
+    for index in 0..args.u32()? {
+        let word = Bitmap::from(args.u32()?);
+        if index < Bitmap::BITS / u32::BITS {
+            bitmap |= word << (u32::BITS * index);
+        } else if word != 0 {
+            bitmap |= 1 << (Bitmap::BITS - 1);
+        }
+    }
+    Ok(bitmap)
 }
 
-/// A user or group. Clients that send numbers may still send these two by name, with or without a domain.
+/// Reads which attributes a client asks for, and leaves out those that are not supported.
+pub(super) fn read_attr_request(args: &mut Reader<'_>) -> Result<Bitmap, Status> {
+    let requested = read_bitmap(args)?;
+    if requested & WRITE_ONLY != 0 {
+        return Err(Status::INVAL);
+    }
+    Ok(requested & SUPPORTED)
+}
+
+/// Reads a user or group. Clients that send numbers may still send root and nobody by name, with or without a domain.
 fn read_owner(values: &mut Reader) -> Result<u32, Status> {
     let text = str::from_utf8(values.bytes()?).map_err(|_| Status::BADOWNER)?;
     match text.split('@').next() {
-        Some("root") => Ok(0),
-        Some("nobody") => Ok(crate::rpc::NOBODY),
-        _ => text.parse().ok().filter(|id| *id != u32::MAX).ok_or(Status::BADOWNER),
+        Some("root") => Ok(ROOT),
+        Some("nobody") => Ok(NOBODY),
+        _ => match text.parse() {
+            Ok(NO_ID) | Err(_) => Err(Status::BADOWNER),
+            Ok(id) => Ok(id),
+        },
     }
 }
 
-/// Attributes to be set, and which they are.
-pub(super) fn read_changes(args: &mut Reader) -> Result<(Changes, u128), Status> {
-    let (bits, values) = (read_bitmap(args)?, &mut Reader(args.bytes()?));
-    Status::ATTRNOTSUPP.when(bits & !SUPPORTED != 0)?;
-    Status::INVAL.when(bits & !SETTABLE != 0)?;
-    let has = |attribute: u32| bits >> attribute & 1 == 1;
-    let when = |values: &mut Reader| match values.option(|values| Ok((values.u64()?, values.u32()?)))? {
-        None => Ok(When::Now),
-        Some((_, 1_000_000_000..)) => Err(Status::INVAL),
-        Some((seconds, nanoseconds)) => Ok(When::At(Time::new(seconds as i64, nanoseconds))),
-    };
-    let changes = Changes {
-        size: has(SIZE).then(|| values.u64()).transpose()?,
-        mode: has(MODE).then(|| values.u32()).transpose()?.map(|mode| mode & 0o7777),
-        uid: has(OWNER).then(|| read_owner(values)).transpose()?,
-        gid: has(OWNER_GROUP).then(|| read_owner(values)).transpose()?,
-        atime: has(TIME_ACCESS_SET).then(|| when(values)).transpose()?,
-        mtime: has(TIME_MODIFY_SET).then(|| when(values)).transpose()?,
-    };
-    Status::BADXDR.when(!values.0.is_empty()).map(|()| (changes, bits))
+fn read_settime4(values: &mut Reader) -> Result<When, Status> {
+    match values.u32()? {
+        SET_TO_SERVER_TIME4 => Ok(When::Now),
+        SET_TO_CLIENT_TIME4 => {
+            let seconds = values.u64()? as i64;
+            let nanoseconds = values.u32()?;
+            if nanoseconds >= NANOSECONDS_PER_SECOND {
+                return Err(Status::INVAL);
+            }
+            Ok(When::At(Time::new(seconds, nanoseconds)))
+        }
+        _ => Err(Status::BADXDR),
+    }
 }
 
-/// A directory that anybody may list: the top, or a file system as it is listed there, without a question to its leader.
-pub(super) fn made_up(image: Option<ImageId>, time: Time) -> Attr {
-    let (handle, kind) = (Handle::root(image.unwrap_or(NO_IMAGE)), Kind::Directory);
-    let (atime, mtime, ctime) = (time, time, time);
+/// Reads a `fattr4` with attributes to be set.
+pub(super) fn read_new_attrs(args: &mut Reader<'_>) -> Result<NewAttrs, Status> {
+    let bitmap = read_bitmap(args)?;
+    let values = &mut Reader(args.bytes()?);
+    if bitmap & !SUPPORTED != 0 {
+        return Err(Status::ATTRNOTSUPP);
+    }
+    if bitmap & !SETTABLE != 0 {
+        return Err(Status::INVAL);
+    }
+
+    let has = |attribute: u32| bitmap & (1 << attribute) != 0;
+    let mut changes = Changes::default();
+    if has(SIZE) {
+        changes.size = Some(values.u64()?);
+    }
+    if has(MODE) {
+        changes.mode = Some(values.u32()? & MODE_MASK);
+    }
+    if has(OWNER) {
+        changes.uid = Some(read_owner(values)?);
+    }
+    if has(OWNER_GROUP) {
+        changes.gid = Some(read_owner(values)?);
+    }
+    if has(TIME_ACCESS_SET) {
+        changes.atime = Some(read_settime4(values)?);
+    }
+    if has(TIME_MODIFY_SET) {
+        changes.mtime = Some(read_settime4(values)?);
+    }
+
+    if !values.0.is_empty() {
+        return Err(Status::BADXDR);
+    }
+    Ok(NewAttrs { changes, bitmap })
+}
+
+/// The attributes of a directory that anybody may list. The pseudo root and its entries have them, so that no leader is asked.
+pub(super) fn synthetic_directory(image: ImageId, time: Time) -> Attr {
     Attr {
-        handle,
-        kind,
+        handle: Handle::root(image),
+        kind: Kind::Directory,
         mode: 0o555,
         links: 2,
-        uid: 0,
-        gid: 0,
+        uid: ROOT,
+        gid: ROOT,
         size: 0,
         used_bytes: 0,
         device: (0, 0),
-        atime,
-        mtime,
-        ctime,
+        atime: time,
+        mtime: time,
+        ctime: time,
     }
 }
 
-/// A file system's cookie in the top, and the number of the directory that it is mounted on.
-pub(super) fn number_in_top(image: ImageId) -> u64 {
-    image.0.saturating_add(3)
+/// The fileid of the directory in the pseudo root that a file system is mounted on. It is also that entry's cookie.
+pub(super) fn mount_point_id(image: ImageId) -> u64 {
+    image.0.saturating_add(DOT_DOT_COOKIE + 1)
 }
 
 impl Writer {
-    pub(super) fn bitmap(&mut self, bits: u128) -> &mut Self {
-        let words = (u128::BITS - bits.leading_zeros()).div_ceil(32);
-        (0..words).fold(self.u32(words), |out, index| out.u32((bits >> (32 * index)) as u32))
+    pub(super) fn bitmap4(&mut self, bitmap: Bitmap) -> &mut Self {
+        let word_count = (Bitmap::BITS - bitmap.leading_zeros()).div_ceil(u32::BITS);
+        self.u32(word_count);
+        for index in 0..word_count {
+            self.u32((bitmap >> (u32::BITS * index)) as u32);
+        }
+        self
     }
 
-    fn time4(&mut self, time: Time) -> &mut Self {
+    fn nfstime4(&mut self, time: Time) -> &mut Self {
         let (seconds, nanoseconds) = time.parts();
         self.u64(seconds as u64).u32(nanoseconds)
     }
 
-    pub(super) fn attr4(&mut self, wanted: u128, attr: &Attr, space: &Space, form: handle::Form) {
-        let len = self.bitmap(wanted).gap();
-        let start = self.size();
-        self.values(wanted, attr, space, form);
-        self.set(len, (self.size() - start) as u32);
+    pub(super) fn fattr4(&mut self, requested: Bitmap, attr: &Attr, space: &Space, format: HandleFormat) {
+        self.bitmap4(requested).length_prefixed(|out| out.attr_values(requested, attr, space, format));
     }
 
-    fn values(&mut self, mut wanted: u128, attr: &Attr, space: &Space, form: handle::Form) {
-        let file = attr.handle;
-        let is_top = file.image == NO_IMAGE;
-        while wanted != 0 {
-            match wanted.trailing_zeros() {
-                SUPPORTED_ATTRS => self.bitmap(SUPPORTED),
-                SUPPATTR_EXCLCREAT => self.bitmap(SETTABLE),
-                TYPE => self.u32(attr.kind as u32),
-                CHANGE => self.u64(attr.ctime.0 as u64),
-                SIZE => self.u64(attr.size),
-                FSID if is_top => self.u64(0).u64(1),
-                FSID => self.u64(file.image.0).u64(0),
-                LEASE_TIME => self.u32(LEASE_S as u32),
-                FILEHANDLE if is_top => self.bytes(handle::TOP),
-                FILEHANDLE => handle::write(self, file, form),
-                MOUNTED_ON_FILEID if !is_top && file.number() == Inode::ROOT.0 => {
-                    self.u64(number_in_top(file.image))
-                }
-                FILEID | MOUNTED_ON_FILEID => self.u64(file.number()),
-                FILES_AVAIL | FILES_FREE => self.u64(space.free_files),
-                FILES_TOTAL => self.u64(space.files.saturating_add(space.free_files)),
-                MAXFILESIZE => self.u64(FILE_BYTES_MAX),
-                MAXLINK => self.u32(LINKS_MAX),
-                MAXNAME => self.u32(NAME_BYTES_MAX as u32),
-                MAXREAD | MAXWRITE => self.u64(IO_BYTES_MAX as u64),
-                MODE => self.u32(attr.mode),
-                NUMLINKS => self.u32(attr.links),
-                OWNER => self.bytes(attr.uid.to_string().as_bytes()),
-                OWNER_GROUP => self.bytes(attr.gid.to_string().as_bytes()),
-                RAWDEV => self.words(&[attr.device.0, attr.device.1]),
-                SPACE_AVAIL | SPACE_FREE => self.u64(space.free_bytes),
-                SPACE_TOTAL => self.u64(space.used_bytes.saturating_add(space.free_bytes)),
-                SPACE_USED => self.u64(attr.used_bytes),
-                TIME_ACCESS => self.time4(attr.atime),
-                TIME_DELTA => self.time4(Time(1)),
-                TIME_METADATA => self.time4(attr.ctime),
-                TIME_MODIFY => self.time4(attr.mtime),
-                LINK_SUPPORT | SYMLINK_SUPPORT | CANSETTIME | CASE_PRESERVING | CHOWN_RESTRICTED
-                | HOMOGENEOUS | NO_TRUNC => self.bool(true),
-                UNIQUE_HANDLES | FH_EXPIRE_TYPE | NAMED_ATTR | RDATTR_ERROR | ACLSUPPORT
-                | CASE_INSENSITIVE => self.u32(0),
-                _ => self,
-            };
-            wanted &= wanted - 1;
+    fn attr_values(&mut self, requested: Bitmap, attr: &Attr, space: &Space, format: HandleFormat) {
+        let mut remaining = requested;
+        while remaining != 0 {
+            self.attr_value(remaining.trailing_zeros(), attr, space, format);
+            // This clears the lowest bit.
+            remaining &= remaining - 1;
         }
+    }
+
+    #[inline]
+    fn attr_value(&mut self, attribute: u32, attr: &Attr, space: &Space, format: HandleFormat) {
+        let file = attr.handle;
+        let is_pseudo_root = file.image == PSEUDO_IMAGE;
+
+        match attribute {
+            SUPPORTED_ATTRS => self.bitmap4(SUPPORTED),
+            SUPPATTR_EXCLCREAT => self.bitmap4(SETTABLE),
+            TYPE => self.u32(attr.kind as u32),
+            FH_EXPIRE_TYPE => self.u32(FH4_PERSISTENT),
+            CHANGE => self.u64(attr.ctime.0 as u64),
+            SIZE => self.u64(attr.size),
+            // The minor number sets the pseudo root apart from every image.
+            FSID if is_pseudo_root => self.u64(0).u64(1),
+            FSID => self.u64(file.image.0).u64(0),
+            LEASE_TIME => self.u32(LEASE_S as u32),
+            RDATTR_ERROR => self.u32(Status::OK.0),
+            ACLSUPPORT => self.u32(0),
+            FILEHANDLE if is_pseudo_root => self.bytes(handle::PSEUDO_ROOT),
+            FILEHANDLE => self.file_handle(file, format),
+            MOUNTED_ON_FILEID if !is_pseudo_root && file.number() == Inode::ROOT.0 => {
+                self.u64(mount_point_id(file.image))
+            }
+            FILEID | MOUNTED_ON_FILEID => self.u64(file.number()),
+            FILES_AVAIL | FILES_FREE => self.u64(space.free_files),
+            FILES_TOTAL => self.u64(space.files.saturating_add(space.free_files)),
+            MAXFILESIZE => self.u64(FILE_BYTES_MAX),
+            MAXLINK => self.u32(LINKS_MAX),
+            MAXNAME => self.u32(NAME_BYTES_MAX as u32),
+            MAXREAD | MAXWRITE => self.u64(IO_BYTES_MAX as u64),
+            MODE => self.u32(attr.mode),
+            NUMLINKS => self.u32(attr.links),
+            OWNER => self.bytes(attr.uid.to_string().as_bytes()),
+            OWNER_GROUP => self.bytes(attr.gid.to_string().as_bytes()),
+            RAWDEV => self.words(&[attr.device.0, attr.device.1]),
+            SPACE_AVAIL | SPACE_FREE => self.u64(space.free_bytes),
+            SPACE_TOTAL => self.u64(space.used_bytes.saturating_add(space.free_bytes)),
+            SPACE_USED => self.u64(attr.used_bytes),
+            TIME_ACCESS => self.nfstime4(attr.atime),
+            TIME_DELTA => self.nfstime4(TIME_RESOLUTION),
+            TIME_METADATA => self.nfstime4(attr.ctime),
+            TIME_MODIFY => self.nfstime4(attr.mtime),
+            LINK_SUPPORT | SYMLINK_SUPPORT | CANSETTIME | CASE_PRESERVING | CHOWN_RESTRICTED
+            | HOMOGENEOUS | NO_TRUNC => self.bool(true),
+            UNIQUE_HANDLES | NAMED_ATTR | CASE_INSENSITIVE => self.bool(false),
+            _ => self,
+        };
     }
 }
 
 impl<H: Host> Compound<'_, H> {
-    /// What the top holds for this caller, in the order of the cookies.
+    /// The image and name of each file system in this caller's pseudo root, in the order of their cookies.
     pub(super) fn mountable(&self) -> Result<Vec<(ImageId, String)>, Status> {
-        let all = self.caller.server.host.files().file_systems().ok_or(Status::DELAY)?;
-        let allowed = all.iter().filter(|it| self.caller.peer.export(it).is_ok());
-        let mut listed: Vec<_> = allowed.map(|it| (it.image, it.name.clone())).collect();
+        let file_systems = self.caller.file_systems()?;
+        let exported = file_systems.iter().filter(|fs| self.caller.peer.export(fs).is_ok());
+
+        let mut listed: Vec<_> = exported.map(|fs| (fs.image, fs.name.clone())).collect();
         listed.sort();
         Ok(listed)
     }
 
-    /// Of the current file.
-    pub(super) async fn attributes(&mut self) -> Result<Attr, Status> {
-        let place = self.place()?;
-        let attr = match (place.attr, place.file) {
-            (Some(attr), _) => attr,
-            (_, Some(file)) => self.call(file, Op::GetAttr).await?.attr,
-            // Its time changes with what it holds, and is the same at every gateway.
-            (_, None) => {
-                made_up(None, Time(wire::block_crc(format!("{:?}", self.mountable()?).as_bytes()).into()))
-            }
+    /// The pseudo root's time is a checksum of its entries, so that it changes with them and is the same at every gateway.
+    fn pseudo_root_attr(&self) -> Result<Attr, Status> {
+        let entries = format!("{:?}", self.mountable()?);
+        let time = Time(wire::block_crc(entries.as_bytes()).into());
+        Ok(synthetic_directory(PSEUDO_IMAGE, time))
+    }
+
+    /// The current file's attributes. The leader is asked only if no earlier operation has left them.
+    pub(super) async fn fetch_attr(&mut self) -> Result<Attr, Status> {
+        let current = self.require_current()?;
+        if let Some(attr) = current.attr {
+            return Ok(attr);
+        }
+
+        let attr = match current.file {
+            Some(file) => self.call(file, Op::GetAttr).await?.attr,
+            None => self.pseudo_root_attr()?,
         };
-        self.note(attr);
+        self.cache_attr(attr);
         Ok(attr)
     }
 
-    /// Of the current file's file system, if any of these attributes needs it.
-    pub(super) async fn space(&mut self, wanted: u128) -> Result<Space, Status> {
-        let Some(file) = self.place()?.file.filter(|_| wanted & OF_SPACE != 0) else {
+    /// The space of the current file system, or zeroes if none of the requested attributes needs it.
+    pub(super) async fn fetch_space(&mut self, requested: Bitmap) -> Result<Space, Status> {
+        let Some(file) = self.require_current()?.file else { return Ok(Space::default()) };
+        if requested & SPACE_ATTRS == 0 {
             return Ok(Space::default());
-        };
+        }
+
         let reply = self.call(file, Op::Space).await?;
-        self.note(reply.attr);
-        if let Body::Space(space) = reply.body { Ok(space) } else { Err(Status::SERVERFAULT) }
+        self.cache_attr(reply.attr);
+        let Body::Space(space) = reply.body else { return Err(Status::SERVERFAULT) };
+        Ok(space)
     }
 
-    pub(super) async fn get_attributes(
-        &mut self,
-        args: &mut Reader<'_>,
-        out: &mut Writer,
-    ) -> Result<(), Status> {
-        let wanted = read_wanted(args)?;
-        let space = self.space(wanted).await?;
-        out.attr4(wanted, &self.attributes().await?, &space, self.caller.form.get());
+    pub(super) async fn getattr(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+        let requested = read_attr_request(args)?;
+
+        let space = self.fetch_space(requested).await?;
+        let attr = self.fetch_attr().await?;
+        out.fattr4(requested, &attr, &space, self.caller.handle_format.get());
         Ok(())
     }
 
-    pub(super) async fn verify(&mut self, operation: u32, args: &mut Reader<'_>) -> Result<(), Status> {
-        let (bits, theirs) = (read_bitmap(args)?, args.bytes()?);
-        let (space, mut ours) = (self.space(bits).await?, Writer::new());
-        Status::ATTRNOTSUPP.when(bits & !SUPPORTED != 0)?;
-        Status::INVAL.when(bits & (WRITE_ONLY | 1 << RDATTR_ERROR) != 0)?;
-        ours.values(bits, &self.attributes().await?, &space, self.caller.form.get());
-        match operation {
-            operation::VERIFY => Status::NOT_SAME.when(ours.to_vec() != theirs),
-            _ => Status::SAME.when(ours.to_vec() == theirs),
+    /// VERIFY and NVERIFY, which compare the attributes in their encoded form.
+    pub(super) async fn verify(&mut self, opcode: u32, args: &mut Reader<'_>) -> Result<(), Status> {
+        let bitmap = read_bitmap(args)?;
+        let expected = args.bytes()?;
+
+        let space = self.fetch_space(bitmap).await?;
+        if bitmap & !SUPPORTED != 0 {
+            return Err(Status::ATTRNOTSUPP);
+        }
+        if bitmap & (WRITE_ONLY | (1 << RDATTR_ERROR)) != 0 {
+            return Err(Status::INVAL);
+        }
+
+        let attr = self.fetch_attr().await?;
+        let mut actual = Writer::new();
+        actual.attr_values(bitmap, &attr, &space, self.caller.handle_format.get());
+
+        let is_same = actual.to_vec() == expected;
+        match opcode {
+            operation::VERIFY if !is_same => Err(Status::NOT_SAME),
+            operation::NVERIFY if is_same => Err(Status::SAME),
+            _ => Ok(()),
         }
     }
 
-    pub(super) async fn set_attributes(
-        &mut self,
-        args: &mut Reader<'_>,
-        out: &mut Writer,
-    ) -> Result<(), Status> {
-        let (id, (changes, bits)) = (self.read_state(args)?, read_changes(args)?);
-        let mut member = self.enter(self.file_or(Status::ROFS)?).await?;
+    pub(super) async fn setattr(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+        let stateid = self.read_stateid(args)?;
+        let NewAttrs { changes, bitmap } = read_new_attrs(args)?;
+
+        let mut target = self.ensure_lease(self.current_file_or(Status::ROFS)?).await?;
         if changes.size.is_some() && self.dead_session.is_none() {
-            self.check_io(&member, id, WRITING).await?;
+            self.check_io(&target, stateid, OPEN4_SHARE_ACCESS_WRITE).await?;
         }
-        let reply = self.ask(&mut member, Op::SetAttr { changes, ctime: None }).await?;
-        self.note(reply.attr);
-        out.bitmap(bits);
+
+        let reply = self.call_leased(&mut target, Op::SetAttr { changes, ctime: None }).await?;
+        self.cache_attr(reply.attr);
+        out.bitmap4(bitmap);
         Ok(())
     }
 }

@@ -1,55 +1,57 @@
 //! Requests on a session that this gateway does not know, because another gateway or an earlier process has served it.
 //!
-//! A client retransmits all unanswered requests when it reconnects. On `BADSESSION` it makes them anew in another session, where
-//! nothing tells them from new ones. So a change gets that status only after the leader has cancelled it. One that was made
+//! A client retransmits all unanswered requests when it reconnects. On `BADSESSION` it sends them again in another session, where
+//! nothing tells them from new ones. So a change gets that status only after the leader has cancelled it. One that was executed
 //! is answered instead, as a persistent session does (RFC 8881, section 2.10.6.5).
 
 use super::Compound;
-use super::lease::Member;
-use super::operation::*;
+use super::lease::LeasedFile;
+use super::operation::{
+    ACCESS, COMMIT, CREATE, GETATTR, GETFH, LINK, LOOKUP, LOOKUPP, OPEN, PUTFH, PUTPUBFH, PUTROOTFH, REMOVE,
+    RENAME, RESTOREFH, SAVEFH, SETATTR, WRITE,
+};
 use super::session::RequestId;
 use crate::xdr::Writer;
 use crate::{Host, Status};
 use files_protocol::{Body, Handle, Op, Reply};
 
 /// A flag of SEQUENCE, which obliges the client to replace its session. An idle one would otherwise reclaim its locks too late.
-const BACKCHANNEL_FAULT: u32 = 0x400;
+const SEQ4_STATUS_BACKCHANNEL_FAULT: u32 = 0x400;
 
 /// The state of a request on an unknown session. It changes no file and grants nothing.
 #[derive(Clone, Copy)]
 pub(super) struct DeadSession {
     /// The client wants the reply cached, as it does for changes.
-    is_cached: bool,
-    /// The leader has made one of its changes.
-    was_made: bool,
+    cache_this: bool,
+    /// The leader has executed one of the request's changes.
+    was_executed: bool,
 }
 
-/// Tells the changes of one operation apart. Only OPEN has both.
+/// Tells the changes of one operation apart. Only OPEN has both. The discriminants are part of idempotency keys.
 #[derive(Clone, Copy)]
-pub(super) enum Step {
+pub(super) enum ChangeKind {
     Modify,
     Create,
 }
 
 impl DeadSession {
-    /// Writes the result of SEQUENCE, which stands only if a change was made.
-    pub(super) fn begin(request: &RequestId, highest_slot: u32, is_cached: bool, out: &mut Writer) -> Self {
-        let highest_slot = highest_slot.max(request.slot);
-        out.raw(&request.session);
-        out.words(&[request.sequence, request.slot, highest_slot, highest_slot, BACKCHANNEL_FAULT]);
-        Self { is_cached, was_made: false }
+    /// Writes the result of SEQUENCE, which is kept only if a change turns out to have been executed.
+    pub(super) fn begin(request: &RequestId, highest_slot: u32, cache_this: bool, out: &mut Writer) -> Self {
+        request.write_sequence_result(highest_slot.max(request.slot), SEQ4_STATUS_BACKCHANNEL_FAULT, out);
+        Self { cache_this, was_executed: false }
     }
 
+    /// Whether the whole request is to be answered with `BADSESSION`.
     pub(super) fn is_refused(self) -> bool {
-        !self.was_made
+        !self.was_executed
     }
 
     /// Whether an operation needs no state of the client. Requests that only read are refused without waiting for a leader.
-    pub(super) fn admits(self, operation: u32) -> bool {
-        match operation {
+    pub(super) fn admits(self, opcode: u32) -> bool {
+        match opcode {
             PUTFH | PUTPUBFH | PUTROOTFH | GETFH | SAVEFH | RESTOREFH => true,
             CREATE | LINK | REMOVE | RENAME | SETATTR | OPEN | WRITE => true,
-            ACCESS | COMMIT | GETATTR | LOOKUP | LOOKUPP => self.is_cached || self.was_made,
+            ACCESS | COMMIT | GETATTR | LOOKUP | LOOKUPP => self.cache_this || self.was_executed,
             _ => false,
         }
     }
@@ -59,18 +61,22 @@ impl<'a, H: Host> Compound<'a, H> {
     /// Cancels a change of the current operation. Returns the leader's reply if it is too late for that.
     pub(super) async fn cancel(
         &mut self,
-        member: &mut Member<'a, H>,
-        step: Step,
+        target: &mut LeasedFile<'a, H>,
+        kind: ChangeKind,
     ) -> Result<Option<Reply>, Status> {
-        member.guest.who.once = None;
-        let once = self.request.ok_or(Status::SERVERFAULT)?.once(self.index, step);
-        let reply = member.guest.call(Handle::root(member.file.image), Op::Cancel(once)).await?;
+        target.fs.credentials.once = None;
+        let request = self.request.ok_or(Status::SERVERFAULT)?;
+        let key = request.idempotency_key(self.op_index, kind);
+
+        let reply = target.fs.call(Handle::root(target.file.image), Op::Cancel(key)).await?;
         if reply.body != Body::Made(true) {
             return Ok(None);
         }
 
         self.has_changed = true;
-        self.dead_session = self.dead_session.map(|session| DeadSession { was_made: true, ..session });
+        if let Some(session) = &mut self.dead_session {
+            session.was_executed = true;
+        }
         Ok(Some(reply))
     }
 }

@@ -1,15 +1,23 @@
 //! A client's lease at each file system's leader: it begins with the first request there, and the gateway looks after it.
 
 use super::Compound;
-use super::failover::Step;
-use super::state::{Lease, Ranges};
-use crate::caller::{Guest, is_once_only};
+use super::failover::ChangeKind;
+use super::state::{ByteRange, Lease, RangeSet};
+use crate::caller::{FsAccess, is_non_idempotent};
 use crate::{Host, Server, Status};
-use files_protocol::{Body, ClientId, Credentials, Error, Files, Handle, Lock, LockKind, Op, Reply};
+use files_protocol::{
+    Body, ClientId, Credentials, Error, Files, Handle, HeldLock, Lock, LockKind, Op, Reply,
+};
+use reactor::Mono;
 use wire::ImageId;
 
+/// A serial that no lease has.
+pub(super) const NO_LEASE: u64 = 0;
+/// Stands for the unknown client of a dead session.
+const NO_CLIENTID: u64 = 0;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Work {
+pub(super) enum LeaseAction {
     Renew,
     Leave,
     /// Closes a file, or downgrades its share reservation to the opens that are left.
@@ -18,190 +26,272 @@ pub(super) enum Work {
     Sweep,
 }
 
-/// Something that a leader is to be told, and that no client waits for.
+/// Background work at a leader, which no client waits for.
 #[derive(Clone, Copy, Debug)]
-pub struct Chore {
-    pub(super) client: u64,
-    pub(super) id: Option<ClientId>,
+pub struct LeaseTask {
+    pub(super) clientid: u64,
+    pub(super) id_at_leader: Option<ClientId>,
     pub(super) image: ImageId,
     pub(super) lease: u64,
-    pub(super) work: Work,
+    pub(super) action: LeaseAction,
 }
 
-/// Leaders replace the top bit of a client's id, to mark those of keys that only read.
-fn is_same_client(listed: ClientId, own: Option<ClientId>) -> bool {
-    own.is_some_and(|own| own.0 << 1 == listed.0 << 1)
+impl LeaseTask {
+    fn credentials(&self) -> Credentials {
+        Credentials { client: self.id_at_leader, ..Credentials::default() }
+    }
+
+    /// Whether a lock is of this task's client. Leaders replace the top bit of a client's id, to mark those of keys that only read.
+    fn owns(&self, held: &HeldLock) -> bool {
+        self.id_at_leader.is_some_and(|own| own.0 << 1 == held.client.0 << 1)
+    }
 }
 
 impl<H: Host> Server<H> {
-    /// Chores are to be begun in this order, and before any request that comes later.
-    pub fn next_chore(&self) -> Option<Chore> {
-        self.state.borrow_mut().chores.pop_front()
+    /// Tasks must be started in this order, and before any request that arrives later.
+    // RENAME: next_lease_task
+    pub fn next_chore(&self) -> Option<LeaseTask> {
+        self.state.borrow_mut().tasks.pop_front()
     }
 
-    /// Waits for as long as the file system has no leader.
-    pub async fn do_chore(&self, chore: Chore) {
-        let (files, root) = (self.host.files(), Handle::root(chore.image));
-        let who = Credentials { client: chore.id, ..Credentials::default() };
-        let result = match chore.work {
-            Work::Renew => {
-                let result = files.call(&who, root, Op::Renew).await;
-                self.with_lease(chore, |lease| lease.is_renewing = false);
+    /// Runs a task. This waits for as long as the file system has no leader.
+    // RENAME: run_lease_task
+    pub async fn do_chore(&self, task: LeaseTask) {
+        let files = self.host.files();
+        let root = Handle::root(task.image);
+        let credentials = task.credentials();
+
+        let result = match task.action {
+            LeaseAction::Renew => {
+                let result = files.call(&credentials, root, Op::Renew).await;
+                self.with_lease(task, |lease| lease.is_renewing = false);
                 result.map(drop)
             }
-            Work::Leave if !self.has_come_back(chore) => files.call(&who, root, Op::Leave).await.map(drop),
-            Work::Release(file) => self.release(chore, &who, file).await,
-            Work::Sweep => self.sweep(chore, &who).await,
-            Work::Leave => Ok(()),
+            LeaseAction::Leave if self.has_rejoined(task) => Ok(()),
+            LeaseAction::Leave => files.call(&credentials, root, Op::Leave).await.map(drop),
+            LeaseAction::Release(file) => self.release(task, &credentials, file).await,
+            LeaseAction::Sweep => self.sweep(task, &credentials).await,
         };
-        if result == Err(Error::Expired) || (result == Err(Error::Stale) && chore.work == Work::Renew) {
-            self.state.borrow_mut().revoke(chore.client, chore.image, chore.lease);
+
+        // Nobody waits for the result, so an error matters only if it says that the lease is gone.
+        let is_lost = match result {
+            Err(Error::Expired) => true,
+            Err(Error::Stale) => task.action == LeaseAction::Renew,
+            _ => false,
+        };
+        if is_lost {
+            self.state.borrow_mut().revoke(task.clientid, task.image, task.lease);
         }
     }
 
-    fn with_lease<T>(&self, chore: Chore, look: impl FnOnce(&mut Lease) -> T) -> Option<T> {
-        self.state.borrow_mut().lease(chore.client, chore.image, chore.lease).map(look)
+    /// Returns `None` if the task's lease has ended.
+    fn with_lease<T>(&self, task: LeaseTask, visit: impl FnOnce(&mut Lease) -> T) -> Option<T> {
+        self.state.borrow_mut().lease_mut(task.clientid, task.image, task.lease).map(visit)
     }
 
-    fn has_come_back(&self, chore: Chore) -> bool {
-        self.state
-            .borrow()
+    /// Whether the client has taken a new lease at this leader since the task was queued.
+    fn has_rejoined(&self, task: LeaseTask) -> bool {
+        let state = self.state.borrow();
+        state
             .clients
             .values()
-            .any(|it| it.id == chore.id && it.leases.contains_key(&chore.image))
+            .any(|client| client.id_at_leader == task.id_at_leader && client.leases.contains_key(&task.image))
     }
 
-    /// Several may run at once. New locks wait until one has ended, and after that none sends anything.
-    async fn sweep(&self, chore: Chore, who: &Credentials) -> Result<(), Error> {
-        let (files, mut after) = (self.host.files(), 0);
-        let goes_on = || self.with_lease(chore, |lease| lease.has_leftovers) == Some(true);
-        if goes_on() {
-            self.sweep_shares(chore, who).await?;
+    fn needs_sweep(&self, task: LeaseTask) -> bool {
+        self.with_lease(task, |lease| lease.needs_sweep) == Some(true)
+    }
+
+    /// Several sweeps may run at once. New locks wait until one of them has ended, and after that none sends anything.
+    async fn sweep(&self, task: LeaseTask, credentials: &Credentials) -> Result<(), Error> {
+        if self.needs_sweep(task) {
+            self.sweep_shares(task, credentials).await?;
         }
-        while goes_on() {
-            let listed = files.call(who, Handle::root(chore.image), Op::ListLocks { after }).await?.body;
+
+        let root = Handle::root(task.image);
+        let mut after = 0;
+        while self.needs_sweep(task) {
+            let listed = self.host.files().call(credentials, root, Op::ListLocks { after }).await?.body;
             let Body::Locks(locks) = listed else { return Err(Error::Io) };
-            match locks.last() {
-                Some(last) => after = last.number,
-                None => _ = self.with_lease(chore, |lease| lease.has_leftovers = false),
+            let Some(last) = locks.last() else {
+                self.with_lease(task, |lease| lease.needs_sweep = false);
+                break;
+            };
+            after = last.number;
+
+            for held in locks.iter().filter(|held| task.owns(held)) {
+                self.unlock_unreclaimed(task, credentials, held).await?;
             }
-            for held in locks.into_iter().filter(|held| is_same_client(held.client, chore.id)) {
-                let file = Handle { inode: held.inode, ..Handle::root(chore.image) };
-                let mut left = Ranges(vec![(held.lock.first, held.lock.last)]);
-                for (_, grant) in self.state.borrow().grants_of(file) {
-                    if grant.client == chore.client && grant.owner == held.lock.owner {
-                        grant.ranges().iter().for_each(|range| left.remove(*range));
-                    }
+        }
+        Ok(())
+    }
+
+    /// Unlocks the parts of a lock at the leader that its owner does not hold at this gateway.
+    async fn unlock_unreclaimed(
+        &self,
+        task: LeaseTask,
+        credentials: &Credentials,
+        held: &HeldLock,
+    ) -> Result<(), Error> {
+        let file = Handle { inode: held.inode, ..Handle::root(task.image) };
+
+        let mut unreclaimed = RangeSet(vec![ByteRange { first: held.lock.first, last: held.lock.last }]);
+        for (_, grant) in self.state.borrow().grants_of(file) {
+            if grant.clientid == task.clientid && grant.owner == held.lock.owner {
+                for range in grant.ranges() {
+                    unreclaimed.remove(*range);
                 }
-                for (first, last) in left.0.into_iter().take_while(|_| goes_on()) {
-                    let lock = Lock { kind: LockKind::None, first, last, ..held.lock.clone() };
-                    match files.call(who, file, Op::Lock { lock, reclaim: false }).await {
-                        Ok(_) | Err(Error::Stale) => {}
-                        Err(error) => return Err(error),
-                    }
-                }
+            }
+        }
+
+        for ByteRange { first, last } in unreclaimed.0 {
+            if !self.needs_sweep(task) {
+                break;
+            }
+
+            let lock = Lock { kind: LockKind::None, first, last, ..held.lock.clone() };
+            match self.host.files().call(credentials, file, Op::Lock { lock, reclaim: false }).await {
+                Ok(_) | Err(Error::Stale) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 }
 
-/// A caller in a file system, whose client has a lease there. In a snapshot it needs none, and on a dead session it has none.
-pub(super) struct Member<'a, H> {
-    pub(super) guest: Guest<'a, H>,
+/// A file, with the caller's access to its file system and the client's lease there.
+pub(super) struct LeasedFile<'a, H> {
+    pub(super) fs: FsAccess<'a, H>,
     pub(super) file: Handle,
-    pub(super) client: u64,
+    pub(super) clientid: u64,
+    /// The lease's serial. This is `NO_LEASE` in a snapshot, which needs none, and on a dead session.
     pub(super) lease: u64,
 }
 
 impl<'a, H: Host> Compound<'a, H> {
-    pub(super) async fn enter(&self, file: Handle) -> Result<Member<'a, H>, Status> {
-        let mut guest = self.caller.enter(file).await?;
+    /// Authorizes the caller for a file, and joins that file's leader if the client has no lease there yet.
+    pub(super) async fn ensure_lease(&self, file: Handle) -> Result<LeasedFile<'a, H>, Status> {
+        let mut fs = self.caller.authorize(file).await?;
         if self.dead_session.is_some() {
-            // Told to try later, the client would make its change anew.
-            guest.may_give_up = false;
-            return Ok(Member { guest, file, client: 0, lease: 0 });
+            // Told to try later, the client would send its change as a new request.
+            fs.may_delay = false;
+            return Ok(LeasedFile { fs, file, clientid: NO_CLIENTID, lease: NO_LEASE });
         }
 
-        let client = self.client()?;
-        guest.may_give_up = !self.has_changed;
+        let clientid = self.clientid()?;
+        fs.may_delay = !self.has_changed;
         if file.snapshot.is_some() {
-            return Ok(Member { guest, file, client, lease: 0 });
+            return Ok(LeasedFile { fs, file, clientid, lease: NO_LEASE });
         }
+
         let join = {
             let mut state = self.state();
-            let it = state.client(client)?;
-            guest.who.client = it.id;
-            if let Some(lease) = it.leases.get(&file.image) {
-                return Ok(Member { guest, file, client, lease: lease.number });
+            let client = state.client_mut(clientid)?;
+            fs.credentials.client = client.id_at_leader;
+            if let Some(lease) = client.leases.get(&file.image) {
+                return Ok(LeasedFile { fs, file, clientid, lease: lease.serial });
             }
-            Status::DELAY.when(it.losses_seen != it.losses)?;
-            Op::Join { verifier: it.verifier, label: it.label.clone() }
+
+            if client.losses_seen != client.losses {
+                return Err(Status::DELAY);
+            }
+            Op::Join { verifier: client.verifier, label: client.label.clone() }
         };
-        let renewed = self.caller.server.now();
-        let has_leftovers =
-            guest.call(Handle::root(file.image), join).await?.body == Body::Joined { kept: true };
-        let state = &mut *self.state();
-        let number = state.next_serial();
-        let it = state.clients.get_mut(&client).ok_or(Status::BADSESSION)?;
-        let lease = it
-            .leases
-            .entry(file.image)
-            .or_insert(Lease { number, renewed, has_leftovers, ..Lease::default() })
-            .number;
-        if lease == number && has_leftovers && it.has_reclaimed {
-            state.chores.push_back(it.chore(client, file.image, Work::Sweep));
-        }
-        Ok(Member { guest, file, client, lease })
+
+        let sent_at = self.caller.server.now();
+        let reply = fs.call(Handle::root(file.image), join).await?;
+        let lease = self.record_lease(clientid, file.image, sent_at, &reply)?;
+        Ok(LeasedFile { fs, file, clientid, lease })
     }
 
-    /// Looks at what a leader has answered. If the lease has ended the client tries again, and learns then what it has lost.
-    pub(super) fn judge<T>(&self, member: &Member<H>, result: Result<T, Status>) -> Result<T, Status> {
+    /// Records the lease that `Op::Join` has brought, unless a concurrent request was first. Returns the lease's serial.
+    fn record_lease(
+        &self,
+        clientid: u64,
+        image: ImageId,
+        renewed: Mono,
+        reply: &Reply,
+    ) -> Result<u64, Status> {
+        let state = &mut *self.state();
+        let serial = state.next_serial();
+        let client = state.clients.get_mut(&clientid).ok_or(Status::BADSESSION)?;
+        if let Some(lease) = client.leases.get(&image) {
+            return Ok(lease.serial);
+        }
+
+        let needs_sweep = reply.body == Body::Joined { kept: true };
+        client.leases.insert(image, Lease { serial, renewed, needs_sweep, ..Lease::default() });
+        if needs_sweep && client.has_reclaimed {
+            state.tasks.push_back(client.task(clientid, image, LeaseAction::Sweep));
+        }
+        Ok(serial)
+    }
+
+    /// Passes a leader's answer on, unless it says that the lease has expired. Then the client retries, and learns what it has lost.
+    pub(super) fn handle_expiry<T>(
+        &self,
+        target: &LeasedFile<H>,
+        result: Result<T, Status>,
+    ) -> Result<T, Status> {
         if matches!(result, Err(Status::EXPIRED)) {
-            self.state().revoke(member.client, member.file.image, member.lease);
+            self.state().revoke(target.clientid, target.file.image, target.lease);
             return Err(Status::DELAY);
         }
         result
     }
 
-    /// Fails if what was granted under a lease has ended with it meanwhile.
-    pub(super) fn check_lease(&self, member: &Member<H>) -> Result<(), Status> {
-        let Member { file, client, lease, .. } = *member;
-        Status::DELAY.when(file.snapshot.is_none() && self.state().lease(client, file.image, lease).is_none())
+    /// Fails if the lease has ended meanwhile, and with it whatever the leader has granted under it.
+    pub(super) fn check_lease(&self, target: &LeasedFile<H>) -> Result<(), Status> {
+        let LeasedFile { file, clientid, lease, .. } = *target;
+        if file.snapshot.is_none() && self.state().lease_mut(clientid, file.image, lease).is_none() {
+            return Err(Status::DELAY);
+        }
+        Ok(())
     }
 
-    /// The next call of this member is a change.
-    pub(super) fn name_change(&self, member: &mut Member<H>, step: Step) {
-        member.guest.who.once = self.request.map(|request| request.once(self.index, step));
+    /// Gives the next call for `target` the key of a change of the current operation.
+    pub(super) fn assign_idempotency_key(&self, target: &mut LeasedFile<H>, kind: ChangeKind) {
+        target.fs.credentials.once = self.request.map(|request| request.idempotency_key(self.op_index, kind));
     }
 
-    pub(super) async fn ask(&mut self, member: &mut Member<'a, H>, op: Op) -> Result<Reply, Status> {
-        member.guest.who.once = None;
-        if is_once_only(&op) {
-            let step = if matches!(op, Op::Create(_)) { Step::Create } else { Step::Modify };
-            if self.dead_session.is_some() {
-                // Past this, the leader only repeats its reply.
-                self.cancel(member, step).await?.ok_or(Status::DELAY)?;
+    /// Sends an operation to the leader in such a way that a change is executed at most once.
+    pub(super) async fn call_leased(
+        &mut self,
+        target: &mut LeasedFile<'a, H>,
+        op: Op,
+    ) -> Result<Reply, Status> {
+        target.fs.credentials.once = None;
+        if is_non_idempotent(&op) {
+            let kind = if matches!(op, Op::Create(_)) { ChangeKind::Create } else { ChangeKind::Modify };
+            // On a dead session only a change that was executed goes on, so that the leader merely repeats its reply.
+            if self.dead_session.is_some() && self.cancel(target, kind).await?.is_none() {
+                return Err(Status::DELAY);
             }
-            self.name_change(member, step);
+
+            self.assign_idempotency_key(target, kind);
             self.has_changed = true;
         }
-        let result = member.guest.call(member.file, op).await;
-        self.judge(member, result)
+
+        let result = target.fs.call(target.file, op).await;
+        self.handle_expiry(target, result)
     }
 
     pub(super) async fn call(&mut self, file: Handle, op: Op) -> Result<Reply, Status> {
-        let mut member = self.enter(file).await?;
-        self.ask(&mut member, op).await
+        let mut target = self.ensure_lease(file).await?;
+        self.call_leased(&mut target, op).await
     }
 
     /// Returns when the leader has no lock of this client that the gateway does not know.
-    pub(super) async fn sweep(&self, member: &Member<'a, H>) -> Result<(), Status> {
-        let Member { file, client, lease, .. } = *member;
-        let chore =
-            Chore { client, id: member.guest.who.client, image: file.image, lease, work: Work::Sweep };
-        let who = Credentials { client: chore.id, ..Credentials::default() };
-        let result = Box::pin(self.caller.server.sweep(chore, &who)).await;
-        self.judge(member, result.map_err(Status::from))
+    pub(super) async fn sweep(&self, target: &LeasedFile<'a, H>) -> Result<(), Status> {
+        let task = LeaseTask {
+            clientid: target.clientid,
+            id_at_leader: target.fs.credentials.client,
+            image: target.file.image,
+            lease: target.lease,
+            action: LeaseAction::Sweep,
+        };
+
+        let result = Box::pin(self.caller.server.sweep(task, &task.credentials())).await;
+        self.handle_expiry(target, result.map_err(Status::from))
     }
 }

@@ -1,175 +1,248 @@
 //! Locks on ranges of bytes. The leader decides; the gateway notes what it has granted.
 
-use super::lease::Member;
-use super::open::WRITING;
-use super::state::{Grant, Granted, Ranges, StateId};
-use super::{Compound, OPAQUE_BYTES_MAX};
+use super::lease::LeasedFile;
+use super::share::OPEN4_SHARE_ACCESS_WRITE;
+use super::state::{ByteRange, Grant, GrantKind, RangeSet};
+use super::stateid::{GrantId, StateId};
+use super::{Compound, NFS4_OPAQUE_LIMIT};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
-use files_protocol::{Body, Lock, LockKind, Op};
+use files_protocol::{Body, HeldLock, Lock, LockKind, Op};
 
-/// States in one TEST_STATEID.
-const TESTS_MAX: u32 = 4096;
-/// Linux has no room for more of another's name.
-const SHOWN_OWNER_BYTES_MAX: usize = 128;
+// enum nfs_lock_type4
+const READ_LT: u32 = 1;
+const WRITE_LT: u32 = 2;
+const READW_LT: u32 = 3;
+const WRITEW_LT: u32 = 4;
 
-/// Whether the client means to wait makes no difference: it asks again.
-fn read_kind(args: &mut Reader) -> Result<LockKind, Status> {
+/// As the length of a lock, this means up to the end of the file.
+const NFS4_UINT64_MAX: u64 = u64::MAX;
+/// Linux has no room for more of the name of a conflicting lock's owner.
+const DENIED_OWNER_BYTES_MAX: usize = 128;
+
+/// A `locker4`.
+struct Locker {
+    /// The stateid of an open if the lock owner is new, and otherwise that of its locks.
+    stateid: StateId,
+    new_owner: Option<Vec<u8>>,
+}
+
+struct LockOwner {
+    name: Vec<u8>,
+    /// The open under which the owner locks.
+    open: GrantId,
+}
+
+/// Whether the client means to wait makes no difference, since it polls.
+fn read_lock_type(args: &mut Reader<'_>) -> Result<LockKind, Status> {
     match args.u32()? {
-        1 | 3 => Ok(LockKind::Read),
-        2 | 4 => Ok(LockKind::Write),
+        READ_LT | READW_LT => Ok(LockKind::Read),
+        WRITE_LT | WRITEW_LT => Ok(LockKind::Write),
         _ => Err(Status::BADXDR),
     }
 }
 
-fn read_range(args: &mut Reader) -> Result<(u64, u64), Status> {
-    match (args.u64()?, args.u64()?) {
-        (_, 0) => Err(Status::INVAL),
-        (first, u64::MAX) => Ok((first, u64::MAX)),
-        (first, len) => Ok((first, first.checked_add(len).ok_or(Status::INVAL)? - 1)),
-    }
+fn read_range(args: &mut Reader<'_>) -> Result<ByteRange, Status> {
+    let first = args.u64()?;
+    let last = match args.u64()? {
+        0 => return Err(Status::INVAL),
+        NFS4_UINT64_MAX => u64::MAX,
+        length => first.checked_add(length).ok_or(Status::INVAL)? - 1,
+    };
+    Ok(ByteRange { first, last })
 }
 
-fn read_owner(args: &mut Reader) -> Result<Vec<u8>, Status> {
-    args.u64().and_then(|_client| args.bytes_up_to(OPAQUE_BYTES_MAX)).map(<[u8]>::to_vec)
+fn read_lock_owner(args: &mut Reader<'_>) -> Result<Vec<u8>, Status> {
+    let _clientid = args.u64()?;
+    Ok(args.bytes_up_to(NFS4_OPAQUE_LIMIT)?.to_vec())
 }
 
-fn lock(owner: Vec<u8>, kind: LockKind, (first, last): (u64, u64)) -> Lock {
-    Lock { owner, pid: 0, kind, first, last }
+/// Writes a `LOCK4denied`.
+fn write_denied(held: &HeldLock, out: &mut Writer) {
+    let lock = &held.lock;
+    let length = if lock.last == u64::MAX { NFS4_UINT64_MAX } else { lock.last - lock.first + 1 };
+    let lock_type = if lock.kind == LockKind::Write { WRITE_LT } else { READ_LT };
+    let owner = lock.owner.get(..DENIED_OWNER_BYTES_MAX).unwrap_or(&lock.owner);
+
+    out.u64(lock.first).u64(length).u32(lock_type).u64(held.client.0).bytes(owner);
+}
+
+fn new_lock(owner: Vec<u8>, kind: LockKind, range: ByteRange) -> Lock {
+    Lock { owner, pid: 0, kind, first: range.first, last: range.last }
 }
 
 impl<'a, H: Host> Compound<'a, H> {
-    /// Fails with `Status::DENIED`, and says whose lock is in the way, if one is.
-    async fn try_lock(&mut self, member: &mut Member<'a, H>, op: Op, out: &mut Writer) -> Result<(), Status> {
-        // Nobody writes in a snapshot, so nothing there is ever in the way.
-        if member.file.snapshot.is_some() {
-            return Status::ROFS.when(op.changes());
+    fn read_locker(&self, args: &mut Reader<'_>) -> Result<Locker, Status> {
+        let is_new_owner = args.bool()?;
+        if is_new_owner {
+            let _open_seqid = args.u32()?;
         }
-        let Body::Conflict(held) = self.ask(member, op).await?.body else { return Ok(()) };
-        let Lock { owner, kind, first, last, .. } = held.lock;
-        out.u64(first).u64(if last == u64::MAX { last } else { last - first + 1 });
-        out.u32(if kind == LockKind::Write { 2 } else { 1 }).u64(held.client.0);
-        out.bytes(owner.get(..SHOWN_OWNER_BYTES_MAX).unwrap_or(&owner));
+        let stateid = self.read_stateid(args)?;
+        let _lock_seqid = args.u32()?;
+        let new_owner = if is_new_owner { Some(read_lock_owner(args)?) } else { None };
+
+        Ok(Locker { stateid, new_owner })
+    }
+
+    fn resolve_locker(&self, locker: Locker) -> Result<LockOwner, Status> {
+        self.with_grant(locker.stateid, |grant| match (&grant.kind, locker.new_owner) {
+            (GrantKind::Open(_), Some(name)) => Some(LockOwner { name, open: locker.stateid.other }),
+            (GrantKind::Locks { open, .. }, None) => {
+                Some(LockOwner { name: grant.owner.clone(), open: *open })
+            }
+            _ => None,
+        })
+    }
+
+    /// Sends `Op::Lock` or `Op::TestLock`. If another lock conflicts, this writes it to `out` and fails with `Status::DENIED`.
+    async fn try_lock(
+        &mut self,
+        target: &mut LeasedFile<'a, H>,
+        op: Op,
+        out: &mut Writer,
+    ) -> Result<(), Status> {
+        // Nobody writes in a snapshot, so no lock there ever conflicts.
+        if target.file.snapshot.is_some() {
+            return if op.changes() { Err(Status::ROFS) } else { Ok(()) };
+        }
+
+        let Body::Conflict(held) = self.call_leased(target, op).await?.body else { return Ok(()) };
+        write_denied(&held, out);
         Err(Status::DENIED)
     }
 
-    pub(super) async fn release(
+    pub(super) async fn unlock_at_leader(
         &mut self,
-        member: &mut Member<'a, H>,
+        target: &mut LeasedFile<'a, H>,
         owner: Vec<u8>,
-        range: (u64, u64),
+        range: ByteRange,
     ) -> Result<(), Status> {
-        let op = Op::Lock { lock: lock(owner, LockKind::None, range), reclaim: false };
-        match self.try_lock(member, op, &mut Writer::default()).await {
+        let op = Op::Lock { lock: new_lock(owner, LockKind::None, range), reclaim: false };
+        match self.try_lock(target, op, &mut Writer::default()).await {
+            // The file is gone, and its locks with it.
             Err(Status::STALE) => Ok(()),
             result => result,
         }
     }
 
-    async fn reclaim(
+    async fn reclaim_lock(
         &mut self,
-        member: &mut Member<'a, H>,
+        target: &mut LeasedFile<'a, H>,
         lock: Lock,
         out: &mut Writer,
     ) -> Result<(), Status> {
-        match self.try_lock(member, Op::Lock { lock: lock.clone(), reclaim: true }, out).await {
-            Err(Status::RECLAIM_BAD) => {}
-            result => return result,
+        let result = self.try_lock(target, Op::Lock { lock: lock.clone(), reclaim: true }, out).await;
+        if result != Err(Status::RECLAIM_BAD) {
+            return result;
         }
-        // The client was changing the lock's kind, and the answer was lost with the gateway. Nobody has written there since.
-        let kind = if lock.kind == LockKind::Write { LockKind::Read } else { LockKind::Write };
-        let other = Op::Lock { lock: Lock { kind, ..lock.clone() }, reclaim: true };
-        let mut result = self.try_lock(member, other, out).await;
+
+        // The client may have been changing the lock's kind, and the answer was lost with the gateway. If the leader has the other
+        // kind, nobody has written there since.
+        let other_kind = if lock.kind == LockKind::Write { LockKind::Read } else { LockKind::Write };
+        let reclaim_other = Op::Lock { lock: Lock { kind: other_kind, ..lock.clone() }, reclaim: true };
+        let mut result = self.try_lock(target, reclaim_other, out).await;
         if result.is_ok() {
-            result = self.try_lock(member, Op::Lock { lock, reclaim: false }, out).await;
+            result = self.try_lock(target, Op::Lock { lock, reclaim: false }, out).await;
         }
-        result.map_err(|status| {
-            if matches!(status, Status::DENIED | Status::ROFS) { Status::RECLAIM_BAD } else { status }
-        })
+
+        match result {
+            Err(Status::DENIED | Status::ROFS) => Err(Status::RECLAIM_BAD),
+            result => result,
+        }
     }
 
     pub(super) async fn lock(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (kind, is_reclaim, range) = (read_kind(args)?, args.bool()?, read_range(args)?);
-        let (id, new_owner) = match args.bool()? {
-            true => (
-                args.u32().and_then(|_sequence| self.read_state(args))?,
-                Some(args.u32().and_then(|_| read_owner(args))?),
-            ),
-            false => (self.read_state(args)?, args.u32().map(|_sequence| None)?),
+        let kind = read_lock_type(args)?;
+        let is_reclaim = args.bool()?;
+        let range = read_range(args)?;
+        let locker = self.read_locker(args)?;
+
+        let mut target = self.ensure_lease(self.current_file_or(Status::ISDIR)?).await?;
+        if is_reclaim {
+            self.check_may_reclaim()?;
+        } else {
+            self.check_reclaim_complete()?;
+            self.sweep(&target).await?;
+        }
+        if locker.new_owner.is_some() {
+            self.state().check_grant_limits(target.clientid)?;
+        }
+
+        let stateid = locker.stateid;
+        let owner = self.resolve_locker(locker)?;
+        // Read locks are not checked, since Linux lets `flock` take one on a file that is open only for writing.
+        if kind == LockKind::Write && self.open_access(stateid)? & OPEN4_SHARE_ACCESS_WRITE == 0 {
+            return Err(Status::OPENMODE);
+        }
+
+        let lock = new_lock(owner.name.clone(), kind, range);
+        if is_reclaim {
+            self.reclaim_lock(&mut target, lock, out).await?;
+        } else {
+            self.try_lock(&mut target, Op::Lock { lock, reclaim: false }, out).await?;
+        }
+
+        // The lease or the open may have ended while the leader was asked.
+        self.check_lease(&target)?;
+        if !self.state().grants.contains_key(&owner.open) {
+            self.unlock_at_leader(&mut target, owner.name, range).await?;
+            return Err(Status::BAD_STATEID);
+        }
+
+        let stateid = self.record_lock(&target, owner, range)?;
+        self.return_stateid(stateid, out);
+        Ok(())
+    }
+
+    fn record_lock(
+        &self,
+        target: &LeasedFile<H>,
+        owner: LockOwner,
+        range: ByteRange,
+    ) -> Result<StateId, Status> {
+        let initial = Grant {
+            clientid: target.clientid,
+            file: target.file,
+            owner: owner.name,
+            seqid: 0,
+            kind: GrantKind::Locks { open: owner.open, ranges: RangeSet::default() },
         };
-        let mut member = self.enter(self.file_or(Status::ISDIR)?).await?;
-        self.check_grace(is_reclaim)?;
-        if !is_reclaim {
-            self.sweep(&member).await?;
-        }
-        if new_owner.is_some() {
-            self.state().check_room(member.client)?;
-        }
-        let (open, owner) = self.look(id, |grant| match (&grant.what, new_owner) {
-            (Granted::Open(_), Some(owner)) => Some((id.name, owner)),
-            (Granted::Locks { open, .. }, None) => Some((*open, grant.owner.clone())),
-            _ => None,
-        })?;
-        // Linux lets a file that is open only for writing be locked for reading by `flock`.
-        Status::OPENMODE.when(kind == LockKind::Write && self.access_of(id)? & WRITING == 0)?;
-        let wanted = lock(owner.clone(), kind, range);
-        match is_reclaim {
-            true => self.reclaim(&mut member, wanted, out).await?,
-            false => self.try_lock(&mut member, Op::Lock { lock: wanted, reclaim: false }, out).await?,
-        }
-        self.check_lease(&member)?;
-        if !self.state().grants.contains_key(&open) {
-            return self.release(&mut member, owner, range).await.and(Err(Status::BAD_STATEID));
-        }
-        // In a snapshot no leader bounds the ranges, and none has to be told of them.
-        let (client, file, what) =
-            (member.client, member.file, Granted::Locks { open, ranges: Ranges::default() });
-        let id = self.state().grant(Grant { client, file, owner, version: 0, what }, |what| {
-            if let (Granted::Locks { ranges, .. }, None) = (what, file.snapshot) {
+
+        self.state().upsert_grant(initial, |kind| {
+            // In a snapshot no leader bounds the ranges, and none has to be told of them.
+            if let GrantKind::Locks { ranges, .. } = kind
+                && target.file.snapshot.is_none()
+            {
                 ranges.add(range);
             }
-        })?;
-        self.return_state(id, out);
-        Ok(())
+        })
     }
 
     pub(super) async fn test_lock(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (kind, range, owner) = (read_kind(args)?, read_range(args)?, read_owner(args)?);
-        let mut member = self.enter(self.file_or(Status::ISDIR)?).await?;
-        self.try_lock(&mut member, Op::TestLock(lock(owner, kind, range)), out).await
+        let kind = read_lock_type(args)?;
+        let range = read_range(args)?;
+        let owner = read_lock_owner(args)?;
+
+        let mut target = self.ensure_lease(self.current_file_or(Status::ISDIR)?).await?;
+        self.try_lock(&mut target, Op::TestLock(new_lock(owner, kind, range)), out).await
     }
 
     pub(super) async fn unlock(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (_kind, _sequence, id, range) =
-            (read_kind(args)?, args.u32()?, self.read_state(args)?, read_range(args)?);
-        let mut member = self.enter(self.file_or(Status::ISDIR)?).await?;
-        let owner = self.look(id, |grant| grant.share().is_none().then(|| grant.owner.clone()))?;
-        self.release(&mut member, owner, range).await?;
-        let id = self.state().change(id.name, |what| {
-            if let Granted::Locks { ranges, .. } = what {
+        let _kind = read_lock_type(args)?;
+        let _seqid = args.u32()?;
+        let stateid = self.read_stateid(args)?;
+        let range = read_range(args)?;
+
+        let mut target = self.ensure_lease(self.current_file_or(Status::ISDIR)?).await?;
+        let owner = self.resolve_locker(Locker { stateid, new_owner: None })?;
+        self.unlock_at_leader(&mut target, owner.name, range).await?;
+
+        let stateid = self.state().update_grant(stateid.other, |kind| {
+            if let GrantKind::Locks { ranges, .. } = kind {
                 ranges.remove(range);
             }
         })?;
-        self.return_state(id, out);
-        Ok(())
-    }
-
-    pub(super) fn test_states(&mut self, args: &mut Reader, out: &mut Writer) -> Result<(), Status> {
-        let count = args.up_to(TESTS_MAX)?;
-        out.u32(count);
-        for _ in 0..count {
-            out.u32(self.state().named(self.client()?, StateId::read(args)?).err().unwrap_or(Status::OK).0);
-        }
-        Ok(())
-    }
-
-    pub(super) fn free_state(&mut self, args: &mut Reader) -> Result<(), Status> {
-        let (id, client, mut state) = (self.read_state(args)?, self.client()?, self.state());
-        if !state.client(client)?.revoked.remove(&id.name) {
-            let grant = state.named(client, id)?;
-            Status::LOCKS_HELD.when(grant.share().is_some() || !grant.ranges().is_empty())?;
-            state.remove_grant(id.name);
-        }
+        self.return_stateid(stateid, out);
         Ok(())
     }
 }

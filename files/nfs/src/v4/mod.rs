@@ -4,7 +4,9 @@
 //! grace period: a client that comes from another gateway reclaims what the leader has kept for it, and nobody else waits.
 
 mod attr;
+mod client;
 mod failover;
+mod io;
 mod lease;
 mod lock;
 mod names;
@@ -12,21 +14,22 @@ mod open;
 mod session;
 mod share;
 mod state;
+mod stateid;
 
-pub use lease::Chore;
-pub(crate) use state::State;
+pub use lease::LeaseTask;
+pub(crate) use state::StateTable;
 
 use crate::caller::Caller;
-use crate::xdr::{Mark, Reader, Writer};
+use crate::xdr::{Reader, WORD_BYTES, Writer};
 use crate::{Host, Status};
 use failover::DeadSession;
 use files_protocol::{Attr, Handle};
-use operation::*;
-use session::{RequestId, Turn};
-use state::StateId;
+use session::{RequestId, SlotGuard};
+use state::SessionId;
+use stateid::StateId;
 use std::cell::RefMut;
 
-/// The numbers of the operations that are served.
+/// The numbers of the operations that are served (`OP_*`).
 pub mod operation {
     pub const ACCESS: u32 = 3;
     pub const CLOSE: u32 = 4;
@@ -70,78 +73,111 @@ pub mod operation {
     pub const RECLAIM_COMPLETE: u32 = 58;
 }
 
-/// Longest tag of a request, and longest name of a client or an owner.
-const OPAQUE_BYTES_MAX: u32 = 1024;
-const HANDLE_BYTES_MAX: u32 = 128;
-/// What may be around a listing or a read that takes all the room of its reply.
+pub(crate) const NFSPROC4_COMPOUND: u32 = 1;
+const MINOR_VERSION: u32 = 1;
+const OP_ILLEGAL: u32 = 10044;
+
+/// The longest tag of a request, and the longest name of a client or an owner.
+const NFS4_OPAQUE_LIMIT: u32 = 1024;
+const NFS4_FHSIZE: u32 = 128;
+
+/// A session's id, followed by `sa_sequenceid`, `sa_slotid`, `sa_highest_slotid` and `sa_cachethis`.
+const SEQUENCE_ARGS_BYTES: usize = size_of::<SessionId>() + 4 * WORD_BYTES;
+/// Room for the other results around a listing or a read that takes the whole budget of its reply.
 const SLACK_BYTES: usize = 4096;
 
-/// The current or the saved file of a request.
-#[derive(Clone, Copy, Default)]
-struct Place {
-    /// `None`: the top, in which the file systems are.
+/// The current or the saved filehandle of a request, with what is known about it.
+#[derive(Clone, Copy)]
+struct FileContext {
+    /// `None` stands for the pseudo root, which holds the file systems.
     file: Option<Handle>,
-    /// As the last operation has left them.
+    /// The attributes as the last operation has left them.
     attr: Option<Attr>,
-    state: Option<StateId>,
+    stateid: Option<StateId>,
 }
 
-impl Place {
-    fn of(attr: Attr) -> Self {
-        Self { file: Some(crate::handle::plain(attr.handle)), attr: Some(attr), state: None }
+impl FileContext {
+    const PSEUDO_ROOT: Self = Self { file: None, attr: None, stateid: None };
+
+    fn from_handle(file: Handle) -> Self {
+        Self { file: Some(file), attr: None, stateid: None }
+    }
+
+    fn from_attr(attr: Attr) -> Self {
+        Self { file: Some(crate::handle::canonical(attr.handle)), attr: Some(attr), stateid: None }
     }
 }
 
-/// A request while its operations are carried out.
+/// What a slot has for the retry of a request that was answered.
+#[derive(Clone)]
+enum Replay {
+    Cached(Vec<u8>),
+    /// The client did not ask for the reply to be kept.
+    Uncached,
+}
+
+/// A COMPOUND request while its operations are executed.
 struct Compound<'a, H: Host> {
     caller: &'a Caller<'a, H>,
-    request_bytes: usize,
-    /// Its operations, and the index of the current one.
-    count: u32,
-    index: u32,
+    op_count: u32,
+    op_index: u32,
+    // SEQUENCE sets `request`, and at most one of `slot`, `dead_session` and `replay`.
     request: Option<RequestId>,
-    turn: Option<Turn<'a, H>>,
-    /// In place of the turn, if its session is not known here.
+    slot: Option<SlotGuard<'a, H>>,
     dead_session: Option<DeadSession>,
-    /// It has come before, and was answered.
-    replay: Option<Option<Vec<u8>>>,
-    current: Option<Place>,
-    saved: Option<Place>,
-    /// It has done something that must not be done again.
+    replay: Option<Replay>,
+    current: Option<FileContext>,
+    saved: Option<FileContext>,
+    /// The request has done something that must not be done again.
     has_changed: bool,
 }
 
-/// How many bytes of data a request asks for, if it is a read as clients send them. Other reads get less.
-pub(crate) fn wanted(args: &mut Reader) -> Result<u32, Status> {
-    let _tag_version_count = (args.bytes()?, args.u32()?, args.u32()?);
+/// The number of bytes of file data that a request asks for, if it is a read as clients send them. Other reads get less.
+pub(crate) fn peek_read_count(args: &mut Reader<'_>) -> Result<u32, Status> {
+    let _tag = args.bytes()?;
+    let _minor_version = args.u32()?;
+    let _op_count = args.u32()?;
+
     loop {
         match args.u32()? {
-            SEQUENCE => _ = args.array::<32>()?,
-            PUTFH => _ = args.bytes()?,
-            READ => return args.array::<24>().and_then(|_| args.u32()),
+            operation::SEQUENCE => {
+                args.array::<SEQUENCE_ARGS_BYTES>()?;
+            }
+            operation::PUTFH => {
+                args.bytes()?;
+            }
+            operation::READ => {
+                let _stateid = StateId::read(args)?;
+                let _offset = args.u64()?;
+                return args.u32();
+            }
             _ => return Ok(0),
         }
     }
 }
 
-/// Fails only if not even the beginning can be read.
-pub(crate) async fn compound<H: Host>(
+/// Executes a COMPOUND. This fails only if its header cannot be decoded; all other errors are part of the results.
+pub(crate) async fn answer_compound<H: Host>(
     caller: &Caller<'_, H>,
-    request_bytes: usize,
     args: &mut Reader<'_>,
     out: &mut Writer,
 ) -> Result<(), Status> {
-    let (tag, minor_version, count) = (args.bytes_up_to(OPAQUE_BYTES_MAX)?, args.u32()?, args.u32()?);
-    let (start_bytes, start) = (out.size(), out.gap());
-    let results = out.bytes(tag).gap();
+    let tag = args.bytes_up_to(NFS4_OPAQUE_LIMIT)?;
+    let minor_version = args.u32()?;
+    let op_count = args.u32()?;
+
+    let results_offset = out.size();
+    let status_mark = out.gap();
+    out.bytes(tag);
+    let count_mark = out.gap();
     let first_result = out.mark();
-    let mut it = Compound {
+
+    let mut compound = Compound {
         caller,
-        request_bytes,
-        count,
-        index: 0,
+        op_count,
+        op_index: 0,
         request: None,
-        turn: None,
+        slot: None,
         dead_session: None,
         replay: None,
         current: None,
@@ -149,138 +185,194 @@ pub(crate) async fn compound<H: Host>(
         has_changed: false,
     };
 
-    let mut status = if minor_version == 1 { Status::OK } else { Status::MINOR_VERS_MISMATCH };
-    while status == Status::OK && it.index < count {
-        status = it.next(args, out).await;
-        it.index += 1;
-        if let Some(Some(earlier)) = &it.replay {
-            out.rewind(start);
-            out.raw(earlier);
+    let mut status = if minor_version == MINOR_VERSION { Status::OK } else { Status::MINOR_VERS_MISMATCH };
+    while status == Status::OK && compound.op_index < op_count {
+        status = compound.execute_next(args, out).await;
+        compound.op_index += 1;
+
+        if let Some(Replay::Cached(results)) = &compound.replay {
+            out.rewind(status_mark);
+            out.raw(results);
             return Ok(());
         }
     }
-    if it.dead_session.is_some_and(DeadSession::is_refused) {
+
+    let mut result_count = compound.op_index;
+    if compound.dead_session.is_some_and(DeadSession::is_refused) {
         status = Status::BADSESSION;
-        it.index = 1;
+        result_count = 1;
         out.rewind(first_result);
-        out.words(&[SEQUENCE, status.0]);
+        out.words(&[operation::SEQUENCE, status.0]);
     }
 
-    out.set(start, status.0);
-    out.set(results, it.index);
-    if let Some(turn) = it.turn {
-        turn.end(out, start_bytes);
+    out.set(status_mark, status.0);
+    out.set(count_mark, result_count);
+    if let Some(slot) = compound.slot {
+        slot.complete(out, results_offset);
     }
     Ok(())
 }
 
+fn read_opcode(args: &mut Reader<'_>) -> Result<u32, Status> {
+    match args.u32()? {
+        opcode @ operation::ACCESS..=operation::RECLAIM_COMPLETE => Ok(opcode),
+        _ => Err(Status::OP_ILLEGAL),
+    }
+}
+
 impl<'a, H: Host> Compound<'a, H> {
-    /// Carries out one operation, and writes its result.
-    async fn next(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Status {
-        let operation = args
-            .u32()
-            .and_then(|it| Status::OP_ILLEGAL.when(!(ACCESS..=RECLAIM_COMPLETE).contains(&it)).map(|()| it));
-        let status_at = out.u32(operation.unwrap_or(Status::OP_ILLEGAL.0)).gap();
-        let results: Mark = out.mark();
-        let mut result = match operation.and_then(|it| self.check_order(it).map(|()| it)) {
-            Ok(operation) => self.carry_out(operation, args, out).await,
-            Err(status) => Err(status),
+    /// Executes one operation, and writes its result.
+    async fn execute_next(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Status {
+        let opcode = match read_opcode(args) {
+            Ok(opcode) => opcode,
+            Err(status) => {
+                out.words(&[OP_ILLEGAL, status.0]);
+                return status;
+            }
         };
-        if matches!(result, Ok(()) | Err(Status::DENIED)) && self.request.is_some() {
-            let fits_session = self.turn.as_ref().map_or(Ok(()), |turn| turn.check_reply(out.size()));
-            let is_too_big = out.size() > self.caller.room + SLACK_BYTES;
-            result = Status::REP_TOO_BIG.when(is_too_big).and(fits_session).and(result);
+        let status_mark = out.u32(opcode).gap();
+        let body = out.mark();
+
+        let mut status = match self.execute(opcode, args, out).await {
+            Ok(()) => Status::OK,
+            Err(status) => status,
+        };
+
+        // The only failure with a body is DENIED, which describes the conflicting lock.
+        let has_body = |status| matches!(status, Status::OK | Status::DENIED);
+        if has_body(status)
+            && let Err(too_big) = self.check_reply_size(out.size())
+        {
+            status = too_big;
         }
-        // Of the failures only that of a lock says more.
-        if result.is_err_and(|status| status != Status::DENIED) {
-            out.rewind(results);
-            if operation == Ok(SETATTR) {
-                out.bitmap(0);
+        if !has_body(status) {
+            out.rewind(body);
+            // SETATTR returns `attrsset` whatever its status.
+            if opcode == operation::SETATTR {
+                out.bitmap4(0);
             }
         }
-        let status = result.err().unwrap_or(Status::OK);
-        out.set(status_at, status.0);
+
+        out.set(status_mark, status.0);
         status
     }
 
-    fn check_order(&self, operation: u32) -> Result<(), Status> {
-        match (self.index, operation) {
-            (0, SEQUENCE) => Ok(()),
-            (0, BIND_CONN_TO_SESSION..=DESTROY_SESSION | DESTROY_CLIENTID) => {
-                Status::NOT_ONLY_OP.when(self.count > 1)
-            }
-            (0, _) => Err(Status::OP_NOT_IN_SESSION),
-            (_, SEQUENCE) => Err(Status::SEQUENCE_POS),
-            (_, BIND_CONN_TO_SESSION) => Err(Status::NOT_ONLY_OP),
-            _ if self.dead_session.is_some_and(|session| !session.admits(operation)) => Err(Status::DELAY),
-            _ => Status::RETRY_UNCACHED_REP.when(self.replay.is_some()),
+    fn check_reply_size(&self, size: usize) -> Result<(), Status> {
+        if self.request.is_some() && size > self.caller.reply_budget + SLACK_BYTES {
+            return Err(Status::REP_TOO_BIG);
+        }
+
+        match &self.slot {
+            Some(slot) => slot.check_reply_size(size),
+            None => Ok(()),
         }
     }
 
-    async fn carry_out(
-        &mut self,
-        operation: u32,
-        args: &mut Reader<'_>,
-        out: &mut Writer,
-    ) -> Result<(), Status> {
-        match operation {
-            SEQUENCE => self.sequence(args, out),
-            EXCHANGE_ID => self.exchange_id(args, out),
-            CREATE_SESSION => self.create_session(args, out),
-            DESTROY_SESSION => self.destroy_session(args),
-            DESTROY_CLIENTID => self.destroy_client(args),
-            BIND_CONN_TO_SESSION => self.bind_connection(args, out),
-            BACKCHANNEL_CTL => session::skip_callback(args),
-            RECLAIM_COMPLETE => self.reclaim_complete(args),
-            PUTFH | PUTPUBFH | PUTROOTFH | GETFH | SAVEFH | RESTOREFH => {
-                self.move_about(operation, args, out)
-            }
-            LOOKUP => self.lookup(args).await,
-            LOOKUPP => self.lookup_parent().await,
-            SECINFO | SECINFO_NO_NAME => self.security(operation, args, out).await,
-            ACCESS => self.access(args, out).await,
-            GETATTR => self.get_attributes(args, out).await,
-            VERIFY | NVERIFY => self.verify(operation, args).await,
-            SETATTR => self.set_attributes(args, out).await,
-            READDIR => self.list(args, out).await,
-            READLINK => self.read_link(out).await,
-            CREATE => self.create(args, out).await,
-            LINK | REMOVE | RENAME => self.change_name(operation, args, out).await,
-            OPEN => self.open(args, out).await,
-            OPEN_DOWNGRADE => self.downgrade(args, out).await,
-            CLOSE => self.close(args, out).await,
-            READ => self.read(args, out).await,
-            WRITE => self.write(args, out).await,
-            COMMIT => self.commit(args, out),
-            LOCK => self.lock(args, out).await,
-            LOCKT => self.test_lock(args, out).await,
-            LOCKU => self.unlock(args, out).await,
-            TEST_STATEID => self.test_states(args, out),
-            FREE_STATEID => self.free_state(args),
+    /// Checks that an operation may stand at this place in the request.
+    fn check_position(&self, opcode: u32) -> Result<(), Status> {
+        if self.op_index == 0 {
+            return match opcode {
+                operation::SEQUENCE => Ok(()),
+                operation::BIND_CONN_TO_SESSION
+                | operation::EXCHANGE_ID
+                | operation::CREATE_SESSION
+                | operation::DESTROY_SESSION
+                | operation::DESTROY_CLIENTID => {
+                    if self.op_count > 1 {
+                        Err(Status::NOT_ONLY_OP)
+                    } else {
+                        Ok(())
+                    }
+                }
+                _ => Err(Status::OP_NOT_IN_SESSION),
+            };
+        }
+
+        match opcode {
+            operation::SEQUENCE => Err(Status::SEQUENCE_POS),
+            operation::BIND_CONN_TO_SESSION => Err(Status::NOT_ONLY_OP),
+            _ if self.dead_session.is_some_and(|session| !session.admits(opcode)) => Err(Status::DELAY),
+            _ if self.replay.is_some() => Err(Status::RETRY_UNCACHED_REP),
+            _ => Ok(()),
+        }
+    }
+
+    async fn execute(&mut self, opcode: u32, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+        self.check_position(opcode)?;
+
+        match opcode {
+            operation::SEQUENCE => self.sequence(args, out),
+            operation::EXCHANGE_ID => self.exchange_id(args, out),
+            operation::CREATE_SESSION => self.create_session(args, out),
+            operation::DESTROY_SESSION => self.destroy_session(args),
+            operation::DESTROY_CLIENTID => self.destroy_clientid(args),
+            operation::BIND_CONN_TO_SESSION => self.bind_conn_to_session(args, out),
+            operation::BACKCHANNEL_CTL => session::skip_callback_params(args),
+            operation::RECLAIM_COMPLETE => self.reclaim_complete(args),
+
+            operation::PUTFH => self.putfh(args),
+            operation::PUTPUBFH | operation::PUTROOTFH => self.putrootfh(),
+            operation::GETFH => self.getfh(out),
+            operation::SAVEFH => self.savefh(),
+            operation::RESTOREFH => self.restorefh(),
+            operation::LOOKUP => self.lookup(args).await,
+            operation::LOOKUPP => self.lookup_parent().await,
+            operation::SECINFO | operation::SECINFO_NO_NAME => self.secinfo(opcode, args, out).await,
+
+            operation::ACCESS => self.access(args, out).await,
+            operation::GETATTR => self.getattr(args, out).await,
+            operation::VERIFY | operation::NVERIFY => self.verify(opcode, args).await,
+            operation::SETATTR => self.setattr(args, out).await,
+
+            operation::READDIR => self.readdir(args, out).await,
+            operation::READLINK => self.readlink(out).await,
+            operation::CREATE => self.create(args, out).await,
+            operation::LINK => self.link(args, out).await,
+            operation::REMOVE => self.remove(args, out).await,
+            operation::RENAME => self.rename(args, out).await,
+
+            operation::OPEN => self.open(args, out).await,
+            operation::OPEN_DOWNGRADE => self.open_downgrade(args, out).await,
+            operation::CLOSE => self.close(args, out).await,
+            operation::READ => self.read(args, out).await,
+            operation::WRITE => self.write(args, out).await,
+            operation::COMMIT => self.commit(args, out),
+
+            operation::LOCK => self.lock(args, out).await,
+            operation::LOCKT => self.test_lock(args, out).await,
+            operation::LOCKU => self.unlock(args, out).await,
+            operation::TEST_STATEID => self.test_stateid(args, out),
+            operation::FREE_STATEID => self.free_stateid(args),
             _ => Err(Status::NOTSUPP),
         }
     }
 
-    fn state(&self) -> RefMut<'a, State> {
+    fn state(&self) -> RefMut<'a, StateTable> {
         self.caller.server.state.borrow_mut()
     }
 
-    /// The number of the session's client.
-    fn client(&self) -> Result<u64, Status> {
-        self.turn.as_ref().map(|turn| turn.client).ok_or(Status::OP_NOT_IN_SESSION)
+    /// The `clientid4` of the session's client.
+    fn clientid(&self) -> Result<u64, Status> {
+        self.slot.as_ref().map(|slot| slot.clientid).ok_or(Status::OP_NOT_IN_SESSION)
     }
 
-    fn place(&self) -> Result<Place, Status> {
+    fn require_current(&self) -> Result<FileContext, Status> {
         self.current.ok_or(Status::NOFILEHANDLE)
     }
 
-    /// The current file, or this status at the top.
-    fn file_or(&self, at_top: Status) -> Result<Handle, Status> {
-        self.place()?.file.ok_or(at_top)
+    fn require_saved(&self) -> Result<FileContext, Status> {
+        self.saved.ok_or(Status::NOFILEHANDLE)
+    }
+
+    /// The current file. At the pseudo root this fails with the given status.
+    fn current_file_or(&self, at_pseudo_root: Status) -> Result<Handle, Status> {
+        self.require_current()?.file.ok_or(at_pseudo_root)
     }
 
     /// Keeps the current file's attributes for the operations that follow.
-    fn note(&mut self, attr: Attr) {
-        self.current = self.current.map(|place| Place { attr: Some(attr), ..place });
+    fn cache_attr(&mut self, attr: Attr) {
+        if let Some(current) = &mut self.current {
+            current.attr = Some(attr);
+        }
     }
 }

@@ -1,207 +1,324 @@
-//! Finding, listing, making and removing names.
+//! The namespace: filehandles, lookups and listings, and creating, linking, renaming and removing entries.
 
-use super::attr::{FILEHANDLE, made_up, number_in_top, read_changes, read_wanted};
-use super::{Compound, HANDLE_BYTES_MAX, Place, operation};
-use crate::caller::{self, LOOKUP, READ, new_file};
-use crate::rpc::{AUTH_NONE, AUTH_SYS};
+use super::attr::{
+    Bitmap, FILEHANDLE, mount_point_id, read_attr_request, read_new_attrs, synthetic_directory,
+};
+use super::{Compound, FileContext, NFS4_FHSIZE, operation};
+use crate::caller::{ACCESS_LOOKUP, ACCESS_READ, checked_name, checked_target, new_file, supported_access};
+use crate::v3::{COOKIE_VERIFIER, DOT_COOKIE, DOT_DOT_COOKIE};
 use crate::xdr::{Reader, Writer};
-use crate::{Host, SMALL_REPLY_BYTES, Status, handle};
+use crate::{Host, SMALL_REPLY_BYTES, Status, handle, rpc};
 use files_protocol::{
-    Attr, Body, Create, ENTRIES_MAX, Entry, Handle, Kind, Op, Removal, Renaming, Reply, Stamp, Time,
+    Attr, Body, Create, ENTRIES_MAX, Entry, Handle, Kind, Op, Removal, Renaming, Space, Stamp, Time,
 };
 
-pub(super) fn read_name(args: &mut Reader) -> Result<Vec<u8>, Status> {
+// enum secinfo_style4
+const SECINFO_STYLE4_CURRENT_FH: u32 = 0;
+const SECINFO_STYLE4_PARENT: u32 = 1;
+
+/// The size of a `READDIR4resok` without entries.
+const EMPTY_LISTING_BYTES: usize = 16;
+/// The size of an `entry4` with a name of 12 bytes, without its attributes.
+const USUAL_ENTRY_BYTES: usize = 28;
+
+pub(super) fn read_name(args: &mut Reader<'_>) -> Result<Vec<u8>, Status> {
     let name = args.bytes()?;
-    Status::INVAL.when(name.is_empty())?;
-    Status::BADNAME.when(matches!(name, b"." | b"..") || name.contains(&b'/') || name.contains(&0))?;
-    caller::name(name)
+    if name.is_empty() {
+        return Err(Status::INVAL);
+    }
+    if matches!(name, b"." | b"..") || name.contains(&b'/') || name.contains(&0) {
+        return Err(Status::BADNAME);
+    }
+    checked_name(name)
 }
 
-impl Writer {
-    /// A directory before and after a change, and whether it is certain that no other change lies between.
-    pub(super) fn change4(&mut self, before: Option<Stamp>, after: Time) -> &mut Self {
-        self.bool(before.is_some()).u64(before.map_or(after, |it| it.ctime).0 as u64).u64(after.0 as u64)
+/// A `change_info4`: a directory's `ctime` before and after an operation.
+#[derive(Default)]
+pub(super) struct ChangeInfo {
+    /// It is certain that no other change lies between the two.
+    pub(super) atomic: bool,
+    pub(super) before: Time,
+    pub(super) after: Time,
+}
+
+impl ChangeInfo {
+    fn new(before: Option<Stamp>, after: &Attr) -> Self {
+        Self {
+            atomic: before.is_some(),
+            before: before.map_or(after.ctime, |stamp| stamp.ctime),
+            after: after.ctime,
+        }
+    }
+
+    pub(super) fn write(&self, out: &mut Writer) {
+        out.bool(self.atomic).u64(self.before.0 as u64).u64(self.after.0 as u64);
+    }
+}
+
+/// The saved file of a LINK or RENAME, which must be in the same file system as the current directory.
+fn in_same_file_system(saved: FileContext, directory: Handle) -> Result<Handle, Status> {
+    match saved.file {
+        Some(file) if file.image == directory.image => Ok(file),
+        _ => Err(Status::XDEV),
     }
 }
 
 impl<H: Host> Compound<'_, H> {
-    pub(super) fn move_about(
-        &mut self,
-        operation: u32,
-        args: &mut Reader,
-        out: &mut Writer,
-    ) -> Result<(), Status> {
-        match operation {
-            operation::PUTFH => {
-                let bytes = args.bytes_up_to(HANDLE_BYTES_MAX)?;
-                let file = (bytes != handle::TOP).then(|| self.caller.take_handle(bytes)).transpose()?;
-                file.map(|file| self.caller.export(file.image)).transpose()?;
-                self.current = Some(Place { file, ..Place::default() });
-            }
-            operation::GETFH => match self.place()?.file {
-                Some(file) => _ = handle::write(out, file, self.caller.form.get()),
-                None => _ = out.bytes(handle::TOP),
-            },
-            operation::SAVEFH => self.saved = Some(Place { attr: None, ..self.place()? }),
-            operation::RESTOREFH => self.current = Some(self.saved.ok_or(Status::NOFILEHANDLE)?),
-            _ => self.current = Some(Place::default()),
+    pub(super) fn putfh(&mut self, args: &mut Reader<'_>) -> Result<(), Status> {
+        let bytes = args.bytes_up_to(NFS4_FHSIZE)?;
+        if bytes == handle::PSEUDO_ROOT {
+            return self.putrootfh();
         }
+
+        let file = self.caller.accept_handle(bytes)?;
+        self.caller.check_export(file.image)?;
+        self.current = Some(FileContext::from_handle(file));
         Ok(())
     }
 
-    /// The directory, and what a name in it leads to.
-    pub(super) async fn find(&mut self, name: Vec<u8>) -> Result<(Time, Place), Status> {
-        let Some(directory) = self.place()?.file else {
-            let root = self.caller.root(&name)?;
-            let mut guest = self.caller.enter(root).await?;
-            guest.may_give_up = !self.has_changed;
-            self.caller.begin_mount(&guest, root.image).await?;
-            return Ok((Time(0), Place { file: Some(root), ..Place::default() }));
+    pub(super) fn putrootfh(&mut self) -> Result<(), Status> {
+        self.current = Some(FileContext::PSEUDO_ROOT);
+        Ok(())
+    }
+
+    pub(super) fn getfh(&self, out: &mut Writer) -> Result<(), Status> {
+        match self.require_current()?.file {
+            Some(file) => out.file_handle(file, self.caller.handle_format.get()),
+            None => out.bytes(handle::PSEUDO_ROOT),
         };
-        match self.call(directory, Op::Lookup { name }).await {
-            Ok(Reply { attr, child, .. }) => Ok((attr.ctime, Place::of(child.ok_or(Status::SERVERFAULT)?))),
-            Err(Status::NOTDIR) if self.attributes().await?.kind == Kind::Symlink => Err(Status::SYMLINK),
-            Err(status) => Err(status),
-        }
+        Ok(())
+    }
+
+    pub(super) fn savefh(&mut self) -> Result<(), Status> {
+        // The attributes may be out of date by the time the filehandle is restored.
+        self.saved = Some(FileContext { attr: None, ..self.require_current()? });
+        Ok(())
+    }
+
+    pub(super) fn restorefh(&mut self) -> Result<(), Status> {
+        self.current = Some(self.require_saved()?);
+        Ok(())
+    }
+
+    /// Makes an entry of the current directory the current file. Returns the directory's `ctime`.
+    pub(super) async fn walk(&mut self, name: Vec<u8>) -> Result<Time, Status> {
+        let Some(directory) = self.require_current()?.file else {
+            self.enter_file_system(&name).await?;
+            return Ok(Time(0));
+        };
+
+        let reply = match self.call(directory, Op::Lookup { name }).await {
+            Ok(reply) => reply,
+            Err(Status::NOTDIR) if self.fetch_attr().await?.kind == Kind::Symlink => {
+                return Err(Status::SYMLINK);
+            }
+            Err(status) => return Err(status),
+        };
+
+        let child = reply.child.ok_or(Status::SERVERFAULT)?;
+        self.current = Some(FileContext::from_attr(child));
+        Ok(reply.attr.ctime)
+    }
+
+    /// Crosses from the pseudo root to the root of a file system, as a client does when it mounts.
+    async fn enter_file_system(&mut self, name: &[u8]) -> Result<(), Status> {
+        let root = self.caller.root(name)?;
+        let mut fs = self.caller.authorize(root).await?;
+        fs.may_delay = !self.has_changed;
+        self.caller.choose_handle_format(&fs, root.image).await?;
+
+        self.current = Some(FileContext::from_handle(root));
+        Ok(())
     }
 
     pub(super) async fn lookup(&mut self, args: &mut Reader<'_>) -> Result<(), Status> {
-        self.place()?;
-        self.current = Some(self.find(read_name(args)?).await?.1);
+        self.require_current()?;
+        self.walk(read_name(args)?).await?;
         Ok(())
     }
 
     pub(super) async fn lookup_parent(&mut self) -> Result<(), Status> {
-        let directory = self.file_or(Status::NOENT)?;
-        let is_root = directory == Handle::root(directory.image);
-        self.current = Some(if is_root { Place::default() } else { self.find(b"..".to_vec()).await?.1 });
+        let directory = self.current_file_or(Status::NOENT)?;
+        if directory == Handle::root(directory.image) {
+            return self.putrootfh();
+        }
+
+        self.walk(b"..".to_vec()).await?;
         Ok(())
     }
 
-    pub(super) async fn security(
+    /// SECINFO and SECINFO_NO_NAME. All files have the same flavors, but the file has to exist.
+    pub(super) async fn secinfo(
         &mut self,
-        operation: u32,
+        opcode: u32,
         args: &mut Reader<'_>,
         out: &mut Writer,
     ) -> Result<(), Status> {
-        match operation {
-            operation::SECINFO => self.lookup(args).await?,
-            _ if args.bool()? => self.lookup_parent().await?,
-            _ => _ = self.place()?,
+        if opcode == operation::SECINFO {
+            self.lookup(args).await?;
+        } else {
+            match args.u32()? {
+                SECINFO_STYLE4_CURRENT_FH => {
+                    self.require_current()?;
+                }
+                SECINFO_STYLE4_PARENT => self.lookup_parent().await?,
+                _ => return Err(Status::BADXDR),
+            }
         }
+
+        // Both operations consume the current filehandle.
         self.current = None;
-        out.words(&[2, AUTH_SYS, AUTH_NONE]);
+        rpc::write_auth_flavors(out);
         Ok(())
     }
 
     pub(super) async fn access(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (asked, mut known, mut granted) = (args.u32()?, caller::EXECUTE - 1, READ | LOOKUP);
-        if let Some(file) = self.place()?.file {
-            let (member, attr): (_, Attr);
-            member = self.enter(file).await?;
-            (attr, known, granted) = self.judge(&member, member.guest.access(file).await)?;
-            self.note(attr);
-        }
-        out.words(&[asked & known, asked & granted]);
+        let requested = args.u32()?;
+        let Some(file) = self.require_current()?.file else {
+            out.u32(requested & supported_access(Kind::Directory))
+                .u32(requested & (ACCESS_READ | ACCESS_LOOKUP));
+            return Ok(());
+        };
+
+        let target = self.ensure_lease(file).await?;
+        let access = self.handle_expiry(&target, target.fs.access(file).await)?;
+        self.cache_attr(access.attr);
+        out.u32(requested & supported_access(access.attr.kind)).u32(requested & access.granted);
         Ok(())
     }
 
-    pub(super) async fn read_link(&mut self, out: &mut Writer) -> Result<(), Status> {
-        let reply = self.call(self.file_or(Status::WRONG_TYPE)?, Op::ReadLink).await?;
+    pub(super) async fn readlink(&mut self, out: &mut Writer) -> Result<(), Status> {
+        let link = self.current_file_or(Status::WRONG_TYPE)?;
+        let reply = self.call(link, Op::ReadLink).await?;
+
         let Body::Bytes(target) = reply.body else { return Err(Status::SERVERFAULT) };
         out.bytes(&target);
         Ok(())
     }
 
-    pub(super) async fn list(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (cookie, _verifier, _names_bytes) = (args.u64()?, args.u64()?, args.u32()?);
-        let bytes = (args.u32()? as usize).min(SMALL_REPLY_BYTES);
-        let mut wanted = read_wanted(args)?;
-        let space = self.space(wanted).await?;
-        Status::BAD_COOKIE.when(matches!(cookie, 1 | 2))?;
-        Status::TOOSMALL.when(bytes < 16)?;
-        let end = out.size() + bytes;
-        let (entries, is_end) = match self.place()?.file {
+    pub(super) async fn readdir(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+        let cookie = args.u64()?;
+        let _cookie_verifier = args.u64()?;
+        let _dircount = args.u32()?;
+        let max_bytes = (args.u32()? as usize).min(SMALL_REPLY_BYTES);
+        let mut requested = read_attr_request(args)?;
+
+        let space = self.fetch_space(requested).await?;
+        if matches!(cookie, DOT_COOKIE | DOT_DOT_COOKIE) {
+            return Err(Status::BAD_COOKIE);
+        }
+        if max_bytes < EMPTY_LISTING_BYTES {
+            return Err(Status::TOOSMALL);
+        }
+
+        let listing = match self.require_current()?.file {
             Some(directory) => {
-                // An entry whose name has 12 bytes.
-                let mut usual = Writer::new();
-                usual.raw(&[0; 28]).attr4(
-                    wanted,
-                    &made_up(Some(directory.image), Time(0)),
-                    &space,
-                    self.caller.form.get(),
-                );
-                let most = ((bytes / usual.size()) as u32).clamp(1, ENTRIES_MAX);
-                let listed = self.call(directory, Op::List { cookie, most }).await?.body;
-                let Body::Entries { entries, is_end } = listed else { return Err(Status::SERVERFAULT) };
-                (entries, is_end)
+                let entry_bytes = self.usual_entry_bytes(directory, requested, &space);
+                let limit = ((max_bytes / entry_bytes) as u32).clamp(1, ENTRIES_MAX);
+                self.call(directory, Op::List { cookie, most: limit }).await?.body
             }
             None => {
-                // Each file system has its own form of handles, which only its leader knows. Clients then look the name up.
-                wanted &= !(1 << FILEHANDLE);
-                let entry = |(image, name): (_, String)| Entry {
-                    cookie: number_in_top(image),
-                    name: name.into_bytes(),
-                    attr: made_up(Some(image), Time(0)),
-                };
-                (
-                    self.mountable()?.into_iter().map(entry).filter(|entry| entry.cookie > cookie).collect(),
-                    true,
-                )
+                // Each file system has its own format of handles, which only its leader knows. Clients then look the name up.
+                requested &= !(1 << FILEHANDLE);
+                Body::Entries { entries: self.pseudo_root_entries(cookie)?, is_end: true }
             }
         };
-        out.u64(0).listing(&entries, is_end, end, |out, entry| {
-            out.u64(entry.cookie).bytes(&entry.name).attr4(
-                wanted,
-                &entry.attr,
-                &space,
-                self.caller.form.get(),
-            );
+        let Body::Entries { entries, is_end } = listing else { return Err(Status::SERVERFAULT) };
+
+        let size_limit = out.size() + max_bytes;
+        let format = self.caller.handle_format.get();
+        out.u64(COOKIE_VERIFIER);
+        out.dirlist(&entries, is_end, size_limit, |out, entry| {
+            out.u64(entry.cookie).bytes(&entry.name).fattr4(requested, &entry.attr, &space, format);
         })
     }
 
+    /// Estimates the size of an entry with these attributes, which decides how many entries the leader is asked for.
+    fn usual_entry_bytes(&self, directory: Handle, requested: Bitmap, space: &Space) -> usize {
+        let attr = synthetic_directory(directory.image, Time(0));
+        let mut sample = Writer::new();
+        sample.fattr4(requested, &attr, space, self.caller.handle_format.get());
+        USUAL_ENTRY_BYTES + sample.size()
+    }
+
+    fn pseudo_root_entries(&self, after_cookie: u64) -> Result<Vec<Entry>, Status> {
+        let mut entries = Vec::new();
+        for (image, name) in self.mountable()? {
+            let cookie = mount_point_id(image);
+            if cookie > after_cookie {
+                entries.push(Entry {
+                    cookie,
+                    name: name.into_bytes(),
+                    attr: synthetic_directory(image, Time(0)),
+                });
+            }
+        }
+        Ok(entries)
+    }
+
     pub(super) async fn create(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let directory = self.file_or(Status::ROFS)?;
-        let kind =
-            Kind::from_number(args.u32()?).filter(|kind| *kind != Kind::File).ok_or(Status::BADTYPE)?;
-        let (target, device) = match kind {
-            Kind::Symlink => (caller::target(args.bytes()?)?, (0, 0)),
-            Kind::BlockDevice | Kind::CharDevice => (Vec::new(), (args.u32()?, args.u32()?)),
-            _ => (Vec::new(), (0, 0)),
-        };
-        let (name, (changes, bits)) = (read_name(args)?, read_changes(args)?);
-        let reply = self
-            .call(directory, Op::Create(Create { target, device, ..new_file(&name, kind, changes) }))
-            .await?;
-        self.current = Some(Place::of(reply.child.ok_or(Status::SERVERFAULT)?));
-        out.change4(reply.before, reply.attr.ctime).bitmap(bits);
+        let directory = self.current_file_or(Status::ROFS)?;
+
+        let kind = Kind::from_number(args.u32()?).ok_or(Status::BADTYPE)?;
+        let mut target = Vec::new();
+        let mut device = (0, 0);
+        match kind {
+            // Regular files are created by OPEN.
+            Kind::File => return Err(Status::BADTYPE),
+            Kind::Symlink => target = checked_target(args.bytes()?)?,
+            Kind::BlockDevice | Kind::CharDevice => device = (args.u32()?, args.u32()?),
+            Kind::Directory | Kind::Socket | Kind::Fifo => {}
+        }
+        let name = read_name(args)?;
+        let attrs = read_new_attrs(args)?;
+
+        let create = Create { target, device, ..new_file(&name, kind, attrs.changes) };
+        let reply = self.call(directory, Op::Create(create)).await?;
+        let child = reply.child.ok_or(Status::SERVERFAULT)?;
+        self.current = Some(FileContext::from_attr(child));
+
+        ChangeInfo::new(reply.before, &reply.attr).write(out);
+        out.bitmap4(attrs.bitmap);
         Ok(())
     }
 
-    /// LINK, REMOVE and RENAME.
-    pub(super) async fn change_name(
-        &mut self,
-        operation: u32,
-        args: &mut Reader<'_>,
-        out: &mut Writer,
-    ) -> Result<(), Status> {
-        let other = if operation == operation::REMOVE { self.current } else { self.saved };
-        let (other, name) = (other.ok_or(Status::NOFILEHANDLE)?.file, read_name(args)?);
-        let to_name = if operation == operation::RENAME { read_name(args)? } else { Vec::new() };
-        let directory = self.file_or(Status::ROFS)?;
-        let other = other.filter(|other| other.image == directory.image).ok_or(Status::XDEV)?;
-        let (at, op) = match operation {
-            operation::LINK => (directory, Op::Link { name, file: other }),
-            operation::REMOVE => (directory, Op::Remove { name, what: Removal::Any }),
-            _ => (other, Op::Rename { name, to: directory, to_name, how: Renaming::Replace }),
-        };
-        let reply = self.call(at, op).await?;
-        out.change4(reply.before, reply.attr.ctime);
-        let (before, after) = reply.target.unwrap_or((reply.before, reply.attr));
-        if operation == operation::RENAME {
-            out.change4(before, after.ctime);
-        }
-        self.note(after);
+    pub(super) async fn link(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+        let saved = self.require_saved()?;
+        let name = read_name(args)?;
+        let directory = self.current_file_or(Status::ROFS)?;
+        let file = in_same_file_system(saved, directory)?;
+
+        let reply = self.call(directory, Op::Link { name, file }).await?;
+        ChangeInfo::new(reply.before, &reply.attr).write(out);
+        self.cache_attr(reply.attr);
+        Ok(())
+    }
+
+    pub(super) async fn remove(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+        self.require_current()?;
+        let name = read_name(args)?;
+        let directory = self.current_file_or(Status::ROFS)?;
+
+        let reply = self.call(directory, Op::Remove { name, what: Removal::Any }).await?;
+        ChangeInfo::new(reply.before, &reply.attr).write(out);
+        self.cache_attr(reply.attr);
+        Ok(())
+    }
+
+    pub(super) async fn rename(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+        let saved = self.require_saved()?;
+        let name = read_name(args)?;
+        let to_name = read_name(args)?;
+        let target_directory = self.current_file_or(Status::ROFS)?;
+        let source_directory = in_same_file_system(saved, target_directory)?;
+
+        let op = Op::Rename { name, to: target_directory, to_name, how: Renaming::Replace };
+        let reply = self.call(source_directory, op).await?;
+
+        let (target_before, target_after) = reply.target.unwrap_or((reply.before, reply.attr));
+        ChangeInfo::new(reply.before, &reply.attr).write(out);
+        ChangeInfo::new(target_before, &target_after).write(out);
+        self.cache_attr(target_after);
         Ok(())
     }
 }

@@ -1,69 +1,124 @@
-//! Open files, and reads and writes under them.
+//! OPEN, OPEN_DOWNGRADE and CLOSE.
 
-use super::attr::{SIZE, read_changes};
-use super::failover::Step;
-use super::lease::Member;
-use super::names::read_name;
-use super::state::{Grant, Granted, StateId};
-use super::{Compound, OPAQUE_BYTES_MAX, Place};
-use crate::caller::{EXECUTE, READ, new_file};
-use crate::v3::{FILE_SYNC, WRITE_VERIFIER};
+use super::attr::{Bitmap, NewAttrs, SIZE, read_new_attrs};
+use super::failover::ChangeKind;
+use super::lease::LeasedFile;
+use super::names::{ChangeInfo, read_name};
+use super::share::{
+    OPEN4_SHARE_ACCESS_BOTH, OPEN4_SHARE_ACCESS_READ, OPEN4_SHARE_ACCESS_WRITE, OPEN4_SHARE_DENY_BOTH,
+};
+use super::state::{ByteRange, Grant, GrantKind};
+use super::stateid::{GrantId, StateId};
+use super::{Compound, FileContext, NFS4_OPAQUE_LIMIT};
+use crate::caller::{ACCESS_EXECUTE, ACCESS_READ, new_file};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
-use files_protocol::{Changes, Create, Existing, Handle, IO_BYTES_MAX, Kind, Op, Share, Time, When};
+use files_protocol::{Attr, Changes, Create, Existing, Handle, Kind, Op, Share, Time, When};
 
-const READING: u32 = 1;
-pub(super) const WRITING: u32 = 2;
-/// A flag of OPEN's result, without which Linux takes no locks.
-const POSIX_LOCKS: u32 = 4;
+// The low byte of `share_access` is the access itself, and the next one says which delegation the client wants.
+const SHARE_ACCESS_MASK: u32 = 0x00ff;
+const OPEN4_SHARE_ACCESS_WANT_DELEG_MASK: u32 = 0xff00;
+const OPEN4_SHARE_ACCESS_WANT_NO_PREFERENCE: u32 = 0x0000;
+const OPEN4_SHARE_ACCESS_WANT_NO_DELEG: u32 = 0x0400;
+const OPEN4_SHARE_ACCESS_WANT_CANCEL: u32 = 0x0500;
+
+// enum createmode4
+const UNCHECKED4: u32 = 0;
+const GUARDED4: u32 = 1;
+const EXCLUSIVE4: u32 = 2;
+const EXCLUSIVE4_1: u32 = 3;
+
+// enum open_claim_type4
+const CLAIM_NULL: u32 = 0;
+const CLAIM_PREVIOUS: u32 = 1;
+const CLAIM_DELEGATE_CUR: u32 = 2;
+const CLAIM_DELEGATE_PREV: u32 = 3;
+const CLAIM_FH: u32 = 4;
+const CLAIM_DELEG_CUR_FH: u32 = 5;
+const CLAIM_DELEG_PREV_FH: u32 = 6;
+
+// enum open_delegation_type4
+const OPEN_DELEGATE_NONE: u32 = 0;
+const OPEN_DELEGATE_NONE_EXT: u32 = 3;
+
+// enum why_no_delegation4
+const WND4_NOT_WANTED: u32 = 0;
+const WND4_NOT_SUPP_FTYPE: u32 = 3;
+const WND4_CANCELLED: u32 = 7;
+
+/// Without this flag in the result of OPEN, Linux takes no locks.
+const OPEN4_RESULT_LOCKTYPE_POSIX: u32 = 4;
+
+/// Tells the leader that a file is open, without a check of permissions.
+const UNCHECKED_OPEN: Op = Op::Open { read: false, write: false };
 
 /// How a client names the file that it opens.
-enum Claim {
+enum OpenClaim {
     Name(Vec<u8>),
-    Current,
-    /// It had the current file open at another gateway.
+    CurrentFile,
+    /// The client had the current file open at another gateway.
     Previous,
 }
 
-/// What an OPEN says of a file that is to be made.
-struct Making {
+/// A `createhow4`.
+struct CreateHow {
     existing: Existing,
-    changes: Changes,
-    bits: u128,
+    attrs: NewAttrs,
 }
 
-/// The directory's `ctime` around an OPEN.
-#[derive(Default)]
-struct Change {
-    /// No other change lies between.
-    is_alone: bool,
-    before: Time,
-    after: Time,
+struct ShareArgs {
+    share: Share,
+    /// One of `OPEN4_SHARE_ACCESS_WANT_*`.
+    wanted_delegation: u32,
 }
 
-fn read_share(args: &mut Reader) -> Result<(Share, u32), Status> {
-    let (_sequence, access, deny) = (args.u32()?, args.u32()?, args.u32()?);
-    Status::INVAL.when(!(1..=3).contains(&(access & 0xff)) || deny > 3)?;
-    Ok((Share { access: access & 0xff, deny }, access >> 8 & 0xff))
+/// The outcome of making the file of an OPEN the current one.
+struct OpenLookup<'a, H> {
+    change: ChangeInfo,
+    /// The file, if this OPEN has created it. It is then already open at the leader.
+    created: Option<LeasedFile<'a, H>>,
 }
 
-fn read_making(args: &mut Reader) -> Result<Making, Status> {
-    let how = args.up_to(3)?;
-    let existing = match how {
-        0 => Existing::Use,
-        1 => Existing::Refuse,
-        _ => Existing::Verifier(args.u64()?),
+fn read_share(args: &mut Reader<'_>) -> Result<ShareArgs, Status> {
+    let _seqid = args.u32()?;
+    let share_access = args.u32()?;
+    let deny = args.u32()?;
+
+    let access = share_access & SHARE_ACCESS_MASK;
+    if access == 0 || access > OPEN4_SHARE_ACCESS_BOTH || deny > OPEN4_SHARE_DENY_BOTH {
+        return Err(Status::INVAL);
+    }
+    Ok(ShareArgs {
+        share: Share { access, deny },
+        wanted_delegation: share_access & OPEN4_SHARE_ACCESS_WANT_DELEG_MASK,
+    })
+}
+
+fn read_create_how(args: &mut Reader<'_>) -> Result<CreateHow, Status> {
+    let mode = args.u32()?;
+    let existing = match mode {
+        UNCHECKED4 => Existing::Use,
+        GUARDED4 => Existing::Refuse,
+        EXCLUSIVE4 | EXCLUSIVE4_1 => Existing::Verifier(args.u64()?),
+        _ => return Err(Status::BADXDR),
     };
-    let (changes, bits) = if how == 2 { Default::default() } else { read_changes(args)? };
-    Ok(Making { existing, changes, bits })
+
+    let attrs = if mode == EXCLUSIVE4 { NewAttrs::default() } else { read_new_attrs(args)? };
+    Ok(CreateHow { existing, attrs })
 }
 
-fn read_claim(args: &mut Reader) -> Result<Claim, Status> {
-    match args.up_to(6)? {
-        0 => read_name(args).map(Claim::Name),
-        1 => args.u32().map(|_delegation| Claim::Previous),
-        4 => Ok(Claim::Current),
-        _ => Err(Status::NOTSUPP),
+fn read_claim(args: &mut Reader<'_>) -> Result<OpenClaim, Status> {
+    match args.u32()? {
+        CLAIM_NULL => Ok(OpenClaim::Name(read_name(args)?)),
+        CLAIM_PREVIOUS => {
+            let _delegation_type = args.u32()?;
+            Ok(OpenClaim::Previous)
+        }
+        CLAIM_FH => Ok(OpenClaim::CurrentFile),
+        CLAIM_DELEGATE_CUR | CLAIM_DELEGATE_PREV | CLAIM_DELEG_CUR_FH | CLAIM_DELEG_PREV_FH => {
+            Err(Status::NOTSUPP)
+        }
+        _ => Err(Status::BADXDR),
     }
 }
 
@@ -72,301 +127,302 @@ fn just_before(after: Time) -> Time {
     Time(after.0.wrapping_sub(1))
 }
 
-/// The result of OPEN after its state. `set` has the attributes that it has set.
-fn write_opened(change: &Change, set: u128, wish: u32, out: &mut Writer) {
-    out.bool(change.is_alone).u64(change.before.0 as u64).u64(change.after.0 as u64);
-    out.u32(POSIX_LOCKS).bitmap(set);
+/// Writes the part of an `OPEN4resok` that follows the stateid.
+fn write_open_result(change: &ChangeInfo, attrs_set: Bitmap, wanted_delegation: u32, out: &mut Writer) {
+    change.write(out);
+    out.u32(OPEN4_RESULT_LOCKTYPE_POSIX).bitmap4(attrs_set);
 
-    // No delegation. A client that has said whether it wants one is told why: not wanted, cancelled, or not supported.
-    out.words(match wish {
-        0 => &[0],
-        4 => &[3, 0],
-        5 => &[3, 7],
-        _ => &[3, 3],
-    });
+    // There are no delegations. A client that has said whether it wants one is told why it gets none.
+    match wanted_delegation {
+        OPEN4_SHARE_ACCESS_WANT_NO_PREFERENCE => out.u32(OPEN_DELEGATE_NONE),
+        OPEN4_SHARE_ACCESS_WANT_NO_DELEG => out.words(&[OPEN_DELEGATE_NONE_EXT, WND4_NOT_WANTED]),
+        OPEN4_SHARE_ACCESS_WANT_CANCEL => out.words(&[OPEN_DELEGATE_NONE_EXT, WND4_CANCELLED]),
+        _ => out.words(&[OPEN_DELEGATE_NONE_EXT, WND4_NOT_SUPP_FTYPE]),
+    };
+}
+
+fn check_regular_file(kind: Kind) -> Result<(), Status> {
+    match kind {
+        Kind::File => Ok(()),
+        Kind::Directory => Err(Status::ISDIR),
+        // Linux reacts to this status by looking the name up, which is right for special files too.
+        _ => Err(Status::SYMLINK),
+    }
 }
 
 impl<'a, H: Host> Compound<'a, H> {
-    pub(super) fn read_state(&self, args: &mut Reader) -> Result<StateId, Status> {
-        Ok(match StateId::read(args)? {
-            StateId::CURRENT => self.current.and_then(|place| place.state).unwrap_or(StateId::INVALID),
-            id => id,
+    pub(super) async fn open(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+        let ShareArgs { share, wanted_delegation } = read_share(args)?;
+        let _clientid = args.u64()?;
+        let owner = args.bytes_up_to(NFS4_OPAQUE_LIMIT)?;
+        let create_how = args.option(read_create_how)?;
+        let claim = read_claim(args)?;
+
+        self.require_current()?;
+        if self.dead_session.is_some() {
+            let create_how = create_how.ok_or(Status::DELAY)?;
+            return self.replay_open(&create_how, wanted_delegation, out).await;
+        }
+
+        let is_reclaim = matches!(claim, OpenClaim::Previous);
+        let is_by_name = matches!(claim, OpenClaim::Name(_));
+        if is_reclaim {
+            self.check_may_reclaim()?;
+        } else {
+            self.check_reclaim_complete()?;
+        }
+        self.state().check_grant_limits(self.clientid()?)?;
+
+        let serial_at_start = self.state().serial;
+        let OpenLookup { change, created } = match (claim, &create_how) {
+            (OpenClaim::Name(name), Some(create_how)) => self.create_for_open(name, create_how).await?,
+            (OpenClaim::Name(name), None) => self.lookup_for_open(name).await?,
+            (OpenClaim::CurrentFile, Some(_)) => return Err(Status::INVAL),
+            _ => OpenLookup { change: ChangeInfo::default(), created: None },
+        };
+
+        // The mode may have changed since a reclaimed file was opened. Reads and writes are still checked each time.
+        let checked_access = if is_reclaim { 0 } else { share.access };
+        let is_created = created.is_some();
+        let mut target = match created {
+            Some(target) => target,
+            None => match self.open_existing(share, checked_access).await {
+                // The file has lost the name since it was looked up. The next try finds the one that has it now.
+                Err(Status::STALE) if is_by_name => return Err(Status::DELAY),
+                result => result?,
+            },
+        };
+
+        let reservation = self.reserve_share(&target, share).await?;
+        let attrs_set = match &create_how {
+            Some(how) if is_created => how.attrs.bitmap,
+            Some(how) if !is_reclaim && how.attrs.changes.size == Some(0) => {
+                self.truncate(&mut target, share).await?;
+                1 << SIZE
+            }
+            _ => 0,
+        };
+        let stateid = self.record_open(&target, owner, share)?;
+        reservation.commit();
+
+        // The leader does not count opens, and another owner's close may have overtaken this one.
+        if self.was_closed_since(&target, serial_at_start) {
+            // The open is already granted, so an error here must not fail it.
+            _ = self.call_leased(&mut target, UNCHECKED_OPEN).await;
+        }
+
+        self.return_stateid(stateid, out);
+        write_open_result(&change, attrs_set, wanted_delegation, out);
+        Ok(())
+    }
+
+    async fn truncate(&mut self, target: &mut LeasedFile<'a, H>, share: Share) -> Result<(), Status> {
+        if share.access & OPEN4_SHARE_ACCESS_WRITE == 0 {
+            return Err(Status::INVAL);
+        }
+
+        // POSIX wants a new time for an empty file, too, and clients leave that to the server.
+        let changes = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
+        let reply = self.call_leased(target, Op::SetAttr { changes, ctime: None }).await?;
+        self.cache_attr(reply.attr);
+        Ok(())
+    }
+
+    /// Grants an open, or upgrades the one that the owner has.
+    fn record_open(&self, target: &LeasedFile<H>, owner: &[u8], share: Share) -> Result<StateId, Status> {
+        // Other requests have run while the leader was asked.
+        self.check_lease(target)?;
+        if self.conflicts_locally(target.file, share) {
+            return Err(Status::SHARE_DENIED);
+        }
+
+        let initial = Grant {
+            clientid: target.clientid,
+            file: target.file,
+            owner: owner.to_vec(),
+            seqid: 0,
+            kind: GrantKind::Open(share),
+        };
+        self.state().upsert_grant(initial, |kind| {
+            if let GrantKind::Open(held) = kind {
+                *held = held.union(share);
+            }
         })
     }
 
-    pub(super) fn return_state(&mut self, id: StateId, out: &mut Writer) {
-        self.current = self.current.map(|place| Place { state: Some(id), ..place });
-        id.write(out);
-    }
-
-    /// Looks at what a state of the current file stands for.
-    pub(super) fn look<T>(&self, id: StateId, look: impl FnOnce(&Grant) -> Option<T>) -> Result<T, Status> {
-        let (file, state) = (self.place()?.file, self.state());
-        Some(state.named(self.client()?, id)?)
-            .filter(|it| Some(it.file) == file)
-            .and_then(look)
-            .ok_or(Status::BAD_STATEID)
-    }
-
-    /// A client first reclaims what it had, and then takes anything new.
-    pub(super) fn check_grace(&self, is_reclaim: bool) -> Result<(), Status> {
-        let has_reclaimed = self.state().client(self.client()?)?.has_reclaimed;
-        Status::NO_GRACE.when(is_reclaim && has_reclaimed)?;
-        Status::GRACE.when(!is_reclaim && !has_reclaimed)
-    }
-
-    /// What the open of a state may do.
-    pub(super) fn access_of(&self, id: StateId) -> Result<u32, Status> {
-        let open =
-            self.look(id, |it| Some(if let Granted::Locks { open, .. } = it.what { open } else { id.name }))?;
-        self.look(StateId { version: 0, name: open }, |it| it.share()).map(|share| share.access)
-    }
-
-    pub(super) async fn check_io(
-        &self,
-        member: &Member<'a, H>,
-        id: StateId,
-        access: u32,
-    ) -> Result<(), Status> {
-        match id {
-            StateId::BYPASS if access == READING => Ok(()),
-            StateId::ANONYMOUS | StateId::BYPASS => {
-                let share = Share { access, deny: 0 };
-                Status::LOCKED.when(self.conflicts_here(member.file, share))?;
-                Status::LOCKED.when(self.conflicts_at_leader(member, Op::TestShare(share)).await?)
-            }
-            // Who may only write still reads, to fill pages.
-            _ => Status::OPENMODE.when((self.access_of(id)? | READING) & access == 0),
-        }
-    }
-
-    fn check_share(&self, file: Handle, share: Share) -> Result<(), Status> {
-        Status::SHARE_DENIED.when(self.conflicts_here(file, share))
-    }
-
-    pub(super) async fn open(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let ((share, wish), _client, owner) =
-            (read_share(args)?, args.u64()?, args.bytes_up_to(OPAQUE_BYTES_MAX)?);
-        let (making, claim) = (args.option(read_making)?, read_claim(args)?);
-        let is_reclaim = matches!(claim, Claim::Previous);
-        let is_by_name = matches!(claim, Claim::Name(_));
-        self.place()?;
-        if self.dead_session.is_some() {
-            return self.replay_open(&making.ok_or(Status::DELAY)?, wish, out).await;
-        }
-
-        self.check_grace(is_reclaim)?;
-        self.state().check_room(self.client()?)?;
-        let began = self.state().serial;
-        let (change, made) = match (claim, &making) {
-            (Claim::Name(name), Some(making)) => self.make(name, making).await?,
-            (Claim::Name(name), None) => (self.go_to(name).await?, None),
-            (Claim::Current, Some(_)) => return Err(Status::INVAL),
-            _ => (Change::default(), None),
-        };
-
-        let truncates =
-            made.is_none() && !is_reclaim && making.as_ref().is_some_and(|it| it.changes.size == Some(0));
-        let set = if made.is_some() { making.map_or(0, |it| it.bits) } else { u128::from(truncates) << SIZE };
-        let mut member = match made {
-            Some(member) => member,
-            None => match self.open_existing(share, is_reclaim).await {
-                // The file has lost the name since it was looked up. The next try finds the one that has it now.
-                Err(Status::STALE) if is_by_name => return Err(Status::DELAY),
-                opened => opened?,
-            },
-        };
-
-        let reservation = self.reserve(&member, share).await?;
-        if truncates {
-            Status::INVAL.when(share.access & WRITING == 0)?;
-            // POSIX wants a new time for an empty file, too, and clients leave that to the server.
-            let changes = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
-            let reply = self.ask(&mut member, Op::SetAttr { changes, ctime: None }).await?;
-            self.note(reply.attr);
-        }
-
-        self.check_lease(&member)?;
-        self.check_share(member.file, share)?;
-        let (client, file, owner) = (member.client, member.file, owner.to_vec());
-        let id = self.state().grant(
-            Grant { client, file, owner, version: 0, what: Granted::Open(share) },
-            |what| {
-                if let Granted::Open(had) = what {
-                    *had = had.union(share);
-                }
-            },
-        )?;
-        reservation.keep();
-
-        // The leader does not count opens: another owner's close may have overtaken this one.
-        let closed =
-            self.state().lease(client, file.image, member.lease).and_then(|it| it.closed(file).copied());
-        if closed > Some(began) {
-            _ = self.ask(&mut member, Op::Open { read: false, write: false }).await;
-        }
-        self.return_state(id, out);
-        write_opened(&change, set, wish, out);
-        Ok(())
+    /// Whether the leader may have been told after `serial` that the file is closed.
+    fn was_closed_since(&self, target: &LeasedFile<H>, serial: u64) -> bool {
+        let mut state = self.state();
+        let lease = state.lease_mut(target.clientid, target.file.image, target.lease);
+        lease.is_some_and(|lease| *lease.last_close_mut(target.file) > serial)
     }
 
     /// Answers an OPEN on a dead session, if it has created or truncated a file. The client reclaims the open with all its others.
-    async fn replay_open(&mut self, making: &Making, wish: u32, out: &mut Writer) -> Result<(), Status> {
-        let mut member = self.enter(self.file_or(Status::ROFS)?).await?;
-        let created = self.cancel(&mut member, Step::Create).await?;
+    async fn replay_open(
+        &mut self,
+        create_how: &CreateHow,
+        wanted_delegation: u32,
+        out: &mut Writer,
+    ) -> Result<(), Status> {
+        let mut directory = self.ensure_lease(self.current_file_or(Status::ROFS)?).await?;
+        let created = self.cancel(&mut directory, ChangeKind::Create).await?;
         let is_created = created.is_some();
         let reply = match created {
             Some(reply) => reply,
-            None => self.cancel(&mut member, Step::Modify).await?.ok_or(Status::DELAY)?,
+            None => self.cancel(&mut directory, ChangeKind::Modify).await?.ok_or(Status::DELAY)?,
         };
 
-        let after = self.attributes().await?.ctime;
+        let after = self.fetch_attr().await?.ctime;
         let before = if is_created { just_before(after) } else { after };
-        let set = if is_created { making.bits } else { 1 << SIZE };
-        let name = self.state().draw();
-        self.current = Some(Place::of(reply.child.ok_or(Status::STALE)?));
-        self.return_state(StateId { version: 1, name }, out);
-        write_opened(&Change { is_alone: false, before, after }, set, wish, out);
+        let attrs_set = if is_created { create_how.attrs.bitmap } else { 1 << SIZE };
+
+        let stateid = StateId { seqid: 1, other: self.state().generate_id() };
+        self.current = Some(FileContext::from_attr(reply.child.ok_or(Status::STALE)?));
+        self.return_stateid(stateid, out);
+        write_open_result(&ChangeInfo { atomic: false, before, after }, attrs_set, wanted_delegation, out);
         Ok(())
     }
 
-    async fn go_to(&mut self, name: Vec<u8>) -> Result<Change, Status> {
-        let (time, place) = self.find(name).await?;
-        self.current = Some(place);
-        Ok(Change { is_alone: true, before: time, after: time })
+    async fn lookup_for_open(&mut self, name: Vec<u8>) -> Result<OpenLookup<'a, H>, Status> {
+        let ctime = self.walk(name).await?;
+        Ok(OpenLookup { change: ChangeInfo { atomic: true, before: ctime, after: ctime }, created: None })
     }
 
-    /// Goes to a new file, which is open then, or to one that was there and may be used.
-    async fn make(
-        &mut self,
-        name: Vec<u8>,
-        making: &Making,
-    ) -> Result<(Change, Option<Member<'a, H>>), Status> {
-        let mut member = self.enter(self.file_or(Status::ROFS)?).await?;
-        // A file that is there must pass the checks of an open before it is truncated.
-        let may_exist = making.existing == Existing::Use;
-        let existing = if may_exist { Existing::Refuse } else { making.existing };
-        let create = Create { existing, open: true, ..new_file(&name, Kind::File, making.changes) };
-        let reply = match self.ask(&mut member, Op::Create(create)).await {
+    /// Creates and opens a file, or looks up the existing one if the client allows that.
+    async fn create_for_open(&mut self, name: Vec<u8>, how: &CreateHow) -> Result<OpenLookup<'a, H>, Status> {
+        let mut target = self.ensure_lease(self.current_file_or(Status::ROFS)?).await?;
+
+        // The leader must not use an existing file, which has to pass the checks of an open before it is truncated.
+        let may_exist = how.existing == Existing::Use;
+        let existing = if may_exist { Existing::Refuse } else { how.existing };
+        let create = Create { existing, open: true, ..new_file(&name, Kind::File, how.attrs.changes) };
+
+        let reply = match self.call_leased(&mut target, Op::Create(create)).await {
             Err(status @ (Status::EXIST | Status::ACCESS | Status::ROFS | Status::NOSPC | Status::DQUOT))
                 if may_exist =>
             {
-                return match self.go_to(name).await {
-                    Err(Status::NOENT) => Err(if status == Status::EXIST { Status::DELAY } else { status }),
-                    found => found.map(|change| (change, None)),
+                return match self.lookup_for_open(name).await {
+                    // The file was removed in between, so the next try can create it.
+                    Err(Status::NOENT) if status == Status::EXIST => Err(Status::DELAY),
+                    Err(Status::NOENT) => Err(status),
+                    result => result,
                 };
             }
-            reply => reply?,
+            result => result?,
         };
-        self.current = Some(Place::of(reply.child.ok_or(Status::SERVERFAULT)?));
-        member.file = self.file_or(Status::SERVERFAULT)?;
+
+        self.current = Some(FileContext::from_attr(reply.child.ok_or(Status::SERVERFAULT)?));
+        target.file = self.current_file_or(Status::SERVERFAULT)?;
+
         let after = reply.attr.ctime;
-        let before = reply.before.map_or(just_before(after), |before| before.ctime);
-        Ok((Change { is_alone: reply.before.is_some(), before, after }, Some(member)))
+        let change = match reply.before {
+            Some(before) => ChangeInfo { atomic: true, before: before.ctime, after },
+            None => ChangeInfo { atomic: false, before: just_before(after), after },
+        };
+        Ok(OpenLookup { change, created: Some(target) })
     }
 
-    async fn open_existing(&mut self, share: Share, is_reclaim: bool) -> Result<Member<'a, H>, Status> {
-        let check_kind = |kind| match kind {
-            Kind::File => Ok(()),
-            Kind::Directory => Err(Status::ISDIR),
-            // Linux answers this one by looking the name up.
-            _ => Err(Status::SYMLINK),
-        };
-        self.place()?.attr.map_or(Ok(()), |attr| check_kind(attr.kind))?;
-        let mut member = self.enter(self.file_or(Status::ISDIR)?).await?;
-        let (read, write) = (share.access & READING != 0, share.access & WRITING != 0);
-        Status::ROFS.when(write && member.guest.is_read_only)?;
-        self.check_share(member.file, share)?;
-        // The mode may have changed since a reclaimed file was opened. Reads and writes are checked each time.
-        let checked = Op::Open { read: read && !is_reclaim, write: write && !is_reclaim };
-        let opened = match member.file.snapshot {
-            None => self.ask(&mut member, checked).await,
-            Some(_) => Err(Status::ACCESS),
-        };
-        let attr = match opened {
-            Ok(reply) => reply.attr,
-            // A program is read in order to be run.
-            Err(Status::ACCESS) if !write => {
-                let (attr, _, granted) = self.judge(&member, member.guest.access(member.file).await)?;
-                Status::ACCESS.when(granted & (READ | EXECUTE) == 0)?;
-                match member.file.snapshot {
-                    None => self.ask(&mut member, Op::Open { read: false, write: false }).await?.attr,
-                    Some(_) => attr,
+    /// Opens the current file at the leader, which checks the caller's permissions for `checked_access`.
+    async fn open_existing(
+        &mut self,
+        share: Share,
+        checked_access: u32,
+    ) -> Result<LeasedFile<'a, H>, Status> {
+        if let Some(attr) = self.require_current()?.attr {
+            check_regular_file(attr.kind)?;
+        }
+
+        let mut target = self.ensure_lease(self.current_file_or(Status::ISDIR)?).await?;
+        let writes = share.access & OPEN4_SHARE_ACCESS_WRITE != 0;
+        if writes && target.fs.is_read_only {
+            return Err(Status::ROFS);
+        }
+        if self.conflicts_locally(target.file, share) {
+            return Err(Status::SHARE_DENIED);
+        }
+
+        let attr = if target.file.snapshot.is_some() {
+            // A snapshot is read-only, and no leader keeps track of its open files.
+            self.check_read_or_execute(&target).await?
+        } else {
+            let op = Op::Open {
+                read: checked_access & OPEN4_SHARE_ACCESS_READ != 0,
+                write: checked_access & OPEN4_SHARE_ACCESS_WRITE != 0,
+            };
+            match self.call_leased(&mut target, op).await {
+                Err(Status::ACCESS) if !writes => {
+                    self.check_read_or_execute(&target).await?;
+                    self.call_leased(&mut target, UNCHECKED_OPEN).await?.attr
                 }
+                result => result?.attr,
             }
-            Err(status) => return Err(status),
         };
-        check_kind(attr.kind)?;
-        self.note(attr);
-        Ok(member)
+
+        check_regular_file(attr.kind)?;
+        self.cache_attr(attr);
+        Ok(target)
     }
 
-    pub(super) async fn downgrade(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (id, (share, _)) = (self.read_state(args)?, read_share(args)?);
-        let had = self.look(id, Grant::share)?;
-        Status::INVAL.when(share.access & !had.access != 0 || share.deny & !had.deny != 0)?;
-        let id = self.state().change(id.name, |what| *what = Granted::Open(share))?;
-        self.give_back(self.client()?, self.file_or(Status::BAD_STATEID)?, had).await;
-        self.return_state(id, out);
+    /// The permission to execute is enough for reading, because a client has to read a program in order to run it.
+    async fn check_read_or_execute(&self, target: &LeasedFile<'a, H>) -> Result<Attr, Status> {
+        let access = self.handle_expiry(target, target.fs.access(target.file).await)?;
+        if access.granted & (ACCESS_READ | ACCESS_EXECUTE) == 0 {
+            return Err(Status::ACCESS);
+        }
+        Ok(access.attr)
+    }
+
+    pub(super) async fn open_downgrade(
+        &mut self,
+        args: &mut Reader<'_>,
+        out: &mut Writer,
+    ) -> Result<(), Status> {
+        let stateid = self.read_stateid(args)?;
+        let share = read_share(args)?.share;
+
+        let held = self.with_grant(stateid, Grant::share)?;
+        if share.access & !held.access != 0 || share.deny & !held.deny != 0 {
+            return Err(Status::INVAL);
+        }
+
+        let stateid = self.state().update_grant(stateid.other, |kind| *kind = GrantKind::Open(share))?;
+        self.release_share(self.clientid()?, self.current_file_or(Status::BAD_STATEID)?, held).await;
+        self.return_stateid(stateid, out);
         Ok(())
     }
 
     pub(super) async fn close(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (_sequence, id) = (args.u32()?, self.read_state(args)?);
-        let (client, file, had) = self.look(id, |it| Some((it.client, it.file, it.share()?)))?;
-        let is_under = |grant: &Grant| matches!(grant.what, Granted::Locks { open, .. } if open == id.name);
+        let _seqid = args.u32()?;
+        let stateid = self.read_stateid(args)?;
+
+        let held = self.with_grant(stateid, Grant::share)?;
+        let clientid = self.clientid()?;
+        let file = self.current_file_or(Status::BAD_STATEID)?;
+
+        self.release_locks_under(stateid.other, file).await?;
+        self.state().remove_grant(stateid.other);
+        self.release_share(clientid, file, held).await;
+
+        self.return_stateid(StateId::INVALID, out);
+        Ok(())
+    }
+
+    /// Ends all locks that were taken under an open. They are looked up one by one, as other requests run while the leader is asked.
+    async fn release_locks_under(&mut self, open: GrantId, file: Handle) -> Result<(), Status> {
         loop {
-            let holder =
-                |(name, it): (_, &Grant)| (name, (!it.ranges().is_empty()).then(|| it.owner.clone()));
-            let next = self.state().grants_of(file).find(|(_, grant)| is_under(grant)).map(holder);
-            let Some((name, owner)) = next else { break };
-            if let Some(owner) = owner {
-                let mut member = self.enter(file).await?;
-                self.release(&mut member, owner, (0, u64::MAX)).await?;
+            let next = self.state().find_locks_under(open, file);
+            let Some(id) = next else { return Ok(()) };
+
+            let owner_with_locks = match self.state().grants.get(&id) {
+                Some(grant) if !grant.ranges().is_empty() => Some(grant.owner.clone()),
+                _ => None,
+            };
+            if let Some(owner) = owner_with_locks {
+                let mut target = self.ensure_lease(file).await?;
+                self.unlock_at_leader(&mut target, owner, ByteRange::WHOLE_FILE).await?;
             }
-            self.state().remove_grant(name);
+
+            self.state().remove_grant(id);
         }
-        self.state().remove_grant(id.name);
-        self.give_back(client, file, had).await;
-        self.return_state(StateId::INVALID, out);
-        Ok(())
-    }
-
-    pub(super) async fn read(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (id, offset, len) = (self.read_state(args)?, args.u64()?, args.u32()?);
-        let member = self.enter(self.file_or(Status::ISDIR)?).await?;
-        self.check_io(&member, id, READING).await?;
-        let room =
-            self.caller.room.checked_sub(out.size()).filter(|room| *room > 0).ok_or(Status::REP_TOO_BIG)?;
-        let read = member.guest.read(member.file, offset, room.min(len as usize)).await;
-        let (attr, data, is_end) = self.judge(&member, read)?;
-        self.note(attr);
-        out.bool(is_end).data(data);
-        Ok(())
-    }
-
-    pub(super) async fn write(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let (id, offset, _stable, data) =
-            (self.read_state(args)?, args.u64()?, args.up_to(FILE_SYNC)?, args.bytes()?);
-        let mut member = self.enter(self.file_or(Status::ISDIR)?).await?;
-
-        let len = if self.dead_session.is_some() {
-            self.cancel(&mut member, Step::Modify).await?.ok_or(Status::DELAY)?;
-            data.len().min(IO_BYTES_MAX) as u32
-        } else {
-            self.check_io(&member, id, WRITING).await?;
-            self.name_change(&mut member, Step::Modify);
-            let (reply, len) = self.judge(&member, member.guest.write(member.file, offset, data).await)?;
-            self.note(reply.attr);
-            len
-        };
-        out.words(&[len, FILE_SYNC]).u64(WRITE_VERIFIER);
-        Ok(())
-    }
-
-    pub(super) fn commit(&mut self, args: &mut Reader, out: &mut Writer) -> Result<(), Status> {
-        let _range_and_file = (args.array::<12>()?, self.file_or(Status::ISDIR)?);
-        out.u64(WRITE_VERIFIER);
-        Ok(())
     }
 }

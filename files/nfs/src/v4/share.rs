@@ -1,97 +1,127 @@
 //! Share reservations. The gateway keeps those of its clients' owners apart. The leader has each client's union, so that they hold
 //! between gateways and outlast them. Where the leader answers `Unsupported`, they hold only within the gateway.
 
-use super::lease::{Chore, Member, Work};
-use super::{Compound, State};
+use super::lease::{LeaseAction, LeaseTask, LeasedFile};
+use super::{Compound, StateTable};
 use crate::{Host, Server, Status};
 use files_protocol::{Body, Credentials, Error, Files, Handle, Inode, Op, Share};
 use std::cell::RefCell;
 
+pub(super) const OPEN4_SHARE_ACCESS_READ: u32 = 1;
+pub(super) const OPEN4_SHARE_ACCESS_WRITE: u32 = 2;
+pub(super) const OPEN4_SHARE_ACCESS_BOTH: u32 = 3;
+pub(super) const OPEN4_SHARE_DENY_NONE: u32 = 0;
+pub(super) const OPEN4_SHARE_DENY_BOTH: u32 = 3;
+
 /// An open that the leader may know, and that is not granted yet.
 pub(super) struct PendingOpen {
-    client: u64,
+    clientid: u64,
     file: Handle,
     share: Share,
 }
 
-/// Keeps an open pending. If that fails or its connection ends, this takes it back at the leader.
+/// Keeps an open pending. If the open fails or its connection ends, dropping the guard takes it back at the leader.
 pub(super) struct OpenGuard<'a> {
-    state: &'a RefCell<State>,
+    state: &'a RefCell<StateTable>,
     serial: u64,
 }
 
 impl OpenGuard<'_> {
-    /// The open is granted.
-    pub(super) fn keep(self) {
-        self.state.borrow_mut().opening.remove(&self.serial);
+    /// Leaves the reservation at the leader, because the open has been granted.
+    pub(super) fn commit(self) {
+        self.state.borrow_mut().pending_opens.remove(&self.serial);
     }
 }
 
 impl Drop for OpenGuard<'_> {
     fn drop(&mut self) {
         let state = &mut *self.state.borrow_mut();
+        let Some(open) = state.pending_opens.remove(&self.serial) else { return };
+
         // What a client may still reclaim stays until the sweep.
-        if let Some(PendingOpen { client, file, .. }) = state.opening.remove(&self.serial)
-            && state.clients.get(&client).is_some_and(|it| it.has_reclaimed)
-        {
-            state.queue_release(client, file);
+        if state.clients.get(&open.clientid).is_some_and(|client| client.has_reclaimed) {
+            state.queue_release(open.clientid, open.file);
         }
     }
 }
 
-impl State {
+impl StateTable {
     /// The union of a client's opens of a file, granted or pending, if it has any.
-    pub(super) fn share_of(&self, client: u64, file: Handle) -> Option<Share> {
-        let granted =
-            self.grants_of(file).filter(|(_, it)| it.client == client).filter_map(|(_, it)| it.share());
-        let is_same = |other: Handle| (other.image, other.number()) == (file.image, file.number());
-        let pending = self.opening.values().filter(|it| it.client == client && is_same(it.file));
-        granted.chain(pending.map(|it| it.share)).reduce(Share::union)
+    fn share_of(&self, clientid: u64, file: Handle) -> Option<Share> {
+        let granted = self
+            .grants_of(file)
+            .filter(|(_, grant)| grant.clientid == clientid)
+            .filter_map(|(_, grant)| grant.share());
+        // The generation is not compared, since a sweep does not know it.
+        let pending = self
+            .pending_opens
+            .values()
+            .filter(|open| open.clientid == clientid)
+            .filter(|open| open.file.image == file.image && open.file.number() == file.number())
+            .map(|open| open.share);
+
+        granted.chain(pending).reduce(Share::union)
     }
 
-    fn queue_release(&mut self, client: u64, file: Handle) -> Option<Chore> {
-        let holder = self.clients.get(&client).filter(|_| file.snapshot.is_none())?;
-        let chore = holder.chore(client, file.image, Work::Release(file));
-        self.chores.push_back(chore);
-        Some(chore)
+    /// Returns the task that was queued, if a leader has to be told.
+    fn queue_release(&mut self, clientid: u64, file: Handle) -> Option<LeaseTask> {
+        if file.snapshot.is_some() {
+            return None;
+        }
+
+        let task = self.clients.get(&clientid)?.task(clientid, file.image, LeaseAction::Release(file));
+        self.tasks.push_back(task);
+        Some(task)
+    }
+
+    /// The operation that brings the leader in line with a client's remaining opens. Returns `None` if the lease has ended.
+    fn prepare_release(&mut self, task: LeaseTask, file: Handle) -> Option<Op> {
+        let serial = self.next_serial();
+        let remaining = self.share_of(task.clientid, file);
+        let lease = self.lease_mut(task.clientid, task.image, task.lease)?;
+        if let Some(share) = remaining {
+            return Some(Op::DowngradeShare(share));
+        }
+
+        *lease.last_close_mut(file) = serial;
+        Some(Op::Close)
     }
 }
 
 impl<H: Host> Server<H> {
-    /// Has the leader keep no more of a file than the client has here.
-    pub(super) async fn release(&self, chore: Chore, who: &Credentials, file: Handle) -> Result<(), Error> {
-        let op = {
-            let state = &mut *self.state.borrow_mut();
-            let serial = state.next_serial();
-            let kept = state.share_of(chore.client, file);
-            let lease = state.lease(chore.client, chore.image, chore.lease);
-            let Some(closed) = lease.and_then(|it| it.closed(file)) else { return Ok(()) };
-            if kept.is_none() {
-                *closed = serial;
-            }
-            kept.map_or(Op::Close, Op::DowngradeShare)
-        };
-        match self.host.files().call(who, file, op).await {
+    /// Makes the leader keep no more of a file than the client has at this gateway.
+    pub(super) async fn release(
+        &self,
+        task: LeaseTask,
+        credentials: &Credentials,
+        file: Handle,
+    ) -> Result<(), Error> {
+        let op = self.state.borrow_mut().prepare_release(task, file);
+        let Some(op) = op else { return Ok(()) };
+
+        match self.host.files().call(credentials, file, op).await {
             Ok(_) | Err(Error::Unsupported | Error::Stale) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Ends the share reservations that a client has not reclaimed.
-    pub(super) async fn sweep_shares(&self, chore: Chore, who: &Credentials) -> Result<(), Error> {
-        let root = Handle::root(chore.image);
+    pub(super) async fn sweep_shares(&self, task: LeaseTask, credentials: &Credentials) -> Result<(), Error> {
+        let root = Handle::root(task.image);
         let mut after = Inode::ROOT;
         loop {
-            let shares =
-                match self.host.files().call(who, root, Op::ListShares { after }).await.map(|it| it.body) {
-                    Ok(Body::Shares(shares)) if !shares.is_empty() => shares,
-                    Ok(_) | Err(Error::Unsupported) => return Ok(()),
-                    Err(error) => return Err(error),
-                };
+            let answer = self.host.files().call(credentials, root, Op::ListShares { after }).await;
+            let shares = match answer.map(|reply| reply.body) {
+                Ok(Body::Shares(shares)) if !shares.is_empty() => shares,
+                Ok(_) | Err(Error::Unsupported) => return Ok(()),
+                Err(error) => return Err(error),
+            };
+
             for (inode, share) in shares {
                 let file = Handle { inode, ..root };
-                if self.state.borrow().share_of(chore.client, file) != Some(share) {
-                    self.release(chore, who, file).await?;
+                let reclaimed = self.state.borrow().share_of(task.clientid, file);
+                if reclaimed != Some(share) {
+                    self.release(task, credentials, file).await?;
                 }
                 after = inode;
             }
@@ -100,17 +130,26 @@ impl<H: Host> Server<H> {
 }
 
 impl<'a, H: Host> Compound<'a, H> {
-    /// Whether an open at this gateway is in the way.
-    pub(super) fn conflicts_here(&self, file: Handle, share: Share) -> bool {
-        self.state().grants_of(file).filter_map(|(_, it)| it.share()).any(|other| other.conflicts_with(share))
+    /// Whether `share` conflicts with an open at this gateway.
+    pub(super) fn conflicts_locally(&self, file: Handle, share: Share) -> bool {
+        self.state()
+            .grants_of(file)
+            .filter_map(|(_, grant)| grant.share())
+            .any(|other| other.conflicts_with(share))
     }
 
-    /// Sends `Op::AddShare` or `Op::TestShare`. Returns whether another client is in the way.
-    pub(super) async fn conflicts_at_leader(&self, member: &Member<'a, H>, op: Op) -> Result<bool, Status> {
-        if member.file.snapshot.is_some() {
+    /// Sends `Op::AddShare` or `Op::TestShare`. Returns whether it conflicts with another client's reservation.
+    pub(super) async fn conflicts_at_leader(
+        &self,
+        target: &LeasedFile<'a, H>,
+        op: Op,
+    ) -> Result<bool, Status> {
+        if target.file.snapshot.is_some() {
             return Ok(false);
         }
-        match self.judge(member, member.guest.call(member.file, op).await) {
+
+        let result = target.fs.call(target.file, op).await;
+        match self.handle_expiry(target, result) {
             Ok(reply) => Ok(reply.body == Body::ShareConflict),
             Err(Status::NOTSUPP) => Ok(false),
             Err(status) => Err(status),
@@ -118,25 +157,32 @@ impl<'a, H: Host> Compound<'a, H> {
     }
 
     /// Takes a share reservation at the leader.
-    pub(super) async fn reserve(
+    pub(super) async fn reserve_share(
         &self,
-        member: &Member<'a, H>,
+        target: &LeasedFile<'a, H>,
         share: Share,
     ) -> Result<OpenGuard<'a>, Status> {
         let serial = self.state().next_serial();
-        self.state().opening.insert(serial, PendingOpen { client: member.client, file: member.file, share });
+        let open = PendingOpen { clientid: target.clientid, file: target.file, share };
+        self.state().pending_opens.insert(serial, open);
         let guard = OpenGuard { state: &self.caller.server.state, serial };
 
-        Status::SHARE_DENIED.when(self.conflicts_at_leader(member, Op::AddShare(share)).await?)?;
+        if self.conflicts_at_leader(target, Op::AddShare(share)).await? {
+            return Err(Status::SHARE_DENIED);
+        }
         Ok(guard)
     }
 
-    /// Tells the leader that an open has ended or shrunk. Whoever it has kept out must get in as soon as the client has its reply.
-    pub(super) async fn give_back(&self, client: u64, file: Handle, had: Share) {
-        // Queued in either case, because this request ends with its connection.
-        let chore = self.state().queue_release(client, file);
-        if let Some(chore) = chore.filter(|_| had.deny != 0) {
-            Box::pin(self.caller.server.do_chore(chore)).await;
+    /// Tells the leader that an open with the reservation `held` has ended or was downgraded.
+    pub(super) async fn release_share(&self, clientid: u64, file: Handle, held: Share) {
+        // The task is queued even if it also runs here, because this request ends with its connection.
+        let task = self.state().queue_release(clientid, file);
+
+        // Whoever was denied must get in as soon as the client has its reply.
+        if let Some(task) = task
+            && held.deny != OPEN4_SHARE_DENY_NONE
+        {
+            Box::pin(self.caller.server.do_chore(task)).await;
         }
     }
 }

@@ -1,8 +1,9 @@
-//! What a gateway knows of its clients.
+//! A gateway's NFSv4.1 state: its clients, with their sessions, leases, opens and locks.
 
-use super::lease::{Chore, Work};
+use super::Replay;
+use super::lease::{LeaseAction, LeaseTask, NO_LEASE};
 use super::share::PendingOpen;
-use crate::xdr::{Reader, Writer};
+use super::stateid::{ALL_ONES, ALL_ZEROS, GrantId, LATEST_SEQID, StateId};
 use crate::{Peer, Status, digest};
 use files_protocol::{ClientId, Handle, LEASE_S, Share};
 use reactor::Mono;
@@ -11,158 +12,200 @@ use std::net::SocketAddr;
 use std::rc::Weak;
 use wire::ImageId;
 
-/// Open files and lock owners, of all clients and of one.
+/// The most opens and lock owners of all clients together.
 const GRANTS_MAX: usize = 1 << 18;
 const CLIENT_GRANTS_MAX: usize = 1 << 16;
 const LEASE_MS: u64 = LEASE_S * 1000;
-/// How long a client is told that it has lost something. Linux searches for it after every such reply.
-const TELLING_MS: u64 = 10_000;
+const RENEWAL_INTERVAL_MS: u64 = LEASE_MS / 3;
+/// How long a client is told that it has lost state. Linux searches for that state after every such reply.
+const REVOCATION_NOTICE_MS: u64 = 10_000;
+const CLOSE_BUCKETS: usize = 32;
 
-pub(super) type SessionId = [u8; 16];
+const NFS4_SESSIONID_SIZE: usize = 16;
 
-/// The name of a [`Grant`], and how often that has changed.
+pub(super) type SessionId = [u8; NFS4_SESSIONID_SIZE];
+
+/// The bytes of a file from `first` to `last`, both included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct StateId {
-    pub(super) version: u32,
-    pub(super) name: GrantName,
+pub(super) struct ByteRange {
+    pub(super) first: u64,
+    pub(super) last: u64,
 }
 
-pub(super) type GrantName = [u8; 12];
+impl ByteRange {
+    pub(super) const WHOLE_FILE: Self = Self { first: 0, last: u64::MAX };
 
-impl StateId {
-    pub(super) const ANONYMOUS: Self = Self { version: 0, name: [0; 12] };
-    pub(super) const BYPASS: Self = Self { version: u32::MAX, name: [0xff; 12] };
-    /// Stands for the one that the last operation has returned.
-    pub(super) const CURRENT: Self = Self { version: 1, name: [0; 12] };
-    pub(super) const INVALID: Self = Self { version: u32::MAX, name: [0; 12] };
-
-    pub(super) fn read(args: &mut Reader) -> Result<Self, Status> {
-        Ok(Self { version: args.u32()?, name: args.array()? })
-    }
-
-    pub(super) fn write(self, out: &mut Writer) -> &mut Writer {
-        out.u32(self.version).raw(&self.name)
+    /// Whether two ranges overlap or are adjacent.
+    fn touches(self, other: Self) -> bool {
+        self.first <= other.last.saturating_add(1) && other.first <= self.last.saturating_add(1)
     }
 }
 
-/// Bytes of a file, first and last of each run.
+/// Disjoint ranges, in no particular order.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Ranges(pub(super) Vec<(u64, u64)>);
+pub(super) struct RangeSet(pub(super) Vec<ByteRange>);
 
-impl Ranges {
-    pub(super) fn remove(&mut self, (first, last): (u64, u64)) {
-        let left = self.0.iter().flat_map(|&(from, to)| {
-            [(from < first).then(|| (from, to.min(first - 1))), (to > last).then(|| (from.max(last + 1), to))]
-        });
-        self.0 = left.flatten().collect();
+impl RangeSet {
+    pub(super) fn remove(&mut self, removed: ByteRange) {
+        for ByteRange { first, last } in std::mem::take(&mut self.0) {
+            if first < removed.first {
+                self.0.push(ByteRange { first, last: last.min(removed.first - 1) });
+            }
+            if last > removed.last {
+                self.0.push(ByteRange { first: first.max(removed.last + 1), last });
+            }
+        }
     }
 
-    /// Runs that touch become one, so there are no more of them than the leader has locks.
-    pub(super) fn add(&mut self, (first, last): (u64, u64)) {
-        let touches =
-            |run: &mut (u64, u64)| run.0 <= last.saturating_add(1) && first <= run.1.saturating_add(1);
-        let joined = self.0.extract_if(.., touches).fold((first, last), |a, b| (a.0.min(b.0), a.1.max(b.1)));
-        self.0.push(joined);
+    /// Ranges that touch are merged, so there are no more of them than the leader has locks.
+    pub(super) fn add(&mut self, added: ByteRange) {
+        let mut merged = added;
+        for range in self.0.extract_if(.., |range| range.touches(added)) {
+            merged.first = merged.first.min(range.first);
+            merged.last = merged.last.max(range.last);
+        }
+        self.0.push(merged);
     }
 }
 
-pub(super) enum Granted {
+pub(super) enum GrantKind {
     Open(Share),
-    Locks { open: GrantName, ranges: Ranges },
+    Locks { open: GrantId, ranges: RangeSet },
 }
 
-/// What one owner has of one file.
+/// What a stateid stands for: one owner's open of a file, or its locks on that file.
 pub(super) struct Grant {
-    pub(super) client: u64,
+    pub(super) clientid: u64,
     pub(super) file: Handle,
     pub(super) owner: Vec<u8>,
-    pub(super) version: u32,
-    pub(super) what: Granted,
+    pub(super) seqid: u32,
+    pub(super) kind: GrantKind,
 }
 
 impl Grant {
-    pub(super) fn share(&self) -> Option<Share> {
-        if let Granted::Open(share) = self.what { Some(share) } else { None }
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.kind, GrantKind::Open(_))
     }
 
-    pub(super) fn ranges(&self) -> &[(u64, u64)] {
-        if let Granted::Locks { ranges, .. } = &self.what { &ranges.0 } else { &[] }
+    pub(super) fn share(&self) -> Option<Share> {
+        match self.kind {
+            GrantKind::Open(share) => Some(share),
+            GrantKind::Locks { .. } => None,
+        }
+    }
+
+    pub(super) fn ranges(&self) -> &[ByteRange] {
+        match &self.kind {
+            GrantKind::Open(_) => &[],
+            GrantKind::Locks { ranges, .. } => &ranges.0,
+        }
     }
 }
 
 /// A client's lease at one file system's leader.
 #[derive(Default)]
 pub(super) struct Lease {
-    /// Tells it from earlier ones.
-    pub(super) number: u64,
+    /// Tells this lease from the client's earlier ones.
+    pub(super) serial: u64,
     pub(super) renewed: Mono,
     pub(super) is_renewing: bool,
     /// The leader may have locks or share reservations from another gateway's time that the client has not reclaimed.
-    pub(super) has_leftovers: bool,
-    /// By the rest of an inode's number: `State::serial` when the leader was last told that such a file is closed.
-    pub(super) closed: [u64; 32],
+    pub(super) needs_sweep: bool,
+    /// For each bucket of inodes, the serial at which the leader was last told that one of them is closed.
+    pub(super) last_closes: [u64; CLOSE_BUCKETS],
 }
 
 impl Lease {
-    pub(super) fn closed(&mut self, file: Handle) -> Option<&mut u64> {
-        self.closed.get_mut(file.inode.0 as usize % 32)
+    pub(super) fn last_close_mut(&mut self, file: Handle) -> &mut u64 {
+        &mut self.last_closes[file.inode.0 as usize % CLOSE_BUCKETS]
     }
 }
 
 #[derive(Default)]
 pub(super) struct Client {
-    /// What leaders know it as.
-    pub(super) id: Option<ClientId>,
-    /// Changes when it restarts.
+    /// The id by which leaders know the client. Unlike its clientid, this is the same at every gateway.
+    pub(super) id_at_leader: Option<ClientId>,
+    /// The verifier changes when the client restarts.
     pub(super) verifier: u64,
     pub(super) label: String,
-    /// Who has made this record, and from where.
+    /// The user that has created this record.
     pub(super) uid: u32,
-    pub(super) from: Option<SocketAddr>,
-    /// The connection that it has used last.
+    /// The address from which this record was created.
+    pub(super) address: Option<SocketAddr>,
+    /// The connection that the client has used last.
     pub(super) peer: Weak<Peer>,
-    pub(super) heard: Mono,
-    /// It has made a session.
+    pub(super) last_seen: Mono,
+
+    /// The client has created a session.
     pub(super) is_confirmed: bool,
-    /// The number and the result of its last CREATE_SESSION.
+    /// The sequence number of the last CREATE_SESSION, whose result is kept for a retry.
     pub(super) sequence: u32,
-    pub(super) last_session: Option<Vec<u8>>,
+    pub(super) create_session_result: Option<Vec<u8>>,
     pub(super) has_reclaimed: bool,
-    /// Its host has named a session or a client that is not known here: it may have been at another gateway meanwhile.
-    pub(super) has_strayed: bool,
+    /// The client's host has named a session or a client that is not known here, so it may have been at another gateway meanwhile.
+    pub(super) may_have_moved: bool,
+
     pub(super) leases: BTreeMap<ImageId, Lease>,
-    pub(super) grants: BTreeSet<GrantName>,
-    /// What it has lost and not freed, and when it was first told.
-    pub(super) revoked: BTreeSet<GrantName>,
-    pub(super) told: Option<Mono>,
-    /// How many leases it has lost, and after how many of these it has surely had a reply from here. Requests that were sent
-    /// before may be left over from a client that has moved on: they must not take its lease back from its new gateway.
+    pub(super) grants: BTreeSet<GrantId>,
+    /// The grants that the client has lost and not freed yet.
+    pub(super) revoked: BTreeSet<GrantId>,
+    /// When SEQUENCE first told the client of `revoked`.
+    pub(super) notified_at: Option<Mono>,
+    /// The number of leases that the client has lost.
     pub(super) losses: u32,
+    /// The number of losses after which the client has certainly had a reply from here. Requests that were sent before may be left
+    /// over from a client that has moved on, and must not take its lease back from its new gateway.
     pub(super) losses_seen: u32,
 }
 
+impl Client {
+    pub(super) fn task(&self, clientid: u64, image: ImageId, action: LeaseAction) -> LeaseTask {
+        let lease = self.leases.get(&image).map_or(NO_LEASE, |lease| lease.serial);
+        LeaseTask { clientid, id_at_leader: self.id_at_leader, image, lease, action }
+    }
+
+    /// Renews the leases that are older than the client's last request, so that none ends before the one that the client counts on.
+    fn queue_renewals(&mut self, clientid: u64, now: Mono, tasks: &mut VecDeque<LeaseTask>) {
+        for (image, lease) in &mut self.leases {
+            let is_due = self.last_seen > lease.renewed && now >= lease.renewed.plus_ms(RENEWAL_INTERVAL_MS);
+            if !is_due || lease.is_renewing {
+                continue;
+            }
+
+            lease.renewed = now;
+            lease.is_renewing = true;
+            tasks.push_back(LeaseTask {
+                clientid,
+                id_at_leader: self.id_at_leader,
+                image: *image,
+                lease: lease.serial,
+                action: LeaseAction::Renew,
+            });
+        }
+    }
+}
+
 #[derive(Clone, Default)]
-pub(super) enum Progress {
+pub(super) enum SlotState {
     #[default]
     Unused,
     Running,
-    /// Its connection has ended first.
+    /// The request's connection has ended before it was answered.
     Abandoned,
-    /// With the reply, if the client wanted it kept.
-    Answered(Option<Vec<u8>>),
+    Answered(Replay),
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Slot {
     pub(super) sequence: u32,
-    pub(super) progress: Progress,
-    /// `Client::losses` at its last reply.
+    pub(super) state: SlotState,
+    /// The value of `Client::losses` at the slot's last reply.
     pub(super) losses: u32,
 }
 
-/// What a session's requests and replies may be.
+/// A `channel_attrs4`: the upper limits for a session's requests and replies.
 #[derive(Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct ChannelAttrs {
     pub(super) request_bytes: u32,
     pub(super) reply_bytes: u32,
     pub(super) cached_bytes: u32,
@@ -171,27 +214,29 @@ pub(super) struct Limits {
 }
 
 pub(super) struct Session {
-    pub(super) client: u64,
-    pub(super) limits: Limits,
+    pub(super) clientid: u64,
+    pub(super) limits: ChannelAttrs,
     pub(super) slots: Vec<Slot>,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct StateTable {
     seed: u128,
     /// Counts up, for whatever needs an order or a fresh number.
     pub(super) serial: u64,
+    /// The clients, by clientid.
     pub(super) clients: BTreeMap<u64, Client>,
     pub(super) sessions: BTreeMap<SessionId, Session>,
-    pub(super) grants: BTreeMap<GrantName, Grant>,
-    by_file: BTreeSet<(Handle, GrantName)>,
+    /// Each grant is also listed in `grants_by_file` and in its client's `grants`.
+    pub(super) grants: BTreeMap<GrantId, Grant>,
+    grants_by_file: BTreeSet<(Handle, GrantId)>,
     /// The opens in flight, by their serial.
-    pub(super) opening: BTreeMap<u64, PendingOpen>,
-    /// At most one for each lease and each file that was open.
-    pub(super) chores: VecDeque<Chore>,
+    pub(super) pending_opens: BTreeMap<u64, PendingOpen>,
+    /// There is at most one task for each lease and each file that was open.
+    pub(super) tasks: VecDeque<LeaseTask>,
 }
 
-impl State {
+impl StateTable {
     pub(crate) fn new(seed: u128) -> Self {
         Self { seed, ..Self::default() }
     }
@@ -205,155 +250,187 @@ impl State {
         self.serial
     }
 
-    /// A name that nobody can guess, and that no other gateway has given out.
-    pub(crate) fn draw<const N: usize>(&mut self) -> [u8; N] {
+    /// An identifier that nobody can guess, and that no other gateway has given out.
+    pub(crate) fn generate_id<const N: usize>(&mut self) -> [u8; N] {
         digest(&[&self.next_serial().to_be_bytes(), &self.seed.to_be_bytes()])
     }
 
-    /// The client of a request that has begun.
-    pub(super) fn client(&mut self, number: u64) -> Result<&mut Client, Status> {
-        self.clients.get_mut(&number).ok_or(Status::BADSESSION)
+    /// The client of a running request. If it is gone, so is the request's session.
+    pub(super) fn client_mut(&mut self, clientid: u64) -> Result<&mut Client, Status> {
+        self.clients.get_mut(&clientid).ok_or(Status::BADSESSION)
     }
 
-    pub(super) fn sessions_of(&self, client: u64) -> usize {
-        self.sessions.values().filter(|session| session.client == client).count()
+    /// A client's confirmed record, with its clientid.
+    pub(super) fn find_confirmed(&self, id_at_leader: Option<ClientId>) -> Option<(u64, &Client)> {
+        self.clients
+            .iter()
+            .find(|(_, client)| client.id_at_leader == id_at_leader && client.is_confirmed)
+            .map(|(clientid, client)| (*clientid, client))
     }
 
-    /// A handle of generation 0 finds those of any generation.
-    pub(super) fn grants_of(&self, file: Handle) -> impl Iterator<Item = (GrantName, &Grant)> {
+    pub(super) fn session_count(&self, clientid: u64) -> usize {
+        self.sessions.values().filter(|session| session.clientid == clientid).count()
+    }
+
+    /// The grants on a file. A handle of generation 0 finds those of any generation.
+    pub(super) fn grants_of(&self, file: Handle) -> impl Iterator<Item = (GrantId, &Grant)> {
         let last = if file.generation == 0 { Handle { generation: u32::MAX, ..file } } else { file };
-        let names = self.by_file.range((file, [0; 12])..=(last, [0xff; 12]));
-        names.filter_map(|(_, name)| Some((*name, self.grants.get(name)?)))
+        let entries = self.grants_by_file.range((file, ALL_ZEROS)..=(last, ALL_ONES));
+        entries.filter_map(|(_, id)| Some((*id, self.grants.get(id)?)))
     }
 
-    /// An owner's open, or its locks.
-    pub(super) fn find(
-        &self,
-        client: u64,
-        file: Handle,
-        owner: &[u8],
-        is_open: bool,
-    ) -> Option<(GrantName, &Grant)> {
+    /// The first grant of locks that belongs to an open.
+    pub(super) fn find_locks_under(&self, open_id: GrantId, file: Handle) -> Option<GrantId> {
         self.grants_of(file)
-            .find(|(_, it)| it.client == client && it.owner == owner && it.share().is_some() == is_open)
+            .find(|(_, grant)| matches!(grant.kind, GrantKind::Locks { open, .. } if open == open_id))
+            .map(|(id, _)| id)
     }
 
-    pub(super) fn check_room(&mut self, client: u64) -> Result<(), Status> {
-        let all = self.grants.len();
-        let Client { grants, revoked, .. } = self.client(client)?;
-        Status::DELAY.when(all >= GRANTS_MAX || grants.len() + revoked.len() >= CLIENT_GRANTS_MAX)
+    /// Fails if a client cannot have another grant now.
+    pub(super) fn check_grant_limits(&self, clientid: u64) -> Result<(), Status> {
+        let client = self.clients.get(&clientid).ok_or(Status::BADSESSION)?;
+        if self.grants.len() >= GRANTS_MAX || client.grants.len() + client.revoked.len() >= CLIENT_GRANTS_MAX
+        {
+            return Err(Status::DELAY);
+        }
+        Ok(())
     }
 
-    /// Changes what an owner has; if that is nothing so far, it begins as `new`.
-    pub(super) fn grant(&mut self, new: Grant, change: impl FnOnce(&mut Granted)) -> Result<StateId, Status> {
-        let found = self.find(new.client, new.file, &new.owner, new.share().is_some()).map(|(name, _)| name);
-        let name = found.unwrap_or_else(|| self.draw());
-        self.client(new.client)?.grants.insert(name);
-        self.by_file.insert((new.file, name));
-        self.grants.entry(name).or_insert(new);
-        self.change(name, change)
-    }
-
-    pub(super) fn change(
+    /// Updates an owner's grant. If the owner has none of this kind on the file, `initial` is inserted first.
+    pub(super) fn upsert_grant(
         &mut self,
-        name: GrantName,
-        change: impl FnOnce(&mut Granted),
+        initial: Grant,
+        update: impl FnOnce(&mut GrantKind),
     ) -> Result<StateId, Status> {
-        let grant = self.grants.get_mut(&name).ok_or(Status::BAD_STATEID)?;
-        change(&mut grant.what);
-        grant.version = grant.version.wrapping_add(1).max(1);
-        Ok(StateId { version: grant.version, name })
+        let existing = self.grants_of(initial.file).find(|(_, grant)| {
+            grant.clientid == initial.clientid
+                && grant.owner == initial.owner
+                && grant.is_open() == initial.is_open()
+        });
+        let id = match existing {
+            Some((id, _)) => id,
+            None => self.generate_id(),
+        };
+
+        self.client_mut(initial.clientid)?.grants.insert(id);
+        self.grants_by_file.insert((initial.file, id));
+        self.grants.entry(id).or_insert(initial);
+        self.update_grant(id, update)
     }
 
-    /// What a client means by a state.
-    pub(super) fn named(&self, client: u64, id: StateId) -> Result<&Grant, Status> {
-        Status::EXPIRED.when(self.clients.get(&client).is_some_and(|it| it.revoked.contains(&id.name)))?;
-        let grant = self.grants.get(&id.name).filter(|it| it.client == client).ok_or(Status::BAD_STATEID)?;
-        Status::BAD_STATEID.when(id.version > grant.version)?;
-        Status::OLD_STATEID.when(id.version != 0 && id.version < grant.version).map(|()| grant)
+    /// Changes a grant, and returns its next stateid.
+    pub(super) fn update_grant(
+        &mut self,
+        id: GrantId,
+        update: impl FnOnce(&mut GrantKind),
+    ) -> Result<StateId, Status> {
+        let grant = self.grants.get_mut(&id).ok_or(Status::BAD_STATEID)?;
+        update(&mut grant.kind);
+
+        // The seqid wraps to 1, because 0 is `LATEST_SEQID`.
+        grant.seqid = grant.seqid.wrapping_add(1).max(1);
+        Ok(StateId { seqid: grant.seqid, other: id })
     }
 
-    pub(super) fn remove_grant(&mut self, name: GrantName) {
-        if let Some(grant) = self.grants.remove(&name) {
-            self.by_file.remove(&(grant.file, name));
-            self.clients.entry(grant.client).and_modify(|client| _ = client.grants.remove(&name));
+    /// The grant that a client means by a stateid.
+    pub(super) fn resolve(&self, clientid: u64, stateid: StateId) -> Result<&Grant, Status> {
+        if self.clients.get(&clientid).is_some_and(|client| client.revoked.contains(&stateid.other)) {
+            return Err(Status::EXPIRED);
+        }
+
+        let grant = self.grants.get(&stateid.other).ok_or(Status::BAD_STATEID)?;
+        if grant.clientid != clientid || stateid.seqid > grant.seqid {
+            return Err(Status::BAD_STATEID);
+        }
+        if stateid.seqid != LATEST_SEQID && stateid.seqid < grant.seqid {
+            return Err(Status::OLD_STATEID);
+        }
+        Ok(grant)
+    }
+
+    pub(super) fn remove_grant(&mut self, id: GrantId) {
+        let Some(grant) = self.grants.remove(&id) else { return };
+
+        self.grants_by_file.remove(&(grant.file, id));
+        if let Some(client) = self.clients.get_mut(&grant.clientid) {
+            client.grants.remove(&id);
         }
     }
 
-    /// With `leaves`, the leaders are told.
-    pub(super) fn remove_client(&mut self, number: u64, leaves: bool) {
-        let Some(client) = self.clients.remove(&number) else { return };
-        self.sessions.retain(|_, session| session.client != number);
-        client.grants.iter().for_each(|name| self.remove_grant(*name));
-        if leaves {
-            self.chores.extend(client.leases.keys().map(|image| client.chore(number, *image, Work::Leave)));
+    /// Removes a client with its sessions and grants from this gateway. The leaders keep what it has there.
+    pub(super) fn remove_client(&mut self, clientid: u64) -> Option<Client> {
+        let client = self.clients.remove(&clientid)?;
+
+        self.sessions.retain(|_, session| session.clientid != clientid);
+        for id in &client.grants {
+            self.remove_grant(*id);
+        }
+        Some(client)
+    }
+
+    /// Removes a client, and also ends its leases at the leaders.
+    pub(super) fn expire_client(&mut self, clientid: u64) {
+        let Some(client) = self.remove_client(clientid) else { return };
+        for image in client.leases.keys() {
+            self.tasks.push_back(client.task(clientid, *image, LeaseAction::Leave));
         }
     }
 
-    /// A lease, unless it has ended.
-    pub(super) fn lease(&mut self, client: u64, image: ImageId, number: u64) -> Option<&mut Lease> {
-        self.clients.get_mut(&client)?.leases.get_mut(&image).filter(|lease| lease.number == number)
+    /// The lease with this serial, unless it has ended.
+    pub(super) fn lease_mut(&mut self, clientid: u64, image: ImageId, serial: u64) -> Option<&mut Lease> {
+        self.clients.get_mut(&clientid)?.leases.get_mut(&image).filter(|lease| lease.serial == serial)
     }
 
-    /// The leader has ended a lease: the client has lost all that it had there.
-    pub(super) fn revoke(&mut self, number: u64, image: ImageId, lease: u64) {
-        if self.lease(number, image, lease).is_none() {
+    /// Revokes all that a client had in a file system, because the leader has ended its lease.
+    pub(super) fn revoke(&mut self, clientid: u64, image: ImageId, lease: u64) {
+        if self.lease_mut(clientid, image, lease).is_none() {
             return;
         }
-        let Some(client) = self.clients.get_mut(&number) else { return };
-        let is_lost = |name: &GrantName| self.grants.get(name).is_some_and(|grant| grant.file.image == image);
+        let Some(client) = self.clients.get_mut(&clientid) else { return };
+
+        let is_lost = |id: &GrantId| self.grants.get(id).is_some_and(|grant| grant.file.image == image);
         let lost: Vec<_> = client.grants.iter().copied().filter(is_lost).collect();
         if !lost.is_empty() {
             tracing::warn!(client = client.label, %image, "an NFS client has lost its locks and open files");
         }
+
         client.leases.remove(&image);
         client.revoked.extend(&lost);
-        (client.told, client.losses) = (None, client.losses.wrapping_add(1));
-        lost.into_iter().for_each(|name| self.remove_grant(name));
+        client.notified_at = None;
+        client.losses = client.losses.wrapping_add(1);
+
+        for id in lost {
+            self.remove_grant(id);
+        }
     }
 
+    /// Expires the clients that have been silent for a whole lease, and renews the leases of the others.
     pub(crate) fn tick(&mut self, now: Mono) {
+        // A client that waits for us is not silent.
         for session in self.sessions.values() {
-            // A client that waits for us is not silent.
-            if session.slots.iter().any(|slot| matches!(slot.progress, Progress::Running)) {
-                self.clients.entry(session.client).and_modify(|client| client.heard = now);
+            let is_waiting = session.slots.iter().any(|slot| matches!(slot.state, SlotState::Running));
+            if is_waiting && let Some(client) = self.clients.get_mut(&session.clientid) {
+                client.last_seen = now;
             }
         }
+
         let mut expired = Vec::new();
-        for (number, client) in &mut self.clients {
-            if now >= client.heard.plus_ms(LEASE_MS) {
-                expired.push(*number);
+        for (clientid, client) in &mut self.clients {
+            if now >= client.last_seen.plus_ms(LEASE_MS) {
+                expired.push(*clientid);
                 continue;
             }
-            if client.told.take_if(|told| now >= told.plus_ms(TELLING_MS)).is_some() {
+
+            if client.notified_at.is_some_and(|since| now >= since.plus_ms(REVOCATION_NOTICE_MS)) {
+                client.notified_at = None;
                 client.revoked.clear();
             }
-            // So the leader's lease never ends before the one that the client counts on.
-            for (image, lease) in &mut client.leases {
-                if client.heard > lease.renewed
-                    && now >= lease.renewed.plus_ms(LEASE_MS / 3)
-                    && !lease.is_renewing
-                {
-                    (lease.renewed, lease.is_renewing) = (now, true);
-                    let (id, lease) = (client.id, lease.number);
-                    self.chores.push_back(Chore {
-                        client: *number,
-                        id,
-                        image: *image,
-                        lease,
-                        work: Work::Renew,
-                    });
-                }
-            }
+            client.queue_renewals(*clientid, now, &mut self.tasks);
         }
-        expired.into_iter().for_each(|number| self.remove_client(number, true));
-    }
-}
 
-impl Client {
-    pub(super) fn chore(&self, client: u64, image: ImageId, work: Work) -> Chore {
-        let lease = self.leases.get(&image).map_or(0, |lease| lease.number);
-        Chore { client, id: self.id, image, lease, work }
+        for clientid in expired {
+            self.expire_client(clientid);
+        }
     }
 }
 
@@ -361,28 +438,41 @@ impl Client {
 mod tests {
     use super::*;
 
+    fn range(first: u64, last: u64) -> ByteRange {
+        ByteRange { first, last }
+    }
+
     #[test]
     fn ranges_are_joined_and_split() {
-        let mut ranges = Ranges::default();
-        [(0, 4), (10, u64::MAX), (5, 8)].into_iter().for_each(|range| ranges.add(range));
-        assert_eq!(ranges.0, [(10, u64::MAX), (0, 8)]);
-        [(0, 0), (20, 29), (40, u64::MAX)].into_iter().for_each(|range| ranges.remove(range));
-        assert_eq!(ranges.0, [(10, 19), (30, 39), (1, 8)]);
+        let mut ranges = RangeSet::default();
+        ranges.add(range(0, 4));
+        ranges.add(range(10, u64::MAX));
+        ranges.add(range(5, 8));
+        assert_eq!(ranges.0, [range(10, u64::MAX), range(0, 8)]);
+
+        ranges.remove(range(0, 0));
+        ranges.remove(range(20, 29));
+        ranges.remove(range(40, u64::MAX));
+        assert_eq!(ranges.0, [range(10, 19), range(30, 39), range(1, 8)]);
     }
 
     #[test]
     fn a_lease_is_renewed_while_its_client_is_heard_and_given_up_when_it_is_not() {
-        let mut state = State::new(1);
+        let mut state = StateTable::new(1);
         let at = |seconds: u64| Mono(0).plus_ms(seconds * 1000);
         let leases = BTreeMap::from([(ImageId(7), Lease::default())]);
-        state.clients.insert(1, Client { leases, heard: at(29), ..Client::default() });
-        let mut chores = Vec::new();
+        state.clients.insert(1, Client { leases, last_seen: at(29), ..Client::default() });
+
+        let mut actions = Vec::new();
         for second in 29..200 {
             state.tick(at(second));
-            chores.extend(state.chores.drain(..).map(|chore| (second, chore.work)));
-            state.lease(1, ImageId(7), 0).into_iter().for_each(|lease| lease.is_renewing = false);
+            actions.extend(state.tasks.drain(..).map(|task| (second, task.action)));
+            if let Some(lease) = state.lease_mut(1, ImageId(7), 0) {
+                lease.is_renewing = false;
+            }
         }
-        assert_eq!(chores, [(30, Work::Renew), (29 + LEASE_S, Work::Leave)]);
+
+        assert_eq!(actions, [(30, LeaseAction::Renew), (29 + LEASE_S, LeaseAction::Leave)]);
         assert!(state.clients.is_empty());
     }
 }
