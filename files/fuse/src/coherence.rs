@@ -10,7 +10,7 @@
 //! - An exclusive lock is released after all dirty pages are written back.
 //! - Open files are revalidated from time to time, for programs that take no locks.
 
-use crate::client::Client;
+use crate::client::MountClient;
 use crate::inodes::KernelInode;
 use crate::notify::Notification;
 use files_protocol::{Attr, Credentials, Error, Files, Handle, Op, Reply};
@@ -20,43 +20,43 @@ use tokio::sync::OwnedMutexGuard;
 
 /// The pause between two batches of the periodic revalidation, in milliseconds.
 const POLL_MS: u64 = 1_000;
-/// Files in one such batch.
+/// The most files in one such batch.
 const POLL_FILES_MAX: usize = 256;
-/// Files that one task revalidates or writes back at a time.
+/// The most files that one task revalidates or writes back at a time.
 const CONCURRENT_FILES_MAX: usize = 64;
 
-/// Why a file's cache is looked at.
+/// Why a file's cache is refreshed.
 #[derive(Clone, Copy)]
-enum Trigger {
+enum RefreshCause {
     /// The kernel is about to get the attributes.
     Reply,
     Poll,
     Lock,
 }
 
-impl Client {
-    /// Must come before each reply that has these attributes, but for that to a truncation.
+impl MountClient {
+    /// Prepares the kernel's cache for these attributes. This must precede each reply that has them, except the reply to a truncation.
     pub async fn prepare_reply(self: &Rc<Self>, attr: &Attr) {
-        let at = Handle { generation: 0, ..attr.handle };
-        let Some(inode) = self.inodes.get(at) else { return };
+        let handle = Handle { generation: 0, ..attr.handle };
+        let Some(inode) = self.inodes.get(handle) else { return };
 
         inode.observe(attr);
         inode.lower_size(attr.size);
-        if self.is_open(at) {
-            self.refresh(at, &inode, Trigger::Reply).await;
+        if self.is_open(handle) {
+            self.refresh(handle, &inode, RefreshCause::Reply).await;
         }
     }
 
-    /// Shows the kernel all that other hosts have done to open files so far. `locked` has come with the lock.
+    /// Shows the kernel all that other hosts have done to open files so far. `locked` are the attributes in the lock's reply.
     pub async fn revalidate_after_lock(self: &Rc<Self>, locked: &Attr) {
-        let revalidate = async |at: Handle| {
-            let known = (at.inode == locked.handle.inode).then_some(*locked);
-            self.revalidate(at, known, Trigger::Lock).await;
+        let revalidate = async |handle: Handle| {
+            let known = if handle.inode == locked.handle.inode { Some(*locked) } else { None };
+            self.revalidate(handle, known, RefreshCause::Lock).await;
         };
         stream::iter(self.open_files()).for_each_concurrent(CONCURRENT_FILES_MAX, revalidate).await;
     }
 
-    /// Never ends.
+    /// Revalidates the open files in batches, and never returns.
     pub async fn revalidate_periodically(self: Rc<Self>) {
         let mut due = Vec::new();
         loop {
@@ -66,19 +66,19 @@ impl Client {
             }
 
             let batch = due.split_off(due.len().saturating_sub(POLL_FILES_MAX));
-            let revalidate = |at| self.revalidate(at, None, Trigger::Poll);
+            let revalidate = |handle| self.revalidate(handle, None, RefreshCause::Poll);
             stream::iter(batch).for_each_concurrent(CONCURRENT_FILES_MAX, revalidate).await;
         }
     }
 
     /// Sends the cluster what programs have stored in shared mappings.
     pub async fn write_back_mappings(&self) {
-        let write_back = async |at: Handle| {
-            if let Some(inode) = self.inodes.get(at).filter(|inode| inode.has_pages.get()) {
+        let write_back = async |handle: Handle| {
+            if let Some(inode) = self.inodes.get(handle).filter(|inode| inode.has_pages.get()) {
                 let guard = inode.refreshing.clone().lock_owned().await;
                 // A needless notification could keep a smaller size from the holder of another lock.
                 if inode.may_be_dirty.get() {
-                    self.notify(at, &inode, inode.attr(), Notification::InvalidateAll, guard).await;
+                    self.notify(handle, &inode, inode.attr(), Notification::InvalidateAll, guard).await;
                 }
             }
         };
@@ -87,8 +87,8 @@ impl Client {
 
     /// Drops the pages that a write of this mount has bypassed. Some kernels do that only before the write, and none knows
     /// where an append has landed.
-    pub async fn invalidate_written(&self, at: Handle, offset: Option<u64>, len: u32, reply: &Reply) {
-        let Some(inode) = self.inodes.get(at) else { return };
+    pub async fn invalidate_written(&self, handle: Handle, offset: Option<u64>, len: u32, reply: &Reply) {
+        let Some(inode) = self.inodes.get(handle) else { return };
         let guard = inode.refreshing.clone().lock_owned().await;
 
         let notification = match reply.before {
@@ -97,68 +97,76 @@ impl Client {
             }
             _ => Notification::InvalidateAll,
         };
-        self.notify(at, &inode, reply.attr, notification, guard).await;
+        self.notify(handle, &inode, reply.attr, notification, guard).await;
     }
 
-    async fn revalidate(self: &Rc<Self>, at: Handle, known: Option<Attr>, trigger: Trigger) {
-        let Some(inode) = self.inodes.get(at) else { return };
+    async fn revalidate(self: &Rc<Self>, handle: Handle, known: Option<Attr>, cause: RefreshCause) {
+        let Some(inode) = self.inodes.get(handle) else { return };
         let attr = match known {
             Some(attr) => Ok(attr),
-            None => self.call(&Credentials::default(), at, None, Op::GetAttr).await.map(|reply| reply.attr),
+            None => {
+                self.call(&Credentials::default(), handle, None, Op::GetAttr).await.map(|reply| reply.attr)
+            }
         };
 
         match attr {
             Ok(attr) => {
                 inode.observe(&attr);
-                self.refresh(at, &inode, trigger).await;
+                self.refresh(handle, &inode, cause).await;
             }
             Err(Error::Stale) => {}
-            Err(error) => tracing::debug!("cannot revalidate inode {}: {error}", at.inode.0),
+            Err(error) => tracing::debug!("cannot revalidate inode {}: {error}", handle.inode.0),
         }
     }
 
     /// Brings the kernel's cache up to the newest attributes that are known.
-    async fn refresh(self: &Rc<Self>, at: Handle, inode: &KernelInode, trigger: Trigger) {
+    async fn refresh(self: &Rc<Self>, handle: Handle, inode: &KernelInode, cause: RefreshCause) {
         let needed = inode.attr();
         let guard = inode.refreshing.clone().lock_owned().await;
-        // Going as far as is known by now serves those who wait behind this one, too.
+        // Using the attributes that are known by now also serves the tasks that wait behind this one.
         let attr = inode.attr();
 
         if needed.size > inode.size_floor()
-            && let Some(extension) = self.extension(at, inode, attr.size).await
+            && let Some(extension) = self.prepare_extension(handle, inode, attr.size).await
         {
-            return self.notify(at, inode, attr, extension, guard).await;
+            return self.notify(handle, inode, attr, extension, guard).await;
         }
 
-        let is_affected = match trigger {
+        let is_affected = match cause {
             // The kernel sees the change itself. A notification would make it discard the reply, and keep too large a size.
-            Trigger::Reply => false,
-            Trigger::Poll => inode.has_pages.get(),
+            RefreshCause::Reply => false,
+            RefreshCause::Poll => inode.has_pages.get(),
             // A reply from before a truncation may be in flight, and must not displace the one that the lock's holder asks for.
-            Trigger::Lock => inode.has_pages.get() || attr.size < inode.size_floor(),
+            RefreshCause::Lock => inode.has_pages.get() || attr.size < inode.size_floor(),
         };
         if is_affected && needed.ctime > inode.pages_ctime.get() {
-            self.notify(at, inode, attr, Notification::InvalidateAll, guard).await;
+            self.notify(handle, inode, attr, Notification::InvalidateAll, guard).await;
         }
     }
 
-    /// What raises the kernel's size to this one, if that is still due once the last byte is read.
-    async fn extension(self: &Rc<Self>, at: Handle, inode: &KernelInode, size: u64) -> Option<Notification> {
+    /// The notification that raises the kernel's size to `size`, if that is still due once the last byte is read.
+    async fn prepare_extension(
+        self: &Rc<Self>,
+        handle: Handle,
+        inode: &KernelInode,
+        size: u64,
+    ) -> Option<Notification> {
         let last_offset = size.checked_sub(1)?;
-        let read = async |who: &Credentials| self.gateway.read(who, at, last_offset, 1).await;
+        let read =
+            async |credentials: &Credentials| self.gateway.read(credentials, handle, last_offset, 1).await;
         // A damaged block must fail the reads of it, and not `stat` or a lock.
-        let (_, bytes) = self.leased(&Credentials::default(), at, None, read).await.ok()?;
+        let (_, bytes) = self.with_lease(&Credentials::default(), handle, None, read).await.ok()?;
         let last_byte = *bytes.as_slice().first()?;
 
         // The byte lies beyond the end that programs here know of, so storing it overwrites nothing in a mapping.
         let is_due = inode.size_floor() < size && size <= inode.attr().size;
-        is_due.then_some(Notification::Extend { last_offset, last_byte })
+        if is_due { Some(Notification::Extend { last_offset, last_byte }) } else { None }
     }
 
     /// Sends a notification after which no page is older than these attributes.
     async fn notify(
         &self,
-        at: Handle,
+        handle: Handle,
         inode: &KernelInode,
         attr: Attr,
         notification: Notification,
@@ -168,9 +176,9 @@ impl Client {
             inode.may_be_dirty.set(false);
         }
 
-        let sent = self.notifications.send(&self.gateway, self.nodes.node(at), notification, guard).await;
+        let sent = self.notifications.send(&self.gateway, self.nodes.node(handle), notification, guard).await;
         if let Err(error) = sent {
-            tracing::warn!("cannot refresh the kernel's cache of inode {}: {error}", at.inode.0);
+            tracing::warn!("cannot refresh the kernel's cache of inode {}: {error}", handle.inode.0);
             inode.may_be_dirty.set(true);
             return;
         }

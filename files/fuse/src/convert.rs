@@ -1,56 +1,68 @@
-//! The file system's terms in the kernel's, and back.
+//! Conversions between the types of the file system's protocol and those of FUSE.
 
 use files_protocol::{Attr, Error, Handle, Kind, Time, When};
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What programs are advised to write at once. Each write waits for the cluster.
-const ADVISED_BYTES: u32 = 128 << 10;
+/// The bits of a mode other than the file's type.
+pub const MODE_BITS: u32 = 0o7777;
+/// The kernel's end of a lock that has no end.
+pub const OFFSET_MAX: u64 = i64::MAX as u64;
+/// The unit of `st_blocks`.
+const SECTOR_BYTES: u64 = 512;
+/// The `st_blksize` of all files. It is large because each write waits for the cluster.
+const PREFERRED_IO_BYTES: u32 = 128 << 10;
 
-/// The kernel's numbers of files. They are the handles' numbers, counted from the mount's root, which must be 1.
+/// Maps between FUSE's node ids and handles. A node id is the handle's number, XORed with a mask that gives the mount's root the id 1.
 #[derive(Clone, Copy)]
-pub struct Nodes {
+pub struct NodeIds {
     pub root: Handle,
 }
 
-impl Nodes {
-    fn shift(self) -> u64 {
+impl NodeIds {
+    fn mask(self) -> u64 {
         self.root.number() ^ INodeNo::ROOT.0
     }
 
     pub fn handle(self, node: INodeNo) -> Handle {
-        Handle::of_number(self.root.image, node.0 ^ self.shift())
+        Handle::of_number(self.root.image, node.0 ^ self.mask())
     }
 
-    pub fn node(self, at: Handle) -> INodeNo {
-        INodeNo(at.number() ^ self.shift())
+    pub fn node(self, handle: Handle) -> INodeNo {
+        INodeNo(handle.number() ^ self.mask())
     }
 
     pub fn stat(self, attr: &Attr) -> FileAttr {
-        let (major, minor) = attr.device;
         FileAttr {
             ino: self.node(attr.handle),
             size: attr.size,
-            blocks: attr.used_bytes.div_ceil(512),
+            blocks: attr.used_bytes.div_ceil(SECTOR_BYTES),
             atime: system_time(attr.atime),
             mtime: system_time(attr.mtime),
             ctime: system_time(attr.ctime),
             crtime: UNIX_EPOCH,
             kind: file_type(attr.kind),
-            perm: (attr.mode & 0o7777) as u16,
+            perm: (attr.mode & MODE_BITS) as u16,
             nlink: attr.links,
             uid: attr.uid,
             gid: attr.gid,
-            rdev: (minor & 0xff) | (major & 0xfff) << 8 | (minor & !0xff) << 12,
-            blksize: ADVISED_BYTES,
+            rdev: encode_dev(attr.device),
+            blksize: PREFERRED_IO_BYTES,
             flags: 0,
         }
     }
 }
 
-/// Major and minor number of a device.
-pub fn device(rdev: u32) -> (u32, u32) {
-    (rdev >> 8 & 0xfff, (rdev & 0xff) | (rdev >> 12 & !0xff))
+/// Packs a major and a minor number like the kernel's `new_encode_dev`.
+fn encode_dev((major, minor): (u32, u32)) -> u32 {
+    (minor & 0xff) | ((major & 0xfff) << 8) | ((minor & !0xff) << 12)
+}
+
+/// Unpacks a major and a minor number like the kernel's `new_decode_dev`.
+pub fn decode_dev(rdev: u32) -> (u32, u32) {
+    let major = (rdev >> 8) & 0xfff;
+    let minor = (rdev & 0xff) | ((rdev >> 12) & !0xff);
+    (major, minor)
 }
 
 fn file_type(kind: Kind) -> FileType {
@@ -65,7 +77,7 @@ fn file_type(kind: Kind) -> FileType {
     }
 }
 
-/// What `mknod` makes.
+/// The kind of file that `mknod` creates for a mode.
 pub fn kind_of(mode: u32) -> Kind {
     match mode & libc::S_IFMT {
         libc::S_IFBLK => Kind::BlockDevice,
@@ -81,11 +93,19 @@ fn system_time(time: Time) -> SystemTime {
     if time.0 < 0 { UNIX_EPOCH - span } else { UNIX_EPOCH + span }
 }
 
-/// The nearest that can be kept.
-pub fn when(time: TimeOrNow) -> When {
+/// A time that is out of range becomes the nearest one that can be stored.
+pub fn from_time_or_now(time: TimeOrNow) -> When {
     let TimeOrNow::SpecificTime(time) = time else { return When::Now };
-    let ns = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
-    When::At(Time(time.duration_since(UNIX_EPOCH).map_or_else(|before| -ns(before.duration()), ns)))
+
+    let nanoseconds = match time.duration_since(UNIX_EPOCH) {
+        Ok(after) => saturating_nanos(after),
+        Err(before) => -saturating_nanos(before.duration()),
+    };
+    When::At(Time(nanoseconds))
+}
+
+fn saturating_nanos(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
 pub fn errno(error: Error) -> Errno {

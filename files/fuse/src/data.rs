@@ -2,9 +2,10 @@
 
 use crate::convert::errno;
 use crate::inodes::{FailedAppend, KernelInode};
-use crate::request::{Asked, Done};
-use crate::signal::unless;
-use files_protocol::{Attr, Changes, Credentials, Files, LEADER_WRITE_BYTES_MAX};
+use crate::interrupt::abort_on;
+use crate::overlay::Patch;
+use crate::request::{FuseResult, RequestContext};
+use files_protocol::{Attr, Changes, Credentials, Files, LEADER_WRITE_BYTES_MAX, Reply};
 use fuser::{Errno, LockOwner};
 use reactor::IoBuf;
 use std::rc::Rc;
@@ -13,7 +14,7 @@ use std::rc::Rc;
 /// of background requests, and so hold up a read-ahead that the invalidation waits for.
 const INVALIDATION_WAIT_MS: u64 = 1_000;
 
-/// The way that data takes through the kernel.
+/// The path that data takes through the kernel.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum IoPath {
     Direct,
@@ -29,7 +30,7 @@ impl IoPath {
     }
 }
 
-/// One request. A long system call makes several, and an asynchronous one makes them all at once.
+/// One FUSE_WRITE. A long system call makes several, and an asynchronous one makes them all at once.
 pub struct WriteRequest {
     /// For an append, where the kernel believes that the file ends.
     pub offset: u64,
@@ -37,18 +38,23 @@ pub struct WriteRequest {
     pub path: IoPath,
     pub is_append: bool,
     /// The kernel leaves the set-user-ID bits to us in direct I/O.
-    pub ends_privileges: bool,
+    pub kill_suidgid: bool,
 }
 
 impl WriteRequest {
     fn end(&self) -> u64 {
         self.offset + self.bytes.len() as u64
     }
+
+    /// Whether the kernel may have cached pages that this write does not update. That can change at every `await`.
+    fn bypasses_pages(&self, inode: &KernelInode) -> bool {
+        self.path == IoPath::Direct && inode.has_pages.get()
+    }
 }
 
-impl Asked {
-    fn begin_io(&self, path: IoPath) -> Done<Rc<KernelInode>> {
-        let inode = self.client.inodes.get(self.at).ok_or(Errno::ESTALE)?;
+impl RequestContext {
+    fn begin_io(&self, path: IoPath) -> FuseResult<Rc<KernelInode>> {
+        let inode = self.client.inodes.get(self.handle).ok_or(Errno::ESTALE)?;
         if path != IoPath::Direct {
             inode.has_pages.set(true);
             inode.may_be_dirty.set(true);
@@ -56,15 +62,17 @@ impl Asked {
         Ok(inode)
     }
 
-    pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> Done<IoBuf> {
+    pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> FuseResult<IoBuf> {
         let inode = self.begin_io(path)?;
         if path == IoPath::PageCache {
             inode.overlay.wait_for_unpatched().await;
         }
 
-        let read = async |who: &Credentials| self.client.gateway.read(who, self.at, offset, len).await;
+        let read = async |credentials: &Credentials| {
+            self.client.gateway.read(credentials, self.handle, offset, len).await
+        };
         let (attr, bytes) =
-            self.client.leased(&self.who, self.at, self.through, read).await.map_err(errno)?;
+            self.client.with_lease(&self.credentials, self.handle, self.fh, read).await.map_err(errno)?;
 
         // The page cache takes a short read for the end of the file.
         if path == IoPath::PageCache && bytes.len() < len as usize && inode.observe(&attr) {
@@ -74,9 +82,9 @@ impl Asked {
     }
 
     /// Returns how many bytes are stored.
-    pub async fn write(&self, request: &WriteRequest) -> Done<u32> {
+    pub async fn write(&self, request: &WriteRequest) -> FuseResult<u32> {
         let inode = self.begin_io(request.path)?;
-        self.signal.note_change();
+        self.interrupt.note_change();
         if request.is_append {
             return self.append(&inode, request).await;
         }
@@ -88,10 +96,13 @@ impl Asked {
         Ok(request.bytes.len() as u32)
     }
 
-    async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> Done<u32> {
+    async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> FuseResult<u32> {
         let mut failed = inode.extending.lock().await;
         // Nothing of a system call may be stored behind a part that is missing.
-        let mut error = failed.take().filter(|it| it.next_offset == request.offset).map(|it| it.error);
+        let mut error = match failed.take() {
+            Some(earlier) if earlier.next_offset == request.offset => Some(earlier.error),
+            _ => None,
+        };
 
         let mut stored: u32 = 0;
         let mut parts = request.bytes.chunks(LEADER_WRITE_BYTES_MAX);
@@ -112,37 +123,17 @@ impl Asked {
         if stored == 0 { Err(error) } else { Ok(stored) }
     }
 
+    /// Writes some bytes of a request, and brings the kernel's size and pages in line with them.
     async fn write_part(
         &self,
         inode: &KernelInode,
         request: &WriteRequest,
         kernel_offset: u64,
         bytes: &[u8],
-    ) -> Done<()> {
-        let client = &self.client;
-        // Only the leader knows where the file ends.
-        let offset = (!request.is_append).then_some(kernel_offset);
-        let write = async |bytes: &[u8]| {
-            let attempt = async |who: &Credentials| client.gateway.write(who, self.at, offset, bytes).await;
-            client.leased(&self.who, self.at, self.through, attempt).await.map_err(errno)
-        };
-
-        // An append needs no patch, since the kernel writes back nothing past its end of the file.
-        let bypasses_pages = || request.path == IoPath::Direct && inode.has_pages.get();
-        let (reply, patch) = match offset {
-            Some(offset) if request.path == IoPath::WriteBack => {
-                (inode.overlay.write_back(offset, bytes, write).await?, None)
-            }
-            Some(offset) if bypasses_pages() => {
-                let (reply, patch) = inode.overlay.write_direct(offset, bytes, write).await?;
-                (reply, Some(patch))
-            }
-            Some(_) if request.path == IoPath::Direct => {
-                (inode.overlay.write_unpatched(write(bytes)).await?, None)
-            }
-            _ => (write(bytes).await?, None),
-        };
-
+    ) -> FuseResult<()> {
+        // An append has no offset, since only the leader knows where the file ends.
+        let offset = if request.is_append { None } else { Some(kernel_offset) };
+        let (reply, patch) = self.write_through_overlay(inode, request, offset, bytes).await?;
         inode.observe(&reply.attr);
 
         // The kernel raises its size only when the system call ends, and only to `kernel_end`. That is too late for a program
@@ -150,33 +141,78 @@ impl Asked {
         let kernel_end = kernel_offset + bytes.len() as u64;
         let is_displaced =
             request.path == IoPath::Direct && request.is_append && reply.attr.size > kernel_end;
-        if bypasses_pages() || is_displaced {
-            let attr = reply.attr;
-            let extension = client.detach(async move |client| client.prepare_reply(&attr).await);
-            unless(client.gateway.sleep(INVALIDATION_WAIT_MS), extension).await;
+        if request.bypasses_pages(inode) || is_displaced {
+            self.extend_kernel_size(reply.attr).await;
         }
         if request.path != IoPath::WriteBack {
             inode.raise_size(kernel_end);
         }
-        if bypasses_pages() {
-            let at = self.at;
-            let len = bytes.len() as u32;
-            let reply = reply.clone();
-            let invalidation = client.detach(async move |client| {
-                client.invalidate_written(at, offset, len, &reply).await;
-                drop(patch);
-            });
-            unless(client.gateway.sleep(INVALIDATION_WAIT_MS), invalidation).await;
+
+        if request.bypasses_pages(inode) {
+            self.invalidate_pages(offset, bytes.len() as u32, reply.clone(), patch).await;
         }
 
-        if request.ends_privileges && without_privileges(&reply.attr).is_some() {
-            self.amend(without_privileges).await?;
+        if request.kill_suidgid && clear_suidgid(&reply.attr).is_some() {
+            self.update_attr(clear_suidgid).await?;
         }
         Ok(())
     }
+
+    /// Sends bytes to the cluster. A patch in the result must be kept until their pages are invalidated.
+    async fn write_through_overlay(
+        &self,
+        inode: &KernelInode,
+        request: &WriteRequest,
+        offset: Option<u64>,
+        bytes: &[u8],
+    ) -> FuseResult<(Reply, Option<Rc<Patch>>)> {
+        let write = async |bytes: &[u8]| self.write_to_cluster(offset, bytes).await;
+
+        let reply = match (request.path, offset) {
+            (IoPath::Direct, Some(offset)) if inode.has_pages.get() => {
+                let (reply, patch) = inode.overlay.write_direct(offset, bytes, write).await?;
+                return Ok((reply, Some(patch)));
+            }
+            (IoPath::Direct, Some(_)) => inode.overlay.write_unpatched(write(bytes)).await?,
+            (IoPath::WriteBack, Some(offset)) => inode.overlay.write_back(offset, bytes, write).await?,
+            // An append needs no patch, since the kernel writes back nothing past its end of the file.
+            (IoPath::PageCache, _) | (_, None) => write(bytes).await?,
+        };
+        Ok((reply, None))
+    }
+
+    async fn write_to_cluster(&self, offset: Option<u64>, bytes: &[u8]) -> FuseResult<Reply> {
+        let attempt = async |credentials: &Credentials| {
+            self.client.gateway.write(credentials, self.handle, offset, bytes).await
+        };
+        self.client.with_lease(&self.credentials, self.handle, self.fh, attempt).await.map_err(errno)
+    }
+
+    async fn extend_kernel_size(&self, attr: Attr) {
+        let extension = self.client.run_detached(async move |client| client.prepare_reply(&attr).await);
+        abort_on(self.client.gateway.sleep(INVALIDATION_WAIT_MS), extension).await;
+    }
+
+    async fn invalidate_pages(&self, offset: Option<u64>, len: u32, reply: Reply, patch: Option<Rc<Patch>>) {
+        let handle = self.handle;
+        let invalidation = self.client.run_detached(async move |client| {
+            client.invalidate_written(handle, offset, len, &reply).await;
+            drop(patch);
+        });
+        abort_on(self.client.gateway.sleep(INVALIDATION_WAIT_MS), invalidation).await;
+    }
 }
 
-fn without_privileges(attr: &Attr) -> Option<Changes> {
-    let bits = libc::S_ISUID | if attr.mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
-    (attr.mode & bits != 0).then(|| Changes { mode: Some(attr.mode & !bits), ..Changes::default() })
+/// The change that takes a file's set-user-ID and set-group-ID privileges away, if it has any.
+fn clear_suidgid(attr: &Attr) -> Option<Changes> {
+    let mut mode = attr.mode & !libc::S_ISUID;
+    // Set-group-ID gives no privilege unless the group may execute the file.
+    if mode & libc::S_IXGRP != 0 {
+        mode &= !libc::S_ISGID;
+    }
+
+    if mode == attr.mode {
+        return None;
+    }
+    Some(Changes { mode: Some(mode), ..Changes::default() })
 }

@@ -27,7 +27,7 @@ pub struct KernelInode {
     size_floor: Cell<u64>,
     /// The page cache has been used since the file was last closed.
     pub has_pages: Cell<bool>,
-    /// It has been used since all pages were last dropped, so some may be dirty.
+    /// The page cache has been used since all pages were last dropped, so some may be dirty.
     pub may_be_dirty: Cell<bool>,
     /// No cached page is older than this `ctime`.
     pub pages_ctime: Cell<Time>,
@@ -70,39 +70,40 @@ impl KernelInode {
         self.size_floor.get()
     }
 
-    /// The kernel may take this size.
+    /// Notes that the kernel may take this size.
     pub fn lower_size(&self, size: u64) {
         self.size_floor.set(self.size_floor().min(size));
     }
 
-    /// The kernel is sure to take this size, unless it has a larger one.
+    /// Notes that the kernel is sure to take this size, unless it has a larger one.
     pub fn raise_size(&self, size: u64) {
         self.size_floor.set(self.size_floor().max(size));
     }
 }
 
-/// By the numbers of their handles. The kernel's inode cache bounds them. The root is never looked up, and is not among them.
+/// The inodes, by the numbers of their handles. The kernel's inode cache bounds them.
+/// The root is never looked up, and is not among them.
 #[derive(Default)]
-pub struct Inodes(RefCell<BTreeMap<u64, Rc<KernelInode>>>);
+pub struct InodeTable(RefCell<BTreeMap<u64, Rc<KernelInode>>>);
 
-impl Inodes {
-    pub fn get(&self, at: Handle) -> Option<Rc<KernelInode>> {
-        self.0.borrow().get(&at.number()).cloned()
+impl InodeTable {
+    pub fn get(&self, handle: Handle) -> Option<Rc<KernelInode>> {
+        self.0.borrow().get(&handle.number()).cloned()
     }
 
     /// Counts a reply that gives the kernel a directory entry. Nothing may be awaited between this and the reply.
     pub fn count_lookup(&self, attr: &Attr) {
-        let mut all = self.0.borrow_mut();
-        let inode = all.entry(attr.handle.number()).or_insert_with(|| Rc::new(KernelInode::new(*attr)));
+        let mut inodes = self.0.borrow_mut();
+        let inode = inodes.entry(attr.handle.number()).or_insert_with(|| Rc::new(KernelInode::new(*attr)));
         inode.lookups.set(inode.lookups.get() + 1);
     }
 
-    pub fn forget(&self, at: Handle, lookups: u64) {
-        let Some(inode) = self.get(at) else { return };
+    pub fn forget(&self, handle: Handle, lookups: u64) {
+        let Some(inode) = self.get(handle) else { return };
 
         inode.lookups.set(inode.lookups.get().saturating_sub(lookups));
         if inode.lookups.get() == 0 {
-            self.0.borrow_mut().remove(&at.number());
+            self.0.borrow_mut().remove(&handle.number());
         }
     }
 }

@@ -1,20 +1,22 @@
 //! The thread that reads the kernel's requests. It hands each to the gateway's thread, which answers it.
 
-use crate::client::Owner;
-use crate::convert::{device, errno, kind_of, when};
+use crate::client::OwnerId;
+use crate::convert::{MODE_BITS, OFFSET_MAX, decode_dev, errno, from_time_or_now, kind_of};
 use crate::data::{IoPath, WriteRequest};
-use crate::request::{Asked, Done, Listed, MODE_BITS, Taking};
-use crate::signal::unless;
+use crate::interrupt::abort_on;
+use crate::lock::LockRequest;
+use crate::reply;
+use crate::request::{FuseResult, RequestContext};
 use files_protocol::{
-    Body, Changes, Create, Credentials, IO_BYTES_MAX, Kind, Lock, LockKind, NAME_BYTES_MAX, Op, Removal,
-    Renaming, When, XattrMode,
+    Changes, Create, Credentials, IO_BYTES_MAX, Kind, Lock, LockKind, Op, Removal, Renaming, When, XattrMode,
 };
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
-    ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner,
+    OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    TimeOrNow, WriteFlags,
 };
+use reactor::IoBuf;
 use reactor::backend::Poster;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -23,146 +25,132 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 use support_os::Stop;
 
-/// Reads ahead, asynchronous writes and releases that may be in flight.
+/// The most read-aheads, asynchronous writes and releases in flight.
 const BACKGROUND_MAX: u16 = 64;
-/// Pause while the gateway's queue is full.
-const FULL_PAUSE: Duration = Duration::from_millis(1);
-/// How long `close` waits for the end of its locks, in milliseconds. Nothing can interrupt a process that exits.
+const QUEUE_FULL_PAUSE: Duration = Duration::from_millis(1);
+/// How long `close` waits for its locks to be released, in milliseconds. Nothing can interrupt a process that exits.
 const CLOSE_WAIT_MS: u64 = 5_000;
-/// How long the kernel keeps names and attributes: not at all, as nothing tells it when another host changes them.
-const TTL: Duration = Duration::ZERO;
-/// The least that an entry takes of a listing.
-const ENTRY_BYTES: usize = 32;
-/// The unit of `df`.
-const BLOCK_BYTES: u32 = 4096;
-/// The kernel's end of a lock without end.
-const LAST_BYTE: u64 = i64::MAX as u64;
-/// Inode numbers are not used again while a mount lasts.
-const GENERATION: Generation = Generation(0);
-/// Not kept: the kernel asks for it before each write, and it would have no effect on a mount without set-user-ID.
-const CAPABILITY: &[u8] = b"security.capability";
-/// How the attributes of access control lists begin. Nothing would enforce them.
-const SYSTEM: &[u8] = b"system.";
+/// The smallest `fuse_dirent`.
+const DIRENT_BYTES_MIN: usize = 32;
+/// Stands for the user or group of a request that names none.
+const FUSE_INVALID_UIDGID: u32 = u32::MAX;
+/// This attribute is not stored: the kernel asks for it before each write, and it would have no effect on a `nosuid` mount.
+const XATTR_NAME_CAPS: &[u8] = b"security.capability";
+/// The namespace of access control lists. It is refused, since nothing would enforce them.
+const XATTR_SYSTEM_PREFIX: &[u8] = b"system.";
 
-type Work = Box<dyn FnOnce(Asked) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
+type Handler = Box<dyn FnOnce(RequestContext) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// A request with what answers it.
+/// A request, with the handler that executes and answers it.
 pub struct Job {
     pub id: RequestId,
-    pub who: Credentials,
-    pub about: About,
-    pub work: Work,
+    pub credentials: Credentials,
+    pub target: Target,
+    pub handler: Handler,
 }
 
-/// A file, and the open through which it is used.
-pub type About = (INodeNo, Option<FileHandle>);
+/// The file of a request, and the open through which it is used.
+pub struct Target {
+    pub node: INodeNo,
+    pub fh: Option<FileHandle>,
+}
 
-/// What the gateway's thread is told.
+impl Target {
+    fn node(node: INodeNo) -> Self {
+        Self { node, fh: None }
+    }
+
+    fn open(node: INodeNo, fh: FileHandle) -> Self {
+        Self { node, fh: Some(fh) }
+    }
+}
+
+/// A message to the gateway's thread.
 pub enum Message {
     Job(Job),
-    Signalled(RequestId),
-    Forgotten { node: INodeNo, lookups: u64 },
+    Interrupt(RequestId),
+    Forget { node: INodeNo, lookups: u64 },
     Unmounted,
 }
 
-pub struct Kernel {
+pub struct RequestReader {
     pub poster: Poster,
-    /// Asked for when nobody takes messages any longer.
+    /// This stop is requested when the gateway's thread takes no more messages.
     pub ended: Stop,
-    /// What the kernel offers, from `init` on.
+    /// What the kernel offers. This is empty until `init`.
     pub capabilities: InitFlags,
 }
 
-impl Kernel {
+impl RequestReader {
     fn post(&self, message: Message) {
         let mut message: reactor::MeshMsg = Box::new(message);
-        while let Err((_, back)) = self.poster.post(message) {
+        while let Err((_, rejected)) = self.poster.post(message) {
             if self.ended.asked() {
                 return;
             }
-            message = back;
-            std::thread::park_timeout(FULL_PAUSE);
+
+            message = rejected;
+            std::thread::park_timeout(QUEUE_FULL_PAUSE);
         }
     }
 
-    /// Work that no signal ends.
-    fn start(&self, request: &Request, about: About, work: impl AsyncFnOnce(Asked) + Send + 'static) {
-        let (uid, gid) = (request.uid().unwrap_or(u32::MAX), request.gid().unwrap_or(u32::MAX));
-        let who = Credentials { uid, gid, is_checked: true, ..Credentials::default() };
-        let work: Work = Box::new(|asked| Box::pin(work(asked)));
-        self.post(Message::Job(Job { id: request.request_id(), who, about, work }));
-    }
-
-    /// Work that ends when its caller is killed.
-    fn ask<T: 'static>(
+    /// Runs `work` on the gateway's thread. No signal ends it, and it sends its own reply.
+    fn spawn(
         &self,
         request: &Request,
-        about: About,
-        work: impl AsyncFnOnce(&Asked) -> Done<T> + Send + 'static,
-        answer: impl FnOnce(Done<T>) + Send + 'static,
+        target: Target,
+        work: impl AsyncFnOnce(RequestContext) + Send + 'static,
+    ) {
+        let credentials = Credentials {
+            uid: request.uid().unwrap_or(FUSE_INVALID_UIDGID),
+            gid: request.gid().unwrap_or(FUSE_INVALID_UIDGID),
+            is_checked: true,
+            ..Credentials::default()
+        };
+
+        let handler: Handler = Box::new(|cx| Box::pin(work(cx)));
+        self.post(Message::Job(Job { id: request.request_id(), credentials, target, handler }));
+    }
+
+    /// Runs `work` on the gateway's thread, and passes its result to `respond`. If the caller is killed first, that result is `EINTR`.
+    fn spawn_killable<T: 'static>(
+        &self,
+        request: &Request,
+        target: Target,
+        work: impl AsyncFnOnce(&RequestContext) -> FuseResult<T> + Send + 'static,
+        respond: impl FnOnce(FuseResult<T>) + Send + 'static,
     ) {
         let thread = request.pid();
-        self.start(request, about, async move |asked| {
-            let killed = asked.signal.fatal(&asked.client.gateway, thread);
-            answer(unless(killed, work(&asked)).await.unwrap_or(Err(Errno::EINTR)));
+        self.spawn(request, target, async move |cx| {
+            let killed = cx.interrupt.wait_for_kill(&cx.client.gateway, thread);
+            let result = abort_on(killed, work(&cx)).await;
+            respond(result.unwrap_or(Err(Errno::EINTR)));
         });
     }
 
-    fn change(&self, request: &Request, node: INodeNo, op: Op, reply: ReplyEmpty) {
-        self.ask(request, (node, None), async |asked| asked.body(op).await, empty(reply));
+    fn spawn_change(&self, request: &Request, node: INodeNo, op: Op, reply: ReplyEmpty) {
+        let work = async |cx: &RequestContext| cx.call_for_body(op).await;
+        self.spawn_killable(request, Target::node(node), work, reply::empty(reply));
     }
 
-    fn make(&self, request: &Request, parent: INodeNo, create: Create, reply: ReplyEntry) {
-        self.ask(request, (parent, None), async |asked| asked.entry(Op::Create(create)).await, entry(reply));
+    fn spawn_create(&self, request: &Request, parent: INodeNo, create: Create, reply: ReplyEntry) {
+        let work = async |cx: &RequestContext| cx.call_for_entry(Op::Create(create)).await;
+        self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
     }
 
-    fn take_lock(
-        &self,
-        request: &Request,
-        about: About,
-        owner: Owner,
-        lock: Lock,
-        how: Taking,
-        reply: ReplyEmpty,
-    ) {
-        self.ask(request, about, async move |asked| asked.lock(owner, lock, how).await, empty(reply));
+    fn spawn_lock(&self, request: &Request, target: Target, lock: LockRequest, reply: ReplyEmpty) {
+        let work = async move |cx: &RequestContext| cx.set_lock(&lock).await;
+        self.spawn_killable(request, target, work, reply::empty(reply));
     }
 }
 
-/// What answers with the result, or with the error.
-macro_rules! answer {
-    ($reply:ident, |$result:pat_param| $send:expr) => {
-        move |done| match done {
-            Ok($result) => $send,
-            Err(error) => $reply.error(error),
-        }
-    };
-}
-
-fn empty<T>(reply: ReplyEmpty) -> impl FnOnce(Done<T>) + Send {
-    answer!(reply, |_| reply.ok())
-}
-
-fn entry(reply: ReplyEntry) -> impl FnOnce(Done<FileAttr>) + Send {
-    answer!(reply, |attr| reply.entry_with_ttls(&TTL, &TTL, &attr, GENERATION))
-}
-
-fn attributes(reply: ReplyAttr) -> impl FnOnce(Done<FileAttr>) + Send {
-    answer!(reply, |attr| reply.attr(&TTL, &attr))
-}
-
-/// With no room at all, the caller wants to know how much it needs.
-fn xattr(reply: ReplyXattr, room: u32) -> impl FnOnce(Done<Vec<u8>>) + Send {
-    answer!(reply, |bytes| match bytes.len() as u32 {
-        len if room == 0 => reply.size(len),
-        len if len > room => reply.error(Errno::ERANGE),
-        _ => reply.data(&bytes),
-    })
+fn kernel_lacks(feature: impl std::fmt::Debug) -> std::io::Error {
+    std::io::Error::other(format!("this kernel lacks {feature:?}"))
 }
 
 /// Files bypass the page cache. It pads a file that another host extends or truncates with zeroes, and cuts writes at its pages, so
 /// that another host's bytes could get into an appended line. But before Linux 6.6 only a cached file can have a shared mapping.
-fn caching(capabilities: InitFlags, flags: OpenFlags) -> FopenFlags {
+fn cache_flags(capabilities: InitFlags, flags: OpenFlags) -> FopenFlags {
     let can_be_mapped = flags.acc_mode() != OpenAccMode::O_WRONLY;
     if can_be_mapped && !capabilities.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP) {
         FopenFlags::empty()
@@ -177,49 +165,54 @@ fn lock_of(owner: LockOwner, kind: i32, first: u64, last: u64, pid: u32) -> Lock
         libc::F_WRLCK => LockKind::Write,
         _ => LockKind::None,
     };
-    Owner(owner.0).lock(kind, first, if last >= LAST_BYTE { u64::MAX } else { last }, pid)
+    let last = if last >= OFFSET_MAX { u64::MAX } else { last };
+
+    OwnerId(owner.0).lock(kind, first, last, pid)
 }
 
 fn bytes(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
 }
 
-impl Filesystem for Kernel {
+impl Filesystem for RequestReader {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         self.capabilities = config.capabilities();
 
         let needed =
             InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS | InitFlags::FUSE_AUTO_INVAL_DATA;
-        let welcome = InitFlags::FUSE_ASYNC_DIO
+        let optional = InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
-        let lacks = |what: &dyn std::fmt::Debug| std::io::Error::other(format!("this kernel lacks {what:?}"));
-        config.add_capabilities(needed | (welcome & config.capabilities())).map_err(|flags| lacks(&flags))?;
-        config.set_max_write(IO_BYTES_MAX as u32).map_err(|_| lacks(&"large writes"))?;
-        config.set_max_background(BACKGROUND_MAX).map(drop).map_err(|_| lacks(&"background requests"))
+
+        config.add_capabilities(needed | (optional & config.capabilities())).map_err(kernel_lacks)?;
+        config.set_max_write(IO_BYTES_MAX as u32).map_err(|_| kernel_lacks("large writes"))?;
+        config.set_max_background(BACKGROUND_MAX).map_err(|_| kernel_lacks("background requests"))?;
+        Ok(())
     }
 
     fn destroy(&self) {
         self.post(Message::Unmounted);
     }
 
-    fn interrupt(&self, _: &Request, id: RequestId) -> Done<()> {
-        self.post(Message::Signalled(id));
+    fn interrupt(&self, _: &Request, id: RequestId) -> FuseResult<()> {
+        self.post(Message::Interrupt(id));
         Ok(())
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let op = Op::Lookup { name: bytes(name) };
-        self.ask(request, (parent, None), async |asked| asked.entry(op).await, entry(reply));
+        let work = async |cx: &RequestContext| cx.call_for_entry(op).await;
+        self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
     }
 
     fn forget(&self, _: &Request, node: INodeNo, lookups: u64) {
-        self.post(Message::Forgotten { node, lookups });
+        self.post(Message::Forget { node, lookups });
     }
 
-    fn getattr(&self, request: &Request, node: INodeNo, file: Option<FileHandle>, reply: ReplyAttr) {
-        self.ask(request, (node, file), async |asked| asked.attr(Op::GetAttr).await, attributes(reply));
+    fn getattr(&self, request: &Request, node: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
+        let work = async |cx: &RequestContext| cx.call_for_attr(Op::GetAttr).await;
+        self.spawn_killable(request, Target { node, fh }, work, reply::attr(reply));
     }
 
     fn setattr(
@@ -233,7 +226,7 @@ impl Filesystem for Kernel {
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
         _: Option<SystemTime>,
-        file: Option<FileHandle>,
+        fh: Option<FileHandle>,
         _: Option<SystemTime>,
         _: Option<SystemTime>,
         _: Option<SystemTime>,
@@ -241,16 +234,26 @@ impl Filesystem for Kernel {
         _: bool,
         reply: ReplyAttr,
     ) {
+        let atime = atime.map(from_time_or_now);
+        let mut mtime = mtime.map(from_time_or_now);
         // The kernel leaves the time of a truncation to us.
-        let (atime, mtime) = (atime.map(when), mtime.map(when).or(size.map(|_| When::Now)));
+        if size.is_some() && mtime.is_none() {
+            mtime = Some(When::Now);
+        }
+
         let changes = Changes { mode: mode.map(|mode| mode & MODE_BITS), uid, gid, size, atime, mtime };
         let op = Op::SetAttr { changes, ctime: None };
-        self.ask(request, (node, file), async |asked| asked.attr(op).await, attributes(reply));
+        let work = async |cx: &RequestContext| cx.call_for_attr(op).await;
+        self.spawn_killable(request, Target { node, fh }, work, reply::attr(reply));
     }
 
     fn readlink(&self, request: &Request, node: INodeNo, reply: ReplyData) {
-        let answer = answer!(reply, |target| reply.data(Vec::as_slice(&target)));
-        self.ask(request, (node, None), async |asked| asked.bytes(Op::ReadLink).await, answer);
+        let work = async |cx: &RequestContext| cx.call_for_bytes(Op::ReadLink).await;
+        let respond = move |result: FuseResult<Vec<u8>>| match result {
+            Ok(target) => reply.data(&target),
+            Err(error) => reply.error(error),
+        };
+        self.spawn_killable(request, Target::node(node), work, respond);
     }
 
     fn mknod(
@@ -259,13 +262,13 @@ impl Filesystem for Kernel {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _: u32,
+        _umask: u32,
         rdev: u32,
         _: fuser::Owner,
         reply: ReplyEntry,
     ) {
         let create = Create::new(name.as_bytes(), kind_of(mode), mode & MODE_BITS);
-        self.make(request, parent, Create { device: device(rdev), ..create }, reply);
+        self.spawn_create(request, parent, Create { device: decode_dev(rdev), ..create }, reply);
     }
 
     fn mkdir(
@@ -274,11 +277,16 @@ impl Filesystem for Kernel {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _: u32,
+        _umask: u32,
         _: fuser::Owner,
         reply: ReplyEntry,
     ) {
-        self.make(request, parent, Create::new(name.as_bytes(), Kind::Directory, mode & MODE_BITS), reply);
+        self.spawn_create(
+            request,
+            parent,
+            Create::new(name.as_bytes(), Kind::Directory, mode & MODE_BITS),
+            reply,
+        );
     }
 
     fn symlink(
@@ -291,15 +299,15 @@ impl Filesystem for Kernel {
         reply: ReplyEntry,
     ) {
         let create = Create::new(name.as_bytes(), Kind::Symlink, 0o777);
-        self.make(request, parent, Create { target: bytes(target.as_os_str()), ..create }, reply);
+        self.spawn_create(request, parent, Create { target: bytes(target.as_os_str()), ..create }, reply);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, parent, Op::Remove { name: bytes(name), what: Removal::File }, reply);
+        self.spawn_change(request, parent, Op::Remove { name: bytes(name), what: Removal::File }, reply);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, parent, Op::Remove { name: bytes(name), what: Removal::Directory }, reply);
+        self.spawn_change(request, parent, Op::Remove { name: bytes(name), what: Removal::Directory }, reply);
     }
 
     fn rename(
@@ -319,27 +327,37 @@ impl Filesystem for Kernel {
             _ if flags.is_empty() => Renaming::Replace,
             _ => return reply.error(Errno::EINVAL),
         };
-        let (name, to_name) = (bytes(name), bytes(to_name));
-        let work = async move |asked: &Asked| {
-            asked.body(Op::Rename { name, to: asked.handle(to), to_name, how }).await
+
+        let name = bytes(name);
+        let to_name = bytes(to_name);
+        let work = async move |cx: &RequestContext| {
+            cx.call_for_body(Op::Rename { name, to: cx.client.nodes.handle(to), to_name, how }).await
         };
-        self.ask(request, (parent, None), work, empty(reply));
+        self.spawn_killable(request, Target::node(parent), work, reply::empty(reply));
     }
 
     fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
-        let work = async move |asked: &Asked| asked.entry(Op::Link { name, file: asked.handle(node) }).await;
-        self.ask(request, (parent, None), work, entry(reply));
+        let work = async move |cx: &RequestContext| {
+            cx.call_for_entry(Op::Link { name, file: cx.client.nodes.handle(node) }).await
+        };
+        self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
     }
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        let live = caching(self.capabilities, flags);
-        let work = async move |asked: &Asked| {
-            // Nothing changes in a snapshot.
-            let caching = if asked.at.snapshot.is_some() { FopenFlags::empty() } else { live };
-            Ok((asked.open(flags).await?, caching))
+        let live_flags = cache_flags(self.capabilities, flags);
+        let work = async move |cx: &RequestContext| {
+            let fh = cx.open(flags).await?;
+            // Nothing changes in a snapshot, so its files can use the page cache.
+            let cache_flags = if cx.handle.snapshot.is_some() { FopenFlags::empty() } else { live_flags };
+            Ok((fh, cache_flags))
         };
-        self.ask(request, (node, None), work, answer!(reply, |(file, caching)| reply.opened(file, caching)));
+
+        let respond = move |result: FuseResult<_>| match result {
+            Ok((fh, cache_flags)) => reply.opened(fh, cache_flags),
+            Err(error) => reply.error(error),
+        };
+        self.spawn_killable(request, Target::node(node), work, respond);
     }
 
     fn create(
@@ -348,7 +366,7 @@ impl Filesystem for Kernel {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _: u32,
+        _umask: u32,
         flags: i32,
         _: bool,
         _: fuser::Owner,
@@ -356,59 +374,61 @@ impl Filesystem for Kernel {
     ) {
         let name = bytes(name);
         let flags = OpenFlags(flags);
-        let caching = caching(self.capabilities, flags);
-        let answer = answer!(reply, |(attr, file)| {
-            reply.created_with_ttls(&TTL, &TTL, &attr, GENERATION, file, caching);
-        });
-        self.ask(request, (parent, None), async move |asked| asked.create(&name, mode, flags).await, answer);
+        let respond = reply::created(reply, cache_flags(self.capabilities, flags));
+
+        let work = async move |cx: &RequestContext| cx.create(&name, mode, flags).await;
+        self.spawn_killable(request, Target::node(parent), work, respond);
     }
 
     fn read(
         &self,
         request: &Request,
         node: INodeNo,
-        file: FileHandle,
+        fh: FileHandle,
         offset: u64,
         len: u32,
         _: OpenFlags,
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let answer = answer!(reply, |data| reply.data(reactor::IoBuf::as_slice(&data)));
-        let work = async move |asked: &Asked| asked.read(offset, len, IoPath::of(owner)).await;
-        self.ask(request, (node, Some(file)), work, answer);
+        let work = async move |cx: &RequestContext| cx.read(offset, len, IoPath::of(owner)).await;
+        let respond = move |result: FuseResult<IoBuf>| match result {
+            Ok(data) => reply.data(data.as_slice()),
+            Err(error) => reply.error(error),
+        };
+        self.spawn_killable(request, Target::open(node, fh), work, respond);
     }
 
     fn write(
         &self,
         request: &Request,
         node: INodeNo,
-        file: FileHandle,
+        fh: FileHandle,
         offset: u64,
         data: &[u8],
-        how: WriteFlags,
+        write_flags: WriteFlags,
         flags: OpenFlags,
         owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let is_write_back = how.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let is_write_back = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let write = WriteRequest {
             offset,
             bytes: data.to_vec(),
             path: if is_write_back { IoPath::WriteBack } else { IoPath::of(owner) },
-            // Mapped pages have their place, however the file was opened.
+            // Mapped pages are written at their own offset, however the file was opened.
             is_append: flags.0 & libc::O_APPEND != 0 && !is_write_back,
-            ends_privileges: how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+            kill_suidgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
         };
 
         let thread = request.pid();
-        self.start(request, (node, Some(file)), async move |asked| {
-            let killed = asked.signal.fatal(&asked.client.gateway, thread);
-            match unless(killed, asked.write(&write)).await {
+        self.spawn(request, Target::open(node, fh), async move |cx| {
+            let killed = cx.interrupt.wait_for_kill(&cx.client.gateway, thread);
+            match abort_on(killed, cx.write(&write)).await {
                 Some(Ok(len)) => reply.written(len),
                 Some(Err(error)) => reply.error(error),
                 None => {
-                    asked.client.abandon_write(asked.at);
+                    cx.client.abandon_write(cx.handle);
                     reply.error(Errno::EINTR);
                 }
             }
@@ -416,8 +436,8 @@ impl Filesystem for Kernel {
     }
 
     fn flush(&self, request: &Request, node: INodeNo, _: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        self.start(request, (node, None), async move |Asked { client, at, .. }| {
-            unless(client.gateway.sleep(CLOSE_WAIT_MS), client.unlock(at, Owner(owner.0))).await;
+        self.spawn(request, Target::node(node), async move |RequestContext { client, handle, .. }| {
+            abort_on(client.gateway.sleep(CLOSE_WAIT_MS), client.unlock(handle, OwnerId(owner.0))).await;
             reply.ok();
         });
     }
@@ -426,57 +446,38 @@ impl Filesystem for Kernel {
         &self,
         request: &Request,
         node: INodeNo,
-        file: FileHandle,
+        fh: FileHandle,
         _: OpenFlags,
         _: Option<LockOwner>,
         _: bool,
         reply: ReplyEmpty,
     ) {
-        self.start(request, (node, None), async move |asked| {
+        self.spawn(request, Target::node(node), async move |cx| {
             // No program waits for this, and it takes a place among the background requests that the unlock's write-back needs.
             reply.ok();
-            asked.client.release(asked.at, file).await;
+            cx.client.release(cx.handle, fh).await;
         });
     }
 
-    /// Every change is durable before its answer.
-    fn fsync(&self, request: &Request, node: INodeNo, file: FileHandle, _: bool, reply: ReplyEmpty) {
-        let work = async |asked: &Asked| asked.client.usable(asked.at, asked.through).map_err(errno);
-        self.ask(request, (node, Some(file)), work, empty(reply));
+    /// Every change is durable before its answer, so this only reports lost locks.
+    fn fsync(&self, request: &Request, node: INodeNo, fh: FileHandle, _: bool, reply: ReplyEmpty) {
+        let work = async |cx: &RequestContext| cx.client.check_locks_intact(cx.handle, cx.fh).map_err(errno);
+        self.spawn_killable(request, Target::open(node, fh), work, reply::empty(reply));
     }
 
     fn fsyncdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         reply.ok();
     }
 
-    fn readdir(
-        &self,
-        request: &Request,
-        node: INodeNo,
-        _: FileHandle,
-        cookie: u64,
-        mut reply: ReplyDirectory,
-    ) {
-        let most = reply.remaining_capacity() / ENTRY_BYTES;
-        let answer = answer!(reply, |all| {
-            let mut is_full = |(cookie, name, attr): Listed| {
-                reply.add(attr.ino, cookie, attr.kind, OsStr::from_bytes(&name))
-            };
-            Vec::into_iter(all).any(&mut is_full);
-            reply.ok();
-        });
-        self.ask(request, (node, None), async move |asked| asked.list(cookie, most).await, answer);
+    fn readdir(&self, request: &Request, node: INodeNo, _: FileHandle, cookie: u64, reply: ReplyDirectory) {
+        let limit = reply.remaining_capacity() / DIRENT_BYTES_MIN;
+        let work = async move |cx: &RequestContext| cx.readdir(cookie, limit).await;
+        self.spawn_killable(request, Target::node(node), work, reply::directory(reply));
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
-        let answer = answer!(reply, |body| {
-            let Body::Space(space) = body else { return reply.error(Errno::EIO) };
-            let block = u64::from(BLOCK_BYTES);
-            let (used, free) = (space.used_bytes.div_ceil(block), space.free_bytes / block);
-            let (files, name) = (space.files.saturating_add(space.free_files), NAME_BYTES_MAX as u32);
-            reply.statfs(used + free, free, free, files, space.free_files, BLOCK_BYTES, name, BLOCK_BYTES);
-        });
-        self.ask(request, (node, None), async |asked| asked.body(Op::Space).await, answer);
+        let work = async |cx: &RequestContext| cx.call_for_body(Op::Space).await;
+        self.spawn_killable(request, Target::node(node), work, reply::statfs(reply));
     }
 
     fn setxattr(
@@ -486,49 +487,50 @@ impl Filesystem for Kernel {
         name: &OsStr,
         value: &[u8],
         flags: i32,
-        _: u32,
+        _position: u32,
         reply: ReplyEmpty,
     ) {
-        let (name, value) = (bytes(name), value.to_vec());
+        let name = bytes(name);
+        if name == XATTR_NAME_CAPS || name.starts_with(XATTR_SYSTEM_PREFIX) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
+
         let mode = match flags {
-            _ if name == CAPABILITY || name.starts_with(SYSTEM) => return reply.error(Errno::EOPNOTSUPP),
             0 => XattrMode::Any,
             libc::XATTR_CREATE => XattrMode::Create,
             libc::XATTR_REPLACE => XattrMode::Replace,
             _ => return reply.error(Errno::EINVAL),
         };
-        self.change(request, node, Op::SetXattr { name, value, mode }, reply);
+        self.spawn_change(request, node, Op::SetXattr { name, value: value.to_vec(), mode }, reply);
     }
 
-    fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, room: u32, reply: ReplyXattr) {
-        match bytes(name) {
-            name if name == CAPABILITY => reply.error(Errno::ENODATA),
-            name if name.starts_with(SYSTEM) => reply.error(Errno::EOPNOTSUPP),
-            name => {
-                let work = async |asked: &Asked| asked.bytes(Op::GetXattr { name }).await;
-                self.ask(request, (node, None), work, xattr(reply, room));
-            }
+    fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, buffer_size: u32, reply: ReplyXattr) {
+        let name = bytes(name);
+        if name == XATTR_NAME_CAPS {
+            return reply.error(Errno::ENODATA);
         }
+        if name.starts_with(XATTR_SYSTEM_PREFIX) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
+
+        let work = async |cx: &RequestContext| cx.call_for_bytes(Op::GetXattr { name }).await;
+        self.spawn_killable(request, Target::node(node), work, reply::xattr(reply, buffer_size));
     }
 
-    fn listxattr(&self, request: &Request, node: INodeNo, room: u32, reply: ReplyXattr) {
-        let work = async |asked: &Asked| {
-            let names = asked.bytes(Op::ListXattrs).await?;
-            let is_seen = |name: &&[u8]| asked.who.uid == 0 || !name.starts_with(b"trusted.");
-            Ok(names.split_inclusive(|byte| *byte == 0).filter(is_seen).flatten().copied().collect())
-        };
-        self.ask(request, (node, None), work, xattr(reply, room));
+    fn listxattr(&self, request: &Request, node: INodeNo, buffer_size: u32, reply: ReplyXattr) {
+        let work = async |cx: &RequestContext| cx.list_xattrs().await;
+        self.spawn_killable(request, Target::node(node), work, reply::xattr(reply, buffer_size));
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, node, Op::RemoveXattr { name: bytes(name) }, reply);
+        self.spawn_change(request, node, Op::RemoveXattr { name: bytes(name) }, reply);
     }
 
     fn getlk(
         &self,
         request: &Request,
         node: INodeNo,
-        file: FileHandle,
+        fh: FileHandle,
         owner: LockOwner,
         first: u64,
         last: u64,
@@ -537,21 +539,15 @@ impl Filesystem for Kernel {
         reply: ReplyLock,
     ) {
         let lock = lock_of(owner, kind, first, last, pid);
-        let answer = answer!(reply, |found| match found {
-            Some(Lock { kind, first, last, pid, .. }) => {
-                let kind = if kind == LockKind::Read { libc::F_RDLCK } else { libc::F_WRLCK };
-                reply.locked(first.min(LAST_BYTE), last.min(LAST_BYTE), kind, pid);
-            }
-            None => reply.locked(first, last, libc::F_UNLCK, 0),
-        });
-        self.ask(request, (node, Some(file)), async |asked| asked.test_lock(lock).await, answer);
+        let work = async |cx: &RequestContext| cx.test_lock(lock).await;
+        self.spawn_killable(request, Target::open(node, fh), work, reply::conflict(reply, first, last));
     }
 
     fn setlk(
         &self,
         request: &Request,
         node: INodeNo,
-        file: FileHandle,
+        fh: FileHandle,
         owner: LockOwner,
         first: u64,
         last: u64,
@@ -560,55 +556,63 @@ impl Filesystem for Kernel {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let (lock, how) = (lock_of(owner, kind, first, last, pid), Taking { waits, is_flock: false });
-        self.take_lock(request, (node, Some(file)), Owner(owner.0), lock, how, reply);
+        let lock = LockRequest {
+            owner: OwnerId(owner.0),
+            lock: lock_of(owner, kind, first, last, pid),
+            waits,
+            is_flock: false,
+        };
+        self.spawn_lock(request, Target::open(node, fh), lock, reply);
     }
 
     fn flock(
         &self,
         request: &Request,
         node: INodeNo,
-        file: FileHandle,
+        fh: FileHandle,
         owner: LockOwner,
         kind: i32,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let (lock, how) = (lock_of(owner, kind, 0, u64::MAX, pid), Taking { waits, is_flock: true });
-        self.take_lock(request, (node, Some(file)), Owner(owner.0), lock, how, reply);
+        let lock = LockRequest {
+            owner: OwnerId(owner.0),
+            lock: lock_of(owner, kind, 0, u64::MAX, pid),
+            waits,
+            is_flock: true,
+        };
+        self.spawn_lock(request, Target::open(node, fh), lock, reply);
     }
 
     fn fallocate(
         &self,
         request: &Request,
         node: INodeNo,
-        file: FileHandle,
+        fh: FileHandle,
         offset: u64,
         len: u64,
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let work = async move |asked: &Asked| asked.allocate(offset, len, mode).await;
-        self.ask(request, (node, Some(file)), work, empty(reply));
+        let work = async move |cx: &RequestContext| cx.allocate(offset, len, mode).await;
+        self.spawn_killable(request, Target::open(node, fh), work, reply::empty(reply));
     }
 
     fn lseek(
         &self,
         request: &Request,
         node: INodeNo,
-        file: FileHandle,
+        fh: FileHandle,
         offset: i64,
         whence: i32,
         reply: ReplyLseek,
     ) {
         let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
         let op = Op::Seek { offset, hole: whence == libc::SEEK_HOLE };
-        let answer = answer!(reply, |body| match body {
-            Body::Offset(offset) => reply.offset(offset as i64),
-            _ => reply.error(Errno::EIO),
-        });
-        self.ask(request, (node, Some(file)), async |asked| asked.body(op).await, answer);
+
+        let work = async |cx: &RequestContext| cx.call_for_body(op).await;
+        self.spawn_killable(request, Target::open(node, fh), work, reply::offset(reply));
     }
 }
 
@@ -618,7 +622,7 @@ mod tests {
 
     #[test]
     fn a_file_that_can_be_mapped_is_cached_only_where_the_kernel_needs_that() {
-        let is_direct = |kernel, flags| caching(kernel, OpenFlags(flags)) == FopenFlags::FOPEN_DIRECT_IO;
+        let is_direct = |kernel, flags| cache_flags(kernel, OpenFlags(flags)) == FopenFlags::FOPEN_DIRECT_IO;
 
         for flags in [libc::O_RDONLY, libc::O_RDWR, libc::O_RDWR | libc::O_APPEND] {
             assert!(is_direct(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP, flags));

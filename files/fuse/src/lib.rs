@@ -1,24 +1,31 @@
 //! `files_fuse`: a file system, mounted on this host.
 //!
-//! `kernel` reads requests on a thread of its own, and posts them to the gateway's thread (`serving`). There each is a task
-//! (`request`, `data`) of the mount's one `client`, which has the lease, the open files and the locks. `inodes` records what the
-//! kernel caches, and `coherence` keeps that up to date through `notify`. `place` is about the directory, and `background` about a
-//! mount in a process of its own.
+//! A caller claims a [`MountPoint`], connects a [`Mount`], serves it, and disconnects it.
+//!
+//! `kernel` reads requests on a thread of its own, and posts them to the gateway's thread (`dispatch`). There each becomes a task
+//! (`request`, `data`, `lock`) of the mount's one `client`, which has the lease, the open files and the locks. `inodes` records what
+//! the kernel caches, and `coherence` keeps that up to date through `notify`. `background` runs a mount in a process of its own.
 
 mod background;
 mod client;
 mod coherence;
 mod convert;
 mod data;
+mod dispatch;
+mod error;
 mod inodes;
+mod interrupt;
 mod kernel;
+mod lock;
+mod mount;
+mod mount_point;
 mod notify;
 mod overlay;
-mod place;
+mod reply;
 mod request;
-mod serving;
-mod signal;
 
 pub use background::detach;
-pub use place::unmount;
-pub use serving::{Settings, mount};
+pub use error::Error;
+pub use files_gateway::Setup;
+pub use mount::{LEADER_TIMEOUT, Mount, MountOptions};
+pub use mount_point::{MountPoint, UnmountMode, unmount};

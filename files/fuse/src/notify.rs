@@ -14,7 +14,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 /// The length that stands for the rest of the file.
 const TO_THE_END: i64 = 0;
 
-/// Each writes back the dirty pages that it drops, and makes the kernel discard the file's attributes that are in flight.
+/// Each notification writes back the dirty pages that it drops, and makes the kernel discard the file's attributes that are in flight.
 #[derive(Clone, Copy)]
 pub enum Notification {
     InvalidateAll,
@@ -45,7 +45,7 @@ impl Notification {
     }
 }
 
-/// The way to the kernel, while the file system is mounted.
+/// The channel for notifications, which is open while the file system is mounted.
 #[derive(Default)]
 pub struct Notifications(RefCell<Option<Arc<Notifier>>>);
 
@@ -54,9 +54,12 @@ impl Notifications {
         self.0.replace(Some(Arc::new(notifier)));
     }
 
-    /// Sends no more. The result has a strong reference for each notification in flight.
+    /// Closes the channel. The result has a strong reference for each notification in flight.
     pub fn stop(&self) -> Weak<Notifier> {
-        self.0.take().as_ref().map_or_else(Weak::new, Arc::downgrade)
+        match self.0.take() {
+            Some(notifier) => Arc::downgrade(&notifier),
+            None => Weak::new(),
+        }
     }
 
     /// The guard is held until the kernel is done, even if the caller is dropped.
@@ -72,7 +75,9 @@ impl Notifications {
         let (sender, receiver) = oneshot::channel();
 
         let notify = move || {
-            let _ = sender.send((notification.send(&notifier, node), guard));
+            let result = notification.send(&notifier, node);
+            // If the caller is gone, the guard is released here.
+            let _ = sender.send((result, guard));
             // This only wakes the gateway's loop, which is awake if its queue is full.
             let _ = poster.post(Box::new(()));
         };

@@ -3,7 +3,7 @@
 //! A program can fault a page in and dirty it while another one's write to that page is in flight. The page then lacks the
 //! written bytes, and is written back whole. So they are laid over each write-back until the page has been invalidated.
 
-use crate::request::Done;
+use crate::request::FuseResult;
 use files_protocol::Reply;
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -16,6 +16,7 @@ pub struct Patch {
 }
 
 impl Patch {
+    /// Copies the part of the patch that overlaps `pages`, which start at `offset` in the file.
     fn apply(&self, offset: u64, pages: &mut [u8]) {
         let source = self.bytes.iter().skip(offset.saturating_sub(self.offset) as usize);
         let target = pages.iter_mut().skip(self.offset.saturating_sub(offset) as usize);
@@ -32,17 +33,17 @@ pub struct Overlay {
     order: RwLock<()>,
     /// Shared by the direct writes that have begun while the file had no pages. They run in parallel, and leave no patch.
     unpatched: RwLock<()>,
-    /// The oldest first. The writes in flight bound them.
+    /// The patches, oldest first. The writes in flight bound them.
     patches: RefCell<Vec<Weak<Patch>>>,
 }
 
 impl Overlay {
-    pub async fn write_unpatched(&self, write: impl Future<Output = Done<Reply>>) -> Done<Reply> {
+    pub async fn write_unpatched(&self, write: impl Future<Output = FuseResult<Reply>>) -> FuseResult<Reply> {
         let _shared = self.unpatched.read().await;
         write.await
     }
 
-    /// Must come before a page is read, so that it has their bytes.
+    /// Waits for the writes that leave no patch. This must precede the read of a page, so that the page has their bytes.
     pub async fn wait_for_unpatched(&self) {
         drop(self.unpatched.write().await);
     }
@@ -52,8 +53,8 @@ impl Overlay {
         &self,
         offset: u64,
         bytes: &[u8],
-        write: impl AsyncFnOnce(&[u8]) -> Done<Reply>,
-    ) -> Done<(Reply, Rc<Patch>)> {
+        write: impl AsyncFnOnce(&[u8]) -> FuseResult<Reply>,
+    ) -> FuseResult<(Reply, Rc<Patch>)> {
         let _exclusive = self.order.write().await;
         let reply = write(bytes).await?;
 
@@ -68,8 +69,8 @@ impl Overlay {
         &self,
         offset: u64,
         pages: &[u8],
-        write: impl AsyncFnOnce(&[u8]) -> Done<Reply>,
-    ) -> Done<Reply> {
+        write: impl AsyncFnOnce(&[u8]) -> FuseResult<Reply>,
+    ) -> FuseResult<Reply> {
         let _shared = self.order.read().await;
 
         let mut pages = pages.to_vec();

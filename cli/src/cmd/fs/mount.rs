@@ -2,10 +2,20 @@
 
 use crate::cmd::Global;
 use admin::Error;
+use admin::cluster::Contact;
+use admin::context::Context;
+use admin::error::doing;
+use admin::files::{MOUNT_PROGRAM, image_name, own_name};
+use files_fuse::{LEADER_TIMEOUT, Mount, MountOptions, MountPoint, Setup, UnmountMode};
+use placement::files::{Kind, SERVICES, Service};
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
-/// A mount by FUSE.
+/// How long a new mount waits for a leader if no service is registered.
+const NO_SERVICE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Mount a file system on this host through FUSE
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   drystone fs mount home /mnt --allow-other
@@ -16,7 +26,7 @@ pub struct MountArgs {
     /// The file system, or a snapshot of it, which can only be read
     #[arg(value_name = "NAME[@SNAPSHOT]")]
     name: String,
-    /// Where
+    /// The directory to mount it on
     dir: PathBuf,
     /// Let nobody change it through this mount
     #[arg(long)]
@@ -30,37 +40,115 @@ pub struct MountArgs {
 }
 
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
-    // Here, so that the error has its kind and its hint.
-    let (mut cluster, spec) = (global.connect()?, &args.name);
-    cluster.volume_spec(placement::files::Kind::FileSystem, spec).and_then(|spec| cluster.resolve(&spec))?;
-    drop(cluster);
-    if !args.foreground {
-        // Flags may stand anywhere before a `--`.
-        let mut words = Vec::from_iter(std::env::args_os().skip(1));
-        words
-            .insert(words.iter().position(|word| word == "--").unwrap_or(words.len()), "--foreground".into());
-        let mut command =
-            Command::new(std::env::current_exe().map_err(admin::error::doing("find this program"))?);
-        command.args(words);
-        return global.done(&files_fuse::detach(command)?);
-    }
-    let mut settings = files_fuse::Settings::default();
-    (settings.name, settings.at) = (admin::files::own_name(spec).to_owned(), args.dir);
-    (settings.read_only, settings.allow_other) = (args.read_only, args.allow_other);
-    files_fuse::mount(&global.contact(), &settings, global)
+    // This is checked before the mount detaches, so that the error has its kind and its hint.
+    check_exists(global, &args.name)?;
+
+    if args.foreground { mount_in_foreground(global, &args) } else { mount_in_background(global) }
 }
 
-/// Which mount ends.
+fn check_exists(global: &Global, name: &str) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
+    let spec = cluster.volume_spec(Kind::FileSystem, name)?;
+    cluster.resolve(&spec)?;
+    Ok(())
+}
+
+/// Runs the same command line with `--foreground` in a process of its own.
+fn mount_in_background(global: &Global) -> Result<(), Error> {
+    // Flags may stand anywhere before a `--`.
+    let mut arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let end_of_flags = arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
+    arguments.insert(end_of_flags, "--foreground".into());
+
+    let program = std::env::current_exe().map_err(doing("find this program"))?;
+    let mut command = Command::new(program);
+    command.args(arguments);
+
+    let announcement = files_fuse::detach(command).map_err(from_fuse)?;
+    global.done(&announcement)
+}
+
+fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
+    let contact = global.contact();
+    let name = own_name(&args.name);
+    let mount_point = MountPoint::claim(name, &args.dir).map_err(from_fuse)?;
+
+    let options = MountOptions {
+        name: name.to_owned(),
+        read_only: args.read_only,
+        allow_other: args.allow_other,
+        leader_timeout: leader_timeout(&contact, name)?,
+    };
+    let mut setup = Setup::new(contact.addresses()?, MOUNT_PROGRAM);
+    setup.transport = contact.transport.unwrap_or(setup.transport);
+    setup.key = contact.key.clone();
+
+    let mount = Mount::connect(&setup, mount_point, options).map_err(from_fuse)?;
+    let served = serve(global, &mount);
+    mount.disconnect();
+    served
+}
+
+fn serve(context: &dyn Context, mount: &Mount) -> Result<(), Error> {
+    let stop = context.stop()?;
+    let announce = |line: &str| context.announce(line).map_err(ServeError);
+    mount.serve(&stop, announce).map_err(|ServeError(error)| error)
+}
+
+/// How long to wait for a leader. Fails if there is nothing to mount.
+fn leader_timeout(contact: &Contact, name: &str) -> Result<Duration, Error> {
+    let mut cluster = contact.connect()?;
+    let file_system = name.split_once('@').map_or(name, |(file_system, _snapshot)| file_system);
+
+    let image = cluster.file_system(file_system)?;
+    if cluster.options(image.id)?.fs.stopped {
+        let why = format!("it is stopped: run `drystone fs start {file_system}`");
+        return Err(Error::refused(format!("mount {name}"), why));
+    }
+    if name.contains('@') {
+        cluster.snapshot(&image_name(name))?;
+    }
+
+    match cluster.list::<Service>(SERVICES) {
+        Ok(services) if services.is_empty() => Ok(NO_SERVICE_TIMEOUT),
+        // A key may lack the right to list the services.
+        Ok(_) | Err(_) => Ok(LEADER_TIMEOUT),
+    }
+}
+
+/// Unmount a file system from this host
 #[derive(clap::Args, Debug)]
 pub struct UnmountArgs {
-    /// Where it is mounted
+    /// The directory that the file system is mounted on
     dir: PathBuf,
-    /// Also while programs use it: they get errors
+    /// Unmount even while programs use it: they get errors
     #[arg(long)]
     force: bool,
 }
 
 pub(super) fn unmount(global: &Global, args: &UnmountArgs) -> Result<(), Error> {
-    files_fuse::unmount(&args.dir, args.force)?;
+    let mode = if args.force { UnmountMode::Force } else { UnmountMode::IfIdle };
+    files_fuse::unmount(&args.dir, mode).map_err(from_fuse)?;
+
     global.done(&format!("{} unmounted", args.dir.display()))
+}
+
+/// Gives a mount's error its kind and its hint.
+fn from_fuse(error: files_fuse::Error) -> Error {
+    match error {
+        files_fuse::Error::Refused { what, why } => Error::Refused { what, why },
+        files_fuse::Error::Rejected { what, source } => Error::Admin { what, source },
+        files_fuse::Error::EventLoop(error) => Error::Client(error.to_string()),
+        files_fuse::Error::Os(error) => error.into(),
+        files_fuse::Error::Reported => Error::Reported,
+    }
+}
+
+/// Provides the `From` that `Mount::serve` needs. Neither `admin` nor `files_fuse` can, since neither knows the other.
+struct ServeError(Error);
+
+impl From<files_fuse::Error> for ServeError {
+    fn from(error: files_fuse::Error) -> Self {
+        Self(from_fuse(error))
+    }
 }

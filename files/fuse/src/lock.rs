@@ -1,0 +1,101 @@
+//! The kernel's requests about locks, of both `fcntl` and `flock`.
+
+use crate::client::OwnerId;
+use crate::convert::errno;
+use crate::interrupt::abort_on;
+use crate::request::{FuseResult, RequestContext};
+use files_protocol::{Attr, Body, Credentials, Error, Files, Lock, LockKind, Op, Reply};
+use fuser::{Errno, FileHandle};
+
+// The pause before a contended lock is asked for again doubles from the first value to the second.
+const BACKOFF_FIRST_MS: u64 = 2;
+const BACKOFF_MAX_MS: u64 = 200;
+
+pub struct LockRequest {
+    pub owner: OwnerId,
+    pub lock: Lock,
+    /// The caller waits while another lock conflicts.
+    pub waits: bool,
+    pub is_flock: bool,
+}
+
+impl RequestContext {
+    /// Returns a lock that conflicts with this one.
+    pub async fn test_lock(&self, lock: Lock) -> FuseResult<Option<Lock>> {
+        if self.handle.snapshot.is_some() {
+            return Ok(None);
+        }
+
+        let test = async |credentials: &Credentials| {
+            let reply =
+                self.client.gateway.call(credentials, self.handle, Op::TestLock(lock.clone())).await?;
+            let Body::Conflict(held) = reply.body else { return Ok(None) };
+
+            // A process of another host has no id here.
+            let pid = if credentials.client == Some(held.client) { held.lock.pid } else { 0 };
+            Ok(Some(Lock { pid, ..held.lock }))
+        };
+        self.client.with_lease(&self.credentials, self.handle, self.fh, test).await.map_err(errno)
+    }
+
+    /// Takes, converts or releases a lock.
+    pub async fn set_lock(&self, request: &LockRequest) -> FuseResult<()> {
+        let lock = &request.lock;
+        let fh = self.fh.ok_or(Errno::EBADF)?;
+        if self.handle.snapshot.is_some() {
+            return if lock.kind == LockKind::Write { Err(Errno::EROFS) } else { Ok(()) };
+        }
+
+        self.interrupt.note_change();
+        let is_whole_file = lock.first == 0 && lock.last == u64::MAX;
+        if lock.kind == LockKind::None && is_whole_file {
+            self.client.unlock(self.handle, request.owner).await;
+            return Ok(());
+        }
+
+        if lock.kind != LockKind::Write && self.client.may_hold_exclusive(self.handle, request.owner) {
+            self.client.finish_writes().await;
+        }
+
+        let attr = self.acquire(request, fh).await?;
+        self.client.note_lock(self.handle, request.owner, fh, lock.kind);
+        if lock.kind != LockKind::None {
+            self.client.revalidate_after_lock(&attr).await;
+        }
+        Ok(())
+    }
+
+    /// Polls the leader until it grants a lock, and returns the file's attributes. Any signal ends the wait.
+    async fn acquire(&self, request: &LockRequest, fh: FileHandle) -> FuseResult<Attr> {
+        let client = &self.client;
+        let attempt = async |credentials: &Credentials| {
+            client.note_lock(self.handle, request.owner, fh, LockKind::None);
+            let op = Op::Lock { lock: request.lock.clone(), reclaim: false };
+            client.gateway.call(credentials, self.handle, op).await
+        };
+
+        let mut backoff_ms = BACKOFF_FIRST_MS;
+        loop {
+            match client.with_lease(&self.credentials, self.handle, self.fh, attempt).await {
+                Ok(Reply { body: Body::Conflict(_), .. }) => {}
+                Ok(reply) => return Ok(reply.attr),
+                Err(Error::TooMany) => return Err(Errno::ENOLCK),
+                Err(error) => return Err(errno(error)),
+            }
+
+            // As on a local file system, `flock` drops the old lock at the first conflict. Otherwise two owners that both turn a
+            // shared lock into an exclusive one would wait for each other.
+            if request.is_flock && backoff_ms == BACKOFF_FIRST_MS {
+                client.unlock(self.handle, request.owner).await;
+            }
+            if !request.waits {
+                return Err(Errno::EAGAIN);
+            }
+
+            abort_on(self.interrupt.wait_for_signal(), client.gateway.sleep(backoff_ms))
+                .await
+                .ok_or(Errno::EINTR)?;
+            backoff_ms = (backoff_ms * 2).min(BACKOFF_MAX_MS);
+        }
+    }
+}

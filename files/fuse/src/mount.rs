@@ -1,0 +1,198 @@
+//! A mount from its start to its end. All of this runs on the gateway's thread.
+
+use crate::background::redirect_output_if_detached;
+use crate::client::MountClient;
+use crate::dispatch::Dispatcher;
+use crate::error::Error;
+use crate::kernel::RequestReader;
+use crate::mount_point::{MountPoint, SUBTYPE};
+use drystone::AdminError;
+use files_gateway::{Gateway, Setup};
+use files_protocol::OWNER_BYTES_MAX;
+use fuser::{Config, InitFlags, MountOption, Session, SessionACL, SessionUnmounter};
+use std::cell::OnceCell;
+use std::rc::Rc;
+use std::time::Duration;
+use support_os::deadline::Deadline;
+use support_os::error::at;
+use support_os::process::{become_io_flusher, thread};
+use support_os::{Stop, host_name, notify};
+
+/// How long a new mount usually waits for a leader: longer than one takes to move.
+pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long programs are still served after a signal, and how long the leader may take to end the lease.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+const LABEL_CHARS_MAX: usize = OWNER_BYTES_MAX / char::MAX.len_utf8();
+
+#[derive(Clone, Debug)]
+pub struct MountOptions {
+    /// The file system, such as `home`, or `home@monday` for a snapshot.
+    pub name: String,
+    /// A snapshot is read-only even without this.
+    pub read_only: bool,
+    /// Other users may use the mount, as far as the files' permissions go. They always may if root mounts.
+    pub allow_other: bool,
+    /// How long to wait for the file system's leader.
+    pub leader_timeout: Duration,
+}
+
+/// A client of a file system that has its lease, and can serve the kernel.
+pub struct Mount {
+    options: MountOptions,
+    client: Rc<MountClient>,
+    /// This is set when the cluster no longer accepts the client.
+    rejection: Rc<OnceCell<AdminError>>,
+    /// Tells the thread that reads the kernel's requests that nobody takes them any longer.
+    ended: Stop,
+    /// This field is dropped last, because `unmount` waits for its lock.
+    mount_point: MountPoint,
+}
+
+impl Mount {
+    /// Starts a gateway, and takes a lease at the file system's leader.
+    pub fn connect(setup: &Setup, mount_point: MountPoint, mut options: MountOptions) -> Result<Self, Error> {
+        if let Err(why) = become_io_flusher() {
+            tracing::info!("{why}");
+        }
+
+        let name = options.name.as_str();
+        let cannot_mount = |error: files_gateway::Error| Error::cannot_mount(name, error);
+        let gateway = Gateway::start(setup).map_err(cannot_mount)?;
+        let opened = gateway.block_on(LEADER_TIMEOUT, gateway.open(name)).map_err(cannot_mount)?;
+        let root = opened.map_err(cannot_mount)?;
+
+        let label =
+            format!("{}:{} (process {})", host_name(), mount_point.path.display(), std::process::id());
+        let client = MountClient::new(gateway.clone(), root, label.chars().take(LABEL_CHARS_MAX).collect());
+        join_leader(&client, &mount_point, &options)?;
+
+        gateway.spawn(client.clone().renew());
+        gateway.spawn(client.clone().revalidate_periodically());
+        let rejection = watch_for_rejection(&gateway);
+
+        options.read_only = options.read_only || !gateway.is_writable(root);
+        Ok(Self { options, client, rejection, ended: Stop::never(), mount_point })
+    }
+
+    /// Mounts the file system, and passes `announce` a line that says so. Returns when it is unmounted, or after unmounting it
+    /// because of `stop`. Fails after a rebuild of the metadata.
+    pub fn serve<E: From<Error>>(
+        &self,
+        stop: &Stop,
+        announce: impl FnOnce(&str) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let unmounter = self.start_session()?;
+        let mut dispatcher = Dispatcher::new(self.client.clone());
+
+        let suffix = if self.options.read_only { ", read-only" } else { "" };
+        let announcement =
+            format!("mounted {} on {}{suffix}", self.options.name, self.mount_point.path.display());
+        let mut served = announce(&announcement);
+        if served.is_ok() {
+            served = self.serve_until_stopped(&mut dispatcher, stop).map_err(E::from);
+        }
+
+        self.end_session(unmounter, dispatcher)?;
+        served
+    }
+
+    /// Gives up the lease. This must follow `connect`, whether or not `serve` has succeeded.
+    pub fn disconnect(self) {
+        self.ended.ask();
+        // If no leader answers, what the mount holds ends when its lease expires.
+        let _ = self.client.gateway.block_on(SHUTDOWN_TIMEOUT, self.client.leave());
+    }
+
+    /// Mounts, and starts the thread that reads the kernel's requests.
+    fn start_session(&self) -> Result<SessionUnmounter, Error> {
+        let path = &self.mount_point.path;
+        let reader = RequestReader {
+            poster: self.client.gateway.poster(),
+            ended: self.ended.clone(),
+            capabilities: InitFlags::empty(),
+        };
+        let mut session =
+            Session::new(reader, path, &session_config(&self.options)).map_err(at("mount on", path))?;
+
+        self.client.notifications.start(session.notifier());
+        let unmounter = session.unmount_callable();
+        thread("fuse", || {
+            if let Err(error) = session.run() {
+                tracing::error!("cannot hear the kernel: {error}");
+            }
+        })?;
+        Ok(unmounter)
+    }
+
+    fn serve_until_stopped(&self, dispatcher: &mut Dispatcher, stop: &Stop) -> Result<(), Error> {
+        redirect_output_if_detached()?;
+        // The mount works whether or not a service manager listens.
+        let _ = notify::tell("READY=1", &[]);
+
+        dispatcher.run_until(|| stop.asked() || self.rejection.get().is_some())
+    }
+
+    fn end_session(&self, mut unmounter: SessionUnmounter, mut dispatcher: Dispatcher) -> Result<(), Error> {
+        // The dead mount stays, so that programs get errors and do not write into the directory below it.
+        if let Some(source) = self.rejection.get().cloned() {
+            return Err(Error::Rejected { what: format!("keep {} mounted", self.options.name), source });
+        }
+        if dispatcher.is_unmounted() {
+            return Ok(());
+        }
+
+        // An unmount may bring requests of its own, so this thread has to go on serving.
+        let unmounting = thread("unmount", move || {
+            if let Err(error) = unmounter.unmount() {
+                tracing::error!("cannot unmount: {error}");
+            }
+        })?;
+        let deadline = Deadline::after(SHUTDOWN_TIMEOUT);
+        dispatcher.run_until(|| deadline.passed() && unmounting.is_finished())
+    }
+}
+
+fn join_leader(client: &MountClient, mount_point: &MountPoint, options: &MountOptions) -> Result<(), Error> {
+    let why = match client.gateway.block_on(options.leader_timeout, client.join(mount_point.client_id)) {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(refusal)) => refusal.to_string(),
+        Err(files_gateway::Error::TimedOut) => {
+            let advice = "is `drystone serve` running on some host? `drystone status` says more";
+            format!("no service has led it within {} s; {advice}", options.leader_timeout.as_secs())
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(Error::cannot_mount(&options.name, why))
+}
+
+fn watch_for_rejection(gateway: &Gateway) -> Rc<OnceCell<AdminError>> {
+    let rejection = Rc::new(OnceCell::new());
+
+    let watched = gateway.clone();
+    let cell = rejection.clone();
+    gateway.spawn(async move {
+        let reason = watched.cast_out().await;
+        cell.get_or_init(|| reason);
+    });
+    rejection
+}
+
+fn session_config(options: &MountOptions) -> Config {
+    let mut config = Config::default();
+    config.mount_options = vec![
+        MountOption::FSName(options.name.clone()),
+        // `MountOption::Subtype` reaches only fusermount, which root does not use.
+        MountOption::CUSTOM(format!("subtype={SUBTYPE}")),
+        // A request does not name its caller's supplementary groups, so the kernel checks the permissions.
+        MountOption::DefaultPermissions,
+        MountOption::NoSuid,
+        MountOption::NoDev,
+        MountOption::NoAtime,
+        if options.read_only { MountOption::RO } else { MountOption::RW },
+    ];
+
+    if options.allow_other || rustix::process::geteuid().is_root() {
+        config.acl = SessionACL::All;
+    }
+    config
+}

@@ -1,0 +1,114 @@
+//! Replies to the kernel. Each function here wraps one of `fuser`'s reply objects into a callback for a request's result.
+
+use crate::convert::OFFSET_MAX;
+use crate::request::{DirEntry, FuseResult, OpenedEntry};
+use files_protocol::{Body, Lock, LockKind, NAME_BYTES_MAX};
+use fuser::{
+    Errno, FileAttr, FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyLock, ReplyLseek, ReplyStatfs, ReplyXattr,
+};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+/// How long the kernel keeps names and attributes: not at all, as nothing tells it when another host changes them.
+const TTL: Duration = Duration::ZERO;
+/// Inode numbers are not reused while a mount lasts.
+const GENERATION: Generation = Generation(0);
+/// The unit of `statfs`.
+const BLOCK_BYTES: u32 = 4096;
+
+pub fn empty<T>(reply: ReplyEmpty) -> impl FnOnce(FuseResult<T>) + Send {
+    move |result| match result {
+        Ok(_) => reply.ok(),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn entry(reply: ReplyEntry) -> impl FnOnce(FuseResult<FileAttr>) + Send {
+    move |result| match result {
+        Ok(attr) => reply.entry_with_ttls(&TTL, &TTL, &attr, GENERATION),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn attr(reply: ReplyAttr) -> impl FnOnce(FuseResult<FileAttr>) + Send {
+    move |result| match result {
+        Ok(attr) => reply.attr(&TTL, &attr),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn created(reply: ReplyCreate, flags: FopenFlags) -> impl FnOnce(FuseResult<OpenedEntry>) + Send {
+    move |result| match result {
+        Ok(entry) => reply.created_with_ttls(&TTL, &TTL, &entry.attr, GENERATION, entry.fh, flags),
+        Err(error) => reply.error(error),
+    }
+}
+
+/// With a `buffer_size` of zero, the caller wants to know which size it needs.
+pub fn xattr(reply: ReplyXattr, buffer_size: u32) -> impl FnOnce(FuseResult<Vec<u8>>) + Send {
+    move |result| match result {
+        Ok(bytes) if buffer_size == 0 => reply.size(bytes.len() as u32),
+        Ok(bytes) if bytes.len() > buffer_size as usize => reply.error(Errno::ERANGE),
+        Ok(bytes) => reply.data(&bytes),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn directory(mut reply: ReplyDirectory) -> impl FnOnce(FuseResult<Vec<DirEntry>>) + Send {
+    move |result| match result {
+        Ok(entries) => {
+            for DirEntry { cookie, name, attr } in entries {
+                let is_full = reply.add(attr.ino, cookie, attr.kind, OsStr::from_bytes(&name));
+                if is_full {
+                    break;
+                }
+            }
+            reply.ok();
+        }
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn statfs(reply: ReplyStatfs) -> impl FnOnce(FuseResult<Body>) + Send {
+    move |result| match result {
+        Ok(Body::Space(space)) => {
+            let used = space.used_bytes.div_ceil(BLOCK_BYTES.into());
+            let free = space.free_bytes / u64::from(BLOCK_BYTES);
+            let files = space.files.saturating_add(space.free_files);
+            reply.statfs(
+                used + free,
+                free,
+                free,
+                files,
+                space.free_files,
+                BLOCK_BYTES,
+                NAME_BYTES_MAX as u32,
+                BLOCK_BYTES,
+            );
+        }
+        Ok(_) => reply.error(Errno::EIO),
+        Err(error) => reply.error(error),
+    }
+}
+
+/// Reports the conflicting lock, or that the tested range from `first` to `last` is free.
+pub fn conflict(reply: ReplyLock, first: u64, last: u64) -> impl FnOnce(FuseResult<Option<Lock>>) + Send {
+    move |result| match result {
+        Ok(Some(lock)) => {
+            let kind = if lock.kind == LockKind::Read { libc::F_RDLCK } else { libc::F_WRLCK };
+            reply.locked(lock.first.min(OFFSET_MAX), lock.last.min(OFFSET_MAX), kind, lock.pid);
+        }
+        Ok(None) => reply.locked(first, last, libc::F_UNLCK, 0),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn offset(reply: ReplyLseek) -> impl FnOnce(FuseResult<Body>) + Send {
+    move |result| match result {
+        Ok(Body::Offset(offset)) => reply.offset(offset as i64),
+        Ok(_) => reply.error(Errno::EIO),
+        Err(error) => reply.error(error),
+    }
+}
