@@ -294,8 +294,9 @@ impl Io {
             return Err(SubmitError::NotAllowed);
         }
         if kind != IoKind::Flush {
-            let unit = match kind {
-                IoKind::Written => BLOCK_BYTES,
+            let unit = match op {
+                Op::Written { .. } | Op::Changed { .. } => BLOCK_BYTES,
+                Op::Read { buf, .. } | Op::Write { buf, .. } if buf.is_scattered() => BLOCK_BYTES,
                 _ if image.volume.is_some() => 1,
                 _ => SECTOR_BYTES,
             } as u64;

@@ -198,22 +198,29 @@ impl Io {
         let (skip, len) = (usize::from(part.skip), part.len_bytes().min(BLOCK_BYTES));
         if parent_read.brings_data(part) {
             let whole = usize::from(part.blocks) * BLOCK_BYTES;
-            let payload = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
-            let is_hole = payload.is_empty() && frame.header.status == Status::Inherited;
-            let is_whole = payload.len() == whole && frame.crcs.matches(payload);
+            let payload = frame.payload.as_ref();
+            let is_hole = payload.is_none_or(IoBuf::is_empty) && frame.header.status == Status::Inherited;
+            let is_whole =
+                payload.is_some_and(|payload| payload.len() == whole && payload.matches(&frame.crcs));
             if !is_hole && !is_whole {
                 self.counters.corrupt += 1;
                 return Some(Verdict::Fault(IoError::Corrupt));
             }
-            for block in blocks(answered) {
+
+            // The transport may have received it straight into the caller's buffer.
+            let has_landed = is_whole
+                && op.buf.as_ref().zip(payload).is_some_and(|(buf, payload)| buf.has_at(at, payload));
+            for block in blocks(if has_landed { 0 } else { answered }) {
                 let from = (block - usize::from(part.block)) * BLOCK_BYTES;
-                let bytes = payload.get(from..from + BLOCK_BYTES).unwrap_or(&ZEROES);
+                let bytes = payload
+                    .and_then(|payload| payload.as_slice().get(from..from + BLOCK_BYTES))
+                    .unwrap_or(&ZEROES);
                 if part.kind == IoKind::Read {
-                    put(op.buf.as_mut()?, at + from, bytes.get(skip..skip + len)?);
+                    op.buf.as_mut()?.write_at(at + from, bytes.get(skip..skip + len)?);
                 } else if part.is_fraction() || bytes != ZEROES {
                     parent_read.buf = parent_read.buf.take().or_else(|| IoBuf::heap(whole).ok());
                     let Some(buf) = &mut parent_read.buf else { return Some(Verdict::Again) };
-                    put(buf, from, bytes);
+                    buf.write_at(from, bytes);
                     parent_read.found |= 1 << block;
                 }
             }
@@ -234,8 +241,7 @@ impl Io {
             return Some(self.note_written(index, parent_read.found.into()));
         }
         if let Some(block) = parent_read.buf.as_mut().filter(|_| part.is_fraction()) {
-            put(
-                block,
+            block.write_at(
                 skip,
                 op.buf.as_ref().map_or(ZEROES.get(..len), |own| own.as_slice().get(at..at + len))?,
             );
@@ -243,19 +249,4 @@ impl Io {
         (parent_read.leg, parent_read.left) = (Leg::Return, parent_read.found);
         Some(if parent_read.found == 0 { Verdict::Done } else { Verdict::Next })
     }
-}
-
-/// Brings bytes to their place in a buffer. False when the transport has done that already.
-#[inline]
-pub(crate) fn put(buf: &mut IoBuf, at: usize, bytes: &[u8]) -> bool {
-    if std::ptr::eq(buf.as_ptr().wrapping_add(at), bytes.as_ptr()) {
-        return false;
-    }
-    // Others may be filling the rest of foreign memory.
-    let mut own = buf.is_foreign().then(|| buf.slice(at, bytes.len()));
-    let target = match &mut own {
-        Some(own) => own.as_mut_slice(),
-        None => buf.as_mut_slice().and_then(|all| all.get_mut(at..at + bytes.len())),
-    };
-    target.map(|target| target.copy_from_slice(bytes)).is_some()
 }

@@ -165,19 +165,23 @@ impl Io {
     fn deliver(&mut self, index: u32, frame: &Frame) -> Verdict {
         let Some(part) = self.parts.get(index) else { return Verdict::Done };
         let Some(op) = self.ops.get_mut(part.op) else { return Verdict::Done };
-        let payload = frame.payload.as_ref().map_or(&[][..], |payload| payload.as_slice());
         let whole = usize::from(part.blocks) * BLOCK_BYTES;
-        let good = payload.len() == whole && frame.crcs.matches(payload);
-        #[cfg(feature = "planted")]
-        let good =
-            good || (self.options.bug == Some(crate::planted::Bug::ReadCrcIgnored) && payload.len() == whole);
-        if !good {
+        let is_intact = |payload: &&IoBuf| {
+            #[cfg(feature = "planted")]
+            if self.options.bug == Some(crate::planted::Bug::ReadCrcIgnored) {
+                return true;
+            }
+            payload.matches(&frame.crcs)
+        };
+        let Some(arrived) = frame.payload.as_ref().filter(|payload| payload.len() == whole).filter(is_intact)
+        else {
             self.counters.corrupt += 1;
             return Verdict::Fault(IoError::Corrupt);
-        }
+        };
+
         // Buffers of the arena are interchangeable, which saves the copy.
-        if let (Some(buf), Some(arrived)) = (&mut op.buf, &frame.payload)
-            && buf.is_arena()
+        let Some(buf) = op.buf.as_mut() else { return Verdict::Done };
+        if buf.is_arena()
             && arrived.is_arena()
             && arrived.is_unique()
             && (buf.len(), part.len_bytes()) == (whole, whole)
@@ -185,11 +189,13 @@ impl Io {
             *buf = arrived.clone();
             return Verdict::Done;
         }
+
         let at = (part.image_offset() - op.offset.min(part.image_offset())) as usize;
-        let skip = usize::from(part.skip);
-        let payload = payload.get(skip..skip + part.len_bytes()).unwrap_or(&[]);
-        let Some(buf) = op.buf.as_mut() else { return Verdict::Done };
-        self.counters.copied += u64::from(crate::parent_read::put(buf, at, payload));
+        if !buf.has_at(at, arrived) {
+            let skip = usize::from(part.skip);
+            let wanted = arrived.as_slice().get(skip..skip + part.len_bytes()).unwrap_or(&[]);
+            self.counters.copied += u64::from(buf.write_at(at, wanted));
+        }
         Verdict::Done
     }
 

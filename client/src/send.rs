@@ -144,9 +144,9 @@ impl Io {
             if part.is_fraction() {
                 frame.header.version.counter = u64::from(part.skip);
             }
-            let copy = (!in_place).then(|| reactor::IoBuf::copy_of(data.as_slice()).ok()).flatten();
+            let copy = (!in_place).then(|| data.to_heap().ok()).flatten();
             let data = copy.as_ref().unwrap_or(data);
-            frame.crcs = BlockCrcs::of(data.as_slice());
+            frame.crcs = data.block_crcs();
             frame.header.payload_len = data.len() as u32;
             frame.payload = Some(data.clone());
         }

@@ -198,9 +198,9 @@ impl Receiver {
             return self.pieces.push(libc::iovec { iov_base: into.cast(), iov_len: room });
         }
         if let Some(partial) = &self.partial {
-            let rest = partial.payload.as_ptr().wrapping_add(partial.filled);
-            let len = partial.payload.len() - partial.filled;
-            self.pieces.push(libc::iovec { iov_base: rest.cast(), iov_len: len });
+            for segment in partial.payload.segments(partial.filled) {
+                self.pieces.push(libc::iovec { iov_base: segment.cast(), iov_len: segment.len() });
+            }
         }
         let window = if self.large { LARGE_WINDOW_BYTES } else { self.stream.len() };
         let room = window.max(self.end + HEADER_BYTES + META_BYTES_MAX).min(self.stream.len()) - self.end;
@@ -246,9 +246,10 @@ impl Receiver {
         let Some(len) = records.open(&mut self.stream, self.end)? else { return Ok(false) };
         self.end += len;
         if let Some(Partial { payload, filled, .. }) = &mut self.partial {
-            let into = payload.as_mut_slice().and_then(|all| all.get_mut(*filled..)).ok_or(Forged)?;
-            let len = len.min(into.len());
-            into[..len].copy_from_slice(&self.stream[self.start..self.start + len]);
+            let len = len.min(payload.len() - *filled);
+            if !payload.write_at(*filled, &self.stream[self.start..self.start + len]) {
+                return Err(Forged);
+            }
             self.start += self.fill_partial(len, conn, events);
         }
         Ok(true)
@@ -333,9 +334,7 @@ impl Receiver {
         }
         let here = bytes.get(head..).unwrap_or(&[]);
         let here = here.get(..lengths.payload).unwrap_or(here);
-        if let Some(into) = payload.as_mut_slice().and_then(|into| into.get_mut(..here.len())) {
-            into.copy_from_slice(here);
-        }
+        payload.write_at(0, here);
         self.start += head + here.len();
         if here.len() < lengths.payload {
             self.partial = Some(Partial { header, crcs, payload, filled: here.len() });
@@ -351,6 +350,7 @@ mod tests {
     use super::*;
     use crate::records::Writer;
     use proptest::prelude::*;
+    use std::ptr::NonNull;
     use wire::block_crc;
 
     const CONN: ConnId = ConnId(7);
@@ -402,10 +402,18 @@ mod tests {
         let arena = Arena::new(8 << 20).unwrap();
         let mut receiver = Receiver::new(false);
         let (mut stream, mut sent) = (Vec::new(), Vec::new());
+        let mut scattered = Vec::new();
         for (at, (kind, payload)) in frames.iter().enumerate() {
             let (bytes, data) = frame(*kind, at as u64, *payload);
             if *kind == FrameKind::ReadReply && at % 3 == 0 {
                 receiver.expect(at as u64, IoBuf::heap(*payload).unwrap());
+            } else if *kind == FrameKind::ReadReply && at % 3 == 1 {
+                let mut memory = vec![0u8; *payload];
+                let blocks =
+                    Vec::from_iter(memory.rchunks_mut(4096).map(|block| NonNull::from(block).cast()));
+                // SAFETY: both are kept to the end.
+                receiver.expect(at as u64, unsafe { IoBuf::scattered(&blocks) });
+                scattered.push((memory, blocks, data.clone()));
             }
             stream.extend_from_slice(&bytes);
             sent.push((*kind, at as u64, data));
@@ -423,12 +431,14 @@ mod tests {
             assert_eq!(receiver.parse(&arena, CONN, &mut events), Parsed::Hungry);
             for event in events {
                 let Event::Frame { frame, .. } = event else { panic!("{event:?}") };
-                let data = frame.payload.as_ref().map_or(Vec::new(), |buf| buf.as_slice().to_vec());
+                let data =
+                    frame.payload.as_ref().map_or(Vec::new(), |buf| Vec::from_iter(buf.chunks()).concat());
                 got.push((frame.header.kind, frame.header.request, data));
             }
         }
         assert!(!receiver.is_amid_a_frame());
         assert!(got == sent, "{} of {} frames, or others", got.len(), sent.len());
+        assert!(scattered.iter().all(|(memory, _, data)| memory.rchunks(4096).eq(data.chunks(4096))));
     }
 
     fn some_frame() -> impl Strategy<Value = (FrameKind, usize)> {
@@ -437,6 +447,7 @@ mod tests {
             1 => Just((FrameKind::SubWrite, 8192)),
             1 => Just((FrameKind::Read, 0)),
             1 => Just((FrameKind::ReadReply, 4096)),
+            1 => Just((FrameKind::ReadReply, 12288)),
             1 => Just((FrameKind::Write, 65536)),
         ]
     }

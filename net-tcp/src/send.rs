@@ -7,7 +7,8 @@ use reactor::{Frame, Full, IoBuf, Mono, SEND_QUEUE_FRAMES};
 use std::collections::VecDeque;
 use std::os::fd::RawFd;
 
-/// Pieces in one send: two per frame with a payload, so up to 64 of those.
+/// Pieces in one send: two per frame with a payload, so up to 64 of those. The last payload may add one for each block, if it is
+/// scattered.
 const PIECES_MAX: usize = 128;
 /// Bytes in one send, roughly: what a socket's buffer takes before it makes us wait anyway.
 const SEND_BYTES_MAX: usize = 1 << 20;
@@ -30,6 +31,16 @@ struct Item {
 impl Item {
     fn len(&self) -> usize {
         self.head + self.payload.as_ref().map_or(0, IoBuf::len)
+    }
+}
+
+/// Adds memory to a send, as a longer last piece if it follows that.
+#[inline]
+fn push_piece(pieces: &mut Vec<libc::iovec>, memory: *const [u8]) {
+    let base = memory.cast_mut().cast();
+    match pieces.last_mut() {
+        Some(last) if last.iov_base.wrapping_byte_add(last.iov_len) == base => last.iov_len += memory.len(),
+        _ => pieces.push(libc::iovec { iov_base: base, iov_len: memory.len() }),
     }
 }
 
@@ -147,21 +158,17 @@ impl Sender {
                 break;
             }
             let Some(head) = heads.split_off(..item.head) else { break };
-            let payload = item.payload.as_ref().map_or((std::ptr::null_mut(), 0), |b| (b.as_ptr(), b.len()));
-            for (base, len) in [(head.as_ptr().cast_mut(), head.len()), payload] {
-                let part = skip.min(len);
-                skip -= part;
-                if part < len {
-                    let base = base.wrapping_add(part).cast();
-                    match self.pieces.last_mut() {
-                        Some(last) if last.iov_base.wrapping_byte_add(last.iov_len) == base => {
-                            last.iov_len += len - part
-                        }
-                        _ => self.pieces.push(libc::iovec { iov_base: base, iov_len: len - part }),
-                    }
-                    bytes += len - part;
+            if skip < head.len() {
+                push_piece(&mut self.pieces, &head[skip..]);
+            }
+            if let Some(payload) = &item.payload {
+                for segment in payload.segments(skip.saturating_sub(head.len())) {
+                    push_piece(&mut self.pieces, segment);
                 }
             }
+
+            // Only the first item can have left in part.
+            bytes += item.len() - std::mem::take(&mut skip);
         }
         bytes
     }

@@ -5,6 +5,11 @@
 //! goes wire, arena, drive without a copy. Handles are cheap to clone, because a write's payload is at
 //! once on its way to the drive and to two replicas. Nothing here is `Send`: a buffer stays on its core.
 
+mod scattered;
+
+pub use scattered::RawBuf;
+
+use scattered::BlockTable;
 use std::alloc::{Layout, alloc_zeroed, dealloc};
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -208,6 +213,7 @@ enum Owner {
     Arena(Rc<Inner>, u32),
     Heap(Rc<HeapBlock>),
     Foreign,
+    Scattered(BlockTable),
 }
 
 struct HeapBlock {
@@ -279,7 +285,12 @@ impl IoBuf {
     }
 
     /// The bytes.
+    #[inline]
     pub fn as_slice(&self) -> &[u8] {
+        if self.is_scattered() {
+            debug_assert!(false, "a scattered buffer is no slice");
+            return &[];
+        }
         // SAFETY: `ptr..ptr+len` is initialised memory that the owner keeps alive; `&mut` access is
         // only given by `as_mut_slice`, which needs `&mut self` on the only handle.
         unsafe { std::slice::from_raw_parts(self.ptr.as_ptr(), self.len) }
@@ -287,7 +298,7 @@ impl IoBuf {
 
     /// The bytes, writable, when this is the only handle to the memory.
     pub fn as_mut_slice(&mut self) -> Option<&mut [u8]> {
-        if !self.is_unique() {
+        if !self.is_unique() || self.is_scattered() {
             return None;
         }
         // SAFETY: as `as_slice`, and no other handle exists.
@@ -307,7 +318,7 @@ impl IoBuf {
     /// Whether the memory is the caller's own (see `foreign`): a transport may deliver into it although
     /// other handles exist.
     pub fn is_foreign(&self) -> bool {
-        matches!(self.owner, Owner::Foreign)
+        matches!(self.owner, Owner::Foreign | Owner::Scattered(_))
     }
 
     /// Whether this is the only handle. A foreign buffer counts as unique: its owner vouches.
@@ -315,7 +326,7 @@ impl IoBuf {
         match &self.owner {
             Owner::Arena(inner, first) => inner.refs.get(*first as usize).is_some_and(|r| r.get() == 1),
             Owner::Heap(block) => Rc::strong_count(block) == 1,
-            Owner::Foreign => true,
+            Owner::Foreign | Owner::Scattered(_) => true,
         }
     }
 
@@ -324,8 +335,8 @@ impl IoBuf {
         let from = from.min(self.len);
         let len = len.min(self.len - from);
         let mut part = self.clone();
-        // SAFETY: `from <= self.len`, so the pointer stays inside or one past the range.
-        part.ptr = unsafe { self.ptr.add(from) };
+        // SAFETY: `from <= self.len`, so the address stays inside or one past the range, and is not null.
+        part.ptr = unsafe { NonNull::new_unchecked(self.ptr.as_ptr().wrapping_add(from)) };
         part.len = len;
         part
     }
@@ -353,6 +364,7 @@ impl Clone for IoBuf {
             }
             Owner::Heap(block) => Owner::Heap(block.clone()),
             Owner::Foreign => Owner::Foreign,
+            Owner::Scattered(table) => Owner::Scattered(*table),
         };
         Self { ptr: self.ptr, len: self.len, owner }
     }

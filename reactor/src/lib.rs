@@ -18,7 +18,7 @@ mod planted;
 mod prefetch;
 pub mod session;
 
-pub use buf::{Arena, IoBuf, NoBuffers};
+pub use buf::{Arena, IoBuf, NoBuffers, RawBuf};
 pub use env::*;
 pub use planted::{BUGS_CAN_BE_PLANTED, Planted};
 pub use prefetch::{prefetch, prefetch_all};

@@ -3,10 +3,9 @@
 //! An owner and a worker share two rings, made with the first job. Only that takes a lock.
 
 use client::offload::{Channels, JOBS_MAX, Job, Message, Outcome, OwnerId};
-use reactor::IoBuf;
 use reactor::backend::Poster;
 use reactor::backend::spsc::{self, Consumer, Producer};
-use std::ptr::NonNull;
+use reactor::{IoBuf, RawBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -19,12 +18,8 @@ const ABORT_POLL: Duration = Duration::from_millis(1);
 /// A job with the owner's memory.
 struct SentJob {
     job: Job,
-    start: NonNull<u8>,
-    len: usize,
+    buf: RawBuf,
 }
-
-// SAFETY: the owner leaves the memory to the worker until it has the outcome: see `Channels::send_job`.
-unsafe impl Send for SentJob {}
 
 /// How a worker is reached.
 #[derive(Default)]
@@ -110,10 +105,10 @@ impl Inbound {
     fn receive(&mut self) -> Option<Message> {
         // Before the ring is looked at, so that no job follows the end.
         let is_closed = self.is_closed.load(Ordering::Acquire);
-        if let Some(SentJob { job, start, len }) = self.jobs.pop() {
+        if let Some(SentJob { job, buf }) = self.jobs.pop() {
             self.in_flight += 1;
             // SAFETY: the owner keeps the memory until it has the outcome, also when it is dropped: see `Drop for Rings`.
-            return Some(Message::Job(self.id, job, unsafe { IoBuf::foreign(start, len) }));
+            return Some(Message::Job(self.id, job, unsafe { buf.into_foreign() }));
         }
 
         (is_closed && !std::mem::replace(&mut self.has_ended, true)).then_some(Message::Closed(self.id))
@@ -192,15 +187,15 @@ impl Channels for Rings {
     }
 
     fn send_job(&mut self, worker: usize, job: Job, buf: &IoBuf) -> bool {
-        let Some(start) = NonNull::new(buf.as_ptr()).filter(|_| buf.len() <= self.job_bytes_max) else {
+        if buf.len() > self.job_bytes_max {
             return false;
-        };
+        }
         let Some(outbound) =
             self.workers.get_mut(worker).and_then(|link| link.connect(self.id, &self.poster))
         else {
             return false;
         };
-        if outbound.jobs.push(SentJob { job, start, len: buf.len() }).is_err() {
+        if outbound.jobs.push(SentJob { job, buf: buf.to_raw() }).is_err() {
             return false;
         }
 

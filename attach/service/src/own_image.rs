@@ -50,7 +50,7 @@ pub fn open(
             return result.map(|image| (client, image)).map_err(|error| refused(words(error)));
         }
         if stop.load(Ordering::Relaxed) {
-            return Err(refused("it is not wanted any more".to_owned()));
+            return Err(refused("the service is stopping".to_owned()));
         }
     }
 }

@@ -15,6 +15,8 @@ pub(super) struct Fetch {
     part: Part,
     /// Where it lands, when that is not its place in the payload.
     staging: Option<IoBuf>,
+    /// A part for scattered memory takes a fetch for each block. They complete in order, and the last one ends the part.
+    is_last: bool,
 }
 
 /// A part of a payload that lies in the peer's memory.
@@ -27,6 +29,19 @@ struct Part {
     from: Descriptor,
     /// The receive that announced it, posted again when it is here.
     slot: u16,
+}
+
+impl Part {
+    /// Keeps the first `len` bytes, and returns the rest.
+    fn split_off(&mut self, len: u32) -> Self {
+        let mut rest = *self;
+        rest.offset += len as usize;
+        // The address is the peer's word, and its device checks it.
+        rest.from.addr = rest.from.addr.wrapping_add(len.into());
+        rest.from.len -= len;
+        self.from.len = len;
+        rest
+    }
 }
 
 /// A frame that has arrived, perhaps without (all of) its payload.
@@ -185,7 +200,7 @@ impl Incoming {
 
     /// Whether a payload may still land in this range.
     pub(super) fn refers_to(&self, range: &Range<u64>) -> bool {
-        let within = |buf: &IoBuf| range.contains(&(buf.as_ptr() as u64));
+        let within = |buf: &IoBuf| buf.is_scattered() || range.contains(&(buf.as_ptr() as u64));
         self.expected.iter().any(|(_, into)| within(into))
             || self.arrivals.iter().filter_map(|frame| frame.payload.as_ref()).any(within)
     }
@@ -291,31 +306,35 @@ impl Incoming {
         work: &mut Vec<Work>,
     ) -> Buffers {
         while outgoing.room() > 0
-            && let Some(part) = self.parts.front().copied()
+            && let Some(mut part) = self.parts.front().copied()
         {
             let Some(frame) = self.arrival(part.arrival) else { break };
             let Ok((into, staging)) = place(frame, &part, memory) else { return Buffers::Short };
             self.parts.pop_front();
-            outgoing.post_fetch(work, into, part.from, Fetch { part, staging });
+
+            let is_last = into.len >= part.from.len;
+            if !is_last {
+                self.parts.push_front(part.split_off(into.len));
+            }
+            outgoing.post_fetch(work, into, part.from, Fetch { part, staging, is_last });
         }
         Buffers::Enough
     }
 
     /// A part is here.
     pub(super) fn fetched(&mut self, outgoing: &mut Outgoing, fetch: Fetch) {
-        let Fetch { part, staging } = fetch;
+        let Fetch { part, staging, is_last } = fetch;
         let len = part.from.len as usize;
         if let Some(frame) = self.arrival(part.arrival) {
             frame.missing -= len.min(frame.missing);
-            if let (Some(staging), Some(payload)) = (staging, frame.payload.as_mut())
-                && let Some(bytes) = payload.as_mut_slice()
-                && let Some(into) = bytes.get_mut(part.offset..part.offset + len)
-            {
-                into.copy_from_slice(staging.as_slice());
+            if let (Some(staging), Some(payload)) = (staging, frame.payload.as_mut()) {
+                payload.write_at(part.offset, staging.as_slice());
             }
         }
-        outgoing.signal(Kind::Done, part.from.window);
-        self.unposted.push(part.slot);
+        if is_last {
+            outgoing.signal(Kind::Done, part.from.window);
+            self.unposted.push(part.slot);
+        }
     }
 
     /// Hands over what is complete. An answer whose request the peer may still read waits: with it the host program has
@@ -364,15 +383,18 @@ fn take_expected(expected: &mut Vec<(u64, IoBuf)>, header: &Header) -> Option<Io
     Some(into).filter(|into| into.len() == len)
 }
 
-/// Where a part lands: in the payload's own memory when that is in the arena, else in a buffer of its own.
+/// Where a part, or its first segment, lands: in the payload's own memory when the device reaches that, else in a buffer of its own.
 fn place(frame: &mut Arrival, part: &Part, memory: Memory<'_>) -> Result<(Span, Option<IoBuf>), NoBuffers> {
     let payload = match &mut frame.payload {
         Some(payload) => payload,
         none => none.insert(memory.arena.alloc(frame.header.payload_len as usize)?),
     };
     let len = part.from.len as usize;
-    if memory.staging.reaches(payload) {
-        return Ok((span(&payload.slice(part.offset, len)), None));
+    if let Some(segment) = payload.segments(part.offset).next() {
+        let len = len.min(segment.len());
+        if memory.staging.reaches(&payload.slice(part.offset, len)) {
+            return Ok((Span { addr: segment.addr() as u64, len: len as u32 }, None));
+        }
     }
     let staging = memory.staging.incoming(memory.arena, len)?;
     Ok((span(&staging), Some(staging)))

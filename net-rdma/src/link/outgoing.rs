@@ -118,12 +118,17 @@ pub(super) struct Outgoing {
 
 /// The memory of a payload, or a copy of it in the arena when the device cannot reach it.
 fn registered(payload: &IoBuf, memory: Memory<'_>) -> Result<IoBuf, NoBuffers> {
-    if memory.staging.reaches(payload) {
+    // A window covers one range of addresses.
+    if !payload.is_scattered() && memory.staging.reaches(payload) {
         return Ok(payload.clone());
     }
     let copy = memory.staging.outgoing(memory.arena, payload.len())?;
-    // SAFETY: the buffer was nobody's until now, and is as long as the payload.
-    unsafe { std::ptr::copy_nonoverlapping(payload.as_slice().as_ptr(), copy.as_ptr(), payload.len()) };
+    let mut into = copy.as_ptr();
+    for chunk in payload.chunks() {
+        // SAFETY: the buffer was nobody's until now, and is as long as the payload.
+        unsafe { into.copy_from_nonoverlapping(chunk.as_ptr(), chunk.len()) };
+        into = into.wrapping_add(chunk.len());
+    }
     Ok(copy)
 }
 

@@ -52,9 +52,11 @@ impl Staging {
 
     /// Whether the device reaches a buffer: it lies in the arena, or is lent.
     pub(crate) fn reaches(&self, buf: &IoBuf) -> bool {
-        let at = buf.as_ptr() as u64;
-        let holds = |lent: &Range<u64>| lent.contains(&at) && lent.end - at >= buf.len() as u64;
-        buf.is_arena() || buf.is_foreign() && self.lent.borrow().iter().any(holds)
+        let is_lent = |segment: *mut [u8]| {
+            let at = segment.addr() as u64;
+            self.lent.borrow().iter().any(|lent| lent.contains(&at) && lent.end - at >= segment.len() as u64)
+        };
+        buf.is_arena() || buf.is_foreign() && buf.segments(0).all(is_lent)
     }
 
     /// Payloads and parts that were copied so far.

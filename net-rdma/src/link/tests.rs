@@ -128,8 +128,8 @@ fn perform(from: &mut End, to: &mut End, answered: bool) -> Result<Option<Signal
         }
         Work::Read { into, from: remote } => {
             let window = to.windows.get(&remote.key).expect("read through a closed window");
-            assert!(window.addr == remote.addr && window.len == remote.len && into.len == remote.len);
-            write_to(into, &bytes_of(*window));
+            assert!(into.len == remote.len);
+            write_to(into, &bytes_of(*window)[(remote.addr - window.addr) as usize..][..remote.len as usize]);
         }
     }
     if answered {
@@ -589,6 +589,33 @@ fn a_payload_that_needs_a_copy_gets_through_although_the_arena_is_full_of_those_
     }
     pair.settle();
     pair.check_all_arrived();
+}
+
+#[test]
+fn a_reply_lands_in_scattered_memory_without_a_copy() {
+    const LEN: usize = wire::frame::DATA_PAYLOAD_BYTES_MAX;
+    let mut memory = vec![0u8; LEN];
+    let range = memory.as_ptr() as u64..memory.as_ptr() as u64 + LEN as u64;
+    let blocks = Vec::from_iter(memory.rchunks_mut(4096).map(|block| std::ptr::NonNull::from(block).cast()));
+    let mut pair = Pair::new(4 << 20);
+    pair.ends[0].staging.set_lent(vec![range]);
+    // SAFETY: the memory outlives both links, and is looked at only when they are done with it.
+    pair.ends[0].link.expect(1, unsafe { IoBuf::scattered(&blocks) });
+
+    let data = Vec::from_iter((0..LEN).map(|at| (at % 251) as u8));
+    let header = Header { payload_len: LEN as u32, ..Header::new(FrameKind::ReadReply, 1) };
+    let payload = Some(IoBuf::copy_of(&data).unwrap());
+    pair.ends[1].link.push(Frame { header, crcs: BlockCrcs::of(&data), payload }).unwrap();
+    for side in [1, 0].repeat(4) {
+        pair.ends[side].fill();
+        while !pair.ends[side].sends.is_empty() {
+            pair.perform(side, true);
+        }
+    }
+
+    assert!(memory.rchunks(4096).eq(data.chunks(4096)));
+    assert_eq!(pair.ends[0].staging.copies(), 0);
+    assert!(pair.ends[1].windows.is_empty());
 }
 
 #[test]

@@ -27,10 +27,9 @@ fn number(bytes: Bytes) -> u64 {
 }
 
 fn from_hex<const N: usize>(text: &str) -> Result<[u8; N], KeyError> {
-    let digits: Option<Vec<u8>> = text.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect();
-    let digits = digits.filter(|digits| digits.len() == 2 * N).ok_or(KeyError::Malformed)?;
-    let bytes: Vec<u8> = digits.as_chunks().0.iter().map(|[high, low]| high << 4 | low).collect();
-    bytes.try_into().map_err(|_| KeyError::Malformed)
+    let mut bytes = [0; N];
+    hex::decode_to_slice(text, &mut bytes).map_err(|_| KeyError::Malformed)?;
+    Ok(bytes)
 }
 
 /// Stores a type as the text that `$text` gives and `FromStr` reads.
@@ -66,7 +65,7 @@ impl Secret {
 
     /// As hexadecimal digits.
     pub fn reveal(&self) -> String {
-        hex::encode(&self.0)
+        hex::encode(self.0)
     }
 
     /// Its public name.
@@ -140,8 +139,8 @@ pub struct Verifier {
 as_text!(Verifier, |all: &Verifier| format!(
     "{}-{}-{}",
     all.id,
-    hex::encode(&all.public_key),
-    hex::encode(&all.shared_key)
+    hex::encode(all.public_key),
+    hex::encode(all.shared_key)
 ));
 
 impl FromStr for Verifier {

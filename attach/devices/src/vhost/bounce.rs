@@ -1,4 +1,4 @@
-//! Bounce buffers, for requests whose pages do not lie together. They are reused, as fresh memory costs a fault for each page.
+//! Bounce buffers, for requests whose memory is scattered and not in whole blocks. They are reused, as fresh memory costs a fault for each page.
 
 use drystone::{BLOCK_BYTES, IoBuf, MAX_IO_BYTES};
 

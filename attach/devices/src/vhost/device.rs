@@ -27,7 +27,7 @@ pub const QUEUES: u16 = 8;
 const RING_MAX: u32 = 1024;
 /// Requests that wait for room: `Ring::take` gives no more than a ring has entries.
 const WAITING_MAX: usize = QUEUES as usize * RING_MAX as usize;
-/// Bytes of requests in flight: the machine's buffers need not lie together, and then they are copied.
+/// Bytes of requests in flight: all of them may need bounce buffers.
 const BYTES_MAX: u64 = 64 << 20;
 /// Shortest time between two warnings of bad requests, in nanoseconds: all disks share the log.
 const WARNING_NS: u64 = 60_000_000_000;

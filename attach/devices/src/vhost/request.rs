@@ -3,7 +3,7 @@
 use super::bounce::BouncePool;
 use super::guest::Guest;
 use super::ring::Segment;
-use drystone::{IoBuf, Op};
+use drystone::{BLOCK_BYTES, IoBuf, Op};
 use std::ptr::NonNull;
 
 /// Kinds of requests.
@@ -54,7 +54,9 @@ pub fn take_status(writable: &mut Vec<Segment>) -> Option<u64> {
 pub struct Buffers {
     pub readable: Vec<Segment>,
     pub writable: Vec<Segment>,
-    /// Stands in for pages that do not lie together. It must be kept until the operation has ended.
+    /// The table of a scattered buffer. It must not change until the operation has ended.
+    blocks: Vec<NonNull<u8>>,
+    /// Stands in for scattered memory that is not in whole blocks. It must be kept as long.
     pub bounce: Option<IoBuf>,
 }
 
@@ -64,7 +66,7 @@ pub fn bytes_of(segments: &[Segment]) -> u64 {
 }
 
 impl Buffers {
-    /// The operation of a read or write, on the machine's own memory where that lies together.
+    /// The operation of a read or write, on the machine's own memory if that lies together or in whole blocks.
     pub fn data_op(&mut self, guest: &Guest, pool: &mut BouncePool, kind: u32, offset: u64) -> Option<Op> {
         let segments = if kind == READ { &self.writable } else { &self.readable };
         let len = bytes_of(segments);
@@ -72,8 +74,16 @@ impl Buffers {
             matches!(pair, [one, next] if one.address.checked_add(u64::from(one.len)) == Some(next.address))
         });
 
+        let op = |buf| if kind == READ { Op::Read { offset, buf } } else { Op::Write { offset, buf } };
+
         let start = match guest.at(segments.first()?.address, len).filter(|_| together) {
             Some(start) => start,
+            None if offset.is_multiple_of(BLOCK_BYTES as u64)
+                && list_blocks(guest, segments, &mut self.blocks) =>
+            {
+                // SAFETY: as below, and the request keeps the table too.
+                return Some(op(unsafe { IoBuf::scattered(&self.blocks) }));
+            }
             None => {
                 let bounce = self.bounce.insert(pool.take(len as usize)?);
                 if kind == WRITE {
@@ -85,8 +95,7 @@ impl Buffers {
 
         // SAFETY: the request keeps the bounce buffer, and a share of the machine's memory, until it has ended. If the machine
         // changes its memory meanwhile, checksums do not match, and the client library tries again with a copy.
-        let buf = unsafe { IoBuf::foreign(start, len as usize) };
-        Some(if kind == READ { Op::Read { offset, buf } } else { Op::Write { offset, buf } })
+        Some(op(unsafe { IoBuf::foreign(start, len as usize) }))
     }
 
     /// Completes a read that has succeeded. False when a buffer is not in the machine's memory.
@@ -99,6 +108,25 @@ impl Buffers {
         }
         true
     }
+}
+
+/// Fills `blocks` with those of the segments. False if they cannot be used in place.
+fn list_blocks(guest: &Guest, segments: &[Segment], blocks: &mut Vec<NonNull<u8>>) -> bool {
+    blocks.clear();
+    for (index, segment) in segments.iter().enumerate() {
+        let len = segment.len as usize;
+        let Some(start) = guest.at(segment.address, len as u64) else { return false };
+        // Windows reads what it does not need into one dummy page, where no checksum could be verified.
+        let is_repeated =
+            segment.writable && segments[..index].iter().any(|earlier| earlier.address == segment.address);
+        if is_repeated || !len.is_multiple_of(BLOCK_BYTES) {
+            return false;
+        }
+
+        // SAFETY: the offsets are within the range that was looked up.
+        blocks.extend((0..len).step_by(BLOCK_BYTES).map(|offset| unsafe { start.add(offset) }));
+    }
+    true
 }
 
 /// The operation for one range to be discarded or zeroed, or the request's result where there is none.

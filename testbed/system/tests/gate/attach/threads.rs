@@ -211,3 +211,41 @@ fn scattered_pages_keep_their_order_and_cost_no_page_faults_beside_broken_reques
         threads.iter().map(|thread| thread.page_faults).sum::<u64>() < LARGE_PAGES as u64
     });
 }
+
+#[test]
+fn scattered_pages_are_right_in_clones_and_coded_pools_at_any_offset() {
+    let cluster = TestCluster::with_image(3, IMAGE_BYTES);
+    cluster.run("pool create coded --ec 2+1");
+    let served = with_four_threads(&cluster);
+
+    // Odd slots begin within a block, and so take a bounce buffer.
+    let request = |image: &str, layout: Layout, writes: bool, stamp: u64| {
+        let mut front = Front::new().unwrap();
+        let connection = served.plug_into(&mut front, image);
+        let stamp_of = |slot| stamp + (u64::from(slot) << 16);
+        for slot in 0..LARGE_DEPTH {
+            let offset = u64::from(slot) * (APART + 4096) + u64::from(slot % 2) * 512;
+            front.submit_large(slot, offset, layout, writes.then(|| stamp_of(slot)));
+        }
+        for _ in 0..LARGE_DEPTH {
+            let (slot, result) = answer(&mut front, &connection);
+            assert!(
+                result.is_some() && front.has_stamps(slot, layout, stamp_of(slot)),
+                "{image}, slot {slot}"
+            );
+        }
+    };
+
+    for pool in ["p", "coded"] {
+        let parent = format!("{pool}-parent");
+        cluster.run(&format!("image create {parent} -p {pool} -s {IMAGE_BYTES}"));
+        request(&parent, Layout::Scattered, true, 1);
+
+        cluster.run(&format!("snap create {parent}@s"));
+        for layout in [Layout::Scattered, Layout::Contiguous] {
+            let clone = format!("{pool}-{layout:?}");
+            cluster.run(&format!("image clone {parent}@s {clone}"));
+            request(&clone, layout, false, 1);
+        }
+    }
+}
