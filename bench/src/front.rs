@@ -82,6 +82,7 @@ impl Load {
             p99_us: at(99).as_secs_f64() * 1e6,
             longest: at(100),
             cpu,
+            job_cpu: cpu,
         })
     }
 }

@@ -116,23 +116,24 @@ impl Run<'_> {
 
     /// The library's CPU time for an operation, in microseconds. Each image has a fio of its own, with an equal share of the depth.
     fn library_us(&self, load: Load, images: &[String]) -> Result<f64, Error> {
-        let job = |image: &str, length: &[&str]| FioJob {
+        let job = |image: &str| FioJob {
             name: image.into(),
             rw: if self.writes { "randwrite" } else { "randread" },
             bs: load.block_size(),
             depth: load.depth() / images.len() as u32,
-            extra: length.iter().chain(&["--norandommap"]).map(ToString::to_string).collect(),
+            extra: vec![
+                "--time_based".into(),
+                format!("--runtime={}", self.effort.seconds),
+                "--norandommap".into(),
+            ],
         };
-        let runtime = format!("--runtime={}", self.effort.seconds);
-        let timed = images.iter().map(|image| {
-            self.setting.start_fio(&job(image, &["--time_based", &runtime]), &self.setting.target(image))
-        });
+        let timed =
+            images.iter().map(|image| self.setting.start_fio(&job(image), &self.setting.target(image)));
         let runs = timed.collect::<Result<Vec<_>, _>>()?;
         let results = runs.into_iter().map(wait_for_fio).collect::<Result<Vec<_>, _>>()?;
 
         // The service is measured while it runs, so fio's start does not count either.
-        let start = self.setting.run(&job(IMAGE, &["--number_ios=1"]), &self.setting.image_target())?.cpu;
-        let cpu: Duration = results.iter().map(|result| result.cpu.saturating_sub(start)).sum();
+        let cpu: Duration = results.iter().map(|result| result.job_cpu).sum();
         let operations: u64 = results.iter().map(|result| result.ios).sum();
         Ok(cpu.as_secs_f64() * 1e6 / operations as f64)
     }

@@ -70,6 +70,8 @@ pub struct FioResult {
     pub longest: Duration,
     /// CPU time of fio itself.
     pub cpu: Duration,
+    /// The part of that which its jobs took while they ran.
+    pub job_cpu: Duration,
 }
 
 /// A run in flight.
@@ -209,6 +211,10 @@ fn parse(text: &str) -> Option<FioResult> {
     let mut result = FioResult::default();
     let mut most = 0;
     for job in root.get("jobs")?.as_array()? {
+        let of_job = |name: &str| job.get(name).and_then(Value::as_f64).unwrap_or(0.0);
+        let busy_share = (of_job("usr_cpu") + of_job("sys_cpu")) / 100.0;
+        result.job_cpu += Duration::from_millis(of_job("job_runtime") as u64).mul_f64(busy_share);
+
         for direction in ["read", "write"] {
             let part = job.get(direction)?;
             let number = |name: &str| part.get(name).and_then(Value::as_f64).unwrap_or(0.0);
