@@ -10,6 +10,7 @@
 //!
 //! This room may know `wire` and `reactor`. Start reading at `transport`.
 
+mod aligned;
 mod conn;
 mod info;
 mod raw;

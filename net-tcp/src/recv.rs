@@ -5,6 +5,7 @@
 //! payload is not all there, the next receive has two targets: the rest of the payload in its own buffer, and
 //! behind it the stream buffer for what follows.
 
+use crate::aligned::AlignedBytes;
 use crate::raw::RawStream;
 use crate::records::{Forged, Reader};
 use hashbrown::HashMap;
@@ -85,7 +86,7 @@ fn check_unproven_size(payload: usize) -> Result<(), HeaderError> {
 pub(crate) struct Receiver {
     /// Offers of another transport are for whoever uses us, not for us to decline.
     passes_offers: bool,
-    stream: Vec<u8>,
+    stream: AlignedBytes,
     start: usize,
     end: usize,
     partial: Option<Partial>,
@@ -110,7 +111,7 @@ impl Receiver {
     pub(crate) fn new(passes_offers: bool) -> Self {
         Self {
             passes_offers,
-            stream: Vec::new(),
+            stream: AlignedBytes::default(),
             start: 0,
             end: 0,
             partial: None,
@@ -180,9 +181,9 @@ impl Receiver {
         }
 
         if self.stream.is_empty() {
-            self.stream = vec![0; STREAM_BYTES];
+            self.stream.grow(STREAM_BYTES);
         } else if self.filled && (!self.large || self.records.is_some()) {
-            self.stream.resize(STREAM_BYTES_MAX.min(2 * self.stream.len()), 0);
+            self.stream.grow(STREAM_BYTES_MAX.min(2 * self.stream.len()));
         }
         // What is left is less than a header with its checksums, so moving it is cheap.
         if self.start > 0 {
@@ -488,6 +489,7 @@ mod tests {
                 receiver.parse(&arena, CONN, &mut VecDeque::new());
             }
             assert_eq!(receiver.stream.len(), size, "in receives of {most}");
+            assert_eq!(receiver.stream.as_ptr().addr() % 4096, 0);
         }
     }
 

@@ -112,14 +112,21 @@ impl Buffers {
 
 /// Fills `blocks` with those of the segments. False if they cannot be used in place.
 fn list_blocks(guest: &Guest, segments: &[Segment], blocks: &mut Vec<NonNull<u8>>) -> bool {
+    // Windows reads what it does not need into one dummy page, where no checksum could be verified.
     blocks.clear();
-    for (index, segment) in segments.iter().enumerate() {
+    blocks.extend(
+        segments.iter().filter(|segment| segment.writable).filter_map(|segment| guest.at(segment.address, 1)),
+    );
+    blocks.sort_unstable();
+    if blocks.windows(2).any(|pair| pair[0] == pair[1]) {
+        return false;
+    }
+
+    blocks.clear();
+    for segment in segments {
         let len = segment.len as usize;
         let Some(start) = guest.at(segment.address, len as u64) else { return false };
-        // Windows reads what it does not need into one dummy page, where no checksum could be verified.
-        let is_repeated =
-            segment.writable && segments[..index].iter().any(|earlier| earlier.address == segment.address);
-        if is_repeated || !len.is_multiple_of(BLOCK_BYTES) {
+        if !len.is_multiple_of(BLOCK_BYTES) {
             return false;
         }
 
