@@ -1,6 +1,6 @@
 //! What a route is, and how one is made of a function. Its types give it its schemas.
 
-use crate::answers::{Found, LASTS};
+use crate::answers::{COSTLY_TTL, Found, METADATA_TTL};
 use crate::fields::{Fields, parse, parse_with, request_schema, schema_of};
 use crate::paging::{Order, Rows};
 pub(crate) use crate::service::Reading;
@@ -132,7 +132,7 @@ impl Route {
         let read: Read = Arc::new(move |reading, fields| {
             Ok(Found::Json(serde_json::to_vec(&read(reading, parse(fields)?)?)?.into()))
         });
-        Self::new::<Q, T>(path, summary, Action::Read { read, order: None, lasts: LASTS.0 })
+        Self::new::<Q, T>(path, summary, Action::Read { read, order: None, lasts: METADATA_TTL })
     }
 
     /// A route that reads a listing. See [`Order`].
@@ -146,13 +146,13 @@ impl Route {
         let read: Read = Arc::new(move |reading, fields| {
             Rows::new(order, list(reading.cluster, parse(fields)?)?).map(Found::Listing)
         });
-        Self::new::<Q, T>(path, summary, Action::Read { read, order: Some(order), lasts: LASTS.0 })
+        Self::new::<Q, T>(path, summary, Action::Read { read, order: Some(order), lasts: METADATA_TTL })
     }
 
     /// Marks a read that asks nodes or a leader.
     pub fn costly(mut self) -> Self {
         if let Action::Read { lasts, .. } = &mut self.action {
-            *lasts = LASTS.1;
+            *lasts = COSTLY_TTL;
         }
         self
     }

@@ -403,7 +403,11 @@ impl Operation for Remove {
         let bar = context.image_bar("removing", image.size_bytes);
         let stop = context.stop()?;
         let remove = |cluster: &mut Cluster| erase(cluster, &image, Pace::new(&bar, &stop));
-        let is_erased = files::without_services(cluster, &image, (&self.what(), self.force), remove)?;
+        let is_erased = if self.force {
+            remove(cluster)?
+        } else {
+            files::with_volume_stopped(cluster, &image, &self.what(), remove)?
+        };
         bar.tell(Step::End);
         if !is_erased && context.has_reader() {
             context.note("its space is freed in the background: see `drystone tasks`");

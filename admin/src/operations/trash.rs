@@ -98,7 +98,11 @@ impl Operation for Move {
         let Validity { since_ms, expires_ms } = self.expires.validity(cluster.clock()?)?;
         let trash =
             |cluster: &mut Cluster| cluster.edit::<()>(Edit::Trash { image: id, since_ms, expires_ms });
-        files::without_services(cluster, &image, (&self.what(), self.force), trash)?;
+        if self.force {
+            trash(cluster)?;
+        } else {
+            files::with_volume_stopped(cluster, &image, &self.what(), trash)?;
+        }
         let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
 
         let text =

@@ -4,7 +4,7 @@ use super::{Global, Table};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::listings::{self, PgLine};
+use admin::listings::{PgLine, PgListing};
 use admin::operations::Operation;
 use admin::operations::repair::AcceptPg;
 use admin::operations::scrub::{Repair, Scrub};
@@ -62,7 +62,7 @@ fn scrub(global: &Global, cluster: &mut Cluster, request: &Scrub) -> Result<(), 
 }
 
 fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<(), Error> {
-    let (lines, current) = listings::pgs(cluster, pool)?;
+    let PgListing { pgs: lines, state: current } = PgListing::read(cluster, pool)?;
     let acting = |record: &PgRecord| {
         let name = |slice: &wire::SliceId| {
             let position = record.positions.get(slice).map(|position| format!("{}=", position.0));

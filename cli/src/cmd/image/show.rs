@@ -3,7 +3,7 @@
 use crate::cmd::{Global, Table, or_dash, or_unknown, output};
 use admin::cluster::Cluster;
 use admin::error::{Described, Silence, Silent};
-use admin::family::{Period, ShownImage};
+use admin::family::{CloneDepth, Period, ShownImage};
 use admin::listings::images::{self, CountedSnapshot, Found, ImageInfo, ListedImage, Wanted};
 use admin::operations::image::in_words;
 use admin::units::{ByteSize, Seconds, disk_size};
@@ -106,7 +106,8 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
 
 pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str, args: &AskArgs) -> Result<(), Error> {
     let limit = (!args.no_space).then(|| args.timeout.unwrap_or(images::INFO_LIMIT));
-    let info = images::info(cluster, name, limit, args.no_users)?;
+    let asked = if args.no_users { admin::users::Asked::Nobody } else { admin::users::Asked::Live };
+    let info = images::ImageInfo::read(cluster, name, limit, asked)?;
     global.either(&info, &text(&info, name))?;
     global.remark(remarks(&info.shown.nodes_not_asked, std::slice::from_ref(&info.shown)));
     Ok(())
@@ -170,7 +171,8 @@ pub struct ChildrenArgs {
 }
 
 pub(super) fn children(global: &Global, cluster: &mut Cluster, args: &ChildrenArgs) -> Result<(), Error> {
-    let shown = images::children(cluster, &args.name, args.descendants)?;
+    let depth = if args.descendants { CloneDepth::Descendants } else { CloneDepth::Children };
+    let shown = images::clones(cluster, &args.name, depth)?;
     let table = Table::of(&shown)
         .with("NAME", |child| &child.image.name)
         .with("POOL", |child| &child.pool_name)
