@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use support_os::process::ask_each;
+use support_os::process::parallel_map;
 use wire::access::{Clients, Denial, KeyRole, Rights, SECRET_BYTES, Secret};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{NodeId, Revision};
@@ -22,8 +22,7 @@ use wire::{NodeId, Revision};
 /// How long a node may take to list its clients, including the time to connect.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client may need to reload its key file, or to be forgotten after it has exited.
-// RENAME: KEY_RELOAD_TIMEOUT
-pub(crate) const TAKING_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const KEY_RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most nodes that are queried concurrently.
 const THREADS_MAX: usize = 32;
 /// The placeholder for a redacted secret or verifier.
@@ -63,8 +62,7 @@ pub fn lacks_keys(cluster: &mut Cluster) -> Result<bool, Error> {
 }
 
 /// Replaces the secrets and verifiers in a metadata item, so that it may be shown.
-// RENAME: redact_secrets
-pub fn hide_secrets(mut item: KeyValue) -> KeyValue {
+pub fn redact_secrets(mut item: KeyValue) -> KeyValue {
     let is_secret = item.key.starts_with(SECRETS) || item.key.starts_with(ASK_SECRETS);
     let is_credential = item.key.starts_with(KEYS) || item.key.starts_with(key::JOIN_TOKENS);
 
@@ -100,8 +98,7 @@ fn redact_verifiers(value: &mut Value) {
 }
 
 /// Describes what a key allows.
-// RENAME: describe_rights
-pub fn rights_in_words(rights: &Rights) -> String {
+pub fn describe_rights(rights: &Rights) -> String {
     match rights.role {
         KeyRole::Admin => "everything".to_owned(),
         KeyRole::Monitor => "sees the cluster's state".to_owned(),
@@ -130,8 +127,7 @@ fn describe_user_rights(rights: &Rights) -> String {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "LetIn")]
-// RENAME: ClientAdmission
-pub enum LetIn {
+pub enum ClientAdmission {
     /// Every client is admitted, because the cluster has no secret.
     Open,
     /// Clients are admitted with or without a key.
@@ -143,8 +139,7 @@ pub enum LetIn {
 /// A change of the cluster's secret that is in progress.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Changing")]
-// RENAME: SecretChangeStatus
-pub struct Changing {
+pub struct SecretChangeStatus {
     /// The step that the change has reached.
     pub step: SecretStep,
     /// The nodes that have yet to complete this step.
@@ -153,7 +148,7 @@ pub struct Changing {
     pub down: Vec<NodeId>,
 }
 
-impl Changing {
+impl SecretChangeStatus {
     /// Describes what the change is waiting for, and how to unblock it.
     pub fn waits_for(&self) -> String {
         match (self.down.as_slice(), self.awaited.as_slice()) {
@@ -173,11 +168,11 @@ impl Changing {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct AccessStatus {
     /// Which clients are admitted.
-    pub clients: LetIn,
+    pub clients: ClientAdmission,
     /// Whether data connections are encrypted.
     pub encrypt: bool,
     /// The change of the cluster's secret that is in progress, if any.
-    pub secret_change: Option<Changing>,
+    pub secret_change: Option<SecretChangeStatus>,
     /// The nodes that the last change of the secret left out. They have to join again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<NodeId>,
@@ -191,14 +186,14 @@ impl AccessStatus {
         if let Ok(Some(change)) = unfinished_change(keys) {
             let awaited = view.awaited_by_secret_change();
             let down = awaited.iter().copied().filter(|node| !view.live().contains_key(node)).collect();
-            secret_change = Some(Changing { step: change.step, awaited, down });
+            secret_change = Some(SecretChangeStatus { step: change.step, awaited, down });
         }
 
         let policy = view.access.policy.map(|(policy, _)| policy);
         let clients = match policy.map(|policy| policy.clients) {
-            None => LetIn::Open,
-            Some(Clients::Both) => LetIn::Both,
-            Some(Clients::Keys) => LetIn::Keys,
+            None => ClientAdmission::Open,
+            Some(Clients::Both) => ClientAdmission::Both,
+            Some(Clients::Keys) => ClientAdmission::Keys,
         };
         let encrypt = policy.is_some_and(|policy| policy.encrypt);
 
@@ -210,19 +205,19 @@ impl AccessStatus {
         if self.left_out.is_empty() {
             return None;
         }
-        Some(left_out(&self.left_out))
+        Some(describe_left_out(&self.left_out))
     }
 
     /// The notes that `drystone status` prints about access.
     pub fn notes(&self) -> impl Iterator<Item = String> {
         let notice = match self.clients {
-            LetIn::Open => {
+            ClientAdmission::Open => {
                 Some("whoever reaches a node may do anything: `drystone cluster secure` brings in keys")
             }
-            LetIn::Both => {
+            ClientAdmission::Both => {
                 Some("clients without a key are still let in: `drystone cluster secure --finish` ends that")
             }
-            LetIn::Keys => None,
+            ClientAdmission::Keys => None,
         };
 
         let mut notes = Vec::new();
@@ -235,8 +230,7 @@ impl AccessStatus {
     }
 }
 
-// RENAME: describe_left_out
-pub(crate) fn left_out(nodes: &[NodeId]) -> String {
+pub(crate) fn describe_left_out(nodes: &[NodeId]) -> String {
     format!(
         "node(s) {} are left out of the new secret: on each, run `drystone cluster join HOST --token TOKEN` with a new token",
         some_of(nodes)
@@ -245,8 +239,7 @@ pub(crate) fn left_out(nodes: &[NodeId]) -> String {
 
 /// The clients of the nodes that are up.
 #[derive(Clone, Debug, Default)]
-// RENAME: ConnectedClients
-pub struct Callers {
+pub struct ConnectedClients {
     /// One entry for each program and secret that it uses, including this process.
     pub connected: Vec<Connected>,
     /// Nodes that are up, but did not list all their clients.
@@ -256,17 +249,16 @@ pub struct Callers {
     pub down: Vec<NodeId>,
 }
 
-impl Callers {
+impl ConnectedClients {
     /// Asks every node that is up.
-    // RENAME: query
-    pub fn ask(cluster: &mut Cluster) -> Result<Self, Error> {
+    pub fn query(cluster: &mut Cluster) -> Result<Self, Error> {
         let view = cluster.keys(&[key::NODES, key::LIVE].map(str::to_owned))?.view()?;
         let (live, down): (Vec<&Node>, _) =
             view.nodes().values().partition(|node| view.live().contains_key(&node.id));
         let mut callers = Self { down: down.iter().map(|node| node.id).collect(), ..Self::default() };
 
         let contact = &cluster.contact;
-        let replies = ask_each(&live, THREADS_MAX, |node| query_node(contact, node));
+        let replies = parallel_map(&live, THREADS_MAX, |node| query_node(contact, node));
 
         let mut seen = BTreeSet::new();
         for (node, reply) in live.iter().zip(replies) {
@@ -282,7 +274,7 @@ impl Callers {
             }
 
             for client in reply.clients {
-                if seen.insert((described(&client), client.secret)) {
+                if seen.insert((describe_connected(&client), client.secret)) {
                     callers.connected.push(client);
                 }
             }
@@ -292,21 +284,19 @@ impl Callers {
 
     /// Asks every node that is up for the clients that use the key `name`.
     pub(crate) fn with_key(cluster: &mut Cluster, name: &str) -> Result<Self, Error> {
-        let mut callers = Self::ask(cluster)?;
+        let mut callers = Self::query(cluster)?;
         callers.connected.retain(|client| client.key.as_deref() == Some(name));
         Ok(callers)
     }
 
     /// The clients that match `predicate`, except this process.
-    // RENAME: other_processes
-    pub fn others(&self, predicate: impl Fn(&Connected) -> bool) -> Vec<Connected> {
+    pub fn other_processes(&self, predicate: impl Fn(&Connected) -> bool) -> Vec<Connected> {
         let is_own = |client: &Connected| client.program.as_ref().is_some_and(crate::users::is_own_program);
         self.connected.iter().filter(|client| predicate(client) && !is_own(client)).cloned().collect()
     }
 
     /// A note for the user if the list may be incomplete.
-    // RENAME: incomplete_note
-    pub fn gap(&self) -> Option<String> {
+    pub fn incomplete_note(&self) -> Option<String> {
         let nodes = [&self.silent[..], &self.old].concat();
         if nodes.is_empty() {
             return None;
@@ -321,19 +311,17 @@ struct NodeClients {
 }
 
 fn query_node(contact: &Contact, node: &Node) -> Result<NodeClients, Error> {
-    let page = contact.of_node(node.control, NODE_TIMEOUT)?.first_page(ASK_CALLERS)?;
+    let page = contact.connect_to_node(node.control, NODE_TIMEOUT)?.first_page(ASK_CALLERS)?;
     let clients = page.items.iter().map(decode).collect::<Result<_, _>>()?;
     Ok(NodeClients { clients, is_complete: !page.has_more })
 }
 
-// RENAME: describe_connected
-pub fn described(client: &Connected) -> String {
-    crate::error::client_in_words(client.program.as_ref(), client.address)
+pub fn describe_connected(client: &Connected) -> String {
+    crate::error::describe_client(client.program.as_ref(), client.address)
 }
 
 /// Describes the first few clients of a list.
-// RENAME: summarize_clients
-pub fn some_clients(clients: &[Connected]) -> String {
-    let descriptions: Vec<String> = clients.iter().map(described).collect();
+pub fn summarize_clients(clients: &[Connected]) -> String {
+    let descriptions: Vec<String> = clients.iter().map(describe_connected).collect();
     some_of(&descriptions)
 }

@@ -6,9 +6,9 @@ pub use describe::escape_controls;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::units::End;
+use crate::units::Expiry;
 use describe::describe_entry;
-use meta::audit::{Deed, Entry, LOG, stands_for};
+use meta::audit::{AuditEvent, Entry, LOG, matches_recorded};
 use placement::access::ASK_CALLERS;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -29,21 +29,20 @@ impl FromStr for Since {
 
     /// Parses a duration or a date. A day without a time counts from its beginning, in UTC.
     fn from_str(text: &str) -> Result<Self, String> {
-        let start_of_day = End::of_permission(&format!("{}T00:00Z", text.trim()));
-        let parsed = start_of_day.or_else(|_| End::of_permission(text))?;
+        let start_of_day = Expiry::of_permission(&format!("{}T00:00Z", text.trim()));
+        let parsed = start_of_day.or_else(|_| Expiry::of_permission(text))?;
 
         match parsed {
-            End::At(ms) => Ok(Self::At(ms)),
-            End::After(seconds) => Ok(Self::Ago(seconds)),
-            End::Never => Err(format!("'{text}' is no time: write 2h, 7d or 2031-04-05")),
+            Expiry::At(ms) => Ok(Self::At(ms)),
+            Expiry::After(seconds) => Ok(Self::Ago(seconds)),
+            Expiry::Never => Err(format!("'{text}' is no time: write 2h, 7d or 2031-04-05")),
         }
     }
 }
 
 /// Selects the entries that meet all the conditions which are set.
 #[derive(Clone, Debug, Default)]
-// RENAME: LogFilter
-pub struct Filter {
+pub struct LogFilter {
     /// Keeps only this many of the latest matches.
     pub last: Option<usize>,
     pub since: Option<Since>,
@@ -53,7 +52,7 @@ pub struct Filter {
     pub name: Option<String>,
 }
 
-impl Filter {
+impl LogFilter {
     fn matches(&self, entry: &Entry, now_ms: u64) -> bool {
         let since_ms = match self.since {
             Some(Since::Ago(seconds)) => now_ms.saturating_sub(seconds.saturating_mul(1000)),
@@ -62,24 +61,24 @@ impl Filter {
         };
 
         entry.at_ms >= since_ms
-            && self.key.as_ref().is_none_or(|key| stands_for(&entry.key, key))
-            && self.name.as_ref().is_none_or(|name| entry.deeds().any(|event| mentions(event, name)))
+            && self.key.as_ref().is_none_or(|key| matches_recorded(&entry.key, key))
+            && self.name.as_ref().is_none_or(|name| entry.events().any(|event| mentions(event, name)))
     }
 }
 
-fn mentions(event: &Deed, name: &str) -> bool {
+fn mentions(event: &AuditEvent, name: &str) -> bool {
     let source = event.details.get("from").and_then(|value| value.as_str());
     let target = target_name(event);
     let recorded_names = [Some(event.name.as_str()), event.pool.as_deref(), source, target.as_deref()];
 
     recorded_names.into_iter().flatten().any(|recorded| {
         let without_snapshot = recorded.split('@').next();
-        stands_for(recorded, name) || without_snapshot == Some(name)
+        matches_recorded(recorded, name) || without_snapshot == Some(name)
     })
 }
 
 /// The full name in the detail `to`. For a renamed snapshot and for a rollback, only the part after the `@` is recorded.
-fn target_name(event: &Deed) -> Option<String> {
+fn target_name(event: &AuditEvent) -> Option<String> {
     let target = event.details.get("to")?.as_str()?;
 
     match event.name.split_once('@') {
@@ -92,8 +91,7 @@ fn target_name(event: &Deed) -> Option<String> {
 /// An entry of the audit log.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "LogEntry")]
-// RENAME: LogEntry
-pub struct Line {
+pub struct LogEntry {
     #[serde(flatten)]
     pub entry: Entry,
     /// What was done, as a sentence.
@@ -102,16 +100,14 @@ pub struct Line {
     pub revision: wire::Revision,
 }
 
-impl Line {
+impl LogEntry {
     /// The name of the caller's key, escaped for a terminal.
-    // RENAME: key_name
-    pub fn who(&self) -> String {
+    pub fn key_name(&self) -> String {
         escape_controls(&self.entry.key)
     }
 
     /// The caller's address, with the program and host that it claimed, escaped for a terminal.
-    // RENAME: origin
-    pub fn from(&self) -> Option<String> {
+    pub fn origin(&self) -> Option<String> {
         let mut origin = self.entry.address?.ip().to_string();
         if let Some(client) = &self.entry.program {
             origin += &format!(" ({} on {})", client.program, client.host);
@@ -121,7 +117,7 @@ impl Line {
 }
 
 /// Reads the entries that match the filter, the oldest first.
-pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> {
+pub fn read(cluster: &mut Cluster, filter: &LogFilter) -> Result<Vec<LogEntry>, Error> {
     let items = cluster.range(LOG)?;
     if items.is_empty() {
         check_may_read_log(cluster)?;
@@ -138,7 +134,7 @@ pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> 
 
         let entry = parse_entry(item);
         if filter.matches(&entry, now_ms) {
-            lines.push(Line { text: describe_entry(&entry), entry, revision: item.mod_revision });
+            lines.push(LogEntry { text: describe_entry(&entry), entry, revision: item.mod_revision });
         }
     }
     lines.reverse();
@@ -164,9 +160,13 @@ fn parse_entry(item: &KeyValue) -> Entry {
         return entry;
     }
 
-    let event =
-        Deed { action: "unreadable".into(), kind: "entry".into(), name: item.key.clone(), ..Deed::default() };
-    Entry { key: "?".into(), deed: event, ..Entry::default() }
+    let event = AuditEvent {
+        action: "unreadable".into(),
+        kind: "entry".into(),
+        name: item.key.clone(),
+        ..AuditEvent::default()
+    };
+    Entry { key: "?".into(), event: event, ..Entry::default() }
 }
 
 #[cfg(test)]
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn an_entry_is_found_by_any_name_in_it() {
         let finds = |entry: &Entry, name: &str| {
-            Filter { name: Some(name.into()), ..Filter::default() }.matches(entry, 0)
+            LogFilter { name: Some(name.into()), ..LogFilter::default() }.matches(entry, 0)
         };
         let clone = entry("cloned", "image", "vm", json!({"from": "base@v1"}));
         assert!(["vm", "ssd", "base", "base@v1"].iter().all(|name| finds(&clone, name)));
@@ -224,7 +224,7 @@ mod tests {
         assert_eq!("2h".parse(), Ok(Since::Ago(7_200)));
         assert!(["never", "", "1970-13-01"].iter().all(|bad| bad.parse::<Since>().is_err()));
 
-        let filter = Filter { since: Some(Since::Ago(2)), ..Filter::default() };
+        let filter = LogFilter { since: Some(Since::Ago(2)), ..LogFilter::default() };
         let logged = entry("a", "b", "c", json!({}));
         assert!(filter.matches(&logged, 7_000) && !filter.matches(&logged, 7_001));
     }

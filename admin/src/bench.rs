@@ -56,8 +56,7 @@ pub struct Bench {
 }
 
 #[derive(Debug, Serialize)]
-// RENAME: BenchReport
-pub struct Report {
+pub struct BenchReport {
     pub pool: String,
     /// How much of the scratch image was used.
     pub image_bytes: u64,
@@ -69,7 +68,7 @@ pub struct Report {
 
 impl Bench {
     /// Runs all workloads. The scratch image is removed however that ends.
-    pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Report, Error> {
+    pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<BenchReport, Error> {
         let pool = self.find_pool(cluster)?;
         remove_leftovers(cluster, &pool, context)?;
         let size_bytes = self.image_bytes(cluster, &pool, context)?;
@@ -81,7 +80,7 @@ impl Bench {
             cluster.edit(Edit::Create { pool: pool.name.clone(), name, size_bytes, labels })?;
 
         let report = self.measure(cluster, &pool, &image, &stop, context);
-        let removed = cluster.forget_image(&image);
+        let removed = cluster.remove_image(&image);
         if removed.is_err() {
             context.note(&format!(
                 "the scratch image is left: `drystone image rm {}` removes it, and so does the next run",
@@ -145,11 +144,11 @@ impl Bench {
         image: &Image,
         stop: &Stop,
         context: &dyn Context,
-    ) -> Result<Report, Error> {
+    ) -> Result<BenchReport, Error> {
         // Without polling, the thread's CPU time is the client's share of an operation.
         let hosting = Hosting { spin: Duration::ZERO, ..Hosting::default() };
         let options = Options { io_timeout_ms: Some(IO_TIMEOUT_MS), ..Options::default() };
-        let mut client = cluster.contact.hosted_client_of(&cluster.contact.addresses()?, options, hosting)?;
+        let mut client = cluster.contact.connect_hosted(&cluster.contact.addresses()?, options, hosting)?;
         let open = client.open_exactly(image, OpenMode::Exclusive)?;
         let mut load = Load::new(client, open, stop);
 
@@ -173,7 +172,12 @@ impl Bench {
             workloads.push(measurement);
         }
 
-        Ok(Report { pool: pool.name.clone(), image_bytes: load.written_bytes(), workloads, write_breakdown })
+        Ok(BenchReport {
+            pool: pool.name.clone(),
+            image_bytes: load.written_bytes(),
+            workloads,
+            write_breakdown,
+        })
     }
 }
 
@@ -192,7 +196,7 @@ fn remove_leftovers(cluster: &mut Cluster, pool: &Pool, context: &dyn Context) -
             continue;
         }
 
-        match cluster.forget_image(&image) {
+        match cluster.remove_image(&image) {
             Ok(()) => context.note(&format!("removed {}, which an earlier run has left", image.name)),
             Err(error) => context.note(&format!("{} is left from an earlier run: {error}", image.name)),
         }

@@ -15,7 +15,7 @@ pub use clock::Validity;
 pub use image_io::OpenImage;
 pub use metadata::{KeyPage, Members, decode};
 pub use mirror::Mirror;
-pub use resolved_names::Meanings;
+pub use resolved_names::ResolvedNames;
 
 use crate::Error;
 use client::{AdminDone, Options};
@@ -75,24 +75,21 @@ impl Contact {
 
     /// Creates a client, which connects with its first request.
     pub fn connect(&self) -> Result<Cluster, Error> {
-        self.client_of(&self.addresses()?, Options::default())
+        self.connect_with(&self.addresses()?, Options::default())
     }
 
     /// Creates a client of a single node, for queries that only that node can answer.
-    // RENAME: connect_to_node
-    pub fn of_node(&self, control: SocketAddr, timeout: Duration) -> Result<Cluster, Error> {
+    pub fn connect_to_node(&self, control: SocketAddr, timeout: Duration) -> Result<Cluster, Error> {
         let options = Options { admin_timeout_ms: timeout.as_millis() as u64, ..Options::default() };
-        self.client_of(&[control], options)
+        self.connect_with(&[control], options)
     }
 
     /// Creates a client of the nodes at `addresses`, with this contact's key and transport.
-    // RENAME: connect_with
-    pub fn client_of(&self, addresses: &[SocketAddr], options: Options) -> Result<Cluster, Error> {
-        self.hosted_client_of(addresses, options, Hosting::default())
+    pub fn connect_with(&self, addresses: &[SocketAddr], options: Options) -> Result<Cluster, Error> {
+        self.connect_hosted(addresses, options, Hosting::default())
     }
 
-    // RENAME: connect_hosted
-    pub(crate) fn hosted_client_of(
+    pub(crate) fn connect_hosted(
         &self,
         addresses: &[SocketAddr],
         options: Options,
@@ -170,7 +167,7 @@ impl Cluster {
     pub fn with_options(addresses: &[SocketAddr], options: Options) -> Result<Self, Error> {
         let texts: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
         let contact = Contact { cluster: Some(texts.join(",")), ..Contact::default() };
-        contact.client_of(addresses, options)
+        contact.connect_with(addresses, options)
     }
 
     pub fn id(&mut self) -> Result<ClusterId, Error> {
@@ -186,8 +183,7 @@ impl Cluster {
     }
 
     /// Makes every wait fail from the moment that `flag` is set.
-    // RENAME: set_cancel_flag
-    pub fn cut_off_by(&mut self, flag: Arc<AtomicBool>) {
+    pub fn set_cancel_flag(&mut self, flag: Arc<AtomicBool>) {
         self.cancelled = flag;
     }
 
@@ -205,7 +201,7 @@ impl Cluster {
     pub fn pause(&mut self, duration: Duration) -> Result<(), Error> {
         let deadline = Deadline::after(duration);
         while !deadline.passed() {
-            self.poll(deadline.left())?;
+            self.poll(deadline.remaining())?;
         }
         Ok(())
     }
@@ -264,8 +260,7 @@ impl Cluster {
     }
 
     /// Removes an image and its snapshots from the metadata. The primaries then erase the data that no clone needs.
-    // RENAME: remove_image
-    pub(crate) fn forget_image(&mut self, image: &Image) -> Result<(), Error> {
+    pub(crate) fn remove_image(&mut self, image: &Image) -> Result<(), Error> {
         let from_trash = image.state() == ImageState::Trashed;
         match self.edit(Edit::Remove { image: image.id, from_trash }) {
             // Somebody else has finished the same removal.

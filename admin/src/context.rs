@@ -67,8 +67,7 @@ impl Context for Unattended {}
 
 /// What a [`Bar`] is told.
 #[derive(Clone, Copy, Debug)]
-// RENAME: ProgressEvent
-pub enum Step<'a> {
+pub enum ProgressEvent<'a> {
     /// There are this many bytes in all.
     Length(u64),
     /// This many are done.
@@ -82,11 +81,11 @@ pub enum Step<'a> {
 }
 
 /// Progress of one piece of work.
-pub struct Bar(Box<dyn Fn(Step<'_>)>);
+pub struct Bar(Box<dyn Fn(ProgressEvent<'_>)>);
 
 impl Bar {
     /// A bar whose steps go to this function.
-    pub fn new(show: impl Fn(Step<'_>) + 'static) -> Self {
+    pub fn new(show: impl Fn(ProgressEvent<'_>) + 'static) -> Self {
         Self(Box::new(show))
     }
 
@@ -96,8 +95,7 @@ impl Bar {
     }
 
     /// Reports a step.
-    // RENAME: report
-    pub fn tell(&self, step: Step<'_>) {
+    pub fn report(&self, step: ProgressEvent<'_>) {
         (self.0)(step);
     }
 }

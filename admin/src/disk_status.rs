@@ -1,6 +1,6 @@
 //! The status of disks: which serve, which have failed and why, and which are slower than their peers.
 
-use crate::units::{ByteSize, millis};
+use crate::units::{ByteSize, format_millis};
 use crate::words::shell_word;
 use meta::txn::disks::DiskFailure;
 use meta::txn::layout::factor;
@@ -193,7 +193,7 @@ impl DiskStatus {
             return None;
         }
 
-        let growth = grown(self.unused_bytes, self.path.as_ref(), Some(self.node));
+        let growth = describe_growth(self.unused_bytes, self.path.as_ref(), Some(self.node));
         Some(format!("{} {growth}", self.name()))
     }
 
@@ -219,8 +219,8 @@ impl DiskStatus {
             ));
         }
         if let Some(median_us) = self.slow_beside_us {
-            let own = millis(self.service_us);
-            return Some(format!("{name} is slow: {own} per operation, others {}", millis(median_us)));
+            let own = format_millis(self.service_us);
+            return Some(format!("{name} is slow: {own} per operation, others {}", format_millis(median_us)));
         }
         if self.read_errors > 0 {
             return Some(format!("{name}: {} read errors lately", self.read_errors));
@@ -302,8 +302,7 @@ pub fn unused_bytes(prepared_bytes: u64, current_bytes: u64) -> u64 {
 }
 
 /// Says how to use the new space of a disk that has grown. `node` is `None` until a node has used the disk.
-// RENAME: describe_growth
-pub fn grown(unused_bytes: u64, path: &Path, node: Option<NodeId>) -> String {
+pub fn describe_growth(unused_bytes: u64, path: &Path, node: Option<NodeId>) -> String {
     let path = shell_word(path);
     let advice = match node {
         Some(node) => format!(

@@ -6,8 +6,8 @@ mod kind;
 mod stream;
 mod voters;
 
-pub(crate) use in_use::client_in_words;
-pub use in_use::{Described, InUse, SERVICE_PROGRAM, Silence, Silent, is_service};
+pub(crate) use in_use::describe_client;
+pub use in_use::{DisplayUser, InUse, NoReplyReason, SERVICE_PROGRAM, SilentNode, is_service};
 pub use kind::Kind;
 pub use stream::StreamError;
 pub use voters::VotersProblem;
@@ -28,8 +28,7 @@ pub trait Failure: std::error::Error {
 /// A failure in machine-readable form.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ShownError")]
-// RENAME: ErrorReport
-pub struct ShownError {
+pub struct ErrorReport {
     /// The category of the failure. Programs should act on this, not on the message.
     pub kind: Kind,
     /// The type of the resource that is missing or exists already, such as `image` or `pool`.
@@ -40,7 +39,7 @@ pub struct ShownError {
     pub hint: Option<String>,
 }
 
-impl ShownError {
+impl ErrorReport {
     pub fn new(kind: Kind, message: String) -> Self {
         Self { kind, subject: None, message, hint: None }
     }
@@ -131,8 +130,7 @@ pub enum Error {
 
     /// Something has failed inside a file system or a store.
     #[error("cannot {what}: {why}")]
-    // RENAME: Volume
-    Inside { what: String, why: String },
+    Volume { what: String, why: String },
 
     /// The source of an import is shorter or longer than expected.
     #[error("cannot import all of it: {got} came, {expect} were expected")]
@@ -142,7 +140,7 @@ pub enum Error {
     #[error("cannot import {file}: it is {format}, not the plain bytes of a disk")]
     NotRaw {
         file: String,
-        format: crate::formats::Format,
+        format: crate::formats::ContainerFormat,
         /// The command that makes it importable.
         convert: String,
     },

@@ -38,8 +38,7 @@ pub enum Subject {
     /// What takes the space.
     Full,
     /// Like `Full`, for a caller that polls: images are counted only in pools that are nearly full, and with a short timeout.
-    // RENAME: FullQuick
-    FullAtOnce,
+    FullQuick,
 }
 
 /// An explanation in sentences, for a person to read.
@@ -55,7 +54,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
     let state = ClusterState::with_problems(cluster)?;
     let mut explainer = Explainer {
         state: &state,
-        irreplaceable: state.needed_and_away(),
+        irreplaceable: state.irreplaceable_down_slices(),
         findings: Vec::new(),
         advice: Vec::new(),
     };
@@ -68,7 +67,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
         Subject::Pool(name) => explainer.explain_pools(name.as_deref())?,
         Subject::Slow => explainer.explain_slow(&links::read(cluster, None)?),
         Subject::Full => explainer.explain_full(cluster, ScanEffort::Thorough),
-        Subject::FullAtOnce => explainer.explain_full(cluster, ScanEffort::Quick),
+        Subject::FullQuick => explainer.explain_full(cluster, ScanEffort::Quick),
     }
     Ok(Explanation { findings: explainer.findings, advice: explainer.advice })
 }
@@ -96,7 +95,7 @@ impl Explainer<'_> {
     }
 
     fn report_image_problems(&mut self, is_relevant: impl Fn(&ImageProblem) -> bool) {
-        for problem in self.state.problems().into_iter().filter(is_relevant) {
+        for problem in self.state.image_problems().into_iter().filter(is_relevant) {
             self.report(problem.sentence);
             self.advise(problem.advice);
         }

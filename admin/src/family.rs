@@ -6,9 +6,9 @@ mod image;
 mod progress;
 mod schedule;
 
-pub use image::{ParentSnapshot, ShownImage};
+pub use image::{ImageDetails, ParentSnapshot};
 pub use progress::Progress;
-pub use schedule::Period;
+pub use schedule::ScheduleRule;
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -23,8 +23,7 @@ use wire::{ImageId, Layer};
 /// A snapshot of an image, a file system or an S3 store.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ShownSnapshot")]
-// RENAME: SnapshotDetails
-pub struct ShownSnapshot {
+pub struct SnapshotDetails {
     /// The name of the snapshot's image, or its last name if it was removed.
     pub image: String,
     /// The ID of the snapshot's image.
@@ -49,15 +48,14 @@ pub struct ShownSnapshot {
     pub clones: Vec<String>,
 }
 
-impl ShownSnapshot {
+impl SnapshotDetails {
     /// The full name, `image@snapshot`.
     pub fn spec(&self) -> String {
         format!("{}@{}", self.image, self.name)
     }
 
     /// Says what becomes of the snapshot when it is removed while it has clones.
-    // RENAME: retention_note
-    pub fn stays(&self) -> String {
+    pub fn retention_note(&self) -> String {
         format!(
             "{} stays hidden until its clones are flattened or removed: {}",
             self.spec(),
@@ -92,8 +90,7 @@ pub enum CloneDepth {
 }
 
 /// Which image was cloned from which snapshot. It includes the removed images that clones still need.
-// RENAME: CloneGraph
-pub struct Family {
+pub struct CloneGraph {
     /// The images that exist, in any state.
     pub images: BTreeMap<ImageId, Image>,
     /// The records of all images that have layers, including removed ones.
@@ -101,7 +98,7 @@ pub struct Family {
     clones_by_snapshot: BTreeMap<(ImageId, Layer), Vec<ImageId>>,
 }
 
-impl Family {
+impl CloneGraph {
     pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
         let records: Vec<Layers> = cluster.list(layers::LAYERS)?;
         let layers: BTreeMap<ImageId, Layers> =
@@ -153,20 +150,18 @@ impl Family {
         found
     }
 
-    // RENAME: snapshot_details
-    pub fn show(&self, snapshot: &Snapshot) -> ShownSnapshot {
+    pub fn snapshot_details(&self, snapshot: &Snapshot) -> SnapshotDetails {
         let clones = self.find_clones(snapshot.image, Some(snapshot.lineage.layer), CloneDepth::Children);
-        ShownSnapshot {
+        SnapshotDetails {
             hidden: snapshot.hidden || !self.images.contains_key(&snapshot.image),
             clones: self.names(&clones),
-            ..Self::show_alone(self.name(snapshot.image), snapshot)
+            ..Self::details_without_clones(self.name(snapshot.image), snapshot)
         }
     }
 
     /// The details of a snapshot that is known to have no clones, so that the graph need not be read.
-    // RENAME: details_without_clones
-    pub fn show_alone(image_name: String, snapshot: &Snapshot) -> ShownSnapshot {
-        ShownSnapshot {
+    pub fn details_without_clones(image_name: String, snapshot: &Snapshot) -> SnapshotDetails {
+        SnapshotDetails {
             image: image_name,
             image_id: snapshot.image,
             name: snapshot.name.clone(),
@@ -182,11 +177,10 @@ impl Family {
     }
 
     /// The snapshots among these that clones need, as they will appear after their removal.
-    // RENAME: retained_by_clones
-    pub fn staying(&self, snapshots: &[Snapshot]) -> Vec<ShownSnapshot> {
+    pub fn retained_by_clones(&self, snapshots: &[Snapshot]) -> Vec<SnapshotDetails> {
         snapshots
             .iter()
-            .map(|snapshot| ShownSnapshot { hidden: true, ..self.show(snapshot) })
+            .map(|snapshot| SnapshotDetails { hidden: true, ..self.snapshot_details(snapshot) })
             .filter(|details| !details.clones.is_empty())
             .collect()
     }

@@ -11,16 +11,20 @@ mod services;
 mod stores;
 
 pub use crate::error::{SERVICE_PROGRAM, is_service};
-pub use details::{OfImage, ShownFs, State, Status, export_flags, limits_in_words, quota_in_words};
+pub use details::{
+    FsDetails, ImageAttributes, VolumeState, VolumeStatus, describe_fs_quota, describe_quota, export_flags,
+};
 pub use mounting::MountCommands;
-pub use names::{called, check_disk, image_name, own_name, start_command, volume_name};
+pub use names::{
+    check_disk, display_name, fs_image_name, start_command, strip_volume_prefix, volume_image_name,
+};
 pub use ports::ReservedPorts;
 pub(crate) use ports::check_store_port;
 pub(crate) use problems::{ServiceFindings, waiting_mounts};
-pub(crate) use removal::{OVERRIDES_LOCK, check_removable, wait_until_closed, with_volume_stopped};
+pub(crate) use removal::{OBJECT_LOCK_WARNING, check_removable, wait_until_closed, with_volume_stopped};
 pub(crate) use services::reads_serving;
 pub use services::{FilesStatus, ServiceDetails, Services};
-pub use stores::ShownStore;
+pub use stores::StoreDetails;
 pub(crate) use stores::endpoints;
 
 use crate::Error;
@@ -43,8 +47,8 @@ impl Cluster {
             return Err(Error::refused(format!("use '{name}' as a {}", kind.noun()), reason));
         }
 
-        let name = volume_name(kind, name);
-        let not_found = || Error::not_found(kind.noun(), own_name(&name));
+        let name = volume_image_name(kind, name);
+        let not_found = || Error::not_found(kind.noun(), strip_volume_prefix(&name));
         let id: ImageId = self.value(&key::image_name(&name))?.ok_or_else(not_found)?;
         self.value(&key::image(id))?.ok_or_else(not_found)
     }
@@ -60,7 +64,7 @@ impl Cluster {
     pub fn volume_spec(&mut self, kind: Kind, spec: &str) -> Result<String, Error> {
         let name = spec.split('@').next().unwrap_or(spec);
         self.volume(kind, name)?;
-        Ok(volume_name(kind, spec))
+        Ok(volume_image_name(kind, spec))
     }
 
     /// Looks up the image of a file system, by `name` or `fs/name`.
@@ -108,14 +112,4 @@ impl Cluster {
     ) -> Result<FsOptions, Error> {
         self.edit(Edit::FileSystem { image, change })
     }
-}
-
-// TEMPORARY: use with_volume_stopped, and call `remove` directly when forced
-pub(crate) fn without_services<T>(
-    cluster: &mut Cluster,
-    image: &Image,
-    (what, force): (&str, bool),
-    remove: impl FnOnce(&mut Cluster) -> Result<T, Error>,
-) -> Result<T, Error> {
-    if force { remove(cluster) } else { with_volume_stopped(cluster, image, what, remove) }
 }

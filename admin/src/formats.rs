@@ -9,14 +9,13 @@ pub const HEAD_BYTES: usize = 4096;
 /// A fixed VHD is a raw image followed by a footer of this size.
 pub const VHD_FOOTER_BYTES: u64 = 512;
 const VHD_COOKIE: &[u8] = b"conectix";
-const VHD: Format = disk("a VHD image", "vpc");
+const VHD: ContainerFormat = disk("a VHD image", "vpc");
 const VDI_SIGNATURE_OFFSET: usize = 64;
 const TAR_MAGIC_OFFSET: usize = 257;
 
 /// A file format that wraps the bytes of a disk. In each variant, `name` is the description for messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: ContainerFormat
-pub enum Format {
+pub enum ContainerFormat {
     /// A hypervisor's format. `qemu` is its name for `qemu-img -f`.
     Disk { name: &'static str, qemu: &'static str },
     /// A compressed file. The command `unpack` writes its contents to standard output.
@@ -25,26 +24,26 @@ pub enum Format {
     Archive { name: &'static str, unpack: &'static str },
 }
 
-const fn disk(name: &'static str, qemu: &'static str) -> Format {
-    Format::Disk { name, qemu }
+const fn disk(name: &'static str, qemu: &'static str) -> ContainerFormat {
+    ContainerFormat::Disk { name, qemu }
 }
 
-const fn compressed(name: &'static str, unpack: &'static str) -> Format {
-    Format::Compressed { name, unpack }
+const fn compressed(name: &'static str, unpack: &'static str) -> ContainerFormat {
+    ContainerFormat::Compressed { name, unpack }
 }
 
-const fn archive(name: &'static str, unpack: &'static str) -> Format {
-    Format::Archive { name, unpack }
+const fn archive(name: &'static str, unpack: &'static str) -> ContainerFormat {
+    ContainerFormat::Archive { name, unpack }
 }
 
 struct Signature {
     offset: usize,
     magic: &'static [u8],
-    format: Format,
+    format: ContainerFormat,
 }
 
 impl Signature {
-    const fn at(offset: usize, magic: &'static [u8], format: Format) -> Self {
+    const fn at(offset: usize, magic: &'static [u8], format: ContainerFormat) -> Self {
         Self { offset, magic, format }
     }
 
@@ -77,22 +76,19 @@ const SIGNATURES: &[Signature] = &[
     Signature::at(TAR_MAGIC_OFFSET, b"ustar", archive("a tar archive (as .ova files are)", "tar -xf")),
 ];
 
-impl Format {
+impl ContainerFormat {
     /// Recognises a format by the start of a file. `None` means that the file may be a raw disk.
-    // RENAME: from_header
-    pub fn of(head: &[u8]) -> Option<Self> {
+    pub fn from_header(head: &[u8]) -> Option<Self> {
         SIGNATURES.iter().find(|signature| signature.matches(head)).map(|signature| signature.format)
     }
 
     /// Recognises a format by the last `VHD_FOOTER_BYTES` of a file.
-    // RENAME: from_footer
-    pub fn of_tail(footer: &[u8]) -> Option<Self> {
+    pub fn from_footer(footer: &[u8]) -> Option<Self> {
         if footer.starts_with(VHD_COOKIE) { Some(VHD) } else { None }
     }
 
     /// The shell commands that convert and import a file of this format. `file` is `None` for a pipe.
-    // RENAME: import_advice
-    pub fn convert(&self, file: Option<&Path>, image: &str, pool: &str) -> String {
+    pub fn import_advice(&self, file: Option<&Path>, image: &str, pool: &str) -> String {
         let file = file.unwrap_or(Path::new("FILE"));
         let input = quoted(&file.to_string_lossy());
 
@@ -116,7 +112,7 @@ fn import_command(source: &str, image: &str, pool: &str) -> String {
     format!("drystone image import --pool {} -- {source} {}", quoted(pool), quoted(image))
 }
 
-impl fmt::Display for Format {
+impl fmt::Display for ContainerFormat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disk { name, .. } | Self::Compressed { name, .. } | Self::Archive { name, .. } => {
@@ -132,32 +128,32 @@ mod tests {
 
     #[test]
     fn what_wraps_a_disk_is_known_and_a_disk_is_none_of_it() {
-        assert_eq!(Format::of(b"QFI\xfb\0\0\0\x03").unwrap().to_string(), "a qcow2 image");
+        assert_eq!(ContainerFormat::from_header(b"QFI\xfb\0\0\0\x03").unwrap().to_string(), "a qcow2 image");
 
         let mut vdi = vec![0; 512];
         vdi[64..68].copy_from_slice(&0xbeda_107f_u32.to_le_bytes());
-        assert_eq!(Format::of(&vdi).unwrap().to_string(), "a VDI image");
+        assert_eq!(ContainerFormat::from_header(&vdi).unwrap().to_string(), "a VDI image");
 
         let mut boot_sector = vec![0; 512];
         boot_sector[..3].copy_from_slice(b"\xeb\x63\x90");
         boot_sector[510..].copy_from_slice(b"\x55\xaa");
         for raw in [&boot_sector[..], &[0; 4096], b"", b"Q"] {
-            assert_eq!(Format::of(raw), None);
+            assert_eq!(ContainerFormat::from_header(raw), None);
         }
     }
 
     #[test]
     fn the_commands_can_be_pasted() {
-        let qcow2 = Format::of(b"QFI\xfb").unwrap();
+        let qcow2 = ContainerFormat::from_header(b"QFI\xfb").unwrap();
         assert_eq!(
-            qcow2.convert(Some(Path::new("my disk.qcow2")), "-vm", "p"),
+            qcow2.import_advice(Some(Path::new("my disk.qcow2")), "-vm", "p"),
             "qemu-img convert -f qcow2 -O raw 'my disk.qcow2' 'my disk.raw' && \
              drystone image import --pool p -- 'my disk.raw' -vm"
         );
 
-        let gzip = Format::of(b"\x1f\x8b\x08").unwrap();
+        let gzip = ContainerFormat::from_header(b"\x1f\x8b\x08").unwrap();
         assert_eq!(
-            gzip.convert(Some(Path::new("vm.gz")), "vm", "p"),
+            gzip.import_advice(Some(Path::new("vm.gz")), "vm", "p"),
             "gzip -dc vm.gz | drystone image import --pool p -- - vm"
         );
         assert_eq!(quoted("it's"), r"'it'\''s'");

@@ -17,7 +17,7 @@ use crate::layout;
 use crate::restored::{self, UnconfirmedRestore};
 use crate::state::ClusterState;
 use crate::units::ByteSize;
-use meta::pg_count::Shortage;
+use meta::pg_count::PgShortage;
 use meta::problems::{ClusterProblem, ImageProblem};
 use meta::space::PoolSpace;
 use placement::{DrainScope, Memory, Node, PgWord, Pool, SliceStat};
@@ -31,13 +31,11 @@ use support_os::deadline::Deadline;
 use wire::{ClusterId, NodeId, PgId, PoolId};
 
 /// How long a placement group may be inactive before that is an error: enough for a change of primary and two reports.
-// RENAME: INACTIVE_GRACE
-pub const SERVE_PATIENCE: Duration = Duration::from_secs(3);
+pub const INACTIVE_GRACE: Duration = Duration::from_secs(3);
 
 /// The placement groups that were recently seen to be active, each with the end of its grace period.
 #[derive(Default)]
-// RENAME: RecentlyActivePgs
-pub struct Lately(BTreeMap<PgId, Deadline>);
+pub struct RecentlyActivePgs(BTreeMap<PgId, Deadline>);
 
 /// The overall health of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, JsonSchema)]
@@ -181,19 +179,19 @@ impl PoolStatus {
             ..Self::default()
         };
 
-        for (pg, record) in state.records().filter(|(pg, _)| pg.pool == pool.id) {
-            if state.is(pg, record, PgWord::Active) {
+        for (pg, record) in state.pg_records().filter(|(pg, _)| pg.pool == pool.id) {
+            if state.pg_is(pg, record, PgWord::Active) {
                 status.active += 1;
             } else if recently_active.contains(&pg) {
                 status.changing += 1;
             }
             status.clean += u32::from(state.is_clean(pg, record));
-            status.degraded += u32::from(state.lacks(pg, record) > 0);
-            status.too_full += u32::from(state.is(pg, record, PgWord::TooFull));
-            status.inconsistent += u32::from(state.is(pg, record, PgWord::Inconsistent));
-            status.unfound += u32::from(state.is(pg, record, PgWord::Unfound));
+            status.degraded += u32::from(state.missing_copies(pg, record) > 0);
+            status.too_full += u32::from(state.pg_is(pg, record, PgWord::TooFull));
+            status.inconsistent += u32::from(state.pg_is(pg, record, PgWord::Inconsistent));
+            status.unfound += u32::from(state.pg_is(pg, record, PgWord::Unfound));
 
-            if let Some(stat) = state.report(pg, record) {
+            if let Some(stat) = state.pg_report(pg, record) {
                 // A primary counts only the objects that its acting members lack. An absent member lacks them all.
                 let acting = pool.scheme().count(record, record.acting.iter().copied());
                 let absent = u64::from(pool.copies).saturating_sub(acting as u64);
@@ -228,11 +226,11 @@ impl PgSummary {
         self.clean += pool.clean;
         self.missing += pool.missing;
 
-        for (pg, record) in state.records().filter(|(pg, _)| pg.pool == pool.id) {
-            if let Some(stat) = state.report(pg, record) {
+        for (pg, record) in state.pg_records().filter(|(pg, _)| pg.pool == pool.id) {
+            if let Some(stat) = state.pg_report(pg, record) {
                 self.objects += stat.objects;
             }
-            *self.by_state.entry(state.state(pg, record).to_owned()).or_default() += 1;
+            *self.by_state.entry(state.pg_state(pg, record).to_owned()).or_default() += 1;
         }
     }
 }
@@ -273,13 +271,12 @@ pub struct ClusterStatus {
 impl ClusterStatus {
     /// Reads the status at this instant, with no grace period for inactive placement groups.
     pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
-        Self::watched(cluster, Duration::ZERO)
+        Self::read_with_grace(cluster, Duration::ZERO)
     }
 
     /// Reads the status for a person. A placement group pauses for milliseconds with each new epoch, and is reported up to a
     /// second later. So it counts as not serving only if it is never seen active within `grace`.
-    // RENAME: read_with_grace
-    pub fn watched(cluster: &mut Cluster, grace: Duration) -> Result<Self, Error> {
+    pub fn read_with_grace(cluster: &mut Cluster, grace: Duration) -> Result<Self, Error> {
         let id = cluster.id()?;
 
         let mut recently_active = BTreeSet::new();
@@ -293,23 +290,22 @@ impl ClusterStatus {
             Ok(None)
         })?;
 
-        let restore = restored::awaited(cluster)?;
+        let restore = restored::read_unconfirmed(cluster)?;
         Ok(Self::new(id, &state, restore.as_ref(), &recently_active))
     }
 
     /// Reads the status for a caller that polls, without waiting. An inactive placement group that an earlier call has recorded
     /// in `recent` counts as between two epochs.
-    // RENAME: poll
-    pub fn again(cluster: &mut Cluster, recent: &mut Lately) -> Result<Self, Error> {
+    pub fn poll(cluster: &mut Cluster, recent: &mut RecentlyActivePgs) -> Result<Self, Error> {
         let id = cluster.id()?;
         let state = ClusterState::with_problems(cluster)?;
 
         recent.0.retain(|_, expiry| !expiry.passed());
         for pg in active_pgs(&state) {
-            recent.0.insert(pg, Deadline::after(SERVE_PATIENCE));
+            recent.0.insert(pg, Deadline::after(INACTIVE_GRACE));
         }
 
-        let restore = restored::awaited(cluster)?;
+        let restore = restored::read_unconfirmed(cluster)?;
         let recently_active = recent.0.keys().copied().collect();
         Ok(Self::new(id, &state, restore.as_ref(), &recently_active))
     }
@@ -342,7 +338,7 @@ impl ClusterStatus {
             cluster,
             health: Health::Ok,
             problems: Vec::new(),
-            image_problems: state.problems(),
+            image_problems: state.image_problems(),
             notes: Vec::new(),
             cluster_problems: state.cluster_problems(),
             access: AccessStatus::of(&state.keys, &state.view),
@@ -413,7 +409,7 @@ impl ClusterStatus {
 }
 
 fn active_pgs(state: &ClusterState) -> impl Iterator<Item = PgId> {
-    state.records().filter(|(pg, record)| state.is(*pg, record, PgWord::Active)).map(|(pg, _)| pg)
+    state.pg_records().filter(|(pg, record)| state.pg_is(*pg, record, PgWord::Active)).map(|(pg, _)| pg)
 }
 
 /// Messages about the clean pools that have too few placement groups.
@@ -430,7 +426,7 @@ impl PgShortages {
         let mut shortages = Self::default();
         for status in pools.iter().filter(|pool| pool.clean == pool.pgs) {
             let Some(pool) = state.view.pools().get(&status.id) else { continue };
-            let Some(shortage) = Shortage::of(&state.view, &usable, pool) else { continue };
+            let Some(shortage) = PgShortage::of(&state.view, &usable, pool) else { continue };
 
             let finding = layout::describe_pg_shortage(pool, &shortage);
             let advice = layout::pg_shortage_advice(pool, &shortage);
@@ -493,7 +489,7 @@ mod tests {
     }
 
     fn status(keys: Keys, recently_active: &[PgId]) -> ClusterStatus {
-        let state = ClusterState::of(keys, Default::default()).unwrap();
+        let state = ClusterState::from_keys(keys, Default::default()).unwrap();
         ClusterStatus::new(ClusterId(1), &state, None, &recently_active.iter().copied().collect())
     }
 

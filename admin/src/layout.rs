@@ -4,8 +4,8 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
-use meta::domains::Dark;
-use meta::pg_count::Shortage;
+use meta::domains::DownDomain;
+use meta::pg_count::PgShortage;
 use meta::txn::layout::HARD_DISKS;
 use meta::txn::spread::Domain;
 use meta::txn::{quoted, some_of};
@@ -22,8 +22,7 @@ const IMBALANCE_FROM_PERCENT: u64 = 50;
 const NOTABLE_LOSS_PERCENT: u64 = 5;
 
 /// Describes a pool's failure domain, such as `host`, or `host, 2 in each`.
-// RENAME: describe_domain
-pub fn domain_words(pool: &Pool, spread: &Spread) -> String {
+pub fn describe_domain(pool: &Pool, spread: &Spread) -> String {
     let (domain, per_domain) = Domain::of(pool, spread);
     if per_domain == 1 {
         return domain.word().to_owned();
@@ -32,9 +31,8 @@ pub fn domain_words(pool: &Pool, spread: &Spread) -> String {
 }
 
 /// Describes a pool's placement rule: its failure domain and its disk classes.
-// RENAME: describe_spread
-pub fn spread_words(pool: &Pool, spread: &Spread) -> String {
-    let mut parts = vec![format!("failure domain {}", domain_words(pool, spread))];
+pub fn describe_spread(pool: &Pool, spread: &Spread) -> String {
+    let mut parts = vec![format!("failure domain {}", describe_domain(pool, spread))];
     if !spread.classes.is_empty() {
         parts.push(format!("class {}", spread.classes.join(",")));
     }
@@ -45,7 +43,7 @@ pub fn spread_words(pool: &Pool, spread: &Spread) -> String {
 }
 
 /// Describes a rack, room or site whose nodes are all down.
-pub(crate) fn describe_down_domain(domain: &Dark) -> String {
+pub(crate) fn describe_down_domain(domain: &DownDomain) -> String {
     format!(
         "{} {} is down, with nodes {}. Their data is not re-replicated while all of them are: start them, or \
          `drystone node rm` those that are lost",
@@ -55,7 +53,7 @@ pub(crate) fn describe_down_domain(domain: &Dark) -> String {
     )
 }
 
-pub(crate) fn describe_pg_shortage(pool: &Pool, shortage: &Shortage) -> String {
+pub(crate) fn describe_pg_shortage(pool: &Pool, shortage: &PgShortage) -> String {
     let cost = if shortage.lost_percent < NOTABLE_LOSS_PERCENT {
         "they cannot be balanced".to_owned()
     } else {
@@ -64,7 +62,7 @@ pub(crate) fn describe_pg_shortage(pool: &Pool, shortage: &Shortage) -> String {
     format!("pool {} has only {} PG(s) for {} slices, and {cost}", pool.name, pool.pg_count, shortage.slices)
 }
 
-pub(crate) fn pg_shortage_advice(pool: &Pool, shortage: &Shortage) -> String {
+pub(crate) fn pg_shortage_advice(pool: &Pool, shortage: &PgShortage) -> String {
     let name = quoted(&pool.name);
     let wanted = shortage.wanted;
 
@@ -76,8 +74,7 @@ pub(crate) fn pg_shortage_advice(pool: &Pool, shortage: &Shortage) -> String {
 }
 
 /// Says whether a disk that has begun to serve will get data. The text continues a sentence about the disk.
-// RENAME: describe_backfill
-pub fn filling(cluster: &mut Cluster, disk: DiskUuid) -> Result<String, Error> {
+pub fn describe_backfill(cluster: &mut Cluster, disk: DiskUuid) -> Result<String, Error> {
     let prefixes = [key::POOLS, key::NODES, layout::LAYOUT].map(str::to_owned);
     let view = cluster.keys(&prefixes)?.view()?;
 
@@ -108,8 +105,7 @@ fn unused_class_note(class: &str) -> String {
 }
 
 /// Says how I/O changes for the disks that gain or lose the class `hdd`.
-// RENAME: describe_hdd_changes
-pub(crate) fn driven(before: &Layout, after: &Layout) -> Vec<String> {
+pub(crate) fn describe_hdd_changes(before: &Layout, after: &Layout) -> Vec<String> {
     let mut to_hdd = 0;
     let mut to_flash = 0;
     for disk in after.disks.keys() {
@@ -139,8 +135,7 @@ pub(crate) fn driven(before: &Layout, after: &Layout) -> Vec<String> {
 }
 
 /// Notes on the disks and hosts that pools leave unused, and on pools that mix hard disks with faster ones.
-// RENAME: placement_notes
-pub fn unused(state: &ClusterState) -> Vec<String> {
+pub fn placement_notes(state: &ClusterState) -> Vec<String> {
     let view = &state.view;
     let topology = view.topology();
     let pools: Vec<&Pool> = view.pools().values().filter(|pool| !pool.removing).collect();

@@ -27,7 +27,7 @@ pub mod layout;
 pub mod links;
 pub mod listings;
 pub mod operations;
-mod pg_room;
+mod pg_capacity;
 pub mod plan;
 pub mod rates;
 pub mod restored;

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::scrape::{self, PageError, Reader};
+use crate::scrape::{self, PageClient, PageError};
 use placement::{Node, key};
 use reactor::backend::{CoreStats, Link};
 use serde::{Deserialize, Serialize};
@@ -10,15 +10,14 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use support_os::process::ask_each;
+use support_os::process::parallel_map;
 use wire::{CONTROL_CORE, CoreId, NodeId};
 
 /// How many connections a node's page lists. Rendering them takes its control core about three milliseconds. A node in a
 /// cluster of a hundred has fewer, unless it has thousands of clients.
 pub const LINKS_SHOWN_MAX: usize = 4096;
 /// How many nodes are queried in parallel, each by its own thread.
-// RENAME: PARALLEL_QUERIES_MAX
-pub(crate) const NODES_AT_ONCE: usize = 32;
+pub(crate) const PARALLEL_QUERIES_MAX: usize = 32;
 
 const IPV4_HEADER_BYTES: u32 = 20;
 const IPV6_HEADER_BYTES: u32 = 40;
@@ -88,8 +87,7 @@ pub fn core_label(core: CoreId) -> String {
 }
 
 /// Renders the page `/links` of a node with these cores.
-// RENAME: render_page
-pub fn page(cores: &[(CoreId, Arc<CoreStats>)]) -> String {
+pub fn render_page(cores: &[(CoreId, Arc<CoreStats>)]) -> String {
     let links =
         cores.iter().flat_map(|(core, stats)| stats.links.list().into_iter().map(|link| (*core, link)));
     let (outgoing, incoming): (Vec<_>, Vec<_>) = links.partition(|(_, link)| link.outgoing);
@@ -176,10 +174,10 @@ pub fn read(cluster: &mut Cluster, only: Option<NodeId>) -> Result<Vec<NodeLinks
     }
 
     let cluster_id = cluster.id()?;
-    let reader = Reader::new(cluster.contact.metrics_token.as_ref(), Some(cluster_id));
+    let reader = PageClient::new(cluster.contact.metrics_token.as_ref(), Some(cluster_id));
     let listeners = listeners(&nodes);
-    let mut all_links = ask_each(&nodes, NODES_AT_ONCE, |node| {
-        NodeLinks::new(node, fetch(&reader, node.http, scrape::LIMIT), &listeners)
+    let mut all_links = parallel_map(&nodes, PARALLEL_QUERIES_MAX, |node| {
+        NodeLinks::new(node, fetch(&reader, node.http, scrape::PAGE_TIMEOUT), &listeners)
     });
 
     resolve_incoming(&mut all_links);
@@ -202,7 +200,7 @@ pub(crate) fn listeners(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
 
 /// Fetches and parses a node's page `/links`.
 pub(crate) fn fetch(
-    reader: &Reader,
+    reader: &PageClient,
     http: Option<SocketAddr>,
     timeout: Duration,
 ) -> Result<Vec<LinkRow>, PageError> {
@@ -255,8 +253,7 @@ fn resolve_incoming(nodes: &mut [NodeLinks]) {
 }
 
 /// A note on how to give the token, if any of these nodes has refused its page for want of one.
-// RENAME: missing_token_note
-pub fn lacking_token(nodes: &[NodeLinks]) -> Option<String> {
+pub fn missing_token_note(nodes: &[NodeLinks]) -> Option<String> {
     let refusing = nodes.iter().find(|node| node.needs_token)?;
     refusing.problem.as_deref().map(not_inspected_note)
 }
@@ -266,8 +263,7 @@ pub(crate) fn not_inspected_note(advice: &str) -> String {
 }
 
 /// One warning for each node and each host to which its large packets are lost.
-// RENAME: black_hole_warnings
-pub fn findings(nodes: &[NodeLinks]) -> Vec<String> {
+pub fn black_hole_warnings(nodes: &[NodeLinks]) -> Vec<String> {
     let mut warnings = Vec::new();
     for node in nodes {
         for (ip, mtu) in node.black_holes() {
@@ -321,7 +317,7 @@ mod tests {
         open(&control, 1, at(7700), OUTGOING);
         control.links.gave_up(ConnId(1), "no probe");
         control.links.closed(ConnId(9), Some(at(7701)), CloseReason::Refused);
-        let text = page(&[(CoreId(0), data), (CONTROL_CORE, control)]);
+        let text = render_page(&[(CoreId(0), data), (CONTROL_CORE, control)]);
         let expected = concat!(
             r#"[{"core":"0","peer":"10.0.0.2:7710","outgoing":true,"local":null,"transport":"rdma","state":"rdma","#,
             r#""round_trip_us":9,"lost":0,"last_loss":null,"failures":0,"last_failure":null},"#,
@@ -347,7 +343,7 @@ mod tests {
             open(&stats, conn, at(40_000), INCOMING);
         }
         open(&stats, 1 << 40, at(7710), OUTGOING);
-        let rows: Vec<LinkRow> = serde_json::from_str(&page(&[(CoreId(0), stats)])).unwrap();
+        let rows: Vec<LinkRow> = serde_json::from_str(&render_page(&[(CoreId(0), stats)])).unwrap();
         assert_eq!((rows.len(), rows[0].peer), (LINKS_SHOWN_MAX, at(7710)));
     }
 
@@ -369,7 +365,7 @@ mod tests {
         let node = node(3, vec![at(7710)]);
         let answer = NodeLinks::new(
             &node,
-            fetch(&Reader::new(None, None), node.http, scrape::LIMIT),
+            fetch(&PageClient::new(None, None), node.http, scrape::PAGE_TIMEOUT),
             &listeners(std::slice::from_ref(&node)),
         );
         assert!(answer.problem.as_ref().unwrap().contains("no HTTP port"), "{answer:?}");
@@ -413,7 +409,11 @@ mod tests {
             let mut link = stats.links.list().remove(0);
             link.black_hole_mtu = mtu;
             let rows = [0, 1].map(|core| LinkRow::new(CoreId(core), &link)).to_vec();
-            findings(&[NodeLinks::new(&node(1, vec![]), Ok(rows), &listeners(&[node(2, vec![at(7720)])]))])
+            black_hole_warnings(&[NodeLinks::new(
+                &node(1, vec![]),
+                Ok(rows),
+                &listeners(&[node(2, vec![at(7720)])]),
+            )])
         };
         assert!(warnings(None).is_empty());
 

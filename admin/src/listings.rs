@@ -4,10 +4,10 @@ pub mod images;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::files::ShownFs;
+use crate::files::FsDetails;
 use crate::health::NodeStatus;
 use crate::state::{ClusterState, PgCounts};
-use crate::users::{self, Asked};
+use crate::users::{self, QueryScope};
 use placement::layout::Location;
 use placement::{Drain, ImageUser, Node, PgRecord, PgStat, ScrubRecord, key};
 use schemars::JsonSchema;
@@ -32,8 +32,7 @@ pub struct ListedNode {
     /// What the node is drained of. Null if it is not drained.
     pub drain: Option<Drain>,
     #[serde(flatten)]
-    // RENAME: pg_counts
-    pub holds: PgCounts,
+    pub pg_counts: PgCounts,
     /// The total capacity of the node's slices, in bytes.
     pub size_bytes: u64,
     /// The used space of the node's slices, in bytes.
@@ -50,7 +49,7 @@ impl ListedNode {
             out: status.out,
             voter: state.roster.voters.contains(&node.id),
             drain: state.view.drains().get(&node.id).cloned(),
-            holds: state.pg_counts(node.id),
+            pg_counts: state.pg_counts(node.id),
             size_bytes: status.size_bytes,
             used_bytes: status.used_bytes,
         }
@@ -64,8 +63,7 @@ pub fn nodes(state: &ClusterState) -> Vec<ListedNode> {
 /// A placement group with its members, its state and its scrubs.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "PgLine")]
-// RENAME: ListedPg
-pub struct PgLine {
+pub struct ListedPg {
     /// The placement group's ID.
     pub pg: PgId,
     #[serde(flatten)]
@@ -88,7 +86,7 @@ pub fn parse_pg(text: &str) -> Result<PgId, String> {
 }
 
 pub struct PgListing {
-    pub pgs: Vec<PgLine>,
+    pub pgs: Vec<ListedPg>,
     /// The state from which the list was made, so that a table can name the slices in it.
     pub state: ClusterState,
 }
@@ -104,9 +102,9 @@ impl PgListing {
         let mut scrubs = cluster.by_pg(key::SCRUBS, key::parse_scrub)?;
 
         let mut pgs = Vec::new();
-        for (pg, record) in state.records() {
+        for (pg, record) in state.pg_records() {
             if pool.is_none_or(|pool| pg.pool == pool) {
-                pgs.push(PgLine {
+                pgs.push(ListedPg {
                     pg,
                     record: record.clone(),
                     stat: state.reports.latest(pg).cloned(),
@@ -116,11 +114,6 @@ impl PgListing {
         }
         Ok(Self { pgs, state })
     }
-}
-
-// TEMPORARY: use PgListing::read
-pub fn pgs(cluster: &mut Cluster, pool: Option<&str>) -> Result<(Vec<PgLine>, ClusterState), Error> {
-    PgListing::read(cluster, pool).map(|listing| (listing.pgs, listing.state))
 }
 
 /// A member of the Raft group that keeps the metadata.
@@ -183,15 +176,14 @@ pub fn voters(cluster: &mut Cluster) -> Result<Voters, Error> {
 #[derive(Serialize, JsonSchema)]
 pub struct FsInfo {
     #[serde(flatten)]
-    // RENAME: details
-    pub about: ShownFs,
+    pub details: FsDetails,
     /// The services, mounts and commands that have the file system open.
     pub users: Vec<ImageUser>,
 }
 
 pub fn file_system(cluster: &mut Cluster, name: &str) -> Result<FsInfo, Error> {
     let id = cluster.file_system(name)?.id;
-    let details = ShownFs::one(cluster, id)?;
-    let report = users::ask(cluster, Some(id), Asked::Live)?;
-    Ok(FsInfo { about: details, users: report.of(id).cloned().collect() })
+    let details = FsDetails::read(cluster, id)?;
+    let report = users::query(cluster, Some(id), QueryScope::LiveNodes)?;
+    Ok(FsInfo { details: details, users: report.of(id).cloned().collect() })
 }

@@ -38,7 +38,7 @@ pub mod voters;
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::family::{ShownImage, ShownSnapshot};
+use crate::family::{ImageDetails, SnapshotDetails};
 use crate::plan::Plan;
 use meta::txn::AdminError;
 use meta::txn::edit::Edit;
@@ -79,13 +79,6 @@ pub fn definitions() -> impl Iterator<Item = &'static Definition> {
         join::OPERATIONS,
     ];
     modules.into_iter().flatten()
-}
-
-// TEMPORARY: use `Definition::connects_out`
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Name {
-    SendImage,
-    Other,
 }
 
 /// A request that changes a cluster.
@@ -193,7 +186,7 @@ pub fn require(holds: bool, what: &str, why: &str) -> Result<(), Error> {
 /// Makes a dry run refuse what this edit would. A real run saves the round trip, as its transaction makes the same checks.
 fn validate_in_dry_run(cluster: &mut Cluster, context: &dyn Context, edit: &Edit) -> Result<(), Error> {
     if context.is_dry_run() {
-        cluster.foresee::<IgnoredAny>(edit.clone())?;
+        cluster.dry_run::<IgnoredAny>(edit.clone())?;
     }
     Ok(())
 }
@@ -232,15 +225,19 @@ pub struct Removal {
     /// What was removed.
     pub done: String,
     /// The snapshots that stay for their clones.
-    pub hidden: Vec<ShownSnapshot>,
+    pub hidden: Vec<SnapshotDetails>,
 }
 
-fn removed(done: String, hidden: Vec<ShownSnapshot>) -> Result<Outcome<Removal>, Error> {
-    let stays: String = hidden.iter().map(|snapshot| format!("\n{}", snapshot.stays())).collect();
+fn removed(done: String, hidden: Vec<SnapshotDetails>) -> Result<Outcome<Removal>, Error> {
+    let stays: String = hidden.iter().map(|snapshot| format!("\n{}", snapshot.retention_note())).collect();
     Ok(Outcome::new(Removal { done: done.clone(), hidden }, done + &stays))
 }
 
 /// The outcome that replies with an image as it is now.
-fn image_outcome(cluster: &mut Cluster, image: ImageId, text: String) -> Result<Outcome<ShownImage>, Error> {
-    Ok(Outcome::new(ShownImage::one(cluster, image)?, text))
+fn image_outcome(
+    cluster: &mut Cluster,
+    image: ImageId,
+    text: String,
+) -> Result<Outcome<ImageDetails>, Error> {
+    Ok(Outcome::new(ImageDetails::read(cluster, image)?, text))
 }

@@ -1,7 +1,7 @@
 //! What an operation is about to do, said before it does.
 
 use crate::Error;
-use crate::state::{ClusterState, moves};
+use crate::state::{ClusterState, describe_forecast};
 use meta::txn::forecast::Forecast;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -98,9 +98,9 @@ impl Plan {
         now: &ClusterState,
         request: &MetaRequest,
     ) -> Result<(Self, ClusterState), Error> {
-        let after = ClusterState::of(now.keys.after(request), now.roster.clone())?;
+        let after = ClusterState::from_keys(now.keys.after(request), now.roster.clone())?;
         let forecast = after.forecast();
-        let mut plan = Self::new(what, moves(&forecast));
+        let mut plan = Self::new(what, describe_forecast(&forecast));
         match forecast.below_minimum {
             0 => plan.extend(["no PG falls below its minimum of copies"]),
             count => plan.warn(format!(

@@ -10,7 +10,7 @@ pub mod history;
 mod meter;
 mod sampler;
 
-pub use meter::Meter;
+pub use meter::RateMeter;
 pub use sampler::Sampler;
 
 use aggregate::RateSum;
@@ -57,17 +57,15 @@ pub struct Rates {
 
 impl Rates {
     /// The rates of work that was done in `seconds`.
-    // RENAME: from_work
-    pub fn of(reads: &Work, writes: &Work, seconds: f64) -> Self {
+    pub fn from_work(reads: &Work, writes: &Work, seconds: f64) -> Self {
         Self { reads: Rate::from_work(reads, seconds), writes: Rate::from_work(writes, seconds) }
     }
 
     /// The operations or the bytes per second of reads and writes together.
-    // RENAME: total
-    pub fn by(&self, metric: Order) -> f64 {
+    pub fn total(&self, metric: RateMetric) -> f64 {
         match metric {
-            Order::Operations => self.reads.operations + self.writes.operations,
-            Order::Bytes => self.reads.bytes + self.writes.bytes,
+            RateMetric::Operations => self.reads.operations + self.writes.operations,
+            RateMetric::Bytes => self.reads.bytes + self.writes.bytes,
         }
     }
 }
@@ -76,8 +74,7 @@ impl Rates {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "Order")]
 #[serde(rename_all = "lowercase")]
-// RENAME: RateMetric
-pub enum Order {
+pub enum RateMetric {
     /// Operations per second.
     #[default]
     Operations,
@@ -85,7 +82,7 @@ pub enum Order {
     Bytes,
 }
 
-impl FromStr for Order {
+impl FromStr for RateMetric {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -127,8 +124,7 @@ pub struct ImageRates {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Absence")]
 #[serde(rename_all = "lowercase")]
-// RENAME: MissingReason
-pub enum Absence {
+pub enum MissingReason {
     /// The node is down.
     Down,
     /// The node is up, but did not answer in time.
@@ -147,16 +143,16 @@ pub struct MissingNode {
     /// The node's host name.
     pub name: String,
     /// Why the node is missing.
-    pub why: Absence,
+    pub why: MissingReason,
 }
 
 impl fmt::Display for MissingNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let reason = match self.why {
-            Absence::Down => "is down",
-            Absence::Unreachable => "does not answer",
-            Absence::Old => "runs a release before 0.7.0",
-            Absence::New => "has only just answered",
+            MissingReason::Down => "is down",
+            MissingReason::Unreachable => "does not answer",
+            MissingReason::Old => "runs a release before 0.7.0",
+            MissingReason::New => "has only just answered",
         };
         write!(f, "node {} ({}) {reason}", self.node, self.name)
     }
@@ -164,8 +160,7 @@ impl fmt::Display for MissingNode {
 
 /// The rates between two polls of the nodes.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
-// RENAME: RateSample
-pub struct Sample {
+pub struct RateSample {
     /// The longest interval that the rates of any node cover.
     pub seconds: f64,
     /// The sum over all nodes but the missing ones.
@@ -179,16 +174,16 @@ pub struct Sample {
     pub missing: Vec<MissingNode>,
 }
 
-impl Sample {
+impl RateSample {
     /// Sorts the images, the busiest first.
-    pub fn sort(&mut self, metric: Order) {
+    pub fn sort(&mut self, metric: RateMetric) {
         sort_busiest_first(&mut self.images, metric);
     }
 }
 
-fn sort_busiest_first(images: &mut [ImageRates], metric: Order) {
+fn sort_busiest_first(images: &mut [ImageRates], metric: RateMetric) {
     images.sort_by(|left, right| {
-        let by_load = right.rates.by(metric).total_cmp(&left.rates.by(metric));
+        let by_load = right.rates.total(metric).total_cmp(&left.rates.total(metric));
         by_load.then(left.id.cmp(&right.id))
     });
 }

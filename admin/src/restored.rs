@@ -3,7 +3,7 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use meta::date::date;
-use meta::restored::{LEFT_OUT, LeftOut, NotYet, Pending, reads_confirm};
+use meta::restored::{ConfirmBlocker, LEFT_OUT, OmittedRecords, PendingRestore, reads_confirm};
 use meta::txn::some_of;
 use meta::view::View;
 use placement::restored::{Doubt, RESTORED, Restored};
@@ -15,14 +15,13 @@ pub struct UnconfirmedRestore {
     /// A description of the source of the metadata.
     pub from: String,
     /// Why the restore cannot be confirmed yet.
-    pub obstacle: Option<NotYet>,
+    pub obstacle: Option<ConfirmBlocker>,
     /// The risks that an administrator accepts by confirming it.
     pub warnings: Vec<String>,
 }
 
 /// Returns `None` if there was no restore, or if it has been confirmed.
-// RENAME: read_unconfirmed
-pub fn awaited(cluster: &mut Cluster) -> Result<Option<UnconfirmedRestore>, Error> {
+pub fn read_unconfirmed(cluster: &mut Cluster) -> Result<Option<UnconfirmedRestore>, Error> {
     if cluster.get::<Restored>(RESTORED)?.is_none() {
         return Ok(None);
     }
@@ -30,9 +29,9 @@ pub fn awaited(cluster: &mut Cluster) -> Result<Option<UnconfirmedRestore>, Erro
     let keys = cluster.keys(&reads_confirm())?;
     let view = keys.view()?;
     let Some(restored) = view.holdings().unconfirmed() else { return Ok(None) };
-    let Some(pending) = Pending::of(&view) else { return Ok(None) };
+    let Some(pending) = PendingRestore::of(&view) else { return Ok(None) };
 
-    let mut warnings = Vec::from_iter(LeftOut::warning(&keys.all(LEFT_OUT)?));
+    let mut warnings = Vec::from_iter(OmittedRecords::warning(&keys.all(LEFT_OUT)?));
     warnings.extend(suspect_image_warnings(&view, restored));
 
     let incomplete_images = keys.images_in(&view, &pending.unheld)?;
@@ -76,20 +75,21 @@ fn describe_source(restored: &Restored) -> String {
 
 impl UnconfirmedRestore {
     /// Says what the restore waits for, and what an administrator should check.
-    // RENAME: describe
-    pub fn sentence(&self) -> String {
+    pub fn describe(&self) -> String {
         let restored = format!("the metadata was restored from {}", self.from);
         let mut text = match &self.obstacle {
-            Some(NotYet::Unheard(nodes)) => {
+            Some(ConfirmBlocker::Unheard(nodes)) => {
                 return format!(
                     "{restored}; its placement groups wait until nodes {nodes} have said \
                      what their disks hold"
                 );
             }
-            Some(obstacle @ (NotYet::Taking(_) | NotYet::Late(_) | NotYet::NoPool(_))) => {
+            Some(
+                obstacle @ (ConfirmBlocker::Taking(_) | ConfirmBlocker::Late(_) | ConfirmBlocker::NoPool(_)),
+            ) => {
                 format!("{restored}; {obstacle}")
             }
-            Some(NotYet::Forming) | None => {
+            Some(ConfirmBlocker::Forming) | None => {
                 format!("{restored}: nothing is erased until `drystone meta confirm`")
             }
         };

@@ -14,8 +14,7 @@ use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
 
 /// The placeholder for a replacement that is still to come. The cluster keeps the old disk's class and weight until then.
-// RENAME: PENDING_REPLACEMENT
-pub(crate) const LATER_DISK: DiskUuid = DiskUuid(0);
+pub(crate) const PENDING_REPLACEMENT: DiskUuid = DiskUuid(0);
 /// How long `status` reminds of a pending replacement. The reminder ends because none may ever come.
 const REMINDER_MS: u64 = 30 * meta::date::DAY_S * 1000;
 
@@ -24,22 +23,19 @@ const REMINDER_MS: u64 = 30 * meta::date::DAY_S * 1000;
 const SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The disk that a command names, and its condition.
-// RENAME: ResolvedDisk
-pub struct Found {
+pub struct ResolvedDisk {
     /// The path is empty if the disk is off the map. Of the slices only the IDs are filled in.
     pub disk: Disk,
     pub node: NodeId,
     /// Whether the disk is healthy, and neither drained nor retired.
-    // RENAME: is_in_service
-    pub good: bool,
+    pub is_in_service: bool,
     /// Whether the log or the index of one of its slices is damaged.
     pub is_damaged: bool,
     /// Whether its node refuses the disk as an older copy of itself.
-    // RENAME: is_old_copy
-    pub(crate) is_put_back: bool,
+    pub(crate) is_old_copy: bool,
 }
 
-impl Found {
+impl ResolvedDisk {
     /// The disk's name in messages.
     pub fn name(&self) -> String {
         let path = if self.disk.path.is_empty() { "off the map" } else { &self.disk.path };
@@ -49,8 +45,7 @@ impl Found {
 
 /// Finds a disk by its UUID, its path or `HOST:PATH`. A disk that is off the map, because it is retired or its node is
 /// forgotten, is found only by its UUID.
-// RENAME: resolve_disk
-pub fn find(state: &ClusterState, name: &str, node: Option<NodeId>) -> Result<Found, Error> {
+pub fn resolve_disk(state: &ClusterState, name: &str, node: Option<NodeId>) -> Result<ResolvedDisk, Error> {
     // A name that is no UUID is a path.
     let named_uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
     let status = find_on_map(state, name, named_uuid, node)?;
@@ -65,15 +60,21 @@ pub fn find(state: &ClusterState, name: &str, node: Option<NodeId>) -> Result<Fo
     let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
     let Some(status) = status else {
         let disk = Disk { uuid, path: String::new(), slices };
-        return Ok(Found { disk, node: record.node, good: false, is_damaged: false, is_put_back: false });
+        return Ok(ResolvedDisk {
+            disk,
+            node: record.node,
+            is_in_service: false,
+            is_damaged: false,
+            is_old_copy: false,
+        });
     };
 
     let disk = Disk { uuid, path: status.path.clone(), slices };
     let is_healthy = status.up && status.slices_failed == 0 && status.failing.is_none();
-    Ok(Found {
-        good: is_healthy && !is_fully_drained(state, &disk) && !is_retired(&state.view, uuid),
+    Ok(ResolvedDisk {
+        is_in_service: is_healthy && !is_fully_drained(state, &disk) && !is_retired(&state.view, uuid),
         is_damaged: status.is_damaged(),
-        is_put_back: status.reason.as_deref().map(DiskFailure::parse) == Some(DiskFailure::OldCopy),
+        is_old_copy: status.reason.as_deref().map(DiskFailure::parse) == Some(DiskFailure::OldCopy),
         disk,
         node: record.node,
     })
@@ -117,7 +118,7 @@ pub(crate) fn replacement_reminders(state: &ClusterState) -> Vec<String> {
         let Some(node) = state.view.nodes().get(&record.node) else { continue };
 
         let age_ms = state.date_ms().saturating_sub(retired.at_ms);
-        if retired.replaced_by != Some(LATER_DISK) || age_ms > REMINDER_MS {
+        if retired.replaced_by != Some(PENDING_REPLACEMENT) || age_ms > REMINDER_MS {
             continue;
         }
 
@@ -162,8 +163,7 @@ fn describe_loss(state: &ClusterState, lost: &[PgId]) -> Result<String, Error> {
 
 /// Waits until the `lost` placement groups have a primary again, and describes the loss. The text is to be appended to a
 /// message: it starts with a newline, or is empty if nothing was lost.
-// RENAME: wait_for_salvage
-pub fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, Error> {
+pub fn wait_for_salvage(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, Error> {
     if lost.is_empty() {
         return Ok(String::new());
     }
@@ -172,7 +172,7 @@ pub fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, Error> {
         let state = ClusterState::read(cluster)?;
         let loss = describe_loss(&state, lost)?;
         let waiting: Vec<PgId> = state
-            .records()
+            .pg_records()
             .filter(|(pg, record)| lost.contains(pg) && record.primary.is_none())
             .map(|(pg, _)| pg)
             .collect();

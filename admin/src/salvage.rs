@@ -109,7 +109,7 @@ pub fn stale_blocks(state: &ClusterState) -> Effect {
 /// A warning for each disk that a merge waits for.
 pub(crate) fn blocked_merges(state: &ClusterState) -> Vec<String> {
     let waiting: Vec<PgRecord> = state
-        .records()
+        .pg_records()
         .filter(|(_, record)| record.primary.is_none() && !record.merging.is_empty())
         .map(|(_, record)| record.clone())
         .collect();

@@ -2,7 +2,7 @@
 
 mod counters;
 
-pub use counters::{Counters, data_core_sum};
+pub use counters::{DataCoreCounters, data_core_sum};
 
 use crate::Error;
 use serde::{Deserialize, Serialize};
@@ -18,8 +18,7 @@ use wire::{ClusterId, NodeId};
 pub const TOKEN_VARIABLE: &str = "DRYSTONE_METRICS_TOKEN_FILE";
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
 /// The timeout for connecting, and for each read.
-// RENAME: PAGE_TIMEOUT
-pub(crate) const LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// This is far more than any node's page has. It bounds the memory in case another program answers.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
 const HTTP_OK: u16 = 200;
@@ -31,7 +30,7 @@ pub fn scrape(http: SocketAddr) -> Result<String, Error> {
 
 /// Reads one of a node's pages, with the token from `TOKEN_VARIABLE` if that is set.
 pub fn page(http: SocketAddr, path: &str) -> Result<String, Error> {
-    let result = Reader::new(None, None).page(http, path, LIMIT);
+    let result = PageClient::new(None, None).page(http, path, PAGE_TIMEOUT);
     result.map_err(|error| Error::io(format!("read http://{http}{path}"), io::Error::other(error)))
 }
 
@@ -83,14 +82,13 @@ impl HttpResponse {
 
 /// Reads the pages of one cluster's nodes.
 #[derive(Debug)]
-// RENAME: PageClient
-pub struct Reader {
+pub struct PageClient {
     token: Option<BearerToken>,
     /// What is wrong with the token, should a node refuse a request.
     token_problem: String,
 }
 
-impl Reader {
+impl PageClient {
     /// Uses the token from `TOKEN_VARIABLE`, or else that of this host's node if the node belongs to `cluster`. An unreadable
     /// token file is reported only when a node asks for a token.
     pub fn new(local: Option<&NodeToken>, cluster: Option<ClusterId>) -> Self {
@@ -108,8 +106,7 @@ impl Reader {
     }
 
     /// Sends a GET request, and returns the response whatever its status.
-    // RENAME: get
-    pub fn answer(&self, http: SocketAddr, path: &str, timeout: Duration) -> io::Result<HttpResponse> {
+    pub fn get(&self, http: SocketAddr, path: &str, timeout: Duration) -> io::Result<HttpResponse> {
         let stream = TcpStream::connect_timeout(&http, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         send_get(stream, &http.to_string(), path, self.token.as_ref())
@@ -117,7 +114,7 @@ impl Reader {
 
     /// Sends a GET request, and returns the body of a successful response.
     pub fn page(&self, http: SocketAddr, path: &str, timeout: Duration) -> Result<String, PageError> {
-        let response = self.answer(http, path, timeout)?;
+        let response = self.get(http, path, timeout)?;
         if response.code == NEEDS_TOKEN {
             return Err(PageError::NeedsToken(format!(
                 "{}: set {TOKEN_VARIABLE} to a file with the token of node.metrics_token_file",
@@ -140,8 +137,7 @@ fn token_file(local: Option<&NodeToken>, cluster: Option<ClusterId>) -> Option<P
 }
 
 /// Reads a page that needs no token over an established connection.
-// RENAME: page_from_stream
-pub fn ask(stream: impl Read + Write, host: &str, path: &str) -> io::Result<String> {
+pub fn page_from_stream(stream: impl Read + Write, host: &str, path: &str) -> io::Result<String> {
     send_get(stream, host, path, None)?.into_page()
 }
 
@@ -165,8 +161,7 @@ fn send_get(
 
 /// The addresses on which a node listens. It prints them when it is ready.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: NodeAddresses
-pub struct Addresses {
+pub struct NodeAddresses {
     pub node: NodeId,
     /// The address of the control core.
     pub control: SocketAddr,

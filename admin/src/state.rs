@@ -2,15 +2,15 @@
 
 mod describe;
 
-pub use describe::moves;
+pub use describe::describe_forecast;
 
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::disk_status::{self, DiskStatus};
-use meta::clock::Reading;
+use meta::clock::ClockReading;
 use meta::problems::{self, ClusterProblem, ImageProblem};
 use meta::txn::disks::slices_of;
-use meta::txn::forecast::{Forecast, Reports};
+use meta::txn::forecast::{Forecast, NodeReports};
 use meta::txn::votes::Roster;
 use meta::txn::{AdminError, Keys, reads_map};
 use meta::view::View;
@@ -29,7 +29,7 @@ pub struct ClusterState {
     pub keys: Keys,
     /// The cluster map.
     pub view: View,
-    pub reports: Reports,
+    pub reports: NodeReports,
     pub images: Vec<Image>,
     /// The metadata voters.
     pub roster: Roster,
@@ -79,10 +79,9 @@ impl ClusterState {
     }
 
     /// Reads what the caller's key may see, without the voters. A user sees no reports, and only its own pools and images.
-    // RENAME: read_visible
-    pub(crate) fn as_far_as_seen(cluster: &mut Cluster) -> Result<Self, Error> {
+    pub(crate) fn read_visible(cluster: &mut Cluster) -> Result<Self, Error> {
         let keys = cluster.keys(&[reads_map(), problems::reads()].concat())?;
-        Self::of(keys, Roster::default())
+        Self::from_keys(keys, Roster::default())
     }
 
     fn read_with(cluster: &mut Cluster, extra_prefixes: Vec<String>) -> Result<Self, Error> {
@@ -93,14 +92,13 @@ impl ClusterState {
 
         let keys = cluster.keys(&[reads_map(), extra_prefixes].concat())?;
         let roster = Roster::of(&cluster.voters()?.members);
-        Self::of(keys, roster)
+        Self::from_keys(keys, roster)
     }
 
-    // RENAME: from_keys
-    pub fn of(keys: Keys, roster: Roster) -> Result<Self, Error> {
+    pub fn from_keys(keys: Keys, roster: Roster) -> Result<Self, Error> {
         Ok(Self {
             view: keys.view()?,
-            reports: Reports::of(&keys)?,
+            reports: NodeReports::of(&keys)?,
             images: keys.all(key::IMAGES)?,
             roster,
             keys,
@@ -110,8 +108,7 @@ impl ClusterState {
     }
 
     /// The problems of images, sorted by kind. The state must have been read by `with_problems`.
-    // RENAME: image_problems
-    pub fn problems(&self) -> Vec<ImageProblem> {
+    pub fn image_problems(&self) -> Vec<ImageProblem> {
         let mut problems = problems::list(&self.view, self.date_ms());
         problems.extend_from_slice(&self.waiting_mounts);
         problems.sort_by_key(|problem| (problem.kind, problem.image_id));
@@ -125,7 +122,7 @@ impl ClusterState {
 
     /// The cluster's date. It is 0 if it cannot be read, so that nothing is overdue.
     pub(crate) fn date_ms(&self) -> u64 {
-        Reading::of(&self.keys, support_os::deadline::wall_ms()).map_or(0, |time| time.date_ms)
+        ClockReading::of(&self.keys, support_os::deadline::wall_ms()).map_or(0, |time| time.date_ms)
     }
 
     pub fn nodes(&self) -> Vec<Node> {
@@ -142,8 +139,7 @@ impl ClusterState {
         self.view.disks().find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))
     }
 
-    // RENAME: pg_records
-    pub fn records(&self) -> impl Iterator<Item = (PgId, &PgRecord)> {
+    pub fn pg_records(&self) -> impl Iterator<Item = (PgId, &PgRecord)> {
         self.view.pgs().iter().map(|(pg, entry)| (*pg, &entry.record))
     }
 
@@ -162,17 +158,16 @@ impl ClusterState {
         self.view.live().contains_key(&node)
     }
 
-    // RENAME: is_slice_on
-    pub fn is_on(&self, slice: SliceId, node: NodeId) -> bool {
+    pub fn is_slice_on(&self, slice: SliceId, node: NodeId) -> bool {
         self.view.home(slice).is_some_and(|home| home.node == node)
     }
 
     pub fn pg_counts(&self, node: NodeId) -> PgCounts {
         let mut primaries = 0;
-        for (_, record) in self.records() {
+        for (_, record) in self.pg_records() {
             let is_handing_over = record.primary.is_none() && record.primary_session.is_some();
             let primary = if is_handing_over { record.acting.first().copied() } else { record.primary };
-            if primary.is_some_and(|slice| self.is_on(slice, node)) {
+            if primary.is_some_and(|slice| self.is_slice_on(slice, node)) {
                 primaries += 1;
             }
         }
@@ -181,8 +176,7 @@ impl ClusterState {
     }
 
     /// The primary's report on a placement group, provided that it is of the record's epoch.
-    // RENAME: pg_report
-    pub fn report(&self, pg: PgId, record: &PgRecord) -> Option<&PgStat> {
+    pub fn pg_report(&self, pg: PgId, record: &PgRecord) -> Option<&PgStat> {
         let name = pg.to_string();
         let reporter = self.latest_reporters.get_or_init(|| self.find_latest_reporters()).get(&name)?;
         let stat = self.reports.0.get(&reporter.node)?.pgs.get(&name)?;
@@ -206,9 +200,8 @@ impl ClusterState {
     }
 
     /// A placement group's state, such as `active+clean`.
-    // RENAME: pg_state
-    pub fn state(&self, pg: PgId, record: &PgRecord) -> &str {
-        match self.report(pg, record) {
+    pub fn pg_state(&self, pg: PgId, record: &PgRecord) -> &str {
+        match self.pg_report(pg, record) {
             Some(stat) => &stat.state,
             None if record.primary.is_some() => PgWord::Starting.name(),
             None => PgWord::Inactive.name(),
@@ -216,14 +209,12 @@ impl ClusterState {
     }
 
     /// Whether `flag` is a part of a placement group's state.
-    // RENAME: pg_is
-    pub fn is(&self, pg: PgId, record: &PgRecord, flag: PgWord) -> bool {
-        PgWord::parse(self.state(pg, record)).any(|part| part == flag)
+    pub fn pg_is(&self, pg: PgId, record: &PgRecord, flag: PgWord) -> bool {
+        PgWord::parse(self.pg_state(pg, record)).any(|part| part == flag)
     }
 
     /// How many complete copies or shards a placement group lacks.
-    // RENAME: missing_copies
-    pub fn lacks(&self, pg: PgId, record: &PgRecord) -> usize {
+    pub fn missing_copies(&self, pg: PgId, record: &PgRecord) -> usize {
         let wanted = self.view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.copies));
         let serving = record.in_sync.iter().copied().filter(|slice| self.view.serves(*slice));
         wanted.saturating_sub(self.view.scheme(pg.pool).count(record, serving))
@@ -235,8 +226,7 @@ impl ClusterState {
     }
 
     /// The names of the slices that may have shards of a placement group, and are unreachable but not retired.
-    // RENAME: unreachable_sources
-    pub fn absent_suppliers(&self, record: &PgRecord) -> Vec<String> {
+    pub fn unreachable_sources(&self, record: &PgRecord) -> Vec<String> {
         let sources: BTreeSet<SliceId> = record.positions.keys().chain(&record.former).copied().collect();
         sources
             .into_iter()
@@ -246,10 +236,9 @@ impl ClusterState {
     }
 
     /// The slices that are down and hold a complete copy or shard of a placement group with too few others.
-    // RENAME: irreplaceable_down_slices
-    pub fn needed_and_away(&self) -> BTreeSet<SliceId> {
+    pub fn irreplaceable_down_slices(&self) -> BTreeSet<SliceId> {
         let mut slices = BTreeSet::new();
-        for (pg, record) in self.records() {
+        for (pg, record) in self.pg_records() {
             if !self.has_enough_sources(pg, record) {
                 slices.extend(record.in_sync.iter().filter(|slice| !self.view.serves(**slice)));
             }
@@ -264,15 +253,15 @@ impl ClusterState {
 
     /// Whether some blocks of a placement group cannot be read.
     pub fn has_unfound(&self, pg: PgId, record: &PgRecord) -> bool {
-        self.is(pg, record, PgWord::Unfound) || self.view.troubles().lost(pg).is_some()
+        self.pg_is(pg, record, PgWord::Unfound) || self.view.troubles().lost(pg).is_some()
     }
 
     /// Whether a placement group serves with all its copies. The primary's report is not enough, because the primary may not
     /// have heard yet that the pool wants more copies, or that one is gone.
     pub fn is_clean(&self, pg: PgId, record: &PgRecord) -> bool {
-        self.is(pg, record, PgWord::Active)
-            && self.is(pg, record, PgWord::Clean)
-            && self.lacks(pg, record) == 0
+        self.pg_is(pg, record, PgWord::Active)
+            && self.pg_is(pg, record, PgWord::Clean)
+            && self.missing_copies(pg, record) == 0
     }
 
     /// How many copies of placement groups a disk has or is to get.

@@ -3,7 +3,7 @@
 use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
-use crate::state::{ClusterState, moves};
+use crate::state::{ClusterState, describe_forecast};
 use crate::units::ByteSize;
 use meta::problems::wait_of;
 use meta::txn::disks::is_retired;
@@ -18,8 +18,7 @@ use std::collections::BTreeMap;
 /// Work that the cluster does in the background.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ClusterTask")]
-// RENAME: ClusterTask
-pub struct Task {
+pub struct ClusterTask {
     /// The kind of work, such as `recovery`, `drain`, `scrub` or `flatten`.
     pub kind: &'static str,
     /// What the work applies to, such as a node, a disk, a pool or an image.
@@ -30,7 +29,7 @@ pub struct Task {
     progress: Option<Progress>,
 }
 
-pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
+pub fn list(cluster: &mut Cluster) -> Result<Vec<ClusterTask>, Error> {
     let state = ClusterState::with_problems(cluster)?;
     let mut collector = TaskCollector { state: &state, tasks: Vec::new() };
 
@@ -50,20 +49,20 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
 
 struct TaskCollector<'a> {
     state: &'a ClusterState,
-    tasks: Vec<Task>,
+    tasks: Vec<ClusterTask>,
 }
 
 impl TaskCollector<'_> {
     fn add(&mut self, kind: &'static str, subject: impl Into<String>, status: impl Into<String>) {
-        self.tasks.push(Task { kind, subject: subject.into(), state: status.into(), progress: None });
+        self.tasks.push(ClusterTask { kind, subject: subject.into(), state: status.into(), progress: None });
     }
 
     fn add_with_progress(&mut self, kind: &'static str, image_name: &str, progress: Progress, status: &str) {
-        self.tasks.push(Task {
+        self.tasks.push(ClusterTask {
             kind,
             subject: format!("image {image_name}"),
             state: format!("{progress}: {status}"),
-            progress: progress.of_disk(),
+            progress: progress.if_measurable(),
         });
     }
 
@@ -85,7 +84,7 @@ impl TaskCollector<'_> {
             let status = if counts.primaries > 0 || copies > 0 {
                 format!("{} primaries and {copies} copies to go", counts.primaries)
             } else if is_emptied && state.roster.has(node) {
-                state.vote_fate(node)
+                state.vote_outlook(node)
             } else {
                 "done".to_owned()
             };
@@ -101,7 +100,7 @@ impl TaskCollector<'_> {
         let state = self.state;
         for node in state.view.nodes().values() {
             if !state.is_up(node.id) {
-                self.add("down", state.node_name(node.id), state.fate(node.id));
+                self.add("down", state.node_name(node.id), state.recovery_outlook(node.id));
             }
 
             for disk in node.disks.iter().filter(|disk| is_retired(&state.view, disk.uuid)) {
@@ -129,7 +128,11 @@ impl TaskCollector<'_> {
     fn add_recovery(&mut self) {
         let forecast = self.state.forecast();
         if forecast.copies > 0 {
-            self.add("recovery", "all pools", format!("{}; see `drystone explain pg`", moves(&forecast)));
+            self.add(
+                "recovery",
+                "all pools",
+                format!("{}; see `drystone explain pg`", describe_forecast(&forecast)),
+            );
         }
     }
 

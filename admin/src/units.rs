@@ -5,7 +5,7 @@
 mod time;
 pub mod typed;
 
-pub use time::{End, Lifetime, Seconds, TimeOfDay, millis, rounded};
+pub use time::{Expiry, Lifetime, Seconds, TimeOfDay, format_elapsed, format_millis};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;

@@ -7,7 +7,7 @@ pub use image::ImageSpace;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::family::{CloneDepth, Family};
+use crate::family::{CloneDepth, CloneGraph};
 use crate::units::{Seconds, disk_size};
 use client::Space;
 use meta::txn::some_of;
@@ -36,8 +36,7 @@ pub enum ImageLifecycle {
 /// The space that an image and its snapshots take, before replication or erasure coding.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Used")]
-// RENAME: SpaceUsage
-pub struct Used {
+pub struct SpaceUsage {
     /// The image's ID.
     pub id: ImageId,
     /// The image's name, or its last name if it was removed.
@@ -65,8 +64,14 @@ pub struct Used {
     pub freeing_bytes: u64,
 }
 
-impl Used {
-    fn new(graph: &Family, pool: &Pool, id: ImageId, options: Option<&ImageOptions>, space: &Space) -> Self {
+impl SpaceUsage {
+    fn new(
+        graph: &CloneGraph,
+        pool: &Pool,
+        id: ImageId,
+        options: Option<&ImageOptions>,
+        space: &Space,
+    ) -> Self {
         let image = graph.images.get(&id);
         let standing = match image.map(Image::state) {
             None => ImageLifecycle::Removed,
@@ -121,8 +126,12 @@ fn provisioned_bytes(disk_bytes: u64, options: Option<&ImageOptions>, used_bytes
 }
 
 /// Counts the space of all images in these pools that the caller's key may see.
-pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, timeout: Seconds) -> Result<Vec<Used>, Error> {
-    let graph = Family::read(cluster)?;
+pub fn count(
+    cluster: &mut Cluster,
+    pools: &BTreeSet<PoolId>,
+    timeout: Seconds,
+) -> Result<Vec<SpaceUsage>, Error> {
+    let graph = CloneGraph::read(cluster)?;
     let rights = cluster.rights()?;
     let Some(any_image) = graph.images.values().next() else { return Ok(Vec::new()) };
 
@@ -140,7 +149,7 @@ pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, timeout: Seconds) 
         };
 
         for (id, space) in spaces {
-            usage.push(Used::new(&graph, pool, id, options_by_image.get(&id), &space));
+            usage.push(SpaceUsage::new(&graph, pool, id, options_by_image.get(&id), &space));
         }
     }
     Ok(usage)
@@ -151,7 +160,7 @@ pub fn count_in(
     cluster: &mut Cluster,
     pool_name: Option<&str>,
     timeout: Seconds,
-) -> Result<Vec<Used>, Error> {
+) -> Result<Vec<SpaceUsage>, Error> {
     let pools = match pool_name {
         Some(name) => vec![cluster.pool(name)?],
         None => cluster.pools()?,
@@ -163,7 +172,7 @@ pub fn count_in(
 fn scan_whole_pool(
     cluster: &mut Cluster,
     scanner: &SpaceScanner,
-    graph: &Family,
+    graph: &CloneGraph,
     pool: PoolId,
 ) -> Result<BTreeMap<ImageId, Space>, Error> {
     let mut spaces = scanner.scan(cluster, pool, ALL_IMAGES, Question::Space)?.spaces();
@@ -179,7 +188,7 @@ fn scan_whole_pool(
 fn scan_each_image(
     cluster: &mut Cluster,
     scanner: &SpaceScanner,
-    graph: &Family,
+    graph: &CloneGraph,
     pool: PoolId,
 ) -> Result<BTreeMap<ImageId, Space>, Error> {
     let existing = graph.images.values().filter(|image| image.pool == pool).map(|image| image.id);

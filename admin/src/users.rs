@@ -2,18 +2,18 @@
 
 mod checks;
 
-pub use checks::{check_importable, check_unread, check_unused, unread};
+pub use checks::{check_importable, check_no_readers, check_unused, without_readers};
 pub(crate) use checks::{check_users, without_force};
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
-use crate::error::{Silence, Silent};
+use crate::error::{NoReplyReason, SilentNode};
 use client::AdminError;
 use placement::{ImageUser, Node, Program, USERS, key, users_of};
 use reactor::CloseReason;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use support_os::process::ask_each;
+use support_os::process::parallel_map;
 use wire::{ImageId, NodeId, SessionId};
 
 /// How long a node that is up may take to answer, including the time to connect.
@@ -28,7 +28,7 @@ const THREADS_MAX: usize = 32;
 pub struct UserReport {
     by_image: BTreeMap<ImageId, BTreeMap<SessionId, ImageUser>>,
     /// The nodes that were not asked or did not answer, sorted by ID.
-    pub silent: Vec<Silent>,
+    pub silent: Vec<SilentNode>,
 }
 
 impl UserReport {
@@ -44,29 +44,24 @@ impl UserReport {
         }
     }
 
-    fn add_silent(&mut self, node: NodeId, reason: Silence) {
-        self.silent.push(Silent { node, why: reason });
+    fn add_silent(&mut self, node: NodeId, reason: NoReplyReason) {
+        self.silent.push(SilentNode { node, why: reason });
     }
 }
 
 /// Which nodes are asked for their clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: QueryScope
-pub enum Asked {
+pub enum QueryScope {
     /// Every node, because one whose lease has ended may still serve clients.
-    // RENAME: AllNodes
-    All,
+    AllNodes,
     /// Only the nodes that are up. This is for listings, which should not wait for the others.
-    // RENAME: LiveNodes
-    Live,
+    LiveNodes,
     /// No node. This is for programs that must not wait for a node that hangs.
-    // RENAME: NoNodes
-    Nobody,
+    NoNodes,
 }
 
 /// Asks the nodes for the users of one image, or of all.
-// RENAME: query
-pub fn ask(cluster: &mut Cluster, image: Option<ImageId>, scope: Asked) -> Result<UserReport, Error> {
+pub fn query(cluster: &mut Cluster, image: Option<ImageId>, scope: QueryScope) -> Result<UserReport, Error> {
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
     let live: BTreeSet<NodeId> =
         cluster.range(key::LIVE)?.iter().filter_map(|item| key::parse_node(&item.key)).collect();
@@ -75,15 +70,17 @@ pub fn ask(cluster: &mut Cluster, image: Option<ImageId>, scope: Asked) -> Resul
     let mut targets = Vec::new();
     for node in nodes {
         match scope {
-            Asked::Nobody => report.add_silent(node.id, Silence::Skipped),
-            Asked::Live if !live.contains(&node.id) => report.add_silent(node.id, Silence::Down),
-            Asked::Live | Asked::All => targets.push(node),
+            QueryScope::NoNodes => report.add_silent(node.id, NoReplyReason::Skipped),
+            QueryScope::LiveNodes if !live.contains(&node.id) => {
+                report.add_silent(node.id, NoReplyReason::Down)
+            }
+            QueryScope::LiveNodes | QueryScope::AllNodes => targets.push(node),
         }
     }
 
     let prefix = image.map_or(USERS.to_owned(), users_of);
     let contact = &cluster.contact;
-    let replies = ask_each(&targets, THREADS_MAX, |node| {
+    let replies = parallel_map(&targets, THREADS_MAX, |node| {
         let timeout = if live.contains(&node.id) { LIVE_NODE_TIMEOUT } else { DOWN_NODE_TIMEOUT };
         (node.id, query_node(contact, node, &prefix, timeout))
     });
@@ -93,8 +90,8 @@ pub fn ask(cluster: &mut Cluster, image: Option<ImageId>, scope: Asked) -> Resul
         match reply {
             Ok(users) => report.add_users(users),
             // A node that is up does not refuse connections, so something on the way has done that.
-            Err(Silence::Gone) if is_up => report.add_silent(node, Silence::Unreachable),
-            Err(Silence::Unreachable) if !is_up => report.add_silent(node, Silence::Down),
+            Err(NoReplyReason::Gone) if is_up => report.add_silent(node, NoReplyReason::Unreachable),
+            Err(NoReplyReason::Unreachable) if !is_up => report.add_silent(node, NoReplyReason::Down),
             Err(reason) => report.add_silent(node, reason),
         }
     }
@@ -108,8 +105,9 @@ fn query_node(
     node: &Node,
     prefix: &str,
     timeout: Duration,
-) -> Result<Vec<ImageUser>, Silence> {
-    let mut connection = contact.of_node(node.control, timeout).map_err(|_| Silence::Unreachable)?;
+) -> Result<Vec<ImageUser>, NoReplyReason> {
+    let mut connection =
+        contact.connect_to_node(node.control, timeout).map_err(|_| NoReplyReason::Unreachable)?;
     // Image IDs have a fixed width in keys, so a prefix of this length, which lacks only the separator, names one image.
     let single_image_len = users_of(ImageId(0)).len() - 1;
 
@@ -119,7 +117,7 @@ fn query_node(
         let page = connection.first_page(&prefix).map_err(classify_error)?;
         // A node that knows this query marks its reply with the bare key.
         if !page.items.iter().any(|item| item.key == USERS) {
-            return Err(Silence::Old);
+            return Err(NoReplyReason::Old);
         }
 
         // A range that is too long for one reply is split by its next digit. For a single image, the first thousands of users
@@ -139,12 +137,12 @@ fn query_node(
     Ok(users)
 }
 
-fn classify_error(error: Error) -> Silence {
+fn classify_error(error: Error) -> NoReplyReason {
     match error {
         Error::Admin { source: AdminError::Unreachable { last: Some(CloseReason::Refused), .. }, .. } => {
-            Silence::Gone
+            NoReplyReason::Gone
         }
-        _ => Silence::Unreachable,
+        _ => NoReplyReason::Unreachable,
     }
 }
 
@@ -159,8 +157,7 @@ pub fn is_own_program(program: &Program) -> bool {
 }
 
 /// Names a user in one word, for tables: `host:pid`, or else its address.
-// RENAME: short_name
-pub fn in_short(user: &ImageUser) -> String {
+pub fn short_name(user: &ImageUser) -> String {
     match &user.program {
         Some(program) => format!("{}:{}", program.host, program.pid),
         None => user.address.to_string(),

@@ -1,6 +1,6 @@
 //! The API's responses: JSON, files, streamed data and errors.
 
-use admin::error::ShownError;
+use admin::error::ErrorReport;
 use admin::{Error, Kind};
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -54,7 +54,7 @@ pub(crate) fn json_text(text: impl Into<Bytes>) -> Response {
     with_content_type("application/json", Body::Full(Some(text.into())))
 }
 
-pub(crate) fn json(value: &impl Serialize) -> Result<Response, Refusal> {
+pub(crate) fn json(value: &impl Serialize) -> Result<Response, ApiError> {
     let text = serde_json::to_string(value).map_err(Error::from)?;
     Ok(json_text(text))
 }
@@ -62,16 +62,15 @@ pub(crate) fn json(value: &impl Serialize) -> Result<Response, Refusal> {
 /// Why a request has failed.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Failure")]
-// RENAME: ApiError
-pub(crate) struct Refusal {
+pub(crate) struct ApiError {
     #[serde(skip)]
     pub status: StatusCode,
-    pub error: ShownError,
+    pub error: ErrorReport,
 }
 
-impl Refusal {
+impl ApiError {
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
-        ShownError::new(kind, message.into()).into()
+        ErrorReport::new(kind, message.into()).into()
     }
 
     pub fn invalid(message: impl Into<String>) -> Self {
@@ -123,8 +122,8 @@ impl Refusal {
     }
 }
 
-impl From<ShownError> for Refusal {
-    fn from(error: ShownError) -> Self {
+impl From<ErrorReport> for ApiError {
+    fn from(error: ErrorReport) -> Self {
         let status = match error.kind {
             Kind::Invalid => StatusCode::BAD_REQUEST,
             Kind::Denied => StatusCode::FORBIDDEN,
@@ -139,9 +138,9 @@ impl From<ShownError> for Refusal {
     }
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
-        let refusal = Self::from(ShownError::of(&error, error.subject()));
+        let refusal = Self::from(ErrorReport::of(&error, error.subject()));
 
         // Neither of these errors means that the service or the cluster is at fault.
         if matches!(error, Error::NoLeader { .. } | Error::Interrupted) {

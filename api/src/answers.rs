@@ -1,8 +1,8 @@
 //! The cache of recent reads. Callers with the same key share a result, and wait for a read that is in flight.
 
-use crate::answer::Refusal;
+use crate::answer::ApiError;
 use crate::paging::Rows;
-use crate::viewer::{KeyView, Who};
+use crate::viewer::{CallerIdentity, KeyView};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,23 +15,20 @@ use tokio::time::Instant;
 pub(crate) const METADATA_TTL: Duration = Duration::from_secs(1);
 /// The time to live of a result for which nodes or a leader were asked.
 pub(crate) const COSTLY_TTL: Duration = Duration::from_secs(5);
-// TEMPORARY: use METADATA_TTL and COSTLY_TTL
-pub(crate) const LASTS: (Duration, Duration) = (METADATA_TTL, COSTLY_TTL);
 /// The time to live of an error, and of a result once others have changed the cluster.
 const MINIMUM_TTL: Duration = Duration::from_millis(500);
 /// A slow read is cached for this many times its duration, up to this many times its usual time to live.
 const SLOW_READ_FACTOR: u32 = 5;
 const ENTRIES_PER_KEY_MAX: usize = 32;
 
-// RENAME: ReadOutput
-pub(crate) enum Found {
+pub(crate) enum ReadOutput {
     Json(Bytes),
     Listing(Rows),
 }
 
 struct CacheEntry {
-    result: Result<Rc<Found>, Refusal>,
-    identity: Who,
+    result: Result<Rc<ReadOutput>, ApiError>,
+    identity: CallerIdentity,
     /// How many events the mirror of the metadata had seen when the read began.
     events: u64,
     began: Instant,
@@ -40,7 +37,7 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
-    fn is_fresh(&self, identity: &Who, events: u64, last_change: Instant) -> bool {
+    fn is_fresh(&self, identity: &CallerIdentity, events: u64, last_change: Instant) -> bool {
         if self.began < last_change || self.identity != *identity {
             return false;
         }
@@ -67,8 +64,8 @@ impl ReadCache {
         ttl: Duration,
         view: &KeyView,
         last_change: Instant,
-        read: impl Future<Output = Result<Found, Refusal>>,
-    ) -> Result<Rc<Found>, Refusal> {
+        read: impl Future<Output = Result<ReadOutput, ApiError>>,
+    ) -> Result<Rc<ReadOutput>, ApiError> {
         let slot = self.get_or_insert_slot(cache_key);
         let mut slot = slot.lock().await;
 

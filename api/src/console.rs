@@ -1,13 +1,13 @@
 //! How `drystone console` gets its link. The command's key never goes to the API's port, where anybody might listen. It goes to a
 //! Unix socket whose owner the kernel names, and the service says there where its port is.
 
-use crate::answer::Refusal;
+use crate::answer::ApiError;
 use crate::service::Service;
 use crate::sessions::{LINK_LIFETIME, TokenKind};
 use crate::viewer::MirrorScope;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::error::{ShownError, doing};
+use admin::error::{ErrorReport, doing};
 use placement::access::ACCESS;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -38,8 +38,7 @@ struct LinkRequest {
 
 /// A link that logs in once.
 #[derive(Debug, Serialize, Deserialize)]
-// RENAME: LoginLink
-pub struct Link {
+pub struct LoginLink {
     /// The secret is in the URL's fragment, which browsers do not send.
     pub url: String,
     /// How long the link is valid, in seconds.
@@ -127,8 +126,7 @@ fn exchange(mut stream: UnixStream, request: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Asks the service at `api`, or the only one of this host, for a link with this client's key.
-// RENAME: request_link
-pub fn link(cluster: &mut Cluster, api: Option<SocketAddr>) -> Result<Link, Error> {
+pub fn request_link(cluster: &mut Cluster, api: Option<SocketAddr>) -> Result<LoginLink, Error> {
     let id = cluster.id()?;
     let has_keys = cluster.value::<Policy>(ACCESS)?.is_some();
     let api = match api {
@@ -144,7 +142,7 @@ pub fn link(cluster: &mut Cluster, api: Option<SocketAddr>) -> Result<Link, Erro
     let request = serde_json::to_vec(&LinkRequest { cluster: id, key })?;
     let reply = exchange(stream, &request).map_err(doing("ask the service for a link"))?;
 
-    match serde_json::from_slice::<Result<Link, ShownError>>(&reply) {
+    match serde_json::from_slice::<Result<LoginLink, ErrorReport>>(&reply) {
         Ok(Ok(link)) => Ok(link),
         Ok(Err(error)) if error.kind == admin::Kind::Denied => {
             let why = format!("log in at {api}, which may serve another cluster: {}", error.message);
@@ -162,21 +160,21 @@ pub(crate) fn listen(api: SocketAddr) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn issue_link(service: &Service, page_url: &str, request: &[u8]) -> Result<Link, Refusal> {
+async fn issue_link(service: &Service, page_url: &str, request: &[u8]) -> Result<LoginLink, ApiError> {
     let request: LinkRequest =
-        serde_json::from_slice(request).map_err(|_| Refusal::invalid("that is no request for a link"))?;
+        serde_json::from_slice(request).map_err(|_| ApiError::invalid("that is no request for a link"))?;
     let key = match request.key {
-        Some(text) => Some(text.parse().map_err(|_| Refusal::unauthorized("that is no key"))?),
+        Some(text) => Some(text.parse().map_err(|_| ApiError::unauthorized("that is no key"))?),
         None => None,
     };
 
     let identity = service.authenticate(key, MirrorScope::Minimal).await?.view.identity;
     if identity.cluster != request.cluster {
-        return Err(Refusal::invalid("it serves another cluster"));
+        return Err(ApiError::invalid("it serves another cluster"));
     }
 
     let token = service.sessions.borrow_mut().issue(TokenKind::Link, key, Instant::now())?;
-    Ok(Link {
+    Ok(LoginLink {
         url: format!("{page_url}/#login={token}"),
         expires_s: LINK_LIFETIME.as_secs(),
         why_not: identity.why_not,

@@ -1,7 +1,7 @@
 //! Keeps the pages of other sites from using the API through a browser. `Host` is checked against DNS rebinding, and `Origin`
 //! against cross-site requests.
 
-use crate::answer::Refusal;
+use crate::answer::ApiError;
 use admin::Kind;
 use hyper::header::{HOST, HeaderValue, ORIGIN};
 use hyper::http::uri::Authority;
@@ -10,20 +10,20 @@ use std::net::IpAddr;
 
 /// Refuses a request that has arrived at the address `local`, unless it is meant for this service and comes from no other
 /// site. `hosts` are the service's configured names.
-pub(crate) fn check(headers: &HeaderMap, local: IpAddr, hosts: &[String]) -> Result<(), Refusal> {
+pub(crate) fn check(headers: &HeaderMap, local: IpAddr, hosts: &[String]) -> Result<(), ApiError> {
     let authority = parse_host(headers)
-        .ok_or_else(|| Refusal::invalid("a request needs one header Host, with a name or an address"))?;
+        .ok_or_else(|| ApiError::invalid("a request needs one header Host, with a name or an address"))?;
 
     let name = authority.host().trim_matches(['[', ']']);
     if !is_own_host(name, local, hosts) {
-        let refusal = Refusal::invalid(format!("this service does not answer for the host '{name}'"));
+        let refusal = ApiError::invalid(format!("this service does not answer for the host '{name}'"));
         let hint = "call it by its address, or give its name to `drystone serve --api-host NAME`";
         return Err(refusal.status(StatusCode::MISDIRECTED_REQUEST).hint(hint));
     }
 
     for origin in headers.get_all(ORIGIN) {
         if !is_same_origin(origin, &authority) {
-            return Err(Refusal::new(
+            return Err(ApiError::new(
                 Kind::Denied,
                 "this service takes no requests from the pages of another origin",
             ));

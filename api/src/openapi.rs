@@ -3,12 +3,12 @@
 #[cfg(test)]
 mod tests;
 
-use crate::answer::Refusal;
+use crate::answer::ApiError;
 use crate::fields::schema_of;
-use crate::paging::{Order, Paging};
-use crate::route::{Action, Flow, Own, Route};
-use crate::routes::{DryRun, Manner, PREFIX, TASK_ORDER};
-use crate::tasks::ShownTask;
+use crate::paging::{ListingFields, Paging};
+use crate::route::{Action, Flow, Route, ServiceRoute};
+use crate::routes::{DryRun, PREFIX, RunOptions, TASK_ORDER};
+use crate::tasks::TaskStatus;
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
@@ -49,12 +49,12 @@ fn parameters(schema: &Value) -> Vec<Value> {
     parameters
 }
 
-fn paging(order: Order) -> Vec<Value> {
+fn paging(order: ListingFields) -> Vec<Value> {
     let mut schema = schema_of::<Paging>();
-    let fields = order.sorts.iter().map(|field| field.trim_start_matches('-'));
+    let fields = order.sortable.iter().map(|field| field.trim_start_matches('-'));
     let sort = &mut schema["properties"]["sort"];
     sort["enum"] = fields.flat_map(|field| [field.to_owned(), format!("-{field}")]).collect();
-    sort["default"] = order.sorts[0].into();
+    sort["default"] = order.sortable[0].into();
     parameters(&schema)
 }
 
@@ -72,10 +72,10 @@ fn shared_parameter(name: &str) -> Value {
 }
 
 /// The order of a route that answers a listing.
-fn order_of(route: &Route) -> Option<Order> {
+fn order_of(route: &Route) -> Option<ListingFields> {
     match &route.action {
         Action::Read { order, .. } => *order,
-        Action::Own(Own::Tasks) => Some(TASK_ORDER),
+        Action::Own(ServiceRoute::Tasks) => Some(TASK_ORDER),
         _ => None,
     }
 }
@@ -154,7 +154,7 @@ fn path_item(route: &Route, generator: &mut SchemaGenerator) -> Value {
     if flow == Some(Flow::Nowhere) {
         operation["responses"]["202"] = json!({ "$ref": "#/components/responses/Task" });
     }
-    if matches!(route.action, Action::Own(Own::Login | Own::Logout)) {
+    if matches!(route.action, Action::Own(ServiceRoute::Login | ServiceRoute::Logout)) {
         operation["security"] = json!([{}, { "key": [] }]);
     }
 
@@ -186,8 +186,8 @@ pub(crate) fn document(routes: &[Route]) -> Value {
         routes.iter().map(|route| (format!("{PREFIX}{}", route.path), path_item(route, generator))),
     );
     let responses = json!({
-        "Task": { "description": "It goes on as a task.", "content": json_content(generator.subschema_for::<ShownTask>().to_value()) },
-        "Failure": { "description": "Why it has failed.", "content": json_content(generator.subschema_for::<Refusal>().to_value()) },
+        "Task": { "description": "It goes on as a task.", "content": json_content(generator.subschema_for::<TaskStatus>().to_value()) },
+        "Failure": { "description": "Why it has failed.", "content": json_content(generator.subschema_for::<ApiError>().to_value()) },
     });
 
     let repeat = json!({
@@ -197,7 +197,7 @@ pub(crate) fn document(routes: &[Route]) -> Value {
         "schema": { "type": "string", "minLength": 1, "maxLength": 255 },
     });
 
-    let shared = parameters(&schema_of::<Manner>()).into_iter().chain([repeat]);
+    let shared = parameters(&schema_of::<RunOptions>()).into_iter().chain([repeat]);
     let shared = Map::from_iter(shared.map(|one| (one["name"].as_str().unwrap_or_default().to_owned(), one)));
     let mut schemas = Value::from(generator.take_definitions(true));
     leave_open(&mut schemas);

@@ -2,7 +2,7 @@
 //!
 //! A cursor holds the sort keys of a page's last item, and not its index, so it stays valid when items come and go.
 
-use crate::answer::Refusal;
+use crate::answer::ApiError;
 use admin::Error;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -17,18 +17,15 @@ const PAGE_ITEMS_MAX: usize = 1000;
 
 /// The fields by which the items of a listing are sorted and searched.
 #[derive(Clone, Copy)]
-// RENAME: ListingFields
-pub(crate) struct Order {
+pub(crate) struct ListingFields {
     /// The first of these is the default, which descends if it begins with `-`. It also breaks ties in the others.
-    // RENAME: sortable
-    pub sorts: &'static [&'static str],
-    // RENAME: searchable
-    pub searches: &'static [&'static str],
+    pub sortable: &'static [&'static str],
+    pub searchable: &'static [&'static str],
 }
 
-impl Order {
+impl ListingFields {
     fn sort_fields(&self) -> impl Iterator<Item = &'static str> {
-        self.sorts.iter().map(|field| field.trim_start_matches('-'))
+        self.sortable.iter().map(|field| field.trim_start_matches('-'))
     }
 }
 
@@ -110,13 +107,13 @@ struct Sort<'a> {
 }
 
 impl<'a> Sort<'a> {
-    fn parse(order: Order, requested: Option<&'a str>) -> Result<Self, Refusal> {
-        let name = requested.unwrap_or(order.sorts[0]);
+    fn parse(order: ListingFields, requested: Option<&'a str>) -> Result<Self, ApiError> {
+        let name = requested.unwrap_or(order.sortable[0]);
         let field = name.strip_prefix('-').unwrap_or(name);
 
         let Some(field_index) = order.sort_fields().position(|known| known == field) else {
             let fields: Vec<_> = order.sort_fields().collect();
-            return Err(Refusal::invalid(format!("this listing sorts by {}", fields.join(", "))));
+            return Err(ApiError::invalid(format!("this listing sorts by {}", fields.join(", "))));
         };
         Ok(Self { name, field_index, is_descending: name.starts_with('-') })
     }
@@ -148,8 +145,8 @@ impl Cursor {
         Ok(BASE64_URL_SAFE_NO_PAD.encode(json))
     }
 
-    fn decode(sort: &Sort<'_>, text: &str) -> Result<Self, Refusal> {
-        let invalid = || Refusal::invalid("after takes the next of an answer with the same sort");
+    fn decode(sort: &Sort<'_>, text: &str) -> Result<Self, ApiError> {
+        let invalid = || ApiError::invalid("after takes the next of an answer with the same sort");
 
         let json = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| invalid())?;
         let (sort_name, (key, default_key, duplicate_index)): (String, _) =
@@ -167,19 +164,19 @@ impl Cursor {
 
 /// All items of a listing, ready to be paged.
 pub(crate) struct Rows {
-    order: Order,
+    order: ListingFields,
     rows: Vec<Row>,
 }
 
 impl Rows {
-    pub fn new<T: Serialize>(order: Order, items: Vec<T>) -> Result<Self, Error> {
+    pub fn new<T: Serialize>(order: ListingFields, items: Vec<T>) -> Result<Self, Error> {
         let mut rows = Vec::new();
         let mut occurrences = BTreeMap::new();
 
         for item in items {
             let item = serde_json::to_value(item)?;
             let sort_keys: Vec<_> = order.sort_fields().map(|field| SortKey::of(&item[field])).collect();
-            let text: String = order.searches.iter().map(|field| search_text(&item[*field])).collect();
+            let text: String = order.searchable.iter().map(|field| search_text(&item[*field])).collect();
 
             let count = occurrences.entry(sort_keys[0].clone()).or_insert(0);
             let duplicate_index = *count;
@@ -196,10 +193,10 @@ impl Rows {
     }
 
     /// The JSON of one page.
-    pub fn page(&self, paging: &Paging) -> Result<String, Refusal> {
+    pub fn page(&self, paging: &Paging) -> Result<String, ApiError> {
         let limit = paging.limit.unwrap_or(DEFAULT_PAGE_ITEMS);
         if !(1..=PAGE_ITEMS_MAX).contains(&limit) {
-            return Err(Refusal::invalid(format!("limit is a number from 1 to {PAGE_ITEMS_MAX}")));
+            return Err(ApiError::invalid(format!("limit is a number from 1 to {PAGE_ITEMS_MAX}")));
         }
         let sort = Sort::parse(self.order, paging.sort.as_deref())?;
 
@@ -230,7 +227,8 @@ mod tests {
 
     fn page(names: &str, paging: Value) -> (String, Value) {
         let items = Vec::from_iter(names.chars().map(|name| json!({"name": name, "size": name as u8 % 2})));
-        let rows = Rows::new(Order { sorts: &["name", "size"], searches: &["name"] }, items).unwrap();
+        let rows =
+            Rows::new(ListingFields { sortable: &["name", "size"], searchable: &["name"] }, items).unwrap();
         let page: Value = rows.page(&serde_json::from_value(paging).unwrap()).unwrap().parse().unwrap();
 
         let names = page["items"].as_array().unwrap().iter().map(|item| item["name"].as_str().unwrap());

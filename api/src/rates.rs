@@ -1,11 +1,11 @@
 //! The routes of rates and of used space. The service samples with its own key, so these check the caller's rights themselves.
 
-use crate::route::{NoFields, Reading, Route};
+use crate::route::{NoFields, ReadContext, Route};
 use crate::service::Service;
-use crate::viewer::Who;
+use crate::viewer::CallerIdentity;
 use admin::rates::capacity::CapacityHistory;
 use admin::rates::history::RateHistory;
-use admin::rates::{ImageRates, MissingNode, NodeRates, Order, Rates, Sample};
+use admin::rates::{ImageRates, MissingNode, NodeRates, RateMetric, RateSample, Rates};
 use admin::{Error, Failure, Kind};
 use meta::txn::AdminError;
 use schemars::JsonSchema;
@@ -70,7 +70,7 @@ struct BusyImagesQuery {
     limit: Option<NonZeroU16>,
     /// The figure by which the images are ranked.
     #[serde(default)]
-    sort: Order,
+    sort: RateMetric,
     /// Only the image of this name.
     image: Option<String>,
 }
@@ -83,7 +83,7 @@ fn check_sees_cluster(rights: &Rights) -> Result<(), Error> {
     Ok(())
 }
 
-fn latest_sample(service: &Service) -> Result<(Arc<Sample>, SampleInfo), Error> {
+fn latest_sample(service: &Service) -> Result<(Arc<RateSample>, SampleInfo), Error> {
     let (sample, age) = service.sampler.latest().map_err(|error| match error.kind() {
         // It is not the caller's key that was refused.
         Kind::Denied => Error::refused(ACTION, format!("the cluster refuses the service's own key: {error}")),
@@ -110,14 +110,14 @@ fn insufficient_service_key() -> Error {
     )
 }
 
-fn rates(service: &Service, caller: &Who, _: NoFields) -> Result<ClusterRates, Error> {
+fn rates(service: &Service, caller: &CallerIdentity, _: NoFields) -> Result<ClusterRates, Error> {
     check_sees_cluster(&caller.rights)?;
 
     let (sample, info) = latest_sample(service)?;
     Ok(ClusterRates { info, rates: sample.rates, nodes: sample.nodes.clone() })
 }
 
-fn history(service: &Service, caller: &Who, query: HistoryQuery) -> Result<RateHistory, Error> {
+fn history(service: &Service, caller: &CallerIdentity, query: HistoryQuery) -> Result<RateHistory, Error> {
     check_sees_cluster(&caller.rights)?;
 
     // The history is still of use while no new sample can be taken.
@@ -129,7 +129,7 @@ fn history(service: &Service, caller: &Who, query: HistoryQuery) -> Result<RateH
     Ok(service.sampler.history(query.since.as_deref()))
 }
 
-fn images(service: &Service, caller: &Who, query: BusyImagesQuery) -> Result<BusyImages, Error> {
+fn images(service: &Service, caller: &CallerIdentity, query: BusyImagesQuery) -> Result<BusyImages, Error> {
     let (sample, info) = latest_sample(service)?;
 
     let mut images = Vec::new();
@@ -140,7 +140,7 @@ fn images(service: &Service, caller: &Who, query: BusyImagesQuery) -> Result<Bus
             images.push(image);
         }
     }
-    images.sort_by(|left, right| right.rates.by(query.sort).total_cmp(&left.rates.by(query.sort)));
+    images.sort_by(|left, right| right.rates.total(query.sort).total_cmp(&left.rates.total(query.sort)));
 
     let total = images.len();
     let limit = query.limit.map_or(DEFAULT_IMAGE_LIMIT, |limit| limit.get().into());
@@ -148,7 +148,7 @@ fn images(service: &Service, caller: &Who, query: BusyImagesQuery) -> Result<Bus
     Ok(BusyImages { info, items, total, next: None })
 }
 
-fn capacity(context: &mut Reading<'_>, _: NoFields) -> Result<CapacityHistory, Error> {
+fn capacity(context: &mut ReadContext<'_>, _: NoFields) -> Result<CapacityHistory, Error> {
     check_sees_cluster(&context.cluster.rights()?)?;
     CapacityHistory::read(context.cluster)
 }

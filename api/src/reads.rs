@@ -2,15 +2,16 @@
 
 use crate::route::{NoFields, Route};
 use admin::Error;
-use admin::audit::{self, Filter};
+use admin::audit::{self, LogFilter};
 use admin::context::Unattended;
 use admin::explain::{self, Subject};
-use admin::files::{Services, ShownFs, ShownStore};
+use admin::files::{FsDetails, Services, StoreDetails};
 use admin::health::ClusterStatus;
 use admin::listings::{self, images};
 use admin::operations::{key, pool, trash};
 use admin::state::ClusterState;
 use admin::units::Seconds;
+use admin::users::QueryScope;
 use admin_volumes::{access_keys, buckets, locks, quota};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -81,12 +82,12 @@ struct LogQuery {
 }
 
 impl LogQuery {
-    fn into_filter(self) -> Result<Filter, Error> {
+    fn into_filter(self) -> Result<LogFilter, Error> {
         let since = match self.since {
             Some(text) => Some(text.parse().map_err(|why: String| Error::refused("read the log", why))?),
             None => None,
         };
-        Ok(Filter { last: None, since, key: self.key, name: self.name })
+        Ok(LogFilter { last: None, since, key: self.key, name: self.name })
     }
 }
 
@@ -121,7 +122,7 @@ impl ExplainQuery {
             (Topic::Image, Some(name)) => Subject::Image(name),
             (Topic::Node, Some(name)) => Subject::Node(name),
             (Topic::Slow, None) => Subject::Slow,
-            (Topic::Full, None) => Subject::FullAtOnce,
+            (Topic::Full, None) => Subject::FullQuick,
             (_, None) => return Err(refused("give its name".into())),
             (_, Some(_)) => return Err(refused("that subject takes no name".into())),
         })
@@ -132,7 +133,7 @@ fn cluster_routes() -> Vec<Route> {
     vec![
         Route::read("status", "The cluster's health.", |context, NoFields {}| {
             let mut recent_health = context.recent_health.lock().unwrap_or_else(PoisonError::into_inner);
-            ClusterStatus::again(context.cluster, &mut recent_health)
+            ClusterStatus::poll(context.cluster, &mut recent_health)
         }),
         Route::read(
             "explain",
@@ -162,7 +163,7 @@ fn cluster_routes() -> Vec<Route> {
             |cluster, NoFields {}| pool::list(cluster),
         ),
         Route::list("pgs", "The placement groups.", (&["pg"], &["stat"]), |cluster, PoolQuery { pool }| {
-            Ok(listings::pgs(cluster, pool.as_deref())?.0)
+            Ok(listings::PgListing::read(cluster, pool.as_deref())?.pgs)
         }),
         Route::list(
             "tasks",
@@ -199,22 +200,23 @@ fn image_routes() -> Vec<Route> {
             "images",
             "The images, without file systems and stores.",
             (SORTS, &["name", "labels"]),
-            |cluster, query| Ok(images::list(cluster, &query)?.shown),
+            |cluster, query| Ok(images::list(cluster, &query)?.images),
         )
         .costly(),
         Route::read(
             "image",
             "An image or a snapshot, its space, and who has it open.",
             |context, ImageQuery { name, no_space, no_users }| {
-                let space_timeout = if no_space { None } else { Some(images::INFO_LIMIT) };
-                images::info(context.cluster, &name, space_timeout, no_users)
+                let space_timeout = if no_space { None } else { Some(images::DEFAULT_SPACE_TIMEOUT) };
+                let nodes = if no_users { QueryScope::NoNodes } else { QueryScope::LiveNodes };
+                images::ImageInfo::read(context.cluster, &name, space_timeout, nodes)
             },
         )
         .costly(),
         Route::read(
             "image/family",
             "An image's snapshots and their clones, as a tree.",
-            |context, NameQuery { name }| images::relatives(context.cluster, &name),
+            |context, NameQuery { name }| images::clone_tree(context.cluster, &name),
         ),
         Route::list(
             "snapshots",
@@ -248,7 +250,9 @@ fn volume_routes() -> Vec<Route> {
             "The services, and the address that moves between them.",
             |context, NoFields {}| Services::read(context.cluster),
         ),
-        Route::list("file-systems", "The file systems.", ORDER, |cluster, NoFields {}| ShownFs::all(cluster)),
+        Route::list("file-systems", "The file systems.", ORDER, |cluster, NoFields {}| {
+            FsDetails::read_all(cluster)
+        }),
         Route::read("file-system", "A file system, and who has it open.", |context, NameQuery { name }| {
             listings::file_system(context.cluster, &name)
         })
@@ -267,7 +271,9 @@ fn volume_routes() -> Vec<Route> {
             |cluster, NameQuery { name }| locks::list(cluster, &name),
         )
         .costly(),
-        Route::list("stores", "The stores for S3.", ORDER, |cluster, NoFields {}| ShownStore::all(cluster)),
+        Route::list("stores", "The stores for S3.", ORDER, |cluster, NoFields {}| {
+            StoreDetails::read_all(cluster)
+        }),
         Route::list(
             "buckets",
             "The buckets of a store.",

@@ -1,16 +1,16 @@
 //! What a route is, and how one is made of a function. Its types give it its schemas.
 
-use crate::answers::{COSTLY_TTL, Found, METADATA_TTL};
+use crate::answers::{COSTLY_TTL, METADATA_TTL, ReadOutput};
 use crate::fields::{Fields, parse, parse_with, request_schema, schema_of};
-use crate::paging::{Order, Rows};
-pub(crate) use crate::service::Reading;
+use crate::paging::{ListingFields, Rows};
+pub(crate) use crate::service::ReadContext;
 use crate::service::{Service, Work};
-use crate::tasks::Did;
-use crate::viewer::Who;
+use crate::tasks::TaskResult;
+use crate::viewer::CallerIdentity;
 use admin::Error;
 use admin::cluster::Cluster;
 pub(crate) use admin::operations::Flow;
-use admin::operations::{Definition, Name, Outcome, Response};
+use admin::operations::{Definition, Outcome, Response};
 use admin::plan::Plan;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
@@ -30,38 +30,33 @@ pub(crate) trait RequestType: DeserializeOwned + JsonSchema + Send + 'static {}
 impl<T: DeserializeOwned + JsonSchema + Send + 'static> RequestType for T {}
 
 /// How an operation has ended.
-// RENAME: Completion
-pub(crate) enum Ended {
-    // RENAME: Applied
-    Did(Did),
+pub(crate) enum Completion {
+    Applied(TaskResult),
     Planned(Plan),
 }
 
 /// Parses a request's fields into the work that runs it. The outcome's notes go to the context.
-fn prepare(operation: &Definition, fields: &Fields) -> Result<Work<Ended>, Error> {
+fn prepare(operation: &Definition, fields: &Fields) -> Result<Work<Completion>, Error> {
     let request = parse_with(operation.parse, fields)?;
 
     Ok(Box::new(move |cluster, context| match request(cluster, context)? {
-        Response::DryRun(plan) => Ok(Ended::Planned(plan)),
+        Response::DryRun(plan) => Ok(Completion::Planned(plan)),
         Response::Applied(Outcome { reply, text, notes }) => {
             for note in &notes {
                 context.note(note);
             }
-            Ok(Ended::Did(Did { result: reply, text }))
+            Ok(Completion::Applied(TaskResult { result: reply, text }))
         }
     }))
 }
 
-type Prepare = Box<dyn Fn(&Fields) -> Result<Work<Ended>, Error>>;
-type Read = Arc<dyn Fn(&mut Reading<'_>, &Fields) -> Result<Found, Error> + Send + Sync>;
-type Instant = Box<dyn Fn(&Service, &Who, &Fields) -> Result<Value, Error>>;
+type Prepare = Box<dyn Fn(&Fields) -> Result<Work<Completion>, Error>>;
+type Read = Arc<dyn Fn(&mut ReadContext<'_>, &Fields) -> Result<ReadOutput, Error> + Send + Sync>;
+type Instant = Box<dyn Fn(&Service, &CallerIdentity, &Fields) -> Result<Value, Error>>;
 
 /// A route that changes something.
 pub(crate) struct Change {
-    // TEMPORARY: use `pattern.connects_out`
-    pub name: Name,
-    // RENAME: operation
-    pub pattern: &'static Definition,
+    pub operation: &'static Definition,
     pub flow: Flow,
     pub prepare: Prepare,
 }
@@ -71,19 +66,18 @@ pub(crate) enum Action {
     /// `order` is that of a listing.
     Read {
         read: Read,
-        order: Option<Order>,
+        order: Option<ListingFields>,
         lasts: Duration,
     },
     /// It answers from the service's memory.
     Instant(Instant),
     Change(Change),
-    Own(Own),
+    Own(ServiceRoute),
 }
 
 /// The routes about the service itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
-// RENAME: ServiceRoute
-pub(crate) enum Own {
+pub(crate) enum ServiceRoute {
     Login,
     Logout,
     Tasks,
@@ -127,24 +121,24 @@ impl Route {
     pub fn read<Q: RequestType, T: Serialize + JsonSchema + 'static>(
         path: &'static str,
         summary: &str,
-        read: fn(&mut Reading<'_>, Q) -> Result<T, Error>,
+        read: fn(&mut ReadContext<'_>, Q) -> Result<T, Error>,
     ) -> Self {
         let read: Read = Arc::new(move |reading, fields| {
-            Ok(Found::Json(serde_json::to_vec(&read(reading, parse(fields)?)?)?.into()))
+            Ok(ReadOutput::Json(serde_json::to_vec(&read(reading, parse(fields)?)?)?.into()))
         });
         Self::new::<Q, T>(path, summary, Action::Read { read, order: None, lasts: METADATA_TTL })
     }
 
-    /// A route that reads a listing. See [`Order`].
+    /// A route that reads a listing. See [`ListingFields`].
     pub fn list<Q: RequestType, T: Serialize + JsonSchema + 'static>(
         path: &'static str,
         summary: &str,
         (sorts, searches): (&'static [&'static str], &'static [&'static str]),
         list: fn(&mut Cluster, Q) -> Result<Vec<T>, Error>,
     ) -> Self {
-        let order = Order { sorts, searches };
+        let order = ListingFields { sortable: sorts, searchable: searches };
         let read: Read = Arc::new(move |reading, fields| {
-            Rows::new(order, list(reading.cluster, parse(fields)?)?).map(Found::Listing)
+            Rows::new(order, list(reading.cluster, parse(fields)?)?).map(ReadOutput::Listing)
         });
         Self::new::<Q, T>(path, summary, Action::Read { read, order: Some(order), lasts: METADATA_TTL })
     }
@@ -161,7 +155,7 @@ impl Route {
     pub fn instant<Q: RequestType, T: Serialize + JsonSchema + 'static>(
         path: &'static str,
         summary: &str,
-        answer: fn(&Service, &Who, Q) -> Result<T, Error>,
+        answer: fn(&Service, &CallerIdentity, Q) -> Result<T, Error>,
     ) -> Self {
         let answer: Instant = Box::new(move |service, who, fields| {
             Ok(serde_json::to_value(answer(service, who, parse(fields)?)?)?)
@@ -172,8 +166,7 @@ impl Route {
     /// The route of an operation.
     pub fn change(operation: &'static Definition) -> Self {
         let change = Change {
-            name: if operation.connects_out { Name::SendImage } else { Name::Other },
-            pattern: operation,
+            operation: operation,
             flow: operation.flow,
             prepare: Box::new(move |fields| prepare(operation, fields)),
         };
@@ -183,6 +176,10 @@ impl Route {
     }
 
     pub fn is_post(&self) -> bool {
-        matches!(self.action, Action::Change(_) | Action::Own(Own::Login | Own::Logout | Own::Cancel))
+        matches!(
+            self.action,
+            Action::Change(_)
+                | Action::Own(ServiceRoute::Login | ServiceRoute::Logout | ServiceRoute::Cancel)
+        )
     }
 }

@@ -1,10 +1,10 @@
 //! All routes, and what those about the service itself take and answer.
 
-use crate::paging::Order;
+use crate::paging::ListingFields;
 use crate::reads;
-use crate::route::{Action, NoFields, Own, Route};
-use crate::tasks::ShownTask;
-use crate::viewer::Who;
+use crate::route::{Action, NoFields, Route, ServiceRoute};
+use crate::tasks::TaskStatus;
+use crate::viewer::CallerIdentity;
 use admin::operations::Done;
 use admin::plan::Plan;
 use schemars::JsonSchema;
@@ -15,13 +15,12 @@ pub(crate) const PREFIX: &str = "/api/v1/";
 /// The longest wait for an operation's end, in seconds.
 pub(crate) const WAIT_MAX_S: u64 = 60;
 /// The order of a key's tasks.
-pub(crate) const TASK_ORDER: Order =
-    Order { sorts: &["-started_ms", "operation"], searches: &["operation", "state"] };
+pub(crate) const TASK_ORDER: ListingFields =
+    ListingFields { sortable: &["-started_ms", "operation"], searchable: &["operation", "state"] };
 
 /// How an operation is run.
 #[derive(Deserialize, JsonSchema)]
-// RENAME: RunOptions
-pub(crate) struct Manner {
+pub(crate) struct RunOptions {
     /// Change nothing, and answer the plan.
     #[serde(default)]
     pub dry_run: bool,
@@ -61,7 +60,7 @@ pub(crate) struct Session {
     /// To be sent as `Authorization: Bearer SESSION`.
     pub session: String,
     #[serde(flatten)]
-    pub who: Who,
+    pub who: CallerIdentity,
 }
 
 pub(crate) fn all() -> Vec<Route> {
@@ -69,22 +68,26 @@ pub(crate) fn all() -> Vec<Route> {
         Route::instant("session", "Who calls, and whether it may change anything.", |_, who, NoFields {}| {
             Ok(who.clone())
         }),
-        Route::new::<Login, Session>("session/login", "", Action::Own(Own::Login)),
+        Route::new::<Login, Session>("session/login", "", Action::Own(ServiceRoute::Login)),
         Route::new::<NoFields, Done>(
             "session/logout",
             "Ends the session that calls.",
-            Action::Own(Own::Logout),
+            Action::Own(ServiceRoute::Logout),
         ),
-        Route::new::<NoFields, ShownTask>(
+        Route::new::<NoFields, TaskStatus>(
             "tasks/own",
             "The tasks of this key at this service.",
-            Action::Own(Own::Tasks),
+            Action::Own(ServiceRoute::Tasks),
         ),
-        Route::new::<NoFields, ShownTask>("tasks/own/{id}", "One task of this key.", Action::Own(Own::Task)),
-        Route::new::<NoFields, ShownTask>(
+        Route::new::<NoFields, TaskStatus>(
+            "tasks/own/{id}",
+            "One task of this key.",
+            Action::Own(ServiceRoute::Task),
+        ),
+        Route::new::<NoFields, TaskStatus>(
             "tasks/own/{id}/cancel",
             "Does what Ctrl-C does to the command.",
-            Action::Own(Own::Cancel),
+            Action::Own(ServiceRoute::Cancel),
         ),
     ];
 

@@ -152,7 +152,7 @@ impl Server {
         let contact = contact.clone();
         let hosts = settings.hosts.clone();
         let thread_tls = tls.clone();
-        let thread = support_os::process::thread("api", move || {
+        let thread = support_os::process::spawn_thread("api", move || {
             let server = async {
                 let api = Api::new(Service::new(&contact, sampler), thread_tls, hosts);
                 serve(Rc::new(api), listeners, shutdown_signal).await

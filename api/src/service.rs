@@ -1,14 +1,14 @@
 //! The API's state, and how its work gets to worker threads. All of the state belongs to the thread that serves HTTP.
 
-use crate::answer::Refusal;
-use crate::answers::{Found, ReadCache};
+use crate::answer::ApiError;
+use crate::answers::{ReadCache, ReadOutput};
 use crate::sessions::{Digest, Sessions};
-use crate::tasks::{Did, Idempotency, Task, TaskContext, TaskControl, Tasks};
+use crate::tasks::{Idempotency, Task, TaskContext, TaskControl, TaskResult, Tasks};
 use crate::viewer::{KeyView, MirrorScope, Viewer, connect_with_timeout};
 use admin::cluster::names::look_in_trash;
 use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
-use admin::health::Lately;
+use admin::health::RecentlyActivePgs;
 use admin::rates::Sampler;
 use admin::{Error, Kind};
 use drystone::KeySource;
@@ -46,12 +46,11 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) type Work<T> = Box<dyn FnOnce(&mut Cluster, &dyn Context) -> Result<T, Error> + Send>;
 
 /// What a read works with on its thread.
-// RENAME: ReadContext
-pub(crate) struct Reading<'a> {
+pub(crate) struct ReadContext<'a> {
     /// A client with the caller's key, which reads the metadata from the service's copy.
     pub cluster: &'a mut Cluster,
     /// What earlier reads of the status have seen.
-    pub recent_health: &'a Mutex<Lately>,
+    pub recent_health: &'a Mutex<RecentlyActivePgs>,
 }
 
 /// A change that is ready to be started as a task.
@@ -61,7 +60,7 @@ pub(crate) struct NewTask {
     pub idempotency: Option<Idempotency>,
     /// The task's end of the pipe from the request's body, or to the response's.
     pub pipe: Option<File>,
-    pub work: Work<Did>,
+    pub work: Work<TaskResult>,
 }
 
 pub(crate) struct DryRunOutput<T> {
@@ -73,7 +72,7 @@ pub(crate) struct DryRunOutput<T> {
 struct KeyState {
     viewer: Viewer,
     cache: ReadCache,
-    recent_health: Arc<Mutex<Lately>>,
+    recent_health: Arc<Mutex<RecentlyActivePgs>>,
     reads: Arc<Semaphore>,
     last_used: Cell<Instant>,
 }
@@ -111,10 +110,10 @@ fn semaphore(permits: usize) -> Arc<Semaphore> {
     Arc::new(Semaphore::new(permits))
 }
 
-async fn acquire(semaphore: &Arc<Semaphore>, what: &str) -> Result<OwnedSemaphorePermit, Refusal> {
+async fn acquire(semaphore: &Arc<Semaphore>, what: &str) -> Result<OwnedSemaphorePermit, ApiError> {
     match timeout(PERMIT_TIMEOUT, semaphore.clone().acquire_owned()).await {
         Ok(Ok(permit)) => Ok(permit),
-        _ => Err(Refusal::overloaded(what)),
+        _ => Err(ApiError::overloaded(what)),
     }
 }
 
@@ -128,10 +127,10 @@ struct WorkerPermits {
 fn spawn_worker<T: Send + 'static>(
     permits: WorkerPermits,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> impl Future<Output = Result<T, Refusal>> {
+) -> impl Future<Output = Result<T, ApiError>> {
     let (sender, receiver) = oneshot::channel();
-    let started = support_os::process::thread("api-work", move || {
-        let result = work().map_err(Refusal::from);
+    let started = support_os::process::spawn_thread("api-work", move || {
+        let result = work().map_err(ApiError::from);
         drop(permits);
         // The request may have stopped waiting.
         let _ = sender.send(result);
@@ -139,7 +138,7 @@ fn spawn_worker<T: Send + 'static>(
 
     async move {
         started.map_err(Error::from)?;
-        receiver.await.map_err(|_| Refusal::internal())?
+        receiver.await.map_err(|_| ApiError::internal())?
     }
 }
 
@@ -152,12 +151,12 @@ impl Drop for CancelOnDrop {
     }
 }
 
-async fn with_read_timeout<T>(work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+async fn with_read_timeout<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     match timeout(READ_TIMEOUT, work).await {
         Ok(result) => result,
         Err(_) => {
             let message = format!("no answer came within {} s", READ_TIMEOUT.as_secs());
-            Err(Refusal::new(Kind::Unreachable, message))
+            Err(ApiError::new(Kind::Unreachable, message))
         }
     }
 }
@@ -219,7 +218,7 @@ impl Service {
     }
 
     /// Returns the key's state, and starts a viewer for it if none runs.
-    async fn activate_key(&self, key: Option<Key>, owner: Digest) -> Result<Rc<KeyState>, Refusal> {
+    async fn activate_key(&self, key: Option<Key>, owner: Digest) -> Result<Rc<KeyState>, ApiError> {
         if let Some(state) = self.active_key(owner) {
             return Ok(state);
         }
@@ -246,7 +245,7 @@ impl Service {
     }
 
     /// Has the cluster check a key. A key that it refuses loses all its sessions.
-    pub async fn authenticate(&self, key: Option<Key>, scope: MirrorScope) -> Result<Caller, Refusal> {
+    pub async fn authenticate(&self, key: Option<Key>, scope: MirrorScope) -> Result<Caller, ApiError> {
         let owner = Digest::of_key(key);
         let state = self.activate_key(key, owner).await?;
         state.last_used.set(Instant::now());
@@ -297,8 +296,8 @@ impl Service {
         caller: &Caller,
         cache_key: String,
         ttl: Duration,
-        read: impl FnOnce(&mut Reading<'_>) -> Result<Found, Error> + Send + 'static,
-    ) -> Result<Rc<Found>, Refusal> {
+        read: impl FnOnce(&mut ReadContext<'_>) -> Result<ReadOutput, Error> + Send + 'static,
+    ) -> Result<Rc<ReadOutput>, ApiError> {
         let uncached = self.read_uncached(caller, read);
         let cached =
             caller.state.cache.get_or_read(cache_key, ttl, &caller.view, self.last_change.get(), uncached);
@@ -308,8 +307,8 @@ impl Service {
     async fn read_uncached(
         &self,
         caller: &Caller,
-        read: impl FnOnce(&mut Reading<'_>) -> Result<Found, Error> + Send + 'static,
-    ) -> Result<Found, Refusal> {
+        read: impl FnOnce(&mut ReadContext<'_>) -> Result<ReadOutput, Error> + Send + 'static,
+    ) -> Result<ReadOutput, ApiError> {
         let permits = WorkerPermits {
             _of_key: acquire(&caller.state.reads, "reads of this key").await?,
             _of_service: acquire(&self.reads, "reads").await?,
@@ -326,13 +325,13 @@ impl Service {
             cluster.read_from(view.mirror, view.identity.rights);
             control.attach(&mut cluster);
 
-            let mut context = Reading { cluster: &mut cluster, recent_health: &recent_health };
+            let mut context = ReadContext { cluster: &mut cluster, recent_health: &recent_health };
             read(&mut context).map_err(|error| look_in_trash(&contact, error))
         };
         spawn_worker(permits, work).await
     }
 
-    async fn acquire_change_permits(&self, caller: &Caller) -> Result<WorkerPermits, Refusal> {
+    async fn acquire_change_permits(&self, caller: &Caller) -> Result<WorkerPermits, ApiError> {
         let changes_of_key = self
             .changes_by_key
             .borrow_mut()
@@ -350,7 +349,7 @@ impl Service {
         &self,
         caller: &Caller,
         work: Work<T>,
-    ) -> Result<DryRunOutput<T>, Refusal> {
+    ) -> Result<DryRunOutput<T>, ApiError> {
         let permits = self.acquire_change_permits(caller).await?;
         let contact = self.contact_of(caller);
         let control = Arc::new(TaskControl::default());
@@ -367,13 +366,14 @@ impl Service {
         &self,
         caller: &Caller,
         idempotency: Option<Idempotency>,
-    ) -> Result<Option<Rc<Task>>, Refusal> {
+    ) -> Result<Option<Rc<Task>>, ApiError> {
         let Some(idempotency) = idempotency else { return Ok(None) };
 
         match self.tasks.borrow().find_original(caller.owner, idempotency)? {
-            Some(task) if !task.is_visible_to(&caller.view.identity.rights) => {
-                Err(Refusal::new(Kind::Denied, "this request was made before, when the key had other rights"))
-            }
+            Some(task) if !task.is_visible_to(&caller.view.identity.rights) => Err(ApiError::new(
+                Kind::Denied,
+                "this request was made before, when the key had other rights",
+            )),
             task => Ok(task),
         }
     }
@@ -383,7 +383,7 @@ impl Service {
         self: &Rc<Self>,
         caller: &Caller,
         new_task: NewTask,
-    ) -> Result<Rc<Task>, Refusal> {
+    ) -> Result<Rc<Task>, ApiError> {
         let NewTask { operation, idempotency, pipe, work } = new_task;
         if let Some(task) = self.find_original(caller, idempotency)? {
             return Ok(task);

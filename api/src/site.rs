@@ -1,19 +1,19 @@
 //! The steps of every request: the checks of host and origin, routing, authentication, parsing, and the work itself.
 
-use crate::answer::{Body, Refusal, Response, json, json_text};
-use crate::answers::Found;
+use crate::answer::{ApiError, Body, Response, json, json_text};
+use crate::answers::ReadOutput;
 use crate::fields::{self, Fields, Query, schema_of};
 use crate::paging::{Paging, Rows};
-use crate::route::{Action, Change, Ended, Flow, NoFields, Own, Route};
-use crate::routes::{self, DryRun, Login, Manner, PREFIX, Session, TASK_ORDER, WAIT_MAX_S};
+use crate::route::{Action, Change, Completion, Flow, NoFields, Route, ServiceRoute};
+use crate::routes::{self, DryRun, Login, PREFIX, RunOptions, Session, TASK_ORDER, WAIT_MAX_S};
 use crate::seal::SealedPlan;
 use crate::service::{Caller, DryRunOutput, NewTask, Service, Work};
 use crate::sessions::{Digest, SESSION_PREFIX, TokenKind};
 use crate::streams::{self, RequestBody};
-use crate::tasks::{Did, Idempotency, Task};
+use crate::tasks::{Idempotency, Task, TaskResult};
 use crate::viewer::{MirrorScope, NO_KEYS};
 use crate::{command, guard, openapi, page, seal};
-use admin::operations::{Name, done};
+use admin::operations::done;
 use admin::{Error, Kind};
 use bytes::Bytes;
 use hyper::body::Incoming;
@@ -24,7 +24,7 @@ use serde_json::Value;
 use std::cell::OnceCell;
 use std::rc::Rc;
 use std::time::Duration;
-use support_http::{Link, RejectReason, Site, Tls};
+use support_http::{ConnectionState, RejectReason, RequestHandler, Tls};
 use tokio::time::{Instant, timeout};
 use wire::access::Key;
 
@@ -54,14 +54,14 @@ struct RouteMatch<'a> {
     id: &'a str,
 }
 
-impl Site for Api {
+impl RequestHandler for Api {
     type Body = Body;
 
     fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
 
-    async fn respond(self: Rc<Self>, request: Request<Incoming>, link: Rc<Link>) -> Response {
+    async fn respond(self: Rc<Self>, request: Request<Incoming>, link: Rc<ConnectionState>) -> Response {
         let (head, body) = request.into_parts();
         let body = RequestBody::new(body, link.clone());
 
@@ -93,15 +93,15 @@ impl Site for Api {
 }
 
 /// Where `GET` is expected, `HEAD` is accepted too.
-fn check_method(head: &Parts, expected: Method) -> Result<(), Refusal> {
+fn check_method(head: &Parts, expected: Method) -> Result<(), ApiError> {
     if head.method == expected || (head.method == Method::HEAD && expected == Method::GET) {
         return Ok(());
     }
-    Err(Refusal::invalid(format!("this route takes {expected}")).status(StatusCode::METHOD_NOT_ALLOWED))
+    Err(ApiError::invalid(format!("this route takes {expected}")).status(StatusCode::METHOD_NOT_ALLOWED))
 }
 
 /// The key or the session's token in `Authorization`.
-fn bearer_token(head: &Parts) -> Result<Option<&str>, Refusal> {
+fn bearer_token(head: &Parts) -> Result<Option<&str>, ApiError> {
     let Some(value) = head.headers.get(header::AUTHORIZATION) else { return Ok(None) };
 
     if let Ok(text) = value.to_str()
@@ -110,7 +110,7 @@ fn bearer_token(head: &Parts) -> Result<Option<&str>, Refusal> {
     {
         return Ok(Some(token.trim()));
     }
-    Err(Refusal::unauthorized("the header Authorization has to be `Bearer KEY`"))
+    Err(ApiError::unauthorized("the header Authorization has to be `Bearer KEY`"))
 }
 
 /// Shortens a note, and escapes all but printable ASCII, so that a header can hold it.
@@ -127,21 +127,21 @@ fn escape_note(note: &str) -> String {
 }
 
 /// Refuses an upload in a form or in JSON. The wrapping would become part of the disk.
-fn check_raw_body(head: &Parts) -> Result<(), Refusal> {
+fn check_raw_body(head: &Parts) -> Result<(), ApiError> {
     let Some(Ok(content_type)) = head.headers.get(header::CONTENT_TYPE).map(HeaderValue::to_str) else {
         return Ok(());
     };
 
     let content_type = content_type.to_ascii_lowercase();
     if content_type.starts_with("multipart/") || content_type.starts_with("application/json") {
-        return Err(Refusal::invalid("the body has to be the data itself, not a form or JSON")
+        return Err(ApiError::invalid("the body has to be the data itself, not a form or JSON")
             .hint("send it as application/octet-stream, and put the fields into the query"));
     }
     Ok(())
 }
 
-fn parse_key(text: &str) -> Result<Key, Refusal> {
-    text.parse().map_err(|why| Refusal::unauthorized(format!("that is no key: {why}")))
+fn parse_key(text: &str) -> Result<Key, ApiError> {
+    text.parse().map_err(|why| ApiError::unauthorized(format!("that is no key: {why}")))
 }
 
 /// A text that is equal for two requests if they ask for the same.
@@ -149,7 +149,7 @@ fn request_fingerprint(route: &Route, fields: &Fields) -> String {
     format!("{} {}", route.path, Value::from(fields.clone()))
 }
 
-fn parse_idempotency(head: &Parts, route: &Route, fields: &Fields) -> Result<Option<Idempotency>, Refusal> {
+fn parse_idempotency(head: &Parts, route: &Route, fields: &Fields) -> Result<Option<Idempotency>, ApiError> {
     let Some(value) = head.headers.get("idempotency-key") else { return Ok(None) };
 
     match value.to_str() {
@@ -157,17 +157,17 @@ fn parse_idempotency(head: &Parts, route: &Route, fields: &Fields) -> Result<Opt
             let request = Digest::of(&request_fingerprint(route, fields));
             Ok(Some(Idempotency { key: Digest::of(key), request }))
         }
-        _ => Err(Refusal::invalid(format!(
+        _ => Err(ApiError::invalid(format!(
             "an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} characters of ASCII"
         ))),
     }
 }
 
 /// Outside of a dry run, an operation that stops at its plan has been interrupted.
-fn require_completion(work: Work<Ended>) -> Work<Did> {
+fn require_completion(work: Work<Completion>) -> Work<TaskResult> {
     Box::new(|cluster, context| match work(cluster, context)? {
-        Ended::Did(result) => Ok(result),
-        Ended::Planned(_) => Err(Error::Interrupted),
+        Completion::Applied(result) => Ok(result),
+        Completion::Planned(_) => Err(Error::Interrupted),
     })
 }
 
@@ -180,7 +180,7 @@ impl Api {
             routes: routes::all(),
             openapi_document: OnceCell::new(),
             paging_schema: schema_of::<Paging>(),
-            run_options_schema: schema_of::<Manner>(),
+            run_options_schema: schema_of::<RunOptions>(),
         }
     }
 
@@ -206,10 +206,17 @@ impl Api {
         if takes_post { "POST" } else { "GET, HEAD" }
     }
 
-    async fn handle(&self, head: &Parts, body: RequestBody, link: &Link) -> Result<Response, Refusal> {
+    async fn handle(
+        &self,
+        head: &Parts,
+        body: RequestBody,
+        link: &ConnectionState,
+    ) -> Result<Response, ApiError> {
         match link.reject_reason {
-            Some(RejectReason::NotTls) => return Err(Refusal::invalid("this port speaks TLS: use https://")),
-            Some(RejectReason::TooManyConnections) => return Err(Refusal::overloaded("connections")),
+            Some(RejectReason::NotTls) => {
+                return Err(ApiError::invalid("this port speaks TLS: use https://"));
+            }
+            Some(RejectReason::TooManyConnections) => return Err(ApiError::overloaded("connections")),
             None => {}
         }
         guard::check(&head.headers, link.local, &self.hosts)?;
@@ -240,9 +247,9 @@ impl Api {
                     .await?;
 
                 match &*output {
-                    Found::Json(text) => Ok(json_text(text.clone())),
-                    Found::Listing(rows) => {
-                        let paging = paging.ok_or_else(Refusal::internal)?;
+                    ReadOutput::Json(text) => Ok(json_text(text.clone())),
+                    ReadOutput::Listing(rows) => {
+                        let paging = paging.ok_or_else(ApiError::internal)?;
                         Ok(json_text(rows.page(&paging)?))
                     }
                 }
@@ -260,7 +267,7 @@ impl Api {
     }
 
     /// A file of the page, or the OpenAPI document. Neither needs a key.
-    fn static_file(&self, path: &str) -> Result<Response, Refusal> {
+    fn static_file(&self, path: &str) -> Result<Response, ApiError> {
         if let Some(file) = page::file(path) {
             return Ok(file);
         }
@@ -271,11 +278,11 @@ impl Api {
             return Ok(json_text(document.clone()));
         }
 
-        Err(Refusal::new(Kind::NotFound, "there is no such route")
+        Err(ApiError::new(Kind::NotFound, "there is no such route")
             .hint(format!("{PREFIX}openapi.json lists them")))
     }
 
-    async fn authenticate(&self, head: &Parts, scope: MirrorScope) -> Result<Caller, Refusal> {
+    async fn authenticate(&self, head: &Parts, scope: MirrorScope) -> Result<Caller, ApiError> {
         let key = match bearer_token(head)? {
             Some(token) if token.starts_with(SESSION_PREFIX) => self.redeem(TokenKind::Session, token)?,
             Some(text) => Some(parse_key(text)?),
@@ -285,16 +292,16 @@ impl Api {
     }
 
     /// Returns the key that a token stands for.
-    fn redeem(&self, kind: TokenKind, token: &str) -> Result<Option<Key>, Refusal> {
+    fn redeem(&self, kind: TokenKind, token: &str) -> Result<Option<Key>, ApiError> {
         if let Some(ticket) = self.service.sessions.borrow_mut().redeem(kind, token, Instant::now()) {
             return Ok(ticket.key);
         }
 
         Err(match kind {
             TokenKind::Session => {
-                Refusal::unauthorized("this session has ended").hint("`drystone console` prints a new link")
+                ApiError::unauthorized("this session has ended").hint("`drystone console` prints a new link")
             }
-            TokenKind::Link => Refusal::unauthorized("this link was used already, or has expired")
+            TokenKind::Link => ApiError::unauthorized("this link was used already, or has expired")
                 .hint("`drystone console` prints a new one"),
         })
     }
@@ -303,29 +310,30 @@ impl Api {
     async fn handle_service_route(
         &self,
         head: &Parts,
-        action: Own,
+        action: ServiceRoute,
         task_id: &str,
         mut query: Query,
         body: RequestBody,
-    ) -> Result<Response, Refusal> {
-        let paging = if action == Own::Tasks { query.take(&self.paging_schema)? } else { Fields::new() };
+    ) -> Result<Response, ApiError> {
+        let paging =
+            if action == ServiceRoute::Tasks { query.take(&self.paging_schema)? } else { Fields::new() };
         query.end()?;
 
         let fields = fields::of_body(&body.read_to_end().await?)?;
-        if action != Own::Login {
+        if action != ServiceRoute::Login {
             let NoFields {} = fields::parse(&fields)?;
         }
 
         match action {
-            Own::Login => self.login(fields::parse(&fields)?).await,
-            Own::Logout => self.logout(head),
-            Own::Tasks => {
+            ServiceRoute::Login => self.login(fields::parse(&fields)?).await,
+            ServiceRoute::Logout => self.logout(head),
+            ServiceRoute::Tasks => {
                 let tasks = self.visible_tasks(head).await?;
                 let rows = Rows::new(TASK_ORDER, tasks.iter().map(|task| task.status()).collect())?;
                 Ok(json_text(rows.page(&fields::parse(&paging)?)?))
             }
-            Own::Task => json(&self.find_task(head, task_id).await?.status()),
-            Own::Cancel => {
+            ServiceRoute::Task => json(&self.find_task(head, task_id).await?.status()),
+            ServiceRoute::Cancel => {
                 let task = self.find_task(head, task_id).await?;
                 task.cancel();
                 json(&task.status())
@@ -334,7 +342,7 @@ impl Api {
     }
 
     /// Authenticates the caller, and returns the tasks that it may see.
-    async fn visible_tasks(&self, head: &Parts) -> Result<Vec<Rc<Task>>, Refusal> {
+    async fn visible_tasks(&self, head: &Parts) -> Result<Vec<Rc<Task>>, ApiError> {
         let caller = self.authenticate(head, MirrorScope::Minimal).await?;
         let rights = &caller.view.identity.rights;
 
@@ -342,18 +350,18 @@ impl Api {
         Ok(tasks.owned_by(caller.owner).filter(|task| task.is_visible_to(rights)).cloned().collect())
     }
 
-    async fn find_task(&self, head: &Parts, id: &str) -> Result<Rc<Task>, Refusal> {
+    async fn find_task(&self, head: &Parts, id: &str) -> Result<Rc<Task>, ApiError> {
         let tasks = self.visible_tasks(head).await?;
         tasks.into_iter().find(|task| task.id == id).ok_or_else(|| {
-            Refusal::from(Error::not_found("task", id)).hint("a service forgets its tasks when it restarts")
+            ApiError::from(Error::not_found("task", id)).hint("a service forgets its tasks when it restarts")
         })
     }
 
-    async fn login(&self, login: Login) -> Result<Response, Refusal> {
+    async fn login(&self, login: Login) -> Result<Response, ApiError> {
         let key = match (&login.token, &login.key) {
             (None, Some(text)) => Some(parse_key(text)?),
             (Some(token), None) => self.redeem(TokenKind::Link, token)?,
-            _ => return Err(Refusal::invalid("a login takes a token or a key")),
+            _ => return Err(ApiError::invalid("a login takes a token or a key")),
         };
         let identity = self.service.authenticate(key, MirrorScope::Minimal).await?.view.identity;
 
@@ -362,7 +370,7 @@ impl Api {
     }
 
     /// A logout does not ask the cluster, so that a session can end while the cluster is unreachable.
-    fn logout(&self, head: &Parts) -> Result<Response, Refusal> {
+    fn logout(&self, head: &Parts) -> Result<Response, ApiError> {
         if let Some(token) = bearer_token(head)? {
             self.service.sessions.borrow_mut().revoke(token);
         }
@@ -376,14 +384,16 @@ impl Api {
         change: &Change,
         mut query: Query,
         body: RequestBody,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, ApiError> {
         let caller = self.authenticate(head, MirrorScope::Minimal).await?;
-        let Manner { dry_run, wait, seal } = fields::parse(&query.take(&self.run_options_schema)?)?;
-        if caller.key.is_none() && (!dry_run || change.name == Name::SendImage) {
-            return Err(Refusal::new(Kind::Denied, "without keys this service changes nothing").hint(NO_KEYS));
+        let RunOptions { dry_run, wait, seal } = fields::parse(&query.take(&self.run_options_schema)?)?;
+        if caller.key.is_none() && (!dry_run || change.operation.connects_out) {
+            return Err(
+                ApiError::new(Kind::Denied, "without keys this service changes nothing").hint(NO_KEYS)
+            );
         }
         if wait.is_some_and(|seconds| seconds > WAIT_MAX_S) {
-            return Err(Refusal::invalid(format!("wait is at most {WAIT_MAX_S} seconds")));
+            return Err(ApiError::invalid(format!("wait is at most {WAIT_MAX_S} seconds")));
         }
 
         // The body holds either the data to upload, or the fields.
@@ -402,12 +412,12 @@ impl Api {
         if dry_run {
             let DryRunOutput { result, notes } =
                 self.service.dry_run(&caller, seal::plan_and_seal(work)).await?;
-            let SealedPlan { plan, seal } = result.ok_or_else(Refusal::internal)?;
-            return json(&DryRun { plan, notes, seal, command: command::line(change.pattern, &fields) });
+            let SealedPlan { plan, seal } = result.ok_or_else(ApiError::internal)?;
+            return json(&DryRun { plan, notes, seal, command: command::line(change.operation, &fields) });
         }
 
         if change.flow != Flow::Nowhere && (idempotency.is_some() || wait.is_some() || seal.is_some()) {
-            return Err(Refusal::invalid(
+            return Err(ApiError::invalid(
                 "a request with data lasts as long as its work: leave out wait, seal and Idempotency-Key",
             ));
         }
@@ -431,9 +441,9 @@ impl Api {
         head: &Parts,
         caller: &Caller,
         mut new_task: NewTask,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, ApiError> {
         if head.version < Version::HTTP_11 {
-            return Err(Refusal::invalid(
+            return Err(ApiError::invalid(
                 "an export needs HTTP/1.1: with 1.0 one that is cut off would look whole",
             )
             .hint("a proxy may speak 1.0; nginx needs `proxy_http_version 1.1`"));
@@ -451,10 +461,10 @@ impl Api {
         caller: &Caller,
         mut new_task: NewTask,
         body: RequestBody,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, ApiError> {
         if body.is_empty() {
             return Err(
-                Refusal::invalid("the request has no data").hint("send the disk or the stream as its body")
+                ApiError::invalid("the request has no data").hint("send the disk or the stream as its body")
             );
         }
 
@@ -472,7 +482,7 @@ impl Api {
         caller: &Caller,
         new_task: NewTask,
         wait: Duration,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, ApiError> {
         let task = self.service.start_task(caller, new_task).await?;
         if !wait.is_zero()
             && let Ok(result) = timeout(wait, self.deliver_result(caller, &task)).await
@@ -489,7 +499,7 @@ impl Api {
         Ok(response)
     }
 
-    async fn deliver_result(&self, caller: &Caller, task: &Task) -> Result<Response, Refusal> {
+    async fn deliver_result(&self, caller: &Caller, task: &Task) -> Result<Response, ApiError> {
         let outcome = task.wait().await;
         self.service.tasks.borrow_mut().forget_delivered(caller.owner, task);
 

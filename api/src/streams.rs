@@ -1,6 +1,6 @@
 //! Reads a body into memory, or streams it through a pipe to or from the thread of an operation.
 
-use crate::answer::{Body, Refusal, Response, with_content_type};
+use crate::answer::{ApiError, Body, Response, with_content_type};
 use crate::tasks::Task;
 use admin::error::doing;
 use bytes::{Bytes, BytesMut};
@@ -14,7 +14,7 @@ use std::os::fd::OwnedFd;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
-use support_http::Link;
+use support_http::ConnectionState;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::sync::mpsc;
@@ -32,15 +32,15 @@ const QUEUED_CHUNKS_MAX: usize = 4;
 
 pub(crate) struct RequestBody {
     body: Incoming,
-    link: Rc<Link>,
+    link: Rc<ConnectionState>,
 }
 
-fn stalled() -> Refusal {
-    Refusal::invalid("the request's body has stopped coming").status(StatusCode::REQUEST_TIMEOUT)
+fn stalled() -> ApiError {
+    ApiError::invalid("the request's body has stopped coming").status(StatusCode::REQUEST_TIMEOUT)
 }
 
 impl RequestBody {
-    pub fn new(body: Incoming, link: Rc<Link>) -> Self {
+    pub fn new(body: Incoming, link: Rc<ConnectionState>) -> Self {
         link.has_unread.set(!body.is_end_stream());
         Self { body, link }
     }
@@ -49,7 +49,7 @@ impl RequestBody {
         self.body.is_end_stream()
     }
 
-    async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
         let arrival = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx));
         let frame = timeout(RECEIVE_TIME, arrival).await.map_err(|_| stalled())?;
 
@@ -60,22 +60,24 @@ impl RequestBody {
                 self.link.has_unread.set(false);
                 Ok(None)
             }
-            _ => Err(Refusal::invalid("the request's body was cut off")),
+            _ => Err(ApiError::invalid("the request's body was cut off")),
         }
     }
 
-    pub async fn read_to_end(mut self) -> Result<Vec<u8>, Refusal> {
+    pub async fn read_to_end(mut self) -> Result<Vec<u8>, ApiError> {
         timeout(RECEIVE_TIME, self.read_bounded()).await.map_err(|_| stalled())?
     }
 
-    async fn read_bounded(&mut self) -> Result<Vec<u8>, Refusal> {
+    async fn read_bounded(&mut self) -> Result<Vec<u8>, ApiError> {
         let mut bytes = Vec::new();
         loop {
             // A body that is announced as too long is refused before it is read.
             let known_length = self.body.size_hint().lower().saturating_add(bytes.len() as u64);
             if known_length > JSON_BYTES_MAX as u64 {
-                return Err(Refusal::invalid(format!("a request's body has at most {JSON_BYTES_MAX} bytes"))
-                    .status(StatusCode::PAYLOAD_TOO_LARGE));
+                return Err(ApiError::invalid(format!(
+                    "a request's body has at most {JSON_BYTES_MAX} bytes"
+                ))
+                .status(StatusCode::PAYLOAD_TOO_LARGE));
             }
 
             let Some(chunk) = self.next().await? else { return Ok(bytes) };
@@ -83,7 +85,7 @@ impl RequestBody {
         }
     }
 
-    async fn copy_to(&mut self, pipe: &mut Sender) -> Result<(), Refusal> {
+    async fn copy_to(&mut self, pipe: &mut Sender) -> Result<(), ApiError> {
         while let Some(chunk) = self.next().await? {
             // If the task has stopped reading, its own result says why.
             if pipe.write_all(&chunk).await.is_err() {
@@ -94,7 +96,7 @@ impl RequestBody {
     }
 
     /// Gives the whole body to a task, or else cancels the task.
-    pub async fn stream_to_task(mut self, mut pipe: Sender, task: Rc<Task>) -> Result<(), Refusal> {
+    pub async fn stream_to_task(mut self, mut pipe: Sender, task: Rc<Task>) -> Result<(), ApiError> {
         let transfer = async move {
             let result = match select(pin!(self.copy_to(&mut pipe)), pin!(task.wait())).await {
                 Either::Left((result, _)) => result,
@@ -111,31 +113,31 @@ impl RequestBody {
         };
 
         // The transfer is spawned so that it goes on, and cancels the task, when the connection ends.
-        spawn_local(transfer).await.map_err(|_| Refusal::internal())?
+        spawn_local(transfer).await.map_err(|_| ApiError::internal())?
     }
 }
 
 /// The ends of a new pipe, to read and to write.
-fn pipe() -> Result<(OwnedFd, OwnedFd), Refusal> {
+fn pipe() -> Result<(OwnedFd, OwnedFd), ApiError> {
     let (reader, writer) = io::pipe().map_err(doing("make a pipe"))?;
     Ok((reader.into(), writer.into()))
 }
 
 /// A pipe to a task, and the task's end of it.
-pub(crate) fn pipe_to_task() -> Result<(Sender, File), Refusal> {
+pub(crate) fn pipe_to_task() -> Result<(Sender, File), ApiError> {
     let (reader, writer) = pipe()?;
     let sender = Sender::from_owned_fd(writer).map_err(doing("use a pipe"))?;
     Ok((sender, reader.into()))
 }
 
 /// A pipe from a task, and the task's end of it.
-pub(crate) fn pipe_from_task() -> Result<(Receiver, File), Refusal> {
+pub(crate) fn pipe_from_task() -> Result<(Receiver, File), ApiError> {
     let (reader, writer) = pipe()?;
     let receiver = Receiver::from_owned_fd(reader).map_err(doing("use a pipe"))?;
     Ok((receiver, writer.into()))
 }
 
-async fn read_chunk(pipe: &mut Receiver, task: &Task) -> Result<Option<Bytes>, Refusal> {
+async fn read_chunk(pipe: &mut Receiver, task: &Task) -> Result<Option<Bytes>, ApiError> {
     let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
     let length = pipe.read_buf(&mut chunk).await.map_err(doing("read from a pipe"))?;
     if length > 0 {
@@ -150,7 +152,7 @@ async fn read_chunk(pipe: &mut Receiver, task: &Task) -> Result<Option<Bytes>, R
 }
 
 /// Responds with what a task writes, unless it fails before its first byte. A client that leaves breaks the pipe.
-pub(crate) async fn stream_output(mut pipe: Receiver, task: Rc<Task>) -> Result<Response, Refusal> {
+pub(crate) async fn stream_output(mut pipe: Receiver, task: Rc<Task>) -> Result<Response, ApiError> {
     let mut next = read_chunk(&mut pipe, &task).await?;
 
     let (sender, body) = mpsc::channel(QUEUED_CHUNKS_MAX);

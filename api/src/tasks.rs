@@ -1,10 +1,10 @@
 //! Every change runs as a task, on a thread of its own. A task outlives its request, and remembers its result.
 
-use crate::answer::Refusal;
+use crate::answer::ApiError;
 use crate::sessions::Digest;
 use admin::cluster::Cluster;
-use admin::context::{Bar, Context, Step};
-use admin::error::ShownError;
+use admin::context::{Bar, Context, ProgressEvent};
+use admin::error::ErrorReport;
 use admin::plan::Plan;
 use admin::{Error, Kind};
 use schemars::JsonSchema;
@@ -72,8 +72,8 @@ impl TaskControl {
         notes.drain(..surplus);
     }
 
-    fn update_progress(&self, step: Step<'_>) {
-        if let Step::Note(text) = step {
+    fn update_progress(&self, step: ProgressEvent<'_>) {
+        if let ProgressEvent::Note(text) = step {
             self.add_note(text);
             return;
         }
@@ -81,9 +81,9 @@ impl TaskControl {
         let mut report = self.report();
         let Some(progress) = &mut report.progress else { return };
         match step {
-            Step::Length(total) => progress.total = Some(total),
-            Step::Position(done) => progress.done = done,
-            Step::Restart => progress.done = 0,
+            ProgressEvent::Length(total) => progress.total = Some(total),
+            ProgressEvent::Position(done) => progress.done = done,
+            ProgressEvent::Restart => progress.done = 0,
             _ => report.progress = None,
         }
     }
@@ -105,7 +105,7 @@ impl TaskControl {
 
     /// Lets `cancel` end this client's waits.
     pub fn attach(&self, cluster: &mut Cluster) {
-        cluster.cut_off_by(self.is_aborted.clone());
+        cluster.set_cancel_flag(self.is_aborted.clone());
     }
 }
 
@@ -157,7 +157,7 @@ impl Context for TaskContext {
         self.control.is_cooperative.store(true, SeqCst);
 
         // The task may have been cancelled already.
-        let stop = Stop::by(self.control.is_cancelled.clone());
+        let stop = Stop::from_flag(self.control.is_cancelled.clone());
         stop.check()?;
         Ok(stop)
     }
@@ -176,13 +176,12 @@ impl Context for TaskContext {
 }
 
 /// The result of a successful operation, as JSON and as the text that its command prints.
-// RENAME: TaskResult
-pub(crate) struct Did {
+pub(crate) struct TaskResult {
     pub result: Value,
     pub text: String,
 }
 
-pub(crate) type TaskOutcome = Rc<Result<Did, Refusal>>;
+pub(crate) type TaskOutcome = Rc<Result<TaskResult, ApiError>>;
 
 /// What identifies a request as the retry of another.
 #[derive(Clone, Copy)]
@@ -217,8 +216,7 @@ enum TaskState {
 /// An operation that runs, or has ended.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Task")]
-// RENAME: TaskStatus
-pub(crate) struct ShownTask {
+pub(crate) struct TaskStatus {
     id: String,
     /// The operation's route, such as `image/copy`.
     operation: &'static str,
@@ -233,7 +231,7 @@ pub(crate) struct ShownTask {
     /// The operation's response, when it is done.
     result: Option<Value>,
     /// Why the task has failed, if it has.
-    error: Option<ShownError>,
+    error: Option<ErrorReport>,
 }
 
 impl Task {
@@ -275,7 +273,7 @@ impl Task {
         }
     }
 
-    pub fn finish(&self, outcome: Result<Did, Refusal>) {
+    pub fn finish(&self, outcome: Result<TaskResult, ApiError>) {
         self.ended_at.set(Some(Instant::now()));
         self.outcome.send_replace(Some(Rc::new(outcome)));
     }
@@ -293,12 +291,12 @@ impl Task {
         match receiver.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(outcome)) => outcome.clone(),
             // This cannot happen, since the task itself holds the sender.
-            _ => Rc::new(Err(Refusal::internal())),
+            _ => Rc::new(Err(ApiError::internal())),
         }
     }
 
-    pub fn status(&self) -> ShownTask {
-        let mut status = ShownTask {
+    pub fn status(&self) -> TaskStatus {
+        let mut status = TaskStatus {
             id: self.id.clone(),
             operation: self.operation,
             state: TaskState::Running,
@@ -346,7 +344,7 @@ impl Tasks {
     }
 
     /// The latest task with the same `Idempotency-Key`, unless its operation is to be run again.
-    pub fn find_original(&self, owner: Digest, retry: Idempotency) -> Result<Option<Rc<Task>>, Refusal> {
+    pub fn find_original(&self, owner: Digest, retry: Idempotency) -> Result<Option<Rc<Task>>, ApiError> {
         for task in self.owned_by(owner).rev() {
             let Some(original) = task.idempotency else { continue };
             if original.key != retry.key {
@@ -354,7 +352,7 @@ impl Tasks {
             }
 
             if original.request != retry.request {
-                return Err(Refusal::invalid("this Idempotency-Key was given to another request")
+                return Err(ApiError::invalid("this Idempotency-Key was given to another request")
                     .hint("draw a new one for each change"));
             }
             return Ok(if task.may_run_again() { None } else { Some(task.clone()) });

@@ -1,7 +1,7 @@
 //! A *viewer* is a thread for each key in use. It stays connected with that key, so it knows whether the key is valid and
 //! whether the cluster replies. Once the key is used for a read, it also mirrors all metadata that the key may see.
 
-use crate::answer::Refusal;
+use crate::answer::ApiError;
 use admin::access::lacks_keys;
 use admin::cluster::{Cluster, Contact, Mirror, decode};
 use admin::{Error, Kind};
@@ -31,8 +31,7 @@ pub(crate) const NO_KEYS: &str = "the cluster has no keys; `drystone cluster sec
 /// The caller's identity and rights.
 #[derive(Clone, PartialEq, Serialize, JsonSchema)]
 #[schemars(rename = "Who")]
-// RENAME: CallerIdentity
-pub(crate) struct Who {
+pub(crate) struct CallerIdentity {
     pub cluster: ClusterId,
     /// The key's name, as in the audit trail. It is null without a key, and for a user's key, whose name is not disclosed.
     pub key: Option<String>,
@@ -56,7 +55,7 @@ pub(crate) enum MirrorScope {
 /// What a key sees, as of one reply of the cluster.
 #[derive(Clone)]
 pub(crate) struct KeyView {
-    pub identity: Who,
+    pub identity: CallerIdentity,
     pub mirror: Mirror,
     scope: MirrorScope,
 }
@@ -83,7 +82,7 @@ impl KeyView {
 /// The result of asking the cluster once.
 struct Refresh {
     began: Instant,
-    result: Result<KeyView, Refusal>,
+    result: Result<KeyView, ApiError>,
 }
 
 impl Refresh {
@@ -118,7 +117,7 @@ impl Viewer {
         let (publisher, latest) = watch::channel(None);
 
         let thread_requests = requests.clone();
-        support_os::process::thread("api-viewer", move || {
+        support_os::process::spawn_thread("api-viewer", move || {
             let began = Instant::now();
             if let Err(error) = run(&contact, key, &thread_requests, &publisher, permit) {
                 publisher.send_replace(Some(Refresh { began, result: Err(error) }));
@@ -133,7 +132,7 @@ impl Viewer {
     }
 
     /// What the key sees now, including all that was committed before `last_change`.
-    pub async fn view(&self, last_change: Instant, scope: MirrorScope) -> Result<KeyView, Refusal> {
+    pub async fn view(&self, last_change: Instant, scope: MirrorScope) -> Result<KeyView, ApiError> {
         let not_before = match Instant::now().checked_sub(VIEW_TTL) {
             Some(oldest_valid) => oldest_valid.max(last_change),
             None => last_change,
@@ -153,7 +152,7 @@ impl Viewer {
         let has_thread_ended = match timeout(REPLY_TIMEOUT, latest.wait_for(is_usable)).await {
             Ok(waited) => waited.is_err(),
             Err(_) => {
-                return Err(Refusal::new(Kind::Unreachable, "the cluster does not answer")
+                return Err(ApiError::new(Kind::Unreachable, "the cluster does not answer")
                     .hint("more than half of the voters must be running, and within reach of this service"));
             }
         };
@@ -162,7 +161,7 @@ impl Viewer {
         match latest.borrow().as_ref().map(|refresh| &refresh.result) {
             Some(Err(error)) => Err(error.clone()),
             Some(Ok(view)) if !has_thread_ended => Ok(view.clone()),
-            _ => Err(Refusal::internal()),
+            _ => Err(ApiError::internal()),
         }
     }
 }
@@ -171,7 +170,7 @@ impl Viewer {
 pub(crate) fn connect_with_timeout(contact: &Contact) -> Result<Cluster, Error> {
     let options =
         client::Options { admin_timeout_ms: REPLY_TIMEOUT.as_millis() as u64, ..Default::default() };
-    contact.client_of(&contact.addresses()?, options)
+    contact.connect_with(&contact.addresses()?, options)
 }
 
 fn run(
@@ -180,7 +179,7 @@ fn run(
     requests: &ViewerRequests,
     publisher: &watch::Sender<Option<Refresh>>,
     permit: OwnedSemaphorePermit,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let began = Instant::now();
     let mut cluster = connect_with_timeout(contact)?;
     let mut view = load_view(&mut cluster, key, MirrorScope::Minimal)?;
@@ -189,7 +188,7 @@ fn run(
 
     while !publisher.is_closed() {
         if !requests.refresh.swap(false, SeqCst) {
-            cluster.keep_up(POLL_INTERVAL)?;
+            cluster.poll_mirror(POLL_INTERVAL)?;
             continue;
         }
 
@@ -210,7 +209,7 @@ fn refresh_view(
     key: Option<Key>,
     view: &mut KeyView,
     scope: MirrorScope,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     cluster.catch_up()?;
 
     if cluster.rights()? != view.identity.rights || scope > view.scope {
@@ -221,25 +220,25 @@ fn refresh_view(
 
 /// Nodes let a caller without a key do nearly anything until a cluster is closed. The API requires a key as soon as the
 /// cluster has one.
-fn check_access(mirror: &Mirror, key: Option<Key>) -> Result<(), Refusal> {
+fn check_access(mirror: &Mirror, key: Option<Key>) -> Result<(), ApiError> {
     let cluster_has_keys = mirror.below(ACCESS, 1).iter().any(|item| item.key == ACCESS);
 
     if cluster_has_keys && key.is_none() {
         return Err(no_key());
     }
     if !cluster_has_keys && key.is_some() {
-        return Err(Refusal::unauthorized(NO_KEYS).hint("send no key"));
+        return Err(ApiError::unauthorized(NO_KEYS).hint("send no key"));
     }
     Ok(())
 }
 
-fn no_key() -> Refusal {
-    Refusal::unauthorized("this request has no key")
+fn no_key() -> ApiError {
+    ApiError::unauthorized("this request has no key")
         .hint("send the header `Authorization: Bearer KEY`, or log in with `drystone console`")
 }
 
-fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Result<KeyView, Refusal> {
-    let id = match cluster.id().map_err(Refusal::from) {
+fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Result<KeyView, ApiError> {
+    let id = match cluster.id().map_err(ApiError::from) {
         Ok(id) => id,
         Err(error) if error.is_unauthorized() && key.is_none() => return Err(no_key()),
         Err(error) => return Err(error),
@@ -250,7 +249,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
         MirrorScope::Full => &["/"],
         MirrorScope::Minimal => &[ACCESS, key::NODES, key::LIVE],
     };
-    let mirror = cluster.follow(prefixes)?;
+    let mirror = cluster.start_mirror(prefixes)?;
     cluster.catch_up()?;
     check_access(&mirror, key)?;
 
@@ -258,7 +257,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
     if let Some(key) = key {
         // A node that has no secret yet may have let the client in without its key.
         if !key.is_of(id) || (rights.role == KeyRole::Admin && lacks_keys(cluster)?) {
-            return Err(Refusal::unauthorized("the cluster does not know this key"));
+            return Err(ApiError::unauthorized("the cluster does not know this key"));
         }
         if rights.role != KeyRole::User {
             name = key_name(cluster, key)?;
@@ -266,7 +265,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
     }
 
     let why_not = read_only_reason(key, &rights);
-    let identity = Who {
+    let identity = CallerIdentity {
         cluster: id,
         key: name,
         rights,

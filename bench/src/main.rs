@@ -30,7 +30,7 @@ mod setting;
 mod storm;
 
 use admin::Error;
-use admin::scrape::Counters;
+use admin::scrape::DataCoreCounters;
 use clap::Parser;
 use demo::fio::{FioResult, Target};
 use report::{Measured, Report};
@@ -182,7 +182,7 @@ fn on_cluster(setting: &mut Setting, row: &Row, seconds: u32) -> Result<Measured
         Way::Nbd | Way::NbdFront | Way::VhostUser => attached::run(setting, row, seconds)?,
     };
     let cpu = setting.nodes_cpu()?.saturating_sub(cpu) + service_cpu + result.cpu;
-    let counted: Counters = setting.counters()?.since(&counters);
+    let counted: DataCoreCounters = setting.counters()?.since(&counters);
     Ok(Measured::of(row, &result, cpu, Some(counted)))
 }
 

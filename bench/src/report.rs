@@ -3,7 +3,7 @@
 use crate::echo::Yardstick;
 use crate::rows::{Reach, Row, Value};
 use admin::Error;
-use admin::scrape::Counters;
+use admin::scrape::DataCoreCounters;
 use cli_output::{self as output, Table};
 use demo::fio::FioResult;
 use serde_json::{Map, json};
@@ -29,7 +29,7 @@ pub struct Measured {
 
 impl Measured {
     /// From fio's result, the CPU time of everything involved, and the nodes' counters.
-    pub fn of(row: &Row, result: &FioResult, cpu: Duration, counted: Option<Counters>) -> Self {
+    pub fn of(row: &Row, result: &FioResult, cpu: Duration, counted: Option<DataCoreCounters>) -> Self {
         let ops = result.ios.max(1) as f64;
         let mib = result.bytes.max(1) as f64 / (1 << 20) as f64;
         let counted = counted.unwrap_or_default();

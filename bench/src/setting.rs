@@ -4,7 +4,7 @@ use crate::rows::Row;
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
 use admin::health::ClusterStatus;
-use admin::scrape::{Counters, data_core_sum, scrape};
+use admin::scrape::{DataCoreCounters, data_core_sum, scrape};
 use demo::fio::{FioJob, FioResult, FioRun, Target};
 use demo::fleet::fleet_counters;
 use demo::fleet::{Fleet, FleetPlan};
@@ -338,7 +338,7 @@ impl Setting {
     }
 
     /// The nodes' own counters.
-    pub fn counters(&self) -> Result<Counters, Error> {
+    pub fn counters(&self) -> Result<DataCoreCounters, Error> {
         fleet_counters(&self.fleet)
     }
 

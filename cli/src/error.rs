@@ -50,7 +50,7 @@ impl Error {
 
         output::failure(error);
         if json {
-            let line = serde_json::json!({ "error": admin::error::ShownError::of(error, subject) });
+            let line = serde_json::json!({ "error": admin::error::ErrorReport::of(error, subject) });
             output::aside(&line.to_string());
         }
     }

@@ -3,7 +3,7 @@
 use crate::consent::{Consent, WithConsent};
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
-use admin::context::{Bar, Context, Step};
+use admin::context::{Bar, Context, ProgressEvent};
 use admin::operations::{Operation, Outcome};
 use admin::plan::Plan;
 use clap::Args;
@@ -87,7 +87,7 @@ impl Global {
     fn progress(&self, verb: &'static str, total: Option<u64>, template: &str) -> Bar {
         if self.json {
             return Bar::new(|step| {
-                if let Step::Note(text) = step {
+                if let ProgressEvent::Note(text) = step {
                     output::aside(text)
                 }
             });
@@ -99,11 +99,11 @@ impl Global {
             .with_style(style)
             .with_message(verb);
         Bar::new(move |step| match step {
-            Step::Length(bytes) => bar.set_length(bytes),
-            Step::Position(bytes) => bar.set_position(bytes),
-            Step::Restart => bar.reset(),
-            Step::Note(text) => bar.suspend(|| output::aside(text)),
-            Step::End => bar.finish_and_clear(),
+            ProgressEvent::Length(bytes) => bar.set_length(bytes),
+            ProgressEvent::Position(bytes) => bar.set_position(bytes),
+            ProgressEvent::Restart => bar.reset(),
+            ProgressEvent::Note(text) => bar.suspend(|| output::aside(text)),
+            ProgressEvent::End => bar.finish_and_clear(),
         })
     }
 

@@ -7,11 +7,11 @@ mod cluster_id_check;
 mod quorum_probe;
 
 use crate::error::AdminError;
-use crate::me::Me;
+use crate::me::ClientIdentity;
 use cluster_id_check::ClusterIdCheck;
 use placement::{Handle, Introduction, Program, key};
 use quorum_probe::QuorumProbe;
-use reactor::session::{Backoff, Link, MetaClient, Patience, Refusal, Stage, Told, Wait};
+use reactor::session::{Backoff, Keepalive, Link, MetaClient, MetaEvent, Refusal, Stage, Wait};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono, frames};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,8 +23,8 @@ use wire::{HeaderError, Revision, Status};
 const ROUND_PAUSE: Backoff = Backoff { min_ms: 20, max_ms: 500 };
 /// While operations are in flight the map must be fresh within the failover time of two seconds, even if the node it
 /// comes from hangs.
-const PATIENCE_BUSY: Patience = Patience { ping_after_ms: 250, answer_ms: 1000 };
-const PATIENCE_IDLE: Patience = Patience { ping_after_ms: 1000, answer_ms: 5000 };
+const KEEPALIVE_BUSY: Keepalive = Keepalive { ping_after_ms: 250, answer_ms: 1000 };
+const KEEPALIVE_IDLE: Keepalive = Keepalive { ping_after_ms: 1000, answer_ms: 5000 };
 /// Pause before a metadata request is repeated that the store could not take just now.
 const META_RETRY_MS: u64 = 50;
 
@@ -60,7 +60,7 @@ impl Call {
 }
 
 /// News from the control connection.
-pub(crate) enum News {
+pub(crate) enum ControlEvent {
     /// Everything with these prefixes, as of now.
     Snapshot { revision: Revision, prefixes: Vec<String>, items: Vec<KeyValue> },
     /// What changed.
@@ -152,7 +152,7 @@ impl Control {
         self.link.connect(env, addr);
     }
 
-    pub(crate) fn closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<News> {
+    pub(crate) fn closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<ControlEvent> {
         self.last_close = Some(reason);
         self.note_refusal(reason);
         self.introduced = false;
@@ -197,13 +197,13 @@ impl Control {
         tickets.filter(|ticket| self.calls.get(ticket).is_some_and(Call::is_change))
     }
 
-    fn end_call(&mut self, ticket: u64, result: Result<MetaReply, AdminError>) -> Option<News> {
+    fn end_call(&mut self, ticket: u64, result: Result<MetaReply, AdminError>) -> Option<ControlEvent> {
         self.meta.cancel(ticket);
-        self.calls.remove(&ticket).map(|_| News::Meta { ticket, result })
+        self.calls.remove(&ticket).map(|_| ControlEvent::Meta { ticket, result })
     }
 
     /// The greeting was answered.
-    pub(crate) fn hello(&mut self, env: &mut dyn Env, frame: &Frame, me: &mut Me) {
+    pub(crate) fn hello(&mut self, env: &mut dyn Env, frame: &Frame, me: &mut ClientIdentity) {
         let answer = match self.link.answered(env, &me.for_control(), None, frame) {
             None => return,
             Some(Ok(answer)) => answer,
@@ -362,32 +362,34 @@ impl Control {
     }
 
     /// Takes a control message.
-    pub(crate) fn message(&mut self, env: &mut dyn Env, frame: &Frame) -> Option<News> {
+    pub(crate) fn message(&mut self, env: &mut dyn Env, frame: &Frame) -> Option<ControlEvent> {
         self.link.heard(env.now());
         if !self.is_up() {
             return None;
         }
         let msg = frames::bytes_of(frame).and_then(|bytes| ControlMsg::decode(bytes).ok());
-        match msg.map_or(Told::Broken, |msg| self.meta.take(msg)) {
-            Told::Reply(ticket, reply) => return self.answered(env, ticket, reply),
-            Told::Changes(revision, changes) => return Some(News::Changes { revision, changes }),
-            Told::Snapshot(revision, items) => {
+        match msg.map_or(MetaEvent::Broken, |msg| self.meta.take(msg)) {
+            MetaEvent::Reply(ticket, reply) => return self.answered(env, ticket, reply),
+            MetaEvent::Changes(revision, changes) => {
+                return Some(ControlEvent::Changes { revision, changes });
+            }
+            MetaEvent::Snapshot(revision, items) => {
                 let prefixes = self.meta.prefixes().to_vec();
                 self.subscribe(env);
-                return Some(News::Snapshot { revision, prefixes, items });
+                return Some(ControlEvent::Snapshot { revision, prefixes, items });
             }
-            Told::Stale => {
+            MetaEvent::Stale => {
                 // Not the next address at once: it may be that none has caught up yet.
                 self.link.failures = (self.addrs.len() + self.learned.len()).saturating_sub(1) as u32;
                 self.link.close(env);
             }
-            Told::Broken => self.link.close(env),
+            MetaEvent::Broken => self.link.close(env),
             _ => {}
         }
         None
     }
 
-    fn answered(&mut self, env: &mut dyn Env, ticket: u64, reply: MetaReply) -> Option<News> {
+    fn answered(&mut self, env: &mut dyn Env, ticket: u64, reply: MetaReply) -> Option<ControlEvent> {
         let call = self.calls.get_mut(&ticket)?;
         if let MetaReply::Failed { status } = reply {
             let status = Status::from_u8(status);
@@ -433,7 +435,13 @@ impl Control {
     }
 
     /// Looks after time: reconnects, repeats, gives up, asks for signs of life. `waiting`: for longer than usual.
-    pub(crate) fn tick(&mut self, env: &mut dyn Env, busy: bool, waiting: bool, late: bool) -> Vec<News> {
+    pub(crate) fn tick(
+        &mut self,
+        env: &mut dyn Env,
+        busy: bool,
+        waiting: bool,
+        late: bool,
+    ) -> Vec<ControlEvent> {
         let now = env.now();
         let mut news = Vec::new();
         self.wake_at = None;
@@ -445,8 +453,8 @@ impl Control {
         match self.link.stage() {
             Stage::Down { retry_at } if retry_at <= now => self.connect(env),
             Stage::Down { retry_at } => self.wake_by(retry_at),
-            Stage::Up(_) if !busy => self.link.watch(env, PATIENCE_IDLE, late),
-            _ => self.link.watch(env, PATIENCE_BUSY, late),
+            Stage::Up(_) if !busy => self.link.watch(env, KEEPALIVE_IDLE, late),
+            _ => self.link.watch(env, KEEPALIVE_BUSY, late),
         }
         let is_denied = self.is_denied_for(now, DENIED_MS);
         let is_over = |(_, call): &(&u64, &Call)| is_denied || call.deadline <= now;
@@ -467,7 +475,7 @@ impl Control {
         news
     }
 
-    fn expire_call(&mut self, ticket: u64) -> Option<News> {
+    fn expire_call(&mut self, ticket: u64) -> Option<ControlEvent> {
         let call = self.calls.get(&ticket)?;
         let error = if self.meta.waits_for(ticket) && call.is_change() {
             AdminError::OutcomeUnknown

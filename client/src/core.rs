@@ -1,11 +1,11 @@
 //! The client as a whole: one state machine that serves several images of one cluster.
 
-use crate::control::{Control, News};
+use crate::control::{Control, ControlEvent};
 use crate::error::{AdminError, SubmitError};
 use crate::hold::{FencingToken, Taking};
 use crate::io::{Counters, Io};
 use crate::map::ClusterMap;
-use crate::me::Me;
+use crate::me::ClientIdentity;
 use crate::near::Host;
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::open::Opening;
@@ -35,7 +35,7 @@ const DENIED_IO_MS: u64 = 10_000;
 
 /// Who asked for a metadata request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Asker {
+pub(crate) enum Requester {
     /// The caller.
     Caller(AdminTicket),
     /// An image being opened.
@@ -61,7 +61,7 @@ type IsFormer = Box<dyn Fn(&str, u32) -> bool>;
 /// environment, and take results with `poll` and `poll_admin`. Nothing blocks. Results come in any order.
 pub struct ClientCore {
     pub(crate) options: Options,
-    me: Me,
+    me: ClientIdentity,
     pub(crate) control: Control,
     pub(crate) map: ClusterMap,
     pub(crate) io: Io,
@@ -73,7 +73,7 @@ pub struct ClientCore {
     /// Subscriptions of open images, each with the image that this client counts as a user of.
     pub(crate) open_keys: BTreeMap<ImageHandle, (Option<placement::Handle>, Vec<String>)>,
     pub(crate) watch: Option<Watch>,
-    pub(crate) askers: BTreeMap<u64, Asker>,
+    pub(crate) requesters: BTreeMap<u64, Requester>,
     pub(crate) admin_done: VecDeque<AdminDone>,
     pub(crate) next_admin: u64,
     armed: Option<Mono>,
@@ -86,7 +86,7 @@ impl ClientCore {
     pub fn new(addrs: Vec<SocketAddr>, options: Options) -> Self {
         Self {
             options,
-            me: Me::new(),
+            me: ClientIdentity::new(),
             control: Control::new(addrs),
             map: ClusterMap::default(),
             io: Io::new(options),
@@ -96,7 +96,7 @@ impl ClientCore {
             lease_due: Mono(0),
             open_keys: BTreeMap::new(),
             watch: None,
-            askers: BTreeMap::new(),
+            requesters: BTreeMap::new(),
             admin_done: VecDeque::new(),
             next_admin: 1,
             armed: None,
@@ -249,7 +249,7 @@ impl ClientCore {
         let ticket = self.admin_ticket();
         match self.control.call(env, request, self.options.admin_timeout_ms) {
             Ok(call) => {
-                self.askers.insert(call, Asker::Caller(ticket));
+                self.requesters.insert(call, Requester::Caller(ticket));
             }
             Err(error) => self.admin_done.push_back(AdminDone::Meta { ticket, result: Err(error) }),
         }
@@ -285,7 +285,7 @@ impl ClientCore {
 
     /// Whether images that this client held are being given back.
     pub fn gives_back(&self) -> bool {
-        self.askers.values().any(|asker| matches!(asker, Asker::Returning(_)))
+        self.requesters.values().any(|requester| matches!(requester, Requester::Returning(_)))
     }
 
     /// The cluster, once a node has answered.
@@ -343,7 +343,8 @@ impl ClientCore {
         self.follow_key(env);
         self.io.tick(env, late);
         self.leads = self.io.holds_volume();
-        let busy = self.io.is_busy() || !self.openings.is_empty() || !self.askers.is_empty() || self.leads;
+        let busy =
+            self.io.is_busy() || !self.openings.is_empty() || !self.requesters.is_empty() || self.leads;
         let waiting = self.io.waits_long(now) || !self.openings.is_empty() || self.io.doubts_a_hold(now);
         let news = self.control.tick(env, busy, waiting, late);
         for item in news {
@@ -366,13 +367,13 @@ impl ClientCore {
         }
         if !is_let_in && self.io.is_busy() && self.control.is_denied_for(env.now(), DENIED_IO_MS) {
             let all: Vec<u32> = self.io.ops.iter().map(|(index, _)| index).collect();
-            self.io.doom(env, &all, crate::IoError::DENIED, true);
+            self.io.cancel_ops(env, &all, crate::IoError::DENIED, true);
         }
     }
 
-    fn news(&mut self, env: &mut dyn Env, news: News) {
+    fn news(&mut self, env: &mut dyn Env, news: ControlEvent) {
         match news {
-            News::Snapshot { revision, prefixes, items } => {
+            ControlEvent::Snapshot { revision, prefixes, items } => {
                 let touched = self.map.replace(&items);
                 self.after_map(env, touched);
                 let watch = self.watch.as_mut().filter(|watch| watch.is_within(&prefixes));
@@ -380,26 +381,28 @@ impl ClientCore {
                 self.report_watch(revision, changes);
                 self.finish_openings(env);
             }
-            News::Changes { revision, changes } => {
+            ControlEvent::Changes { revision, changes } => {
                 let touched = self.map.apply(&changes);
                 self.after_map(env, touched);
                 let changes = self.watch.as_mut().and_then(|watch| watch.changes(revision, &changes));
                 self.report_watch(revision, changes);
                 self.finish_openings(env);
             }
-            News::Meta { ticket, result } => match self.askers.remove(&ticket) {
-                Some(Asker::Caller(ticket)) => self.admin_done.push_back(AdminDone::Meta { ticket, result }),
-                Some(Asker::Opening(opening)) => self.opening_answered(env, opening, result),
-                Some(Asker::Taking(opening)) => self.taking_answered(env, opening, result),
-                Some(Asker::Returning(image)) => self.returned(env, image),
-                Some(Asker::Lease(asked)) if result.is_ok() => {
+            ControlEvent::Meta { ticket, result } => match self.requesters.remove(&ticket) {
+                Some(Requester::Caller(ticket)) => {
+                    self.admin_done.push_back(AdminDone::Meta { ticket, result })
+                }
+                Some(Requester::Opening(opening)) => self.opening_answered(env, opening, result),
+                Some(Requester::Taking(opening)) => self.taking_answered(env, opening, result),
+                Some(Requester::Returning(image)) => self.returned(env, image),
+                Some(Requester::Lease(asked)) if result.is_ok() => {
                     self.lease_kept(env);
                     self.prolong_volumes(env, asked);
                 }
-                Some(Asker::Holding(image, asked)) if matches!(result, Ok(MetaReply::Applied { .. })) => {
+                Some(Requester::Holding(image, asked)) if matches!(result, Ok(MetaReply::Applied { .. })) => {
                     self.io.holds_since(image, asked);
                 }
-                Some(Asker::Lease(_) | Asker::Holding(..) | Asker::Nobody) | None => {}
+                Some(Requester::Lease(_) | Requester::Holding(..) | Requester::Nobody) | None => {}
             },
         }
     }

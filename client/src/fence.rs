@@ -95,9 +95,9 @@ impl Io {
         }
         if !replaced.is_empty() {
             let ends = |op: &OpState| replaced.contains(&op.image) && op.kind != IoKind::Tell;
-            let doomed: Vec<u32> =
+            let cancelled: Vec<u32> =
                 self.ops.iter().filter(|(_, op)| ends(op)).map(|(index, _)| index).collect();
-            self.doom(env, &doomed, IoError::FENCED, false);
+            self.cancel_ops(env, &cancelled, IoError::FENCED, false);
         }
     }
 
@@ -122,7 +122,8 @@ impl Io {
     /// Ends what is in flight and would change these images.
     pub(crate) fn end_changes(&mut self, env: &mut dyn Env, images: &[u32], error: IoError) {
         let ends = |op: &OpState| images.contains(&op.image) && op.kind.changes();
-        let doomed: Vec<u32> = self.ops.iter().filter(|(_, op)| ends(op)).map(|(index, _)| index).collect();
-        self.doom(env, &doomed, error, false);
+        let cancelled: Vec<u32> =
+            self.ops.iter().filter(|(_, op)| ends(op)).map(|(index, _)| index).collect();
+        self.cancel_ops(env, &cancelled, error, false);
     }
 }

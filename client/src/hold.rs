@@ -6,7 +6,7 @@
 //!
 //! As long as the holder lives there is a key bound to its lease. When that is gone others may take the image without asking.
 
-use crate::core::{Asker, ClientCore};
+use crate::core::{ClientCore, Requester};
 use crate::error::{AdminError, IoError};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::pin::Pin;
@@ -88,7 +88,7 @@ pub(crate) struct Held {
 
 /// What the image is taken for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Aim {
+pub(crate) enum HoldPurpose {
     /// For this client, unless another one that lives holds it.
     Take,
     /// For this client, whoever holds it.
@@ -100,7 +100,7 @@ pub(crate) enum Aim {
 }
 
 #[derive(Debug)]
-enum Step {
+enum AcquireStage {
     /// The store is asked who holds it.
     Asking,
     /// This client's lease is made or renewed. Then the hold, last changed at this revision, gets this number.
@@ -120,9 +120,9 @@ pub(crate) struct Taking {
     ticket: AdminTicket,
     id: ImageId,
     handle: ImageHandle,
-    aim: Aim,
+    aim: HoldPurpose,
     deadline: Mono,
-    step: Step,
+    step: AcquireStage,
     /// There was no room to tell the next primaries, or the image is still being given back.
     stalled: bool,
     /// The admission of another host, as the store has it.
@@ -177,10 +177,10 @@ impl ClientCore {
     }
 
     /// Why an image that was opened without being held cannot be changed yet, if so.
-    pub(crate) fn aim_of_sharing(&self, id: ImageId) -> Result<Option<Aim>, AdminError> {
+    pub(crate) fn aim_of_sharing(&self, id: ImageId) -> Result<Option<HoldPurpose>, AdminError> {
         match self.map.hold(id).filter(|(hold, _)| !hold.free && hold.session != self.session()) {
             Some((hold, _)) if self.map.holder_lives(id) && !self.is_former(hold) => Err(held(hold)),
-            Some(_) => Ok(Some(Aim::Free)),
+            Some(_) => Ok(Some(HoldPurpose::Free)),
             None => Ok(None),
         }
     }
@@ -190,15 +190,16 @@ impl ClientCore {
         env: &mut dyn Env,
         ticket: AdminTicket,
         (id, handle): (ImageId, ImageHandle),
-        aim: Aim,
+        aim: HoldPurpose,
         deadline: Mono,
         token: Option<FencingToken>,
     ) {
         let unbroken_since = token.map(|token| token.first).filter(|first| *first > HoldNumber(0));
 
         // Another handle of this client's may have it, also one that is closed and has operations in flight.
-        let is_sure =
-            aim != Aim::Free && unbroken_since.is_none() && self.takings.iter().all(|taking| taking.id != id);
+        let is_sure = aim != HoldPurpose::Free
+            && unbroken_since.is_none()
+            && self.takings.iter().all(|taking| taking.id != id);
         let held = self.io.held().find(|(image, _)| is_sure && *image == id);
         self.takings.push(Taking {
             ticket,
@@ -206,7 +207,7 @@ impl ClientCore {
             handle,
             aim,
             deadline,
-            step: Step::Asking,
+            step: AcquireStage::Asking,
             stalled: false,
             admitted_next: None,
             former: None,
@@ -226,9 +227,9 @@ impl ClientCore {
     fn ask_for_holder(&mut self, env: &mut dyn Env, ticket: AdminTicket) {
         let Some(id) = self.taking(ticket).map(|taking| taking.id) else { return };
         // Until that is done the store might call this client the holder, and then nobody.
-        let returning = self.askers.values().any(|asker| *asker == Asker::Returning(id));
+        let returning = self.requesters.values().any(|requester| *requester == Requester::Returning(id));
         let Some(taking) = self.taking(ticket) else { return };
-        (taking.step, taking.stalled) = (Step::Asking, returning);
+        (taking.step, taking.stalled) = (AcquireStage::Asking, returning);
         if returning {
             return;
         }
@@ -240,7 +241,7 @@ impl ClientCore {
     fn call_for_taking(&mut self, env: &mut dyn Env, ticket: AdminTicket, request: MetaRequest) {
         match self.control.call(env, request, self.options.admin_timeout_ms) {
             Ok(call) => {
-                self.askers.insert(call, Asker::Taking(ticket));
+                self.requesters.insert(call, Requester::Taking(ticket));
             }
             Err(error) => self.end_taking(env, ticket, Err(error)),
         }
@@ -257,20 +258,25 @@ impl ClientCore {
         let (id, aim) = (taking.id, taking.aim);
         match (&taking.step, result) {
             // Whether it was done shows when the store is asked again.
-            (Step::Taking(_), Err(AdminError::OutcomeUnknown) | Ok(MetaReply::CompareFailed { .. })) => {
+            (
+                AcquireStage::Taking(_),
+                Err(AdminError::OutcomeUnknown) | Ok(MetaReply::CompareFailed { .. }),
+            ) => {
                 self.ask_for_holder(env, ticket);
             }
             (_, Err(error)) => self.end_taking(env, ticket, Err(error)),
-            (Step::Asking, Ok(MetaReply::Range { items, .. })) => self.judge_holder(env, ticket, &items),
-            (Step::Leasing(revision, number), Ok(_)) => {
+            (AcquireStage::Asking, Ok(MetaReply::Range { items, .. })) => {
+                self.judge_holder(env, ticket, &items)
+            }
+            (AcquireStage::Leasing(revision, number), Ok(_)) => {
                 let (revision, number) = (*revision, *number);
-                taking.step = Step::Taking(number);
+                taking.step = AcquireStage::Taking(number);
                 let (next, former) = (taking.admitted_next.take(), taking.former.take());
                 let mut request = self.hold_as(env, id, revision, number, aim);
                 if let MetaRequest::Txn { writes, .. } = &mut request {
                     writes.extend(former);
                 }
-                if let (Aim::Succeed, MetaRequest::Txn { writes, .. }) = (aim, &mut request) {
+                if let (HoldPurpose::Succeed, MetaRequest::Txn { writes, .. }) = (aim, &mut request) {
                     // The own admission is used up. That of the next migration is renewed, so that it holds against this holder.
                     let key = key::successor(id);
                     writes.push(match next {
@@ -280,8 +286,8 @@ impl ClientCore {
                 }
                 self.call_for_taking(env, ticket, request);
             }
-            (Step::Taking(number), Ok(MetaReply::Applied { .. })) => {
-                taking.step = Step::Showing(*number);
+            (AcquireStage::Taking(number), Ok(MetaReply::Applied { .. })) => {
+                taking.step = AcquireStage::Showing(*number);
                 self.look_at_takings(env);
             }
             (_, Ok(_)) => {
@@ -314,9 +320,9 @@ impl ClientCore {
         let is_next =
             is_admitted && admission.map(|item| item.mod_revision) >= item.map(|item| item.mod_revision);
         let yields = |hold: &Hold| match aim {
-            Aim::TakeOver => true,
-            Aim::Succeed => is_next || self.io.succeeds(handle, hold) || self.is_former(hold),
-            Aim::Take | Aim::Free => self.is_former(hold),
+            HoldPurpose::TakeOver => true,
+            HoldPurpose::Succeed => is_next || self.io.succeeds(handle, hold) || self.is_former(hold),
+            HoldPurpose::Take | HoldPurpose::Free => self.is_former(hold),
         };
         let last = known.as_ref().and_then(|(hold, _)| hold.as_ref().ok());
         let former = last
@@ -328,14 +334,14 @@ impl ClientCore {
                 return self.end_taking(env, ticket, Err(AdminError::Malformed { key: name }));
             }
             // Taken already: the answer to that was lost.
-            Some((Ok(hold), _)) if hold.session == session && hold.free == (aim == Aim::Free) => {
+            Some((Ok(hold), _)) if hold.session == session && hold.free == (aim == HoldPurpose::Free) => {
                 if let Some(taking) = self.taking(ticket) {
-                    taking.step = Step::Showing(hold.number);
+                    taking.step = AcquireStage::Showing(hold.number);
                 }
                 return self.look_at_takings(env);
             }
             Some((Ok(hold), _)) if lives && !hold.free && !yields(&hold) => {
-                let admitted = aim == Aim::Take && is_admitted;
+                let admitted = aim == HoldPurpose::Take && is_admitted;
                 if admitted {
                     self.io.succeed(handle, Some(&hold));
                 }
@@ -343,7 +349,7 @@ impl ClientCore {
                 return self.end_taking(env, ticket, result);
             }
             // The source may be a successor itself that has not written yet.
-            Some((Ok(hold), _)) if hold.free && aim == Aim::Take && is_next => {
+            Some((Ok(hold), _)) if hold.free && aim == HoldPurpose::Take && is_next => {
                 self.io.succeed(handle, None);
                 return self.end_taking(env, ticket, Ok(()));
             }
@@ -354,7 +360,7 @@ impl ClientCore {
             Some((Ok(hold), revision)) => (revision, HoldNumber(hold.number.0 + 1)),
         };
         if let Some(taking) = self.taking(ticket) {
-            taking.step = Step::Leasing(revision, number);
+            taking.step = AcquireStage::Leasing(revision, number);
             taking.former = former;
             taking.admitted_next = admission.filter(|_| !is_admitted).map(|item| item.value.clone());
         }
@@ -382,9 +388,9 @@ impl ClientCore {
         id: ImageId,
         revision: Revision,
         number: HoldNumber,
-        aim: Aim,
+        aim: HoldPurpose,
     ) -> MetaRequest {
-        let free = aim == Aim::Free;
+        let free = aim == HoldPurpose::Free;
         let (session, program) = (self.session(), self.control.program());
         let hold = Hold { number, free, since_ms: env.wall().0, session, program };
         let alive = match free {
@@ -402,7 +408,7 @@ impl ClientCore {
             .takings
             .iter()
             .filter_map(|taking| match taking.step {
-                Step::Showing(number) => Some((taking.ticket, number)),
+                AcquireStage::Showing(number) => Some((taking.ticket, number)),
                 _ => None,
             })
             .collect();
@@ -422,7 +428,8 @@ impl ClientCore {
             let Some((pool, pg_count)) = self.io.hold(taking.handle, Held { number, since }) else {
                 continue;
             };
-            taking.step = Step::Telling(one_of_each(ObjectId { pool, image: taking.id, index: 0 }, pg_count));
+            taking.step =
+                AcquireStage::Telling(one_of_each(ObjectId { pool, image: taking.id, index: 0 }, pg_count));
             self.tell_next(env, ticket);
         }
     }
@@ -431,7 +438,7 @@ impl ClientCore {
     fn tell_next(&mut self, env: &mut dyn Env, ticket: AdminTicket) {
         let now = env.now();
         let Some(taking) = self.takings.iter_mut().find(|taking| taking.ticket == ticket) else { return };
-        let Step::Telling(left) = &mut taking.step else { return };
+        let AcquireStage::Telling(left) = &mut taking.step else { return };
         if left.is_empty() {
             return self.end_taking(env, ticket, Ok(()));
         }
@@ -459,14 +466,14 @@ impl ClientCore {
     fn end_taking(&mut self, env: &mut dyn Env, ticket: AdminTicket, result: Result<(), AdminError>) {
         let Some(place) = self.takings.iter().position(|taking| taking.ticket == ticket) else { return };
         let taking = self.takings.swap_remove(place);
-        if taking.aim == Aim::Succeed {
+        if taking.aim == HoldPurpose::Succeed {
             return self.end_succession(env, taking.handle, result);
         }
         let state = self.io.images.index_of(taking.handle.0).and_then(|index| self.io.images.get(index));
         // The contents were replaced while the image was being taken.
         let replaced = state.is_some_and(|state| state.replaced);
         let result = match result.and(if replaced { Err(AdminError::Fenced) } else { Ok(()) }) {
-            Ok(()) if taking.aim == Aim::Free => {
+            Ok(()) if taking.aim == HoldPurpose::Free => {
                 self.io.hold(taking.handle, Held::default());
                 Ok(taking.handle)
             }
@@ -506,7 +513,7 @@ impl ClientCore {
         let request = MetaRequest::LeaseKeep { lease: self.session().0, ttl_ms };
         // Without an answer it is asked again, at least two more times before the lease is over.
         if let Ok(call) = self.control.call(env, request, LEASE_MS / 3) {
-            self.askers.insert(call, Asker::Lease(now));
+            self.requesters.insert(call, Requester::Lease(now));
         }
     }
 
@@ -523,17 +530,18 @@ impl ClientCore {
     /// Gives an image back that this client held, after its last operation.
     pub(crate) fn give_back(&mut self, env: &mut dyn Env) {
         while let Some((id, Held { number, since })) = self.io.given_back.pop_front() {
-            let request = self.hold_as(env, id, since, number, Aim::Free);
+            let request = self.hold_as(env, id, since, number, HoldPurpose::Free);
             if let Ok(call) = self.control.call(env, request, self.options.admin_timeout_ms) {
-                self.askers.insert(call, Asker::Returning(id));
+                self.requesters.insert(call, Requester::Returning(id));
             }
         }
     }
 
     /// An image was given back: who waited to take it again goes on.
     pub(crate) fn returned(&mut self, env: &mut dyn Env, id: ImageId) {
-        let waits =
-            |taking: &&Taking| taking.id == id && taking.stalled && matches!(taking.step, Step::Asking);
+        let waits = |taking: &&Taking| {
+            taking.id == id && taking.stalled && matches!(taking.step, AcquireStage::Asking)
+        };
         let waiting: Vec<AdminTicket> =
             self.takings.iter().filter(waits).map(|taking| taking.ticket).collect();
         waiting.into_iter().for_each(|ticket| self.ask_for_holder(env, ticket));
@@ -542,7 +550,7 @@ impl ClientCore {
     /// A request whose answer changes nothing.
     fn call_unheard(&mut self, env: &mut dyn Env, request: MetaRequest) {
         if let Ok(call) = self.control.call(env, request, self.options.admin_timeout_ms) {
-            self.askers.insert(call, Asker::Nobody);
+            self.requesters.insert(call, Requester::Nobody);
         }
     }
 }

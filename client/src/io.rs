@@ -601,14 +601,14 @@ impl Io {
             self.release(&eased);
         }
         if !cut_off.is_empty() {
-            self.doom(env, &cut_off, IoError::Invalid, false);
+            self.cancel_ops(env, &cut_off, IoError::Invalid, false);
         }
         let removed: Vec<u32> =
             self.images.iter().filter(|(_, image)| image.removed).map(|(index, _)| index).collect();
         if !removed.is_empty() {
-            let doomed: Vec<u32> =
+            let cancelled: Vec<u32> =
                 self.ops.iter().filter(|(_, op)| removed.contains(&op.image)).map(|(i, _)| i).collect();
-            self.doom(env, &doomed, IoError::ImageRemoved, false);
+            self.cancel_ops(env, &cancelled, IoError::ImageRemoved, false);
         }
         self.look_for_replacements(env, map);
         self.look_for_fences(env, map);
@@ -619,26 +619,26 @@ impl Io {
         if self.options.io_timeout_ms.is_none() {
             return;
         }
-        let late = |op: &OpState| !op.doomed && op.deadline.is_some_and(|at| at <= now);
+        let late = |op: &OpState| !op.cancelled && op.deadline.is_some_and(|at| at <= now);
         if self.ops.iter().any(|(_, op)| late(op)) {
-            let doomed: Vec<u32> = self.ops.iter().filter(|(_, op)| late(op)).map(|(i, _)| i).collect();
-            self.doom(env, &doomed, IoError::TimedOut, true);
+            let cancelled: Vec<u32> = self.ops.iter().filter(|(_, op)| late(op)).map(|(i, _)| i).collect();
+            self.cancel_ops(env, &cancelled, IoError::TimedOut, true);
         }
     }
 
     /// Ends operations with an error. Parts that are not on their way end now. Those that are end with
     /// their answer or, with `abort`, with their connection: only once it is closed does the transport no
     /// longer touch the caller's memory.
-    pub(crate) fn doom(&mut self, env: &mut dyn Env, doomed: &[u32], error: IoError, abort: bool) {
-        for index in doomed {
+    pub(crate) fn cancel_ops(&mut self, env: &mut dyn Env, cancelled: &[u32], error: IoError, abort: bool) {
+        for index in cancelled {
             if let Some(op) = self.ops.get_mut(*index) {
-                op.doomed = true;
+                op.cancelled = true;
                 op.error = op.error.or(Some(error));
             }
         }
-        let is_doomed = |ops: &Slab<OpState>, part: &Part| ops.get(part.op).is_some_and(|op| op.doomed);
+        let is_cancelled = |ops: &Slab<OpState>, part: &Part| ops.get(part.op).is_some_and(|op| op.cancelled);
         let mut ending = Vec::new();
-        for (index, part) in self.parts.iter().filter(|(_, part)| is_doomed(&self.ops, part)) {
+        for (index, part) in self.parts.iter().filter(|(_, part)| is_cancelled(&self.ops, part)) {
             match part.state {
                 PartState::InFlight { .. } => {
                     if abort && let Some(peer) = self.peers.get_mut(part.peer) {
@@ -652,7 +652,7 @@ impl Io {
             }
         }
         let (parts, ops) = (&self.parts, &self.ops);
-        let goes = |index: &u32| parts.get(*index).is_none_or(|part| is_doomed(ops, part));
+        let goes = |index: &u32| parts.get(*index).is_none_or(|part| is_cancelled(ops, part));
         self.ready.retain(|index| !goes(index));
         self.parked.retain(|index| !goes(index));
         self.images.iter_mut().for_each(|(_, image)| image.window.held.retain(|(index, _)| !goes(index)));
@@ -664,8 +664,8 @@ impl Io {
             self.ready.retain(|ready| *ready != index);
             self.finish(index, Err(error));
         }
-        for index in doomed {
-            let flush = self.ops.get(*index).is_some_and(|op| op.doomed && op.kind == IoKind::Flush);
+        for index in cancelled {
+            let flush = self.ops.get(*index).is_some_and(|op| op.cancelled && op.kind == IoKind::Flush);
             if flush {
                 self.complete(*index);
             }

@@ -13,7 +13,7 @@ const LOOK_MS: u64 = 400;
 /// See `ClientCore::set_key`.
 pub(crate) type KeyOf = Box<dyn Fn(Option<ClusterId>) -> Option<Key>>;
 
-pub(crate) struct Me {
+pub(crate) struct ClientIdentity {
     /// On data connections. Cluster and metadata group are learned from the first node that answers.
     pub identity: Identity<'static>,
     pub key_of: KeyOf,
@@ -24,7 +24,7 @@ pub(crate) struct Me {
     incarnation: u64,
 }
 
-impl Me {
+impl ClientIdentity {
     pub(crate) fn new() -> Self {
         let plain = Identity::new(None, Role::Client, SessionId(0));
         let identity = Identity { predecessors: Some(&[]), features: FLAG_CODES | FLAG_SPLITS, ..plain };

@@ -1,8 +1,8 @@
 //! Opening an image: its name leads to its number, its number to its pool, and both to the keys to follow.
 
-use crate::core::{Asker, ClientCore};
+use crate::core::{ClientCore, Requester};
 use crate::error::AdminError;
-use crate::hold::{Aim, FencingToken};
+use crate::hold::{FencingToken, HoldPurpose};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::pin::Pin;
@@ -118,7 +118,7 @@ impl ClientCore {
         let request = MetaRequest::Range { prefix: key, limit: 1 };
         match self.control.call(env, request, self.options.admin_timeout_ms) {
             Ok(call) => {
-                self.askers.insert(call, Asker::Opening(ticket));
+                self.requesters.insert(call, Requester::Opening(ticket));
             }
             Err(error) => self.end_opening(ticket, Err(error)),
         }
@@ -285,7 +285,7 @@ impl ClientCore {
         id: ImageId,
         snapshot: Option<Layer>,
         mode: OpenMode,
-    ) -> Result<(ImageHandle, Option<Aim>), AdminError> {
+    ) -> Result<(ImageHandle, Option<HoldPurpose>), AdminError> {
         let image = self.map.image(id).ok_or(AdminError::NotFound)?;
         mode.admits_at(image, snapshot)?;
         if snapshot.is_some_and(|layer| self.map.snapshot(id, layer).is_none()) {
@@ -295,8 +295,8 @@ impl ClientCore {
             return Err(AdminError::Malformed { key: key::pool(image.pool) });
         }
         let aim = match mode {
-            OpenMode::Exclusive => Some(Aim::Take),
-            OpenMode::TakeOver => Some(Aim::TakeOver),
+            OpenMode::Exclusive => Some(HoldPurpose::Take),
+            OpenMode::TakeOver => Some(HoldPurpose::TakeOver),
             OpenMode::ReadWrite | OpenMode::Import => self.aim_of_sharing(id)?,
             OpenMode::ReadOnly | OpenMode::Maintenance | OpenMode::Removal | OpenMode::Successor => None,
         };

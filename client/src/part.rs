@@ -73,7 +73,7 @@ pub(crate) struct OpState {
     pub parts_left: u32,
     pub error: Option<IoError>,
     /// Its time is over or its image is gone: no part is sent again.
-    pub doomed: bool,
+    pub cancelled: bool,
     pub accepted: Mono,
     /// The image's limits do not let it start earlier.
     pub not_before: Mono,
@@ -97,7 +97,7 @@ impl OpState {
             since: None,
             parts_left: 0,
             error: None,
-            doomed: false,
+            cancelled: false,
             accepted: now,
             not_before: now,
             deadline: None,

@@ -2,7 +2,7 @@
 
 use crate::part::{Part, PartState};
 use crate::slab::{NIL, Slab};
-use reactor::session::{Backoff, Link, Patience, Stage};
+use reactor::session::{Backoff, Keepalive, Link, Stage};
 use reactor::{ConnId, Env};
 use std::net::SocketAddr;
 use wire::{NodeId, SessionId};
@@ -11,7 +11,7 @@ use wire::{NodeId, SessionId};
 const RECONNECT: Backoff = Backoff { min_ms: 2, max_ms: 100 };
 /// With a peer that owes an answer. It lasts beyond a node's liveness lease, so that it only decides when the network
 /// between us and a live node is gone.
-const PATIENCE: Patience = Patience { ping_after_ms: 500, answer_ms: 3000 };
+const KEEPALIVE: Keepalive = Keepalive { ping_after_ms: 500, answer_ms: 3000 };
 
 /// A core that is or was primary of some PG.
 pub(crate) struct Peer {
@@ -88,7 +88,7 @@ impl Peer {
     /// Looks after silence while an answer is due. `late` says that this client itself was not running for a while.
     pub(crate) fn watch(&mut self, env: &mut dyn Env, late: bool) {
         if self.sent > 0 || self.link.ready().is_none() {
-            self.link.watch(env, PATIENCE, late);
+            self.link.watch(env, KEEPALIVE, late);
         }
     }
 }

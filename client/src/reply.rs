@@ -232,7 +232,7 @@ impl Io {
 
     pub(crate) fn send_after(&mut self, env: &mut dyn Env, index: u32, pause_ms: u64) {
         let Some(op) = self.parts.get(index).and_then(|part| self.ops.get(part.op)) else { return };
-        if op.doomed {
+        if op.cancelled {
             let error = op.error.unwrap_or(IoError::TimedOut);
             return self.finish(index, Err(error));
         }

@@ -3,7 +3,7 @@
 
 use crate::core::ClientCore;
 use crate::error::{AdminError, IoError};
-use crate::hold::{Aim, Held};
+use crate::hold::{Held, HoldPurpose};
 use crate::io::Io;
 use crate::op::ImageHandle;
 use placement::Hold;
@@ -60,7 +60,7 @@ impl ClientCore {
             };
             let (id, ticket) = (id.id, self.admin_ticket());
             let deadline = env.now().plus_ms(self.options.admin_timeout_ms);
-            self.start_taking(env, ticket, (id, handle), Aim::Succeed, deadline, None);
+            self.start_taking(env, ticket, (id, handle), HoldPurpose::Succeed, deadline, None);
         }
     }
 

@@ -1,7 +1,7 @@
 //! What differs for the image of a file system, its *volume*: operations take any bytes, and the holder's database may pass the
 //! threshold `full`. The holder has a short lease, knows until when it surely lasts, and can lend its number to others.
 
-use crate::core::{Asker, ClientCore};
+use crate::core::{ClientCore, Requester};
 use crate::hold::{Held, LEASE_MS, still_alive};
 use crate::io::{ImageState, Io};
 use crate::op::ImageHandle;
@@ -67,7 +67,7 @@ impl ClientCore {
             if env.now() < sure_until && self.map.holder_lives(id) {
                 self.io.holds_since(id, asked);
             } else if let Ok(call) = self.control.call(env, still_alive(id, since, self.session()), SURE_MS) {
-                self.askers.insert(call, Asker::Holding(id, asked));
+                self.requesters.insert(call, Requester::Holding(id, asked));
             }
         }
     }

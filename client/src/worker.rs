@@ -88,7 +88,7 @@ impl ClientCore {
     pub(crate) fn abort_jobs(&mut self, env: &mut dyn Env, owner: OwnerId) {
         let jobs: Vec<u32> =
             self.io.ops.iter().filter(|(_, op)| op.owner == Some(owner)).map(|(index, _)| index).collect();
-        self.io.doom(env, &jobs, IoError::TimedOut, true);
+        self.io.cancel_ops(env, &jobs, IoError::TimedOut, true);
         self.io.close_proxies(|_, of, _| of == owner);
     }
 }

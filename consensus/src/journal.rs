@@ -32,7 +32,7 @@ pub enum Event {
 
 /// Where the region lies.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
+pub struct RegionLocation {
     /// The disk.
     pub disk: DiskIndex,
     /// Start of the region in bytes.
@@ -44,18 +44,18 @@ pub struct Place {
 /// Numbers operations and keeps those that the environment had no room for.
 #[derive(Debug)]
 pub struct Ops {
-    place: Place,
+    place: RegionLocation,
     next: u32,
     refused: VecDeque<(DiskOp, Token)>,
 }
 
 impl Ops {
     /// `first` sets the numbers apart from those of operations before, which may still be on their way.
-    pub(crate) fn new(place: Place, first: u32) -> Self {
+    pub(crate) fn new(place: RegionLocation, first: u32) -> Self {
         Self { place, next: first, refused: VecDeque::new() }
     }
 
-    pub(crate) fn place(&self) -> Place {
+    pub(crate) fn place(&self) -> RegionLocation {
         self.place
     }
 

@@ -5,10 +5,10 @@
 use crate::blocks::{Geometry, Hard, Head, SUPER_BLOCKS, Super, VERSION, decode_log_block};
 use crate::bounds::{IO_BYTES_MAX, REGION_BYTES_MIN};
 use crate::error::MetaError;
-use crate::journal::{Blocks, Journal, Ops, Place};
+use crate::journal::{Blocks, Journal, Ops, RegionLocation};
 use crate::planted::Planted;
 use crate::recover::{Log, recover};
-use crate::region::Beginning;
+use crate::region::Bootstrap;
 use crate::reread::Reread;
 use reactor::{DiskError, DiskOp, Env, Token};
 use std::borrow::Cow;
@@ -43,7 +43,7 @@ pub enum Begin {
         nonce: u64,
     },
     /// A group's first state.
-    State(Box<Beginning>),
+    State(Box<Bootstrap>),
 }
 
 /// Who is opening.
@@ -56,7 +56,7 @@ pub struct Identity {
 }
 
 #[derive(Debug)]
-enum Step {
+enum OpenStage {
     Supers,
     Head(usize),
     Ring(u64),
@@ -80,7 +80,7 @@ pub struct Opening {
     who: Identity,
     geometry: Geometry,
     planted: Planted,
-    step: Step,
+    step: OpenStage,
     waiting: Vec<u64>,
     supers: Vec<Option<Super>>,
     reread: Option<Reread>,
@@ -108,7 +108,7 @@ pub enum Progress {
 impl Opening {
     fn new(
         env: &mut dyn Env,
-        place: Place,
+        place: RegionLocation,
         len_bytes: u64,
         who: Identity,
         planted: Planted,
@@ -127,7 +127,7 @@ impl Opening {
             who,
             geometry: Geometry::of_region(len_bytes),
             planted,
-            step: Step::Supers,
+            step: OpenStage::Supers,
             waiting: Vec::new(),
             supers: Vec::new(),
             reread: None,
@@ -145,7 +145,7 @@ impl Opening {
     /// Starts to read.
     pub fn start(
         env: &mut dyn Env,
-        place: Place,
+        place: RegionLocation,
         len_bytes: u64,
         who: Identity,
         planted: Planted,
@@ -159,7 +159,7 @@ impl Opening {
     /// Formats the region, whatever is in it: nothing of it counts any more.
     pub fn format(
         env: &mut dyn Env,
-        place: Place,
+        place: RegionLocation,
         len_bytes: u64,
         who: Identity,
         planted: Planted,
@@ -216,31 +216,31 @@ impl Opening {
 
         let bytes = &*bytes;
         match &self.step {
-            Step::Supers => self.took_supers(env, bytes)?,
-            Step::Head(area) => {
+            OpenStage::Supers => self.took_supers(env, bytes)?,
+            OpenStage::Head(area) => {
                 let area = *area;
                 self.took_head(env, area, bytes)?;
             }
-            Step::Ring(next) => {
+            OpenStage::Ring(next) => {
                 let next = *next;
                 self.took_ring(env, next, bytes)?;
             }
-            Step::Blank => {}
-            Step::Format(_) => {
-                if let Step::Format(left) = std::mem::replace(&mut self.step, Step::Blank) {
+            OpenStage::Blank => {}
+            OpenStage::Format(_) => {
+                if let OpenStage::Format(left) = std::mem::replace(&mut self.step, OpenStage::Blank) {
                     self.format_next(env, left)?;
                 }
             }
-            Step::Image { .. } => self.took_image(env, bytes)?,
-            Step::Erase if !self.waiting.is_empty() => {}
-            Step::Erase => self.flush(env),
-            Step::Flush => {
+            OpenStage::Image { .. } => self.took_image(env, bytes)?,
+            OpenStage::Erase if !self.waiting.is_empty() => {}
+            OpenStage::Erase => self.flush(env),
+            OpenStage::Flush => {
                 if let (Some(journal), Some(recovered)) = (self.journal.take(), self.recovered.take()) {
                     return Ok(Progress::Open(Box::new(journal), recovered));
                 }
             }
         }
-        if matches!(self.step, Step::Blank) {
+        if matches!(self.step, OpenStage::Blank) {
             return Ok(Progress::Blank);
         }
         Ok(Progress::Busy(self))
@@ -289,7 +289,7 @@ impl Opening {
         mut left: VecDeque<(u64, Vec<u8>)>,
     ) -> Result<(), MetaError> {
         if let Some((offset, bytes)) = left.pop_front() {
-            self.step = Step::Format(left);
+            self.step = OpenStage::Format(left);
             let op = self.ops.write(env, offset, &bytes)?;
             self.waiting.push(op);
             return Ok(());
@@ -315,7 +315,7 @@ impl Opening {
     }
 
     fn read_head(&mut self, env: &mut dyn Env, area: usize) -> Result<(), MetaError> {
-        self.step = Step::Head(area);
+        self.step = OpenStage::Head(area);
         let op = self.ops.read(env, self.geometry.area_offset(area), BLOCK_BYTES)?;
         self.waiting.push(op);
         Ok(())
@@ -328,7 +328,7 @@ impl Opening {
 
     fn read_ring(&mut self, env: &mut dyn Env, from: u64) -> Result<(), MetaError> {
         let blocks = (self.geometry.ring_blocks - from).min((IO_BYTES_MAX / BLOCK_BYTES) as u64);
-        self.step = Step::Ring(from);
+        self.step = OpenStage::Ring(from);
         let op = self.ops.read(env, self.geometry.ring_offset(from), blocks as usize * BLOCK_BYTES)?;
         self.waiting.push(op);
         Ok(())
@@ -354,7 +354,7 @@ impl Opening {
         if !self.blank || !self.found.is_empty() || self.heads.iter().any(Option::is_some) {
             return Err(MetaError::SuperblockDamaged);
         }
-        self.step = Step::Blank;
+        self.step = OpenStage::Blank;
         Ok(())
     }
 
@@ -413,14 +413,14 @@ impl Opening {
         }
         let len = rest.min(IO_BYTES_MAX).div_ceil(BLOCK_BYTES) * BLOCK_BYTES;
         let offset = self.geometry.area_offset(area) + (BLOCK_BYTES + done) as u64;
-        self.step = Step::Image { head, area, done };
+        self.step = OpenStage::Image { head, area, done };
         let op = self.ops.read(env, offset, len)?;
         self.waiting.push(op);
         Ok(())
     }
 
     fn took_image(&mut self, env: &mut dyn Env, bytes: &[u8]) -> Result<(), MetaError> {
-        let Step::Image { head, area, done } = self.step else { return Ok(()) };
+        let OpenStage::Image { head, area, done } = self.step else { return Ok(()) };
         self.image.extend_from_slice(bytes);
         self.read_image(env, head, area, done + bytes.len())
     }
@@ -440,7 +440,7 @@ impl Opening {
         let owes = known.map_or(0, |known| known.owes);
         // Of an older version's founders the superblock alone says who the members are.
         if head.is_none() && log.entries.is_empty() && founders.is_empty() && self.begins.is_none() {
-            self.step = Step::Blank;
+            self.step = OpenStage::Blank;
             return Ok(());
         }
         let mut filling = None;
@@ -460,7 +460,7 @@ impl Opening {
         let erase = log.erase as usize * BLOCK_BYTES;
         if erase > 0 {
             self.waiting = journal.write_ring(env, log.next_number, &vec![0; erase])?;
-            self.step = Step::Erase;
+            self.step = OpenStage::Erase;
         }
         let image = std::mem::take(&mut self.image);
         let snapshot = head.map(|head| (head.index, head.term, image));
@@ -473,7 +473,7 @@ impl Opening {
     }
 
     fn flush(&mut self, env: &mut dyn Env) {
-        self.step = Step::Flush;
+        self.step = OpenStage::Flush;
         if let Some(journal) = &mut self.journal {
             self.waiting = vec![journal.ops.flush(env)];
         }

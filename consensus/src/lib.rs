@@ -48,7 +48,7 @@ pub use group::{GROUP_KEY, Group};
 pub use kv::{Item, Kv};
 pub use members::VOTERS_KEY;
 pub use node::{MetaConfig, MetaCounters, MetaNode, MetaOutput, MetaStatus, Standing};
-pub use waiting::Lack;
+pub use waiting::WaitReason;
 
 /// The stored formats, for the fuzzer (`sim/decoders`) and its first inputs.
 pub mod internals {
@@ -58,5 +58,5 @@ pub mod internals {
     pub use crate::image::{Parts, Reader, decode as decode_image, encode as encode_image};
     pub use crate::machine::Machine;
     pub use crate::members::Members;
-    pub use crate::recover::{Found, recover};
+    pub use crate::recover::{ReadableBlocks, recover};
 }

@@ -72,7 +72,7 @@ pub enum Ephemeral {
 
 /// What the watchers of this replica have been told.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-enum Told {
+enum WatchProgress {
     /// Everything applied.
     All,
     /// Nothing yet.
@@ -125,7 +125,7 @@ pub struct Machine {
     /// The group is being founded: until a majority knows who votes, nobody is served. Ends with the entry that writes
     /// `VOTERS_KEY` for the first time.
     pub(crate) founding: bool,
-    told: Told,
+    told: WatchProgress,
     pub(crate) planted: Planted,
 }
 
@@ -137,16 +137,16 @@ impl Machine {
 
     /// One whose watchers have been told this, by the replica before.
     pub fn behind(planted: Planted, told: Option<Kv>) -> Self {
-        let told = told.map_or(Told::Nothing, |kv| Told::Until(Box::new(kv)));
+        let told = told.map_or(WatchProgress::Nothing, |kv| WatchProgress::Until(Box::new(kv)));
         Self { told, ..Self::new(planted) }
     }
 
     /// What watchers have been told; `None` when nothing.
     pub fn into_told(self) -> Option<Kv> {
         match self.told {
-            Told::All => Some(self.kv),
-            Told::Nothing => None,
-            Told::Until(kv) => Some(*kv),
+            WatchProgress::All => Some(self.kv),
+            WatchProgress::Nothing => None,
+            WatchProgress::Until(kv) => Some(*kv),
         }
     }
 
@@ -162,7 +162,7 @@ impl Machine {
 
     /// Whether watchers have been told everything applied.
     pub fn is_ready(&self) -> bool {
-        self.told == Told::All
+        self.told == WatchProgress::All
     }
 
     /// What is known of a request.
@@ -274,21 +274,21 @@ impl Machine {
             self.kv.set_revision(at);
         }
         let told = match &self.told {
-            Told::All => return changes.map(|changes| (at, changes)),
+            WatchProgress::All => return changes.map(|changes| (at, changes)),
             _ if self.ephemeral == Ephemeral::Lost => return None,
             // A log that is read again must not take watchers back in time.
-            Told::Until(old) if at < old.revision() => return None,
-            Told::Nothing => Some(Kv::default().difference(&self.kv)),
-            Told::Until(old) => Some(old.difference(&self.kv)).filter(|changes| !changes.is_empty()),
+            WatchProgress::Until(old) if at < old.revision() => return None,
+            WatchProgress::Nothing => Some(Kv::default().difference(&self.kv)),
+            WatchProgress::Until(old) => Some(old.difference(&self.kv)).filter(|changes| !changes.is_empty()),
         };
-        self.told = Told::All;
+        self.told = WatchProgress::All;
         told.map(|changes| (self.kv.revision(), changes))
     }
 
     fn lose_ephemeral(&mut self) {
         self.ephemeral = Ephemeral::Lost;
-        if self.told == Told::All {
-            self.told = Told::Until(Box::new(self.kv.clone()));
+        if self.told == WatchProgress::All {
+            self.told = WatchProgress::Until(Box::new(self.kv.clone()));
         }
     }
 
@@ -299,8 +299,8 @@ impl Machine {
             kv.insert(key, item);
         }
         kv.set_revision(image.revision);
-        if self.told == Told::All {
-            self.told = Told::Until(Box::new(std::mem::take(&mut self.kv)));
+        if self.told == WatchProgress::All {
+            self.told = WatchProgress::Until(Box::new(std::mem::take(&mut self.kv)));
         }
         self.kv = kv;
         self.sessions = image.sessions;
@@ -317,7 +317,7 @@ impl Machine {
             self.take_ephemeral(part, image.revision);
         }
         if known && self.planted.has(Bug::WatchSkipsOnSnapshot) {
-            self.told = Told::All;
+            self.told = WatchProgress::All;
             return None;
         }
         self.tell(Revision(self.index), None)

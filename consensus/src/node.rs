@@ -5,14 +5,14 @@ use crate::check;
 use crate::codec::{Body, Packet};
 use crate::error::MetaError;
 use crate::journal::Journal;
-use crate::journal::Place;
+use crate::journal::RegionLocation;
 use crate::journal_open::{Begin, Identity, Opening, Progress, Recovered};
 use crate::kv::Kv;
 use crate::planted::{Bug, Planted};
 use crate::requests::Requests;
 use crate::running::Running;
 use crate::stalled::{Fault, HUNG, Watchdog};
-use crate::waiting::{Lack, Waiting};
+use crate::waiting::{WaitReason, Waiting};
 use reactor::{DiskError, DiskIndex, DiskOp, Env, Mono, Token};
 use std::collections::VecDeque;
 use wire::control::{Change, MetaReply, MetaRequest, VoterAddress};
@@ -85,7 +85,7 @@ pub enum MetaOutput {
     },
     /// This node has no state to go on from. It waits until a leader fills it, or until all configured voters found a group
     /// (`MetaNode::set_free`). Its replica stays as it is meanwhile.
-    Waits(Lack),
+    Waits(WaitReason),
     /// This voter has stopped for good. The last output but for replies.
     Failed(MetaError),
 }
@@ -241,9 +241,9 @@ impl MetaNode {
         Opening::start(env, place, config.region_len, who, config.planted)
     }
 
-    fn region(&self) -> (Place, Identity) {
+    fn region(&self) -> (RegionLocation, Identity) {
         let config = &self.config;
-        let place = Place { disk: config.disk, offset: config.region_offset, tokens: config.tokens };
+        let place = RegionLocation { disk: config.disk, offset: config.region_offset, tokens: config.tokens };
         (place, Identity { cluster: config.cluster, node: config.node })
     }
 
@@ -281,7 +281,7 @@ impl MetaNode {
         let settling = self.in_flight();
         self.drop_state();
         self.requests.restart();
-        self.wait(env, Lack::Lost(error), settling);
+        self.wait(env, WaitReason::Lost(error), settling);
     }
 
     fn in_flight(&self) -> Vec<u64> {
@@ -315,7 +315,7 @@ impl MetaNode {
         if matches!(self.phase, Phase::Stalled) && self.fault.as_ref().is_some_and(|fault| fault.is_due(now))
         {
             match self.condemned.take() {
-                Some(error) => self.wait(env, Lack::Lost(error), Vec::new()),
+                Some(error) => self.wait(env, WaitReason::Lost(error), Vec::new()),
                 None => self.read_region(env),
             }
         }
@@ -327,7 +327,7 @@ impl MetaNode {
         self.fault.as_ref().map(|fault| fault.error)
     }
 
-    fn wait(&mut self, env: &mut dyn Env, lack: Lack, settling: Vec<u64>) {
+    fn wait(&mut self, env: &mut dyn Env, lack: WaitReason, settling: Vec<u64>) {
         self.out.push_back(MetaOutput::Waits(lack.clone()));
         self.phase = Phase::Waiting(Box::new(Waiting::new(env, lack, settling)));
         self.look_at_waiting(env);
@@ -337,7 +337,7 @@ impl MetaNode {
     fn look_at_waiting(&mut self, env: &mut dyn Env) {
         let Phase::Waiting(waiting) = &mut self.phase else { return };
         if let Some(begin) = waiting.next(env, &self.config, self.free) {
-            if let Lack::Lost(error) = &waiting.lack {
+            if let WaitReason::Lost(error) = &waiting.lack {
                 self.condemned = Some(error.clone());
             }
             self.format(env, begin);
@@ -378,7 +378,7 @@ impl MetaNode {
         match std::mem::replace(&mut self.phase, Phase::Moving) {
             Phase::Opening(opening) => match opening.on_disk(env, token, result, &op) {
                 Ok(Progress::Busy(opening)) => self.phase = Phase::Opening(opening),
-                Ok(Progress::Blank) => self.wait(env, Lack::Blank, Vec::new()),
+                Ok(Progress::Blank) => self.wait(env, WaitReason::Blank, Vec::new()),
                 Ok(Progress::Open(journal, recovered)) => self.opened(env, *journal, recovered),
                 Err(MetaError::Disk(error)) => self.stall(env.now(), error),
                 Err(error) => self.stop(env, error),

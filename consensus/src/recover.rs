@@ -11,7 +11,7 @@ use crate::error::MetaError;
 use std::collections::BTreeMap;
 
 /// Readable log blocks by number.
-pub type Found = BTreeMap<u64, (LogHead, Vec<u8>)>;
+pub type ReadableBlocks = BTreeMap<u64, (LogHead, Vec<u8>)>;
 
 /// A batch in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +43,7 @@ pub struct Log {
 }
 
 /// A whole batch at `number`, when every block of it is there.
-fn batch_at(found: &Found, number: u64, after: u64) -> Option<(LogHead, Vec<u8>)> {
+fn batch_at(found: &ReadableBlocks, number: u64, after: u64) -> Option<(LogHead, Vec<u8>)> {
     let (first, _) = found.get(&number)?;
     if first.position != 0 || first.batch <= after {
         return None;
@@ -86,7 +86,7 @@ fn take(log: &mut Log, snapshot: u64, records: Vec<Record>) -> Option<u64> {
 }
 
 /// Reads the log after `head` (or from the very start).
-pub fn recover(head: Option<&Head>, found: &Found) -> Result<Log, MetaError> {
+pub fn recover(head: Option<&Head>, found: &ReadableBlocks) -> Result<Log, MetaError> {
     let snapshot = head.map_or(0, |head| head.index);
     let mut number = head.map_or(0, |head| head.log_start);
     let mut batch = head.map_or(0, |head| head.batch_before);
@@ -127,8 +127,8 @@ mod tests {
     }
 
     /// Batches of these records as found on disk.
-    fn disk(batches: &[Vec<Record>]) -> Found {
-        let mut found = Found::new();
+    fn disk(batches: &[Vec<Record>]) -> ReadableBlocks {
+        let mut found = ReadableBlocks::new();
         let mut number = 0;
         for (i, records) in batches.iter().enumerate() {
             let mut payload = Vec::new();
@@ -143,7 +143,7 @@ mod tests {
         found
     }
 
-    fn three() -> Found {
+    fn three() -> ReadableBlocks {
         let hard = Record::Hard(Hard { term: 1, vote: 2, commit: 0 });
         disk(&[vec![hard, entry(1, 10)], vec![entry(2, 10_000)], vec![entry(3, 9_000), entry(4, 5)]])
     }

@@ -17,7 +17,7 @@ use wire::{BLOCK_BYTES, ClusterId, NodeId, Revision};
 /// That voter leads alone at first, and lets the others vote one step later, when it has filled them. So a group exists as
 /// soon as one region is written, and nobody whose region is blank ever has to vote.
 #[derive(Clone, Debug)]
-pub struct Beginning {
+pub struct Bootstrap {
     /// The cluster.
     pub cluster: ClusterId,
     /// The first voter.
@@ -33,7 +33,7 @@ pub struct Beginning {
     pub serves_alone: bool,
 }
 
-impl Beginning {
+impl Bootstrap {
     /// The members at first.
     fn members(&self) -> Result<Members, MetaError> {
         let others: Vec<VoterAddress> =

@@ -16,7 +16,7 @@ use crate::group::{GROUP_KEY, Group};
 use crate::journal_open::Begin;
 use crate::node::{Ctx, MetaConfig};
 use crate::planted::Bug;
-use crate::region::Beginning;
+use crate::region::Bootstrap;
 use crate::running::Running;
 use reactor::Env;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use wire::{GroupId, NodeId, Revision};
 
 /// Why a node waits.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Lack {
+pub enum WaitReason {
     /// Its region is blank.
     Blank,
     /// Its region has lost something, or went back to an older state.
@@ -46,7 +46,7 @@ struct Peer {
 /// A node that waits.
 #[derive(Debug)]
 pub struct Waiting {
-    pub lack: Lack,
+    pub lack: WaitReason,
     nonce: u64,
     ticks: u64,
     peers: BTreeMap<NodeId, Peer>,
@@ -59,14 +59,14 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    pub fn new(env: &mut dyn Env, lack: Lack, settling: Vec<u64>) -> Self {
+    pub fn new(env: &mut dyn Env, lack: WaitReason, settling: Vec<u64>) -> Self {
         let nonce = env.random();
         Self { lack, nonce, ticks: 0, peers: BTreeMap::new(), settling, next: None, successors: None }
     }
 
     /// With whom this node would found a group, sorted; nobody when there is metadata already.
     fn founds(&self, config: &MetaConfig, free: bool) -> Vec<NodeId> {
-        let may = free && self.lack == Lack::Blank && config.voters.contains(&config.node);
+        let may = free && self.lack == WaitReason::Blank && config.voters.contains(&config.node);
         let mut voters = if may { config.voters.clone() } else { Vec::new() };
         voters.sort_unstable();
         voters
@@ -170,7 +170,7 @@ impl Waiting {
                 let known = config.addresses.iter().find(|known| known.node == *node).cloned();
                 known.unwrap_or(VoterAddress { node: *node, address: String::new() })
             };
-            Begin::State(Box::new(Beginning {
+            Begin::State(Box::new(Bootstrap {
                 cluster: config.cluster,
                 node: config.node,
                 voters: founds.iter().map(address).collect(),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::{last_lines, wait_for_end};
+use support_os::process::{last_lines, wait_for_exit};
 use support_os::procfs;
 
 /// The fio of Debian 12.
@@ -183,7 +183,7 @@ impl FioRun {
             if deadline.passed() {
                 return Ok(None);
             }
-            support_os::process::wait_readable(&fd, deadline.left())?;
+            support_os::process::wait_readable(&fd, deadline.remaining())?;
         }
     }
 }
@@ -197,7 +197,7 @@ impl Drop for FioRun {
         if let Some(pid) = Pid::from_raw(self.child.id() as i32) {
             let _ = kill_process(pid, Signal::TERM);
         }
-        if !matches!(wait_for_end(&mut self.child, Deadline::after(Duration::from_secs(2))), Ok(Some(_))) {
+        if !matches!(wait_for_exit(&mut self.child, Deadline::after(Duration::from_secs(2))), Ok(Some(_))) {
             let _ = self.child.kill().and_then(|()| self.child.wait());
         }
     }

@@ -7,7 +7,7 @@
 
 use admin::Error;
 use admin::error::{at, doing};
-use admin::scrape::{Addresses, Counters, scrape};
+use admin::scrape::{DataCoreCounters, NodeAddresses, scrape};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::paths::write_durably;
-use support_os::process::{last_lines, run_to_end, wait_for_end, wait_readable};
+use support_os::process::{last_lines, run_to_end, wait_for_exit, wait_readable};
 use wire::access::{NodeSecrets, Secret};
 use wire::{ClusterId, NodeId};
 
@@ -82,7 +82,7 @@ pub struct FleetNode {
     /// Whether it keeps metadata.
     pub voter: bool,
     /// Where it serves, once it does.
-    pub addresses: Option<Addresses>,
+    pub addresses: Option<NodeAddresses>,
     child: Option<Child>,
 }
 
@@ -293,7 +293,7 @@ impl Fleet {
     }
 
     /// Waits for a node's `ready` line.
-    pub fn wait_ready(&mut self, index: usize) -> Result<&Addresses, Error> {
+    pub fn wait_ready(&mut self, index: usize) -> Result<&NodeAddresses, Error> {
         let node = self.node(index)?;
         let failed = |why: String| Error::Node { node: node.id, why };
         let stdout = node.child.as_mut().and_then(|child| child.stdout.as_mut());
@@ -350,7 +350,7 @@ impl Fleet {
         let id = node.id;
         let Some(mut child) = node.child.take() else { return Ok(()) };
         let Some(status) =
-            wait_for_end(&mut child, Deadline::after(STOP_LIMIT)).map_err(doing("wait for a node"))?
+            wait_for_exit(&mut child, Deadline::after(STOP_LIMIT)).map_err(doing("wait for a node"))?
         else {
             let _ = end(&mut child);
             return Err(Error::timed_out(format!("node {id} to stop"), STOP_LIMIT));
@@ -384,7 +384,7 @@ impl Fleet {
         let child = self.command(node).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.map_err(doing("start a node"))?;
         let status =
-            wait_for_end(&mut child, Deadline::after(READY_LIMIT)).map_err(doing("wait for a node"))?;
+            wait_for_exit(&mut child, Deadline::after(READY_LIMIT)).map_err(doing("wait for a node"))?;
         let Some(status) = status else {
             let _ = end(&mut child);
             return Err(Error::timed_out("a node to fail", READY_LIMIT));
@@ -403,7 +403,7 @@ fn end(child: &mut Child) -> std::io::Result<()> {
         return Ok(());
     }
     child.kill()?;
-    wait_for_end(child, Deadline::after(KILL_LIMIT))?
+    wait_for_exit(child, Deadline::after(KILL_LIMIT))?
         .map(drop)
         .ok_or_else(|| std::io::ErrorKind::TimedOut.into())
 }
@@ -419,7 +419,7 @@ impl Drop for Fleet {
 }
 
 enum Ready {
-    Yes(Addresses),
+    Yes(NodeAddresses),
     Ended,
     TooLate,
 }
@@ -433,7 +433,7 @@ fn ready_line(stdout: &mut ChildStdout, deadline: Deadline) -> std::io::Result<R
         if deadline.passed() || text.len() > READY_LINE_BYTES_MAX {
             return Ok(Ready::TooLate);
         }
-        wait_readable(stdout, deadline.left().min(Duration::from_millis(200)))?;
+        wait_readable(stdout, deadline.remaining().min(Duration::from_millis(200)))?;
         let mut fds = [PollFd::new(stdout, PollFlags::IN)];
         if poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))? == 0 {
             continue;
@@ -446,15 +446,15 @@ fn ready_line(stdout: &mut ChildStdout, deadline: Deadline) -> std::io::Result<R
     }
 }
 
-fn parse_ready(text: &[u8]) -> Option<Addresses> {
+fn parse_ready(text: &[u8]) -> Option<NodeAddresses> {
     let text = std::str::from_utf8(text).ok()?;
     let complete = text.rfind('\n').and_then(|end| text.get(..end))?;
     complete.lines().find_map(|line| serde_json::from_str(line.strip_prefix("ready ")?).ok())
 }
 
 /// The counters of all nodes of a fleet that serve.
-pub fn fleet_counters(fleet: &Fleet) -> Result<Counters, Error> {
-    let mut sum = Counters::default();
+pub fn fleet_counters(fleet: &Fleet) -> Result<DataCoreCounters, Error> {
+    let mut sum = DataCoreCounters::default();
     for addresses in fleet.nodes.iter().filter_map(|node| node.addresses.as_ref()) {
         sum.add(&scrape(addresses.http)?);
     }

@@ -17,7 +17,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::{at, doing};
 use admin::health::ClusterStatus;
-use admin::scrape::Addresses;
+use admin::scrape::NodeAddresses;
 use admin::units::ByteSize;
 use meta::txn::PoolSpec;
 use serde::Serialize;
@@ -110,7 +110,7 @@ pub struct Report {
     longest_pause_ms: Option<f64>,
     /// How the cluster is reached, when it is kept.
     pub cluster: Option<String>,
-    nodes: Vec<Addresses>,
+    nodes: Vec<NodeAddresses>,
 }
 
 /// Runs it. After a failure, `report` has what was found until then.
@@ -256,7 +256,7 @@ impl<'a> Demo<'a> {
         let (audience, stop) = (self.audience, &self.stop);
         ClusterStatus::wait_for(&mut self.cluster, what, STEP_LIMIT, |status| {
             audience.busy(Some(format!("waiting for {what}: {}", status.summary())));
-            stop.asked() || status.is_clean()
+            stop.is_requested() || status.is_clean()
         })
         .and_then(|status| self.stop.check().map_err(Error::from).map(|()| status))
     }
@@ -424,7 +424,7 @@ impl<'a> Demo<'a> {
         self.audience.kept(report)?;
         self.audience.line(&self.instructions(&page))?;
         let mut first = Ok(());
-        while !self.stop.asked() {
+        while !self.stop.is_requested() {
             // A node that dies by itself is worth an error, not a cluster that silently limps.
             for index in 0..self.fleet.nodes.len() {
                 first = first.and(self.look_after(index)?);

@@ -416,7 +416,7 @@ pub enum CoreMsg {
 
     // Whoever assembled the node to the control core.
     /// A disk could not be opened again, as when its file has been deleted: it serves until the process ends, and is lost then.
-    DiskDoomed {
+    DiskFailing {
         /// The disk.
         disk: wire::DiskUuid,
         /// For people.

@@ -9,7 +9,7 @@ use crate::config::*;
 use crate::metrics::OpClass;
 use crate::op::OpKind;
 use crate::session::Conn;
-use crate::shared::{Life, Shared};
+use crate::shared::{Shared, ShutdownStage};
 use reactor::{ConnId, Env, Mono};
 use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, Header, Status};
@@ -156,7 +156,7 @@ impl Shared {
         read_quota.look(reads, env.unsent(conn));
         let fits =
             self.ops.len() < CLIENT_OPS_MAX && read_quota.fits(reads.held, bytes, env.arena().usage().1);
-        if !fits && self.life == Life::Running {
+        if !fits && self.life == ShutdownStage::Running {
             return None;
         }
         read_quota.count -= 1;

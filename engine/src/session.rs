@@ -12,10 +12,10 @@ use crate::op::{OpKind, Stage, class_of};
 use crate::planted::Bug;
 use crate::read_quota::Reads;
 use crate::rights::Scope;
-use crate::shared::{Life, Shared};
+use crate::shared::{Shared, ShutdownStage};
 use crate::slab::Key;
 use reactor::invariant::OrBug;
-use reactor::session::{Accepted, Heard, Identity};
+use reactor::session::{Accepted, HandshakeEvent, Identity};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -83,7 +83,9 @@ impl Shared {
     }
 
     pub(crate) fn accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
-        if self.conns.len() >= CONNS_MAX || !matches!(self.life, Life::Running | Life::Draining(_)) {
+        if self.conns.len() >= CONNS_MAX
+            || !matches!(self.life, ShutdownStage::Running | ShutdownStage::Draining(_))
+        {
             tracing::debug!(%from, "connection refused: too many, or stopping");
             env.close(conn, false);
             return;
@@ -109,13 +111,13 @@ impl Shared {
         let me = self.identity();
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return };
         let (caller, status) = match self.gate.hear(env, &mut inbound.accepted, &me, &frame) {
-            Heard::More => return,
-            Heard::Refused => return self.drop_inbound(env, conn, true),
-            Heard::Garbage => return self.drop_inbound(env, conn, false),
-            Heard::Hello(caller, status) => (caller, status),
+            HandshakeEvent::More => return,
+            HandshakeEvent::Refused => return self.drop_inbound(env, conn, true),
+            HandshakeEvent::Garbage => return self.drop_inbound(env, conn, false),
+            HandshakeEvent::Hello(caller, status) => (caller, status),
         };
         let status = match status {
-            Status::Ok if self.life != Life::Running => Status::ShuttingDown,
+            Status::Ok if self.life != ShutdownStage::Running => Status::ShuttingDown,
             Status::Ok if !self.fence(env, conn, &caller.hello) => Status::StaleEpoch,
             status => status,
         };

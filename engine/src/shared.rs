@@ -41,7 +41,7 @@ pub(crate) struct Shared {
     /// This core's own session towards peers, drawn at start.
     pub(crate) session: SessionId,
     pub(crate) lease_until: Mono,
-    pub(crate) life: Life,
+    pub(crate) life: ShutdownStage,
     pub(crate) cluster_settings: ClusterSettings,
     pub(crate) just_full: JustFull,
     pub(crate) slices: Vec<SliceState>,
@@ -99,7 +99,7 @@ pub(crate) const TOKEN_TIMER: u8 = 0x01;
 
 /// Where a stop stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Life {
+pub(crate) enum ShutdownStage {
     Running,
     /// Waiting for operations in flight, until then at the latest.
     Draining(Mono),
@@ -116,7 +116,7 @@ impl Shared {
             meter: None,
             session: SessionId(0),
             lease_until: Mono(0),
-            life: Life::Running,
+            life: ShutdownStage::Running,
             cluster_settings: ClusterSettings::default(),
             just_full: JustFull::default(),
             slices: slices.map(|(at, slice)| SliceState::new(at, slice, &config)).collect(),

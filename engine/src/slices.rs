@@ -6,7 +6,7 @@ use crate::metrics::SliceMetrics;
 use crate::msg::CoreMsg;
 use crate::reopen::ReopenBackoff;
 use crate::share::Head;
-use crate::shared::{Life, Shared};
+use crate::shared::{Shared, ShutdownStage};
 use crate::slab::KEY_BITS;
 use engine_store::{Group, SliceStore, StoreError, StoreOptions, StoreStats, TokenRange};
 use placement::{Memory, SliceCondition, SliceStat};
@@ -193,7 +193,7 @@ impl Shared {
         for config in slices {
             let (slice, at) = (config.geometry.slice, self.slices.len());
             let why = match (at < SLICES_MAX, self.slice_at(slice), self.life) {
-                (_, _, life) if life != Life::Running => "the node is stopping".to_owned(),
+                (_, _, life) if life != ShutdownStage::Running => "the node is stopping".to_owned(),
                 (_, Some(_), _) => {
                     "this process had the slice before: restart the node to take it again".to_owned()
                 }

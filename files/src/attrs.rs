@@ -4,7 +4,7 @@ use crate::Bug;
 use crate::inode::{InodeRow, MAY_READ, MAY_WRITE, S_IALLUGO, S_ISGID, is_in_group, is_root};
 use crate::state::{Outcome, Progress, STEP_ROWS, State};
 use files_protocol::{
-    Body, Changes, Credentials, Error, FILE_BYTES_MAX, Kind, NAME_BYTES_MAX, Reply, Time, When,
+    AttrChanges, Body, Credentials, Error, FILE_BYTES_MAX, FileKind, NAME_BYTES_MAX, Reply, SetTime, Time,
     XATTR_BYTES_MAX, XattrMode,
 };
 use volume::{params, require};
@@ -12,10 +12,10 @@ use volume::{params, require};
 /// The most bytes in the values of all extended attributes of one file.
 const XATTRS_BYTES_MAX: usize = 256 << 10;
 
-fn resolve_time(when: When, now: Time) -> Time {
+fn resolve_time(when: SetTime, now: Time) -> Time {
     match when {
-        When::Now => now,
-        When::At(time) => time,
+        SetTime::Now => now,
+        SetTime::At(time) => time,
     }
 }
 
@@ -32,15 +32,15 @@ impl InodeRow {
     pub(crate) fn apply_at_creation(
         &mut self,
         caller: &Credentials,
-        changes: &Changes,
+        changes: &AttrChanges,
         now: Time,
     ) -> Outcome {
         let uid = changes.uid.filter(|uid| self.may_set_uid(caller, *uid));
         let gid = changes.gid.filter(|gid| self.may_set_gid(caller, *gid));
-        self.apply(caller, &Changes { uid, gid, ..*changes }, now)
+        self.apply(caller, &AttrChanges { uid, gid, ..*changes }, now)
     }
 
-    fn check_changes(&self, caller: &Credentials, changes: &Changes) -> Outcome {
+    fn check_changes(&self, caller: &Credentials, changes: &AttrChanges) -> Outcome {
         require(changes.uid.is_none_or(|uid| self.may_set_uid(caller, uid)), Error::NotPermitted)?;
         require(changes.gid.is_none_or(|gid| self.may_set_gid(caller, gid)), Error::NotPermitted)?;
         if self.is_owned_by(caller) {
@@ -58,7 +58,7 @@ impl InodeRow {
 
         // A writer may set the times to now, and only the owner to anything else.
         let times = [changes.atime, changes.mtime];
-        require(!times.iter().any(|when| matches!(when, Some(When::At(_)))), Error::NotPermitted)?;
+        require(!times.iter().any(|when| matches!(when, Some(SetTime::At(_)))), Error::NotPermitted)?;
         if times.iter().any(Option::is_some) {
             self.require_access(caller, MAY_WRITE)?;
         }
@@ -66,17 +66,17 @@ impl InodeRow {
     }
 
     /// Applies all changes but that of the size, if the caller may make them.
-    fn apply(&mut self, caller: &Credentials, changes: &Changes, now: Time) -> Outcome {
+    fn apply(&mut self, caller: &Credentials, changes: &AttrChanges, now: Time) -> Outcome {
         self.check_changes(caller, changes)?;
 
-        if !caller.is_checked && (changes.uid.is_some() || changes.gid.is_some()) {
+        if !caller.is_kernel_checked && (changes.uid.is_some() || changes.gid.is_some()) {
             self.drop_privileges();
         }
         self.uid = changes.uid.unwrap_or(self.uid);
         self.gid = changes.gid.unwrap_or(self.gid);
 
         if let Some(mode) = changes.mode
-            && self.kind != Kind::Symlink
+            && self.kind != FileKind::Symlink
         {
             self.mode = mode & S_IALLUGO;
             if !is_root(caller) && !is_in_group(caller, self.gid) {
@@ -99,7 +99,7 @@ impl State {
         &mut self,
         caller: &Credentials,
         mut file: InodeRow,
-        changes: &Changes,
+        changes: &AttrChanges,
     ) -> Outcome<Progress> {
         let mut must_wait = self.is_being_written(file.id);
         if self.has_bug(Bug::TruncateBesideWrites) {
@@ -149,7 +149,7 @@ impl State {
     }
 
     pub(crate) fn read_link(&self, file: &InodeRow) -> Outcome<Body> {
-        require(file.kind == Kind::Symlink, Error::Invalid)?;
+        require(file.kind == FileKind::Symlink, Error::Invalid)?;
         let target =
             self.db.query_row("SELECT target FROM inodes WHERE id = ?", [file.id.0], |row| row.get(0))?;
         Ok(Body::Bytes(target.ok_or(Error::Stale)?))
@@ -197,7 +197,7 @@ impl State {
             XattrMode::Replace => require(exists, Error::NoAttribute)?,
         }
 
-        self.db.run("DELETE FROM xattrs WHERE inode = ? AND name = ?", params![file.id.0, name])?;
+        self.db.execute("DELETE FROM xattrs WHERE inode = ? AND name = ?", params![file.id.0, name])?;
         if let Some(value) = value {
             self.insert_xattr(&file, name, value)?;
         }
@@ -211,10 +211,11 @@ impl State {
     /// The limits are checked with the new row in place. A refusal rolls it back.
     fn insert_xattr(&self, file: &InodeRow, name: &[u8], value: &[u8]) -> Outcome {
         require(value.len() <= XATTR_BYTES_MAX, Error::TooLarge)?;
-        self.db.run("INSERT INTO xattrs VALUES (?, ?, ?)", params![file.id.0, name, value])?;
+        self.db.execute("INSERT INTO xattrs VALUES (?, ?, ?)", params![file.id.0, name, value])?;
 
         let sql = "SELECT count(*) <= ?2 AND sum(length(name) + 1) <= ?3 AND sum(length(value)) <= ?4 FROM xattrs WHERE inode = ?1";
-        let fits = self.db.number(sql, params![file.id.0, STEP_ROWS, XATTR_BYTES_MAX, XATTRS_BYTES_MAX])?;
+        let fits =
+            self.db.query_u64(sql, params![file.id.0, STEP_ROWS, XATTR_BYTES_MAX, XATTRS_BYTES_MAX])?;
         require(fits == Some(1) && !self.limits.is_pool_full, Error::NoSpace)
     }
 }

@@ -106,7 +106,7 @@ impl State {
             && lease.verifier == verifier
         {
             let sql = "UPDATE clients SET via = ?, label = ? WHERE id = ?";
-            self.db.run(sql, params![gateway, label, lease.id])?;
+            self.db.execute(sql, params![gateway, label, lease.id])?;
             self.leases.insert(client, ClientLease { gateway, expires, ..lease });
             return Ok(Body::Joined { kept: true });
         }
@@ -123,13 +123,13 @@ impl State {
     /// Ends a client's lease, if it has one. Its locks and reservations go at once, and its open files in the background.
     pub(crate) fn evict(&mut self, client: ClientId) -> Result {
         let Some(lease) = self.leases.remove(&client) else { return Ok(()) };
-        self.db.run("DELETE FROM clients WHERE id = ?", [lease.id])?;
+        self.db.execute("DELETE FROM clients WHERE id = ?", [lease.id])?;
         self.must_commit = true;
 
-        let locks = self.db.run("DELETE FROM locks WHERE client = ?", [lease.id])?;
+        let locks = self.db.execute("DELETE FROM locks WHERE client = ?", [lease.id])?;
         self.holds(locks as u64 == lease.locks);
 
-        self.db.run("INSERT INTO leaving VALUES (?)", [lease.id])?;
+        self.db.execute("INSERT INTO leaving VALUES (?)", [lease.id])?;
         self.has_background_work = true;
 
         self.space.revoke(&self.db, lease.owner())
@@ -178,7 +178,7 @@ impl State {
 
         let lease = self.lease(caller.client)?;
         require(lease.opens < OPENS_MAX, Error::TooMany)?;
-        let added = self.db.run("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, lease.id])?;
+        let added = self.db.execute("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, lease.id])?;
         self.lease_mut(caller.client)?.opens += added as u64;
 
         // The next leader would hide a revived file, and refuse the gateway's repetition of this open.
@@ -199,7 +199,7 @@ impl State {
 
     /// Returns whether the client had the file open.
     pub(crate) fn remove_open(&mut self, inode: Inode, client: u64) -> Result<bool> {
-        if self.db.run("DELETE FROM opens WHERE inode = ? AND client = ?", [inode.0, client])? == 0 {
+        if self.db.execute("DELETE FROM opens WHERE inode = ? AND client = ?", [inode.0, client])? == 0 {
             return Ok(false);
         }
 
@@ -213,12 +213,12 @@ impl State {
     /// Closes some files of a former client. Returns whether there may be more.
     pub(crate) fn close_files_of_evicted(&mut self) -> Result<bool> {
         let sql = "SELECT min(client) FROM leaving WHERE client > ?";
-        let Some(client) = self.db.number(sql, [RETAINER])? else { return Ok(false) };
+        let Some(client) = self.db.query_u64(sql, [RETAINER])? else { return Ok(false) };
 
         let sql = "SELECT inode FROM opens WHERE client = ? LIMIT ?";
         let inodes: Vec<u64> = self.db.query_all(sql, [client, CLOSES_PER_STEP], |row| row.get(0))?;
         if inodes.is_empty() {
-            self.db.run("DELETE FROM leaving WHERE client = ?", [client])?;
+            self.db.execute("DELETE FROM leaving WHERE client = ?", [client])?;
         }
 
         for inode in inodes {

@@ -7,7 +7,7 @@ use crate::extents::{self, BLOCK, Extent, block_bytes, blocks};
 use crate::inode::{InodeRow, is_root};
 use crate::state::{Outcome, Progress, STEP_ROWS, State, clamp_to_sql};
 use files_protocol::{
-    Body, Credentials, Error, FILE_BYTES_MAX, IO_BYTES_MAX, IdempotencyKey, Inode, Piece, Reply,
+    Body, Credentials, Error, FILE_BYTES_MAX, IO_BYTES_MAX, IdempotencyKey, Inode, MappedExtent, Reply,
 };
 use volume::{Fault, Io, Range, ReplyTo, Result, require};
 
@@ -46,7 +46,7 @@ struct ExtentScan {
 }
 
 impl ExtentScan {
-    fn written(&self) -> impl Iterator<Item = Piece> {
+    fn written(&self) -> impl Iterator<Item = MappedExtent> {
         self.extents.iter().filter_map(|extent| extent.within(&self.range)?.written())
     }
 }
@@ -106,15 +106,17 @@ impl State {
 
         for extent in old {
             if extents::starting_at(new, extent.offset).is_none() {
-                self.db
-                    .run("DELETE FROM extents WHERE inode = ? AND offset = ?", [inode.0, extent.offset])?;
+                self.db.execute(
+                    "DELETE FROM extents WHERE inode = ? AND offset = ?",
+                    [inode.0, extent.offset],
+                )?;
             }
         }
 
         for extent in new {
             if extents::starting_at(old, extent.offset) != Some(extent) {
                 let values = [inode.0, extent.offset, extent.len, extent.allocated, extent.address];
-                self.db.run("REPLACE INTO extents VALUES (?, ?, ?, ?, ?)", values)?;
+                self.db.execute("REPLACE INTO extents VALUES (?, ?, ?, ?, ?)", values)?;
             }
         }
         Ok(())
@@ -206,7 +208,7 @@ impl State {
         let write = InFlightWrite {
             // The leader fills this in when it queues the write.
             reply_to: ReplyTo::default(),
-            key: caller.once,
+            key: caller.idempotency_key,
             file,
             range,
             is_append: offset.is_none(),
@@ -233,7 +235,7 @@ impl State {
     /// Returns an unwritten extent for a gap. At the end of the file it reaches further, so that the next writes continue it.
     fn allocate_extent(&mut self, file: &InodeRow, gap: Range, file_end: u64) -> Result<Extent> {
         let sql = "SELECT min(offset) FROM extents WHERE inode = ? AND offset > ?";
-        let next_extent = self.db.number(sql, [file.id.0, gap.start])?.unwrap_or(FILE_BYTES_MAX);
+        let next_extent = self.db.query_u64(sql, [file.id.0, gap.start])?.unwrap_or(FILE_BYTES_MAX);
 
         let is_growing = gap.end >= file_end && gap.start <= file_end + NEAR_END_BYTES;
         let preallocation = if is_growing { file.used.min(PREALLOCATION_BYTES_MAX) } else { 0 };
@@ -315,7 +317,7 @@ impl State {
     fn release_step(&mut self, inode: Inode, range: Range) -> Result<ReleaseStep> {
         let sql = "SELECT offset FROM extents WHERE inode = ? AND offset > ? AND offset < ? ORDER BY offset DESC LIMIT 1 OFFSET ?";
         let stopped_at =
-            self.db.number(sql, [inode.0, range.start, clamp_to_sql(range.end), STEP_ROWS - 1])?;
+            self.db.query_u64(sql, [inode.0, range.start, clamp_to_sql(range.end), STEP_ROWS - 1])?;
         let range = stopped_at.unwrap_or(range.start)..range.end;
 
         let old = self.load_extents(inode, &blocks(range.clone()))?;
@@ -344,9 +346,9 @@ impl State {
 
     /// Frees a step of the first file that is pending deletion. Returns whether there may be more.
     pub(crate) fn free_pending_deletion(&mut self) -> Result<bool> {
-        let Some(inode) = self.db.number("SELECT min(inode) FROM doomed", [])? else { return Ok(false) };
+        let Some(inode) = self.db.query_u64("SELECT min(inode) FROM doomed", [])? else { return Ok(false) };
         if self.release_removed(Inode(inode))? {
-            self.db.run("DELETE FROM doomed WHERE inode = ?", [inode])?;
+            self.db.execute("DELETE FROM doomed WHERE inode = ?", [inode])?;
         }
         Ok(true)
     }

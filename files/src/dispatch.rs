@@ -2,38 +2,38 @@
 
 use crate::inode::{MAY_WRITE, is_root};
 use crate::state::{Outcome, Progress, State};
-use files_protocol::{Body, Call, Error, Handle, Op, Piece, XattrMode};
+use files_protocol::{Body, Call, Error, Handle, MappedExtent, Op, XattrMode};
 use volume::{OpError, require};
 
 impl State {
     /// Executes a call, so that it leaves nothing behind if it is refused.
     pub(crate) fn execute(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
         // These are refused before they change anything, and decide themselves whether they need a commit.
-        if !call.op.changes() || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. }) {
+        if !call.op.is_write() || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. }) {
             return self.dispatch(call, gateway);
         }
 
-        self.db.run("SAVEPOINT change", [])?;
+        self.db.execute("SAVEPOINT change", [])?;
         let outcome = self.dispatch(call, gateway);
         match outcome {
             Ok(Progress::Done(_) | Progress::Partial) => self.must_commit = true,
             Ok(_) => {}
             Err(OpError::Refused(_)) => {
-                self.db.run("ROLLBACK TO change", [])?;
+                self.db.execute("ROLLBACK TO change", [])?;
                 self.cached_inode.set(None);
             }
             Err(OpError::Fatal(_)) => return outcome,
         }
 
-        self.db.run("RELEASE change", [])?;
+        self.db.execute("RELEASE change", [])?;
         outcome
     }
 
     fn dispatch(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
-        let caller = &call.who;
+        let caller = &call.credentials;
 
         // These two come before the handle is resolved: a close may destroy the file, and a revival brings it back.
-        let mut handle = call.at;
+        let mut handle = call.handle;
         match call.op {
             Op::Close if !self.is_snapshot() => {
                 self.close(caller, handle.inode)?;
@@ -54,7 +54,7 @@ impl State {
             Op::Punch { offset, len } => return self.punch(caller, file, *offset, *len),
             Op::Write { offset, bytes } => return self.start_write(caller, file, *offset, bytes),
             Op::Adopt { offset, len, address, owner } => {
-                let piece = Piece { offset: *offset, len: (*len).into(), address: *address };
+                let piece = MappedExtent { offset: *offset, len: (*len).into(), address: *address };
                 return self.adopt(caller, file, piece, *owner);
             }
             Op::SetQuota { account, bytes, files } => {
@@ -63,14 +63,16 @@ impl State {
 
             // These build their whole reply.
             Op::Lookup { name } => return self.lookup(caller, file, name).map(Progress::Done),
-            Op::List { cookie, most } => {
+            Op::List { cookie, limit: most } => {
                 return self.list(caller, file, *cookie, *most).map(Progress::Done);
             }
             Op::Link { name, file: linked } => {
                 return self.link(caller, file, name, *linked).map(Progress::Done);
             }
-            Op::Remove { name, what } => return self.remove(caller, file, name, *what).map(Progress::Done),
-            Op::Rename { name, to, to_name, how } => {
+            Op::Remove { name, mode: what } => {
+                return self.remove(caller, file, name, *what).map(Progress::Done);
+            }
+            Op::Rename { name, to, to_name, mode: how } => {
                 return self.rename(caller, file, name, *to, to_name, *how).map(Progress::Done);
             }
             Op::SetXattr { name, value, mode } => {
@@ -117,7 +119,7 @@ impl State {
                 self.evict(caller.client.ok_or(Error::Invalid)?)?;
                 Body::None
             }
-            Op::Expel(client) => {
+            Op::Evict(client) => {
                 require(is_root(caller), Error::NotPermitted)?;
                 require(self.leases.contains_key(client), Error::NotFound)?;
                 self.evict(*client)?;

@@ -3,7 +3,7 @@
 //! An extent owns the addresses of its *allocated* bytes, and those of a file's extents do not overlap. Only its first `len` bytes are
 //! written; all other bytes of a file are zeroes, whatever the volume holds. An address equals its offset modulo the block size.
 
-use files_protocol::Piece;
+use files_protocol::MappedExtent;
 use volume::{Range, merged};
 
 pub(crate) const BLOCK: u64 = wire::BLOCK_BYTES as u64;
@@ -70,11 +70,11 @@ impl Extent {
         self.within(&(range.end..u64::MAX))
     }
 
-    pub(crate) fn written(&self) -> Option<Piece> {
+    pub(crate) fn written(&self) -> Option<MappedExtent> {
         if self.len == 0 {
             return None;
         }
-        Some(Piece { offset: self.offset, len: self.len, address: self.address })
+        Some(MappedExtent { offset: self.offset, len: self.len, address: self.address })
     }
 
     fn is_sound(&self) -> bool {

@@ -17,7 +17,7 @@ impl State {
             *last_write = self.now.mono;
         } else if self.hot.len() < HOT_FILES_MAX {
             self.hot.insert(inode, self.now.mono);
-            self.db.run("INSERT OR IGNORE INTO hot VALUES (?)", [inode.0])?;
+            self.db.execute("INSERT OR IGNORE INTO hot VALUES (?)", [inode.0])?;
         }
         Ok(())
     }
@@ -25,7 +25,7 @@ impl State {
     /// From the next commit on, the file's times are as they are stored.
     pub(crate) fn unmark_hot(&mut self, inode: Inode) -> Result {
         if self.hot.remove(&inode).is_some() {
-            self.db.run("DELETE FROM hot WHERE inode = ?", [inode.0])?;
+            self.db.execute("DELETE FROM hot WHERE inode = ?", [inode.0])?;
         }
         Ok(())
     }
@@ -50,10 +50,10 @@ impl State {
             // The new ctime is whole milliseconds from now, so it has this leader's microseconds (`State::next_timestamp`).
             let sql = "UPDATE inodes SET mtime = mtime + 1, ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
                 WHERE id IN hot";
-            self.db.run(sql, [now.0])?;
+            self.db.execute(sql, [now.0])?;
         }
 
-        self.db.run("DELETE FROM hot", [])?;
+        self.db.execute("DELETE FROM hot", [])?;
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! A row of `inodes`, and who may do what with it.
 
 use crate::state::{Outcome, State, clamp_to_sql};
-use files_protocol::{Attr, Body, Credentials, Error, Handle, Inode, Kind, Reply, Stamp, Time};
+use files_protocol::{Attr, Body, ChangeStamp, Credentials, Error, FileKind, Handle, Inode, Reply, Time};
 use volume::{Result, Row, params, require};
 
 // The permissions of one class of users. On a directory `MAY_EXEC` allows searching it.
@@ -39,7 +39,7 @@ pub(crate) const COLUMNS: usize = 16;
 pub(crate) struct InodeRow {
     pub id: Inode,
     pub generation: u32,
-    pub kind: Kind,
+    pub kind: FileKind,
     pub mode: u32,
     pub links: u32,
     pub uid: u32,
@@ -61,15 +61,15 @@ pub(crate) struct InodeRow {
 
 /// A caller whose kernel has checked the permissions counts as root here.
 pub(crate) fn is_root(caller: &Credentials) -> bool {
-    caller.is_checked || caller.uid == 0
+    caller.is_kernel_checked || caller.uid == 0
 }
 
 pub(crate) fn is_in_group(caller: &Credentials, gid: u32) -> bool {
     caller.gid == gid || caller.groups.contains(&gid)
 }
 
-pub(crate) fn is_device(kind: Kind) -> bool {
-    matches!(kind, Kind::BlockDevice | Kind::CharDevice)
+pub(crate) fn is_device(kind: FileKind) -> bool {
+    matches!(kind, FileKind::BlockDevice | FileKind::CharDevice)
 }
 
 /// A device's numbers as they are stored in `extra`.
@@ -87,7 +87,8 @@ impl InodeRow {
         Ok(Self {
             id: Inode(row.get(0)?),
             generation: row.get(1)?,
-            kind: Kind::from_number(kind).ok_or(rusqlite::Error::IntegralValueOutOfRange(2, kind.into()))?,
+            kind: FileKind::from_number(kind)
+                .ok_or(rusqlite::Error::IntegralValueOutOfRange(2, kind.into()))?,
             mode: row.get(3)?,
             links: row.get(4)?,
             uid: row.get(5)?,
@@ -104,8 +105,8 @@ impl InodeRow {
         })
     }
 
-    pub(crate) fn stamp(&self) -> Stamp {
-        Stamp { size: self.size, mtime: self.mtime, ctime: self.ctime }
+    pub(crate) fn stamp(&self) -> ChangeStamp {
+        ChangeStamp { size: self.size, mtime: self.mtime, ctime: self.ctime }
     }
 
     /// Generation 0 in a handle stands for any.
@@ -114,7 +115,7 @@ impl InodeRow {
     }
 
     pub(crate) fn is_dir(&self) -> bool {
-        self.kind == Kind::Directory
+        self.kind == FileKind::Directory
     }
 
     pub(crate) fn is_owned_by(&self, caller: &Credentials) -> bool {
@@ -146,7 +147,7 @@ impl InodeRow {
 
     pub(crate) fn require_regular(&self) -> Outcome {
         require(!self.is_dir(), Error::IsDirectory)?;
-        require(self.kind == Kind::File, Error::Invalid)
+        require(self.kind == FileKind::File, Error::Invalid)
     }
 
     /// NFS does not say how a file was opened, so its owner may read it whatever the mode.
@@ -197,7 +198,7 @@ impl InodeRow {
 
     /// An exclusive creation that comes again must not succeed once the file has been changed.
     pub(crate) fn clear_verifier(&mut self) {
-        if self.kind == Kind::File {
+        if self.kind == FileKind::File {
             self.extra = 0;
         }
     }
@@ -224,7 +225,7 @@ impl State {
         if self.is_cached(inode) {
             self.cached_inode.set(None);
         }
-        self.db.run("DELETE FROM inodes WHERE id = ?", [inode.0])?;
+        self.db.execute("DELETE FROM inodes WHERE id = ?", [inode.0])?;
         Ok(())
     }
 
@@ -241,7 +242,7 @@ impl State {
     pub(crate) fn store(&self, file: &InodeRow) -> Result {
         self.holds(!self.retention.is_hidden(file.id));
         self.holds(!file.is_dir() || file.links >= 2);
-        self.holds(file.kind == Kind::File || file.used == 0);
+        self.holds(file.kind == FileKind::File || file.used == 0);
 
         if self.is_cached(file.id) {
             self.cached_inode.set(Some(*file));
@@ -268,7 +269,7 @@ impl State {
             file.tree,
             file.extra
         ];
-        self.db.run(sql, values)?;
+        self.db.execute(sql, values)?;
         Ok(())
     }
 
@@ -290,7 +291,7 @@ impl State {
     }
 
     /// The reply to a change.
-    pub(crate) fn reply_after(&self, before: Stamp, file: &InodeRow) -> Reply {
+    pub(crate) fn reply_after(&self, before: ChangeStamp, file: &InodeRow) -> Reply {
         Reply { before: Some(before), ..self.reply(file, Body::None) }
     }
 }

@@ -16,7 +16,9 @@ use crate::recall::Recalls;
 use crate::replay::{self, StoredReply};
 use crate::state::{FileSystemConfig, NEXT_INODE, Outcome, Progress, State};
 use crate::{Bug, CONTENTS};
-use files_protocol::{Answer, Body, Call, Error, Handle, IdempotencyKey, MAP_VALID_MS, Op, Reply, Space};
+use files_protocol::{
+    Answer, Body, Call, Error, Handle, IdempotencyKey, MAP_VALID_MS, Op, Reply, SpaceUsage,
+};
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use std::collections::{BTreeSet, VecDeque};
@@ -37,11 +39,9 @@ pub type Leader = volume::Leader<FileSystemVolume>;
 /// A call, and where it comes from.
 #[derive(Clone, Debug)]
 pub struct Request {
-    // RENAME: reply_to
-    pub asker: ReplyTo,
+    pub reply_to: ReplyTo,
     /// The session of the gateway that brings the call.
-    // RENAME: gateway
-    pub via: u64,
+    pub gateway: u64,
     pub call: Call,
 }
 
@@ -98,7 +98,7 @@ impl VolumeKind for FileSystemVolume {
         // The schema creates the root without times.
         let now = state.next_timestamp();
         let sql = "UPDATE inodes SET atime = ?1, mtime = ?1, ctime = ?1 WHERE id = 1 AND ctime = 0";
-        state.db.run(sql, [now.0])?;
+        state.db.execute(sql, [now.0])?;
 
         state.recover_hot_files(now)
     }
@@ -126,7 +126,7 @@ impl VolumeKind for FileSystemVolume {
     }
 
     fn forget(&mut self, connection: u64) {
-        self.queue.retain(|request| request.asker.connection() != connection);
+        self.queue.retain(|request| request.reply_to.connection() != connection);
     }
 
     fn backlog(&self) -> usize {
@@ -228,7 +228,7 @@ impl VolumeKind for FileSystemVolume {
 
 impl FileSystemVolume {
     /// What the whole file system holds, and can still take.
-    pub fn space(&self) -> Result<Space> {
+    pub fn space(&self) -> Result<SpaceUsage> {
         self.state.space_of(NO_TREE)
     }
 
@@ -308,9 +308,9 @@ impl FileSystemVolume {
 
         while let Some(mut request) = self.queue.pop_front() {
             let key = self.idempotency_key(&request, &outbox.replies);
-            request.call.who.once = key;
-            let inode = request.call.at.inode;
-            let reply_to = request.asker;
+            request.call.credentials.idempotency_key = key;
+            let inode = request.call.handle.inode;
+            let reply_to = request.reply_to;
 
             let is_turn_full = served == TURN_REQUESTS_MAX;
             if is_turn_full || (keeps_order(&request.call.op) && blocked_files.contains(&inode)) {
@@ -342,11 +342,11 @@ impl FileSystemVolume {
 
     /// The key under which a request's reply is looked up and stored, if it needs one.
     fn idempotency_key(&self, request: &Request, replies: &Replies) -> Option<IdempotencyKey> {
-        let key = request.call.who.once?;
+        let key = request.call.credentials.idempotency_key?;
         if replay::is_idempotent(&request.call.op) {
             return None;
         }
-        Some(self.recalls.resolve(replies, key, request.via))
+        Some(self.recalls.resolve(replies, key, request.gateway))
     }
 
     fn queue_write(&mut self, write: InFlightWrite, pieces: Vec<Io>) {
@@ -359,18 +359,18 @@ impl FileSystemVolume {
     /// Takes a request as far as it can go in this turn.
     fn attempt(&mut self, request: &Request, replies: &mut Replies) -> Outcome<Progress> {
         let call = &request.call;
-        let gateway = request.via;
+        let gateway = request.gateway;
         let state = &mut self.state;
 
         if state.is_snapshot() {
-            require(!call.op.changes(), Error::ReadOnly)?;
-        } else if let Some(client) = call.who.client
+            require(!call.op.is_write(), Error::ReadOnly)?;
+        } else if let Some(client) = call.credentials.client
             && !matches!(call.op, Op::Join { .. })
         {
             state.renew_through(client, gateway)?;
         }
 
-        if let Some(key) = call.who.once {
+        if let Some(key) = call.credentials.idempotency_key {
             if state.keys_in_flight().any(|other| other == key) {
                 return Ok(Progress::Blocked);
             }
@@ -380,8 +380,8 @@ impl FileSystemVolume {
         }
 
         match call.op {
-            Op::Cancel(key) => state.cancel(replies, call.at, key),
-            Op::Recall(key) => self.recall(replies, call.at, key, gateway),
+            Op::Cancel(key) => state.cancel(replies, call.handle, key),
+            Op::Recall(key) => self.recall(replies, call.handle, key, gateway),
             Op::Mount => {
                 self.recalls.note_mount(gateway);
                 state.execute(call, gateway)

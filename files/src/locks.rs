@@ -159,7 +159,7 @@ impl State {
         require(count <= LOCKS_MAX, Error::TooMany)?;
 
         for old in &touched {
-            self.db.run("DELETE FROM locks WHERE id = ?", [old.number])?;
+            self.db.execute("DELETE FROM locks WHERE id = ?", [old.number])?;
         }
         for new in &replacements {
             self.insert_lock(&lease, file, new)?;
@@ -177,13 +177,13 @@ impl State {
         let first = encode_offset(lock.first);
         let last = encode_offset(lock.last);
         let values = params![file.id.0, lease.id, lock.owner, lock.pid, is_write, first, last];
-        self.db.run("INSERT INTO locks VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)", values)?;
+        self.db.execute("INSERT INTO locks VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)", values)?;
         Ok(())
     }
 
     pub(crate) fn drop_locks_of(&mut self, inode: Inode) -> Result {
         for lock in self.db.query_all(select!("WHERE l.inode = ?"), [inode.0], read_lock)? {
-            self.db.run("DELETE FROM locks WHERE id = ?", [lock.number])?;
+            self.db.execute("DELETE FROM locks WHERE id = ?", [lock.number])?;
             if let Some(lease) = self.leases.get_mut(&lock.client).or_bug() {
                 lease.locks = lease.locks.checked_sub(1).or_bug().unwrap_or(0);
             }

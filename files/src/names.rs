@@ -7,9 +7,9 @@ use crate::inode::{
 use crate::retention::RETAINER;
 use crate::state::{Outcome, Progress, State, clamp_to_sql};
 use files_protocol::{
-    Account, Body, Changes, Create, Credentials, ENTRIES_MAX, Entry, Error, Existing, FILE_BYTES_MAX, Handle,
-    Inode, Kind, LINKS_MAX, NAME_BYTES_MAX, Removal, Renaming, Reply, SNAPSHOTS, TARGET_BYTES_MAX, Time,
-    When,
+    Account, AttrChanges, Body, Create, Credentials, ENTRIES_MAX, Entry, Error, FILE_BYTES_MAX, FileKind,
+    Handle, IfExists, Inode, LINKS_MAX, NAME_BYTES_MAX, RemoveMode, RenameMode, Reply, SNAPSHOTS, SetTime,
+    TARGET_BYTES_MAX, Time,
 };
 use reactor::invariant::OrBug;
 use volume::{Result, params, require};
@@ -38,7 +38,7 @@ struct Rename<'a> {
     file: InodeRow,
     /// The file that has the target name so far.
     displaced: Option<InodeRow>,
-    mode: Renaming,
+    mode: RenameMode,
 }
 
 impl Rename<'_> {
@@ -142,7 +142,8 @@ impl State {
     ) -> Result {
         self.holds(dir.is_dir() && file.links > 0);
         let cookie = replaced.unwrap_or(dir.extra);
-        self.db.run("INSERT INTO entries VALUES (?, ?, ?, ?)", params![dir.id.0, name, cookie, file.id.0])?;
+        self.db
+            .execute("INSERT INTO entries VALUES (?, ?, ?, ?)", params![dir.id.0, name, cookie, file.id.0])?;
 
         file.parent = dir.id;
         file.cookie = cookie as u64;
@@ -178,7 +179,7 @@ impl State {
         dir.require_access(caller, MAY_WRITE)?;
         require(is_root(caller) || !is_device(create.kind), Error::NotPermitted)?;
         require(create.target.len() <= TARGET_BYTES_MAX, Error::NameTooLong)?;
-        if create.kind == Kind::Symlink {
+        if create.kind == FileKind::Symlink {
             require(!create.target.is_empty() && !create.target.contains(&0), Error::Invalid)?;
         }
         require(self.next_inode < 1 << Inode::BITS, Error::NoSpace)?;
@@ -186,7 +187,7 @@ impl State {
         let now = self.next_timestamp();
         let mut file = self.new_inode(caller, &dir, create, now)?;
         self.check_space(&file, 0, 1)?;
-        if create.open && create.kind == Kind::File {
+        if create.open && create.kind == FileKind::File {
             self.add_open(caller, &file)?;
         }
 
@@ -199,12 +200,13 @@ impl State {
 
         self.store(&dir)?;
         self.store(&file)?;
-        if create.kind == Kind::Symlink {
-            self.db.run("UPDATE inodes SET target = ? WHERE id = ?", params![create.target, file.id.0])?;
+        if create.kind == FileKind::Symlink {
+            self.db
+                .execute("UPDATE inodes SET target = ? WHERE id = ?", params![create.target, file.id.0])?;
         }
 
         let child = Some(self.attr(&file));
-        Ok(Progress::Done(Reply { child, body: Body::Made(true), ..self.reply_after(before, &dir) }))
+        Ok(Progress::Done(Reply { child, body: Body::Applied(true), ..self.reply_after(before, &dir) }))
     }
 
     /// Builds the row of the next inode, without storing it.
@@ -215,7 +217,7 @@ impl State {
         create: &Create,
         now: Time,
     ) -> Outcome<InodeRow> {
-        let is_dir = create.kind == Kind::Directory;
+        let is_dir = create.kind == FileKind::Directory;
         let inherits_group = dir.mode & S_ISGID != 0;
         let hash = (self.identity.seed ^ self.next_inode).wrapping_mul(GOLDEN_RATIO_64);
         let mut file = InodeRow {
@@ -239,19 +241,19 @@ impl State {
         };
 
         match (create.kind, create.existing) {
-            (Kind::Directory, _) => {
+            (FileKind::Directory, _) => {
                 file.size = DIRECTORY_BYTES;
                 file.extra = FIRST_COOKIE;
             }
-            (Kind::Symlink, _) => file.size = create.target.len() as u64,
-            (Kind::File, Existing::Verifier(verifier)) => file.extra = verifier as i64,
-            (Kind::File, _) => file.size = create.changes.size.unwrap_or(0),
+            (FileKind::Symlink, _) => file.size = create.target.len() as u64,
+            (FileKind::File, IfExists::Verifier(verifier)) => file.extra = verifier as i64,
+            (FileKind::File, _) => file.size = create.changes.size.unwrap_or(0),
             _ => file.extra = pack_device(create.device),
         }
         require(file.size <= FILE_BYTES_MAX, Error::TooLarge)?;
 
         file.apply_at_creation(caller, &create.changes, now)?;
-        if create.kind == Kind::Symlink {
+        if create.kind == FileKind::Symlink {
             file.mode = 0o777;
         } else if is_dir && inherits_group {
             file.mode |= S_ISGID;
@@ -269,16 +271,17 @@ impl State {
         file: InodeRow,
         create: &Create,
     ) -> Outcome<Progress> {
-        require(file.kind == Kind::File && create.kind == Kind::File, Error::Exists)?;
+        require(file.kind == FileKind::File && create.kind == FileKind::File, Error::Exists)?;
         let is_retransmission = match create.existing {
-            Existing::Use => false,
-            Existing::Verifier(verifier) if verifier != 0 && file.extra == verifier as i64 => true,
-            Existing::Verifier(_) | Existing::Refuse => return Err(Error::Exists.into()),
+            IfExists::Use => false,
+            IfExists::Verifier(verifier) if verifier != 0 && file.extra == verifier as i64 => true,
+            IfExists::Verifier(_) | IfExists::Refuse => return Err(Error::Exists.into()),
         };
 
         let mut child = self.attr(&file);
         if !is_retransmission && create.changes.size == Some(0) {
-            let truncation = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
+            let truncation =
+                AttrChanges { size: Some(0), mtime: Some(SetTime::Now), ..AttrChanges::default() };
             match self.set_attr(caller, file, &truncation)? {
                 Progress::Done(reply) => child = reply.attr,
                 unfinished => return Ok(unfinished),
@@ -288,7 +291,7 @@ impl State {
         if create.open {
             self.add_open(caller, &file)?;
         }
-        Ok(Progress::Done(Reply { child: Some(child), ..self.reply(dir, Body::Made(is_retransmission)) }))
+        Ok(Progress::Done(Reply { child: Some(child), ..self.reply(dir, Body::Applied(is_retransmission)) }))
     }
 
     pub(crate) fn link(
@@ -324,7 +327,7 @@ impl State {
     /// Refuses a directory that has entries.
     fn check_empty(&self, file: &InodeRow) -> Outcome {
         let sql = "SELECT 1 FROM entries WHERE dir = ? LIMIT 1";
-        require(!file.is_dir() || self.db.number(sql, [file.id.0])?.is_none(), Error::NotEmpty)
+        require(!file.is_dir() || self.db.query_u64(sql, [file.id.0])?.is_none(), Error::NotEmpty)
     }
 
     /// Updates a file that has lost a name, and disposes of it if that was its last.
@@ -363,15 +366,15 @@ impl State {
 
     fn destroy(&mut self, file: &InodeRow) -> Result {
         self.delete(file.id)?;
-        self.db.run("DELETE FROM xattrs WHERE inode = ?", [file.id.0])?;
+        self.db.execute("DELETE FROM xattrs WHERE inode = ?", [file.id.0])?;
         if file.tree == file.id.0 {
             self.set_limits(Account::Tree(file.id), None, None)?;
         }
         self.charge(file, -(file.used as i64), -1)?;
 
         // Data that cannot be freed at once is left pending deletion.
-        if file.kind == Kind::File && !self.release_removed(file.id)? {
-            self.db.run("INSERT OR IGNORE INTO doomed VALUES (?)", [file.id.0])?;
+        if file.kind == FileKind::File && !self.release_removed(file.id)? {
+            self.db.execute("INSERT OR IGNORE INTO doomed VALUES (?)", [file.id.0])?;
             self.has_background_work = true;
         }
         Ok(())
@@ -382,19 +385,19 @@ impl State {
         caller: &Credentials,
         mut dir: InodeRow,
         name: &[u8],
-        removal: Removal,
+        removal: RemoveMode,
     ) -> Outcome<Reply> {
         dir.require_directory(caller, MAY_EXEC)?;
-        require(name != b".." || removal != Removal::Directory, Error::NotEmpty)?;
+        require(name != b".." || removal != RemoveMode::Directory, Error::NotEmpty)?;
         require(!is_reserved(&dir, name), Error::Invalid)?;
         let file = self.child(&dir, name)?.ok_or(Error::NotFound)?;
 
         dir.require_access(caller, MAY_WRITE)?;
         check_sticky(caller, &dir, &file)?;
         match removal {
-            Removal::File => require(!file.is_dir(), Error::IsDirectory)?,
-            Removal::Directory => require(file.is_dir(), Error::NotDirectory)?,
-            Removal::Any => {}
+            RemoveMode::File => require(!file.is_dir(), Error::IsDirectory)?,
+            RemoveMode::Directory => require(file.is_dir(), Error::NotDirectory)?,
+            RemoveMode::Any => {}
         }
         self.check_empty(&file)?;
 
@@ -414,7 +417,7 @@ impl State {
         source_name: &[u8],
         target: Handle,
         target_name: &[u8],
-        mode: Renaming,
+        mode: RenameMode,
     ) -> Outcome<Reply> {
         source_dir.require_directory(caller, MAY_EXEC)?;
         let target_dir = self.resolve(target)?;
@@ -425,9 +428,9 @@ impl State {
         let file = self.child(&source_dir, source_name)?.ok_or(Error::NotFound)?;
         let displaced = self.child(&target_dir, target_name)?;
         match mode {
-            Renaming::Replace => {}
-            Renaming::NoReplace => require(displaced.is_none(), Error::Exists)?,
-            Renaming::Exchange => require(displaced.is_some(), Error::NotFound)?,
+            RenameMode::Replace => {}
+            RenameMode::NoReplace => require(displaced.is_none(), Error::Exists)?,
+            RenameMode::Exchange => require(displaced.is_some(), Error::NotFound)?,
         }
 
         let source_before = source_dir.stamp();
@@ -458,7 +461,7 @@ impl State {
         require(source_dir.tree == target_dir.tree, Error::CrossDevice)?;
 
         let Some(displaced) = displaced else { return Ok(()) };
-        if rename.mode == Renaming::Exchange {
+        if rename.mode == RenameMode::Exchange {
             return self.check_move(caller, displaced, target_dir, source_dir);
         }
         if file.is_dir() {
@@ -496,7 +499,7 @@ impl State {
         let mut target_cookie = None;
         if let Some(mut displaced) = rename.displaced {
             target_cookie = self.remove_entry(rename.target_dir_mut(), target_name, &displaced)?;
-            if rename.mode == Renaming::Exchange {
+            if rename.mode == RenameMode::Exchange {
                 self.add_entry(&mut rename.source_dir, source_name, &mut displaced, source_cookie)?;
                 self.store_moved(displaced, &rename.source_dir, now)?;
             } else {

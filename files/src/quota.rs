@@ -5,7 +5,7 @@
 
 use crate::inode::{InodeRow, NO_TREE, is_root};
 use crate::state::{Outcome, Progress, STEP_ROWS, State, clamp_to_sql};
-use files_protocol::{Account, Body, Credentials, Error, Inode, Quota, Space};
+use files_protocol::{Account, Body, Credentials, Error, Inode, Quota, SpaceUsage};
 use volume::{Result, Row, params, require};
 
 /// The most accounts in one answer.
@@ -153,12 +153,12 @@ impl State {
         let values = params![key.kind, key.id, bytes, files];
         let sql = "UPDATE accounts SET bytes = bytes + ?3, files = files + ?4
             WHERE kind = ?1 AND id = ?2 AND bytes + ?3 >= 0 AND files + ?4 >= 0";
-        if self.db.run(sql, values)? == 0 {
+        if self.db.execute(sql, values)? == 0 {
             // An account begins with its first file, and never gives back more than it has.
             self.holds(bytes >= 0 && files > 0);
             let sql = "INSERT INTO accounts VALUES (?1, ?2, max(0, ?3), max(0, ?4), NULL, NULL)
                 ON CONFLICT DO UPDATE SET bytes = max(0, bytes + ?3), files = max(0, files + ?4)";
-            self.db.run(sql, values)?;
+            self.db.execute(sql, values)?;
         }
 
         if files < 0 {
@@ -169,7 +169,7 @@ impl State {
 
     fn delete_account_if_unused(&self, key: AccountKey) -> Result {
         let sql = "DELETE FROM accounts WHERE kind = ? AND id = ? AND files = 0 AND bytes_max IS NULL AND files_max IS NULL";
-        self.db.run(sql, [key.kind, key.id])?;
+        self.db.execute(sql, [key.kind, key.id])?;
         Ok(())
     }
 
@@ -212,9 +212,9 @@ impl State {
     }
 
     /// The usage of a tree, or of the file system for `NO_TREE`, and what the tightest limit leaves free.
-    pub(crate) fn space_of(&self, tree: u64) -> Result<Space> {
+    pub(crate) fn space_of(&self, tree: u64) -> Result<SpaceUsage> {
         let pool_free_bytes = self.limits.pool_free_bytes.unwrap_or(UNKNOWN_FREE_BYTES);
-        let mut space = Space {
+        let mut space = SpaceUsage {
             used_bytes: 0,
             free_bytes: if self.limits.is_pool_full { 0 } else { pool_free_bytes },
             files: 0,
@@ -265,7 +265,7 @@ impl State {
     pub(crate) fn set_limits(&self, account: Account, bytes: Option<u64>, files: Option<u64>) -> Result {
         let key = AccountKey::from(account);
         let sql = "INSERT INTO accounts VALUES (?1, ?2, 0, 0, ?3, ?4) ON CONFLICT DO UPDATE SET bytes_max = ?3, files_max = ?4";
-        self.db.run(sql, params![key.kind, key.id, bytes.map(clamp_to_sql), files.map(clamp_to_sql)])?;
+        self.db.execute(sql, params![key.kind, key.id, bytes.map(clamp_to_sql), files.map(clamp_to_sql)])?;
         self.delete_account_if_unused(key)
     }
 
@@ -327,7 +327,7 @@ impl State {
         self.transfer(&file, &retagged)?;
 
         if file.is_dir() {
-            self.db.run("REPLACE INTO retagging VALUES (?, 0, ?, ?)", [file.id.0, file.tree, tree])?;
+            self.db.execute("REPLACE INTO retagging VALUES (?, 0, ?, ?)", [file.id.0, file.tree, tree])?;
             self.has_background_work = true;
         }
         self.store(&retagged)
@@ -353,9 +353,9 @@ impl State {
             rows += entries.len() as u64 + 1;
 
             if let Some(last) = entries.last() {
-                self.db.run("UPDATE retagging SET cookie = ? WHERE dir = ?", [last.cookie, dir])?;
+                self.db.execute("UPDATE retagging SET cookie = ? WHERE dir = ?", [last.cookie, dir])?;
             } else {
-                self.db.run("DELETE FROM retagging WHERE dir = ?", [dir])?;
+                self.db.execute("DELETE FROM retagging WHERE dir = ?", [dir])?;
             }
 
             for entry in entries {

@@ -1,6 +1,6 @@
 //! `Op::Recall`: finding a change that a client may have sent before, on another connection and so under another key.
 
-use files_protocol::{IdempotencyKey, RETRANSMISSION_S, Recalled};
+use files_protocol::{IdempotencyKey, RETRANSMISSION_S, RecalledChange};
 use std::collections::{BTreeMap, VecDeque};
 use volume::Replies;
 
@@ -98,7 +98,12 @@ impl Recalls {
     }
 
     /// Claims a key's prefix, and returns the changes that were made under that prefix, the newest first.
-    pub(crate) fn recall(&mut self, replies: &Replies, key: IdempotencyKey, gateway: u64) -> Vec<Recalled> {
+    pub(crate) fn recall(
+        &mut self,
+        replies: &Replies,
+        key: IdempotencyKey,
+        gateway: u64,
+    ) -> Vec<RecalledChange> {
         self.claim(replies, key, gateway);
 
         let mut changes = Vec::from_iter(replies.with_prefix(key.prefix()));
@@ -107,8 +112,8 @@ impl Recalls {
             .into_iter()
             .rev()
             .take(RECALLED_MAX)
-            .map(|(number, key)| Recalled {
-                once: IdempotencyKey(key),
+            .map(|(number, key)| RecalledChange {
+                idempotency_key: IdempotencyKey(key),
                 is_recent: number >= self.first_recent,
             })
             .collect()

@@ -1,7 +1,7 @@
 //! Changes that come a second time, or are cancelled: what is stored of a reply, and how the reply is built again from that.
 
 use crate::state::{Outcome, Progress, State};
-use files_protocol::{Body, Call, Error, Handle, IdempotencyKey, Inode, Kind, Op, Reply};
+use files_protocol::{Body, Call, Error, FileKind, Handle, IdempotencyKey, Inode, Op, Reply};
 use volume::{Replies, require};
 
 /// The number of the inode that a change has created or changed, with flags above it.
@@ -15,7 +15,7 @@ impl StoredReply {
 
     pub(crate) fn of(reply: &Reply) -> Self {
         let inode = reply.child.unwrap_or(reply.attr).handle.inode;
-        let flags = if reply.body == Body::Made(true) { Self::CREATED_FLAG } else { 0 };
+        let flags = if reply.body == Body::Applied(true) { Self::CREATED_FLAG } else { 0 };
         Self(inode.0 | flags)
     }
 
@@ -37,7 +37,7 @@ pub(crate) fn is_idempotent(op: &Op) -> bool {
         | Op::Abandon { .. }
         | Op::SetQuota { .. }
         | Op::Cancel(_) => true,
-        _ => !op.changes(),
+        _ => !op.is_write(),
     }
 }
 
@@ -50,16 +50,16 @@ impl State {
             self.abandon(Some(owner), address, len.into())?;
         }
 
-        let mut reply = self.reply(&self.resolve(call.at)?, Body::None);
+        let mut reply = self.reply(&self.resolve(call.handle)?, Body::None);
         match &call.op {
             Op::Create(create) => {
                 let child = self.find(stored.inode())?.ok_or(Error::Stale)?;
-                if create.open && create.kind == Kind::File {
+                if create.open && create.kind == FileKind::File {
                     // The gateway may have repeated an earlier close.
-                    self.add_open(&call.who, &child)?;
+                    self.add_open(&call.credentials, &child)?;
                 }
                 reply.child = Some(self.attr(&child));
-                reply.body = Body::Made(stored.was_created());
+                reply.body = Body::Applied(stored.was_created());
             }
             Op::Link { .. } => {
                 let child = self.find(stored.inode())?.ok_or(Error::Stale)?;
@@ -84,7 +84,7 @@ impl State {
             return Ok(Progress::Blocked);
         }
 
-        let mut reply = self.reply(&self.resolve(handle)?, Body::Made(false));
+        let mut reply = self.reply(&self.resolve(handle)?, Body::Applied(false));
         match replies.get(&key.0).map(StoredReply) {
             None => {
                 replies.insert(&self.db, key.0, StoredReply::CANCELLED.0)?;
@@ -92,7 +92,7 @@ impl State {
             }
             Some(StoredReply::CANCELLED) => {}
             Some(stored) => {
-                reply.body = Body::Made(true);
+                reply.body = Body::Applied(true);
                 reply.child = self.find(stored.inode())?.map(|file| self.attr(&file));
             }
         }

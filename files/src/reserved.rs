@@ -4,7 +4,7 @@ use crate::data::checked_range;
 use crate::extents::{self, BLOCK, Extent, blocks};
 use crate::inode::{InodeRow, is_root};
 use crate::state::{Outcome, Progress, STEP_ROWS, State, clamp_to_sql};
-use files_protocol::{Body, ClientId, Credentials, Error, Piece};
+use files_protocol::{Body, ClientId, Credentials, Error, MappedExtent};
 use placement::files::DATA_AT;
 use volume::{Result, Space, require};
 
@@ -35,10 +35,10 @@ impl State {
         &mut self,
         caller: &Credentials,
         mut file: InodeRow,
-        piece: Piece,
+        piece: MappedExtent,
         writer: ClientId,
     ) -> Outcome<Progress> {
-        let Piece { offset, len, address } = piece;
+        let MappedExtent { offset, len, address } = piece;
         file.require_writable_data(caller)?;
         let range = checked_range(offset, len)?;
         require(len > 0 && address % BLOCK == offset % BLOCK && address < ADDRESS_LIMIT, Error::Invalid)?;

@@ -100,7 +100,7 @@ impl State {
 
     /// The newest client that has a file open. That is `RETAINER` only if there is no other.
     pub(crate) fn last_opener(&self, inode: Inode) -> Result<Option<u64>> {
-        self.db.number("SELECT max(client) FROM opens WHERE inode = ?", [inode.0])
+        self.db.query_u64("SELECT max(client) FROM opens WHERE inode = ?", [inode.0])
     }
 
     /// Retains a file that has lost its last name.
@@ -113,8 +113,8 @@ impl State {
             self.release_oldest()?;
         }
 
-        self.db.run("INSERT OR IGNORE INTO leaving VALUES (?)", [RETAINER])?;
-        self.db.run("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, RETAINER])?;
+        self.db.execute("INSERT OR IGNORE INTO leaving VALUES (?)", [RETAINER])?;
+        self.db.execute("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, RETAINER])?;
         self.retention.enqueue(file.id, self.now.mono);
         Ok(())
     }

@@ -22,7 +22,7 @@ impl State {
         // The reservations of former clients are removed in steps, and count no longer.
         let sql = "SELECT 1 FROM shares s CROSS JOIN clients c ON c.id = s.client
             WHERE s.inode = ? AND s.client != ? AND (s.deny & ? OR s.access & ?) LIMIT 1";
-        let conflict = self.db.number(sql, params![file.id.0, client, share.access, share.deny])?;
+        let conflict = self.db.query_u64(sql, params![file.id.0, client, share.access, share.deny])?;
         Ok(if conflict.is_some() { Body::ShareConflict } else { Body::None })
     }
 
@@ -36,7 +36,7 @@ impl State {
         let client = self.share_holder(caller)?;
         let sql = "INSERT INTO shares VALUES (?1, ?2, ?3, ?4)
             ON CONFLICT DO UPDATE SET access = access | ?3, deny = deny | ?4";
-        self.db.run(sql, params![file.id.0, client, share.access, share.deny])?;
+        self.db.execute(sql, params![file.id.0, client, share.access, share.deny])?;
 
         // A reservation that denies nothing is an ordinary open, which its gateway repeats to the next leader.
         self.must_commit |= share.deny != 0;
@@ -51,7 +51,7 @@ impl State {
     ) -> Outcome<Body> {
         let client = self.share_holder(caller)?;
         let sql = "UPDATE shares SET access = access & ?, deny = deny & ? WHERE inode = ? AND client = ?";
-        self.db.run(sql, params![kept.access, kept.deny, file.id.0, client])?;
+        self.db.execute(sql, params![kept.access, kept.deny, file.id.0, client])?;
 
         // From now on the gateway repeats the downgrade, and no longer the open.
         self.must_commit = true;
@@ -70,7 +70,7 @@ impl State {
 
     pub(crate) fn remove_share(&self, inode: Inode, client: u64) -> Result {
         if self.has_second_format() {
-            self.db.run("DELETE FROM shares WHERE inode = ? AND client = ?", [inode.0, client])?;
+            self.db.execute("DELETE FROM shares WHERE inode = ? AND client = ?", [inode.0, client])?;
         }
         Ok(())
     }
@@ -80,7 +80,7 @@ impl State {
         if self.has_second_format() {
             let sql = "DELETE FROM shares WHERE NOT EXISTS
                 (SELECT 1 FROM opens o WHERE o.inode = shares.inode AND o.client = shares.client)";
-            self.db.run(sql, [])?;
+            self.db.execute(sql, [])?;
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ mod trim;
 pub use trim::{LOG_ENTRIES_MAX, entries_max, trim};
 
 use crate::note::{ELLIPSIS, TEXT_BYTES, insert_detail, truncate};
-use crate::restored::text;
+use crate::restored::record_json;
 use crate::txn::Source;
 use classifier::Classifier;
 use placement::Program;
@@ -40,8 +40,7 @@ const ACTOR_BYTES_MAX: usize = 64;
 const SCRUBS_WITHIN_MS: u64 = 60_000;
 
 /// What makes an entry's key unique: the revision that a node has reached, the node, and a count that it raises with each entry.
-// RENAME: LogPosition
-pub type Place = (Revision, NodeId, u64);
+pub type LogPosition = (Revision, NodeId, u64);
 
 /// The sender of a request.
 #[derive(Clone, Debug)]
@@ -56,8 +55,7 @@ pub struct Actor {
 /// One recorded action. docs/audit.md lists the actions and kinds; they are text, so that entries of later versions can be read.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Deed")]
-// RENAME: AuditEvent
-pub struct Deed {
+pub struct AuditEvent {
     /// What was done, such as `created` or `rolled_back`.
     pub action: String,
     /// The kind of the subject, such as `image` or `node`.
@@ -87,11 +85,10 @@ pub struct Entry {
     pub program: Option<Program>,
     /// The transaction's first action.
     #[serde(flatten)]
-    // RENAME: event
-    pub deed: Deed,
+    pub event: AuditEvent,
     /// Further actions of the same transaction.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub also: Vec<Deed>,
+    pub also: Vec<AuditEvent>,
     /// The number of further actions that did not fit into the entry.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub more: usize,
@@ -107,7 +104,7 @@ pub fn entry(
     actor: &Actor,
     writes: &[Write],
     at_ms: u64,
-    position: Place,
+    position: LogPosition,
 ) -> Option<Write> {
     let events = classify(source, writes);
     if events.is_empty() {
@@ -126,7 +123,7 @@ pub fn entry_of_cluster(
     source: &impl Source,
     writes: &[Write],
     at_ms: u64,
-    position: Place,
+    position: LogPosition,
 ) -> Option<Write> {
     let events = classify(source, writes);
     if events.is_empty() {
@@ -138,25 +135,24 @@ pub fn entry_of_cluster(
 }
 
 /// The write that records an action without a transaction. `action` and `what` make a sentence: `gave`, `the cluster's secret to …`.
-pub fn note(actor: &Actor, action: &str, what: &str, at_ms: u64, position: Place) -> Write {
-    let event = Deed::new(action, "cluster", what);
+pub fn note(actor: &Actor, action: &str, what: &str, at_ms: u64, position: LogPosition) -> Write {
+    let event = AuditEvent::new(action, "cluster", what);
     Entry::new(actor, at_ms).with_events(&[event]).to_write(&actor.key, position)
 }
 
 /// Whether `recorded`, a text of an entry, is `whole` or its truncated form.
-// RENAME: matches_recorded
-pub fn stands_for(recorded: &str, whole: &str) -> bool {
+pub fn matches_recorded(recorded: &str, whole: &str) -> bool {
     recorded == whole || recorded.strip_suffix(ELLIPSIS).is_some_and(|start| whole.starts_with(start))
 }
 
-fn classify(source: &impl Source, writes: &[Write]) -> Vec<Deed> {
+fn classify(source: &impl Source, writes: &[Write]) -> Vec<AuditEvent> {
     let mut classifier = Classifier::new(source, writes);
     classifier.classify_images();
     classifier.classify_cluster();
     classifier.finish()
 }
 
-impl Deed {
+impl AuditEvent {
     fn new(action: &str, kind: &str, name: impl ToString) -> Self {
         Self {
             action: action.into(),
@@ -210,16 +206,16 @@ impl Entry {
     }
 
     fn fits(&self) -> bool {
-        text(self).len() <= ENTRY_BYTES_MAX
+        record_json(self).len() <= ENTRY_BYTES_MAX
     }
 
     /// Adds as many of the events as fit, and counts the rest.
-    fn with_events(mut self, events: &[Deed]) -> Self {
+    fn with_events(mut self, events: &[AuditEvent]) -> Self {
         let Some((first, others)) = events.split_first() else { return self };
         self.more = others.len();
 
         let Some(bytes_max) = self.set_first_event(first) else {
-            self.deed.details.clear();
+            self.event.details.clear();
             return self;
         };
 
@@ -235,9 +231,9 @@ impl Entry {
     }
 
     /// Truncates the event's texts until the entry fits, and returns their limit. `None` if even the shortest are too long.
-    fn set_first_event(&mut self, event: &Deed) -> Option<usize> {
+    fn set_first_event(&mut self, event: &AuditEvent) -> Option<usize> {
         for bytes_max in TEXT_BYTES {
-            self.deed = event.truncated(bytes_max);
+            self.event = event.truncated(bytes_max);
             if self.fits() {
                 return Some(bytes_max);
             }
@@ -247,7 +243,7 @@ impl Entry {
 
     /// Whether the last entry is the same client's request for scrubs in the same pool.
     fn continues_scrubs(&self, source: &impl Source) -> bool {
-        let is_single_scrub = self.deed.action == cluster::SCRUB && self.also.is_empty() && self.more == 0;
+        let is_single_scrub = self.event.action == cluster::SCRUB && self.also.is_empty() && self.more == 0;
         if !is_single_scrub {
             return false;
         }
@@ -258,14 +254,13 @@ impl Entry {
         is_recent && Self { at_ms: self.at_ms, ..last } == *self
     }
 
-    fn to_write(&self, actor: &str, (revision, node, count): Place) -> Write {
+    fn to_write(&self, actor: &str, (revision, node, count): LogPosition) -> Write {
         let actor_crc = wire::block_crc(actor.as_bytes());
         let key = format!("{LOG}{:016x}-{:08x}-{count:016x}-{actor_crc:08x}", revision.0, node.0);
-        Write::Put { key, value: text(self), lease: None }
+        Write::Put { key, value: record_json(self), lease: None }
     }
 
-    // RENAME: events
-    pub fn deeds(&self) -> impl Iterator<Item = &Deed> {
-        std::iter::once(&self.deed).chain(&self.also)
+    pub fn events(&self) -> impl Iterator<Item = &AuditEvent> {
+        std::iter::once(&self.event).chain(&self.also)
     }
 }

@@ -26,8 +26,7 @@ const COMPARED_MAX: usize = 7;
 
 /// Both parts of the cluster's time, as the leader stores them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: ClusterTime
-pub struct Time {
+pub struct ClusterTime {
     /// The date, in milliseconds since 1970.
     pub date_ms: u64,
     /// The running time, in milliseconds. It starts at the date, which therefore stands in for it in records that lack it.
@@ -76,8 +75,7 @@ fn date_of(reports: &mut [u64], nodes: usize, last_ms: Option<u64>, own_ms: u64)
 
 /// The cluster's time as a command sees it.
 #[derive(Clone, Copy, Debug)]
-// RENAME: ClockReading
-pub struct Reading {
+pub struct ClockReading {
     /// The date, in milliseconds since 1970.
     pub date_ms: u64,
     /// The date if two nodes confirm it, else the earlier of it and the command's own clock. The time left until a given date is
@@ -87,7 +85,7 @@ pub struct Reading {
     pub counts_down: bool,
 }
 
-impl Reading {
+impl ClockReading {
     /// The prefixes that `of` reads.
     pub fn reads() -> Vec<String> {
         [CLOCK, key::NODES, key::STATS].map(str::to_owned).to_vec()
@@ -101,7 +99,7 @@ impl Reading {
             reports.iter().filter_map(|report| report.wall_ms).take(COMPARED_MAX).collect();
 
         // A damaged stored time counts as absent: the nodes' reports still give a date.
-        let last_ms = keys.get::<Time>(CLOCK).ok().flatten().map(|time| time.date_ms);
+        let last_ms = keys.get::<ClusterTime>(CLOCK).ok().flatten().map(|time| time.date_ms);
         let date_ms = date_of(&mut reports, nodes.len(), last_ms, own_ms);
         let is_confirmed = reports.iter().filter(|ms| agree(**ms, date_ms)).count() > 1;
 
@@ -117,11 +115,11 @@ impl Reading {
 #[derive(Default)]
 pub struct Clock {
     /// A time, and the moment from which it is counted on.
-    base: Option<(Time, Mono)>,
+    base: Option<(ClusterTime, Mono)>,
     /// The revision of the stored time.
     revision: Revision,
     /// What this process asked to be stored last.
-    written: Option<Time>,
+    written: Option<ClusterTime>,
     is_own: bool,
     write_due: Mono,
 }
@@ -140,7 +138,7 @@ impl Clock {
         self.revision = item.mod_revision;
 
         // If the record is damaged, this node counts on from what it has, and the leader overwrites it.
-        let stored = serde_json::from_str::<Time>(&item.value).ok();
+        let stored = serde_json::from_str::<ClusterTime>(&item.value).ok();
         self.is_own = stored.is_some() && stored == self.written;
         if !self.is_own
             && let Some(time) = stored
@@ -163,7 +161,7 @@ impl Clock {
         now: Mono,
         own_ms: u64,
         planted: Planted,
-    ) -> Option<Time> {
+    ) -> Option<ClusterTime> {
         let clocks = view.live().keys().filter_map(|node| reported_clock_ms(mirror, *node));
         let mut reports: Vec<u64> = clocks.take(COMPARED_MAX).collect();
         if reports.is_empty() {
@@ -177,19 +175,19 @@ impl Clock {
             date_ms = own_ms;
         }
 
-        let (base, _) = self.base.get_or_insert((Time { date_ms, running_ms: date_ms }, now));
+        let (base, _) = self.base.get_or_insert((ClusterTime { date_ms, running_ms: date_ms }, now));
         base.date_ms = date_ms.saturating_sub(passed_ms);
         let mut running_ms = base.running_ms.saturating_add(passed_ms);
         if planted.has(Bug::ClockJumpCounts) {
             running_ms = date_ms;
         }
 
-        Some(Time { date_ms, running_ms })
+        Some(ClusterTime { date_ms, running_ms })
     }
 
     /// The transaction that stores the time, if one is due. It is whenever the leader `acts`, so that a restart does not take the
     /// running time back behind what was dated by it.
-    pub fn store(&mut self, time: Time, now: Mono, acts: bool) -> Option<MetaRequest> {
+    pub fn store(&mut self, time: ClusterTime, now: Mono, acts: bool) -> Option<MetaRequest> {
         if self.is_own && !acts && now < self.write_due {
             return None;
         }

@@ -11,8 +11,7 @@ use wire::NodeId;
 
 /// A domain none of whose nodes is up.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-// RENAME: DownDomain
-pub struct Dark {
+pub struct DownDomain {
     pub level: Level,
     pub label: String,
     /// Its nodes that are not out.
@@ -20,8 +19,7 @@ pub struct Dark {
 }
 
 /// The domains that are down, without those inside another. One host alone is only a host, and one that is out was lost before.
-// RENAME: down_domains
-pub fn dark(view: &View) -> Vec<Dark> {
+pub fn down_domains(view: &View) -> Vec<DownDomain> {
     let mut domains: BTreeMap<(Level, &String), Vec<NodeId>> = BTreeMap::new();
     for node in view.nodes().keys() {
         if view.out().contains(node) && !view.live().contains_key(node) {
@@ -33,14 +31,14 @@ pub fn dark(view: &View) -> Vec<Dark> {
     }
 
     // The largest domains come first, so that those inside them can be left out.
-    let mut found: Vec<Dark> = Vec::new();
+    let mut found: Vec<DownDomain> = Vec::new();
     for ((level, label), nodes) in domains.into_iter().rev() {
         let hosts: BTreeSet<_> =
             nodes.iter().filter_map(|node| Some(&view.nodes().get(node)?.host)).collect();
-        let is_inside = |larger: &Dark| nodes.iter().all(|node| larger.nodes.contains(node));
+        let is_inside = |larger: &DownDomain| nodes.iter().all(|node| larger.nodes.contains(node));
         let is_down = !nodes.iter().any(|node| view.live().contains_key(node));
         if is_down && hosts.len() > 1 && !found.iter().any(is_inside) {
-            found.push(Dark { level, label: label.clone(), nodes });
+            found.push(DownDomain { level, label: label.clone(), nodes });
         }
     }
 

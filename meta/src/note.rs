@@ -44,8 +44,7 @@ pub(crate) fn insert_detail(details: &mut BTreeMap<String, Value>, name: &str, v
 /// The actions that a note can record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-// RENAME: NoteAction
-pub enum Act {
+pub enum NoteAction {
     SetInnerQuota,
     BrokeLocks,
     FreedSpace,
@@ -60,10 +59,10 @@ pub enum Act {
 
 /// An action and its details. It is serialised as an array of the two.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Note(pub(crate) Act, pub(crate) BTreeMap<String, Value>);
+pub struct Note(pub(crate) NoteAction, pub(crate) BTreeMap<String, Value>);
 
 impl Note {
-    pub fn new(act: Act) -> Self {
+    pub fn new(act: NoteAction) -> Self {
         Self(act, BTreeMap::new())
     }
 

@@ -1,7 +1,7 @@
 //! What is wrong with images: damage, overdue schedules, and work that stands still. `status`, `explain`, `tasks` and the metrics
 //! all show this one list. It follows from the metadata alone, so no restart makes an entry go away.
 //!
-//! A new kind is a variant of [`Kind`] and a function in `backups`, `damage`, `files` or `work` that `list` calls. `cluster` has the same for
+//! A new kind is a variant of [`ImageProblemKind`] and a function in `backups`, `damage`, `files` or `work` that `list` calls. `cluster` has the same for
 //! pools, disks and the metadata.
 
 mod backups;
@@ -10,9 +10,9 @@ mod damage;
 mod files;
 mod work;
 
-pub use cluster::{ClusterKind, ClusterProblem, METADATA_WARNING_PERCENT, Scope, of_cluster};
-pub use files::{why_unanswered, why_unled};
-pub use work::{Jobs, Wait, jobs, wait_of};
+pub use cluster::{ClusterProblem, ClusterProblemKind, METADATA_WARNING_PERCENT, ProblemScope, of_cluster};
+pub use files::{why_leaderless, why_unanswered};
+pub use work::{JobBlocker, Jobs, jobs, wait_of};
 
 use crate::key::{SEND_HISTORY, SENDING};
 use crate::view::View;
@@ -24,8 +24,7 @@ use wire::ImageId;
 
 /// What kind of problem an image has. The worst come first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-// RENAME: ImageProblemKind
-pub enum Kind {
+pub enum ImageProblemKind {
     /// A record of its layers is missing or damaged, or a restore could not bring it back.
     Unreadable,
     /// It or one of its snapshots has blocks of which no copy is good.
@@ -62,7 +61,7 @@ pub enum Kind {
     S3NearQuota,
 }
 
-impl Kind {
+impl ImageProblemKind {
     pub const ALL: &[Self] = &[
         Self::Unreadable,
         Self::LostBlocks,
@@ -112,7 +111,7 @@ impl Kind {
     }
 }
 
-impl Serialize for Kind {
+impl Serialize for ImageProblemKind {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.name())
     }
@@ -123,7 +122,7 @@ impl Serialize for Kind {
 pub struct ImageProblem {
     /// The kind of problem, such as `lost_blocks` or `schedule_overdue`.
     #[schemars(with = "String")]
-    pub kind: Kind,
+    pub kind: ImageProblemKind,
     /// The number of the image.
     pub image_id: ImageId,
     /// The name of the image, or the last one that it had.
@@ -162,7 +161,7 @@ impl std::fmt::Display for LostRange {
 
 impl ImageProblem {
     /// A problem that affects no snapshots or clones. `what` follows "image NAME".
-    pub fn new(view: &View, kind: Kind, image_id: ImageId, what: &str, advice: String) -> Self {
+    pub fn new(view: &View, kind: ImageProblemKind, image_id: ImageId, what: &str, advice: String) -> Self {
         let image = name_of(view, image_id);
         let removed = if view.is_gone(image_id) { "removed " } else { "" };
         let sentence = format!("{removed}image {image} {what}");

@@ -6,7 +6,7 @@ use wire::{ImageId, NodeId};
 
 /// Key of the history of used space, which `drystone serve` keeps. Releases before 0.7.0 pass over it.
 pub const CAPACITY_HISTORY: &str = "/capacity-history";
-/// A range request for this key is answered with one [`Report`]. A node before 0.7.0 answers with no key.
+/// A range request for this key is answered with one [`LoadReport`]. A node before 0.7.0 answers with no key.
 pub const ASK_RATES: &str = "/ask/rates";
 /// A report has this many of the images with the most operations, and as many with the most bytes.
 pub const IMAGES_REPORTED_MAX: usize = 100;
@@ -28,8 +28,7 @@ pub struct ImageReport {
 
 /// A node's load since the same connection asked last.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: LoadReport
-pub struct Report {
+pub struct LoadReport {
     pub node: NodeId,
     /// The time that it covers, by the node's monotonic clock. A connection's first report covers none.
     pub span_ns: Option<u64>,

@@ -11,13 +11,12 @@ use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, NodeId, PgId, SliceId};
 
-/// Prefix of [`LeftOut`] keys: on disks, and in restored metadata until it is confirmed.
+/// Prefix of [`OmittedRecords`] keys: on disks, and in restored metadata until it is confirmed.
 pub const LEFT_OUT: &str = "/left-out/";
 
 /// Records of an image that found no room on the disks.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
-// RENAME: OmittedRecords
-pub struct LeftOut {
+pub struct OmittedRecords {
     pub image: ImageId,
     /// The layers of snapshots, each as its distance from the one before: that compresses to almost nothing.
     pub snapshots: Vec<u32>,
@@ -25,7 +24,7 @@ pub struct LeftOut {
     pub options: bool,
 }
 
-impl LeftOut {
+impl OmittedRecords {
     /// What a person should know, if anything is missing.
     pub fn warning(all: &[Self]) -> Option<String> {
         if all.is_empty() {
@@ -44,7 +43,7 @@ impl LeftOut {
     }
 }
 
-/// The prefixes that `Pending::of` and `confirm` read.
+/// The prefixes that `PendingRestore::of` and `confirm` read.
 pub fn reads_confirm() -> Vec<String> {
     let all = [
         RESTORED,
@@ -63,8 +62,7 @@ pub fn reads_confirm() -> Vec<String> {
 
 /// Why restored metadata cannot be confirmed yet. The texts name nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-// RENAME: ConfirmBlocker
-pub enum NotYet {
+pub enum ConfirmBlocker {
     /// Some slices have not reported what they hold.
     #[error(
         "nodes {0} have not said yet what their disks hold. Start them; if they are lost, --without-missing continues \
@@ -98,10 +96,9 @@ pub enum NotYet {
 
 /// What restored metadata still waits for.
 #[derive(Clone, Debug)]
-// RENAME: PendingRestore
-pub struct Pending {
+pub struct PendingRestore {
     /// What keeps a person from confirming it.
-    pub obstacle: Option<NotYet>,
+    pub obstacle: Option<ConfirmBlocker>,
     /// The slices that the placement groups wait for.
     pub unheard: BTreeSet<SliceId>,
     /// The result of [`unheld`] for the slices that are awaited, were given up or are held back.
@@ -182,7 +179,7 @@ fn is_forming(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> 
     without_record.any(|pg| missing.is_empty() || view.holdings().all().any(|(_, held)| held.has(pg)))
 }
 
-impl Pending {
+impl PendingRestore {
     /// `None` when the metadata was not restored, or a person has confirmed it.
     pub fn of(view: &View) -> Option<Self> {
         let restored = view.holdings().unconfirmed()?;
@@ -205,15 +202,15 @@ impl Pending {
 
         let taking_nodes = restored.source.iter().flat_map(|source| &source.taking).map(|(node, _)| *node);
         let obstacle = if let Some(names) = node_names(view, taking_nodes) {
-            Some(NotYet::Taking(names))
+            Some(ConfirmBlocker::Taking(names))
         } else if let Some(names) = node_names(view, awaited_nodes) {
-            Some(NotYet::Unheard(names))
+            Some(ConfirmBlocker::Unheard(names))
         } else if is_forming(view, restored, &missing) {
-            Some(NotYet::Forming)
+            Some(ConfirmBlocker::Forming)
         } else if let Some(names) = node_names(view, late_nodes) {
-            Some(NotYet::Late(names))
+            Some(ConfirmBlocker::Late(names))
         } else {
-            without_record(view).map(NotYet::NoPool)
+            without_record(view).map(ConfirmBlocker::NoPool)
         };
         Some(Self { obstacle, unheard: awaited_slices, unheld: unheld(view, restored, &missing) })
     }
@@ -221,19 +218,19 @@ impl Pending {
 
 /// The next step of `meta confirm`: while slices are awaited it only gives them up, and afterwards it ends the restore. `None`
 /// when there is nothing to confirm.
-pub fn confirm(view: &View, without_missing: bool) -> Result<Option<MetaRequest>, NotYet> {
-    let Some(pending) = Pending::of(view) else { return Ok(None) };
+pub fn confirm(view: &View, without_missing: bool) -> Result<Option<MetaRequest>, ConfirmBlocker> {
+    let Some(pending) = PendingRestore::of(view) else { return Ok(None) };
     let Some((restored, revision)) = &view.holdings().restored else { return Ok(None) };
     let compares = vec![Compare::ModRevision { key: RESTORED.into(), revision: *revision }];
 
     match pending.obstacle {
-        Some(NotYet::Unheard(_)) if without_missing => {
+        Some(ConfirmBlocker::Unheard(_)) if without_missing => {
             let without = restored.without.union(&pending.unheard).copied().collect();
-            let value = text(&Restored { without, ..restored.clone() });
+            let value = record_json(&Restored { without, ..restored.clone() });
             let writes = vec![Write::Put { key: RESTORED.into(), value, lease: None }];
             return Ok(Some(MetaRequest::Txn { compares, writes }));
         }
-        Some(NotYet::Late(_) | NotYet::NoPool(_)) if without_missing => {}
+        Some(ConfirmBlocker::Late(_) | ConfirmBlocker::NoPool(_)) if without_missing => {}
         Some(obstacle) => return Err(obstacle),
         None => {}
     }
@@ -266,8 +263,7 @@ fn has_reported(view: &View, restored: &Restored, slice: SliceId) -> bool {
 }
 
 /// A record as it is stored.
-// RENAME: record_json
-pub fn text<T: Serialize>(value: &T) -> String {
+pub fn record_json<T: Serialize>(value: &T) -> String {
     // Records consist of numbers, texts and lists, so serialising them cannot fail.
     serde_json::to_string(value).unwrap_or_default()
 }

@@ -35,8 +35,7 @@ pub struct PartFailure {
 /// What services say of themselves after release 0.7.0.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-// RENAME: ServiceDetails
-pub struct Details {
+pub struct ServiceDetails {
     pub formats: Formats,
     /// The address to which NFS is bound, which may be the wildcard.
     pub nfs_bound: Option<IpAddr>,
@@ -63,7 +62,7 @@ pub struct Record {
     pub s3: Option<S3Service>,
     /// `None`: its release is 0.7.0 or older.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub details: Option<Details>,
+    pub details: Option<ServiceDetails>,
 }
 
 // A flattened struct cannot read numbers that are keys.
@@ -79,8 +78,7 @@ impl TryFrom<serde_json::Value> for Record {
 
 /// What is in use, and is not answered by a service at the service address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-// RENAME: CoverageGaps
-pub struct Gaps {
+pub struct CoverageGaps {
     /// A file system is exported, and NFS does not listen there.
     pub nfs: bool,
     /// A store has a port, and S3 does not listen there.
@@ -89,7 +87,7 @@ pub struct Gaps {
     pub ports: usize,
 }
 
-impl Gaps {
+impl CoverageGaps {
     /// Less is better. Protocols come first, so that no tenant's choice of ports can take NFS from all others.
     pub fn weight(self) -> impl Ord {
         (u8::from(self.nfs) + u8::from(self.s3), self.ports)
@@ -140,8 +138,12 @@ impl Record {
     }
 
     /// What the clients of these volumes would miss if this service had the address.
-    pub fn gaps<'a>(&self, address: IpAddr, volumes: impl Iterator<Item = (ImageId, &'a FsOptions)>) -> Gaps {
-        let mut gaps = Gaps::default();
+    pub fn gaps<'a>(
+        &self,
+        address: IpAddr,
+        volumes: impl Iterator<Item = (ImageId, &'a FsOptions)>,
+    ) -> CoverageGaps {
+        let mut gaps = CoverageGaps::default();
         for (image, options) in volumes {
             gaps.nfs |= !options.exports.is_empty() && !self.has_nfs_at(address);
             if options.port.is_none() {
@@ -170,10 +172,10 @@ mod tests {
         let mut record: Record = serde_json::from_str(text).unwrap();
         assert_eq!([Kind::FileSystem, Kind::Store].map(|kind| record.format(kind)), [1, 1]);
 
-        record.details = Some(Details {
+        record.details = Some(ServiceDetails {
             formats: Formats { files: 2, s3: 3 },
             clock_waits: [(ImageId(7), "why".to_owned())].into(),
-            ..Details::default()
+            ..ServiceDetails::default()
         });
         let new_text = serde_json::to_string(&record).unwrap();
         assert_eq!([Kind::FileSystem, Kind::Store].map(|kind| record.format(kind)), [2, 3]);

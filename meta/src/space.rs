@@ -3,7 +3,7 @@
 //! Writes spread evenly over a pool's PGs, and fail once one slice is full. So what fits is bounded by the slice that fills first,
 //! not by the sum of all.
 
-use crate::txn::forecast::Reports;
+use crate::txn::forecast::NodeReports;
 use crate::view::View;
 use placement::{Pool, SliceStat};
 use schemars::JsonSchema;
@@ -28,7 +28,7 @@ pub struct PoolSpace {
 
 impl PoolSpace {
     /// The space of every pool, by the reports of the nodes that are up.
-    pub fn of_all(view: &View, reports: &Reports) -> BTreeMap<PoolId, Self> {
+    pub fn of_all(view: &View, reports: &NodeReports) -> BTreeMap<PoolId, Self> {
         let provisioned = view.provisioned();
         let object_bytes = reports.object_bytes();
 

@@ -17,7 +17,7 @@ pub use layer_map::{LayerChange, LayerMap};
 pub use splits::Splits;
 pub use troubles::Troubles;
 
-use gone::Gone;
+use gone::RetiredSlices;
 use placement::layout::Layout;
 use placement::{
     Cluster, DiskRecord, Drain, Image, Live, NextId, Node, PgRecord, Pool, Scheme, ScrubRecord, Settings, key,
@@ -38,8 +38,7 @@ pub struct PgEntry {
 
 /// Where a slice is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: SliceLocation
-pub struct Home {
+pub struct SliceLocation {
     pub node: NodeId,
     pub core: u16,
 }
@@ -56,8 +55,7 @@ pub enum Drawback {
 
 /// What a change was about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: ViewChange
-pub enum Touched {
+pub enum ViewChange {
     /// `/cluster`.
     Cluster,
     /// A pool was created, changed or removed, or its split has come further.
@@ -134,7 +132,7 @@ pub struct View {
     scrubs: BTreeMap<PgId, (ScrubRecord, Revision)>,
     drains: BTreeMap<NodeId, Drain>,
     out: BTreeSet<NodeId>,
-    gone: Gone,
+    gone: RetiredSlices,
     voters_wanted: Option<usize>,
     guard: Revision,
     settings: Settings,
@@ -152,7 +150,7 @@ pub struct View {
     layout_matters: OnceLock<bool>,
     /// Pools that get more PGs.
     pub splits: Splits,
-    homes: BTreeMap<SliceId, Home>,
+    homes: BTreeMap<SliceId, SliceLocation>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
     former_primary: Option<SliceId>,
@@ -231,7 +229,7 @@ impl View {
     }
 
     /// The slices of retired disks.
-    pub fn gone(&self) -> &Gone {
+    pub fn gone(&self) -> &RetiredSlices {
         &self.gone
     }
 
@@ -391,7 +389,7 @@ impl View {
     }
 
     /// Where a slice is.
-    pub fn home(&self, slice: SliceId) -> Option<Home> {
+    pub fn home(&self, slice: SliceId) -> Option<SliceLocation> {
         self.homes.get(&slice).copied()
     }
 

@@ -37,14 +37,14 @@ pub(crate) enum Asked {
 type Outcome = (Owner, Result<(), RdmaError>);
 
 /// How threads tell that they are done.
-struct Bell {
+struct CompletionChannel {
     /// An event of the kernel's.
     fd: Arc<OwnedFd>,
     tell: Sender<Outcome>,
     told: Receiver<Outcome>,
 }
 
-impl Bell {
+impl CompletionChannel {
     fn new() -> io::Result<Self> {
         // SAFETY: a plain system call.
         let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
@@ -60,7 +60,7 @@ impl Bell {
 /// A core's queue pairs that are being connected.
 #[derive(Default)]
 pub(crate) struct Connects {
-    bell: Option<Bell>,
+    channel: Option<CompletionChannel>,
     /// As many as there are threads: those that others asked for have bounds (`has_room`), and ours are connections of
     /// our own.
     paths: BTreeMap<Owner, (Path, Asked)>,
@@ -71,11 +71,11 @@ pub(crate) struct Connects {
 impl Connects {
     /// Connects a path's queue pair to the peer's.
     fn begin(&mut self, owner: Owner, path: Path, peer: &Offer, asked: Asked) -> io::Result<()> {
-        let bell = match &mut self.bell {
-            Some(bell) => bell,
-            none => none.insert(Bell::new()?),
+        let channel = match &mut self.channel {
+            Some(channel) => channel,
+            none => none.insert(CompletionChannel::new()?),
         };
-        let (fd, tell) = (bell.fd.clone(), bell.tell.clone());
+        let (fd, tell) = (channel.fd.clone(), channel.tell.clone());
         let connect = path.pair.to_connect(peer);
         start(move || {
             // Nobody listens when the core has ended, which waits for this.
@@ -90,7 +90,7 @@ impl Connects {
 
     /// The next one that is done.
     fn next(&mut self) -> Option<(Owner, Path, Asked, Result<(), RdmaError>)> {
-        let (owner, result) = self.bell.as_ref()?.told.try_recv().ok()?;
+        let (owner, result) = self.channel.as_ref()?.told.try_recv().ok()?;
         let (path, asked) = self.paths.remove(&owner)?;
         Some((owner, path, asked, result))
     }
@@ -117,7 +117,7 @@ impl Drop for Connects {
     /// Threads use queue pairs of ours: each is waited for.
     fn drop(&mut self) {
         while !self.paths.is_empty()
-            && let Some(Ok((owner, _))) = self.bell.as_ref().map(|bell| bell.told.recv())
+            && let Some(Ok((owner, _))) = self.channel.as_ref().map(|channel| channel.told.recv())
         {
             self.paths.remove(&owner);
         }
@@ -145,12 +145,12 @@ impl RdmaTransport {
     }
 
     fn watch_connects(&mut self, io: &mut TransportIo<'_>) {
-        let Connects { bell: Some(bell), paths, watching } = &mut self.connects else { return };
+        let Connects { channel: Some(channel), paths, watching } = &mut self.connects else { return };
         if *watching || paths.is_empty() {
             return;
         }
         *watching = true;
-        let entry = opcode::PollAdd::new(types::Fd(bell.fd.as_raw_fd()), libc::POLLIN as u32).build();
+        let entry = opcode::PollAdd::new(types::Fd(channel.fd.as_raw_fd()), libc::POLLIN as u32).build();
         // SAFETY: the entry points to no memory.
         unsafe { io.ring.push_net(entry, CONNECTED) }
     }
@@ -158,10 +158,10 @@ impl RdmaTransport {
     /// The bell has rung.
     pub(crate) fn connects_done(&mut self, io: &mut TransportIo<'_>) {
         self.connects.watching = false;
-        if let Some(bell) = &self.connects.bell {
+        if let Some(channel) = &self.connects.channel {
             let mut rung = 0u64;
             // SAFETY: eight bytes of ours, from an open descriptor that does not block.
-            unsafe { libc::read(bell.fd.as_raw_fd(), (&raw mut rung).cast(), size_of::<u64>()) };
+            unsafe { libc::read(channel.fd.as_raw_fd(), (&raw mut rung).cast(), size_of::<u64>()) };
         }
         while let Some((owner, path, asked, result)) = self.connects.next() {
             // A GID that is nowhere takes a thread for a second: whoever names one does so ever more rarely.

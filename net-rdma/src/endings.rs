@@ -126,7 +126,7 @@ impl RdmaTransport {
         for slot in 0..self.entries.len() as u16 {
             let Some(entry) = self.at(slot) else { continue };
             let Some(path) = &entry.path else { continue };
-            let stall = entry.patience.look(&path.link, io.now);
+            let stall = entry.stall_detector.look(&path.link, io.now);
             if stall == Stall::Over && entry.phase == Phase::Switched {
                 self.fail(io, slot, CloseReason::TimedOut, "the peer takes nothing any more");
             }
@@ -137,20 +137,23 @@ impl RdmaTransport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scene::{CONN, Did, scene};
+    use crate::scene::{CONN, TransportCall, scene};
     use wire::frame::LINK_SWITCH;
 
     #[test]
     fn the_side_that_connected_learns_of_a_break_before_the_end() {
         scene(Phase::Switched, None, |rdma, io, did| {
             rdma.broke(io, 0, CloseReason::Broken(libc::EIO), "retries exceeded");
-            assert_eq!(did.take(), [Did::Told(LINK_ABANDON), Did::Closed { after_flush: true }]);
+            assert_eq!(
+                did.take(),
+                [TransportCall::Told(LINK_ABANDON), TransportCall::Closed { after_flush: true }]
+            );
             // Only for a moment: a peer that is gone takes nothing.
             let due = rdma.deadline_here().expect("somebody looks again");
             assert!(due <= io.now.plus_ms(FAREWELL_MS));
             io.now = due;
             rdma.end_farewells(io);
-            assert_eq!(did.take(), [Did::Closed { after_flush: false }]);
+            assert_eq!(did.take(), [TransportCall::Closed { after_flush: false }]);
         });
     }
 
@@ -163,7 +166,7 @@ mod tests {
         {
             scene(Phase::Switched, to, move |rdma, io, did| {
                 rdma.fail(io, 0, reason, "a test");
-                assert_eq!(did.take(), [Did::Closed { after_flush: false }]);
+                assert_eq!(did.take(), [TransportCall::Closed { after_flush: false }]);
                 assert_eq!(rdma.deadline_here(), None);
             });
         }
@@ -174,7 +177,7 @@ mod tests {
         let to = "10.0.0.1:7700".parse().unwrap();
         scene(Phase::Switched, Some(to), move |rdma, io, did| {
             rdma.frame_beneath(io, CONN, crate::scene::step(LINK_ABANDON));
-            assert_eq!(did.take(), [Did::Closed { after_flush: false }]);
+            assert_eq!(did.take(), [TransportCall::Closed { after_flush: false }]);
             assert!(!rdma.peers.may_try(to, io.now), "the next connection would try the same path at once");
             assert_eq!(rdma.peers.failed(to, io.now), 4_000, "it counted once");
             // The queue pair's own error comes behind it, and a frame that nobody may send any more.
@@ -192,10 +195,10 @@ mod tests {
         let to = "10.0.0.1:7700".parse().unwrap();
         scene(Phase::Offered, Some(to), |rdma, io, did| {
             rdma.frame_beneath(io, CONN, crate::scene::step(LINK_ABANDON));
-            assert_eq!(did.take(), [Did::Told(LINK_ABANDON)]);
+            assert_eq!(did.take(), [TransportCall::Told(LINK_ABANDON)]);
             // The peer had switched before it heard.
             rdma.frame_beneath(io, CONN, crate::scene::step(LINK_SWITCH));
-            assert_eq!(did.take(), [Did::Closed { after_flush: true }]);
+            assert_eq!(did.take(), [TransportCall::Closed { after_flush: true }]);
         });
     }
 
@@ -204,7 +207,7 @@ mod tests {
         for phase in [Phase::Offered, Phase::Connecting, Phase::Probing, Phase::Answered] {
             scene(phase, None, move |rdma, io, did| {
                 rdma.broke(io, 0, CloseReason::Broken(libc::EIO), "cannot be posted");
-                assert_eq!(did.take(), [Did::Told(LINK_ABANDON)], "{phase:?}");
+                assert_eq!(did.take(), [TransportCall::Told(LINK_ABANDON)], "{phase:?}");
             });
         }
     }

@@ -1,6 +1,6 @@
 //! A connection's way to RDMA.
 
-use crate::link::{Link, Patience};
+use crate::link::{Link, StallDetector};
 use crate::queue_pair::{Owner, QueuePair};
 use reactor::{ConnId, Mono};
 use std::mem::ManuallyDrop;
@@ -73,7 +73,7 @@ pub(crate) struct Entry {
     /// When the probe was sent; at the other side, when the offer came.
     pub(crate) probed: Mono,
     /// With a peer that owes something.
-    pub(crate) patience: Patience,
+    pub(crate) stall_detector: StallDetector,
 }
 
 impl Entry {
@@ -97,7 +97,7 @@ impl Entry {
             waits: false,
             deadline: None,
             probed: now,
-            patience: Patience::new(now),
+            stall_detector: StallDetector::new(now),
         }
     }
 }

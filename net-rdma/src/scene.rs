@@ -14,14 +14,14 @@ pub(crate) const CONN: ConnId = ConnId(7);
 
 /// What the transport beneath was asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Did {
+pub(crate) enum TransportCall {
     /// To send this step of the negotiation.
     Told(u16),
     /// To close the connection.
     Closed { after_flush: bool },
 }
 
-type Log = Rc<RefCell<Vec<Did>>>;
+type Log = Rc<RefCell<Vec<TransportCall>>>;
 type Play = Box<dyn FnOnce(&mut TransportIo<'_>)>;
 
 struct Beneath(Log);
@@ -49,7 +49,7 @@ fn frame(header: Header) -> Frame {
 pub(crate) fn scene(
     phase: Phase,
     to: Option<SocketAddr>,
-    play: impl FnOnce(&mut RdmaTransport, &mut TransportIo<'_>, &RefCell<Vec<Did>>) + 'static,
+    play: impl FnOnce(&mut RdmaTransport, &mut TransportIo<'_>, &RefCell<Vec<TransportCall>>) + 'static,
 ) {
     let played = Rc::new(RefCell::new(false));
     let over = played.clone();
@@ -119,10 +119,10 @@ impl Transport for Beneath {
         CONN
     }
     fn send(&mut self, _: &mut TransportIo<'_>, _: ConnId, frame: Frame) -> Result<(), Full> {
-        self.0.borrow_mut().push(Did::Told(frame.header.blocks));
+        self.0.borrow_mut().push(TransportCall::Told(frame.header.blocks));
         Ok(())
     }
     fn close(&mut self, _: &mut TransportIo<'_>, _: ConnId, after_flush: bool) {
-        self.0.borrow_mut().push(Did::Closed { after_flush });
+        self.0.borrow_mut().push(TransportCall::Closed { after_flush });
     }
 }

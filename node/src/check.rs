@@ -6,8 +6,8 @@ use crate::config::{
 use crate::disks::pairs::{self, Search};
 use crate::error::DiskProblem;
 use crate::{Error, disks};
-use admin::health::probes::{ask_all, awaited};
-use admin::scrape::Reader;
+use admin::health::probes::{probe_all, wait_reason};
+use admin::scrape::PageClient;
 use net_rdma::Plan;
 use reactor::backend::{Ring, allowed_cpus};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -127,15 +127,16 @@ pub(crate) fn data_address(config: &NodeConfig, cores: u16) -> SocketAddr {
 pub fn why_silent(contacts: &[SocketAddr]) -> Vec<String> {
     let local = ConfigFile::read(&config::default_path()).and_then(ConfigFile::resolve).ok();
     let token = config::local_token();
-    ask_all(contacts, |control| {
+    probe_all(contacts, |control| {
         let is_own = |local: &&NodeConfig| {
             local.control == *control || local.voters.iter().any(|voter| voter.address == *control)
         };
-        let reader = Reader::new(token.as_ref(), local.as_ref().filter(is_own).map(|local| local.cluster));
+        let reader =
+            PageClient::new(token.as_ref(), local.as_ref().filter(is_own).map(|local| local.cluster));
         let why = match local.as_ref().filter(|local| local.control == *control) {
-            Some(local) => lacking_address(local).or_else(|| awaited(&reader, local.http)),
+            Some(local) => lacking_address(local).or_else(|| wait_reason(&reader, local.http)),
             None if control.port() == DEFAULT_CONTROL_PORT => {
-                awaited(&reader, SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT))
+                wait_reason(&reader, SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT))
             }
             None => None,
         };

@@ -111,7 +111,7 @@ fn beside(disk: &Disk<'_>, own: &DiskSuper) -> std::io::Result<Vec<Signature>> {
         DiskSuper::offsets().iter().any(|start| within(*start, BLOCK_BYTES as u64))
             || own.slices.iter().any(|slice| within(slice.offset, slice.len))
     };
-    Ok(disk.known()?.into_iter().filter(|signature| !is_own(signature.at)).collect())
+    Ok(disk.find_known()?.into_iter().filter(|signature| !is_own(signature.at)).collect())
 }
 
 const _: () = assert!(EDGE_BYTES == FIRST_SLICE_BYTES, "what lies before the first slice is an edge");
@@ -129,7 +129,7 @@ fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {
     if let (Ok(own), Err(SuperError::Blank | SuperError::NotOurs)) =
         (&found, DiskSuper::decode(&first, bytes, None))
     {
-        let mut others = signatures(path, |disk| disk.known())?;
+        let mut others = signatures(path, |disk| disk.find_known())?;
         others.retain(|other| other.at < FIRST_SLICE_BYTES && !other.is_partition_table());
         if !others.is_empty() {
             return Err(problem(path, DiskProblem::Overwritten { disk: own.disk, found: others }));
@@ -140,7 +140,7 @@ fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {
         if let Ok(Some(table)) = pairs::table(path) {
             return Err(problem(path, DiskProblem::IsSsd(table.into())));
         }
-        let others = signatures(path, |disk| disk.foreign())?;
+        let others = signatures(path, |disk| disk.find_foreign())?;
         return Err(problem(
             path,
             match others.is_empty() {

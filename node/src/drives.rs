@@ -12,11 +12,11 @@ use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
 use admin::disk_status::DiskStatus;
 use admin::error::at;
-use admin::layout::filling;
+use admin::layout::describe_backfill;
 use admin::operations::disk::{Add, Retire};
 use admin::operations::{Operation, require};
 use admin::plan::Plan;
-use admin::retirement::{self, Found, loss_of};
+use admin::retirement::{self, ResolvedDisk, wait_for_salvage};
 use admin::state::ClusterState;
 use admin::units::ByteSize;
 use consensus::{GROUP_KEY, Group};
@@ -217,8 +217,9 @@ pub fn add(
     }
     let current = ClusterState::read(cluster)?;
     let (mut plan, after) = Plan::of(what(), &current, &pretend(&current, node, args, args.slices(), None)?)?;
-    let known = admin::layout::unused(&current);
-    plan.effects.extend(admin::layout::unused(&after).into_iter().filter(|note| !known.contains(note)));
+    let known = admin::layout::placement_notes(&current);
+    plan.effects
+        .extend(admin::layout::placement_notes(&after).into_iter().filter(|note| !known.contains(note)));
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
     let id = cluster.id()?;
     plan.effects.extend(args.hard_disk_note());
@@ -238,7 +239,7 @@ pub fn add(
         "disk {} on {} serves on node {node} and {}. {}",
         superblock.disk,
         path.display(),
-        filling(cluster, superblock.disk)?,
+        describe_backfill(cluster, superblock.disk)?,
         record(args.config.as_deref(), id, node, None, Some(&path))
     )))
 }
@@ -246,9 +247,9 @@ pub fn add(
 /// Takes a disk out of the cluster for good.
 pub fn retire(cluster: &mut Cluster, context: &dyn Context, args: &Retire) -> Result<Option<String>, Error> {
     let current = ClusterState::read(cluster)?;
-    let old = retirement::find(&current, &args.disk, args.node)?;
+    let old = retirement::resolve_disk(&current, &args.disk, args.node)?;
     let Some(outcome) = exactly(args, &old, None).run(cluster, context)? else { return Ok(None) };
-    let loss = loss_of(cluster, &outcome.reply.lost)?;
+    let loss = wait_for_salvage(cluster, &outcome.reply.lost)?;
     let edit = record(None, cluster.id()?, old.node, own_path(&old, &current), None);
     Ok(Some(format!("{}. {edit}{loss}", outcome.text)))
 }
@@ -262,12 +263,12 @@ pub fn replace(
 ) -> Result<Option<String>, Error> {
     Retire::ROLE.check(cluster)?;
     let current = ClusterState::read(cluster)?;
-    let old = retirement::find(&current, &going.disk, going.node)?;
+    let old = retirement::resolve_disk(&current, &going.disk, going.node)?;
     let usual = if args.is_hard_disk() { 1 } else { old.disk.slices.len() };
     let slices = args.slices.map_or(usual, |slices| slices as usize);
     let with_new = pretend(&current, old.node, args, slices, Some(old.disk.uuid))?;
-    let mut plan =
-        going.plan_on(&ClusterState::of(current.keys.after(&with_new), current.roster.clone())?, &old)?;
+    let mut plan = going
+        .plan_on(&ClusterState::from_keys(current.keys.after(&with_new), current.roster.clone())?, &old)?;
     plan.what = format!("replace {} by {}", old.name(), args.disk.display());
     plan.effects
         .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.disk.display())));
@@ -323,7 +324,7 @@ pub fn replace(
     let up = is_up(cluster, node)?;
     let taken = if up { take_up(cluster, node, disk, &new_path) } else { Ok(()) };
     let edit = record(args.config.as_deref(), id, node, own_path(&old, &current), Some(&new_path));
-    let (name, loss) = (old.name(), loss_of(cluster, &lost)?);
+    let (name, loss) = (old.name(), wait_for_salvage(cluster, &lost)?);
     if let Err(error) = taken {
         let why =
             format!("{error}. {edit} It is taken with the next start of node {node}, or by `disk add`{loss}");
@@ -333,14 +334,14 @@ pub fn replace(
         ));
     }
     let when = match up {
-        true => format!("and {}", filling(cluster, disk)?),
+        true => format!("and {}", describe_backfill(cluster, disk)?),
         false => "when its node starts".to_owned(),
     };
     Ok(Some(format!("{name} is retired, disk {disk} on {path} takes its place {when}. {edit}{loss}")))
 }
 
 /// The request for the very disk that was found: its path may lead to another one by then.
-fn exactly(request: &Retire, old: &Found, replaced_by: Option<DiskUuid>) -> Retire {
+fn exactly(request: &Retire, old: &ResolvedDisk, replaced_by: Option<DiskUuid>) -> Retire {
     Retire { disk: old.disk.uuid.to_string(), replaced_by, ..*request }
 }
 
@@ -355,7 +356,7 @@ pub(crate) fn take_up(
 }
 
 /// A disk's path, unless another disk of its node has that by now.
-fn own_path<'a>(old: &'a Found, current: &ClusterState) -> Option<&'a Path> {
+fn own_path<'a>(old: &'a ResolvedDisk, current: &ClusterState) -> Option<&'a Path> {
     let path = Path::new(&old.disk.path);
     let shares = |other: &DiskStatus| {
         other.node == old.node && other.disk != old.disk.uuid && is_same_path(other.path.as_ref(), path)

@@ -4,7 +4,7 @@ use admin::words::shell_word;
 use admin::{Failure, Kind};
 use placement::SsdFailure;
 use std::path::PathBuf;
-use support_os::signatures::{Signature, listed};
+use support_os::signatures::{Signature, describe_signatures};
 use thiserror::Error;
 
 /// Why a node, or work on its files, failed.
@@ -201,7 +201,7 @@ pub enum DiskProblem {
         slices: usize,
     },
     /// Something else lives there.
-    #[error("the disk holds data that is not Drystone's: {}", listed(.found))]
+    #[error("the disk holds data that is not Drystone's: {}", describe_signatures(.found))]
     Foreign {
         /// What, and where.
         found: Vec<Signature>,
@@ -209,7 +209,7 @@ pub enum DiskProblem {
         asked: Option<Preparation>,
     },
     /// It was prepared once, and something else has taken its beginning since.
-    #[error("the disk was Drystone disk {disk}, and now holds something else: {}", listed(.found))]
+    #[error("the disk was Drystone disk {disk}, and now holds something else: {}", describe_signatures(.found))]
     Overwritten {
         /// Its former identity.
         disk: wire::DiskUuid,

@@ -3,7 +3,7 @@
 use crate::config::{NodeConfig, Voter};
 use crate::run::meta_file;
 use crate::{Error, disks, own_secret};
-use consensus::region::Beginning;
+use consensus::region::Bootstrap;
 use consensus::{GROUP_KEY, Group};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -16,9 +16,9 @@ pub(crate) fn new_group() -> Result<GroupId, Error> {
 }
 
 /// The node's part in a group that begins with these keys: it serves at once, and takes the other voters in when they are up.
-pub(crate) fn beginning(config: &NodeConfig, revision: Revision, keys: Vec<(String, String)>) -> Beginning {
+pub(crate) fn beginning(config: &NodeConfig, revision: Revision, keys: Vec<(String, String)>) -> Bootstrap {
     let voter = |voter: &Voter| VoterAddress { node: voter.node, address: voter.address.to_string() };
-    Beginning {
+    Bootstrap {
         cluster: config.cluster,
         node: config.id,
         voters: config.voters.iter().map(voter).collect(),
@@ -30,7 +30,7 @@ pub(crate) fn beginning(config: &NodeConfig, revision: Revision, keys: Vec<(Stri
 
 /// Writes a first state into the region of a node that is stopped. A region that holds a state is refused, unless it is to be
 /// `replaced`.
-pub(crate) fn write_region(config: &NodeConfig, beginning: &Beginning, replaced: bool) -> Result<(), Error> {
+pub(crate) fn write_region(config: &NodeConfig, beginning: &Bootstrap, replaced: bool) -> Result<(), Error> {
     // Held until the end: a running node holds the same lock.
     let file = meta_file(config)?;
     let refused = |why: String| Error::refused(format!("write {}", file.path().display()), why);

@@ -7,7 +7,7 @@ use crate::{Error, found, own_secret};
 use admin::access::new_secret;
 use admin::context::Context;
 use admin::error::at;
-use engine_control::restored::{LeftOut, RestoredState, newest_of, restore};
+use engine_control::restored::{OmittedRecords, RestoredState, newest_of, restore};
 use engine_store::DiskLabel;
 use meta::date::date;
 use placement::access::KEYS;
@@ -27,7 +27,7 @@ const NAMES_MAX: usize = 12;
 
 /// What the disks of this node say of themselves.
 #[derive(Default)]
-struct Found {
+struct DiskSurvey {
     /// The newest state of the metadata on any of them.
     newest: Option<Backup>,
     /// The metadata groups that they belong to.
@@ -37,8 +37,8 @@ struct Found {
 }
 
 /// Reads the disks. One that is broken does not keep the others from speaking; one of another cluster is a mistake.
-fn look(config: &NodeConfig) -> Result<Found, Error> {
-    let mut found = Found::default();
+fn look(config: &NodeConfig) -> Result<DiskSurvey, Error> {
+    let mut found = DiskSurvey::default();
     let mut states = Vec::new();
     for path in &config.disks {
         // Locked as by a running node, which must not be there.
@@ -102,7 +102,7 @@ pub fn from_disks(config: &NodeConfig, renew: bool) -> Result<Restore, Error> {
 fn plan(
     config: &NodeConfig,
     file: Option<&Backup>,
-    found: &Found,
+    found: &DiskSurvey,
     from: String,
     renew: bool,
 ) -> Result<Restore, Error> {
@@ -210,7 +210,7 @@ fn names<'a>(all: impl Iterator<Item = &'a str>) -> String {
 fn in_words(
     config: &NodeConfig,
     state: &RestoredState,
-    found: &Found,
+    found: &DiskSurvey,
     from: &str,
     access: &[String],
 ) -> String {
@@ -234,7 +234,7 @@ fn in_words(
     for (why, all) in damaged {
         lines.push(format!("  WARNING: damaged, and cannot be read: {} ({why})", names(all.into_iter())));
     }
-    if let Some(warning) = LeftOut::warning(&state.left_out) {
+    if let Some(warning) = OmittedRecords::warning(&state.left_out) {
         lines.push(format!("  {warning}"));
     }
     lines.extend(access.iter().map(|line| format!("  {line}")));

@@ -25,7 +25,7 @@ use crate::config::NodeConfig;
 use crate::{Error, check};
 use admin::context::Context;
 use admin::error::at;
-use admin::scrape::Addresses;
+use admin::scrape::NodeAddresses;
 use assemble::Assembled;
 pub(crate) use assemble::{locked_besides_buffers, meta_file};
 use engine::CoreMsg;
@@ -40,7 +40,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::notify::{self, Notifier};
-use support_os::paths::write_whole;
+use support_os::paths::write_atomically;
 use wire::{CONTROL_CORE, CoreId};
 
 /// How long a clean stop may take before the process ends anyway: the control core gives the data cores
@@ -131,9 +131,9 @@ pub fn run(
         lacking = lacking.and_then(|_| check::lacking_address(config));
         match (&lacking, &now.awaited) {
             _ if stopping.is_some() => {}
-            (Some(lacking), _) => notifier.waits(lacking.clone()),
-            (None, Some(awaited)) => notifier.waits(awaited.to_string()),
-            (None, None) if ready => notifier.serves(&now.missing_disks),
+            (Some(lacking), _) => notifier.report_waiting(lacking.clone()),
+            (None, Some(awaited)) => notifier.report_waiting(awaited.to_string()),
+            (None, None) if ready => notifier.report_serving(&now.missing_disks),
             (None, None) => {}
         }
         if is_told_to_stop() {
@@ -141,7 +141,7 @@ pub fn run(
                 return Err(failed("it was told twice to stop".into()));
             }
             tracing::info!(node = %config.id, "told to stop");
-            notify::stopping();
+            notify::report_stopping();
             stopping = Some(Deadline::after(STOP_LIMIT));
             if poster.post(Box::new(CoreMsg::Stop)).is_err() {
                 return Err(failed("the control core does not listen any more".into()));
@@ -159,7 +159,7 @@ pub fn run(
     }
     // The others end now; what they have to say still counts.
     let deadline = stopping.unwrap_or_else(|| Deadline::after(STOP_LIMIT));
-    while let Ok((_, result)) = ended.recv_timeout(deadline.left()) {
+    while let Ok((_, result)) = ended.recv_timeout(deadline.remaining()) {
         result.map_err(|error| failed(error.to_string()))?;
     }
     Ok(())
@@ -172,14 +172,14 @@ fn announce(
     port_file: Option<&Path>,
     context: &dyn Context,
 ) -> Result<(), Error> {
-    let addresses = Addresses {
+    let addresses = NodeAddresses {
         node: config.id,
         control: now.control.unwrap_or(config.control),
         http: now.http.unwrap_or(config.http),
     };
     let text = serde_json::to_string(&addresses).map_err(admin::Error::from)?;
     if let Some(path) = port_file {
-        write_whole(path, text.as_bytes()).map_err(at("write", path))?;
+        write_atomically(path, text.as_bytes()).map_err(at("write", path))?;
     }
     Ok(context.announce(&format!("ready {text}"))?)
 }

@@ -14,7 +14,7 @@
 //! In a coded pool each place also has a position (`positions`).
 
 use crate::balance::{Round, State};
-use crate::positions::{Dealer, Positions};
+use crate::positions::{PositionAssigner, Positions};
 use crate::primary::Chooser;
 use crate::records::map::PgRecord;
 use crate::rule::{PlacementError, Rule};
@@ -81,8 +81,13 @@ impl Assigner {
         all: &Topology,
         records: impl Iterator<Item = &'a PgRecord>,
     ) -> Self {
-        self.state.dealer =
-            Some(Dealer::new(code, self.state.rule.clone(), self.state.spots().len(), all, records));
+        self.state.dealer = Some(PositionAssigner::new(
+            code,
+            self.state.rule.clone(),
+            self.state.spots().len(),
+            all,
+            records,
+        ));
         self
     }
 
@@ -164,7 +169,7 @@ impl Assigner {
 }
 
 /// A hand-over: from, to, which PG.
-pub(crate) type Step = (usize, usize, u32);
+pub(crate) type PgTransfer = (usize, usize, u32);
 
 /// The shortest chain of hand-overs from one of `sources` to a node for which `end` gives a rank, the
 /// lowest rank among the equally short ones. `next` lists the nodes not yet `seen` that a node can hand
@@ -174,7 +179,7 @@ pub(crate) fn chain(
     sources: &[usize],
     next: impl Fn(usize, &[bool]) -> Vec<(usize, u32)>,
     end: impl Fn(usize) -> Option<i64>,
-) -> Option<Vec<Step>> {
+) -> Option<Vec<PgTransfer>> {
     let mut seen = vec![false; nodes];
     let mut parent: Vec<Option<(usize, u32)>> = vec![None; nodes];
     let mut frontier = sources.to_vec();

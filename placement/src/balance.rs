@@ -1,8 +1,8 @@
 //! An assignment in the making: who holds what, and the single moves that `assign` is made of.
 
-use crate::assign::{SEARCHED_MAX, Step, chain};
+use crate::assign::{PgTransfer, SEARCHED_MAX, chain};
 use crate::fair::{DISK_TOLERANCE_PERCENT, Share, UNIT, shares};
-use crate::positions::Dealer;
+use crate::positions::PositionAssigner;
 use crate::records::layout::Weight;
 use crate::records::map::mix;
 use crate::rule::Rule;
@@ -119,7 +119,7 @@ pub(crate) struct State {
     pub topology: Arc<Topology>,
     pub rule: Rule,
     pub members: Vec<Vec<usize>>,
-    pub dealer: Option<Dealer>,
+    pub dealer: Option<PositionAssigner>,
     /// Every place has its position.
     pub is_dealt: bool,
     most: usize,
@@ -264,7 +264,7 @@ impl State {
     }
 
     /// The one of these that moves at the least cost.
-    fn cheapest(&self, from: usize, to: usize) -> Option<Step> {
+    fn cheapest(&self, from: usize, to: usize) -> Option<PgTransfer> {
         let mut best = None;
         for pg in self.fitting(from, to) {
             let drawbacks = self.drawbacks(pg, from, to);
@@ -314,7 +314,7 @@ impl State {
         }
     }
 
-    fn relocate(&mut self, (from, to, pg): Step) {
+    fn relocate(&mut self, (from, to, pg): PgTransfer) {
         let near = |spot: usize| {
             if self.by_disk { self.slices_of(self.site(spot).disk).to_vec() } else { vec![spot] }
         };
@@ -442,7 +442,7 @@ impl State {
         if let Some(spot) = self.slices.worst() {
             let path = if self.slices.is_over(spot) { self.push_from(spot) } else { self.pull_to(spot) };
             // Two moves of one PG could bring two copies into one domain.
-            let is_safe = |path: &Vec<Step>| {
+            let is_safe = |path: &Vec<PgTransfer>| {
                 path.iter().map(|step| step.2).collect::<BTreeSet<_>>().len() == path.len()
             };
             match path.filter(is_safe) {
@@ -465,7 +465,7 @@ impl State {
         true
     }
 
-    fn push_from(&self, from: usize) -> Option<Vec<Step>> {
+    fn push_from(&self, from: usize) -> Option<Vec<PgTransfer>> {
         self.movable(from).next()?;
         let direct = |&(_, _, to): &Rank| match self.by_disk {
             true => self.cheapest(from, to),
@@ -477,7 +477,7 @@ impl State {
         })
     }
 
-    fn pull_to(&self, to: usize) -> Option<Vec<Step>> {
+    fn pull_to(&self, to: usize) -> Option<Vec<PgTransfer>> {
         let direct = self.givers.iter().find_map(|&(_, _, from)| self.cheapest(from, to));
         if direct.is_some() || self.is_large() {
             return direct.map(|step| vec![step]);
@@ -489,7 +489,7 @@ impl State {
     }
 
     /// A chain of hand-overs. A large cluster has so many direct ones that it needs none.
-    fn search(&self, sources: &[usize], end: impl Fn(usize) -> Option<i64>) -> Option<Vec<Step>> {
+    fn search(&self, sources: &[usize], end: impl Fn(usize) -> Option<i64>) -> Option<Vec<PgTransfer>> {
         if self.is_large() {
             return None;
         }
@@ -518,7 +518,7 @@ impl State {
 
     /// A move that brings a disk closer to its bounds. It keeps the slices within theirs, and leaves the disk that takes the PG
     /// less full than the other one was.
-    fn level(&self, disk: usize) -> Option<Step> {
+    fn level(&self, disk: usize) -> Option<PgTransfer> {
         let own = self.slices_of(disk).iter().copied();
         if self.disks.is_over(disk) {
             let own: BTreeSet<Rank> =

@@ -25,7 +25,7 @@ pub mod tree;
 
 pub use assign::{Assigner, LOOKS_PER_STEP, assign};
 pub use fair::{DISK_TOLERANCE_PERCENT, TOLERANCE_PERCENT};
-pub use positions::{Aim, Positions};
+pub use positions::{PgTarget, Positions};
 pub use records::hold::{Hold, Successor};
 pub use records::map::*;
 pub use records::memory::{MEMORY_BYTES_MIN, Memory, memory_budget};

@@ -28,7 +28,7 @@ struct Holder {
 }
 
 /// The positions of an assignment in the making. Members are indices into the topology's spots.
-pub(crate) struct Dealer {
+pub(crate) struct PositionAssigner {
     code: Code,
     rule: Rule,
     /// By PG.
@@ -38,7 +38,7 @@ pub(crate) struct Dealer {
     counts: Vec<[i64; WIDTH_MAX]>,
 }
 
-impl Dealer {
+impl PositionAssigner {
     /// `all` has also the slices that may take nothing; `records` are in order of their PGs.
     pub(crate) fn new<'a>(
         code: Code,
@@ -170,7 +170,7 @@ impl Dealer {
 
 /// What placement wants of a PG, as far as its record allows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Aim {
+pub struct PgTarget {
     /// For `PgRecord::target`.
     pub target: Vec<SliceId>,
     /// For `PgRecord::positions`: the record's, and those of the new slices.
@@ -179,7 +179,7 @@ pub struct Aim {
     pub clash: Option<[SliceId; 2]>,
 }
 
-impl Aim {
+impl PgTarget {
     /// To stay as it is.
     pub fn of(record: &PgRecord) -> Self {
         Self { target: record.target.clone(), positions: record.positions.clone(), clash: None }

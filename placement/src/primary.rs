@@ -8,9 +8,9 @@
 //! The order after the first says who takes over, so it is shuffled per PG: the PGs of a
 //! lost slice get primaries all over the cluster.
 
-use crate::assign::{SEARCHED_MAX, Step, chain};
+use crate::assign::{PgTransfer, SEARCHED_MAX, chain};
 use crate::fair::{Share, UNIT};
-use crate::positions::Dealer;
+use crate::positions::PositionAssigner;
 use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
@@ -47,7 +47,11 @@ pub(crate) struct Chooser {
 }
 
 impl Chooser {
-    pub(crate) fn new(topology: Arc<Topology>, members: &[Vec<usize>], dealer: Option<&Dealer>) -> Self {
+    pub(crate) fn new(
+        topology: Arc<Topology>,
+        members: &[Vec<usize>],
+        dealer: Option<&PositionAssigner>,
+    ) -> Self {
         let mut state = State::new(topology, members);
         if let Some(dealer) = dealer {
             let parity = |(pg, list): (u32, &Vec<usize>)| {
@@ -272,7 +276,7 @@ impl State {
     }
 
     /// A chain of hand-overs that ends at one of `takers`, searched from there: a large cluster has too many donors to start from.
-    fn fetch(&self, takers: &[usize], donor: impl Fn(usize) -> Option<i64>) -> Option<Vec<Step>> {
+    fn fetch(&self, takers: &[usize], donor: impl Fn(usize) -> Option<i64>) -> Option<Vec<PgTransfer>> {
         let leaders = |to: usize, seen: &[bool]| {
             let mut steps: BTreeMap<usize, u32> = BTreeMap::new();
             for &pg in self.able.get(to).into_iter().flatten().filter(|&&pg| !self.is_spared(pg, to)) {
@@ -292,7 +296,7 @@ impl State {
         self.looks.set(self.looks.get() + places as u64);
     }
 
-    fn take(&mut self, path: Option<Vec<Step>>) -> bool {
+    fn take(&mut self, path: Option<Vec<PgTransfer>>) -> bool {
         self.look(self.spots().len() / 8); // what the search began with
         let Some(path) = path else { return false };
         for (_, to, pg) in path {

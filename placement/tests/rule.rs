@@ -5,8 +5,8 @@ mod common;
 
 use common::{GIB, cluster, node};
 use placement::{
-    Aim, Assigner, FailureDomain, LOOKS_PER_STEP, Node, PgRecord, PlacementError, Rule, TOLERANCE_PERCENT,
-    Topology, assign,
+    Assigner, FailureDomain, LOOKS_PER_STEP, Node, PgRecord, PgTarget, PlacementError, Rule,
+    TOLERANCE_PERCENT, Topology, assign,
 };
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -442,7 +442,7 @@ fn place_coded(all: &Topology, room: &Topology, code: Code, pgs: u32, before: &[
     check_primaries(room, &lists, 0.1);
     let record = |(pg, (target, positions)): (usize, (Vec<SliceId>, placement::Positions))| {
         let old = before.get(pg).cloned().unwrap_or_default();
-        let aim = Aim::new(Some(code), &old, &target, &positions).unwrap();
+        let aim = PgTarget::new(Some(code), &old, &target, &positions).unwrap();
         assert!(aim.target == target && target.iter().all(|slice| aim.positions[slice] == positions[slice]));
         assert_eq!(positions.values().collect::<BTreeSet<_>>().len(), target.len());
         PgRecord { in_sync: target.clone(), target, positions, ..old }

@@ -26,16 +26,16 @@ impl State {
             require(is_valid_name(name), Error::Invalid)?;
         }
         require(self.access_key(&key.id)?.is_none(), Error::Exists)?;
-        let count = self.db.number("SELECT count(*) FROM access_keys", [])?.unwrap_or(0);
+        let count = self.db.query_u64("SELECT count(*) FROM access_keys", [])?.unwrap_or(0);
         require(count < ACCESS_KEYS_MAX, Error::TooMany)?;
 
         let values = params![key.id, key.secret, key.user, key.may_create_buckets, self.now_ms()];
-        self.db.run("INSERT INTO access_keys VALUES (?, ?, ?, ?, ?)", values)?;
+        self.db.execute("INSERT INTO access_keys VALUES (?, ?, ?, ?, ?)", values)?;
         Ok(())
     }
 
     pub(crate) fn remove_access_key(&mut self, id: &str) -> Outcome {
-        let deleted = self.db.run("DELETE FROM access_keys WHERE id = ?", [id])?;
+        let deleted = self.db.execute("DELETE FROM access_keys WHERE id = ?", [id])?;
         require(deleted > 0, Error::NoSuchAccessKey)
     }
 }

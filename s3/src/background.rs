@@ -40,7 +40,7 @@ impl State {
                 .query_all(sql, [upload, rows_left], |row| Ok(data_blocks(row.get(0)?, row.get(1)?)))?;
             let deleted_parts = ranges.len() as u64;
             if deleted_parts < rows_left {
-                self.db.run("DELETE FROM doomed WHERE id = ?", [id])?;
+                self.db.execute("DELETE FROM doomed WHERE id = ?", [id])?;
             }
 
             self.space.free(&self.db, ranges)?;
@@ -50,7 +50,7 @@ impl State {
     }
 
     fn purge_removed_bucket(&mut self) -> Result<bool> {
-        let Some(bucket) = self.db.number("SELECT bucket FROM removed LIMIT 1", [])? else {
+        let Some(bucket) = self.db.query_u64("SELECT bucket FROM removed LIMIT 1", [])? else {
             return Ok(false);
         };
 
@@ -61,7 +61,7 @@ impl State {
         }
 
         if (rows.len() as u64) < STEP_ROWS {
-            self.db.run("DELETE FROM removed WHERE bucket = ?", [bucket])?;
+            self.db.execute("DELETE FROM removed WHERE bucket = ?", [bucket])?;
         }
         Ok(true)
     }

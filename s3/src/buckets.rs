@@ -5,8 +5,8 @@ use crate::state::{Outcome, State};
 use crate::stored::encode;
 use reactor::invariant::{OrBug, holds};
 use s3_protocol::{
-    BUCKETS_MAX, Bucket, BucketId, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Error, NAME_BYTES_MAX, PAGE_MAX, Quota,
-    RULES_MAX, Rule, Setting, Usage, Versioning, is_bucket_name,
+    BUCKETS_MAX, Bucket, BucketId, BucketSetting, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Error, NAME_BYTES_MAX,
+    PAGE_MAX, Quota, RULES_MAX, Rule, Usage, Versioning, is_bucket_name,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -139,7 +139,7 @@ impl Buckets {
             holds(!bucket.is_lockable || bucket.versioning == Versioning::Enabled);
 
             let values = params![bucket.id.0, objects, bytes, uploads, upload_bytes, encode(bucket)?];
-            db.run("REPLACE INTO buckets VALUES (?, ?, ?, ?, ?, ?)", values)?;
+            db.execute("REPLACE INTO buckets VALUES (?, ?, ?, ?, ?, ?)", values)?;
         }
         Ok(())
     }
@@ -189,11 +189,11 @@ impl State {
         require(bucket.usage.objects == 0 || !bucket.is_lockable, Error::Locked)?;
 
         self.buckets.remove(id);
-        self.db.run("DELETE FROM buckets WHERE id = ?", [id.0])?;
-        self.db.run("DELETE FROM documents WHERE bucket = ?", [id.0])?;
-        self.db.run("DELETE FROM rules WHERE bucket = ?", [id.0])?;
-        self.db.run("DELETE FROM walks WHERE bucket = ?", [id.0])?;
-        self.db.run("INSERT INTO removed VALUES (?)", [id.0])?;
+        self.db.execute("DELETE FROM buckets WHERE id = ?", [id.0])?;
+        self.db.execute("DELETE FROM documents WHERE bucket = ?", [id.0])?;
+        self.db.execute("DELETE FROM rules WHERE bucket = ?", [id.0])?;
+        self.db.execute("DELETE FROM walks WHERE bucket = ?", [id.0])?;
+        self.db.execute("INSERT INTO removed VALUES (?)", [id.0])?;
         Ok(())
     }
 
@@ -210,7 +210,7 @@ impl State {
     fn set_document(&mut self, id: BucketId, name: &str, text: Option<&str>) -> Outcome {
         let names = &self.buckets.get(id)?.document_names;
         let Some(text) = text else {
-            self.db.run("DELETE FROM documents WHERE bucket = ? AND name = ?", params![id.0, name])?;
+            self.db.execute("DELETE FROM documents WHERE bucket = ? AND name = ?", params![id.0, name])?;
             self.buckets.modify(id)?.document_names.remove(name);
             return Ok(());
         };
@@ -218,7 +218,7 @@ impl State {
         require(is_valid_name(name) && text.len() <= DOCUMENT_BYTES_MAX, Error::TooLarge)?;
         require(names.contains(name) || (names.len() as u64) < DOCUMENTS_MAX, Error::TooMany)?;
 
-        self.db.run("REPLACE INTO documents VALUES (?, ?, ?)", params![id.0, name, text])?;
+        self.db.execute("REPLACE INTO documents VALUES (?, ?, ?)", params![id.0, name, text])?;
         self.buckets.modify(id)?.document_names.insert(name.to_owned());
         Ok(())
     }
@@ -227,41 +227,43 @@ impl State {
     fn set_lifecycle(&mut self, id: BucketId, rules: Vec<Rule>, name: &str, text: Option<&str>) -> Outcome {
         let record = encode(&rules)?;
         let sql = "SELECT sum(length(rules)) FROM rules WHERE bucket != ?";
-        let total_bytes = self.db.number(sql, [id.0])?.unwrap_or(0) + record.len() as u64;
+        let total_bytes = self.db.query_u64(sql, [id.0])?.unwrap_or(0) + record.len() as u64;
         require(rules.len() <= RULES_MAX && total_bytes <= ALL_RULES_BYTES_MAX, Error::TooMany)?;
 
         self.set_document(id, name, text)?;
-        self.db.run("REPLACE INTO rules VALUES (?, ?)", params![id.0, record])?;
-        self.db.run("REPLACE INTO walks VALUES (?, 0, NULL, NULL, 0)", [id.0])?;
+        self.db.execute("REPLACE INTO rules VALUES (?, ?)", params![id.0, record])?;
+        self.db.execute("REPLACE INTO walks VALUES (?, 0, NULL, NULL, 0)", [id.0])?;
         self.buckets.modify(id)?.rules = rules;
         Ok(())
     }
 
-    pub(crate) fn set_bucket(&mut self, id: BucketId, setting: &Setting) -> Outcome {
+    pub(crate) fn set_bucket(&mut self, id: BucketId, setting: &BucketSetting) -> Outcome {
         let cached = self.buckets.get(id)?;
         match setting {
-            Setting::Versioning(true) => self.buckets.modify(id)?.bucket.versioning = Versioning::Enabled,
-            Setting::Versioning(false) => {
+            BucketSetting::Versioning(true) => {
+                self.buckets.modify(id)?.bucket.versioning = Versioning::Enabled
+            }
+            BucketSetting::Versioning(false) => {
                 require(!cached.bucket.is_lockable, Error::NeedsVersioning)?;
                 self.buckets.modify(id)?.bucket.versioning = Versioning::Suspended;
             }
-            Setting::Lock(default_retention) => {
+            BucketSetting::Lock(default_retention) => {
                 require(cached.bucket.versioning == Versioning::Enabled, Error::NeedsVersioning)?;
                 let bucket = &mut self.buckets.modify(id)?.bucket;
                 bucket.is_lockable = true;
                 bucket.default_retention = *default_retention;
             }
-            Setting::Document { name, text, was } => {
+            BucketSetting::Document { name, text, was } => {
                 if let Some(expected) = was {
                     require(*expected == self.document(cached, name)?, Error::Changed)?;
                 }
                 self.set_document(id, name, text.as_deref())?;
             }
-            Setting::Lifecycle { rules, name, text } => {
+            BucketSetting::Lifecycle { rules, name, text } => {
                 self.set_lifecycle(id, rules.clone(), name, text.as_deref())?
             }
-            Setting::Quota(quota) => self.buckets.modify(id)?.bucket.quota = *quota,
-            Setting::Owner(owner) => {
+            BucketSetting::Quota(quota) => self.buckets.modify(id)?.bucket.quota = *quota,
+            BucketSetting::Owner(owner) => {
                 require(is_valid_name(owner), Error::Invalid)?;
                 self.buckets.modify(id)?.bucket.owner.clone_from(owner);
             }

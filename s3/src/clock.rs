@@ -51,10 +51,10 @@ impl Clock {
             return Ok(());
         }
 
-        db.run("DELETE FROM periods", [])?;
+        db.execute("DELETE FROM periods", [])?;
         for period in &self.periods {
             let values = params![cluster as i64, period.first_ms, period.last_ms, period.lag_ms];
-            db.run("INSERT INTO periods VALUES (NULL, ?, ?, ?, ?)", values)?;
+            db.execute("INSERT INTO periods VALUES (NULL, ?, ?, ?, ?)", values)?;
         }
         self.is_stored = true;
         Ok(())

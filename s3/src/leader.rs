@@ -15,7 +15,7 @@ use crate::uploads::Manifest;
 use crate::{Bug, CONTENTS};
 use reactor::Mono;
 use reactor::invariant::holds;
-use s3_protocol::{Answer, Call, Listing, Op, PAGE_MAX, Reply, Usage};
+use s3_protocol::{Answer, Call, ListQuery, Op, PAGE_MAX, Reply, Usage};
 use std::collections::VecDeque;
 use volume::{
     Contents, Database, DriverBug, Now, OpError, Outbox, Replies, ReplyTo, Result, Space, TurnScope,
@@ -114,7 +114,7 @@ impl VolumeKind for StoreVolume {
     }
 
     fn enqueue(&mut self, request: Request) {
-        if request.call.op.changes() {
+        if request.call.op.is_write() {
             self.changes.push_back(request);
         } else {
             self.reads.push_back(request);
@@ -206,9 +206,9 @@ impl StoreVolume {
 
 fn cost(op: &Op) -> usize {
     let rows = match op {
-        Op::List(Listing { most, .. }) | Op::Parts { most, .. } | Op::Buckets { most, .. } => {
-            (*most).min(PAGE_MAX) as usize
-        }
+        Op::List(ListQuery { limit: most, .. })
+        | Op::Parts { limit: most, .. }
+        | Op::Buckets { limit: most, .. } => (*most).min(PAGE_MAX) as usize,
         Op::Complete { parts, .. } => parts.len(),
         _ => 0,
     };
@@ -231,10 +231,10 @@ fn serve_queue(state: &mut State, queue: &mut VecDeque<Request>, outbox: &mut Ou
 impl State {
     /// Executes a call, unless it is a change that has been made before.
     fn execute_once(&mut self, call: &Call, replies: &mut Replies) -> Result<Answer> {
-        if !call.op.changes() {
+        if !call.op.is_write() {
             return OpError::into_answer(self.dispatch(&call.op));
         }
-        if let Some(stored) = replies.get(&call.once) {
+        if let Some(stored) = replies.get(&call.idempotency_key) {
             return self.replay(&call.op, stored).map(Ok);
         }
 
@@ -242,7 +242,7 @@ impl State {
         if let Ok(reply) = &answer
             && let Some(stored) = stored_reply(&call.op, reply)
         {
-            replies.insert(&self.db, call.once, stored)?;
+            replies.insert(&self.db, call.idempotency_key, stored)?;
         }
         Ok(answer)
     }
@@ -267,7 +267,7 @@ impl State {
                 self.put_part(name, *upload, *number, data)?;
                 Reply::Done
             }
-            Op::Parts { upload, from, most } => {
+            Op::Parts { upload, from, limit: most } => {
                 Reply::Parts(self.parts(*upload, *from, (*most).min(PAGE_MAX))?)
             }
             Op::Complete { name, upload, parts, etag, checksum, condition } => {
@@ -279,7 +279,7 @@ impl State {
                 Reply::Done
             }
 
-            Op::Buckets { owner, prefix, after, most } => {
+            Op::Buckets { owner, prefix, after, limit: most } => {
                 Reply::Buckets(self.buckets.list(owner.as_deref(), prefix, after, *most))
             }
             Op::CreateBucket { name, owner, is_lockable } => {

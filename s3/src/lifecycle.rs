@@ -63,7 +63,7 @@ impl State {
         let uploads = self.uploads_due(STEP_ROWS)?;
         let sql =
             "DELETE FROM completed WHERE upload IN (SELECT upload FROM completed WHERE at <= ? LIMIT ?)";
-        let forgotten = self.db.run(sql, [self.now_ms().saturating_sub(DAY_MS), STEP_ROWS])?;
+        let forgotten = self.db.execute(sql, [self.now_ms().saturating_sub(DAY_MS), STEP_ROWS])?;
         let has_more = (uploads.len() + forgotten) as u64 >= STEP_ROWS;
 
         for upload in uploads {
@@ -113,7 +113,7 @@ impl State {
         };
         let rules = self.buckets.rules(bucket);
         if rules.is_empty() {
-            self.db.run("DELETE FROM walks WHERE bucket = ?", [bucket.0])?;
+            self.db.execute("DELETE FROM walks WHERE bucket = ?", [bucket.0])?;
             return Ok(true);
         }
 
@@ -136,11 +136,13 @@ impl State {
         let sql = "REPLACE INTO walks VALUES (?, ?, ?, ?, ?)";
         if rows.len() as u64 == STEP_ROWS {
             // The scan goes on after the other buckets that are due.
-            self.db
-                .run(sql, params![bucket.0, self.now_ms(), cursor.key, cursor.rank, noncurrent_versions])?;
+            self.db.execute(
+                sql,
+                params![bucket.0, self.now_ms(), cursor.key, cursor.rank, noncurrent_versions],
+            )?;
         } else {
             let next_midnight_ms = Rule::days_after(self.now_ms() + 1, 0);
-            self.db.run(sql, params![bucket.0, next_midnight_ms, Null, Null, 0])?;
+            self.db.execute(sql, params![bucket.0, next_midnight_ms, Null, Null, 0])?;
         }
         Ok(true)
     }

@@ -2,14 +2,14 @@
 
 use crate::rows::{Columns, Cursor, ObjectRow, Table, upload_rank, version_rank};
 use crate::state::{Outcome, State};
-use s3_protocol::{Entry, Listed, Listing, Name, PAGE_MAX, Page, VersionId};
+use s3_protocol::{Entry, ListPage, ListQuery, ListScope, ObjectName, PAGE_MAX, VersionId};
 use volume::Result;
 
 /// The bytes of keys after which a page ends. It has to fit in one message.
 const KEYS_BYTES_MAX: usize = 384 << 10;
 
 struct PageBuilder {
-    page: Page,
+    page: ListPage,
     /// How many more entries and common prefixes fit.
     slots_left: u32,
     key_bytes: usize,
@@ -18,7 +18,12 @@ struct PageBuilder {
 
 impl PageBuilder {
     fn new(limit: u32) -> Self {
-        Self { page: Page::default(), slots_left: limit.min(PAGE_MAX), key_bytes: 0, ends_with_entry: false }
+        Self {
+            page: ListPage::default(),
+            slots_left: limit.min(PAGE_MAX),
+            key_bytes: 0,
+            ends_with_entry: false,
+        }
     }
 
     fn is_full(&self) -> bool {
@@ -40,14 +45,14 @@ impl PageBuilder {
     }
 
     /// Returns the page with the position at which the next one begins.
-    fn into_truncated(self, listed: Listed) -> Page {
+    fn into_truncated(self, listed: ListScope) -> ListPage {
         let mut page = self.page;
         let last_entry = if self.ends_with_entry { page.entries.last() } else { None };
         let last_key = last_entry.map(|entry| &entry.key).or(page.prefixes.last());
         let position = match listed {
-            Listed::Objects => Listed::Objects,
-            Listed::Versions(_) => Listed::Versions(last_entry.map(|entry| entry.version)),
-            Listed::Uploads(_) => Listed::Uploads(last_entry.and_then(|entry| entry.upload)),
+            ListScope::Objects => ListScope::Objects,
+            ListScope::Versions(_) => ListScope::Versions(last_entry.map(|entry| entry.version)),
+            ListScope::Uploads(_) => ListScope::Uploads(last_entry.and_then(|entry| entry.upload)),
         };
 
         page.next = last_key.map(|key| (key.clone(), position));
@@ -56,7 +61,7 @@ impl PageBuilder {
 }
 
 /// The key up to and including the first delimiter after the listing's prefix, if it has one.
-fn common_prefix<'a>(listing: &Listing, key: &'a str) -> Option<&'a str> {
+fn common_prefix<'a>(listing: &ListQuery, key: &'a str) -> Option<&'a str> {
     if listing.delimiter.is_empty() {
         return None;
     }
@@ -67,31 +72,31 @@ fn common_prefix<'a>(listing: &Listing, key: &'a str) -> Option<&'a str> {
 }
 
 impl State {
-    fn start_of(&self, listing: &Listing) -> Result<Cursor> {
-        let rank = match listing.what {
-            Listed::Objects | Listed::Uploads(None) | Listed::Versions(None) => i64::MAX,
-            Listed::Uploads(Some(upload)) => upload_rank(upload.0),
-            Listed::Versions(Some(VersionId::NULL)) => {
-                let name = Name::new(listing.bucket, &listing.after);
+    fn start_of(&self, listing: &ListQuery) -> Result<Cursor> {
+        let rank = match listing.scope {
+            ListScope::Objects | ListScope::Uploads(None) | ListScope::Versions(None) => i64::MAX,
+            ListScope::Uploads(Some(upload)) => upload_rank(upload.0),
+            ListScope::Versions(Some(VersionId::NULL)) => {
+                let name = ObjectName::new(listing.bucket, &listing.after);
                 // Once that version is gone its place is unknown. Listing a version twice is better than missing one.
                 self.find(&name, Some(VersionId::NULL))?.map_or(i64::MIN, |row| row.rank())
             }
-            Listed::Versions(Some(version)) => version_rank(version.0),
+            ListScope::Versions(Some(version)) => version_rank(version.0),
         };
 
         let after = Cursor { key: listing.after.clone().into(), rank };
         Ok(after.max(Cursor::before(&listing.prefix)))
     }
 
-    pub(crate) fn list(&self, listing: &Listing) -> Outcome<Page> {
+    pub(crate) fn list(&self, listing: &ListQuery) -> Outcome<ListPage> {
         self.buckets.get(listing.bucket)?;
-        let tables = match listing.what {
-            Listed::Versions(_) => Table::VERSIONS,
-            Listed::Objects => &[Table::Objects],
-            Listed::Uploads(_) => &[Table::Uploads],
+        let tables = match listing.scope {
+            ListScope::Versions(_) => Table::VERSIONS,
+            ListScope::Objects => &[Table::Objects],
+            ListScope::Uploads(_) => &[Table::Uploads],
         };
         let mut keys = self.start_of(listing)?..Cursor::past(&listing.prefix);
-        let mut builder = PageBuilder::new(listing.most);
+        let mut builder = PageBuilder::new(listing.limit);
 
         // With a delimiter the rows after the first may all be skipped, so batches begin small and double.
         let mut batch_size = if listing.delimiter.is_empty() { PAGE_MAX + 1 } else { 1 };
@@ -106,7 +111,7 @@ impl State {
                 let prefix = common_prefix(listing, &entry.key);
                 let was_listed_before = prefix.is_some_and(|prefix| prefix <= listing.after.as_str());
                 if !was_listed_before && builder.is_full() {
-                    return Ok(builder.into_truncated(listing.what));
+                    return Ok(builder.into_truncated(listing.scope));
                 }
 
                 if let Some(prefix) = prefix {

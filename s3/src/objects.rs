@@ -9,9 +9,10 @@ use crate::state::{Outcome, State, clamp_to_sql};
 use crate::stored::encode;
 use reactor::invariant::holds;
 use s3_protocol::{
-    Begin, Begun, Bucket, Change, Checksum, Condition, Content, DAY_MS, DETAILS_BYTES_MAX, DOCUMENTS_MAX,
-    Data, DefaultRetention, Deleted, Details, Entry, Error, Etag, KEY_BYTES_MAX, LockMode, NAME_BYTES_MAX,
-    Name, Object, Retention, Stored, UploadId, VersionId, Versioning,
+    BeginReply, BeginRequest, Bucket, Checksum, Condition, DAY_MS, DETAILS_BYTES_MAX, DOCUMENTS_MAX,
+    DataLocation, DefaultRetention, DeletedVersion, Details, Entry, Error, Etag, KEY_BYTES_MAX, LockMode,
+    NAME_BYTES_MAX, Object, ObjectData, ObjectName, Retention, StoredVersion, UploadId, VersionChange,
+    VersionId, Versioning,
 };
 use volume::{Result, require};
 
@@ -75,7 +76,7 @@ impl NewVersion {
     }
 }
 
-fn check_key(name: &Name) -> Outcome {
+fn check_key(name: &ObjectName) -> Outcome {
     require((1..=KEY_BYTES_MAX).contains(&name.key.len()), Error::Invalid)
 }
 
@@ -86,7 +87,7 @@ fn check_size(details: &Details) -> Outcome {
 /// Refuses what no new version or upload may have.
 pub(crate) fn check_new(
     bucket: &Bucket,
-    name: &Name,
+    name: &ObjectName,
     details: &Details,
     checksum: Option<&Checksum>,
 ) -> Outcome {
@@ -108,8 +109,8 @@ fn retention_from(default: DefaultRetention, now_ms: u64) -> Retention {
 
 impl State {
     /// Looks up all that a gateway needs to authorise and start a request.
-    pub(crate) fn begin(&self, begin: &Begin) -> Result<Begun> {
-        let mut begun = Begun {
+    pub(crate) fn begin(&self, begin: &BeginRequest) -> Result<BeginReply> {
+        let mut begun = BeginReply {
             access_key: None,
             bucket: None,
             documents: Vec::new(),
@@ -136,7 +137,7 @@ impl State {
 
         let mut freed_bytes = 0;
         if let Some(key) = &begin.key {
-            let name = Name::new(bucket.id, key);
+            let name = ObjectName::new(bucket.id, key);
             if let Some(row) = self.find(&name, begin.version)? {
                 begun.object = Some(Object { expiry: self.expiry(&row), ..row.object });
             }
@@ -152,7 +153,7 @@ impl State {
     }
 
     /// The size of the version that a put would replace. Without a quota it is not looked up.
-    fn quota_freed_by_put(&self, bucket: &Bucket, name: &Name) -> Result<u64> {
+    fn quota_freed_by_put(&self, bucket: &Bucket, name: &ObjectName) -> Result<u64> {
         let has_quota = bucket.quota.bytes.is_some() || self.config.limits.bytes.is_some();
         if !has_quota || bucket.versioning == Versioning::Enabled {
             return Ok(0);
@@ -161,7 +162,7 @@ impl State {
     }
 
     /// Finds a version by its id, or the latest.
-    pub(crate) fn find(&self, name: &Name, version: Option<VersionId>) -> Result<Option<ObjectRow>> {
+    pub(crate) fn find(&self, name: &ObjectName, version: Option<VersionId>) -> Result<Option<ObjectRow>> {
         if let Some(current) = self.first(Table::Objects, name)?
             && version.is_none_or(|version| version == current.entry().version)
         {
@@ -197,7 +198,7 @@ impl State {
     }
 
     /// Refuses if a key may get no new version. It changes nothing.
-    pub(crate) fn plan_version(&self, name: &Name, condition: &Condition) -> Outcome<VersionPlan> {
+    pub(crate) fn plan_version(&self, name: &ObjectName, condition: &Condition) -> Outcome<VersionPlan> {
         let versioning = self.buckets.get(name.bucket)?.bucket.versioning;
         let mut latest = self.find(name, None)?;
         condition.check(latest.as_ref().map(ObjectRow::entry))?;
@@ -221,7 +222,7 @@ impl State {
     /// Makes a new version the latest of its key.
     pub(crate) fn add_version(
         &mut self,
-        name: &Name,
+        name: &ObjectName,
         plan: VersionPlan,
         new: NewVersion,
     ) -> Result<ObjectRow> {
@@ -256,7 +257,7 @@ impl State {
             etag: new.etag,
             checksum: new.checksum,
         };
-        let content = Content { number, address: new.address };
+        let content = DataLocation { number, address: new.address };
         let row = ObjectRow {
             bucket: name.bucket,
             object: Object { entry, details, content, expiry: None },
@@ -277,7 +278,7 @@ impl State {
 
         self.delete_row(row)?;
         if let Some(upload) = row.entry().upload {
-            self.db.run("INSERT INTO doomed VALUES (NULL, ?, ?)", [upload.0, self.now_ms()])?;
+            self.db.execute("INSERT INTO doomed VALUES (NULL, ?, ?)", [upload.0, self.now_ms()])?;
         } else {
             self.free_data(row.object.content.address, row.entry().size)?;
         }
@@ -297,18 +298,18 @@ impl State {
     }
 
     /// The reply to a call that has written this version.
-    pub(crate) fn receipt(&self, row: &ObjectRow) -> Stored {
+    pub(crate) fn receipt(&self, row: &ObjectRow) -> StoredVersion {
         let entry = row.entry();
-        Stored { version: entry.version, modified_ms: entry.modified_ms, expiry: self.expiry(row) }
+        StoredVersion { version: entry.version, modified_ms: entry.modified_ms, expiry: self.expiry(row) }
     }
 
     pub(crate) fn put(
         &mut self,
-        name: &Name,
-        data: &Data,
+        name: &ObjectName,
+        data: &ObjectData,
         details: &Details,
         condition: &Condition,
-    ) -> Outcome<Stored> {
+    ) -> Outcome<StoredVersion> {
         let bucket = &self.buckets.get(name.bucket)?.bucket;
         let plan = self.plan_version(name, condition)?;
         check_new(bucket, name, details, data.checksum.as_ref())?;
@@ -330,46 +331,46 @@ impl State {
 
     pub(crate) fn delete(
         &mut self,
-        name: &Name,
+        name: &ObjectName,
         version: Option<VersionId>,
         condition: &Condition,
         governance: Governance,
-    ) -> Outcome<Deleted> {
+    ) -> Outcome<DeletedVersion> {
         let versioning = self.buckets.get(name.bucket)?.bucket.versioning;
         if version.is_none() && versioning != Versioning::Off {
             check_key(name)?;
             let plan = self.plan_version(name, condition)?;
             let marker = self.add_version(name, plan, NewVersion::delete_marker())?;
-            return Ok(Deleted { version: Some(marker.entry().version), is_marker: true });
+            return Ok(DeletedVersion { version: Some(marker.entry().version), is_marker: true });
         }
 
         let row = self.find(name, version)?;
         condition.check(row.as_ref().map(ObjectRow::entry))?;
-        let Some(row) = row else { return Ok(Deleted { version, is_marker: false }) };
+        let Some(row) = row else { return Ok(DeletedVersion { version, is_marker: false }) };
 
         require(!self.is_locked(&row, governance), Error::Locked)?;
         self.remove_version(&row)?;
-        Ok(Deleted { version, is_marker: row.entry().is_marker })
+        Ok(DeletedVersion { version, is_marker: row.entry().is_marker })
     }
 
     /// Changes the tags or the lock of a version.
     pub(crate) fn change(
         &mut self,
-        name: &Name,
+        name: &ObjectName,
         version: Option<VersionId>,
-        change: &Change,
-    ) -> Outcome<Stored> {
+        change: &VersionChange,
+    ) -> Outcome<StoredVersion> {
         let is_lockable = self.buckets.get(name.bucket)?.bucket.is_lockable;
-        require(is_lockable || matches!(change, Change::Tags(_)), Error::NotLockable)?;
+        require(is_lockable || matches!(change, VersionChange::Tags(_)), Error::NotLockable)?;
 
         let missing = if version.is_some() { Error::NoSuchVersion } else { Error::NoSuchKey };
         let mut row = self.find(name, version)?.ok_or(missing)?;
         require(!row.entry().is_marker, Error::IsMarker)?;
 
         match change {
-            Change::Tags(tags) => row.object.details.tags.clone_from(tags),
-            Change::LegalHold(is_on) => row.object.details.legal_hold = Some(*is_on),
-            Change::Retention(retention, bypasses_governance) => {
+            VersionChange::Tags(tags) => row.object.details.tags.clone_from(tags),
+            VersionChange::LegalHold(is_on) => row.object.details.legal_hold = Some(*is_on),
+            VersionChange::Retention(retention, bypasses_governance) => {
                 self.set_retention(&mut row, *retention, Governance::bypassed_if(*bypasses_governance))?;
             }
         }

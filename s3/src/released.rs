@@ -38,7 +38,7 @@ fn records_keep_their_bytes() {
     check_record::<Details>("details");
     check_record::<Bucket>("bucket");
     check_record::<Vec<Rule>>("rules");
-    check_record::<(Entry, Stored)>("completed");
+    check_record::<(Entry, StoredVersion)>("completed");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Changes that come a second time: what is stored of a reply, and how the reply is built again from that.
 
 use crate::state::State;
-use s3_protocol::{Deleted, Op, Reply, Stored, UploadId, VersionId};
+use s3_protocol::{DeletedVersion, Op, Reply, StoredVersion, UploadId, VersionId};
 use volume::Result;
 
 // A stored reply is the id of a version or an upload. That of a deletion has these flags above it.
@@ -38,11 +38,11 @@ impl State {
             Op::Put { name, .. } | Op::Change { name, .. } => match self.find(name, Some(version))? {
                 Some(row) => Reply::Stored(self.receipt(&row)),
                 // The version has been deleted since.
-                None => Reply::Stored(Stored { version, modified_ms: self.now_ms(), expiry: None }),
+                None => Reply::Stored(StoredVersion { version, modified_ms: self.now_ms(), expiry: None }),
             },
             Op::Delete { version: requested, .. } => {
                 let stored_version = if stored & HAS_VERSION != 0 { Some(version) } else { None };
-                Reply::Deleted(Deleted {
+                Reply::Deleted(DeletedVersion {
                     version: requested.or(stored_version),
                     is_marker: stored & IS_MARKER != 0,
                 })

@@ -5,7 +5,9 @@ use crate::rows::{Table, version_rank};
 use crate::state::{Outcome, State};
 use placement::files::{DATA_AT, VOLUME_BYTES};
 use reactor::Mono;
-use s3_protocol::{Error, Extent, LEASE_MS, Mark, Name, PAGE_MAX, PART_BYTES_MAX, Reservation};
+use s3_protocol::{
+    Error, Extent, GarbageMark, LEASE_MS, ObjectName, PAGE_MAX, PART_BYTES_MAX, ReservationId,
+};
 use volume::{Owner, Range, Result, Space, require};
 
 /// The most reservations of one store.
@@ -29,8 +31,8 @@ pub(crate) fn data_blocks(address: u64, size: u64) -> Range {
 
 impl State {
     /// The present moment, as `require_intact` takes it.
-    pub(crate) fn mark(&self) -> Mark {
-        Mark {
+    pub(crate) fn mark(&self) -> GarbageMark {
+        GarbageMark {
             generation: self.identity.generation,
             hold: self.identity.hold,
             garbage: self.space.next_garbage_id(),
@@ -49,7 +51,7 @@ impl State {
     /// A new leader gives each reservation a whole lease.
     pub(crate) fn load_leases(&mut self) -> Result {
         for owner in self.db.query_all("SELECT DISTINCT owner FROM reserved", [], |row| row.get(0))? {
-            self.leases.insert(Reservation(owner), self.lease_end());
+            self.leases.insert(ReservationId(owner), self.lease_end());
         }
         Ok(())
     }
@@ -62,7 +64,7 @@ impl State {
     }
 
     pub(crate) fn end_expired_leases(&mut self) -> Result {
-        let expired: Vec<Reservation> = self
+        let expired: Vec<ReservationId> = self
             .leases
             .iter()
             .filter(|(_, expires)| **expires <= self.now.mono)
@@ -77,7 +79,7 @@ impl State {
     }
 
     /// Returns the first address of the reservation.
-    pub(crate) fn reserve(&mut self, reservation: Reservation, len: u64) -> Outcome<u64> {
+    pub(crate) fn reserve(&mut self, reservation: ReservationId, len: u64) -> Outcome<u64> {
         require(RESERVATION_IDS.contains(&reservation.0), Error::Invalid)?;
         require((1..=RESERVATION_BYTES_MAX).contains(&len), Error::Invalid)?;
         require(self.leases.len() < RESERVATIONS_MAX, Error::SlowDown)?;
@@ -85,7 +87,7 @@ impl State {
 
         // A call that comes again gets the same addresses.
         let sql = "SELECT address FROM reserved WHERE owner = ?";
-        if let Some(address) = self.db.number(sql, [reservation.0])? {
+        if let Some(address) = self.db.query_u64(sql, [reservation.0])? {
             return Ok(address);
         }
 
@@ -98,7 +100,7 @@ impl State {
     }
 
     /// Renews leases, and returns the reservations that have none any more.
-    pub(crate) fn renew(&mut self, reservations: &[Reservation]) -> Vec<Reservation> {
+    pub(crate) fn renew(&mut self, reservations: &[ReservationId]) -> Vec<ReservationId> {
         let lease_end = self.lease_end();
         let mut lost = Vec::new();
         for reservation in reservations {
@@ -153,7 +155,7 @@ impl State {
     }
 
     /// Refuses if the data of a version, which a reader found at the time of `mark`, may have been discarded since.
-    pub(crate) fn require_intact(&self, name: &Name, number: u64, mark: Mark) -> Outcome {
+    pub(crate) fn require_intact(&self, name: &ObjectName, number: u64, mark: GarbageMark) -> Outcome {
         require(mark.generation == self.identity.generation, Error::Freed)?;
 
         // If the version has been deleted since, its garbage came after the mark.

@@ -5,7 +5,7 @@ use crate::stored::{Record, decode, encode};
 use reactor::invariant::holds;
 use rusqlite::types::{Type, ValueRef};
 use s3_protocol::{
-    BucketId, Content, DAY_MS, Details, Entry, Etag, Name, Object, UploadId, Usage, VersionId,
+    BucketId, DAY_MS, DataLocation, Details, Entry, Etag, Object, ObjectName, UploadId, Usage, VersionId,
 };
 use std::ops::Range;
 use volume::{Result, Row, params};
@@ -141,7 +141,7 @@ impl ObjectRow {
             retained_since_ms = Some(date_ms);
         }
 
-        let content = Content { number, address: row.get(column::ADDRESS)? };
+        let content = DataLocation { number, address: row.get(column::ADDRESS)? };
         Ok(Self {
             bucket: BucketId(row.get(column::BUCKET)?),
             object: Object { entry, details, content, expiry: None },
@@ -159,8 +159,8 @@ impl ObjectRow {
         self.retained_since_ms.unwrap_or(self.entry().modified_ms)
     }
 
-    pub(crate) fn name(&self) -> Name {
-        Name::new(self.bucket, &self.entry().key)
+    pub(crate) fn name(&self) -> ObjectName {
+        ObjectName::new(self.bucket, &self.entry().key)
     }
 
     pub(crate) fn rank(&self) -> i64 {
@@ -223,7 +223,8 @@ impl State {
             facts,
             details
         ];
-        self.db.run(sql!(row.table(), "INSERT INTO", "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"), values)?;
+        self.db
+            .execute(sql!(row.table(), "INSERT INTO", "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"), values)?;
         self.buckets.charge(row.bucket, row.usage());
         Ok(())
     }
@@ -231,7 +232,7 @@ impl State {
     /// Deletes a row, and leaves its data.
     pub(crate) fn delete_row(&mut self, row: &ObjectRow) -> Result {
         let sql = sql!(row.table(), "DELETE FROM", "WHERE bucket = ? AND key = ? AND rank = ?");
-        let deleted = self.db.run(sql, params![row.bucket.0, row.entry().key.as_bytes(), row.rank()])?;
+        let deleted = self.db.execute(sql, params![row.bucket.0, row.entry().key.as_bytes(), row.rank()])?;
         // The row has to exist, or its data would be freed twice.
         holds(deleted == 1);
 
@@ -252,7 +253,7 @@ impl State {
     }
 
     /// The first row of a key that has at least this rank.
-    pub(crate) fn first_from(&self, table: Table, name: &Name, rank: i64) -> Result<Option<ObjectRow>> {
+    pub(crate) fn first_from(&self, table: Table, name: &ObjectName, rank: i64) -> Result<Option<ObjectRow>> {
         let sql =
             sql!(table, "SELECT * FROM", "WHERE bucket = ? AND key = ? AND rank >= ? ORDER BY rank LIMIT 1");
         self.db.query_row(sql, params![clamp_to_sql(name.bucket.0), name.key.as_bytes(), rank], |row| {
@@ -260,15 +261,20 @@ impl State {
         })
     }
 
-    pub(crate) fn first(&self, table: Table, name: &Name) -> Result<Option<ObjectRow>> {
+    pub(crate) fn first(&self, table: Table, name: &ObjectName) -> Result<Option<ObjectRow>> {
         self.first_from(table, name, i64::MIN)
     }
 
-    pub(crate) fn find_by_rank(&self, table: Table, name: &Name, rank: i64) -> Result<Option<ObjectRow>> {
+    pub(crate) fn find_by_rank(
+        &self,
+        table: Table,
+        name: &ObjectName,
+        rank: i64,
+    ) -> Result<Option<ObjectRow>> {
         Ok(self.first_from(table, name, rank)?.filter(|row| row.rank() == rank))
     }
 
-    pub(crate) fn null_in_history(&self, name: &Name) -> Result<Option<ObjectRow>> {
+    pub(crate) fn null_in_history(&self, name: &ObjectName) -> Result<Option<ObjectRow>> {
         let sql = "SELECT * FROM history INDEXED BY null_versions WHERE bucket = ? AND key = ? AND is_null";
         self.db.query_row(sql, params![name.bucket.0, name.key.as_bytes()], |row| {
             ObjectRow::read(row, Table::History, Columns::All)

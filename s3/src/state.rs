@@ -4,7 +4,7 @@ use crate::Bug;
 use crate::buckets::Buckets;
 use crate::clock::Clock;
 use reactor::Mono;
-use s3_protocol::{DAY_MS, Error, Reservation};
+use s3_protocol::{DAY_MS, Error, ReservationId};
 use std::collections::BTreeMap;
 use volume::{Database, Limits, Now, OpError, Result, Space, VolumeIdentity};
 
@@ -57,7 +57,7 @@ pub(crate) struct State {
     pub clock: Clock,
     pub buckets: Buckets,
     /// When each reservation ends.
-    pub leases: BTreeMap<Reservation, Mono>,
+    pub leases: BTreeMap<ReservationId, Mono>,
     /// The numbers that may be given out.
     pub numbers: std::ops::Range<u64>,
 }

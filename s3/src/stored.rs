@@ -129,7 +129,7 @@ stored! {
         etag: Etag,
         checksum: Option<Checksum>,
     }
-    struct Stored { version: u64, modified_ms: u64, expiry: Option<Expiry> }
+    struct StoredVersion { version: u64, modified_ms: u64, expiry: Option<Expiry> }
     struct Expiry { at_ms: u64, rule: String }
 }
 

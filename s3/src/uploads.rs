@@ -11,8 +11,8 @@ use crate::rows::{ObjectRow, Table, read_record, upload_rank};
 use crate::state::{Outcome, State, clamp_to_sql};
 use crate::stored::encode;
 use s3_protocol::{
-    Checksum, Condition, Content, DAY_MS, Data, Details, Entry, Error, Etag, Extent, Name, OBJECT_BYTES_MAX,
-    Object, PARTS_MAX, Part, PartsFrom, Stored, Upload, UploadId, VersionId,
+    Checksum, Condition, DAY_MS, DataLocation, Details, Entry, Error, Etag, Extent, OBJECT_BYTES_MAX, Object,
+    ObjectData, ObjectName, PARTS_MAX, Part, PartsFrom, StoredVersion, Upload, UploadId, VersionId,
 };
 use volume::{Result, Row, params, require};
 
@@ -45,15 +45,15 @@ fn read_part(row: &Row<'_>) -> rusqlite::Result<Part> {
 }
 
 impl State {
-    fn active_upload(&self, name: &Name, upload: UploadId) -> Outcome<ObjectRow> {
+    fn active_upload(&self, name: &ObjectName, upload: UploadId) -> Outcome<ObjectRow> {
         self.buckets.get(name.bucket)?;
         Ok(self.find_by_rank(Table::Uploads, name, upload_rank(upload.0))?.ok_or(Error::NoSuchUpload)?)
     }
 
-    fn completed_upload(&self, name: &Name, upload: UploadId) -> Result<Option<Upload>> {
+    fn completed_upload(&self, name: &ObjectName, upload: UploadId) -> Result<Option<Upload>> {
         let sql = "SELECT record FROM completed WHERE upload = ? AND bucket = ?";
         let values = [clamp_to_sql(upload.0), clamp_to_sql(name.bucket.0)];
-        match self.db.query_row(sql, values, |row| read_record::<(Entry, Stored)>(row, 0))? {
+        match self.db.query_row(sql, values, |row| read_record::<(Entry, StoredVersion)>(row, 0))? {
             Some((entry, receipt)) if entry.key == name.key => {
                 Ok(Some(Upload { entry, details: Details::default(), expiry: None, outcome: Some(receipt) }))
             }
@@ -62,7 +62,7 @@ impl State {
     }
 
     /// Finds an upload that is in progress, or was completed recently.
-    pub(crate) fn describe_upload(&self, name: &Name, upload: UploadId) -> Result<Option<Upload>> {
+    pub(crate) fn describe_upload(&self, name: &ObjectName, upload: UploadId) -> Result<Option<Upload>> {
         let Some(row) = self.find_by_rank(Table::Uploads, name, upload_rank(upload.0))? else {
             return self.completed_upload(name, upload);
         };
@@ -73,7 +73,7 @@ impl State {
 
     pub(crate) fn create_upload(
         &mut self,
-        name: &Name,
+        name: &ObjectName,
         details: &Details,
         checksum: Option<&Checksum>,
     ) -> Outcome<UploadId> {
@@ -96,7 +96,7 @@ impl State {
             checksum: checksum.cloned(),
         };
         // In place of an address the row has the time at which `lifecycle` checks its age.
-        let content = Content { number, address: now_ms + DAY_MS };
+        let content = DataLocation { number, address: now_ms + DAY_MS };
 
         self.insert(&ObjectRow {
             bucket: name.bucket,
@@ -108,7 +108,13 @@ impl State {
         Ok(UploadId(number))
     }
 
-    pub(crate) fn put_part(&mut self, name: &Name, upload: UploadId, number: u32, data: &Data) -> Outcome {
+    pub(crate) fn put_part(
+        &mut self,
+        name: &ObjectName,
+        upload: UploadId,
+        number: u32,
+        data: &ObjectData,
+    ) -> Outcome {
         let row = self.active_upload(name, upload)?;
         let bucket = &self.buckets.get(name.bucket)?.bucket;
         check_new(bucket, name, &Details::default(), data.checksum.as_ref())?;
@@ -127,7 +133,7 @@ impl State {
         let now_ms = self.now_ms();
         let facts = encode(&(Etag { md5: data.md5, parts: 0 }, data.checksum.clone()))?;
         let values = params![upload.0, number, size, address, now_ms, facts];
-        self.db.run("REPLACE INTO parts VALUES (?, ?, NULL, ?, ?, ?, ?)", values)?;
+        self.db.execute("REPLACE INTO parts VALUES (?, ?, NULL, ?, ?, ?, ?)", values)?;
 
         self.update(row, |row| {
             row.object.entry.size = subtract(row.object.entry.size, replaced_size) + size;
@@ -143,7 +149,7 @@ impl State {
             PartsFrom::Offset(offset) => {
                 let sql =
                     "SELECT number FROM parts WHERE upload = ? AND offset <= ? ORDER BY offset DESC LIMIT 1";
-                self.db.number(sql, [upload, clamp_to_sql(offset)])?
+                self.db.query_u64(sql, [upload, clamp_to_sql(offset)])?
             }
         };
 
@@ -153,11 +159,11 @@ impl State {
 
     pub(crate) fn complete(
         &mut self,
-        name: &Name,
+        name: &ObjectName,
         upload: UploadId,
         manifest: &Manifest<'_>,
         condition: &Condition,
-    ) -> Outcome<Stored> {
+    ) -> Outcome<StoredVersion> {
         let bucket = &self.buckets.get(name.bucket)?.bucket;
         // A completion that comes again gets the same reply.
         if let Some(completed) = self.completed_upload(name, upload)? {
@@ -193,7 +199,7 @@ impl State {
         let receipt = self.receipt(&row);
         let record = encode(&(row.object.entry, receipt.clone()))?;
         let values = params![upload.0, name.bucket.0, self.now_ms(), record];
-        self.db.run("INSERT INTO completed VALUES (?, ?, ?, ?)", values)?;
+        self.db.execute("INSERT INTO completed VALUES (?, ?, ?, ?)", values)?;
         Ok(receipt)
     }
 
@@ -221,18 +227,18 @@ impl State {
         let mut offset = 0;
         for part in &parts.used {
             let sql = "UPDATE parts SET offset = ? WHERE upload = ? AND number = ?";
-            self.db.run(sql, params![offset, upload.0, part.number])?;
+            self.db.execute(sql, params![offset, upload.0, part.number])?;
             offset += part.size;
         }
 
-        self.db.run("DELETE FROM parts WHERE upload = ? AND offset IS NULL", [upload.0])?;
+        self.db.execute("DELETE FROM parts WHERE upload = ? AND offset IS NULL", [upload.0])?;
         let ranges = parts.unused.iter().map(|part| data_blocks(part.address, part.size)).collect();
         self.space.free(&self.db, ranges)
     }
 
-    pub(crate) fn abort(&mut self, name: &Name, upload: UploadId) -> Outcome {
+    pub(crate) fn abort(&mut self, name: &ObjectName, upload: UploadId) -> Outcome {
         if self.has_bug(Bug::AbortAfterComplete) && self.completed_upload(name, upload)?.is_some() {
-            self.db.run("INSERT INTO doomed VALUES (NULL, ?, 0)", [upload.0])?;
+            self.db.execute("INSERT INTO doomed VALUES (NULL, ?, 0)", [upload.0])?;
         }
 
         let row = self.active_upload(name, upload)?;

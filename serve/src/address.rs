@@ -7,7 +7,7 @@ use placement::files::Network;
 use serve_election::ADDRESS_LIFETIME_S;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use support_os::netlink::{Attributes, Reader, Socket, u32_at};
+use support_os::netlink::{AttributeReader, Attributes, Socket, u32_at};
 
 /// The size of `struct ifinfomsg`, and the offset of its flags.
 const IFINFOMSG_BYTES: usize = 16;
@@ -61,7 +61,9 @@ impl HostAddress {
         let (&[_, bits, flags, _, interface @ ..], attributes) =
             body.split_first_chunk::<IFADDRMSG_BYTES>()?;
 
-        let bytes = Reader(attributes).get(libc::IFA_LOCAL).or(Reader(attributes).get(libc::IFA_ADDRESS))?;
+        let bytes = AttributeReader(attributes)
+            .get(libc::IFA_LOCAL)
+            .or(AttributeReader(attributes).get(libc::IFA_ADDRESS))?;
         let ip = match <[u8; 4]>::try_from(bytes) {
             Ok(v4) => v4.into(),
             Err(_) => <[u8; 16]>::try_from(bytes).ok()?.into(),
@@ -109,7 +111,7 @@ impl Assignment {
     fn new(ip: IpAddr, interface: u32) -> io::Result<Self> {
         let link = rtnetlink_request(libc::RTM_GETLINK, 0, &ifinfomsg(interface))?.concat();
         let flags = u32_at(&link, IFI_FLAGS_AT).ok_or(io::ErrorKind::InvalidData)? as libc::c_int;
-        let attributes = Reader(link.get(IFINFOMSG_BYTES..).ok_or(io::ErrorKind::InvalidData)?);
+        let attributes = AttributeReader(link.get(IFINFOMSG_BYTES..).ok_or(io::ErrorKind::InvalidData)?);
 
         if flags & libc::IFF_LOWER_UP == 0 {
             let name = String::from_utf8_lossy(attributes.get(libc::IFLA_IFNAME).unwrap_or_default());

@@ -1,7 +1,7 @@
 //! The connections of gateways to one leader: authentication, the check of each call's rights, and the way back for answers.
 
-use crate::lead::{CallOf, Lead, Origin};
-use reactor::session::{Accepted, Gate, Heard, Identity};
+use crate::lead::{CallOf, CallOrigin, Lead};
+use reactor::session::{Accepted, Gate, HandshakeEvent, Identity};
 use reactor::{CloseReason, ConnId, Env, Event, Frame, frames};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -41,12 +41,10 @@ struct GatewayConnection {
     calls_in_flight: usize,
 }
 
-// RENAME: FrontendEvent
-pub(crate) enum News<C> {
-    Call(Origin, C),
+pub(crate) enum FrontendEvent<C> {
+    Call(CallOrigin, C),
     /// The connection with this number has ended.
-    // RENAME: Disconnected
-    Gone(u64),
+    Disconnected(u64),
 }
 
 enum CallVerdict<P: Protocol> {
@@ -56,19 +54,17 @@ enum CallVerdict<P: Protocol> {
     Misdirected,
 }
 
-// RENAME: Frontend
-pub(crate) struct Front<L: Lead> {
+pub(crate) struct Frontend<L: Lead> {
     image: ImageId,
     identity: Identity<'static>,
     gate: Gate,
     admission: Admission,
     connections: BTreeMap<ConnId, GatewayConnection>,
     /// What the leader has yet to take, in order.
-    // RENAME: events
-    pub news: Vec<News<CallOf<L>>>,
+    pub events: Vec<FrontendEvent<CallOf<L>>>,
 }
 
-impl<L: Lead> Front<L> {
+impl<L: Lead> Frontend<L> {
     pub(crate) fn new(image: ImageId, event_loop: &EventLoop, admission: Admission) -> Self {
         let client = event_loop.client();
         Self {
@@ -80,13 +76,12 @@ impl<L: Lead> Front<L> {
             gate: Gate::new(admission.keyring.clone()),
             admission,
             connections: BTreeMap::new(),
-            news: Vec::new(),
+            events: Vec::new(),
         }
     }
 
     /// Applies a new admission, if there is one, and handles the events that have arrived.
-    // RENAME: handle_events
-    pub(crate) fn pump(&mut self, event_loop: &mut EventLoop, new_admission: Option<Admission>) {
+    pub(crate) fn handle_events(&mut self, event_loop: &mut EventLoop, new_admission: Option<Admission>) {
         if let Some(admission) = new_admission {
             self.set_admission(event_loop, admission);
         }
@@ -135,7 +130,7 @@ impl<L: Lead> Front<L> {
     fn remove(&mut self, conn: ConnId) -> bool {
         let Some(connection) = self.connections.remove(&conn) else { return false };
         self.gate.closed(&connection.accepted, CloseReason::Local);
-        self.news.push(News::Gone(conn.0));
+        self.events.push(FrontendEvent::Disconnected(conn.0));
         true
     }
 
@@ -177,9 +172,9 @@ impl<L: Lead> Front<L> {
         let Some(GatewayConnection { accepted, .. }) = self.connections.get_mut(&conn) else { return };
 
         let is_admitted = match self.gate.hear(env, accepted, &self.identity, frame) {
-            Heard::More => return,
-            Heard::Refused | Heard::Garbage => false,
-            Heard::Hello(greeting, status) => {
+            HandshakeEvent::More => return,
+            HandshakeEvent::Refused | HandshakeEvent::Garbage => false,
+            HandshakeEvent::Hello(greeting, status) => {
                 // Only nodes have incarnations.
                 let incarnation = 0;
                 self.gate.answer(env, accepted, &self.identity, &greeting, incarnation, status)
@@ -221,8 +216,9 @@ impl<L: Lead> Front<L> {
         let reply_to = ReplyTo(conn.0, frame.header.request);
         match self.check_call(bytes, right) {
             CallVerdict::Accept(call) => {
-                let origin = Origin { asker: reply_to, via: session.0, is_reader: right < Right::Write };
-                self.news.push(News::Call(origin, call));
+                let origin =
+                    CallOrigin { reply_to: reply_to, gateway: session.0, is_reader: right < Right::Write };
+                self.events.push(FrontendEvent::Call(origin, call));
             }
             CallVerdict::Refuse(error) => self.answer(env, reply_to, &Err(error)),
             CallVerdict::Misdirected => self.close(env, conn),

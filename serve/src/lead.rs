@@ -1,10 +1,10 @@
 //! What the service adds to each kind of [`volume::Leader`]: its protocol, the rights that its calls need, and its statistics.
 
 use files::{FileSystemConfig, FileSystemVolume};
-use files_gateway::FileSystems;
+use files_gateway::FilesProtocol;
 use files_protocol::{ClientId, Op};
 use s3::{StoreConfig, StoreStats, StoreVolume};
-use s3_gateway::Stores;
+use s3_gateway::StoreProtocol;
 use volume::{ReplyTo, VolumeKind};
 use volume_client::{AnswerOf, Protocol};
 use wire::ImageId;
@@ -16,8 +16,7 @@ pub(crate) type CallOf<L> = <<L as Lead>::Protocol as Protocol>::Call;
 
 /// What a leader reports for metrics and status.
 #[derive(Clone, Copy, Default)]
-// RENAME: LeaderStats
-pub(crate) struct Figures {
+pub(crate) struct LeaderStats {
     pub used_bytes: u64,
     pub free_bytes: u64,
     /// The number of files, or of a store's objects.
@@ -32,13 +31,10 @@ pub(crate) struct Figures {
 }
 
 /// Where a call comes from.
-// RENAME: CallOrigin
-pub(crate) struct Origin {
-    // RENAME: reply_to
-    pub asker: ReplyTo,
+pub(crate) struct CallOrigin {
+    pub reply_to: ReplyTo,
     /// The session of the gateway that brings the call.
-    // RENAME: gateway
-    pub via: u64,
+    pub gateway: u64,
     /// The gateway's key may only read.
     pub is_reader: bool,
 }
@@ -54,13 +50,13 @@ pub(crate) trait Lead: 'static {
     /// The supervisor describes every volume as a store. This takes what applies to the kind.
     fn config(config: StoreConfig) -> <Self::Kind as VolumeKind>::Config;
 
-    fn request(origin: Origin, call: CallOf<Self>) -> <Self::Kind as VolumeKind>::Request;
+    fn request(origin: CallOrigin, call: CallOf<Self>) -> <Self::Kind as VolumeKind>::Request;
 
     /// The statistics that only the kind knows. The others are left at zero.
-    fn stats(kind: &Self::Kind) -> volume::Result<Figures>;
+    fn stats(kind: &Self::Kind) -> volume::Result<LeaderStats>;
 }
 
-fn mark_client(client: &mut ClientId, origin: &Origin) {
+fn mark_client(client: &mut ClientId, origin: &CallOrigin) {
     if origin.is_reader {
         client.0 |= READER_BIT;
     } else {
@@ -69,64 +65,64 @@ fn mark_client(client: &mut ClientId, origin: &Origin) {
 }
 
 impl Lead for files::Leader {
-    type Protocol = FileSystems;
+    type Protocol = FilesProtocol;
     type Kind = FileSystemVolume;
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
-        (call.at.image, call.op.changes())
+        (call.handle.image, call.op.is_write())
     }
 
     fn config(config: StoreConfig) -> FileSystemConfig {
         FileSystemConfig { limits: config.limits, bug: None }
     }
 
-    fn request(origin: Origin, mut call: CallOf<Self>) -> files::Request {
-        if let Some(client) = &mut call.who.client {
+    fn request(origin: CallOrigin, mut call: CallOf<Self>) -> files::Request {
+        if let Some(client) = &mut call.credentials.client {
             mark_client(client, &origin);
         }
         if let Op::Adopt { owner, .. } = &mut call.op {
             mark_client(owner, &origin);
         }
-        files::Request { asker: origin.asker, via: origin.via, call }
+        files::Request { reply_to: origin.reply_to, gateway: origin.gateway, call }
     }
 
-    fn stats(file_system: &FileSystemVolume) -> volume::Result<Figures> {
+    fn stats(file_system: &FileSystemVolume) -> volume::Result<LeaderStats> {
         let space = file_system.space()?;
-        Ok(Figures {
+        Ok(LeaderStats {
             used_bytes: space.used_bytes,
             free_bytes: space.free_bytes,
             files: space.files,
             clients: file_system.client_count(),
             locks: file_system.lock_count(),
-            ..Figures::default()
+            ..LeaderStats::default()
         })
     }
 }
 
 impl Lead for s3::Leader {
-    type Protocol = Stores;
+    type Protocol = StoreProtocol;
     type Kind = StoreVolume;
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
-        (call.store, call.op.changes())
+        (call.store, call.op.is_write())
     }
 
     fn config(config: StoreConfig) -> StoreConfig {
         config
     }
 
-    fn request(origin: Origin, call: CallOf<Self>) -> s3::Request {
-        s3::Request { reply_to: origin.asker, call }
+    fn request(origin: CallOrigin, call: CallOf<Self>) -> s3::Request {
+        s3::Request { reply_to: origin.reply_to, call }
     }
 
-    fn stats(store: &StoreVolume) -> volume::Result<Figures> {
+    fn stats(store: &StoreVolume) -> volume::Result<LeaderStats> {
         let stats = store.stats();
-        Ok(Figures {
+        Ok(LeaderStats {
             used_bytes: stats.usage.bytes,
             free_bytes: stats.free_bytes.unwrap_or(0),
             files: stats.usage.objects,
             store: stats,
-            ..Figures::default()
+            ..LeaderStats::default()
         })
     }
 }

@@ -1,7 +1,7 @@
 //! The thread that leads one file system or store: it holds the volume, publishes its address, and takes turns.
 
-use crate::front::{Admission, Front, News};
-use crate::lead::{Figures, Lead, Origin};
+use crate::front::{Admission, Frontend, FrontendEvent};
+use crate::lead::{CallOrigin, Lead, LeaderStats};
 use crate::locked;
 use client::{AdminError, ImageHandle, OpenMode};
 use placement::{files::leader_key, key};
@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::Stop;
 use volume::{Now, ReplyTo, VolumeIdentity, WallTime};
-use volume_client::{AnswerOf, Error, EventLoop, ImageDevice, Mailbox, Protocol, Setup};
+use volume_client::{AnswerOf, ClientConfig, Error, EventLoop, ImageDevice, Mailbox, Protocol};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, SessionId};
 
@@ -37,12 +37,10 @@ const FIRST_LOCAL_CONNECTION: u64 = u64::MAX - (1 << 16);
 
 /// What the supervisor and the thread tell each other.
 #[derive(Default)]
-// RENAME: SharedState
-pub(crate) struct Board {
+pub(crate) struct SharedState {
     /// A changed admission, until the thread has taken it.
     pub admission: Option<Admission>,
-    // RENAME: config
-    pub terms: StoreConfig,
+    pub config: StoreConfig,
     /// The newest format of the volume's kind that all services can lead.
     pub format: u32,
     /// The volume's share of what the service has for caches.
@@ -52,13 +50,11 @@ pub(crate) struct Board {
     /// The metadata has no record of a leader.
     pub is_unpublished: bool,
     /// The leader's statistics, from its first turn on.
-    // RENAME: stats
-    pub figures: Option<Figures>,
+    pub stats: Option<LeaderStats>,
 }
 
 /// How leaders reach a gateway in their own process.
-// RENAME: LocalGateway
-pub(crate) struct Near<P: Protocol> {
+pub(crate) struct LocalGateway<P: Protocol> {
     /// Tells the gateway that a volume has a leader here, or no longer has one.
     pub leaders: Mailbox<(ImageId, Option<Calls<P>>)>,
     pub answers: Mailbox<(u64, AnswerOf<P>)>,
@@ -67,22 +63,21 @@ pub(crate) struct Near<P: Protocol> {
 
 type Calls<P> = Mailbox<(u64, <P as Protocol>::Call)>;
 
-impl<P: Protocol> Near<P> {
+impl<P: Protocol> LocalGateway<P> {
     pub(crate) fn new(poster: Poster, answers: Mailbox<(u64, AnswerOf<P>)>, session: SessionId) -> Self {
         Self { leaders: Mailbox::new(poster), answers, session }
     }
 }
 
-impl<P: Protocol> Clone for Near<P> {
+impl<P: Protocol> Clone for LocalGateway<P> {
     fn clone(&self) -> Self {
         Self { leaders: self.leaders.clone(), answers: self.answers.clone(), session: self.session }
     }
 }
 
 /// What a thread needs to begin.
-// RENAME: LeaderOptions
-pub(crate) struct Plan {
-    pub setup: Setup,
+pub(crate) struct LeaderOptions {
+    pub setup: ClientConfig,
     pub image: ImageId,
     pub admission: Admission,
     pub host: String,
@@ -91,42 +86,40 @@ pub(crate) struct Plan {
 }
 
 /// The supervisor's handle on a leader's thread.
-// RENAME: LeaderThread
-pub(crate) struct Leading {
-    // RENAME: shared
-    pub board: Arc<Mutex<Board>>,
+pub(crate) struct LeaderThread {
+    pub shared: Arc<Mutex<SharedState>>,
     /// The last admission that the thread was given.
     pub admission: Admission,
     pub stop: Stop,
     pub thread: JoinHandle<Result<(), String>>,
 }
 
-impl Leading {
+impl LeaderThread {
     pub(crate) fn start<L: Lead>(
-        plan: Plan,
-        state: Board,
-        gateways: Vec<Near<L::Protocol>>,
+        plan: LeaderOptions,
+        state: SharedState,
+        gateways: Vec<LocalGateway<L::Protocol>>,
     ) -> Result<Self, admin::Error> {
         let board = Arc::new(Mutex::new(state));
         let stop = Stop::never();
         let admission = plan.admission.clone();
         let task = LeaderTask::<L> { plan, gateways, shared: board.clone(), stop: stop.clone() };
 
-        let thread = support_os::process::thread("leader", move || match task.run() {
+        let thread = support_os::process::spawn_thread("leader", move || match task.run() {
             // To be stopped, or to lose the volume to another service, is no failure.
             Ok(()) | Err(Error::Cancelled | Error::Open(AdminError::Held { .. })) => Ok(()),
             Err(Error::Volume(volume::Error::Device(volume::Fault::Lost))) => Ok(()),
             Err(error) => Err(error.to_string()),
         })?;
-        Ok(Self { board, admission, stop, thread })
+        Ok(Self { shared: board, admission, stop, thread })
     }
 }
 
 /// All that a leader's thread is given.
 struct LeaderTask<L: Lead> {
-    plan: Plan,
-    gateways: Vec<Near<L::Protocol>>,
-    shared: Arc<Mutex<Board>>,
+    plan: LeaderOptions,
+    gateways: Vec<LocalGateway<L::Protocol>>,
+    shared: Arc<Mutex<SharedState>>,
     stop: Stop,
 }
 
@@ -135,7 +128,8 @@ impl<L: Lead> LeaderTask<L> {
     fn run(&self) -> Result<(), Error> {
         let event_loop = Rc::new(RefCell::new(EventLoop::start(&self.plan.setup)?));
         let name = &self.plan.admission.image;
-        let handle = event_loop.borrow_mut().open(name, OpenMode::Exclusive, &|| !self.stop.asked())?;
+        let handle =
+            event_loop.borrow_mut().open(name, OpenMode::Exclusive, &|| !self.stop.is_requested())?;
 
         // The name may have passed to another image since the supervisor looked it up.
         let opened_image = event_loop.borrow().client().info(handle).map(|info| info.id);
@@ -212,9 +206,9 @@ fn listen(event_loop: &mut EventLoop, first: SocketAddr) -> Result<u16, NetError
 /// So neither cell may be borrowed across a call of the leader that can reach the database.
 struct EventPump<L: Lead> {
     event_loop: Rc<RefCell<EventLoop>>,
-    front: RefCell<Front<L>>,
+    front: RefCell<Frontend<L>>,
     handle: ImageHandle,
-    shared: Arc<Mutex<Board>>,
+    shared: Arc<Mutex<SharedState>>,
     stop: Stop,
     started_at: Mono,
     /// After a request to stop, the last commit has until then.
@@ -226,12 +220,12 @@ impl<L: Lead> EventPump<L> {
     fn handle_events(&self) -> bool {
         let mut event_loop = self.event_loop.borrow_mut();
         let admission = locked(&self.shared).admission.take();
-        self.front.borrow_mut().pump(&mut event_loop, admission);
+        self.front.borrow_mut().handle_events(&mut event_loop, admission);
         // Answers from the metadata are not needed: the supervisor tells when the leader's record is missing.
         while event_loop.next_admin().is_some() {}
 
         let now = event_loop.mono();
-        if self.stop.asked() && self.stop_deadline.get().is_none() {
+        if self.stop.is_requested() && self.stop_deadline.get().is_none() {
             self.stop_deadline.set(Some(now.plus_ms(RELEASE_MS)));
         }
 
@@ -243,7 +237,7 @@ impl<L: Lead> EventPump<L> {
 
 /// The link between one leader and a gateway in its process.
 struct LocalConnection<P: Protocol> {
-    gateway: Near<P>,
+    gateway: LocalGateway<P>,
     calls: Calls<P>,
     /// The answers of this turn, each with the number of its request.
     answers: Vec<(u64, AnswerOf<P>)>,
@@ -281,7 +275,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             .map_err(|error| CoreError::Transport(format!("cannot listen at {first}: {error}").into()))?;
         let address = SocketAddr::new(advertised_ip, port);
 
-        let front = Front::<L>::new(plan.image, &event_loop.borrow(), plan.admission.clone());
+        let front = Frontend::<L>::new(plan.image, &event_loop.borrow(), plan.admission.clone());
         let started_at = event_loop.borrow_mut().mono();
         let pump = Rc::new(EventPump {
             event_loop: event_loop.clone(),
@@ -295,7 +289,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
         let identity = identify(&mut event_loop.borrow_mut(), plan.image, handle);
         let now = task.now(&mut event_loop.borrow_mut());
-        let config = L::config(locked(&task.shared).terms);
+        let config = L::config(locked(&task.shared).config);
         let device_pump = pump.clone();
         let device = ImageDevice::boxed(event_loop, handle, move || device_pump.handle_events());
         let leader = volume::Leader::open_with(device, identity, config, now)?;
@@ -321,7 +315,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
     }
 
     fn run(mut self) -> Result<(), Error> {
-        while self.pump.handle_events() && !self.task.stop.asked() {
+        while self.pump.handle_events() && !self.task.stop.is_requested() {
             self.submit_calls();
             let turn_time = self.take_turn()?;
             let stats = if turn_time >= self.tick_at { Some(self.stats()?) } else { None };
@@ -343,19 +337,19 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
     }
 
     fn submit_calls(&mut self) {
-        let events = std::mem::take(&mut self.pump.front.borrow_mut().news);
+        let events = std::mem::take(&mut self.pump.front.borrow_mut().events);
         for event in events {
             match event {
-                News::Call(origin, call) => self.leader.submit(L::request(origin, call)),
-                News::Gone(connection) => self.leader.forget(connection),
+                FrontendEvent::Call(origin, call) => self.leader.submit(L::request(origin, call)),
+                FrontendEvent::Disconnected(connection) => self.leader.forget(connection),
             }
         }
 
         for (connection, local) in (FIRST_LOCAL_CONNECTION..).zip(&self.local_connections) {
             for (request, call) in local.calls.take() {
-                let origin = Origin {
-                    asker: ReplyTo(connection, request),
-                    via: local.gateway.session.0,
+                let origin = CallOrigin {
+                    reply_to: ReplyTo(connection, request),
+                    gateway: local.gateway.session.0,
                     is_reader: false,
                 };
                 self.leader.submit(L::request(origin, call));
@@ -365,7 +359,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
     /// Returns the time at which the turn began.
     fn take_turn(&mut self) -> volume::Result<Mono> {
-        let Board { format, cache_bytes, .. } = *locked(&self.task.shared);
+        let SharedState { format, cache_bytes, .. } = *locked(&self.task.shared);
         self.leader.limit_cache(cache_bytes)?;
         self.leader.migrate(format)?;
 
@@ -374,9 +368,9 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         Ok(now.mono)
     }
 
-    fn stats(&self) -> volume::Result<Figures> {
+    fn stats(&self) -> volume::Result<LeaderStats> {
         let of_kind = L::stats(self.leader.kind())?;
-        Ok(Figures { commits: self.leader.commits(), backlog: self.leader.backlog() as u64, ..of_kind })
+        Ok(LeaderStats { commits: self.leader.commits(), backlog: self.leader.backlog() as u64, ..of_kind })
     }
 
     fn send_answers(&mut self, now: Mono) {
@@ -402,13 +396,13 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
     }
 
     /// Exchanges settings and statistics with the supervisor, and keeps the leader's record up to date.
-    fn tick(&mut self, now: Mono, stats: Figures) {
+    fn tick(&mut self, now: Mono, stats: LeaderStats) {
         self.tick_at = now.plus_ms(TICK_MS);
         self.pump.event_loop.borrow_mut().with(|_, env| self.pump.front.borrow_mut().tick(env));
 
         let mut shared = locked(&self.task.shared);
-        self.leader.set_config(L::config(shared.terms));
-        shared.figures = Some(Figures { requests: self.answered, ..stats });
+        self.leader.set_config(L::config(shared.config));
+        shared.stats = Some(LeaderStats { requests: self.answered, ..stats });
 
         let must_publish = match &self.published {
             None => true,
@@ -423,9 +417,9 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         }
     }
 
-    fn publish(&mut self, now: Mono, stats: &Figures) {
+    fn publish(&mut self, now: Mono, stats: &LeaderStats) {
         let plan = &self.task.plan;
-        let Figures { used_bytes, files, .. } = *stats;
+        let LeaderStats { used_bytes, files, .. } = *stats;
         let record =
             placement::files::Leader { host: plan.host.clone(), address: self.address, used_bytes, files };
         // A record of strings and numbers always has a JSON form.
@@ -445,7 +439,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         let mut event_loop = self.pump.event_loop.borrow_mut();
 
         // What has come during the commit has woken nobody.
-        let is_idle = self.pump.front.borrow().news.is_empty()
+        let is_idle = self.pump.front.borrow().events.is_empty()
             && self.local_connections.iter().all(|local| local.calls.is_empty())
             && !event_loop.has_events();
         let timeout_ns = if is_idle { self.leader.due().min(self.tick_at).since(now) } else { 0 };

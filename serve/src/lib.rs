@@ -26,7 +26,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use volume_client::Setup;
+use volume_client::ClientConfig;
 
 const NFS_PORT: u16 = 2049;
 const PMAP_PORT: u16 = 111;
@@ -94,7 +94,7 @@ pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     }
     raise_open_file_limit();
 
-    let mut setup = Setup::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
+    let mut setup = ClientConfig::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
     setup.key = contact.key.clone();
     if let Some(transport) = contact.transport {
         setup.transport = transport;

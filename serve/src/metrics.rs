@@ -1,6 +1,6 @@
 //! The service's page for Prometheus.
 
-use crate::lead::Figures;
+use crate::lead::LeaderStats;
 use crate::nfs::NfsStats;
 use prometheus::TextEncoder;
 use prometheus::proto::MetricType::{COUNTER, GAUGE};
@@ -15,7 +15,7 @@ struct Series<T> {
     value: fn(&T) -> u64,
 }
 
-const FILE_SYSTEM_SERIES: [Series<Figures>; 8] = [
+const FILE_SYSTEM_SERIES: [Series<LeaderStats>; 8] = [
     Series {
         name: "fs_used_bytes",
         help: "File data in a file system that this service leads.",
@@ -56,7 +56,7 @@ const FILE_SYSTEM_SERIES: [Series<Figures>; 8] = [
     Series { name: "fs_locks", help: "Locks that they hold.", kind: GAUGE, value: |stats| stats.locks },
 ];
 
-const STORE_SERIES: [Series<Figures>; 10] = [
+const STORE_SERIES: [Series<LeaderStats>; 10] = [
     Series {
         name: "s3_used_bytes",
         help: "Objects and uploads in a store that this service leads.",
@@ -114,7 +114,7 @@ const STORE_SERIES: [Series<Figures>; 10] = [
     },
 ];
 
-const S3_PORT_SERIES: [Series<s3_http::Figures>; 3] = [
+const S3_PORT_SERIES: [Series<s3_http::EndpointStats>; 3] = [
     Series {
         name: "s3_received_bytes_total",
         help: "Bytes of objects that S3 clients have sent to this service.",
@@ -186,9 +186,9 @@ pub(crate) struct VolumeStats<'a, T> {
 /// The values of all metrics at one moment. What a service does not run stays empty.
 #[derive(Default)]
 pub(crate) struct MetricsSnapshot<'a> {
-    pub file_systems: Vec<VolumeStats<'a, Figures>>,
-    pub stores: Vec<VolumeStats<'a, Figures>>,
-    pub ports: Vec<VolumeStats<'a, s3_http::Figures>>,
+    pub file_systems: Vec<VolumeStats<'a, LeaderStats>>,
+    pub stores: Vec<VolumeStats<'a, LeaderStats>>,
+    pub ports: Vec<VolumeStats<'a, s3_http::EndpointStats>>,
     pub nfs: Option<NfsStats>,
     pub s3_connections: Option<u64>,
     pub certificate_expires_s: Option<u64>,

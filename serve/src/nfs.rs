@@ -205,7 +205,8 @@ impl NfsState {
         }
 
         if table.open.len() >= CONNECTIONS_MAX {
-            let (&victim, _) = table.open.iter().find(|(_, other)| self.server.is_stranger(&other.peer))?;
+            let (&victim, _) =
+                table.open.iter().find(|(_, other)| self.server.is_unauthorized(&other.peer))?;
             self.close(table, victim);
         }
         Some(peer)
@@ -252,9 +253,9 @@ impl NfsState {
     }
 
     fn spawn_background_work(self: &Rc<Self>) {
-        while let Some(work) = self.server.next_chore() {
+        while let Some(work) = self.server.next_lease_task() {
             let state = self.clone();
-            self.gateway.spawn(async move { state.server.do_chore(work).await });
+            self.gateway.spawn(async move { state.server.run_lease_task(work).await });
         }
     }
 

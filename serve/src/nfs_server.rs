@@ -1,23 +1,23 @@
 //! The thread that is the gateway for NFS.
 
-use crate::leading::Near;
+use crate::leading::LocalGateway;
 use crate::nfs::{NfsListener, NfsStats};
 use crate::parts::{PartThread, join_all};
 use crate::{client_error, locked};
 use admin::Error;
-use files_gateway::{FileSystems, Gateway};
+use files_gateway::{FilesProtocol, Gateway};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use support_os::Stop;
-use volume_client::Setup;
+use volume_client::ClientConfig;
 
 /// The loop's longest sleep.
 const POLL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The supervisor's handle of the thread.
 pub(crate) struct NfsServer {
-    pub gateway: Near<FileSystems>,
+    pub gateway: LocalGateway<FilesProtocol>,
     pub address: SocketAddr,
     pub stats: Arc<Mutex<NfsStats>>,
     stop: Stop,
@@ -27,7 +27,7 @@ pub(crate) struct NfsServer {
 impl NfsServer {
     /// Starts the thread, and waits until it listens.
     pub(crate) fn start(
-        setup: Setup,
+        setup: ClientConfig,
         address: SocketAddr,
         portmap: Option<SocketAddr>,
     ) -> Result<Self, Error> {
@@ -36,7 +36,7 @@ impl NfsServer {
         let (ready_sender, ready) = mpsc::channel();
 
         let worker = NfsThread { setup, address, portmap, stats: stats.clone(), stop: stop.clone() };
-        let thread = support_os::process::thread("nfs", move || worker.run(&ready_sender))?;
+        let thread = support_os::process::spawn_thread("nfs", move || worker.run(&ready_sender))?;
 
         let Ok(NfsReady { gateway, address }) = ready.recv() else {
             join_all([thread])?;
@@ -51,7 +51,7 @@ impl NfsServer {
 
     /// Asks the thread to close all connections and end.
     pub(crate) fn stop(self) -> Vec<PartThread> {
-        self.stop.ask();
+        self.stop.request();
 
         // No call has the id 0, so this answer only wakes the thread.
         self.gateway.answers.put(vec![(0, Err(files_protocol::Error::Io))]);
@@ -60,12 +60,12 @@ impl NfsServer {
 }
 
 struct NfsReady {
-    gateway: Near<FileSystems>,
+    gateway: LocalGateway<FilesProtocol>,
     address: SocketAddr,
 }
 
 struct NfsThread {
-    setup: Setup,
+    setup: ClientConfig,
     address: SocketAddr,
     portmap: Option<SocketAddr>,
     stats: Arc<Mutex<NfsStats>>,
@@ -77,10 +77,10 @@ impl NfsThread {
         let gateway = Gateway::start(&self.setup).map_err(client_error)?;
         let mut listener = NfsListener::bind(&gateway, self.address, self.portmap)?;
 
-        let local = Near::new(gateway.poster(), gateway.local_answers(), gateway.session());
+        let local = LocalGateway::new(gateway.poster(), gateway.local_answers(), gateway.session());
         ready.send(NfsReady { gateway: local.clone(), address: listener.address() }).map_err(client_error)?;
 
-        while !self.stop.asked() {
+        while !self.stop.is_requested() {
             for (image, leader) in local.leaders.take() {
                 gateway.set_local_leader(image, leader);
             }

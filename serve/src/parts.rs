@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::thread::JoinHandle;
 use support_http::Tls;
 use support_metrics::http::Http;
-use volume_client::{EventLoop, Setup};
+use volume_client::{ClientConfig, EventLoop};
 use wire::ImageId;
 
 /// How often missing parts are started and certificates are read, in milliseconds.
@@ -183,7 +183,7 @@ impl Parts {
     }
 
     /// Notices the parts that have ended. Periodically it also reloads certificates, and starts the parts that do not run.
-    pub(crate) fn maintain(&mut self, event_loop: &mut EventLoop, setup: &Setup, view: &View) {
+    pub(crate) fn maintain(&mut self, event_loop: &mut EventLoop, setup: &ClientConfig, view: &View) {
         self.nfs.reap(NfsServer::has_ended, NfsServer::stop);
         self.s3.reap(S3Server::has_ended, S3Server::stop);
         self.api.reap(api::Server::has_ended, stop_api);
@@ -201,7 +201,7 @@ impl Parts {
         self.start_missing(event_loop, setup, view);
     }
 
-    fn start_missing(&mut self, event_loop: &mut EventLoop, setup: &Setup, view: &View) {
+    fn start_missing(&mut self, event_loop: &mut EventLoop, setup: &ClientConfig, view: &View) {
         let settings = &self.settings;
 
         if let Some(address) = settings.nfs {
@@ -234,7 +234,7 @@ impl Parts {
         &mut self,
         stores: &BTreeMap<ImageId, FsOptions>,
         reserved: &ReservedPorts,
-        setup: &Setup,
+        setup: &ClientConfig,
     ) {
         if let Some(s3) = &mut self.s3.running
             && let Err(error) = s3.reconcile(stores, reserved, setup)

@@ -1,8 +1,8 @@
 //! What a service polls from the metadata, since no watch reports it: the pools' space, and the cluster's date.
 
 use client::AdminTicket;
-use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, Reading, Time};
-use meta::txn::{Keys, forecast::Reports};
+use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, ClockReading, ClusterTime};
+use meta::txn::{Keys, forecast::NodeReports};
 use reactor::Mono;
 use s3::RunningTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ pub(crate) struct ClusterDate {
 
 /// The running time at a date. What the cluster has stored is up to an interval old, and only the date tells by how much. A date that
 /// is further away has jumped, or the cluster was down.
-fn running_ms(stored: Time, date_ms: u64) -> u64 {
+fn running_ms(stored: ClusterTime, date_ms: u64) -> u64 {
     if date_ms.abs_diff(stored.date_ms) > 2 * CLOCK_INTERVAL_MS {
         return stored.running_ms;
     }
@@ -39,14 +39,14 @@ struct PollRound {
 
 /// The latest readings. A round that fails, or whose records cannot be parsed, leaves them as they are until the next one.
 pub(crate) struct ClusterReadings {
-    pub reports: Reports,
+    pub reports: NodeReports,
     pub date: Option<ClusterDate>,
     round: Option<PollRound>,
 }
 
 impl ClusterReadings {
     pub(crate) fn new() -> Self {
-        Self { reports: Reports(BTreeMap::new()), date: None, round: None }
+        Self { reports: NodeReports(BTreeMap::new()), date: None, round: None }
     }
 
     /// Starts a round, unless the last one began less than `interval_ms` ago.
@@ -56,7 +56,7 @@ impl ClusterReadings {
         }
 
         let mut pending = BTreeSet::new();
-        for prefix in Reading::reads() {
+        for prefix in ClockReading::reads() {
             let request = MetaRequest::Range { prefix, limit: u32::MAX };
             pending.insert(event_loop.with(|client, env| client.meta(env, request)));
         }
@@ -84,9 +84,9 @@ impl ClusterReadings {
 
     fn update(&mut self, keys: &Keys, now: Now) {
         let host_ms = now.wall_ms();
-        let Ok(reports) = Reports::of(keys) else { return };
-        let Ok(Reading { date_ms, .. }) = Reading::of(keys, host_ms) else { return };
-        let Ok(stored) = keys.get::<Time>(CLOCK) else { return };
+        let Ok(reports) = NodeReports::of(keys) else { return };
+        let Ok(ClockReading { date_ms, .. }) = ClockReading::of(keys, host_ms) else { return };
+        let Ok(stored) = keys.get::<ClusterTime>(CLOCK) else { return };
 
         let running = stored.map(|stored| RunningTime { at: now.mono, ms: running_ms(stored, date_ms) });
         self.reports = reports;

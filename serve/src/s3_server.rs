@@ -1,6 +1,6 @@
 //! The S3 part of a service: a port for each store, and the workers that serve those ports.
 
-use crate::leading::Near;
+use crate::leading::LocalGateway;
 use crate::parts::PartThread;
 use crate::s3_worker::{
     CONNECTIONS_MAX, PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections,
@@ -9,13 +9,13 @@ use crate::{Settings, client_error};
 use admin::Error;
 use admin::files::ReservedPorts;
 use placement::files::{FsOptions, ListenFailure, S3Service};
-use s3_gateway::Stores;
+use s3_gateway::StoreProtocol;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::{Arc, mpsc};
 use support_http::Tls;
 use tokio::sync::watch;
-use volume_client::Setup;
+use volume_client::ClientConfig;
 use wire::ImageId;
 
 /// The memory for objects' data, for all workers together.
@@ -36,7 +36,7 @@ pub(crate) struct S3Server {
     pub ip: IpAddr,
     pub tls: Option<Tls>,
     /// The gateway of each worker.
-    pub gateways: Vec<Near<Stores>>,
+    pub gateways: Vec<LocalGateway<StoreProtocol>>,
     /// Why a store's port is not open.
     failures: BTreeMap<ImageId, String>,
     ports: BTreeMap<ImageId, StorePort>,
@@ -74,14 +74,14 @@ impl S3Server {
         })
     }
 
-    fn start_worker(&mut self, setup: Setup) -> Result<(), Error> {
+    fn start_worker(&mut self, setup: ClientConfig) -> Result<(), Error> {
         let (worker, handle) = S3Worker::new();
         self.workers.push(handle);
 
         let buffer_bytes = BUFFER_BYTES / self.worker_count;
         let (ready_sender, ready) = mpsc::channel();
         let thread =
-            support_os::process::thread("s3", move || worker.run(&setup, buffer_bytes, &ready_sender))?;
+            support_os::process::spawn_thread("s3", move || worker.run(&setup, buffer_bytes, &ready_sender))?;
         self.threads.push(thread);
 
         let gateway = ready.recv().map_err(|_| client_error("its thread has ended"))?;
@@ -94,7 +94,7 @@ impl S3Server {
         &mut self,
         stores: &BTreeMap<ImageId, FsOptions>,
         reserved: &ReservedPorts,
-        setup: &Setup,
+        setup: &ClientConfig,
     ) -> Result<(), Error> {
         while !stores.is_empty() && self.threads.len() < self.worker_count {
             self.start_worker(setup.clone())?;
@@ -125,7 +125,7 @@ impl S3Server {
         domains: &[String],
         reserved: &ReservedPorts,
     ) -> Result<(), String> {
-        if let Some(why) = reserved.objection(number) {
+        if let Some(why) = reserved.conflict(number) {
             self.ports.remove(&image);
             return Err(why.to_owned());
         }
@@ -184,8 +184,8 @@ impl S3Server {
         total_connections(&self.workers)
     }
 
-    pub(crate) fn stats_by_store(&self) -> impl Iterator<Item = (ImageId, s3_http::Figures)> {
-        self.ports.iter().map(|(image, port)| (*image, port.context.counts.read()))
+    pub(crate) fn stats_by_store(&self) -> impl Iterator<Item = (ImageId, s3_http::EndpointStats)> {
+        self.ports.iter().map(|(image, port)| (*image, port.context.counts.snapshot()))
     }
 
     pub(crate) fn has_ended(&self) -> bool {

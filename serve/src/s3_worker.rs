@@ -3,11 +3,11 @@
 //! The first worker also accepts all connections, and gives each to the worker that has the fewest.
 
 use crate::client_error;
-use crate::leading::Near;
+use crate::leading::LocalGateway;
 use admin::Error;
 use futures_util::future::{Either, select};
-use s3_gateway::{Gateway, Stores};
-use s3_http::{Counts, Endpoint};
+use s3_gateway::{Gateway, StoreProtocol};
+use s3_http::{Endpoint, EndpointCounters};
 use std::net::{TcpListener, TcpStream};
 use std::pin::pin;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
-use volume_client::{Hub, Setup, VolumeRef};
+use volume_client::{ClientConfig, Hub, VolumeRef};
 use wire::ImageId;
 
 /// The most connections that one service serves. As many again are told to slow down, and further ones are closed.
@@ -36,7 +36,7 @@ pub(crate) struct PortContext {
     pub image: ImageId,
     pub domains: Vec<String>,
     pub tls: Option<Tls>,
-    pub counts: Arc<Counts>,
+    pub counts: Arc<EndpointCounters>,
     /// Nothing is ever sent on this channel. Its sender is dropped when the port is closed.
     pub shutdown: watch::Receiver<()>,
 }
@@ -140,16 +140,16 @@ impl S3Worker {
     /// Runs until the worker is stopped or its gateway fails. `ready` is told how local leaders reach that gateway.
     pub(crate) fn run(
         self,
-        setup: &Setup,
+        setup: &ClientConfig,
         buffer_bytes: usize,
-        ready: &mpsc::Sender<Near<Stores>>,
+        ready: &mpsc::Sender<LocalGateway<StoreProtocol>>,
     ) -> Result<(), Error> {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(client_error)?;
         let gateway = Gateway::start(setup, buffer_bytes).map_err(client_error)?;
 
-        let local =
-            gateway.with_hub(|hub| Near::new(hub.event_loop.poster(), hub.local_answers(), hub.session()));
+        let local = gateway
+            .with_hub(|hub| LocalGateway::new(hub.event_loop.poster(), hub.local_answers(), hub.session()));
         ready.send(local.clone()).map_err(client_error)?;
 
         let tasks = LocalSet::new();
@@ -192,8 +192,8 @@ impl S3Worker {
     }
 }
 
-async fn drive_gateway(gateway: Gateway, local: Near<Stores>) -> Result<(), Error> {
-    let update_local_leaders = |hub: &mut Hub<Stores>| {
+async fn drive_gateway(gateway: Gateway, local: LocalGateway<StoreProtocol>) -> Result<(), Error> {
+    let update_local_leaders = |hub: &mut Hub<StoreProtocol>| {
         for (image, leader) in local.leaders.take() {
             hub.set_local_leader(VolumeRef::live(image), leader);
         }

@@ -2,7 +2,7 @@
 
 use crate::address::ServiceAddress;
 use crate::front::Admission;
-use crate::leading::{Board, Leading, Plan};
+use crate::leading::{LeaderOptions, LeaderThread, SharedState};
 use crate::metrics::{MetricsSnapshot, VolumeStats};
 use crate::parts::Parts;
 use crate::readings::ClusterReadings;
@@ -17,16 +17,18 @@ use placement::files::{self as records, FsOptions, Kind, Network, S3Service, Ser
 use placement::{Image, ImageState, access, key, layers};
 use reactor::backend::available_memory;
 use reactor::{ConnId, Env, Event, Mono, Planted};
-use serve_election::{Details, Election, Formats, Host, RENEW_MS, Record, STEP_MS, Ticket, Volume, Volumes};
+use serve_election::{
+    Election, Formats, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume, Volumes,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use support_metrics::http::{Http, Wanted};
+use support_metrics::http::{Http, Page};
 use support_os::notify::{self, Notifier};
 use volume::Limits;
-use volume_client::{EventLoop, Setup};
+use volume_client::{ClientConfig, EventLoop};
 use wire::access::Keyring;
 use wire::control::{Change, MetaReply, MetaRequest};
 use wire::subscription::key_and_item;
@@ -61,12 +63,12 @@ const WATCHED_PREFIXES: [&str; 12] = [
 
 struct LeaderInputs {
     admission: Admission,
-    shared: Board,
+    shared: SharedState,
 }
 
 struct Supervisor {
     event_loop: EventLoop,
-    setup: Setup,
+    setup: ClientConfig,
     host: String,
     listen: Option<SocketAddr>,
     /// The address of this host that has last routed to the cluster.
@@ -78,7 +80,7 @@ struct Supervisor {
     keyring: Option<Arc<Keyring>>,
     readings: ClusterReadings,
     parts: Parts,
-    leaders: BTreeMap<ImageId, Leading>,
+    leaders: BTreeMap<ImageId, LeaderThread>,
     cache_budget_bytes: u64,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
@@ -87,7 +89,7 @@ struct Supervisor {
 }
 
 pub(crate) fn run(
-    setup: Setup,
+    setup: ClientConfig,
     contact: &Contact,
     settings: &Settings,
     context: &dyn Context,
@@ -98,7 +100,7 @@ pub(crate) fn run(
     event_loop.with(|client, env| client.watch(env, WATCHED_PREFIXES.map(str::to_owned).to_vec()));
     parts.maintain(&mut event_loop, &setup, &View::default());
 
-    Notifier::default().serves(&[]);
+    Notifier::default().report_serving(&[]);
     let mut result = context.announce(&startup_message(&parts));
 
     let migrate_after_ms = settings.migrate_after.as_millis() as u64;
@@ -124,11 +126,11 @@ pub(crate) fn run(
         refresh_at: Mono(0),
     };
 
-    while result.is_ok() && !stop.asked() {
+    while result.is_ok() && !stop.is_requested() {
         result = supervisor.turn(&mut election);
     }
 
-    notify::stopping();
+    notify::report_stopping();
     let handover = supervisor.leave(&mut election);
     result.and(handover)
 }
@@ -164,11 +166,11 @@ fn answer_metrics_request(
     let Some(wanted) = http.bytes(env, conn, bytes) else { return };
 
     match (wanted, page) {
-        (Wanted::Metrics, Ok(page)) => http.answer(env, conn, HTTP_OK, PROMETHEUS_TEXT, &page),
-        (Wanted::Metrics, Err(why)) => {
+        (Page::Metrics, Ok(page)) => http.answer(env, conn, HTTP_OK, PROMETHEUS_TEXT, &page),
+        (Page::Metrics, Err(why)) => {
             http.answer(env, conn, HTTP_INTERNAL_SERVER_ERROR, "text/plain", &why.to_string())
         }
-        (Wanted::Health, _) => http.answer(env, conn, HTTP_OK, "text/plain", wire::pages::HEALTHY.1),
+        (Page::Health, _) => http.answer(env, conn, HTTP_OK, "text/plain", wire::pages::HEALTHY.1),
         _ => http.answer(env, conn, HTTP_NOT_FOUND, "text/plain", "nodes have this page\n"),
     }
 }
@@ -330,7 +332,7 @@ impl Supervisor {
             failures: BTreeMap::new(),
             address_failure: None,
         };
-        let details = Details {
+        let details = ServiceDetails {
             formats: Formats { files: files::FORMAT, s3: s3::FORMAT },
             nfs_bound: nfs.map(|server| server.address.ip()),
             s3_bound: s3.map(|server| server.ip),
@@ -352,9 +354,9 @@ impl Supervisor {
     fn clock_waits(&self) -> BTreeMap<ImageId, String> {
         let mut waits = BTreeMap::new();
         for (image, leader) in &self.leaders {
-            let shared = locked(&leader.board);
+            let shared = locked(&leader.shared);
             let is_store = Kind::of(&leader.admission.image) == Some(Kind::Store);
-            if is_store && shared.figures.is_some() && !shared.terms.may_expire {
+            if is_store && shared.stats.is_some() && !shared.config.may_expire {
                 waits.insert(*image, "the wall clock differs from the cluster's date".to_owned());
             }
         }
@@ -441,11 +443,11 @@ impl Supervisor {
             bug: None,
         };
 
-        let shared = Board {
-            terms: config,
+        let shared = SharedState {
+            config: config,
             cache_bytes: self.cache_budget_bytes / self.leaders.len().max(1) as u64,
             date: date.map(|date| (date.read_at, date.date_ms)),
-            ..Board::default()
+            ..SharedState::default()
         };
         Some(LeaderInputs { admission, shared })
     }
@@ -475,8 +477,8 @@ impl Supervisor {
             };
             let Some(leader) = self.leaders.get_mut(image) else { continue };
 
-            let mut shared = locked(&leader.board);
-            shared.terms = latest.terms;
+            let mut shared = locked(&leader.shared);
+            shared.config = latest.config;
             shared.date = latest.date;
             shared.cache_bytes = latest.cache_bytes;
             shared.format = election.format(*image);
@@ -491,7 +493,7 @@ impl Supervisor {
 
     fn volume_name(&self, image: ImageId) -> Option<&str> {
         let record = self.view.image_records().get(&image)?;
-        Some(admin::files::own_name(&record.name))
+        Some(admin::files::strip_volume_prefix(&record.name))
     }
 
     fn collect_metrics(&self) -> MetricsSnapshot<'_> {
@@ -499,7 +501,7 @@ impl Supervisor {
 
         for (image, leader) in &self.leaders {
             let Some(name) = self.volume_name(*image) else { continue };
-            let Some(stats) = locked(&leader.board).figures else { continue };
+            let Some(stats) = locked(&leader.shared).stats else { continue };
 
             if Kind::of(&leader.admission.image) == Some(Kind::Store) {
                 metrics.stores.push(VolumeStats { name, stats });
@@ -593,15 +595,16 @@ impl Host for Supervisor {
 
         let kind = Kind::of(&admission.image);
         let listen = (self.listen.unwrap_or((ip, 0).into()), ip);
-        let plan = Plan { setup: self.setup.clone(), image, admission, host: self.host.clone(), listen };
+        let plan =
+            LeaderOptions { setup: self.setup.clone(), image, admission, host: self.host.clone(), listen };
 
         // A gateway that starts later reaches this leader over the network, as those of other hosts do.
         let started = if kind == Some(Kind::Store) {
             let gateways = self.parts.s3.running.iter().flat_map(|server| server.gateways.clone());
-            Leading::start::<s3::Leader>(plan, shared, gateways.collect())
+            LeaderThread::start::<s3::Leader>(plan, shared, gateways.collect())
         } else {
             let gateways = self.parts.nfs.running.iter().map(|server| server.gateway.clone());
-            Leading::start::<files::Leader>(plan, shared, gateways.collect())
+            LeaderThread::start::<files::Leader>(plan, shared, gateways.collect())
         };
         self.leaders.insert(image, started.map_err(|error| error.to_string())?);
         Ok(())
@@ -609,7 +612,7 @@ impl Host for Supervisor {
 
     fn stop_leader(&mut self, image: ImageId) {
         if let Some(leader) = self.leaders.get(&image) {
-            leader.stop.ask();
+            leader.stop.request();
         }
     }
 

@@ -16,7 +16,7 @@ use wire::{NodeId, PgId, Revision, SliceId};
 
 /// What the harness and its client share.
 #[derive(Default)]
-pub struct Board {
+pub struct AdminState {
     /// Every key, as the watch told.
     pub keys: BTreeMap<String, KeyValue>,
     /// Up to which revision.
@@ -39,13 +39,13 @@ const LOOK_MS: u64 = 5;
 /// The client.
 pub struct Admin {
     core: ClientCore,
-    board: Rc<RefCell<Board>>,
+    board: Rc<RefCell<AdminState>>,
     tickets: BTreeMap<AdminTicket, u64>,
 }
 
 impl Admin {
     /// A client of these control addresses.
-    pub(crate) fn new(addrs: Vec<SocketAddr>, board: Rc<RefCell<Board>>, files: Rc<Files>) -> Self {
+    pub(crate) fn new(addrs: Vec<SocketAddr>, board: Rc<RefCell<AdminState>>, files: Rc<Files>) -> Self {
         let mut core = ClientCore::new(addrs, client::Options::default());
         core.set_key(move |_| files.of_root());
         Self { core, board, tickets: BTreeMap::new() }
@@ -75,7 +75,7 @@ impl Admin {
     }
 }
 
-impl Board {
+impl AdminState {
     pub(crate) fn learn(&mut self, revision: Revision, changes: Vec<Change>) {
         if self.watching && revision <= self.revision && !changes.is_empty() {
             self.violations.push(format!("watch: revision {revision} came after {}", self.revision));

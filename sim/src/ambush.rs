@@ -13,7 +13,7 @@ use wire::{FrameKind, Header, ObjectId};
 /// The harness's tag for the death itself.
 pub(crate) const STRIKE: u64 = 12;
 /// How long an ambush waits for a change, and for a divergence.
-const PATIENCE_NS: (u64, u64) = (300 * MS, 6 * SEC);
+const TIMEOUT_NS: (u64, u64) = (300 * MS, 6 * SEC);
 
 /// Watches the network for the moment.
 #[derive(Default)]
@@ -63,7 +63,7 @@ impl Nemesis {
         }
         lookout.skip = Some(self.rng.below(cluster.options.copies.into()));
         lookout.disputed = in_divergence.then(BTreeSet::new);
-        self.will_give_up(cluster.universe.now + if in_divergence { PATIENCE_NS.1 } else { PATIENCE_NS.0 });
+        self.will_give_up(cluster.universe.now + if in_divergence { TIMEOUT_NS.1 } else { TIMEOUT_NS.0 });
     }
 
     /// The shard was sent. What its sender has for some of the others is held up, until it is dead.

@@ -4,7 +4,7 @@
 //! about what it cannot serve. What exactly may be read depends on whether anybody could know better, see
 //! `Plan::history_holds`.
 
-use crate::check::history::{Did, Place};
+use crate::check::history::{BlockAccess, BlockAddress};
 use crate::cluster::Cluster;
 use crate::options::Options;
 use crate::workload::{Mode, image_name};
@@ -137,7 +137,7 @@ const WRITE_FAULT_EVERY_NS: u64 = 50 * MS;
 /// Writes of blocks that a block must have outlived before it rots. What is younger may be the end of a log.
 const REST_BLOCKS: u64 = 300;
 /// When not all PGs are clean, a blow to one node alone waits this long.
-const PATIENCE_NS: u64 = 200 * MS;
+const TIMEOUT_NS: u64 = 200 * MS;
 /// From the healing of what can be healed to a state that lasts.
 const CONVERGE_LIMIT_NS: u64 = 60 * SEC;
 /// For reading every image once, with operations that give up.
@@ -261,7 +261,7 @@ impl World {
             }
             (HIT, Blow::OneBack) if self.unclean().is_some() => {
                 // Another copy that is behind, and the old one would be the best there is.
-                self.cluster.universe.call_at(now + PATIENCE_NS, HIT);
+                self.cluster.universe.call_at(now + TIMEOUT_NS, HIT);
             }
             (HIT, Blow::Empty | Blow::OneBack | Blow::AllBack) => {
                 beyond.cut_power(&mut self.cluster);
@@ -323,7 +323,7 @@ impl World {
         self.cluster.board.borrow().unclean_pgs()
     }
 
-    fn pgs_of(&self, place: Place, blocks: u64) -> Vec<PgId> {
+    fn pgs_of(&self, place: BlockAddress, blocks: u64) -> Vec<PgId> {
         let Ok(image) = txn::image_id(&self.keys(), &image_name(place.image)) else { return Vec::new() };
         let pools = self.cluster.board.borrow().pools();
         let Some(pool) = pools.first() else { return Vec::new() };
@@ -344,7 +344,7 @@ impl World {
                 self.violations.push(format!("beyond: no disk of PG {pg} is lost, and yet: {why}"));
             }
         }
-        let stuck: Vec<(Place, u64)> = self.cluster.desk.open_ops.borrow().values().copied().collect();
+        let stuck: Vec<(BlockAddress, u64)> = self.cluster.desk.open_ops.borrow().values().copied().collect();
         for (place, blocks) in stuck {
             if !self.pgs_of(place, blocks).iter().any(|pg| unclean.contains_key(pg)) {
                 self.violations.push(format!(
@@ -411,7 +411,7 @@ impl World {
         for (place, ops) in history.blocks() {
             let mut seen = BTreeSet::new();
             for op in ops.iter().filter(|op| op.start > since) {
-                if let Did::Read(value) = op.did {
+                if let BlockAccess::Read(value) = op.did {
                     seen.insert(value);
                 }
             }

@@ -4,7 +4,7 @@
 
 use crate::options::Options;
 use crate::world::{Over, POOL, World};
-use engine_control::clock::{CLOCK, OFF_MAX_MS, Reading, Time};
+use engine_control::clock::{CLOCK, ClockReading, ClusterTime, OFF_MAX_MS};
 use engine_control::date::{DAY_S, HOUR_S, later};
 use engine_control::txn::{self, AdminError, Keys, images};
 use placement::layers::{self, ImageOptions, Snapshot};
@@ -71,7 +71,6 @@ struct Clocks<'a> {
 }
 
 impl World {
-    /// See the module.
     pub(crate) fn live_with_wrong_clocks(&mut self) -> Result<(), Over> {
         let mut clocks = Clocks::new(self)?;
         // Hosts begin minutes apart, which is longer than a run.
@@ -238,7 +237,7 @@ impl<'a> Clocks<'a> {
 
     /// The next command, and the date that it goes by.
     fn command(&mut self, keys: &Keys, own_ms: u64) -> Result<(u64, MetaRequest), AdminError> {
-        let (now, date_ms) = (self.now(), Reading::of(keys, own_ms)?.date_ms);
+        let (now, date_ms) = (self.now(), ClockReading::of(keys, own_ms)?.date_ms);
         let is_next = |image: &Image| image.name.starts_with(DOOMED) && image.state() != ImageState::Trashed;
         let Some(image) = keys.all::<Image>(key::IMAGES)?.into_iter().find(is_next) else {
             return Ok((date_ms, txn::create_image(keys, POOL, &format!("{DOOMED}{now}"), 4096, date_ms)?.1));
@@ -266,7 +265,7 @@ impl<'a> Clocks<'a> {
         // The cluster takes the date of a leader while its clock is only a little behind. Afterwards it needs a majority of
         // right clocks to catch up.
         let may_lag = self.off_ms.unsigned_abs() <= OFF_MAX_MS || self.world.cluster.nodes.len() <= 2;
-        let stored = if may_lag { self.world.keys().get::<Time>(CLOCK).ok().flatten() } else { None };
+        let stored = if may_lag { self.world.keys().get::<ClusterTime>(CLOCK).ok().flatten() } else { None };
         let behind_ms = stored.map_or(0, |time| self.true_ms().saturating_sub(time.date_ms).min(OFF_MAX_MS));
         let (end, before) = (self.now() + DUE_LIMIT_NS + behind_ms * MS, newest(self));
         loop {

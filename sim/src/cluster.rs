@@ -1,6 +1,6 @@
 //! A cluster in the universe: nodes with their disks and processes, client machines, and the harness's own.
 
-use crate::admin::{Admin, Board};
+use crate::admin::{Admin, AdminState};
 use crate::ambush::Lookout;
 use crate::apps::client::AppClient;
 use crate::apps::ledger::Ledger;
@@ -13,7 +13,7 @@ use crate::options::Options;
 use crate::pairs::Ssd;
 use crate::run::Planted;
 use crate::threads::{OWNER, Queues, WORKERS};
-use crate::workload::{Desk, Mode, Tolerance, WorkClient};
+use crate::workload::{Mode, Tolerance, WorkClient, WorkloadState};
 use engine::metrics::{CoreMetrics, SliceMetrics};
 use engine::{CoreMsg, DataCore, DataCoreConfig, ScrubRate, SliceConfig};
 use engine_control::restored::Backup;
@@ -120,9 +120,9 @@ pub struct Cluster {
     /// The harness's machine.
     harness: HostId,
     /// The harness's client.
-    pub board: Rc<RefCell<Board>>,
+    pub board: Rc<RefCell<AdminState>>,
     /// The workload.
-    pub desk: Rc<Desk>,
+    pub desk: Rc<WorkloadState>,
     /// The looker-on.
     pub primaries: Rc<RefCell<Primaries>>,
     /// Waits for the moment of an ambush.
@@ -172,7 +172,7 @@ impl Cluster {
         if options.code.is_some() && options.beyond.is_none() {
             history.watch_for_torn_reads();
         }
-        let desk = Desk {
+        let desk = WorkloadState {
             offloaded: Rc::default(),
             history: RefCell::new(history),
             mode: Cell::new(Mode::Work),

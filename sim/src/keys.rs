@@ -82,7 +82,7 @@ struct Watch {
 struct Intruder {
     core: ClientCore,
     watch: Rc<Watch>,
-    now: Rc<crate::workload::Desk>,
+    now: Rc<crate::workload::WorkloadState>,
     image: Option<ImageHandle>,
     /// Since when its request is in flight.
     asked: Option<Nanos>,
@@ -223,7 +223,6 @@ impl World {
         }
     }
 
-    /// See the module.
     pub(crate) fn live_with_keys(&mut self) -> Result<(), Over> {
         let mut rng = Stream::new(self.cluster.options.seed, "keys");
         let keys = [None, Some(draw(&mut rng)), Some(draw(&mut rng))];

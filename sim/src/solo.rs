@@ -5,7 +5,7 @@
 //! that prefix must contain every acknowledged one. Between two lives of the store the offline check looks at its disk:
 //! both must count the same, so that no block is lost and none has two users.
 
-use crate::check::history::{Place, Value, fill, recognise};
+use crate::check::history::{BlockAddress, Value, fill, recognise};
 use crate::check::space;
 use crate::world::Faults;
 use engine_store::{
@@ -16,7 +16,7 @@ use reactor::{DiskIndex, DiskInfo, DiskOp, Env, Event, IoBuf, Service, Token};
 use sim_env::clock::{MS, NodeClock, SEC, US};
 use sim_env::disk::DiskProfile;
 use sim_env::rng::Stream;
-use sim_env::universe::{CoreSpec, DiskId, HostId, SchedOptions, Step, Universe};
+use sim_env::universe::{CoreSpec, DiskId, HostId, SchedOptions, StepOutcome, Universe};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -234,8 +234,8 @@ fn object_id(index: u64) -> ObjectId {
     ObjectId { pool: POOL, image: IMAGE, index }
 }
 
-fn place(object: u64, block: usize) -> Place {
-    Place { image: 0, block: object * OBJECT_BLOCKS as u64 + block as u64 }
+fn place(object: u64, block: usize) -> BlockAddress {
+    BlockAddress { image: 0, block: object * OBJECT_BLOCKS as u64 + block as u64 }
 }
 
 impl Solo {
@@ -662,7 +662,7 @@ pub struct SoloOutcome {
 const HOST: HostId = 0;
 const DISK: DiskId = 0;
 /// Opening, or emptying and closing, may take this long.
-const PATIENCE_NS: u64 = 60 * SEC;
+const TIMEOUT_NS: u64 = 60 * SEC;
 
 struct Run {
     universe: Universe,
@@ -791,7 +791,7 @@ impl Run {
 
     fn let_run(&mut self, ns: u64) {
         self.universe.call_at(self.universe.now + ns, 1);
-        while self.universe.step() != Step::Harness(1) {
+        while self.universe.step() != StepOutcome::Harness(1) {
             if !self.model.borrow().violations.is_empty() {
                 // Finish at once: what follows a violation explains nothing.
                 return;
@@ -800,7 +800,7 @@ impl Run {
     }
 
     fn wait_for(&mut self, what: &str, done: impl Fn(&Model) -> bool) -> bool {
-        let end = self.universe.now + PATIENCE_NS;
+        let end = self.universe.now + TIMEOUT_NS;
         while self.universe.now < end {
             for _ in 0..64 {
                 self.universe.step();
@@ -813,7 +813,7 @@ impl Run {
                 return true;
             }
         }
-        self.model.borrow_mut().fail(format!("{what} did not end in {} s", PATIENCE_NS / SEC));
+        self.model.borrow_mut().fail(format!("{what} did not end in {} s", TIMEOUT_NS / SEC));
         false
     }
 

@@ -1,7 +1,7 @@
 //! An administrator who splits the pool again and again while clients work, and sometimes calls that off. Faults are aimed at the
 //! pause. Seeds take the usual workload, a tree of snapshots and clones, or the loss of the metadata after a split (`ways_back`).
 
-use crate::admin::Board;
+use crate::admin::AdminState;
 use crate::corners::Focus;
 use crate::options::Options;
 use crate::world::{POOL, World};
@@ -54,7 +54,7 @@ impl Splitter {
     }
 }
 
-impl Board {
+impl AdminState {
     /// A split that is not over.
     pub(crate) fn split(&self) -> Option<Split> {
         let all = self.decode::<Split>(SPLITS).into_iter();

@@ -36,7 +36,6 @@ impl fmt::Display for Survivors {
 }
 
 impl World {
-    /// See the module.
     pub(crate) fn go_on_without_some(&mut self) -> Result<(), Over> {
         let away = self.pick_away();
         // The one copy that is left may be the one that went back, and nobody could tell it so.

@@ -3,7 +3,7 @@
 //! One client works on a quiet cluster. Every frame about its object, and every device operation, carries the longest chain of
 //! such waits that led to it. The chain of the last answer must be what `docs/erasure.md` says.
 
-use crate::check::history::{Place, recognise};
+use crate::check::history::{BlockAddress, recognise};
 use crate::options::Options;
 use crate::workload::{WORK, fill_all, image_name, poisoned};
 use crate::world::{Over, World};
@@ -151,7 +151,7 @@ impl Worker {
         let (first, offset) = (blocks.start, blocks.start * BLOCK_BYTES as u64);
         let mut buf = poisoned(env, (blocks.end - first) as usize * BLOCK_BYTES)?;
         if *writes {
-            fill_all(&mut buf, Place { image: 0, block: first }, first + 1);
+            fill_all(&mut buf, BlockAddress { image: 0, block: first }, first + 1);
         }
         let op = if *writes { Op::Write { offset, buf } } else { Op::Read { offset, buf } };
         self.core.submit(env, self.handle?, op, first).ok()?;
@@ -186,8 +186,8 @@ impl Service for Worker {
             jobs.in_flight -= 1;
             let mut blocks =
                 (done.user..).zip(done.buf.iter().flat_map(|buf| buf.as_slice().chunks(BLOCK_BYTES)));
-            let is_right =
-                blocks.all(|(block, bytes)| recognise(Place { image: 0, block }, bytes) == Some(block + 1));
+            let is_right = blocks
+                .all(|(block, bytes)| recognise(BlockAddress { image: 0, block }, bytes) == Some(block + 1));
             if done.result.is_err() || !is_right {
                 jobs.wrong.push(format!(
                     "trips: block {}: {:?}, right contents: {is_right}",
@@ -303,7 +303,6 @@ impl Run<'_> {
 }
 
 impl World {
-    /// See the module.
     pub(crate) fn count_trips(&mut self) -> Result<(), Over> {
         let (jobs, chains): (Rc<RefCell<Jobs>>, Rc<RefCell<Chains>>) = Default::default();
         let cluster = &mut self.cluster;

@@ -1,7 +1,7 @@
 //! Client processes: `ClientCore` driven by a generator of operations, everything recorded in the history.
 
 use crate::apps::ledger::Ledger;
-use crate::check::history::{History, Pending, Place, fill};
+use crate::check::history::{BlockAddress, History, Pending, fill};
 use crate::meta;
 use crate::options::Options;
 use client::{ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
@@ -27,7 +27,7 @@ pub enum Mode {
 }
 
 /// What clients and harness share.
-pub struct Desk {
+pub struct WorkloadState {
     /// What clients did.
     pub history: RefCell<History>,
     /// What they are to do.
@@ -47,20 +47,20 @@ pub struct Desk {
     /// More is broken than redundancy survives: the two below are kept.
     pub beyond: bool,
     /// Operations in flight, by client number and its own count.
-    pub open_ops: RefCell<BTreeMap<(usize, u64), (Place, u64)>>,
+    pub open_ops: RefCell<BTreeMap<(usize, u64), (BlockAddress, u64)>>,
     /// The second workload's expectations.
     pub ledger: RefCell<Ledger>,
     /// What clients of the metadata store did.
     pub meta: RefCell<meta::history::History>,
     /// Ranges of the read-back that could not be read, and why.
-    pub unread: RefCell<Vec<(Place, u64, IoError)>>,
+    pub unread: RefCell<Vec<(BlockAddress, u64, IoError)>>,
     /// Parts that workers have carried out.
     pub offloaded: Rc<Cell<u64>>,
     /// The tree of snapshots and clones.
     pub(crate) model: RefCell<crate::layers::model::Model>,
 }
 
-impl Desk {
+impl WorkloadState {
     /// Counts a further process of a client, and returns its number.
     pub(crate) fn next_process(&self, client: usize) -> usize {
         self.processes.borrow_mut().get_mut(client).map_or(0, |count| {
@@ -96,7 +96,7 @@ const SECTORS_PER_BLOCK: u64 = (BLOCK_BYTES / SECTOR_BYTES) as u64;
 /// A client process.
 pub struct WorkClient {
     core: ClientCore,
-    desk: Rc<Desk>,
+    desk: Rc<WorkloadState>,
     options: Rc<Options>,
     number: usize,
     image: usize,
@@ -115,7 +115,7 @@ pub struct WorkClient {
     /// Up to where the image is discarded.
     room: u64,
     /// Ranges to read once more.
-    again: Vec<(Place, u64)>,
+    again: Vec<(BlockAddress, u64)>,
     /// Operations to start now.
     burst: u64,
     flushes: usize,
@@ -131,11 +131,17 @@ pub fn image_name(image: usize) -> String {
 
 impl WorkClient {
     /// A client process of number `number`.
-    pub fn new(number: usize, core: ClientCore, options: Rc<Options>, desk: Rc<Desk>, rng: Stream) -> Self {
+    pub fn new(
+        number: usize,
+        core: ClientCore,
+        options: Rc<Options>,
+        desk: Rc<WorkloadState>,
+        rng: Stream,
+    ) -> Self {
         let image = number % options.images;
         let process = desk.next_process(number);
         let sectors = SECTOR_BLOCKS * SECTORS_PER_BLOCK;
-        let first = Place::sector(image, options.image_bytes / SECTOR_BYTES as u64 - sectors);
+        let first = BlockAddress::sector(image, options.image_bytes / SECTOR_BYTES as u64 - sectors);
         Self {
             core,
             again: if options.sector_ppm > 0 { vec![(first, sectors)] } else { Vec::new() },
@@ -235,19 +241,19 @@ impl WorkClient {
         self.options.image_bytes / BLOCK_BYTES as u64 - others
     }
 
-    fn draw_range(&mut self) -> (Place, u64) {
+    fn draw_range(&mut self) -> (BlockAddress, u64) {
         let total = self.blocks();
         if self.options.sector_ppm > 0 && self.rng.chance(self.options.sector_ppm) {
             let sectors = SECTOR_BLOCKS * SECTORS_PER_BLOCK;
             let first = self.rng.below(sectors);
             let count = self.rng.between(1, sectors - first);
-            return (Place::sector(self.image, total * SECTORS_PER_BLOCK + first), count);
+            return (BlockAddress::sector(self.image, total * SECTORS_PER_BLOCK + first), count);
         }
         let hot = self.rng.chance(self.options.hot_ppm);
         let first = self.rng.below(if hot { HOT_BLOCKS.min(total) } else { total });
         let max = self.options.op_blocks_max.min(total - first);
         let blocks = if self.rng.coin() { 1 } else { self.rng.between(1, max) };
-        (Place { image: self.image, block: first }, blocks)
+        (BlockAddress { image: self.image, block: first }, blocks)
     }
 
     fn random_op(&mut self, env: &mut dyn Env) {
@@ -307,7 +313,7 @@ impl WorkClient {
             }
             return false;
         }
-        let next = Place { image: self.image, block: self.cursor };
+        let next = BlockAddress { image: self.image, block: self.cursor };
         let (first, blocks) = again.unwrap_or((next, left.min(READ_BACK_BLOCKS)));
         let Some(buf) = poisoned(env, blocks as usize * first.unit()) else {
             self.again.extend(again);
@@ -340,7 +346,7 @@ impl WorkClient {
             }
             return false;
         }
-        let first = Place { image: self.image, block: self.room };
+        let first = BlockAddress { image: self.image, block: self.room };
         let pending = self.desk.history.borrow_mut().begin_zero(
             self.judged_as(),
             self.desk.now.get(),
@@ -429,7 +435,7 @@ pub(crate) fn poisoned(env: &dyn Env, len: usize) -> Option<IoBuf> {
     Some(buf)
 }
 
-pub(crate) fn fill_all(buf: &mut IoBuf, first: Place, value: u64) {
+pub(crate) fn fill_all(buf: &mut IoBuf, first: BlockAddress, value: u64) {
     let Some(bytes) = buf.as_mut_slice() else { return };
     for (nth, block) in bytes.chunks_mut(first.unit()).enumerate() {
         fill(value + nth as u64, first.nth(nth as u64), block);

@@ -13,7 +13,7 @@ use crate::workload::{Mode, image_name};
 use engine_control::txn::{self, Keys, PoolSpec};
 use placement::{FailureDomain, ScrubDepth};
 use sim_env::clock::{MS, SEC};
-use sim_env::universe::Step;
+use sim_env::universe::StepOutcome;
 use std::rc::Rc;
 use wire::PgId;
 use wire::control::{MetaReply, MetaRequest};
@@ -290,13 +290,13 @@ impl World {
     /// One step of the universe, and what the harness does at its own times.
     fn step(&mut self) -> Result<(), Over> {
         match self.cluster.universe.step() {
-            Step::Went => {
+            StepOutcome::Went => {
                 if std::mem::take(&mut self.cluster.lookout.borrow_mut().is_sprung) {
                     self.nemesis.spring_ambush(&mut self.cluster);
                 }
             }
-            Step::Harness(ambush::STRIKE) => self.nemesis.end_ambush(&mut self.cluster, self.striking),
-            Step::Harness(TICK) => {
+            StepOutcome::Harness(ambush::STRIKE) => self.nemesis.end_ambush(&mut self.cluster, self.striking),
+            StepOutcome::Harness(TICK) => {
                 self.cluster.universe.call_at(self.cluster.universe.now + TICK_NS, TICK);
                 self.look_at_memory();
                 self.nemesis.repair_due(&mut self.cluster);
@@ -310,15 +310,15 @@ impl World {
                     return Err(Over);
                 }
             }
-            Step::Harness(tag @ (beyond::COPY | beyond::HIT)) => self.blow(tag),
-            Step::Harness(_) => {
+            StepOutcome::Harness(tag @ (beyond::COPY | beyond::HIT)) => self.blow(tag),
+            StepOutcome::Harness(_) => {
                 if self.striking {
                     self.nemesis.strike(&mut self.cluster);
                     let next = self.nemesis.next_at(&self.cluster);
                     self.cluster.universe.call_at(next, STRIKE);
                 }
             }
-            Step::Empty => {
+            StepOutcome::Empty => {
                 self.violations.push("nothing is left to happen".to_owned());
                 return Err(Over);
             }

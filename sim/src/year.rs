@@ -7,7 +7,7 @@ use crate::workload::image_name;
 use crate::world::{Over, POOL, World};
 use engine_control::director::fits;
 use engine_control::txn::change::{PoolChange, change_pool, change_settings};
-use engine_control::txn::forecast::Reports;
+use engine_control::txn::forecast::NodeReports;
 use engine_control::txn::votes::{Roster, candidates};
 use engine_control::txn::{self, AdminError, Keys, disks, nodes};
 use engine_control::view::View;
@@ -72,7 +72,6 @@ struct Year<'a> {
 }
 
 impl World {
-    /// See the module.
     pub(crate) fn live_a_year(&mut self) -> Result<(), Over> {
         self.change("settings", |keys| {
             Ok(change_settings(keys, |settings| settings.out_after_s = OUT_AFTER_S)?.1)
@@ -107,7 +106,7 @@ impl World {
         loop {
             self.pass(2 * SEC)?;
             self.settle()?;
-            let reports = Reports::of(&self.keys()).unwrap_or_default();
+            let reports = NodeReports::of(&self.keys()).unwrap_or_default();
             let left: u64 =
                 reports.0.values().flat_map(|node| node.slices.values()).map(|slice| slice.objects).sum();
             if left == 0 {

@@ -2,7 +2,7 @@
 
 use crate::disk::{Disk, OpenMode};
 use crate::vfs::Vfs;
-use crate::{Contents, Device, Done, Error, FIRST_FORMAT, Io, Result};
+use crate::{Completion, Contents, Device, Error, FIRST_FORMAT, Io, Result};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, Statement, params};
 use wire::BLOCK_BYTES;
@@ -45,11 +45,6 @@ impl Database {
     /// Opens the database of a snapshot. No write reaches the device, and the tables are always shown in the newest format.
     pub fn open_snapshot(device: Box<dyn Device>, contents: &Contents) -> Result<Self> {
         Self::open_as(device, contents, OpenMode::Snapshot)
-    }
-
-    // TEMPORARY: use Database::open_live or Database::open_snapshot
-    pub fn open(device: Box<dyn Device>, contents: &Contents, is_snapshot: bool) -> Result<Self> {
-        Self::open_as(device, contents, if is_snapshot { OpenMode::Snapshot } else { OpenMode::Live })
     }
 
     fn open_as(device: Box<dyn Device>, contents: &Contents, mode: OpenMode) -> Result<Self> {
@@ -122,7 +117,7 @@ impl Database {
     }
 
     fn has_schema(&self) -> Result<bool> {
-        Ok(self.number("SELECT 1 FROM sqlite_schema LIMIT 1", [])?.is_some())
+        Ok(self.query_u64("SELECT 1 FROM sqlite_schema LIMIT 1", [])?.is_some())
     }
 
     /// Evicts what the caches have beyond this many bytes, and keeps them within that.
@@ -152,8 +147,7 @@ impl Database {
     }
 
     /// Runs a statement, and returns how many rows it has changed.
-    // RENAME: execute
-    pub fn run(&self, sql: &str, params: impl Params) -> Result<usize> {
+    pub fn execute(&self, sql: &str, params: impl Params) -> Result<usize> {
         self.with_statement(sql, |statement| statement.execute(params))
     }
 
@@ -168,8 +162,7 @@ impl Database {
     }
 
     /// Returns the first column of the first row, unless there is no row or the value is NULL.
-    // RENAME: query_u64
-    pub fn number(&self, sql: &str, params: impl Params) -> Result<Option<u64>> {
+    pub fn query_u64(&self, sql: &str, params: impl Params) -> Result<Option<u64>> {
         Ok(self.query_row(sql, params, |row| row.get(0))?.flatten())
     }
 
@@ -195,19 +188,19 @@ impl Database {
 
     /// Reads a value of the table `settings`.
     pub fn setting(&self, name: &str) -> Result<Option<u64>> {
-        self.number("SELECT value FROM settings WHERE name = ?", [name])
+        self.query_u64("SELECT value FROM settings WHERE name = ?", [name])
     }
 
     /// Writes a value of the table `settings`.
     pub fn set(&self, name: &str, value: u64) -> Result {
-        self.run("REPLACE INTO settings VALUES (?, ?)", params![name, value])?;
+        self.execute("REPLACE INTO settings VALUES (?, ?)", params![name, value])?;
         Ok(())
     }
 
     /// Begins a transaction, unless one is open.
     pub fn begin(&self) -> Result {
         if self.connection.is_autocommit() {
-            self.run("BEGIN", [])?;
+            self.execute("BEGIN", [])?;
         }
         Ok(())
     }
@@ -220,7 +213,7 @@ impl Database {
     /// Makes the open transaction durable.
     pub fn commit(&mut self) -> Result {
         if !self.connection.is_autocommit() {
-            self.run("COMMIT", [])?;
+            self.execute("COMMIT", [])?;
         }
         self.committed_changes = self.connection.total_changes();
         Ok(())
@@ -244,7 +237,7 @@ impl Database {
     }
 
     /// The next operation on data that has completed.
-    pub(crate) fn next_completion(&self) -> Option<Done> {
+    pub(crate) fn next_completion(&self) -> Option<Completion> {
         self.vfs.disk.borrow_mut().next_completion()
     }
 
@@ -265,7 +258,7 @@ mod tests {
     #[derive(Default)]
     struct ImageState {
         blocks: BTreeMap<u64, Vec<u8>>,
-        completions: Vec<Done>,
+        completions: Vec<Completion>,
         reads: u64,
     }
 
@@ -289,10 +282,10 @@ mod tests {
                 }
                 Io::Discard { .. } => {}
             }
-            completions.push(Done { tag, result: Ok(read) });
+            completions.push(Completion { tag, result: Ok(read) });
         }
 
-        fn completed(&mut self, _: bool) -> Option<Done> {
+        fn completed(&mut self, _: bool) -> Option<Completion> {
             self.0.borrow_mut().completions.pop()
         }
     }
@@ -307,7 +300,9 @@ mod tests {
         let fill = |database: &mut Database, reply: u64| {
             database.begin().unwrap();
             for slot in 0..ROWS {
-                database.run("REPLACE INTO replies VALUES (?, 0, zeroblob(1000), ?)", [slot, reply]).unwrap();
+                database
+                    .execute("REPLACE INTO replies VALUES (?, 0, zeroblob(1000), ?)", [slot, reply])
+                    .unwrap();
             }
             database.commit().unwrap();
             database.checkpoint().unwrap();
@@ -316,7 +311,7 @@ mod tests {
             database.batch("PRAGMA shrink_memory").unwrap();
             let before = image.0.borrow().reads;
             for index in 0..ROWS {
-                let found = database.number("SELECT reply FROM replies WHERE slot = ?", [row(index)]);
+                let found = database.query_u64("SELECT reply FROM replies WHERE slot = ?", [row(index)]);
                 assert_eq!(found.unwrap(), Some(reply));
             }
             image.0.borrow().reads - before
@@ -354,7 +349,7 @@ mod tests {
             self.image.submit(io, tag);
         }
 
-        fn completed(&mut self, waits: bool) -> Option<Done> {
+        fn completed(&mut self, waits: bool) -> Option<Completion> {
             self.image.completed(waits)
         }
     }
@@ -390,13 +385,13 @@ mod tests {
             assert_eq!(database.migrate(&THIRD, 3).is_ok(), writes_left == 3);
             drop(database);
 
-            let old = image.open(&FIRST).map(|old| old.number("SELECT a FROM t", []).unwrap());
+            let old = image.open(&FIRST).map(|old| old.query_u64("SELECT a FROM t", []).unwrap());
             assert!(matches!(old, Ok(Some(7)) | Err(Error::Format(3))), "{old:?}");
 
             let mut database = image.open(&THIRD).unwrap();
             outcomes.push((old.is_ok(), database.format()));
             database.migrate(&THIRD, 9).unwrap();
-            assert_eq!(database.number("SELECT b + c FROM t", []).unwrap(), Some(8));
+            assert_eq!(database.query_u64("SELECT b + c FROM t", []).unwrap(), Some(8));
         }
         assert_eq!(outcomes, [(true, 1), (true, 2), (false, 3), (false, 3)]);
     }
@@ -408,7 +403,7 @@ mod tests {
         let before = image.0.borrow().blocks.clone();
 
         let snapshot = Database::open_snapshot(Box::new(image.clone()), &THIRD).unwrap();
-        assert_eq!(snapshot.number("SELECT b + c FROM t", []).unwrap(), Some(8));
+        assert_eq!(snapshot.query_u64("SELECT b + c FROM t", []).unwrap(), Some(8));
         assert!(image.0.borrow().blocks == before);
     }
 
@@ -417,7 +412,7 @@ mod tests {
         let database = Database::open_snapshot(Box::new(Image::default()), &CONTENTS).unwrap();
         let sql = "SELECT id FROM garbage ORDER BY id LIMIT ?";
         for limit in [1000, 1000, 5] {
-            assert_eq!(database.number(sql, [limit]).unwrap(), None);
+            assert_eq!(database.query_u64(sql, [limit]).unwrap(), None);
         }
         let statement = database.connection.prepare_cached(sql).unwrap();
         assert_eq!(statement.get_status(rusqlite::StatementStatus::RePrepare), 0);

@@ -25,8 +25,7 @@ pub enum Fault {
 
 /// A completed operation.
 #[derive(Debug)]
-// RENAME: Completion
-pub struct Done {
+pub struct Completion {
     /// The tag with which the operation was submitted.
     pub tag: u64,
     /// The bytes of a read. Other operations return no bytes.
@@ -39,5 +38,5 @@ pub trait Device {
     fn submit(&mut self, io: Io, tag: u64);
 
     /// The next completion. After waiting, `None` means that none will come.
-    fn completed(&mut self, wait: bool) -> Option<Done>;
+    fn completed(&mut self, wait: bool) -> Option<Completion>;
 }

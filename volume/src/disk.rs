@@ -3,7 +3,7 @@
 //! No length is stored. The database has its own in its first page, and the log ends at the first frame with a wrong checksum.
 
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
-use crate::{Device, Done, Fault, Io};
+use crate::{Completion, Device, Fault, Io};
 use std::collections::{BTreeMap, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
@@ -30,7 +30,7 @@ pub(crate) struct Disk {
     device: Box<dyn Device>,
     mode: OpenMode,
     /// Operations on data that have completed while the database waited for its own.
-    data_completions: VecDeque<Done>,
+    data_completions: VecDeque<Completion>,
     /// The first fault. No I/O of the database succeeds after it.
     pub fault: Option<Fault>,
     /// The start of the log, as far as it was read or written.
@@ -76,7 +76,7 @@ impl Disk {
         self.device.submit(io, tag & !DATABASE_TAG);
     }
 
-    pub(crate) fn next_completion(&mut self) -> Option<Done> {
+    pub(crate) fn next_completion(&mut self) -> Option<Completion> {
         self.data_completions.pop_front().or_else(|| self.device.completed(false))
     }
 

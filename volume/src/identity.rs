@@ -32,7 +32,7 @@ pub fn claim_volume(db: &Database, identity: &VolumeIdentity) -> Result<bool> {
     for (name, value) in settings {
         if db.setting(name)? != Some(value) {
             db.set(name, value)?;
-            db.run("DELETE FROM replies", [])?;
+            db.execute("DELETE FROM replies", [])?;
             has_changed = true;
         }
     }

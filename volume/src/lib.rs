@@ -26,7 +26,7 @@ mod vfs;
 
 pub use check::{Findings, Soundness};
 pub use database::Database;
-pub use device::{Device, Done, Fault, Io};
+pub use device::{Completion, Device, Fault, Io};
 pub use format::{FIRST_FORMAT, Migration};
 pub use identity::{VolumeIdentity, claim_volume};
 pub use inputs::{Limits, Now, ReplyTo, WallTime};

@@ -59,7 +59,7 @@ impl Replies {
         let number = self.next_number;
         let slot = number % REPLIES_MAX;
         let sql = "INSERT INTO replies VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO UPDATE SET number = ?2, name = ?3, reply = ?4";
-        db.run(sql, params![slot, number, key, reply])?;
+        db.execute(sql, params![slot, number, key, reply])?;
 
         if let Some(oldest) = self.slots.insert(slot, key) {
             self.by_key.remove(&oldest);

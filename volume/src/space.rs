@@ -3,7 +3,7 @@
 //!
 //! No address is given out twice. So a late write can only leak space, and a late read can only see zeroes.
 
-use crate::{Database, Done, Error, Fault, Io, Result};
+use crate::{Completion, Database, Error, Fault, Io, Result};
 use placement::files::{DATA_AT, VOLUME_BYTES};
 use std::collections::VecDeque;
 
@@ -84,8 +84,8 @@ pub struct Space {
 impl Space {
     /// Takes over from the last leader, whose reservations become garbage.
     pub(crate) fn take_over(db: &Database) -> Result<Self> {
-        let next_id = db.number("SELECT max(id) FROM garbage", [])?.map_or(0, |id| id + 1);
-        let garbage_bytes = db.number("SELECT sum(len) FROM garbage", [])?.unwrap_or(0);
+        let next_id = db.query_u64("SELECT max(id) FROM garbage", [])?.map_or(0, |id| id + 1);
+        let garbage_bytes = db.query_u64("SELECT sum(len) FROM garbage", [])?.unwrap_or(0);
 
         let mut space = Self { next_id, garbage_bytes, ..Self::default() };
         space.revoke(db, Owner::LEADER)?;
@@ -110,7 +110,7 @@ impl Space {
         }
 
         db.set(NEXT_ADDRESS, start + len)?;
-        db.run("INSERT INTO reserved VALUES (?, ?, ?)", [start, len, owner.0])?;
+        db.execute("INSERT INTO reserved VALUES (?, ?, ?)", [start, len, owner.0])?;
         Ok(start..start + len)
     }
 
@@ -130,7 +130,7 @@ impl Space {
     /// Takes whole blocks out of the leader's reservation, which is replaced if it is too short.
     pub fn allocate(&mut self, db: &Database, len: u64) -> Result<Allocation> {
         let reserved =
-            db.number("SELECT address FROM reserved WHERE owner = 0 AND len >= ? LIMIT 1", [len])?;
+            db.query_u64("SELECT address FROM reserved WHERE owner = 0 AND len >= ? LIMIT 1", [len])?;
         let address = match reserved {
             Some(address) => address,
             None => {
@@ -153,11 +153,11 @@ impl Space {
             return Ok(false);
         }
 
-        db.run("DELETE FROM reserved WHERE address = ?", [start])?;
+        db.execute("DELETE FROM reserved WHERE address = ?", [start])?;
         for rest in [start..range.start, range.end..end] {
             if !rest.is_empty() {
                 let len = rest.end - rest.start;
-                db.run("INSERT INTO reserved VALUES (?, ?, ?)", [rest.start, len, owner.0])?;
+                db.execute("INSERT INTO reserved VALUES (?, ?, ?)", [rest.start, len, owner.0])?;
             }
         }
         Ok(true)
@@ -174,7 +174,7 @@ impl Space {
     pub fn free(&mut self, db: &Database, ranges: Vec<Range>) -> Result {
         for range in merged(ranges) {
             let len = range.end - range.start;
-            db.run("INSERT INTO garbage VALUES (?, ?, ?)", [self.next_id, range.start, len])?;
+            db.execute("INSERT INTO garbage VALUES (?, ?, ?)", [self.next_id, range.start, len])?;
             self.next_id += 1;
             self.garbage_bytes += len;
         }
@@ -246,7 +246,7 @@ impl Space {
     }
 
     /// Handles completed discards, and returns the next completion of the caller's own I/O. It fails if the image is lost.
-    pub fn next_completion(&mut self, db: &Database) -> Result<Option<Done>> {
+    pub fn next_completion(&mut self, db: &Database) -> Result<Option<Completion>> {
         while let Some(completion) = db.next_completion() {
             if completion.result == Err(Fault::Lost) {
                 return Err(Error::Device(Fault::Lost));
@@ -270,9 +270,9 @@ impl Space {
             let len = range.end - range.start;
             self.garbage_bytes = self.garbage_bytes.saturating_sub(len);
 
-            let deleted = db.run("DELETE FROM garbage WHERE id = ? AND len = ?", [*id, len])?;
+            let deleted = db.execute("DELETE FROM garbage WHERE id = ? AND len = ?", [*id, len])?;
             if deleted == 0 {
-                db.run(
+                db.execute(
                     "UPDATE garbage SET address = address + ?2, len = len - ?2 WHERE id = ?1",
                     [*id, len],
                 )?;

@@ -16,8 +16,7 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// What a key file holds before it is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: KeyFileContents
-pub enum Contents {
+pub enum KeyFileContents {
     /// The file is missing or empty.
     Nothing,
     /// A client's key.
@@ -31,24 +30,26 @@ pub struct KeyFile {
     /// If the file exists, symbolic links in this path are resolved.
     path: PathBuf,
     existing: Option<Metadata>,
-    pub contents: Contents,
+    pub contents: KeyFileContents,
 }
 
 /// A key in a temporary file next to its destination. Dropping it removes that file.
-// RENAME: StagedKey
-pub struct Staged {
+pub struct StagedKey {
     file: NamedTempFile,
     destination: PathBuf,
 }
 
 impl KeyFile {
     /// Examines the file without changing it.
-    // RENAME: inspect
-    pub fn at(path: &Path) -> Result<Self, Error> {
+    pub fn inspect(path: &Path) -> Result<Self, Error> {
         let metadata = match std::fs::metadata(path) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok(Self { path: path.to_owned(), existing: None, contents: Contents::Nothing });
+                return Ok(Self {
+                    path: path.to_owned(),
+                    existing: None,
+                    contents: KeyFileContents::Nothing,
+                });
             }
             Err(error) => return Err(at("look at", path)(error)),
         };
@@ -59,9 +60,9 @@ impl KeyFile {
     }
 
     /// Writes the key to a temporary file with the owner and mode of the existing file. Without one, only its owner can read it.
-    pub fn stage(&self, key: Key) -> Result<Staged, Error> {
+    pub fn stage(&self, key: Key) -> Result<StagedKey, Error> {
         let file = self.write_temporary(key).map_err(at("write", &self.path))?;
-        Ok(Staged { file, destination: self.path.clone() })
+        Ok(StagedKey { file, destination: self.path.clone() })
     }
 
     fn write_temporary(&self, key: Key) -> io::Result<NamedTempFile> {
@@ -82,25 +83,25 @@ impl KeyFile {
     }
 }
 
-fn read_contents(path: &Path, metadata: &Metadata) -> Result<Contents, Error> {
+fn read_contents(path: &Path, metadata: &Metadata) -> Result<KeyFileContents, Error> {
     if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
-        return Ok(Contents::Other);
+        return Ok(KeyFileContents::Other);
     }
     if metadata.len() == 0 {
-        return Ok(Contents::Nothing);
+        return Ok(KeyFileContents::Nothing);
     }
 
     let bytes = std::fs::read(path).map_err(at("read", path))?;
     if serde_json::from_slice::<NodeSecrets>(&bytes).is_ok() {
-        return Ok(Contents::Other);
+        return Ok(KeyFileContents::Other);
     }
     match String::from_utf8_lossy(&bytes).parse() {
-        Ok(key) => Ok(Contents::Key(key)),
-        Err(_) => Ok(Contents::Other),
+        Ok(key) => Ok(KeyFileContents::Key(key)),
+        Err(_) => Ok(KeyFileContents::Other),
     }
 }
 
-impl Staged {
+impl StagedKey {
     /// Renames the key into place. If that fails, the temporary file is kept, because the cluster already relies on the key.
     pub fn publish(self) -> Result<(), Error> {
         let Self { file, destination } = self;

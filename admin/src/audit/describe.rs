@@ -1,8 +1,8 @@
 //! Puts entries of the audit log into words.
 
-use crate::retirement::LATER_DISK;
+use crate::retirement::PENDING_REPLACEMENT;
 use crate::units::{ByteSize, Seconds, TimeOfDay};
-use meta::audit::{Deed, Entry};
+use meta::audit::{AuditEvent, Entry};
 use meta::date::date;
 use serde_json::Value;
 
@@ -33,21 +33,21 @@ fn is_line_or_paragraph_separator(character: char) -> bool {
 
 /// An entry as one sentence that is safe for a terminal.
 pub(super) fn describe_entry(entry: &Entry) -> String {
-    let mut parts: Vec<String> = entry.deeds().map(describe_event).collect();
+    let mut parts: Vec<String> = entry.events().map(describe_event).collect();
     if entry.more > 0 {
         parts.push(format!("and {} more", entry.more));
     }
     escape_controls(&parts.join(", "))
 }
 
-fn describe_event(event: &Deed) -> String {
+fn describe_event(event: &AuditEvent) -> String {
     let object = describe_object(&event.kind, &event.name);
     let mut text = describe_action(&event.action, &object);
 
     // "From" and "to" continue the sentence. All other details follow it in parentheses.
     let mut remarks = Vec::new();
     for (name, value) in &event.details {
-        if name == "replaced_by" && *value == LATER_DISK.to_string() {
+        if name == "replaced_by" && *value == PENDING_REPLACEMENT.to_string() {
             remarks.push("to be replaced".to_owned());
         } else if name.starts_with("from") || name == "to" || name == "to_bytes" {
             text += &format!(" {}", describe_detail(name, value));
@@ -66,7 +66,7 @@ fn describe_object(kind: &str, name: &str) -> String {
         "access" => "the rules of access".into(),
         "restore" => "the restored metadata".into(),
         "service_address" => "the service address".into(),
-        "image" => crate::files::called(name),
+        "image" => crate::files::display_name(name),
         "token" => "a join token".into(),
         "pg" => format!("placement group {name}"),
         _ => format!("{kind} {name}"),

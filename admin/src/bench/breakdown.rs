@@ -3,11 +3,11 @@
 use super::Measurement;
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::links::NODES_AT_ONCE;
-use crate::scrape::{self, Reader};
+use crate::links::PARALLEL_QUERIES_MAX;
+use crate::scrape::{self, PageClient};
 use crate::state::ClusterState;
 use serde::Serialize;
-use support_os::process::ask_each;
+use support_os::process::parallel_map;
 
 const ACTION: &str = "tell where a write's time goes";
 
@@ -67,11 +67,11 @@ impl NodeTimes {
         let mut nodes = state.nodes();
         nodes.retain(|node| state.is_up(node.id));
         let id = cluster.id()?;
-        let reader = Reader::new(cluster.contact.metrics_token.as_ref(), Some(id));
+        let reader = PageClient::new(cluster.contact.metrics_token.as_ref(), Some(id));
 
-        let pages = ask_each(&nodes, NODES_AT_ONCE, |node| {
+        let pages = parallel_map(&nodes, PARALLEL_QUERIES_MAX, |node| {
             let address = node.http.ok_or_else(|| format!("node {} serves no metrics", node.id))?;
-            let page = reader.page(address, "/metrics", scrape::LIMIT);
+            let page = reader.page(address, "/metrics", scrape::PAGE_TIMEOUT);
             page.map_err(|error| format!("the metrics at {address} cannot be read: {error}"))
         });
 

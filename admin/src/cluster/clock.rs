@@ -2,15 +2,15 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::units::End;
-use meta::clock::Reading;
+use crate::units::Expiry;
+use meta::clock::ClockReading;
 use meta::date::{date, later};
 use support_os::deadline::wall_ms;
 
 impl Cluster {
-    pub fn clock(&mut self) -> Result<Reading, Error> {
-        let keys = self.keys(&Reading::reads())?;
-        Ok(Reading::of(&keys, wall_ms())?)
+    pub fn clock(&mut self) -> Result<ClockReading, Error> {
+        let keys = self.keys(&ClockReading::reads())?;
+        Ok(ClockReading::of(&keys, wall_ms())?)
     }
 }
 
@@ -21,9 +21,9 @@ pub struct Validity {
     pub expires_ms: Option<u64>,
 }
 
-impl End {
+impl Expiry {
     /// The validity of something that is created now and has this end.
-    pub fn validity(self, now: Reading) -> Result<Validity, Error> {
+    pub fn validity(self, now: ClockReading) -> Result<Validity, Error> {
         match self {
             Self::Never => Ok(Validity { since_ms: now.date_ms, expires_ms: None }),
             Self::After(seconds) => {
@@ -37,11 +37,5 @@ impl End {
                 format!("that is in the past: the cluster's time is {}", date(now.date_ms)),
             )),
         }
-    }
-
-    // TEMPORARY: use validity
-    pub fn span(self, now: Reading) -> Result<(u64, Option<u64>), Error> {
-        let validity = self.validity(now)?;
-        Ok((validity.since_ms, validity.expires_ms))
     }
 }

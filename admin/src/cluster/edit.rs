@@ -4,7 +4,7 @@
 use super::Cluster;
 use super::metadata::{decode, malformed};
 use crate::Error;
-use meta::txn::edit::{Ask, Edit, Planned};
+use meta::txn::edit::{Edit, EditPlan, EditRequest};
 use meta::txn::{AdminError, put};
 use placement::access::ASK_EDIT;
 use placement::{Image, key};
@@ -70,7 +70,11 @@ impl Cluster {
             return Ok(source.rights.clone());
         }
 
-        if self.is_restricted()? { self.query_node(&Ask::Rights) } else { Ok(Rights::of(KeyRole::Admin)) }
+        if self.is_restricted()? {
+            self.query_node(&EditRequest::Rights)
+        } else {
+            Ok(Rights::of(KeyRole::Admin))
+        }
     }
 
     /// Whether no image of any pool is hidden from the caller.
@@ -91,8 +95,7 @@ impl Cluster {
     }
 
     /// Returns the result or the refusal that an edit would have now, without changing anything.
-    // RENAME: dry_run
-    pub fn foresee<T: DeserializeOwned>(&mut self, edit: Edit) -> Result<T, Error> {
+    pub fn dry_run<T: DeserializeOwned>(&mut self, edit: Edit) -> Result<T, Error> {
         if self.is_restricted()? {
             return decode_result(self.plan_by_node(&edit)?.result);
         }
@@ -124,9 +127,9 @@ impl Cluster {
 
     /// Has a node plan and commit an edit once. Returns `None` after a conflict with another change.
     fn edit_by_node(&mut self, edit: &Edit) -> Result<Option<Value>, Error> {
-        let Planned { result, seal, writes } = self.plan_by_node(edit)?;
+        let EditPlan { result, seal, writes } = self.plan_by_node(edit)?;
 
-        match self.call_node::<Planned>(&Ask::Commit(edit.clone(), seal)) {
+        match self.call_node::<EditPlan>(&EditRequest::Commit(edit.clone(), seal)) {
             Ok(Some(NodeReply { revision, result: Ok(committed) })) if committed.seal == seal => {
                 self.committed = revision;
                 Ok(Some(committed.result))
@@ -144,8 +147,8 @@ impl Cluster {
         }
     }
 
-    fn plan_by_node(&mut self, edit: &Edit) -> Result<Planned, Error> {
-        let request = Ask::Plan(edit.clone());
+    fn plan_by_node(&mut self, edit: &Edit) -> Result<EditPlan, Error> {
+        let request = EditRequest::Plan(edit.clone());
         match self.query_node(&request) {
             Err(Error::Plan(refusal)) if !matches!(refusal, AdminError::Denied(_)) => {
                 // The node plans from its own copy of the metadata, which may lag. It answers a read only once that copy has
@@ -158,7 +161,7 @@ impl Cluster {
     }
 
     /// Sends a request that changes nothing, and may therefore be repeated if its reply is lost.
-    fn query_node<T: DeserializeOwned>(&mut self, request: &Ask) -> Result<T, Error> {
+    fn query_node<T: DeserializeOwned>(&mut self, request: &EditRequest) -> Result<T, Error> {
         let mut tries = 1;
         loop {
             match self.call_node(request) {
@@ -171,7 +174,10 @@ impl Cluster {
     }
 
     /// Sends a request to the node as a write to `ASK_EDIT`. Returns `None` if a comparison has failed.
-    fn call_node<T: DeserializeOwned>(&mut self, request: &Ask) -> Result<Option<NodeReply<T>>, Error> {
+    fn call_node<T: DeserializeOwned>(
+        &mut self,
+        request: &EditRequest,
+    ) -> Result<Option<NodeReply<T>>, Error> {
         let writes = vec![put(ASK_EDIT.to_owned(), request)?];
 
         match self.request("change metadata", MetaRequest::Txn { compares: Vec::new(), writes })? {

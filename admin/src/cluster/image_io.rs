@@ -40,7 +40,7 @@ impl Cluster {
             if deadline.passed() {
                 break;
             }
-            self.poll(POLL_INTERVAL.min(deadline.left()))?;
+            self.poll(POLL_INTERVAL.min(deadline.remaining()))?;
         }
         Err(Error::Changed { what: format!("image {}", image.name) })
     }
@@ -146,7 +146,7 @@ impl Cluster {
             match self.client.next_io() {
                 Some(done) => return Ok(Some(done)),
                 None if deadline.passed() => return Ok(None),
-                None => self.poll(POLL_INTERVAL.min(deadline.left()))?,
+                None => self.poll(POLL_INTERVAL.min(deadline.remaining()))?,
             }
         }
     }

@@ -124,12 +124,6 @@ impl Cluster {
         self.read_page(prefix, u32::MAX)
     }
 
-    // TEMPORARY: use first_page
-    pub fn range_part(&mut self, prefix: &str) -> Result<(Vec<KeyValue>, bool), Error> {
-        let page = self.first_page(prefix)?;
-        Ok((page.items, page.has_more))
-    }
-
     /// Reads a range that exceeds one reply through a watch, whose initial snapshot comes in as many parts as it needs. The node's
     /// copy may lag, so this repeats until it has reached `wanted`.
     fn long_range(&mut self, prefix: &str, wanted: Revision) -> Result<Vec<KeyValue>, Error> {

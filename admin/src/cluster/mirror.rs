@@ -106,8 +106,7 @@ impl Cluster {
     }
 
     /// Mirrors the keys with these prefixes, replacing any earlier mirror. It stays up to date while this client is polled.
-    // RENAME: start_mirror
-    pub fn follow(&mut self, prefixes: &[&str]) -> Result<Mirror, Error> {
+    pub fn start_mirror(&mut self, prefixes: &[&str]) -> Result<Mirror, Error> {
         let mirror = Mirror::default();
         let deadline = Deadline::after(CATCH_UP_TIMEOUT);
         let ticket = self.client.watch(prefixes);
@@ -117,14 +116,13 @@ impl Cluster {
             if deadline.passed() {
                 return Err(Error::timed_out("a copy of the metadata", CATCH_UP_TIMEOUT));
             }
-            self.keep_up(POLL_INTERVAL)?;
+            self.poll_mirror(POLL_INTERVAL)?;
         }
         Ok(mirror)
     }
 
     /// Waits at most `wait` for changes, and applies those that have arrived.
-    // RENAME: poll_mirror
-    pub fn keep_up(&mut self, wait: Duration) -> Result<(), Error> {
+    pub fn poll_mirror(&mut self, wait: Duration) -> Result<(), Error> {
         self.poll(wait)?;
         while self.next_admin().is_some() {}
         Ok(())

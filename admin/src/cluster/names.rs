@@ -4,7 +4,7 @@
 use super::resolved_names::Resolution;
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use meta::txn::files::{check_same_kind, split};
+use meta::txn::files::{check_same_kind, split_volume_name};
 use placement::files::{Kind, is_volume};
 use placement::layers::{self, ImageOptions, TRASH};
 use placement::{Image, Pool, key};
@@ -78,7 +78,7 @@ impl Cluster {
             return Ok(image);
         }
 
-        if let Some((kind, volume_name)) = split(name)
+        if let Some((kind, volume_name)) = split_volume_name(name)
             && self.means_volume(name)?
         {
             return Err(Error::not_found(kind.noun(), volume_name));
@@ -90,7 +90,7 @@ impl Cluster {
     fn image_in_pool(&mut self, spec: &str) -> Result<Image, Error> {
         let missing = || Error::not_found("image", spec);
         let (pool, name) = spec.split_once('/').ok_or_else(missing)?;
-        let bare_name = split(name).map_or(name, |(_, volume_name)| volume_name);
+        let bare_name = split_volume_name(name).map_or(name, |(_, volume_name)| volume_name);
         if bare_name.contains('/') {
             return Err(missing());
         }

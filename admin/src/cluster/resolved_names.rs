@@ -13,10 +13,9 @@ pub(super) enum Resolution {
 
 /// The images and snapshots that were looked up, as they were the first time.
 #[derive(Clone, Debug, Default)]
-// RENAME: ResolvedNames
-pub struct Meanings(BTreeMap<String, Resolution>);
+pub struct ResolvedNames(BTreeMap<String, Resolution>);
 
-impl Meanings {
+impl ResolvedNames {
     /// A fingerprint that differs if any name resolved differently.
     pub fn summary(&self) -> String {
         format!("{:?}", self.0)
@@ -24,23 +23,23 @@ impl Meanings {
 }
 
 pub(super) struct NameTracking {
-    resolved: Meanings,
-    expected: Meanings,
+    resolved: ResolvedNames,
+    expected: ResolvedNames,
 }
 
 impl Cluster {
     /// Runs `work`, and also returns the names that it resolved. The first lookup of a name fails if it contradicts `expected`.
     pub fn tracking_names<T>(
         &mut self,
-        expected: Meanings,
+        expected: ResolvedNames,
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
-    ) -> Result<(T, Meanings), Error> {
-        self.tracking = Some(NameTracking { resolved: Meanings::default(), expected });
+    ) -> Result<(T, ResolvedNames), Error> {
+        self.tracking = Some(NameTracking { resolved: ResolvedNames::default(), expected });
         let result = work(self);
 
         let resolved = match self.tracking.take() {
             Some(tracking) => tracking.resolved,
-            None => Meanings::default(),
+            None => ResolvedNames::default(),
         };
         Ok((result?, resolved))
     }

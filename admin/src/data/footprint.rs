@@ -15,36 +15,33 @@ use wire::{BLOCK_BYTES, ImageId, Layer, PoolId};
 const LISTED_BYTES_MAX: u64 = 512 << 30;
 
 /// Maps an object's index to the mask of its blocks that hold data. An object stays listed when higher layers hide all its data.
-// RENAME: BlockMasks
-pub type Masks = BTreeMap<u64, u32>;
+pub type BlockMasks = BTreeMap<u64, u32>;
 
 /// The size of the blocks in a mask.
 pub fn bytes_of(mask: u32) -> u64 {
     u64::from(mask.count_ones()) * BLOCK_BYTES as u64
 }
 
-pub fn sum_bytes(masks: Masks) -> u64 {
+pub fn sum_bytes(masks: BlockMasks) -> u64 {
     masks.into_values().map(bytes_of).sum()
 }
 
 /// Queries an image's blocks. Each method returns `None` if there are too many to list.
-// RENAME: FootprintScan
-pub struct Scan<'a> {
+pub struct FootprintScan<'a> {
     /// Nothing else may be in flight on this connection.
     pub cluster: &'a mut Cluster,
     /// Any open image.
     pub via: OpenImage,
     /// Longest wait for one answer; `None` waits until the cluster serves again.
-    // RENAME: timeout
-    pub patience: Option<Duration>,
+    pub timeout: Option<Duration>,
     pub stop: &'a Stop,
     /// Nodes answer at full speed. After each answer the scan rests this many times as long as that took.
     pub rest_factor: u32,
 }
 
-impl Scan<'_> {
+impl FootprintScan<'_> {
     /// The blocks that an image or one of its snapshots reads, including inherited ones.
-    pub fn readable(&mut self, image: &Image, snapshot: Option<Layer>) -> Result<Option<Masks>, Error> {
+    pub fn readable(&mut self, image: &Image, snapshot: Option<Layer>) -> Result<Option<BlockMasks>, Error> {
         let mut budget = LISTED_BYTES_MAX;
         let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
         let Some(own) = self.blocks(image.pool, image.id, snapshot, u64::MAX, &mut budget)? else {
@@ -56,7 +53,7 @@ impl Scan<'_> {
     }
 
     /// What flattening a clone has to copy: the inherited blocks that its oldest snapshot, or else the clone itself, lacks.
-    pub fn left_to_flatten(&mut self, image: &Image) -> Result<Option<Masks>, Error> {
+    pub fn left_to_flatten(&mut self, image: &Image) -> Result<Option<BlockMasks>, Error> {
         let mut budget = LISTED_BYTES_MAX;
         let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
 
@@ -79,8 +76,8 @@ impl Scan<'_> {
         Ok(Some(space.used_bytes() - space.garbage_bytes + sum_bytes(inherited)))
     }
 
-    fn inherited(&mut self, image: ImageId, budget: &mut u64) -> Result<Option<Masks>, Error> {
-        let mut masks = Masks::new();
+    fn inherited(&mut self, image: ImageId, budget: &mut u64) -> Result<Option<BlockMasks>, Error> {
+        let mut masks = BlockMasks::new();
         // The oldest ancestor comes first: if one is flattened meanwhile, its data moves to an image that is yet to be scanned.
         for parent in self.cluster.ancestors(image)?.iter().rev() {
             match self.blocks(parent.pool, parent.image, Some(parent.layer), parent.size_bytes, budget)? {
@@ -112,9 +109,9 @@ impl Scan<'_> {
     }
 
     fn query(&mut self, scan: ImageScan) -> Result<ScanResult, Error> {
-        let deadline = self.patience.map(Deadline::after);
+        let deadline = self.timeout.map(Deadline::after);
         let stopwatch = Stopwatch::start();
-        let should_abort = || self.stop.asked() || deadline.is_some_and(|deadline| deadline.passed());
+        let should_abort = || self.stop.is_requested() || deadline.is_some_and(|deadline| deadline.passed());
 
         let result = self.cluster.scan(self.via, scan, None, should_abort);
         // A cancelled scan fails as timed out, so the cancellation is reported first.
@@ -127,7 +124,7 @@ impl Scan<'_> {
 }
 
 /// Lays the blocks of a higher layer over `masks`.
-pub(crate) fn overlay(masks: &mut Masks, above: &ScanResult) {
+pub(crate) fn overlay(masks: &mut BlockMasks, above: &ScanResult) {
     for (index, present, data) in above.blocks() {
         if data != 0 || masks.contains_key(&index) {
             let mask = masks.entry(index).or_default();

@@ -3,9 +3,9 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::context::Step;
-use crate::data::footprint::Scan;
-use crate::data::transfer::{self, Pace, Pipeline};
+use crate::context::ProgressEvent;
+use crate::data::footprint::FootprintScan;
+use crate::data::transfer::{self, Pipeline, TransferOptions};
 use client::{IoError, Op, OpenMode};
 use meta::txn::edit::Edit;
 use placement::{Image, PG_STRIPE_OBJECTS, Pool, key, pg_of};
@@ -20,7 +20,7 @@ const DEPTH: usize = 256;
 const OBJECT: u64 = OBJECT_BYTES as u64;
 
 /// Finishes the shrink of an image, if there is one.
-pub fn finish(cluster: &mut Cluster, id: ImageId, pace: Pace<'_>) -> Result<(), Error> {
+pub fn finish(cluster: &mut Cluster, id: ImageId, pace: TransferOptions<'_>) -> Result<(), Error> {
     while let Some((image, revision)) = cluster.get::<Image>(&key::image(id))?
         && let Some(former_end) = image.shrinking_from
     {
@@ -57,11 +57,11 @@ fn erase(
     image: &Image,
     open: OpenImage,
     former_end: u64,
-    pace: Pace<'_>,
+    pace: TransferOptions<'_>,
 ) -> Result<(), Error> {
     let end = image.size_bytes;
     let tail_bytes = former_end.saturating_sub(end);
-    pace.bar.tell(Step::Length(tail_bytes));
+    pace.bar.report(ProgressEvent::Length(tail_bytes));
     if tail_bytes <= UNSCANNED_BYTES_MAX {
         return transfer::wipe(cluster, open, end, former_end, pace);
     }
@@ -73,14 +73,15 @@ fn erase(
     let pg_count = cluster.value::<Pool>(&key::pool(image.pool))?.map_or(1, |pool| pool.pg_count);
     delete(cluster, open, one_in_each_pg(image, whole_objects.clone(), pg_count), pace)?;
 
-    let mut scan = Scan { cluster, via: open, patience: pace.patience, stop: pace.stop, rest_factor: 0 };
+    let mut scan =
+        FootprintScan { cluster, via: open, timeout: pace.timeout, stop: pace.stop, rest_factor: 0 };
     let Some(stored) = scan.readable(image, None)? else {
         // There are too many blocks to list.
         return transfer::wipe(cluster, open, end, former_end, pace);
     };
 
     let objects = stored.range(whole_objects).map(|(index, _)| *index);
-    let report_progress = |index: &u64| pace.bar.tell(Step::Position(index * OBJECT - end));
+    let report_progress = |index: &u64| pace.bar.report(ProgressEvent::Position(index * OBJECT - end));
     delete(cluster, open, objects.inspect(report_progress), pace)
 }
 
@@ -102,12 +103,14 @@ fn delete(
     cluster: &mut Cluster,
     open: OpenImage,
     objects: impl Iterator<Item = u64>,
-    pace: Pace<'_>,
+    pace: TransferOptions<'_>,
 ) -> Result<(), Error> {
-    Pipeline::new(cluster, open, "remove data of the image", Pace { depth: DEPTH, ..pace }).run(|pipeline| {
-        for index in objects {
-            pipeline.submit(Op::DeleteObjects { first: index, count: 1 }, index * OBJECT)?;
-        }
-        pipeline.drain()
-    })
+    Pipeline::new(cluster, open, "remove data of the image", TransferOptions { depth: DEPTH, ..pace }).run(
+        |pipeline| {
+            for index in objects {
+                pipeline.submit(Op::DeleteObjects { first: index, count: 1 }, index * OBJECT)?;
+            }
+            pipeline.drain()
+        },
+    )
 }

@@ -25,9 +25,6 @@ pub mod send;
 pub mod source;
 mod verify;
 
-// TEMPORARY: use retention
-pub use retention as keep;
-
 use meta::txn::backups::identity;
 
 /// Whether two snapshot identities belong to the same image. An identity begins with `CLUSTER:IMAGE:`.

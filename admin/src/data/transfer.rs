@@ -8,7 +8,7 @@ pub use read::OnLost;
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::context::{Bar, Step};
+use crate::context::{Bar, ProgressEvent};
 use crate::units::ByteSize;
 use client::{IoDone, Op, SubmitError};
 use placement::Image;
@@ -42,10 +42,9 @@ pub(crate) const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: STOP_CHECK
 
 /// A reader of a file or pipe that returns `Interrupted` after each long wait, so that its caller can check for cancellation.
 /// A signal alone does not achieve that, because the kernel restarts the read.
-// RENAME: InterruptibleReader
-pub struct Polled(pub File);
+pub struct InterruptibleReader(pub File);
 
-impl Read for Polled {
+impl Read for InterruptibleReader {
     fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
         match poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&STOP_POLL))? {
             0 => Err(ErrorKind::Interrupted.into()),
@@ -56,21 +55,19 @@ impl Read for Polled {
 
 /// How a transfer runs.
 #[derive(Clone, Copy)]
-// RENAME: TransferOptions
-pub struct Pace<'a> {
+pub struct TransferOptions<'a> {
     /// Requests in flight.
     pub depth: usize,
     pub bar: &'a Bar,
     pub stop: &'a Stop,
     /// Longest wait for any request to complete; `None` waits until the cluster serves again.
-    // RENAME: timeout
-    pub patience: Option<Duration>,
+    pub timeout: Option<Duration>,
 }
 
-impl<'a> Pace<'a> {
+impl<'a> TransferOptions<'a> {
     /// Uses the default depth, and no timeout.
     pub fn new(bar: &'a Bar, stop: &'a Stop) -> Self {
-        Self { depth: DEFAULT_DEPTH.into(), bar, stop, patience: None }
+        Self { depth: DEFAULT_DEPTH.into(), bar, stop, timeout: None }
     }
 }
 
@@ -78,7 +75,7 @@ impl<'a> Pace<'a> {
 pub(crate) struct Pipeline<'a> {
     pub cluster: &'a mut Cluster,
     pub image: OpenImage,
-    pub pace: Pace<'a>,
+    pub pace: TransferOptions<'a>,
     in_flight: usize,
     spare: Vec<IoBuf>,
     /// The action to name in errors.
@@ -86,8 +83,13 @@ pub(crate) struct Pipeline<'a> {
 }
 
 impl<'a> Pipeline<'a> {
-    pub fn new(cluster: &'a mut Cluster, image: OpenImage, what: &'static str, pace: Pace<'a>) -> Self {
-        let pace = Pace { depth: pace.depth.max(1), ..pace };
+    pub fn new(
+        cluster: &'a mut Cluster,
+        image: OpenImage,
+        what: &'static str,
+        pace: TransferOptions<'a>,
+    ) -> Self {
+        let pace = TransferOptions { depth: pace.depth.max(1), ..pace };
         Self { cluster, image, pace, in_flight: 0, spare: Vec::new(), what }
     }
 
@@ -141,7 +143,7 @@ impl<'a> Pipeline<'a> {
             }
 
             self.pace.stop.check()?;
-            if let Some(timeout) = self.pace.patience
+            if let Some(timeout) = self.pace.timeout
                 && stopwatch.elapsed() >= timeout
             {
                 return Err(Error::timed_out("the cluster to serve the image", timeout));
@@ -181,8 +183,7 @@ pub fn write_failed(source: std::io::Error) -> Error {
 }
 
 /// Where imported bytes come from.
-// RENAME: ImportSource
-pub enum Source {
+pub enum ImportSource {
     /// A regular file, whose holes are skipped.
     Sparse(File),
     /// Anything that is read from front to end.
@@ -192,26 +193,23 @@ pub enum Source {
 /// How much data a transfer has moved.
 #[derive(Clone, Copy, Default, Debug, serde::Serialize, JsonSchema)]
 #[schemars(rename = "Moved")]
-// RENAME: TransferStats
-pub struct Moved {
+pub struct TransferStats {
     /// Bytes read from the source.
     pub total_bytes: u64,
     /// Bytes that were not zero and were moved.
     pub data_bytes: u64,
 }
 
-impl Moved {
+impl TransferStats {
     /// Summarises the transfer for the user.
-    // RENAME: summary
-    pub fn sentence(self, what: &str) -> String {
+    pub fn summary(self, what: &str) -> String {
         format!("{what}: {}, of which {} are not zero", ByteSize(self.total_bytes), ByteSize(self.data_bytes))
     }
 }
 
 /// What to do when the source continues past the image's end.
 #[derive(Clone, Copy, Debug)]
-// RENAME: OnOverflow
-pub enum Beyond<'a> {
+pub enum OnOverflow<'a> {
     /// The import fails, because the size was given or is that of the source.
     Refuse,
     /// The image, which is being imported, is made larger: the source does not say how long it is.
@@ -220,10 +218,10 @@ pub enum Beyond<'a> {
 
 /// What is to be imported.
 pub struct Import<'a> {
-    pub source: Source,
+    pub source: ImportSource,
     /// The length that the source must have. With `None`, any length is accepted.
     pub expect: Option<u64>,
-    pub beyond: Beyond<'a>,
+    pub beyond: OnOverflow<'a>,
 }
 
 /// Copies a source to the start of a freshly created image. Ends with everything durable.
@@ -231,8 +229,8 @@ pub fn import(
     cluster: &mut Cluster,
     image: OpenImage,
     import: Import<'_>,
-    pace: Pace<'_>,
-) -> Result<Moved, Error> {
+    pace: TransferOptions<'_>,
+) -> Result<TransferStats, Error> {
     Pipeline::new(cluster, image, "write the image", pace).run(|pipeline| run_import(pipeline, import))
 }
 
@@ -257,7 +255,7 @@ fn read_failed(source: std::io::Error) -> Error {
     Error::io("read the source", source)
 }
 
-impl Source {
+impl ImportSource {
     /// Skips holes from `offset` on, and returns the offset of the next chunk to read, or `None` if only holes are left.
     fn seek_next_chunk(&mut self, offset: u64) -> std::io::Result<Option<u64>> {
         let Self::Sparse(file) = self else { return Ok(Some(offset)) };
@@ -277,9 +275,9 @@ impl Source {
     }
 }
 
-fn run_import(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<Moved, Error> {
+fn run_import(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<TransferStats, Error> {
     let Import { mut source, expect, beyond } = import;
-    let mut moved = Moved::default();
+    let mut moved = TransferStats::default();
 
     while let Some(offset) = source.seek_next_chunk(moved.total_bytes).map_err(read_failed)? {
         let mut buf = pipeline.buffer(CHUNK_BYTES)?;
@@ -298,7 +296,7 @@ fn run_import(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<Moved, 
         moved.data_bytes += submit_chunk(pipeline, offset, buf, padded_len)?;
         moved.total_bytes = end;
 
-        pipeline.pace.bar.tell(Step::Position(end));
+        pipeline.pace.bar.report(ProgressEvent::Position(end));
         if len < CHUNK_BYTES as usize {
             break;
         }
@@ -306,8 +304,8 @@ fn run_import(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<Moved, 
 
     let length = match &source {
         // The file may have been truncated or extended meanwhile.
-        Source::Sparse(file) => file.metadata().map_err(read_failed)?.len(),
-        Source::Stream(_) => moved.total_bytes,
+        ImportSource::Sparse(file) => file.metadata().map_err(read_failed)?.len(),
+        ImportSource::Stream(_) => moved.total_bytes,
     };
     check_length(length, expect)?;
 
@@ -317,15 +315,15 @@ fn run_import(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<Moved, 
     Ok(moved)
 }
 
-fn ensure_size(pipeline: &mut Pipeline<'_>, needed_bytes: u64, beyond: Beyond<'_>) -> Result<(), Error> {
+fn ensure_size(pipeline: &mut Pipeline<'_>, needed_bytes: u64, beyond: OnOverflow<'_>) -> Result<(), Error> {
     let size = pipeline.image.size_bytes;
     if needed_bytes <= size {
         return Ok(());
     }
 
     match beyond {
-        Beyond::Grow(image) => grow(pipeline, image, needed_bytes),
-        Beyond::Refuse => Err(Error::refused(
+        OnOverflow::Grow(image) => grow(pipeline, image, needed_bytes),
+        OnOverflow::Refuse => Err(Error::refused(
             "import",
             format!("the source is longer than the image ({size} bytes): give a larger --size"),
         )),
@@ -379,14 +377,18 @@ pub fn export(
     image: OpenImage,
     sink: Sink,
     on_lost: &mut OnLost,
-    pace: Pace<'_>,
-) -> Result<Moved, Error> {
+    pace: TransferOptions<'_>,
+) -> Result<TransferStats, Error> {
     Pipeline::new(cluster, image, "read the image", pace).run(|pipeline| run_export(pipeline, sink, on_lost))
 }
 
-fn run_export(pipeline: &mut Pipeline<'_>, mut sink: Sink, on_lost: &mut OnLost) -> Result<Moved, Error> {
+fn run_export(
+    pipeline: &mut Pipeline<'_>,
+    mut sink: Sink,
+    on_lost: &mut OnLost,
+) -> Result<TransferStats, Error> {
     let image = pipeline.image;
-    let mut moved = Moved { total_bytes: image.size_bytes, data_bytes: 0 };
+    let mut moved = TransferStats { total_bytes: image.size_bytes, data_bytes: 0 };
     let disk_bytes = pipeline.cluster.disk_bytes(image);
     let chunks = (0..image.size_bytes)
         .step_by(CHUNK_BYTES as usize)
@@ -413,7 +415,7 @@ pub fn wipe(
     image: OpenImage,
     from: u64,
     to: u64,
-    pace: Pace<'_>,
+    pace: TransferOptions<'_>,
 ) -> Result<(), Error> {
     Pipeline::new(cluster, image, "remove data of the image", pace)
         .run(|pipeline| run_wipe(pipeline, from, to))
@@ -435,7 +437,7 @@ fn run_wipe(pipeline: &mut Pipeline<'_>, from: u64, to: u64) -> Result<(), Error
         let count = DELETE_OBJECTS.min(end_object - index);
         pipeline.submit(Op::DeleteObjects { first: index, count }, index * OBJECT)?;
         index += count;
-        pipeline.pace.bar.tell(Step::Position((index * OBJECT).min(to) - from));
+        pipeline.pace.bar.report(ProgressEvent::Position((index * OBJECT).min(to) - from));
     }
     pipeline.drain()
 }

@@ -121,7 +121,7 @@ fn not_found_hint(kind: &str) -> Option<String> {
 
 /// Says how to make the services close an image, if it is a volume.
 fn stop_hint(image: &str) -> Option<String> {
-    let (kind, volume_name) = meta::txn::files::split(image)?;
+    let (kind, volume_name) = meta::txn::files::split_volume_name(image)?;
     let command = kind.command();
     let word = meta::txn::last_word(volume_name);
     let first =

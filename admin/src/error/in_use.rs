@@ -1,6 +1,6 @@
 //! Describes who has an image open, and which nodes could not be asked.
 
-use crate::units::rounded;
+use crate::units::format_elapsed;
 use placement::{ImageUser, Program};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -13,8 +13,7 @@ use wire::NodeId;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "Silence")]
-// RENAME: NoReplyReason
-pub enum Silence {
+pub enum NoReplyReason {
     /// The node's lease has expired and nothing listens at its address, so its clients have moved to another node.
     Gone,
     /// The node's lease has expired and it does not answer. Its clients move to another node shortly.
@@ -30,29 +29,28 @@ pub enum Silence {
 /// A node that did not report which of its clients have images open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Silent")]
-// RENAME: SilentNode
-pub struct Silent {
+pub struct SilentNode {
     /// The node's number.
     pub node: NodeId,
     /// Why its report is missing.
-    pub why: Silence,
+    pub why: NoReplyReason,
 }
 
-impl Silent {
+impl SilentNode {
     /// Whether the node may have clients that no other node reports.
     pub fn may_hide_users(&self) -> bool {
-        matches!(self.why, Silence::Unreachable | Silence::Old | Silence::Skipped)
+        matches!(self.why, NoReplyReason::Unreachable | NoReplyReason::Old | NoReplyReason::Skipped)
     }
 }
 
-impl fmt::Display for Silent {
+impl fmt::Display for SilentNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let why = match self.why {
-            Silence::Gone => "is down",
-            Silence::Skipped => "was not asked",
-            Silence::Down => "is down and could not be asked",
-            Silence::Unreachable => "could not be asked: it does not answer",
-            Silence::Old => "could not be asked: its version does not know who has images open",
+            NoReplyReason::Gone => "is down",
+            NoReplyReason::Skipped => "was not asked",
+            NoReplyReason::Down => "is down and could not be asked",
+            NoReplyReason::Unreachable => "could not be asked: it does not answer",
+            NoReplyReason::Old => "could not be asked: its version does not know who has images open",
         };
         write!(f, "node {} {why}", self.node)
     }
@@ -67,8 +65,7 @@ pub fn is_service(user: &ImageUser) -> bool {
 }
 
 /// Describes a client by what it has reported about itself.
-// RENAME: describe_client
-pub(crate) fn client_in_words(program: Option<&Program>, address: SocketAddr) -> String {
+pub(crate) fn describe_client(program: Option<&Program>, address: SocketAddr) -> String {
     match program {
         Some(process) => {
             format!("{} (process {} on {}, {})", process.program, process.pid, process.host, address.ip())
@@ -78,14 +75,13 @@ pub(crate) fn client_in_words(program: Option<&Program>, address: SocketAddr) ->
 }
 
 /// Displays who has an image open, and for how long.
-// RENAME: DisplayUser
-pub struct Described<'a>(pub &'a ImageUser);
+pub struct DisplayUser<'a>(pub &'a ImageUser);
 
-impl fmt::Display for Described<'_> {
+impl fmt::Display for DisplayUser<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = self.0;
-        let since = rounded(wall_ms().saturating_sub(user.since_ms) / 1000, "days");
-        write!(f, "{}, for {since}", client_in_words(user.program.as_ref(), user.address))
+        let since = format_elapsed(wall_ms().saturating_sub(user.since_ms) / 1000, "days");
+        write!(f, "{}, for {since}", describe_client(user.program.as_ref(), user.address))
     }
 }
 
@@ -96,7 +92,7 @@ pub struct InUse {
     /// The clients that have the image open.
     pub users: Vec<ImageUser>,
     /// Nodes whose clients are not known.
-    pub silent: Vec<Silent>,
+    pub silent: Vec<SilentNode>,
     /// Whether the command offers `--force`.
     pub may_force: bool,
 }
@@ -107,7 +103,7 @@ const NAMED_MAX: usize = 5;
 impl fmt::Display for InUse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let named: Vec<String> =
-            self.users.iter().take(NAMED_MAX).map(|user| Described(user).to_string()).collect();
+            self.users.iter().take(NAMED_MAX).map(|user| DisplayUser(user).to_string()).collect();
         if !named.is_empty() {
             write!(f, "it is open: {}", named.join("; "))?;
         }
@@ -115,7 +111,7 @@ impl fmt::Display for InUse {
             write!(f, "; and {} more", self.users.len() - NAMED_MAX)?;
         }
 
-        let silent: Vec<String> = self.silent.iter().map(Silent::to_string).collect();
+        let silent: Vec<String> = self.silent.iter().map(SilentNode::to_string).collect();
         if !silent.is_empty() {
             let between = if named.is_empty() { "it may be open: " } else { "; " };
             write!(f, "{between}{}", silent.join("; "))?;
@@ -145,14 +141,14 @@ mod tests {
     #[test]
     fn users_are_named_as_well_as_they_are_known() {
         let program = placement::Program { host: "vmhost7".into(), pid: 4711, program: "qemu".into() };
-        let known = Described(&user(Some(program))).to_string();
+        let known = DisplayUser(&user(Some(program))).to_string();
         assert_eq!(known, "qemu (process 4711 on vmhost7, 10.0.0.7), for 3 min");
-        assert_eq!(Described(&user(None)).to_string(), "a client at 10.0.0.7:41234, for 3 min");
+        assert_eq!(DisplayUser(&user(None)).to_string(), "a client at 10.0.0.7:41234, for 3 min");
     }
 
     #[test]
     fn a_node_that_says_nothing_is_named_with_the_users_and_without() {
-        let silent = vec![Silent { node: NodeId(3), why: Silence::Unreachable }];
+        let silent = vec![SilentNode { node: NodeId(3), why: NoReplyReason::Unreachable }];
         let mut why = InUse { image: "a".into(), users: vec![user(None); 7], silent, may_force: true };
         let text = why.to_string();
         assert!(text.contains("; and 2 more; node 3 could not be asked"), "{text}");

@@ -42,8 +42,7 @@ pub enum VotersProblem {
 
     /// The wait has timed out, but the change continues.
     #[error("it is not complete after {seconds} s{}", learner_text(.learner))]
-    // RENAME: TimedOut
-    TakesLong {
+    TimedOut {
         seconds: u64,
         /// A node that has not caught up, how many log entries it is behind, and whether the leader hears it.
         learner: Option<(wire::NodeId, u64, bool)>,
@@ -67,7 +66,7 @@ impl VotersProblem {
         match self {
             Self::InProgress | Self::TooLate => Kind::Busy,
             Self::UnknownNode(_) => Kind::NotFound,
-            Self::TakesLong { .. } => Kind::Unreachable,
+            Self::TimedOut { .. } => Kind::Unreachable,
             Self::Cancelled | Self::Other(_) => Kind::Failed,
             _ => Kind::Invalid,
         }
@@ -84,7 +83,7 @@ impl VotersProblem {
             Self::Quorum => "start the voters that are down, or replace them one by one first",
             Self::UnknownNode(_) => "start it (`drystone node`); `drystone node ls` shows what there is",
             Self::NodeDown(_) => "start it first: it must be filled before it can vote",
-            Self::TakesLong { .. } => {
+            Self::TimedOut { .. } => {
                 "it continues: repeat the command to keep waiting, or cancel it with `drystone meta voters cancel`"
             }
             Self::Other(_) => return None,

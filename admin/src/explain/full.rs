@@ -5,8 +5,8 @@ use crate::cluster::Cluster;
 use crate::layout;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
-use crate::usage::{self, ImageLifecycle, Used};
-use meta::problems::{ClusterKind, Kind};
+use crate::usage::{self, ImageLifecycle, SpaceUsage};
+use meta::problems::{ClusterProblemKind, ImageProblemKind};
 use meta::txn::codes::Protection;
 use meta::txn::last_word;
 use placement::{Pool, Settings, SliceStat};
@@ -46,7 +46,7 @@ enum Reclaimable {
 impl Reclaimable {
     const ALL: [Self; 3] = [Self::Snapshots, Self::Trash, Self::RemovedParents];
 
-    fn bytes_in(self, image: &Used) -> u64 {
+    fn bytes_in(self, image: &SpaceUsage) -> u64 {
         match (self, image.standing) {
             (Self::Snapshots, ImageLifecycle::Live) => image.snapshot_bytes + image.shared_bytes,
             (Self::Trash, ImageLifecycle::Trashed) | (Self::RemovedParents, ImageLifecycle::Removed) => {
@@ -64,7 +64,7 @@ impl Reclaimable {
         }
     }
 
-    fn advice(self, largest: &Used) -> String {
+    fn advice(self, largest: &SpaceUsage) -> String {
         match self {
             Self::Snapshots => format!(
                 "remove snapshots: `drystone image info {}` says what each would free",
@@ -90,7 +90,7 @@ impl Explainer<'_> {
         let slices = slices_fullest_first(self.state);
         self.report_fullest_slices(&slices);
         self.report_class_fullness();
-        self.findings.extend(layout::unused(self.state));
+        self.findings.extend(layout::placement_notes(self.state));
 
         let nearfull_percent = u64::from(view.settings().nearfull_percent);
         let nearfull_slices: Vec<&SliceFullness> =
@@ -111,9 +111,11 @@ impl Explainer<'_> {
             self.advise_on_capacity();
         }
 
-        self.report_image_problems(|problem| matches!(problem.kind, Kind::FsNearQuota | Kind::S3NearQuota));
+        self.report_image_problems(|problem| {
+            matches!(problem.kind, ImageProblemKind::FsNearQuota | ImageProblemKind::S3NearQuota)
+        });
         self.report_cluster_problems(|problem| {
-            matches!(problem.kind, ClusterKind::MetadataFull | ClusterKind::SsdShareFull)
+            matches!(problem.kind, ClusterProblemKind::MetadataFull | ClusterProblemKind::SsdShareFull)
         });
     }
 
@@ -245,7 +247,7 @@ fn describe_overhead(pool: &Pool) -> String {
     }
 }
 
-fn describe_usage(image: &Used) -> String {
+fn describe_usage(image: &SpaceUsage) -> String {
     let mut parts = vec![ByteSize(image.used_bytes).to_string()];
     if image.snapshot_bytes > 0 {
         parts.push(format!("{} of it in single snapshots", ByteSize(image.snapshot_bytes)));

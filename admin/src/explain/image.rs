@@ -2,9 +2,9 @@
 
 use super::Explainer;
 use crate::Error;
-use crate::files::{called, endpoints, own_name, start_command};
+use crate::files::{display_name, endpoints, start_command, strip_volume_prefix};
 use crate::units::ByteSize;
-use meta::problems::{Scope, name_of, why_unled};
+use meta::problems::{ProblemScope, name_of, why_leaderless};
 use meta::txn::{last_word, pgs_of_image, some_of, with_ancestors};
 use placement::files::{Kind, is_volume};
 use placement::{Image, Pool};
@@ -27,7 +27,7 @@ impl Explainer<'_> {
             let inherited = Vec::from_iter(pgs_of_image(&state.view, &ancestor));
             self.report(format!(
                 "it inherits from {}, which has {}, in {} PG(s) of pool {}",
-                called(&name_of(&state.view, ancestor.id)),
+                display_name(&name_of(&state.view, ancestor.id)),
                 pool.kept(),
                 inherited.len(),
                 pool.name
@@ -37,7 +37,9 @@ impl Explainer<'_> {
 
         self.report_pg_health(&pgs);
         self.report_image_problems(|problem| problem.affects(image.id, name));
-        self.report_cluster_problems(|problem| pgs.iter().any(|pg| problem.scope == Scope::Pool(pg.pool)));
+        self.report_cluster_problems(|problem| {
+            pgs.iter().any(|pg| problem.scope == ProblemScope::Pool(pg.pool))
+        });
 
         if is_volume(name) {
             self.report_leader(image);
@@ -54,7 +56,7 @@ impl Explainer<'_> {
             if is_volume(&image.name) { String::new() } else { format!("{}, ", ByteSize(image.size_bytes)) };
         self.report(format!(
             "{} ({size}{}) has {}, in {} PG(s) of pool {}:",
-            called(&image.name),
+            display_name(&image.name),
             image.state(),
             pool.kept(),
             pgs.len(),
@@ -64,9 +66,9 @@ impl Explainer<'_> {
         let copy = pool.scheme().worded("copy");
         for &node in state.view.nodes().keys() {
             let count = state
-                .records()
+                .pg_records()
                 .filter(|(pg, _)| pgs.contains(pg))
-                .filter(|(_, record)| record.in_sync.iter().any(|slice| state.is_on(*slice, node)))
+                .filter(|(_, record)| record.in_sync.iter().any(|slice| state.is_slice_on(*slice, node)))
                 .count();
             if count > 0 {
                 self.report(format!("  {} has a complete {copy} of {count} of them", state.node_name(node)));
@@ -86,7 +88,7 @@ impl Explainer<'_> {
                 "the service on {} leads it; mounts and other services reach that at {}",
                 leader.host, leader.address
             ));
-        } else if let Some((reason, advice)) = why_unled(view, volume.id) {
+        } else if let Some((reason, advice)) = why_leaderless(view, volume.id) {
             self.report(format!("it has no leader: {reason}"));
             self.advise(advice);
         } else {
@@ -97,7 +99,7 @@ impl Explainer<'_> {
     fn report_endpoints(&mut self, store: &Image) {
         let view = &self.state.view;
         let Some(port) = view.layers.options.get(&store.id).and_then(|options| options.fs.port) else {
-            let argument = last_word(own_name(&store.name));
+            let argument = last_word(strip_volume_prefix(&store.name));
             self.report("it has no port, so no service answers for it");
             self.advise(format!("`drystone s3 set --port auto {argument}` gives it one"));
             return;

@@ -4,7 +4,7 @@ use super::Explainer;
 use crate::Error;
 use crate::state::PgCounts;
 use crate::units::ByteSize;
-use meta::problems::Scope;
+use meta::problems::ProblemScope;
 use meta::txn::votes;
 use wire::NodeId;
 
@@ -25,8 +25,11 @@ impl Explainer<'_> {
 
     fn explain_node(&mut self, node: NodeId) {
         let state = self.state;
-        let liveness =
-            if state.is_up(node) { "up".to_owned() } else { format!("down; {}", state.fate(node)) };
+        let liveness = if state.is_up(node) {
+            "up".to_owned()
+        } else {
+            format!("down; {}", state.recovery_outlook(node))
+        };
         self.report(format!("{} is {liveness}", state.node_name(node)));
 
         let PgCounts { primaries, copies } = state.pg_counts(node);
@@ -35,9 +38,9 @@ impl Explainer<'_> {
         self.report_disks(node);
         self.report_vote(node);
         self.report_cluster_problems(|problem| match problem.scope {
-            Scope::Node(affected) => affected == node,
-            Scope::Metadata => state.roster.has(node),
-            Scope::Pool(_) => false,
+            ProblemScope::Node(affected) => affected == node,
+            ProblemScope::Metadata => state.roster.has(node),
+            ProblemScope::Pool(_) => false,
         });
 
         if state.view.drains().contains_key(&node) {
@@ -67,12 +70,12 @@ impl Explainer<'_> {
         } else if state.is_up(node) && !votes::is_dismissed(&state.view, node) {
             self.report("it is a metadata voter");
         } else {
-            self.report(format!("it is a metadata voter; {}", state.vote_fate(node)));
+            self.report(format!("it is a metadata voter; {}", state.vote_outlook(node)));
         }
     }
 
     fn report_stop_safety(&mut self, node: NodeId) {
-        let warnings = self.state.needed_for(node);
+        let warnings = self.state.stop_warnings(node);
         if warnings.is_empty() {
             self.report("it can be stopped now without stopping any client");
         } else {

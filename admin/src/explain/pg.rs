@@ -5,7 +5,7 @@ use super::pool::too_few_domains_advice;
 use crate::Error;
 use crate::state::ClusterState;
 use meta::placing::fits;
-use meta::problems::{ClusterKind, Kind};
+use meta::problems::{ClusterProblemKind, ImageProblemKind};
 use meta::txn::disks::slices_of;
 use meta::txn::{quoted, some_of};
 use placement::{PgRecord, PgWord, Pool, Topology};
@@ -20,7 +20,7 @@ impl Explainer<'_> {
 
         self.report_pg_health(&pgs);
         self.report_lost_blocks(state.view.pgs().keys().copied());
-        self.report_cluster_problems(|problem| problem.kind == ClusterKind::ScrubOverdue);
+        self.report_cluster_problems(|problem| problem.kind == ClusterProblemKind::ScrubOverdue);
     }
 
     pub(super) fn explain_pg(&mut self, id: PgId) -> Result<(), Error> {
@@ -30,7 +30,7 @@ impl Explainer<'_> {
         self.report(format!(
             "PG {id} of pool {} is {}. It wants {}, and serves with {}:",
             pg.pool.name,
-            state.state(id, pg.record),
+            state.pg_state(id, pg.record),
             pg.pool.kept(),
             pg.pool.min_copies
         ));
@@ -87,7 +87,7 @@ impl Explainer<'_> {
             self.report(format!("{cause}: PG {}", some_of(affected)));
         }
         for node in down_nodes {
-            self.report(format!("{}: {}", state.node_name(node), state.fate(node)));
+            self.report(format!("{}: {}", state.node_name(node), state.recovery_outlook(node)));
         }
     }
 
@@ -98,7 +98,7 @@ impl Explainer<'_> {
             losses.flat_map(|lost| &lost.objects).map(|object| object.image).collect();
 
         self.report_image_problems(|problem| {
-            problem.kind == Kind::LostBlocks && images.contains(&problem.image_id)
+            problem.kind == ImageProblemKind::LostBlocks && images.contains(&problem.image_id)
         });
     }
 
@@ -145,7 +145,7 @@ impl Explainer<'_> {
         let mut causes = Vec::new();
 
         if self.state.has_unfound(pg.id, pg.record) {
-            let sources = self.state.absent_suppliers(pg.record);
+            let sources = self.state.unreachable_sources(pg.record);
             if !sources.is_empty() {
                 causes.push(format!("{} may still have what is missing", some_of(&sources)));
                 self.advise(format!("bring back {} before anything is given up", some_of(&sources)));
@@ -221,7 +221,7 @@ impl Explainer<'_> {
         }
 
         let settings = self.state.view.settings();
-        let is_degraded = self.state.lacks(pg.id, pg.record) > 0;
+        let is_degraded = self.state.missing_copies(pg.id, pg.record) > 0;
         if is_degraded && settings.norecover {
             self.advise("`drystone unset norecover`");
             Some("recovery is paused")
@@ -334,7 +334,7 @@ impl<'a> PgContext<'a> {
     }
 
     fn is(&self, flag: PgWord) -> bool {
-        self.state.is(self.id, self.record, flag)
+        self.state.pg_is(self.id, self.record, flag)
     }
 
     fn is_coded(&self) -> bool {
@@ -345,7 +345,7 @@ impl<'a> PgContext<'a> {
     fn is_healthy(&self) -> bool {
         let Self { state, id, record, pool } = *self;
         state.is_clean(id, record)
-            && PgWord::parse(state.state(id, record)).eq(PgWord::HEALTHY)
+            && PgWord::parse(state.pg_state(id, record)).eq(PgWord::HEALTHY)
             && record.is_whole(pool.copies)
             && !(self.is_coded() && state.has_unfound(id, record))
     }

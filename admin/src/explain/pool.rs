@@ -3,9 +3,9 @@
 use super::Explainer;
 use crate::state::ClusterState;
 use crate::{Error, layout};
-use meta::pg_count::Shortage;
+use meta::pg_count::PgShortage;
 use meta::placing::fits;
-use meta::problems::Scope;
+use meta::problems::ProblemScope;
 use meta::survival::Survival;
 use meta::txn::quoted;
 use meta::txn::spread::Domain;
@@ -34,16 +34,16 @@ impl Explainer<'_> {
         }
 
         self.report_cluster_problems(|problem| match problem.scope {
-            Scope::Pool(_) => name.is_none_or(|name| problem.subject == name),
-            Scope::Metadata => true,
-            Scope::Node(_) => false,
+            ProblemScope::Pool(_) => name.is_none_or(|name| problem.subject == name),
+            ProblemScope::Metadata => true,
+            ProblemScope::Node(_) => false,
         });
         self.advise_on_down_nodes();
         Ok(())
     }
 
     fn explain_pool(&mut self, pool: &Pool, topology: &Topology, usable: &Topology) {
-        let spread = layout::spread_words(pool, &topology.spread(pool.id));
+        let spread = layout::describe_spread(pool, &topology.spread(pool.id));
         self.report(format!(
             "pool {} keeps {}, and serves with {}; {spread}. Now:",
             pool.name,
@@ -62,7 +62,7 @@ impl Explainer<'_> {
     }
 
     pub(super) fn report_pg_shortage(&mut self, pool: &Pool, usable: &Topology) {
-        if let Some(shortage) = Shortage::of(&self.state.view, usable, pool) {
+        if let Some(shortage) = PgShortage::of(&self.state.view, usable, pool) {
             self.report(layout::describe_pg_shortage(pool, &shortage));
             self.advise(layout::pg_shortage_advice(pool, &shortage));
         }
@@ -70,7 +70,7 @@ impl Explainer<'_> {
 
     fn advise_on_down_nodes(&mut self) {
         let state = self.state;
-        let down_domains = meta::domains::dark(&state.view);
+        let down_domains = meta::domains::down_domains(&state.view);
         for domain in &down_domains {
             self.advise(layout::describe_down_domain(domain));
         }

@@ -3,10 +3,10 @@
 use super::{Explainer, LISTED_MAX};
 use crate::disk_status::DiskStatus;
 use crate::links::{self, NodeLinks};
-use crate::operations::image::in_words;
-use crate::state::moves;
-use crate::units::millis;
-use meta::problems::{ClusterKind, ImageProblem, Kind};
+use crate::operations::image::describe_limits;
+use crate::state::describe_forecast;
+use crate::units::format_millis;
+use meta::problems::{ClusterProblemKind, ImageProblem, ImageProblemKind};
 use placement::PgWord;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId};
@@ -23,7 +23,7 @@ impl Explainer<'_> {
         for disk in &disks {
             self.report_disk_problem(disk);
         }
-        self.report_cluster_problems(|problem| problem.kind == ClusterKind::SsdShareFull);
+        self.report_cluster_problems(|problem| problem.kind == ClusterProblemKind::SsdShareFull);
 
         self.report_recovery_load();
         self.report_poor_links(nodes);
@@ -34,7 +34,7 @@ impl Explainer<'_> {
             );
         }
 
-        self.findings.extend(links::lacking_token(nodes));
+        self.findings.extend(links::missing_token_note(nodes));
         self.report_slowest_disk(&disks);
         self.report("`drystone attach top` on a client's host shows the latency of each image");
     }
@@ -42,8 +42,8 @@ impl Explainer<'_> {
     fn report_inactive_pgs(&mut self) {
         let state = self.state;
         let inactive: BTreeSet<PgId> = state
-            .records()
-            .filter(|(pg, record)| !state.is(*pg, record, PgWord::Active))
+            .pg_records()
+            .filter(|(pg, record)| !state.pg_is(*pg, record, PgWord::Active))
             .map(|(pg, _)| pg)
             .collect();
 
@@ -56,7 +56,7 @@ impl Explainer<'_> {
     fn report_recovery_load(&mut self) {
         let forecast = self.state.forecast();
         if forecast.copies > 0 {
-            self.report(format!("recovery takes its share beside clients: {}", moves(&forecast)));
+            self.report(format!("recovery takes its share beside clients: {}", describe_forecast(&forecast)));
             self.advise("wait for it; `drystone set norebalance` pauses moves that add no redundancy");
         }
     }
@@ -66,7 +66,7 @@ impl Explainer<'_> {
 
         for ((node, peer), path) in poor_paths.take(LISTED_MAX) {
             let round_trip = match path.best_round_trip_us {
-                Some(round_trip_us) => millis(round_trip_us),
+                Some(round_trip_us) => format_millis(round_trip_us),
                 None => "unknown".to_owned(),
             };
             self.report(format!(
@@ -79,7 +79,7 @@ impl Explainer<'_> {
 
     fn report_rate_limits(&mut self) {
         for image in self.state.images.iter().filter(|image| !image.limits.is_none()) {
-            self.report(format!("image {} is limited to {}", image.name, in_words(&image.limits)));
+            self.report(format!("image {} is limited to {}", image.name, describe_limits(&image.limits)));
             self.advise("`drystone image set` changes limits");
         }
     }
@@ -91,7 +91,7 @@ impl Explainer<'_> {
                 "a write waits for its slowest copy; the slowest disk is {} of node {}, {} per operation",
                 slowest.path,
                 slowest.node,
-                millis(slowest.service_us)
+                format_millis(slowest.service_us)
             ));
         }
     }
@@ -100,13 +100,13 @@ impl Explainer<'_> {
 fn blocks_clients(problem: &ImageProblem) -> bool {
     matches!(
         problem.kind,
-        Kind::ParentUnavailable
-            | Kind::FsUnserved
-            | Kind::FsStopped
-            | Kind::FsAddressUnheld
-            | Kind::S3Unserved
-            | Kind::S3Stopped
-            | Kind::S3Unanswered
+        ImageProblemKind::ParentUnavailable
+            | ImageProblemKind::FsUnserved
+            | ImageProblemKind::FsStopped
+            | ImageProblemKind::FsAddressUnheld
+            | ImageProblemKind::S3Unserved
+            | ImageProblemKind::S3Stopped
+            | ImageProblemKind::S3Unanswered
     )
 }
 

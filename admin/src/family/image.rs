@@ -1,6 +1,6 @@
 //! Everything that the metadata says of an image, gathered from its several records.
 
-use super::{Period, Progress, name_of};
+use super::{Progress, ScheduleRule, name_of};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::units::ByteSize;
@@ -73,8 +73,7 @@ impl ParentCache {
 /// An image with its settings and its ancestry.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ShownImage")]
-// RENAME: ImageDetails
-pub struct ShownImage {
+pub struct ImageDetails {
     #[serde(flatten)]
     pub image: Image,
     /// The image's state.
@@ -86,7 +85,7 @@ pub struct ShownImage {
     /// The image's labels, by key.
     pub labels: BTreeMap<String, String>,
     /// The rules by which snapshots are taken. Empty if there is no schedule.
-    pub schedule: Vec<Period>,
+    pub schedule: Vec<ScheduleRule>,
     /// The number of snapshots, including hidden ones.
     pub snapshot_count: u32,
     /// The snapshot from which the image was cloned. Null if it is no clone.
@@ -101,7 +100,7 @@ pub struct ShownImage {
     pub receiving: bool,
 }
 
-impl ShownImage {
+impl ImageDetails {
     /// The image's length as a disk. File systems and stores have none.
     pub fn size(&self) -> Option<ByteSize> {
         let name = match &self.trashed {
@@ -111,14 +110,12 @@ impl ShownImage {
         if is_volume(name) { None } else { Some(ByteSize(self.disk_bytes)) }
     }
 
-    // RENAME: read
-    pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+    pub fn read(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let details = Self::read_matching(cluster, Some(image))?.pop();
         details.ok_or_else(|| Error::not_found("image", format!("number {image}")))
     }
 
-    // RENAME: read_all
-    pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
+    pub fn read_all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
         Self::read_matching(cluster, None)
     }
 
@@ -162,7 +159,7 @@ impl ShownImage {
             state: image.state(),
             pool_name,
             disk_bytes: image.disk_bytes(),
-            schedule: Period::all(&options),
+            schedule: ScheduleRule::all(&options),
             labels: options.labels,
             snapshot_count: record.snapshots,
             parent,

@@ -29,15 +29,14 @@ impl Progress {
     }
 
     /// Returns `None` for a file system or a store, where an offset does not tell how much is left.
-    // RENAME: if_measurable
-    pub fn of_disk(self) -> Option<Self> {
+    pub fn if_measurable(self) -> Option<Self> {
         if disk_size(self.total_bytes).is_some() { Some(self) } else { None }
     }
 }
 
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.of_disk().is_none() {
+        if self.if_measurable().is_none() {
             return f.write_str("in progress");
         }
 

@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 /// One rule of a snapshot schedule.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Period")]
-// RENAME: ScheduleRule
-pub struct Period {
+pub struct ScheduleRule {
     /// The time between two snapshots, in seconds.
     period_s: u64,
     /// How many of these snapshots are kept.
@@ -21,7 +20,7 @@ pub struct Period {
     at_s: Option<u32>,
 }
 
-impl Period {
+impl ScheduleRule {
     /// All rules of an image's schedule, the shortest period first.
     pub fn all(options: &ImageOptions) -> Vec<Self> {
         options
@@ -33,8 +32,7 @@ impl Period {
 
     /// Maps each period, in seconds, to the number of snapshots to keep. `standard_counts` are for hours, days, weeks and
     /// months. `every` and `keep` together add a custom period.
-    // RENAME: retention_by_period
-    pub fn to_keep(
+    pub fn retention_by_period(
         standard_counts: [Option<u32>; 4],
         every: Option<Lifetime>,
         keep: Option<u32>,
@@ -54,8 +52,7 @@ impl Period {
         retention
     }
 
-    // RENAME: describe_all
-    pub fn in_words(rules: &[Self]) -> String {
+    pub fn describe_all(rules: &[Self]) -> String {
         let Some(first) = rules.first() else { return "no schedule".into() };
 
         let mut parts = Vec::new();

@@ -1,12 +1,12 @@
 //! The description of a file system in the API and in `--json`, with the parts that a store shares.
 
 use super::services::{ServiceRecords, service_records};
-use super::{MountCommands, own_name, reads_serving};
+use super::{MountCommands, reads_serving, strip_volume_prefix};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::family::{ParentSnapshot, Period, ShownImage};
+use crate::family::{ImageDetails, ParentSnapshot, ScheduleRule};
 use crate::units::ByteSize;
-use meta::problems::why_unled;
+use meta::problems::why_leaderless;
 use meta::view::View;
 use placement::files::{self, Export, FsOptions, Kind};
 use placement::layers::{self, key_of};
@@ -21,8 +21,7 @@ use wire::ImageId;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "VolumeState")]
 #[serde(rename_all = "snake_case")]
-// RENAME: VolumeState
-pub enum State {
+pub enum VolumeState {
     /// A service leads it.
     Served,
     /// No service leads it, so its clients wait.
@@ -35,7 +34,7 @@ pub enum State {
     Damaged,
 }
 
-impl fmt::Display for State {
+impl fmt::Display for VolumeState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Served => "served",
@@ -49,32 +48,31 @@ impl fmt::Display for State {
 
 /// Where a file system or an S3 store is kept, and which service leads it.
 #[derive(Serialize, JsonSchema)]
-// RENAME: VolumeStatus
-pub struct Status {
+pub struct VolumeStatus {
     /// The ID of the image that holds the data.
     pub id: ImageId,
     /// The name of the pool that holds the data.
     pub pool_name: String,
     /// Whether clients are being served.
-    pub state: State,
+    pub state: VolumeState,
     /// The host of the leading service. Null if there is no leader.
     pub leader: Option<String>,
     /// Why no service becomes the leader, and what to do about it. Null if nothing is in the way.
     pub unserved_because: Option<String>,
 }
 
-impl Status {
+impl VolumeStatus {
     fn new(view: &View, image: &Image, pool_name: String, options: &FsOptions) -> Self {
         let leader = view.files.leaders.get(&image.id).map(|leader| leader.host.clone());
         let state = match image.state() {
-            ImageState::Importing => State::Importing,
-            ImageState::Damaged => State::Damaged,
-            _ if options.stopped => State::Stopped,
-            _ if leader.is_some() => State::Served,
-            _ => State::Unserved,
+            ImageState::Importing => VolumeState::Importing,
+            ImageState::Damaged => VolumeState::Damaged,
+            _ if options.stopped => VolumeState::Stopped,
+            _ if leader.is_some() => VolumeState::Served,
+            _ => VolumeState::Unserved,
         };
-        let unserved_because = if state == State::Unserved {
-            why_unled(view, image.id).map(|(reason, advice)| format!("{reason}; {advice}"))
+        let unserved_because = if state == VolumeState::Unserved {
+            why_leaderless(view, image.id).map(|(reason, advice)| format!("{reason}; {advice}"))
         } else {
             None
         };
@@ -85,14 +83,13 @@ impl Status {
 
 /// The attributes that file systems and S3 stores have in common with images.
 #[derive(Serialize, JsonSchema)]
-// RENAME: ImageAttributes
-pub struct OfImage {
+pub struct ImageAttributes {
     /// The time of creation, in milliseconds since 1970.
     pub created_ms: u64,
     /// The labels, by key.
     pub labels: BTreeMap<String, String>,
     /// The rules by which snapshots are taken. Empty if there is no schedule.
-    pub schedule: Vec<Period>,
+    pub schedule: Vec<ScheduleRule>,
     /// The number of snapshots, including hidden ones.
     pub snapshot_count: u32,
     /// The snapshot from which this was cloned. Null if it is no clone.
@@ -102,12 +99,11 @@ pub struct OfImage {
 /// A file system with its state and settings. Every field is always present.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ShownFs")]
-// RENAME: FsDetails
-pub struct ShownFs {
+pub struct FsDetails {
     /// The file system's name, without the prefix `fs/`.
     pub name: String,
     #[serde(flatten)]
-    pub status: Status,
+    pub status: VolumeStatus,
     /// The space that the files took a few seconds ago, in bytes. Null while there is no leader.
     pub used_bytes: Option<u64>,
     /// The number of files a few seconds ago. Null while there is no leader.
@@ -121,44 +117,47 @@ pub struct ShownFs {
     /// How to mount the file system by NFS. Null if it is not exported, or if no address is known.
     pub mount: Option<MountCommands>,
     #[serde(flatten)]
-    // RENAME: attributes
-    pub of_image: OfImage,
+    pub attributes: ImageAttributes,
 }
 
-impl ShownFs {
-    // RENAME: read
-    pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
-        let details = ShownImage::one(cluster, image)?;
+impl FsDetails {
+    pub fn read(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let details = ImageDetails::read(cluster, image)?;
         let metadata = VolumeMetadata::read_for(cluster, image)?;
         Ok(Self::new(details, &metadata))
     }
 
     /// Reads all file systems outside the trash, sorted by name.
-    // RENAME: read_all
-    pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
+    pub fn read_all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
         let images = read_volume_images(cluster, Kind::FileSystem)?;
         let metadata = VolumeMetadata::read_for_all(cluster)?;
         Ok(images.into_iter().map(|details| Self::new(details, &metadata)).collect())
     }
 
-    pub(super) fn new(details: ShownImage, metadata: &VolumeMetadata) -> Self {
-        let ShownImage { image, pool_name, labels, schedule, snapshot_count, parent, .. } = details;
+    pub(super) fn new(details: ImageDetails, metadata: &VolumeMetadata) -> Self {
+        let ImageDetails { image, pool_name, labels, schedule, snapshot_count, parent, .. } = details;
         let view = &metadata.view;
-        let name = own_name(&image.name);
+        let name = strip_volume_prefix(&image.name);
         let options = metadata.options(image.id);
         let leader = view.files.leaders.get(&image.id);
         let mount = if options.exports.is_empty() { None } else { MountCommands::new(&view.files, name) };
 
         Self {
             name: name.to_owned(),
-            status: Status::new(view, &image, pool_name, &options),
+            status: VolumeStatus::new(view, &image, pool_name, &options),
             used_bytes: leader.map(|leader| leader.used_bytes),
             files: leader.map(|leader| leader.files),
             quota_bytes: options.quota_bytes,
             quota_files: options.quota_files,
             exports: options.exports,
             mount,
-            of_image: OfImage { created_ms: image.created_ms, labels, schedule, snapshot_count, parent },
+            attributes: ImageAttributes {
+                created_ms: image.created_ms,
+                labels,
+                schedule,
+                snapshot_count,
+                parent,
+            },
         }
     }
 }
@@ -196,21 +195,19 @@ impl VolumeMetadata {
 }
 
 /// Reads the images of all volumes of one kind outside the trash, sorted by name.
-pub(super) fn read_volume_images(cluster: &mut Cluster, kind: Kind) -> Result<Vec<ShownImage>, Error> {
-    let mut images = ShownImage::all(cluster)?;
+pub(super) fn read_volume_images(cluster: &mut Cluster, kind: Kind) -> Result<Vec<ImageDetails>, Error> {
+    let mut images = ImageDetails::read_all(cluster)?;
     images.retain(|details| Kind::of(&details.image.name) == Some(kind));
     images.sort_by(|left, right| left.image.name.cmp(&right.image.name));
     Ok(images)
 }
 
-// RENAME: describe_fs_quota
-pub fn quota_in_words(bytes: Option<u64>, files: Option<u64>) -> String {
-    limits_in_words(bytes, files, "files")
+pub fn describe_fs_quota(bytes: Option<u64>, files: Option<u64>) -> String {
+    describe_quota(bytes, files, "files")
 }
 
 /// Describes a quota, such as `1GiB and 100 objects`. `unit` is the plural of what `count` counts.
-// RENAME: describe_quota
-pub fn limits_in_words(bytes: Option<u64>, count: Option<u64>, unit: &str) -> String {
+pub fn describe_quota(bytes: Option<u64>, count: Option<u64>, unit: &str) -> String {
     match (bytes.map(ByteSize), count) {
         (Some(size), Some(count)) => format!("{size} and {count} {unit}"),
         (Some(size), None) => size.to_string(),

@@ -34,8 +34,7 @@ impl ReservedPorts {
     }
 
     /// The reason why no store may have this port, or `None` if it is free.
-    // RENAME: conflict
-    pub fn objection(&self, port: u16) -> Option<&'static str> {
+    pub fn conflict(&self, port: u16) -> Option<&'static str> {
         self.0.get(&port).copied()
     }
 }
@@ -48,7 +47,7 @@ pub(crate) fn check_store_port(cluster: &mut Cluster, port: u16) -> Result<(), E
         services.into_iter().filter_map(|record| record.details).flat_map(|details| details.ports);
 
     let is_default = DEFAULT_PORTS.contains(&port) || port == PORTMAPPER_PORT || port == NFS_PORT;
-    let reason = match ReservedPorts::new(&nodes, service_ports).objection(port) {
+    let reason = match ReservedPorts::new(&nodes, service_ports).conflict(port) {
         Some(reason) => reason,
         None if is_default => "nodes and services use that port by default",
         None => return Ok(()),

@@ -1,11 +1,11 @@
 //! The problems of services and mounts that `meta::problems` cannot derive from the map.
 
 use super::services::{ServiceRecords, service_records};
-use super::{MOUNT_PROGRAM, called, start_command};
+use super::{MOUNT_PROGRAM, display_name, start_command};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::users::{self, Asked};
-use meta::problems::{ImageProblem, Kind as ProblemKind, name_of, why_unled};
+use crate::users::{self, QueryScope};
+use meta::problems::{ImageProblem, ImageProblemKind as ProblemKind, name_of, why_leaderless};
 use meta::services::Record;
 use meta::txn::{Keys, some_of};
 use meta::view::View;
@@ -37,7 +37,7 @@ fn leaderless_file_systems(view: &View) -> Vec<LeaderlessFs<'_>> {
                 condition: "is stopped: its clients wait".to_owned(),
                 advice: format!("{} serves it again", start_command(&image.name)),
             });
-        } else if let Some((reason, advice)) = why_unled(view, image.id) {
+        } else if let Some((reason, advice)) = why_leaderless(view, image.id) {
             leaderless.push(LeaderlessFs {
                 image,
                 kind: ProblemKind::FsUnserved,
@@ -55,17 +55,17 @@ pub(crate) fn waiting_mounts(cluster: &mut Cluster, view: &View) -> Result<Vec<I
     let leaderless = leaderless_file_systems(view);
     let users = match &leaderless[..] {
         [] => return Ok(Vec::new()),
-        [only] => users::ask(cluster, Some(only.image.id), Asked::Live)?,
-        _ => users::ask(cluster, None, Asked::Live)?,
+        [only] => users::query(cluster, Some(only.image.id), QueryScope::LiveNodes)?,
+        _ => users::query(cluster, None, QueryScope::LiveNodes)?,
     };
 
     let mut problems = Vec::new();
     for LeaderlessFs { image, kind, condition, advice } in leaderless {
         let mounts: Vec<String> =
-            users.of(image.id).filter(|user| needs_leader(user)).map(users::in_short).collect();
+            users.of(image.id).filter(|user| needs_leader(user)).map(users::short_name).collect();
         if !mounts.is_empty() {
             let sentence =
-                format!("{} is mounted by {} and {condition}", called(&image.name), some_of(&mounts));
+                format!("{} is mounted by {} and {condition}", display_name(&image.name), some_of(&mounts));
             problems.push(ImageProblem { sentence, ..ImageProblem::new(view, kind, image.id, "", advice) });
         }
     }
@@ -111,7 +111,7 @@ impl ServiceFindings {
             self.warnings.push(format!(
                 "{}: lifecycle waits for the clocks, because on {host}, which leads it, {reason}; \
                  set the clock that is wrong",
-                called(&name_of(view, *store))
+                display_name(&name_of(view, *store))
             ));
         }
     }

@@ -1,10 +1,10 @@
 //! Gets the services to close a volume, so that it can be removed or rolled back.
 
-use super::{called, is_service};
+use super::{display_name, is_service};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::users::{self, Asked};
-use meta::txn::files::{FsChange, split};
+use crate::users::{self, QueryScope};
+use meta::txn::files::{FsChange, split_volume_name};
 use meta::txn::{last_word, some_of};
 use placement::files::is_volume;
 use placement::{Image, ImageUser, key};
@@ -14,15 +14,14 @@ use std::time::Duration;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The warning in a plan that destroys a store, or its newer part.
-// RENAME: OBJECT_LOCK_WARNING
-pub(crate) const OVERRIDES_LOCK: &str =
+pub(crate) const OBJECT_LOCK_WARNING: &str =
     "object lock does not hold against this: locked objects are destroyed, too";
 
 /// Waits until no service has a stopped volume open, and returns its other users.
 pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<Vec<ImageUser>, Error> {
     cluster.wait_until(CLOSE_TIMEOUT, |cluster, timed_out| {
         let has_leader = !cluster.range(&key::holder_alive(image.id))?.is_empty();
-        let all_users = users::ask(cluster, Some(image.id), Asked::Live)?;
+        let all_users = users::query(cluster, Some(image.id), QueryScope::LiveNodes)?;
         let (services, others): (Vec<ImageUser>, _) = all_users.of(image.id).cloned().partition(is_service);
 
         if !has_leader && services.is_empty() {
@@ -32,10 +31,10 @@ pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<
             return Ok(None);
         }
 
-        let names: Vec<String> = services.iter().map(users::in_short).collect();
+        let names: Vec<String> = services.iter().map(users::short_name).collect();
         let what = format!(
             "services to close {} ({}; end the process of one that hangs)",
-            called(&image.name),
+            display_name(&image.name),
             some_of(&names)
         );
         Err(Error::timed_out(what, CLOSE_TIMEOUT))
@@ -44,7 +43,9 @@ pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<
 
 /// Refuses `action` if the image is in use or exported. Services do not count, because `with_volume_stopped` makes them close it.
 pub(crate) fn check_removable(cluster: &mut Cluster, image: &Image, action: &str) -> Result<(), Error> {
-    let Some((_, name)) = split(&image.name) else { return users::check_unused(cluster, image, action) };
+    let Some((_, name)) = split_volume_name(&image.name) else {
+        return users::check_unused(cluster, image, action);
+    };
 
     let exports = cluster.options(image.id)?.fs.exports;
     if !exports.is_empty() {

@@ -128,8 +128,7 @@ impl FilesStatus {
     }
 
     /// The line for `drystone status`, or `None` if the cluster has no volumes, no services and no service address.
-    // RENAME: summary
-    pub fn line(&self) -> Option<String> {
+    pub fn summary(&self) -> Option<String> {
         let Services { address, services } = &self.services;
         if self.file_systems == 0 && self.stores == 0 && services.is_empty() && address.is_none() {
             return None;

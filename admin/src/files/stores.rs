@@ -2,10 +2,10 @@
 
 use super::details::{VolumeMetadata, read_volume_images};
 use super::services::{ServiceRecords, bracketed, reachable_host};
-use super::{OfImage, ShownFs, State, Status};
+use super::{FsDetails, ImageAttributes, VolumeState, VolumeStatus};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::family::ShownImage;
+use crate::family::ImageDetails;
 use meta::problems::why_unanswered;
 use meta::txn::last_word;
 use meta::view::FileMap;
@@ -17,12 +17,11 @@ use wire::ImageId;
 /// An S3 store with its state and settings. Every field is always present.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ShownStore")]
-// RENAME: StoreDetails
-pub struct ShownStore {
+pub struct StoreDetails {
     /// The store's name, without the prefix `s3/`.
     pub name: String,
     #[serde(flatten)]
-    pub status: Status,
+    pub status: VolumeStatus,
     /// The TCP port on which the services answer for the store. If it is null, none does.
     pub port: Option<u16>,
     /// The store's domain names.
@@ -44,38 +43,34 @@ pub struct ShownStore {
     /// How long the data of a deleted object is kept for downloads in flight, in seconds.
     pub keep_deleted_s: u64,
     #[serde(flatten)]
-    // RENAME: attributes
-    pub of_image: OfImage,
+    pub attributes: ImageAttributes,
     /// Whether some service is about to lead the store, or to listen for it.
     #[serde(skip)]
-    // RENAME: is_starting
-    pub(crate) is_awaited: bool,
+    pub(crate) is_starting: bool,
 }
 
-impl ShownStore {
-    // RENAME: read
-    pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
-        let details = ShownImage::one(cluster, image)?;
+impl StoreDetails {
+    pub fn read(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let details = ImageDetails::read(cluster, image)?;
         let metadata = VolumeMetadata::read_for(cluster, image)?;
         Ok(Self::new(details, &metadata))
     }
 
     /// Reads all stores outside the trash, sorted by name.
-    // RENAME: read_all
-    pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
+    pub fn read_all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
         let images = read_volume_images(cluster, Kind::Store)?;
         let metadata = VolumeMetadata::read_for_all(cluster)?;
         Ok(images.into_iter().map(|details| Self::new(details, &metadata)).collect())
     }
 
-    fn new(details: ShownImage, metadata: &VolumeMetadata) -> Self {
+    fn new(details: ImageDetails, metadata: &VolumeMetadata) -> Self {
         // In the metadata a store has the records of a file system, and its objects count as files.
-        let volume = ShownFs::new(details, metadata);
+        let volume = FsDetails::new(details, metadata);
         let id = volume.status.id;
         let options = metadata.options(id);
         let map = &metadata.view.files;
 
-        let can_be_served = matches!(volume.status.state, State::Served | State::Unserved)
+        let can_be_served = matches!(volume.status.state, VolumeState::Served | VolumeState::Unserved)
             && volume.status.unserved_because.is_none();
         let awaits_leader = can_be_served && volume.status.leader.is_none();
         let mut awaits_listener = false;
@@ -99,8 +94,8 @@ impl ShownStore {
             quota_bytes: volume.quota_bytes,
             quota_objects: volume.quota_files,
             keep_deleted_s: options.keep_deleted_s.unwrap_or(KEEP_DELETED_S),
-            of_image: volume.of_image,
-            is_awaited: awaits_leader || awaits_listener,
+            attributes: volume.attributes,
+            is_starting: awaits_leader || awaits_listener,
         }
     }
 
@@ -109,7 +104,7 @@ impl ShownStore {
         let name = &self.name;
         let argument = last_word(name);
 
-        if self.status.state == State::Stopped {
+        if self.status.state == VolumeState::Stopped {
             return Some(format!("store {name} is stopped: see `drystone s3 start {argument}`"));
         }
         let Some(port) = self.port else {

@@ -27,7 +27,7 @@ pub(super) fn collect(state: &ClusterState, status: &ClusterStatus) -> Vec<Strin
     }
 
     notes.extend(status.disks.iter().filter_map(DiskStatus::note));
-    notes.extend(layout::unused(state));
+    notes.extend(layout::placement_notes(state));
     notes.extend(layout::imbalance_notes(&status.disks));
     notes.extend(retirement::replacement_reminders(state));
     notes.extend(PgShortages::find(state, &status.pools).notes);

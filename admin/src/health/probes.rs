@@ -4,14 +4,14 @@ use super::{ClusterStatus, Health};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::links::{self, LinkRow, NodeLinks};
-use crate::scrape::{HttpResponse, PageError, Reader, TOKEN_VARIABLE};
+use crate::scrape::{HttpResponse, PageClient, PageError, TOKEN_VARIABLE};
 use placement::Node;
 use reactor::backend::{LinkLoss, LinkState};
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::OnceLock;
 use std::time::Duration;
-use support_os::process::ask_each;
+use support_os::process::parallel_map;
 use wire::NodeId;
 use wire::pages::{HEALTHY, UNREGISTERED};
 
@@ -23,16 +23,14 @@ const TARGETS_MAX: usize = 128;
 const FINDINGS_MAX: usize = 10;
 
 /// Probes the targets in parallel, and returns the first findings.
-// RENAME: probe_all
-pub fn ask_all<T: Sync>(targets: &[T], probe: impl Fn(&T) -> Vec<String> + Sync) -> Vec<String> {
+pub fn probe_all<T: Sync>(targets: &[T], probe: impl Fn(&T) -> Vec<String> + Sync) -> Vec<String> {
     let targets = targets.get(..TARGETS_MAX).unwrap_or(targets);
-    ask_each(targets, TARGETS_MAX, probe).into_iter().flatten().take(FINDINGS_MAX).collect()
+    parallel_map(targets, TARGETS_MAX, probe).into_iter().flatten().take(FINDINGS_MAX).collect()
 }
 
 /// Asks the node at this HTTP address what it waits for. A node that does not answer gives no reason.
-// RENAME: wait_reason
-pub fn awaited(reader: &Reader, http: SocketAddr) -> Option<String> {
-    let response = reader.answer(http, "/healthz", PROBE_TIMEOUT).ok()?;
+pub fn wait_reason(reader: &PageClient, http: SocketAddr) -> Option<String> {
+    let response = reader.get(http, "/healthz", PROBE_TIMEOUT).ok()?;
     parse_wait_reason(&response)
 }
 
@@ -78,7 +76,7 @@ fn probe_ports(node: &Node) -> Option<String> {
 
 /// Describes the nodes that have a port which this host cannot reach.
 pub fn unreachable(nodes: &[Node]) -> Vec<String> {
-    ask_all(nodes, |node| Vec::from_iter(probe_ports(node)))
+    probe_all(nodes, |node| Vec::from_iter(probe_ports(node)))
 }
 
 /// Probes the nodes of an unhealthy cluster, and adds the findings to its status. A missing token becomes a note.
@@ -87,7 +85,7 @@ pub fn add_to(status: &mut ClusterStatus, cluster: &mut Cluster) -> Result<(), E
         return Ok(());
     }
 
-    let reader = Reader::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
+    let reader = PageClient::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
     let nodes: Vec<Node> = cluster.list(placement::key::NODES)?;
     let prober = NodeProber {
         status,
@@ -97,7 +95,7 @@ pub fn add_to(status: &mut ClusterStatus, cluster: &mut Cluster) -> Result<(), E
         token_note: OnceLock::new(),
     };
 
-    let problems = ask_all(&nodes, |node| prober.probe(node));
+    let problems = probe_all(&nodes, |node| prober.probe(node));
     let token_note = prober.token_note.into_inner();
 
     status.problems.extend(problems);
@@ -110,7 +108,7 @@ struct NodeProber<'a> {
     status: &'a ClusterStatus,
     nodes: &'a [Node],
     listeners: BTreeMap<SocketAddr, NodeId>,
-    reader: Reader,
+    reader: PageClient,
     /// Set by the first probe that a node refuses for want of a token.
     token_note: OnceLock<String>,
 }
@@ -135,7 +133,8 @@ impl NodeProber<'_> {
             }
         };
 
-        let black_holes = links::findings(&[NodeLinks::new(node, Ok(rows.clone()), &self.listeners)]);
+        let black_holes =
+            links::black_hole_warnings(&[NodeLinks::new(node, Ok(rows.clone()), &self.listeners)]);
         if !black_holes.is_empty() {
             return black_holes;
         }
@@ -146,7 +145,7 @@ impl NodeProber<'_> {
 
     /// A node that counts as down may be running, and unable to register.
     fn probe_down_node(&self, node: &Node) -> Option<String> {
-        let reason = awaited(&self.reader, node.http?)?;
+        let reason = wait_reason(&self.reader, node.http?)?;
 
         let has_coded_pool = self.status.pools.iter().any(|pool| pool.code.is_some());
         let upgrade_hint = if has_coded_pool {

@@ -62,7 +62,7 @@ impl ProblemList {
         list.check_node_drains(state);
         list.warn_all(clocks::skew_warnings(&state.nodes(), &state.reports.0));
         if let Some(restore) = restore {
-            list.warn(restore.sentence());
+            list.warn(restore.describe());
         }
         list.check_flags(state);
 
@@ -132,7 +132,10 @@ impl ProblemList {
                 } else {
                     format!("{spare} more may fail")
                 };
-                self.warn(format!("a metadata voter is missing, {name}: {risk}; {}", state.vote_fate(voter)));
+                self.warn(format!(
+                    "a metadata voter is missing, {name}: {risk}; {}",
+                    state.vote_outlook(voter)
+                ));
             } else if let Some(reason) = state.cannot_vote(voter) {
                 let advice = "free space in the file system of its data_dir, or repair that";
                 self.warn(format!(
@@ -140,7 +143,7 @@ impl ProblemList {
                      {spare} more voter(s) may fail: {advice}"
                 ));
             } else if votes::is_dismissed(&state.view, voter) {
-                self.warn(format!("{name} is still a metadata voter; {}", state.vote_fate(voter)));
+                self.warn(format!("{name} is still a metadata voter; {}", state.vote_outlook(voter)));
             }
         }
 
@@ -151,13 +154,17 @@ impl ProblemList {
 
     /// A rack, room or site that is down as a whole is one problem, and its nodes are not listed again.
     fn check_down_nodes(&mut self, state: &ClusterState, nodes: &[NodeStatus]) {
-        let down_domains = meta::domains::dark(&state.view);
+        let down_domains = meta::domains::down_domains(&state.view);
         self.warn_all(down_domains.iter().map(layout::describe_down_domain));
 
         for node in nodes {
             let is_listed = down_domains.iter().any(|domain| domain.nodes.contains(&node.id));
             if !node.up && !is_listed {
-                self.warn(format!("{} is down; {}", state.node_name(node.id), state.fate(node.id)));
+                self.warn(format!(
+                    "{} is down; {}",
+                    state.node_name(node.id),
+                    state.recovery_outlook(node.id)
+                ));
             }
         }
     }
@@ -250,7 +257,7 @@ impl ProblemList {
                     "pool {name} cannot be placed without the nodes and disks that are drained, out or \
                      failed: {reason}"
                 ));
-                self.warn_all(state.shared_host());
+                self.warn_all(state.shared_host_warning());
             }
         }
     }
@@ -313,11 +320,11 @@ fn copies_or_shards(pool: &PoolStatus) -> &'static str {
 /// Counts the placement groups that have more lost blocks than the metadata lists. Listed blocks are problems of their images.
 fn count_pgs_with_unlisted_loss(state: &ClusterState, pool: PoolId) -> usize {
     state
-        .records()
+        .pg_records()
         .filter(|(pg, _)| pg.pool == pool)
         .filter(|(pg, record)| match state.view.troubles().lost(*pg) {
             Some(lost) => lost.more,
-            None => state.is(*pg, record, PgWord::Unfound),
+            None => state.pg_is(*pg, record, PgWord::Unfound),
         })
         .count()
 }
@@ -330,7 +337,7 @@ fn rollback_warning(state: &ClusterState, disk: &DiskRecord) -> Option<String> {
 
     let is_on_disk = |slice: &SliceId| disk.slices.iter().any(|mark| mark.slice == *slice);
     let mut recovering = 0;
-    for (_, record) in state.records() {
+    for (_, record) in state.pg_records() {
         if record.target.iter().any(|slice| is_on_disk(slice) && !record.in_sync.contains(slice)) {
             recovering += 1;
         }

@@ -2,11 +2,11 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::error::Silent;
-use crate::family::{CloneDepth, Family, ShownImage, ShownSnapshot};
+use crate::error::SilentNode;
+use crate::family::{CloneDepth, CloneGraph, ImageDetails, SnapshotDetails};
 use crate::units::Seconds;
 use crate::usage::ImageSpace;
-use crate::users::{self, Asked, UserReport};
+use crate::users::{self, QueryScope, UserReport};
 use meta::txn::last_word;
 use placement::files::Kind;
 use placement::layers::{self, Snapshot};
@@ -18,8 +18,7 @@ use std::slice;
 use wire::ImageId;
 
 /// The default timeout for counting the space of one image.
-// RENAME: DEFAULT_SPACE_TIMEOUT
-pub const INFO_LIMIT: Seconds = Seconds(5);
+pub const DEFAULT_SPACE_TIMEOUT: Seconds = Seconds(5);
 /// How many images one tree of clones lists.
 const TREE_IMAGES_MAX: usize = 1000;
 
@@ -27,34 +26,34 @@ const TREE_IMAGES_MAX: usize = 1000;
 #[derive(Serialize, JsonSchema)]
 pub struct ListedImage {
     #[serde(flatten)]
-    // RENAME: details
-    pub about: ShownImage,
+    pub details: ImageDetails,
     /// The clients that have the image open.
     pub users: Vec<ImageUser>,
     /// The nodes that were not asked or did not answer. Their clients are missing from `users`.
-    pub nodes_not_asked: Vec<Silent>,
+    pub nodes_not_asked: Vec<SilentNode>,
 }
 
 impl ListedImage {
-    fn new(details: ShownImage, report: &UserReport) -> Self {
+    fn new(details: ImageDetails, report: &UserReport) -> Self {
         let users = report.of(details.image.id).cloned().collect();
-        Self { about: details, users, nodes_not_asked: report.silent.clone() }
+        Self { details: details, users, nodes_not_asked: report.silent.clone() }
     }
 
     /// Says what to do about an image that is damaged, or whose import or removal was abandoned.
     pub fn advice(&self) -> Option<String> {
-        let may_be_in_use = !self.users.is_empty() || self.nodes_not_asked.iter().any(Silent::may_hide_users);
+        let may_be_in_use =
+            !self.users.is_empty() || self.nodes_not_asked.iter().any(SilentNode::may_hide_users);
         if may_be_in_use {
             return None;
         }
 
-        let name = &self.about.image.name;
+        let name = &self.details.image.name;
         let argument = last_word(name);
         let remove = format!("`drystone image rm {argument}`");
-        match self.about.image.state() {
+        match self.details.image.state() {
             ImageState::Ready | ImageState::Trashed => None,
             ImageState::Damaged => Some(format!("{name} is damaged: see `drystone status`")),
-            ImageState::Importing if self.about.receiving => Some(format!(
+            ImageState::Importing if self.details.receiving => Some(format!(
                 "the import of {name} was cut off: repeat the import, send or move, or undo it with \
                  `drystone image import --abort {argument}`"
             )),
@@ -70,8 +69,7 @@ impl ListedImage {
 /// Selects the images to list.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-// RENAME: ImageFilter
-pub struct Wanted {
+pub struct ImageFilter {
     /// List only the images in this pool.
     pub pool: Option<String>,
     /// List only the images that have all of these labels, each given as `KEY` or `KEY=VALUE`.
@@ -83,17 +81,15 @@ pub struct Wanted {
 }
 
 /// The images that match a filter, and counts of those that were left out.
-// RENAME: ImageListing
-pub struct Found {
+pub struct ImageListing {
     /// The images, sorted by ID.
-    // RENAME: images
-    pub shown: Vec<ListedImage>,
+    pub images: Vec<ListedImage>,
     /// How many volumes were left out, for each kind that has any.
     pub volumes: Vec<(Kind, usize)>,
     /// How many images were left out because they are in the trash.
     pub trashed: usize,
     /// The nodes that have not named their clients.
-    pub silent: Vec<Silent>,
+    pub silent: Vec<SilentNode>,
 }
 
 /// `selector` is `KEY` or `KEY=VALUE`.
@@ -105,8 +101,8 @@ fn has_label(labels: &BTreeMap<String, String>, selector: &str) -> bool {
 }
 
 /// Lists the images that are disks. File systems and stores are only counted.
-pub fn list(cluster: &mut Cluster, filter: &Wanted) -> Result<Found, Error> {
-    let mut images = ShownImage::all(cluster)?;
+pub fn list(cluster: &mut Cluster, filter: &ImageFilter) -> Result<ImageListing, Error> {
+    let mut images = ImageDetails::read_all(cluster)?;
     if let Some(pool_name) = &filter.pool {
         // An unknown pool is an error, not an empty list.
         cluster.pool(pool_name)?;
@@ -127,18 +123,17 @@ pub fn list(cluster: &mut Cluster, filter: &Wanted) -> Result<Found, Error> {
         trashed = images.extract_if(.., |details| details.image.state() == ImageState::Trashed).count();
     }
 
-    let scope = if filter.no_users { Asked::Nobody } else { Asked::Live };
-    let report = users::ask(cluster, None, scope)?;
+    let scope = if filter.no_users { QueryScope::NoNodes } else { QueryScope::LiveNodes };
+    let report = users::query(cluster, None, scope)?;
     let images = images.into_iter().map(|details| ListedImage::new(details, &report)).collect();
-    Ok(Found { shown: images, volumes, trashed, silent: report.silent })
+    Ok(ImageListing { images: images, volumes, trashed, silent: report.silent })
 }
 
 /// An image with its users, its snapshots and the space that they take.
 #[derive(Serialize, JsonSchema)]
 pub struct ImageInfo {
     #[serde(flatten)]
-    // RENAME: listed
-    pub shown: ListedImage,
+    pub listed: ListedImage,
     /// The space that the image and its snapshots take. Null if it was not counted.
     pub space: Option<ImageSpace>,
     /// Why the space could not be counted. Null unless that was tried and failed.
@@ -149,8 +144,7 @@ pub struct ImageInfo {
     pub snapshots: Vec<CountedSnapshot>,
     /// The record of the snapshot that the request named.
     #[serde(skip)]
-    // RENAME: snapshot_record
-    pub named: Option<Snapshot>,
+    pub snapshot_record: Option<Snapshot>,
 }
 
 impl ImageInfo {
@@ -159,12 +153,12 @@ impl ImageInfo {
         cluster: &mut Cluster,
         spec: &str,
         space_timeout: Option<Seconds>,
-        user_scope: Asked,
+        user_scope: QueryScope,
     ) -> Result<Self, Error> {
         let (image, named_snapshot) = cluster.resolve(spec)?;
-        let details = ShownImage::one(cluster, image.id)?;
+        let details = ImageDetails::read(cluster, image.id)?;
         let snapshot_details = read_snapshot_details(cluster, &image, named_snapshot.as_ref())?;
-        let report = users::ask(cluster, Some(image.id), user_scope)?;
+        let report = users::query(cluster, Some(image.id), user_scope)?;
 
         // The rest of the reply is useful even if the space cannot be counted.
         let mut space = None;
@@ -179,32 +173,21 @@ impl ImageInfo {
         let mut snapshots = add_snapshot_space(cluster, snapshot_details, space.as_ref())?;
         let snapshot = if named_snapshot.is_some() { snapshots.pop() } else { None };
         Ok(Self {
-            shown: ListedImage::new(details, &report),
+            listed: ListedImage::new(details, &report),
             space,
             space_error,
             snapshot,
             snapshots,
-            named: named_snapshot,
+            snapshot_record: named_snapshot,
         })
     }
-}
-
-// TEMPORARY: use ImageInfo::read
-pub fn info(
-    cluster: &mut Cluster,
-    name: &str,
-    limit: Option<Seconds>,
-    no_users: bool,
-) -> Result<ImageInfo, Error> {
-    ImageInfo::read(cluster, name, limit, if no_users { Asked::Nobody } else { Asked::Live })
 }
 
 /// A snapshot with the space that it takes.
 #[derive(Serialize, JsonSchema)]
 pub struct CountedSnapshot {
     #[serde(flatten)]
-    // RENAME: details
-    pub about: ShownSnapshot,
+    pub details: SnapshotDetails,
     /// The bytes that the snapshot shares neither with its image nor with another snapshot. Null if space was not counted.
     pub unique_bytes: Option<u64>,
     /// The bytes that removing the snapshot would free: `unique_bytes`, or 0 while clones need it. Null if space was not
@@ -217,7 +200,7 @@ fn read_snapshot_details(
     cluster: &mut Cluster,
     image: &Image,
     named: Option<&Snapshot>,
-) -> Result<Vec<ShownSnapshot>, Error> {
+) -> Result<Vec<SnapshotDetails>, Error> {
     if let Some(snapshot) = named {
         return with_clones(cluster, slice::from_ref(snapshot));
     }
@@ -230,14 +213,14 @@ fn read_snapshot_details(
     with_clones(cluster, &records)
 }
 
-fn with_clones(cluster: &mut Cluster, records: &[Snapshot]) -> Result<Vec<ShownSnapshot>, Error> {
-    let graph = Family::read(cluster)?;
-    Ok(records.iter().map(|snapshot| graph.show(snapshot)).collect())
+fn with_clones(cluster: &mut Cluster, records: &[Snapshot]) -> Result<Vec<SnapshotDetails>, Error> {
+    let graph = CloneGraph::read(cluster)?;
+    Ok(records.iter().map(|snapshot| graph.snapshot_details(snapshot)).collect())
 }
 
 fn add_snapshot_space(
     cluster: &mut Cluster,
-    snapshots: Vec<ShownSnapshot>,
+    snapshots: Vec<SnapshotDetails>,
     space: Option<&ImageSpace>,
 ) -> Result<Vec<CountedSnapshot>, Error> {
     let sees_all_clones = cluster.sees_all_images()?;
@@ -250,13 +233,13 @@ fn add_snapshot_space(
             Some(bytes) if sees_all_clones => Some(bytes),
             _ => None,
         };
-        counted.push(CountedSnapshot { about: details, unique_bytes, frees_bytes });
+        counted.push(CountedSnapshot { details: details, unique_bytes, frees_bytes });
     }
     Ok(counted)
 }
 
 /// Lists the snapshots of one image or of all, including hidden ones.
-pub fn snapshots(cluster: &mut Cluster, image_name: Option<&str>) -> Result<Vec<ShownSnapshot>, Error> {
+pub fn snapshots(cluster: &mut Cluster, image_name: Option<&str>) -> Result<Vec<SnapshotDetails>, Error> {
     let records = match image_name {
         Some(name) => {
             let image = cluster.image(name)?;
@@ -268,19 +251,14 @@ pub fn snapshots(cluster: &mut Cluster, image_name: Option<&str>) -> Result<Vec<
 }
 
 /// Lists the clones of `image` or `image@snapshot`.
-pub fn clones(cluster: &mut Cluster, spec: &str, depth: CloneDepth) -> Result<Vec<ShownImage>, Error> {
+pub fn clones(cluster: &mut Cluster, spec: &str, depth: CloneDepth) -> Result<Vec<ImageDetails>, Error> {
     let (image, snapshot) = cluster.resolve(spec)?;
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
-    let clone_ids = BTreeSet::from_iter(Family::read(cluster)?.find_clones(image.id, layer, depth));
+    let clone_ids = BTreeSet::from_iter(CloneGraph::read(cluster)?.find_clones(image.id, layer, depth));
 
-    let mut images = ShownImage::all(cluster)?;
+    let mut images = ImageDetails::read_all(cluster)?;
     images.retain(|details| clone_ids.contains(&details.image.id));
     Ok(images)
-}
-
-// TEMPORARY: use clones
-pub fn children(cluster: &mut Cluster, name: &str, descendants: bool) -> Result<Vec<ShownImage>, Error> {
-    clones(cluster, name, if descendants { CloneDepth::Descendants } else { CloneDepth::Children })
 }
 
 /// An image with its snapshots, and recursively their clones.
@@ -304,7 +282,7 @@ pub struct CloneTree {
 #[schemars(rename = "Fork")]
 struct SnapshotSubtree {
     #[serde(flatten)]
-    details: ShownSnapshot,
+    details: SnapshotDetails,
     /// The snapshot's direct clones.
     children: Vec<CloneTree>,
     /// The number of direct clones that are left out because the tree has reached its size limit.
@@ -312,10 +290,9 @@ struct SnapshotSubtree {
 }
 
 /// Reads the tree of snapshots and clones below an image.
-// RENAME: clone_tree
-pub fn relatives(cluster: &mut Cluster, name: &str) -> Result<CloneTree, Error> {
+pub fn clone_tree(cluster: &mut Cluster, name: &str) -> Result<CloneTree, Error> {
     let root = cluster.image(name)?.id;
-    let graph = Family::read(cluster)?;
+    let graph = CloneGraph::read(cluster)?;
 
     let mut budget = TREE_IMAGES_MAX;
     read_subtree(cluster, &graph, root, &mut budget)
@@ -324,7 +301,7 @@ pub fn relatives(cluster: &mut Cluster, name: &str) -> Result<CloneTree, Error> 
 /// `budget` is the number of images that the whole tree may still take.
 fn read_subtree(
     cluster: &mut Cluster,
-    graph: &Family,
+    graph: &CloneGraph,
     id: ImageId,
     budget: &mut usize,
 ) -> Result<CloneTree, Error> {
@@ -342,7 +319,7 @@ fn read_subtree(
         }
 
         let more = clones.len() - children.len();
-        snapshots.push(SnapshotSubtree { details: graph.show(&snapshot), children, more });
+        snapshots.push(SnapshotSubtree { details: graph.snapshot_details(&snapshot), children, more });
     }
 
     let image = graph.images.get(&id);

@@ -6,16 +6,16 @@ use super::{
     validate_in_dry_run,
 };
 use crate::cluster::Cluster;
-use crate::context::{Context, Step};
+use crate::context::{Context, ProgressEvent};
 use crate::data::footprint::sum_bytes;
-use crate::family::{Progress, ShownImage};
-use crate::files::called;
+use crate::family::{ImageDetails, Progress};
+use crate::files::display_name;
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
 use crate::{Error, users};
 use clap::Args;
-use meta::problems::{Wait, wait_of};
+use meta::problems::{JobBlocker, wait_of};
 use meta::txn::clones::{self, NewClone};
 use meta::txn::edit::Edit;
 use meta::txn::last_word;
@@ -100,14 +100,14 @@ pub struct Create {
 impl Operation for Create {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Edit;
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let (source, snapshot) = cluster.snapshot(&self.snapshot)?;
         let pool = self.to.pool(cluster, &source)?;
         let new = self.to.new_clone(cluster, &snapshot, pool)?;
 
-        let what = format!("clone {} to {} in pool {}", self.snapshot, called(&new.name), new.pool);
+        let what = format!("clone {} to {} in pool {}", self.snapshot, display_name(&new.name), new.pool);
         let plan = Plan::with(what, ["it is usable at once, and takes space only for what is written to it"]);
 
         let edit =
@@ -128,7 +128,7 @@ impl Operation for Create {
         image_outcome(
             cluster,
             image.id,
-            format!("{} cloned from {}: number {}{size}", called(&image.name), self.snapshot, image.id),
+            format!("{} cloned from {}: number {}{size}", display_name(&image.name), self.snapshot, image.id),
         )
     }
 }
@@ -165,7 +165,7 @@ pub struct PlannedCopy {
 impl Operation for Duplicate {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = PlannedCopy;
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let (source, named) = cluster.resolve(&self.source)?;
@@ -186,7 +186,7 @@ impl Operation for Duplicate {
             Edit::Create { pool: pool.clone(), name, size_bytes, labels }
         };
 
-        let planned: Image = cluster.foresee(create)?;
+        let planned: Image = cluster.dry_run(create)?;
         let target = cluster.pool_of(&planned)?;
         let layer = named.as_ref().map(|named| named.lineage.layer);
         let plan = cost::plan(cluster, self.what(), &source, &target, |scan| {
@@ -242,8 +242,11 @@ impl Operation for Duplicate {
 
         let rest =
             if !self.no_wait { "" } else { "; it is usable now, and its data follows: see `drystone tasks`" };
-        let mut outcome =
-            image_outcome(cluster, image.id, format!("{} copied from {spec}{rest}", called(&image.name)))?;
+        let mut outcome = image_outcome(
+            cluster,
+            image.id,
+            format!("{} copied from {spec}{rest}", display_name(&image.name)),
+        )?;
         outcome.notes.extend(left_behind);
         Ok(outcome)
     }
@@ -286,7 +289,7 @@ pub struct Flatten {
 impl Operation for Flatten {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image(&self.name)?;
@@ -337,11 +340,11 @@ pub struct CancelFlatten {
 impl Operation for CancelFlatten {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image(&self.name)?;
-        let is_flattening: bool = cluster.foresee(Edit::CancelFlatten { image: image.id })?;
+        let is_flattening: bool = cluster.dry_run(Edit::CancelFlatten { image: image.id })?;
 
         let effect = if is_flattening {
             "it stays a clone, and what was copied keeps its space"
@@ -389,7 +392,7 @@ fn give_up(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
     stop_flattening(cluster, image.id)?;
     let is_untouched = cluster.image_by_id(image.id)? == *image && cluster.snapshots(image.id)?.is_empty();
     if is_untouched && users::check_unused(cluster, image, "remove the copy").is_ok() {
-        cluster.forget_image(image)?;
+        cluster.remove_image(image)?;
         return Ok("the copy was removed again".to_owned());
     }
     Ok(format!("copying has stopped, and image {} stays as a clone because it is in use", image.name))
@@ -410,11 +413,11 @@ fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error>
 }
 
 /// Why flattening stands still, if it does. Fails where a person has to act: for a full pool and for lost blocks.
-fn reason_to_wait(cluster: &mut Cluster, image: &Image) -> Result<Option<Wait>, Error> {
-    let wait = wait_of(&ClusterState::as_far_as_seen(cluster)?.view, image, Job::Flatten);
+fn reason_to_wait(cluster: &mut Cluster, image: &Image) -> Result<Option<JobBlocker>, Error> {
+    let wait = wait_of(&ClusterState::read_visible(cluster)?.view, image, Job::Flatten);
     match &wait {
-        Some(Wait::Stall(Stall::Full)) => Err(Error::Full { image: image.name.clone() }),
-        Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {
+        Some(JobBlocker::Stall(Stall::Full)) => Err(Error::Full { image: image.name.clone() }),
+        Some(lost @ JobBlocker::Stall(Stall::Lost { offset, .. })) => {
             let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
             Err(Error::ImageIo { what: "flatten the image", offset: *offset, why, cause: None })
         }
@@ -443,19 +446,19 @@ fn wait_until_flat(
             if let Some(why) = &wait
                 && wait != reported
             {
-                bar.tell(Step::Note(&format!("waiting: {why}; {}", why.advice())));
+                bar.report(ProgressEvent::Note(&format!("waiting: {why}; {}", why.advice())));
             }
             reported = wait;
             next_stall_check = Deadline::after(STALL_CHECK_INTERVAL);
         }
-        if let Some(now) = now.of_disk() {
-            bar.tell(Step::Length(now.total_bytes));
-            bar.tell(Step::Position(now.done_bytes));
+        if let Some(now) = now.if_measurable() {
+            bar.report(ProgressEvent::Length(now.total_bytes));
+            bar.report(ProgressEvent::Position(now.done_bytes));
         }
         cluster.pause(POLL_INTERVAL)?;
     }
 
-    bar.tell(Step::End);
+    bar.report(ProgressEvent::End);
     match cluster.layers(image.id)?.and_then(|record| record.parent) {
         Some(_) => Err(Error::Changed { what: format!("the request to flatten image {}", image.name) }),
         None => Ok(()),

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::data::footprint::Scan;
+use crate::data::footprint::FootprintScan;
 use crate::plan::{Cost, Plan};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, disk_size};
@@ -21,17 +21,18 @@ pub(super) fn plan(
     what: String,
     source: &Image,
     pool: &Pool,
-    count: impl FnOnce(&mut Scan<'_>) -> Result<Option<u64>, Error>,
+    count: impl FnOnce(&mut FootprintScan<'_>) -> Result<Option<u64>, Error>,
 ) -> Result<Plan, Error> {
     let via = cluster.open_exactly(source, OpenMode::Maintenance)?;
     let stop = Stop::never();
-    let counted = count(&mut Scan { cluster, via, patience: Some(COUNT_LIMIT), stop: &stop, rest_factor: 0 });
+    let counted =
+        count(&mut FootprintScan { cluster, via, timeout: Some(COUNT_LIMIT), stop: &stop, rest_factor: 0 });
     let copy_bytes = match counted {
         Err(Error::Scan(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
         bytes => bytes?,
     };
 
-    let ClusterState { view, reports, .. } = &ClusterState::as_far_as_seen(cluster)?;
+    let ClusterState { view, reports, .. } = &ClusterState::read_visible(cluster)?;
     let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, reports.slices());
 
     let copied = match (copy_bytes, disk_size(source.size_bytes)) {

@@ -5,7 +5,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
-use crate::retirement::{Found, LATER_DISK, find, planned_loss};
+use crate::retirement::{PENDING_REPLACEMENT, ResolvedDisk, planned_loss, resolve_disk};
 use crate::state::ClusterState;
 use clap::Args;
 use meta::txn::disks::{retire_disk, unlist_retired};
@@ -86,7 +86,7 @@ impl Operation for Add {
             return Err(Error::refused(what, "the request was withdrawn: repeat it"));
         }
 
-        let filling = crate::layout::filling(cluster, disk)?;
+        let filling = crate::layout::describe_backfill(cluster, disk)?;
         done(format!("disk {disk} on {path} serves on node {node} and {filling}"))
     }
 }
@@ -133,15 +133,15 @@ impl Retire {
     fn record(&self) -> placement::Retired {
         placement::Retired {
             at_ms: wall_ms(),
-            replaced_by: self.replaced_by.or(self.for_replacement.then_some(LATER_DISK)),
+            replaced_by: self.replaced_by.or(self.for_replacement.then_some(PENDING_REPLACEMENT)),
             loss_accepted: self.accept_data_loss,
         }
     }
 
     /// The plan in a cluster like this. Refuses what would cost more than was said.
-    pub fn plan_on(&self, current: &ClusterState, old: &Found) -> Result<Plan, Error> {
+    pub fn plan_on(&self, current: &ClusterState, old: &ResolvedDisk) -> Result<Plan, Error> {
         let what = format!("retire {}", old.name());
-        if old.good && !self.force {
+        if old.is_in_service && !self.force {
             return Err(Error::refused(
                 what,
                 "it serves; --force gives up its copies although they are good",
@@ -151,7 +151,7 @@ impl Retire {
         let (lost, request) = retire_disk(&current.keys, old.disk.uuid, &self.record())?;
         let (mut plan, after) = Plan::of(what, current, &request)?;
         plan.extend(planned_loss(&after, &lost)?);
-        if (old.is_put_back || old.is_damaged) && !lost.is_empty() {
+        if (old.is_old_copy || old.is_damaged) && !lost.is_empty() {
             let accept = format!("drystone disk accept {} --dry-run", old.disk.uuid);
             let what = if old.is_damaged { "damaged disk" } else { "older copy" };
             plan.warn(format!("this {what} may still have more than the others: see `{accept}`"));
@@ -162,17 +162,17 @@ impl Retire {
 
 impl Operation for Retire {
     const ROLE: RequiredRole = RequiredRole::Administrator;
-    type Subject = Found;
+    type Subject = ResolvedDisk;
     type Reply = RetiredDisk;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::read(cluster)?;
-        let old = find(&current, &self.disk, self.node)?;
+        let old = resolve_disk(&current, &self.disk, self.node)?;
         let plan = self.plan_on(&current, &old)?;
         Ok(Planned::Confirm(old, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, old: Found) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, old: ResolvedDisk) -> ApplyResult<Self> {
         let disk = old.disk.uuid;
         let how = self.record();
         let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &how))?;

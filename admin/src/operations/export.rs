@@ -6,10 +6,12 @@ use super::fields::{self, DEPTH_MAX};
 use super::{ApplyResult, Definition, Flow, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::context::{Context, Step};
-use crate::data::stream::send::{Estimate, Outgoing, base_of};
-use crate::data::stream::source::Source;
-use crate::data::transfer::{self, DEFAULT_DEPTH, LostRange, Moved, OnLost, Pace, Sink, write_failed};
+use crate::context::{Context, ProgressEvent};
+use crate::data::stream::send::{Estimate, OutgoingStream, base_of};
+use crate::data::stream::source::ExportSource;
+use crate::data::transfer::{
+    self, DEFAULT_DEPTH, LostRange, OnLost, Sink, TransferOptions, TransferStats, write_failed,
+};
 use crate::plan::Plan;
 use crate::units::ByteSize;
 use clap::{ArgGroup, Args};
@@ -66,7 +68,7 @@ pub enum Exported {
     Written {
         /// How much.
         #[serde(flatten)]
-        moved: Moved,
+        moved: TransferStats,
         /// It is the image as it was at one instant.
         one_instant: bool,
         /// The ranges that could not be read, and are zeroes in the output. Empty without `skip_lost`.
@@ -131,12 +133,12 @@ impl Export {
         let stop = context.stop()?;
         let base = range.base.as_ref();
         let source = match &range.named {
-            Some(snapshot) => Source::of_snapshot(cluster, &range.image, snapshot, base)?,
-            None => Source::unguarded(cluster, &range.image)?,
+            Some(snapshot) => ExportSource::of_snapshot(cluster, &range.image, snapshot, base)?,
+            None => ExportSource::unguarded(cluster, &range.image)?,
         };
 
         let disk_bytes = if self.is_stream() { None } else { Some(cluster.disk_bytes(source.open)) };
-        let estimated = Outgoing::find(cluster, &source, base, range.from, &stop)
+        let estimated = OutgoingStream::find(cluster, &source, base, range.from, &stop)
             .and_then(|stream| stream.estimate(cluster, &stop));
         let estimate = source.finish(context, cluster, estimated)?.value;
         Ok(estimate_outcome(&self.name, estimate, disk_bytes))
@@ -146,12 +148,12 @@ impl Export {
     fn write(
         &self,
         cluster: &mut Cluster,
-        source: &Source,
+        source: &ExportSource,
         range: &ExportRange,
         mut sink: Sink,
         device: Option<&Device>,
-        pace: Pace<'_>,
-    ) -> Result<(Moved, Vec<LostRange>), Error> {
+        pace: TransferOptions<'_>,
+    ) -> Result<(TransferStats, Vec<LostRange>), Error> {
         let mut on_lost = if self.skip_lost { OnLost::Skip(Vec::new()) } else { OnLost::Fail };
         if !self.is_stream() {
             if let Some(device) = device {
@@ -162,7 +164,7 @@ impl Export {
             return Ok((moved, on_lost.into_ranges()));
         }
 
-        let mut stream = Outgoing::find(cluster, source, range.base.as_ref(), range.from, pace.stop)?;
+        let mut stream = OutgoingStream::find(cluster, source, range.base.as_ref(), range.from, pace.stop)?;
         if self.skip_lost {
             stream.detach(cluster)?;
         }
@@ -220,14 +222,14 @@ impl Operation for Export {
         }
 
         let source = match named {
-            Some(snapshot) => Source::of_snapshot(cluster, image, snapshot, base.as_ref())?,
-            None => Source::of_image(context, cluster, image, base.as_ref())?,
+            Some(snapshot) => ExportSource::of_snapshot(cluster, image, snapshot, base.as_ref())?,
+            None => ExportSource::of_image(context, cluster, image, base.as_ref())?,
         };
 
         let bar = context.image_bar("exporting", source.open.size_bytes);
-        let pace = Pace { depth: self.depth.into(), bar: &bar, stop: &stop, patience: None };
+        let pace = TransferOptions { depth: self.depth.into(), bar: &bar, stop: &stop, timeout: None };
         let written = self.write(cluster, &source, &range, target.sink, target.device.as_ref(), pace);
-        bar.tell(Step::End);
+        bar.report(ProgressEvent::End);
         let read = source.finish(context, cluster, written)?;
         let (moved, lost) = read.value;
 
@@ -247,7 +249,7 @@ impl Operation for Export {
         warn_of_losses(context, &self.name, &lost);
         Ok(Outcome::new(
             Exported::Written { moved, one_instant: read.is_consistent, lost },
-            moved.sentence(&format!("image {} exported", self.name)),
+            moved.summary(&format!("image {} exported", self.name)),
         ))
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::data::transfer::DEFAULT_DEPTH;
 use crate::units::ByteSize;
-use crate::units::typed::Typed;
+use crate::units::typed::TextOrNumber;
 use crate::{Error, listings};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, de};
@@ -36,7 +36,7 @@ impl<T: FromStr> FromStr for OrNone<T> {
 
 impl<'de, T: FromStr<Err: fmt::Display>> Deserialize<'de> for OrNone<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Typed::deserialize(deserializer)?.0.parse().map_err(de::Error::custom)
+        TextOrNumber::deserialize(deserializer)?.0.parse().map_err(de::Error::custom)
     }
 }
 
@@ -50,7 +50,7 @@ impl<T> JsonSchema for OrNone<T> {
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        Typed::json_schema(generator)
+        TextOrNumber::json_schema(generator)
     }
 }
 
@@ -126,12 +126,12 @@ pub fn number_as_text<'de, D: Deserializer<'de>, N: Deserialize<'de> + ToString>
 }
 
 pub(super) fn optional_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    let value = Option::<Typed>::deserialize(deserializer)?;
+    let value = Option::<TextOrNumber>::deserialize(deserializer)?;
     Ok(value.map(|value| value.0))
 }
 
 pub(super) fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
-    let values = Vec::<Typed>::deserialize(deserializer)?;
+    let values = Vec::<TextOrNumber>::deserialize(deserializer)?;
     Ok(values.into_iter().map(|value| value.0).collect())
 }
 

@@ -8,8 +8,8 @@ use super::{
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::error::Described;
-use crate::files::{self, ShownFs, called, export_flags, image_name, quota_in_words};
+use crate::error::DisplayUser;
+use crate::files::{self, FsDetails, describe_fs_quota, display_name, export_flags, fs_image_name};
 use crate::plan::Plan;
 use crate::units::{ByteSize, typed};
 use clap::Args;
@@ -37,9 +37,9 @@ pub(super) const OPERATIONS: &[Definition] = &[
 fn fs_outcome(
     cluster: &mut Cluster,
     image: ImageId,
-    text: impl FnOnce(&ShownFs) -> String,
-) -> Result<Outcome<ShownFs>, Error> {
-    let shown = ShownFs::one(cluster, image)?;
+    text: impl FnOnce(&FsDetails) -> String,
+) -> Result<Outcome<FsDetails>, Error> {
+    let shown = FsDetails::read(cluster, image)?;
     let notes = Vec::from_iter(
         shown.status.unserved_because.iter().map(|why| format!("it cannot be mounted yet: {why}")),
     );
@@ -58,7 +58,7 @@ pub(super) fn pool_for(
         (None, []) => "there is no pool: see `drystone pool create --help`".to_owned(),
         (None, all) => format!("give --pool: there are {}", some_of(all)),
     };
-    Err(Error::refused(format!("make {}", called(image_name)), why))
+    Err(Error::refused(format!("make {}", display_name(image_name)), why))
 }
 
 /// What a person is told of a volume whose quota has been set below what it has.
@@ -70,7 +70,7 @@ pub(super) fn exceeds(used: Option<u64>, limit: Option<u64>) -> bool {
 
 /// Asks before a volume is stopped.
 pub(super) fn plan_stop<R>(image: Image, effect: &str) -> Planned<Image, R> {
-    let plan = Plan::new(format!("stop {}", called(&image.name)), effect.to_owned());
+    let plan = Plan::new(format!("stop {}", display_name(&image.name)), effect.to_owned());
     Planned::Confirm(image, plan)
 }
 
@@ -78,7 +78,7 @@ pub(super) fn plan_stop<R>(image: Image, effect: &str) -> Planned<Image, R> {
 pub(super) fn stop(cluster: &mut Cluster, image: &Image) -> Result<Vec<String>, Error> {
     cluster.change_file_system(image.id, FsChange::Stopped(true))?;
     let others = files::wait_until_closed(cluster, image)?;
-    Ok(others.iter().map(|user| format!("it stays open: {}", Described(user))).collect())
+    Ok(others.iter().map(|user| format!("it stays open: {}", DisplayUser(user))).collect())
 }
 
 /// Asks before a volume is started that has come as a copy.
@@ -87,16 +87,16 @@ pub(super) fn plan_start<R>(cluster: &mut Cluster, image: Image) -> Result<Plann
     if options.fs.stopped && options.copy_of.is_some() {
         let effect = "it is a copy, and changes from now on: `drystone image send` continues only after a rollback to \
                       its last backup. A clone leaves it as it is";
-        let plan = Plan::new(format!("start {}", called(&image.name)), effect.to_owned());
+        let plan = Plan::new(format!("start {}", display_name(&image.name)), effect.to_owned());
         return Ok(Planned::Confirm(image, plan));
     }
 
-    let plan = Plan::with(format!("start {}", called(&image.name)), ["a service leads it"]);
+    let plan = Plan::with(format!("start {}", display_name(&image.name)), ["a service leads it"]);
     Ok(Planned::Proceed(image, plan))
 }
 
 pub(super) fn creation_plan(image_name: &str, pool: &str) -> Plan {
-    let what = format!("create {} in pool {pool}", called(image_name));
+    let what = format!("create {} in pool {pool}", display_name(image_name));
     Plan::with(what, ["it takes space only for what is written to it"])
 }
 
@@ -133,11 +133,11 @@ pub struct Create {
 impl Operation for Create {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Edit;
-    type Reply = ShownFs;
+    type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let quota = QuotaChange::new(self.limits.quota, self.limits.max_files)?;
-        let name = image_name(&self.name);
+        let name = fs_image_name(&self.name);
         let pool = pool_for(cluster, &name, self.pool.as_ref())?;
         let plan = creation_plan(&name, &pool);
 
@@ -170,7 +170,7 @@ pub struct Limit {
 impl Operation for Limit {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Image, FsChange);
-    type Reply = ShownFs;
+    type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let quota = QuotaChange::new(self.limits.quota, self.limits.max_files)?;
@@ -179,10 +179,10 @@ impl Operation for Limit {
         let image = cluster.file_system(&self.name)?;
         let change = FsChange::Quota { bytes: quota.bytes, files: quota.count };
         let after: FsOptions =
-            cluster.foresee(Edit::FileSystem { image: image.id, change: change.clone() })?;
+            cluster.dry_run(Edit::FileSystem { image: image.id, change: change.clone() })?;
 
         let effect =
-            format!("its quota from now on: {}", quota_in_words(after.quota_bytes, after.quota_files));
+            format!("its quota from now on: {}", describe_fs_quota(after.quota_bytes, after.quota_files));
         Ok(Planned::Proceed((image, change), Plan::new(format!("limit file system {}", self.name), effect)))
     }
 
@@ -193,9 +193,12 @@ impl Operation for Limit {
         (image, change): Self::Subject,
     ) -> ApplyResult<Self> {
         cluster.change_file_system(image.id, change)?;
-        let now = ShownFs::one(cluster, image.id)?;
-        let text =
-            format!("{}: quota {}", called(&image.name), quota_in_words(now.quota_bytes, now.quota_files));
+        let now = FsDetails::read(cluster, image.id)?;
+        let text = format!(
+            "{}: quota {}",
+            display_name(&image.name),
+            describe_fs_quota(now.quota_bytes, now.quota_files)
+        );
         let mut notes = Vec::new();
         if exceeds(now.used_bytes, now.quota_bytes) || exceeds(now.files, now.quota_files) {
             notes.push(OVER_QUOTA.to_owned());
@@ -215,7 +218,7 @@ pub struct Stop {
 impl Operation for Stop {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownFs;
+    type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.file_system_to_change(&self.name)?;
@@ -241,7 +244,7 @@ pub struct Start {
 impl Operation for Start {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownFs;
+    type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.file_system_to_change(&self.name)?;
@@ -287,7 +290,7 @@ impl AddExports {
         self.to.iter().map(|&to| Export { to, read_only, no_root_squash, look_up_groups, any_port }).collect()
     }
 
-    fn describe(&self, file_system: &ShownFs) -> String {
+    fn describe(&self, file_system: &FsDetails) -> String {
         let mut networks = Vec::new();
         for export in self.exports() {
             networks.push(format!("{} ({})", export.to, export_flags(&export).join(", ")));
@@ -304,7 +307,7 @@ impl AddExports {
 impl Operation for AddExports {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownFs;
+    type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         require(!self.to.is_empty(), "export to nobody", "give a network in to")?;
@@ -364,7 +367,7 @@ pub struct RemoveExports {
 impl Operation for RemoveExports {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Image, Vec<Network>);
-    type Reply = ShownFs;
+    type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(self.to.is_empty() == self.all, "end exports", "give to or all")?;
@@ -378,7 +381,7 @@ impl Operation for RemoveExports {
 
         let effect = "mounts there get errors, unless another export has their hosts".to_owned();
         let plan = Plan::new(
-            format!("end the exports of {} to {}", called(&image.name), some_of(&networks)),
+            format!("end the exports of {} to {}", display_name(&image.name), some_of(&networks)),
             effect,
         );
         Ok(Planned::Confirm((image, networks), plan))
@@ -392,10 +395,10 @@ impl Operation for RemoveExports {
     ) -> ApplyResult<Self> {
         let left = cluster.change_file_system(image.id, FsChange::Unexport(networks))?.exports;
         let text = match Vec::from_iter(left.iter().map(|export| export.to)) {
-            left if left.is_empty() => format!("{} is not exported", called(&image.name)),
-            left => format!("{} stays exported to {}", called(&image.name), some_of(&left)),
+            left if left.is_empty() => format!("{} is not exported", display_name(&image.name)),
+            left => format!("{} stays exported to {}", display_name(&image.name), some_of(&left)),
         };
-        Ok(Outcome::new(ShownFs::one(cluster, image.id)?, text))
+        Ok(Outcome::new(FsDetails::read(cluster, image.id)?, text))
     }
 }
 

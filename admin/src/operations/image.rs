@@ -5,10 +5,10 @@ use super::{
     fields, image_outcome, removed, require, validate_in_dry_run,
 };
 use crate::cluster::Cluster;
-use crate::context::{Bar, Context, Step};
-use crate::data::transfer::{self, Pace};
-use crate::family::{Family, ShownImage, ShownSnapshot};
-use crate::files::{self, called};
+use crate::context::{Bar, Context, ProgressEvent};
+use crate::data::transfer::{self, TransferOptions};
+use crate::family::{CloneGraph, ImageDetails, SnapshotDetails};
+use crate::files::{self, display_name};
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
@@ -74,7 +74,7 @@ pub struct Create {
 impl Operation for Create {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Edit;
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let pool = fields::given(&self.pool, "pool")?;
@@ -117,13 +117,13 @@ pub struct Rename {
 impl Operation for Rename {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image_to_change(&self.name)?;
         let new_name = cluster.name_in_pool_of(&image, &self.new_name)?;
 
-        let what = format!("rename {} to {new_name}", called(&self.name));
+        let what = format!("rename {} to {new_name}", display_name(&self.name));
         let plan = Plan::with(what, ["keys have their rights by names, so others may be able to use it"]);
         Ok(Planned::Proceed(image, plan))
     }
@@ -135,14 +135,18 @@ impl Operation for Rename {
         }
 
         let name = cluster.name_in_pool_of(image, &self.new_name)?.to_owned();
-        cluster.foresee(Edit::Rename { image: image.id, name })
+        cluster.dry_run(Edit::Rename { image: image.id, name })
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         let id = image.id;
         let new_name = cluster.name_in_pool_of(&image, &self.new_name)?;
         cluster.edit::<()>(Edit::Rename { image: id, name: new_name.to_owned() })?;
-        image_outcome(cluster, id, format!("{} is now {}", called(&self.name), files::own_name(new_name)))
+        image_outcome(
+            cluster,
+            id,
+            format!("{} is now {}", display_name(&self.name), files::strip_volume_prefix(new_name)),
+        )
     }
 }
 
@@ -172,10 +176,10 @@ impl Operation for Label {
         let image = cluster.image(&self.name)?.id;
         let edit = Edit::Label { image, set: self.set.clone(), remove: self.remove.clone() };
         let only_shows = self.set.is_empty() && self.remove.is_empty();
-        let options = if only_shows { cluster.options(image)? } else { cluster.foresee(edit.clone())? };
+        let options = if only_shows { cluster.options(image)? } else { cluster.dry_run(edit.clone())? };
 
         let effect = format!("its labels from now on: {}", some_of(&label_lines(&options)));
-        let plan = Plan::new(format!("label {}", called(&self.name)), effect);
+        let plan = Plan::new(format!("label {}", display_name(&self.name)), effect);
         if only_shows {
             return Ok(Planned::Finished(labels_outcome(options), plan));
         }
@@ -232,21 +236,20 @@ impl Operation for Limit {
             bytes_per_second: self.bandwidth.map(|bandwidth| bandwidth.0),
             burst_s: self.burst,
         };
-        let after: Image = cluster.foresee(edit.clone())?;
+        let after: Image = cluster.dry_run(edit.clone())?;
 
-        let effect = format!("for each client from now on: {}", in_words(&after.limits));
+        let effect = format!("for each client from now on: {}", describe_limits(&after.limits));
         Ok(Planned::Proceed(edit, Plan::new(format!("limit image {}", self.name), effect)))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, edit: Edit) -> ApplyResult<Self> {
         let image: Image = cluster.edit(edit)?;
-        done(format!("image {}: {}", self.name, in_words(&image.limits)))
+        done(format!("image {}: {}", self.name, describe_limits(&image.limits)))
     }
 }
 
 /// What limits say, for a person.
-// RENAME: describe_limits
-pub fn in_words(limits: &Limits) -> String {
+pub fn describe_limits(limits: &Limits) -> String {
     let mut words = Vec::new();
     if limits.iops > 0 {
         words.push(format!("{} operations/s", limits.iops));
@@ -341,14 +344,14 @@ pub struct Remove {
 
 impl Remove {
     fn what(&self) -> String {
-        format!("remove {}", called(&self.name))
+        format!("remove {}", display_name(&self.name))
     }
 }
 
 pub struct ImageRemoval {
     pub(super) image: Image,
     /// The snapshots that stay for their clones.
-    hidden: Vec<ShownSnapshot>,
+    hidden: Vec<SnapshotDetails>,
 }
 
 impl Operation for Remove {
@@ -369,7 +372,7 @@ impl Operation for Remove {
         let effect = format!("all of its {all} are destroyed at once; that cannot be undone");
         let mut plan = Plan::new(self.what(), effect);
         if kind == Some(Kind::Store) {
-            plan.warn(files::OVERRIDES_LOCK);
+            plan.warn(files::OBJECT_LOCK_WARNING);
         }
 
         let keys = cluster.keys(&images::reads_remove(image.id))?;
@@ -378,9 +381,9 @@ impl Operation for Remove {
         let snapshots = keys.all(placement::layers::SNAPSHOTS)?;
         let mut hidden = Vec::new();
         if !snapshots.is_empty() {
-            hidden = Family::read(cluster)?.staying(&snapshots);
+            hidden = CloneGraph::read(cluster)?.retained_by_clones(&snapshots);
             plan.effects.push(format!("its {} snapshot(s) go with it", snapshots.len()));
-            plan.effects.extend(hidden.iter().map(ShownSnapshot::stays));
+            plan.effects.extend(hidden.iter().map(SnapshotDetails::retention_note));
         }
         Ok(Planned::Confirm(ImageRemoval { image, hidden }, plan))
     }
@@ -402,45 +405,45 @@ impl Operation for Remove {
         let ImageRemoval { image, hidden } = subject;
         let bar = context.image_bar("removing", image.size_bytes);
         let stop = context.stop()?;
-        let remove = |cluster: &mut Cluster| erase(cluster, &image, Pace::new(&bar, &stop));
+        let remove = |cluster: &mut Cluster| erase(cluster, &image, TransferOptions::new(&bar, &stop));
         let is_erased = if self.force {
             remove(cluster)?
         } else {
             files::with_volume_stopped(cluster, &image, &self.what(), remove)?
         };
-        bar.tell(Step::End);
+        bar.report(ProgressEvent::End);
         if !is_erased && context.has_reader() {
             context.note("its space is freed in the background: see `drystone tasks`");
         }
-        removed(format!("{} removed", called(&self.name)), hidden)
+        removed(format!("{} removed", display_name(&self.name)), hidden)
     }
 }
 
 /// Removes an image, and returns whether all of its data is erased already. The record goes first, so that primaries refuse late
 /// writes. A restricted key leaves erasing to the cluster, and so does a volume, which has too many addresses to walk through.
-pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, Error> {
+pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: TransferOptions<'_>) -> Result<bool, Error> {
     if image.state() == ImageState::Damaged || cluster.is_restricted()? || cluster.kind_of(image)?.is_some() {
-        cluster.forget_image(image)?;
+        cluster.remove_image(image)?;
         return Ok(false);
     }
 
     let open = cluster.open_exactly(image, OpenMode::Removal)?;
     let current = ClusterState::read(cluster)?;
-    cluster.forget_image(image)?;
+    cluster.remove_image(image)?;
 
     // Only now can it get no more snapshots. Which layers clones need is for the primaries to say.
     if cluster.layers(image.id)?.is_some()
-        || current.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
+        || current.pg_records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
     {
         return Ok(false);
     }
 
     let deadline = Deadline::after(ERASE_LIMIT);
     let bar = Bar::hidden();
-    let step = Pace { patience: Some(ERASE_LIMIT), bar: &bar, ..pace };
+    let step = TransferOptions { timeout: Some(ERASE_LIMIT), bar: &bar, ..pace };
 
     for from in (0..open.size_bytes).step_by(ERASE_STEP_BYTES as usize) {
-        pace.bar.tell(Step::Position(from));
+        pace.bar.report(ProgressEvent::Position(from));
         let to = open.size_bytes.min(from + ERASE_STEP_BYTES);
 
         // A failure is no error, as the cluster erases whatever is left.

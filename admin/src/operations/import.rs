@@ -8,12 +8,15 @@ use super::{
 };
 use crate::cluster::Cluster;
 use crate::cluster::names::new_image;
-use crate::context::{Bar, Context, Step};
-use crate::data::stream::format::{self, Reader, Summary, is_stream};
-use crate::data::stream::receive::{self, Target};
-use crate::data::transfer::{self, Beyond, DEFAULT_DEPTH, Moved, Pace, Polled, Source, read_full};
+use crate::context::{Bar, Context, ProgressEvent};
+use crate::data::stream::format::{self, Reader, StreamSummary, is_stream};
+use crate::data::stream::receive::{self, StreamTarget};
+use crate::data::transfer::{
+    self, DEFAULT_DEPTH, ImportSource, InterruptibleReader, OnOverflow, TransferOptions, TransferStats,
+    read_full,
+};
 use crate::error::StreamError;
-use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
+use crate::formats::{ContainerFormat, HEAD_BYTES, VHD_FOOTER_BYTES};
 use crate::plan::Plan;
 use crate::units::ByteSize;
 use crate::{Error, users};
@@ -122,7 +125,7 @@ impl Import {
 impl Operation for Import {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Self;
-    type Reply = Moved;
+    type Reply = TransferStats;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         if self.raw {
@@ -140,7 +143,7 @@ impl Operation for Import {
         };
 
         // Refuses an image of that name in another pool.
-        let effect = match receive::existing(cluster, &self.name)? {
+        let effect = match receive::find_image(cluster, &self.name)? {
             Some(image) => {
                 cluster.check_right(Edit::Nothing { image: image.id })?;
                 self.effect_on_existing(context)?.to_owned()
@@ -200,14 +203,14 @@ fn import_stream(
     context: &dyn Context,
     cluster: &mut Cluster,
     args: &Import,
-    source: Source,
+    source: ImportSource,
     stop: &Stop,
 ) -> ApplyResult<Import> {
     let idle = &mut || Ok(stop.check()?);
     let mut source: Box<dyn Read> = match source {
-        Source::Stream(pipe) => pipe,
+        ImportSource::Stream(pipe) => pipe,
         // A file can be verified before anything is written.
-        Source::Sparse(mut file) => {
+        ImportSource::Sparse(mut file) => {
             format::verify(&mut file, idle)?;
             file.rewind().map_err(|source| Error::io("read the stream", source))?;
             Box::new(file)
@@ -223,12 +226,12 @@ fn import_stream(
     }
 
     let bar = context.image_bar("importing", reader.header.size_bytes());
-    let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
-    let target = Target { name: &args.name, pool: args.pool.as_deref(), sent: None };
+    let pace = TransferOptions { depth: args.depth.into(), bar: &bar, stop, timeout: None };
+    let target = StreamTarget { name: &args.name, pool: args.pool.as_deref(), sent: None };
     let moved = receive::receive(context, cluster, &mut reader, target, pace).map(|received| received.moved);
-    bar.tell(Step::End);
+    bar.report(ProgressEvent::End);
     let what = format!("snapshot {}@{} imported", args.name, reader.header.snapshot.name);
-    moved.map(|moved| Outcome::new(moved, moved.sentence(&what)))
+    moved.map(|moved| Outcome::new(moved, moved.summary(&what)))
 }
 
 fn import_disk(
@@ -261,15 +264,15 @@ fn import_disk(
     // A pipe does not say how much will come: the image grows with it.
     let image = begin(cluster, args, pool, size.unwrap_or(PIPE_SIZE_FIRST_BYTES))?;
     let bar = context.bar("importing", expect.or(size));
-    let beyond = if size.is_some() { Beyond::Refuse } else { Beyond::Grow(&image) };
+    let beyond = if size.is_some() { OnOverflow::Refuse } else { OnOverflow::Grow(&image) };
     let import = transfer::Import { source: opened.source, expect, beyond };
-    let pace = Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None };
+    let pace = TransferOptions { depth: args.depth.into(), bar: &bar, stop: &stop, timeout: None };
     let imported = fill(cluster, &image, import, size, pace);
-    bar.tell(Step::End);
+    bar.report(ProgressEvent::End);
 
     let moved = imported.inspect_err(|_| clean_up_failure(cluster, &image))?;
 
-    let mut outcome = Outcome::new(moved, moved.sentence(&format!("image {} imported", args.name)));
+    let mut outcome = Outcome::new(moved, moved.summary(&format!("image {} imported", args.name)));
     let length = ByteSize(expect.unwrap_or(moved.total_bytes));
     let added = length.for_image().0 - length.0;
     if added > 0 && args.size.is_none() {
@@ -341,8 +344,8 @@ fn fill(
     image: &Image,
     import: transfer::Import<'_>,
     size: Option<u64>,
-    pace: Pace<'_>,
-) -> Result<Moved, Error> {
+    pace: TransferOptions<'_>,
+) -> Result<TransferStats, Error> {
     let open = cluster.open(&image.name, OpenMode::Import)?;
     let moved = transfer::import(cluster, open, import, pace)?;
     // Nothing was written past the end of a pipe: the record alone becomes smaller.
@@ -373,20 +376,20 @@ fn remove_leftover(
 
     let bar = context.image_bar("removing what was left", image.size_bytes);
     // By a client of its own: deletions that are left in flight must not be taken for the import's operations.
-    erase(&mut cluster.contact.connect()?, &image, Pace::new(&bar, stop))?;
-    bar.tell(Step::End);
+    erase(&mut cluster.contact.connect()?, &image, TransferOptions::new(&bar, stop))?;
+    bar.report(ProgressEvent::End);
     Ok(())
 }
 
 fn remove_failed(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
     if cluster.is_busy() {
         // The cluster does not serve now, and erases the data when it does.
-        return cluster.forget_image(image);
+        return cluster.remove_image(image);
     }
 
     let bar = Bar::hidden();
     let keep_going = Stop::never();
-    match erase(cluster, image, Pace::new(&bar, &keep_going)) {
+    match erase(cluster, image, TransferOptions::new(&bar, &keep_going)) {
         // Somebody was faster.
         Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
         Err(error) => Err(error),
@@ -394,11 +397,11 @@ fn remove_failed(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
 }
 
 /// Reads all of a stream and checks it, without a cluster.
-pub fn verify(context: &dyn Context, path: &Path) -> Result<Summary, Error> {
+pub fn verify(context: &dyn Context, path: &Path) -> Result<StreamSummary, Error> {
     let stop = context.stop()?;
     let mut source: Box<dyn Read> = match open_source(context, path, &stop)?.source {
-        Source::Stream(pipe) => pipe,
-        Source::Sparse(file) => Box::new(file),
+        ImportSource::Stream(pipe) => pipe,
+        ImportSource::Sparse(file) => Box::new(file),
     };
     format::verify(&mut source, &mut || Ok(stop.check()?))
 }
@@ -406,7 +409,7 @@ pub fn verify(context: &dyn Context, path: &Path) -> Result<Summary, Error> {
 /// What is imported.
 struct OpenedSource {
     /// All of its bytes.
-    source: Source,
+    source: ImportSource,
     /// Known for files and block devices.
     length: Option<u64>,
     /// How it begins.
@@ -416,12 +419,16 @@ struct OpenedSource {
 }
 
 fn check_raw(opened: &OpenedSource, args: &Import, pool: &str) -> Result<(), Error> {
-    let Some(format) = Format::of(&opened.head).or(Format::of_tail(&opened.tail)) else { return Ok(()) };
+    let Some(format) =
+        ContainerFormat::from_header(&opened.head).or(ContainerFormat::from_footer(&opened.tail))
+    else {
+        return Ok(());
+    };
     let pipe = args.source.as_os_str() == "-";
     Err(Error::NotRaw {
         file: if pipe { "what comes from the pipe".to_owned() } else { args.source.display().to_string() },
         format,
-        convert: format.convert((!pipe).then_some(&args.source), &args.name, pool),
+        convert: format.import_advice((!pipe).then_some(&args.source), &args.name, pool),
     })
 }
 
@@ -445,7 +452,7 @@ fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened
 
         let head = part(0, HEAD_BYTES)?;
         let tail = part(meta.len().saturating_sub(VHD_FOOTER_BYTES), VHD_FOOTER_BYTES as usize)?;
-        return Ok(OpenedSource { source: Source::Sparse(file), length: Some(meta.len()), head, tail });
+        return Ok(OpenedSource { source: ImportSource::Sparse(file), length: Some(meta.len()), head, tail });
     }
     if meta.file_type().is_block_device() {
         let length = file.seek(SeekFrom::End(0)).map_err(failed)?;
@@ -461,10 +468,10 @@ fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened
 
 /// Looks at the start of a stream, which is then read as if nobody had.
 fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<OpenedSource, Error> {
-    let mut stream = Polled(file);
+    let mut stream = InterruptibleReader(file);
     let mut head = vec![0; HEAD_BYTES];
     let got = read_full(&mut stream, &mut head, stop)?;
     head.truncate(got);
-    let source = Source::Stream(Box::new(Cursor::new(head.clone()).chain(stream)));
+    let source = ImportSource::Stream(Box::new(Cursor::new(head.clone()).chain(stream)));
     Ok(OpenedSource { source, length, head, tail: Vec::new() })
 }

@@ -8,11 +8,11 @@ use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, Validity, decode};
 use crate::context::Context;
 use crate::plan::Plan;
 use crate::state::ClusterState;
-use crate::units::{End, Seconds, typed};
+use crate::units::{Expiry, Seconds, typed};
 use clap::Args;
 use meta::date::date;
 use meta::txn::AdminError;
-use meta::txn::join::{self, Applicant, Grant, Identity, JoinError, Token};
+use meta::txn::join::{self, Applicant, Grant, HostIdentity, JoinError, Token};
 use meta::txn::votes::Roster;
 use placement::access::{ACCESS, ASK_SECRETS};
 use placement::key;
@@ -63,10 +63,10 @@ pub fn fetch_secrets(cluster: &mut Cluster) -> Result<NodeSecrets, Error> {
 #[serde(deny_unknown_fields)]
 pub struct IssueToken {
     /// How long it lasts, like 2h or 7d; or its last day, like 2031-04-05; or never [default: 1d].
-    #[arg(long, value_name = "TIME", value_parser = End::of_permission)]
+    #[arg(long, value_name = "TIME", value_parser = Expiry::of_permission)]
     #[serde(default, deserialize_with = "typed::end_of_permission")]
-    #[schemars(with = "Option<typed::Typed>")]
-    pub ttl: Option<End>,
+    #[schemars(with = "Option<typed::TextOrNumber>")]
+    pub ttl: Option<Expiry>,
     /// How many hosts it admits [default: any number].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: Option<u32>,
@@ -110,7 +110,8 @@ impl Operation for IssueToken {
         let has_secret = cluster.value::<Policy>(ACCESS)?.is_some();
         let token = Token::new(cluster.id()?, has_secret, new_secret()?);
         let now = cluster.clock()?;
-        let Validity { since_ms, expires_ms } = self.ttl.unwrap_or(End::After(TOKEN_TTL.0)).validity(now)?;
+        let Validity { since_ms, expires_ms } =
+            self.ttl.unwrap_or(Expiry::After(TOKEN_TTL.0)).validity(now)?;
         let lasts_ms = if now.counts_down { expires_ms.map(|ms| ms - since_ms) } else { None };
         let grant = Grant {
             expires_ms: expires_ms.unwrap_or(u64::MAX),
@@ -168,7 +169,7 @@ pub struct Admitted {
 impl Admit {
     fn applicant(&self) -> Result<Applicant, Error> {
         Ok(Applicant {
-            identity: Identity { host: self.host.clone(), control: self.control },
+            identity: HostIdentity { host: self.host.clone(), control: self.control },
             token: self.token.0.parse::<Token>().map_err(AdminError::from)?,
             number: self.id,
             disk_owners: self.disk_owners.clone(),

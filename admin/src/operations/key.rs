@@ -4,8 +4,10 @@ use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
 };
 use crate::Error;
-use crate::access::key_file::{Contents, KeyFile};
-use crate::access::{Callers, TAKING_LIMIT, check_administrator, new_secret, rights_in_words, some_clients};
+use crate::access::key_file::{KeyFile, KeyFileContents};
+use crate::access::{
+    ConnectedClients, KEY_RELOAD_TIMEOUT, check_administrator, describe_rights, new_secret, summarize_clients,
+};
 use crate::cluster::{Cluster, decode};
 use crate::context::Context;
 use crate::plan::{Plan, warning};
@@ -48,8 +50,7 @@ pub struct ListedSecret {
 /// A key, without what opens anything.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ListedKey")]
-// RENAME: ListedKey
-pub struct Listed {
+pub struct ListedKey {
     /// Its name.
     pub name: String,
     /// What it allows.
@@ -64,7 +65,7 @@ pub struct Listed {
 }
 
 /// All keys. What the list may lack is a note to the context.
-pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<Listed>, Error> {
+pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKey>, Error> {
     check_administrator(cluster)?;
     let keys = cluster.keys(&[ACCESS, KEY_USES].map(str::to_owned))?;
     let items = cluster.range(KEYS)?;
@@ -73,8 +74,8 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<Listed>,
         return Ok(Vec::new());
     }
 
-    let callers = Callers::ask(cluster)?;
-    if let Some(gap) = callers.gap() {
+    let callers = ConnectedClients::query(cluster)?;
+    if let Some(gap) = callers.incomplete_note() {
         context.note(&gap);
     }
 
@@ -91,8 +92,8 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<Listed>,
             .iter()
             .map(|secret| ListedSecret { id: secret.verifier.id, created_ms: secret.created_ms })
             .collect();
-        let connected = callers.others(|client| client.key.as_ref() == Some(&name));
-        listed.push(Listed { name, rights, secrets, last_use, connected });
+        let connected = callers.other_processes(|client| client.key.as_ref() == Some(&name));
+        listed.push(ListedKey { name, rights, secrets, last_use, connected });
     }
     Ok(listed)
 }
@@ -131,13 +132,13 @@ impl NewSecret {
         Ok(Self {
             key: Key::new(cluster.id()?, secret),
             record: KeySecret { verifier: secret.verifier(), created_ms: cluster.clock()?.date_ms },
-            output: output.map(|path| KeyFile::at(path).map(|file| (path.clone(), file))).transpose()?,
+            output: output.map(|path| KeyFile::inspect(path).map(|file| (path.clone(), file))).transpose()?,
         })
     }
 
     /// What its file holds now.
-    fn replaces(&self) -> Contents {
-        self.output.as_ref().map_or(Contents::Nothing, |(_, file)| file.contents)
+    fn replaces(&self) -> KeyFileContents {
+        self.output.as_ref().map_or(KeyFileContents::Nothing, |(_, file)| file.contents)
     }
 
     fn occupied(&self, why: &str) -> Error {
@@ -162,7 +163,7 @@ impl NewSecret {
         }
 
         let file = self.output.map(|(path, _)| path.display().to_string());
-        let mut notes = vec![format!("key {name}: {}", rights_in_words(&rights))];
+        let mut notes = vec![format!("key {name}: {}", describe_rights(&rights))];
         let (key, text) = match &file {
             Some(file) => (None, format!("key {name} is in {file}")),
             None => {
@@ -247,11 +248,11 @@ impl Operation for Create {
         let rights = self.rights.to_rights(KeyRole::User);
         let drawn = NewSecret::new(cluster, self.output.as_ref())?;
         access::create_key(&read(cluster)?, &self.name, &rights, drawn.record)?;
-        if !matches!(drawn.replaces(), Contents::Nothing) {
+        if !matches!(drawn.replaces(), KeyFileContents::Nothing) {
             return Err(drawn.occupied("it exists"));
         }
 
-        let effect = format!("its rights: {}", rights_in_words(&rights));
+        let effect = format!("its rights: {}", describe_rights(&rights));
         Ok(Planned::Proceed(drawn, Plan::new(format!("create key {}", self.name), effect)))
     }
 
@@ -285,12 +286,14 @@ impl Operation for Change {
         let record = find_key(&keys, &self.name)?;
         let drawn = NewSecret::new(cluster, self.output.as_ref())?;
         let in_file = match drawn.replaces() {
-            Contents::Nothing => None,
-            Contents::Other => return Err(drawn.occupied("it holds something else than a client's key")),
-            Contents::Key(old) if old.tag() != drawn.key.tag() => {
+            KeyFileContents::Nothing => None,
+            KeyFileContents::Other => {
+                return Err(drawn.occupied("it holds something else than a client's key"));
+            }
+            KeyFileContents::Key(old) if old.tag() != drawn.key.tag() => {
                 return Err(drawn.occupied("it holds a key of another cluster"));
             }
-            Contents::Key(old) => Some(old.secret().id()),
+            KeyFileContents::Key(old) => Some(old.secret().id()),
         };
 
         if let Some(other) =
@@ -301,13 +304,13 @@ impl Operation for Change {
 
         let mut unused = BTreeSet::new();
         if record.secrets.len() >= KEY_SECRETS_MAX {
-            let callers = Callers::ask(cluster)?;
+            let callers = ConnectedClients::query(cluster)?;
 
             // What the file holds stays, too: this command may be cut off before it has replaced that.
             let used =
                 Vec::from_iter(callers.connected.iter().filter_map(|client| client.secret).chain(in_file));
             let all = record.secrets.iter().map(|secret| secret.verifier.id);
-            unused.extend(all.filter(|id| !used.contains(id) && callers.gap().is_none()));
+            unused.extend(all.filter(|id| !used.contains(id) && callers.incomplete_note().is_none()));
         }
         access::add_secret(&keys, &self.name, drawn.record, &unused)?;
 
@@ -350,13 +353,13 @@ pub struct Finish {
 impl Finish {
     /// Who would be locked out.
     fn obstacle(&self, cluster: &mut Cluster, newest: SecretId) -> Result<Option<String>, Error> {
-        let mut callers = Callers::with_key(cluster, &self.name)?;
+        let mut callers = ConnectedClients::with_key(cluster, &self.name)?;
         callers.connected.retain(|client| client.secret != Some(newest));
         if callers.connected.is_empty() {
-            return Ok(callers.gap());
+            return Ok(callers.incomplete_note());
         }
 
-        let users = some_clients(&callers.connected);
+        let users = summarize_clients(&callers.connected);
         Ok(Some(format!("an older secret of key {} is still used by {users}", self.name)))
     }
 }
@@ -388,7 +391,7 @@ impl Operation for Finish {
             return Ok(());
         }
 
-        cluster.wait_until(TAKING_LIMIT, |cluster, is_late| match self.obstacle(cluster, *newest)? {
+        cluster.wait_until(KEY_RELOAD_TIMEOUT, |cluster, is_late| match self.obstacle(cluster, *newest)? {
             Some(why) if is_late => Err(AccessRefusal::InUse(why).into()),
             obstacle => Ok(obstacle.is_none().then_some(())),
         })
@@ -431,14 +434,15 @@ impl Operation for Set {
         }
 
         let mut effects = vec![
-            format!("until now: {}", rights_in_words(&before)),
-            format!("from now on: {}", rights_in_words(&rights)),
+            format!("until now: {}", describe_rights(&before)),
+            format!("from now on: {}", describe_rights(&rights)),
         ];
-        let users = Callers::ask(cluster)?.others(|client| client.key.as_ref() == Some(name));
+        let users =
+            ConnectedClients::query(cluster)?.other_processes(|client| client.key.as_ref() == Some(name));
         if !users.is_empty() {
             effects.push(format!(
                 "connected with it: {}. An image that is open with a right that the key loses fails until it is opened again",
-                some_clients(&users)
+                summarize_clients(&users)
             ));
         }
         Ok(Planned::Confirm(rights, Plan::with(format!("replace the rights of key {name}"), effects)))
@@ -446,7 +450,7 @@ impl Operation for Set {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, rights: Rights) -> ApplyResult<Self> {
         cluster.change("the key", &reads_keys(), |keys| access::set_rights(keys, &self.name, &rights))?;
-        done(format!("key {}: {}", self.name, rights_in_words(&rights)))
+        done(format!("key {}: {}", self.name, describe_rights(&rights)))
     }
 }
 
@@ -465,13 +469,13 @@ impl Operation for Remove {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         access::remove_key(&read(cluster)?, &self.name)?;
-        let callers = Callers::with_key(cluster, &self.name)?;
+        let callers = ConnectedClients::with_key(cluster, &self.name)?;
         let effect = match callers.connected.as_slice() {
             [] => "nobody is connected with it".into(),
-            users => warning(format!("these are cut off, and get errors: {}", some_clients(users))),
+            users => warning(format!("these are cut off, and get errors: {}", summarize_clients(users))),
         };
 
-        let effects = std::iter::once(effect).chain(callers.gap().map(Into::into));
+        let effects = std::iter::once(effect).chain(callers.incomplete_note().map(Into::into));
         Ok(Planned::Confirm((), Plan::with(format!("remove key {}", self.name), effects)))
     }
 

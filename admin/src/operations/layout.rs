@@ -7,7 +7,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
-use crate::retirement::find;
+use crate::retirement::resolve_disk;
 use crate::state::ClusterState;
 use crate::units::{Seconds, typed};
 use clap::Args;
@@ -117,7 +117,7 @@ pub struct SetNodes {
     /// Numbers of nodes, or names of hosts.
     #[arg(required = true, value_name = "NODE")]
     #[serde(deserialize_with = "fields::texts")]
-    #[schemars(with = "Vec<typed::Typed>")]
+    #[schemars(with = "Vec<typed::TextOrNumber>")]
     pub nodes: Vec<String>,
     #[command(flatten)]
     #[serde(flatten)]
@@ -175,7 +175,13 @@ impl Operation for SetNodes {
 
         let current = ClusterState::read(cluster)?;
         let request = layout::set_nodes(&current.keys, &self.nodes, &labels)?;
-        plan_change(labels, format!("label {}", self.describe()), &current, request, crate::layout::unused)
+        plan_change(
+            labels,
+            format!("label {}", self.describe()),
+            &current,
+            request,
+            crate::layout::placement_notes,
+        )
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, labels: Location) -> ApplyResult<Self> {
@@ -208,7 +214,7 @@ impl DiskSelection {
         let current = ClusterState::read(cluster)?;
         let mut disks = BTreeSet::new();
         for name in &self.disks {
-            disks.insert(find(&current, name, self.node)?.disk.uuid);
+            disks.insert(resolve_disk(&current, name, self.node)?.disk.uuid);
         }
         let request = layout::set_disks(&current.keys, &disks, &change)?;
 
@@ -222,8 +228,8 @@ impl DiskSelection {
 fn disk_effects(before: &ClusterState, after: &ClusterState) -> Vec<String> {
     let old = &before.view.layout;
     let new = &after.view.layout;
-    let mut effects = crate::layout::unused(after);
-    effects.extend(crate::layout::driven(old, new));
+    let mut effects = crate::layout::placement_notes(after);
+    effects.extend(crate::layout::describe_hdd_changes(old, new));
 
     for (disk, traits) in &new.disks {
         let was_drained = old.disks.get(disk).is_some_and(|traits| traits.weight == Weight::NONE);

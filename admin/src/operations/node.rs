@@ -6,7 +6,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::{Effect, Plan};
-use crate::retirement::{loss_of, planned_loss};
+use crate::retirement::{planned_loss, wait_for_salvage};
 use crate::state::{ClusterState, PgCounts};
 use crate::units::Seconds;
 use clap::Args;
@@ -90,7 +90,7 @@ impl Drain {
         let was_voter = current.roster.has(node);
         if !self.primaries_only {
             if was_voter {
-                plan.effects.push(after.vote_fate(node));
+                plan.effects.push(after.vote_outlook(node));
             }
         } else if after.view.emptied().contains(&node) {
             plan.effects.push("it stays drained of its copies, too, until `drystone node undrain`".into());
@@ -98,7 +98,7 @@ impl Drain {
             if let Some(grace) = after.view.grace_s(node) {
                 plan.effects.push(format!("it may be down for {} before it is marked out", Seconds(grace)));
             }
-            plan.extend(after.needed_for(node).into_iter().map(Effect::Warning));
+            plan.extend(after.stop_warnings(node).into_iter().map(Effect::Warning));
         }
         Ok(Planned::Confirm(PlannedDrain { node, drain, transaction, was_voter }, plan))
     }
@@ -137,8 +137,8 @@ impl Operation for Drain {
 
 /// Fails if all of the node's remaining primaries have no copy elsewhere.
 fn check_primaries_can_move(current: &ClusterState, node: NodeId, primaries: usize) -> Result<(), Error> {
-    let is_here = |slice: &SliceId| current.is_on(*slice, node);
-    let alone = current.records().filter(|(_, record)| {
+    let is_here = |slice: &SliceId| current.is_slice_on(*slice, node);
+    let alone = current.pg_records().filter(|(_, record)| {
         record.primary.as_ref().is_some_and(is_here) && record.target.iter().all(is_here)
     });
     if alone.count() != primaries {
@@ -154,9 +154,9 @@ fn check_primaries_can_move(current: &ClusterState, node: NodeId, primaries: usi
 
 /// Fails if a pool that cannot do without the node still places copies there.
 fn check_copies_can_move(current: &ClusterState, node: NodeId) -> Result<(), Error> {
-    let is_here = |slice: &SliceId| current.is_on(*slice, node);
+    let is_here = |slice: &SliceId| current.is_slice_on(*slice, node);
     for (pool, why) in nodes::pools_that_need(&current.view, node) {
-        if current.records().any(|(pg, record)| pg.pool == pool && record.target.iter().any(is_here)) {
+        if current.pg_records().any(|(pg, record)| pg.pool == pool && record.target.iter().any(is_here)) {
             return Err(why.into());
         }
     }
@@ -256,7 +256,7 @@ impl Operation for Remove {
         let (mut plan, after) = Plan::of(format!("forget {}", current.node_name(node)), &current, &request)?;
         plan.extend(planned_loss(&after, &lost)?);
         if after.roster.has(node) {
-            plan.effects.push(after.vote_fate(node));
+            plan.effects.push(after.vote_outlook(node));
         }
         Ok(Planned::Confirm(NodeRemoval { record, was_voter: current.roster.has(node) }, plan))
     }
@@ -268,7 +268,8 @@ impl Operation for Remove {
             cluster.change("the node", &reads_map(), |keys| nodes::forget_node(keys, node, &record))?;
         let vote = transfer_vote(cluster, node, was_voter)?;
 
-        let mut outcome = done(format!("node {node} is forgotten{vote}{}", loss_of(cluster, &lost)?))?;
+        let mut outcome =
+            done(format!("node {node} is forgotten{vote}{}", wait_for_salvage(cluster, &lost)?))?;
         if cluster.value::<wire::access::Policy>(placement::access::ACCESS)?.is_some() {
             let advice = "its host still has the cluster's secret, and is a node again if it is started. Stop it for good; then \
                           `drystone cluster secure --new-secret` replaces the secret";

@@ -6,7 +6,7 @@ use super::{
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::layout::spread_words;
+use crate::layout::describe_spread;
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use clap::{Args, ValueEnum};
@@ -42,8 +42,7 @@ const SECS_PER_HOUR: u64 = 3600;
 /// A pool with what it survives.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ListedPool")]
-// RENAME: ListedPool
-pub struct Listed {
+pub struct ListedPool {
     /// Its record.
     #[serde(flatten)]
     pub pool: Pool,
@@ -63,7 +62,7 @@ pub struct Listed {
     pub space: Option<PoolSpace>,
 }
 
-impl Listed {
+impl ListedPool {
     fn of(pool: Pool, spread: Spread, space: Option<PoolSpace>) -> Self {
         let (domain, per_domain) = Domain::of(&pool, &spread);
         let protection = Protection::of(&pool);
@@ -77,12 +76,12 @@ fn spread_of(cluster: &mut Cluster, pool: &Pool) -> Result<Spread, Error> {
 }
 
 /// All pools.
-pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
+pub fn list(cluster: &mut Cluster) -> Result<Vec<ListedPool>, Error> {
     let mut listed = Vec::new();
     if cluster.rights()?.role == KeyRole::User {
         for pool in cluster.pools()? {
             let spread = spread_of(cluster, &pool)?;
-            listed.push(Listed::of(pool, spread, None));
+            listed.push(ListedPool::of(pool, spread, None));
         }
         return Ok(listed);
     }
@@ -91,7 +90,7 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
     let spaces = PoolSpace::of_all(&view, &reports).into_values();
     for (pool, space) in view.pools().values().zip(spaces) {
         let spread = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
-        listed.push(Listed::of(pool.clone(), spread, Some(space)));
+        listed.push(ListedPool::of(pool.clone(), spread, Some(space)));
     }
     Ok(listed)
 }
@@ -247,7 +246,7 @@ impl Create {
         );
         if lacks_hosts
             && let Ok(current) = ClusterState::read(cluster)
-            && let Some(shared) = current.shared_host()
+            && let Some(shared) = current.shared_host_warning()
         {
             return Error::refused(format!("create pool {}", self.name), format!("{why}\n  {shared}"));
         }
@@ -263,7 +262,7 @@ fn parse_code(text: &str) -> Result<Code, Error> {
 impl Operation for Create {
     const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = NewPool;
-    type Reply = Listed;
+    type Reply = ListedPool;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let new = self.new_pool()?;
@@ -271,12 +270,12 @@ impl Operation for Create {
         let (pool, request) =
             txn::create_pool_on(&keys, &new.spec, &new.spread).map_err(|why| self.explain(cluster, why))?;
 
-        crate::pg_room::check_metadata(cluster, &pool, 0, pool.pg_count)?;
-        crate::pg_room::check_cores(&keys.after(&request), &pool)?;
+        crate::pg_capacity::check_metadata(cluster, &pool, 0, pool.pg_count)?;
+        crate::pg_capacity::check_cores(&keys.after(&request), &pool)?;
         let spread = keys.after(&request).get(&layout::pool_key(pool.id))?.unwrap_or_default();
         let what =
             format!("create pool {} with {} in {} placement groups", pool.name, pool.kept(), pool.pg_count);
-        let plan = Plan::with(what, [spread_words(&pool, &spread), tolerance(&pool, &spread)]);
+        let plan = Plan::with(what, [describe_spread(&pool, &spread), tolerance(&pool, &spread)]);
         Ok(Planned::Proceed(new, plan))
     }
 
@@ -301,7 +300,7 @@ impl Operation for Create {
         }
 
         notes.extend(voter_caveat(&pool, &current));
-        Ok(Outcome { reply: Listed::of(pool, spread, None), text, notes })
+        Ok(Outcome { reply: ListedPool::of(pool, spread, None), text, notes })
     }
 }
 
@@ -447,7 +446,7 @@ impl Change {
 impl Operation for Change {
     const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = PoolChange;
-    type Reply = Listed;
+    type Reply = ListedPool;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(!self.is_empty()?, "change the pool", "say what is to be different")?;
@@ -471,7 +470,8 @@ impl Operation for Change {
         let spreads = change.spread != SpreadChange::default();
         if spreads {
             let spread = after.view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
-            plan.effects.extend([spread_words(&pool, &spread), tolerance(&pool, &spread).replace('\n', " ")]);
+            plan.effects
+                .extend([describe_spread(&pool, &spread), tolerance(&pool, &spread).replace('\n', " ")]);
         }
 
         for (depth, secs) in [("light", change.light_scrub_secs), ("deep", change.deep_scrub_secs)] {
@@ -497,9 +497,9 @@ impl Operation for Change {
             pool.name,
             pool.kept(),
             pool.min_copies,
-            spread_words(&pool, &spread)
+            describe_spread(&pool, &spread)
         );
-        Ok(Outcome::new(Listed::of(pool, spread, None), text))
+        Ok(Outcome::new(ListedPool::of(pool, spread, None), text))
     }
 }
 

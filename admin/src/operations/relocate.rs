@@ -5,11 +5,11 @@ use super::{
 };
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::context::{Context, Step};
+use crate::context::{Context, ProgressEvent};
 use crate::data::stream::relocate;
-use crate::data::transfer::Pace;
-use crate::family::{Family, ShownImage};
-use crate::files::called;
+use crate::data::transfer::TransferOptions;
+use crate::family::{CloneGraph, ImageDetails};
+use crate::files::display_name;
 use crate::plan::Plan;
 use clap::Args;
 use meta::txn::codes::Protection;
@@ -45,7 +45,7 @@ pub struct MoveImages {
 
 impl MoveImage {
     fn what(&self) -> String {
-        format!("move {} to pool {}", called(&self.name), self.pool)
+        format!("move {} to pool {}", display_name(&self.name), self.pool)
     }
 
     fn begin(&self, source: &Image) -> Edit {
@@ -70,7 +70,7 @@ impl MoveImage {
 
         let former = cluster.pool_of(source)?;
         let snapshots = cluster.snapshots(source.id)?;
-        if let parents @ 1.. = Family::read(cluster)?.staying(&snapshots).len() {
+        if let parents @ 1.. = CloneGraph::read(cluster)?.retained_by_clones(&snapshots).len() {
             plan.extend([format!(
                 "{parents} of its snapshots also stay in pool {}, hidden, until their clones are flattened, moved or removed",
                 former.name
@@ -93,7 +93,7 @@ impl MoveImage {
 impl Operation for MoveImage {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = MoveImages;
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let source = cluster.image_to_change(&self.name)?;
@@ -110,10 +110,10 @@ impl Operation for MoveImage {
             }
             Some(_) => {}
             None if source.pool == pool.id => {
-                let text = format!("{} is in pool {} already", called(&self.name), pool.name);
+                let text = format!("{} is in pool {} already", display_name(&self.name), pool.name);
                 return image_outcome(cluster, source.id, text).map(Planned::unchanged);
             }
-            None => drop(cluster.foresee::<Image>(self.begin(&source))?),
+            None => drop(cluster.dry_run::<Image>(self.begin(&source))?),
         }
 
         let images = MoveImages { source, staging };
@@ -142,8 +142,8 @@ impl Operation for MoveImage {
         };
 
         let bar = context.image_bar("moving", source.size_bytes);
-        let moved = relocate::run(cluster, source.id, &staging, Pace::new(&bar, &stop));
-        bar.tell(Step::End);
+        let moved = relocate::run(cluster, source.id, &staging, TransferOptions::new(&bar, &stop));
+        bar.report(ProgressEvent::End);
         if moved.is_err() {
             context.note(&format!(
                 "what was copied is kept: repeat the command to resume, or use {}",
@@ -152,7 +152,11 @@ impl Operation for MoveImage {
         }
         moved?;
 
-        image_outcome(cluster, staging.id, format!("{} moved to pool {}", called(&source.name), self.pool))
+        image_outcome(
+            cluster,
+            staging.id,
+            format!("{} moved to pool {}", display_name(&source.name), self.pool),
+        )
     }
 }
 
@@ -170,7 +174,7 @@ pub struct AbortMove {
 
 impl AbortMove {
     fn what(&self) -> String {
-        format!("give up the move of {}", called(&self.name))
+        format!("give up the move of {}", display_name(&self.name))
     }
 }
 
@@ -196,9 +200,9 @@ impl Operation for AbortMove {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         done(if relocate::abort(cluster, image.id)? {
-            format!("the move of {} is given up", called(&self.name))
+            format!("the move of {} is given up", display_name(&self.name))
         } else {
-            format!("{} is not being moved", called(&self.name))
+            format!("{} is not being moved", display_name(&self.name))
         })
     }
 }

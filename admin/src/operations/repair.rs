@@ -4,12 +4,12 @@ use super::{ApplyResult, Definition, Done, Operation, PlanResult, Planned, Requi
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::{Effect, Plan};
-use crate::restored::awaited;
-use crate::retirement::{Found, find};
+use crate::restored::read_unconfirmed;
+use crate::retirement::{ResolvedDisk, resolve_disk};
 use crate::state::ClusterState;
 use crate::{Error, listings, salvage};
 use clap::Args;
-use meta::restored::{NotYet, confirm};
+use meta::restored::{ConfirmBlocker, confirm};
 use meta::txn::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
 use meta::txn::{reads_map, some_of};
 use schemars::JsonSchema;
@@ -36,15 +36,15 @@ pub struct AcceptDisk {
 
 impl Operation for AcceptDisk {
     const ROLE: RequiredRole = RequiredRole::Administrator;
-    type Subject = Found;
+    type Subject = ResolvedDisk;
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::read(cluster)?;
-        let found = find(&current, &self.disk, self.node)?;
+        let found = resolve_disk(&current, &self.disk, self.node)?;
         let disk = found.disk.uuid;
         let what = format!("accept {}", found.name());
-        if found.good {
+        if found.is_in_service {
             return Err(Error::refused(what, "it serves: nothing has to be accepted"));
         }
 
@@ -82,7 +82,7 @@ impl Operation for AcceptDisk {
         Ok(Planned::Confirm(found, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, found: Found) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, found: ResolvedDisk) -> ApplyResult<Self> {
         cluster.change("the disk", &reads_map(), |keys| accept_disk(keys, found.disk.uuid))?;
         let name = found.name();
         let node = found.node;
@@ -135,7 +135,7 @@ impl Operation for AcceptPg {
         );
         let mut plan = Plan::new(what, effect);
         plan.extend([salvage::stale_blocks(&current)]);
-        let absent = current.absent_suppliers(record);
+        let absent = current.unreachable_sources(record);
         if !absent.is_empty() {
             plan.warn(format!(
                 "{} may still have what is missing, and cannot supply it afterwards",
@@ -188,7 +188,7 @@ impl Operation for ConfirmRestore {
                 .map(Planned::unchanged)
         };
 
-        let Some(now) = awaited(cluster)? else { return nothing() };
+        let Some(now) = read_unconfirmed(cluster)? else { return nothing() };
         let what = "confirm the restored metadata";
         let step =
             confirm(&now.view, self.without_missing).map_err(|why| Error::refused(what, why.to_string()))?;
@@ -198,7 +198,7 @@ impl Operation for ConfirmRestore {
         }
 
         let (prefix, then) = match now.obstacle {
-            Some(NotYet::Unheard(_)) => (
+            Some(ConfirmBlocker::Unheard(_)) => (
                 "",
                 "the placement groups begin without what is missing; when all images are right, confirm once more",
             ),
@@ -208,14 +208,14 @@ impl Operation for ConfirmRestore {
         let mut plan = Plan::new(what.into(), then.to_owned());
         plan.effects.push(format!("the metadata was restored from {}", now.from));
         match &now.obstacle {
-            Some(NotYet::Unheard(nodes)) => plan.effects.push(format!(
+            Some(ConfirmBlocker::Unheard(nodes)) => plan.effects.push(format!(
                 "if nodes {nodes} ran longer than all others, what was changed and written in that time \
                  is missing"
             )),
-            Some(NotYet::NoPool(pools)) => {
+            Some(ConfirmBlocker::NoPool(pools)) => {
                 plan.warn(format!("all images of pool(s) number {pools} are erased"))
             }
-            Some(NotYet::Late(nodes)) => {
+            Some(ConfirmBlocker::Late(nodes)) => {
                 plan.warn(format!("what only nodes {nodes} know or hold is destroyed"))
             }
             _ => {}

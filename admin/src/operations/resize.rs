@@ -2,8 +2,8 @@
 
 use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
 use crate::cluster::Cluster;
-use crate::context::{Context, Step};
-use crate::data::transfer::Pace;
+use crate::context::{Context, ProgressEvent};
+use crate::data::transfer::TransferOptions;
 use crate::plan::Plan;
 use crate::units::{ByteSize, SizeError};
 use crate::{Error, users};
@@ -111,7 +111,7 @@ impl Operation for Resize {
         }
 
         let size = self.size.of(&image)?;
-        match cluster.foresee::<Image>(self.edit(&image, size)) {
+        match cluster.dry_run::<Image>(self.edit(&image, size)) {
             Ok(_) | Err(Error::Plan(AdminError::Shrinking { .. })) => {}
             Err(error) => return Err(error),
         }
@@ -159,12 +159,12 @@ impl Operation for Resize {
 
 /// Says what those who have a grown image open need. The image has grown, so nothing here may fail the command.
 fn tell_users_of_growth(context: &dyn Context, cluster: &mut Cluster, image: &Image) {
-    let Ok(users) = users::ask(cluster, Some(image.id), users::Asked::Live) else { return };
+    let Ok(users) = users::query(cluster, Some(image.id), users::QueryScope::LiveNodes) else { return };
     if let Some(user) = users.of(image.id).next() {
         context.note(&format!(
             "note: the image is open: {}. A running QEMU on NBD has to reconnect, and then needs block_resize \
              (virsh blockresize) to see the new size: see \"Grow a disk that is in use\" in docs/attach.md",
-            crate::error::Described(user)
+            crate::error::DisplayUser(user)
         ));
     }
 }
@@ -176,7 +176,8 @@ fn finish_shrink(context: &dyn Context, cluster: &mut Cluster, image: &Image) ->
     }
 
     let bar = context.bar("wiping", Some(0));
-    let finished = crate::data::shrink::finish(cluster, image.id, Pace::new(&bar, &context.stop()?));
-    bar.tell(Step::End);
+    let finished =
+        crate::data::shrink::finish(cluster, image.id, TransferOptions::new(&bar, &context.stop()?));
+    bar.report(ProgressEvent::End);
     finished.inspect_err(|_| context.note("the cluster erases the rest: see `drystone tasks`"))
 }

@@ -5,7 +5,7 @@ use super::{
     require,
 };
 use crate::cluster::{Cluster, decode};
-use crate::context::{Context, Step};
+use crate::context::{Context, ProgressEvent};
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::{Error, listings};
@@ -218,11 +218,11 @@ fn scrub(
 
         let waiting = |pg: &&PgId| known.get(pg).is_none_or(|record| record.wanted.is_some());
         let left = pgs.iter().filter(waiting).count();
-        bar.tell(Step::Position((pgs.len() - left) as u64));
+        bar.report(ProgressEvent::Position((pgs.len() - left) as u64));
         Ok(left > 0)
     })?;
 
-    bar.tell(Step::End);
+    bar.report(ProgressEvent::End);
     known.retain(|pg, _| pgs.contains(pg));
     Ok(known)
 }
@@ -230,7 +230,7 @@ fn scrub(
 /// Those of these placement groups that lack complete copies, and how many.
 fn missing_copies(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, Error> {
     let current = ClusterState::read(cluster)?;
-    let lacks = |pg: &PgId| Some((*pg, current.lacks(*pg, &current.view.pgs().get(pg)?.record)));
+    let lacks = |pg: &PgId| Some((*pg, current.missing_copies(*pg, &current.view.pgs().get(pg)?.record)));
     Ok(pgs.iter().filter_map(lacks).filter(|(_, copies)| *copies > 0).collect())
 }
 

@@ -4,8 +4,8 @@
 use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, fields};
 use crate::Error;
 use crate::access::{
-    AccessStatus, Callers, Changing, LetIn, TAKING_LIMIT, check_administrator, denial_of, described,
-    left_out, some_clients,
+    AccessStatus, ClientAdmission, ConnectedClients, KEY_RELOAD_TIMEOUT, SecretChangeStatus,
+    check_administrator, denial_of, describe_connected, describe_left_out, summarize_clients,
 };
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -75,14 +75,14 @@ fn await_change(
         let status = match read(cluster) {
             // This command may call with the very secret that is being replaced.
             Err(error) if denial_of(&error).is_some() => {
-                let is_over = grace.get_or_insert(Deadline::after(TAKING_LIMIT)).passed();
+                let is_over = grace.get_or_insert(Deadline::after(KEY_RELOAD_TIMEOUT)).passed();
                 return if is_over { Err(error) } else { Ok(None) };
             }
             read => read?.1,
         };
 
         grace = None;
-        let Some(awaited) = status.secret_change.as_ref().map(Changing::waits_for) else {
+        let Some(awaited) = status.secret_change.as_ref().map(SecretChangeStatus::waits_for) else {
             return Ok(Some(status));
         };
         if is_late {
@@ -102,10 +102,10 @@ fn await_change(
 
 /// The clients without a key, after those on nodes have had a moment to find the secret.
 fn keyless(cluster: &mut Cluster) -> Result<(Vec<Connected>, Option<String>), Error> {
-    cluster.wait_until(TAKING_LIMIT, |cluster, is_late| {
-        let callers = Callers::ask(cluster)?;
-        let found = callers.others(|client| client.secret.is_none());
-        let gap = callers.gap();
+    cluster.wait_until(KEY_RELOAD_TIMEOUT, |cluster, is_late| {
+        let callers = ConnectedClients::query(cluster)?;
+        let found = callers.other_processes(|client| client.secret.is_none());
+        let gap = callers.incomplete_note();
         Ok((is_late || found.is_empty() && gap.is_none()).then_some((found, gap)))
     })
 }
@@ -144,7 +144,7 @@ impl Operation for Secure {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let (_, status) = read(cluster)?;
-        if status.clients != LetIn::Open {
+        if status.clients != ClientAdmission::Open {
             let what = "the cluster has a secret already";
             if context.is_dry_run() {
                 return Ok(Planned::unchanged(outcome(status, false, what)));
@@ -172,7 +172,7 @@ impl Operation for Secure {
             return Ok(());
         }
 
-        let Callers { silent, old, down, .. } = Callers::ask(cluster)?;
+        let ConnectedClients { silent, old, down, .. } = ConnectedClients::query(cluster)?;
         if !old.is_empty() {
             return Err(AccessRefusal::OldNodes(old).into());
         }
@@ -193,7 +193,7 @@ impl Operation for Secure {
                 Ok(()) => true,
             };
         let status = await_change(cluster, context, wait_limit(self.wait))?;
-        if status.clients == LetIn::Keys {
+        if status.clients == ClientAdmission::Keys {
             return Ok(outcome(status, changed, "the cluster is closed: only clients with a key are let in"));
         }
 
@@ -202,7 +202,7 @@ impl Operation for Secure {
             [] => "No client without a key is connected now.".to_owned(),
             all => format!(
                 "Connected without a key:\n  {}",
-                Vec::from_iter(all.iter().map(described)).join("\n  ")
+                Vec::from_iter(all.iter().map(describe_connected)).join("\n  ")
             ),
         };
 
@@ -253,7 +253,7 @@ fn obstacle(cluster: &mut Cluster) -> Result<Option<String>, Error> {
     if clients.is_empty() {
         return Ok(gap);
     }
-    Ok(Some(format!("these clients have no key: {}", some_clients(&clients))))
+    Ok(Some(format!("these clients have no key: {}", summarize_clients(&clients))))
 }
 
 /// Lets only clients with a key in.
@@ -406,7 +406,7 @@ impl Operation for ChangeSecret {
         let mut effects = vec![Effect::from(effect), format!("node(s) {} get it now", some_of(&up)).into()];
         if !down.is_empty() {
             effects.push(if self.without_missing || leaves_out {
-                warning(left_out(&down))
+                warning(describe_left_out(&down))
             } else {
                 warning(format!("the old secret holds until node(s) {} are up again", some_of(&down)))
             });

@@ -7,11 +7,11 @@ use super::{
 };
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::context::{Context, Step};
+use crate::context::{Context, ProgressEvent};
 use crate::data::stream::remote::Route;
-use crate::data::stream::replicate::{Job, Report, Transfer, replicate};
-use crate::data::stream::retention::Keep;
-use crate::data::transfer::{DEFAULT_DEPTH, Pace};
+use crate::data::stream::replicate::{SendJob, SendReport, Transfer, replicate};
+use crate::data::stream::retention::RetentionPolicy;
+use crate::data::transfer::{DEFAULT_DEPTH, TransferOptions};
 use crate::error::doing;
 use crate::plan::Plan;
 use crate::units::{ByteSize, Seconds};
@@ -109,7 +109,7 @@ fn write_key_file(text: &SecretText) -> Result<NamedTempFile, Error> {
 }
 
 pub struct PlannedSend {
-    job: Job,
+    job: SendJob,
     /// The job's route names this file, which is removed when it is dropped.
     _key_file: Option<NamedTempFile>,
 }
@@ -124,16 +124,16 @@ impl SendImage {
         Ok(Route::To(fields::given(&self.to, "to")?.clone(), key_path.map(PathBuf::from)))
     }
 
-    fn keep(&self) -> Result<Keep, Error> {
+    fn keep(&self) -> Result<RetentionPolicy, Error> {
         let last = if self.retention.every.is_none() { self.retention.keep.unwrap_or(0) } else { 0 };
-        Ok(Keep { last, periods: self.retention.periods()? })
+        Ok(RetentionPolicy { last, periods: self.retention.periods()? })
     }
 }
 
 impl Operation for SendImage {
     const ROLE: RequiredRole = RequiredRole::Reader;
     type Subject = PlannedSend;
-    type Reply = Report;
+    type Reply = SendReport;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         if self.is_delegated {
@@ -142,7 +142,7 @@ impl Operation for SendImage {
         }
 
         let key_file = self.to_key.as_ref().map(write_key_file).transpose()?;
-        let mut job = Job {
+        let mut job = SendJob {
             spec: self.image.clone(),
             route: self.route(key_file.as_ref())?,
             name: None,
@@ -178,11 +178,19 @@ impl Operation for SendImage {
     }
 }
 
-fn run_job(cluster: &mut Cluster, context: &dyn Context, job: &Job) -> Result<Outcome<Report>, Error> {
+fn run_job(
+    cluster: &mut Cluster,
+    context: &dyn Context,
+    job: &SendJob,
+) -> Result<Outcome<SendReport>, Error> {
     let stop = context.stop()?;
     let bar = context.bar("sending", Some(0));
-    let report = replicate(cluster, job, Pace { depth: job.depth.into(), ..Pace::new(&bar, &stop) });
-    bar.tell(Step::End);
+    let report = replicate(
+        cluster,
+        job,
+        TransferOptions { depth: job.depth.into(), ..TransferOptions::new(&bar, &stop) },
+    );
+    bar.report(ProgressEvent::End);
 
     let report = report?;
     for warning in &report.warnings {
@@ -218,7 +226,7 @@ impl Operation for ForgetSends {
     }
 }
 
-fn describe_report(report: &Report) -> String {
+fn describe_report(report: &SendReport) -> String {
     let (send, at_most, remove) =
         if report.dry_run { ("would send", "at most ", "would remove") } else { ("sent", "", "removed") };
     let mut lines = Vec::new();

@@ -122,7 +122,7 @@ pub struct Set {
     pub name: Option<String>,
     /// For a threshold: 85% or 0.85. For a time: 90s, 10m or 2h. A flag has none.
     #[serde(default, deserialize_with = "fields::optional_text")]
-    #[schemars(with = "Option<typed::Typed>")]
+    #[schemars(with = "Option<typed::TextOrNumber>")]
     pub value: Option<String>,
 }
 

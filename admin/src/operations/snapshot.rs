@@ -7,8 +7,8 @@ use super::{
 use crate::cluster::{Cluster, layers};
 use crate::context::Context;
 use crate::error::InUse;
-use crate::family::{Family, Period, ShownImage, ShownSnapshot};
-use crate::files::{OVERRIDES_LOCK, called};
+use crate::family::{CloneGraph, ImageDetails, ScheduleRule, SnapshotDetails};
+use crate::files::{OBJECT_LOCK_WARNING, display_name};
 use crate::plan::Plan;
 use crate::units::{ByteSize, Lifetime, TimeOfDay};
 use crate::{Error, users};
@@ -48,7 +48,7 @@ pub struct Create {
 impl Operation for Create {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Vec<(ImageId, String)>;
-    type Reply = Vec<ShownSnapshot>;
+    type Reply = Vec<SnapshotDetails>;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         require(!self.snapshots.is_empty(), "take no snapshot", "name one as IMAGE@SNAPSHOT")?;
@@ -72,7 +72,7 @@ impl Operation for Create {
         let mut reply = Vec::new();
         for (spec, snapshot) in self.snapshots.iter().zip(&taken) {
             let (image, _) = layers::split(spec)?;
-            reply.push(Family::show_alone(image.to_owned(), snapshot));
+            reply.push(CloneGraph::details_without_clones(image.to_owned(), snapshot));
         }
         Ok(Outcome::new(reply, format!("snapshot {} created", self.snapshots.join(", "))))
     }
@@ -160,14 +160,14 @@ impl SnapshotRemoval {
                 .check_right(Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer })?;
         }
 
-        let family = Family::read(cluster)?;
+        let family = CloneGraph::read(cluster)?;
         // An import that is in progress needs them to continue, or to be undone.
         let mut images = self.snapshots.iter().filter_map(|snapshot| family.images.get(&snapshot.image));
         if let Some(image) = images.find(|image| image.state() == placement::ImageState::Importing) {
             return Err(AdminError::Importing { name: image.name.clone() }.into());
         }
         if let Some(protected) = self.snapshots.iter().find(|snapshot| snapshot.protected) {
-            return Err(Error::Plan(LayerError::Protected(family.show(protected).spec()).into()));
+            return Err(Error::Plan(LayerError::Protected(family.snapshot_details(protected).spec()).into()));
         }
 
         let mut plan = Plan::new(
@@ -175,10 +175,11 @@ impl SnapshotRemoval {
             "data that nothing else has is destroyed; that cannot be undone".into(),
         );
         if !self.force {
-            users::check_unread(cluster, &self.snapshots, &plan.what)?;
+            users::check_no_readers(cluster, &self.snapshots, &plan.what)?;
         }
 
-        plan.effects.extend(family.staying(&self.snapshots).iter().map(ShownSnapshot::stays));
+        plan.effects
+            .extend(family.retained_by_clones(&self.snapshots).iter().map(SnapshotDetails::retention_note));
         Ok(Planned::Confirm(self, plan))
     }
 
@@ -190,7 +191,10 @@ impl SnapshotRemoval {
                 result => result?,
             }
         }
-        removed(format!("{} removed", self.what), Family::read(cluster)?.staying(&self.snapshots))
+        removed(
+            format!("{} removed", self.what),
+            CloneGraph::read(cluster)?.retained_by_clones(&self.snapshots),
+        )
     }
 }
 
@@ -220,7 +224,7 @@ impl Rename {
 impl Operation for Rename {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Image, Snapshot);
-    type Reply = ShownSnapshot;
+    type Reply = SnapshotDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let (image, snapshot) = cluster.snapshot(&self.snapshot)?;
@@ -233,11 +237,11 @@ impl Operation for Rename {
     fn check(&self, cluster: &mut Cluster, (image, snapshot): &Self::Subject) -> Result<(), Error> {
         if !self.force {
             let what = format!("rename snapshot {}", self.snapshot);
-            users::check_unread(cluster, std::slice::from_ref(snapshot), &what)?;
+            users::check_no_readers(cluster, std::slice::from_ref(snapshot), &what)?;
         }
 
         let edit = self.edit(cluster, image, snapshot)?;
-        cluster.foresee::<IgnoredAny>(edit)?;
+        cluster.dry_run::<IgnoredAny>(edit)?;
         Ok(())
     }
 
@@ -246,7 +250,7 @@ impl Operation for Rename {
         let edit = self.edit(cluster, &image, &snapshot)?;
         let renamed = cluster.edit(edit)?;
 
-        let shown = Family::read(cluster)?.show(&renamed);
+        let shown = CloneGraph::read(cluster)?.snapshot_details(&renamed);
         let kept = if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
         let text = format!("snapshot {} is now {}{kept}", self.snapshot, shown.spec());
         Ok(Outcome::new(shown, text))
@@ -265,7 +269,7 @@ pub struct Protect {
 impl Operation for Protect {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Snapshot;
-    type Reply = ShownSnapshot;
+    type Reply = SnapshotDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let (_, mut snapshot) = cluster.snapshot(&self.snapshot)?;
@@ -280,7 +284,7 @@ impl Operation for Protect {
         cluster.edit::<()>(protection_edit(&snapshot))?;
 
         let text = format!("snapshot {} is protected", self.snapshot);
-        Ok(Outcome::new(Family::read(cluster)?.show(&snapshot), text))
+        Ok(Outcome::new(CloneGraph::read(cluster)?.snapshot_details(&snapshot), text))
     }
 }
 
@@ -296,7 +300,7 @@ pub struct Unprotect {
 impl Operation for Unprotect {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Snapshot;
-    type Reply = ShownSnapshot;
+    type Reply = SnapshotDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let (_, mut snapshot) = cluster.snapshot(&self.snapshot)?;
@@ -311,7 +315,7 @@ impl Operation for Unprotect {
         cluster.edit::<()>(protection_edit(&snapshot))?;
 
         let text = format!("snapshot {} is not protected", self.snapshot);
-        Ok(Outcome::new(Family::read(cluster)?.show(&snapshot), text))
+        Ok(Outcome::new(CloneGraph::read(cluster)?.snapshot_details(&snapshot), text))
     }
 }
 
@@ -336,7 +340,7 @@ pub struct RollBack {
 impl Operation for RollBack {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Image, Snapshot);
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let spec = &self.snapshot;
@@ -347,7 +351,7 @@ impl Operation for RollBack {
             "it becomes what it was at {}; data that no snapshot has is destroyed",
             date(snapshot.created_ms)
         );
-        let mut plan = Plan::new(format!("roll {} back to {spec}", called(&image.name)), effect);
+        let mut plan = Plan::new(format!("roll {} back to {spec}", display_name(&image.name)), effect);
         let now = ByteSize(image.disk_bytes());
         let then = ByteSize(snapshot.disk_bytes);
         if now != then {
@@ -355,7 +359,7 @@ impl Operation for RollBack {
         }
 
         if placement::files::Kind::of(&image.name) == Some(placement::files::Kind::Store) {
-            plan.warn(OVERRIDES_LOCK);
+            plan.warn(OBJECT_LOCK_WARNING);
             plan.warn("access keys and policies go back, too: a key that was removed since works again");
         }
         if self.force {
@@ -372,7 +376,7 @@ impl Operation for RollBack {
         match users::check_unused(
             cluster,
             image,
-            &format!("roll {} back to {}", called(&image.name), self.snapshot),
+            &format!("roll {} back to {}", display_name(&image.name), self.snapshot),
         ) {
             Err(Error::InUse { why, .. }) if only_a_silent_holder(cluster, image.id, &why)? => Ok(()),
             checked => checked,
@@ -384,7 +388,7 @@ impl Operation for RollBack {
         let layer = snapshot.lineage.layer;
         cluster.edit::<()>(Edit::RollBack { image: id, layer, force: self.force })?;
         cluster.settle(cluster.committed())?;
-        image_outcome(cluster, id, format!("{} rolled back to {}", called(&name), self.snapshot))
+        image_outcome(cluster, id, format!("{} rolled back to {}", display_name(&name), self.snapshot))
     }
 }
 
@@ -445,14 +449,18 @@ impl Retention {
     /// The number to keep of each period that was named, by its length in seconds.
     pub(super) fn periods(&self) -> Result<BTreeMap<u64, u32>, Error> {
         require(self.every.is_none() || self.keep.is_some(), "use that period", "every needs keep")?;
-        Ok(Period::to_keep([self.hourly, self.daily, self.weekly, self.monthly], self.every, self.keep))
+        Ok(ScheduleRule::retention_by_period(
+            [self.hourly, self.daily, self.weekly, self.monthly],
+            self.every,
+            self.keep,
+        ))
     }
 }
 
 impl Operation for Schedule {
     const ROLE: RequiredRole = RequiredRole::Anyone;
     type Subject = (Image, Edit);
-    type Reply = Vec<Period>;
+    type Reply = Vec<ScheduleRule>;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let periods = Vec::from_iter(self.retention.periods()?);
@@ -464,15 +472,15 @@ impl Operation for Schedule {
         let image = cluster.image(&self.image)?;
         let edit = Edit::Schedule { image: image.id, periods, at_s: self.at.map(|at| at.0), off: self.off };
         let only_shows = sets_nothing && !self.off;
-        let options = if only_shows { cluster.options(image.id)? } else { cluster.foresee(edit.clone())? };
+        let options = if only_shows { cluster.options(image.id)? } else { cluster.dry_run(edit.clone())? };
         if self.at.is_some() && options.schedule.is_empty() {
             let why = "it has no schedule: add a period, like --daily 7";
             return Err(Error::refused(format!("set a time of day for image {}", image.name), why));
         }
 
-        let schedule = Period::all(&options);
-        let what = format!("change the schedule of {}", called(&self.image));
-        let plan = Plan::new(what, format!("from now on: {}", Period::in_words(&schedule)));
+        let schedule = ScheduleRule::all(&options);
+        let what = format!("change the schedule of {}", display_name(&self.image));
+        let plan = Plan::new(what, format!("from now on: {}", ScheduleRule::describe_all(&schedule)));
         if only_shows {
             return Ok(Planned::Finished(schedule_outcome(&image, schedule), plan));
         }
@@ -486,11 +494,11 @@ impl Operation for Schedule {
         (image, edit): Self::Subject,
     ) -> ApplyResult<Self> {
         let options = cluster.edit(edit)?;
-        Ok(schedule_outcome(&image, Period::all(&options)))
+        Ok(schedule_outcome(&image, ScheduleRule::all(&options)))
     }
 }
 
-fn schedule_outcome(image: &Image, schedule: Vec<Period>) -> Outcome<Vec<Period>> {
-    let text = format!("{}: {}", called(&image.name), Period::in_words(&schedule));
+fn schedule_outcome(image: &Image, schedule: Vec<ScheduleRule>) -> Outcome<Vec<ScheduleRule>> {
+    let text = format!("{}: {}", display_name(&image.name), ScheduleRule::describe_all(&schedule));
     Outcome::new(schedule, text)
 }

@@ -3,12 +3,12 @@
 use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::context::{Context, Step};
+use crate::context::{Context, ProgressEvent};
 use crate::plan::{Plan, warning};
-use crate::state::{ClusterState, moves};
+use crate::state::{ClusterState, describe_forecast};
 use crate::units::{ByteSize, Seconds};
 use clap::Args;
-use meta::split::{self, Asked};
+use meta::split::{self, SplitOutcome};
 use meta::txn::reads_map;
 use placement::{PgWord, Pool};
 use schemars::JsonSchema;
@@ -76,7 +76,10 @@ fn forecast(
     asked: placement::split::Split,
     request: &MetaRequest,
 ) -> Result<Plan, Error> {
-    let after = ClusterState::of(split::foreseen(&current.keys, pool, asked)?, current.roster.clone())?;
+    let after = ClusterState::from_keys(
+        split::keys_after_split(&current.keys, pool, asked)?,
+        current.roster.clone(),
+    )?;
     let what = format!("split the {} placement groups of pool {} into {}", asked.from, pool.name, asked.to);
     let nothing = MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
     let (mut plan, _) = Plan::of(what, &after, &nothing)?;
@@ -108,11 +111,11 @@ impl Operation for Split {
         let current = ClusterState::read(cluster)?;
         let ((pool, asked), request) = split::ask(&current.keys, &self.pool, self.pgs)?;
         Ok(match asked {
-            Asked::Begins(asked) => {
-                crate::pg_room::check_metadata(cluster, &pool, asked.from, asked.to)?;
+            SplitOutcome::Begins(asked) => {
+                crate::pg_capacity::check_metadata(cluster, &pool, asked.from, asked.to)?;
                 Planned::Confirm((), forecast(&current, &pool, asked, &request)?)
             }
-            Asked::CallsOff(asked) => {
+            SplitOutcome::Cancels(asked) => {
                 let what =
                     format!("call off the split of pool {} into {} placement groups", pool.name, asked.to);
                 Planned::Confirm(
@@ -120,11 +123,11 @@ impl Operation for Split {
                     Plan::new(what, format!("it keeps its {}, and nothing moves", asked.from)),
                 )
             }
-            Asked::Continues => {
+            SplitOutcome::Continues => {
                 let plan = Plan::with(format!("split pool {}", self.pool), ["that is in progress already"]);
                 Planned::Proceed((), plan)
             }
-            Asked::Nothing => {
+            SplitOutcome::Nothing => {
                 let text = format!("pool {} has {} placement groups already", pool.name, pool.pg_count);
                 Planned::unchanged(Outcome::new(Grown { pool, splitting_to: None, changed: false }, text))
             }
@@ -136,8 +139,8 @@ impl Operation for Split {
             cluster.change("the pool", &reads_map(), |keys| split::ask(keys, &self.pool, self.pgs))?;
         let name = pool.name.clone();
         let pgs = self.pgs;
-        let changed = matches!(asked, Asked::Begins(_) | Asked::CallsOff(_));
-        if matches!(asked, Asked::CallsOff(_) | Asked::Nothing) {
+        let changed = matches!(asked, SplitOutcome::Begins(_) | SplitOutcome::Cancels(_));
+        if matches!(asked, SplitOutcome::Cancels(_) | SplitOutcome::Nothing) {
             let text = format!("pool {name} keeps its {pgs} placement groups");
             return Ok(Outcome::new(Grown { pool, splitting_to: None, changed }, text));
         }
@@ -154,7 +157,9 @@ impl Operation for Split {
         let mut outcome = Outcome::new(Grown { pool, splitting_to: None, changed }, text);
         let forecast = current.forecast();
         if forecast.copies > 0 {
-            outcome.notes.push(format!("{}; `drystone status` shows how far it is", moves(&forecast)));
+            outcome
+                .notes
+                .push(format!("{}; `drystone status` shows how far it is", describe_forecast(&forecast)));
         }
         Ok(outcome)
     }
@@ -192,13 +197,17 @@ impl Split {
             }
 
             let serves = current
-                .records()
-                .filter(|(pg, record)| pg.pool == now.id && current.is(*pg, record, PgWord::Active));
-            bar.tell(Step::Position(if now.pg_count == self.pgs { serves.count() as u64 } else { 0 }));
+                .pg_records()
+                .filter(|(pg, record)| pg.pool == now.id && current.pg_is(*pg, record, PgWord::Active));
+            bar.report(ProgressEvent::Position(if now.pg_count == self.pgs {
+                serves.count() as u64
+            } else {
+                0
+            }));
             Ok(None)
         });
 
-        bar.tell(Step::End);
+        bar.report(ProgressEvent::End);
         over
     }
 }

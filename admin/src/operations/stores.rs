@@ -9,7 +9,7 @@ use super::{
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::files::{ShownStore, called, check_store_port, volume_name};
+use crate::files::{StoreDetails, check_store_port, display_name, volume_image_name};
 use crate::plan::Plan;
 use crate::units::{ByteSize, Seconds, typed};
 use clap::Args;
@@ -39,10 +39,10 @@ fn wait_until_served(
     cluster: &mut Cluster,
     image: ImageId,
     done: &str,
-) -> Result<Outcome<ShownStore>, Error> {
+) -> Result<Outcome<StoreDetails>, Error> {
     let store = cluster.wait_until(ANSWER_LIMIT, |cluster, is_late| {
-        let store = ShownStore::one(cluster, image)?;
-        Ok(if is_late || !store.is_awaited { Some(store) } else { None })
+        let store = StoreDetails::read(cluster, image)?;
+        Ok(if is_late || !store.is_starting { Some(store) } else { None })
     })?;
 
     let mut text = format!("store {} {done}", store.name);
@@ -73,7 +73,7 @@ pub struct StoreSettings {
     /// Where every service answers for it: a number, `none`, or `auto`, which a new store gets: the first from 9000 that no store has.
     #[arg(long, value_name = "N|auto|none", value_parser = parse_port)]
     #[serde(default, deserialize_with = "port")]
-    #[schemars(with = "Option<typed::Typed>")]
+    #[schemars(with = "Option<typed::TextOrNumber>")]
     pub port: Option<Port>,
     /// Its host names, so that BUCKET.NAME means that bucket, or `none`. They replace all earlier ones; the flag may be repeated.
     #[arg(long = "domain", value_name = "NAME|none", value_delimiter = ',')]
@@ -145,12 +145,12 @@ pub struct NewStore {
 impl Operation for Create {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = NewStore;
-    type Reply = ShownStore;
+    type Reply = StoreDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let quota = self.settings.quota_change()?;
         self.settings.check_port(cluster)?;
-        let name = volume_name(Kind::Store, &self.name);
+        let name = volume_image_name(Kind::Store, &self.name);
         let pool = pool_for(cluster, &name, self.pool.as_ref())?;
         let plan = creation_plan(&name, &pool);
 
@@ -195,7 +195,7 @@ pub struct Change {
 impl Operation for Change {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = (Image, QuotaChange);
-    type Reply = ShownStore;
+    type Reply = StoreDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(!self.settings.is_empty(), "change the store", "say what is to be different")?;
@@ -204,7 +204,7 @@ impl Operation for Change {
         self.settings.check_port(cluster)?;
 
         let change = self.settings.change(self.settings.port);
-        let after: FsOptions = cluster.foresee(Edit::FileSystem { image: image.id, change })?;
+        let after: FsOptions = cluster.dry_run(Edit::FileSystem { image: image.id, change })?;
         let port = after.port.map_or("no port".into(), |port| format!("port {port}"));
 
         let effect = format!("from now on it has {port}, and these domains: {}", some_of(&after.domains));
@@ -243,7 +243,7 @@ pub struct Stop {
 impl Operation for Stop {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownStore;
+    type Reply = StoreDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.volume_to_change(Kind::Store, &self.name)?;
@@ -253,8 +253,8 @@ impl Operation for Stop {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         let notes = stop(cluster, &image)?;
         Ok(Outcome {
-            reply: ShownStore::one(cluster, image.id)?,
-            text: format!("{} stopped", called(&image.name)),
+            reply: StoreDetails::read(cluster, image.id)?,
+            text: format!("{} stopped", display_name(&image.name)),
             notes,
         })
     }
@@ -271,7 +271,7 @@ pub struct Start {
 impl Operation for Start {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownStore;
+    type Reply = StoreDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.volume_to_change(Kind::Store, &self.name)?;

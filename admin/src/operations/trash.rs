@@ -8,10 +8,10 @@ use super::{
 use crate::Error;
 use crate::cluster::{Cluster, Validity};
 use crate::context::Context;
-use crate::family::{Family, ShownImage};
-use crate::files::{self, OVERRIDES_LOCK, ShownStore, called};
+use crate::family::{CloneGraph, ImageDetails};
+use crate::files::{self, OBJECT_LOCK_WARNING, StoreDetails, display_name};
 use crate::plan::{Plan, warning};
-use crate::units::{End, typed};
+use crate::units::{Expiry, typed};
 use clap::Args;
 use meta::date::date;
 use meta::txn::edit::Edit;
@@ -38,10 +38,10 @@ pub struct Move {
     /// The image.
     pub name: String,
     /// Have the cluster remove it after a time, like 12h, 7d, 4w, 3mo or 1y, or after a day, like 2031-04-05.
-    #[arg(long, value_name = "TIME", default_value = "never", value_parser = End::of_data)]
+    #[arg(long, value_name = "TIME", default_value = "never", value_parser = Expiry::of_data)]
     #[serde(default, deserialize_with = "typed::end_of_data")]
-    #[schemars(with = "typed::Typed")]
-    pub expires: End,
+    #[schemars(with = "typed::TextOrNumber")]
+    pub expires: Expiry,
     /// Move it even while somebody has it open: whoever uses it gets errors.
     #[arg(long)]
     #[serde(default)]
@@ -50,14 +50,14 @@ pub struct Move {
 
 impl Move {
     fn what(&self) -> String {
-        format!("move {} to the trash", called(&self.name))
+        format!("move {} to the trash", display_name(&self.name))
     }
 }
 
 impl Operation for Move {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Image;
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image_to_change(&self.name)?;
@@ -87,13 +87,13 @@ impl Operation for Move {
         // A volume's edit would be refused now: the services that hold it are sent away only in `apply`.
         if Kind::of(&image.name).is_none() {
             let Validity { since_ms, expires_ms } = self.expires.validity(cluster.clock()?)?;
-            cluster.foresee::<()>(Edit::Trash { image: image.id, since_ms, expires_ms })?;
+            cluster.dry_run::<()>(Edit::Trash { image: image.id, since_ms, expires_ms })?;
         }
         Ok(())
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
-        let name = called(&self.name);
+        let name = display_name(&self.name);
         let id = image.id;
         let Validity { since_ms, expires_ms } = self.expires.validity(cluster.clock()?)?;
         let trash =
@@ -125,7 +125,7 @@ impl Operation for Restore {
     const ROLE: RequiredRole = RequiredRole::User;
     /// The image, and its name from now on.
     type Subject = (ImageId, String);
-    type Reply = ShownImage;
+    type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let entry = find(cluster, &self.entry)?;
@@ -134,16 +134,16 @@ impl Operation for Restore {
         validate_in_dry_run(cluster, context, &Edit::Restore { image: entry.image.id, name: name.clone() })?;
 
         let what = format!("take {} out of the trash", entry.image.name);
-        let plan = Plan::new(what, format!("it is {} again", called(&name)));
+        let plan = Plan::new(what, format!("it is {} again", display_name(&name)));
         Ok(Planned::Proceed((entry.image.id, name), plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (id, name): Self::Subject) -> ApplyResult<Self> {
         cluster.edit::<()>(Edit::Restore { image: id, name: name.clone() })?;
 
-        let mut outcome = image_outcome(cluster, id, format!("{} restored", called(&name)))?;
+        let mut outcome = image_outcome(cluster, id, format!("{} restored", display_name(&name)))?;
         if Kind::of(&name) == Some(Kind::Store) {
-            outcome.notes.extend(ShownStore::one(cluster, id)?.obstacle());
+            outcome.notes.extend(StoreDetails::read(cluster, id)?.obstacle());
         }
         Ok(outcome)
     }
@@ -191,7 +191,7 @@ pub struct Purge {
 impl Operation for Purge {
     const ROLE: RequiredRole = RequiredRole::User;
     /// The entries to remove, and how many others stay.
-    type Subject = (Vec<ShownImage>, usize);
+    type Subject = (Vec<ImageDetails>, usize);
     type Reply = Removal;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
@@ -207,7 +207,7 @@ impl Operation for Purge {
         let mut plan = Plan::new("empty the trash".into(), effect);
         let has_store = purged.iter().any(|entry| Kind::of(former_name(entry)) == Some(Kind::Store));
         if has_store {
-            plan.warn(OVERRIDES_LOCK);
+            plan.warn(OBJECT_LOCK_WARNING);
         }
         Ok(Planned::Confirm((purged, kept.len()), plan))
     }
@@ -217,39 +217,39 @@ impl Operation for Purge {
         let mut snapshots = Vec::new();
         for entry in &purged {
             snapshots.extend(cluster.snapshots(entry.image.id)?);
-            cluster.forget_image(&entry.image)?;
+            cluster.remove_image(&entry.image)?;
         }
 
         let mut done = format!("{} image(s) removed", purged.len());
         if kept > 0 {
             done += &format!("; {kept} not expired yet: --all removes those, too");
         }
-        removed(done, Family::read(cluster)?.staying(&snapshots))
+        removed(done, CloneGraph::read(cluster)?.retained_by_clones(&snapshots))
     }
 }
 
 /// The images in the trash.
-pub fn entries(cluster: &mut Cluster) -> Result<Vec<ShownImage>, Error> {
-    Ok(ShownImage::all(cluster)?
+pub fn entries(cluster: &mut Cluster) -> Result<Vec<ImageDetails>, Error> {
+    Ok(ImageDetails::read_all(cluster)?
         .into_iter()
         .filter(|shown| shown.image.state() == ImageState::Trashed)
         .collect())
 }
 
 /// The name that an entry had.
-pub fn former_name(entry: &ShownImage) -> &str {
+pub fn former_name(entry: &ImageDetails) -> &str {
     entry.trashed.as_ref().map_or(&entry.image.name, |trashed| &trashed.name)
 }
 
 /// When the cluster removes an entry.
-pub fn expires_ms(entry: &ShownImage) -> Option<u64> {
+pub fn expires_ms(entry: &ImageDetails) -> Option<u64> {
     entry.trashed.as_ref()?.expires_ms
 }
 
 /// An entry by its name, or by the one that it had.
-pub fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, Error> {
+pub fn find(cluster: &mut Cluster, name: &str) -> Result<ImageDetails, Error> {
     let mut found = entries(cluster)?;
-    let in_pool = |entry: &ShownImage| format!("{}/{}", entry.pool_name, former_name(entry));
+    let in_pool = |entry: &ImageDetails| format!("{}/{}", entry.pool_name, former_name(entry));
     found.retain(|entry| entry.image.name == name || former_name(entry) == name || in_pool(entry) == name);
     if found.len() > 1 {
         return Err(Error::refused(
@@ -260,7 +260,7 @@ pub fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, Error> {
     found.pop().ok_or_else(|| Error::not_found("trash entry", name))
 }
 
-fn names(entries: &[ShownImage]) -> String {
+fn names(entries: &[ImageDetails]) -> String {
     some_of(
         &entries
             .iter()

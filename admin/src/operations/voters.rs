@@ -276,7 +276,7 @@ impl PlannedVoters {
             }
             if deadline.passed() {
                 let lags = now.members.iter().find(|member| member.role == VoterRole::Learner);
-                let problem = VotersProblem::TakesLong {
+                let problem = VotersProblem::TimedOut {
                     seconds: wait.as_secs(),
                     learner: lags.map(|member| (member.node, member.behind, member.heard)),
                 };
@@ -372,7 +372,7 @@ pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, was_voter: bool
     loop {
         let keys = retry_until(cluster, deadline, |cluster| cluster.keys(&meta::txn::reads_map()))?;
         let now = retry_until(cluster, deadline, Cluster::voters)?;
-        let current = ClusterState::of(keys, Roster::of(&now.members))?;
+        let current = ClusterState::from_keys(keys, Roster::of(&now.members))?;
         match (current.roster.has(node), votes::next_step(&current.view, &current.roster, &BTreeSet::new())) {
             (false, _) if !was_voter => return Ok(String::new()),
             _ if !now.settled => {}
@@ -386,10 +386,11 @@ pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, was_voter: bool
             // A step that fails is planned again in the next round.
             (true, Some(step)) => drop(cluster.attempt(step)),
             (true, None) => {
-                let risks: String = current.needed_for(node).iter().map(|risk| format!("\n{risk}")).collect();
+                let risks: String =
+                    current.stop_warnings(node).iter().map(|risk| format!("\n{risk}")).collect();
                 return Ok(format!(
                     "\nWARNING: it still counts as a metadata voter; {}{risks}",
-                    current.vote_fate(node)
+                    current.vote_outlook(node)
                 ));
             }
         }

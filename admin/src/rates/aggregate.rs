@@ -1,10 +1,11 @@
 //! Sums the nodes' reports into one sample.
 
 use super::{
-    Absence, IMAGES_MAX, ImageRates, MissingNode, NodeRates, Order, Rate, Rates, Sample, sort_busiest_first,
+    IMAGES_MAX, ImageRates, MissingNode, MissingReason, NodeRates, Rate, RateMetric, RateSample, Rates,
+    sort_busiest_first,
 };
 use client::Work;
-use meta::rates::{Counts, Report};
+use meta::rates::{Counts, LoadReport};
 use std::collections::BTreeMap;
 use wire::{ImageId, NodeId};
 
@@ -15,7 +16,7 @@ const NS_PER_SECOND: f64 = 1e9;
 pub(super) struct NodeReply {
     pub node: NodeId,
     pub host: String,
-    pub report: Result<Report, Absence>,
+    pub report: Result<LoadReport, MissingReason>,
 }
 
 /// Sums the work of several nodes, each of which has measured over its own interval.
@@ -99,8 +100,8 @@ struct ImageLoad {
     load: LoadSum,
 }
 
-pub(super) fn aggregate(replies: impl IntoIterator<Item = NodeReply>) -> Sample {
-    let mut sample = Sample::default();
+pub(super) fn aggregate(replies: impl IntoIterator<Item = NodeReply>) -> RateSample {
+    let mut sample = RateSample::default();
     let mut cluster_load = LoadSum::default();
     let mut images: BTreeMap<ImageId, ImageLoad> = BTreeMap::new();
 
@@ -113,7 +114,7 @@ pub(super) fn aggregate(replies: impl IntoIterator<Item = NodeReply>) -> Sample 
             }
         };
         let Some(span_ns) = report.span_ns else {
-            sample.missing.push(MissingNode { node, name: host, why: Absence::New });
+            sample.missing.push(MissingNode { node, name: host, why: MissingReason::New });
             continue;
         };
 
@@ -144,13 +145,13 @@ fn busiest_images(loads: BTreeMap<ImageId, ImageLoad>) -> Vec<ImageRates> {
         images.push(ImageRates { image: name, id, pool, rates: load.rates() });
     }
 
-    sort_busiest_first(&mut images, Order::Bytes);
+    sort_busiest_first(&mut images, RateMetric::Bytes);
     if let Some(others) = images.get_mut(IMAGES_MAX..) {
-        sort_busiest_first(others, Order::Operations);
+        sort_busiest_first(others, RateMetric::Operations);
     }
     images.truncate(2 * IMAGES_MAX);
 
-    sort_busiest_first(&mut images, Order::Operations);
+    sort_busiest_first(&mut images, RateMetric::Operations);
     images
 }
 
@@ -164,7 +165,10 @@ mod tests {
         [(bytes, count * 100_000, vec![0, 0, count]), Counts::default()]
     }
 
-    fn report(seconds: u64, images: impl IntoIterator<Item = (u64, u64, u64)>) -> Result<Report, Absence> {
+    fn report(
+        seconds: u64,
+        images: impl IntoIterator<Item = (u64, u64, u64)>,
+    ) -> Result<LoadReport, MissingReason> {
         let image = |(id, count, bytes)| ImageReport {
             id: ImageId(id),
             load: reads(count, bytes),
@@ -172,10 +176,10 @@ mod tests {
         };
         let span_ns = Some(seconds * 1_000_000_000);
         let images = images.into_iter().map(image).collect();
-        Ok(Report { span_ns, is_whole: true, load: reads(100, 4000), images, ..Report::default() })
+        Ok(LoadReport { span_ns, is_whole: true, load: reads(100, 4000), images, ..LoadReport::default() })
     }
 
-    fn sample(reports: Vec<Result<Report, Absence>>) -> Sample {
+    fn sample(reports: Vec<Result<LoadReport, MissingReason>>) -> RateSample {
         aggregate((1..).zip(reports).map(|(id, report)| NodeReply {
             node: NodeId(id),
             host: format!("h{id}"),
@@ -187,7 +191,7 @@ mod tests {
     fn each_node_counts_by_its_own_time_and_the_silent_ones_are_named() {
         let one = report(1, [(7, 30, 0), (8, 35, 0)]);
         let two = report(2, [(7, 20, 0)]);
-        let sample = sample(vec![one, two, Ok(Report::default()), Err(Absence::Old)]);
+        let sample = sample(vec![one, two, Ok(LoadReport::default()), Err(MissingReason::Old)]);
         let Rate { operations, bytes, mean_ms, p99_ms } = sample.rates.reads;
         assert_eq!((operations, bytes, mean_ms), (150.0, 6000.0, Some(0.1)));
         assert!((p99_ms.unwrap() - 0.12736).abs() < 1e-9, "{p99_ms:?}");
@@ -196,14 +200,17 @@ mod tests {
         let images =
             Vec::from_iter(sample.images.iter().map(|image| (image.id.0, image.rates.reads.operations)));
         assert_eq!(images, [(7, 40.0), (8, 35.0)]);
-        assert_eq!(Vec::from_iter(sample.missing.iter().map(|node| node.why)), [Absence::New, Absence::Old]);
+        assert_eq!(
+            Vec::from_iter(sample.missing.iter().map(|node| node.why)),
+            [MissingReason::New, MissingReason::Old]
+        );
     }
 
     #[test]
     fn the_busiest_by_either_measure_stay() {
         let mut sample = sample(vec![report(1, (1..=1000).map(|n| (n, n, 2000 - n)))]);
         assert_eq!((sample.images.len(), sample.images[0].id.0), (2 * IMAGES_MAX, 1000));
-        sample.sort(Order::Bytes);
+        sample.sort(RateMetric::Bytes);
         assert_eq!(sample.images[0].id.0, 1);
     }
 

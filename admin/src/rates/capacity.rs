@@ -7,11 +7,11 @@ mod series;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use meta::clock::{CLOCK, Time};
+use meta::clock::{CLOCK, ClusterTime};
 use meta::date::HOUR_S;
 use meta::rates::CAPACITY_HISTORY;
 use meta::space::PoolSpace;
-use meta::txn::forecast::Reports;
+use meta::txn::forecast::NodeReports;
 use meta::txn::{Keys, put};
 use meta::view::View;
 use placement::key;
@@ -95,7 +95,7 @@ struct CapacityState {
     keys: Keys,
     view: View,
     /// The cluster's time as the leader last stored it, at most a minute ago.
-    time: Option<Time>,
+    time: Option<ClusterTime>,
     /// Whether every node that is not out has reported, and every placement group too.
     is_complete: bool,
     /// Each series ends with a point for the present.
@@ -108,7 +108,7 @@ impl CapacityState {
         let prefixes = [CAPACITY_HISTORY, CLOCK, SETTINGS, NODES, OUT, DISKS, POOLS, LIVE, STATS, PGS];
         let keys = cluster.keys(&prefixes.map(str::to_owned))?;
         let view = keys.view()?;
-        let reports = Reports::of(&keys)?;
+        let reports = NodeReports::of(&keys)?;
 
         let time = stored_time(&keys);
         let time_s = time.map_or(0, |time| time.running_ms / 1000);
@@ -152,7 +152,7 @@ impl CapacityState {
     }
 }
 
-fn cluster_point(reports: &Reports, time_s: u64) -> StoredPoint {
+fn cluster_point(reports: &NodeReports, time_s: u64) -> StoredPoint {
     let mut point = StoredPoint { time_s, used_bytes: 0, capacity_bytes: 0 };
     for stat in reports.0.values().flat_map(|report| report.slices.values()) {
         if stat.is_open() {
@@ -164,7 +164,7 @@ fn cluster_point(reports: &Reports, time_s: u64) -> StoredPoint {
 }
 
 /// A malformed time counts as none, and then no point is recorded.
-fn stored_time(keys: &Keys) -> Option<Time> {
+fn stored_time(keys: &Keys) -> Option<ClusterTime> {
     keys.get(CLOCK).ok().flatten()
 }
 

@@ -1,7 +1,7 @@
 //! The cluster's rates of the last hour, kept in memory. Points are timed by a monotonic clock, so that setting the wall clock
 //! does not distort them.
 
-use super::{Rate, Sample};
+use super::{Rate, RateSample};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -62,7 +62,7 @@ impl RateBuffer {
     }
 
     /// Adds a sample, or a gap for `None`.
-    pub(super) fn add(&mut self, now: Duration, sample: Option<&Sample>) {
+    pub(super) fn add(&mut self, now: Duration, sample: Option<&RateSample>) {
         let mut point = RatePoint { age_ms: 0, reads: None, writes: None, missing: 0 };
         if let Some(sample) = sample {
             point.missing = sample.missing.len();

@@ -1,12 +1,12 @@
 //! Polls all nodes for their load, from one thread, over connections that stay open.
 
 use super::aggregate::{NodeReply, aggregate};
-use super::{Absence, Sample};
+use super::{MissingReason, RateSample};
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
 use client::{AdminDone, AdminTicket, Options};
 use drystone::{Client, Hosting, TransportChoice};
-use meta::rates::{ASK_RATES, Report};
+use meta::rates::{ASK_RATES, LoadReport};
 use placement::{Node, key};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,8 +25,7 @@ const NODES_AGE_MAX: Duration = Duration::from_secs(30);
 const ARENA_BYTES: usize = 512 << 10;
 
 /// Measures the rates between one call of [`Self::sample`] and the next.
-// RENAME: RateMeter
-pub struct Meter {
+pub struct RateMeter {
     nodes: Vec<Node>,
     nodes_expiry: Deadline,
     /// The lease of each node that is up.
@@ -46,7 +45,7 @@ struct PendingRequest {
     ticket: AdminTicket,
 }
 
-impl Default for Meter {
+impl Default for RateMeter {
     fn default() -> Self {
         Self {
             nodes: Vec::new(),
@@ -57,9 +56,9 @@ impl Default for Meter {
     }
 }
 
-impl Meter {
+impl RateMeter {
     /// Returns the rates since the last call. In the first sample all nodes are missing.
-    pub fn sample(&mut self, cluster: &mut Cluster) -> Result<Sample, Error> {
+    pub fn sample(&mut self, cluster: &mut Cluster) -> Result<RateSample, Error> {
         self.refresh_nodes(cluster)?;
 
         // The clients that are not taken back are closed at the end, so that closing them delays no request.
@@ -71,7 +70,7 @@ impl Meter {
         for node in &self.nodes {
             let report = match self.reason_to_skip(node) {
                 Some(reason) => Err(reason),
-                None => received.remove(&node.id).unwrap_or(Err(Absence::Unreachable)),
+                None => received.remove(&node.id).unwrap_or(Err(MissingReason::Unreachable)),
             };
             replies.push(NodeReply { node: node.id, host: node.host.clone(), report });
         }
@@ -91,11 +90,11 @@ impl Meter {
         Ok(())
     }
 
-    fn reason_to_skip(&self, node: &Node) -> Option<Absence> {
+    fn reason_to_skip(&self, node: &Node) -> Option<MissingReason> {
         if !self.leases.contains_key(&node.id) {
-            Some(Absence::Down)
+            Some(MissingReason::Down)
         } else if !node.is_at_least(0, 7) {
-            Some(Absence::Old)
+            Some(MissingReason::Old)
         } else {
             None
         }
@@ -128,7 +127,7 @@ impl Meter {
     fn receive_reports(
         &mut self,
         mut pending: Vec<PendingRequest>,
-    ) -> BTreeMap<NodeId, Result<Report, Absence>> {
+    ) -> BTreeMap<NodeId, Result<LoadReport, MissingReason>> {
         let deadline = Deadline::after(REPLY_TIMEOUT);
         let mut reports = BTreeMap::new();
 
@@ -172,9 +171,9 @@ fn poll_report(
     client: &mut Client,
     request: &PendingRequest,
     wait: Option<Duration>,
-) -> Option<Result<Report, Absence>> {
+) -> Option<Result<LoadReport, MissingReason>> {
     if client.poll(wait).is_err() {
-        return Some(Err(Absence::Unreachable));
+        return Some(Err(MissingReason::Unreachable));
     }
 
     while let Some(done) = client.next_admin() {
@@ -187,14 +186,17 @@ fn poll_report(
     None
 }
 
-fn parse_report(reply: Result<MetaReply, client::AdminError>, node: NodeId) -> Result<Report, Absence> {
-    let Ok(MetaReply::Range { items, .. }) = reply else { return Err(Absence::Unreachable) };
-    let item = items.first().ok_or(Absence::Old)?;
-    let report: Report = decode(item).map_err(|_| Absence::Old)?;
+fn parse_report(
+    reply: Result<MetaReply, client::AdminError>,
+    node: NodeId,
+) -> Result<LoadReport, MissingReason> {
+    let Ok(MetaReply::Range { items, .. }) = reply else { return Err(MissingReason::Unreachable) };
+    let item = items.first().ok_or(MissingReason::Old)?;
+    let report: LoadReport = decode(item).map_err(|_| MissingReason::Old)?;
 
     // Another node may have the address by now.
     if report.node != node {
-        return Err(Absence::Unreachable);
+        return Err(MissingReason::Unreachable);
     }
     Ok(report)
 }

@@ -1,7 +1,7 @@
 //! A service's sampling thread. It polls the nodes once for all callers of the API, and records the used space.
 
 use super::history::{INTERVAL, RateBuffer, RateHistory};
-use super::{Meter, Sample, capacity};
+use super::{RateMeter, RateSample, capacity};
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
 use client::{AdminError, Options};
@@ -23,7 +23,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Clone)]
 struct TimedSample {
-    sample: Arc<Sample>,
+    sample: Arc<RateSample>,
     /// The time since the sampler started.
     taken_at: Duration,
 }
@@ -36,7 +36,7 @@ struct SharedState {
 
 impl SharedState {
     /// Stores the outcome of one round. `Ok(None)` means that there was no demand.
-    fn publish(&mut self, now: Duration, outcome: Result<Option<Sample>, Error>) {
+    fn publish(&mut self, now: Duration, outcome: Result<Option<RateSample>, Error>) {
         match outcome {
             Ok(None) => self.latest = Err(no_answer()),
             Ok(Some(sample)) => {
@@ -72,12 +72,12 @@ impl Sampler {
         let clock = Stopwatch::start();
 
         let weak_state = Arc::downgrade(&state);
-        process::thread("rates", move || run(&contact, &weak_state, clock))?;
+        process::spawn_thread("rates", move || run(&contact, &weak_state, clock))?;
         Ok(Self { state, clock })
     }
 
     /// Returns the last sample and its age, or the reason why the last attempt failed.
-    pub fn latest(&self) -> Result<(Arc<Sample>, Duration), Error> {
+    pub fn latest(&self) -> Result<(Arc<RateSample>, Duration), Error> {
         let latest = self.lock_and_renew_demand().latest.clone();
         match latest {
             Ok(TimedSample { sample, taken_at }) => {
@@ -111,7 +111,7 @@ fn no_answer() -> AdminError {
 /// The thread's own state, once it has a client of the cluster.
 struct SamplerWorker {
     cluster: Cluster,
-    meter: Meter,
+    meter: RateMeter,
     is_on_demand: bool,
     next_service_count: Deadline,
     next_capacity_point: Deadline,
@@ -120,12 +120,12 @@ struct SamplerWorker {
 impl SamplerWorker {
     fn connect(contact: &Contact) -> Result<Self, Error> {
         let options = Options { admin_timeout_ms: METADATA_TIMEOUT_MS, ..Options::default() };
-        let cluster = contact.client_of(&contact.addresses()?, options)?;
+        let cluster = contact.connect_with(&contact.addresses()?, options)?;
 
         let now = Deadline::after(Duration::ZERO);
         Ok(Self {
             cluster,
-            meter: Meter::default(),
+            meter: RateMeter::default(),
             is_on_demand: false,
             next_service_count: now,
             next_capacity_point: now,
@@ -149,7 +149,7 @@ impl SamplerWorker {
         }
     }
 
-    fn sample(&mut self, demand_expiry: Deadline) -> Result<Option<Sample>, Error> {
+    fn sample(&mut self, demand_expiry: Deadline) -> Result<Option<RateSample>, Error> {
         if self.next_service_count.passed() {
             self.is_on_demand = self.cluster.range(placement::files::SERVICES)?.len() > SERVICES_MAX;
             self.next_service_count = Deadline::after(RECHECK_INTERVAL);
@@ -157,7 +157,7 @@ impl SamplerWorker {
 
         if self.is_on_demand && demand_expiry.passed() {
             // Dropping the meter closes its connections to the nodes.
-            self.meter = Meter::default();
+            self.meter = RateMeter::default();
             return Ok(None);
         }
         self.meter.sample(&mut self.cluster).map(Some)
@@ -188,7 +188,7 @@ fn run(contact: &Contact, state: &Weak<Mutex<SharedState>>, clock: Stopwatch) {
         }
 
         while !next_round.passed() {
-            std::thread::park_timeout(next_round.left());
+            std::thread::park_timeout(next_round.remaining());
         }
     }
 }

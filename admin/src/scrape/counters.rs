@@ -2,15 +2,14 @@
 
 /// Sums over the data cores of all nodes.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-// RENAME: DataCoreCounters
-pub struct Counters {
+pub struct DataCoreCounters {
     /// The number of `io_uring_enter` calls.
     pub enters: f64,
     /// The number of heap allocations.
     pub allocations: f64,
 }
 
-impl Counters {
+impl DataCoreCounters {
     /// Adds the counters on one node's metrics page.
     pub fn add(&mut self, page: &str) {
         self.enters += data_core_sum(page, "drystone_loop_enters_total");

@@ -5,7 +5,7 @@ use crate::units::{ByteSize, Seconds};
 use meta::pg::may_serve;
 use meta::placing::fits;
 use meta::txn::forecast::{FILL_BYTES_PER_SECOND, Forecast};
-use meta::txn::nodes::{OutWaits, out_waits};
+use meta::txn::nodes::{MarkOutBlocker, mark_out_blocker};
 use meta::txn::{some_of, votes};
 use placement::{Node, PgRecord};
 use std::collections::BTreeSet;
@@ -48,8 +48,7 @@ impl ClusterState {
     }
 
     /// Says whether and when the data of a node that is down is re-replicated.
-    // RENAME: recovery_outlook
-    pub fn fate(&self, node: NodeId) -> String {
+    pub fn recovery_outlook(&self, node: NodeId) -> String {
         if let Some(obstacle) = self.recovery_obstacle(node) {
             return obstacle;
         }
@@ -65,8 +64,8 @@ impl ClusterState {
             return "its data is not re-replicated while noout is set".to_owned();
         };
 
-        let condition = match out_waits(&self.view) {
-            Some(OutWaits::ManyDown) => {
+        let condition = match mark_out_blocker(&self.view) {
+            Some(MarkOutBlocker::ManyDown) => {
                 return "its data is not re-replicated while half of the hosts are down".to_owned();
             }
             Some(_) => ", and the recovery in progress has ended",
@@ -83,8 +82,8 @@ impl ClusterState {
         }
 
         let mut waiting = Vec::new();
-        for (pg, record) in self.records() {
-            let has_copy = record.in_sync.iter().any(|slice| self.is_on(*slice, node));
+        for (pg, record) in self.pg_records() {
+            let has_copy = record.in_sync.iter().any(|slice| self.is_slice_on(*slice, node));
             if has_copy && !self.has_enough_sources(pg, record) {
                 waiting.push(pg);
             }
@@ -111,7 +110,7 @@ impl ClusterState {
         }
 
         let down_domain =
-            meta::domains::dark(view).into_iter().find(|domain| domain.nodes.contains(&node))?;
+            meta::domains::down_domains(view).into_iter().find(|domain| domain.nodes.contains(&node))?;
         Some(format!(
             "its data is not re-replicated while all of {} {} is down",
             down_domain.level, down_domain.label
@@ -119,8 +118,7 @@ impl ClusterState {
     }
 
     /// Says what becomes of the vote of a node that is down, emptied or forgotten.
-    // RENAME: vote_outlook
-    pub fn vote_fate(&self, node: NodeId) -> String {
+    pub fn vote_outlook(&self, node: NodeId) -> String {
         if self.roster.is_changing() {
             return "the voters are being changed".to_owned();
         }
@@ -151,14 +149,13 @@ impl ClusterState {
     }
 
     /// Warns of what would stop serving if a node were stopped now. The list is empty if that is safe.
-    // RENAME: stop_warnings
-    pub fn needed_for(&self, node: NodeId) -> Vec<String> {
+    pub fn stop_warnings(&self, node: NodeId) -> Vec<String> {
         let mut warnings = Vec::new();
         if !self.is_up(node) {
             return warnings;
         }
 
-        let stopping = self.records().filter(|(pg, record)| self.pg_depends_on(*pg, record, node)).count();
+        let stopping = self.pg_records().filter(|(pg, record)| self.pg_depends_on(*pg, record, node)).count();
         if stopping > 0 {
             warnings.push(format!(
                 "WARNING: while node {node} is stopped, {stopping} PG(s) are below their minimum and do not \
@@ -177,19 +174,18 @@ impl ClusterState {
 
     /// Whether a placement group has an acting member on `node`, and could not serve without it.
     fn pg_depends_on(&self, pg: PgId, record: &PgRecord, node: NodeId) -> bool {
-        if !record.acting.iter().any(|slice| self.is_on(*slice, node)) {
+        if !record.acting.iter().any(|slice| self.is_slice_on(*slice, node)) {
             return false;
         }
 
         let acting = record.acting.iter().copied();
         let remaining: Vec<SliceId> =
-            acting.filter(|slice| self.view.serves(*slice) && !self.is_on(*slice, node)).collect();
+            acting.filter(|slice| self.view.serves(*slice) && !self.is_slice_on(*slice, node)).collect();
         self.view.pools().get(&pg.pool).is_some_and(|pool| !may_serve(&remaining, record, pool))
     }
 
     /// Warns if nodes with disks have the same host name, and so count as one failure domain.
-    // RENAME: shared_host_warning
-    pub fn shared_host(&self) -> Option<String> {
+    pub fn shared_host_warning(&self) -> Option<String> {
         let storage_nodes: Vec<&Node> =
             self.view.nodes().values().filter(|node| !node.disks.is_empty()).collect();
 
@@ -213,8 +209,7 @@ fn basename(path: &str) -> &str {
 }
 
 /// Says how much data is to be moved, and how long that takes.
-// RENAME: describe_forecast
-pub fn moves(forecast: &Forecast) -> String {
+pub fn describe_forecast(forecast: &Forecast) -> String {
     if forecast.copies == 0 {
         return "no data moves".to_owned();
     }

@@ -147,8 +147,7 @@ fn is_day(digits: &str) -> bool {
 
 /// When something expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-// RENAME: Expiry
-pub enum End {
+pub enum Expiry {
     #[default]
     Never,
     /// After this many seconds.
@@ -157,7 +156,7 @@ pub enum End {
     At(u64),
 }
 
-impl End {
+impl Expiry {
     /// Parses the expiry of data: `never`, a date or a [`Lifetime`].
     pub fn of_data(text: &str) -> Result<Self, String> {
         if let Some(expiry) = Self::parse_absolute(text)? {
@@ -285,8 +284,7 @@ impl fmt::Display for TimeOfDay {
 }
 
 /// Formats an elapsed time in the largest unit of which it has at least two. `days` is the word to use for days.
-// RENAME: format_elapsed
-pub fn rounded(seconds: u64, days: &str) -> String {
+pub fn format_elapsed(seconds: u64, days: &str) -> String {
     if seconds < 2 * MINUTE_S {
         format!("{seconds} s")
     } else if seconds < 2 * HOUR_S {
@@ -299,8 +297,7 @@ pub fn rounded(seconds: u64, days: &str) -> String {
 }
 
 /// Formats microseconds as milliseconds.
-// RENAME: format_millis
-pub fn millis(us: u64) -> String {
+pub fn format_millis(us: u64) -> String {
     if us >= 10_000 { format!("{} ms", us / 1000) } else { format!("{:.1} ms", us as f64 / 1000.0) }
 }
 
@@ -332,8 +329,8 @@ mod tests {
     #[test]
     fn a_lifetime_is_never_guessed() {
         for text in ["7", " 3599 ", "1.5", "3M", "3 M", "1y6M", "20281226"] {
-            assert!(End::of_data(text).unwrap_err().contains("ambiguous"), "{text}");
-            assert!(End::of_permission(text).is_ok(), "{text}");
+            assert!(Expiry::of_data(text).unwrap_err().contains("ambiguous"), "{text}");
+            assert!(Expiry::of_permission(text).is_ok(), "{text}");
         }
         for (text, seconds) in [
             ("3600", 3_600),
@@ -343,7 +340,7 @@ mod tests {
             ("3MIN", 180),
             ("1H30M", 5_400),
         ] {
-            assert_eq!(End::of_data(text), Ok(End::After(seconds)));
+            assert_eq!(Expiry::of_data(text), Ok(Expiry::After(seconds)));
         }
     }
 
@@ -357,12 +354,12 @@ mod tests {
             ("2031-04-05T01:00+0200", "2031-04-04 23:00:00 UTC"),
             ("2031-04-05 18:00 -07:30", "2031-04-06 01:30:00 UTC"),
         ] {
-            assert!(matches!(End::of_data(text), Ok(End::At(ms)) if date::date(ms) == shown), "{text}");
+            assert!(matches!(Expiry::of_data(text), Ok(Expiry::At(ms)) if date::date(ms) == shown), "{text}");
         }
         for bad in ["2031-04-05 18:00", "2031-02-30", "05-04-2031", "4/5/31", "5.4.2031", "2031-04-05T24:00Z"]
         {
-            assert!(End::of_data(bad).unwrap_err().contains("no date"), "{bad}");
+            assert!(Expiry::of_data(bad).unwrap_err().contains("no date"), "{bad}");
         }
-        assert_eq!(End::of_data("Never"), Ok(End::Never));
+        assert_eq!(Expiry::of_data("Never"), Ok(Expiry::Never));
     }
 }

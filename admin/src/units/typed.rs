@@ -1,6 +1,6 @@
 //! Sizes and times in JSON: a number, or text as people type it. Both go through the parser of the command line.
 
-use super::{ByteSize, End, Lifetime, Seconds, TimeOfDay};
+use super::{ByteSize, Expiry, Lifetime, Seconds, TimeOfDay};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -10,10 +10,9 @@ use std::fmt;
 
 /// A JSON string, or a JSON number as its digits.
 #[derive(Clone, Debug)]
-// RENAME: TextOrNumber
-pub struct Typed(pub String);
+pub struct TextOrNumber(pub String);
 
-impl<'de> Deserialize<'de> for Typed {
+impl<'de> Deserialize<'de> for TextOrNumber {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(TextVisitor)
     }
@@ -22,22 +21,22 @@ impl<'de> Deserialize<'de> for Typed {
 struct TextVisitor;
 
 impl Visitor<'_> for TextVisitor {
-    type Value = Typed;
+    type Value = TextOrNumber;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("text, or a whole number that is not negative")
     }
 
-    fn visit_u64<E: Error>(self, value: u64) -> Result<Typed, E> {
-        Ok(Typed(value.to_string()))
+    fn visit_u64<E: Error>(self, value: u64) -> Result<TextOrNumber, E> {
+        Ok(TextOrNumber(value.to_string()))
     }
 
-    fn visit_str<E: Error>(self, value: &str) -> Result<Typed, E> {
-        Ok(Typed(value.to_owned()))
+    fn visit_str<E: Error>(self, value: &str) -> Result<TextOrNumber, E> {
+        Ok(TextOrNumber(value.to_owned()))
     }
 }
 
-impl JsonSchema for Typed {
+impl JsonSchema for TextOrNumber {
     fn inline_schema() -> bool {
         true
     }
@@ -64,7 +63,7 @@ impl JsonSchema for ByteSize {
         if generator.contract().is_serialize() {
             u64::json_schema(generator)
         } else {
-            Typed::json_schema(generator)
+            TextOrNumber::json_schema(generator)
         }
     }
 }
@@ -74,7 +73,8 @@ macro_rules! from_text {
     ($type:ty) => {
         impl<'de> serde::Deserialize<'de> for $type {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let text = <$crate::units::typed::Typed as serde::Deserialize>::deserialize(deserializer)?.0;
+                let text =
+                    <$crate::units::typed::TextOrNumber as serde::Deserialize>::deserialize(deserializer)?.0;
                 text.parse().map_err(serde::de::Error::custom)
             }
         }
@@ -89,7 +89,7 @@ macro_rules! from_text {
             }
 
             fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
-                generator.subschema_for::<$crate::units::typed::Typed>()
+                generator.subschema_for::<$crate::units::typed::TextOrNumber>()
             }
         }
     };
@@ -100,14 +100,18 @@ from_text!(Seconds);
 from_text!(Lifetime);
 from_text!(TimeOfDay);
 
-pub(crate) fn end_of_data<'de, D: Deserializer<'de>>(deserializer: D) -> Result<End, D::Error> {
-    let Typed(text) = Typed::deserialize(deserializer)?;
-    End::of_data(&text).map_err(Error::custom)
+pub(crate) fn end_of_data<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Expiry, D::Error> {
+    let TextOrNumber(text) = TextOrNumber::deserialize(deserializer)?;
+    Expiry::of_data(&text).map_err(Error::custom)
 }
 
-pub(crate) fn end_of_permission<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<End>, D::Error> {
-    let Some(Typed(text)) = Option::<Typed>::deserialize(deserializer)? else { return Ok(None) };
-    let expiry = End::of_permission(&text).map_err(Error::custom)?;
+pub(crate) fn end_of_permission<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Expiry>, D::Error> {
+    let Some(TextOrNumber(text)) = Option::<TextOrNumber>::deserialize(deserializer)? else {
+        return Ok(None);
+    };
+    let expiry = Expiry::of_permission(&text).map_err(Error::custom)?;
     Ok(Some(expiry))
 }
 

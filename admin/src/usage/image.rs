@@ -4,7 +4,7 @@ use super::provisioned_bytes;
 use super::scanner::{SpaceScanner, cannot_count};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::data::footprint::{Masks, overlay};
+use crate::data::footprint::{BlockMasks, overlay};
 use crate::units::{ByteSize, Seconds};
 use placement::layers::{self, ImageOptions, Parent, Snapshot};
 use placement::{Image, Node};
@@ -98,8 +98,8 @@ fn inherited_blocks(
     image: &Image,
     snapshot: Option<&Snapshot>,
     ancestors: &[Parent],
-) -> Result<Masks, Error> {
-    let mut inherited = Masks::new();
+) -> Result<BlockMasks, Error> {
+    let mut inherited = BlockMasks::new();
     for parent in ancestors.iter().rev() {
         let question = Question::Blocks { snapshot: Some(parent.layer), since: None };
         overlay(&mut inherited, &scanner.scan(cluster, parent.pool, parent.image, question)?);
@@ -119,7 +119,7 @@ fn inherited_blocks(
 }
 
 /// The total size of the blocks that start before the offset `end`.
-fn bytes_before(masks: Masks, end: u64) -> u64 {
+fn bytes_before(masks: BlockMasks, end: u64) -> u64 {
     let mut bytes = 0;
     for (object, mask) in masks {
         for block in blocks(mask) {

@@ -1,9 +1,9 @@
 //! Refuses operations on images and snapshots that are in use. In each check, `action` names the operation for the error.
 
-use super::{Asked, ask};
+use super::{QueryScope, query};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::error::{InUse, Silence, Silent};
+use crate::error::{InUse, NoReplyReason, SilentNode};
 use placement::layers::Snapshot;
 use placement::{Access, Image, ImageUser};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,14 +46,14 @@ pub(crate) fn check_users(
 ) -> Result<(), Error> {
     let stopwatch = Stopwatch::start();
     loop {
-        let report = ask(cluster, Some(image.id), Asked::All)?;
+        let report = query(cluster, Some(image.id), QueryScope::AllNodes)?;
         let users: Vec<ImageUser> = report.of(image.id).filter(|user| conflicts(user)).cloned().collect();
-        let (uncertain_nodes, down_nodes): (Vec<Silent>, Vec<Silent>) =
-            report.silent.into_iter().partition(Silent::may_hide_users);
+        let (uncertain_nodes, down_nodes): (Vec<SilentNode>, Vec<SilentNode>) =
+            report.silent.into_iter().partition(SilentNode::may_hide_users);
 
         if users.is_empty() && uncertain_nodes.is_empty() {
             // The clients of a node that is down are not seen until they have reached another node.
-            let may_be_failing_over = down_nodes.iter().any(|node| node.why == Silence::Down);
+            let may_be_failing_over = down_nodes.iter().any(|node| node.why == NoReplyReason::Down);
             if !may_be_failing_over || stopwatch.elapsed() >= FAILOVER_GRACE {
                 for node in &down_nodes {
                     tracing::warn!("{node}");
@@ -62,7 +62,7 @@ pub(crate) fn check_users(
             }
         } else {
             let may_have_died =
-                users.is_empty() && uncertain_nodes.iter().all(|node| node.why == Silence::Unreachable);
+                users.is_empty() && uncertain_nodes.iter().all(|node| node.why == NoReplyReason::Unreachable);
             let grace = if may_have_died { LEASE_GRACE } else { CLOSE_GRACE };
             if stopwatch.elapsed() >= grace {
                 let in_use =
@@ -76,8 +76,7 @@ pub(crate) fn check_users(
 }
 
 /// Fails if somebody is known to read one of these snapshots.
-// RENAME: check_no_readers
-pub fn check_unread(cluster: &mut Cluster, snapshots: &[Snapshot], action: &str) -> Result<(), Error> {
+pub fn check_no_readers(cluster: &mut Cluster, snapshots: &[Snapshot], action: &str) -> Result<(), Error> {
     let users = snapshot_readers(cluster, snapshots)?;
     let Some(first) = users.first() else { return Ok(()) };
 
@@ -87,8 +86,7 @@ pub fn check_unread(cluster: &mut Cluster, snapshots: &[Snapshot], action: &str)
 }
 
 /// Keeps only the snapshots that nobody is known to read.
-// RENAME: without_readers
-pub fn unread(cluster: &mut Cluster, mut snapshots: Vec<Snapshot>) -> Result<Vec<Snapshot>, Error> {
+pub fn without_readers(cluster: &mut Cluster, mut snapshots: Vec<Snapshot>) -> Result<Vec<Snapshot>, Error> {
     for reader in snapshot_readers(cluster, &snapshots)? {
         snapshots.retain(|snapshot| {
             snapshot.image != reader.image || !reader.snapshots.contains(&snapshot.lineage.layer)
@@ -106,7 +104,7 @@ fn snapshot_readers(cluster: &mut Cluster, snapshots: &[Snapshot]) -> Result<Vec
         snapshots.iter().map(|snapshot| (snapshot.image, snapshot.lineage.layer)).collect();
 
     cluster.wait_until(CLOSE_GRACE, |cluster, timed_out| {
-        let report = ask(cluster, image, Asked::Live)?;
+        let report = query(cluster, image, QueryScope::LiveNodes)?;
         let mut readers: Vec<ImageUser> =
             report.by_image.into_values().flat_map(BTreeMap::into_values).collect();
         readers.retain(|user| user.snapshots.iter().any(|layer| wanted.contains(&(user.image, *layer))));

@@ -5,16 +5,16 @@ use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::files::ShownStore;
+use admin::files::StoreDetails;
 use admin::operations::fields::SecretText;
 use admin::operations::{
     ApplyResult, Definition, Done, Fields, Operation, Outcome, PlanResult, Planned, RequiredRole, done,
 };
 use admin::plan::Plan;
 use clap::Args;
-use meta::note::{Act, Note};
+use meta::note::{Note, NoteAction};
 use meta::txn::{quoted, some_of};
-use s3_protocol::{AccessKey, Begin, Begun, NAME_BYTES_MAX, Op};
+use s3_protocol::{AccessKey, BeginReply, BeginRequest, NAME_BYTES_MAX, Op};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use support_os::random_bytes;
@@ -183,7 +183,7 @@ fn secret_file_flag(fields: &Fields) -> Option<(&str, &str)> {
 
 pub struct PlannedKey {
     store: Store,
-    status: ShownStore,
+    status: StoreDetails,
     pair: KeyPair,
     /// The keys that the user has already.
     others: Vec<AccessKey>,
@@ -207,7 +207,7 @@ impl Operation for Create {
         }
 
         let store = Store::to_change(cluster, self.store.as_deref(), "make an access key in")?;
-        let status = ShownStore::one(cluster, store.id)?;
+        let status = StoreDetails::read(cluster, store.id)?;
         let others = store.keys(Some(&self.user))?;
 
         let what = format!("give user {} an access key in store {}", self.user, store.name);
@@ -231,7 +231,7 @@ impl Operation for Create {
         };
         store.create(Op::AddAccessKey(key), "access key", &id)?;
 
-        let note = Note::new(Act::CreatedAccessKey)
+        let note = Note::new(NoteAction::CreatedAccessKey)
             .with("user", user)
             .with("access_key", &id)
             .with("no_buckets", (!may_create_buckets).then_some(true));
@@ -281,8 +281,8 @@ impl Operation for Remove {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let store = Store::to_change(cluster, self.store.as_deref(), "remove an access key of")?;
-        let begin = Begin { access_key: Some(self.key.clone()), ..Begin::default() };
-        let begun: Begun = store.call(Op::Begin(begin))?;
+        let begin = BeginRequest { access_key: Some(self.key.clone()), ..BeginRequest::default() };
+        let begun: BeginReply = store.call(Op::Begin(begin))?;
         let own = store.keys(Some(begun.access_key.as_ref().map_or(&self.key, |key| &key.user)))?;
         let key = match (begun.access_key, &own[..]) {
             (Some(key), _) => key,
@@ -310,7 +310,8 @@ impl Operation for Remove {
         (store, key): Self::Subject,
     ) -> ApplyResult<Self> {
         store.call::<()>(Op::RemoveAccessKey(key.id.clone()))?;
-        let note = Note::new(Act::RemovedAccessKey).with("user", &key.user).with("access_key", &key.id);
+        let note =
+            Note::new(NoteAction::RemovedAccessKey).with("user", &key.user).with("access_key", &key.id);
         audit(cluster, context, store.id, note);
         done(format!("{key:?} removed"))
     }

@@ -6,7 +6,7 @@ use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::files::limits_in_words;
+use admin::files::describe_quota;
 use admin::operations::fields::{OrNone, QuotaChange};
 use admin::operations::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
@@ -14,9 +14,11 @@ use admin::operations::{
 use admin::plan::Plan;
 use admin::units::ByteSize;
 use clap::{ArgGroup, Args};
-use meta::note::{Act, Note};
+use meta::note::{Note, NoteAction};
 use meta::txn::AdminError;
-use s3_protocol::{Bucket, Listed, Listing, Op, PAGE_MAX, Page, Quota, Setting, Versioning, is_bucket_name};
+use s3_protocol::{
+    Bucket, BucketSetting, ListPage, ListQuery, ListScope, Op, PAGE_MAX, Quota, Versioning, is_bucket_name,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +83,7 @@ impl BucketSummary {
 
     /// Its quota in words.
     pub fn quota(&self) -> String {
-        limits_in_words(self.quota_bytes, self.quota_objects, "objects")
+        describe_quota(self.quota_bytes, self.quota_objects, "objects")
     }
 }
 
@@ -92,7 +94,7 @@ pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<BucketSumm
             owner: None,
             prefix: String::new(),
             after: last.map(|last| last.name.clone()).unwrap_or_default(),
-            most: PAGE_MAX,
+            limit: PAGE_MAX,
         })?;
     Ok(all.into_iter().map(BucketSummary::new).collect())
 }
@@ -128,14 +130,14 @@ pub struct BucketInfo {
 pub fn info(cluster: &mut Cluster, store: Option<&str>, name: &str) -> Result<BucketInfo, Error> {
     let store = Store::to_read(cluster, store, "look at a bucket of")?;
     let (bucket, policy) = store.bucket(name)?;
-    let listing = Listing {
+    let listing = ListQuery {
         bucket: bucket.id,
-        what: Listed::Uploads(None),
-        most: UPLOADS_SHOWN_MAX,
-        ..Listing::default()
+        scope: ListScope::Uploads(None),
+        limit: UPLOADS_SHOWN_MAX,
+        ..ListQuery::default()
     };
 
-    let uploads = store.call::<Page>(Op::List(listing))?.entries.into_iter().map(|entry| UploadSummary {
+    let uploads = store.call::<ListPage>(Op::List(listing))?.entries.into_iter().map(|entry| UploadSummary {
         key: text(entry.key.as_bytes()),
         upload_id: entry.upload.unwrap_or_default().to_string(),
         created_ms: entry.modified_ms,
@@ -209,7 +211,7 @@ impl Operation for Create {
         store.create(op, "bucket", name)?;
         let (bucket, _) = store.bucket(name)?;
 
-        let note = Note::new(Act::CreatedBucket)
+        let note = Note::new(NoteAction::CreatedBucket)
             .with("bucket", name)
             .with("owner", owner)
             .with("object_lock", lock.then_some(true));
@@ -269,7 +271,7 @@ impl Operation for Change {
         };
 
         let owner = self.owner.as_ref().unwrap_or(&bucket.owner);
-        let limits = limits_in_words(quota.bytes, quota.objects, "objects");
+        let limits = describe_quota(quota.bytes, quota.objects, "objects");
         let plan = Plan::new(
             format!("change bucket {}", bucket.name),
             format!("from now on: owner {owner}, quota {limits}"),
@@ -279,17 +281,20 @@ impl Operation for Change {
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, change: BucketChange) -> ApplyResult<Self> {
         let BucketChange { store, bucket, quota } = change;
-        let note = Note::new(Act::ChangedBucket)
+        let note = Note::new(NoteAction::ChangedBucket)
             .with("bucket", &bucket.name)
             .with("owner", &self.owner)
             .with("quota_bytes", quota.bytes)
             .with("objects", quota.objects);
 
         if self.quota.is_some() || self.max_objects.is_some() {
-            store.call::<()>(Op::SetBucket { bucket: bucket.id, setting: Setting::Quota(quota) })?;
+            store.call::<()>(Op::SetBucket { bucket: bucket.id, setting: BucketSetting::Quota(quota) })?;
         }
         if let Some(owner) = &self.owner {
-            store.call::<()>(Op::SetBucket { bucket: bucket.id, setting: Setting::Owner(owner.clone()) })?;
+            store.call::<()>(Op::SetBucket {
+                bucket: bucket.id,
+                setting: BucketSetting::Owner(owner.clone()),
+            })?;
         }
 
         let (changed, _) = store.bucket(&self.name)?;
@@ -362,8 +367,9 @@ impl Operation for Remove {
         (store, bucket): Self::Subject,
     ) -> ApplyResult<Self> {
         store.call::<()>(Op::DeleteBucket { bucket: bucket.id, with_objects: self.with_objects })?;
-        let note =
-            Note::new(Act::RemovedBucket).with("bucket", &bucket.name).with("objects", bucket.usage.objects);
+        let note = Note::new(NoteAction::RemovedBucket)
+            .with("bucket", &bucket.name)
+            .with("objects", bucket.usage.objects);
         audit(cluster, context, store.id, note);
         done(format!("bucket {} removed", bucket.name))
     }

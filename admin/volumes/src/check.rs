@@ -6,7 +6,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::data::stream::source::take_temporary;
-use admin::files::{called, own_name, volume_name};
+use admin::files::{display_name, strip_volume_prefix, volume_image_name};
 use admin::operations::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, fields,
     require,
@@ -14,7 +14,7 @@ use admin::operations::{
 use admin::plan::Plan;
 use admin::units::ByteSize;
 use clap::Args;
-use meta::note::{Act, Note};
+use meta::note::{Note, NoteAction};
 use placement::files::Kind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -166,7 +166,7 @@ impl Checked {
     pub fn verdict(&self, kind: Kind, name: &str) -> Result<(), Error> {
         let count @ 1.. = self.problems.len() else { return Ok(()) };
         let why = format!("it has {count} problem(s); check its snapshots, and clone the last good one");
-        Err(Error::Inside { what: format!("vouch for {} {name}", kind.noun()), why })
+        Err(Error::Volume { what: format!("vouch for {} {name}", kind.noun()), why })
     }
 }
 
@@ -185,10 +185,12 @@ impl VolumeCheck {
         } else {
             cluster.volume(self.kind, self.volume())?
         };
-        cluster.resolve(&volume_name(self.kind, &self.name))?;
+        cluster.resolve(&volume_image_name(self.kind, &self.name))?;
 
-        let mut plan =
-            Plan::with(format!("check {}", called(&image.name)), ["a snapshot is read, so it may be in use"]);
+        let mut plan = Plan::with(
+            format!("check {}", display_name(&image.name)),
+            ["a snapshot is read, so it may be in use"],
+        );
         if self.free {
             require(!self.names_snapshot(), "free space in a snapshot", "leave out free")?;
             plan.extend(["if nothing is wrong, space that belongs to nothing is freed"]);
@@ -209,7 +211,7 @@ impl VolumeCheck {
         let image = cluster.volume(kind, self.volume())?;
         let stop = context.stop()?;
 
-        let what = format!("check {}", called(&image.name));
+        let what = format!("check {}", display_name(&image.name));
         if self.free {
             require(!self.names_snapshot(), &what, "nothing can be freed in a snapshot: leave out --free")?;
 
@@ -218,18 +220,18 @@ impl VolumeCheck {
         }
 
         let snapshot = if self.names_snapshot() {
-            cluster.snapshot(&volume_name(kind, &self.name))?.1
+            cluster.snapshot(&volume_image_name(kind, &self.name))?.1
         } else {
             take_temporary(cluster, image.id, "check")?
         };
 
-        let spec = format!("{}@{}", own_name(&image.name), snapshot.name);
+        let spec = format!("{}@{}", strip_volume_prefix(&image.name), snapshot.name);
         let setup = setup(cluster, kind)?;
         let signal = stop.clone();
-        let is_cancelled = move || signal.asked();
+        let is_cancelled = move || signal.is_requested();
         let mut warnings = Vec::new();
         let mut check_policy = |bucket: &str, text: &str| {
-            if let Some(flaw) = s3_http::policy_flaw(bucket, text) {
+            if let Some(flaw) = s3_http::policy_error(bucket, text) {
                 warnings.push(format!("the policy of bucket {bucket} has a part without effect: {flaw}"));
             }
         };
@@ -288,7 +290,7 @@ impl Operation for Free {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.volume_to_change(self.kind, &self.name)?;
         if image.id != self.id {
-            return Err(Error::Changed { what: called(&image.name) });
+            return Err(Error::Changed { what: display_name(&image.name) });
         }
 
         let leader = if self.kind == Kind::Store {
@@ -298,7 +300,7 @@ impl Operation for Free {
         };
 
         let effect = format!("{} that belong to nothing are discarded", ByteSize(self.bytes()));
-        Ok(Planned::Confirm(leader, Plan::new(format!("{VERB} {}", called(&image.name)), effect)))
+        Ok(Planned::Confirm(leader, Plan::new(format!("{VERB} {}", display_name(&image.name)), effect)))
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, leader: VolumeLeader) -> ApplyResult<Self> {
@@ -317,7 +319,7 @@ impl Operation for Free {
             }
         }
 
-        audit(cluster, context, self.id, Note::new(Act::FreedSpace).with("freed_bytes", self.bytes()));
+        audit(cluster, context, self.id, Note::new(NoteAction::FreedSpace).with("freed_bytes", self.bytes()));
         done(format!("{} freed", ByteSize(self.bytes())))
     }
 }

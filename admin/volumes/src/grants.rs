@@ -11,9 +11,9 @@ use admin::operations::{
 };
 use admin::plan::Plan;
 use clap::{ArgGroup, Args};
-use meta::note::{Act, Note};
+use meta::note::{Note, NoteAction};
 use meta::txn::some_of;
-use s3_protocol::{BucketId, KEY_BYTES_MAX, Op, POLICY, Setting};
+use s3_protocol::{BucketId, BucketSetting, KEY_BYTES_MAX, Op, POLICY};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -98,7 +98,7 @@ impl std::fmt::Display for GrantSummary {
 
 /// A policy without its statements, and those.
 fn parse(policy: Option<&str>) -> Result<(Map<String, Value>, Vec<Value>), Error> {
-    let unreadable = |error: serde_json::Error| Error::Inside {
+    let unreadable = |error: serde_json::Error| Error::Volume {
         what: "read the bucket's policy".into(),
         why: error.to_string(),
     };
@@ -201,7 +201,7 @@ impl Grant {
         Ok(Some(Value::from(rest).to_string()))
     }
 
-    fn note(&self, act: Act) -> Note {
+    fn note(&self, act: NoteAction) -> Note {
         let note = Note::new(act)
             .with("bucket", &self.bucket)
             .with("prefix", Some(&self.prefix).filter(|prefix| !prefix.is_empty()));
@@ -221,7 +221,8 @@ pub struct PolicyEdit {
 impl PolicyEdit {
     /// Refused if somebody else has changed the policy meanwhile.
     fn commit(self, cluster: &mut Cluster, context: &dyn Context, note: Note) -> Result<(), Error> {
-        let setting = Setting::Document { name: POLICY.to_owned(), text: self.text, was: Some(self.was) };
+        let setting =
+            BucketSetting::Document { name: POLICY.to_owned(), text: self.text, was: Some(self.was) };
         self.store.call::<()>(Op::SetBucket { bucket: self.bucket, setting })?;
         audit(cluster, context, self.store.id, note);
         Ok(())
@@ -299,7 +300,8 @@ impl Operation for Allow {
         let summary = self.summary(&edited.grant);
         let text = format!("bucket {}: {summary}", edited.grant.bucket);
 
-        let note = edited.grant.note(Act::Allowed).with("read_only", summary.read_only.then_some(true));
+        let note =
+            edited.grant.note(NoteAction::Allowed).with("read_only", summary.read_only.then_some(true));
         edited.commit(cluster, context, note)?;
         done(text)
     }
@@ -355,7 +357,7 @@ impl Operation for Disallow {
             outcome.notes.push(format!("{others} other statement(s) of its policy may allow it still"));
         }
 
-        let note = edited.grant.note(Act::Disallowed);
+        let note = edited.grant.note(NoteAction::Disallowed);
         edited.commit(cluster, context, note)?;
         Ok(outcome)
     }

@@ -3,8 +3,8 @@
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::files::{ShownFs, State, called, own_name, start_command};
-use files_gateway::{Gateway, Setup};
+use admin::files::{FsDetails, VolumeState, display_name, start_command, strip_volume_prefix};
+use files_gateway::{ClientConfig, Gateway};
 use files_protocol::{Credentials, Files, Handle, Op, Reply};
 use meta::note::Note;
 use meta::txn::AdminError;
@@ -19,8 +19,8 @@ use wire::ImageId;
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// How a gateway reaches the same cluster with the same key.
-pub(crate) fn setup(cluster: &Cluster, kind: Kind) -> Result<Setup, Error> {
-    let mut setup = Setup::new(cluster.contact.addresses()?, format!("drystone {}", kind.command()));
+pub(crate) fn setup(cluster: &Cluster, kind: Kind) -> Result<ClientConfig, Error> {
+    let mut setup = ClientConfig::new(cluster.contact.addresses()?, format!("drystone {}", kind.command()));
     setup.transport = cluster.contact.transport.unwrap_or(setup.transport);
     setup.key = cluster.contact.key.clone();
     Ok(setup)
@@ -31,17 +31,19 @@ pub(crate) fn failed(what: &str, error: files_gateway::Error) -> Error {
     match error {
         files_gateway::Error::Open(source) => Error::Admin { what: what.to_owned(), source },
         files_gateway::Error::Cancelled => Error::Interrupted,
-        other => Error::Inside { what: what.to_owned(), why: other.to_string() },
+        other => Error::Volume { what: what.to_owned(), why: other.to_string() },
     }
 }
 
 /// Refuses at once if a volume has no leader and is not about to get one. Returns what errors say cannot be done.
 pub(crate) fn check_led(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<String, Error> {
-    let what = format!("{verb} {}", called(&image.name));
-    let now = ShownFs::one(cluster, image.id)?.status;
+    let what = format!("{verb} {}", display_name(&image.name));
+    let now = FsDetails::read(cluster, image.id)?.status;
     let why = match now.state {
-        State::Served | State::Unserved => now.unserved_because,
-        State::Stopped => Some(format!("it is stopped; {} serves it again", start_command(&image.name))),
+        VolumeState::Served | VolumeState::Unserved => now.unserved_because,
+        VolumeState::Stopped => {
+            Some(format!("it is stopped; {} serves it again", start_command(&image.name)))
+        }
         state => Some(format!("it is {state}")),
     };
 
@@ -78,12 +80,12 @@ impl Leader {
     /// Connects to a file system's leader. Errors say "cannot `verb` file system…".
     pub(crate) fn of(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<Self, Error> {
         let what = check_led(cluster, image, verb)?;
-        let name = own_name(&image.name);
+        let name = strip_volume_prefix(&image.name);
         let gateway =
             Gateway::start(&setup(cluster, Kind::FileSystem)?).map_err(|error| failed(&what, error))?;
         match gateway.block_on(CALL_LIMIT, gateway.open(name)).and_then(|opened| opened) {
             Ok(root) if root.image == image.id => Ok(Self { gateway, root, what }),
-            Ok(_) => Err(Error::Changed { what: called(&image.name) }),
+            Ok(_) => Err(Error::Changed { what: display_name(&image.name) }),
             Err(error) => Err(failed(&what, error)),
         }
     }
@@ -101,7 +103,7 @@ impl Leader {
             Ok(Err(
                 why @ (Refusal::NotFound | Refusal::NotDirectory | Refusal::NameTooLong | Refusal::Invalid),
             )) => Err(Error::refused(what, why.to_string())),
-            Ok(Err(why)) => Err(Error::Inside { what, why: why.to_string() }),
+            Ok(Err(why)) => Err(Error::Volume { what, why: why.to_string() }),
             Err(files_gateway::Error::TimedOut) => Err(silent(what, limit)),
             Err(error) => Err(failed(&what, error)),
         }
@@ -123,7 +125,7 @@ impl Leader {
                 part => all.extend(part),
             }
         }
-        Err(Error::Inside { what: self.what.clone(), why: format!("there are more than {LISTED_MAX}") })
+        Err(Error::Volume { what: self.what.clone(), why: format!("there are more than {LISTED_MAX}") })
     }
 }
 

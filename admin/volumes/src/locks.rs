@@ -10,7 +10,7 @@ use admin::operations::{
 use admin::plan::Plan;
 use clap::Args;
 use files_protocol::{Body, ClientId, HeldLock, LockKind, Op, Reply};
-use meta::note::{Act, Note};
+use meta::note::{Note, NoteAction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -108,8 +108,8 @@ impl Operation for Break {
         context: &dyn Context,
         Eviction { leader, first, count }: Eviction,
     ) -> ApplyResult<Self> {
-        leader.call(leader.root, Op::Expel(first.client), CALL_LIMIT)?;
-        let note = Note::new(Act::BrokeLocks).with("client", &first.label).with("locks", count);
+        leader.call(leader.root, Op::Evict(first.client), CALL_LIMIT)?;
+        let note = Note::new(NoteAction::BrokeLocks).with("client", &first.label).with("locks", count);
         audit(cluster, context, leader.root.image, note);
         done(format!("{count} lock(s) of client {} broken", client_name(first.client)))
     }

@@ -4,7 +4,7 @@ use crate::leader::{CALL_LIMIT, Leader, audit, text};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::files::quota_in_words;
+use admin::files::describe_fs_quota;
 use admin::operations::fields::{self, OrNone, QuotaChange};
 use admin::operations::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
@@ -12,8 +12,8 @@ use admin::operations::{
 use admin::plan::Plan;
 use admin::units::ByteSize;
 use clap::{ArgGroup, Args};
-use files_protocol::{Account, Body, Handle, Kind, Op, Quota, Reply};
-use meta::note::{Act, Note};
+use files_protocol::{Account, Body, FileKind, Handle, Op, Quota, Reply};
+use meta::note::{Note, NoteAction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
@@ -95,9 +95,9 @@ fn directory(leader: &Leader, path: &Path) -> Result<Handle, Error> {
         let found = leader.call(at, Op::Lookup { name: part.as_os_str().as_bytes().to_vec() }, CALL_LIMIT);
         let child = match found {
             Err(Error::Refused { .. }) => None,
-            found => {
-                found?.child.filter(|child| child.kind == Kind::Directory && child.handle.snapshot.is_none())
-            }
+            found => found?
+                .child
+                .filter(|child| child.kind == FileKind::Directory && child.handle.snapshot.is_none()),
         };
         at = child.ok_or_else(|| Error::not_found("directory", path.display()))?.handle;
     }
@@ -229,12 +229,12 @@ impl Operation for Set {
         planned: PlannedQuota,
     ) -> ApplyResult<Self> {
         let now = QuotaUsage::new(&self.store(&planned)?);
-        let limits = quota_in_words(now.quota_bytes, now.quota_files);
+        let limits = describe_fs_quota(now.quota_bytes, now.quota_files);
         let used = ByteSize(now.used_bytes);
 
         let text =
             format!("{} {}: quota {limits}; it has {used} in {} file(s)", now.kind, now.name(), now.files);
-        let note = Note::new(Act::SetInnerQuota).with(now.kind, now.name());
+        let note = Note::new(NoteAction::SetInnerQuota).with(now.kind, now.name());
 
         let note = note.with("quota_bytes", now.quota_bytes).with("files", now.quota_files);
         audit(cluster, context, planned.leader.root.image, note);

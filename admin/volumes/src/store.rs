@@ -3,16 +3,16 @@
 use crate::leader::{CALL_LIMIT, check_led, failed, setup, silent};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::files::own_name;
+use admin::files::strip_volume_prefix;
 use meta::txn::AdminError;
 use placement::files::Kind;
-use s3_gateway::Client;
-use s3_protocol::{AccessKey, Begin, Begun, Bucket, Error as Refusal, Op, POLICY, Reply};
+use s3_gateway::BlockingClient;
+use s3_protocol::{AccessKey, BeginReply, BeginRequest, Bucket, Error as Refusal, Op, POLICY, Reply};
 use wire::ImageId;
 
 /// A connection to the leader of a store.
 pub struct Store {
-    client: Client,
+    client: BlockingClient,
     /// Its volume.
     pub(crate) id: ImageId,
     /// The store's name, without `s3/`.
@@ -27,9 +27,9 @@ impl Store {
         let name = cluster.store_name(name)?;
         let image = cluster.volume(Kind::Store, &name)?;
         let what = check_led(cluster, &image, verb)?;
-        let client =
-            Client::connect(&setup(cluster, Kind::Store)?, image.id).map_err(|error| failed(&what, error))?;
-        Ok(Self { client, id: image.id, name: own_name(&image.name).to_owned(), what })
+        let client = BlockingClient::connect(&setup(cluster, Kind::Store)?, image.id)
+            .map_err(|error| failed(&what, error))?;
+        Ok(Self { client, id: image.id, name: strip_volume_prefix(&image.name).to_owned(), what })
     }
 
     /// Connects as `to_read` does, and refuses a key that may not change the store.
@@ -54,7 +54,7 @@ impl Store {
             Refusal::Unavailable => silent(what, CALL_LIMIT),
             Refusal::NoSpace => Error::NoRoom { what, why: why.to_string() },
             Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
-            Refusal::Io | Refusal::Unsupported => Error::Inside { what, why: why.to_string() },
+            Refusal::Io | Refusal::Unsupported => Error::Volume { what, why: why.to_string() },
             _ => Error::refused(what, why.to_string()),
         }
     }
@@ -94,9 +94,12 @@ impl Store {
 
     /// A bucket and its policy.
     pub(crate) fn bucket(&self, name: &str) -> Result<(Bucket, Option<String>), Error> {
-        let begin =
-            Begin { bucket: Some(name.to_owned()), documents: vec![POLICY.to_owned()], ..Begin::default() };
-        let begun: Begun = self.call(Op::Begin(begin))?;
+        let begin = BeginRequest {
+            bucket: Some(name.to_owned()),
+            documents: vec![POLICY.to_owned()],
+            ..BeginRequest::default()
+        };
+        let begun: BeginReply = self.call(Op::Begin(begin))?;
         let policy = begun.document(POLICY).map(str::to_owned);
         Ok((begun.bucket.ok_or_else(|| Error::not_found("bucket", name))?, policy))
     }

@@ -102,7 +102,7 @@ impl Refused {
 
 /// How an image was asked for.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Wish {
+enum ExportRequest {
     /// By the old option, which has no room for errors.
     ExportName,
     /// To be told of it, or to use it.
@@ -121,7 +121,7 @@ enum State {
     /// An option's data is too long and thrown away.
     Skip { option: u32, left: usize },
     /// Somebody is being asked for this image.
-    Opening { wish: Wish, name: String },
+    Opening { export_request: ExportRequest, name: String },
     /// Somebody is being asked for the images' names.
     Listing,
     /// Somebody is being asked for snapshots.
@@ -267,7 +267,7 @@ impl Handshake {
                 let Ok(name) = std::str::from_utf8(data) else {
                     return Some(Next::Refuse("a name that is no text"));
                 };
-                return Some(self.ask(Wish::ExportName, name));
+                return Some(self.ask(ExportRequest::ExportName, name));
             }
             option::ABORT => {
                 put_answer(out, option, answer::ACK, &[]);
@@ -286,8 +286,10 @@ impl Handshake {
                 self.structured = true;
                 put_answer(out, option, answer::ACK, &[]);
             }
-            option::INFO | option::GO => match decode_wish(data) {
-                Some((name, wants_name)) => return Some(self.ask(Wish::Info { option, wants_name }, name)),
+            option::INFO | option::GO => match decode_export_request(data) {
+                Some((name, wants_name)) => {
+                    return Some(self.ask(ExportRequest::Info { option, wants_name }, name));
+                }
                 None => invalid(out, "not a name and a list of questions"),
             },
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => match self.contexts(option, data) {
@@ -299,8 +301,8 @@ impl Handshake {
         None
     }
 
-    fn ask(&mut self, wish: Wish, name: &str) -> Next {
-        self.state = State::Opening { wish, name: name.to_owned() };
+    fn ask(&mut self, export_request: ExportRequest, name: &str) -> Next {
+        self.state = State::Opening { export_request, name: name.to_owned() };
         Next::Open(name.to_owned())
     }
 
@@ -368,8 +370,8 @@ impl Handshake {
 
     /// The image that was asked for, until `opened`, and whether it is to be used, not only described.
     pub fn chosen(&self) -> Option<(&str, bool)> {
-        let State::Opening { wish, name } = &self.state else { return None };
-        Some((name, !matches!(wish, Wish::Info { option: option::INFO, .. })))
+        let State::Opening { export_request, name } = &self.state else { return None };
+        Some((name, !matches!(export_request, ExportRequest::Info { option: option::INFO, .. })))
     }
 
     /// Whether the client has asked for structured replies.
@@ -379,7 +381,7 @@ impl Handshake {
 
     /// The answer to `Next::Open`. Not for a handshake that has not asked.
     pub fn opened(&mut self, result: Result<Export, Refused>, out: &mut Vec<u8>) -> Next {
-        let State::Opening { wish, name } = std::mem::replace(&mut self.state, State::Head) else {
+        let State::Opening { export_request, name } = std::mem::replace(&mut self.state, State::Head) else {
             return Next::Refuse("an answer without a question");
         };
         let selection = self.selection.as_ref().filter(|selection| selection.export == name);
@@ -387,9 +389,9 @@ impl Handshake {
             .map_or(Agreed { structured: self.structured, ..Agreed::default() }, |selection| {
                 selection.agreed
             });
-        match (wish, result) {
-            (Wish::ExportName, Err(_)) => Next::Refuse("the image cannot be had"),
-            (Wish::ExportName, Ok(export)) => {
+        match (export_request, result) {
+            (ExportRequest::ExportName, Err(_)) => Next::Refuse("the image cannot be had"),
+            (ExportRequest::ExportName, Ok(export)) => {
                 out.extend_from_slice(&export.size_bytes.to_be_bytes());
                 out.extend_from_slice(&self.flags_of(export).to_be_bytes());
                 if !self.no_zeroes {
@@ -397,11 +399,11 @@ impl Handshake {
                 }
                 Next::Transmit(agreed)
             }
-            (Wish::Info { option, .. }, Err(refused)) => {
+            (ExportRequest::Info { option, .. }, Err(refused)) => {
                 refused.put(option, out);
                 Next::Bytes
             }
-            (Wish::Info { option, wants_name }, Ok(export)) => {
+            (ExportRequest::Info { option, wants_name }, Ok(export)) => {
                 let (size, flags) = (export.size_bytes.to_be_bytes(), self.flags_of(export).to_be_bytes());
                 put_answer(out, option, answer::INFO, &[&info::EXPORT.to_be_bytes(), &size, &flags]);
                 let sizes = [SECTOR_BYTES, PREFERRED_BYTES, PAYLOAD_BYTES_MAX].map(u32::to_be_bytes);
@@ -441,7 +443,7 @@ impl Handshake {
 }
 
 /// The data of `INFO` and `GO`: the name, and whether the server's own spelling of it is wanted.
-fn decode_wish(data: &[u8]) -> Option<(&str, bool)> {
+fn decode_export_request(data: &[u8]) -> Option<(&str, bool)> {
     let mut fields = Fields(data);
     let name = fields.string()?;
     let questions = fields.u16()?;

@@ -332,7 +332,7 @@ fn mounted(mountinfo: &str, nodes: &Nodes) -> Vec<(Device, String)> {
         let (numbers, at) = (fields.nth(2)?, fields.nth(1)?);
         let source = after.split(' ').nth(1)?;
         // File systems that span devices have numbers of their own.
-        nodes.get(numbers).or(nodes.get(source)).map(|device| (*device, support_os::procfs::unescaped(at)))
+        nodes.get(numbers).or(nodes.get(source)).map(|device| (*device, support_os::procfs::unescape(at)))
     };
     mountinfo.lines().filter_map(is_there).collect()
 }

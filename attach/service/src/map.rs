@@ -27,7 +27,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::kernel::{Fitness, fitness, stable};
+use support_os::kernel::{UblkSupport, ublk_support, upstream_version};
 use support_os::paths::absolute;
 use wire::ClusterId;
 
@@ -84,7 +84,9 @@ fn default_driver(setting: Option<&str>, socket: &Path) -> Result<Driver, Error>
 
 /// The driver for a new device, if it can be used.
 fn choose(store: &Store, wanted: Driver) -> Result<Driver, MapError> {
-    let is_unfit = || stable(Path::new("/")).map_or(Fitness::Unfit, fitness) == Fitness::Unfit;
+    let is_unfit = || {
+        upstream_version(Path::new("/")).map_or(UblkSupport::Unusable, ublk_support) == UblkSupport::Unusable
+    };
     match wanted {
         Driver::Ublk if is_unfit() => Err(MapError::UnfitKernel),
         Driver::Ublk if !store.is_served() => Err(MapError::NobodyServes),

@@ -5,7 +5,7 @@ use crate::own_image::is_over;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use std::time::Duration;
-use support_os::deadline::comes_true;
+use support_os::deadline::poll_until;
 pub use support_os::process::become_io_flusher;
 
 /// How long a process that is replaced may take to end after each signal: what its unit allows.
@@ -20,7 +20,7 @@ pub fn replace(pid: Pid) -> Result<(), Error> {
             Ok(()) | Err(Errno::SRCH) => {}
             Err(error) => return Err(Error::io(format!("tell {what}"), error.into())),
         }
-        if comes_true(END_LIMIT, LOOK, || is_over(pid)) {
+        if poll_until(END_LIMIT, LOOK, || is_over(pid)) {
             return Ok(());
         }
     }

@@ -191,17 +191,17 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         stop: Arc::default(),
     };
     let machines = args.vhost_user.clone().map(|dir| Machines::start(dir, setup)).transpose()?;
-    Notifier::default().serves(&[]);
+    Notifier::default().report_serving(&[]);
     context.announce(&format!("serving images at {}", places.join(" and ")))?;
 
-    while !stop.asked() {
+    while !stop.is_requested() {
         threads.turn()?;
         if keys.as_ref().is_some_and(KeyFile::has_changed) {
             threads.tell(|| Command::CloseRevoked);
         }
     }
 
-    notify::stopping();
+    notify::report_stopping();
     drop((socket, pages_socket));
     machines.iter().for_each(Machines::stop);
     threads.tell(|| Command::Stop);

@@ -42,7 +42,7 @@ fn lines(now: &[ImageUsage], before: &[ImageUsage], seconds: f64) -> Vec<Line> {
         Line {
             image: image.name.clone(),
             connections: image.handles,
-            rates: Rates::of(
+            rates: Rates::from_work(
                 &usage.reads.since(&earlier.reads),
                 &usage.writes.since(&earlier.writes),
                 seconds,
@@ -79,7 +79,8 @@ impl Meter {
 }
 
 fn look(pages: &Path) -> Result<Vec<ImageUsage>, Error> {
-    let page = UnixStream::connect(pages).and_then(|stream| scrape::ask(stream, "drystone", "/images"));
+    let page =
+        UnixStream::connect(pages).and_then(|stream| scrape::page_from_stream(stream, "drystone", "/images"));
     let page = page.map_err(|source| {
         Error::refused(
             format!("ask `drystone attach` at {}", pages.display()),

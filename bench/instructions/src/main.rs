@@ -19,7 +19,7 @@ use placement::{PgRecord, PgWord, Pool};
 use reactor::{DiskIndex, DiskInfo, Env, Event, Mono, Service};
 use sim_env::clock::{NodeClock, SEC, US};
 use sim_env::disk::DiskProfile;
-use sim_env::universe::{CoreIdx, CoreSpec, DiskId, Step, Universe};
+use sim_env::universe::{CoreIdx, CoreSpec, DiskId, StepOutcome, Universe};
 use std::cell::RefCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
@@ -57,10 +57,10 @@ enum Failed {
 }
 
 /// What the cores told their nodes' control cores.
-type Told = Rc<RefCell<Vec<CoreMsg>>>;
+type ControlInbox = Rc<RefCell<Vec<CoreMsg>>>;
 
 /// A control core that only listens.
-struct Control(Told);
+struct Control(ControlInbox);
 
 impl Service for Control {
     fn start(&mut self, _: &mut dyn Env) {}
@@ -150,7 +150,12 @@ fn keyring() -> Keyring {
 }
 
 /// Starts a node; returns the core of each lane.
-fn spawn(universe: &mut Universe, node: u64, lanes: &[Lane], told: &Told) -> Result<Vec<CoreIdx>, Failed> {
+fn spawn(
+    universe: &mut Universe,
+    node: u64,
+    lanes: &[Lane],
+    told: &ControlInbox,
+) -> Result<Vec<CoreIdx>, Failed> {
     let host = universe.add_host(ip(node), NodeClock::default());
     let control = Box::new(Control(told.clone()));
     universe
@@ -227,7 +232,7 @@ fn update(lane: Lane) -> PgUpdate {
 
 fn until(universe: &mut Universe, what: &'static str, mut done: impl FnMut() -> bool) -> Result<(), Failed> {
     while !done() {
-        if universe.step() == Step::Empty || universe.now > LIMIT_NS {
+        if universe.step() == StepOutcome::Empty || universe.now > LIMIT_NS {
             return Err(Failed::Late(what));
         }
     }
@@ -254,7 +259,7 @@ fn run() -> Result<(), Failed> {
     };
     let count = count / lanes.len() as u64;
     let mut universe = Universe::new(1);
-    let told = Told::default();
+    let told = ControlInbox::default();
     let mut cores = Vec::new();
     for node in 1..=NODES {
         cores.push(spawn(&mut universe, node, &lanes, &told)?);

@@ -4,8 +4,8 @@ use super::client::{ACCESS_KEY, SECRET, key_of};
 use super::failed;
 use crate::setting::{Build, POOL, Setting, Shape, io};
 use admin::Error;
-use s3_gateway::Client;
-use s3_protocol::{AccessKey, Begin, Begun, Deleted, Name, Op, Stored};
+use s3_gateway::BlockingClient;
+use s3_protocol::{AccessKey, BeginReply, BeginRequest, DeletedVersion, ObjectName, Op, StoredVersion};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ pub struct Server {
     pub address: SocketAddr,
     pub log: PathBuf,
     /// Drystone's node, and a way to the leader of its store.
-    pub own: Option<(Client, Setting)>,
+    pub own: Option<(BlockingClient, Setting)>,
     _dir: tempfile::TempDir,
 }
 
@@ -67,7 +67,8 @@ impl Server {
                 let controls =
                     cluster.split(',').map(str::parse).collect::<Result<_, _>>().map_err(failed)?;
                 let client =
-                    Client::connect(&files_gateway::Setup::new(controls, "bench"), image).map_err(failed)?;
+                    BlockingClient::connect(&files_gateway::ClientConfig::new(controls, "bench"), image)
+                        .map_err(failed)?;
                 own = Some((client, setting));
                 drystone(&[
                     "serve",
@@ -156,30 +157,35 @@ impl Drop for Server {
 
 /// Puts empty objects without HTTP, which is faster. With `is_kept` the bucket gets versions, and the others are deleted again.
 pub fn fill(
-    client: &Client,
+    client: &BlockingClient,
     bucket: &str,
     numbers: std::ops::Range<u64>,
     is_kept: Option<fn(u64) -> bool>,
 ) -> Result<(), Error> {
-    let begin = Begin { bucket: Some(bucket.into()), ..Begin::default() };
-    let begun: Begun = client.call(Op::Begin(begin)).map_err(failed)?;
+    let begin = BeginRequest { bucket: Some(bucket.into()), ..BeginRequest::default() };
+    let begun: BeginReply = client.call(Op::Begin(begin)).map_err(failed)?;
     let (bucket, numbers) =
         (begun.bucket.ok_or_else(|| failed("a bucket is gone"))?.id, RefCell::new(numbers));
     if is_kept.is_some() {
-        let setting = s3_protocol::Setting::Versioning(true);
+        let setting = s3_protocol::BucketSetting::Versioning(true);
         client.call::<()>(Op::SetBucket { bucket, setting }).map_err(failed)?;
     }
     let next = || numbers.borrow_mut().next();
     let filled = client.block_on(async |store| {
         let filler = async |_| {
             while let Some(number) = next() {
-                let name = || Name::new(bucket, key_of(number));
+                let name = || ObjectName::new(bucket, key_of(number));
                 let (data, details, condition) = Default::default();
-                store.call::<Stored>(Op::Put { name: name(), data, details, condition }).await?;
+                store.call::<StoredVersion>(Op::Put { name: name(), data, details, condition }).await?;
                 if is_kept.is_some_and(|is_kept| !is_kept(number)) {
                     let (version, condition, bypasses_governance) = Default::default();
                     store
-                        .call::<Deleted>(Op::Delete { name: name(), version, condition, bypasses_governance })
+                        .call::<DeletedVersion>(Op::Delete {
+                            name: name(),
+                            version,
+                            condition,
+                            bypasses_governance,
+                        })
                         .await?;
                 }
             }

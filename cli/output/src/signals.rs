@@ -14,5 +14,5 @@ pub fn stop_on_signals() -> std::io::Result<Stop> {
         signal_hook::flag::register_conditional_default(signal, flag.clone())?;
         signal_hook::flag::register(signal, flag.clone())?;
     }
-    Ok(Stop::by(flag))
+    Ok(Stop::from_flag(flag))
 }

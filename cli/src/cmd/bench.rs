@@ -2,7 +2,7 @@
 
 use super::{Global, Table};
 use admin::Error;
-use admin::bench::{Bench, Breakdown, Report};
+use admin::bench::{Bench, BenchReport, Breakdown};
 use admin::units::ByteSize;
 use clap::Args;
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn ms(us: f64) -> String {
     format!("{:.3}ms", us / 1e3)
 }
 
-fn text(report: &Report) -> String {
+fn text(report: &BenchReport) -> String {
     let table = Table::of(&report.workloads)
         .with("WORKLOAD", |row| row.workload)
         .with(">OPS/S", |row| format!("{:.0}", row.operations_per_second))

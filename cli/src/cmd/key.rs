@@ -3,8 +3,8 @@
 use super::{Global, Table, or_dash};
 use crate::consent::WithConsent;
 use admin::Error;
-use admin::access::rights_in_words;
-use admin::operations::key::{self, Change, Create, Finish, Listed, Remove, Set};
+use admin::access::describe_rights;
+use admin::operations::key::{self, Change, Create, Finish, ListedKey, Remove, Set};
 use clap::Subcommand;
 use meta::date::date;
 use meta::txn::first_of;
@@ -71,8 +71,8 @@ pub fn run(global: &Global, command: KeyCommand) -> Result<(), Error> {
     }
 }
 
-fn table(keys: &[Listed]) -> String {
-    let connected = |key: &Listed| {
+fn table(keys: &[ListedKey]) -> String {
+    let connected = |key: &ListedKey| {
         let in_short = |one: &Connected| {
             let who = one
                 .program
@@ -93,7 +93,7 @@ fn table(keys: &[Listed]) -> String {
             if key.secrets.is_empty() {
                 "none: its record cannot be read".to_owned()
             } else {
-                rights_in_words(&key.rights)
+                describe_rights(&key.rights)
             }
         })
         .with(">SECRETS", |key| key.secrets.len())

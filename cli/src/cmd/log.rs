@@ -2,7 +2,7 @@
 
 use super::{Global, Table, or_dash};
 use admin::Error;
-use admin::audit::{self, Filter, Line, Since};
+use admin::audit::{self, LogEntry, LogFilter, Since};
 use meta::date::date;
 
 /// Entries that are shown unless `-n` or `--since` says otherwise.
@@ -30,11 +30,11 @@ pub struct LogArgs {
 /// Runs the command.
 pub fn run(global: &Global, LogArgs { name, last, since, key }: LogArgs) -> Result<(), Error> {
     let last = last.or(since.is_none().then_some(USUAL_COUNT)).filter(|last| *last > 0);
-    let lines = audit::read(&mut global.connect()?, &Filter { last, since, key, name })?;
+    let lines = audit::read(&mut global.connect()?, &LogFilter { last, since, key, name })?;
     let table = Table::of(&lines)
         .with("TIME", |line| date(line.entry.at_ms))
-        .with("KEY", Line::who)
-        .with("FROM", |line| or_dash(line.from()))
+        .with("KEY", LogEntry::key_name)
+        .with("FROM", |line| or_dash(line.origin()))
         .with("WHAT", |line| &line.text);
     global.either(&lines, &if lines.is_empty() { "no entries".into() } else { table.text() })
 }

@@ -6,7 +6,7 @@ use super::voters::{self, VotersCommand};
 use super::{Global, output};
 use crate::consent::WithConsent;
 use admin::Error;
-use admin::access::hide_secrets;
+use admin::access::redact_secrets;
 use admin::cluster::Cluster;
 use admin::operations::raw::{Delete, Put};
 use admin::operations::repair::ConfirmRestore;
@@ -146,7 +146,7 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
 }
 
 fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: bool) -> Result<(), Error> {
-    let mut items = Vec::from_iter(cluster.range(prefix)?.into_iter().map(hide_secrets));
+    let mut items = Vec::from_iter(cluster.range(prefix)?.into_iter().map(redact_secrets));
     items.retain(|item| !exact || item.key == prefix);
     if exact && items.is_empty() {
         return Err(Error::not_found("key", prefix));
@@ -165,7 +165,7 @@ fn watch(global: &Global, cluster: &mut Cluster, prefix: &str, events: Option<u6
     let mut left = events.unwrap_or(u64::MAX);
     cluster.watch(prefix, |revision, changes| {
         let shown = changes.iter().cloned().map(|change| match change {
-            Change::Put(item) => Change::Put(hide_secrets(item)),
+            Change::Put(item) => Change::Put(redact_secrets(item)),
             deletion => deletion,
         });
 

@@ -95,8 +95,8 @@ fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
             Some(DrainScope::Primaries) => "of primaries",
             Some(DrainScope::Everything) => "of everything",
         })
-        .with(">PRIMARIES", |line| line.holds.primaries)
-        .with(">COPIES", |line| line.holds.copies)
+        .with(">PRIMARIES", |line| line.pg_counts.primaries)
+        .with(">COPIES", |line| line.pg_counts.copies)
         .with(">USED", |line| ByteSize(line.used_bytes))
         .with(">SIZE", |line| ByteSize(line.size_bytes))
         .with("VERSION", |line| &line.node.version);

@@ -4,7 +4,7 @@ use super::{Global, Table};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::listings::{PgLine, PgListing};
+use admin::listings::{ListedPg, PgListing};
 use admin::operations::Operation;
 use admin::operations::repair::AcceptPg;
 use admin::operations::scrub::{Repair, Scrub};
@@ -71,7 +71,7 @@ fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<()
         record.acting.iter().map(name).collect::<Vec<_>>().join(",")
     };
 
-    let stat = |line: &PgLine| line.stat.clone().unwrap_or_default();
+    let stat = |line: &ListedPg| line.stat.clone().unwrap_or_default();
     let table = Table::of(&lines)
         .with("PG", |line| line.pg)
         .with("STATE", |line| {
@@ -95,6 +95,6 @@ fn ago(at_ms: u64) -> String {
 
     format!(
         "{} ago",
-        admin::units::rounded(support_os::deadline::wall_ms().saturating_sub(at_ms) / 1000, "d")
+        admin::units::format_elapsed(support_os::deadline::wall_ms().saturating_sub(at_ms) / 1000, "d")
     )
 }

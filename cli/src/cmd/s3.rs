@@ -8,7 +8,7 @@ use super::{Consent, Global, or_dash, or_unknown};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::files::{ShownStore, limits_in_words};
+use admin::files::{StoreDetails, describe_quota};
 use admin::operations::snapshot::Schedule;
 use admin::operations::stores;
 use admin::units::{ByteSize, Seconds};
@@ -120,23 +120,23 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
 }
 
 fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
-    let all = ShownStore::all(cluster)?;
+    let all = StoreDetails::read_all(cluster)?;
     let table =
         volume::columns(&all, |store| (&store.name, &store.status, store.used_bytes, store.quota_bytes))
             .with(">OBJECTS", |line| or_unknown(line.objects))
             .with(">PORT", |line| or_dash(line.port))
             .with("ENDPOINT", |line| or_dash(line.endpoint.as_ref()));
     global.either(&all, &table.text())?;
-    global.remark(all.iter().filter(|line| line.port.is_some()).filter_map(ShownStore::obstacle));
+    global.remark(all.iter().filter(|line| line.port.is_some()).filter_map(StoreDetails::obstacle));
     Ok(())
 }
 
 fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), Error> {
     let name = cluster.store_name(name)?;
     let id = cluster.volume(Kind::Store, &name)?.id;
-    let about @ ShownStore { name, status, of_image, .. } = &ShownStore::one(cluster, id)?;
+    let about @ StoreDetails { name, status, attributes: of_image, .. } = &StoreDetails::read(cluster, id)?;
     let settings = [
-        format!("quota     {}", limits_in_words(about.quota_bytes, about.quota_objects, "objects")),
+        format!("quota     {}", describe_quota(about.quota_bytes, about.quota_objects, "objects")),
         format!("deleted   data stays for {}", Seconds(about.keep_deleted_s)),
     ];
 

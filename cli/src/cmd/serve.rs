@@ -107,7 +107,7 @@ pub struct ConsoleArgs {
 
 /// Runs `console`.
 pub fn console(global: &Global, args: &ConsoleArgs) -> Result<(), Error> {
-    let link = api::console::link(&mut global.connect()?, args.api)?;
+    let link = api::console::request_link(&mut global.connect()?, args.api)?;
     global.either(&link, &link.url)?;
     global.remark([format!("it logs in once, within {}", Seconds(link.expires_s))]);
     global.remark(link.why_not.iter().map(|why| format!("the page changes nothing: {why}")));

@@ -4,7 +4,7 @@
 use super::{Global, Table, or_dash, output};
 use admin::Error;
 use admin::cluster::addresses;
-use admin::health::{ClusterStatus, Health, SERVE_PATIENCE, probes};
+use admin::health::{ClusterStatus, Health, INACTIVE_GRACE, probes};
 use admin::links::{self, NodeLinks};
 use admin::units::ByteSize;
 use clap::Args;
@@ -54,7 +54,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
             Duration::from_secs(seconds),
             |status| status.pools.is_empty() || status.is_clean(),
         ),
-        None => ClusterStatus::watched(&mut cluster, SERVE_PATIENCE),
+        None => ClusterStatus::read_with_grace(&mut cluster, INACTIVE_GRACE),
     };
 
     let mut status = match status {
@@ -111,7 +111,7 @@ fn text(status: &ClusterStatus) -> String {
     lines.extend(status.notes.iter().map(|note| format!("  note: {note}")));
     lines.push(format!("\n{}\n\n{}", nodes.text(), pools.text()));
     lines.extend(status.pgs.by_state.iter().map(|(state, count)| format!("  {count} {state}")));
-    lines.extend(status.files.line().map(|line| format!("\n{line}")));
+    lines.extend(status.files.summary().map(|line| format!("\n{line}")));
     lines.join("\n")
 }
 

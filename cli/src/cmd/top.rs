@@ -2,7 +2,7 @@
 
 use super::{Columns, Global, Table, or_dash, output};
 use admin::Error;
-use admin::rates::{Meter, Order, Rates, Sample};
+use admin::rates::{RateMeter, RateMetric, RateSample, Rates};
 use admin::units::ByteSize;
 use clap::Args;
 use serde::Serialize;
@@ -79,7 +79,7 @@ pub struct TopArgs {
     pub rounds: Rounds,
     /// What makes an image or a node busy: operations or bytes
     #[arg(long, value_name = "MEASURE", default_value = "operations")]
-    pub sort: Order,
+    pub sort: RateMetric,
     /// Show this many of the busiest images. The table of nodes is as long at most
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub limit: u8,
@@ -88,7 +88,7 @@ pub struct TopArgs {
 /// Runs the command.
 pub fn run(global: &Global, args: &TopArgs) -> Result<(), Error> {
     let mut cluster = global.connect()?;
-    let mut meter = Meter::default();
+    let mut meter = RateMeter::default();
     meter.sample(&mut cluster)?;
     let poll = || {
         let mut sample = meter.sample(&mut cluster)?;
@@ -99,11 +99,11 @@ pub fn run(global: &Global, args: &TopArgs) -> Result<(), Error> {
     args.rounds.show(global, poll, |sample| text(sample, args))
 }
 
-fn text(sample: &Sample, args: &TopArgs) -> String {
+fn text(sample: &RateSample, args: &TopArgs) -> String {
     let mut nodes =
         Vec::from_iter(sample.nodes.iter().map(|one| (format!("{} {}", one.node, one.name), one.rates)));
     if nodes.len() > args.limit.into() {
-        nodes.sort_by(|a, b| b.1.by(args.sort).total_cmp(&a.1.by(args.sort)));
+        nodes.sort_by(|a, b| b.1.total(args.sort).total_cmp(&a.1.total(args.sort)));
         nodes.truncate(args.limit.into());
     }
 

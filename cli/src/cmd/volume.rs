@@ -5,8 +5,8 @@ use super::{Columns, Consent, Global, Table, or_dash, or_unknown};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::family::{Period, ShownImage};
-use admin::files::{OfImage, ShownFs, ShownStore, Status, volume_name};
+use admin::family::{ImageDetails, ScheduleRule};
+use admin::files::{FsDetails, ImageAttributes, StoreDetails, VolumeStatus, volume_image_name};
 use admin::operations::{Operation, Outcome, clone, fields, image};
 use admin::units::ByteSize;
 use admin_volumes::check::{CheckedStore, VolumeCheck};
@@ -21,13 +21,13 @@ pub(super) struct Volumes<'a> {
 
 impl Volumes<'_> {
     /// Prints the outcome of an operation on an image as that of a volume.
-    fn report(self, outcome: Option<Outcome<ShownImage>>) -> Result<(), Error> {
+    fn report(self, outcome: Option<Outcome<ImageDetails>>) -> Result<(), Error> {
         let Some(Outcome { reply, text, .. }) = outcome else { return Ok(()) };
         if self.kind != Kind::Store {
-            return self.global.either(&ShownFs::one(self.cluster, reply.image.id)?, &text);
+            return self.global.either(&FsDetails::read(self.cluster, reply.image.id)?, &text);
         }
 
-        let store = ShownStore::one(self.cluster, reply.image.id)?;
+        let store = StoreDetails::read(self.cluster, reply.image.id)?;
         self.global.either(&store, &text)?;
         self.global.remark(store.obstacle());
         Ok(())
@@ -47,7 +47,7 @@ impl Volumes<'_> {
     pub fn rename(self, change: WithConsent<RenameArgs>) -> Result<(), Error> {
         let rename = image::Rename {
             name: self.cluster.volume(self.kind, &change.request.name)?.name,
-            new_name: volume_name(self.kind, &change.request.new_name),
+            new_name: volume_image_name(self.kind, &change.request.new_name),
             force: false,
         };
 
@@ -62,7 +62,8 @@ impl Volumes<'_> {
 
     pub fn clone_to(self, change: WithConsent<CloneArgs>) -> Result<(), Error> {
         let CloneArgs { snapshot, new_name, pool, labels } = change.request;
-        let to = clone::Destination { name: volume_name(self.kind, &new_name), pool, size: None, labels };
+        let to =
+            clone::Destination { name: volume_image_name(self.kind, &new_name), pool, size: None, labels };
         let snapshot = self.cluster.volume_spec(self.kind, &snapshot)?;
 
         let outcome =
@@ -134,7 +135,7 @@ pub struct CloneArgs {
 }
 
 /// A volume's name, its status, the bytes that it uses, and its quota of them.
-type Row<'a> = (&'a str, &'a Status, Option<u64>, Option<u64>);
+type Row<'a> = (&'a str, &'a VolumeStatus, Option<u64>, Option<u64>);
 
 /// The columns with which `fs ls` and `s3 ls` begin.
 pub(super) fn columns<T>(all: &[T], of: fn(&T) -> Row<'_>) -> Columns<'_, T> {
@@ -150,7 +151,7 @@ pub(super) fn columns<T>(all: &[T], of: fn(&T) -> Row<'_>) -> Columns<'_, T> {
 /// The lines with which `fs info` and `s3 info` begin. `why` follows the state; `settings` and `used` are each kind's own.
 pub(super) fn info_lines(
     (kind, name): (Kind, &str),
-    (status, image): (&Status, &OfImage),
+    (status, image): (&VolumeStatus, &ImageAttributes),
     why: &str,
     settings: &[String],
     used: Option<String>,
@@ -168,7 +169,7 @@ pub(super) fn info_lines(
     lines.extend(status.leader.iter().map(|host| format!("leader    {host}")));
     lines.extend(image.parent.iter().map(|parent| format!("parent    {parent}")));
     if !image.schedule.is_empty() {
-        lines.push(format!("schedule  {}", Period::in_words(&image.schedule)));
+        lines.push(format!("schedule  {}", ScheduleRule::describe_all(&image.schedule)));
     }
 
     lines.extend(image.labels.iter().map(|(key, value)| format!("label     {key}={value}")));

@@ -44,7 +44,7 @@ pub enum KeySourceError {
 }
 
 #[derive(Clone, Debug)]
-enum Place {
+enum KeyLocation {
     None,
     Given(Result<Key, KeyError>),
     /// It has to be there.
@@ -55,7 +55,7 @@ enum Place {
 
 /// Where a client finds its key. A file is read again twice a second: replace it, and the client changes over without a pause.
 #[derive(Clone, Debug)]
-pub struct KeySource(Place);
+pub struct KeySource(KeyLocation);
 
 impl Default for KeySource {
     fn default() -> Self {
@@ -84,14 +84,14 @@ impl KeySource {
     /// `/etc/drystone/client.key`, or else as `node_file`.
     #[doc(hidden)]
     pub fn or_node_file(path: impl Into<PathBuf>) -> Self {
-        Self(Place::IfThere(Some(CLIENT_FILE.into()), path.into()))
+        Self(KeyLocation::IfThere(Some(CLIENT_FILE.into()), path.into()))
     }
 
     /// What the variables say, if anything.
     #[doc(hidden)]
     pub fn named() -> Option<Self> {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let given = || set(VARIABLE).map(|text| Self(Place::Given(text.to_string_lossy().parse())));
+        let given = || set(VARIABLE).map(|text| Self(KeyLocation::Given(text.to_string_lossy().parse())));
         set(FILE_VARIABLE).map(Self::file).or_else(given)
     }
 
@@ -110,52 +110,52 @@ impl KeySource {
         // A pipe can be read only once.
         match path.metadata().is_ok_and(|found| !found.is_file()).then(|| read(&path)) {
             Some(Ok(key)) => Self::key(key),
-            _ => Self(Place::File(path)),
+            _ => Self(KeyLocation::File(path)),
         }
     }
 
     /// This key, for good.
     pub fn key(key: Key) -> Self {
-        Self(Place::Given(Ok(key)))
+        Self(KeyLocation::Given(Ok(key)))
     }
 
     /// No key: for an open cluster.
     pub fn none() -> Self {
-        Self(Place::None)
+        Self(KeyLocation::None)
     }
 
     /// A node's file `secret`, once it is there, and only if the cluster says that it is that node's.
     pub fn node_file(path: impl Into<PathBuf>) -> Self {
-        Self(Place::IfThere(None, path.into()))
+        Self(KeyLocation::IfThere(None, path.into()))
     }
 
     /// The same where the cluster is known to be that node's: nobody else can then pose as an open cluster. Who cannot read
     /// that file may have `/etc/drystone/client.key`.
     #[doc(hidden)]
     pub fn own_node(path: impl Into<PathBuf>) -> Self {
-        Self(Place::IfThere(Some(path.into()), CLIENT_FILE.into()))
+        Self(KeyLocation::IfThere(Some(path.into()), CLIENT_FILE.into()))
     }
 
     /// The file that was named, if any.
     pub fn path(&self) -> Option<&Path> {
-        if let Place::File(path) = &self.0 { Some(path) } else { None }
+        if let KeyLocation::File(path) = &self.0 { Some(path) } else { None }
     }
 
     /// Whether a key that was named can be read now.
     pub fn check(&self) -> Result<(), KeySourceError> {
         match &self.0 {
-            Place::File(path) if path.to_string_lossy().parse::<Key>().is_ok() => {
+            KeyLocation::File(path) if path.to_string_lossy().parse::<Key>().is_ok() => {
                 Err(KeySourceError::KeyAsName)
             }
-            Place::File(path) => read(path).map(drop),
-            Place::Given(Err(source)) => {
+            KeyLocation::File(path) => read(path).map(drop),
+            KeyLocation::Given(Err(source)) => {
                 Err(KeySourceError::Text { place: VARIABLE.to_owned(), source: *source })
             }
-            Place::IfThere(Some(path), _) if path == Path::new(CLIENT_FILE) => match read(path) {
+            KeyLocation::IfThere(Some(path), _) if path == Path::new(CLIENT_FILE) => match read(path) {
                 Err(error @ KeySourceError::Text { .. }) => Err(error),
                 _ => Ok(()),
             },
-            Place::None | Place::Given(Ok(_)) | Place::IfThere(..) => Ok(()),
+            KeyLocation::None | KeyLocation::Given(Ok(_)) | KeyLocation::IfThere(..) => Ok(()),
         }
     }
 
@@ -164,9 +164,9 @@ impl KeySource {
     #[allow(clippy::disallowed_methods, reason = "the library around the client, outside the seam")]
     pub fn node_secrets(&self, cluster: ClusterId) -> Option<NodeSecrets> {
         let paths = match &self.0 {
-            Place::File(path) => vec![path],
-            Place::IfThere(first, second) => first.iter().chain([second]).collect(),
-            Place::None | Place::Given(_) => Vec::new(),
+            KeyLocation::File(path) => vec![path],
+            KeyLocation::IfThere(first, second) => first.iter().chain([second]).collect(),
+            KeyLocation::None | KeyLocation::Given(_) => Vec::new(),
         };
         let read = |path| serde_json::from_slice::<NodeSecrets>(&std::fs::read(path).ok()?).ok();
         paths.into_iter().filter_map(read).find(|secrets| secrets.cluster == cluster)
@@ -176,10 +176,10 @@ impl KeySource {
     #[doc(hidden)]
     pub fn now(&self, cluster: Option<ClusterId>) -> Option<Key> {
         match &self.0 {
-            Place::None => None,
-            Place::Given(key) => key.ok(),
-            Place::File(path) => read(path).ok(),
-            Place::IfThere(first, second) => first
+            KeyLocation::None => None,
+            KeyLocation::Given(key) => key.ok(),
+            KeyLocation::File(path) => read(path).ok(),
+            KeyLocation::IfThere(first, second) => first
                 .as_deref()
                 .and_then(|path| read(path).ok())
                 .or_else(|| cluster.and_then(|cluster| read(second).ok().filter(|key| key.is_of(cluster)))),

@@ -6,7 +6,7 @@
 
 use super::Control;
 use crate::error::AdminError;
-use crate::me::Me;
+use crate::me::ClientIdentity;
 use reactor::session::{Link, Refusal};
 use reactor::{Env, Event, Mono};
 use std::net::SocketAddr;
@@ -18,7 +18,6 @@ const ANSWER_MS: u64 = 250;
 /// How many are greeted at most: a person names a few.
 const ASKED_MAX: usize = 16;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct ClusterIdCheck {
     /// Whom this client belongs to, and where it was told so.
@@ -57,7 +56,12 @@ impl Control {
     }
 
     /// Takes an event of such a connection; whether it was one.
-    pub(crate) fn id_check_event(&mut self, env: &mut dyn Env, event: &Event, me: &mut Me) -> bool {
+    pub(crate) fn id_check_event(
+        &mut self,
+        env: &mut dyn Env,
+        event: &Event,
+        me: &mut ClientIdentity,
+    ) -> bool {
         let conn = match event {
             Event::Connected { conn } | Event::Closed { conn, .. } | Event::Frame { conn, .. } => *conn,
             _ => return false,

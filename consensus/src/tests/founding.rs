@@ -246,7 +246,7 @@ fn all_regions_gone_and_disks_in_use_is_for_a_person() {
     assert!(w.slots.iter().all(|slot| slot.env.copy().is_blank()));
     // A command gives the first one a state; the others are filled from it.
     w.crash(1);
-    let begin = crate::region::Beginning {
+    let begin = crate::region::Bootstrap {
         cluster: super::world::CLUSTER,
         node: World::id(1),
         voters: (0..3).map(World::address).collect(),

@@ -9,7 +9,7 @@ use crate::bounds::{META_TICK_MS, REQUEST_DEADLINE_MS};
 use crate::codec::{Body, Packet};
 use crate::kv::key_value;
 use crate::planted::Planted;
-use crate::{Item, Lack, MetaConfig, MetaError, MetaNode, MetaOutput, Standing};
+use crate::{Item, MetaConfig, MetaError, MetaNode, MetaOutput, Standing, WaitReason};
 use reactor::{
     Arena, Buffers, Clock, ConnId, Disk, DiskError, DiskIndex, DiskInfo, DiskOp, Frame, Framing, Full, IoBuf,
     Mesh, MeshMsg, Mono, Net, NetError, Rng, Timers, Token, WallMs,
@@ -550,8 +550,8 @@ impl World {
                     assert_eq!(Some(known), leader, "two leaders in term {term}");
                 }
             }
-            MetaOutput::Waits(Lack::Blank) => {}
-            MetaOutput::Waits(Lack::Lost(error)) | MetaOutput::Failed(error) => {
+            MetaOutput::Waits(WaitReason::Blank) => {}
+            MetaOutput::Waits(WaitReason::Lost(error)) | MetaOutput::Failed(error) => {
                 self.slots[node].failed = Some(error);
             }
         }

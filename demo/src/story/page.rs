@@ -7,7 +7,7 @@ use admin::Error;
 use admin::error::doing;
 use admin::words::shell_word;
 use support_os::deadline::{Deadline, Stopwatch};
-use support_os::process::{last_lines, wait_for_end};
+use support_os::process::{last_lines, wait_for_exit};
 
 impl Demo<'_> {
     /// The service, and what is to be said of it.
@@ -39,7 +39,7 @@ impl Demo<'_> {
                     format!("The page: {link}\nThat link logs in once; {again} prints another."),
                 ));
             }
-            if wait_for_end(&mut service.0, Deadline::after(REFRESH)).map_err(doing("wait"))?.is_some()
+            if wait_for_exit(&mut service.0, Deadline::after(REFRESH)).map_err(doing("wait"))?.is_some()
                 || watch.elapsed() > STEP_LIMIT
             {
                 return Err(Error::refused(

@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use support_os::deadline::{Deadline, Stopwatch};
-use support_os::process::{last_lines, wait_for_end};
+use support_os::process::{last_lines, wait_for_exit};
 
 const IMAGE: &str = "disk2";
 pub(super) const SOCKET: &str = "nbd.sock";
@@ -100,7 +100,7 @@ impl Demo<'_> {
         while !is_served(&service.socket) {
             self.stop.check()?;
             let ended =
-                wait_for_end(&mut service.child.0, Deadline::after(REFRESH)).map_err(doing("wait"))?;
+                wait_for_exit(&mut service.child.0, Deadline::after(REFRESH)).map_err(doing("wait"))?;
             if ended.is_some() || watch.elapsed() > STEP_LIMIT {
                 let why = format!("it does not serve:\n{}", last_lines(&log));
                 return Err(Error::refused("start drystone attach", why));

@@ -4,9 +4,9 @@
 use super::served::{Child, said};
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
 use admin::Error;
-use admin::files::ShownFs;
-use files_gateway::{Gateway, Setup};
-use files_protocol::{Create, Credentials, Files, Handle, Kind, Op};
+use admin::files::FsDetails;
+use files_gateway::{ClientConfig, Gateway};
+use files_protocol::{Create, Credentials, FileKind, Files, Handle, Op};
 use std::fmt::Display;
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
@@ -47,7 +47,8 @@ impl Demo<'_> {
         };
         let mut services: Vec<(&str, Child)> =
             SERVICES.into_iter().map(start).collect::<Result<_, Error>>()?;
-        let gateway = &Gateway::start(&Setup::new(self.fleet.controls(), "drystone demo")).map_err(failed)?;
+        let gateway =
+            &Gateway::start(&ClientConfig::new(self.fleet.controls(), "drystone demo")).map_err(failed)?;
         let (root, mut longest) = (self.wait(gateway, gateway.open(NAME))?, Duration::ZERO);
         for number in 1..=FILES {
             if number == FILES / 2 {
@@ -57,7 +58,7 @@ impl Demo<'_> {
                 longest = Duration::ZERO;
             }
             let (watch, create) =
-                (Stopwatch::start(), Op::Create(Create::new(&name(number), Kind::File, 0o644)));
+                (Stopwatch::start(), Op::Create(Create::new(&name(number), FileKind::File, 0o644)));
             self.wait(gateway, gateway.call(&Credentials::default(), root, create))?;
             self.write_file(gateway, root, number, "old")?;
             longest = longest.max(watch.elapsed());
@@ -98,7 +99,7 @@ impl Demo<'_> {
 
     fn leader(&mut self) -> Result<String, Error> {
         let image = self.cluster.file_system(NAME)?.id;
-        ShownFs::one(&mut self.cluster, image)?.status.leader.ok_or_else(|| failed("it has no leader"))
+        FsDetails::read(&mut self.cluster, image)?.status.leader.ok_or_else(|| failed("it has no leader"))
     }
 
     fn write_file(&self, gateway: &Gateway, root: Handle, number: u32, word: &str) -> Result<(), Error> {

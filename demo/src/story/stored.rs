@@ -4,7 +4,7 @@
 use super::served::{Child, said};
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
 use admin::Error;
-use admin::files::ShownStore;
+use admin::files::StoreDetails;
 use ring::{digest, hmac};
 use serde::Deserialize;
 use std::fmt::Display;
@@ -91,7 +91,7 @@ impl Demo<'_> {
         let mut gateways: Vec<(&str, SocketAddr, Child)> =
             GATEWAYS.into_iter().map(start).collect::<Result<_, Error>>()?;
         let (image, watch) = (self.cluster.image(&format!("s3/{NAME}"))?.id, Stopwatch::start());
-        while ShownStore::one(&mut self.cluster, image)?.status.leader.is_none()
+        while StoreDetails::read(&mut self.cluster, image)?.status.leader.is_none()
             || gateways.iter().any(|(_, at, _)| TcpStream::connect_timeout(at, REFRESH).is_err())
         {
             self.stop.check()?;
@@ -119,7 +119,7 @@ impl Demo<'_> {
         let mut longest = std::time::Duration::ZERO;
         for number in 1..=OBJECTS {
             if number == OBJECTS / 2 {
-                let leader = ShownStore::one(&mut self.cluster, image)?
+                let leader = StoreDetails::read(&mut self.cluster, image)?
                     .status
                     .leader
                     .ok_or_else(|| failed("it has no leader"))?;

@@ -5,7 +5,7 @@
 //! It is gathered in bounded steps from one revision: keys are shared with the mirror until their text is copied.
 
 use crate::mirror::Mirror;
-use crate::view::{Touched, View};
+use crate::view::{View, ViewChange};
 use placement::access::SECRETS;
 use reactor::Mono;
 use std::rc::Rc;
@@ -44,23 +44,25 @@ pub struct Copies {
 
 impl Copies {
     /// Something has changed. What follows from the disks themselves, and what changes all the time, waits for the hour.
-    pub fn touched(&mut self, view: &View, touched: Touched, now: Mono) {
+    pub fn touched(&mut self, view: &View, touched: ViewChange, now: Mono) {
         let counts = match touched {
-            Touched::Pool(_)
-            | Touched::Layers
-            | Touched::Lost(_)
-            | Touched::Image(_)
-            | Touched::Node(_)
-            | Touched::Drain(_)
-            | Touched::Layout
-            | Touched::Settings
-            | Touched::Access
-            | Touched::Cluster
-            | Touched::Restored => true,
-            Touched::Disk(disk) => view.disk(disk).is_some_and(|(record, _)| record.retired.is_some()),
-            Touched::Live { .. } | Touched::Pg(_) | Touched::Scrub(_) | Touched::Hold(_) | Touched::Other => {
-                false
-            }
+            ViewChange::Pool(_)
+            | ViewChange::Layers
+            | ViewChange::Lost(_)
+            | ViewChange::Image(_)
+            | ViewChange::Node(_)
+            | ViewChange::Drain(_)
+            | ViewChange::Layout
+            | ViewChange::Settings
+            | ViewChange::Access
+            | ViewChange::Cluster
+            | ViewChange::Restored => true,
+            ViewChange::Disk(disk) => view.disk(disk).is_some_and(|(record, _)| record.retired.is_some()),
+            ViewChange::Live { .. }
+            | ViewChange::Pg(_)
+            | ViewChange::Scrub(_)
+            | ViewChange::Hold(_)
+            | ViewChange::Other => false,
         };
         if counts {
             let soon = now.plus_ms(SETTLE_MS);
@@ -113,9 +115,9 @@ mod tests {
         mirror.apply(&[large("/a"), large("/b"), item("/live/1", Some(9), 1)]);
         mirror.finish(Revision(4));
         let at = |ms| Mono(0).plus_ms(ms);
-        copies.touched(&view, Touched::Other, at(0));
+        copies.touched(&view, ViewChange::Other, at(0));
         assert!(copies.pump(&mirror, at(10_000)).is_none(), "nothing that counts has changed");
-        copies.touched(&view, Touched::Pool(PoolId(1)), at(0));
+        copies.touched(&view, ViewChange::Pool(PoolId(1)), at(0));
         assert!(copies.pump(&mirror, at(SETTLE_MS - 1)).is_none());
         assert!(copies.pump(&mirror, at(SETTLE_MS)).is_none(), "the first step");
         mirror.apply(&[Change::Delete { key: "/b".into() }]);
@@ -125,7 +127,7 @@ mod tests {
         let keys: Vec<&str> = copy.items.iter().map(|item| item.key.as_str()).collect();
         assert_eq!((copy.revision, keys), (Revision(4), vec!["/a", "/b"]));
         // Further changes wait until the pause is over; without any there is a copy each hour.
-        copies.touched(&view, Touched::Pool(PoolId(1)), at(SETTLE_MS + 1));
+        copies.touched(&view, ViewChange::Pool(PoolId(1)), at(SETTLE_MS + 1));
         assert!(copies.pump(&mirror, at(SETTLE_MS + PAUSE_MS - 1)).is_none());
         assert!(copies.copying.is_none());
         copies.pump(&mirror, at(SETTLE_MS + PAUSE_MS));

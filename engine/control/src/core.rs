@@ -7,11 +7,11 @@ use crate::copies::Copies;
 use crate::damaged::DamagedSlices;
 use crate::director::Director;
 use crate::director::decide::PgRequest;
-use crate::drive::{Asker, Incoming, Meta};
+use crate::drive::{Incoming, Meta, Requester};
 use crate::feed::Feed;
 use crate::lease::Registrar;
 use crate::links::{Link, Linked};
-use crate::me::Me;
+use crate::me::NodeIdentity;
 use crate::metrics::ControlMetrics;
 use crate::mirror::Mirror;
 use crate::new_disks::NewDisks;
@@ -88,7 +88,7 @@ pub struct ControlCore {
     pub(crate) authority: Mono,
     /// Drawn in advance, for the day the lease is lost.
     pub(crate) fresh: SessionId,
-    pub(crate) tickets: BTreeMap<u64, Asker>,
+    pub(crate) tickets: BTreeMap<u64, Requester>,
     pub(crate) next_ticket: u64,
     pub(crate) stop: Stop,
     pub(crate) metrics: Option<ControlMetrics>,
@@ -159,8 +159,8 @@ impl ControlCore {
         &self.view
     }
 
-    pub(crate) fn me(&self, now: Mono) -> Me {
-        Me {
+    pub(crate) fn me(&self, now: Mono) -> NodeIdentity {
+        NodeIdentity {
             cluster: self.config.cluster,
             node: self.config.node,
             session: self.registrar.session(),
@@ -363,9 +363,9 @@ impl ControlCore {
                 self.fail(ControlError::Listen { at: addr, why: error });
             }
             CoreMsg::DiskOpened { ticket, result } => self.disk_opened(ticket, result),
-            CoreMsg::DiskDoomed { disk, why } => {
+            CoreMsg::DiskFailing { disk, why } => {
                 let own = self.config.disks.iter().filter(|own| own.uuid == disk);
-                own.flat_map(|own| &own.slices).for_each(|slice| self.stats.doom(slice.id, why));
+                own.flat_map(|own| &own.slices).for_each(|slice| self.stats.mark_failing(slice.id, why));
                 self.registrar.news.failing = self.stats.failing();
             }
             CoreMsg::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),

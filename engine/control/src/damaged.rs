@@ -7,7 +7,7 @@
 
 use crate::claims::{self, OldCopies};
 use crate::core::ControlCore;
-use crate::drive::Asker;
+use crate::drive::Requester;
 use crate::txn::put;
 use engine::CoreMsg;
 use engine::msg::DamagedPart;
@@ -47,7 +47,7 @@ impl DamagedSlices {
 }
 
 /// What a damaged slice needs next.
-enum Need {
+enum SalvageStep {
     /// Another member that is up, or a newer map.
     Time,
     Consent,
@@ -92,16 +92,16 @@ impl ControlCore {
         let mut requests = Vec::from_iter(self.next_scrub());
         let out_after_ms = self.view.settings().out_after_s.saturating_mul(1000);
         for slice in Vec::from_iter(self.damaged.slices.keys().copied()) {
-            let need = self.need_of(slice).unwrap_or(Need::Time);
+            let need = self.need_of(slice).unwrap_or(SalvageStep::Time);
             let Some(damaged) = self.damaged.slices.get_mut(&slice).filter(|damaged| !damaged.is_ordered)
             else {
                 continue;
             };
             match need {
-                Need::Time => damaged.keeps_place &= now < damaged.since.plus_ms(out_after_ms),
-                Need::Consent => damaged.keeps_place = false,
-                Need::Change(request) => requests.push(request),
-                Need::Salvage(core) => {
+                SalvageStep::Time => damaged.keeps_place &= now < damaged.since.plus_ms(out_after_ms),
+                SalvageStep::Consent => damaged.keeps_place = false,
+                SalvageStep::Change(request) => requests.push(request),
+                SalvageStep::Salvage(core) => {
                     damaged.is_ordered = true;
                     if damaged.part == DamagedPart::Log {
                         self.damaged.unscrubbed.extend(self.view.pgs_of_slice(slice).map(|pg| (pg, slice)));
@@ -114,12 +114,12 @@ impl ControlCore {
         self.keep_places();
         for request in requests {
             self.damaged.in_flight += 1;
-            self.ask(env, Asker::Salvage, request);
+            self.ask(env, Requester::Salvage, request);
         }
     }
 
     /// `None` until the map shows the slice as down under this process. From then on it joins no PG.
-    fn need_of(&self, slice: SliceId) -> Option<Need> {
+    fn need_of(&self, slice: SliceId) -> Option<SalvageStep> {
         let view = &self.view;
         let session = self.registrar.session();
         let mut disk: Disk =
@@ -137,19 +137,19 @@ impl ControlCore {
             let records = || view.pgs_of_slice(slice).filter_map(|pg| Some(&view.pgs().get(&pg)?.record));
             let is_merged = records().any(|record| is_merged(record, slice));
             if is_merged || view.holdings().are_hints() || !old.may_leave(&disk) {
-                return Some(Need::Consent);
+                return Some(SalvageStep::Consent);
             }
 
             let has_witness =
                 |record: &PgRecord| record.in_sync.iter().any(|other| view.up(*other).is_some());
             if !records().all(has_witness) {
-                return Some(Need::Time);
+                return Some(SalvageStep::Time);
             }
         }
 
         let (mut compares, mut writes, _) = old.leave(&[&disk], self.config.planted);
         if writes.is_empty() && known.gone_back {
-            return Some(Need::Salvage(CoreId(disk.slices.first()?.core)));
+            return Some(SalvageStep::Salvage(CoreId(disk.slices.first()?.core)));
         }
 
         compares.push(Compare::Bound { key: key::live(self.config.node), lease: session.0 });
@@ -159,7 +159,7 @@ impl ControlCore {
             compares.push(compare);
             writes.push(write);
         }
-        Some(Need::Change(MetaRequest::Txn { compares, writes }))
+        Some(SalvageStep::Change(MetaRequest::Txn { compares, writes }))
     }
 
     /// Asks for the deep scrub of a copy that is in sync again.

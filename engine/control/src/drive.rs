@@ -4,11 +4,11 @@
 use crate::config::Awaited;
 use crate::config::{ControlError, Phase};
 use crate::core::ControlCore;
-use crate::lease::{Ask, Do};
+use crate::lease::{Ask, RegistrarAction};
 use crate::links::{Uplink, UplinkOut};
 use crate::server::{Scene, Server};
 use crate::stop::Stop;
-use crate::view::Touched;
+use crate::view::ViewChange;
 use consensus::{MetaNode, MetaOutput};
 use engine::msg::ImageEnd;
 use reactor::Env;
@@ -35,7 +35,7 @@ pub enum Meta {
 
 /// Who waits for an answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Asker {
+pub enum Requester {
     /// A connection's request.
     Client(u64),
     /// A step of the cluster's secret, or a key's last use.
@@ -79,10 +79,10 @@ pub struct Incoming {
 
 impl ControlCore {
     /// Asks the metadata store.
-    pub(crate) fn ask(&mut self, env: &mut dyn Env, asker: Asker, request: MetaRequest) {
+    pub(crate) fn ask(&mut self, env: &mut dyn Env, requester: Requester, request: MetaRequest) {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
-        self.tickets.insert(ticket, asker);
+        self.tickets.insert(ticket, requester);
         match &mut self.meta {
             Meta::Voter(node) => node.submit(env, ticket, request),
             Meta::Remote(uplink) => uplink.submit(env, ticket, request),
@@ -101,7 +101,7 @@ impl ControlCore {
             self.feed.order(core, engine::CoreMsg::TakeLoad);
         }
         for (call, request) in self.server.take_asked() {
-            self.ask(env, Asker::Client(call), request);
+            self.ask(env, Requester::Client(call), request);
         }
     }
 
@@ -275,11 +275,11 @@ impl ControlCore {
         }
     }
 
-    fn touched(&mut self, env: &mut dyn Env, touched: Touched) {
+    fn touched(&mut self, env: &mut dyn Env, touched: ViewChange) {
         self.director.touched(&self.view, touched, env.now());
         self.copies.touched(&self.view, touched, env.now());
         match touched {
-            Touched::Pg(pg) => {
+            ViewChange::Pg(pg) => {
                 self.feed.fence.touched(&self.view, self.config.node, pg);
                 self.feed.touch_one(pg);
                 self.pg_requests.touched(pg);
@@ -290,17 +290,17 @@ impl ControlCore {
                     self.stats.forget(pg);
                 }
             }
-            Touched::Live { node, .. } => {
+            ViewChange::Live { node, .. } => {
                 self.feed.full(self.view.full());
                 self.feed.touch(self.view.pgs_of_node(node));
             }
-            Touched::Node(node) => {
+            ViewChange::Node(node) => {
                 self.feed.touch(self.view.pgs().keys().copied());
                 if node == self.config.node {
                     self.forget_retired();
                 }
             }
-            Touched::Pool(pool) => {
+            ViewChange::Pool(pool) => {
                 self.scrubs.touched(); // its schedule may be another
                 if self.view.splits.of(pool).is_some() {
                     self.reporter.look_now();
@@ -311,23 +311,23 @@ impl ControlCore {
                     self.stats.forget_pool(pool);
                 }
             }
-            Touched::Scrub(_) => self.scrubs.touched(),
-            Touched::Lost(pg) => self.feed.touch_one(pg),
-            Touched::Settings => {
+            ViewChange::Scrub(_) => self.scrubs.touched(),
+            ViewChange::Lost(pg) => self.feed.touch_one(pg),
+            ViewChange::Settings => {
                 self.scrubs.touched();
                 self.feed.settings(*self.view.settings());
                 self.look_for_full();
             }
-            Touched::Disk(disk) => self.disk_touched(disk),
-            Touched::Hold(image) => self.feed.hold(image, self.view.hold(image)),
-            Touched::Access => self.secrets.is_stale = true,
-            Touched::Restored
-            | Touched::Layers
-            | Touched::Drain(_)
-            | Touched::Layout
-            | Touched::Cluster
-            | Touched::Image(_)
-            | Touched::Other => {}
+            ViewChange::Disk(disk) => self.disk_touched(disk),
+            ViewChange::Hold(image) => self.feed.hold(image, self.view.hold(image)),
+            ViewChange::Access => self.secrets.is_stale = true,
+            ViewChange::Restored
+            | ViewChange::Layers
+            | ViewChange::Drain(_)
+            | ViewChange::Layout
+            | ViewChange::Cluster
+            | ViewChange::Image(_)
+            | ViewChange::Other => {}
         }
     }
 
@@ -375,7 +375,7 @@ impl ControlCore {
         }
         let plans = if direct { self.director.plan(&self.view, now) } else { Vec::new() };
         for plan in plans {
-            self.ask(env, Asker::Director(plan.batch), plan.request);
+            self.ask(env, Requester::Director(plan.batch), plan.request);
         }
         if self.reconciler.is_due(now) && self.mirror.is_ready() {
             let (roster, leads) = (self.roster(), self.director.is_leading());
@@ -385,10 +385,10 @@ impl ControlCore {
             let requests = self.reconciler.plan(&self.view, &roster, leads, now);
             let steps = self.reconciler.plan_retention(&self.view, &self.mirror, now, env.wall());
             for (step, request) in steps.into_iter().enumerate() {
-                self.ask(env, Asker::Retention(step), request);
+                self.ask(env, Requester::Retention(step), request);
             }
             for request in requests {
-                self.ask(env, Asker::Reconciler, request);
+                self.ask(env, Requester::Reconciler, request);
             }
             let works = leads && !self.view.holdings().are_hints();
             let jobs = if works { crate::problems::jobs(&self.view) } else { Default::default() };
@@ -397,16 +397,16 @@ impl ControlCore {
         if self.registrar.is_registered() {
             let session = self.registrar.session();
             for txn in self.pg_requests.plan(&self.view, session) {
-                self.ask(env, Asker::PgRequests(txn.batch), txn.request);
+                self.ask(env, Requester::PgRequests(txn.batch), txn.request);
             }
             let is_urgent = self.feed.fence.sum_up(now);
             self.barrier.knows_records(session, self.feed.fence.known, is_urgent);
             if let Some(request) = self.barrier.plan(&self.view, node, session, now) {
-                self.ask(env, Asker::Barrier, request);
+                self.ask(env, Requester::Barrier, request);
             }
             self.plan_split_reports(env);
             if let Some(request) = self.stats.plan(node, session, now, env.wall()) {
-                self.ask(env, Asker::Stats(session), request);
+                self.ask(env, Requester::Stats(session), request);
             }
             if self.stop == Stop::No {
                 self.admit_opened_disks(env);
@@ -423,7 +423,7 @@ impl ControlCore {
             }
             let process = self.registrar.process();
             if let Some(request) = self.marks.plan(&self.config, &self.view, session, process, now) {
-                self.ask(env, Asker::Marks, request);
+                self.ask(env, Requester::Marks, request);
             }
         }
     }
@@ -434,15 +434,15 @@ impl ControlCore {
             self.feed.send(core, msg);
         }
         if let Some(request) = self.scrubs.plan(&self.view, self.registrar.session(), wall_ms) {
-            self.ask(env, Asker::Scrubs, request);
+            self.ask(env, Requester::Scrubs, request);
         }
     }
 
-    pub(crate) fn registrar_does(&mut self, env: &mut dyn Env, todo: Vec<Do>) {
+    pub(crate) fn registrar_does(&mut self, env: &mut dyn Env, todo: Vec<RegistrarAction>) {
         for one in todo {
             match one {
-                Do::Submit(ask, request) => self.ask(env, Asker::Registrar(ask), request),
-                Do::Registered(session) => {
+                RegistrarAction::Submit(ask, request) => self.ask(env, Requester::Registrar(ask), request),
+                RegistrarAction::Registered(session) => {
                     tracing::info!(node = %self.config.node, %session, "registered");
                     self.feed.open(&self.view, session);
                     self.stats.restart();
@@ -452,7 +452,7 @@ impl ControlCore {
                         status.session = Some(session);
                     });
                 }
-                Do::Lost(session) => {
+                RegistrarAction::Lost(session) => {
                     self.feed.shut(session);
                     self.pg_requests.clear();
                     self.scrubs.clear();
@@ -462,45 +462,45 @@ impl ControlCore {
                         status.session = Some(session);
                     });
                 }
-                Do::Authority(until) => {
+                RegistrarAction::Authority(until) => {
                     self.authority = self.authority.max(until);
                     if matches!(self.stop, Stop::No | Stop::HandingOver { .. }) {
                         self.feed.lease(self.authority);
                     }
                 }
-                Do::Refuse(slices) => {
+                RegistrarAction::Refuse(slices) => {
                     slices.into_iter().for_each(|(slice, why)| self.refuse_slice(slice, why));
                 }
-                Do::Fail(error) => self.fail(error),
-                Do::Revoked => self.revoked(env),
+                RegistrarAction::Fail(error) => self.fail(error),
+                RegistrarAction::Revoked => self.revoked(env),
             }
         }
     }
 
     pub(crate) fn answered(&mut self, env: &mut dyn Env, ticket: u64, reply: MetaReply) {
-        let Some(asker) = self.tickets.remove(&ticket) else { return };
+        let Some(requester) = self.tickets.remove(&ticket) else { return };
         let now = env.now();
-        match asker {
-            Asker::Client(call) => self.serve(env, |server, scene| server.reply(scene, call, reply)),
-            Asker::Access => self.access_answered(now),
-            Asker::Registrar(ask) => {
+        match requester {
+            Requester::Client(call) => self.serve(env, |server, scene| server.reply(scene, call, reply)),
+            Requester::Access => self.access_answered(now),
+            Requester::Registrar(ask) => {
                 let wall = env.wall();
                 let todo = self.registrar.on_reply(&self.config, now, wall, self.fresh, ask, reply);
                 self.registrar_does(env, todo);
             }
-            Asker::Director(batch) => self.director.on_reply(batch, &reply, now),
-            Asker::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
-            Asker::Scrubs => self.scrubs.on_reply(&reply, now),
-            Asker::Reconciler => self.reconciler.on_reply(),
-            Asker::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
-            Asker::Barrier => self.barrier.in_flight = false,
-            Asker::SplitReport => self.reporter.in_flight = self.reporter.in_flight.saturating_sub(1),
-            Asker::Salvage => self.damaged.in_flight = self.damaged.in_flight.saturating_sub(1),
-            Asker::Marks => self.marks.on_reply(),
-            Asker::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
-            Asker::OpenedDisk => self.opening.on_reply(now),
-            Asker::Inventory => self.inventories.on_reply(now),
-            Asker::Stats(session) => {
+            Requester::Director(batch) => self.director.on_reply(batch, &reply, now),
+            Requester::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
+            Requester::Scrubs => self.scrubs.on_reply(&reply, now),
+            Requester::Reconciler => self.reconciler.on_reply(),
+            Requester::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
+            Requester::Barrier => self.barrier.in_flight = false,
+            Requester::SplitReport => self.reporter.in_flight = self.reporter.in_flight.saturating_sub(1),
+            Requester::Salvage => self.damaged.in_flight = self.damaged.in_flight.saturating_sub(1),
+            Requester::Marks => self.marks.on_reply(),
+            Requester::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
+            Requester::OpenedDisk => self.opening.on_reply(now),
+            Requester::Inventory => self.inventories.on_reply(now),
+            Requester::Stats(session) => {
                 if session == self.registrar.session() {
                     self.stats.on_reply(matches!(reply, MetaReply::Applied { .. }));
                 }

@@ -4,10 +4,10 @@
 //! (`clock`), so the clock of whoever wrote the record cannot shorten it. Countdowns have keys of their own, `/countdowns` and the
 //! record's key: older programs drop fields that they do not know, and an admission must keep its revision.
 
-use crate::clock::{CLOCK, OFF_MAX_MS, Time};
+use crate::clock::{CLOCK, ClusterTime, OFF_MAX_MS};
 use crate::date::date;
 use crate::mirror::Mirror;
-use crate::reconciler::Step;
+use crate::reconciler::CleanupTxn;
 use crate::txn::join::Grant;
 use crate::txn::{Keys, images, put};
 use crate::view::View;
@@ -33,14 +33,14 @@ struct Countdown {
     ends_ms: u64,
 }
 
-enum What<'a> {
+enum ExpirySubject<'a> {
     Trashed(ImageId, &'a str),
     Token(Grant),
     Admission(ImageId, String),
 }
 
 struct Expiring<'a> {
-    what: What<'a>,
+    what: ExpirySubject<'a>,
     record: &'a KeyValue,
     expires_ms: u64,
     lasts_ms: u64,
@@ -52,12 +52,17 @@ fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<
         let trashed = options.trashed.as_ref()?;
         let (expires_ms, record) = (trashed.expires_ms?, mirror.get(&key_of(OPTIONS, options.image))?);
         let lasts_ms = expires_ms.saturating_sub(trashed.since_ms);
-        Some(Expiring { what: What::Trashed(options.image, &trashed.name), record, expires_ms, lasts_ms })
+        Some(Expiring {
+            what: ExpirySubject::Trashed(options.image, &trashed.name),
+            record,
+            expires_ms,
+            lasts_ms,
+        })
     });
     let tokens = mirror.range(key::JOIN_TOKENS).filter_map(|record| {
         let grant: Grant = serde_json::from_str(&record.value).ok()?;
         Some(Expiring {
-            what: What::Token(grant),
+            what: ExpirySubject::Token(grant),
             record,
             expires_ms: grant.expires_ms,
             lasts_ms: grant.lasts_ms?,
@@ -67,7 +72,7 @@ fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<
         let image = key::parse_hold(record.key.strip_suffix("/successor")?)?;
         let Successor { host, until_ms, lasts_ms } = serde_json::from_str(&record.value).ok()?;
         Some(Expiring {
-            what: What::Admission(image, host),
+            what: ExpirySubject::Admission(image, host),
             record,
             expires_ms: until_ms,
             lasts_ms: lasts_ms?,
@@ -77,7 +82,7 @@ fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<
 }
 
 /// The transactions that are due. A store that `is_full` has no room for entries of the audit log.
-pub(crate) fn plan(view: &View, mirror: &Mirror, time: Time, is_full: bool) -> Vec<Step> {
+pub(crate) fn plan(view: &View, mirror: &Mirror, time: ClusterTime, is_full: bool) -> Vec<CleanupTxn> {
     let mut unclaimed: BTreeMap<&str, &KeyValue> = mirror
         .range(COUNTDOWNS)
         .filter_map(|item| Some((item.key.strip_prefix(COUNTDOWNS)?, &**item)))
@@ -110,17 +115,17 @@ fn while_unchanged(item: &KeyValue, write: Write) -> MetaRequest {
 }
 
 impl Expiring<'_> {
-    fn start(&self, time: Time) -> Option<Step> {
+    fn start(&self, time: ClusterTime) -> Option<CleanupTxn> {
         let countdown =
             Countdown { expires_ms: self.expires_ms, ends_ms: time.running_ms.saturating_add(self.lasts_ms) };
         let write = put(format!("{COUNTDOWNS}{}", self.record.key), &countdown).ok()?;
         Some(while_unchanged(self.record, write).into())
     }
 
-    fn end(&self, mirror: &Mirror, time: Time, is_full: bool) -> Option<Step> {
+    fn end(&self, mirror: &Mirror, time: ClusterTime, is_full: bool) -> Option<CleanupTxn> {
         let key = self.record.key.clone();
         let (request, what) = match &self.what {
-            What::Trashed(image, name) => {
+            ExpirySubject::Trashed(image, name) => {
                 let mut request =
                     images::remove(&Keys::of(mirror, &images::reads_remove(*image)), *image).ok()?;
                 if let (MetaRequest::Txn { writes, .. }, false) = (&mut request, is_full) {
@@ -131,20 +136,23 @@ impl Expiring<'_> {
                 (request, format!("removed image {name} ({TRASH}{image}) from the trash"))
             }
             // It stays, so that whoever brings it is told that it has expired.
-            What::Token(grant) => (
+            ExpirySubject::Token(grant) => (
                 while_unchanged(
                     self.record,
                     put(key, &Grant { expires_ms: 0, lasts_ms: None, ..*grant }).ok()?,
                 ),
                 "ended a join token".to_owned(),
             ),
-            What::Admission(image, host) => (
+            ExpirySubject::Admission(image, host) => (
                 while_unchanged(self.record, Write::Delete { key }),
                 format!("ended the admission of host {host} to image number {image}"),
             ),
         };
         let (until, seconds) = (date(self.expires_ms), self.lasts_ms / 1000);
-        Some(Step { request, expiry: Some(format!("{what}: it was to last for {seconds} s, until {until}")) })
+        Some(CleanupTxn {
+            request,
+            expiry: Some(format!("{what}: it was to last for {seconds} s, until {until}")),
+        })
     }
 }
 
@@ -156,7 +164,7 @@ pub fn reads_trash() -> Vec<String> {
 /// When an image in the trash will be removed: at its date, or later by the time for which the cluster was down.
 pub fn trash_ends_ms(keys: &Keys, image: ImageId, expires_ms: u64) -> u64 {
     let late = || {
-        let time: Time = keys.get(CLOCK).ok()??;
+        let time: ClusterTime = keys.get(CLOCK).ok()??;
         let countdown: Countdown = keys.get(&format!("{COUNTDOWNS}{}", key_of(OPTIONS, image))).ok()??;
         let ends_ms = time.date_ms.saturating_add(countdown.ends_ms.saturating_sub(time.running_ms));
         (countdown.expires_ms == expires_ms && ends_ms.saturating_sub(expires_ms) > OFF_MAX_MS)

@@ -3,7 +3,7 @@
 use crate::metrics::registered;
 use crate::stats::Stats;
 use crate::view::View;
-use meta::pg_count::Shortage;
+use meta::pg_count::PgShortage;
 use placement::layout::Level;
 use prometheus::{IntGaugeVec, Opts, Registry};
 use std::cell::{Cell, RefCell};
@@ -59,7 +59,7 @@ impl LayoutMetrics {
                 .with_label_values(&[&slice.to_string(), class.unwrap_or_default(), &paired.to_string()])
                 .set(1);
         }
-        let dark = meta::domains::dark(view);
+        let dark = meta::domains::down_domains(view);
         for level in Level::ALL {
             let count = dark.iter().filter(|dark| dark.level == level).count();
             self.down.with_label_values(&[level.word()]).set(count as i64);
@@ -68,7 +68,7 @@ impl LayoutMetrics {
         wanted.retain(|pool, _| pools.contains_key(pool));
         let later = pools.range((Bound::Excluded(self.judged_last.get()), Bound::Unbounded));
         if let Some((id, pool)) = later.chain(pools).next() {
-            let shortage = Shortage::of(view, &view.room(), pool).filter(|shortage| shortage.is_severe);
+            let shortage = PgShortage::of(view, &view.room(), pool).filter(|shortage| shortage.is_severe);
             wanted.insert(*id, shortage.map_or(0, |shortage| shortage.wanted));
             self.judged_last.set(*id);
         }

@@ -57,7 +57,7 @@ pub enum Ask {
 
 /// What the owner is to do.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Do {
+pub enum RegistrarAction {
     /// Submit; the answer goes to `on_reply` with the same `Ask`.
     Submit(Ask, MetaRequest),
     /// The node is registered under this session: data cores get it, the lease and their PGs.
@@ -75,7 +75,7 @@ pub enum Do {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Step {
+pub(crate) enum RegistrationStage {
     Asking,
     Waiting(Mono),
     Granting,
@@ -85,7 +85,7 @@ pub(crate) enum Step {
     Left,
 }
 
-impl Default for Step {
+impl Default for RegistrationStage {
     fn default() -> Self {
         Self::Waiting(Mono(0))
     }
@@ -93,7 +93,7 @@ impl Default for Step {
 
 #[derive(Default)]
 pub struct Registrar {
-    pub(crate) step: Step,
+    pub(crate) step: RegistrationStage,
     pub(crate) session: SessionId,
     /// The first session: it names the process.
     pub(crate) process: SessionId,
@@ -148,7 +148,7 @@ impl Registrar {
 
     /// Whether the node takes part.
     pub fn is_registered(&self) -> bool {
-        matches!(self.step, Step::Registered { .. })
+        matches!(self.step, RegistrationStage::Registered { .. })
     }
 
     /// All data cores listen, and all slices but the `unopened` ones are open or have failed.
@@ -194,44 +194,47 @@ impl Registrar {
         seen: Revision,
         live: Option<SessionId>,
         fresh: SessionId,
-    ) -> Vec<Do> {
+    ) -> Vec<RegistrarAction> {
         match self.step {
-            Step::Waiting(until) if now >= until => self.ask(config, now),
-            Step::AwaitingView { revision, until } if seen >= revision => {
-                self.step = Step::Registered { revision };
+            RegistrationStage::Waiting(until) if now >= until => self.ask(config, now),
+            RegistrationStage::AwaitingView { revision, until } if seen >= revision => {
+                self.step = RegistrationStage::Registered { revision };
                 self.next_renewal = now;
-                let mut todo = vec![Do::Registered(self.session), Do::Authority(until)];
+                let mut todo =
+                    vec![RegistrarAction::Registered(self.session), RegistrarAction::Authority(until)];
                 todo.extend(self.on_tick(config, now, seen, live, fresh));
                 todo
             }
-            Step::Registered { revision } if seen >= revision && live != Some(self.session) => {
+            RegistrationStage::Registered { revision } if seen >= revision && live != Some(self.session) => {
                 self.lost(config, now, fresh)
             }
-            Step::Registered { .. } | Step::AwaitingView { .. } => self.renew(config, now),
+            RegistrationStage::Registered { .. } | RegistrationStage::AwaitingView { .. } => {
+                self.renew(config, now)
+            }
             _ => Vec::new(),
         }
     }
 
-    fn ask(&mut self, config: &ControlConfig, now: Mono) -> Vec<Do> {
+    fn ask(&mut self, config: &ControlConfig, now: Mono) -> Vec<RegistrarAction> {
         let range = |key: String| MetaRequest::Range { prefix: key, limit: 1 };
         if self.is_new() {
-            self.step = Step::Asking;
+            self.step = RegistrationStage::Asking;
             let mut todo = Vec::new();
             if !self.cluster_known {
-                todo.push(Do::Submit(Ask::Cluster, range(key::CLUSTER.to_owned())));
+                todo.push(RegistrarAction::Submit(Ask::Cluster, range(key::CLUSTER.to_owned())));
             }
             if self.group.is_none() {
-                todo.push(Do::Submit(Ask::Group, range(GROUP_KEY.to_owned())));
+                todo.push(RegistrarAction::Submit(Ask::Group, range(GROUP_KEY.to_owned())));
             }
-            todo.push(Do::Submit(Ask::Node, range(key::node(config.node))));
-            todo.push(Do::Submit(Ask::Live, range(key::live(config.node))));
+            todo.push(RegistrarAction::Submit(Ask::Node, range(key::node(config.node))));
+            todo.push(RegistrarAction::Submit(Ask::Live, range(key::live(config.node))));
             self.node = None;
             self.live = None;
             self.disks.clear();
             return todo;
         }
         if self.record.is_none() {
-            self.step = Step::Waiting(now);
+            self.step = RegistrationStage::Waiting(now);
             return Vec::new();
         }
         if let Some(todo) = self.wait_for_twin(config, now) {
@@ -240,8 +243,8 @@ impl Registrar {
         let unknown: Vec<DiskUuid> =
             self.all_disks().map(|disk| disk.uuid).filter(|disk| !self.disks.contains_key(disk)).collect();
         if !unknown.is_empty() {
-            self.step = Step::Asking;
-            let asked = |disk| Do::Submit(Ask::Disk(disk), range(key::disk(disk)));
+            self.step = RegistrationStage::Asking;
+            let asked = |disk| RegistrarAction::Submit(Ask::Disk(disk), range(key::disk(disk)));
             return unknown.into_iter().map(asked).collect();
         }
         // A disk that opens from here on is not part of this registration: the checks below would have missed it.
@@ -249,7 +252,7 @@ impl Registrar {
         let old = self.old_slices(config);
         let traits_are_stale = self.traits.values().any(|(seen, _)| *seen < self.heard);
         if traits_are_stale || !old.is_empty() && !self.old.knows(&old, self.heard) {
-            self.step = Step::Waiting(now.plus_ms(RETRY_MS));
+            self.step = RegistrationStage::Waiting(now.plus_ms(RETRY_MS));
             return Vec::new();
         }
         let refused = self.refused(config);
@@ -261,16 +264,16 @@ impl Registrar {
             |refusal: &Refusal| matches!(refusal, Refusal::OtherNode { .. } | Refusal::OtherGroup { .. });
         if own > 0 && refused.iter().filter(|(_, refusal)| theirs(refusal)).count() == own {
             let why: Vec<String> = refused.iter().map(|(_, refusal)| refusal.to_string()).collect();
-            return vec![Do::Fail(ControlError::Disks(why.join("; ")))];
+            return vec![RegistrarAction::Fail(ControlError::Disks(why.join("; ")))];
         }
         self.refused = refused.iter().map(|(disk, _)| disk.uuid).collect();
         let slices = refused
             .iter()
             .flat_map(|(disk, refusal)| disk.slices.iter().map(move |slice| (slice.id, refusal.to_string())));
-        let mut todo = vec![Do::Refuse(slices.collect())];
-        self.step = Step::Granting;
+        let mut todo = vec![RegistrarAction::Refuse(slices.collect())];
+        self.step = RegistrationStage::Granting;
         let keep = MetaRequest::LeaseKeep { lease: self.session.0, ttl_ms: config.lease_ttl_ms };
-        todo.push(Do::Submit(Ask::Grant(now), keep));
+        todo.push(RegistrarAction::Submit(Ask::Grant(now), keep));
         todo
     }
 
@@ -279,7 +282,7 @@ impl Registrar {
         !self.cluster_known || self.group.is_none() || self.node.is_none() || self.live.is_none()
     }
 
-    fn lost(&mut self, config: &ControlConfig, now: Mono, fresh: SessionId) -> Vec<Do> {
+    fn lost(&mut self, config: &ControlConfig, now: Mono, fresh: SessionId) -> Vec<RegistrarAction> {
         tracing::warn!(node = %config.node, session = %self.session, "lease lost, registering again");
         if !config.planted.has(Bug::KeepSessionAfterLostLease) {
             self.session = fresh;
@@ -290,11 +293,11 @@ impl Registrar {
         self.written = None;
         self.renewals = 0;
         self.is_lapsing = false;
-        self.step = Step::Waiting(now);
-        vec![Do::Lost(self.session)]
+        self.step = RegistrationStage::Waiting(now);
+        vec![RegistrarAction::Lost(self.session)]
     }
 
-    fn renew(&mut self, config: &ControlConfig, now: Mono) -> Vec<Do> {
+    fn renew(&mut self, config: &ControlConfig, now: Mono) -> Vec<RegistrarAction> {
         let mut todo = Vec::new();
         if self.written.as_ref() != Some(&self.live_now()) && !self.news_in_flight {
             todo.extend(self.write_news(config));
@@ -303,7 +306,7 @@ impl Registrar {
             self.renewals += 1;
             self.next_renewal = now.plus_ms(config.lease_renew_ms);
             let request = MetaRequest::LeaseKeep { lease: self.session.0, ttl_ms: config.lease_ttl_ms };
-            todo.push(Do::Submit(Ask::Renew(now, self.session), request));
+            todo.push(RegistrarAction::Submit(Ask::Renew(now, self.session), request));
         }
         todo
     }
@@ -324,14 +327,14 @@ impl Registrar {
 
     /// Only while the key is this session's: it must neither come back to life nor, held up on its way,
     /// replace that of a later session.
-    fn write_news(&mut self, config: &ControlConfig) -> Option<Do> {
+    fn write_news(&mut self, config: &ControlConfig) -> Option<RegistrarAction> {
         let key = key::live(config.node);
         let value = self.live_value()?;
         self.news_in_flight = true;
         let lease = self.session.0;
         let compares = vec![Compare::Bound { key: key.clone(), lease }];
         let writes = vec![Write::Put { key, value, lease: Some(lease) }];
-        Some(Do::Submit(Ask::News, MetaRequest::Txn { compares, writes }))
+        Some(RegistrarAction::Submit(Ask::News, MetaRequest::Txn { compares, writes }))
     }
 
     /// End of the authority that a renewal sent at `sent` gives.
@@ -351,44 +354,49 @@ impl Registrar {
         fresh: SessionId,
         ask: Ask,
         reply: MetaReply,
-    ) -> Vec<Do> {
-        let retry = Step::Waiting(now.plus_ms(RETRY_MS));
+    ) -> Vec<RegistrarAction> {
+        let retry = RegistrationStage::Waiting(now.plus_ms(RETRY_MS));
         match (ask, reply) {
             (Ask::Cluster, MetaReply::Range { items, .. }) => self.on_cluster(config, now, wall, items),
             (Ask::CreateCluster, _) => {
-                self.step = Step::Waiting(now);
+                self.step = RegistrationStage::Waiting(now);
                 Vec::new()
             }
             (Ask::Group, MetaReply::Range { items, .. }) => {
                 self.group = Some(exactly(items, GROUP_KEY).0.and_then(|item| Group::parse(&item.value)));
                 self.on_asked(config, now)
             }
-            (Ask::Node, MetaReply::Range { items, .. }) if self.step == Step::Asking => {
+            (Ask::Node, MetaReply::Range { items, .. }) if self.step == RegistrationStage::Asking => {
                 self.node = Some(exactly(items, &key::node(config.node)));
                 self.on_asked(config, now)
             }
-            (Ask::Live, MetaReply::Range { items, .. }) if self.step == Step::Asking => {
+            (Ask::Live, MetaReply::Range { items, .. }) if self.step == RegistrationStage::Asking => {
                 self.live = Some(parsed(items, &key::live(config.node)));
                 self.on_asked(config, now)
             }
-            (Ask::Disk(disk), MetaReply::Range { items, revision, .. }) if self.step == Step::Asking => {
+            (Ask::Disk(disk), MetaReply::Range { items, revision, .. })
+                if self.step == RegistrationStage::Asking =>
+            {
                 self.heard = self.heard.max(revision);
                 self.disks.insert(disk, parsed(items, &key::disk(disk)));
                 if self.all_disks().all(|disk| self.disks.contains_key(&disk.uuid)) {
-                    self.step = Step::Waiting(now);
+                    self.step = RegistrationStage::Waiting(now);
                     return self.ask(config, now);
                 }
                 Vec::new()
             }
-            (Ask::Grant(sent), MetaReply::Lease { ttl_ms }) if self.step == Step::Granting => {
+            (Ask::Grant(sent), MetaReply::Lease { ttl_ms }) if self.step == RegistrationStage::Granting => {
                 let next = if ttl_ms > 0 { self.register(config, sent) } else { None };
                 if next.is_none() {
                     self.step = retry;
                 }
                 next.into_iter().collect()
             }
-            (Ask::Register(sent), MetaReply::Applied { revision }) if self.step == Step::Writing => {
-                self.step = Step::AwaitingView { revision, until: Self::until(config, sent, now) };
+            (Ask::Register(sent), MetaReply::Applied { revision })
+                if self.step == RegistrationStage::Writing =>
+            {
+                self.step =
+                    RegistrationStage::AwaitingView { revision, until: Self::until(config, sent, now) };
                 Vec::new()
             }
             (Ask::Renew(sent, session), MetaReply::Lease { ttl_ms }) if session == self.session => {
@@ -396,13 +404,13 @@ impl Registrar {
                     return self.lost(config, now, fresh);
                 }
                 let request = MetaRequest::Range { prefix: key::live(config.node), limit: 1 };
-                vec![Do::Submit(Ask::Confirm(sent, session), request)]
+                vec![RegistrarAction::Submit(Ask::Confirm(sent, session), request)]
             }
             (Ask::Confirm(sent, session), MetaReply::Range { items, .. }) if session == self.session => {
                 self.renewals = self.renewals.saturating_sub(1);
                 let (live, _) = parsed::<Live>(items, &key::live(config.node));
                 if live.is_some_and(|live| live.session == session) {
-                    vec![Do::Authority(Self::until(config, sent, now))]
+                    vec![RegistrarAction::Authority(Self::until(config, sent, now))]
                 } else {
                     self.lost(config, now, fresh)
                 }
@@ -420,15 +428,15 @@ impl Registrar {
                 }
                 Vec::new()
             }
-            (Ask::Revoke, _) => vec![Do::Revoked],
+            (Ask::Revoke, _) => vec![RegistrarAction::Revoked],
             (Ask::Cluster | Ask::Group | Ask::Node | Ask::Live | Ask::Disk(_), _) => {
-                if self.step == Step::Asking {
+                if self.step == RegistrationStage::Asking {
                     self.step = retry;
                 }
                 Vec::new()
             }
             (Ask::Grant(_) | Ask::Register(_) | Ask::Leave, _) => {
-                if matches!(self.step, Step::Granting | Step::Writing) {
+                if matches!(self.step, RegistrationStage::Granting | RegistrationStage::Writing) {
                     // A comparison may have failed, or there is more to leave: look again.
                     (self.node, self.live) = (None, None);
                     self.step = retry;
@@ -444,7 +452,7 @@ impl Registrar {
         now: Mono,
         wall: WallMs,
         items: Vec<KeyValue>,
-    ) -> Vec<Do> {
+    ) -> Vec<RegistrarAction> {
         match parsed::<Cluster>(items, key::CLUSTER).0 {
             Some(cluster) if cluster.id == config.cluster => {
                 self.cluster_known = true;
@@ -452,7 +460,7 @@ impl Registrar {
             }
             Some(cluster) => {
                 let (own, theirs) = (config.cluster, cluster.id);
-                vec![Do::Fail(ControlError::OtherCluster { own, theirs })]
+                vec![RegistrarAction::Fail(ControlError::OtherCluster { own, theirs })]
             }
             None if config.voters.iter().any(|voter| voter.node == config.node) => {
                 let cluster = Cluster { id: config.cluster, created_ms: wall.0 };
@@ -460,33 +468,37 @@ impl Registrar {
                 let key = key::CLUSTER.to_owned();
                 let compares = vec![Compare::ModRevision { key: key.clone(), revision: Revision(0) }];
                 let writes = vec![Write::Put { key, value, lease: None }];
-                vec![Do::Submit(Ask::CreateCluster, MetaRequest::Txn { compares, writes })]
+                vec![RegistrarAction::Submit(Ask::CreateCluster, MetaRequest::Txn { compares, writes })]
             }
             None => {
                 // The voters are about to create it.
-                self.step = Step::Waiting(now.plus_ms(RETRY_MS));
+                self.step = RegistrationStage::Waiting(now.plus_ms(RETRY_MS));
                 Vec::new()
             }
         }
     }
 
-    fn on_asked(&mut self, config: &ControlConfig, now: Mono) -> Vec<Do> {
+    fn on_asked(&mut self, config: &ControlConfig, now: Mono) -> Vec<RegistrarAction> {
         if self.is_new() {
             return Vec::new();
         }
-        self.step = Step::Waiting(now);
+        self.step = RegistrationStage::Waiting(now);
         self.ask(config, now)
     }
 
     /// Ends the lease, so that others take over at once.
-    pub fn leave(&mut self) -> Do {
-        let was_registered =
-            matches!(self.step, Step::Registered { .. } | Step::AwaitingView { .. } | Step::Writing);
-        self.step = Step::Left;
+    pub fn leave(&mut self) -> RegistrarAction {
+        let was_registered = matches!(
+            self.step,
+            RegistrationStage::Registered { .. }
+                | RegistrationStage::AwaitingView { .. }
+                | RegistrationStage::Writing
+        );
+        self.step = RegistrationStage::Left;
         if was_registered {
-            Do::Submit(Ask::Revoke, MetaRequest::LeaseRevoke { lease: self.session.0 })
+            RegistrarAction::Submit(Ask::Revoke, MetaRequest::LeaseRevoke { lease: self.session.0 })
         } else {
-            Do::Revoked
+            RegistrarAction::Revoked
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS, Voter};
 use crate::frames::{self, Received};
-use crate::me::Me;
+use crate::me::NodeIdentity;
 use reactor::session::{self, Backoff, Refusal, Stage};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use wire::access::Key;
@@ -109,7 +109,7 @@ impl Link {
     }
 
     /// The connection is established.
-    pub fn connected(&mut self, env: &mut dyn Env, me: &Me) {
+    pub fn connected(&mut self, env: &mut dyn Env, me: &NodeIdentity) {
         if self.session.connected(env, &me.identity(), self.incarnation + 1) {
             self.incarnation += 1;
             self.greeted_as = me.belongs;
@@ -131,7 +131,7 @@ impl Link {
     }
 
     /// A frame arrived.
-    pub fn frame(&mut self, env: &mut dyn Env, me: &Me, frame: &Frame) -> Linked {
+    pub fn frame(&mut self, env: &mut dyn Env, me: &NodeIdentity, frame: &Frame) -> Linked {
         let Some(conn) = self.session.ready() else { return self.answered(env, me, frame) };
         match frames::decode(frame) {
             Ok(Received::Control(msg)) => return Linked::Message(msg),
@@ -144,7 +144,7 @@ impl Link {
         Linked::Nothing
     }
 
-    fn answered(&mut self, env: &mut dyn Env, me: &Me, frame: &Frame) -> Linked {
+    fn answered(&mut self, env: &mut dyn Env, me: &NodeIdentity, frame: &Frame) -> Linked {
         let Voter { node, addr } = self.voter;
         let Some(answer) = self.session.answered(env, &me.identity(), Some(node), frame) else {
             return Linked::Nothing;

@@ -10,7 +10,7 @@ use wire::{ClusterId, GroupId, NodeId, SessionId};
 
 /// Who this node is, in its hellos.
 #[derive(Clone, Debug)]
-pub struct Me {
+pub struct NodeIdentity {
     /// The cluster.
     pub cluster: ClusterId,
     /// The node.
@@ -35,7 +35,7 @@ pub struct Me {
     pub has_layout: bool,
 }
 
-impl Me {
+impl NodeIdentity {
     /// What it says in hellos, and requires of peers. A node that lacks a feature in use stays out: it would serve the
     /// base layer as if it were the image, or a shard as if it were a copy, or move data back.
     pub fn identity(&self) -> Identity<'_> {

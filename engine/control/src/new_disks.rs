@@ -14,7 +14,7 @@
 
 use crate::claims::{self, Generations, Refusal};
 use crate::core::ControlCore;
-use crate::drive::Asker;
+use crate::drive::Requester;
 use crate::lease::RETRY_MS;
 use crate::stop::Stop;
 use engine::CoreMsg;
@@ -236,7 +236,7 @@ impl ControlCore {
     fn ask_for(&mut self, env: &mut dyn Env, uuid: DiskUuid, request: MetaRequest) {
         if let Some(pending) = self.new_disks.requests.get_mut(&uuid) {
             pending.in_flight = true;
-            self.ask(env, Asker::NewDisk(uuid), request);
+            self.ask(env, Requester::NewDisk(uuid), request);
         }
     }
 

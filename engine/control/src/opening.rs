@@ -1,6 +1,6 @@
 //! Disks that take long to open do not hold up the other disks of their node.
 //!
-//! After `PATIENCE_MS` the node registers, and `/live/N` lists the slices of such disks as `opening`: they keep their places, and
+//! After `TIMEOUT_MS` the node registers, and `/live/N` lists the slices of such disks as `opening`: they keep their places, and
 //! are members of nothing. Only an open slice shows how far it has come, so each of these disks is judged (`claims`) when its last
 //! slice is open. It serves once its record names this process.
 //!
@@ -12,7 +12,7 @@
 
 use crate::claims;
 use crate::core::ControlCore;
-use crate::drive::Asker;
+use crate::drive::Requester;
 use crate::lease::RETRY_MS;
 use placement::{Disk, key};
 use reactor::{Env, Mono};
@@ -20,7 +20,7 @@ use wire::SliceId;
 use wire::control::{Compare, MetaRequest};
 
 /// How long a node waits for all its disks, in milliseconds: those that open at once join in one step.
-const PATIENCE_MS: u64 = 2_000;
+const TIMEOUT_MS: u64 = 2_000;
 
 /// When the node registers without some disks, and when it claims the next one.
 #[derive(Default)]
@@ -73,7 +73,7 @@ impl ControlCore {
 
     /// Lets the node register when it has waited long enough for its disks.
     pub(crate) fn defer_slow_disks(&mut self, now: Mono) {
-        let is_due = self.registrar.record.is_none() && now >= self.opening.started.plus_ms(PATIENCE_MS);
+        let is_due = self.registrar.record.is_none() && now >= self.opening.started.plus_ms(TIMEOUT_MS);
         if !is_due || !self.mirror.is_ready() || !self.incoming.is_empty() {
             return;
         }
@@ -100,7 +100,7 @@ impl ControlCore {
                 Admission::Wait => {}
                 Admission::Claim(request) => {
                     self.opening.in_flight = true;
-                    return self.ask(env, Asker::OpenedDisk, request);
+                    return self.ask(env, Requester::OpenedDisk, request);
                 }
                 Admission::Decided => {
                     tracing::info!(disk = %disk.uuid, path = disk.path, "the opening of a disk has ended");

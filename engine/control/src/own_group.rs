@@ -4,7 +4,7 @@
 use crate::config::Voter;
 use crate::core::ControlCore;
 use crate::drive::Meta;
-use consensus::{GROUP_KEY, Group, Lack, MetaNode, Standing, VOTERS_KEY};
+use consensus::{GROUP_KEY, Group, MetaNode, Standing, VOTERS_KEY, WaitReason};
 use engine::msg::generation;
 use reactor::{Env, Mono};
 use std::rc::Rc;
@@ -24,7 +24,7 @@ pub struct OwnGroup {
     /// Revisions of the keys that the disks were told of.
     told: (Revision, Revision),
     /// Since when the node has no metadata, and why.
-    waits: Option<(Mono, Lack)>,
+    waits: Option<(Mono, WaitReason)>,
     say_at: Mono,
     /// When a node of another group may be logged again.
     log_foreign_at: Mono,
@@ -105,7 +105,7 @@ impl ControlCore {
     }
 
     /// This node has no metadata, or has some again.
-    pub(crate) fn note_waiting(&mut self, now: Mono, lack: Option<Lack>) {
+    pub(crate) fn note_waiting(&mut self, now: Mono, lack: Option<WaitReason>) {
         match lack {
             Some(lack) => {
                 self.belongs.waits = Some((now, lack));
@@ -131,8 +131,8 @@ impl ControlCore {
             return;
         }
         let lost = match lack {
-            Lack::Blank => "its metadata region is blank".to_owned(),
-            Lack::Lost(error) => format!("{error}"),
+            WaitReason::Blank => "its metadata region is blank".to_owned(),
+            WaitReason::Lost(error) => format!("{error}"),
         };
         let others: Vec<String> = self.others().0.iter().map(|voter| voter.node.to_string()).collect();
         let others = match others.is_empty() {
@@ -143,7 +143,7 @@ impl ControlCore {
             ),
         };
         let node = self.config.node;
-        if *lack == Lack::Blank && self.is_free() {
+        if *lack == WaitReason::Blank && self.is_free() {
             tracing::warn!(
                 %node,
                 "this node has no metadata and its disks are new: it founds a cluster together with all voters of the \

@@ -1,12 +1,12 @@
 //! What the node's pages say.
 
-use crate::clock::{CLOCK, Reading};
+use crate::clock::{CLOCK, ClockReading};
 use crate::config::LinksPage;
 use crate::core::ControlCore;
 use crate::drive::Meta;
 use crate::txn::Keys;
 use reactor::{ConnId, Env, Mono, WallMs};
-use support_metrics::http::Wanted;
+use support_metrics::http::Page;
 use wire::pages::{HEALTHY, UNREGISTERED};
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -14,7 +14,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 impl ControlCore {
     pub(crate) fn on_bytes(&mut self, env: &mut dyn Env, conn: ConnId, bytes: &[u8]) {
         match self.http.bytes(env, conn, bytes) {
-            Some(Wanted::Metrics) => {
+            Some(Page::Metrics) => {
                 let (code, text) = match self.metrics_text(env.now(), env.wall()) {
                     Ok(text) => (200, text),
                     Err(error) => {
@@ -24,14 +24,14 @@ impl ControlCore {
                 };
                 self.http.answer(env, conn, code, "text/plain; version=0.0.4; charset=utf-8", &text);
             }
-            Some(Wanted::Links) => match self.config.links.as_ref().map(LinksPage::text) {
+            Some(Page::Links) => match self.config.links.as_ref().map(LinksPage::text) {
                 Some(page) => self.http.answer(env, conn, 200, "application/json", &page),
                 None => self.http.answer(env, conn, 404, TEXT, "nobody counts the connections here\n"),
             },
-            Some(Wanted::Images) => {
+            Some(Page::Images) => {
                 self.http.answer(env, conn, 404, TEXT, "`drystone attach` has this page, nodes have not\n");
             }
-            Some(Wanted::Health) => {
+            Some(Page::Health) => {
                 let (code, text) = if self.is_ready() { HEALTHY } else { UNREGISTERED };
                 let awaited = self.awaited(env.now()).filter(|_| self.http.trusts(conn));
                 let awaited = awaited.map(|awaited| format!("{awaited}\n")).unwrap_or_default();
@@ -92,7 +92,7 @@ impl ControlCore {
         metrics.settings(self.view.settings());
         metrics.layout.set(&self.view, &self.stats);
         metrics.space.set(&self.view, &self.stats, &self.mirror);
-        let time = Reading::of(&Keys::of(&self.mirror, &[CLOCK.to_owned()]), wall.0);
+        let time = ClockReading::of(&Keys::of(&self.mirror, &[CLOCK.to_owned()]), wall.0);
         let date_ms = time.map_or(0, |time| time.date_ms);
         metrics.problems.set(&crate::problems::list(&self.view, date_ms));
         metrics.problems.set_cluster(&crate::problems::of_cluster(&self.view, &self.roster(), date_ms));

@@ -1,7 +1,7 @@
 //! The list of problems for Prometheus. Every node shows all of it.
 
 use crate::metrics::registered;
-use crate::problems::{ClusterKind, ClusterProblem, ImageProblem, Kind};
+use crate::problems::{ClusterProblem, ClusterProblemKind, ImageProblem, ImageProblemKind};
 use prometheus::{IntGaugeVec, Opts, Registry};
 
 /// Images, pools or disks that are named for each kind. The count has all.
@@ -45,7 +45,7 @@ impl ProblemMetrics {
 
     pub(crate) fn set_cluster(&self, problems: &[ClusterProblem]) {
         self.cluster_named.reset();
-        for kind in ClusterKind::ALL {
+        for kind in ClusterProblemKind::ALL {
             let own = problems.iter().filter(|problem| problem.kind == *kind);
             self.cluster_counts.with_label_values(&[kind.name()]).set(own.clone().count() as i64);
 
@@ -58,7 +58,7 @@ impl ProblemMetrics {
 
     pub(crate) fn set(&self, problems: &[ImageProblem]) {
         self.named.reset();
-        for kind in Kind::ALL {
+        for kind in ImageProblemKind::ALL {
             let own = problems.iter().filter(|problem| problem.kind == *kind);
             self.counts.with_label_values(&[kind.name()]).set(own.clone().count() as i64);
             let health = if kind.is_damage() { "error" } else { "warning" };

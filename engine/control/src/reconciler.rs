@@ -24,16 +24,16 @@ use wire::{NodeId, Status};
 const LOOK_MS: u64 = 500;
 /// How long a new leader waits before it takes anybody for dead, unless `out_after` is shorter: without a leader nobody could
 /// register. Also how long a change of the voters waits for a new one that is down.
-const PATIENCE_S: u64 = 30;
+const TIMEOUT_S: u64 = 30;
 
 /// A transaction of `retention` or `expiry`.
-pub(crate) struct Step {
+pub(crate) struct CleanupTxn {
     pub(crate) request: MetaRequest,
     /// What it ends and why, for the log.
     pub(crate) expiry: Option<String>,
 }
 
-impl From<MetaRequest> for Step {
+impl From<MetaRequest> for CleanupTxn {
     fn from(request: MetaRequest) -> Self {
         Self { request, expiry: None }
     }
@@ -86,19 +86,20 @@ impl Reconciler {
         if self.leads_since.is_none() {
             return Vec::new();
         }
-        let trims = self.log_entries.into_iter().flat_map(|keep| audit::trim(mirror, keep)).map(Step::from);
+        let trims =
+            self.log_entries.into_iter().flat_map(|keep| audit::trim(mirror, keep)).map(CleanupTxn::from);
         let steps = self
             .timed_steps(view, mirror, now, wall)
             .into_iter()
             .chain(trims)
-            .chain(layout::plan(view, mirror).into_iter().map(Step::from));
+            .chain(layout::plan(view, mirror).into_iter().map(CleanupTxn::from));
         let requests;
         (requests, self.expiries) = steps.map(|step| (step.request, step.expiry)).unzip();
         self.in_flight += self.expiries.len();
         requests
     }
 
-    fn timed_steps(&mut self, view: &View, mirror: &Mirror, now: Mono, wall: WallMs) -> Vec<Step> {
+    fn timed_steps(&mut self, view: &View, mirror: &Mirror, now: Mono, wall: WallMs) -> Vec<CleanupTxn> {
         if view.holdings().are_hints() {
             return Vec::new();
         }
@@ -108,7 +109,7 @@ impl Reconciler {
             steps.extend(retention::plan(view, mirror, &self.readers, time, self.planted));
             steps.extend(expiry::plan(view, mirror, time, std::mem::take(&mut self.was_full)));
         }
-        let stored = self.clock.store(time, now, !steps.is_empty()).map(Step::from);
+        let stored = self.clock.store(time, now, !steps.is_empty()).map(CleanupTxn::from);
         stored.into_iter().chain(steps).collect()
     }
 
@@ -132,23 +133,24 @@ impl Reconciler {
         self.down_since =
             down.map(|node| (node, self.down_since.get(&node).copied().unwrap_or(now))).collect();
         self.last_dark.retain(|node, _| self.down_since.contains_key(node));
-        self.last_dark
-            .extend(domains::dark(view).into_iter().flat_map(|dark| dark.nodes).map(|node| (node, now)));
+        self.last_dark.extend(
+            domains::down_domains(view).into_iter().flat_map(|dark| dark.nodes).map(|node| (node, now)),
+        );
         self.leads_since = leads.then(|| self.leads_since.unwrap_or(now));
         let Some(leads_since) = self.leads_since.filter(|_| !view.holdings().are_hints()) else {
             return Vec::new();
         };
 
         let lasts = |since: Mono, seconds: u64| now.since(since) / 1_000_000_000 >= seconds;
-        let patience_s = PATIENCE_S.min(view.settings().out_after_s);
+        let timeout_s = TIMEOUT_S.min(view.settings().out_after_s);
         let is_down_for = |node: &NodeId, seconds: u64| {
-            lasts(leads_since, patience_s)
+            lasts(leads_since, timeout_s)
                 && self.down_since.get(node).is_some_and(|since| lasts(*since, seconds))
         };
         let is_dead = |node: &NodeId| view.grace_s(*node).is_some_and(|grace_s| is_down_for(node, grace_s));
         let dead: BTreeSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
 
-        let vote = match roster.joining.iter().any(|node| is_down_for(node, patience_s)) {
+        let vote = match roster.joining.iter().any(|node| is_down_for(node, timeout_s)) {
             true => Some(votes::next_step_to_cancel(view, roster)),
             false => votes::next_step(view, roster, &dead).filter(|_| !self.planted.has(Bug::VoteForgotten)),
         };

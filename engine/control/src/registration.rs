@@ -2,7 +2,7 @@
 
 use crate::claims::{self, Refusal};
 use crate::config::{ControlConfig, ControlError};
-use crate::lease::{Ask, Do, RETRY_MS, Registrar, Step};
+use crate::lease::{Ask, RETRY_MS, Registrar, RegistrarAction, RegistrationStage};
 use crate::planted::Bug;
 use placement::{Disk, Node, key};
 use reactor::Mono;
@@ -92,7 +92,11 @@ impl Registrar {
 
     /// A live process with our node number is our predecessor if it had our address and one of our disks. Otherwise we wait: a
     /// predecessor's lease ends, a second node's does not.
-    pub(crate) fn wait_for_twin(&mut self, config: &ControlConfig, now: Mono) -> Option<Vec<Do>> {
+    pub(crate) fn wait_for_twin(
+        &mut self,
+        config: &ControlConfig,
+        now: Mono,
+    ) -> Option<Vec<RegistrarAction>> {
         let (record, (live, _), (item, _)) =
             (self.record.as_ref()?, self.live.as_ref()?, self.node.as_ref()?);
         let theirs: Option<Node> = item.as_ref().and_then(|item| serde_json::from_str(&item.value).ok());
@@ -114,14 +118,14 @@ impl Registrar {
         let since = *self.twin_since.get_or_insert(now);
         if now >= since.plus_ms(config.lease_ttl_ms * TWIN_TIMES) {
             let (node, host, control) = (config.node, twin.host, twin.control);
-            return Some(vec![Do::Fail(ControlError::NodeInUse { node, host, control })]);
+            return Some(vec![RegistrarAction::Fail(ControlError::NodeInUse { node, host, control })]);
         }
         (self.node, self.live) = (None, None);
-        self.step = Step::Waiting(now.plus_ms(RETRY_MS));
+        self.step = RegistrationStage::Waiting(now.plus_ms(RETRY_MS));
         Some(Vec::new())
     }
 
-    pub(crate) fn register(&mut self, config: &ControlConfig, sent: Mono) -> Option<Do> {
+    pub(crate) fn register(&mut self, config: &ControlConfig, sent: Mono) -> Option<RegistrarAction> {
         let refused = self.refused(config);
         if !refused.iter().map(|(disk, _)| disk.uuid).eq(self.refused.iter().copied()) {
             return None; // judged again: the map has changed
@@ -138,7 +142,7 @@ impl Registrar {
         let live = self.live_value()?;
         let (node_revision, live_revision) = (self.node.as_ref()?.1, self.live.as_ref()?.1);
         let (node_key, live_key) = (key::node(config.node), key::live(config.node));
-        self.step = Step::Writing;
+        self.step = RegistrationStage::Writing;
         let mut compares = vec![
             Compare::Exists { key: key::CLUSTER.to_owned() },
             Compare::ModRevision { key: node_key.clone(), revision: node_revision },
@@ -175,7 +179,7 @@ impl Registrar {
             tracing::warn!(?disks, "disks have gone back in time: they are recovered from the others");
             let (unchanged, without, all) = self.old.leave(&taken_back, config.planted);
             if !all {
-                return Some(Do::Submit(
+                return Some(RegistrarAction::Submit(
                     Ask::Leave,
                     MetaRequest::Txn { compares: unchanged, writes: without },
                 ));
@@ -184,6 +188,6 @@ impl Registrar {
             compares.extend(unchanged.into_iter().chain(is_first));
             writes.extend(without.into_iter().chain(guard));
         }
-        Some(Do::Submit(Ask::Register(sent), MetaRequest::Txn { compares, writes }))
+        Some(RegistrarAction::Submit(Ask::Register(sent), MetaRequest::Txn { compares, writes }))
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::copies::MetaCopy;
 use crate::core::ControlCore;
-use crate::drive::Asker;
+use crate::drive::Requester;
 use crate::planted::Bug;
-use crate::restored::{Catalogue, Inventories, LOOK_MS, held, settle, text};
+use crate::restored::{Catalogue, Inventories, LOOK_MS, held, record_json, settle};
 use engine::CoreMsg;
 use meta::restored::{restored_pools, unheld};
 use placement::key;
@@ -67,7 +67,7 @@ impl ControlCore {
             && let Some(request) = self.next_request()
         {
             self.inventories.in_flight = true;
-            self.ask(env, Asker::Inventory, request);
+            self.ask(env, Requester::Inventory, request);
         }
     }
 
@@ -143,7 +143,7 @@ impl ControlCore {
         ];
         MetaRequest::Txn {
             compares,
-            writes: vec![Write::Put { key: held_key(slice), value: text(held), lease: None }],
+            writes: vec![Write::Put { key: held_key(slice), value: record_json(held), lease: None }],
         }
     }
 }

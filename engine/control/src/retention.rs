@@ -1,12 +1,12 @@
 //! What the leader does for images by itself: it takes and removes scheduled snapshots, and deletes the records
 //! that no image and no clone needs. All of it follows from the map, so a new leader just continues.
 
-use crate::clock::Time;
+use crate::clock::ClusterTime;
 use crate::date::{Period, date};
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::readers::Readers;
-use crate::reconciler::Step;
+use crate::reconciler::CleanupTxn;
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::txn::{Keys, put};
 use crate::view::View;
@@ -26,17 +26,17 @@ pub(crate) fn plan(
     view: &View,
     mirror: &Mirror,
     readers: &Readers,
-    time: Time,
+    time: ClusterTime,
     planted: Planted,
-) -> Vec<Step> {
+) -> Vec<CleanupTxn> {
     let map = view.layers();
-    let mut requests: Vec<Step> = map
+    let mut requests: Vec<CleanupTxn> = map
         .options
         .values()
         .filter_map(|options| follow(view, mirror, readers, options, time))
         .take(REQUESTS_MAX)
         .collect();
-    requests.extend(readers.abandoned(view, mirror).into_iter().map(Step::from));
+    requests.extend(readers.abandoned(view, mirror).into_iter().map(CleanupTxn::from));
     // A damaged record may be that of a clone.
     if map.images.values().all(Option::is_some) {
         let parents =
@@ -46,7 +46,7 @@ pub(crate) fn plan(
             map.all()
                 .filter_map(|layers| collect(view, mirror, layers, &parents))
                 .take(REQUESTS_MAX)
-                .map(Step::from),
+                .map(CleanupTxn::from),
         );
     }
     requests
@@ -94,8 +94,8 @@ fn follow(
     mirror: &Mirror,
     readers: &Readers,
     options: &ImageOptions,
-    time: Time,
-) -> Option<Step> {
+    time: ClusterTime,
+) -> Option<CleanupTxn> {
     let image = options.image;
     if view.is_gone(image) {
         let writes = vec![Write::Delete { key: key_of(layers::OPTIONS, image) }];
@@ -133,21 +133,27 @@ fn follow(
 }
 
 /// The running time since a snapshot was taken.
-fn age_ms(snapshot: &Snapshot, time: Time) -> u64 {
+fn age_ms(snapshot: &Snapshot, time: ClusterTime) -> u64 {
     time.running_ms.saturating_sub(snapshot.running_ms.unwrap_or(snapshot.created_ms))
 }
 
-fn remove(mirror: &Mirror, snapshot: &Snapshot, keep: u32) -> Option<Step> {
+fn remove(mirror: &Mirror, snapshot: &Snapshot, keep: u32) -> Option<CleanupTxn> {
     let (image, layer) = (snapshot.image, snapshot.lineage.layer);
     let keys = Keys::of(mirror, &snapshots::reads(image, layer));
     let request = snapshots::remove(&keys, image, layer).ok()?;
     let image = keys.get::<Image>(&key::image(image)).ok()??.name;
     let (name, taken) = (&snapshot.name, date(snapshot.created_ms));
     let expiry = format!("removed snapshot {image}@{name} of {taken}: its schedule keeps the newest {keep}");
-    Some(Step { request, expiry: Some(expiry) })
+    Some(CleanupTxn { request, expiry: Some(expiry) })
 }
 
-fn take(view: &View, mirror: &Mirror, image: ImageId, period: Period, time: Time) -> Option<Step> {
+fn take(
+    view: &View,
+    mirror: &Mirror,
+    image: ImageId,
+    period: Period,
+    time: ClusterTime,
+) -> Option<CleanupTxn> {
     let mut name = period.name(time.date_ms);
     if mirror.get(&layers::snapshot_name_key(image, &name)).is_some() {
         name = format!("{name}-{}", view.layers().of(image)?.head.layer);

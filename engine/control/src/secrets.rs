@@ -5,7 +5,7 @@
 
 use crate::config::{ControlError, ControlStatus};
 use crate::core::ControlCore;
-use crate::drive::{Asker, Meta};
+use crate::drive::{Meta, Requester};
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::view::{View, parse};
@@ -247,7 +247,7 @@ impl ControlCore {
             .or_else(|| self.server.key_uses.plan(&self.mirror, env.now(), env.wall()));
         if let Some(request) = request {
             self.secrets.due = Mono(u64::MAX);
-            self.ask(env, Asker::Access, request);
+            self.ask(env, Requester::Access, request);
         }
     }
 

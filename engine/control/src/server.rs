@@ -6,28 +6,28 @@
 mod key_uses;
 mod rates;
 mod requests;
-mod sight;
 mod users;
+mod visibility;
 pub use requests::Scene;
 
 use crate::config::*;
 use crate::frames::{self, Received};
-use crate::me::Me;
+use crate::me::NodeIdentity;
 use crate::mirror::Mirror;
 use crate::txn::codes;
 use crate::view::View;
 use key_uses::KeyUses;
 use rates::Readers;
-use reactor::session::{Accepted, Gate, Heard};
+use reactor::session::{Accepted, Gate, HandshakeEvent};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono, Net};
 use requests::Call;
-use sight::{Shown, Sight};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use users::Uses;
+use visibility::{Shown, Visibility};
 use wire::access::Keyring;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_CODES};
@@ -221,7 +221,7 @@ impl Server {
     pub fn frame(
         &mut self,
         env: &mut dyn Env,
-        me: &Me,
+        me: &NodeIdentity,
         mirror: &Mirror,
         view: &View,
         conn: ConnId,
@@ -238,7 +238,7 @@ impl Server {
         let misreads = me.has_codes && !session.accepted.knows(FLAG_CODES);
         match frames::decode(frame) {
             Ok(Received::Control(ControlMsg::Meta { ticket, request }))
-                if misreads && codes::is_at_stake(&request, mirror) =>
+                if misreads && codes::needs_code_support(&request, mirror) =>
             {
                 tracing::warn!(
                     "refused: a program that knows no erasure-coded pools may not change them or give up disks"
@@ -260,14 +260,14 @@ impl Server {
         }
     }
 
-    fn on_hello(&mut self, env: &mut dyn Env, me: &Me, conn: ConnId, frame: &Frame) {
+    fn on_hello(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId, frame: &Frame) {
         let identity = me.identity();
         let Some(session) = self.sessions.get_mut(&conn) else { return };
         let (caller, status) = match self.gate.hear(env, &mut session.accepted, &identity, frame) {
-            Heard::More => return,
-            Heard::Refused => return self.close(env, conn, true),
-            Heard::Garbage => return self.garbage(env, conn, &"no hello"),
-            Heard::Hello(caller, status) => (caller, status),
+            HandshakeEvent::More => return,
+            HandshakeEvent::Refused => return self.close(env, conn, true),
+            HandshakeEvent::Garbage => return self.garbage(env, conn, &"no hello"),
+            HandshakeEvent::Hello(caller, status) => (caller, status),
         };
         let status = match caller.hello.role {
             role if role == identity.role && status != Status::WrongCluster => Status::Invalid,
@@ -356,7 +356,7 @@ impl Server {
         for prefix in prefixes.iter() {
             items.extend(mirror.range(prefix).map(|item| (item.key.as_str(), item.clone())));
         }
-        items.retain(|key, _| sight::sees(&session.accepted, view, key));
+        items.retain(|key, _| visibility::sees(&session.accepted, view, key));
         if session.accepted.caller().is_restricted() {
             session.shown = Shown::default();
             items.keys().for_each(|key| session.shown.add(key));
@@ -389,10 +389,13 @@ impl Server {
         for (conn, session) in self.sessions.iter_mut().filter(|(_, s)| s.subscribed && !s.awaits_snapshot) {
             let Session { prefixes, accepted, shown, .. } = session;
             let watched = changes.iter().filter(|change| is_covered(key_and_item(change).0, prefixes));
-            let frame = match Sight::of(accepted, view) {
-                Some(sight) => {
-                    let seen = watched.filter(|change| sight.sees(key_and_item(change).0)).cloned();
-                    encoded.entry((prefixes.clone(), sight)).or_insert_with(|| encode(seen.collect())).clone()
+            let frame = match Visibility::of(accepted, view) {
+                Some(visibility) => {
+                    let seen = watched.filter(|change| visibility.sees(key_and_item(change).0)).cloned();
+                    encoded
+                        .entry((prefixes.clone(), visibility))
+                        .or_insert_with(|| encode(seen.collect()))
+                        .clone()
                 }
                 None => encode(watched.filter_map(|change| shown.pass(accepted, view, change)).collect()),
             };

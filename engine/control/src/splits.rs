@@ -4,7 +4,7 @@
 //! during the pause gets its answer afterwards (`Server::snapshot`).
 
 use crate::core::ControlCore;
-use crate::drive::Asker;
+use crate::drive::Requester;
 use crate::txn::put;
 use placement::key;
 use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, split_key};
@@ -73,7 +73,7 @@ impl ControlCore {
                 Compare::Bound { key: key::live(node), lease: session.0 },
             ];
             self.reporter.in_flight += 1;
-            self.ask(env, Asker::SplitReport, MetaRequest::Txn { compares, writes: vec![write] });
+            self.ask(env, Requester::SplitReport, MetaRequest::Txn { compares, writes: vec![write] });
         }
     }
 

@@ -18,7 +18,7 @@ pub struct Stats {
     pgs: BTreeMap<PgId, PgStat>,
     slices: BTreeMap<SliceId, SliceStat>,
     /// Slices that are lost when the process ends, and why.
-    doomed: BTreeMap<SliceId, &'static str>,
+    failing: BTreeMap<SliceId, &'static str>,
     dirty: BTreeSet<u32>,
     written: BTreeSet<u32>,
     in_flight: Option<u32>,
@@ -69,8 +69,8 @@ impl Stats {
     }
 
     /// A slice will be gone when the process ends: it is failing, whatever its core says.
-    pub fn doom(&mut self, slice: SliceId, why: &'static str) {
-        self.doomed.insert(slice, why);
+    pub fn mark_failing(&mut self, slice: SliceId, why: &'static str) {
+        self.failing.insert(slice, why);
         if let Some(stat) = self.slices.get(&slice) {
             self.slice(slice, stat.clone());
         }
@@ -78,7 +78,7 @@ impl Stats {
 
     /// A slice's counters.
     pub fn slice(&mut self, slice: SliceId, mut stat: SliceStat) {
-        if let Some(why) = self.doomed.get(&slice).filter(|_| stat.is_open()) {
+        if let Some(why) = self.failing.get(&slice).filter(|_| stat.is_open()) {
             stat.state = SliceCondition::Failing(why).to_string();
         }
         if self.slices.get(&slice) != Some(&stat) {

@@ -8,7 +8,7 @@
 use crate::config::{Phase, STOP_CORES_MS, STOP_HAND_OVER_MS, STOP_LEAVE_MS};
 use crate::core::ControlCore;
 use crate::director::decide::finish_hand_over;
-use crate::drive::{Asker, Meta};
+use crate::drive::{Meta, Requester};
 use reactor::{Env, Mono};
 use std::collections::BTreeSet;
 use wire::CoreId;
@@ -98,7 +98,7 @@ impl ControlCore {
         if self.registrar.is_registered()
             && let Some(request) = self.marks.write(&self.config, &self.view, session, process)
         {
-            self.ask(env, Asker::Marks, request);
+            self.ask(env, Requester::Marks, request);
         }
     }
 

@@ -12,7 +12,7 @@ use crate::drive::Meta;
 use crate::links::{Link, Uplink};
 use crate::txn::votes::Roster;
 use consensus::bounds::VOTERS_MAX;
-use consensus::{Lack, MetaConfig, MetaError, MetaNode, MetaOutput, Standing, VOTERS_KEY};
+use consensus::{MetaConfig, MetaError, MetaNode, MetaOutput, Standing, VOTERS_KEY, WaitReason};
 use reactor::Env;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -222,10 +222,12 @@ impl ControlCore {
                 MetaOutput::Send { to, bytes } => self.carry(env, to, bytes),
                 MetaOutput::Reply { ticket, reply } => self.answered(env, ticket, reply),
                 MetaOutput::Failed(error) => self.spare_failed(&error),
-                MetaOutput::Waits(Lack::Lost(error)) => {
+                MetaOutput::Waits(WaitReason::Lost(error)) => {
                     tracing::warn!(node = %self.config.node, %error, "this node's part of the metadata waits to be filled");
                 }
-                MetaOutput::Waits(Lack::Blank) | MetaOutput::Changes { .. } | MetaOutput::Leader { .. } => {}
+                MetaOutput::Waits(WaitReason::Blank)
+                | MetaOutput::Changes { .. }
+                | MetaOutput::Leader { .. } => {}
             }
         }
         heard

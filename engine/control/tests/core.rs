@@ -711,9 +711,9 @@ fn a_node_says_who_is_connected_to_it_and_has_an_image_open() {
     let mut old = rig.client();
     old.open(&mut rig, 2);
     old.tell(&mut rig, &subscribe(&[&id, &name, key::NODES]));
-    let mut asker = rig.client();
-    asker.open(&mut rig, 2);
-    let found = users(&mut rig, &mut asker);
+    let mut requester = rig.client();
+    requester.open(&mut rig, 2);
+    let found = users(&mut rig, &mut requester);
     assert_eq!((found.len(), found[0].node, &found[0].program), (1, NodeId(2), &None));
     assert_eq!(users(&mut rig, &mut admin), [], "node 1 knows its own clients only");
 

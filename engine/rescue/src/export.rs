@@ -10,7 +10,7 @@ use wire::layers::{blocks, runs};
 use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, ObjectId};
 
 use crate::object::{Chosen, Reader, choose};
-use crate::scan::{Found, Part};
+use crate::scan::{DiskScan, Part};
 use crate::views::{Generation, View};
 use crate::{Disk, Error, Records};
 
@@ -71,7 +71,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// The first index from this one on at which it has an object or, `by_groups`, may lack one.
-    fn next(&self, found: &Found<'_>, from: u64, before: u64, by_groups: bool) -> Option<u64> {
+    fn next(&self, found: &DiskScan<'_>, from: u64, before: u64, by_groups: bool) -> Option<u64> {
         let Generation { pool, image, ref lineage, objects } = *self.generation;
         let part = self.parts.get(self.parts.partition_point(|part| part.object.index < from));
         let next = part.map_or(u64::MAX, |part| part.object.index).min(before).min(objects);
@@ -109,7 +109,7 @@ impl Outcome {
 /// Goes through a view. `take` gets each object with the index and the blocks of data that are read from it, and returns those that it
 /// cannot have.
 fn go_through(
-    found: &Found<'_>,
+    found: &DiskScan<'_>,
     view: &View,
     mut take: impl FnMut(u64, &Chosen<'_>, u32) -> Result<u32, Error>,
 ) -> Result<Outcome, Error> {
@@ -178,7 +178,7 @@ fn go_through(
 
 /// The images and snapshots that the disks or the records know, and what a person should know. It reads no data.
 pub fn list(disks: &[Disk<'_>], records: &Records) -> Result<(Vec<Entry>, Vec<String>), Error> {
-    let found = Found::scan(disks, records, None)?;
+    let found = DiskScan::scan(disks, records, None)?;
     let live = found.parts.iter().filter(|part| part.marks.is_some()).map(|part| part.object);
     let mut images: BTreeMap<_, _> = records.images.values().map(|image| (image.id, image.pool)).collect();
     images.extend(live.map(|object| (object.image.base(), object.pool)));
@@ -223,7 +223,7 @@ pub fn export(
 ) -> Result<Outcome, Error> {
     let not_found = || Error::NotFound(name.to_owned());
     let (image, snapshot) = records.find(name).ok_or_else(not_found)?;
-    let found = Found::scan(disks, records, Some(&records.family(image)))?;
+    let found = DiskScan::scan(disks, records, Some(&records.family(image)))?;
     let view = found.view(None, image, snapshot).ok_or_else(not_found)?;
     let (mut reader, mut bytes) = (Reader::default(), vec![[0; BLOCK_BYTES]; wire::OBJECT_BLOCKS]);
     let mut outcome = go_through(&found, &view, |index, chosen, wanted| {

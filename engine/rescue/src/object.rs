@@ -7,7 +7,7 @@ use wire::layers::Level;
 use wire::shard::{Code, Marks, Shard};
 use wire::{BLOCK_BYTES, Version};
 
-use crate::scan::{Found, Part};
+use crate::scan::{DiskScan, Part};
 
 /// The version of an object that counts.
 #[derive(Clone, Copy, Default)]
@@ -126,7 +126,7 @@ impl Reader {
     /// Fills `to` with a block of data; false if that cannot be done.
     pub(crate) fn read(
         &mut self,
-        found: &Found<'_>,
+        found: &DiskScan<'_>,
         chosen: &Chosen<'_>,
         block: usize,
         to: &mut [u8],
@@ -135,7 +135,13 @@ impl Reader {
             || self.decode(found, chosen, block, to).is_some()
     }
 
-    fn decode(&mut self, found: &Found<'_>, chosen: &Chosen<'_>, block: usize, to: &mut [u8]) -> Option<()> {
+    fn decode(
+        &mut self,
+        found: &DiskScan<'_>,
+        chosen: &Chosen<'_>,
+        block: usize,
+        to: &mut [u8],
+    ) -> Option<()> {
         let code =
             chosen.code().filter(|_| chosen.marks().is_some_and(|marks| marks.data >> block & 1 == 1))?;
         let wanted = code.data_shards().find(|shard| shard.run() >> block & 1 == 1)?.position();

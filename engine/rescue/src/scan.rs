@@ -36,7 +36,7 @@ pub(crate) struct Part {
     pub(crate) shard: Option<Shard>,
     pub(crate) is_tentative: bool,
     pub(crate) disk: u32,
-    /// Its own blocks whose place is known, and the first of these in `Found::places`.
+    /// Its own blocks whose place is known, and the first of these in `DiskScan::places`.
     pub(crate) stored: u32,
     first: usize,
 }
@@ -44,18 +44,18 @@ pub(crate) struct Part {
 /// A block on a disk, and its checksum.
 #[derive(Clone, Copy)]
 #[repr(C, packed(4))]
-struct Place {
+struct BlockLocation {
     offset: u64,
     crc: u32,
 }
 
 /// All that was found.
-pub(crate) struct Found<'a> {
+pub(crate) struct DiskScan<'a> {
     disks: &'a [Disk<'a>],
     pub(crate) records: &'a Records,
     /// By object; of each the newest first.
     pub(crate) parts: Vec<Part>,
-    places: Vec<Place>,
+    places: Vec<BlockLocation>,
     /// The groups that an undamaged disk has something of.
     groups: BTreeSet<PgId>,
     /// The same for the stretches of images whose pool has no record: each lies in one group.
@@ -83,7 +83,7 @@ fn stretch_of(object: ObjectId) -> (ImageId, u64) {
     (object.image.base(), object.index / PG_STRIPE_OBJECTS)
 }
 
-impl<'a> Found<'a> {
+impl<'a> DiskScan<'a> {
     /// Walks the disks. With `wanted` it keeps only these images, and the places of their blocks.
     pub(crate) fn scan(
         disks: &'a [Disk<'a>],
@@ -151,7 +151,7 @@ impl<'a> Found<'a> {
                 addr => {
                     own.data |= 1 << block;
                     let offset = state.slice_offset + addr * BLOCK_BYTES as u64;
-                    self.places.extend(with_places.then_some(Place { offset, crc: at.crc }));
+                    self.places.extend(with_places.then_some(BlockLocation { offset, crc: at.crc }));
                 }
             }
         }
@@ -220,7 +220,7 @@ impl<'a> Found<'a> {
     pub(crate) fn read(&self, part: &Part, block: usize, to: &mut [u8]) -> bool {
         let before = (part.stored & !(u32::MAX << block)).count_ones() as usize;
         let place = self.places.get(part.first + before).filter(|_| part.stored >> block & 1 == 1);
-        place.zip(self.disks.get(part.disk as usize)).is_some_and(|(&Place { offset, crc }, disk)| {
+        place.zip(self.disks.get(part.disk as usize)).is_some_and(|(&BlockLocation { offset, crc }, disk)| {
             disk.device.read_at(offset, to).is_ok() && block_crc(to) == crc
         })
     }

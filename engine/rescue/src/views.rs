@@ -8,7 +8,7 @@ use placement::layers::{ANCESTORS_MAX, Layers, Lineage, Parent, Snapshot};
 use placement::{DiskRecord, Image, Pool};
 use wire::{BLOCK_BYTES, DiskUuid, ImageId, Layer, OBJECT_BYTES, PoolId};
 
-use crate::scan::Found;
+use crate::scan::DiskScan;
 
 /// What the newest catalogue of the disks says; empty where none is left.
 #[derive(Clone, Debug, Default)]
@@ -75,7 +75,7 @@ pub(crate) struct View {
     pub(crate) notes: Vec<String>,
 }
 
-impl Found<'_> {
+impl DiskScan<'_> {
     /// Where the last block ends that an image has in these layers.
     fn end_of(&self, pool: PoolId, image: ImageId, counts: impl Fn(Layer) -> bool, with_zeroes: bool) -> u64 {
         let parts = self.of_image(pool, image).iter().filter(|part| counts(part.object.layer()));

@@ -9,7 +9,7 @@ use crate::primary::PgEvent;
 use crate::primary::merge::is_piece;
 use crate::session::Conn;
 use crate::share::Turn;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use placement::pg_of;
 use reactor::invariant::OrBug;
@@ -143,7 +143,7 @@ impl DataCore {
         kind: OpKind,
         frame: &Frame,
     ) -> Result<(Key, Admission), Status> {
-        if self.shared.life != Life::Running {
+        if self.shared.life != ShutdownStage::Running {
             return Err(Status::ShuttingDown);
         }
         let busy = match self.shared.conns.get(&conn) {

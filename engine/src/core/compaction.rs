@@ -5,7 +5,7 @@ use crate::compaction::{Job, PARALLEL, PAUSE_MAX_MS, Pass, Progress};
 use crate::config::ERASE_COST_BYTES;
 use crate::primary::PgEvent;
 use crate::share::Turn;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use placement::pg_of;
 use reactor::Env;
@@ -26,7 +26,8 @@ impl DataCore {
     }
 
     fn compaction_turn(&mut self, env: &mut dyn Env) {
-        if self.shared.life != Life::Running || !self.shared.cluster_settings.images.are_confirmed() {
+        if self.shared.life != ShutdownStage::Running || !self.shared.cluster_settings.images.are_confirmed()
+        {
             return;
         }
         let Some(mut pass) = self.shared.compactor.pass.take().or_else(|| self.next_pass(env)) else {

@@ -4,7 +4,7 @@ use super::DataCore;
 use crate::config::SCAN_SLOTS_PER_STEP;
 use crate::inventory::SliceInventory;
 use crate::msg::CoreMsg;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slices::SliceLife;
 use engine_store::ListCursor;
 use reactor::Env;
@@ -38,7 +38,7 @@ impl DataCore {
 
     /// Goes on by a bounded step.
     pub(crate) fn pump_inventories(&mut self, env: &mut dyn Env) {
-        if self.shared.life != Life::Running {
+        if self.shared.life != ShutdownStage::Running {
             return;
         }
         let Some(mut count) = self.inventories.counts.pop_front() else { return };

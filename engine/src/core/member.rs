@@ -18,7 +18,7 @@ use crate::payload::bytes_of;
 use crate::planted::Bug;
 use crate::primary::peering::{encode, is_in};
 use crate::shards::Verdict;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use crate::{shards, ticket};
 use engine_store::{ListCursor, ObjectData, Presence, StoreError, digest_of};
@@ -111,7 +111,7 @@ impl DataCore {
             }
             _ => return self.shared.drop_inbound(env, conn, false),
         }
-        if !matches!(self.shared.life, Life::Running | Life::Draining(_)) {
+        if !matches!(self.shared.life, ShutdownStage::Running | ShutdownStage::Draining(_)) {
             return self.shared.answer_status(env, conn, &frame.header, Status::ShuttingDown);
         }
         if self.subs.len() >= SUB_OPS_MAX || !is_sound(&frame) {

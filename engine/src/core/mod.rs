@@ -34,7 +34,7 @@ use crate::hash::Table;
 use crate::load::Meter;
 use crate::msg::CoreMsg;
 use crate::primary::{PgEvent, Primary, Work};
-use crate::shared::{Life, Shared};
+use crate::shared::{Shared, ShutdownStage};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
 use inventory::Inventories;
@@ -125,7 +125,7 @@ impl DataCore {
         if let Some(at) = self.send_reports(env) {
             next = next.min(at);
         }
-        if let Life::Draining(until) | Life::Closing(until) = self.shared.life {
+        if let ShutdownStage::Draining(until) | ShutdownStage::Closing(until) = self.shared.life {
             next = next.min(until);
         }
         self.shared.wake_at(env, next);
@@ -196,9 +196,9 @@ impl DataCore {
     }
 
     fn stop(&mut self, env: &mut dyn Env) {
-        if self.shared.life == Life::Running {
+        if self.shared.life == ShutdownStage::Running {
             let until = env.now().plus_ms(STOP_LIMIT_MS);
-            self.shared.life = Life::Draining(until);
+            self.shared.life = ShutdownStage::Draining(until);
             self.refuse_queued(env);
             self.shared.wake_at(env, until);
         }
@@ -206,25 +206,25 @@ impl DataCore {
 
     /// Moves a stop forward: drained, then stores closed, then told.
     fn step_stop(&mut self, env: &mut dyn Env) {
-        if let Life::Draining(until) = self.shared.life
+        if let ShutdownStage::Draining(until) = self.shared.life
             && (env.now() >= until || (self.shared.ops.len() == 0 && self.subs.len() == 0))
         {
             let until = env.now().plus_ms(CLOSE_LIMIT_MS);
-            self.shared.life = Life::Closing(until);
+            self.shared.life = ShutdownStage::Closing(until);
             self.shared.wake_at(env, until);
             for slice in &mut self.shared.slices {
                 slice.close(env);
             }
         }
-        if let Life::Closing(until) = self.shared.life
+        if let ShutdownStage::Closing(until) = self.shared.life
             && env.now() >= until
         {
             self.give_up_unclosed(env);
         }
-        if matches!(self.shared.life, Life::Closing(_))
+        if matches!(self.shared.life, ShutdownStage::Closing(_))
             && self.shared.slices.iter().all(SliceState::is_closed)
         {
-            self.shared.life = Life::Stopped;
+            self.shared.life = ShutdownStage::Stopped;
             self.shared.slice_stats();
             self.shared.tell(CoreMsg::Stopped);
             self.shared.drain_outbox(env);
@@ -306,7 +306,7 @@ impl Service for DataCore {
         {
             self.shared.wake_in(env, 0);
         }
-        if self.shared.life != Life::Running {
+        if self.shared.life != ShutdownStage::Running {
             self.step_stop(env);
         }
         if self.shared.rounds.reports_due {
@@ -323,6 +323,6 @@ impl Service for DataCore {
     }
 
     fn finished(&self) -> bool {
-        self.shared.life == Life::Stopped && self.shared.outbox.is_empty()
+        self.shared.life == ShutdownStage::Stopped && self.shared.outbox.is_empty()
     }
 }

@@ -3,7 +3,7 @@
 use super::DataCore;
 use crate::config::{MOVE_IDLE_MS, MOVE_STEPS_PER_EVENT, PIECE_OBJECTS};
 use crate::share::Turn;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slices::SliceLife;
 use reactor::Env;
 
@@ -27,13 +27,13 @@ impl DataCore {
 
     /// After everything else that the background does, and one slice after the other.
     pub(crate) fn pump_moves(&mut self, env: &mut dyn Env) {
-        if self.shared.has_spindles && self.shared.life == Life::Running {
+        if self.shared.has_spindles && self.shared.life == ShutdownStage::Running {
             self.move_on_spindles(env);
         }
         let shared = &mut self.shared;
         let flash = || shared.slices.iter().filter(|slice| slice.head.is_none());
         let stores = || flash().filter_map(|slice| slice.store.as_deref());
-        if !stores().any(|store| store.wants_moves()) || shared.life != Life::Running {
+        if !stores().any(|store| store.wants_moves()) || shared.life != ShutdownStage::Running {
             return;
         }
         let mut in_flight: usize = stores().map(|store| store.moves_in_flight()).sum();

@@ -24,7 +24,7 @@ use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::rounds::Rounds;
 use crate::share::Turn;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use crate::ticket;
@@ -114,7 +114,7 @@ impl DataCore {
 
     /// Goes on with the pass in progress, a bounded step at a time.
     pub(crate) fn pump_orphans(&mut self, env: &mut dyn Env) {
-        if self.shared.life != Life::Running {
+        if self.shared.life != ShutdownStage::Running {
             return;
         }
         if std::mem::take(&mut self.shared.rounds.orphan_returned) {

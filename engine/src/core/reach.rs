@@ -4,7 +4,7 @@ use super::DataCore;
 use crate::config::*;
 use crate::msg::CoreMsg;
 use crate::primary::PgEvent;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use reactor::invariant::OrBug;
 use reactor::session::Stage;
@@ -82,7 +82,9 @@ impl DataCore {
 
     /// Without a lease somebody else decides, and what is said now must not be believed later.
     fn may_blame_a_peer(&self, env: &dyn Env) -> bool {
-        self.shared.life == Life::Running && self.shared.lease_holds(env) && self.shared.misses_a_peer()
+        self.shared.life == ShutdownStage::Running
+            && self.shared.lease_holds(env)
+            && self.shared.misses_a_peer()
     }
 
     /// Ends this core's time as primary of a PG for good as far as its present epoch goes, and says so: others may take

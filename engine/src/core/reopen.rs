@@ -4,7 +4,7 @@ use super::DataCore;
 use crate::disk_health::Watch;
 use crate::msg::CoreMsg;
 use crate::planted::Bug;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slices::SliceLife;
 use engine_store::{DamagedPart, SliceStore};
 use reactor::Env;
@@ -15,7 +15,7 @@ impl DataCore {
     /// Reopens a slice that has failed, when it is time.
     pub(crate) fn open_again(&mut self, env: &mut dyn Env, at: usize) {
         let (is_spared, is_hasty) = (self.can_spare(at), self.shared.bug(Bug::ReopenTooSoon));
-        let runs = self.shared.life == Life::Running;
+        let runs = self.shared.life == ShutdownStage::Running;
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let is_quiet = slice.store.as_deref().is_none_or(SliceStore::is_quiet);
         if !slice.reopen.is_due(is_spared) || !runs || !is_quiet && !is_hasty {

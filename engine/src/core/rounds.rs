@@ -8,7 +8,7 @@ use crate::config::{
 use crate::primary::damage::DAMAGED_OBJECTS_MAX;
 use crate::primary::{Job, PgEvent};
 use crate::share::Turn;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use reactor::Env;
 use reactor::invariant::OrBug;
@@ -134,7 +134,7 @@ impl DataCore {
 
     pub(crate) fn pump_purges(&mut self, env: &mut dyn Env) {
         for _ in 0..LOOKS_PER_TURN {
-            if self.shared.rounds.purges >= PURGE_PARALLEL || self.shared.life != Life::Running {
+            if self.shared.rounds.purges >= PURGE_PARALLEL || self.shared.life != ShutdownStage::Running {
                 return;
             }
             let Some(key) = self.shared.rounds.purging.pop_front() else { return };

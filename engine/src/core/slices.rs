@@ -4,7 +4,7 @@ use super::DataCore;
 use crate::disk_health::Fault;
 use crate::msg::{CoreMsg, Opened};
 use crate::planted::Bug;
-use crate::shared::Life;
+use crate::shared::ShutdownStage;
 use crate::slab::{KEY_BITS, Key};
 use crate::slices::{SliceLife, TOKEN_SLICES};
 use engine_store::{SliceStore, StoreError};
@@ -109,7 +109,7 @@ impl DataCore {
         at: usize,
         result: Result<engine_store::OpenReport, engine_store::OpenError>,
     ) {
-        let runs = self.shared.life == Life::Running;
+        let runs = self.shared.life == ShutdownStage::Running;
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let is_back = slice.reopen.ends() && runs;
         if slice.life != SliceLife::Opening && !is_back {

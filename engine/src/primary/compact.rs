@@ -19,13 +19,13 @@ use wire::layers::Level;
 use wire::{BLOCK_BYTES, FrameKind, Header, Layer, ObjectId};
 
 /// How long a job waits for a stack that clients keep busy, in milliseconds.
-const PATIENCE_MS: u64 = 200;
+const TIMEOUT_MS: u64 = 200;
 
 impl Primary {
     /// Takes a job as far as it goes now, and asks for another turn unless it is over.
     pub(super) fn compact(&mut self, cx: &mut Context, key: Key) {
         let Some(job) = cx.shared.compactor.jobs.get(key) else { return };
-        let (object, until) = (job.object, job.since.plus_ms(PATIENCE_MS));
+        let (object, until) = (job.object, job.since.plus_ms(TIMEOUT_MS));
         if !self.serves() || !cx.lease_holds() || self.unequal_in_stack(object).next().is_some() {
             return;
         }

@@ -1,7 +1,7 @@
 //! The primary's use of the dedup log (`crate::dedup`): recognising changes sent again, learning from members and teaching
 //! them.
 
-use super::{Context, Link, Listing, MemberState, Phase, Primary, Taught};
+use super::{Context, DedupSync, Link, Listing, MemberState, Phase, Primary};
 use crate::dedup::{DedupLog, entries_of};
 use crate::op::{Op, OpKind};
 use crate::payload::attach;
@@ -56,9 +56,9 @@ impl Primary {
     /// A member has promised: what does it know?
     pub(super) fn hear_origins(&mut self, cx: &mut Context, index: usize, frame: &Frame) {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.taught = if frame.header.blocks == 1 { Taught::Yes } else { Taught::No };
+        member.taught = if frame.header.blocks == 1 { DedupSync::Yes } else { DedupSync::No };
         let (in_sync, recalled) = (member.in_sync, member.recalled);
-        if recalled && member.taught == Taught::No && self.awaited() > 0 {
+        if recalled && member.taught == DedupSync::No && self.awaited() > 0 {
             cx.shared.metrics.memory_lost_in_part.add(1);
         }
         let Some(entries) = entries_of(frame) else { return };
@@ -93,7 +93,7 @@ impl Primary {
         }
         self.members.iter_mut().for_each(|member| member.origins = Vec::new());
         let objects = self.held(cx).map_or(0, |group| group.objects);
-        let told = |m: &MemberState| m.in_sync && m.taught == Taught::Yes && m.missing.is_empty();
+        let told = |m: &MemberState| m.in_sync && m.taught == DedupSync::Yes && m.missing.is_empty();
         if !self.members.iter().any(told) {
             cx.shared.metrics.memory_lost.add(1);
             if objects > 0 {
@@ -109,7 +109,7 @@ impl Primary {
         }
         for index in 0..self.members.len() {
             let is_due = |m: &MemberState| {
-                m.taught == Taught::No
+                m.taught == DedupSync::No
                     && m.link == Link::Up
                     && m.listing == Listing::Done
                     && m.missing.is_empty()
@@ -120,13 +120,13 @@ impl Primary {
                     self.question(index, FrameKind::SubOrigins, self.key.tagged(request::ORIGINS))
                 && let Some(frame) = attach(header, &DedupLog::encode(cx.local.dedup.ring.iter()))
             {
-                self.set_taught(header.slice, Taught::Sent);
+                self.set_taught(header.slice, DedupSync::Sent);
                 cx.send_peer(peer, frame);
             }
         }
     }
 
-    fn set_taught(&mut self, slice: wire::SliceId, taught: Taught) {
+    fn set_taught(&mut self, slice: wire::SliceId, taught: DedupSync) {
         if let Some(member) = self.members.iter_mut().find(|member| member.slice == slice) {
             member.taught = taught;
         }
@@ -134,14 +134,14 @@ impl Primary {
 
     /// A member has been taught, or could not be.
     pub(super) fn origins_reply(&mut self, cx: &mut Context, header: &Header) {
-        let sent = self.member(header.slice).is_some_and(|member| member.taught == Taught::Sent);
+        let sent = self.member(header.slice).is_some_and(|member| member.taught == DedupSync::Sent);
         match header.status {
             Status::StaleEpoch if header.epoch > self.epoch => self.supersede(header.epoch),
             Status::Ok if sent && header.epoch == self.epoch => {
-                self.set_taught(header.slice, Taught::Yes);
+                self.set_taught(header.slice, DedupSync::Yes);
                 self.check_in_sync(cx);
             }
-            _ if sent => self.set_taught(header.slice, Taught::No),
+            _ if sent => self.set_taught(header.slice, DedupSync::No),
             _ => {}
         }
     }

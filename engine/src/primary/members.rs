@@ -39,7 +39,7 @@ pub(crate) enum Listing {
 
 /// Whether a member knows which clients' changes have been made (`dedup`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Taught {
+pub(crate) enum DedupSync {
     /// Its process is younger than some of them.
     #[default]
     No,
@@ -102,7 +102,7 @@ pub(crate) struct MemberState {
     pub(crate) announced: bool,
     /// The same at any time under this epoch: the record may name it in sync before this core hears of it.
     pub(crate) vouched_for: bool,
-    pub(crate) taught: Taught,
+    pub(crate) taught: DedupSync,
     /// In a coded pool, the changes that it knows, until it has been compared.
     pub(crate) origins: Vec<wire::OriginEntry>,
     /// Up to which revision it has been sealed since its last promise.
@@ -129,6 +129,6 @@ impl MemberState {
         self.listing == Listing::Done
             && self.missing.is_empty()
             && self.desynced.is_none()
-            && self.taught == Taught::Yes
+            && self.taught == DedupSync::Yes
     }
 }

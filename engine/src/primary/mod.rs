@@ -60,7 +60,7 @@ use damage::DamageList;
 use engine_store::Group;
 pub(crate) use event::{Job, PgEvent};
 use fetch::Fetch;
-pub(crate) use members::{Link, Listing, MemberState, StateHash, Taught};
+pub(crate) use members::{DedupSync, Link, Listing, MemberState, StateHash};
 use newest::Divergence;
 use own_list::OwnList;
 use reactor::Mono;

@@ -4,7 +4,7 @@
 //! member looks whether it still has that state, and refuses a part that does not fit.
 
 use super::coded::shard_frame;
-use super::recovery::Step;
+use super::recovery::RepairStage;
 use super::{Context, Link, Primary, StateHash};
 use crate::peer::request;
 use crate::planted::Bug;
@@ -123,7 +123,8 @@ impl Primary {
     pub(super) fn send_push(&mut self, cx: &mut Context, key: Key, index: usize) {
         let Some(repair) = cx.work.repairs.get(key).or_bug() else { return };
         let Some(member) = self.members.get(index).or_bug() else { return };
-        if repair.step != Step::Sending || repair.targets >> index & 1 == 0 || member.link != Link::Up {
+        if repair.step != RepairStage::Sending || repair.targets >> index & 1 == 0 || member.link != Link::Up
+        {
             return;
         }
         let kind = match repair.presence {

@@ -26,7 +26,7 @@ use wire::{Header, ObjectId, Status};
 
 /// How far a repair is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Step {
+pub(crate) enum RepairStage {
     /// Changes in flight must become durable here first.
     Draining,
     /// The own store reads the object.
@@ -40,7 +40,7 @@ pub(crate) struct Repair {
     pub(crate) pg: Key,
     pub(crate) obj: Key,
     pub(crate) object: ObjectId,
-    pub(crate) step: Step,
+    pub(crate) step: RepairStage,
     /// Members that have not confirmed yet.
     pub(crate) targets: u32,
     pub(crate) background: bool,
@@ -81,7 +81,7 @@ impl Primary {
             pg: obj.pg,
             obj: obj_key,
             object: obj.id,
-            step: Step::Draining,
+            step: RepairStage::Draining,
             targets: self.lacking(obj.id),
             background,
             push: Push::Whole,
@@ -99,7 +99,7 @@ impl Primary {
     pub(super) fn pass_on(&mut self, cx: &mut Context, obj_key: Key, found: ObjectData) {
         let Some(key) = self.hold(cx, obj_key, false) else { return };
         if let Some(repair) = cx.work.repairs.get_mut(key) {
-            (repair.step, repair.presence, repair.data) = (Step::Sending, found.presence, Some(found));
+            (repair.step, repair.presence, repair.data) = (RepairStage::Sending, found.presence, Some(found));
         }
         self.send_to_all(cx, key);
     }
@@ -114,7 +114,7 @@ impl Primary {
     ) {
         let Some(key) = self.hold(cx, obj_key, false) else { return };
         if let Some(repair) = cx.work.repairs.get_mut(key) {
-            repair.step = Step::Sending;
+            repair.step = RepairStage::Sending;
             repair.presence = Presence::Live(found.stripe.version);
             repair.shards = Some((found.marks(), shards));
         }
@@ -140,7 +140,8 @@ impl Primary {
     }
 
     pub(super) fn step_repair(&mut self, cx: &mut Context, key: Key) {
-        let Some(repair) = cx.work.repairs.get(key).filter(|repair| repair.step == Step::Draining) else {
+        let Some(repair) = cx.work.repairs.get(key).filter(|repair| repair.step == RepairStage::Draining)
+        else {
             return;
         };
         let Some(obj) = cx.shared.objs.get(repair.obj).or_bug() else { return };
@@ -152,11 +153,11 @@ impl Primary {
         }
         let targets = repair.targets;
         let push = self.plan_push(cx, object, targets);
-        let mut step = Step::Sending;
+        let mut step = RepairStage::Sending;
         if matches!(presence, Presence::Live(_)) {
             let ticket = key.tagged(ticket::REPAIR_READ);
             match self.read_for_push(cx, ticket, object, push, targets) {
-                Ok(()) => step = Step::Reading,
+                Ok(()) => step = RepairStage::Reading,
                 Err(StoreError::Busy) => return cx.shared.rounds.repairs_parked.push((self.key, key)),
                 Err(error) => return self.end_repair(cx, key, error.status()),
             }
@@ -166,7 +167,7 @@ impl Primary {
             repair.presence = presence;
             repair.push = push;
         }
-        if step == Step::Sending {
+        if step == RepairStage::Sending {
             self.send_to_all(cx, key);
         }
     }
@@ -178,14 +179,15 @@ impl Primary {
         result: Result<ObjectData, StoreError>,
     ) {
         let may_decide = cx.may_decide();
-        let Some(repair) = cx.work.repairs.get_mut(key).filter(|repair| repair.step == Step::Reading) else {
+        let Some(repair) = cx.work.repairs.get_mut(key).filter(|repair| repair.step == RepairStage::Reading)
+        else {
             return;
         };
         match result {
             Ok(data) => {
                 repair.presence = data.presence;
                 repair.data = Some(data);
-                repair.step = Step::Sending;
+                repair.step = RepairStage::Sending;
                 self.send_to_all(cx, key);
             }
             // As many at once as divergences.
@@ -200,14 +202,15 @@ impl Primary {
 
     /// The blocks of a coded object are here.
     pub(super) fn repair_decoded(&mut self, cx: &mut Context, key: Key, found: Result<Decoded, StoreError>) {
-        let Some(repair) = cx.work.repairs.get(key).filter(|repair| repair.step == Step::Reading) else {
+        let Some(repair) = cx.work.repairs.get(key).filter(|repair| repair.step == RepairStage::Reading)
+        else {
             return;
         };
         let (push, targets) = (repair.push, repair.targets);
         match found.and_then(|found| self.shards_for_push(cx, &found, push, targets)) {
             Ok(shards) => {
                 if let Some(repair) = cx.work.repairs.get_mut(key) {
-                    (repair.step, repair.shards) = (Step::Sending, Some(shards));
+                    (repair.step, repair.shards) = (RepairStage::Sending, Some(shards));
                 }
                 self.send_to_all(cx, key);
             }
@@ -231,7 +234,7 @@ impl Primary {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.quiet_at = None;
         let bit = 1u32 << index;
-        if repair.step != Step::Sending || repair.targets & bit == 0 {
+        if repair.step != RepairStage::Sending || repair.targets & bit == 0 {
             return;
         }
         match header.status {
@@ -260,7 +263,7 @@ impl Primary {
             Status::OutOfSync if repair.push != Push::Whole => {
                 // It has another state of the object than it had when it was compared.
                 member.missing.insert(object, StateHash::NOTHING);
-                repair.step = Step::Draining;
+                repair.step = RepairStage::Draining;
                 repair.data = None;
                 self.step_repair(cx, key);
             }

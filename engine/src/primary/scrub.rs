@@ -22,7 +22,7 @@ use crate::payload::bytes_of;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::share::Turn;
-use crate::shared::{Life, Shared};
+use crate::shared::{Shared, ShutdownStage};
 use crate::slab::Key;
 use crate::ticket;
 use engine_store::{ObjectData, Presence, StoreError};
@@ -160,7 +160,7 @@ impl Primary {
     pub(super) fn scrub_turn(&mut self, cx: &mut Context) {
         // A copy that cannot be asked now would be passed over: its member comes back, or the epoch ends.
         let all_here = self.members.iter().all(|m| m.link == Link::Up && m.desynced.is_none());
-        if cx.shared.life != Life::Running || !self.serves() || !all_here || !cx.lease_holds() {
+        if cx.shared.life != ShutdownStage::Running || !self.serves() || !all_here || !cx.lease_holds() {
             return;
         }
         let piece_left = cx.shared.piece_left(self.at);

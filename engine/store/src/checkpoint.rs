@@ -23,7 +23,7 @@ use crate::page::{
 };
 use crate::parity::{LEVELS, ParityRef};
 use crate::planted::Bug;
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore, StoreState};
 use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS, SliceSuper};
 use crate::types::{Presence, StoreError, StoreEvent};
 use crate::unread::Unread;
@@ -202,7 +202,7 @@ impl SliceStore {
     fn closes_without_checkpoint(&self) -> bool {
         let unwritten = matches!(self.checkpoint.phase, Phase::WaitDurable | Phase::Pages);
         let frozen = if unwritten { self.frozen.page_count() } else { 0 };
-        self.life == Life::Closing && self.active.page_count().max(frozen) > CLOSING_PAGES_MAX
+        self.life == StoreState::Closing && self.active.page_count().max(frozen) > CLOSING_PAGES_MAX
     }
 
     /// Whether a store that closes has written what it is going to write.
@@ -235,7 +235,7 @@ impl SliceStore {
         let debt = log + u64::from(self.active.page_count()) + self.active.unsettled;
         let recycle = self.is_short_of_space() && debt >= self.reserve() / 8;
         let asked = self.log.want_space && log + self.active.unsettled > 0;
-        if due || recycle || asked || self.life == Life::Closing {
+        if due || recycle || asked || self.life == StoreState::Closing {
             self.start_checkpoint(env);
         }
     }
@@ -587,7 +587,7 @@ impl SliceStore {
     #[inline]
     pub(crate) fn enable(&mut self, env: &mut dyn Env, features: u64) -> bool {
         let enabled = self.superblock.features & features == features;
-        if !enabled && self.life == Life::Running && self.checkpoint.is_idle() {
+        if !enabled && self.life == StoreState::Running && self.checkpoint.is_idle() {
             self.set_next_super(SliceSuper {
                 number: self.superblock.number + 1,
                 features: self.superblock.features | features,
@@ -647,7 +647,7 @@ impl SliceStore {
     }
 
     pub(crate) fn super_written(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
-        if self.life == Life::Opening {
+        if self.life == StoreState::Opening {
             self.opening_super_written(env, result);
             return;
         }

@@ -4,7 +4,7 @@
 use reactor::{DiskError, DiskOp, Env, Mono};
 use wire::BLOCK_BYTES;
 
-use crate::store::{Life, OpKind, Ops, SliceStore};
+use crate::store::{OpKind, Ops, SliceStore, StoreState};
 use crate::types::StoreError;
 
 /// Copies of a slice's superblock, in its first blocks.
@@ -70,7 +70,7 @@ impl SliceStore {
     /// while the device has something to do anyway.
     pub fn probe(&mut self, env: &mut dyn Env) {
         let idle = self.ops.in_flight() == 0 && !self.has_backlog();
-        if self.life != Life::Running || !idle {
+        if self.life != StoreState::Running || !idle {
             return;
         }
         let Some(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
@@ -93,7 +93,7 @@ impl SliceStore {
     /// Why the store has stopped by itself, if it has.
     pub fn failure(&self) -> Option<StoreError> {
         match self.life {
-            Life::Failed(why) => Some(why),
+            StoreState::Failed(why) => Some(why),
             _ => None,
         }
     }
@@ -106,7 +106,7 @@ impl SliceStore {
     /// Gives the store up: everything in progress fails now, and nothing is asked of the device any more.
     /// What it still ends brings back memory and nothing else.
     pub fn abandon(&mut self) {
-        if self.abandoned || self.life == Life::Closed {
+        if self.abandoned || self.life == StoreState::Closed {
             return;
         }
         self.abandoned = true;

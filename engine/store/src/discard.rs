@@ -23,7 +23,7 @@ use wire::BLOCK_BYTES;
 
 use crate::alloc::Run;
 use crate::planted::Bug;
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore, StoreState};
 
 /// Less is not worth a command, and would cut a file into crumbs: 64 KiB. An object of 128 KiB that lies alone has at
 /// least one such unit, wherever it begins.
@@ -82,7 +82,7 @@ impl Discards {
 impl SliceStore {
     /// Tells the drive of some of what is free. To be called about once a second, before `flush`.
     pub fn discard(&mut self, env: &mut dyn Env) {
-        if self.life != Life::Running {
+        if self.life != StoreState::Running {
             return;
         }
         if self.discards.state == State::Unknown {
@@ -124,7 +124,7 @@ impl SliceStore {
 
     fn next_discard(&mut self, env: &mut dyn Env) {
         let discards = &self.discards;
-        let may = self.life == Life::Running && discards.state == State::On && discards.is_idle();
+        let may = self.life == StoreState::Running && discards.state == State::On && discards.is_idle();
         // Where space is short it is used again at once.
         if !may || discards.left == 0 || self.has_backlog() || self.is_short_of_space() {
             return;

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use reactor::Mono;
 
 use crate::planted::Bug;
-use crate::store::{Life, SliceStore};
+use crate::store::{SliceStore, StoreState};
 use crate::types::StoreEvent;
 use crate::write::range_mask;
 
@@ -81,7 +81,7 @@ impl SliceStore {
     /// The slice turns out to lie on a hard disk. It gets its front now or at the next `rest`, and keeps it until it is closed.
     pub fn take_for_hard_disk(&mut self) {
         self.options.hard_disk = true;
-        if !matches!(self.life, Life::Failed(_)) {
+        if !matches!(self.life, StoreState::Failed(_)) {
             self.lay_front();
         }
     }
@@ -162,7 +162,7 @@ impl SliceStore {
 
     /// Gives the answers that are due. They wait only while write-back is at work, whose completions bring the store back.
     pub(crate) fn give_answers(&mut self, now: Mono) {
-        let waits = self.life == Life::Running && self.moves_in_flight() > 0 && self.moves_are_urgent();
+        let waits = self.life == StoreState::Running && self.moves_in_flight() > 0 && self.moves_are_urgent();
         let FrontState { owed, paid, durable, held, .. } = &mut self.front;
         held.extend(durable.drain(..).map(|ticket| Answer { ticket, due: *owed, since: now }));
         while let Some(&Answer { ticket, due, since }) = held.front() {

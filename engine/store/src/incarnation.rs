@@ -4,7 +4,7 @@ use reactor::{DiskError, Env, IoBuf};
 
 use crate::generation;
 use crate::open::{Opening, SUPER_COPY};
-use crate::store::{Life, SliceStore};
+use crate::store::{SliceStore, StoreState};
 use crate::superblock::SliceSuper;
 use crate::types::*;
 
@@ -88,7 +88,7 @@ impl SliceStore {
         let report = o.report;
         self.opening = None;
         self.superblock = self.take_next_super().unwrap_or(self.superblock);
-        self.life = Life::Running;
+        self.life = StoreState::Running;
         if self.active.has_bad_page {
             self.salvaged = Some(report);
             self.flush(env);

@@ -16,7 +16,7 @@ use crate::alloc::Run;
 use crate::anchor::Anchor;
 use crate::commit::{Carried, CommitHeader, HEADER, RECORDS_BYTES_MAX, RecordRef, Runs, record_bytes_max};
 use crate::planted::Bug;
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore, StoreState};
 use crate::types::*;
 
 /// Data blocks in one commit: with its block, one vectored write of at most `IOV_MAX` buffers.
@@ -467,6 +467,6 @@ impl SliceStore {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        matches!(self.life, Life::Running | Life::Closing)
+        matches!(self.life, StoreState::Running | StoreState::Closing)
     }
 }

@@ -24,7 +24,7 @@ use crate::page::{BlockRef, WHITEOUT};
 use crate::placing::{LARGE_BLOCKS, home_of};
 use crate::planted::Bug;
 use crate::slot_set::SlotSet;
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore, StoreState};
 use crate::types::{MOVES_MAX, StoreError};
 use crate::write_back::BATCH_OBJECTS;
 
@@ -170,7 +170,7 @@ impl SliceStore {
             || moves.defrag.is_active
             || moves.clearing.is_some()
             || writes_back)
-            && self.life == Life::Running
+            && self.life == StoreState::Running
     }
 
     /// Moves that have begun and not ended; `MOVES_MAX` at most, or one batch.
@@ -284,8 +284,9 @@ impl SliceStore {
         found: &[BlockRef],
         data: Option<IoBuf>,
     ) {
-        let usable =
-            self.life == Life::Running && !self.is_short_of_space() && found.iter().all(|b| b.addr != 0);
+        let usable = self.life == StoreState::Running
+            && !self.is_short_of_space()
+            && found.iter().all(|b| b.addr != 0);
         let (trusts, too_early) = (self.bug(Bug::MoveTrustsBytes), self.bug(Bug::MoveLoggedTooEarly));
         let is_batch = self.is_on_hard_disk();
         let (Some(this), Some(data)) = (self.moves.get(id), data.filter(|_| usable)) else {

@@ -20,7 +20,7 @@ use crate::memory::page_of;
 use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, Slot, SlotState};
 use crate::planted::Bug;
 use crate::replay::Pending;
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore, StoreState};
 use crate::tentative::{ShardState, Stability};
 use crate::types::*;
 use crate::undecided::Tentative;
@@ -118,12 +118,12 @@ impl SliceStore {
     }
 
     pub(crate) fn open_failed(&mut self, why: OpenError) {
-        if self.life != Life::Opening {
+        if self.life != StoreState::Opening {
             return;
         }
         tracing::warn!(slice = self.geometry.slice.0, error = %why, "slice does not open");
         self.opening = None;
-        self.life = Life::Failed(match &why {
+        self.life = StoreState::Failed(match &why {
             OpenError::Disk(error) => StoreError::Failed(*error),
             OpenError::NoSpace => StoreError::NoSpace,
             _ => StoreError::Damaged,

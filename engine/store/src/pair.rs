@@ -15,7 +15,7 @@ use crate::alloc::Run;
 use crate::open::Opening;
 use crate::planted::Bug;
 use crate::ssd::{COUNT_BLOCKS, Count};
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore, StoreState};
 use crate::types::{Front, OpenError, StoreError};
 
 pub(crate) struct Pair {
@@ -189,7 +189,7 @@ impl SliceStore {
                 pair.backlog.push_back((kind, DiskOp::Flush));
             }
             (_, op @ (DiskOp::Flush | DiskOp::Write { durable: true, .. })) if is_back => {
-                if is_hasty && self.life != Life::Opening {
+                if is_hasty && self.life != StoreState::Opening {
                     return self.completed(env, kind, result, op);
                 }
                 pair.waiting.push((kind, op));
@@ -220,7 +220,7 @@ impl SliceStore {
         // The log may lose an empty commit at its end, and be none the older.
         let named = self.log.named.min(self.log.anchor.commit.max(self.superblock.checkpoint));
         // What an opening has found is named only by the superblock that it ends with.
-        let commit = if self.life == Life::Opening { pair.count.commit } else { named };
+        let commit = if self.life == StoreState::Opening { pair.count.commit } else { named };
         let (next, block) =
             (Count { write_backs: pair.count.write_backs + 1, commit }, pair.blocks() + pair.next_copy);
         let Some(mut buf) = Self::buffer(env, BLOCK_BYTES) else {
@@ -238,7 +238,7 @@ impl SliceStore {
         let covered = std::mem::take(&mut pair.covered);
         pair.is_counting = false;
         pair.flushes -= covered.iter().filter(|(_, op)| matches!(op, DiskOp::Flush)).count() as u32;
-        if let Some(error) = result.err().filter(|_| self.life != Life::Opening) {
+        if let Some(error) = result.err().filter(|_| self.life != StoreState::Opening) {
             self.fail(StoreError::Failed(error));
         }
         covered.into_iter().for_each(|(kind, op)| self.completed(env, kind, result, op));
@@ -247,7 +247,9 @@ impl SliceStore {
 
     /// An opening begins with the copies of the count, one by one, as either may be unreadable.
     pub(crate) fn read_count(&mut self, env: &mut dyn Env) {
-        let Some(pair) = self.pair.as_deref_mut().filter(|_| self.life == Life::Opening) else { return };
+        let Some(pair) = self.pair.as_deref_mut().filter(|_| self.life == StoreState::Opening) else {
+            return;
+        };
         let copies = match *pair.copies.as_slice() {
             [Err(error), Err(_)] => return self.open_failed(OpenError::Disk(error)),
             [first, second] => [first, second].map(Result::unwrap_or_default),

@@ -24,7 +24,7 @@ const RETRIES_MAX: u8 = 64;
 
 /// What a read is at.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Step {
+enum ReadStage {
     /// Slot in the table is free.
     #[default]
     Idle,
@@ -51,7 +51,7 @@ enum Kind {
 
 #[derive(Default)]
 struct Read {
-    step: Step,
+    step: ReadStage,
     ticket: u64,
     object: ObjectId,
     kind: Kind,
@@ -59,7 +59,7 @@ struct Read {
     mask: u32,
     exactly: Option<(Shard, Version)>,
     /// What it was resolved to.
-    found: Box<Found>,
+    found: Box<ResolvedRead>,
     resolved: ResolvedAt,
     outstanding: u8,
     retries: u8,
@@ -73,7 +73,7 @@ struct Read {
 
 impl Read {
     fn begin(&mut self, ticket: u64, object: ObjectId, mask: u32, kind: Kind) {
-        self.step = Step::Fresh;
+        self.step = ReadStage::Fresh;
         (self.ticket, self.object, self.mask, self.kind) = (ticket, object, mask, kind);
         self.resolved = ResolvedAt::Start;
         self.outstanding = 0;
@@ -94,7 +94,7 @@ enum Resolved {
 
 /// What a read was resolved to.
 #[derive(Clone, Copy, Default)]
-struct Found {
+struct ResolvedRead {
     presence: Presence,
     /// The wanted blocks that were written.
     written: u32,
@@ -103,7 +103,7 @@ struct Found {
     blocks: [BlockRef; OBJECT_BLOCKS],
 }
 
-impl Found {
+impl ResolvedRead {
     /// `count` unwritten blocks.
     fn set_empty(&mut self, presence: Presence, count: usize) {
         self.presence = presence;
@@ -135,12 +135,12 @@ pub(crate) struct Reads {
     table: Vec<Read>,
     free: Vec<u32>,
     pub(crate) parked: Parked,
-    /// Reads at `Step::Fresh` in the order of their submission, and the slot of each once it was looked up.
+    /// Reads at `ReadStage::Fresh` in the order of their submission, and the slot of each once it was looked up.
     fresh: Vec<(u32, Option<u32>)>,
     /// As many of `fresh` were looked up. They stay valid: a change starts all of them first.
     located: usize,
     /// For the next resolution.
-    scratch: Option<Box<Found>>,
+    scratch: Option<Box<ResolvedRead>>,
 }
 
 impl Reads {
@@ -299,9 +299,10 @@ impl SliceStore {
         self.reads.located = 0;
         let mut fresh = std::mem::take(&mut self.reads.fresh);
         for (id, slot) in fresh.drain(..) {
-            if let Some(read) = self.reads.table.get_mut(id as usize).filter(|read| read.step == Step::Fresh)
+            if let Some(read) =
+                self.reads.table.get_mut(id as usize).filter(|read| read.step == ReadStage::Fresh)
             {
-                read.step = Step::Parked;
+                read.step = ReadStage::Parked;
                 self.advance_located(env, id, slot);
             }
         }
@@ -319,7 +320,7 @@ impl SliceStore {
     /// The same for a read whose object is in `slot` now, if anywhere.
     fn advance_located(&mut self, env: &mut dyn Env, id: u32, slot: Option<u32>) {
         let Some(read) = self.reads.table.get(id as usize) else { return };
-        if read.step != Step::Parked {
+        if read.step != ReadStage::Parked {
             return;
         }
         if let Some(error) = read.failed {
@@ -357,7 +358,7 @@ impl SliceStore {
             self.finish_read(env, id, Err(error));
             return;
         }
-        read.step = Step::Fetching;
+        read.step = ReadStage::Fetching;
         self.fetch(env, id);
     }
 
@@ -369,7 +370,7 @@ impl SliceStore {
         slot: Option<u32>,
         whole: bool,
         mask: u32,
-        found: &mut Found,
+        found: &mut ResolvedRead,
     ) -> Resolved {
         let nothing = if whole { 0 } else { mask.count_ones() as usize };
         let Some(slot) = slot else {
@@ -432,7 +433,7 @@ impl SliceStore {
     /// Chooses the state of a shard that a read wants, and finds the blocks that a tentative one has brought. Returns those that are
     /// left to find.
     #[inline(never)]
-    fn resolve_shard(&self, id: u32, slot: u32, found: &mut Found) -> Result<u32, StoreError> {
+    fn resolve_shard(&self, id: u32, slot: u32, found: &mut ResolvedRead) -> Result<u32, StoreError> {
         let read = self.reads.table.get(id as usize).ok_or(StoreError::Invalid)?;
         let mut held = self.index.held(slot);
         let mut tentative = self.index.tags.is_tentative(slot).then(|| self.undecided.get(slot)).flatten();
@@ -507,7 +508,7 @@ impl SliceStore {
         } else {
             read.retries += 1;
             read.resolved = ResolvedAt::Later;
-            read.step = Step::Parked;
+            read.step = ReadStage::Parked;
             self.advance_read(env, id);
         }
     }
@@ -519,7 +520,7 @@ impl SliceStore {
         self.reads.fresh.clear();
         self.reads.located = 0;
         for id in 0..self.reads.table.len() as u32 {
-            if self.reads.table.get(id as usize).is_some_and(|read| read.step != Step::Idle) {
+            if self.reads.table.get(id as usize).is_some_and(|read| read.step != ReadStage::Idle) {
                 self.end_read(id, Err(why));
             }
         }
@@ -531,9 +532,9 @@ impl SliceStore {
         let Some(read) = self.reads.table.get_mut(id as usize).filter(is_move) else {
             return self.end_read(id, result);
         };
-        let (ticket, data, Found { written, count, blocks, .. }) =
+        let (ticket, data, ResolvedRead { written, count, blocks, .. }) =
             (read.ticket, read.data.take(), *read.found);
-        read.step = Step::Idle;
+        read.step = ReadStage::Idle;
         self.reads.free.push(id);
         self.move_read(env, ticket as usize, written, blocks.get(..count.into()).unwrap_or_default(), data);
     }
@@ -548,7 +549,7 @@ impl SliceStore {
             .map(|block| if block.addr == 0 { ZERO_BLOCK_CRC } else { block.crc })
             .collect();
         let (presence, mask, resolved) = (read.found.presence, read.found.written, read.resolved);
-        read.step = Step::Idle;
+        read.step = ReadStage::Idle;
         self.reads.free.push(id);
         let event = match read.kind {
             Kind::Move => {

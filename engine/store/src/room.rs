@@ -12,7 +12,7 @@ const RESERVE_BLOCKS_MAX: u64 = 32_768;
 
 /// A mutation's effect on the space it needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum SpaceEffect {
     /// More blocks than before.
     Grow,
     /// As many blocks as before, new ones before the old ones come back.
@@ -33,16 +33,16 @@ impl SliceStore {
     }
 
     /// Whether there is room for a mutation.
-    pub(crate) fn admit(&mut self, need: Need, data_blocks: u64) -> Result<(), StoreError> {
+    pub(crate) fn admit(&mut self, need: SpaceEffect, data_blocks: u64) -> Result<(), StoreError> {
         if self.log.is_full() || self.overlay_is_full() {
             return Err(StoreError::Busy);
         }
         let reserve = self.reserve();
         let keep = self.checkpoint_need()
             + match need {
-                Need::Grow => reserve,
-                Need::Same => reserve / 2,
-                Need::Shrink => reserve / 4,
+                SpaceEffect::Grow => reserve,
+                SpaceEffect::Same => reserve / 2,
+                SpaceEffect::Shrink => reserve / 4,
             };
         // Its data, its commit block, the next commit's block, one more page and node.
         let want = keep + data_blocks + 4;

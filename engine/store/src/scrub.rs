@@ -13,7 +13,7 @@ use crate::load::first_page_of;
 use crate::page::{BlockRef, check_node, check_page};
 use crate::parity::{LEVELS, Parity, ParityRef};
 use crate::ssd::Count;
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore, StoreState};
 use crate::superblock::SliceSuper;
 use crate::types::StoreError;
 
@@ -144,7 +144,7 @@ impl SliceStore {
 
     /// Reads the next one that is due.
     pub(crate) fn scrub_structure(&mut self, env: &mut dyn Env) {
-        if self.structure_scrub.reading.is_some() || self.life != Life::Running {
+        if self.structure_scrub.reading.is_some() || self.life != StoreState::Running {
             return;
         }
 
@@ -164,7 +164,7 @@ impl SliceStore {
         let Some((block, structure)) = self.structure_scrub.reading.take() else { return };
         let is_unchanged = self.structure(self.structure_scrub.position) == Some((block, structure));
         if !is_unchanged
-            || self.life != Life::Running
+            || self.life != StoreState::Running
             || result.is_ok() && self.is_sound(structure, buf.as_slice())
         {
             return;

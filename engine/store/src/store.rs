@@ -72,7 +72,7 @@ pub(crate) enum OpKind {
 
 /// Whether the store serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Life {
+pub(crate) enum StoreState {
     Opening,
     Running,
     Closing,
@@ -123,7 +123,7 @@ pub struct SliceStore {
     pub(crate) options: StoreOptions,
     pub(crate) tokens: TokenRange,
     pub(crate) pair: Option<Box<Pair>>,
-    pub(crate) life: Life,
+    pub(crate) life: StoreState,
     pub(crate) superblock: SliceSuper,
     pub(crate) blocks: u64,
     pub(crate) space: Bitmap,
@@ -182,7 +182,7 @@ impl SliceStore {
             options,
             tokens,
             pair: geometry.front.map(Pair::new),
-            life: Life::Opening,
+            life: StoreState::Opening,
             superblock: SliceSuper::empty(geometry.slice, blocks),
             blocks,
             space: Bitmap::new(blocks, 2),
@@ -226,7 +226,7 @@ impl SliceStore {
             store.lay_front();
             store.start_opening(env);
         } else {
-            store.life = Life::Failed(StoreError::Invalid);
+            store.life = StoreState::Failed(StoreError::Invalid);
             store.events.push_back(StoreEvent::Opened(Err(OpenError::Geometry)));
         }
         store
@@ -331,9 +331,9 @@ impl SliceStore {
         if self.is_on_hard_disk() {
             self.step_write_back(env);
         }
-        if matches!(self.life, Life::Running | Life::Closing) {
+        if matches!(self.life, StoreState::Running | StoreState::Closing) {
             // No event may come that would end it, and the last checkpoint waits for that.
-            if self.life == Life::Closing {
+            if self.life == StoreState::Closing {
                 self.finish_release();
             }
             self.log_settled(env);
@@ -361,22 +361,22 @@ impl SliceStore {
     /// `StoreEvent::Closed`. New operations are refused from now on.
     pub fn close(&mut self, env: &mut dyn Env) {
         match self.life {
-            Life::Running => {
-                self.life = Life::Closing;
+            StoreState::Running => {
+                self.life = StoreState::Closing;
                 self.flush(env);
             }
-            Life::Closing | Life::Closed => {}
-            Life::Opening => {
-                self.life = Life::Closed;
+            StoreState::Closing | StoreState::Closed => {}
+            StoreState::Opening => {
+                self.life = StoreState::Closed;
                 self.opening = None;
                 self.events.push_back(StoreEvent::Closed(Ok(())));
             }
-            Life::Failed(why) => self.events.push_back(StoreEvent::Closed(Err(why))),
+            StoreState::Failed(why) => self.events.push_back(StoreEvent::Closed(Err(why))),
         }
     }
 
     fn finish_closing(&mut self) {
-        if self.life == Life::Closing
+        if self.life == StoreState::Closing
             && self.log.is_idle()
             && self.checkpoints_are_over()
             && self.anchoring.in_flight.is_none()
@@ -384,7 +384,7 @@ impl SliceStore {
             && self.moves_in_flight() == 0
             && self.reads.in_progress() == 0
         {
-            self.life = Life::Closed;
+            self.life = StoreState::Closed;
             self.events.push_back(StoreEvent::Closed(Ok(())));
         }
     }
@@ -490,9 +490,9 @@ impl SliceStore {
     /// Whether the store serves, and if not, why.
     pub fn state(&self) -> Result<(), StoreError> {
         match self.life {
-            Life::Running => Ok(()),
-            Life::Failed(why) => Err(why),
-            Life::Opening | Life::Closing | Life::Closed => Err(StoreError::NotOpen),
+            StoreState::Running => Ok(()),
+            StoreState::Failed(why) => Err(why),
+            StoreState::Opening | StoreState::Closing | StoreState::Closed => Err(StoreError::NotOpen),
         }
     }
 
@@ -641,12 +641,12 @@ impl SliceStore {
 
     /// Stops the store: every mutation not yet acknowledged fails.
     pub(crate) fn fail(&mut self, why: StoreError) {
-        if matches!(self.life, Life::Failed(_)) {
+        if matches!(self.life, StoreState::Failed(_)) {
             return;
         }
         tracing::error!(slice = self.geometry.slice.0, error = %why, "store failed");
-        let closing = self.life == Life::Closing;
-        self.life = Life::Failed(why);
+        let closing = self.life == StoreState::Closing;
+        self.life = StoreState::Failed(why);
         self.give_answers(Mono(0));
         self.fail_commits(why);
         if self.salvaged.take().is_some() {

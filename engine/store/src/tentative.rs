@@ -12,7 +12,7 @@ use crate::commit::{RecordKind, RecordRef, Runs, ShardPart};
 use crate::memory::page_of;
 use crate::page::Paged;
 use crate::planted::Bug;
-use crate::room::Need;
+use crate::room::SpaceEffect;
 use crate::since::Touched;
 use crate::store::SliceStore;
 use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS};
@@ -141,17 +141,17 @@ impl ShardChange<'_> {
 
     /// How the change counts for admission. `slot` is the object's, if it has one already.
     #[inline]
-    fn space_need(&self, slot: Option<u32>, stored_before: u32, stored_after: u32) -> Need {
+    fn space_need(&self, slot: Option<u32>, stored_before: u32, stored_after: u32) -> SpaceEffect {
         if self.mask == 0 {
-            return if slot.is_none() { Need::Same } else { Need::Shrink };
+            return if slot.is_none() { SpaceEffect::Same } else { SpaceEffect::Shrink };
         }
 
         // Completing a version that other members have does not count as growth, since nothing goes on without it.
         let completes = !self.is_incremental() && !self.note.is_stable;
         if stored_after.count_ones() > stored_before.count_ones() && !completes {
-            Need::Grow
+            SpaceEffect::Grow
         } else {
-            Need::Same
+            SpaceEffect::Same
         }
     }
 }
@@ -321,7 +321,7 @@ impl SliceStore {
             return Err(StoreError::Invalid);
         }
 
-        self.admit(Need::Shrink, 0)?;
+        self.admit(SpaceEffect::Shrink, 0)?;
         self.make_room(env, 0)?;
 
         let old = self.index.held(slot);

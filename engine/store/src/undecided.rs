@@ -18,7 +18,7 @@ use crate::index::mix;
 use crate::lists::{Entry, Lists};
 use crate::page::BlockRef;
 use crate::planted::Bug;
-use crate::store::{Life, SliceStore};
+use crate::store::{SliceStore, StoreState};
 use crate::tentative::ShardState;
 use crate::write::Target;
 
@@ -274,7 +274,7 @@ impl SliceStore {
             && (self.log.is_building()
                 || self.undecided.is_urgent
                 || self.log.want_space
-                || self.life == Life::Closing)
+                || self.life == StoreState::Closing)
         {
             self.log_all_settled(env);
         }

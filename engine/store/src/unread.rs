@@ -4,7 +4,7 @@
 //! the log grows until there is no room for further changes. Everything else goes on, since this may be the only copy;
 //! the owner learns of it (`is_stuck`), and can do without the slice where others have what it holds.
 
-use crate::store::{Life, SliceStore};
+use crate::store::{SliceStore, StoreState};
 use crate::types::StoreError;
 
 /// Tries one after the other. Further ones follow once a second (`SliceStore::rest`).
@@ -63,7 +63,7 @@ impl SliceStore {
     /// its log says everything.
     pub(crate) fn waits_for_page(&mut self) -> bool {
         let unread = &self.checkpoint.unread;
-        if unread.rests && self.life == Life::Closing {
+        if unread.rests && self.life == StoreState::Closing {
             let damaged = unread.why == Some(StoreError::Corrupt);
             self.fail(if damaged { StoreError::Damaged } else { StoreError::Io });
         }

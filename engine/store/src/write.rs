@@ -10,7 +10,7 @@ use wire::{BLOCK_BYTES, BlockCrcs, Layer, OBJECT_BLOCKS, ObjectId, Version, bloc
 use crate::commit::{RecordKind, RecordRef, Runs};
 use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, SlotState, WHITEOUT};
 use crate::planted::Bug;
-use crate::room::Need;
+use crate::room::SpaceEffect;
 use crate::since::Touched;
 use crate::store::SliceStore;
 use crate::types::*;
@@ -190,16 +190,16 @@ impl SliceStore {
         let brings = if m.kind.has_data() { m.mask & !whiteouts } else { 0 };
         let data_blocks = brings.count_ones() as usize;
         let need = match m.kind {
-            RecordKind::Write | RecordKind::Replace if slot.is_none() => Need::Grow,
-            RecordKind::Write if brings & !had != 0 => Need::Grow,
+            RecordKind::Write | RecordKind::Replace if slot.is_none() => SpaceEffect::Grow,
+            RecordKind::Write if brings & !had != 0 => SpaceEffect::Grow,
             // What was there goes, wherever in the object it lay.
-            RecordKind::Replace if brings.count_ones() > had.count_ones() => Need::Grow,
-            RecordKind::Write | RecordKind::Replace if brings == 0 => Need::Shrink,
-            RecordKind::Write | RecordKind::Replace => Need::Same,
-            RecordKind::Zero if slot.is_none() => Need::Grow,
+            RecordKind::Replace if brings.count_ones() > had.count_ones() => SpaceEffect::Grow,
+            RecordKind::Write | RecordKind::Replace if brings == 0 => SpaceEffect::Shrink,
+            RecordKind::Write | RecordKind::Replace => SpaceEffect::Same,
+            RecordKind::Zero if slot.is_none() => SpaceEffect::Grow,
             // A new record that frees nothing here leaves the last of the reserve to those that do.
-            RecordKind::Delete if slot.is_none() => Need::Same,
-            _ => Need::Shrink,
+            RecordKind::Delete if slot.is_none() => SpaceEffect::Same,
+            _ => SpaceEffect::Shrink,
         };
         self.admit(need, data_blocks as u64)?;
         self.make_room(env, m.crcs.len())?;
@@ -255,7 +255,7 @@ impl SliceStore {
     ) -> Result<(), StoreError> {
         self.state()?;
         self.start_fresh(env);
-        self.admit(Need::Grow, 0)?;
+        self.admit(SpaceEffect::Grow, 0)?;
         self.make_room(env, crcs.len())?;
         let before = self.index.presence(slot);
         let (Some(object), Presence::Live(version)) = (self.index.object(slot), before) else {

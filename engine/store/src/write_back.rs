@@ -18,7 +18,7 @@ use crate::moves::LOOK_COST_BYTES;
 use crate::page::{BlockRef, WHITEOUT};
 use crate::planted::Bug;
 use crate::slot_set::SlotSet;
-use crate::store::{Life, OpKind, SliceStore};
+use crate::store::{OpKind, SliceStore, StoreState};
 use crate::types::StoreError;
 
 /// Objects of a row: 4 MiB of an image, which are on one slice.
@@ -216,7 +216,7 @@ impl SliceStore {
                 _ => {}
             }
         }
-        if self.life == Life::Running && self.moves_are_urgent() && self.begin_batch().is_some() {
+        if self.life == StoreState::Running && self.moves_are_urgent() && self.begin_batch().is_some() {
             self.start_fresh(env);
         }
         self.give_answers(env.now());
@@ -226,7 +226,7 @@ impl SliceStore {
         let mut batch: Vec<_> = self.moves.all().map(|(id, this)| (this.object, id)).collect();
         batch.sort_unstable();
         let (mut writes, mut last) = (Vec::new(), None);
-        if self.life == Life::Running {
+        if self.life == StoreState::Running {
             for (object, id) in batch {
                 last = self.place_move(id, last, &mut writes).map(|end| (object, end));
             }
@@ -322,7 +322,7 @@ impl SliceStore {
 
     fn log_batch(&mut self, env: &mut dyn Env) {
         self.write_back.phase = Phase::Logging;
-        if self.life == Life::Running && (self.log.is_full() || self.overlay_is_full()) {
+        if self.life == StoreState::Running && (self.log.is_full() || self.overlay_is_full()) {
             return;
         }
         let before = self.moves.moved_blocks;

@@ -201,7 +201,7 @@ impl MountClient {
 
             let needs_lease = handle.snapshot.is_none();
             let client = if needs_lease { Some(id) } else { None };
-            match request(&Credentials { client, once, ..credentials.clone() }).await {
+            match request(&Credentials { client, idempotency_key: once, ..credentials.clone() }).await {
                 Err(Error::Expired) if needs_lease => self.handle_expiry(id),
                 answer => return answer,
             }
@@ -393,5 +393,5 @@ impl MountClient {
 }
 
 fn root_credentials(id: ClientId) -> Credentials {
-    Credentials { is_checked: true, client: Some(id), ..Credentials::default() }
+    Credentials { is_kernel_checked: true, client: Some(id), ..Credentials::default() }
 }

@@ -1,6 +1,6 @@
 //! Conversions between the types of the file system's protocol and those of FUSE.
 
-use files_protocol::{Attr, Error, Handle, Kind, Time, When};
+use files_protocol::{Attr, Error, FileKind, Handle, SetTime, Time};
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -21,15 +21,15 @@ pub struct NodeIds {
 
 impl NodeIds {
     fn mask(self) -> u64 {
-        self.root.number() ^ INodeNo::ROOT.0
+        self.root.file_id() ^ INodeNo::ROOT.0
     }
 
     pub fn handle(self, node: INodeNo) -> Handle {
-        Handle::of_number(self.root.image, node.0 ^ self.mask())
+        Handle::from_file_id(self.root.image, node.0 ^ self.mask())
     }
 
     pub fn node(self, handle: Handle) -> INodeNo {
-        INodeNo(handle.number() ^ self.mask())
+        INodeNo(handle.file_id() ^ self.mask())
     }
 
     pub fn stat(self, attr: &Attr) -> FileAttr {
@@ -65,26 +65,26 @@ pub fn decode_dev(rdev: u32) -> (u32, u32) {
     (major, minor)
 }
 
-fn file_type(kind: Kind) -> FileType {
+fn file_type(kind: FileKind) -> FileType {
     match kind {
-        Kind::File => FileType::RegularFile,
-        Kind::Directory => FileType::Directory,
-        Kind::BlockDevice => FileType::BlockDevice,
-        Kind::CharDevice => FileType::CharDevice,
-        Kind::Symlink => FileType::Symlink,
-        Kind::Socket => FileType::Socket,
-        Kind::Fifo => FileType::NamedPipe,
+        FileKind::File => FileType::RegularFile,
+        FileKind::Directory => FileType::Directory,
+        FileKind::BlockDevice => FileType::BlockDevice,
+        FileKind::CharDevice => FileType::CharDevice,
+        FileKind::Symlink => FileType::Symlink,
+        FileKind::Socket => FileType::Socket,
+        FileKind::Fifo => FileType::NamedPipe,
     }
 }
 
 /// The kind of file that `mknod` creates for a mode.
-pub fn kind_of(mode: u32) -> Kind {
+pub fn kind_of(mode: u32) -> FileKind {
     match mode & libc::S_IFMT {
-        libc::S_IFBLK => Kind::BlockDevice,
-        libc::S_IFCHR => Kind::CharDevice,
-        libc::S_IFSOCK => Kind::Socket,
-        libc::S_IFIFO => Kind::Fifo,
-        _ => Kind::File,
+        libc::S_IFBLK => FileKind::BlockDevice,
+        libc::S_IFCHR => FileKind::CharDevice,
+        libc::S_IFSOCK => FileKind::Socket,
+        libc::S_IFIFO => FileKind::Fifo,
+        _ => FileKind::File,
     }
 }
 
@@ -94,14 +94,14 @@ fn system_time(time: Time) -> SystemTime {
 }
 
 /// A time that is out of range becomes the nearest one that can be stored.
-pub fn from_time_or_now(time: TimeOrNow) -> When {
-    let TimeOrNow::SpecificTime(time) = time else { return When::Now };
+pub fn from_time_or_now(time: TimeOrNow) -> SetTime {
+    let TimeOrNow::SpecificTime(time) = time else { return SetTime::Now };
 
     let nanoseconds = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => saturating_nanos(after),
         Err(before) => -saturating_nanos(before.duration()),
     };
-    When::At(Time(nanoseconds))
+    SetTime::At(Time(nanoseconds))
 }
 
 fn saturating_nanos(duration: Duration) -> i64 {

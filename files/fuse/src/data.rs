@@ -5,7 +5,7 @@ use crate::inodes::{FailedAppend, KernelInode};
 use crate::interrupt::abort_on;
 use crate::overlay::Patch;
 use crate::request::{FuseResult, RequestContext};
-use files_protocol::{Attr, Changes, Credentials, Files, LEADER_WRITE_BYTES_MAX, Reply};
+use files_protocol::{Attr, AttrChanges, Credentials, Files, LEADER_WRITE_BYTES_MAX, Reply};
 use fuser::{Errno, LockOwner};
 use reactor::IoBuf;
 use std::rc::Rc;
@@ -204,7 +204,7 @@ impl RequestContext {
 }
 
 /// The change that takes a file's set-user-ID and set-group-ID privileges away, if it has any.
-fn clear_suidgid(attr: &Attr) -> Option<Changes> {
+fn clear_suidgid(attr: &Attr) -> Option<AttrChanges> {
     let mut mode = attr.mode & !libc::S_ISUID;
     // Set-group-ID gives no privilege unless the group may execute the file.
     if mode & libc::S_IXGRP != 0 {
@@ -214,5 +214,5 @@ fn clear_suidgid(attr: &Attr) -> Option<Changes> {
     if mode == attr.mode {
         return None;
     }
-    Some(Changes { mode: Some(mode), ..Changes::default() })
+    Some(AttrChanges { mode: Some(mode), ..AttrChanges::default() })
 }

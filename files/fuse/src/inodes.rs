@@ -88,13 +88,13 @@ pub struct InodeTable(RefCell<BTreeMap<u64, Rc<KernelInode>>>);
 
 impl InodeTable {
     pub fn get(&self, handle: Handle) -> Option<Rc<KernelInode>> {
-        self.0.borrow().get(&handle.number()).cloned()
+        self.0.borrow().get(&handle.file_id()).cloned()
     }
 
     /// Counts a reply that gives the kernel a directory entry. Nothing may be awaited between this and the reply.
     pub fn count_lookup(&self, attr: &Attr) {
         let mut inodes = self.0.borrow_mut();
-        let inode = inodes.entry(attr.handle.number()).or_insert_with(|| Rc::new(KernelInode::new(*attr)));
+        let inode = inodes.entry(attr.handle.file_id()).or_insert_with(|| Rc::new(KernelInode::new(*attr)));
         inode.lookups.set(inode.lookups.get() + 1);
     }
 
@@ -103,7 +103,7 @@ impl InodeTable {
 
         inode.lookups.set(inode.lookups.get().saturating_sub(lookups));
         if inode.lookups.get() == 0 {
-            self.0.borrow_mut().remove(&handle.number());
+            self.0.borrow_mut().remove(&handle.file_id());
         }
     }
 }

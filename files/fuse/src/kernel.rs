@@ -8,7 +8,8 @@ use crate::lock::LockRequest;
 use crate::reply;
 use crate::request::{FuseResult, RequestContext};
 use files_protocol::{
-    Changes, Create, Credentials, IO_BYTES_MAX, Kind, Lock, LockKind, Op, Removal, Renaming, When, XattrMode,
+    AttrChanges, Create, Credentials, FileKind, IO_BYTES_MAX, Lock, LockKind, Op, RemoveMode, RenameMode,
+    SetTime, XattrMode,
 };
 use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner,
@@ -85,7 +86,7 @@ impl RequestReader {
     fn post(&self, message: Message) {
         let mut message: reactor::MeshMsg = Box::new(message);
         while let Err((_, rejected)) = self.poster.post(message) {
-            if self.ended.asked() {
+            if self.ended.is_requested() {
                 return;
             }
 
@@ -104,7 +105,7 @@ impl RequestReader {
         let credentials = Credentials {
             uid: request.uid().unwrap_or(FUSE_INVALID_UIDGID),
             gid: request.gid().unwrap_or(FUSE_INVALID_UIDGID),
-            is_checked: true,
+            is_kernel_checked: true,
             ..Credentials::default()
         };
 
@@ -238,10 +239,10 @@ impl Filesystem for RequestReader {
         let mut mtime = mtime.map(from_time_or_now);
         // The kernel leaves the time of a truncation to us.
         if size.is_some() && mtime.is_none() {
-            mtime = Some(When::Now);
+            mtime = Some(SetTime::Now);
         }
 
-        let changes = Changes { mode: mode.map(|mode| mode & MODE_BITS), uid, gid, size, atime, mtime };
+        let changes = AttrChanges { mode: mode.map(|mode| mode & MODE_BITS), uid, gid, size, atime, mtime };
         let op = Op::SetAttr { changes, ctime: None };
         let work = async |cx: &RequestContext| cx.call_for_attr(op).await;
         self.spawn_killable(request, Target { node, fh }, work, reply::attr(reply));
@@ -284,7 +285,7 @@ impl Filesystem for RequestReader {
         self.spawn_create(
             request,
             parent,
-            Create::new(name.as_bytes(), Kind::Directory, mode & MODE_BITS),
+            Create::new(name.as_bytes(), FileKind::Directory, mode & MODE_BITS),
             reply,
         );
     }
@@ -298,16 +299,21 @@ impl Filesystem for RequestReader {
         _: fuser::Owner,
         reply: ReplyEntry,
     ) {
-        let create = Create::new(name.as_bytes(), Kind::Symlink, 0o777);
+        let create = Create::new(name.as_bytes(), FileKind::Symlink, 0o777);
         self.spawn_create(request, parent, Create { target: bytes(target.as_os_str()), ..create }, reply);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.spawn_change(request, parent, Op::Remove { name: bytes(name), what: Removal::File }, reply);
+        self.spawn_change(request, parent, Op::Remove { name: bytes(name), mode: RemoveMode::File }, reply);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.spawn_change(request, parent, Op::Remove { name: bytes(name), what: Removal::Directory }, reply);
+        self.spawn_change(
+            request,
+            parent,
+            Op::Remove { name: bytes(name), mode: RemoveMode::Directory },
+            reply,
+        );
     }
 
     fn rename(
@@ -322,16 +328,16 @@ impl Filesystem for RequestReader {
         reply: ReplyEmpty,
     ) {
         let how = match flags {
-            RenameFlags::RENAME_NOREPLACE => Renaming::NoReplace,
-            RenameFlags::RENAME_EXCHANGE => Renaming::Exchange,
-            _ if flags.is_empty() => Renaming::Replace,
+            RenameFlags::RENAME_NOREPLACE => RenameMode::NoReplace,
+            RenameFlags::RENAME_EXCHANGE => RenameMode::Exchange,
+            _ if flags.is_empty() => RenameMode::Replace,
             _ => return reply.error(Errno::EINVAL),
         };
 
         let name = bytes(name);
         let to_name = bytes(to_name);
         let work = async move |cx: &RequestContext| {
-            cx.call_for_body(Op::Rename { name, to: cx.client.nodes.handle(to), to_name, how }).await
+            cx.call_for_body(Op::Rename { name, to: cx.client.nodes.handle(to), to_name, mode: how }).await
         };
         self.spawn_killable(request, Target::node(parent), work, reply::empty(reply));
     }

@@ -26,6 +26,6 @@ mod request;
 
 pub use background::detach;
 pub use error::Error;
-pub use files_gateway::Setup;
+pub use files_gateway::ClientConfig;
 pub use mount::{LEADER_TIMEOUT, Mount, MountOptions};
 pub use mount_point::{MountPoint, UnmountMode, unmount};

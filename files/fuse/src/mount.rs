@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::kernel::RequestReader;
 use crate::mount_point::{MountPoint, SUBTYPE};
 use drystone::AdminError;
-use files_gateway::{Gateway, Setup};
+use files_gateway::{ClientConfig, Gateway};
 use files_protocol::OWNER_BYTES_MAX;
 use fuser::{Config, InitFlags, MountOption, Session, SessionACL, SessionUnmounter};
 use std::cell::OnceCell;
@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::error::at;
-use support_os::process::{become_io_flusher, thread};
+use support_os::process::{become_io_flusher, spawn_thread};
 use support_os::{Stop, host_name, notify};
 
 /// How long a new mount usually waits for a leader: longer than one takes to move.
@@ -50,7 +50,11 @@ pub struct Mount {
 
 impl Mount {
     /// Starts a gateway, and takes a lease at the file system's leader.
-    pub fn connect(setup: &Setup, mount_point: MountPoint, mut options: MountOptions) -> Result<Self, Error> {
+    pub fn connect(
+        setup: &ClientConfig,
+        mount_point: MountPoint,
+        mut options: MountOptions,
+    ) -> Result<Self, Error> {
         if let Err(why) = become_io_flusher() {
             tracing::info!("{why}");
         }
@@ -98,7 +102,7 @@ impl Mount {
 
     /// Gives up the lease. This must follow `connect`, whether or not `serve` has succeeded.
     pub fn disconnect(self) {
-        self.ended.ask();
+        self.ended.request();
         // If no leader answers, what the mount holds ends when its lease expires.
         let _ = self.client.gateway.block_on(SHUTDOWN_TIMEOUT, self.client.leave());
     }
@@ -116,7 +120,7 @@ impl Mount {
 
         self.client.notifications.start(session.notifier());
         let unmounter = session.unmount_callable();
-        thread("fuse", || {
+        spawn_thread("fuse", || {
             if let Err(error) = session.run() {
                 tracing::error!("cannot hear the kernel: {error}");
             }
@@ -127,9 +131,9 @@ impl Mount {
     fn serve_until_stopped(&self, dispatcher: &mut Dispatcher, stop: &Stop) -> Result<(), Error> {
         redirect_output_if_detached()?;
         // The mount works whether or not a service manager listens.
-        let _ = notify::tell("READY=1", &[]);
+        let _ = notify::sd_notify("READY=1", &[]);
 
-        dispatcher.run_until(|| stop.asked() || self.rejection.get().is_some())
+        dispatcher.run_until(|| stop.is_requested() || self.rejection.get().is_some())
     }
 
     fn end_session(&self, mut unmounter: SessionUnmounter, mut dispatcher: Dispatcher) -> Result<(), Error> {
@@ -142,7 +146,7 @@ impl Mount {
         }
 
         // An unmount may bring requests of its own, so this thread has to go on serving.
-        let unmounting = thread("unmount", move || {
+        let unmounting = spawn_thread("unmount", move || {
             if let Err(error) = unmounter.unmount() {
                 tracing::error!("cannot unmount: {error}");
             }
@@ -171,7 +175,7 @@ fn watch_for_rejection(gateway: &Gateway) -> Rc<OnceCell<AdminError>> {
     let watched = gateway.clone();
     let cell = rejection.clone();
     gateway.spawn(async move {
-        let reason = watched.cast_out().await;
+        let reason = watched.wait_for_rejection().await;
         cell.get_or_init(|| reason);
     });
     rejection

@@ -113,7 +113,7 @@ fn mounted_on(path: &Path) -> Result<Option<String>, Error> {
     let table = std::fs::read(table_path).map_err(at("read", table_path))?;
 
     for line in String::from_utf8_lossy(&table).lines().rev() {
-        let fields: Vec<_> = line.split(' ').take(3).map(procfs::unescaped).collect();
+        let fields: Vec<_> = line.split(' ').take(3).map(procfs::unescape).collect();
         let [source, target, fs_type] = fields.as_slice() else { continue };
 
         if *target == path.to_string_lossy() {

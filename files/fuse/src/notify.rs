@@ -8,7 +8,7 @@ use fuser::{INodeNo, Notifier};
 use std::cell::RefCell;
 use std::io;
 use std::sync::{Arc, Weak};
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 /// The length that stands for the rest of the file.
@@ -81,7 +81,7 @@ impl Notifications {
             // This only wakes the gateway's loop, which is awake if its queue is full.
             let _ = poster.post(Box::new(()));
         };
-        thread("notify", notify).map_err(|error| io::Error::other(error.to_string()))?;
+        spawn_thread("notify", notify).map_err(|error| io::Error::other(error.to_string()))?;
 
         let (result, _guard) = receiver.await.map_err(io::Error::other)?;
         result

@@ -4,8 +4,8 @@ use crate::client::{MountClient, PendingOpen};
 use crate::convert::{MODE_BITS, errno};
 use crate::interrupt::Interrupt;
 use files_protocol::{
-    Answer, Attr, Body, Changes, Create, Credentials, ENTRIES_MAX, Entry, Error, Handle, Kind, Op, Reply,
-    When,
+    Answer, Attr, AttrChanges, Body, Create, Credentials, ENTRIES_MAX, Entry, Error, FileKind, Handle, Op,
+    Reply, SetTime,
 };
 use fuser::{Errno, FileAttr, FileHandle, OpenAccMode, OpenFlags};
 use std::rc::Rc;
@@ -44,7 +44,7 @@ pub struct RequestContext {
 
 impl RequestContext {
     async fn call(&self, op: Op) -> Answer {
-        if op.changes() {
+        if op.is_write() {
             self.interrupt.note_change();
         }
         let is_stat = op == Op::GetAttr;
@@ -63,7 +63,7 @@ impl RequestContext {
         if is_stat && let Some(attr) = last_known {
             return Ok(Reply::new(Attr { links: 0, ..attr }, Body::None));
         }
-        if last_known.unwrap_or(root_attr).kind == Kind::Directory {
+        if last_known.unwrap_or(root_attr).kind == FileKind::Directory {
             return Err(Error::NotFound);
         }
         answer
@@ -116,7 +116,7 @@ impl RequestContext {
 
     /// Lists at most `limit` entries after `cookie`, preceded by `.` and `..` where they are due.
     pub async fn readdir(&self, cookie: u64, limit: usize) -> FuseResult<Vec<DirEntry>> {
-        let op = Op::List { cookie, most: limit.clamp(1, ENTRIES_MAX as usize) as u32 };
+        let op = Op::List { cookie, limit: limit.clamp(1, ENTRIES_MAX as usize) as u32 };
         let reply = self.call(op).await.map_err(errno)?;
         let Body::Entries { entries, .. } = reply.body else { return Err(Errno::EIO) };
 
@@ -151,7 +151,7 @@ impl RequestContext {
         let op = open_op(flags);
 
         // Nothing in a snapshot goes away by itself, so its readers need not be known.
-        if self.handle.snapshot.is_none() || op.changes() {
+        if self.handle.snapshot.is_none() || op.is_write() {
             let attr = self.call(op).await.map_err(errno)?.attr;
             self.client.prepare_reply(&attr).await;
         }
@@ -160,7 +160,7 @@ impl RequestContext {
 
     /// Creates a file and opens it. The kernel has just found the name free, but another host may have been faster.
     pub async fn create(&self, name: &[u8], mode: u32, flags: OpenFlags) -> FuseResult<OpenedEntry> {
-        let create = Create { open: true, ..Create::new(name, Kind::File, mode & MODE_BITS) };
+        let create = Create { open: true, ..Create::new(name, FileKind::File, mode & MODE_BITS) };
 
         for _ in 0..RACES_MAX {
             match self.call_for_child(Op::Create(create.clone())).await {
@@ -189,15 +189,15 @@ impl RequestContext {
         let handle = Handle { generation: 0, ..found.handle };
         let open = self.client.begin_open(handle, flags.acc_mode());
 
-        let unchecked = Credentials { is_checked: false, ..self.credentials.clone() };
+        let unchecked = Credentials { is_kernel_checked: false, ..self.credentials.clone() };
         let mut answer = self.client.call(&unchecked, handle, None, open_op(flags)).await;
         if answer.is_ok() && flags.0 & libc::O_TRUNC != 0 {
-            let changes = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
+            let changes = AttrChanges { size: Some(0), mtime: Some(SetTime::Now), ..AttrChanges::default() };
             answer = self.client.call(&unchecked, handle, None, Op::SetAttr { changes, ctime: None }).await;
         }
 
         match answer {
-            Ok(reply) if reply.attr.kind == Kind::File => {
+            Ok(reply) if reply.attr.kind == FileKind::File => {
                 Ok(self.register_opened_entry(&reply.attr, open).await)
             }
             Err(Error::Stale) => Err(Errno::ENOENT),
@@ -206,7 +206,7 @@ impl RequestContext {
     }
 
     /// Sets attributes that depend on the present ones, by compare-and-swap on the `ctime`.
-    pub async fn update_attr(&self, changes_for: impl Fn(&Attr) -> Option<Changes>) -> FuseResult<()> {
+    pub async fn update_attr(&self, changes_for: impl Fn(&Attr) -> Option<AttrChanges>) -> FuseResult<()> {
         for _ in 0..RACES_MAX {
             let attr = self.call(Op::GetAttr).await.map_err(errno)?.attr;
             let Some(changes) = changes_for(&attr) else { return Ok(()) };
@@ -236,7 +236,7 @@ impl RequestContext {
         }
 
         let end = offset.saturating_add(len);
-        let extension = Changes { size: Some(end), ..Changes::default() };
+        let extension = AttrChanges { size: Some(end), ..AttrChanges::default() };
         self.update_attr(|attr| if attr.size < end { Some(extension) } else { None }).await?;
 
         if let Some(inode) = self.client.inodes.get(self.handle) {

@@ -1,6 +1,6 @@
 //! The gateway's loop, its tasks and timers, and the entry points for calls.
 
-use crate::FileSystems;
+use crate::FilesProtocol;
 use crate::images::ImageState;
 use crate::protocol::volume_of;
 use crate::snapshot_reader::SnapshotReader;
@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use volume_client::{
-    AnswerMailbox, CallMailbox, Executor, Hub, METADATA_PING_MS, Promise, Setup, TaskId, VolumeInfo,
+    AnswerMailbox, CallMailbox, ClientConfig, Executor, Hub, METADATA_PING_MS, Promise, TaskId, VolumeInfo,
     VolumeRef, promise,
 };
 use wire::{ClusterId, ImageId, SessionId};
@@ -39,7 +39,7 @@ struct FileSystemList {
 }
 
 pub(crate) struct GatewayState {
-    pub hub: Hub<FileSystems>,
+    pub hub: Hub<FilesProtocol>,
     pub images: BTreeMap<VolumeRef, ImageState>,
     pub readers: BTreeMap<VolumeRef, SnapshotReader>,
     timers: BTreeMap<TimerKey, Promise<()>>,
@@ -48,7 +48,7 @@ pub(crate) struct GatewayState {
 }
 
 /// Whether a volume is gone for good, or has been rolled back since a mount opened it.
-fn is_stale(hub: &Hub<FileSystems>, images: &BTreeMap<VolumeRef, ImageState>, volume: VolumeRef) -> bool {
+fn is_stale(hub: &Hub<FilesProtocol>, images: &BTreeMap<VolumeRef, ImageState>, volume: VolumeRef) -> bool {
     let state = images.get(&volume).or_else(|| images.get(&VolumeRef::live(volume.image)));
     let Some(image) = state.and_then(ImageState::pinned_handle) else {
         return hub.catalog().is_gone(volume.image);
@@ -132,7 +132,7 @@ pub struct Gateway {
 
 impl Gateway {
     /// Creates the gateway. It connects to the cluster in its first turn.
-    pub fn start(setup: &Setup) -> Result<Self, volume_client::Error> {
+    pub fn start(setup: &ClientConfig) -> Result<Self, volume_client::Error> {
         let state = GatewayState {
             hub: Hub::start(setup)?,
             images: BTreeMap::new(),
@@ -221,8 +221,7 @@ impl Gateway {
     }
 
     /// Completes when the nodes reject this gateway for good, as after a rebuild of the metadata.
-    // RENAME: wait_for_rejection
-    pub async fn cast_out(&self) -> AdminError {
+    pub async fn wait_for_rejection(&self) -> AdminError {
         loop {
             if let Some(error) = self.state().hub.rejection() {
                 return error.clone();
@@ -247,12 +246,12 @@ impl Gateway {
     }
 
     /// The mailbox in which leaders of this process put their answers.
-    pub fn local_answers(&self) -> AnswerMailbox<FileSystems> {
+    pub fn local_answers(&self) -> AnswerMailbox<FilesProtocol> {
         self.state().hub.local_answers()
     }
 
     /// Sends a file system's calls to a leader in this process, or with `None` over the network again.
-    pub fn set_local_leader(&self, image: ImageId, leader: Option<CallMailbox<FileSystems>>) {
+    pub fn set_local_leader(&self, image: ImageId, leader: Option<CallMailbox<FilesProtocol>>) {
         self.state().hub.set_local_leader(VolumeRef::live(image), leader);
     }
 
@@ -300,9 +299,9 @@ impl Gateway {
                 return Err(Error::Stale);
             }
 
-            let mut call = Call { who: credentials.clone(), at: handle, op };
-            if call.who.once.is_none() {
-                call.who.once = Some(IdempotencyKey(state.hub.next_idempotency_key()));
+            let mut call = Call { credentials: credentials.clone(), handle: handle, op };
+            if call.credentials.idempotency_key.is_none() {
+                call.credentials.idempotency_key = Some(IdempotencyKey(state.hub.next_idempotency_key()));
             }
             state.hub.forward(volume, call)
         };
@@ -329,7 +328,7 @@ fn follows_lookup(op: &Op) -> bool {
 
 impl Files for Gateway {
     async fn call(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
-        if credentials.is_checked && handle.snapshot.is_none() && follows_lookup(&op) {
+        if credentials.is_kernel_checked && handle.snapshot.is_none() && follows_lookup(&op) {
             return self.call_reviving(credentials, handle, op).await;
         }
         self.route_call(credentials, handle, op).await

@@ -13,19 +13,13 @@ mod snapshots;
 mod write;
 
 pub use gateway::Gateway;
-pub use protocol::FileSystems;
+pub use protocol::FilesProtocol;
 pub use volume::Findings;
-pub use volume_client::{Error, Setup, TaskId};
-
-// TEMPORARY: use TaskId
-pub use volume_client::TaskId as Task;
-
-// TEMPORARY: use volume_client
-pub use volume_client::{AnswerOf, EventLoop, ImageDevice, Mailbox, Protocol};
+pub use volume_client::{ClientConfig, Error, TaskId};
 
 /// Checks the file system's snapshot `NAME@SNAPSHOT` in the calling thread.
 pub fn check(
-    setup: &Setup,
+    setup: &ClientConfig,
     snapshot: &str,
     is_cancelled: impl Fn() -> bool + Clone + 'static,
 ) -> Result<Findings, Error> {

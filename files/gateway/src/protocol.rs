@@ -8,10 +8,9 @@ use volume_client::{Protocol, Replay, ReplayKey, VolumeRef, WaitMode};
 const REOPEN: Op = Op::Open { read: false, write: false };
 
 #[derive(Clone, Copy, Debug)]
-// RENAME: FilesProtocol
-pub struct FileSystems;
+pub struct FilesProtocol;
 
-impl Protocol for FileSystems {
+impl Protocol for FilesProtocol {
     type Call = Call;
     type Reply = Reply;
     type Error = Error;
@@ -30,14 +29,14 @@ impl Protocol for FileSystems {
 
         let replayed = match call.op {
             Op::Open { .. } => Call { op: REOPEN, ..call },
-            Op::Create(Create { open: true, .. }) => Call { at: reply.child?.handle, op: REOPEN, ..call },
+            Op::Create(Create { open: true, .. }) => Call { handle: reply.child?.handle, op: REOPEN, ..call },
             Op::AddShare(_) | Op::DowngradeShare(_) if reply.body == Body::None => call,
             Op::Close => call,
             _ => return None,
         };
 
-        let client = replayed.who.client.map(|client| client.0);
-        let key = ReplayKey { client, resource: replayed.at.inode.0 };
+        let client = replayed.credentials.client.map(|client| client.0);
+        let key = ReplayKey { client, resource: replayed.handle.inode.0 };
         Some(Replay { key, call: replayed })
     }
 }

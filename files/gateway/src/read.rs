@@ -4,7 +4,7 @@ use crate::Gateway;
 use crate::images::{RETRY_DELAY_MS, to_file_error};
 use crate::protocol::volume_of;
 use client::{ImageHandle, IoError};
-use files_protocol::{Attr, Body, Credentials, Error, Files, Handle, MAP_VALID_MS, Op, Piece};
+use files_protocol::{Attr, Body, Credentials, Error, Files, Handle, MAP_VALID_MS, MappedExtent, Op};
 use reactor::{IoBuf, Mono};
 use std::ptr::NonNull;
 
@@ -14,7 +14,7 @@ struct Mapping {
     /// The length of the range, cut at the end of the file.
     len: u32,
     /// The written parts of the range. The rest reads as zeroes.
-    extents: Vec<Piece>,
+    extents: Vec<MappedExtent>,
     /// Until then the leader discards none of these addresses, even if the file is overwritten.
     valid_until: Mono,
 }
@@ -97,7 +97,7 @@ impl Gateway {
     fn submit_reads(
         &self,
         image: ImageHandle,
-        extents: &[Piece],
+        extents: &[MappedExtent],
         offset: u64,
         buf: &IoBuf,
     ) -> Result<Vec<impl Future<Output = Result<(), IoError>> + use<>>, Error> {

@@ -1,6 +1,6 @@
 //! The threads that answer calls to snapshots. Nothing in a snapshot changes, so each gateway runs a read-only leader of its own.
 
-use crate::FileSystems;
+use crate::FilesProtocol;
 use crate::gateway::GatewayState;
 use client::{ClientCore, ImageHandle, OpenMode};
 use files::{Leader, Request};
@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use volume::{Fault, ReplyTo, VolumeIdentity};
-use volume_client::{AnswerMailbox, CallMailbox, EventLoop, ImageDevice, Mailbox, Setup, VolumeRef};
+use volume_client::{AnswerMailbox, CallMailbox, ClientConfig, EventLoop, ImageDevice, Mailbox, VolumeRef};
 
 /// The most snapshots that one gateway reads at a time. Beyond that, the reader that has been idle longest is evicted.
 const READERS_MAX: usize = 16;
@@ -24,7 +24,7 @@ const IDLE_TIMEOUT_MS: u64 = 30_000;
 #[derive(Default)]
 struct ReaderControl {
     /// The thread sets this once it has opened the snapshot.
-    calls: OnceLock<CallMailbox<FileSystems>>,
+    calls: OnceLock<CallMailbox<FilesProtocol>>,
     should_stop: AtomicBool,
 }
 
@@ -50,12 +50,12 @@ pub(crate) enum ReaderStatus {
 }
 
 struct ReaderThread {
-    setup: Setup,
+    setup: ClientConfig,
     /// `NAME@SNAPSHOT`.
     name: String,
     snapshot: VolumeRef,
     control: Arc<ReaderControl>,
-    answers: AnswerMailbox<FileSystems>,
+    answers: AnswerMailbox<FilesProtocol>,
 }
 
 impl ReaderThread {
@@ -105,13 +105,13 @@ impl ReaderThread {
         &self,
         leader: &mut Leader,
         event_loop: &RefCell<EventLoop>,
-        calls: &CallMailbox<FileSystems>,
+        calls: &CallMailbox<FilesProtocol>,
     ) -> Result<(), volume_client::Error> {
         // The only events are the mailbox's wakeups.
         while event_loop.borrow_mut().next_event().is_some() {}
 
         for (id, call) in calls.take() {
-            leader.submit(Request { asker: ReplyTo(0, id), via: 0, call });
+            leader.submit(Request { reply_to: ReplyTo(0, id), gateway: 0, call });
         }
         let now = event_loop.borrow_mut().now();
         leader.turn(now)?;

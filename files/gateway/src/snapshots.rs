@@ -165,14 +165,14 @@ impl Gateway {
             }
 
             Op::List { .. } if access & R_OK == 0 => return Err(Error::Denied),
-            Op::List { cookie, most: limit } => {
+            Op::List { cookie, limit } => {
                 reply.child = Some(root.attr);
                 reply.body = directory.list(cookie, limit);
             }
 
             Op::ListXattrs => reply.body = Body::Bytes(Vec::new()),
             Op::GetXattr { .. } => return Err(Error::NoAttribute),
-            op if op.changes() => return Err(Error::ReadOnly),
+            op if op.is_write() => return Err(Error::ReadOnly),
             _ => return Err(Error::IsDirectory),
         }
         Ok(reply)

@@ -5,7 +5,7 @@ use crate::peer::NOT_EXPORTED;
 use crate::rpc::{NO_ID, NOBODY, ROOT, User};
 use crate::{Host, Peer, Server, Status};
 use files_protocol::{
-    Attr, Body, Changes, Create, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, Kind,
+    Attr, AttrChanges, Body, Create, Credentials, Error, FileKind, FileSystem, Files, Handle, IO_BYTES_MAX,
     NAME_BYTES_MAX, Op, Reply, SECOND_FORMAT, TARGET_BYTES_MAX,
 };
 use placement::files::Export;
@@ -179,7 +179,7 @@ fn squash(id: u32, export: &Export) -> u32 {
 
 /// Whether executing an operation twice differs from executing it once.
 pub(crate) fn is_non_idempotent(op: &Op) -> bool {
-    op.changes() && !matches!(op, Op::Open { .. } | Op::Lock { .. })
+    op.is_write() && !matches!(op, Op::Open { .. } | Op::Lock { .. })
 }
 
 impl<H: Host> FsAccess<'_, H> {
@@ -220,7 +220,7 @@ impl<H: Host> FsAccess<'_, H> {
     }
 
     pub(crate) async fn call(&self, file: Handle, op: Op) -> Result<Reply, Status> {
-        if self.is_read_only && op.changes() {
+        if self.is_read_only && op.is_write() {
             return Err(Status::ROFS);
         }
 
@@ -270,9 +270,9 @@ impl<H: Host> FsAccess<'_, H> {
 }
 
 /// Translates POSIX permissions into `ACCESS_*` bits.
-fn access_bits(kind: Kind, permissions: u8) -> u32 {
+fn access_bits(kind: FileKind, permissions: u8) -> u32 {
     let rules = match kind {
-        Kind::Directory => [
+        FileKind::Directory => [
             (R_OK, ACCESS_READ),
             (W_OK | X_OK, ACCESS_MODIFY | ACCESS_EXTEND | ACCESS_DELETE),
             (X_OK, ACCESS_LOOKUP),
@@ -290,7 +290,7 @@ fn access_bits(kind: Kind, permissions: u8) -> u32 {
 }
 
 /// The `ACCESS_*` bits that have a meaning for a kind of file.
-pub(crate) fn supported_access(kind: Kind) -> u32 {
+pub(crate) fn supported_access(kind: FileKind) -> u32 {
     access_bits(kind, R_OK | W_OK | X_OK)
 }
 
@@ -311,14 +311,14 @@ pub(crate) fn checked_target(bytes: &[u8]) -> Result<Vec<u8>, Status> {
 }
 
 /// The request to create a file with these attributes. If the client gives no mode, only the owner has access.
-pub(crate) fn new_file(name: &[u8], kind: Kind, mut changes: Changes) -> Create {
+pub(crate) fn new_file(name: &[u8], kind: FileKind, mut changes: AttrChanges) -> Create {
     let mode = match kind {
-        Kind::Directory => changes.mode.unwrap_or(0o700),
-        Kind::Symlink => 0o777,
+        FileKind::Directory => changes.mode.unwrap_or(0o700),
+        FileKind::Symlink => 0o777,
         _ => changes.mode.unwrap_or(0o600),
     };
     changes.mode = Some(mode);
-    if kind != Kind::File {
+    if kind != FileKind::File {
         changes.size = None;
     }
 

@@ -50,7 +50,7 @@ impl Writer {
             HandleFormat::Unbound => self.words(&[UNBOUND_BYTES, UNBOUND_MAGIC]),
             HandleFormat::Bound(cluster) => self.words(&[BOUND_BYTES, BOUND_MAGIC]).u64(cluster),
         };
-        self.u64(file.image.0).u64(file.number()).u32(canonical(file).generation)
+        self.u64(file.image.0).u64(file.file_id()).u32(canonical(file).generation)
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(Handle, HandleFormat), Status> {
     let image = ImageId(reader.u64()?);
     let number = reader.u64()?;
     let generation = reader.u32()?;
-    let file = Handle { generation, ..Handle::of_number(image, number) };
+    let file = Handle { generation, ..Handle::from_file_id(image, number) };
 
     // To the leader 0 means any generation. With it, a client could reach every file by counting through the inode numbers.
     if (generation == 0) != is_permanent(file) {

@@ -1,6 +1,6 @@
 //! `files_nfs`: NFS versions 3 and 4.1, MOUNT and the portmapper, as functions from a request's bytes to the reply's.
 //!
-//! There is no socket, clock or thread here. The embedding program cuts a connection's bytes into [`Records`], makes a [`Request`] of
+//! There is no socket, clock or thread here. The embedding program cuts a connection's bytes into [`RecordDecoder`], makes a [`Request`] of
 //! each, and awaits [`Server::answer`] for as many at a time as it likes. It may drop any of these futures. It calls
 //! [`Server::tick`] every second, and runs each of [`Server::next_chore`] as a task of its own.
 
@@ -19,7 +19,7 @@ mod wait_queues;
 pub mod xdr;
 
 pub use peer::Peer;
-pub use record::{BadRecord, FRAGMENTS_MAX, RECORD_BYTES_MAX, Records};
+pub use record::{BadRecord, FRAGMENTS_MAX, RECORD_BYTES_MAX, RecordDecoder};
 pub use status::Status;
 pub use v3::procedure;
 pub use v4::{LeaseTask, operation};
@@ -204,8 +204,7 @@ impl<H: Host> Server<H> {
     }
 
     /// Whether it is certain that no export admits this peer.
-    // RENAME: is_unauthorized
-    pub fn is_stranger(&self, peer: &Peer) -> bool {
+    pub fn is_unauthorized(&self, peer: &Peer) -> bool {
         let Some(file_systems) = self.host.files().file_systems() else { return false };
         file_systems.iter().all(|fs| peer.export(fs).is_err())
     }
@@ -224,7 +223,7 @@ impl<H: Host> Server<H> {
     /// Executes a request, and returns its reply as a record.
     pub async fn answer(&self, peer: &Rc<Peer>, request: Request) -> Writer {
         let mut out = Writer::new();
-        let record_mark = out.gap();
+        let record_mark = out.reserve_word();
         out.words(&[request.header.xid, rpc::REPLY]);
 
         let reply_body = out.mark();

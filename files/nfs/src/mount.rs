@@ -4,7 +4,7 @@ use crate::caller::{Caller, checked_name};
 use crate::rpc::{self, RpcError};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
-use files_protocol::{FileSystem, Handle, Kind, Op};
+use files_protocol::{FileKind, FileSystem, Handle, Op};
 use std::net::IpAddr;
 
 const MOUNTPROC3_MNT: u32 = 1;
@@ -92,7 +92,7 @@ impl<H: Host> Caller<'_, H> {
         for name in names {
             let reply = fs.call(directory, Op::Lookup { name: checked_name(name)? }).await?;
             match reply.child {
-                Some(child) if child.kind == Kind::Directory => directory = child.handle,
+                Some(child) if child.kind == FileKind::Directory => directory = child.handle,
                 _ => return Err(Status::NOTDIR),
             }
         }

@@ -23,8 +23,7 @@ pub enum BadRecord {
 
 /// Reassembles the messages of one connection.
 #[derive(Default, Debug)]
-// RENAME: RecordDecoder
-pub struct Records {
+pub struct RecordDecoder {
     record: Vec<u8>,
     /// The current fragment's record mark, of which `mark_bytes` bytes have arrived.
     mark: u32,
@@ -36,10 +35,9 @@ pub struct Records {
     fragments: usize,
 }
 
-impl Records {
+impl RecordDecoder {
     /// Whether part of a message has arrived.
-    // RENAME: has_partial_record
-    pub fn is_amid(&self) -> bool {
+    pub fn has_partial_record(&self) -> bool {
         self.fragments > 0 || self.mark_bytes > 0
     }
 
@@ -108,7 +106,7 @@ mod tests {
         let stream = b"\0\0\0\x02ab\0\0\0\0\x80\0\0\x03cde\x80\0\0\0\x80\0\0\x01f";
         for (keep, first) in [(9, &b"abcde"[..]), (3, b"abc")] {
             for step in 1..=stream.len() {
-                let mut records = Records::default();
+                let mut records = RecordDecoder::default();
                 let mut found = Vec::new();
                 for mut input in stream.chunks(step) {
                     while let Some(record) = records.take(&mut input, keep).unwrap() {
@@ -117,14 +115,14 @@ mod tests {
                 }
 
                 assert_eq!(found, [first, b"", b"f"]);
-                assert!(!records.is_amid());
+                assert!(!records.has_partial_record());
             }
         }
     }
 
     #[test]
     fn a_message_has_bounds() {
-        let take = |stream: &[u8]| Records::default().take(&mut &*stream, RECORD_BYTES_MAX);
+        let take = |stream: &[u8]| RecordDecoder::default().take(&mut &*stream, RECORD_BYTES_MAX);
         assert_eq!(take(&(RECORD_BYTES_MAX as u32).to_be_bytes()), Ok(None));
         assert_eq!(take(&(RECORD_BYTES_MAX as u32 + 1).to_be_bytes()), Err(BadRecord::TooLong));
         assert_eq!(take(&[0; 4 * FRAGMENTS_MAX]), Ok(None));

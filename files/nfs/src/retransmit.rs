@@ -8,7 +8,7 @@
 
 use crate::caller::{Caller, FsAccess};
 use crate::{Host, Status, digest, octets};
-use files_protocol::{Body, Handle, IdempotencyKey, Inode, Op, Recalled};
+use files_protocol::{Body, Handle, IdempotencyKey, Inode, Op, RecalledChange};
 use reactor::Mono;
 use std::cell::Cell;
 
@@ -147,23 +147,23 @@ impl<H: Host> Caller<'_, H> {
             untagged
         };
 
-        fs.credentials.once = Some(key);
+        fs.credentials.idempotency_key = Some(key);
         Ok(())
     }
 
     /// The key of the earlier change that a request retransmits, or else the request's own.
-    async fn find_original_key(&self, own: IdempotencyKey, earlier: &[Recalled]) -> IdempotencyKey {
+    async fn find_original_key(&self, own: IdempotencyKey, earlier: &[RecalledChange]) -> IdempotencyKey {
         self.peer.history.note_answer(self.server.now());
-        if earlier.iter().any(|change| change.once == own) {
+        if earlier.iter().any(|change| change.idempotency_key == own) {
             return own;
         }
 
         for change in earlier {
             // Kernels reconnect from the same port, however long the network was down.
-            let tag = ConnectionTag::of_key(change.once);
+            let tag = ConnectionTag::of_key(change.idempotency_key);
             let is_plausible = change.is_recent || tag.port == self.peer.remote.port();
             if is_plausible && self.wait_for_close(tag).await {
-                return change.once;
+                return change.idempotency_key;
             }
         }
         own

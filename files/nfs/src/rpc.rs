@@ -190,7 +190,7 @@ pub fn call(
     write_arguments: impl FnOnce(&mut Writer),
 ) -> Vec<u8> {
     let mut out = Writer::new();
-    let record_mark = out.gap();
+    let record_mark = out.reserve_word();
     out.words(&[xid, CALL, RPC_VERSION, program, version, procedure]);
 
     // The credentials are followed by an empty verifier.

@@ -8,8 +8,9 @@ use crate::rpc::{NO_ID, RpcError};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, SMALL_REPLY_BYTES, Status};
 use files_protocol::{
-    Attr, Body, Changes, Create, ENTRIES_MAX, Existing, FILE_BYTES_MAX, Handle, IO_BYTES_MAX, Kind,
-    LINKS_MAX, NAME_BYTES_MAX, Op, Removal, Renaming, Reply, Space, Stamp, Time, When,
+    Attr, AttrChanges, Body, ChangeStamp, Create, ENTRIES_MAX, FILE_BYTES_MAX, FileKind, Handle,
+    IO_BYTES_MAX, IfExists, LINKS_MAX, NAME_BYTES_MAX, Op, RemoveMode, RenameMode, Reply, SetTime,
+    SpaceUsage, Time,
 };
 use procedure::{
     ACCESS, COMMIT, CREATE, FSINFO, FSSTAT, GETATTR, LINK, LOOKUP, MKDIR, MKNOD, PATHCONF, READ, READDIR,
@@ -90,17 +91,17 @@ fn read_time(args: &mut Reader<'_>) -> Result<Time, Status> {
 }
 
 /// Reads a `set_atime` or `set_mtime`.
-fn read_set_time(args: &mut Reader<'_>) -> Result<Option<When>, Status> {
+fn read_set_time(args: &mut Reader<'_>) -> Result<Option<SetTime>, Status> {
     match args.u32()? {
         DONT_CHANGE => Ok(None),
-        SET_TO_SERVER_TIME => Ok(Some(When::Now)),
-        SET_TO_CLIENT_TIME => Ok(Some(When::At(read_time(args)?))),
+        SET_TO_SERVER_TIME => Ok(Some(SetTime::Now)),
+        SET_TO_CLIENT_TIME => Ok(Some(SetTime::At(read_time(args)?))),
         _ => Err(Status::BADXDR),
     }
 }
 
-fn read_sattr3(args: &mut Reader<'_>) -> Result<Changes, Status> {
-    Ok(Changes {
+fn read_sattr3(args: &mut Reader<'_>) -> Result<AttrChanges, Status> {
+    Ok(AttrChanges {
         mode: args.option(Reader::u32)?.map(|mode| mode & MODE_MASK),
         uid: args.option(Reader::u32)?.filter(|id| *id != NO_ID),
         gid: args.option(Reader::u32)?.filter(|id| *id != NO_ID),
@@ -114,39 +115,39 @@ fn read_create(args: &mut Reader<'_>) -> Result<Create, Status> {
     let name = read_name(args)?;
     let mode = args.u32()?;
     let existing = match mode {
-        UNCHECKED => Existing::Use,
-        GUARDED => Existing::Refuse,
-        EXCLUSIVE => Existing::Verifier(args.u64()?),
+        UNCHECKED => IfExists::Use,
+        GUARDED => IfExists::Refuse,
+        EXCLUSIVE => IfExists::Verifier(args.u64()?),
         _ => return Err(Status::BADXDR),
     };
-    let changes = if mode == EXCLUSIVE { Changes::default() } else { read_sattr3(args)? };
+    let changes = if mode == EXCLUSIVE { AttrChanges::default() } else { read_sattr3(args)? };
 
-    Ok(Create { existing, ..new_file(&name, Kind::File, changes) })
+    Ok(Create { existing, ..new_file(&name, FileKind::File, changes) })
 }
 
 fn read_mkdir(args: &mut Reader<'_>) -> Result<Create, Status> {
     let name = read_name(args)?;
     let changes = read_sattr3(args)?;
-    Ok(new_file(&name, Kind::Directory, changes))
+    Ok(new_file(&name, FileKind::Directory, changes))
 }
 
 fn read_symlink(args: &mut Reader<'_>) -> Result<Create, Status> {
     let name = read_name(args)?;
     let changes = read_sattr3(args)?;
     let target = checked_target(args.bytes()?)?;
-    Ok(Create { target, ..new_file(&name, Kind::Symlink, changes) })
+    Ok(Create { target, ..new_file(&name, FileKind::Symlink, changes) })
 }
 
 fn read_mknod(args: &mut Reader<'_>) -> Result<Create, Status> {
     let name = read_name(args)?;
-    match Kind::from_number(args.u32()?) {
-        Some(kind @ (Kind::BlockDevice | Kind::CharDevice)) => {
+    match FileKind::from_number(args.u32()?) {
+        Some(kind @ (FileKind::BlockDevice | FileKind::CharDevice)) => {
             let changes = read_sattr3(args)?;
             let major = args.u32()?;
             let minor = args.u32()?;
             Ok(Create { device: (major, minor), ..new_file(&name, kind, changes) })
         }
-        Some(kind @ (Kind::Socket | Kind::Fifo)) => Ok(new_file(&name, kind, read_sattr3(args)?)),
+        Some(kind @ (FileKind::Socket | FileKind::Fifo)) => Ok(new_file(&name, kind, read_sattr3(args)?)),
         _ => Err(Status::BADTYPE),
     }
 }
@@ -161,7 +162,7 @@ impl Writer {
     fn fattr3(&mut self, attr: &Attr) -> &mut Self {
         let (major, minor) = attr.device;
         let fsid = attr.handle.image.0;
-        let fileid = attr.handle.number();
+        let fileid = attr.handle.file_id();
 
         self.words(&[attr.kind as u32, attr.mode, attr.links, attr.uid, attr.gid]);
         self.u64(attr.size).u64(attr.used_bytes).words(&[major, minor]);
@@ -178,7 +179,7 @@ impl Writer {
     }
 
     /// From the attributes before and after its change, a client learns whether anybody else has changed the file.
-    fn wcc_data(&mut self, before: Option<Stamp>, after: &Attr) -> &mut Self {
+    fn wcc_data(&mut self, before: Option<ChangeStamp>, after: &Attr) -> &mut Self {
         match before {
             Some(before) => self.present().u64(before.size).nfstime3(before.mtime).nfstime3(before.ctime),
             None => self.absent(),
@@ -190,7 +191,7 @@ impl Writer {
         self.absent().absent()
     }
 
-    fn fsstat3_resok(&mut self, attr: &Attr, space: &Space) -> &mut Self {
+    fn fsstat3_resok(&mut self, attr: &Attr, space: &SpaceUsage) -> &mut Self {
         let total_bytes = space.used_bytes.saturating_add(space.free_bytes);
         let total_files = space.files.saturating_add(space.free_files);
         let invarsec = 0;
@@ -347,13 +348,13 @@ impl<H: Host> Caller<'_, H> {
             MKDIR => Op::Create(read_mkdir(args)?),
             SYMLINK => Op::Create(read_symlink(args)?),
             MKNOD => Op::Create(read_mknod(args)?),
-            REMOVE => Op::Remove { name: read_name(args)?, what: Removal::File },
-            RMDIR => Op::Remove { name: read_name(args)?, what: Removal::Directory },
+            REMOVE => Op::Remove { name: read_name(args)?, mode: RemoveMode::File },
+            RMDIR => Op::Remove { name: read_name(args)?, mode: RemoveMode::Directory },
             RENAME => Op::Rename {
                 name: read_name(args)?,
                 to: self.read_second_handle(file, args)?,
                 to_name: read_name(args)?,
-                how: Renaming::Replace,
+                mode: RenameMode::Replace,
             },
             LINK => {
                 let directory = self.read_second_handle(file, args)?;
@@ -385,7 +386,7 @@ impl<H: Host> Caller<'_, H> {
 
         let entry_bytes = if is_plus { USUAL_ENTRY_PLUS_BYTES } else { USUAL_ENTRY_BYTES };
         let limit = ((max_bytes / entry_bytes) as u32).clamp(1, ENTRIES_MAX);
-        let reply = fs.call(directory, Op::List { cookie, most: limit }).await?;
+        let reply = fs.call(directory, Op::List { cookie, limit: limit }).await?;
         let Body::Entries { entries, is_end } = reply.body else { return Err(Status::SERVERFAULT) };
 
         // The leader lists neither "." nor "..", but returns the parent as `child`.
@@ -404,7 +405,7 @@ impl<H: Host> Caller<'_, H> {
         let format = self.handle_format.get();
         out.post_op_attr(&reply.attr).u64(COOKIE_VERIFIER);
         out.dirlist(listed, is_end, size_limit, |out, entry| {
-            out.u64(entry.attr.handle.number()).bytes(entry.name).u64(entry.cookie);
+            out.u64(entry.attr.handle.file_id()).bytes(entry.name).u64(entry.cookie);
             if is_plus {
                 out.post_op_attr(entry.attr).post_op_fh3(entry.attr.handle, format);
             }

@@ -141,7 +141,7 @@ impl Writer {
 
     /// Writes variable-length opaque data whose content is itself XDR.
     pub(crate) fn length_prefixed(&mut self, write: impl FnOnce(&mut Self)) -> &mut Self {
-        let length = self.gap();
+        let length = self.reserve_word();
         let start = self.size();
         write(self);
         self.set(length, (self.size() - start) as u32);
@@ -169,8 +169,7 @@ impl Writer {
     }
 
     /// Writes a zero word, for `set` to replace later.
-    // RENAME: reserve_word
-    pub fn gap(&mut self) -> Mark {
+    pub fn reserve_word(&mut self) -> Mark {
         let mark = self.mark();
         self.u32(0);
         mark

@@ -35,8 +35,7 @@ impl Handle {
     }
 
     /// A number that no other file of the file system and its snapshots has. Outside snapshots it is the inode's.
-    // RENAME: file_id
-    pub fn number(&self) -> u64 {
+    pub fn file_id(&self) -> u64 {
         let prefix = match self.snapshot {
             Some(layer) => u64::from(layer.0) + 1,
             None => 0,
@@ -44,9 +43,8 @@ impl Handle {
         (prefix << Inode::BITS) | self.inode.0
     }
 
-    /// The inverse of [`Handle::number`]. The handle matches any generation.
-    // RENAME: from_file_id
-    pub fn of_number(image: ImageId, number: u64) -> Self {
+    /// The inverse of [`Handle::file_id`]. The handle matches any generation.
+    pub fn from_file_id(image: ImageId, number: u64) -> Self {
         let prefix = (number >> Inode::BITS) as u32;
         let snapshot = prefix.checked_sub(1).map(Layer);
         let inode = Inode(number & ((1 << Inode::BITS) - 1));
@@ -74,8 +72,7 @@ impl Time {
 
 /// The type of a file. The numbers are stored in the database, and are also those of NFS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: FileKind
-pub enum Kind {
+pub enum FileKind {
     File = 1,
     Directory = 2,
     BlockDevice = 3,
@@ -85,7 +82,7 @@ pub enum Kind {
     Fifo = 7,
 }
 
-impl Kind {
+impl FileKind {
     const ALL: [Self; 7] = [
         Self::File,
         Self::Directory,
@@ -105,7 +102,7 @@ impl Kind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attr {
     pub handle: Handle,
-    pub kind: Kind,
+    pub kind: FileKind,
     /// The twelve permission bits, without the file's type.
     pub mode: u32,
     /// The number of hard links. A directory has two, and one more for each subdirectory.
@@ -127,23 +124,21 @@ pub struct Attr {
 
 /// The attributes by which a client's cache notices that a file has changed, like `wcc_attr` in NFSv3.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: ChangeStamp
-pub struct Stamp {
+pub struct ChangeStamp {
     pub size: u64,
     pub mtime: Time,
     pub ctime: Time,
 }
 
 impl Attr {
-    pub fn stamp(&self) -> Stamp {
-        Stamp { size: self.size, mtime: self.mtime, ctime: self.ctime }
+    pub fn stamp(&self) -> ChangeStamp {
+        ChangeStamp { size: self.size, mtime: self.mtime, ctime: self.ctime }
     }
 }
 
 /// The new value of a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: SetTime
-pub enum When {
+pub enum SetTime {
     /// The current time at the leader.
     Now,
     At(Time),
@@ -151,12 +146,11 @@ pub enum When {
 
 /// The attributes to set. `None` leaves one as it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: AttrChanges
-pub struct Changes {
+pub struct AttrChanges {
     pub mode: Option<u32>,
     pub uid: Option<u32>,
     pub gid: Option<u32>,
     pub size: Option<u64>,
-    pub atime: Option<When>,
-    pub mtime: Option<When>,
+    pub atime: Option<SetTime>,
+    pub mtime: Option<SetTime>,
 }

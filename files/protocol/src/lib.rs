@@ -11,17 +11,16 @@ mod op;
 mod released;
 mod reply;
 
-pub use attr::{Attr, Changes, Handle, Inode, Kind, Stamp, Time, When};
+pub use attr::{Attr, AttrChanges, ChangeStamp, FileKind, Handle, Inode, SetTime, Time};
 pub use error::Error;
 pub use op::{
-    Account, ClientId, Create, Credentials, Existing, IdempotencyKey, Lock, LockKind, Op, Removal, Renaming,
-    Share, XattrMode,
+    Account, ClientId, Create, Credentials, IdempotencyKey, IfExists, Lock, LockKind, Op, RemoveMode,
+    RenameMode, Share, XattrMode,
 };
-pub use reply::{Body, Entry, HeldLock, Piece, Quota, Recalled, Reply, Space};
+pub use reply::{Body, Entry, HeldLock, MappedExtent, Quota, RecalledChange, Reply, SpaceUsage};
 
 use placement::files::FsOptions;
 use reactor::{IoBuf, Mono};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
 use wire::ImageId;
@@ -66,25 +65,13 @@ pub const SNAPSHOTS: &[u8] = b".snapshots";
 /// A request on its way to the leader.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Call {
-    // RENAME: credentials
-    pub who: Credentials,
+    pub credentials: Credentials,
     /// The file or directory that the operation acts on.
-    // RENAME: handle
-    pub at: Handle,
+    pub handle: Handle,
     pub op: Op,
 }
 
 pub type Answer = Result<Reply, Error>;
-
-// TEMPORARY: use volume::codec::encode
-pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(message, Vec::with_capacity(256)).unwrap_or_default()
-}
-
-// TEMPORARY: use volume::codec::decode
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    postcard::from_bytes(bytes).ok()
-}
 
 /// A file system as the cluster lists it.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,6 +1,6 @@
 //! Requests.
 
-use crate::{Changes, Handle, Inode, Kind, Time};
+use crate::{AttrChanges, FileKind, Handle, Inode, Time};
 use serde::{Deserialize, Serialize};
 
 /// A holder of locks, open files or reserved space under a lease: a mount, an NFSv4.1 client or a gateway.
@@ -50,19 +50,16 @@ pub struct Credentials {
     /// The supplementary groups.
     pub groups: Vec<u32>,
     /// A kernel has checked the permissions already, and clears the set-user-ID bits itself.
-    // RENAME: is_kernel_checked
-    pub is_checked: bool,
+    pub is_kernel_checked: bool,
     /// Locks and open files need a client. The request renews its lease, or fails with `Error::Expired`.
     pub client: Option<ClientId>,
     /// If the caller has no key for its change, the gateway generates one.
-    // RENAME: idempotency_key
-    pub once: Option<IdempotencyKey>,
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// What to do if the name of a new file is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: IfExists
-pub enum Existing {
+pub enum IfExists {
     /// Fail with `Error::Exists`.
     Refuse,
     /// Use a regular file, and truncate it if the request sets the size to 0. Any other type fails with `Error::Exists`.
@@ -76,29 +73,29 @@ pub enum Existing {
 pub struct Create {
     #[serde(with = "serde_bytes")]
     pub name: Vec<u8>,
-    pub kind: Kind,
+    pub kind: FileKind,
     /// The mode, and any other initial attributes.
-    pub changes: Changes,
+    pub changes: AttrChanges,
     /// The major and minor number, for a device.
     pub device: (u32, u32),
     /// The target, for a symbolic link.
     #[serde(with = "serde_bytes")]
     pub target: Vec<u8>,
-    pub existing: Existing,
+    pub existing: IfExists,
     /// Also opens the file for the client, as `Op::Open` does. No permission to read or write an existing file is checked.
     pub open: bool,
 }
 
 impl Create {
     /// A request that sets only the mode, and fails if the name is taken.
-    pub fn new(name: &[u8], kind: Kind, mode: u32) -> Self {
+    pub fn new(name: &[u8], kind: FileKind, mode: u32) -> Self {
         Self {
             name: name.to_vec(),
             kind,
-            changes: Changes { mode: Some(mode), ..Changes::default() },
+            changes: AttrChanges { mode: Some(mode), ..AttrChanges::default() },
             device: (0, 0),
             target: Vec::new(),
-            existing: Existing::Refuse,
+            existing: IfExists::Refuse,
             open: false,
         }
     }
@@ -106,8 +103,7 @@ impl Create {
 
 /// The types of file that a removal accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: RemoveMode
-pub enum Removal {
+pub enum RemoveMode {
     /// Anything but a directory, as `unlink` does.
     File,
     /// An empty directory, as `rmdir` does.
@@ -118,8 +114,7 @@ pub enum Removal {
 
 /// What happens to a file that has the new name already.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: RenameMode
-pub enum Renaming {
+pub enum RenameMode {
     /// The file is unlinked.
     Replace,
     /// The rename fails with `Error::Exists`.
@@ -179,7 +174,7 @@ pub enum Op {
     GetAttr,
     /// If `ctime` is given and is not the file's, this fails with `Error::Changed`.
     SetAttr {
-        changes: Changes,
+        changes: AttrChanges,
         ctime: Option<Time>,
     },
     /// Returns the file as `child`. The name may be `.` or `..`.
@@ -195,8 +190,7 @@ pub enum Op {
     /// cookies below 3 stand for the start.
     List {
         cookie: u64,
-        // RENAME: limit
-        most: u32,
+        limit: u32,
     },
     /// Returns the file as `child`, and whether it is new as `Body::Made`.
     Create(Create),
@@ -210,8 +204,7 @@ pub enum Op {
     Remove {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
-        // RENAME: mode
-        what: Removal,
+        mode: RemoveMode,
     },
     /// Moves an entry of this directory into the directory `to`, which it returns as `target`.
     Rename {
@@ -220,8 +213,7 @@ pub enum Op {
         to: Handle,
         #[serde(with = "serde_bytes")]
         to_name: Vec<u8>,
-        // RENAME: mode
-        how: Renaming,
+        mode: RenameMode,
     },
     /// Punches a hole, and keeps the file's size.
     Punch {
@@ -284,8 +276,7 @@ pub enum Op {
         after: u64,
     },
     /// Ends a client's lease. Only root may do so.
-    // RENAME: Evict
-    Expel(ClientId),
+    Evict(ClientId),
     /// Returns the accounts after this one as `Body::Quotas`.
     ListQuotas {
         after: Option<Account>,
@@ -356,8 +347,7 @@ pub enum Op {
 
 impl Op {
     /// Whether the operation changes files or quotas. Read-only exports, keys and snapshots refuse these.
-    // RENAME: is_write
-    pub fn changes(&self) -> bool {
+    pub fn is_write(&self) -> bool {
         match self {
             Self::SetAttr { .. }
             | Self::Create(_)
@@ -367,7 +357,7 @@ impl Op {
             | Self::Punch { .. }
             | Self::SetXattr { .. }
             | Self::RemoveXattr { .. }
-            | Self::Expel(_)
+            | Self::Evict(_)
             | Self::SetQuota { .. }
             | Self::Free { .. }
             | Self::Write { .. }

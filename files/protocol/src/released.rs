@@ -12,7 +12,7 @@ use wire::{HoldNumber, ImageId, Layer};
 const FILE: Handle = Handle { image: ImageId(300), snapshot: Some(Layer(2)), inode: Inode(3), generation: 4 };
 const ATTR: Attr = Attr {
     handle: FILE,
-    kind: Kind::File,
+    kind: FileKind::File,
     mode: 0o644,
     links: 5,
     uid: 6,
@@ -24,13 +24,13 @@ const ATTR: Attr = Attr {
     mtime: Time(13),
     ctime: Time(14),
 };
-const CHANGES: Changes = Changes {
+const CHANGES: AttrChanges = AttrChanges {
     mode: Some(1),
     uid: Some(2),
     gid: Some(3),
     size: Some(4),
-    atime: Some(When::Now),
-    mtime: Some(When::At(Time(5))),
+    atime: Some(SetTime::Now),
+    mtime: Some(SetTime::At(Time(5))),
 };
 
 fn name() -> Vec<u8> {
@@ -48,19 +48,19 @@ fn operations() -> Vec<Op> {
         Op::Lookup { name: name() },
         Op::Access,
         Op::ReadLink,
-        Op::List { cookie: 1, most: 2 },
+        Op::List { cookie: 1, limit: 2 },
         Op::Create(Create {
             name: name(),
-            kind: Kind::Symlink,
+            kind: FileKind::Symlink,
             changes: CHANGES,
             device: (6, 7),
             target: vec![8],
-            existing: Existing::Verifier(9),
+            existing: IfExists::Verifier(9),
             open: true,
         }),
         Op::Link { name: name(), file: FILE },
-        Op::Remove { name: name(), what: Removal::Any },
-        Op::Rename { name: name(), to: FILE, to_name: vec![1], how: Renaming::Exchange },
+        Op::Remove { name: name(), mode: RemoveMode::Any },
+        Op::Rename { name: name(), to: FILE, to_name: vec![1], mode: RenameMode::Exchange },
         Op::Punch { offset: 1, len: 2 },
         Op::Seek { offset: 2, hole: true },
         Op::Space,
@@ -76,7 +76,7 @@ fn operations() -> Vec<Op> {
         Op::Renew,
         Op::Leave,
         Op::ListLocks { after: 1 },
-        Op::Expel(ClientId(1)),
+        Op::Evict(ClientId(1)),
         Op::ListQuotas { after: Some(Account::User(2)) },
         Op::SetQuota { account: Account::Group(2), bytes: Some(3), files: Some(4) },
         Op::Free { generation: 2, ranges: vec![(3, 4)] },
@@ -110,14 +110,14 @@ fn bodies() -> Vec<Body> {
         Body::Access(7),
         Body::Bytes(name()),
         Body::Entries { entries: vec![Entry { cookie: 3, name: name(), attr: ATTR }], is_end: true },
-        Body::Made(true),
+        Body::Applied(true),
         Body::Offset(1),
-        Body::Space(Space { used_bytes: 1, free_bytes: 2, files: 3, free_files: 4 }),
+        Body::Space(SpaceUsage { used_bytes: 1, free_bytes: 2, files: 3, free_files: 4 }),
         Body::Conflict(held.clone()),
         Body::Joined { kept: true },
         Body::Locks(vec![held]),
         Body::Quotas(vec![quota]),
-        Body::Map { len: 2, pieces: vec![Piece { offset: 3, len: 4, address: 5 }] },
+        Body::Map { len: 2, pieces: vec![MappedExtent { offset: 3, len: 4, address: 5 }] },
         Body::Reserved { address: 1, len: 2, hold: HoldNumber(3) },
     ]
 }
@@ -170,20 +170,20 @@ fn every_message_of_release_0_7_0_keeps_its_bytes() {
         uid: 2,
         gid: 3,
         groups: vec![4],
-        is_checked: true,
+        is_kernel_checked: true,
         client: Some(ClientId(5)),
-        once: Some(IdempotencyKey([6; 16])),
+        idempotency_key: Some(IdempotencyKey([6; 16])),
     };
     let reply = Reply {
         attr: ATTR,
         before: Some(ATTR.stamp()),
         child: Some(Attr { size: 1, ..ATTR }),
         target: Some((Some(ATTR.stamp()), Attr { size: 2, ..ATTR })),
-        body: Body::Made(false),
+        body: Body::Applied(false),
     };
 
     let all = [
-        lines("Call", &[(VERSION, Call { who: caller, at: FILE, op: Op::Access })]),
+        lines("Call", &[(VERSION, Call { credentials: caller, handle: FILE, op: Op::Access })]),
         lines::<Answer>("Answer", &[Ok(reply), Err(Error::Stale)]),
         lines("Op", &operations()),
         lines("Body", &bodies()),
@@ -191,18 +191,18 @@ fn every_message_of_release_0_7_0_keeps_its_bytes() {
         lines(
             "Kind",
             &[
-                Kind::File,
-                Kind::Directory,
-                Kind::BlockDevice,
-                Kind::CharDevice,
-                Kind::Symlink,
-                Kind::Socket,
-                Kind::Fifo,
+                FileKind::File,
+                FileKind::Directory,
+                FileKind::BlockDevice,
+                FileKind::CharDevice,
+                FileKind::Symlink,
+                FileKind::Socket,
+                FileKind::Fifo,
             ],
         ),
-        lines("Existing", &[Existing::Refuse, Existing::Use, Existing::Verifier(1)]),
-        lines("Removal", &[Removal::File, Removal::Directory, Removal::Any]),
-        lines("Renaming", &[Renaming::Replace, Renaming::NoReplace, Renaming::Exchange]),
+        lines("Existing", &[IfExists::Refuse, IfExists::Use, IfExists::Verifier(1)]),
+        lines("Removal", &[RemoveMode::File, RemoveMode::Directory, RemoveMode::Any]),
+        lines("Renaming", &[RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange]),
         lines("XattrMode", &[XattrMode::Any, XattrMode::Create, XattrMode::Replace]),
         lines("LockKind", &[LockKind::Read, LockKind::Write, LockKind::None]),
     ];

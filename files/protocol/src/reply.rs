@@ -1,6 +1,6 @@
 //! Answers.
 
-use crate::{Account, Attr, ClientId, IdempotencyKey, Inode, Lock, Share, Stamp};
+use crate::{Account, Attr, ChangeStamp, ClientId, IdempotencyKey, Inode, Lock, Share};
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
 
@@ -10,11 +10,11 @@ pub struct Reply {
     /// The attributes of the call's file after the operation.
     pub attr: Attr,
     /// The file's stamp right before the change. It is `None` if nothing has changed, or if the reply is a stored one.
-    pub before: Option<Stamp>,
+    pub before: Option<ChangeStamp>,
     /// The file that was looked up, created or linked.
     pub child: Option<Attr>,
     /// The directory that a file was renamed into, before and afterwards.
-    pub target: Option<(Option<Stamp>, Attr)>,
+    pub target: Option<(Option<ChangeStamp>, Attr)>,
     pub body: Body,
 }
 
@@ -38,12 +38,11 @@ pub enum Body {
         is_end: bool,
     },
     /// Whether the file is new, or the change has been made.
-    // RENAME: Applied
-    Made(bool),
+    Applied(bool),
     /// An offset in the file.
     Offset(u64),
     /// What `df` shows.
-    Space(Space),
+    Space(SpaceUsage),
     /// The lock that prevents the requested one.
     Conflict(HeldLock),
     /// Whether the client still has what it held before.
@@ -57,7 +56,7 @@ pub enum Body {
     /// The written parts of the first `len` bytes of the range, in order. The rest of these bytes are zeroes.
     Map {
         len: u32,
-        pieces: Vec<Piece>,
+        pieces: Vec<MappedExtent>,
     },
     /// Addresses that the gateway may write under this hold number.
     Reserved {
@@ -68,7 +67,7 @@ pub enum Body {
     /// The format of the volume.
     Format(u32),
     /// Changes that were made, the newest first.
-    Recalled(Vec<Recalled>),
+    Recalled(Vec<RecalledChange>),
     /// The share reservation is not granted.
     ShareConflict,
     /// A page of share reservations in the order of their files, which is empty at the end.
@@ -77,10 +76,8 @@ pub enum Body {
 
 /// A change whose reply the leader has stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: RecalledChange
-pub struct Recalled {
-    // RENAME: idempotency_key
-    pub once: IdempotencyKey,
+pub struct RecalledChange {
+    pub idempotency_key: IdempotencyKey,
     /// The leader has run for less than [`RETRANSMISSION_S`](crate::RETRANSMISSION_S) since the change.
     pub is_recent: bool,
 }
@@ -97,8 +94,7 @@ pub struct Entry {
 
 /// A range of a file that is contiguous in the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: MappedExtent
-pub struct Piece {
+pub struct MappedExtent {
     /// The position in the file.
     pub offset: u64,
     pub len: u64,
@@ -108,8 +104,7 @@ pub struct Piece {
 
 /// The used and free space of a file system, or of a tree with a quota.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: SpaceUsage
-pub struct Space {
+pub struct SpaceUsage {
     /// Bytes of file data.
     pub used_bytes: u64,
     /// How many more bytes the quota and the pool allow.

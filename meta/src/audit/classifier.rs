@@ -1,7 +1,7 @@
 //! Turns a transaction's writes into events. The rule that recognises a change *claims* the keys that belong to it. Keys that
 //! nobody has claimed are recorded by name, so a write that is not understood is not left out.
 
-use super::{Deed, ELLIPSIS};
+use super::{AuditEvent, ELLIPSIS};
 use crate::txn::Source;
 use placement::{Pool, key};
 use serde::de::DeserializeOwned;
@@ -16,7 +16,7 @@ pub(super) struct Classifier<'a, S> {
     unclaimed: BTreeMap<&'a str, &'a Write>,
     /// The deleted prefixes that are not claimed.
     prefixes: BTreeSet<&'a str>,
-    pub events: Vec<Deed>,
+    pub events: Vec<AuditEvent>,
 }
 
 impl<'a, S: Source> Classifier<'a, S> {
@@ -100,9 +100,9 @@ impl<'a, S: Source> Classifier<'a, S> {
     }
 
     /// Returns all events, with one for each write that is still unclaimed.
-    pub fn finish(mut self) -> Vec<Deed> {
+    pub fn finish(mut self) -> Vec<AuditEvent> {
         for prefix in self.prefixes {
-            self.events.push(Deed::new("deleted_below", "metadata", redact_token(prefix)));
+            self.events.push(AuditEvent::new("deleted_below", "metadata", redact_token(prefix)));
         }
 
         for (key, write) in self.unclaimed {
@@ -112,7 +112,7 @@ impl<'a, S: Source> Classifier<'a, S> {
                 Write::Put { lease: None, .. } => "wrote",
                 Write::Delete { .. } | Write::DeletePrefix { .. } => "deleted",
             };
-            self.events.push(Deed::new(action, "metadata", redact_token(key)));
+            self.events.push(AuditEvent::new(action, "metadata", redact_token(key)));
         }
         self.events
     }

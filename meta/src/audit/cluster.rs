@@ -1,12 +1,12 @@
 //! What a transaction does to pools, nodes, disks, settings and keys. Nothing is taken from the value of a key or of a token.
 
-use super::Deed;
+use super::AuditEvent;
 use super::classifier::Classifier;
 use crate::rates::CAPACITY_HISTORY;
 use crate::restored::LEFT_OUT;
 use crate::txn::Source;
 use crate::txn::disks::LOSSES;
-use crate::txn::join::{Grant, Identity};
+use crate::txn::join::{Grant, HostIdentity};
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::files::{self, Network};
 use placement::layout;
@@ -20,9 +20,9 @@ use wire::access::Policy;
 pub(super) const SCRUB: &str = "asked_scrub";
 
 /// Recognises the change of one key, and claims what else belongs to it. `None` if it is no known change.
-type Rule<'a, S> = fn(&mut Classifier<'a, S>, &str) -> Option<Deed>;
+type Rule<'a, S> = fn(&mut Classifier<'a, S>, &str) -> Option<AuditEvent>;
 
-impl Deed {
+impl AuditEvent {
     /// Adds the fields of `new` that differ from those of `old`.
     pub(super) fn with_changes(mut self, old: &impl Serialize, new: &impl Serialize) -> Self {
         let Ok(old) = serde_json::to_value(old) else { return self };
@@ -101,7 +101,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         }
     }
 
-    fn classify_pool(&mut self, name: &str) -> Option<Deed> {
+    fn classify_pool(&mut self, name: &str) -> Option<AuditEvent> {
         let new: Pool = self.new_value(name)?;
         match self.old_value::<Pool>(name) {
             Some(old) => Some(self.classify_pool_change(&old, &new)),
@@ -109,11 +109,11 @@ impl<'a, S: Source> Classifier<'a, S> {
         }
     }
 
-    fn classify_pool_creation(&mut self, pool: &Pool) -> Deed {
+    fn classify_pool_creation(&mut self, pool: &Pool) -> AuditEvent {
         self.claim(key::NEXT_ID);
         self.claim(&key::pool_name(&pool.name));
 
-        let event = Deed::new("created", "pool", &pool.name).with("pg_count", pool.pg_count);
+        let event = AuditEvent::new("created", "pool", &pool.name).with("pg_count", pool.pg_count);
         let event = match pool.code {
             Some(code) => event.with("code", code.to_string()),
             None => event.with("copies", pool.copies),
@@ -121,7 +121,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         self.add_spread(event, pool)
     }
 
-    fn classify_pool_change(&mut self, old: &Pool, new: &Pool) -> Deed {
+    fn classify_pool_change(&mut self, old: &Pool, new: &Pool) -> AuditEvent {
         let is_renamed = old.name != new.name;
         if is_renamed {
             self.claim(&key::pool_name(&old.name));
@@ -139,7 +139,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         // The name, the removal and the scrub plan are recorded in words of their own.
         let other_fields =
             Pool { name: old.name.clone(), removing: old.removing, scrub: old.scrub, ..new.clone() };
-        let event = Deed::new(action, "pool", &old.name)
+        let event = AuditEvent::new(action, "pool", &old.name)
             .with_changed("to", &old.name, &new.name)
             .with_changes(old, &other_fields);
         self.add_spread(event, new)
@@ -151,20 +151,21 @@ impl<'a, S: Source> Classifier<'a, S> {
         for pool in self.pools_named_below(placement::split::SPLITS) {
             let split_key = placement::split::split_key(pool.id);
             if let Some(split) = self.new_value::<placement::split::Split>(&split_key) {
-                self.events.push(Deed::new("asked_split", "pool", &pool.name).with("pg_count", split.to));
+                self.events
+                    .push(AuditEvent::new("asked_split", "pool", &pool.name).with("pg_count", split.to));
                 self.claim(&split_key);
             } else if self.claim_prefix(&split_key) {
-                self.events.push(Deed::new("cancelled_split", "pool", &pool.name));
+                self.events.push(AuditEvent::new("cancelled_split", "pool", &pool.name));
             }
         }
     }
 
-    pub(super) fn node_event(&self, action: &str, node: NodeId) -> Deed {
+    pub(super) fn node_event(&self, action: &str, node: NodeId) -> AuditEvent {
         let host = self.old_value::<Node>(&key::node(node)).map(|node| node.host);
-        Deed::new(action, "node", node).with("host", host)
+        AuditEvent::new(action, "node", node).with("host", host)
     }
 
-    fn classify_node(&mut self, name: &str) -> Option<Deed> {
+    fn classify_node(&mut self, name: &str) -> Option<AuditEvent> {
         let node = key::parse_node(name)?;
         if !self.deletes(name) {
             return None;
@@ -178,18 +179,18 @@ impl<'a, S: Source> Classifier<'a, S> {
         Some(self.node_event("removed", node))
     }
 
-    fn classify_join(&mut self, name: &str) -> Option<Deed> {
+    fn classify_join(&mut self, name: &str) -> Option<AuditEvent> {
         let node = key::parse_node(name)?;
-        let Identity { host, control } = self.new_value(name)?;
+        let HostIdentity { host, control } = self.new_value(name)?;
 
         self.claim(key::LAST_NODE);
         if let Some(token) = self.below(key::JOIN_TOKENS).into_iter().find(|token| self.existed(token)) {
             self.claim(token);
         }
-        Some(Deed::new("joined", "node", node).with("host", host).with("address", control))
+        Some(AuditEvent::new("joined", "node", node).with("host", host).with("address", control))
     }
 
-    fn classify_drain(&mut self, name: &str) -> Option<Deed> {
+    fn classify_drain(&mut self, name: &str) -> Option<AuditEvent> {
         let node = key::parse_node(name)?;
         if self.deletes(name) {
             return Some(self.node_event("undrained", node));
@@ -199,7 +200,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         Some(self.node_event("drained", node).with("scope", drain.scope).with("downtime_s", drain.downtime_s))
     }
 
-    fn classify_disk(&mut self, name: &str) -> Option<Deed> {
+    fn classify_disk(&mut self, name: &str) -> Option<AuditEvent> {
         let disk = key::parse_disk(name)?;
         let new: DiskRecord = self.new_value(name)?;
         let old_retirement = self.old_value::<DiskRecord>(name).and_then(|old| old.retired);
@@ -214,72 +215,72 @@ impl<'a, S: Source> Classifier<'a, S> {
 
         let node = self.old_value::<Node>(&key::node(new.node));
         let listed = node.and_then(|node| node.disks.into_iter().find(|listed| listed.uuid == disk));
-        let event = Deed::new(action, "disk", disk)
+        let event = AuditEvent::new(action, "disk", disk)
             .with("node", new.node)
             .with("path", listed.map(|listed| listed.path))
             .with("replaced_by", new.retired.and_then(|retired| retired.replaced_by));
         Some(event)
     }
 
-    fn classify_new_disk(&mut self, name: &str) -> Option<Deed> {
+    fn classify_new_disk(&mut self, name: &str) -> Option<AuditEvent> {
         let (node, disk) = name.strip_prefix(key::NEW_DISKS)?.split_once('/')?;
         let node: NodeId = node.parse().ok()?;
 
         let is_withdrawn = self.deletes(name);
         let action = if is_withdrawn { "withdrew" } else { "added" };
         let record: NewDisk = if is_withdrawn { self.old_value(name)? } else { self.new_value(name)? };
-        let event = Deed::new(action, "disk", disk).with("node", node);
+        let event = AuditEvent::new(action, "disk", disk).with("node", node);
         Some(event.with("path", record.path).with("refused", record.refused))
     }
 
-    fn classify_pg(&mut self, name: &str) -> Option<Deed> {
+    fn classify_pg(&mut self, name: &str) -> Option<AuditEvent> {
         let pg = key::parse_pg(name)?;
         let new: PgRecord = self.new_value(name)?;
         if new.accepted_at != Some(new.epoch) {
             return None;
         }
-        Some(Deed { pool: Some(self.pool_name(pg.pool)), ..Deed::new("accepted", "pg", pg) })
+        Some(AuditEvent { pool: Some(self.pool_name(pg.pool)), ..AuditEvent::new("accepted", "pg", pg) })
     }
 
-    fn classify_scrub(&mut self, name: &str) -> Option<Deed> {
+    fn classify_scrub(&mut self, name: &str) -> Option<AuditEvent> {
         let pg = key::parse_scrub(name)?;
         let depth = self.new_value::<ScrubRecord>(name)?.wanted?;
-        Some(Deed::new(SCRUB, "pool", self.pool_name(pg.pool)).with("depth", depth))
+        Some(AuditEvent::new(SCRUB, "pool", self.pool_name(pg.pool)).with("depth", depth))
     }
 
-    fn classify_settings(&mut self, name: &str) -> Option<Deed> {
+    fn classify_settings(&mut self, name: &str) -> Option<AuditEvent> {
         let old: Settings = self.old_value(name).unwrap_or_default();
         let new: Settings = self.new_value(name)?;
-        Some(Deed::new("changed", "settings", "").with_changes(&old, &new))
+        Some(AuditEvent::new("changed", "settings", "").with_changes(&old, &new))
     }
 
-    fn classify_service_address(&mut self, name: &str) -> Option<Deed> {
+    fn classify_service_address(&mut self, name: &str) -> Option<AuditEvent> {
         if self.deletes(name) {
-            return Some(Deed::new("removed", "service_address", ""));
+            return Some(AuditEvent::new("removed", "service_address", ""));
         }
 
         let address: Network = self.new_value(name)?;
-        Some(Deed::new("changed", "service_address", "").with("to", address))
+        Some(AuditEvent::new("changed", "service_address", "").with("to", address))
     }
 
-    fn classify_confirmation(&mut self, name: &str) -> Option<Deed> {
+    fn classify_confirmation(&mut self, name: &str) -> Option<AuditEvent> {
         if self.deletes(name) {
             self.claim_below(HELD);
             self.claim_below(LEFT_OUT);
-            return Some(Deed::new("confirmed", "restore", ""));
+            return Some(AuditEvent::new("confirmed", "restore", ""));
         }
 
         let old: Restored = self.old_value(name)?;
         let new: Restored = self.new_value(name)?;
         match new.without.difference(&old.without).count() {
             0 => None,
-            slices => Some(Deed::new("gave_up_missing", "restore", "").with("slices", slices)),
+            slices => Some(AuditEvent::new("gave_up_missing", "restore", "").with("slices", slices)),
         }
     }
 
-    fn classify_key(&mut self, name: &str) -> Option<Deed> {
+    fn classify_key(&mut self, name: &str) -> Option<AuditEvent> {
         let key_name = name.strip_prefix(access::KEYS)?;
-        let event = |action| Deed::new(action, "key", key_name);
+        let event = |action| AuditEvent::new(action, "key", key_name);
         self.claim(&access::use_of(key_name));
         if self.deletes(name) {
             return Some(event("removed"));
@@ -298,19 +299,19 @@ impl<'a, S: Source> Classifier<'a, S> {
         Some(event(if has_new_secret { "changed" } else { "finished_change" }))
     }
 
-    fn classify_token(&mut self, name: &str) -> Option<Deed> {
+    fn classify_token(&mut self, name: &str) -> Option<AuditEvent> {
         let action = match self.new_value::<Grant>(name) {
             Some(_) if self.existed(name) => "changed",
             Some(_) => "created",
             None if self.deletes(name) => "removed",
             None => return None,
         };
-        Some(Deed::new(action, "token", ""))
+        Some(AuditEvent::new(action, "token", ""))
     }
 
-    fn classify_secret(&mut self, name: &str) -> Option<Deed> {
+    fn classify_secret(&mut self, name: &str) -> Option<AuditEvent> {
         let change: SecretChange = self.new_value(name)?;
-        let event = Deed::new("asked_secret", "access", "");
+        let event = AuditEvent::new("asked_secret", "access", "");
         if change.without_missing {
             Some(event.with("without_missing", true))
         } else if change.step == SecretStep::Asked {
@@ -320,9 +321,9 @@ impl<'a, S: Source> Classifier<'a, S> {
         }
     }
 
-    fn classify_policy(&mut self, name: &str) -> Option<Deed> {
+    fn classify_policy(&mut self, name: &str) -> Option<AuditEvent> {
         let old: Option<Policy> = self.old_value(name);
         let new: Policy = self.new_value(name)?;
-        Some(Deed::new("changed", "access", "").with_changes(&old, &new))
+        Some(AuditEvent::new("changed", "access", "").with_changes(&old, &new))
     }
 }

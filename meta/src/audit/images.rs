@@ -1,6 +1,6 @@
 //! What a transaction does to images and their snapshots.
 
-use super::Deed;
+use super::AuditEvent;
 use super::classifier::Classifier;
 use crate::key::{NOTES, SEND_HISTORY, SENDING};
 use crate::note::Note;
@@ -26,8 +26,8 @@ const IMAGE_PREFIXES: [&str; 8] = [
 ];
 
 /// An event of the image that is being classified. `name_events` adds the name later: holds change often, and need no lookup.
-fn image_event(action: &str) -> Deed {
-    Deed::new(action, "image", "")
+fn image_event(action: &str) -> AuditEvent {
+    AuditEvent::new(action, "image", "")
 }
 
 /// Whether a transaction is a step of a stream's import. Those roll back and take snapshots for their own use.
@@ -99,10 +99,10 @@ impl<S: Source> Classifier<'_, S> {
         }
 
         let pool = self.pool_name(new.pool);
-        let event = Deed::new("moved", "image", &new.name)
+        let event = AuditEvent::new("moved", "image", &new.name)
             .with("from", self.pool_name(source.pool))
             .with("to", &pool);
-        self.events.push(Deed { pool: Some(pool), ..event });
+        self.events.push(AuditEvent { pool: Some(pool), ..event });
 
         for image in [source, old] {
             self.claim(&key::image_name(&image.name));
@@ -355,7 +355,7 @@ impl<S: Source> Classifier<'_, S> {
 
         let is_routine = is_temporary(&new) && old.as_ref().is_none_or(is_temporary);
         if !is_routine {
-            let snapshot_event = |action| Deed::new(action, "snapshot", format!("@{name}"));
+            let snapshot_event = |action| AuditEvent::new(action, "snapshot", format!("@{name}"));
             let event = match &old {
                 None if new.origin.is_some() => snapshot_event("received"),
                 None => snapshot_event("created").with("sent_to", &new.sent_to),
@@ -452,8 +452,8 @@ impl<S: Source> Classifier<'_, S> {
                 && let Some(json) = key.strip_prefix(&prefix)
                 && let Ok(Note(action, details)) = serde_json::from_str(json)
             {
-                let quoted_action = crate::restored::text(&action);
-                self.events.push(Deed { details, ..image_event(quoted_action.trim_matches('"')) });
+                let quoted_action = crate::restored::record_json(&action);
+                self.events.push(AuditEvent { details, ..image_event(quoted_action.trim_matches('"')) });
                 self.claim(key);
             }
         }

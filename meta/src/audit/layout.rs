@@ -1,6 +1,6 @@
 //! What a transaction does to racks, classes and weights.
 
-use super::Deed;
+use super::AuditEvent;
 use super::classifier::Classifier;
 use crate::txn::Source;
 use crate::txn::layout::factor;
@@ -13,7 +13,7 @@ fn changed(old: Option<&String>, new: Option<&String>) -> Option<String> {
 }
 
 impl<S: Source> Classifier<'_, S> {
-    pub(super) fn classify_location(&mut self, name: &str) -> Option<Deed> {
+    pub(super) fn classify_location(&mut self, name: &str) -> Option<AuditEvent> {
         let old: Location = self.old_value(name).unwrap_or_default();
         let new: Location = if self.deletes(name) { Location::new() } else { self.new_value(name)? };
 
@@ -24,7 +24,7 @@ impl<S: Source> Classifier<'_, S> {
         Some(event)
     }
 
-    pub(super) fn classify_traits(&mut self, name: &str) -> Option<Deed> {
+    pub(super) fn classify_traits(&mut self, name: &str) -> Option<AuditEvent> {
         let old: DiskTraits = self.old_value(name).unwrap_or_default();
         let new: DiskTraits = self.new_value(name)?;
 
@@ -33,14 +33,14 @@ impl<S: Source> Classifier<'_, S> {
             (true, false) => "undrained",
             _ => "changed",
         };
-        let event = Deed::new(action, "disk", name.strip_prefix(layout::DISKS)?)
+        let event = AuditEvent::new(action, "disk", name.strip_prefix(layout::DISKS)?)
             .with("class", changed(old.class.as_ref(), new.class.as_ref()))
             .with_changed("weight", factor(old.weight), factor(new.weight));
         Some(event)
     }
 
     /// Adds what the transaction does to a pool's spread.
-    pub(super) fn add_spread(&mut self, mut event: Deed, pool: &Pool) -> Deed {
+    pub(super) fn add_spread(&mut self, mut event: AuditEvent, pool: &Pool) -> AuditEvent {
         let spread_key = layout::pool_key(pool.id);
         let Some(new) = self.new_value::<Spread>(&spread_key) else { return event };
         let old: Spread = self.old_value(&spread_key).unwrap_or_default();
@@ -57,10 +57,10 @@ impl<S: Source> Classifier<'_, S> {
     }
 
     /// Classifies a change of the spread that leaves the pool's own record alone.
-    pub(super) fn classify_spread(&mut self, name: &str) -> Option<Deed> {
+    pub(super) fn classify_spread(&mut self, name: &str) -> Option<AuditEvent> {
         self.new_value::<Spread>(name)?;
         let id = name.strip_prefix(layout::POOLS)?.parse().ok()?;
         let pool: Pool = self.old_value(&key::pool(id))?;
-        Some(self.add_spread(Deed::new("changed", "pool", &pool.name), &pool))
+        Some(self.add_spread(AuditEvent::new("changed", "pool", &pool.name), &pool))
     }
 }

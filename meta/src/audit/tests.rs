@@ -3,7 +3,7 @@
 use super::*;
 use crate::txn::change::{PoolChange, change_pool, change_settings};
 use crate::txn::clones::{self, NewClone};
-use crate::txn::join::{self, Applicant, Grant, Identity, Token};
+use crate::txn::join::{self, Applicant, Grant, HostIdentity, Token};
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::txn::votes::Roster;
 use crate::txn::{self, AdminError, Keys, PoolSpec, disks, generations, images, import, nodes};
@@ -107,13 +107,13 @@ impl Store {
     #[track_caller]
     fn logs_raw(&mut self, expected: &str, writes: Vec<Write>) {
         assert!(!writes.is_empty());
-        let short = |Deed { action, kind, name, details, .. }: &Deed| {
+        let short = |AuditEvent { action, kind, name, details, .. }: &AuditEvent| {
             let details: String = details.iter().map(|(name, value)| format!(" {name}={value}")).collect();
             format!("{action} {kind} {name}").trim().to_owned() + &details.replace('"', "")
         };
 
         let entry = self.send(&actor("k"), writes);
-        assert_eq!(Vec::from_iter(entry.iter().flat_map(Entry::deeds).map(short)).join(", "), expected);
+        assert_eq!(Vec::from_iter(entry.iter().flat_map(Entry::events).map(short)).join(", "), expected);
     }
 
     #[track_caller]
@@ -158,7 +158,10 @@ fn an_entry_is_flat_json() {
 
     let noted =
         parse(&note(&Actor { program: None, ..actor("k") }, "gave", "it", 3, (Revision(1), NodeId(1), 1)));
-    assert_eq!((noted.deed, noted.program, noted.at_ms), (Deed::new("gave", "cluster", "it"), None, 3));
+    assert_eq!(
+        (noted.event, noted.program, noted.at_ms),
+        (AuditEvent::new("gave", "cluster", "it"), None, 3)
+    );
 }
 
 #[test]
@@ -197,7 +200,7 @@ fn the_life_of_an_image() {
 
     let removal = writes_of(images::remove(&store.keys(), VM).unwrap());
     let own = parse(&entry_of_cluster(&store, &removal, 1, (Revision(1), NodeId(0), 1)).unwrap());
-    assert_eq!((own.key.as_str(), own.address, own.deed.action.as_str()), (THE_CLUSTER, None, "purged"));
+    assert_eq!((own.key.as_str(), own.address, own.event.action.as_str()), (THE_CLUSTER, None, "purged"));
     store.logs_raw("purged image vm snapshots=1", removal);
 }
 
@@ -329,7 +332,7 @@ fn keys_and_tokens_leave_nothing_of_their_secrets() {
     let grant = Grant { expires_ms: 9, lasts_ms: None, uses_left: Some(1), verifier: None };
     store.logs("created token", |keys| join::issue(keys, token, grant));
 
-    let identity = Identity { host: "h4".into(), control: "127.0.0.4:1".parse().unwrap() };
+    let identity = HostIdentity { host: "h4".into(), control: "127.0.0.4:1".parse().unwrap() };
     let new =
         Applicant { identity, token, number: None, disk_owners: Vec::new(), labels: Default::default() };
     store.logs("joined node 4 address=127.0.0.4:1 host=h4", |keys| {
@@ -403,11 +406,13 @@ fn no_text_makes_an_entry_longer_than_its_bound() {
         let raw = store
             .send(&actor, (0..1000).map(|nth| put(format!("/{nth}{long}"), json!(1))).collect())
             .unwrap();
-        assert_eq!(raw.deeds().count() + raw.more, 1000);
-        assert!(stands_for(&raw.key, &long) && stands_for(&raw.deed.name, &format!("/0{long}")));
+        assert_eq!(raw.events().count() + raw.more, 1000);
+        assert!(matches_recorded(&raw.key, &long) && matches_recorded(&raw.event.name, &format!("/0{long}")));
 
-        let mut event =
-            Deed { pool: Some(long.clone()), ..Deed::new("cancelled_flatten", "snapshot", &long) };
+        let mut event = AuditEvent {
+            pool: Some(long.clone()),
+            ..AuditEvent::new("cancelled_flatten", "snapshot", &long)
+        };
         for nth in 0..9 {
             event = event.with(&nth.to_string(), &long);
         }

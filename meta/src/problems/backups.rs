@@ -1,6 +1,6 @@
 //! Backups that keep failing.
 
-use super::{ImageProblem, Kind};
+use super::{ImageProblem, ImageProblemKind};
 use crate::date::date;
 use crate::sends::{Destination, KILLED};
 use crate::txn::edit::turn_key;
@@ -26,7 +26,7 @@ pub(super) fn failing(view: &View) -> impl Iterator<Item = ImageProblem> {
             "remove the cause and send it again; if the target is no longer used, run `drystone image send --forget {}`",
             last_word(&image.name)
         );
-        Some(ImageProblem::new(view, Kind::BackupFailing, *id, &what, advice))
+        Some(ImageProblem::new(view, ImageProblemKind::BackupFailing, *id, &what, advice))
     })
 }
 

@@ -19,8 +19,7 @@ const COPIES_ADVISED: usize = 3;
 
 /// What kind of problem a cluster has. Warnings come first, then notes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-// RENAME: ClusterProblemKind
-pub enum ClusterKind {
+pub enum ClusterProblemKind {
     /// The metadata store takes no new keys, or soon will not.
     MetadataFull,
     /// Fewer nodes vote than are meant to, although the cluster has enough.
@@ -37,7 +36,7 @@ pub enum ClusterKind {
     ScrubDisabled,
 }
 
-impl ClusterKind {
+impl ClusterProblemKind {
     pub const ALL: &[Self] = &[
         Self::MetadataFull,
         Self::VotersMissing,
@@ -67,7 +66,7 @@ impl ClusterKind {
     }
 }
 
-impl Serialize for ClusterKind {
+impl Serialize for ClusterProblemKind {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.name())
     }
@@ -75,8 +74,7 @@ impl Serialize for ClusterKind {
 
 /// What a problem belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: ProblemScope
-pub enum Scope {
+pub enum ProblemScope {
     /// The metadata, on which everything depends.
     Metadata,
     Pool(PoolId),
@@ -89,9 +87,9 @@ pub enum Scope {
 pub struct ClusterProblem {
     /// The kind of problem, such as `metadata_full` or `scrub_overdue`.
     #[schemars(with = "String")]
-    pub kind: ClusterKind,
+    pub kind: ClusterProblemKind,
     #[serde(skip)]
-    pub scope: Scope,
+    pub scope: ProblemScope,
     /// The pool's name, the disk as `HOST:PATH`, or `metadata`.
     pub subject: String,
     /// What is wrong. It names the subject.
@@ -101,14 +99,14 @@ pub struct ClusterProblem {
 }
 
 impl ClusterProblem {
-    fn of_metadata(kind: ClusterKind, sentence: String, advice: String) -> Self {
-        Self { kind, scope: Scope::Metadata, subject: "metadata".to_owned(), sentence, advice }
+    fn of_metadata(kind: ClusterProblemKind, sentence: String, advice: String) -> Self {
+        Self { kind, scope: ProblemScope::Metadata, subject: "metadata".to_owned(), sentence, advice }
     }
 
     /// `what` follows "pool NAME".
-    fn of_pool(kind: ClusterKind, pool: &Pool, what: &str, advice: String) -> Self {
+    fn of_pool(kind: ClusterProblemKind, pool: &Pool, what: &str, advice: String) -> Self {
         let sentence = format!("pool {} {what}", pool.name);
-        Self { kind, scope: Scope::Pool(pool.id), subject: pool.name.clone(), sentence, advice }
+        Self { kind, scope: ProblemScope::Pool(pool.id), subject: pool.name.clone(), sentence, advice }
     }
 }
 
@@ -140,7 +138,7 @@ fn full_metadata(view: &View) -> Option<ClusterProblem> {
     let sentence =
         format!("the metadata is {percent}% full, and at 87% no image, snapshot, pool or disk can be added");
     let advice = "remove images, snapshots or pools that are not needed, or enlarge node.meta_bytes as docs/growing.md says";
-    Some(ClusterProblem::of_metadata(ClusterKind::MetadataFull, sentence, advice.to_owned()))
+    Some(ClusterProblem::of_metadata(ClusterProblemKind::MetadataFull, sentence, advice.to_owned()))
 }
 
 fn missing_voters(view: &View, roster: &Roster) -> Option<ClusterProblem> {
@@ -163,7 +161,7 @@ fn missing_voters(view: &View, roster: &Roster) -> Option<ClusterProblem> {
         "two of the nodes {} join as soon as they are up, undrained and able to vote",
         some_of(&spare)
     );
-    Some(ClusterProblem::of_metadata(ClusterKind::VotersMissing, sentence, advice))
+    Some(ClusterProblem::of_metadata(ClusterProblemKind::VotersMissing, sentence, advice))
 }
 
 fn single_voter(view: &View, roster: &Roster) -> Option<ClusterProblem> {
@@ -178,7 +176,7 @@ fn single_voter(view: &View, roster: &Roster) -> Option<ClusterProblem> {
         Some(_) => "add a third host, which needs no disk, and three will vote",
         None => "`drystone meta voters add` has two more nodes vote",
     };
-    Some(ClusterProblem::of_metadata(ClusterKind::SingleVoter, sentence, advice.to_owned()))
+    Some(ClusterProblem::of_metadata(ClusterProblemKind::SingleVoter, sentence, advice.to_owned()))
 }
 
 fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<ClusterProblem> {
@@ -186,7 +184,7 @@ fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<ClusterProblem> {
         let what = "has no deep scrubs, so a decayed block is found only when it is needed";
         let advice =
             format!("`drystone pool set --deep-scrub 168 {}` has it read every week", last_word(&pool.name));
-        return Some(ClusterProblem::of_pool(ClusterKind::ScrubDisabled, pool, what, advice));
+        return Some(ClusterProblem::of_pool(ClusterProblemKind::ScrubDisabled, pool, what, advice));
     }
 
     // A placement group without a date has just been made.
@@ -206,7 +204,7 @@ fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<ClusterProblem> {
     } else {
         "`drystone pg ls` shows them; if they do not catch up, raise node.scrub_rate or the pool's interval"
     };
-    Some(ClusterProblem::of_pool(ClusterKind::ScrubOverdue, pool, &what, advice.to_owned()))
+    Some(ClusterProblem::of_pool(ClusterProblemKind::ScrubOverdue, pool, &what, advice.to_owned()))
 }
 
 /// A pool whose rule dates from a smaller cluster, unless its owner wants it so.
@@ -224,7 +222,7 @@ fn unprotected(view: &View, pool: &Pool) -> Option<ClusterProblem> {
             "unless that is intended: `drystone pool set --copies {}{flag} {name}`",
             domains.min(COPIES_ADVISED)
         );
-        return Some(ClusterProblem::of_pool(ClusterKind::NoRedundancy, pool, what, advice));
+        return Some(ClusterProblem::of_pool(ClusterProblemKind::NoRedundancy, pool, what, advice));
     }
 
     if hosts < 2 || pool.failure_domain == FailureDomain::Host {
@@ -242,7 +240,7 @@ fn unprotected(view: &View, pool: &Pool) -> Option<ClusterProblem> {
         "unless that is intended, with {} hosts or more: `drystone pool set --failure-domain host {name}`",
         pool.copies
     );
-    Some(ClusterProblem::of_pool(ClusterKind::NoRedundancy, pool, &what, advice))
+    Some(ClusterProblem::of_pool(ClusterProblemKind::NoRedundancy, pool, &what, advice))
 }
 
 /// Whether placement leaves too few members outside some host.
@@ -260,8 +258,8 @@ fn full_ssd_shares(view: &View, node: &Node) -> Vec<ClusterProblem> {
         .filter(|disk| disk.slices.iter().any(|slice| live.ssd_share_full.contains(&slice.id)));
 
     full.map(|disk| ClusterProblem {
-        kind: ClusterKind::SsdShareFull,
-        scope: Scope::Node(node.id),
+        kind: ClusterProblemKind::SsdShareFull,
+        scope: ProblemScope::Node(node.id),
         subject: format!("{}:{}", node.host, disk.path),
         sentence: format!(
             "the index of disk {} of node {} ({}) has outgrown its share of the SSD, so writes slow down to the hard disk's speed",

@@ -1,6 +1,6 @@
 //! Data that cannot be read, and the images, snapshots and clones that it belongs to.
 
-use super::{ImageProblem, Kind, LostRange};
+use super::{ImageProblem, ImageProblemKind, LostRange};
 use crate::txn::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::view::View;
 use placement::layers::Lineage;
@@ -19,7 +19,9 @@ pub(super) fn unreadable(view: &View) -> Vec<ImageProblem> {
     let existing = unusable
         .into_iter()
         .filter(|image| view.image_records().get(image).is_some_and(|record| record.damaged.is_none()));
-    existing.map(|image| ImageProblem::new(view, Kind::Unreadable, *image, what, advice.to_owned())).collect()
+    existing
+        .map(|image| ImageProblem::new(view, ImageProblemKind::Unreadable, *image, what, advice.to_owned()))
+        .collect()
 }
 
 /// Images with lost blocks that somebody can still read. The others are being freed.
@@ -167,7 +169,7 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
         some_of(&ranges),
         readers.describe(&name)
     );
-    let problem = ImageProblem::new(view, Kind::LostBlocks, image, &what, advice.join("; "));
+    let problem = ImageProblem::new(view, ImageProblemKind::LostBlocks, image, &what, advice.join("; "));
     Some(ImageProblem { snapshots: readers.snapshots, clones: readers.clones, ranges, ..problem })
 }
 
@@ -233,7 +235,7 @@ pub(super) fn damaged(view: &View) -> impl Iterator<Item = ImageProblem> {
         };
 
         let what = format!("is damaged and cannot be read{also}: {damage}");
-        let problem = ImageProblem::new(view, Kind::Unreadable, image.id, &what, advice.to_owned());
+        let problem = ImageProblem::new(view, ImageProblemKind::Unreadable, image.id, &what, advice.to_owned());
         Some(ImageProblem { snapshots, ..problem })
     })
 }
@@ -268,7 +270,13 @@ pub(super) fn unavailable_parents(view: &View) -> Vec<ImageProblem> {
                 "`drystone explain pg` says what they wait for; afterwards `drystone image flatten {}` makes it independent",
                 last_word(&clone.name)
             );
-            problems.push(ImageProblem::new(view, Kind::ParentUnavailable, clone.id, &what, advice));
+            problems.push(ImageProblem::new(
+                view,
+                ImageProblemKind::ParentUnavailable,
+                clone.id,
+                &what,
+                advice,
+            ));
             break;
         }
     }

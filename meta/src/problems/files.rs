@@ -2,8 +2,8 @@
 //!
 //! A volume without a leader is no problem while some service may be about to take it: that is every takeover.
 
-use super::{ImageProblem, Kind};
-use crate::txn::files::split;
+use super::{ImageProblem, ImageProblemKind};
+use crate::txn::files::split_volume_name;
 use crate::txn::{first_of, last_word};
 use crate::view::View;
 use placement::files::{self as records, FsOptions, Service};
@@ -27,8 +27,7 @@ fn failures<'a>(
 }
 
 /// Why a volume that is not stopped has no leader and gets none, and what to do about it.
-// RENAME: why_leaderless
-pub fn why_unled(view: &View, image: ImageId) -> Option<(String, &'static str)> {
+pub fn why_leaderless(view: &View, image: ImageId) -> Option<(String, &'static str)> {
     if view.files.leaders.contains_key(&image) {
         return None;
     }
@@ -93,13 +92,13 @@ struct VolumeCheck<'a> {
 
 impl VolumeCheck<'_> {
     /// `kind` is that of a file system: stores have the same problems under names of their own. `what` follows the volume's name.
-    fn problem(&self, kind: Kind, what: &str, advice: String) -> ImageProblem {
+    fn problem(&self, kind: ImageProblemKind, what: &str, advice: String) -> ImageProblem {
         let kind = match (self.kind, kind) {
             (records::Kind::FileSystem, _) => kind,
-            (records::Kind::Store, Kind::FsStopped) => Kind::S3Stopped,
-            (records::Kind::Store, Kind::FsAddressUnheld) => Kind::S3Unanswered,
-            (records::Kind::Store, Kind::FsNearQuota) => Kind::S3NearQuota,
-            (records::Kind::Store, _) => Kind::S3Unserved,
+            (records::Kind::Store, ImageProblemKind::FsStopped) => ImageProblemKind::S3Stopped,
+            (records::Kind::Store, ImageProblemKind::FsAddressUnheld) => ImageProblemKind::S3Unanswered,
+            (records::Kind::Store, ImageProblemKind::FsNearQuota) => ImageProblemKind::S3NearQuota,
+            (records::Kind::Store, _) => ImageProblemKind::S3Unserved,
         };
         let sentence = format!("{} {} {what}", self.kind.noun(), self.name);
         ImageProblem { sentence, ..ImageProblem::new(self.view, kind, self.image, "", advice) }
@@ -119,18 +118,22 @@ impl VolumeCheck<'_> {
             let advice = format!("`drystone {} start {word}` serves it again", self.kind.command());
             let start = if has_port { "is" } else { "is exported and" };
             return Some(self.problem(
-                Kind::FsStopped,
+                ImageProblemKind::FsStopped,
                 &format!("{start} stopped: its clients wait"),
                 advice,
             ));
         }
-        if let Some((why, advice)) = why_unled(self.view, self.image) {
+        if let Some((why, advice)) = why_leaderless(self.view, self.image) {
             let start = if has_port { "" } else { "is exported and " };
             let what = format!("{start}has no leader: {why}");
-            return Some(self.problem(Kind::FsUnserved, &what, advice.to_owned()));
+            return Some(self.problem(ImageProblemKind::FsUnserved, &what, advice.to_owned()));
         }
         if has_port && let Some((why, advice)) = why_unanswered(self.view, self.image, &word) {
-            return Some(self.problem(Kind::FsAddressUnheld, &format!("{offer}, but {why}"), advice));
+            return Some(self.problem(
+                ImageProblemKind::FsAddressUnheld,
+                &format!("{offer}, but {why}"),
+                advice,
+            ));
         }
         self.unheld_address(&offer)
     }
@@ -154,7 +157,7 @@ impl VolumeCheck<'_> {
 
         let what = format!("{offer} at {address}, which no service holds ({why})");
         let advice = "the address has to be free, and a service has to run as root in its network; `drystone fs address` changes it";
-        Some(self.problem(Kind::FsAddressUnheld, &what, advice.to_owned()))
+        Some(self.problem(ImageProblemKind::FsAddressUnheld, &what, advice.to_owned()))
     }
 
     fn near_quota(&self) -> Option<ImageProblem> {
@@ -173,7 +176,7 @@ impl VolumeCheck<'_> {
             "remove {things}, or raise the limit that `drystone {} info {word}` shows",
             self.kind.command()
         );
-        Some(self.problem(Kind::FsNearQuota, &what, advice))
+        Some(self.problem(ImageProblemKind::FsNearQuota, &what, advice))
     }
 }
 
@@ -186,7 +189,7 @@ fn critical_percent(used: u64, limit: Option<u64>) -> Option<u128> {
 pub(super) fn all(view: &View) -> Vec<ImageProblem> {
     let mut problems = Vec::new();
     for (image, options) in records::Kind::ALL.iter().flat_map(|kind| view.volumes(*kind)) {
-        let Some((kind, name)) = split(&image.name) else { continue };
+        let Some((kind, name)) = split_volume_name(&image.name) else { continue };
         let check = VolumeCheck { view, image: image.id, kind, name, options };
         problems.extend(check.unreachable());
         problems.extend(check.near_quota());

@@ -125,7 +125,7 @@ fn a_schedule_is_overdue_after_two_periods_and_some_slack_but_not_in_the_trash()
     world.image(1, "a", json!({}));
     world.snapshot(1, "t", json!({"period_s": 3600, "created_ms": 9 * HOUR_MS}));
     assert_eq!(world.messages(11 * HOUR_MS + 1_000), [""; 0]);
-    assert_eq!(world.only(12 * HOUR_MS).kind, Kind::ScheduleOverdue);
+    assert_eq!(world.only(12 * HOUR_MS).kind, ImageProblemKind::ScheduleOverdue);
 
     let trashed = json!({"name": "a", "since_ms": 0, "expires_ms": null});
     world.put(options, json!({"image": 1, "schedule": {"3600": 3}, "trashed": trashed}));
@@ -150,5 +150,5 @@ fn a_job_is_a_problem_while_it_is_due_and_cannot_go_on() {
     assert_eq!(jobs(&world.0), Jobs::from([((clone, Job::Flatten), true)]), "its record is left to delete");
 
     world.image(2, "c", json!({"removing": true}));
-    assert_eq!(world.only(0).kind, Kind::RemovalStalled);
+    assert_eq!(world.only(0).kind, ImageProblemKind::RemovalStalled);
 }

@@ -1,6 +1,6 @@
 //! Work on images that does not get done: schedules, and the jobs of the leader.
 
-use super::{ImageProblem, Kind};
+use super::{ImageProblem, ImageProblemKind};
 use crate::date::date;
 use crate::txn::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
 use crate::view::View;
@@ -38,8 +38,7 @@ fn is_receiving(view: &View, image: ImageId) -> bool {
 
 /// Why a job stands still.
 #[derive(Clone, PartialEq, Eq, Debug)]
-// RENAME: JobBlocker
-pub enum Wait {
+pub enum JobBlocker {
     /// The metadata was restored, and no job runs until a person confirms it.
     Restored,
     /// These placement groups of the image or its ancestors do not serve.
@@ -48,7 +47,7 @@ pub enum Wait {
     Stall(Stall),
 }
 
-impl Wait {
+impl JobBlocker {
     /// What to do about it.
     pub fn advice(&self) -> &'static str {
         match self {
@@ -64,7 +63,7 @@ impl Wait {
     }
 }
 
-impl std::fmt::Display for Wait {
+impl std::fmt::Display for JobBlocker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Restored => write!(f, "the metadata was restored and is not confirmed yet"),
@@ -81,7 +80,7 @@ impl std::fmt::Display for Wait {
 }
 
 /// Why a job stands still, if it does.
-pub fn wait_of(view: &View, image: &Image, job: Job) -> Option<Wait> {
+pub fn wait_of(view: &View, image: &Image, job: Job) -> Option<JobBlocker> {
     wait_among(view, &down_pgs(view), image, job)
 }
 
@@ -104,13 +103,13 @@ fn is_down(view: &View, pg: PgId, record: &PgRecord) -> bool {
     record.primary_session.is_none() || is_below_minimum || lacks_shards
 }
 
-fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Option<Wait> {
+fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Option<JobBlocker> {
     let stall = view.troubles().stalls.get(&(image.id, job)).cloned();
     if job == Job::Import {
-        return stall.map(Wait::Stall);
+        return stall.map(JobBlocker::Stall);
     }
     if view.holdings().are_hints() {
-        return Some(Wait::Restored);
+        return Some(JobBlocker::Restored);
     }
 
     let unshrunk = Image { size_bytes: image.shrinking_from.unwrap_or(image.size_bytes), ..image.clone() };
@@ -122,13 +121,13 @@ fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Op
     }
     let awaited: Vec<PgId> = needed.intersection(down).copied().collect();
     if !awaited.is_empty() {
-        return Some(Wait::Down(awaited));
+        return Some(JobBlocker::Down(awaited));
     }
 
     if stall.is_none() && job == Job::Flatten && is_full_for_old_leader(view, image) {
-        return Some(Wait::Stall(Stall::Full));
+        return Some(JobBlocker::Stall(Stall::Full));
     }
-    stall.map(Wait::Stall)
+    stall.map(JobBlocker::Stall)
 }
 
 /// A leader of version 0.3.0 records no stall, and stops only at `full`.
@@ -152,12 +151,18 @@ pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
     for image in view.image_records().values().filter(|image| image.state() == ImageState::Removing) {
         let what = "is half removed and still takes space";
         let advice = "repeat the command that removes it";
-        problems.push(ImageProblem::new(view, Kind::RemovalStalled, image.id, what, advice.to_owned()));
+        problems.push(ImageProblem::new(
+            view,
+            ImageProblemKind::RemovalStalled,
+            image.id,
+            what,
+            advice.to_owned(),
+        ));
     }
     problems
 }
 
-fn stalled_job(view: &View, image: &Image, job: Job, wait: &Wait) -> ImageProblem {
+fn stalled_job(view: &View, image: &Image, job: Job, wait: &JobBlocker) -> ImageProblem {
     if job == Job::Import
         && let Some(problem) = unfinished_move(view, image, wait)
     {
@@ -165,9 +170,9 @@ fn stalled_job(view: &View, image: &Image, job: Job, wait: &Wait) -> ImageProble
     }
 
     let (kind, what) = match job {
-        Job::Flatten => (Kind::FlattenStalled, "waits to be flattened"),
-        Job::Shrink => (Kind::ShrinkStalled, "waits for its shrink to finish"),
-        Job::Import => (Kind::ImportStalled, "has an unfinished import"),
+        Job::Flatten => (ImageProblemKind::FlattenStalled, "waits to be flattened"),
+        Job::Shrink => (ImageProblemKind::ShrinkStalled, "waits for its shrink to finish"),
+        Job::Import => (ImageProblemKind::ImportStalled, "has an unfinished import"),
     };
     let more_advice = match job {
         Job::Flatten => format!("; `drystone image flatten --cancel {}` stops it", last_word(&image.name)),
@@ -183,7 +188,7 @@ fn stalled_job(view: &View, image: &Image, job: Job, wait: &Wait) -> ImageProble
 }
 
 /// The problem of a stalled import, if the image is the staging image of a move.
-fn unfinished_move(view: &View, staging: &Image, wait: &Wait) -> Option<ImageProblem> {
+fn unfinished_move(view: &View, staging: &Image, wait: &JobBlocker) -> Option<ImageProblem> {
     let source = view.layers().options.get(&staging.id)?.staging?.source;
     let pool = quoted(&view.pools().get(&staging.pool)?.name);
     let advice = match view.image_records().get(&source).map(|source| last_word(&source.name)) {
@@ -197,7 +202,7 @@ fn unfinished_move(view: &View, staging: &Image, wait: &Wait) -> Option<ImagePro
     };
 
     let what = format!("is the copy of an unfinished move: {wait}");
-    Some(ImageProblem::new(view, Kind::ImportStalled, staging.id, &what, advice))
+    Some(ImageProblem::new(view, ImageProblemKind::ImportStalled, staging.id, &what, advice))
 }
 
 /// What keeps an image from getting a snapshot, as far as the records show.
@@ -227,7 +232,13 @@ pub(super) fn overdue_schedules(view: &View, now_ms: u64) -> Vec<ImageProblem> {
             options.schedule.keys().find_map(|period_s| describe_overdue(view, image, *period_s, now_ms));
         if let Some(what) = overdue {
             let advice = obstacle(view, image).unwrap_or("see whether `drystone snap create` can take one");
-            problems.push(ImageProblem::new(view, Kind::ScheduleOverdue, image.id, &what, advice.to_owned()));
+            problems.push(ImageProblem::new(
+                view,
+                ImageProblemKind::ScheduleOverdue,
+                image.id,
+                &what,
+                advice.to_owned(),
+            ));
         }
     }
     problems

@@ -119,8 +119,7 @@ pub fn check_unchanged(keys: &Keys, name: &str, code: Code) -> Result<(), AdminE
 
 /// Whether a request must not come from a program that knows no codes. It would write a coded pool's record back without the
 /// code, and take one shard for a complete copy when it gives up a disk or a node.
-// RENAME: needs_code_support
-pub fn is_at_stake(request: &MetaRequest, mirror: &impl Source) -> bool {
+pub fn needs_code_support(request: &MetaRequest, mirror: &impl Source) -> bool {
     let MetaRequest::Txn { writes, .. } = request else { return false };
     let is_coded =
         |name: &str| mirror.item(name).and_then(value_of::<Pool>).is_some_and(|pool| pool.code.is_some());

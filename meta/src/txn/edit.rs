@@ -8,12 +8,12 @@ mod serve;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use serve::{Answer, Ask, Planned, Seal, answer};
+pub use serve::{EditPlan, EditRequest, EditResponse, PlanSeal, answer};
 
 use super::clones::NewClone;
 use super::files::FsChange;
 use super::{AdminError, send_history};
-use claim::{Arrival, Step};
+use claim::{ImportStep, IncomingSnapshot};
 use placement::layers::{Stage, key_of};
 use placement::{Image, Successor};
 use serde::{Deserialize, Serialize};
@@ -42,8 +42,7 @@ pub type Labels = Vec<(String, String)>;
 /// What a command takes a snapshot for.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-// RENAME: SnapshotPurpose
-pub enum Purpose {
+pub enum SnapshotPurpose {
     /// The command removes the snapshot when it is done: see `Snapshot::temporary`.
     Temporary,
     /// For `image send`.
@@ -99,7 +98,7 @@ pub enum Edit {
     /// Takes snapshots with these names at one instant. Returns a `Vec<Snapshot>`.
     Snapshots { group: Vec<(ImageId, String)> },
     /// Takes a snapshot for a command's own use. Returns the `Snapshot`.
-    SnapshotFor { image: ImageId, name: String, created_ms: u64, purpose: Purpose },
+    SnapshotFor { image: ImageId, name: String, created_ms: u64, purpose: SnapshotPurpose },
     /// Hides a snapshot, which the cluster frees once no clone needs it.
     RemoveSnapshot { image: ImageId, layer: Layer },
     /// Renames a snapshot to `name`. Returns the `Snapshot`.
@@ -119,7 +118,7 @@ pub enum Edit {
     /// Tries to make the process with this lease the one that sends the image to this target. Returns whether it is.
     TakeTurn { image: ImageId, target: String, process: String, lease: u64 },
     /// Records an event of a run of `image send`.
-    RecordSend { image: ImageId, route: u32, description: String, event: send_history::Event },
+    RecordSend { image: ImageId, route: u32, description: String, event: send_history::SendEvent },
     /// Forgets all runs of `image send`.
     ForgetSends { image: ImageId },
     /// Changes nothing: see `backups::damaged_objects`. A restricted key may not see those records, which name other images, too.
@@ -129,11 +128,11 @@ pub enum Edit {
     /// Takes the next step of `moves::finish`, and returns whether it is the last. The owners are those of the two claims.
     FinishMove { image: ImageId, name: String, owner: u64, staging: ImageId, staging_owner: u64 },
     /// Creates and claims the image of a full stream. Returns `Claimed`.
-    CreateClaimed { pool: String, name: String, owner: u64, arrival: Arrival },
+    CreateClaimed { pool: String, name: String, owner: u64, arrival: IncomingSnapshot },
     /// Claims an image that exists. Returns `Claimed`.
     Claim { image: ImageId, name: String, owner: u64 },
     /// Takes one step of an import from this stage. Returns `Claimed`.
-    Receive { image: ImageId, name: String, owner: u64, stage: Stage, step: Step },
+    Receive { image: ImageId, name: String, owner: u64, stage: Stage, step: ImportStep },
     /// Removes the image of a full stream, for the owner of its claim.
     RemoveClaimed { image: ImageId, name: String, owner: u64 },
     /// Creates a file system. The name is the image's. Returns the `Image`.

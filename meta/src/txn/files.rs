@@ -28,8 +28,7 @@ const DOMAIN_BYTES_MAX: usize = 253;
 const KEEP_DELETED_S_MAX: u64 = 24 * 60 * 60;
 
 /// The kind and the own name of a volume, from the name of its image.
-// RENAME: split_volume_name
-pub fn split(image_name: &str) -> Option<(Kind, &str)> {
+pub fn split_volume_name(image_name: &str) -> Option<(Kind, &str)> {
     let kind = Kind::of(image_name)?;
     Some((kind, image_name.strip_prefix(kind.prefix())?))
 }
@@ -88,7 +87,7 @@ pub enum FilesRefusal {
 
 /// Refuses what is no name of a disk or of a volume.
 pub(super) fn check_image_name(name: &str) -> Result<(), AdminError> {
-    let Some((_, volume_name)) = split(name) else { return check_name(name) };
+    let Some((_, volume_name)) = split_volume_name(name) else { return check_name(name) };
 
     let is_directory_name = volume_name.len() <= NAME_BYTES_MAX && !matches!(volume_name, "." | "..");
     if !is_directory_name || check_name(volume_name).is_err() {

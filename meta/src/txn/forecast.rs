@@ -16,10 +16,9 @@ pub const FILL_BYTES_PER_SECOND: u64 = 100 << 20;
 
 /// What the nodes report of themselves.
 #[derive(Clone, Debug, Default)]
-// RENAME: NodeReports
-pub struct Reports(pub BTreeMap<NodeId, NodeStats>);
+pub struct NodeReports(pub BTreeMap<NodeId, NodeStats>);
 
-impl Reports {
+impl NodeReports {
     /// What is reported of all slices.
     pub fn slices(&self) -> impl Iterator<Item = (SliceId, &SliceStat)> {
         let named = self.0.values().flat_map(|stats| &stats.slices);
@@ -88,11 +87,11 @@ impl Forecast {
     /// The forecast for the map as a transaction would leave it. Reads `reads_map`.
     pub fn of(keys: &Keys, request: &MetaRequest) -> Result<Self, AdminError> {
         let view = keys.after(request).view()?;
-        Ok(Self::now(&view, &Reports::of(keys)?))
+        Ok(Self::now(&view, &NodeReports::of(keys)?))
     }
 
     /// The forecast for the map as it is.
-    pub fn now(view: &View, reports: &Reports) -> Self {
+    pub fn now(view: &View, reports: &NodeReports) -> Self {
         let mut forecaster = Forecaster {
             view,
             reports,
@@ -111,7 +110,7 @@ impl Forecast {
 
 struct Forecaster<'a> {
     view: &'a View,
-    reports: &'a Reports,
+    reports: &'a NodeReports,
     room: Arc<Topology>,
     /// The size of the average object, for PGs that report no bytes.
     object_bytes: u64,

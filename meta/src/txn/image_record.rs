@@ -110,7 +110,7 @@ pub(super) fn new_image(
 }
 
 pub(super) fn name_taken(name: &str) -> AdminError {
-    match files::split(name) {
+    match files::split_volume_name(name) {
         Some((kind, volume_name)) => AdminError::Exists { kind: kind.noun(), name: volume_name.to_owned() },
         None => AdminError::Exists { kind: "image", name: name.to_owned() },
     }

@@ -23,8 +23,7 @@ const NEW_TOKEN: &str = "`drystone cluster token` on a host of the cluster print
 
 /// A host's name and address: no two that join may share either.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: HostIdentity
-pub struct Identity {
+pub struct HostIdentity {
     /// The host's name, which is also its failure domain.
     pub host: String,
     /// Its control address.
@@ -34,7 +33,7 @@ pub struct Identity {
 /// A host that asks to join.
 #[derive(Clone, Debug)]
 pub struct Applicant {
-    pub identity: Identity,
+    pub identity: HostIdentity,
     pub token: Token,
     /// The number that it asks for.
     pub number: Option<NodeId>,
@@ -79,7 +78,7 @@ pub enum JoinError {
         /// The flag that sets it.
         flag: &'static str,
         node: NodeId,
-        other: Identity,
+        other: HostIdentity,
     },
     /// Records of a forgotten node still name the number.
     #[error("number {0} was that of a node that has been removed: choose a new one, or leave --id out")]
@@ -175,7 +174,7 @@ fn check_token(keys: &Keys, view: &View, token: Token, now_ms: u64) -> Result<Gr
 }
 
 /// The nodes that are registered, and those that have joined and not started yet.
-pub(super) fn known_nodes(keys: &Keys, view: &View) -> Result<BTreeMap<NodeId, Identity>, AdminError> {
+pub(super) fn known_nodes(keys: &Keys, view: &View) -> Result<BTreeMap<NodeId, HostIdentity>, AdminError> {
     let mut known = BTreeMap::new();
     for name in keys.names(key::JOINED) {
         if let Some(identity) = keys.get(name)?
@@ -186,7 +185,7 @@ pub(super) fn known_nodes(keys: &Keys, view: &View) -> Result<BTreeMap<NodeId, I
     }
 
     for node in view.nodes().values() {
-        known.insert(node.id, Identity { host: node.host.clone(), control: node.control });
+        known.insert(node.id, HostIdentity { host: node.host.clone(), control: node.control });
     }
     Ok(known)
 }
@@ -208,7 +207,7 @@ struct Admission<'a> {
     view: &'a View,
     roster: &'a Roster,
     applicant: &'a Applicant,
-    known: BTreeMap<NodeId, Identity>,
+    known: BTreeMap<NodeId, HostIdentity>,
 }
 
 impl Admission<'_> {

@@ -4,7 +4,7 @@ mod maintenance;
 
 pub use maintenance::{drain_domain, nodes_in, undrain_domain};
 
-use super::forecast::{Forecast, Reports};
+use super::forecast::{Forecast, NodeReports};
 use super::join::known_nodes;
 use super::{AdminError, Keys, TxnBuilder, some_of};
 use crate::placing::fits;
@@ -119,7 +119,7 @@ fn check_count(count: usize) -> Result<(), LayoutRefusal> {
 
 /// Refuses a change after which a slice would fill past `backfillfull`, unless one does so anyway.
 pub(super) fn check_space(keys: &Keys, before: &View, after: &View) -> Result<(), AdminError> {
-    let reports = Reports::of(keys)?;
+    let reports = NodeReports::of(keys)?;
     let Some((node, percent)) = Forecast::now(after, &reports).too_full else { return Ok(()) };
 
     match Forecast::now(before, &reports).too_full {

@@ -143,8 +143,7 @@ pub fn forget_node(
 
 /// Why no dead node is marked out now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: MarkOutBlocker
-pub enum OutWaits {
+pub enum MarkOutBlocker {
     /// Half of the hosts or more are down: more likely a switch than so many deaths.
     ManyDown,
     /// The copies of the host that went out before are being made.
@@ -152,12 +151,11 @@ pub enum OutWaits {
 }
 
 /// What keeps dead nodes from being marked out, if anything.
-// RENAME: mark_out_blocker
-pub fn out_waits(view: &View) -> Option<OutWaits> {
+pub fn mark_out_blocker(view: &View) -> Option<MarkOutBlocker> {
     if are_many_hosts_down(view) {
-        Some(OutWaits::ManyDown)
+        Some(MarkOutBlocker::ManyDown)
     } else if is_recovering(view) {
-        Some(OutWaits::Recovery)
+        Some(MarkOutBlocker::Recovery)
     } else {
         None
     }
@@ -206,7 +204,7 @@ fn is_recovering(view: &View) -> bool {
 pub fn mark_out(view: &View, dead: &BTreeSet<NodeId>) -> Option<MetaRequest> {
     let unmarked = dead.difference(view.out()).filter_map(|node| view.nodes().get(node));
     let host = &unmarked.clone().next()?.host;
-    if out_waits(view).is_some() {
+    if mark_out_blocker(view).is_some() {
         return None;
     }
     tracing::warn!(host, "a host has been down for too long: its data is re-replicated");

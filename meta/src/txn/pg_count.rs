@@ -77,8 +77,7 @@ pub fn usual(slices: usize, copies: u8, others: u64) -> u32 {
 
 /// A pool has too few PGs for its disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: PgShortage
-pub struct Shortage {
+pub struct PgShortage {
     /// The slices that it may use.
     pub slices: usize,
     /// The part of its capacity that this costs, in percent.
@@ -89,7 +88,7 @@ pub struct Shortage {
     pub wanted: u32,
 }
 
-impl Shortage {
+impl PgShortage {
     /// Judges a pool whose PGs have all been placed in `room`, which is `View::room`.
     pub fn of(view: &View, room: &Topology, pool: &Pool) -> Option<Self> {
         let room = room.for_pool(&room.spread(pool.id));
@@ -200,7 +199,7 @@ mod tests {
     }
 
     /// A pool of three copies on hosts that have this many slices of this many MiB.
-    fn shortage(hosts: &[(u64, u64)], pgs: u32) -> Option<Shortage> {
+    fn shortage(hosts: &[(u64, u64)], pgs: u32) -> Option<PgShortage> {
         let mut view = View::default();
         for (id, (count, mib)) in (1u64..).zip(hosts) {
             let slice = |at| json!({"id": SliceId(id * 1000 + at), "core": 0, "size_bytes": mib << 20});
@@ -222,7 +221,7 @@ mod tests {
             let record = json!({"epoch": 1, "target": target, "acting": [], "in_sync": []});
             put(&mut view, key::pg(PgId { pool: id, index }), record);
         }
-        Shortage::of(&view, &view.room(), &pool)
+        PgShortage::of(&view, &view.room(), &pool)
     }
 
     #[test]

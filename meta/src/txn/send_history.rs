@@ -27,8 +27,7 @@ impl Destination {
 /// What has happened to a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-// RENAME: SendEvent
-pub enum Event {
+pub enum SendEvent {
     /// It has failed with this error before it could start.
     FailedToStart(String),
     /// It has reached the target with this checksum, and has its turn.
@@ -55,7 +54,7 @@ pub fn record(
     image: ImageId,
     route: u32,
     description: &str,
-    event: &Event,
+    event: &SendEvent,
     now_ms: u64,
 ) -> Result<MetaRequest, AdminError> {
     let history_key = key_of(SEND_HISTORY, image_of(keys, image)?.id);
@@ -66,19 +65,19 @@ pub fn record(
     };
 
     match event {
-        Event::FailedToStart(error) => destination.count_failure(error),
-        Event::Started(target) => {
+        SendEvent::FailedToStart(error) => destination.count_failure(error),
+        SendEvent::Started(target) => {
             if destination.started {
                 destination.count_failure(KILLED);
             }
             destination.started = true;
             destination.target = Some(*target);
         }
-        Event::Failed(error) => {
+        SendEvent::Failed(error) => {
             destination.started = false;
             destination.count_failure(error);
         }
-        Event::Succeeded => {
+        SendEvent::Succeeded => {
             destination = Destination {
                 started: false,
                 failures: 0,

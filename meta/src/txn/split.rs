@@ -4,8 +4,8 @@
 mod estimate;
 mod progress;
 
-pub use estimate::{capacity, foreseen};
-pub use progress::{Wait, describe, wait_of};
+pub use estimate::{capacity, keys_after_split};
+pub use progress::{SplitBlocker, describe, wait_of};
 
 use super::pg_count::PGS_PER_CORE_MAX;
 use super::{AdminError, Keys, find_pool, last_word, put};
@@ -42,21 +42,19 @@ pub enum SplitRefusal {
 
 /// What a request for a number of placement groups comes to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: SplitOutcome
-pub enum Asked {
+pub enum SplitOutcome {
     /// A split begins.
     Begins(Split),
     /// That very split is in progress.
     Continues,
     /// The pool has that number, and the split to another is called off.
-    // RENAME: Cancels
-    CallsOff(Split),
+    Cancels(Split),
     /// The pool has that number.
     Nothing,
 }
 
 /// Has a pool get this many placement groups; the director does the rest. Reads `reads_map`.
-pub fn ask(keys: &Keys, name: &str, to: u32) -> Result<((Pool, Asked), MetaRequest), AdminError> {
+pub fn ask(keys: &Keys, name: &str, to: u32) -> Result<((Pool, SplitOutcome), MetaRequest), AdminError> {
     let pool = find_pool(keys, name)?;
     let view = keys.view()?;
     if pool.removing {
@@ -66,24 +64,24 @@ pub fn ask(keys: &Keys, name: &str, to: u32) -> Result<((Pool, Asked), MetaReque
     let from = pool.pg_count;
     let mut writes = Vec::new();
     let outcome = match view.splits.of(pool.id) {
-        Some(split) if split.to == to => Asked::Continues,
+        Some(split) if split.to == to => SplitOutcome::Continues,
         Some(split) if to == from => {
             writes.push(Write::DeletePrefix { prefix: split_key(pool.id) });
-            Asked::CallsOff(split)
+            SplitOutcome::Cancels(split)
         }
         Some(split) => {
             let way = match split.stage {
                 Stage::Dividing => "wait until `drystone tasks` shows it no more".to_owned(),
-                _ => format!("wait for that, or call it off with {}", call_off(&pool)),
+                _ => format!("wait for that, or call it off with {}", cancel_command(&pool)),
             };
             return Err(SplitRefusal::Busy { pool: pool.name, to: split.to, way }.into());
         }
-        None if to == from => Asked::Nothing,
+        None if to == from => SplitOutcome::Nothing,
         None => {
             check(&view, &pool, to)?;
             let split = Split { from, to, stage: Stage::Waiting, attempts: 0 };
             writes.push(put(split_key(pool.id), &split)?);
-            Asked::Begins(split)
+            SplitOutcome::Begins(split)
         }
     };
 
@@ -92,8 +90,7 @@ pub fn ask(keys: &Keys, name: &str, to: u32) -> Result<((Pool, Asked), MetaReque
 }
 
 /// The command that calls a split off.
-// RENAME: cancel_command
-pub fn call_off(pool: &Pool) -> String {
+pub fn cancel_command(pool: &Pool) -> String {
     format!("`drystone pool set --pgs {} {}`", pool.pg_count, last_word(&pool.name))
 }
 

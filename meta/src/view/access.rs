@@ -1,6 +1,6 @@
 //! The records of `placement::access`, parsed: a part of the `View`.
 
-use super::{Touched, View, parse, parse_with_revision, set};
+use super::{View, ViewChange, parse, parse_with_revision, set};
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::key;
 use std::collections::BTreeMap;
@@ -36,14 +36,14 @@ pub struct AccessMap {
 
 impl AccessMap {
     /// Applies the change of a key; `None` if it belongs elsewhere.
-    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<Touched> {
+    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<ViewChange> {
         if name == access::ACCESS {
             self.policy = parse_with_revision(item);
         } else if name == access::SECRET_CHANGE {
             self.change = parse_with_revision(item);
         } else if name.starts_with(access::SECRETS_KEPT) {
             set(&mut self.kept, key::parse_node(name)?, item.and_then(parse));
-            return Some(Touched::Other);
+            return Some(ViewChange::Other);
         } else if name.starts_with(access::KEYS) {
             let key = item.and_then(parse).map(|KeyRecord { name, rights, secrets }| {
                 let verifiers = secrets.iter().map(|secret| secret.verifier).collect();
@@ -58,7 +58,7 @@ impl AccessMap {
         } else {
             return None;
         }
-        Some(Touched::Access)
+        Some(ViewChange::Access)
     }
 
     /// Whether some key is less than an administrator's.

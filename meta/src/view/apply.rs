@@ -1,8 +1,8 @@
 //! How a change of the metadata updates the `View`.
 
 use super::{
-    HoldEntry, Home, ImageEntry, PgEntry, Touched, View, id_after, parse, parse_with_revision, set,
-    track_presence,
+    HoldEntry, ImageEntry, PgEntry, SliceLocation, View, ViewChange, id_after, parse, parse_with_revision,
+    set, track_presence,
 };
 use placement::key::{self, Key};
 use placement::{DiskRecord, Hold, Image, Live, PgRecord, layout, restored};
@@ -12,7 +12,7 @@ use wire::{Epoch, ImageId, NodeId, PgId, Revision};
 
 impl View {
     /// Applies one change, and returns what it was about.
-    pub fn apply(&mut self, change: &Change) -> Touched {
+    pub fn apply(&mut self, change: &Change) -> ViewChange {
         let (name, item) = key_and_item(change);
         self.changed_image = None;
 
@@ -23,7 +23,7 @@ impl View {
             Some(Key::Pool(pool)) => {
                 set(&mut self.pools, pool, item.and_then(parse));
                 self.splits.record_pool_revision(pool, item);
-                Touched::Pool(pool)
+                ViewChange::Pool(pool)
             }
             Some(Key::Image(image)) => self.apply_image(image, item),
             Some(Key::Hold(image)) => {
@@ -31,17 +31,17 @@ impl View {
                 let entry =
                     hold.map(|(Hold { number, free, .. }, revision)| HoldEntry { number, free, revision });
                 set(&mut self.holds, image, entry);
-                Touched::Hold(image)
+                ViewChange::Hold(image)
             }
             _ => self.apply_unshared(name, item),
         }
     }
 
     /// Applies a change of layers, or of a key that clients do not follow.
-    fn apply_unshared(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+    fn apply_unshared(&mut self, name: &str, item: Option<&KeyValue>) -> ViewChange {
         if let Some(pg) = key::parse_scrub(name) {
             set(&mut self.scrubs, pg, parse_with_revision(item));
-            Touched::Scrub(pg)
+            ViewChange::Scrub(pg)
         } else if name.starts_with(key::DISKS) {
             self.apply_disk(name, item)
         } else if name.starts_with(key::IMAGE_NAMES) {
@@ -50,39 +50,39 @@ impl View {
             && let Some(node) = key::parse_node(name)
         {
             set(&mut self.drains, node, item.and_then(parse));
-            Touched::Drain(node)
+            ViewChange::Drain(node)
         } else if name.starts_with(key::OUT)
             && let Some(node) = key::parse_node(name)
         {
             track_presence(&mut self.out, node, item);
-            Touched::Drain(node)
+            ViewChange::Drain(node)
         } else if name.starts_with(layout::LAYOUT) {
             self.apply_layout(name, item)
         } else if name.starts_with(placement::split::SPLITS) {
             self.splits.apply(name, item)
         } else if name == key::VOTERS_WANTED {
             self.voters_wanted = item.and_then(parse);
-            Touched::Other
+            ViewChange::Other
         } else if name == key::GUARD {
             self.guard = item.map_or(Revision(0), |item| item.mod_revision);
-            Touched::Other
+            ViewChange::Other
         } else if name == key::SETTINGS {
             self.settings = item.and_then(parse).unwrap_or_default();
-            Touched::Settings
+            ViewChange::Settings
         } else if name == restored::RESTORED {
             self.holdings.restored = parse_with_revision(item);
-            Touched::Restored
+            ViewChange::Restored
         } else if let Some(slice) = restored::parse_held(name) {
             self.holdings.set_held(slice, item.and_then(parse));
-            if self.holdings.has_begun() { Touched::Restored } else { Touched::Other }
+            if self.holdings.has_begun() { ViewChange::Restored } else { ViewChange::Other }
         } else if name == key::NEXT_ID {
             self.next_id = item.and_then(parse).unwrap_or_default();
-            Touched::Other
+            ViewChange::Other
         } else if name == key::CLUSTER {
             self.cluster = item.and_then(parse);
-            Touched::Cluster
+            ViewChange::Cluster
         } else if let Some(pg) = self.troubles.apply(name, item) {
-            Touched::Lost(pg)
+            ViewChange::Lost(pg)
         } else if let Some(touched) = self.access.apply(name, item) {
             touched
         } else if let Some(touched) = self.files.apply(name, item) {
@@ -92,7 +92,7 @@ impl View {
         }
     }
 
-    fn apply_layout(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+    fn apply_layout(&mut self, name: &str, item: Option<&KeyValue>) -> ViewChange {
         if let Some(node) = id_after(name, layout::NODES) {
             set(&mut self.layout.nodes, node, item.and_then(parse));
         } else if let Some(disk) = id_after(name, layout::DISKS) {
@@ -102,10 +102,10 @@ impl View {
         }
 
         self.layout_matters.take();
-        Touched::Layout
+        ViewChange::Layout
     }
 
-    fn apply_pg(&mut self, pg: PgId, item: Option<&KeyValue>) -> Touched {
+    fn apply_pg(&mut self, pg: PgId, item: Option<&KeyValue>) -> ViewChange {
         self.dropped.clear();
         self.former_primary = None;
         self.former_epoch = Epoch(0);
@@ -124,7 +124,7 @@ impl View {
             }
             self.pgs.insert(pg, PgEntry { record, revision });
         }
-        Touched::Pg(pg)
+        ViewChange::Pg(pg)
     }
 
     fn unindex_pg(&mut self, pg: PgId, record: &PgRecord) {
@@ -137,27 +137,27 @@ impl View {
         }
     }
 
-    fn apply_live(&mut self, node: NodeId, item: Option<&KeyValue>) -> Touched {
+    fn apply_live(&mut self, node: NodeId, item: Option<&KeyValue>) -> ViewChange {
         let before = self.live.remove(&node).map(|live| live.session);
         if let Some(mut live) = item.and_then(parse::<Live>) {
             // Slices that are being opened count as failed only for older programs.
             live.failed.retain(|slice| !live.opening.contains(slice));
             self.live.insert(node, live);
         }
-        Touched::Live { node, before }
+        ViewChange::Live { node, before }
     }
 
-    fn apply_disk(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let Some(disk) = key::parse_disk(name) else { return Touched::Other };
+    fn apply_disk(&mut self, name: &str, item: Option<&KeyValue>) -> ViewChange {
+        let Some(disk) = key::parse_disk(name) else { return ViewChange::Other };
         self.disks.remove(&disk);
         if let Some((record, revision)) = parse_with_revision::<DiskRecord>(item) {
-            self.gone.hear(&record);
+            self.gone.add_disk(&record);
             self.disks.insert(disk, (record, revision));
         }
-        Touched::Disk(disk)
+        ViewChange::Disk(disk)
     }
 
-    fn apply_node(&mut self, id: NodeId, item: Option<&KeyValue>) -> Touched {
+    fn apply_node(&mut self, id: NodeId, item: Option<&KeyValue>) -> ViewChange {
         set(&mut self.node_revisions, id, item.map(|item| item.mod_revision));
         set(&mut self.nodes, id, item.and_then(parse));
 
@@ -165,13 +165,13 @@ impl View {
         self.homes.clear();
         for (id, node) in &self.nodes {
             for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
-                self.homes.insert(slice.id, Home { node: *id, core: slice.core });
+                self.homes.insert(slice.id, SliceLocation { node: *id, core: slice.core });
             }
         }
-        Touched::Node(id)
+        ViewChange::Node(id)
     }
 
-    fn apply_image(&mut self, id: ImageId, item: Option<&KeyValue>) -> Touched {
+    fn apply_image(&mut self, id: ImageId, item: Option<&KeyValue>) -> ViewChange {
         self.changed_image = Some(id);
 
         self.image_records.remove(&id);
@@ -181,16 +181,16 @@ impl View {
         }
 
         let Some((image, revision)) = parse_with_revision::<Image>(item) else {
-            return old_pool.map_or(Touched::Other, Touched::Image);
+            return old_pool.map_or(ViewChange::Other, ViewChange::Image);
         };
         let pool = image.pool;
         self.images.insert(id, ImageEntry { pool, size_bytes: image.size_bytes, revision });
         self.image_records.insert(id, image);
         *self.images_in.entry(pool).or_default() += 1;
-        Touched::Image(old_pool.unwrap_or(pool))
+        ViewChange::Image(old_pool.unwrap_or(pool))
     }
 
-    fn apply_image_name(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+    fn apply_image_name(&mut self, name: &str, item: Option<&KeyValue>) -> ViewChange {
         let old = self.image_names.remove(name);
         if let Some(old) = old {
             self.named_images.remove(&old);
@@ -203,6 +203,6 @@ impl View {
         }
 
         self.changed_image = old.or(new);
-        Touched::Other
+        ViewChange::Other
     }
 }

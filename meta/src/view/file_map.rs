@@ -1,6 +1,6 @@
 //! The records of `placement::files`, parsed: a part of the `View`.
 
-use super::{Touched, View, parse, set};
+use super::{View, ViewChange, parse, set};
 use placement::Image;
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub struct FileMap {
 
 impl FileMap {
     /// Applies the change of a key; `None` if it belongs elsewhere.
-    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<Touched> {
+    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<ViewChange> {
         if let Some(image) = files::parse_leader_key(name) {
             set(&mut self.leaders, image, item.and_then(parse));
         } else if let Some(session) = name.strip_prefix(files::SERVICES) {
@@ -38,7 +38,7 @@ impl FileMap {
         } else {
             return None;
         }
-        Some(Touched::Other)
+        Some(ViewChange::Other)
     }
 
     /// The services that answer S3.

@@ -11,22 +11,20 @@ use wire::SliceId;
 
 /// The slices of all disks that were retired. They stay that for good, so an old map errs on the safe side.
 #[derive(Clone, Debug, Default)]
-// RENAME: RetiredSlices
-pub struct Gone {
+pub struct RetiredSlices {
     retired: BTreeSet<SliceId>,
     /// The retired slices whose disk was given up with everything that it held alone.
     given_up: BTreeSet<SliceId>,
 }
 
-impl Gone {
+impl RetiredSlices {
     /// A copy of the retired slices that the map knows of.
     pub fn of(view: &View) -> Self {
         view.gone().clone()
     }
 
     /// Adds a disk's slices if the disk is retired.
-    // RENAME: add_disk
-    pub fn hear(&mut self, disk: &DiskRecord) {
+    pub fn add_disk(&mut self, disk: &DiskRecord) {
         let Some(retired) = &disk.retired else { return };
         let slices = || disk.slices.iter().map(|mark| mark.slice);
         self.retired.extend(slices());

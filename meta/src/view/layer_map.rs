@@ -1,6 +1,6 @@
 //! The records of `placement::layers`, parsed: a part of the `View`.
 
-use super::{Touched, id_after, parse, set};
+use super::{ViewChange, id_after, parse, set};
 use placement::key;
 use placement::layers::{self, ImageOptions, Layers, Lineage, Seen, Snapshot};
 use std::collections::BTreeMap;
@@ -32,26 +32,26 @@ pub enum LayerChange {
 
 impl LayerMap {
     /// Applies the change of a key, if it belongs here.
-    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> ViewChange {
         if let Some(image) = id_after(name, layers::LAYERS) {
             self.apply_head(image, item)
         } else if let Some((image, layer)) = layers::parse_snapshot_key(name) {
             self.apply_snapshot(image, layer, item);
-            Touched::Layers
+            ViewChange::Layers
         } else if let Some(image) = id_after(name, layers::OPTIONS) {
             set(&mut self.options, image, item.and_then(parse));
-            Touched::Layers
+            ViewChange::Layers
         } else if name.starts_with(layers::SEEN)
             && let Some(node) = key::parse_node(name)
         {
             set(&mut self.seen, node, item.and_then(parse));
-            Touched::Other
+            ViewChange::Other
         } else {
-            Touched::Other
+            ViewChange::Other
         }
     }
 
-    fn apply_head(&mut self, image: ImageId, item: Option<&KeyValue>) -> Touched {
+    fn apply_head(&mut self, image: ImageId, item: Option<&KeyValue>) -> ViewChange {
         let old_pool = self.of(image).map(|old| old.pool);
 
         if let Some(item) = item {
@@ -64,7 +64,7 @@ impl LayerMap {
             self.changes.push((image, LayerChange::Head(None)));
             self.images.remove(&image);
         }
-        old_pool.map_or(Touched::Layers, Touched::Image)
+        old_pool.map_or(ViewChange::Layers, ViewChange::Image)
     }
 
     fn apply_snapshot(&mut self, image: ImageId, layer: Layer, item: Option<&KeyValue>) {

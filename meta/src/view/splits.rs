@@ -1,6 +1,6 @@
 //! The records of `placement::split`, parsed: a part of the `View`.
 
-use super::{Touched, parse, parse_with_revision, set};
+use super::{ViewChange, parse, parse_with_revision, set};
 use placement::key;
 use placement::split::{self, FACTOR_MAX, Report, Split, Stage};
 use std::collections::BTreeMap;
@@ -15,18 +15,18 @@ pub struct Splits {
 }
 
 impl Splits {
-    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> ViewChange {
         match split::parse_key(name) {
             Some((pool, None)) => {
                 let split = parse_with_revision(item).filter(|(split, _)| is_valid(split));
                 set(&mut self.all, pool, split);
-                Touched::Pool(pool)
+                ViewChange::Pool(pool)
             }
             Some((pool, Some(node))) => {
                 set(&mut self.reports, (pool, node), item.and_then(parse));
-                Touched::Other
+                ViewChange::Other
             }
-            None => Touched::Other,
+            None => ViewChange::Other,
         }
     }
 

@@ -31,7 +31,7 @@ use message::SMALL_PAYLOAD_BYTES;
 pub use message::{Descriptor, HEAD_BYTES, Kind, PART_BYTES};
 pub use staging::Staging;
 #[cfg_attr(not(feature = "rdma"), allow(unused_imports, reason = "driven by the verbs transport only"))]
-pub(crate) use stall::{Patience, SLOW_MS, STALL_CHECK_MS, Stall};
+pub(crate) use stall::{SLOW_MS, STALL_CHECK_MS, Stall, StallDetector};
 
 use incoming::Incoming;
 use outgoing::Outgoing;

@@ -32,7 +32,7 @@ pub(crate) enum Stall {
 
 /// What was seen of a link, and when. Times are those of `clock`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct StallDetector {
     /// The peer's time. It stands still while our own loop does, which neither sends nor receives then, and until the peer
     /// has switched, as it fetches nothing before.
     clock: Mono,
@@ -48,7 +48,7 @@ pub(crate) struct Patience {
     part_at: Mono,
 }
 
-impl Patience {
+impl StallDetector {
     pub(crate) fn new(now: Mono) -> Self {
         Self {
             clock: now,

@@ -153,7 +153,7 @@ pub fn write(path: &Path, disk: DiskUuid, packed: &[u8]) -> Result<(), Error> {
 pub(super) mod tests {
     use super::*;
     use consensus::Group;
-    use engine_control::restored::{LeftOut, restore};
+    use engine_control::restored::{OmittedRecords, restore};
     use placement::layers::{Layers, Lineage, Parent, Snapshot, key_of};
     use std::collections::BTreeSet;
     use wire::{ClusterId, GroupId, Layer, PoolId, Revision};
@@ -257,7 +257,7 @@ pub(super) mod tests {
             .collect();
         assert!(BTreeSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
         assert_eq!(state.all::<Layers>(layers::LAYERS)[0].snapshots as usize, found.len());
-        (state, found, LeftOut::warning(&outcome.left_out))
+        (state, found, OmittedRecords::warning(&outcome.left_out))
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use support_os::deadline::wall_ms;
 use support_os::paths::write_durably;
-use support_os::process::beside;
+use support_os::process::spawn_or_log;
 use wire::{DiskUuid, NodeId, SliceId};
 
 /// Age of the newest file when the next one is due.
@@ -57,7 +57,6 @@ struct Disk {
     given: u64,
 }
 
-/// See the module.
 pub struct Keeper {
     node: NodeId,
     dir: PathBuf,
@@ -87,7 +86,7 @@ impl Keeper {
             }
             if let Some(copy) = status.take_copy() {
                 let (node, dir) = (self.node, self.dir.clone());
-                self.packing = beside("keep-metadata", move || keep(node, &dir, &copy));
+                self.packing = spawn_or_log("keep-metadata", move || keep(node, &dir, &copy));
             }
         }
         let Some(packed) = &self.packed else { return };
@@ -108,7 +107,7 @@ impl Keeper {
             }
             disk.given = self.count;
             let (uuid, packed) = (*uuid, packed.clone());
-            disk.writing = beside("keep-on-disk", move || {
+            disk.writing = spawn_or_log("keep-on-disk", move || {
                 if let Err(error) = note::write(&path, Note::Backup(uuid, &packed.bytes)) {
                     tracing::warn!(%error, "a disk has no new copy of the metadata");
                 }

@@ -2,7 +2,7 @@
 //! jumps makes further copies, but pushes none out.
 
 use super::Backup;
-use meta::clock::{CLOCK, Time};
+use meta::clock::{CLOCK, ClusterTime};
 use meta::date::DAY_S;
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ const FILES_MAX: usize = 2 * FILES_KEPT;
 const AGE_MS: u64 = (FILES_KEPT as u64 - 1) * DAY_S * 1000;
 
 fn running_ms(backup: &Backup) -> u64 {
-    let time = backup.keys.get(CLOCK).and_then(|value| serde_json::from_str::<Time>(value).ok());
+    let time = backup.keys.get(CLOCK).and_then(|value| serde_json::from_str::<ClusterTime>(value).ok());
     time.map_or(backup.at_ms, |time| time.running_ms)
 }
 
@@ -44,7 +44,7 @@ mod tests {
         // Adds a copy on a true day, with the day that the clock shows. Returns the days in the names of all.
         let mut add = |true_day: u64, shown_day: u64| -> Vec<u64> {
             let (mut new, at_ms) = (sample(), shown_day * DAY_MS);
-            let time = Time { date_ms: at_ms, running_ms: true_day * DAY_MS };
+            let time = ClusterTime { date_ms: at_ms, running_ms: true_day * DAY_MS };
             new.keys.insert(CLOCK.into(), serde_json::to_string(&time).unwrap());
             new.at_ms = at_ms;
             let (going, path) = (surplus(files.clone(), &new), dir.path().join(shown_day.to_string()));

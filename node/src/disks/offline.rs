@@ -106,7 +106,7 @@ pub fn check<'a>(
     let leftovers = leftovers.map_err(problem)?;
     let mut repaired = 0;
     if repair {
-        signatures.forget(&leftovers).map_err(problem)?;
+        signatures.wipe_signatures(&leftovers).map_err(problem)?;
         for write in &report.repairs {
             let Some((Device(file), offset)) = device.locate(write.offset) else { continue };
             file.write_all_at(&write.bytes, offset).and_then(|()| file.sync_all()).map_err(problem)?;

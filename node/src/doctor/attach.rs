@@ -2,7 +2,7 @@
 
 use super::{Finding, Host, kernel};
 use std::process::Command;
-use support_os::kernel::{Fitness, fitness, stable};
+use support_os::kernel::{UblkSupport, ublk_support, upstream_version};
 
 /// The service's socket, and the settings of its unit: who has those means to use it.
 const SOCKET: &str = "/run/drystone/nbd.sock";
@@ -57,12 +57,14 @@ fn has_module(host: &Host, name: &str) -> bool {
 fn devices(host: &Host) -> Finding {
     const CHECK: &str = "drystone map";
     let nbd = has_module(host, "nbd") && kernel::release(host).is_some_and(|release| release >= NBD_MIN);
-    let ublk = match stable(&host.root).map_or(Fitness::Unfit, fitness) {
-        Fitness::Unfit => None,
+    let ublk = match upstream_version(&host.root).map_or(UblkSupport::Unusable, ublk_support) {
+        UblkSupport::Unusable => None,
         fitness => has_module(host, "ublk_drv").then_some(fitness),
     };
     match (nbd, ublk) {
-        (_, Some(Fitness::Good)) => Finding::ok(CHECK, "the kernel has a good ublk driver (--driver ublk)"),
+        (_, Some(UblkSupport::Full)) => {
+            Finding::ok(CHECK, "the kernel has a good ublk driver (--driver ublk)")
+        }
         (true, Some(_)) => Finding::ok(
             CHECK,
             "the kernel has an NBD client; its ublk driver is faster, and cannot change a device's size (--driver ublk)",

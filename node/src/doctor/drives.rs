@@ -3,7 +3,7 @@
 use super::{Finding, Host};
 use crate::disks;
 use admin::words::shell_word;
-use support_os::signatures::listed;
+use support_os::signatures::describe_signatures;
 
 const CHECK: &str = "NVMe poll queues";
 /// A drive that is polled saves each operation its interrupt.
@@ -112,7 +112,7 @@ pub(super) fn leftovers(host: &Host) -> Finding {
         let Ok(found) = disks::peek(path).and_then(|own| disks::leftovers(path, &own)) else { continue };
         looked_at += 1;
         if !found.is_empty() {
-            left.push(format!("{}: {}", path.display(), listed(&found)));
+            left.push(format!("{}: {}", path.display(), describe_signatures(&found)));
             fixes.push(format!("drystone disk check --repair {}", shell_word(path)));
         }
     }

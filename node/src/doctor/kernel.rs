@@ -3,7 +3,7 @@
 use super::{Finding, Host};
 use crate::run::locked_besides_buffers;
 use admin::units::ByteSize;
-use support_os::kernel::{parse, stable};
+use support_os::kernel::{parse_release, upstream_version};
 
 /// The oldest kernel whose io_uring has what the loop uses.
 const KERNEL_MIN: (u32, u32) = (6, 1);
@@ -14,8 +14,8 @@ const WAITS_FOR_ROOM: (u32, u32, u32) = (6, 1, 16);
 pub(super) fn version(host: &Host) -> Finding {
     const CHECK: &str = "kernel version";
     let text = host.text("proc/sys/kernel/osrelease").unwrap_or_default();
-    match parse(&text) {
-        Some(version) if version >= KERNEL_MIN => match stable(&host.root) {
+    match parse_release(&text) {
+        Some(version) if version >= KERNEL_MIN => match upstream_version(&host.root) {
             Some((major, minor, patch)) if (major, minor, patch) < WAITS_FOR_ROOM => Finding::note(
                 CHECK,
                 format!("{text}, made from {major}.{minor}.{patch}"),
@@ -44,7 +44,7 @@ pub(super) fn version(host: &Host) -> Finding {
 
 /// The kernel's version, if it can be understood.
 pub(super) fn release(host: &Host) -> Option<(u32, u32)> {
-    parse(&host.text("proc/sys/kernel/osrelease")?)
+    parse_release(&host.text("proc/sys/kernel/osrelease")?)
 }
 
 /// Whether processes may use io_uring.

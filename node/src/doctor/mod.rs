@@ -22,7 +22,7 @@ use reactor::backend::allowed_cpus;
 use rustix::fs::{Access, access};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use support_os::kernel::text;
+use support_os::kernel::read_trimmed;
 
 /// Entries of one directory that are looked at: more than any host has devices, fewer than would take a second.
 const ENTRIES_MAX: usize = 4096;
@@ -113,7 +113,7 @@ impl Host {
 
     /// A file's text, without the newline; nothing where it cannot be read.
     fn text(&self, path: &str) -> Option<String> {
-        text(&self.root, path)
+        read_trimmed(&self.root, path)
     }
 
     fn exists(&self, path: &str) -> bool {

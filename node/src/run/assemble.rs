@@ -69,7 +69,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let failed = |why: String| Error::cannot_run(config.id, why);
     check::kernel(config)?;
     let memo = Memo::of(config).read();
-    let Found { disks, problems, missing } = open_disks(config, memo.is_some())?;
+    let ProbedDisks { disks, problems, missing } = open_disks(config, memo.is_some())?;
     let labels: Vec<DiskLabel> = disks.iter().filter_map(label_of).collect();
     let remembered = labels.iter().chain(&memo).flat_map(|known| &known.voters).map(|voter| voter.node);
     let is_only_voter =
@@ -166,14 +166,14 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     control.metrics_token = config.metrics_token()?;
     control.problems = problems;
     control.problems.extend(lack.map(|what| Problem { disk: None, what }));
-    control.links = Some(LinksPage::new(move || links::page(&linked)));
+    control.links = Some(LinksPage::new(move || links::render_page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
     Ok(Assembled { plans, status, late, disks, missing, memory, secrets })
 }
 
 /// The disks of the configuration, as a start finds them.
 #[derive(Default)]
-struct Found {
+struct ProbedDisks {
     disks: Vec<OwnDisk>,
     /// What is wrong with those that the node has to do without.
     problems: Vec<Problem>,
@@ -183,11 +183,11 @@ struct Found {
 
 /// Opens the node's disks. A broken one must take neither the others nor the node's vote with it. Only a node that has never been a
 /// member fails when it can use none, and one whose disks another process has.
-fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, Error> {
-    let Found { mut disks, mut problems, mut missing } = Found::default();
+fn open_disks(config: &NodeConfig, is_member: bool) -> Result<ProbedDisks, Error> {
+    let ProbedDisks { mut disks, mut problems, mut missing } = ProbedDisks::default();
     let mut first = None;
     for (at, path) in config.disks.iter().enumerate() {
-        notify::opening(at, config.disks.len());
+        notify::report_opening(at, config.disks.len());
         let names: Vec<PathBuf> =
             disks.iter().map(|disk| disk.file.path().into()).chain([path.clone()]).collect();
         let named =
@@ -222,7 +222,7 @@ fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, Error> {
         {
             Err(error)
         }
-        _ => Ok(Found { disks, problems, missing }),
+        _ => Ok(ProbedDisks { disks, problems, missing }),
     }
 }
 

@@ -10,7 +10,7 @@ use placement::SsdFailure;
 use reactor::backend::{DiskFile, Poster};
 use std::sync::Arc;
 use std::time::Duration;
-use support_os::process::beside;
+use support_os::process::spawn_or_log;
 
 /// Pause between two polls.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             ];
             was_wiped = is_wiped;
             if let Some((_, why)) = causes.into_iter().find(|(holds, _)| *holds)
-                && control.post(CoreMsg::DiskDoomed { disk, why }.into_mesh()).is_ok()
+                && control.post(CoreMsg::DiskFailing { disk, why }.into_mesh()).is_ok()
             {
                 return tracing::error!(path, "what a disk holds is lost when this process ends: {why}");
             }
@@ -50,5 +50,5 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             std::thread::sleep(LOOK_PAUSE);
         }
     };
-    beside("watch-disk", look);
+    spawn_or_log("watch-disk", look);
 }

@@ -5,7 +5,7 @@ use super::jobs::Work;
 use super::room::{Answer, Grant, Room};
 use admin::Error;
 use admin::cluster::{Cluster, OpenImage};
-use admin::data::footprint::{Scan, bytes_of};
+use admin::data::footprint::{FootprintScan, bytes_of};
 use admin::family::Progress;
 use client::{IoError, Op, OpenMode};
 use meta::txn::clones;
@@ -50,7 +50,13 @@ pub(super) fn run(work: &Work, cluster: &mut Cluster, image: &Image) -> Result<O
     }
     tracing::info!(image = %image.id, done_bytes, total_bytes, "flattening");
     let (left, patience) = (done_bytes / OBJECT..total_bytes.div_ceil(OBJECT), Some(work.patience()));
-    let mut scan = Scan { cluster, via: open, patience, stop: &work.stop, rest_factor: SCAN_REST_FACTOR };
+    let mut scan = FootprintScan {
+        cluster,
+        via: open,
+        timeout: patience,
+        stop: &work.stop,
+        rest_factor: SCAN_REST_FACTOR,
+    };
     let from = Some(left.start);
     let stall = match scan.left_to_flatten(image)? {
         Some(masks) => pass.copy(cluster, masks.into_iter().filter(|(index, _)| left.contains(index)), from),

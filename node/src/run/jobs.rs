@@ -8,8 +8,8 @@ use crate::config::NodeConfig;
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
 use admin::context::Bar;
-use admin::data::transfer::Pace;
-use admin::users::{self, Asked};
+use admin::data::transfer::TransferOptions;
+use admin::users::{self, QueryScope};
 use engine_control::StatusInner;
 use placement::trouble::{Job, Stall};
 use placement::{Access, Image, ImageState, key};
@@ -18,14 +18,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Deadline;
-use support_os::process::beside;
+use support_os::process::spawn_or_log;
 use wire::ImageId;
 use wire::control::Write;
 
 /// Jobs of one kind that are worked on at once.
 const WORKERS_MAX: usize = 4;
 /// How long a worker waits for an answer, and the pause before the next try. Both grow with the tries, up to the factor.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY: Duration = Duration::from_secs(1);
 const FACTOR_MAX: u32 = 20;
 /// How long a shrink or an import is left to its command before the leader looks at it.
@@ -33,7 +33,6 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Requests of a shrink in flight.
 const SHRINK_DEPTH: usize = 16;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Workers {
     running: BTreeMap<(ImageId, Job), (JoinHandle<()>, Stop)>,
@@ -66,7 +65,7 @@ impl Workers {
         self.running.retain(|job, (thread, stop)| {
             match self.known.get_mut(job) {
                 Some(tries) => tries.next = Deadline::after(RETRY * FACTOR_MAX.min(tries.count)),
-                None => stop.ask(),
+                None => stop.request(),
             }
             !thread.is_finished()
         });
@@ -82,7 +81,7 @@ impl Workers {
         let contact = Contact { cluster, transport: Some(config.transport), ..Contact::default() };
         let stop = Stop::never();
         let work = Work { image, job, tries: tries.count, stop: stop.clone(), ledger: self.ledger.clone() };
-        let thread = beside(job.name(), move || {
+        let thread = spawn_or_log(job.name(), move || {
             if let Err(error) = contact.connect().and_then(|mut cluster| work.run(&mut cluster)) {
                 tracing::warn!(%image, job = job.name(), %error, "it will be tried again");
             }
@@ -103,7 +102,7 @@ pub(super) struct Work {
 impl Work {
     /// How long it waits for an answer.
     pub(super) fn patience(&self) -> Duration {
-        PATIENCE * FACTOR_MAX.min(self.tries)
+        TIMEOUT * FACTOR_MAX.min(self.tries)
     }
 
     /// What is on record. What another version has recorded may not be readable.
@@ -132,13 +131,14 @@ impl Work {
             (Some((image, _)), Job::Flatten) => flatten::run(self, cluster, &image),
             (Some(_), Job::Shrink) => {
                 let (bar, patience) = (Bar::hidden(), Some(self.patience()));
-                let pace = Pace { depth: SHRINK_DEPTH, bar: &bar, stop: &self.stop, patience };
+                let pace =
+                    TransferOptions { depth: SHRINK_DEPTH, bar: &bar, stop: &self.stop, timeout: patience };
                 admin::data::shrink::finish(cluster, self.image, pace).map(|()| None)
             }
             (Some(_), Job::Import) => self.check_import(cluster),
         };
         match outcome {
-            _ if self.stop.asked() => Ok(()),
+            _ if self.stop.is_requested() => Ok(()),
             Ok(stall) => self.record(cluster, stall),
             Err(Error::ImageIo { cause: Some(client::IoError::NoSpace), .. }) => {
                 self.record(cluster, Some(Stall::Full))
@@ -160,13 +160,13 @@ impl Work {
             if !is_importing && cluster.options(self.image)?.receiving.is_none() {
                 return Ok(None);
             }
-            let users = users::ask(cluster, Some(self.image), Asked::Live)?;
+            let users = users::query(cluster, Some(self.image), QueryScope::LiveNodes)?;
             let is_open = users.of(self.image).any(|user| user.access.is_none_or(|own| own == Access::Write));
             // Only an import can write an image in that state. The writer of a whole one may be anybody.
             if is_importing && is_open {
                 return Ok(None);
             }
-            if is_open || users.silent.iter().any(admin::error::Silent::may_hide_users) {
+            if is_open || users.silent.iter().any(admin::error::SilentNode::may_hide_users) {
                 return self.stall(cluster);
             }
         }

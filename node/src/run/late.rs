@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
-use support_os::process::beside;
+use support_os::process::spawn_or_log;
 use wire::{ClusterId, CoreId, NodeId};
 
 /// Disks that are being opened at once. One that hangs holds its thread for as long as it does.
@@ -94,7 +94,7 @@ impl Opener {
             self.heard = *ticket;
             let (plan, control, ticket, path) =
                 (self.plan.clone(), self.control.clone(), *ticket, PathBuf::from(path));
-            let thread = beside("open-disk", move || {
+            let thread = spawn_or_log("open-disk", move || {
                 let result = plan.open(&path, control.clone()).map_err(|error| error.to_string());
                 if control.post(CoreMsg::DiskOpened { ticket, result }.into_mesh()).is_err() {
                     tracing::error!(path = %path.display(), "the control core does not hear of a new disk");

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use support_os::process::beside;
+use support_os::process::spawn_or_log;
 use wire::{DiskUuid, NodeId};
 
 /// Pause before a disk is looked for again.
@@ -31,7 +31,7 @@ const NEAR_LOOKS: u32 = 30;
 pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control: SocketAddr) {
     let disks: Vec<PathBuf> = disks.into_iter().collect();
     if disks.iter().any(|path| is_drive_name(path)) {
-        beside("find-disk", move || {
+        spawn_or_log("find-disk", move || {
             let mut drives = Drives::default();
             while !matches!(drives.take_renamed(node, control), Ok(0)) {
                 std::thread::sleep(SCAN_PAUSE);
@@ -49,7 +49,7 @@ pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control:
                 std::thread::sleep(LOOK_PAUSE);
             }
         };
-        beside("find-disk", look);
+        spawn_or_log("find-disk", look);
     }
 }
 

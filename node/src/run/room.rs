@@ -5,7 +5,7 @@
 
 use admin::Error;
 use admin::cluster::Cluster;
-use meta::txn::forecast::Reports;
+use meta::txn::forecast::NodeReports;
 use placement::{Image, Settings, key, pg_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -94,7 +94,7 @@ impl Room {
         let records: Vec<placement::PgRecord> = keys.all(&key::pgs_of(pool))?;
         let members: Vec<Vec<SliceId>> =
             records.iter().map(|record| Vec::from_iter(record.slices())).collect();
-        let reports = Reports::of(&keys)?;
+        let reports = NodeReports::of(&keys)?;
         let open = reports.slices().filter(|(_, stat)| stat.is_open() && stat.size_bytes > 0);
         let all = BTreeMap::from_iter(open.map(|(slice, stat)| (slice, (stat.used_bytes, stat.size_bytes))));
         // A placement group that is down may come back with any of its slices.

@@ -10,23 +10,23 @@ use engine_control::{Phase, StatusInner, Voter};
 use engine_store::DiskLabel;
 use std::path::PathBuf;
 use std::thread::JoinHandle;
-use support_os::process::beside;
+use support_os::process::spawn_or_log;
 use wire::{ClusterId, GroupId, NodeId, Revision};
 
 /// What the control core says of the node's metadata.
-type Said = (GroupId, Revision, Vec<Voter>);
+type MetadataPosition = (GroupId, Revision, Vec<Voter>);
 
 #[derive(Clone)]
-enum Place {
+enum StampTarget {
     Disk(PathBuf),
     Directory(Memo),
     Config(PathBuf),
 }
 
 struct Stamp {
-    place: Place,
+    place: StampTarget,
     /// What was written last.
-    written: Option<Said>,
+    written: Option<MetadataPosition>,
     writing: Option<JoinHandle<()>>,
 }
 
@@ -40,9 +40,13 @@ pub struct Stamper {
 impl Stamper {
     /// For the disks and the directory of this configuration.
     pub fn new(config: &NodeConfig) -> Self {
-        let places =
-            config.disks.iter().cloned().map(Place::Disk).chain([Place::Directory(Memo::of(config))]);
-        let places = places.chain(config.file.clone().map(Place::Config));
+        let places = config
+            .disks
+            .iter()
+            .cloned()
+            .map(StampTarget::Disk)
+            .chain([StampTarget::Directory(Memo::of(config))]);
+        let places = places.chain(config.file.clone().map(StampTarget::Config));
         let stamps = places.map(|place| Stamp { place, written: None, writing: None }).collect();
         Self { stamps, cluster: config.cluster, node: config.id }
     }
@@ -60,8 +64,8 @@ impl Stamper {
             // One that comes late is written on then.
             if !busy
                 && stamp.written.as_ref() != Some(now)
-                && !matches!(&stamp.place, Place::Disk(path) if !path.exists())
-                && (status.phase == Phase::Registered || !matches!(stamp.place, Place::Config(_)))
+                && !matches!(&stamp.place, StampTarget::Disk(path) if !path.exists())
+                && (status.phase == Phase::Registered || !matches!(stamp.place, StampTarget::Config(_)))
             {
                 stamp.written = Some(now.clone());
                 stamp.writing = write(stamp.place.clone(), owner(), now.clone());
@@ -70,19 +74,23 @@ impl Stamper {
     }
 }
 
-fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<JoinHandle<()>> {
+fn write(
+    place: StampTarget,
+    owner: Owner,
+    (group, revision, voters): MetadataPosition,
+) -> Option<JoinHandle<()>> {
     let voters = voters.into_iter().map(|voter| (voter.node, voter.addr)).collect();
     let belongs = DiskLabel { group, revision, voters };
-    beside("stamp", move || match place {
-        Place::Directory(memo) => memo.write(belongs),
-        Place::Config(path) => {
+    spawn_or_log("stamp", move || match place {
+        StampTarget::Directory(memo) => memo.write(belongs),
+        StampTarget::Config(path) => {
             if Document::read(&path).is_ok_and(|document| document.follows_voters())
                 && let Err(error) = edit::change(&path, |document| name_voters(document, &belongs))
             {
                 tracing::warn!(%error, "the configuration does not name the present voters");
             }
         }
-        Place::Disk(path) => {
+        StampTarget::Disk(path) => {
             if let Err(error) = note::write(&path, Note::Label(&belongs, &owner)) {
                 tracing::warn!(%error, "a disk does not remember where its metadata is");
             }

@@ -5,7 +5,7 @@ use crate::config::edit::Document;
 use crate::config::{self, DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT, DEFAULT_HTTP_PORT, Voter};
 use crate::systemd::output_of;
 use crate::{Error, check};
-use meta::txn::join::Identity;
+use meta::txn::join::HostIdentity;
 use meta::txn::some_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -106,10 +106,10 @@ impl Options {
         !self.no_start && !self.no_wait
     }
 
-    pub(super) fn identity(&self, peer: Option<SocketAddr>) -> Result<Identity, Error> {
+    pub(super) fn identity(&self, peer: Option<SocketAddr>) -> Result<HostIdentity, Error> {
         let ip = self.address.map_or_else(|| peer.map_or_else(only_address, address_towards), Ok)?;
         let control = SocketAddr::new(ip, self.control_port.unwrap_or(DEFAULT_CONTROL_PORT));
-        Ok(Identity { host: self.host.clone().map_or_else(config::host_name, Ok)?, control })
+        Ok(HostIdentity { host: self.host.clone().map_or_else(config::host_name, Ok)?, control })
     }
 
     /// The configuration of a new node.
@@ -117,7 +117,7 @@ impl Options {
         &self,
         cluster: ClusterId,
         node: NodeId,
-        who: &Identity,
+        who: &HostIdentity,
         voters: &[Voter],
     ) -> Result<Document, Error> {
         let dir = self.directory();

@@ -19,7 +19,7 @@ fn contact(nodes: &str, key: KeySource) -> Contact {
 /// A client of nodes that may well be down.
 pub(super) fn impatient(nodes: &str, key: KeySource) -> Result<Cluster, admin::Error> {
     let contact = contact(nodes, key);
-    contact.client_of(
+    contact.connect_with(
         &contact.addresses()?,
         client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() },
     )

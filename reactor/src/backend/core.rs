@@ -12,7 +12,7 @@
 use super::clock;
 use super::disk::Disks;
 use super::disk_file::DiskFile;
-use super::idle::{Awaited, GAP_NS, SpinPolicy, Spun};
+use super::idle::{Awaited, GAP_NS, SpinOutcome, SpinPolicy};
 use super::late_disks::LateDisks;
 use super::mesh::{MeshEnd, Poster};
 use super::polled::{PollRing, Polling};
@@ -297,21 +297,21 @@ impl CoreEnv {
 
             let gap_ns = self.now.since(before);
             if gap_ns > GAP_NS && self.spin.was_preempted() {
-                break Spun::Preempted { for_ns: gap_ns };
+                break SpinOutcome::Preempted { for_ns: gap_ns };
             } else if found {
-                break Spun::Hit;
+                break SpinOutcome::Hit;
             } else if self.now >= until {
-                break Spun::Miss;
+                break SpinOutcome::Miss;
             }
             std::hint::spin_loop();
         };
         self.spin.budget(awaited).learn(spun);
-        self.stats.spin_hits.add(u64::from(spun == Spun::Hit));
+        self.stats.spin_hits.add(u64::from(spun == SpinOutcome::Hit));
 
         if self.ring.has_deferred() {
             self.ring.enter(0, None)?;
         }
-        Ok(spun == Spun::Hit || self.has_work())
+        Ok(spun == SpinOutcome::Hit || self.has_work())
     }
 
     fn park(&mut self, wait: Duration) -> Result<(), CoreError> {

@@ -30,7 +30,7 @@ pub(crate) enum Awaited {
 
 /// What polling came to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Spun {
+pub(crate) enum SpinOutcome {
     /// Something came while only this thread ran.
     Hit,
     /// Nothing came.
@@ -59,11 +59,11 @@ impl Budget {
     }
 
     /// Takes an outcome into account. Polling goes on while two windows in three have a hit.
-    pub(crate) fn learn(&mut self, spun: Spun) {
+    pub(crate) fn learn(&mut self, spun: SpinOutcome) {
         self.add(match spun {
-            Spun::Hit => self.window_ns / 2,
-            Spun::Miss => -self.window_ns,
-            Spun::Preempted { for_ns } => -self.window_ns - PREEMPTION_WEIGHT * for_ns as i64,
+            SpinOutcome::Hit => self.window_ns / 2,
+            SpinOutcome::Miss => -self.window_ns,
+            SpinOutcome::Preempted { for_ns } => -self.window_ns - PREEMPTION_WEIGHT * for_ns as i64,
         });
     }
 
@@ -116,7 +116,7 @@ mod tests {
     const WAITS: u64 = 100_000;
 
     /// The share of waits that poll.
-    fn polled(window_ns: u64, outcome: impl Fn(u64) -> Spun) -> f64 {
+    fn polled(window_ns: u64, outcome: impl Fn(u64) -> SpinOutcome) -> f64 {
         let mut budget = Budget::new(window_ns);
         let mut polls = 0;
         for _ in 0..WAITS {
@@ -130,27 +130,29 @@ mod tests {
 
     #[test]
     fn fruitless_polling_is_tried_once_in_500_waits() {
-        assert!((0.0019..0.0021).contains(&polled(WINDOW_NS, |_| Spun::Miss)));
+        assert!((0.0019..0.0021).contains(&polled(WINDOW_NS, |_| SpinOutcome::Miss)));
     }
 
     #[test]
     fn rare_misses_and_short_preemptions_do_not_end_polling() {
         let outcome = |poll| match poll % 20 {
-            9 => Spun::Miss,
-            19 => Spun::Preempted { for_ns: 20_000 },
-            _ => Spun::Hit,
+            9 => SpinOutcome::Miss,
+            19 => SpinOutcome::Preempted { for_ns: 20_000 },
+            _ => SpinOutcome::Hit,
         };
         assert!(polled(WINDOW_NS, outcome) > 0.98);
     }
 
     #[test]
     fn a_busy_neighbour_ends_it_although_replies_are_quick() {
-        let outcome = |poll| if poll % 60 == 59 { Spun::Preempted { for_ns: 3_000_000 } } else { Spun::Hit };
+        let outcome = |poll| {
+            if poll % 60 == 59 { SpinOutcome::Preempted { for_ns: 3_000_000 } } else { SpinOutcome::Hit }
+        };
         assert!(polled(WINDOW_NS, outcome) < 0.02);
     }
 
     #[test]
     fn zero_means_never() {
-        assert_eq!(polled(0, |_| Spun::Hit), 0.0);
+        assert_eq!(polled(0, |_| SpinOutcome::Hit), 0.0);
     }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// How long operations may be in flight without any ending before the loop sleeps between two looks: longer than
 /// any drive that is worth polling takes.
-const PATIENCE_NS: u64 = 10_000_000;
+const TIMEOUT_NS: u64 = 10_000_000;
 /// Such a sleep.
 const NAP: Duration = Duration::from_millis(1);
 
@@ -113,7 +113,7 @@ impl PollRing {
             self.last = now;
         }
         ring.enter(0, None)?;
-        let tired = !ring.has_completions() && now.since(self.last) > PATIENCE_NS;
+        let tired = !ring.has_completions() && now.since(self.last) > TIMEOUT_NS;
         Ok(if tired { NAP } else { Duration::ZERO })
     }
 

@@ -38,7 +38,7 @@ impl Denials {
 
 /// What a frame of a peer that is not let in yet comes to.
 #[derive(Debug)]
-pub enum Heard {
+pub enum HandshakeEvent {
     /// The proof goes on.
     More,
     /// The owner closes the connection, after what is queued.
@@ -49,7 +49,6 @@ pub enum Heard {
     Hello(Greeting, Status),
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Gate {
     /// The owner replaces it, and then has each connection `review`ed.
@@ -104,7 +103,13 @@ impl Gate {
     }
 
     /// Takes a frame of a peer that has no role yet.
-    pub fn hear(&mut self, env: &mut dyn Env, peer: &mut Accepted, me: &Identity, frame: &Frame) -> Heard {
+    pub fn hear(
+        &mut self,
+        env: &mut dyn Env,
+        peer: &mut Accepted,
+        me: &Identity,
+        frame: &Frame,
+    ) -> HandshakeEvent {
         if let Some(ciphers) = &mut peer.ciphers {
             return match Sealed::open(frame, FrameKind::Proof, &mut ciphers.receive) {
                 Some(Sealed { hello, encrypts, claim }) => {
@@ -127,7 +132,7 @@ impl Gate {
                 _ if self.keyring.is_complete => self.refuse(env, peer, Denial::UnknownKey),
                 _ => {
                     let _ = env.send(peer.conn, proof::refusal(Status::NoMetadata, None));
-                    Heard::Refused
+                    HandshakeEvent::Refused
                 }
             };
         };
@@ -137,13 +142,13 @@ impl Gate {
         (peer.secret, peer.ciphers) = (Some(secret), Some(Box::new(ciphers)));
         // The cluster may have been open when it connected.
         env.protect(peer.conn, Protection::Pending);
-        if env.send(peer.conn, reply).is_ok() { Heard::More } else { Heard::Refused }
+        if env.send(peer.conn, reply).is_ok() { HandshakeEvent::More } else { HandshakeEvent::Refused }
     }
 
-    fn refuse(&mut self, env: &mut dyn Env, peer: &Accepted, denial: Denial) -> Heard {
+    fn refuse(&mut self, env: &mut dyn Env, peer: &Accepted, denial: Denial) -> HandshakeEvent {
         self.denials.add(denial, peer.from);
         let _ = env.send(peer.conn, proof::refusal(Status::DENIED, Some(denial)));
-        Heard::Refused
+        HandshakeEvent::Refused
     }
 
     fn hear_hello(
@@ -153,10 +158,10 @@ impl Gate {
         me: &Identity,
         frame: &Frame,
         claim: SessionClaim,
-    ) -> Heard {
+    ) -> HandshakeEvent {
         let Some((greeting, status)) = me.check_caller(frame) else {
             return if self.keyring.is_open() {
-                Heard::Garbage
+                HandshakeEvent::Garbage
             } else {
                 self.refuse(env, peer, Denial::NoKey)
             };
@@ -181,7 +186,7 @@ impl Gate {
                 Status::WrongVersion
             }
         };
-        Heard::Hello(greeting, status)
+        HandshakeEvent::Hello(greeting, status)
     }
 
     /// Who a peer is by today's keyring, if it may have this role.

@@ -44,7 +44,7 @@ impl Backoff {
 
 /// How long a peer may be silent.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct Keepalive {
     /// Until it is pinged, in milliseconds.
     pub ping_after_ms: u64,
     /// From the ping until it is disconnected.
@@ -244,12 +244,12 @@ impl Link {
     }
 
     /// Pings a silent peer, and disconnects one that stays silent. `late`: this side did not run for a while.
-    pub fn watch(&mut self, env: &mut dyn Env, patience: Patience, late: bool) {
+    pub fn watch(&mut self, env: &mut dyn Env, keepalive: Keepalive, late: bool) {
         let (Stage::Greeting(conn) | Stage::Up(conn)) = self.stage else { return };
         let now = env.now();
-        match self.pinged.as_mut().map(|wait| wait.is_over(now, patience.answer_ms, late)) {
+        match self.pinged.as_mut().map(|wait| wait.is_over(now, keepalive.answer_ms, late)) {
             Some(true) => self.close(env),
-            None if now >= self.last_heard.plus_ms(patience.ping_after_ms) => {
+            None if now >= self.last_heard.plus_ms(keepalive.ping_after_ms) => {
                 self.pinged = Some(Wait::new(now));
                 // Refused when the queue is full: then the frames in it serve as well. So does a proof, which nothing may cut into.
                 if self.proving.is_none() {

@@ -14,7 +14,7 @@ const BYTES_MAX: usize = 512 << 20;
 
 /// What a message comes to.
 #[derive(Debug, PartialEq)]
-pub enum Told {
+pub enum MetaEvent {
     /// Nothing that was asked for.
     Nothing,
     /// The answer to the request with this ticket.
@@ -41,7 +41,7 @@ struct Parts {
     bytes: usize,
 }
 
-/// See the module. It outlives its connections, so that it never goes back in time.
+/// It outlives its connections, so that it never goes back in time.
 #[derive(Debug, Default)]
 pub struct MetaClient {
     /// Requests that this connection has not answered, and when they were sent.
@@ -130,40 +130,40 @@ impl MetaClient {
     }
 
     /// Takes a message of the connection.
-    pub fn take(&mut self, msg: ControlMsg) -> Told {
+    pub fn take(&mut self, msg: ControlMsg) -> MetaEvent {
         match msg {
             ControlMsg::MetaReply { ticket, reply } if self.owed.remove(&ticket).is_some() => {
-                Told::Reply(ticket, reply)
+                MetaEvent::Reply(ticket, reply)
             }
             ControlMsg::Snapshot { revision, items, more } => self.add_part(revision, items, more),
             ControlMsg::Changes { revision, changes } if self.has_snapshot => {
                 self.newest = self.newest.max(revision);
-                Told::Changes(revision, changes)
+                MetaEvent::Changes(revision, changes)
             }
-            ControlMsg::Changes { .. } | ControlMsg::Error { .. } => Told::Broken,
-            _ => Told::Nothing,
+            ControlMsg::Changes { .. } | ControlMsg::Error { .. } => MetaEvent::Broken,
+            _ => MetaEvent::Nothing,
         }
     }
 
-    fn add_part(&mut self, revision: Revision, items: Vec<KeyValue>, more: bool) -> Told {
-        let Some(parts) = &mut self.coming else { return Told::Nothing };
+    fn add_part(&mut self, revision: Revision, items: Vec<KeyValue>, more: bool) -> MetaEvent {
+        let Some(parts) = &mut self.coming else { return MetaEvent::Nothing };
         let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
         parts.count = parts.count.saturating_add(items.len());
         parts.bytes = parts.bytes.saturating_add(bytes);
         if parts.count > ITEMS_MAX || parts.bytes > BYTES_MAX {
             tracing::warn!("the snapshot of the metadata is too large");
-            return Told::Broken;
+            return MetaEvent::Broken;
         }
         parts.items.extend(items);
         if more {
-            return Told::Part;
+            return MetaEvent::Part;
         }
         if revision < self.newest {
-            return Told::Stale;
+            return MetaEvent::Stale;
         }
         let items = std::mem::take(&mut parts.items);
         (self.coming, self.has_snapshot, self.newest) = (None, true, revision);
-        Told::Snapshot(revision, items)
+        MetaEvent::Snapshot(revision, items)
     }
 }
 
@@ -180,12 +180,12 @@ mod tests {
         KeyValue { key: key.into(), value: String::new(), mod_revision: Revision(1), lease: None }
     }
 
-    fn part(client: &mut MetaClient, revision: u64, keys: &[&str], more: bool) -> Told {
+    fn part(client: &mut MetaClient, revision: u64, keys: &[&str], more: bool) -> MetaEvent {
         let items = keys.iter().map(|key| item(key)).collect();
         client.take(ControlMsg::Snapshot { revision: Revision(revision), items, more })
     }
 
-    fn changes(client: &mut MetaClient, revision: u64) -> Told {
+    fn changes(client: &mut MetaClient, revision: u64) -> MetaEvent {
         client.take(ControlMsg::Changes { revision: Revision(revision), changes: Vec::new() })
     }
 
@@ -197,20 +197,20 @@ mod tests {
     fn parts_become_one_snapshot_unless_it_is_older_than_what_was_seen() {
         let client = &mut MetaClient::new(Revision(5));
         subscribe(client);
-        assert_eq!(part(client, 4, &["/old"], false), Told::Stale);
+        assert_eq!(part(client, 4, &["/old"], false), MetaEvent::Stale);
         client.closed();
         subscribe(client);
-        assert_eq!(part(client, 6, &["/a"], true), Told::Part);
+        assert_eq!(part(client, 6, &["/a"], true), MetaEvent::Part);
         assert_eq!(
             part(client, 6, &["/b"], false),
-            Told::Snapshot(Revision(6), vec![item("/a"), item("/b")])
+            MetaEvent::Snapshot(Revision(6), vec![item("/a"), item("/b")])
         );
         subscribe(client);
-        assert_eq!(part(client, 6, &[], false), Told::Snapshot(Revision(6), Vec::new()));
-        assert_eq!(changes(client, 8), Told::Changes(Revision(8), Vec::new()));
+        assert_eq!(part(client, 6, &[], false), MetaEvent::Snapshot(Revision(6), Vec::new()));
+        assert_eq!(changes(client, 8), MetaEvent::Changes(Revision(8), Vec::new()));
         client.closed();
         subscribe(client);
-        assert_eq!(part(client, 7, &[], false), Told::Stale);
+        assert_eq!(part(client, 7, &[], false), MetaEvent::Stale);
     }
 
     #[test]
@@ -218,27 +218,27 @@ mod tests {
         for (count, bytes) in [(ITEMS_MAX - 1, 0), (0, BYTES_MAX - 2)] {
             let coming = Some(Parts { count, bytes, items: Vec::new() });
             let client = &mut MetaClient { coming, ..MetaClient::default() };
-            assert_eq!(part(client, 1, &["/a"], true), Told::Part);
-            assert_eq!(part(client, 1, &["/b"], true), Told::Broken);
-            assert_eq!(part(client, 1, &[], false), Told::Broken);
+            assert_eq!(part(client, 1, &["/a"], true), MetaEvent::Part);
+            assert_eq!(part(client, 1, &["/b"], true), MetaEvent::Broken);
+            assert_eq!(part(client, 1, &[], false), MetaEvent::Broken);
             client.closed();
             subscribe(client);
-            assert_eq!(part(client, 1, &[], false), Told::Snapshot(Revision(1), Vec::new()));
+            assert_eq!(part(client, 1, &[], false), MetaEvent::Snapshot(Revision(1), Vec::new()));
         }
     }
 
     #[test]
     fn changes_count_only_after_a_snapshot_on_the_same_connection() {
         let client = &mut MetaClient::default();
-        assert_eq!(part(client, 1, &["/unasked"], false), Told::Nothing);
+        assert_eq!(part(client, 1, &["/unasked"], false), MetaEvent::Nothing);
         subscribe(client);
-        assert_eq!(changes(client, 1), Told::Broken);
+        assert_eq!(changes(client, 1), MetaEvent::Broken);
         part(client, 1, &[], false);
         subscribe(client);
         assert!(!client.is_following());
-        assert_eq!(changes(client, 2), Told::Changes(Revision(2), Vec::new()));
+        assert_eq!(changes(client, 2), MetaEvent::Changes(Revision(2), Vec::new()));
         client.closed();
-        assert_eq!(changes(client, 3), Told::Broken);
+        assert_eq!(changes(client, 3), MetaEvent::Broken);
     }
 
     #[test]
@@ -248,9 +248,12 @@ mod tests {
         (1..=3).for_each(|ticket| client.wait_for(ticket, Mono(0)));
         client.cancel(2);
         let mut answer = |ticket| client.take(ControlMsg::MetaReply { ticket, reply: busy() });
-        assert_eq!([answer(1), answer(1), answer(2)], [Told::Reply(1, busy()), Told::Nothing, Told::Nothing]);
+        assert_eq!(
+            [answer(1), answer(1), answer(2)],
+            [MetaEvent::Reply(1, busy()), MetaEvent::Nothing, MetaEvent::Nothing]
+        );
         assert!(client.waits_for(3));
         client.closed();
-        assert_eq!(client.take(ControlMsg::MetaReply { ticket: 3, reply: busy() }), Told::Nothing);
+        assert_eq!(client.take(ControlMsg::MetaReply { ticket: 3, reply: busy() }), MetaEvent::Nothing);
     }
 }

@@ -20,8 +20,8 @@ mod wait;
 
 pub use accepted::Accepted;
 pub use cipher::{Cipher, Ciphers, MESSAGE_BYTES_MAX, TAG_BYTES};
-pub use gate::{Denials, Gate, Heard, WAITING_MAX};
+pub use gate::{Denials, Gate, HandshakeEvent, WAITING_MAX};
 pub use hello::{Greeting, Identity, Refusal, hello_frame, parse_hello};
-pub use link::{Backoff, Link, Patience, Stage};
-pub use metadata::{MetaClient, Told};
+pub use link::{Backoff, Keepalive, Link, Stage};
+pub use metadata::{MetaClient, MetaEvent};
 pub use wait::Wait;

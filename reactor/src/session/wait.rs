@@ -19,11 +19,11 @@ impl Wait {
     }
 
     /// Whether it has lasted for `patience_ms`. `late`: this side did not run for a while before `now`.
-    pub fn is_over(&mut self, now: Mono, patience_ms: u64, late: bool) -> bool {
+    pub fn is_over(&mut self, now: Mono, keepalive_ms: u64, late: bool) -> bool {
         if late && !self.spared {
             *self = Self { since: now, spared: true };
         }
-        now.since(self.since) >= patience_ms * 1_000_000
+        now.since(self.since) >= keepalive_ms * 1_000_000
     }
 }
 

@@ -4,22 +4,21 @@ use crate::{Gateway, Store};
 use s3_protocol::{Error, Op, Reply};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
-use volume_client::Setup;
+use volume_client::ClientConfig;
 use wire::ImageId;
 
 const BUFFER_BYTES: usize = 64 << 20;
 
 /// A gateway with a runtime of its own, which runs only during calls.
-// RENAME: BlockingClient
-pub struct Client {
+pub struct BlockingClient {
     store: Store,
     tasks: LocalSet,
     runtime: Runtime,
 }
 
-impl Client {
+impl BlockingClient {
     /// Creates the client. It connects to the cluster with the first call.
-    pub fn connect(setup: &Setup, image: ImageId) -> Result<Self, volume_client::Error> {
+    pub fn connect(setup: &ClientConfig, image: ImageId) -> Result<Self, volume_client::Error> {
         let runtime =
             Builder::new_current_thread().enable_all().build().map_err(volume_client::Error::transport)?;
         let gateway = Gateway::start(setup, BUFFER_BYTES)?;

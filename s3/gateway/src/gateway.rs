@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::io::{Interest, unix::AsyncFd};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, Sleep, sleep};
-use volume_client::{Hub, Protocol, Setup, WaitMode};
+use volume_client::{ClientConfig, Hub, Protocol, WaitMode};
 use wire::ImageId;
 
 /// How often idle images are closed, and reservations are checked for renewal.
@@ -23,10 +23,9 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The protocol of stores, as the hub needs it.
 #[derive(Clone, Copy, Debug)]
-// RENAME: StoreProtocol
-pub struct Stores;
+pub struct StoreProtocol;
 
-impl Protocol for Stores {
+impl Protocol for StoreProtocol {
     type Call = Call;
     type Reply = Reply;
     type Error = Error;
@@ -40,7 +39,7 @@ impl Protocol for Stores {
 }
 
 pub(crate) struct ThreadState {
-    hub: RefCell<Hub<Stores>>,
+    hub: RefCell<Hub<StoreProtocol>>,
     pub buffers: BufferPool,
     /// The waker of the task that drives the hub, while that sleeps.
     driver: Cell<Option<Waker>>,
@@ -56,7 +55,7 @@ impl ThreadState {
     }
 
     /// Lends the hub. What is submitted to it goes out in one batch, after the other ready tasks have run.
-    pub(crate) fn with_hub<R>(&self, call: impl FnOnce(&mut Hub<Stores>) -> R) -> R {
+    pub(crate) fn with_hub<R>(&self, call: impl FnOnce(&mut Hub<StoreProtocol>) -> R) -> R {
         self.wake_driver();
         call(&mut self.hub.borrow_mut())
     }
@@ -82,7 +81,7 @@ pub struct Gateway {
 
 impl Gateway {
     /// Creates a gateway with this much memory for data, which is allocated when first used. Nothing happens unless `drive` runs.
-    pub fn start(setup: &Setup, buffer_bytes: usize) -> Result<Self, volume_client::Error> {
+    pub fn start(setup: &ClientConfig, buffer_bytes: usize) -> Result<Self, volume_client::Error> {
         let thread = ThreadState {
             hub: RefCell::new(Hub::start(setup)?),
             buffers: BufferPool::new(buffer_bytes)?,
@@ -97,7 +96,7 @@ impl Gateway {
         stores.entry(image).or_insert_with(|| Store::new(self.thread.clone(), image)).clone()
     }
 
-    pub fn with_hub<R>(&self, call: impl FnOnce(&mut Hub<Stores>) -> R) -> R {
+    pub fn with_hub<R>(&self, call: impl FnOnce(&mut Hub<StoreProtocol>) -> R) -> R {
         self.thread.with_hub(call)
     }
 
@@ -112,7 +111,7 @@ impl Gateway {
     /// Drives the hub until its event loop fails. `each_turn` is called whenever the hub is woken, also by another thread.
     pub async fn drive(
         &self,
-        mut each_turn: impl FnMut(&mut Hub<Stores>),
+        mut each_turn: impl FnMut(&mut Hub<StoreProtocol>),
     ) -> Result<(), volume_client::Error> {
         let event_fd = self.register_event_fd()?;
         let mut timer = pin!(sleep(MAINTENANCE_INTERVAL));
@@ -163,7 +162,7 @@ impl Gateway {
         registered.map_err(volume_client::Error::transport)
     }
 
-    fn maintain(&self, hub: &mut Hub<Stores>, now: Instant) {
+    fn maintain(&self, hub: &mut Hub<StoreProtocol>, now: Instant) {
         hub.prune_routes(|hub, volume| hub.catalog().is_gone(volume.image), Error::NoSuchStore);
 
         self.stores.borrow_mut().retain(|image, store| {

@@ -5,7 +5,7 @@ use crate::store::{join, with_timeout};
 use client::{AdminDone, AdminError, ImageHandle, IoError, OpenMode};
 use placement::files::Kind;
 use reactor::IoBuf;
-use s3_protocol::{Begin, Begun, Error, Op};
+use s3_protocol::{BeginReply, BeginRequest, Error, Op};
 use std::cell::Cell;
 use std::ptr::NonNull;
 use std::time::Duration;
@@ -96,7 +96,7 @@ impl Store {
             // Only the leader says which generation counts: a restore of the metadata can bring back an earlier one.
             let mark = match direction {
                 IoDirection::Write => self.renew_reservations().await?,
-                IoDirection::Read => self.call::<Begun>(Op::Begin(Begin::default())).await?.mark,
+                IoDirection::Read => self.call::<BeginReply>(Op::Begin(BeginRequest::default())).await?.mark,
             };
             if mark.generation != generation {
                 return Ok(None);

@@ -1,6 +1,6 @@
 //! `s3_gateway`: the stores of a cluster, for one thread that runs Tokio with a `LocalSet`.
 //!
-//! A [`Gateway`] drives the thread's hub, through which a [`Store`] calls its leader. A [`Writer`] and a [`Reader`] move an object's
+//! A [`Gateway`] drives the thread's hub, through which a [`Store`] calls its leader. A [`ObjectWriter`] and a [`ObjectReader`] move an object's
 //! data to and from the primaries of the store's image (`image`), in chunks from one arena (`buffers`). New data goes to addresses
 //! that the thread has reserved (`reservations`).
 
@@ -13,19 +13,19 @@ mod reservations;
 mod store;
 mod writer;
 
-pub use blocking::Client;
-pub use gateway::{Gateway, Stores};
-pub use reader::{Piece, Reader};
+pub use blocking::BlockingClient;
+pub use gateway::{Gateway, StoreProtocol};
+pub use reader::{ObjectChunk, ObjectReader};
 pub use store::Store;
-pub use volume_client::Setup;
-pub use writer::Writer;
+pub use volume_client::ClientConfig;
+pub use writer::ObjectWriter;
 
 use placement::files::Kind;
 use volume::Findings;
 
 /// Checks the store's snapshot `NAME@SNAPSHOT` in the calling thread, as `s3::check_with_policies` does.
 pub fn check(
-    setup: &Setup,
+    setup: &ClientConfig,
     snapshot: &str,
     visit_policy: &mut dyn FnMut(&str, &str),
     is_cancelled: impl Fn() -> bool + Clone + 'static,

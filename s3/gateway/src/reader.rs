@@ -7,7 +7,9 @@ use crate::Store;
 use crate::image::{IoDirection, IoOutcome};
 use crate::store::{join, with_timeout};
 use reactor::IoBuf;
-use s3_protocol::{Begun, Error, Mark, Name, Op, PAGE_MAX, PART_BYTES_MIN, Part, PartsFrom, UploadId};
+use s3_protocol::{
+    BeginReply, Error, GarbageMark, ObjectName, Op, PAGE_MAX, PART_BYTES_MIN, Part, PartsFrom, UploadId,
+};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
@@ -15,19 +17,18 @@ use volume::Range;
 use wire::BLOCK_BYTES;
 
 /// Some bytes of an object.
-// RENAME: ObjectChunk
-pub struct Piece {
+pub struct ObjectChunk {
     buf: IoBuf,
     consumed: usize,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for ObjectChunk {
     fn as_ref(&self) -> &[u8] {
         self.buf.as_slice().get(self.consumed..).unwrap_or(&[])
     }
 }
 
-impl bytes::Buf for Piece {
+impl bytes::Buf for ObjectChunk {
     fn remaining(&self) -> usize {
         self.as_ref().len()
     }
@@ -44,13 +45,13 @@ impl bytes::Buf for Piece {
 /// The version that is read, as it was when the leader found it.
 struct SourceVersion {
     store: Store,
-    name: Name,
+    name: ObjectName,
     number: u64,
-    mark: Mark,
+    mark: GarbageMark,
 }
 
 impl SourceVersion {
-    async fn read_chunk(self: Rc<Self>, address: u64, buf: IoBuf) -> Result<Piece, Error> {
+    async fn read_chunk(self: Rc<Self>, address: u64, buf: IoBuf) -> Result<ObjectChunk, Error> {
         let store = &self.store;
         loop {
             let image =
@@ -64,7 +65,7 @@ impl SourceVersion {
             let op = Op::IsIntact { name: self.name.clone(), number: self.number, mark: self.mark };
             store.call::<()>(op).await?;
         }
-        Ok(Piece { buf, consumed: 0 })
+        Ok(ObjectChunk { buf, consumed: 0 })
     }
 }
 
@@ -86,18 +87,17 @@ struct UnmappedRange {
 }
 
 /// Reads a range of an object in order, with read-ahead.
-// RENAME: ObjectReader
-pub struct Reader {
+pub struct ObjectReader {
     source: Rc<SourceVersion>,
     unmapped: Option<UnmappedRange>,
     /// The addresses that are still to be read. No range is empty.
     addresses: VecDeque<Range>,
-    in_flight: VecDeque<JoinHandle<Result<Piece, Error>>>,
+    in_flight: VecDeque<JoinHandle<Result<ObjectChunk, Error>>>,
 }
 
 impl Store {
     /// Returns a reader for these bytes of the object that the leader has found.
-    pub fn reader(&self, lookup: &Begun, range: Range) -> Result<Reader, Error> {
+    pub fn reader(&self, lookup: &BeginReply, range: Range) -> Result<ObjectReader, Error> {
         let bucket = lookup.bucket.as_ref().ok_or(Error::NoSuchKey)?;
         let object = lookup.object.as_ref().ok_or(Error::NoSuchKey)?;
         if range.end > object.entry.size {
@@ -106,11 +106,11 @@ impl Store {
 
         let source = SourceVersion {
             store: self.clone(),
-            name: Name::new(bucket.id, &object.entry.key),
+            name: ObjectName::new(bucket.id, &object.entry.key),
             number: object.content.number,
             mark: lookup.mark,
         };
-        let mut reader = Reader {
+        let mut reader = ObjectReader {
             source: Rc::new(source),
             unmapped: None,
             addresses: VecDeque::new(),
@@ -127,9 +127,9 @@ impl Store {
     }
 }
 
-impl Reader {
+impl ObjectReader {
     /// Returns the next bytes, or `None` after the last. After an error, further bytes must not be taken for the object's.
-    pub async fn next(&mut self) -> Result<Option<Piece>, Error> {
+    pub async fn next(&mut self) -> Result<Option<ObjectChunk>, Error> {
         self.map_parts().await?;
         self.read_ahead().await?;
 
@@ -150,7 +150,7 @@ impl Reader {
             let limit = parts_max.min(PAGE_MAX.into()) as u32;
 
             let page_start = range.start;
-            let op = Op::Parts { upload: *upload, from: PartsFrom::Offset(page_start), most: limit };
+            let op = Op::Parts { upload: *upload, from: PartsFrom::Offset(page_start), limit: limit };
             for part in self.source.store.call::<Vec<Part>>(op).await? {
                 let end = range.end.min(part.offset + part.size);
                 if (part.offset..end).contains(&range.start) {

@@ -5,7 +5,7 @@
 
 use crate::Store;
 use crate::store::with_timeout;
-use s3_protocol::{Error, Extent, LEASE_MS, Mark, Op, Reply, Reservation};
+use s3_protocol::{Error, Extent, GarbageMark, LEASE_MS, Op, Reply, ReservationId};
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -21,7 +21,7 @@ const BLOCK_BYTES: u64 = wire::BLOCK_BYTES as u64;
 const OBJECT_BYTES: u64 = wire::OBJECT_BYTES as u64;
 
 pub(crate) struct ReservationLease {
-    id: Reservation,
+    id: ReservationId,
     /// The generation of the volume in which the addresses were reserved.
     pub generation: u64,
     pub is_lost: Cell<bool>,
@@ -117,7 +117,7 @@ impl Store {
     async fn reserve(&self, len: u64) -> Result<Allocation, Error> {
         // The id has to fit into SQLite's signed integers, and 0 stands for no reservation.
         let random = self.thread().with_hub(|hub| hub.event_loop.with(|_, env| env.random()));
-        let id = Reservation((random >> 1) | 1);
+        let id = ReservationId((random >> 1) | 1);
 
         let reply = self.call_untyped(Op::Reserve { reservation: id, len }).await?;
         let Reply::Reserved { address, mark } = reply else { return Err(Error::Unsupported) };
@@ -128,7 +128,7 @@ impl Store {
     }
 
     /// Renews all leases, and returns the leader's current mark.
-    pub(crate) async fn renew_reservations(&self) -> Result<Mark, Error> {
+    pub(crate) async fn renew_reservations(&self) -> Result<GarbageMark, Error> {
         let leases = self.state.reservations.prune_leases();
         let ids = leases.iter().map(|lease| lease.id).collect();
 

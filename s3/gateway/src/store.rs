@@ -82,7 +82,7 @@ impl Store {
         let mut parts: Vec<Part> = Vec::new();
         loop {
             let from = PartsFrom::After(parts.last().map_or(0, |part| part.number));
-            let page: Vec<Part> = self.call(Op::Parts { upload, from, most: PAGE_MAX }).await?;
+            let page: Vec<Part> = self.call(Op::Parts { upload, from, limit: PAGE_MAX }).await?;
 
             let is_last_page = page.len() < PAGE_MAX as usize || parts.len() >= PARTS_MAX as usize;
             parts.extend(page);

@@ -43,8 +43,7 @@ impl PartialChunk {
 }
 
 /// Writes one object or part. Dropping it before a successful `commit` gives its addresses back.
-// RENAME: ObjectWriter
-pub struct Writer {
+pub struct ObjectWriter {
     store: Store,
     /// `None` for an empty object, and after the commit.
     allocation: Option<Allocation>,
@@ -59,14 +58,14 @@ pub struct Writer {
 
 impl Store {
     /// Returns a writer for at most this many bytes.
-    pub async fn writer(&self, bytes_max: u64) -> Result<Writer, Error> {
+    pub async fn writer(&self, bytes_max: u64) -> Result<ObjectWriter, Error> {
         let allocation = match bytes_max {
             0 => None,
             1..=PART_BYTES_MAX => Some(self.allocate(bytes_max).await?),
             _ => return Err(Error::TooLarge),
         };
 
-        Ok(Writer {
+        Ok(ObjectWriter {
             store: self.clone(),
             allocation,
             bytes_max,
@@ -100,7 +99,7 @@ async fn write_chunk(
     }
 }
 
-impl Writer {
+impl ObjectWriter {
     /// Copies the next bytes. It waits only while too much is in flight.
     pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         let buffered = self.chunk.as_ref().map_or(0, |chunk| chunk.filled);
@@ -187,7 +186,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for ObjectWriter {
     fn drop(&mut self) {
         let Some(allocation) = self.allocation.take() else { return };
         let store = self.store.clone();

@@ -5,7 +5,9 @@ use crate::context::RequestContext;
 use crate::error::{ErrorCode, Result, S3Error, access_denied, ensure};
 use crate::response::Response;
 use crate::xml::{Element, XmlWriter};
-use s3_protocol::{Begin, DOCUMENT_BYTES_MAX, Error, Op, POLICY, Setting, Versioning, is_bucket_name};
+use s3_protocol::{
+    BeginRequest, BucketSetting, DOCUMENT_BYTES_MAX, Error, Op, POLICY, Versioning, is_bucket_name,
+};
 
 /// Refuses every setting of a new bucket but its location. A store has one location, whatever clients call it.
 fn check_configuration(configuration: &Element) -> Result<()> {
@@ -50,7 +52,8 @@ pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
         Ok(()) => Ok(response),
         // Another request won the race, perhaps from another thread of the same client.
         Err(Error::Exists) => {
-            let begun = ctx.endpoint.begin(Begin { bucket: Some(name), ..Begin::default() }).await?;
+            let begun =
+                ctx.endpoint.begin(BeginRequest { bucket: Some(name), ..BeginRequest::default() }).await?;
             match begun.bucket {
                 Some(bucket) if bucket.owner == key.user && (bucket.is_lockable || !is_lockable) => {
                     Ok(response)
@@ -79,7 +82,7 @@ pub(crate) fn location() -> Response {
     Response::xml(XmlWriter::new("LocationConstraint"))
 }
 
-pub(crate) async fn apply_setting(ctx: &RequestContext, setting: Setting) -> Result<()> {
+pub(crate) async fn apply_setting(ctx: &RequestContext, setting: BucketSetting) -> Result<()> {
     ctx.call(Op::SetBucket { bucket: ctx.bucket()?.id, setting }).await
 }
 
@@ -104,7 +107,7 @@ pub(crate) async fn put_versioning(ctx: &mut RequestContext) -> Result<Response>
     let is_enabled = configuration.switch("Status", "Enabled", "Suspended")?;
     drop(configuration);
 
-    apply_setting(ctx, Setting::Versioning(is_enabled)).await?;
+    apply_setting(ctx, BucketSetting::Versioning(is_enabled)).await?;
     Ok(Response::ok())
 }
 
@@ -119,7 +122,7 @@ pub(crate) fn get_document(ctx: &RequestContext, name: &str, if_missing: ErrorCo
 
 /// Stores one of the bucket's documents, or removes it if there is no text.
 pub(crate) async fn set_document(ctx: &RequestContext, name: &str, text: Option<String>) -> Result<()> {
-    apply_setting(ctx, Setting::Document { name: name.to_owned(), text, was: None }).await
+    apply_setting(ctx, BucketSetting::Document { name: name.to_owned(), text, was: None }).await
 }
 
 /// Serializes a validated configuration as it is stored and returned. It consumes the tree, to free its memory early.

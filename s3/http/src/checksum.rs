@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use crc_fast::CrcAlgorithm;
 use md5::{Digest, Md5};
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
-use s3_protocol::{Algorithm, Checksum, Data, Etag, Extent, Part};
+use s3_protocol::{Algorithm, Checksum, Etag, Extent, ObjectData, Part};
 
 const MD5_BYTES: usize = 16;
 /// The part count of data that does not consist of parts.
@@ -203,8 +203,8 @@ pub(crate) struct VerifiedDigests {
 }
 
 impl VerifiedDigests {
-    pub fn data(&self, extent: Extent) -> Data {
-        Data { extent, md5: self.md5, checksum: self.checksum.clone() }
+    pub fn data(&self, extent: Extent) -> ObjectData {
+        ObjectData { extent, md5: self.md5, checksum: self.checksum.clone() }
     }
 
     pub fn etag(&self) -> QuotedEtag {

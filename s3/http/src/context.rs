@@ -8,9 +8,9 @@ use crate::payload::{Payload, RequestBody};
 use crate::request::Request;
 use crate::signature::SignatureChain;
 use crate::xml::{Element, malformed};
-use s3_protocol::{AccessKey, Begun, Bucket, Details, Error, Name, Object, Op, Reply, VersionId};
+use s3_protocol::{AccessKey, BeginReply, Bucket, Details, Error, Object, ObjectName, Op, Reply, VersionId};
 use std::rc::Rc;
-use support_http::Link;
+use support_http::ConnectionState;
 
 /// The sender of a request whose signature has been verified.
 pub(crate) struct Signer {
@@ -23,19 +23,19 @@ pub(crate) struct Signer {
 /// The resource of an action: the request's own bucket or object, the source of a copy, or one of many objects to delete.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
-    pub begun: &'a Begun,
+    pub begun: &'a BeginReply,
     pub key: &'a str,
     pub version: Option<VersionId>,
 }
 
 pub(crate) struct RequestContext {
     pub endpoint: Rc<Endpoint>,
-    pub link: Rc<Link>,
+    pub link: Rc<ConnectionState>,
     pub id: String,
     pub request: Request,
     pub body: RequestBody,
     /// The leader's view of the access key, bucket and object when the request began.
-    pub begun: Begun,
+    pub begun: BeginReply,
     pub version: Option<VersionId>,
     /// An anonymous request has no signer.
     pub signer: Option<Signer>,
@@ -48,7 +48,7 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     pub fn new(
         endpoint: Rc<Endpoint>,
-        link: Rc<Link>,
+        link: Rc<ConnectionState>,
         id: String,
         request: Request,
         body: RequestBody,
@@ -59,7 +59,7 @@ impl RequestContext {
             id,
             request,
             body,
-            begun: Begun::default(),
+            begun: BeginReply::default(),
             version: None,
             signer: None,
             chain: None,
@@ -77,8 +77,8 @@ impl RequestContext {
         self.begun.bucket.as_ref().ok_or_else(missing)
     }
 
-    pub fn object_name(&self) -> Result<Name> {
-        Ok(Name::new(self.bucket()?.id, &self.request.key))
+    pub fn object_name(&self) -> Result<ObjectName> {
+        Ok(ObjectName::new(self.bucket()?.id, &self.request.key))
     }
 
     pub fn target(&self) -> Target<'_> {

@@ -11,15 +11,15 @@ use crate::response::{Response, with_keepalive};
 use crate::time::Iso;
 use crate::write::{NewPart, open_writer, precheck_condition};
 use crate::xml::XmlWriter;
-use s3_gateway::{Reader, Writer};
-use s3_protocol::{Begin, Begun, Error, Object, Op, POLICY, Stored, VersionId};
+use s3_gateway::{ObjectReader, ObjectWriter};
+use s3_protocol::{BeginReply, BeginRequest, Error, Object, Op, POLICY, StoredVersion, VersionId};
 use std::ops::Range;
 
 const SOURCE_VERSION: &str = "x-amz-copy-source-version-id";
 
 /// A version that the sender may read, and that meets the conditions.
 struct CopySource {
-    begun: Begun,
+    begun: BeginReply,
     object: Object,
     version: Option<VersionId>,
 }
@@ -74,7 +74,7 @@ async fn open_source(ctx: &RequestContext) -> Result<CopySource> {
     let header = ctx.request.header("x-amz-copy-source").unwrap_or("");
     let SourceName { bucket, key, version } = parse_source_name(header)?;
 
-    let begin = Begin {
+    let begin = BeginRequest {
         access_key: None,
         bucket: Some(bucket),
         documents: vec![POLICY.to_owned(), PUBLIC_ACCESS_BLOCK.to_owned()],
@@ -104,8 +104,8 @@ async fn open_source(ctx: &RequestContext) -> Result<CopySource> {
 }
 
 async fn copy_data(
-    mut reader: Reader,
-    writer: &mut Writer,
+    mut reader: ObjectReader,
+    writer: &mut ObjectWriter,
     kind: Option<ChecksumKind>,
 ) -> Result<VerifiedDigests> {
     let mut digests = Digests::new(kind);
@@ -171,7 +171,7 @@ pub(crate) async fn object(ctx: &mut RequestContext) -> Result<Response> {
 
     let copy = async move {
         let digests = copy_data(reader, &mut writer, kind).await?;
-        let stored: Stored =
+        let stored: StoredVersion =
             writer.commit(|extent| Op::Put { name, data: digests.data(extent), details, condition }).await?;
 
         let mut xml = result_xml("CopyObjectResult", &digests, stored.modified_ms);

@@ -5,7 +5,7 @@ use crate::context::RequestContext;
 use crate::error::{ErrorCode, Result, ensure};
 use crate::response::Response;
 use crate::xml::{Element, malformed};
-use s3_protocol::Begin;
+use s3_protocol::BeginRequest;
 
 pub(crate) const DOCUMENT: &str = "cors";
 const RULES_MAX: usize = 100;
@@ -136,10 +136,10 @@ pub(crate) async fn preflight(ctx: &mut RequestContext) -> Result<Response> {
         return Err(ErrorCode::BadRequest.error("OPTIONS needs Origin and Access-Control-Request-Method"));
     }
 
-    let begin = Begin {
+    let begin = BeginRequest {
         bucket: Some(ctx.request.bucket.clone()),
         documents: vec![DOCUMENT.to_owned()],
-        ..Begin::default()
+        ..BeginRequest::default()
     };
     ctx.begun = ctx.endpoint.begin(begin).await?;
     ctx.bucket()?;

@@ -7,14 +7,14 @@ use crate::request::check_key;
 use crate::response::Response;
 use crate::xml::{Element, XmlWriter, malformed};
 use futures_util::stream::{self, StreamExt};
-use s3_protocol::{Condition, Deleted, Error, Name, Op};
+use s3_protocol::{Condition, DeletedVersion, Error, ObjectName, Op};
 
 const OBJECTS_MAX: usize = 1000;
 /// How many deletions of one request are at the leader at once. They are enough to share a commit.
 const IN_FLIGHT_MAX: usize = 128;
 
-async fn delete(ctx: &RequestContext, target: Target<'_>, condition: Condition) -> Result<Deleted> {
-    let name = Name::new(ctx.bucket()?.id, target.key);
+async fn delete(ctx: &RequestContext, target: Target<'_>, condition: Condition) -> Result<DeletedVersion> {
+    let name = ObjectName::new(ctx.bucket()?.id, target.key);
     let bypasses_governance = ctx.bypasses_governance(target)?;
     ctx.call(Op::Delete { name, version: target.version, condition, bypasses_governance }).await
 }
@@ -68,7 +68,7 @@ pub fn parse(root: Element) -> Result<DeleteRequest> {
     })
 }
 
-async fn authorize_and_delete(ctx: &RequestContext, object: &ObjectIdentifier) -> Result<Deleted> {
+async fn authorize_and_delete(ctx: &RequestContext, object: &ObjectIdentifier) -> Result<DeletedVersion> {
     check_key(&object.key)?;
     let version = match &object.version {
         Some(text) => Some(text.parse().map_err(|_| Error::NoSuchVersion)?),
@@ -95,7 +95,7 @@ fn write_error(xml: &mut XmlWriter, object: &ObjectIdentifier, error: &S3Error) 
     xml.close("Error");
 }
 
-fn write_deleted(xml: &mut XmlWriter, object: &ObjectIdentifier, deleted: &Deleted) {
+fn write_deleted(xml: &mut XmlWriter, object: &ObjectIdentifier, deleted: &DeletedVersion) {
     xml.open("Deleted");
     xml.element("Key", &object.key);
     xml.optional("VersionId", object.version.as_ref());

@@ -8,7 +8,9 @@ use crate::request::{Request, encode};
 use crate::response::Response;
 use crate::tags;
 use crate::time::{self, parse_http, parse_iso};
-use s3_protocol::{Begun, Condition, Details, Etag, Expiry, Match, Stored, VersionId, Versioning};
+use s3_protocol::{
+    BeginReply, Condition, Details, Etag, EtagMatch, Expiry, StoredVersion, VersionId, Versioning,
+};
 use std::fmt;
 
 /// The headers that are stored with an object, besides `x-amz-meta-*`. A download can override each.
@@ -122,11 +124,11 @@ fn bare_etag(etag: &str) -> &str {
     etag.trim().trim_start_matches("W/").trim_matches('"')
 }
 
-pub(crate) fn parse_match(text: &str) -> Match {
+pub(crate) fn parse_match(text: &str) -> EtagMatch {
     if bare_etag(text) == "*" {
-        return Match::Any;
+        return EtagMatch::Any;
     }
-    Match::OneOf(text.split(',').map(|etag| bare_etag(etag).to_owned()).collect())
+    EtagMatch::OneOf(text.split(',').map(|etag| bare_etag(etag).to_owned()).collect())
 }
 
 /// Parses a time in either format into seconds since 1970.
@@ -146,7 +148,7 @@ pub(crate) fn write_condition(request: &Request) -> Result<Condition> {
 
 impl Response {
     /// Names the version that was read, unless the bucket has never had versioning.
-    pub fn version(self, header: &'static str, begun: &Begun, version: VersionId) -> Self {
+    pub fn version(self, header: &'static str, begun: &BeginReply, version: VersionId) -> Self {
         let has_versions = begun.bucket.as_ref().is_some_and(|bucket| bucket.versioning != Versioning::Off);
         if has_versions { self.header(header, version) } else { self }
     }
@@ -166,7 +168,7 @@ impl Response {
     }
 
     /// Describes the version that was written.
-    pub fn stored(mut self, stored: &Stored) -> Self {
+    pub fn stored(mut self, stored: &StoredVersion) -> Self {
         if stored.version != VersionId::NULL {
             self = self.header("x-amz-version-id", stored.version);
         }

@@ -3,7 +3,7 @@
 use crate::bounds::{MemoCache, MemoryReservation};
 use crate::context::{RequestContext, Signer};
 use crate::error::{ErrorCode, Result, S3Error};
-use crate::metrics::Counts;
+use crate::metrics::EndpointCounters;
 use crate::payload::RequestBody;
 use crate::permissions::PUBLIC_ACCESS_BLOCK;
 use crate::policy::Policy;
@@ -16,12 +16,12 @@ use hyper::Method;
 use hyper::body::Incoming;
 use ring::rand::{SystemRandom, generate};
 use s3_gateway::Store;
-use s3_protocol::{Begin, Begun, Error, Op, POLICY};
+use s3_protocol::{BeginReply, BeginRequest, Error, Op, POLICY};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use support_http::{Link, RejectReason, Site, Tls};
+use support_http::{ConnectionState, RejectReason, RequestHandler, Tls};
 use tokio::time::{Instant, timeout};
 
 /// No bucket can have this name.
@@ -33,7 +33,7 @@ const HEALTH_TIME: Duration = Duration::from_secs(8);
 pub struct Endpoint {
     pub(crate) store: Store,
     pub(crate) tls: Option<Tls>,
-    pub(crate) counters: Arc<Counts>,
+    pub(crate) counters: Arc<EndpointCounters>,
     pub(crate) signing_keys: MemoCache<ring::hmac::Key>,
     pub(crate) policies: MemoCache<Result<Policy>>,
     pub(crate) cors: MemoCache<Result<Vec<cors::CorsRule>>>,
@@ -44,7 +44,12 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// For each of the domains, a request to the host `BUCKET.DOMAIN` addresses that bucket.
-    pub fn new(store: Store, domains: Vec<String>, tls: Option<Tls>, counters: Arc<Counts>) -> Self {
+    pub fn new(
+        store: Store,
+        domains: Vec<String>,
+        tls: Option<Tls>,
+        counters: Arc<EndpointCounters>,
+    ) -> Self {
         let first_request_id = match generate(&SystemRandom::new()) {
             Ok(random) => u64::from_le_bytes(random.expose()),
             // The ids only serve to find requests in the log, so any start will do.
@@ -64,7 +69,7 @@ impl Endpoint {
         }
     }
 
-    pub(crate) async fn begin(&self, begin: Begin) -> Result<Begun, Error> {
+    pub(crate) async fn begin(&self, begin: BeginRequest) -> Result<BeginReply, Error> {
         let begun = self.store.call(Op::Begin(begin)).await?;
         self.last_leader_reply.set(Some(Instant::now()));
         Ok(begun)
@@ -72,7 +77,7 @@ impl Endpoint {
 
     async fn health(&self) -> Result<Response> {
         if self.last_leader_reply.get().is_none_or(|time| time.elapsed() > HEALTH_TIME) {
-            let probe = self.begin(Begin::default());
+            let probe = self.begin(BeginRequest::default());
             timeout(HEALTH_TIME, probe).await.map_err(|_| Error::Unavailable)??;
         }
         Ok(Response::text("text/plain", "ok\n".into()))
@@ -85,7 +90,7 @@ impl Endpoint {
     }
 }
 
-impl Site for Endpoint {
+impl RequestHandler for Endpoint {
     type Body = Body;
 
     fn tls(&self) -> Option<&Tls> {
@@ -95,7 +100,7 @@ impl Site for Endpoint {
     async fn respond(
         self: Rc<Self>,
         request: hyper::Request<Incoming>,
-        link: Rc<Link>,
+        link: Rc<ConnectionState>,
     ) -> hyper::Response<Body> {
         let id = self.next_request_id();
         let (head, body) = request.into_parts();
@@ -197,7 +202,7 @@ async fn authenticate(ctx: &mut RequestContext, operation: Operation) -> Result<
         return Err(ErrorCode::InvalidArgument.error("this operation takes no versionId"));
     }
 
-    let begin = Begin {
+    let begin = BeginRequest {
         access_key: authorization.as_ref().map(|authorization| authorization.access_key.to_owned()),
         bucket: non_empty(&request.bucket),
         documents: needed_documents(request, operation),

@@ -15,8 +15,8 @@ use crate::xml::{Element, XmlWriter};
 use crate::{tags, write};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::StatusCode;
-use s3_gateway::Writer;
-use s3_protocol::{Begin, Condition, Error, Op, Stored};
+use s3_gateway::ObjectWriter;
+use s3_protocol::{BeginRequest, Condition, Error, Op, StoredVersion};
 use std::ops::RangeInclusive;
 
 const SIGNATURE_FIELDS: [&str; 4] = ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature"];
@@ -66,7 +66,7 @@ async fn authenticate(ctx: &mut RequestContext, fields: &Fields) -> Result<Range
         );
     };
 
-    let begin = Begin { access_key: Some(access_key.to_owned()), ..Begin::default() };
+    let begin = BeginRequest { access_key: Some(access_key.to_owned()), ..BeginRequest::default() };
     let begun = ctx.endpoint.begin(begin).await?;
     let key = begun.access_key.ok_or(Error::NoSuchAccessKey)?;
 
@@ -138,7 +138,7 @@ async fn receive_file(
     form: &mut FormDecoder,
     sizes: &RangeInclusive<u64>,
     digests: &mut Digests,
-    writer: &mut Writer,
+    writer: &mut ObjectWriter,
 ) -> Result<()> {
     let mut size = 0;
     // The start of the file may have arrived with the fields.
@@ -217,7 +217,7 @@ fn success_response(
     ctx: &RequestContext,
     fields: &Fields,
     digests: &VerifiedDigests,
-    stored: &Stored,
+    stored: &StoredVersion,
 ) -> Response {
     let etag = digests.etag().to_string();
     let mut response = digests.response().stored(stored).header("location", object_url(ctx));

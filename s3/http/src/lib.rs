@@ -38,8 +38,8 @@ mod write;
 mod xml;
 
 pub use endpoint::Endpoint;
-pub use metrics::{Counts, Figures};
-pub use policy::policy_flaw;
+pub use metrics::{EndpointCounters, EndpointStats};
+pub use policy::policy_error;
 
 /// The decoders of untrusted input, for the fuzzer (`sim/decoders`).
 pub mod internals {

@@ -7,7 +7,7 @@ use crate::response::Response;
 use crate::tags;
 use crate::time::parse_iso;
 use crate::xml::{Element, malformed};
-use s3_protocol::{DAY_MS, RULES_MAX, Rule, Setting};
+use s3_protocol::{BucketSetting, DAY_MS, RULES_MAX, Rule};
 use std::collections::BTreeSet;
 
 const DOCUMENT: &str = "lifecycle";
@@ -166,7 +166,8 @@ pub(crate) async fn put(ctx: &mut RequestContext) -> Result<Response> {
     let text = serialize_document("LifecycleConfiguration", configuration)?;
     let minimum = ctx.request.header(MINIMUM_SIZE).filter(|value| MINIMUM_SIZES.contains(value));
 
-    apply_setting(ctx, Setting::Lifecycle { rules, name: DOCUMENT.to_owned(), text: Some(text) }).await?;
+    apply_setting(ctx, BucketSetting::Lifecycle { rules, name: DOCUMENT.to_owned(), text: Some(text) })
+        .await?;
     set_document(ctx, MINIMUM_SIZE, minimum.map(str::to_owned)).await?;
     Ok(Response::ok().header(MINIMUM_SIZE, minimum.unwrap_or(DEFAULT_MINIMUM_SIZE)))
 }
@@ -178,7 +179,7 @@ pub(crate) fn get(ctx: &RequestContext) -> Result<Response> {
 }
 
 pub(crate) async fn delete(ctx: &RequestContext) -> Result<Response> {
-    let no_rules = Setting::Lifecycle { rules: Vec::new(), name: DOCUMENT.to_owned(), text: None };
+    let no_rules = BucketSetting::Lifecycle { rules: Vec::new(), name: DOCUMENT.to_owned(), text: None };
     apply_setting(ctx, no_rules).await?;
     Ok(Response::no_content())
 }

@@ -7,7 +7,7 @@ use crate::response::Response;
 use crate::time::Iso;
 use crate::xml::{XmlWriter, is_forbidden};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use s3_protocol::{BUCKETS_MAX, Bucket, Entry, Listed, Listing, Op, PAGE_MAX, Page};
+use s3_protocol::{BUCKETS_MAX, Bucket, Entry, ListPage, ListQuery, ListScope, Op, PAGE_MAX};
 
 /// A continuation token holds the name after which the next page begins.
 fn encode_token(after: &str) -> String {
@@ -30,14 +30,14 @@ fn decode_token(request: &Request) -> Result<Option<String>> {
 struct KeyListing<'a> {
     request: &'a Request,
     is_url_encoded: bool,
-    page: Page,
+    page: ListPage,
     limit: u32,
 }
 
 impl<'a> KeyListing<'a> {
     async fn fetch(
         ctx: &'a RequestContext,
-        what: Listed,
+        what: ListScope,
         after: &str,
         limit_parameter: &str,
     ) -> Result<Self> {
@@ -52,15 +52,15 @@ impl<'a> KeyListing<'a> {
             None => PAGE_MAX,
         };
 
-        let listing = Listing {
+        let listing = ListQuery {
             bucket: ctx.bucket()?.id,
-            what,
+            scope: what,
             prefix: request.parameter_or_empty("prefix").to_owned(),
             delimiter: request.parameter_or_empty("delimiter").to_owned(),
             after: after.to_owned(),
-            most: limit,
+            limit: limit,
         };
-        let page = if limit > 0 { ctx.call(Op::List(listing)).await? } else { Page::default() };
+        let page = if limit > 0 { ctx.call(Op::List(listing)).await? } else { ListPage::default() };
 
         Ok(Self { request, is_url_encoded, page, limit })
     }
@@ -129,7 +129,7 @@ impl<'a> KeyListing<'a> {
 pub(crate) async fn objects(ctx: &RequestContext) -> Result<Response> {
     let bucket = ctx.bucket()?;
     let after = ctx.request.parameter_or_empty("marker");
-    let listing = KeyListing::fetch(ctx, Listed::Objects, after, "max-keys").await?;
+    let listing = KeyListing::fetch(ctx, ListScope::Objects, after, "max-keys").await?;
 
     let mut xml = XmlWriter::new("ListBucketResult");
     xml.element("Name", &bucket.name);
@@ -160,7 +160,7 @@ pub(crate) async fn objects_v2(ctx: &RequestContext) -> Result<Response> {
     let continue_after = decode_token(request)?;
     let start_after = request.parameter("start-after");
     let after = continue_after.as_deref().or(start_after).unwrap_or("");
-    let listing = KeyListing::fetch(ctx, Listed::Objects, after, "max-keys").await?;
+    let listing = KeyListing::fetch(ctx, ListScope::Objects, after, "max-keys").await?;
 
     let mut xml = XmlWriter::new("ListBucketResult");
     xml.element("Name", &bucket.name);
@@ -189,14 +189,14 @@ pub(crate) async fn versions(ctx: &RequestContext) -> Result<Response> {
     if after_version.is_some() && after.is_empty() {
         return Err(ErrorCode::InvalidArgument.error("a version-id-marker needs a key-marker"));
     }
-    let listing = KeyListing::fetch(ctx, Listed::Versions(after_version), after, "max-keys").await?;
+    let listing = KeyListing::fetch(ctx, ListScope::Versions(after_version), after, "max-keys").await?;
 
     let mut xml = XmlWriter::new("ListVersionsResult");
     xml.element("Name", &bucket.name);
     listing.echo_parameter(&mut xml, "Prefix", "prefix");
     listing.write_key(&mut xml, "KeyMarker", after);
     xml.element("VersionIdMarker", request.parameter_or_empty("version-id-marker"));
-    if let Some((key, Listed::Versions(version))) = &listing.page.next {
+    if let Some((key, ListScope::Versions(version))) = &listing.page.next {
         listing.write_key(&mut xml, "NextKeyMarker", key);
         xml.optional("NextVersionIdMarker", *version);
     }
@@ -221,14 +221,14 @@ pub(crate) async fn uploads(ctx: &RequestContext) -> Result<Response> {
     let after = request.parameter_or_empty("key-marker");
     let upload_marker = request.parse_parameter("upload-id-marker")?;
     let after_upload = if after.is_empty() { None } else { upload_marker };
-    let listing = KeyListing::fetch(ctx, Listed::Uploads(after_upload), after, "max-uploads").await?;
+    let listing = KeyListing::fetch(ctx, ListScope::Uploads(after_upload), after, "max-uploads").await?;
 
     let mut xml = XmlWriter::new("ListMultipartUploadsResult");
     xml.element("Bucket", &bucket.name);
     listing.echo_parameter(&mut xml, "Prefix", "prefix");
     listing.write_key(&mut xml, "KeyMarker", after);
     xml.element("UploadIdMarker", request.parameter_or_empty("upload-id-marker"));
-    if let Some((key, Listed::Uploads(upload))) = &listing.page.next {
+    if let Some((key, ListScope::Uploads(upload))) = &listing.page.next {
         listing.write_key(&mut xml, "NextKeyMarker", key);
         xml.optional("NextUploadIdMarker", *upload);
     }
@@ -258,7 +258,7 @@ async fn fetch_buckets(ctx: &RequestContext, user: &str, limit: usize) -> Result
     let mut buckets = Vec::new();
     while buckets.len() <= limit {
         let op =
-            Op::Buckets { owner: Some(user.to_owned()), prefix: prefix.to_owned(), after, most: PAGE_MAX };
+            Op::Buckets { owner: Some(user.to_owned()), prefix: prefix.to_owned(), after, limit: PAGE_MAX };
         let page: Vec<Bucket> = ctx.call(op).await?;
         let Some(last) = page.last() else { break };
 

@@ -7,7 +7,7 @@ use crate::response::Response;
 use crate::time::{Iso, parse_iso};
 use crate::write::update_object;
 use crate::xml::{Element, XmlWriter, malformed};
-use s3_protocol::{Change, DefaultRetention, Error, LockMode, Retention, Setting};
+use s3_protocol::{BucketSetting, DefaultRetention, Error, LockMode, Retention, VersionChange};
 
 const YEARS_MAX: i64 = 100;
 const DAYS_MAX: i64 = YEARS_MAX * 365;
@@ -82,7 +82,7 @@ pub(crate) async fn put_retention(ctx: &mut RequestContext) -> Result<Response> 
     ctx.authorize("PutObjectRetention")?;
     let bypasses_governance = ctx.bypasses_governance(ctx.target())?;
 
-    update_object(ctx, Change::Retention(retention, bypasses_governance)).await
+    update_object(ctx, VersionChange::Retention(retention, bypasses_governance)).await
 }
 
 pub(crate) fn get_hold(ctx: &RequestContext) -> Result<Response> {
@@ -105,7 +105,7 @@ pub(crate) async fn put_hold(ctx: &mut RequestContext) -> Result<Response> {
     ctx.authorize("PutObjectLegalHold")?;
     check_lockable(ctx)?;
 
-    update_object(ctx, Change::LegalHold(is_on)).await
+    update_object(ctx, VersionChange::LegalHold(is_on)).await
 }
 
 pub(crate) fn get_configuration(ctx: &RequestContext) -> Result<Response> {
@@ -160,6 +160,6 @@ pub(crate) async fn put_configuration(ctx: &mut RequestContext) -> Result<Respon
     let retention = configuration.child("Rule").map(parse_default_retention).transpose()?;
     drop(configuration);
 
-    apply_setting(ctx, Setting::Lock(retention)).await?;
+    apply_setting(ctx, BucketSetting::Lock(retention)).await?;
     Ok(Response::ok())
 }

@@ -6,8 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 /// The counters of one store, shared by all threads that answer for it.
 #[derive(Debug, Default)]
-// RENAME: EndpointCounters
-pub struct Counts {
+pub struct EndpointCounters {
     /// The count for each operation and status. The map is bounded, as both come from fixed lists.
     requests: Mutex<BTreeMap<(&'static str, u16), u64>>,
     received_bytes: AtomicU64,
@@ -17,8 +16,7 @@ pub struct Counts {
 
 /// The values of a store's counters at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME: EndpointStats
-pub struct Figures {
+pub struct EndpointStats {
     /// Each operation and status, with the number of its requests.
     pub requests: Vec<(&'static str, u16, u64)>,
     /// The data of objects and parts that clients have uploaded.
@@ -29,11 +27,10 @@ pub struct Figures {
     pub cut_downloads: u64,
 }
 
-impl Counts {
-    // RENAME: snapshot
-    pub fn read(&self) -> Figures {
+impl EndpointCounters {
+    pub fn snapshot(&self) -> EndpointStats {
         let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
-        Figures {
+        EndpointStats {
             requests: requests.iter().map(|(&(name, status), &count)| (name, status, count)).collect(),
             received_bytes: self.received_bytes.load(Relaxed),
             sent_bytes: self.sent_bytes.load(Relaxed),

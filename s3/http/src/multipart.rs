@@ -14,7 +14,7 @@ use crate::xml::{Element, XmlWriter, malformed, replace_forbidden};
 use md5::{Digest, Md5};
 use s3_protocol::{
     Algorithm, Checksum, Error, Etag, OBJECT_BYTES_MAX, Op, PAGE_MAX, PART_BYTES_MIN, PARTS_MAX, Part,
-    PartsFrom, Stored, Upload, UploadId,
+    PartsFrom, StoredVersion, Upload, UploadId,
 };
 
 pub(crate) fn part_number(request: &Request) -> Result<Option<u32>> {
@@ -115,7 +115,7 @@ pub(crate) async fn fetch_parts(
     after: u32,
     limit: u32,
 ) -> Result<Vec<Part>> {
-    ctx.call(Op::Parts { upload, from: PartsFrom::After(after), most: limit }).await
+    ctx.call(Op::Parts { upload, from: PartsFrom::After(after), limit: limit }).await
 }
 
 /// Fetches a page of parts, and writes the markers that say where it begins and ends.
@@ -333,7 +333,7 @@ pub(crate) async fn complete(ctx: &mut RequestContext) -> Result<Response> {
 
     let store = ctx.endpoint.store.clone();
     let completion = async move {
-        let stored: Stored = store.call(op).await?;
+        let stored: StoredVersion = store.call(op).await?;
         Ok(Response::xml(xml).stored(&stored))
     };
     with_keepalive(ctx.id.clone(), completion).await

@@ -8,7 +8,7 @@ use crate::request::decode;
 use crate::route::Operation;
 use crate::signature::ALGORITHM;
 use crate::time::Iso;
-use s3_protocol::{Begun, DAY_MS, POLICY, Tag};
+use s3_protocol::{BeginReply, DAY_MS, POLICY, Tag};
 use std::borrow::Cow;
 use std::rc::Rc;
 
@@ -16,7 +16,7 @@ use std::rc::Rc;
 pub(crate) const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
 
 /// Whether a setting of the bucket's public access block is on.
-pub(crate) fn is_block_enabled(begun: &Begun, setting: &str) -> bool {
+pub(crate) fn is_block_enabled(begun: &BeginReply, setting: &str) -> bool {
     begun.document(PUBLIC_ACCESS_BLOCK).is_some_and(|text| text.contains(&format!("<{setting}>true<")))
 }
 
@@ -85,7 +85,7 @@ impl RequestContext {
     }
 
     /// The result of parsing the bucket's policy, if it has one.
-    pub fn policy(&self, begun: &Begun) -> Option<Rc<Result<Policy>>> {
+    pub fn policy(&self, begun: &BeginReply) -> Option<Rc<Result<Policy>>> {
         let text = begun.document(POLICY)?;
         Some(self.endpoint.policies.get_or_insert_with(text, Policy::parse))
     }

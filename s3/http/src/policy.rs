@@ -218,8 +218,7 @@ impl Statement {
 }
 
 /// Why a stored policy would be refused today, if it would.
-// RENAME: policy_error
-pub fn policy_flaw(bucket: &str, text: &str) -> Option<String> {
+pub fn policy_error(bucket: &str, text: &str) -> Option<String> {
     let error = Policy::parse(text).and_then(|policy| policy.validate(bucket)).err()?;
     Some(error.message.to_string())
 }

@@ -15,7 +15,7 @@ use bytes::Buf;
 use futures_util::stream::{self, StreamExt};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
-use s3_gateway::Reader;
+use s3_gateway::ObjectReader;
 use s3_protocol::{Checksum, Details, Entry, Error, Object, PAGE_MAX, UploadId};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -53,7 +53,7 @@ pub(crate) enum Freshness {
 /// Returns `None` if the request has neither condition. The ETag outweighs the time, and an invalid time is ignored.
 fn freshness(request: &Request, etag_header: &str, time_header: &str, entry: &Entry) -> Option<Freshness> {
     let is_modified = match request.header(etag_header) {
-        Some(etags) => !parse_match(etags).fits(entry.etag),
+        Some(etags) => !parse_match(etags).matches(entry.etag),
         None => {
             let since_ms = parse_http(request.header(time_header)?)?;
             entry.modified_ms / 1000 > since_ms / 1000
@@ -133,7 +133,7 @@ fn range_header<'a>(request: &'a Request, entry: &Entry) -> Option<&'a str> {
 
     let whole_second_ms = entry.modified_ms / 1000 * 1000;
     let is_unchanged =
-        parse_match(validator).fits(entry.etag) || parse_http(validator) == Some(whole_second_ms);
+        parse_match(validator).matches(entry.etag) || parse_http(validator) == Some(whole_second_ms);
     if is_unchanged { Some(range) } else { None }
 }
 
@@ -282,7 +282,7 @@ pub(crate) async fn get(ctx: &RequestContext) -> Result<Response> {
 
 /// The rest of a download whose status has been sent.
 struct Download {
-    reader: Reader,
+    reader: ObjectReader,
     endpoint: Rc<Endpoint>,
     request_id: String,
 }

@@ -8,7 +8,7 @@ use futures_util::stream::{self, LocalBoxStream, StreamExt};
 use hyper::StatusCode;
 use hyper::body::{Frame, SizeHint};
 use hyper::header::{HeaderMap, HeaderValue};
-use s3_gateway::Piece;
+use s3_gateway::ObjectChunk;
 use s3_protocol::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -129,7 +129,7 @@ pub(crate) async fn with_keepalive(
 /// Some bytes of a body.
 pub enum Chunk {
     Text(Bytes),
-    Data(Piece),
+    Data(ObjectChunk),
 }
 
 impl Buf for Chunk {

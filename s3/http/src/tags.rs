@@ -8,7 +8,7 @@ use crate::response::Response;
 use crate::write::update_object;
 use crate::xml::{Element, XmlWriter, is_forbidden, malformed};
 use hyper::StatusCode;
-use s3_protocol::{Change, Tag};
+use s3_protocol::{Tag, VersionChange};
 
 pub const OBJECT_TAGS_MAX: usize = 10;
 const BUCKET_TAGS_MAX: usize = 50;
@@ -83,11 +83,11 @@ pub(crate) async fn put(ctx: &mut RequestContext) -> Result<Response> {
     ctx.requested.tags = from_xml(ctx.read_xml().await?, OBJECT_TAGS_MAX)?;
     ctx.authorize("PutObjectTagging")?;
 
-    update_object(ctx, Change::Tags(ctx.requested.tags.clone())).await
+    update_object(ctx, VersionChange::Tags(ctx.requested.tags.clone())).await
 }
 
 pub(crate) async fn delete(ctx: &RequestContext) -> Result<Response> {
-    let response = update_object(ctx, Change::Tags(Vec::new())).await?;
+    let response = update_object(ctx, VersionChange::Tags(Vec::new())).await?;
     Ok(response.status(StatusCode::NO_CONTENT))
 }
 

@@ -7,12 +7,12 @@ use crate::error::{ErrorCode, Result, ensure};
 use crate::multipart::{find_open_upload, part_number};
 use crate::payload::Payload;
 use crate::response::Response;
-use s3_gateway::Writer;
-use s3_protocol::{Change, Condition, Error, Op, PART_BYTES_MAX, Stored, UploadId};
+use s3_gateway::ObjectWriter;
+use s3_protocol::{Condition, Error, Op, PART_BYTES_MAX, StoredVersion, UploadId, VersionChange};
 
 /// Reserves space for data whose size is within these bounds. What the leader would refuse at the commit is refused here,
 /// before the client sends the data.
-pub(crate) async fn open_writer(ctx: &RequestContext, min_size: u64, max_size: u64) -> Result<Writer> {
+pub(crate) async fn open_writer(ctx: &RequestContext, min_size: u64, max_size: u64) -> Result<ObjectWriter> {
     ensure(min_size <= PART_BYTES_MAX, ErrorCode::EntityTooLarge, "more than 5 GiB have to come in parts")?;
     if ctx.begun.room_bytes.is_some_and(|available| available < min_size) {
         return Err(Error::QuotaExceeded.into());
@@ -32,7 +32,10 @@ pub(crate) fn precheck_condition(ctx: &RequestContext) -> Result<Condition> {
 }
 
 /// Writes the body's data and verifies it. The caller commits the writer.
-async fn receive(ctx: &mut RequestContext, kind: Option<ChecksumKind>) -> Result<(Writer, VerifiedDigests)> {
+async fn receive(
+    ctx: &mut RequestContext,
+    kind: Option<ChecksumKind>,
+) -> Result<(ObjectWriter, VerifiedDigests)> {
     let digests = Digests::from_headers(&ctx.request, kind)?;
     let mut payload = Payload::new(&ctx.request, ctx.chain.take(), digests)?;
     let length = payload.length.ok_or_else(|| {
@@ -90,10 +93,10 @@ pub(crate) async fn part(ctx: &mut RequestContext) -> Result<Response> {
 }
 
 /// Changes the tags or locks of an existing version.
-pub(crate) async fn update_object(ctx: &RequestContext, change: Change) -> Result<Response> {
+pub(crate) async fn update_object(ctx: &RequestContext, change: VersionChange) -> Result<Response> {
     ctx.object()?;
 
     let op = Op::Change { name: ctx.object_name()?, version: ctx.version, change };
-    let stored: Stored = ctx.call(op).await?;
+    let stored: StoredVersion = ctx.call(op).await?;
     Ok(Response::ok().version("x-amz-version-id", &ctx.begun, stored.version))
 }

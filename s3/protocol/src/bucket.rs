@@ -88,8 +88,7 @@ pub struct Bucket {
 
 /// A change of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: BucketSetting
-pub enum Setting {
+pub enum BucketSetting {
     /// Enables versioning, or suspends it.
     Versioning(bool),
     /// Switches object lock on.

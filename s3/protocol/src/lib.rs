@@ -12,14 +12,18 @@ mod object;
 mod op;
 mod reply;
 
-pub use bucket::{AccessKey, Bucket, BucketId, DefaultRetention, Quota, Rule, Setting, Usage, Versioning};
+pub use bucket::{
+    AccessKey, Bucket, BucketId, BucketSetting, DefaultRetention, Quota, Rule, Usage, Versioning,
+};
 pub use error::Error;
 pub use object::{
-    Algorithm, Change, Checksum, Condition, Content, Details, Entry, Etag, Expiry, LockMode, Match, Object,
-    Part, Retention, Tag, Upload, UploadId, VersionId,
+    Algorithm, Checksum, Condition, DataLocation, Details, Entry, Etag, EtagMatch, Expiry, LockMode, Object,
+    Part, Retention, Tag, Upload, UploadId, VersionChange, VersionId,
 };
-pub use op::{Begin, Data, Extent, Listed, Listing, Name, Op, PartsFrom, Reservation};
-pub use reply::{Begun, Deleted, Mark, Page, Reply, Stored};
+pub use op::{
+    BeginRequest, Extent, ListQuery, ListScope, ObjectData, ObjectName, Op, PartsFrom, ReservationId,
+};
+pub use reply::{BeginReply, DeletedVersion, GarbageMark, ListPage, Reply, StoredVersion};
 
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
@@ -64,18 +68,6 @@ pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The name of the document that holds a bucket's policy, as JSON.
 pub const POLICY: &str = "policy";
 
-// TEMPORARY: use struct literals
-#[macro_export]
-macro_rules! make {
-    ($record:ty { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
-        let mut made = <$record>::default();
-        $(made.$field = $crate::make!(@ $field $($value)?);)*
-        made
-    }};
-    (@ $field:ident) => { $field };
-    (@ $field:ident $value:expr) => { $value };
-}
-
 /// Identifies a change. A call that repeats a key gets the stored reply, and changes nothing.
 pub type IdempotencyKey = [u8; 16];
 
@@ -84,14 +76,13 @@ pub type IdempotencyKey = [u8; 16];
 pub struct Call {
     /// The store's volume.
     pub store: ImageId,
-    // RENAME: idempotency_key
-    pub once: IdempotencyKey,
+    pub idempotency_key: IdempotencyKey,
     pub op: Op,
 }
 
 impl Call {
     pub fn new(store: ImageId, key: IdempotencyKey, op: Op) -> Self {
-        Self { store, once: key, op }
+        Self { store, idempotency_key: key, op }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Versions, uploads and parts.
 
-use crate::{Error, Stored};
+use crate::{Error, StoredVersion};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -134,8 +134,7 @@ pub struct Details {
 
 /// A change of a version's metadata. Its data and its modification time stay.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: VersionChange
-pub enum Change {
+pub enum VersionChange {
     /// Replaces its tags.
     Tags(Vec<Tag>),
     /// Replaces its retention. The flag bypasses governance.
@@ -164,8 +163,7 @@ pub struct Entry {
 
 /// Where a version's data lies. Only gateways read it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: DataLocation
-pub struct Content {
+pub struct DataLocation {
     /// The version's internal number. The version `null` has one too.
     pub number: u64,
     /// The address of the data in the volume, unless the version has parts.
@@ -185,7 +183,7 @@ pub struct Expiry {
 pub struct Object {
     pub entry: Entry,
     pub details: Details,
-    pub content: Content,
+    pub content: DataLocation,
     pub expiry: Option<Expiry>,
 }
 
@@ -199,7 +197,7 @@ pub struct Upload {
     /// When a lifecycle rule will abort the upload.
     pub expiry: Option<Expiry>,
     /// The result of the upload's completion, which is remembered for a day.
-    pub outcome: Option<Stored>,
+    pub outcome: Option<StoredVersion>,
 }
 
 /// A part of an upload, or of the version that it became.
@@ -219,17 +217,15 @@ pub struct Part {
 
 /// The value of `If-Match` or `If-None-Match`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: EtagMatch
-pub enum Match {
+pub enum EtagMatch {
     /// The wildcard `*`.
     Any,
     /// One of these ETags, without quotes.
     OneOf(Vec<String>),
 }
 
-impl Match {
-    // RENAME: matches
-    pub fn fits(&self, etag: Etag) -> bool {
+impl EtagMatch {
+    pub fn matches(&self, etag: Etag) -> bool {
         match self {
             Self::Any => true,
             Self::OneOf(texts) => texts.contains(&etag.to_string()),
@@ -241,9 +237,9 @@ impl Match {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Condition {
     /// `If-Match`: the version exists, and its ETag matches.
-    pub matches: Option<Match>,
+    pub matches: Option<EtagMatch>,
     /// `If-None-Match`: the version does not exist, or its ETag does not match.
-    pub matches_not: Option<Match>,
+    pub matches_not: Option<EtagMatch>,
     /// The version has this size.
     pub size: Option<u64>,
     /// The version was put in this second since 1970.
@@ -258,8 +254,8 @@ impl Condition {
             return if needs_version { Err(Error::NoSuchKey) } else { Ok(()) };
         };
 
-        let holds = self.matches.as_ref().is_none_or(|etags| etags.fits(entry.etag))
-            && self.matches_not.as_ref().is_none_or(|etags| !etags.fits(entry.etag))
+        let holds = self.matches.as_ref().is_none_or(|etags| etags.matches(entry.etag))
+            && self.matches_not.as_ref().is_none_or(|etags| !etags.matches(entry.etag))
             && self.size.is_none_or(|size| size == entry.size)
             && self.modified_s.is_none_or(|second| second == entry.modified_ms / 1000);
         if holds { Ok(()) } else { Err(Error::PreconditionFailed) }

@@ -1,15 +1,15 @@
 //! Requests.
 
 use crate::{
-    AccessKey, BucketId, Change, Checksum, Condition, Details, Etag, Mark, Setting, UploadId, VersionId,
+    AccessKey, BucketId, BucketSetting, Checksum, Condition, Details, Etag, GarbageMark, UploadId,
+    VersionChange, VersionId,
 };
 use serde::{Deserialize, Serialize};
 
 /// The first call of every request. It looks up all that is needed to authorise the request. What does not exist is left out of
 /// the reply.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: BeginRequest
-pub struct Begin {
+pub struct BeginRequest {
     /// The id of the access key.
     pub access_key: Option<String>,
     /// The name of the bucket.
@@ -26,13 +26,12 @@ pub struct Begin {
 
 /// A key in a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: ObjectName
-pub struct Name {
+pub struct ObjectName {
     pub bucket: BucketId,
     pub key: String,
 }
 
-impl Name {
+impl ObjectName {
     pub fn new(bucket: BucketId, key: impl Into<String>) -> Self {
         Self { bucket, key: key.into() }
     }
@@ -40,8 +39,7 @@ impl Name {
 
 /// What a listing contains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: ListScope
-pub enum Listed {
+pub enum ListScope {
     /// The current versions that are no delete markers.
     #[default]
     Objects,
@@ -53,11 +51,9 @@ pub enum Listed {
 
 /// Asks for one page of a listing, in the order of the keys' bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: ListQuery
-pub struct Listing {
+pub struct ListQuery {
     pub bucket: BucketId,
-    // RENAME: scope
-    pub what: Listed,
+    pub scope: ListScope,
     /// Only keys with this prefix are listed.
     pub prefix: String,
     /// Keys that have the delimiter after the prefix are rolled up into common prefixes, unless it is empty.
@@ -65,8 +61,7 @@ pub struct Listing {
     /// Only keys that sort after this one are listed.
     pub after: String,
     /// The most entries and common prefixes together. Pages of long keys have fewer.
-    // RENAME: limit
-    pub most: u32,
+    pub limit: u32,
 }
 
 /// Where a page of parts begins.
@@ -80,14 +75,13 @@ pub enum PartsFrom {
 
 /// Identifies a range of addresses that one gateway may write to. The gateway draws the number at random.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-// RENAME: ReservationId
-pub struct Reservation(pub u64);
+pub struct ReservationId(pub u64);
 
 /// Bytes that a gateway has written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Extent {
     /// The reservation that the addresses come from.
-    pub reservation: Reservation,
+    pub reservation: ReservationId,
     pub address: u64,
     /// The number of bytes that were written.
     pub size: u64,
@@ -97,8 +91,7 @@ pub struct Extent {
 
 /// The data of an object or a part, durable already.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: ObjectData
-pub struct Data {
+pub struct ObjectData {
     pub extent: Extent,
     pub md5: [u8; 16],
     pub checksum: Option<Checksum>,
@@ -108,56 +101,55 @@ pub struct Data {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Op {
     /// Returns `Reply::Begun`.
-    Begin(Begin),
+    Begin(BeginRequest),
     /// Returns `Reply::Page`.
-    List(Listing),
+    List(ListQuery),
     /// Creates a version, and returns `Reply::Stored`.
     Put {
-        name: Name,
-        data: Data,
+        name: ObjectName,
+        data: ObjectData,
         details: Details,
         condition: Condition,
     },
     /// Returns `Reply::Deleted`. Without a version, the effect depends on the bucket's versioning. What does not exist counts
     /// as deleted, unless the condition needs it.
     Delete {
-        name: Name,
+        name: ObjectName,
         version: Option<VersionId>,
         condition: Condition,
         bypasses_governance: bool,
     },
     /// Changes a version's metadata, and returns `Reply::Stored`.
     Change {
-        name: Name,
+        name: ObjectName,
         version: Option<VersionId>,
-        change: Change,
+        change: VersionChange,
     },
 
     /// Returns `Reply::Upload`. The checksum has no value yet.
     CreateUpload {
-        name: Name,
+        name: ObjectName,
         details: Details,
         checksum: Option<Checksum>,
     },
     /// Adds or replaces a part.
     PutPart {
-        name: Name,
+        name: ObjectName,
         upload: UploadId,
         number: u32,
-        data: Data,
+        data: ObjectData,
     },
     /// Returns the parts of an upload, or of the version that it became, in order as `Reply::Parts`. There are none if it is
     /// gone.
     Parts {
         upload: UploadId,
         from: PartsFrom,
-        // RENAME: limit
-        most: u32,
+        limit: u32,
     },
     /// Completes an upload, and returns `Reply::Stored`. The parts are named by number and address, in order; the others become
     /// garbage. An upload that is already complete with this ETag gives the same reply again.
     Complete {
-        name: Name,
+        name: ObjectName,
         upload: UploadId,
         parts: Vec<(u32, u64)>,
         etag: Etag,
@@ -166,7 +158,7 @@ pub enum Op {
     },
     /// Aborts an upload. One that is complete counts as not found.
     Abort {
-        name: Name,
+        name: ObjectName,
         upload: UploadId,
     },
 
@@ -175,8 +167,7 @@ pub enum Op {
         owner: Option<String>,
         prefix: String,
         after: String,
-        // RENAME: limit
-        most: u32,
+        limit: u32,
     },
     /// A bucket with object lock has versioning too.
     CreateBucket {
@@ -191,7 +182,7 @@ pub enum Op {
     },
     SetBucket {
         bucket: BucketId,
-        setting: Setting,
+        setting: BucketSetting,
     },
 
     /// Returns the keys of one user, or all, in the order of their ids as `Reply::AccessKeys`.
@@ -213,25 +204,24 @@ pub enum Op {
 
     /// Returns `Reply::Reserved`. Gateways make this call and the next three themselves.
     Reserve {
-        reservation: Reservation,
+        reservation: ReservationId,
         len: u64,
     },
     /// Renews the leases of these reservations, and returns `Reply::Renewed`.
-    Renew(Vec<Reservation>),
+    Renew(Vec<ReservationId>),
     /// Gives up addresses, if they are still reserved. What was written there becomes garbage.
     Abandon(Extent),
     /// Fails with `Error::Freed` unless all of a version's data is still where it was when it was looked up with this mark.
     IsIntact {
-        name: Name,
+        name: ObjectName,
         number: u64,
-        mark: Mark,
+        mark: GarbageMark,
     },
 }
 
 impl Op {
     /// Whether the operation needs the right to write.
-    // RENAME: is_write
-    pub fn changes(&self) -> bool {
+    pub fn is_write(&self) -> bool {
         !matches!(
             self,
             Self::Begin(_)

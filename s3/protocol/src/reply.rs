@@ -1,7 +1,7 @@
 //! Replies.
 
 use crate::{
-    AccessKey, Bucket, Entry, Error, Expiry, Listed, Object, Part, Reservation, Upload, UploadId, Usage,
+    AccessKey, Bucket, Entry, Error, Expiry, ListScope, Object, Part, ReservationId, Upload, UploadId, Usage,
     VersionId,
 };
 use serde::{Deserialize, Serialize};
@@ -9,8 +9,7 @@ use wire::HoldNumber;
 
 /// The position of a leader's garbage list at one moment. With it, a reader can ask whether data has been freed since.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: GarbageMark
-pub struct Mark {
+pub struct GarbageMark {
     /// The volume's generation. After a rollback addresses mean something else.
     pub generation: u64,
     /// The leader's hold number.
@@ -21,8 +20,7 @@ pub struct Mark {
 
 /// The reply to [`Op::Begin`](crate::Op).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: BeginReply
-pub struct Begun {
+pub struct BeginReply {
     /// The access key, with its secret.
     pub access_key: Option<AccessKey>,
     pub bucket: Option<Bucket>,
@@ -38,10 +36,10 @@ pub struct Begun {
     /// The cluster's date. Signatures and locks are judged by it.
     pub now_ms: u64,
     /// A reader of the object needs this mark.
-    pub mark: Mark,
+    pub mark: GarbageMark,
 }
 
-impl Begun {
+impl BeginReply {
     pub fn document(&self, name: &str) -> Option<&str> {
         let (_, text) = self.documents.iter().find(|(candidate, _)| candidate == name)?;
         Some(text)
@@ -50,19 +48,17 @@ impl Begun {
 
 /// One page of a listing, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: ListPage
-pub struct Page {
+pub struct ListPage {
     pub entries: Vec<Entry>,
     /// The common prefixes, each of which stands for all keys that begin with it.
     pub prefixes: Vec<String>,
     /// The key and the scope with which to ask for the next page, if there is one.
-    pub next: Option<(String, Listed)>,
+    pub next: Option<(String, ListScope)>,
 }
 
 /// A version that was created or changed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: StoredVersion
-pub struct Stored {
+pub struct StoredVersion {
     pub version: VersionId,
     /// When the version was put.
     pub modified_ms: u64,
@@ -71,8 +67,7 @@ pub struct Stored {
 
 /// The result of a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: DeletedVersion
-pub struct Deleted {
+pub struct DeletedVersion {
     /// The version that was named, or the new delete marker.
     pub version: Option<VersionId>,
     /// That version is a delete marker.
@@ -83,10 +78,10 @@ pub struct Deleted {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reply {
     Done,
-    Begun(Box<Begun>),
-    Page(Page),
-    Stored(Stored),
-    Deleted(Deleted),
+    Begun(Box<BeginReply>),
+    Page(ListPage),
+    Stored(StoredVersion),
+    Deleted(DeletedVersion),
     Upload(UploadId),
     Parts(Vec<Part>),
     Buckets(Vec<Bucket>),
@@ -95,12 +90,12 @@ pub enum Reply {
     /// The gateway writes to these addresses under the mark's hold number.
     Reserved {
         address: u64,
-        mark: Mark,
+        mark: GarbageMark,
     },
     /// All reservations were renewed, except for those in `lost`, which have ended.
     Renewed {
-        lost: Vec<Reservation>,
-        mark: Mark,
+        lost: Vec<ReservationId>,
+        mark: GarbageMark,
     },
 }
 
@@ -122,10 +117,10 @@ macro_rules! impl_try_from_reply {
 
 impl_try_from_reply! {
     (): Reply::Done => (),
-    Begun: Reply::Begun(reply) => *reply,
-    Page: Reply::Page(page) => page,
-    Stored: Reply::Stored(version) => version,
-    Deleted: Reply::Deleted(version) => version,
+    BeginReply: Reply::Begun(reply) => *reply,
+    ListPage: Reply::Page(page) => page,
+    StoredVersion: Reply::Stored(version) => version,
+    DeletedVersion: Reply::Deleted(version) => version,
     UploadId: Reply::Upload(id) => id,
     Vec<Part>: Reply::Parts(parts) => parts,
     Vec<Bucket>: Reply::Buckets(buckets) => buckets,

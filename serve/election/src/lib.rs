@@ -12,7 +12,7 @@ mod planted;
 
 pub use address::ADDRESS_LIFETIME_S;
 pub use leaders::LEADS_MAX;
-pub use meta::services::{Details, Formats, Gaps, PartFailure, Record};
+pub use meta::services::{CoverageGaps, Formats, PartFailure, Record, ServiceDetails};
 pub use planted::Bug;
 
 use address::AddressElection;

@@ -3,7 +3,7 @@
 use super::host::NfsHost;
 use files_gateway::TaskId;
 use files_nfs::xdr::Writer;
-use files_nfs::{Peer, RECORD_BYTES_MAX, Records, Request, Server};
+use files_nfs::{Peer, RECORD_BYTES_MAX, RecordDecoder, Request, Server};
 use reactor::{ConnId, Env, IoBuf, Mono};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -31,7 +31,7 @@ pub(super) struct RequestTask {
 
 pub(super) struct Connection {
     pub peer: Rc<Peer>,
-    records: Records,
+    records: RecordDecoder,
     /// The input that is not parsed yet. Holding it applies backpressure to the client.
     pub unread: Vec<IoBuf>,
     /// A request that waits for room.
@@ -47,7 +47,7 @@ impl Connection {
     pub(super) fn new(peer: Rc<Peer>, now: Mono) -> Self {
         Self {
             peer,
-            records: Records::default(),
+            records: RecordDecoder::default(),
             unread: Vec::new(),
             blocked: None,
             in_flight: BTreeMap::new(),
@@ -74,7 +74,7 @@ impl Connection {
             return false;
         }
 
-        let timeout_ms = if self.records.is_amid() { STALL_TIMEOUT_MS } else { IDLE_TIMEOUT_MS };
+        let timeout_ms = if self.records.has_partial_record() { STALL_TIMEOUT_MS } else { IDLE_TIMEOUT_MS };
         now >= self.last_active.plus_ms(timeout_ms)
     }
 
@@ -90,8 +90,8 @@ impl Connection {
 
         while let Some(buffer) = self.unread.first_mut() {
             // The exports are searched only for a record that may be long.
-            let may_be_long = buffer.len() > UNAUTHORIZED_BYTES_MAX || self.records.is_amid();
-            let should_truncate = may_be_long && server.is_stranger(&self.peer);
+            let may_be_long = buffer.len() > UNAUTHORIZED_BYTES_MAX || self.records.has_partial_record();
+            let should_truncate = may_be_long && server.is_unauthorized(&self.peer);
             let limit = if should_truncate { UNAUTHORIZED_BYTES_MAX } else { RECORD_BYTES_MAX };
 
             let mut input = buffer.as_slice();

@@ -4,7 +4,7 @@ use placement::files::Network;
 use std::cmp::Reverse;
 use std::io;
 use std::net::IpAddr;
-use support_os::netlink::{Reader, Socket};
+use support_os::netlink::{AttributeReader, Socket};
 
 /// The length of the kernel's `ifaddrmsg`. Filled with zeroes, it asks for the addresses of all families.
 const IFADDRMSG_BYTES: usize = 8;
@@ -20,7 +20,9 @@ pub(super) fn addresses() -> io::Result<Vec<Network>> {
 fn parse(message: &[u8]) -> Option<Network> {
     let (&[family, bits, flags, ..], attributes) = message.split_first_chunk::<IFADDRMSG_BYTES>()?;
 
-    let bytes = Reader(attributes).get(libc::IFA_LOCAL).or(Reader(attributes).get(libc::IFA_ADDRESS))?;
+    let bytes = AttributeReader(attributes)
+        .get(libc::IFA_LOCAL)
+        .or(AttributeReader(attributes).get(libc::IFA_ADDRESS))?;
     let address = match family.into() {
         libc::AF_INET => IpAddr::from(*bytes.first_chunk::<4>()?),
         libc::AF_INET6 => IpAddr::from(*bytes.first_chunk::<16>()?),

@@ -2,7 +2,7 @@
 
 use files_nfs::portmap::{SERVED, write_mapping};
 use files_nfs::xdr::Writer;
-use files_nfs::{RECORD_BYTES_MAX, Records, rpc};
+use files_nfs::{RECORD_BYTES_MAX, RecordDecoder, rpc};
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
@@ -85,7 +85,7 @@ fn call(procedure: u32, mapping: &[u8]) -> io::Result<Vec<u8>> {
     socket.set_read_timeout(Some(READ_TIMEOUT))?;
     socket.write_all(&request)?;
 
-    let mut records = Records::default();
+    let mut records = RecordDecoder::default();
     let mut buffer = [0; READ_BUFFER_BYTES];
     loop {
         let len = socket.read(&mut buffer)?;

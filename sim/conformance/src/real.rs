@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 
 /// Rings whenever a core has done something, for the test that waits until something holds.
 #[derive(Default)]
-struct Bell {
+struct ProgressSignal {
     rung: Mutex<u64>,
     ringing: Condvar,
 }
 
-impl Bell {
+impl ProgressSignal {
     fn ring(&self) {
         *self.rung.lock().unwrap_or_else(PoisonError::into_inner) += 1;
         self.ringing.notify_all();
@@ -43,7 +43,7 @@ impl Bell {
 struct Stoppable {
     inner: Box<dyn Service>,
     stop: Arc<AtomicBool>,
-    bell: Arc<Bell>,
+    bell: Arc<ProgressSignal>,
 }
 
 impl Service for Stoppable {
@@ -139,7 +139,7 @@ pub struct Kind {
 pub struct Real {
     kind: Kind,
     stop: Arc<AtomicBool>,
-    bell: Arc<Bell>,
+    bell: Arc<ProgressSignal>,
     nodes: Vec<Running>,
     threads: Vec<std::thread::JoinHandle<()>>,
     posters: Vec<Poster>,

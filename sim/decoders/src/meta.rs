@@ -1,7 +1,7 @@
 //! What the metadata store reads from its region on a disk, and images and members, which also come from other voters.
 
 use consensus::internals::{
-    Found, Head, Machine, Members, Parts, Reader, Record, Super, decode_image, decode_log_block,
+    Head, Machine, Members, Parts, ReadableBlocks, Reader, Record, Super, decode_image, decode_log_block,
     encode_image, recover,
 };
 use consensus::planted::Planted;
@@ -22,7 +22,7 @@ pub fn run(bytes: &[u8]) {
 /// are made right before decoding, so that the fuzzer gets past them. What is a log among them is recovered, after
 /// the last snapshot's head.
 fn region(mut bytes: &[u8], sealed: bool) {
-    let (mut found, mut newest) = (Found::new(), None);
+    let (mut found, mut newest) = (ReadableBlocks::new(), None);
     while let Some((len, rest)) = bytes.split_first_chunk::<2>() {
         let len = usize::from(u16::from_le_bytes(*len)).min(BLOCK_BYTES).min(rest.len());
         let (block, rest) = rest.split_at(len);
@@ -50,7 +50,7 @@ fn region(mut bytes: &[u8], sealed: bool) {
     }
 }
 
-fn bytes_of(found: &Found) -> usize {
+fn bytes_of(found: &ReadableBlocks) -> usize {
     found.values().map(|(_, payload)| payload.len()).sum()
 }
 

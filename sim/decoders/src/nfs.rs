@@ -3,10 +3,10 @@
 
 use files_nfs::rpc::{self, User};
 use files_nfs::xdr::{Reader, Writer};
-use files_nfs::{Host, Peer, RECORD_BYTES_MAX, Records, Request, Server, operation};
+use files_nfs::{Host, Peer, RECORD_BYTES_MAX, RecordDecoder, Request, Server, operation};
 use files_protocol::{
-    Answer, Attr, Body, ClientId, Credentials, Entry, Error, FileSystem, Files, Handle, HeldLock,
-    IdempotencyKey, Inode, Kind, Lock, LockKind, Op, Recalled, Reply, SECOND_FORMAT, Share, Space, Time,
+    Answer, Attr, Body, ClientId, Credentials, Entry, Error, FileKind, FileSystem, Files, Handle, HeldLock,
+    IdempotencyKey, Inode, Lock, LockKind, Op, RecalledChange, Reply, SECOND_FORMAT, Share, SpaceUsage, Time,
 };
 use placement::files::{Export, FsOptions};
 use reactor::{IoBuf, Mono};
@@ -29,7 +29,7 @@ struct World {
 }
 
 fn attr(handle: Handle) -> Attr {
-    let kind = if handle.inode == Inode::ROOT { Kind::Directory } else { Kind::File };
+    let kind = if handle.inode == Inode::ROOT { FileKind::Directory } else { FileKind::File };
     let (atime, mtime, ctime) = (Time(i64::MIN), Time(-1), Time(i64::MAX));
     Attr {
         handle,
@@ -69,17 +69,20 @@ impl Files for &World {
         let body = match op {
             Op::Access => Body::Access(fate | 1),
             Op::ReadLink => Body::Bytes(vec![b'x'; 4095]),
-            Op::Space => {
-                Body::Space(Space { used_bytes: 1, free_bytes: u64::MAX, files: 1, free_files: u64::MAX })
-            }
-            Op::List { most, .. } => {
+            Op::Space => Body::Space(SpaceUsage {
+                used_bytes: 1,
+                free_bytes: u64::MAX,
+                files: 1,
+                free_files: u64::MAX,
+            }),
+            Op::List { limit: most, .. } => {
                 let entry = Entry { cookie: 3, name: vec![b'x'; fate.into()], attr: child };
                 Body::Entries { entries: vec![entry; most as usize], is_end: true }
             }
-            Op::Cancel(_) => Body::Made(fate != 7),
+            Op::Cancel(_) => Body::Applied(fate != 7),
             Op::Format => Body::Format(SECOND_FORMAT),
-            Op::Recall(once) => Body::Recalled(vec![Recalled {
-                once: IdempotencyKey(once.0.map(|byte| byte ^ fate)),
+            Op::Recall(once) => Body::Recalled(vec![RecalledChange {
+                idempotency_key: IdempotencyKey(once.0.map(|byte| byte ^ fate)),
                 is_recent: true,
             }]),
             Op::ListShares { after: Inode::ROOT } => Body::Shares(vec![(Inode(3), Share::default())]),
@@ -153,7 +156,7 @@ struct Client<'a> {
 impl Client<'_> {
     /// Returns the results in the last reply.
     fn send(&self, mut stream: &[u8]) -> Vec<u8> {
-        let (mut records, mut results) = (Records::default(), Vec::new());
+        let (mut records, mut results) = (RecordDecoder::default(), Vec::new());
         while let Ok(Some(record)) = records.take(&mut stream, RECORD_BYTES_MAX) {
             let xid = Reader(&record).u32().unwrap_or(0);
             let Some(request) = Request::parse(record) else { break };
@@ -169,8 +172,8 @@ impl Client<'_> {
                 assert!(reply.len() % 4 == 0 && reply.len() <= weight + SLACK_BYTES, "{} bytes", reply.len());
                 results = rpc::results(xid, &reply[4..]).map_or(Vec::new(), |results| results.0.to_vec());
             }
-            while let Some(chore) = self.server.next_chore() {
-                at_once(self.server.do_chore(chore));
+            while let Some(chore) = self.server.next_lease_task() {
+                at_once(self.server.run_lease_task(chore));
             }
         }
         results

@@ -1,6 +1,6 @@
 //! The proof of a secret, between a real link and a real gate. The input changes one of its four frames on the way: its first byte
 //! says which, and the rest is added to the frame's bytes, whose checksums are then made right. It is also read as a key.
-use reactor::session::{Gate, Heard, Identity, Link};
+use reactor::session::{Gate, HandshakeEvent, Identity, Link};
 use reactor::*;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -116,7 +116,7 @@ pub fn run(bytes: &[u8]) {
         }
         if step % 2 == 1 {
             link.answered(env, &caller, None, &frame);
-        } else if let Heard::Hello(greeting, status) = gate.hear(env, &mut accepted, &node, &frame) {
+        } else if let HandshakeEvent::Hello(greeting, status) = gate.hear(env, &mut accepted, &node, &frame) {
             let is_in = gate.answer(env, &mut accepted, &node, &greeting, 0, status);
             assert!(!is_in || !is_forged && step == 2, "a node has let in what was changed on the way");
         }

@@ -17,4 +17,4 @@ pub mod trace;
 pub mod universe;
 
 pub use env::SimEnv;
-pub use universe::{CoreSpec, Step, Universe};
+pub use universe::{CoreSpec, StepOutcome, Universe};

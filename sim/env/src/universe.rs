@@ -164,7 +164,7 @@ struct Ring {
 
 /// What `Universe::step` did.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Step {
+pub enum StepOutcome {
     /// Something of the simulated world.
     Went,
     /// A time that the harness asked for has come; its tag.
@@ -266,7 +266,7 @@ impl Universe {
         Ok(index)
     }
 
-    /// Asks for `Step::Harness(tag)` at a time.
+    /// Asks for `StepOutcome::Harness(tag)` at a time.
     pub fn call_at(&mut self, at: Nanos, tag: u64) {
         self.at(at, Action::Harness(tag));
     }
@@ -300,14 +300,14 @@ impl Universe {
     }
 
     /// Lets the next thing happen.
-    pub fn step(&mut self) -> Step {
+    pub fn step(&mut self) -> StepOutcome {
         crate::steps::count_step();
 
-        let Some(entry) = self.queue.pop() else { return Step::Empty };
+        let Some(entry) = self.queue.pop() else { return StepOutcome::Empty };
         self.now = self.now.max(entry.at);
         crate::trace::set_log_time(self.now);
         match entry.what {
-            Action::Harness(tag) => return Step::Harness(tag),
+            Action::Harness(tag) => return StepOutcome::Harness(tag),
             Action::Start(core) => self.start_core(core),
             Action::Wake(core) => self.run_core(core),
             Action::Timer(core) => self.timer_due(core),
@@ -322,7 +322,7 @@ impl Universe {
             Action::Mesh { from, to } => self.mesh_arrives(from, to),
             Action::Net(action) => self.net_action(action),
         }
-        Step::Went
+        StepOutcome::Went
     }
 
     fn complete(&mut self, disk: DiskId, op: u64) {

@@ -5,7 +5,7 @@ use reactor::{DiskInfo, Service};
 use sim_conformance::{CorePlan, LIMIT_MS, World, all};
 use sim_env::clock::{MS, NodeClock, US};
 use sim_env::disk::DiskProfile;
-use sim_env::universe::{CoreSpec, Step, Universe};
+use sim_env::universe::{CoreSpec, StepOutcome, Universe};
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Hosts that a scenario may name.
@@ -82,7 +82,7 @@ impl World for Simulated {
         loop {
             // A look follows only after a while, so `start` of every core has run by the first one.
             self.universe.call_at(self.universe.now + LOOK_NS, LOOK);
-            while self.universe.step() != Step::Harness(LOOK) {}
+            while self.universe.step() != StepOutcome::Harness(LOOK) {}
             if done() {
                 return true;
             }

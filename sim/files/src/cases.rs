@@ -68,7 +68,7 @@ impl Volume {
     /// Submits calls for one turn, each through its gateway.
     fn together(&mut self, calls: &[(u64, Call)]) -> Vec<Answer> {
         for (id, (via, call)) in (0..).zip(calls.iter().cloned()) {
-            self.leader.submit(Request { asker: ReplyTo(0, id), via, call });
+            self.leader.submit(Request { reply_to: ReplyTo(0, id), gateway: via, call });
         }
         (0..=calls.len()).for_each(|_| self.turn());
         let mut answers = Vec::from_iter(self.leader.answers(self.now.mono, Mono(u64::MAX)));
@@ -77,12 +77,15 @@ impl Volume {
     }
 
     fn call(&mut self, id: u64, at: Handle, op: Op) -> Result<Body, Error> {
-        self.together(&[(0, Call { who: client(id), at, op })]).remove(0).map(|reply| reply.body)
+        self.together(&[(0, Call { credentials: client(id), handle: at, op })])
+            .remove(0)
+            .map(|reply| reply.body)
     }
 
     fn create(&mut self, name: &str) -> Handle {
-        let op = Op::Create(Create::new(name.as_bytes(), Kind::File, 0o644));
-        let answer = ask(&mut self.leader, self.now, Call { who: client(1), at: ROOT, op }).unwrap();
+        let op = Op::Create(Create::new(name.as_bytes(), FileKind::File, 0o644));
+        let answer =
+            ask(&mut self.leader, self.now, Call { credentials: client(1), handle: ROOT, op }).unwrap();
         answer.unwrap().child.unwrap().handle
     }
 
@@ -94,7 +97,7 @@ impl Volume {
     }
 
     fn remove(&mut self, name: &str) {
-        self.call(1, ROOT, Op::Remove { name: name.into(), what: Removal::File }).unwrap();
+        self.call(1, ROOT, Op::Remove { name: name.into(), mode: RemoveMode::File }).unwrap();
     }
 
     fn blocks(&self) -> usize {
@@ -159,7 +162,7 @@ fn share_reservations_need_the_second_format_and_survive_a_leader_of_the_first()
 
     volume.image.borrow_mut().fence();
     let older = volume::Database::open_live(device(&volume.image), &cuts::CONTENTS).unwrap();
-    assert_eq!(older.run("DELETE FROM opens WHERE inode = ?", [closed.inode.0]).unwrap(), 1);
+    assert_eq!(older.execute("DELETE FROM opens WHERE inode = ?", [closed.inode.0]).unwrap(), 1);
     volume.take_over();
     assert_eq!(volume.call(2, closed, Op::AddShare(EXCLUSIVE)), Ok(Body::None));
     assert_eq!(volume.call(2, kept, Op::AddShare(EXCLUSIVE)), Ok(Body::ShareConflict));
@@ -170,21 +173,21 @@ fn share_reservations_need_the_second_format_and_survive_a_leader_of_the_first()
 
 fn append(at: Handle, once: IdempotencyKey) -> Call {
     Call {
-        who: Credentials { once: Some(once), ..Credentials::default() },
-        at,
+        credentials: Credentials { idempotency_key: Some(once), ..Credentials::default() },
+        handle: at,
         op: Op::Write { offset: None, bytes: vec![1] },
     }
 }
 
 fn recall(at: Handle, once: IdempotencyKey) -> Call {
-    Call { who: Credentials::default(), at, op: Op::Recall(once) }
+    Call { credentials: Credentials::default(), handle: at, op: Op::Recall(once) }
 }
 
 #[test]
 fn a_change_is_recalled_in_flight_and_after_a_takeover_and_grows_old() {
     let mut volume = Volume::new(SECOND_FORMAT);
     let file = volume.create("a");
-    let found = |is_recent| Body::Recalled(vec![Recalled { once: sent_on(1), is_recent }]);
+    let found = |is_recent| Body::Recalled(vec![RecalledChange { idempotency_key: sent_on(1), is_recent }]);
     let mut answers = volume.together(&[(1, append(file, sent_on(1))), (2, recall(file, sent_on(2)))]);
     assert_eq!(answers.remove(1).unwrap().body, found(true));
 
@@ -213,15 +216,15 @@ fn an_original_that_comes_after_its_retransmission_is_not_made_again() {
 fn a_change_is_either_made_or_cancelled_for_good() {
     let mut volume = Volume::new(SECOND_FORMAT);
     let file = volume.create("a");
-    let cancel = |once| Call { who: Credentials::default(), at: ROOT, op: Op::Cancel(once) };
+    let cancel = |once| Call { credentials: Credentials::default(), handle: ROOT, op: Op::Cancel(once) };
 
     let in_flight =
         volume.together(&[(1, append(file, sent_on(1))), (2, cancel(sent_on(1)))]).remove(1).unwrap();
-    assert_eq!(in_flight.body, Body::Made(true));
+    assert_eq!(in_flight.body, Body::Applied(true));
     assert_eq!(in_flight.child.map(|it| (it.handle, it.size)), Some((file, 1)));
 
     for _ in 0..2 {
-        assert_eq!(volume.together(&[(2, cancel(sent_on(2)))]).remove(0).unwrap().body, Body::Made(false));
+        assert_eq!(volume.together(&[(2, cancel(sent_on(2)))]).remove(0).unwrap().body, Body::Applied(false));
         volume.take_over();
         assert_eq!(volume.together(&[(1, append(file, sent_on(2)))]), [Err(Error::Cancelled)]);
     }
@@ -231,7 +234,8 @@ fn a_change_is_either_made_or_cancelled_for_good() {
 fn an_append_that_fails_leaves_no_hole_before_those_behind_it() {
     let mut volume = Volume::new(1);
     let file = volume.create("log");
-    let append = Call { who: client(1), at: file, op: Op::Write { offset: None, bytes: vec![1; 10] } };
+    let append =
+        Call { credentials: client(1), handle: file, op: Op::Write { offset: None, bytes: vec![1; 10] } };
     volume.image.borrow_mut().is_full = true;
 
     let answers = (0..20).flat_map(|_| volume.together(&vec![(0, append.clone()); 3]));

@@ -78,7 +78,7 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
         ask(
             &mut leader,
             Now::default(),
-            Call { who: Credentials::default(), at: Handle { snapshot: SNAPSHOT, ..at }, op },
+            Call { credentials: Credentials::default(), handle: Handle { snapshot: SNAPSHOT, ..at }, op },
         )
     };
     let root = Handle::root(identity.image);
@@ -96,8 +96,8 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
         let mut seen =
             Seen { attr, xattr, bytes: Vec::new(), entries: BTreeMap::new(), locks: BTreeMap::new() };
         let op = match attr.kind {
-            Kind::Directory => LIST,
-            Kind::File => READ,
+            FileKind::Directory => LIST,
+            FileKind::File => READ,
             _ => Op::ReadLink,
         };
         match ask(at, op)??.body {
@@ -106,7 +106,7 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
                 seen.entries.extend(entries.into_iter().map(|it| (it.name, it.attr.handle.inode)));
             }
             Body::Map { len, pieces } => {
-                let is_unowned = |it: &Piece| {
+                let is_unowned = |it: &MappedExtent| {
                     found.unowned.iter().any(|range| overlap(range, &(it.address..it.address + it.len)))
                 };
                 ensure!(!pieces.iter().any(is_unowned), "the check would free data of {:?}", at.inode);
@@ -139,7 +139,7 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
             it.used_bytes <= it.bytes.unwrap_or(u64::MAX) && it.used_files <= it.files.unwrap_or(u64::MAX);
         ensure!(is_kept, "a quota is exceeded: {it:?}");
     }
-    let directories = view.0.values().filter(|it| it.attr.kind == Kind::Directory).count() as u64;
+    let directories = view.0.values().filter(|it| it.attr.kind == FileKind::Directory).count() as u64;
     let counted = (view.0.len() as u64 - directories, directories);
     ensure!((found.files, found.directories) == counted, "the check counts {found:?}, not {counted:?}");
     groups.iter().try_for_each(|group| view.judge(group))
@@ -175,7 +175,7 @@ pub fn damage(blocks: &Blocks, rng: &mut Stream) -> Verdict<bool> {
     let mut db = Database::open_live(device(&image), &CONTENTS)?;
     let sql = DAMAGE.get(rng.below(DAMAGE.len() as u64 + 2) as usize);
     match sql {
-        Some(sql) if db.run(sql, [])? == 0 => return Ok(false),
+        Some(sql) if db.execute(sql, [])? == 0 => return Ok(false),
         Some(_) => db.commit()?,
         None => {
             let sql = "SELECT rootpage FROM sqlite_schema WHERE rootpage AND name != 'settings'";

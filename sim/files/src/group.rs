@@ -65,7 +65,7 @@ pub struct Owners {
 }
 
 /// The bytes that a map of a whole file leads to.
-pub fn fetch(blocks: &Blocks, len: u32, pieces: &[Piece]) -> Verdict<Vec<u8>> {
+pub fn fetch(blocks: &Blocks, len: u32, pieces: &[MappedExtent]) -> Verdict<Vec<u8>> {
     let mut bytes = vec![0; len as usize];
     for piece in pieces {
         let into = bytes.get_mut(piece.offset as usize..(piece.offset + piece.len) as usize);
@@ -184,7 +184,7 @@ impl Group {
         image: &mut Image,
         owners: &mut Owners,
     ) -> Verdict {
-        let Call { who, at, op } = self.batch.steps[index].call.clone();
+        let Call { credentials: who, handle: at, op } = self.batch.steps[index].call.clone();
         let at = at.inode;
         let is_new = self.latest().files.contains_key(&NEW);
         if let Some(child) = reply.child.filter(|_| is_new) {
@@ -199,7 +199,7 @@ impl Group {
             (Op::Close, _) => attrs.clear(),
             (Op::Lookup { name } | Op::Link { name, .. } | Op::Create(Create { name, .. }), body) => {
                 ensure!(
-                    *body == if let Op::Create(_) = op { Body::Made(is_new) } else { Body::None },
+                    *body == if let Op::Create(_) = op { Body::Applied(is_new) } else { Body::None },
                     "{body:?} is wrong"
                 );
                 attrs.push(after.child(at, name)?.zip(reply.child).ok_or("the answer has no child")?);
@@ -293,8 +293,8 @@ impl Group {
         for step in steps.iter().filter(|it| it.outcome == Some(Ok(()))) {
             self.tree = self.tree.after(&step.call, &step.direct).unwrap_or_else(|_| self.tree.clone());
         }
-        let is_blurred =
-            matches!(failed.call.op, Op::Write { .. }) && self.tree.files.contains_key(&failed.call.at.inode);
+        let is_blurred = matches!(failed.call.op, Op::Write { .. })
+            && self.tree.files.contains_key(&failed.call.handle.inode);
         if is_blurred {
             self.push(Call { op: crate::work::READ, ..failed.call.clone() }, Vec::new());
             self.batch.blur = last;

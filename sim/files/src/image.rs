@@ -7,7 +7,7 @@ use sim_env::rng::Stream;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use volume::{Device, Done, Fault, Io, Range};
+use volume::{Completion, Device, Fault, Io, Range};
 
 pub const BLOCK: u64 = wire::BLOCK_BYTES as u64;
 /// Where a volume keeps its database.
@@ -63,7 +63,7 @@ struct Part {
 struct Operation {
     hold: u64,
     parts_left: usize,
-    done: Done,
+    done: Completion,
 }
 
 pub struct Image {
@@ -96,7 +96,7 @@ pub struct Image {
     parts: Vec<Part>,
     operations: BTreeMap<u64, Operation>,
     last_operation: u64,
-    completed: Vec<(u64, Done)>,
+    completed: Vec<(u64, Completion)>,
     is_in_checkpoint: bool,
     /// Of each block of data that was ever written, the mark of its file.
     marks: BTreeMap<u64, u8>,
@@ -213,7 +213,7 @@ impl Image {
             }
         }
         let parts_left = self.parts.len() - before;
-        let done = Done { tag, result: Ok(Vec::new()) };
+        let done = Completion { tag, result: Ok(Vec::new()) };
         self.operations.insert(operation, Operation { hold, parts_left, done });
     }
 
@@ -266,7 +266,7 @@ impl Image {
         true
     }
 
-    fn completed(&mut self, hold: u64, wait: bool) -> Option<Done> {
+    fn completed(&mut self, hold: u64, wait: bool) -> Option<Completion> {
         loop {
             if let Some(at) = self.completed.iter().position(|(own, _)| *own == hold) {
                 return Some(self.completed.remove(at).1);
@@ -295,7 +295,7 @@ impl Device for Holder {
         self.0.borrow_mut().submit(self.1, io, tag);
     }
 
-    fn completed(&mut self, wait: bool) -> Option<Done> {
+    fn completed(&mut self, wait: bool) -> Option<Completion> {
         self.0.borrow_mut().completed(self.1, wait)
     }
 }

@@ -34,7 +34,7 @@ pub fn cells(lock: &Lock) -> std::ops::RangeInclusive<u64> {
 #[derive(Clone)]
 pub struct File {
     pub handle: Handle,
-    pub kind: Kind,
+    pub kind: FileKind,
     pub mode: u32,
     /// Its data, or its target.
     pub bytes: Rc<Vec<u8>>,
@@ -49,7 +49,7 @@ pub struct File {
 }
 
 impl File {
-    pub fn new(handle: Handle, kind: Kind, mode: u32) -> Self {
+    pub fn new(handle: Handle, kind: FileKind, mode: u32) -> Self {
         Self {
             handle,
             kind,
@@ -65,7 +65,7 @@ impl File {
     }
 
     pub fn is_dir(&self) -> bool {
-        self.kind == Kind::Directory
+        self.kind == FileKind::Directory
     }
 
     pub fn size(&self) -> u64 {
@@ -74,7 +74,7 @@ impl File {
 
     fn edit(&mut self, edit: impl FnOnce(&mut Vec<u8>)) -> Result<(), Error> {
         refuse(self.is_dir(), Error::IsDirectory)?;
-        refuse(self.kind != Kind::File, Error::Invalid)?;
+        refuse(self.kind != FileKind::File, Error::Invalid)?;
         let before = self.bytes.clone();
         edit(Rc::make_mut(&mut self.bytes));
         self.version += u64::from(before != self.bytes);
@@ -181,7 +181,11 @@ impl Tree {
         Ok(tree)
     }
 
-    fn apply(&mut self, Call { who, at, op }: &Call, direct: &[u8]) -> Result<(), Error> {
+    fn apply(
+        &mut self,
+        Call { credentials: who, handle: at, op }: &Call,
+        direct: &[u8],
+    ) -> Result<(), Error> {
         let at = at.inode;
         let client = who.client;
         let file = self.file(at)?;
@@ -194,7 +198,7 @@ impl Tree {
             }
             Op::SetAttr { changes, .. } => {
                 changes.size.map(|size| file.edit(|bytes| bytes.resize(size as usize, 0))).transpose()?;
-                file.mode = changes.mode.filter(|_| file.kind != Kind::Symlink).unwrap_or(file.mode);
+                file.mode = changes.mode.filter(|_| file.kind != FileKind::Symlink).unwrap_or(file.mode);
             }
             Op::SetXattr { value, mode, .. } => {
                 refuse(*mode == XattrMode::Create && file.xattr.is_some(), Error::Exists)?;
@@ -231,14 +235,16 @@ impl Tree {
                 refuse(self.names(file.inode) == 0, Error::NotFound)?;
                 self.set(at, name, Some(file.inode))?;
             }
-            Op::Remove { name, what } => {
+            Op::Remove { name, mode: what } => {
                 let file = self.file(self.child(at, name)?.ok_or(Error::NotFound)?)?;
-                refuse(*what == Removal::File && file.is_dir(), Error::IsDirectory)?;
-                refuse(*what == Removal::Directory && !file.is_dir(), Error::NotDirectory)?;
+                refuse(*what == RemoveMode::File && file.is_dir(), Error::IsDirectory)?;
+                refuse(*what == RemoveMode::Directory && !file.is_dir(), Error::NotDirectory)?;
                 refuse(!file.entries.is_empty(), Error::NotEmpty)?;
                 self.set(at, name, None)?;
             }
-            Op::Rename { name, to, to_name, how } => self.rename((at, name), (to.inode, to_name), *how)?,
+            Op::Rename { name, to, to_name, mode: how } => {
+                self.rename((at, name), (to.inode, to_name), *how)?
+            }
             _ => {}
         }
         Ok(())
@@ -247,7 +253,7 @@ impl Tree {
     fn create(&mut self, dir: Inode, new: &Create, opener: Option<ClientId>) -> Result<(), Error> {
         if let Some(found) = self.child(dir, &new.name)? {
             let file = self.file(found)?;
-            refuse(new.existing == Existing::Refuse || file.kind != Kind::File, Error::Exists)?;
+            refuse(new.existing == IfExists::Refuse || file.kind != FileKind::File, Error::Exists)?;
             file.opens.extend(opener);
             return if new.changes.size == Some(0) { file.edit(Vec::clear) } else { Ok(()) };
         }
@@ -262,18 +268,18 @@ impl Tree {
         &mut self,
         (from, name): (Inode, &[u8]),
         (to, to_name): (Inode, &[u8]),
-        how: Renaming,
+        how: RenameMode,
     ) -> Result<(), Error> {
         let other = self.child(to, to_name)?;
         let file = self.child(from, name)?.ok_or(Error::NotFound)?;
-        refuse(how == Renaming::NoReplace && other.is_some(), Error::Exists)?;
-        refuse(how == Renaming::Exchange && other.is_none(), Error::NotFound)?;
+        refuse(how == RenameMode::NoReplace && other.is_some(), Error::Exists)?;
+        refuse(how == RenameMode::Exchange && other.is_none(), Error::NotFound)?;
         if other == Some(file) {
             return Ok(());
         }
         refuse(self.holds(file, to), Error::Invalid)?;
         match other {
-            Some(other) if how == Renaming::Exchange => refuse(self.holds(other, from), Error::Invalid)?,
+            Some(other) if how == RenameMode::Exchange => refuse(self.holds(other, from), Error::Invalid)?,
             Some(other) => {
                 refuse(self.is_dir(file) && !self.is_dir(other), Error::NotDirectory)?;
                 refuse(!self.is_dir(file) && self.is_dir(other), Error::IsDirectory)?;
@@ -281,7 +287,7 @@ impl Tree {
             }
             None => {}
         }
-        self.set(from, name, other.filter(|_| how == Renaming::Exchange))?;
+        self.set(from, name, other.filter(|_| how == RenameMode::Exchange))?;
         self.set(to, to_name, Some(file))
     }
 }

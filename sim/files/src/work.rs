@@ -8,7 +8,7 @@ use sim_env::rng::Stream;
 
 /// Reads all of a file.
 pub const READ: Op = Op::Map { offset: 0, len: u32::MAX };
-pub const LIST: Op = Op::List { cookie: 0, most: ENTRIES_MAX };
+pub const LIST: Op = Op::List { cookie: 0, limit: ENTRIES_MAX };
 /// Files stop growing at about this size.
 const FILE_BYTES: u64 = 400 << 10;
 
@@ -54,7 +54,8 @@ impl Work<'_> {
         let once = Some(IdempotencyKey(
             (u128::from(self.rng.bits()) << 64 | u128::from(self.rng.bits())).to_le_bytes(),
         ));
-        self.group.push(Call { who: Credentials { once, ..who }, at, op }, direct);
+        self.group
+            .push(Call { credentials: Credentials { idempotency_key: once, ..who }, handle: at, op }, direct);
     }
 
     fn push(&mut self, at: Handle, op: Op) {
@@ -72,7 +73,7 @@ impl Work<'_> {
             self.group.favourite.and_then(|it| self.group.tree.files.get(&it)).map(|it| it.handle);
         let file = favourite
             .filter(|_| is_wary || self.rng.below(4) > 0)
-            .or_else(|| self.file(|it| it.kind == Kind::File));
+            .or_else(|| self.file(|it| it.kind == FileKind::File));
         match (file, self.rng.below(20)) {
             (Some(file), _) if is_wary => self.push(file, READ),
             (Some(_), 0..6) if self.is_heavy => self.xattr(),
@@ -88,14 +89,14 @@ impl Work<'_> {
         let dir = self.dir();
         let [one, other, _] = self.group.clients();
         let (kind, mode) = self.rng.weighted(
-            (5, (Kind::File, 0o644)),
-            &[(2, (Kind::Directory, 0o755)), (1, (Kind::Symlink, 0o777))],
+            (5, (FileKind::File, 0o644)),
+            &[(2, (FileKind::Directory, 0o755)), (1, (FileKind::Symlink, 0o777))],
         );
         let mut new = Create::new(&self.name(), kind, mode);
         match kind {
-            Kind::Symlink => new.target = self.name(),
-            Kind::File => {
-                new.existing = self.one_of([Existing::Refuse, Existing::Use]);
+            FileKind::Symlink => new.target = self.name(),
+            FileKind::File => {
+                new.existing = self.one_of([IfExists::Refuse, IfExists::Use]);
                 new.open = self.rng.below(3) == 0;
                 new.changes.size = self.rng.coin().then_some(0);
             }
@@ -127,23 +128,30 @@ impl Work<'_> {
                 dir,
                 Op::Remove {
                     name,
-                    what: self.one_of([Removal::File, Removal::Directory, Removal::Any, Removal::Any]),
+                    mode: self.one_of([
+                        RemoveMode::File,
+                        RemoveMode::Directory,
+                        RemoveMode::Any,
+                        RemoveMode::Any,
+                    ]),
                 },
             ),
             4..9 => {
                 let (to, to_name) = if self.rng.coin() { self.entry() } else { (self.dir(), self.name()) };
                 let how = self.one_of([
-                    Renaming::Replace,
-                    Renaming::Replace,
-                    Renaming::NoReplace,
-                    Renaming::Exchange,
+                    RenameMode::Replace,
+                    RenameMode::Replace,
+                    RenameMode::NoReplace,
+                    RenameMode::Exchange,
                 ]);
-                (dir, Op::Rename { name, to, to_name, how })
+                (dir, Op::Rename { name, to, to_name, mode: how })
             }
             9 | 10 => (self.dir(), Op::Link { name: self.name(), file: any }),
             11 => (self.one_of([dir, dir, any]), if self.rng.coin() { LIST } else { Op::Lookup { name } }),
             12 => (self.rng.pick(&self.group.gone).copied().unwrap_or(any), Op::GetAttr),
-            13 => (any, set(Changes { mode: Some(self.one_of([0o700, 0o750])), ..Changes::default() })),
+            13 => {
+                (any, set(AttrChanges { mode: Some(self.one_of([0o700, 0o750])), ..AttrChanges::default() }))
+            }
             14 if self.group.bytes_max.is_none() => {
                 let top = self.group.top;
                 let bytes = self.rng.coin().then_some(1 << 40);
@@ -251,7 +259,7 @@ impl Work<'_> {
         {
             let name = name.clone();
             self.group.batch.is_race = true;
-            self.push(dir, Op::Remove { name, what: Removal::File });
+            self.push(dir, Op::Remove { name, mode: RemoveMode::File });
         }
     }
 
@@ -259,7 +267,7 @@ impl Work<'_> {
         let (offset, len) = self.range(file);
         let (reserved, hold) = self.group.reserved.clone();
         match self.rng.below(10) {
-            0 | 1 => self.push(file, set(Changes { size: Some(offset), ..Changes::default() })),
+            0 | 1 => self.push(file, set(AttrChanges { size: Some(offset), ..AttrChanges::default() })),
             2 => {
                 self.group.spent_bytes += BLOCK;
                 self.push(file, Op::Punch { offset, len });
@@ -284,6 +292,6 @@ impl Work<'_> {
     }
 }
 
-fn set(changes: Changes) -> Op {
+fn set(changes: AttrChanges) -> Op {
     Op::SetAttr { changes, ctime: None }
 }

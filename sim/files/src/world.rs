@@ -28,7 +28,7 @@ const UNHEARD: u64 = u64::MAX;
 
 /// Has a leader answer a call that needs no file data.
 pub fn ask(leader: &mut Leader, now: Now, call: Call) -> Verdict<Answer> {
-    leader.submit(Request { asker: ReplyTo::default(), via: 0, call });
+    leader.submit(Request { reply_to: ReplyTo::default(), gateway: 0, call });
     for _ in 0..TURNS_MAX {
         leader.turn(now)?;
         if let Some((_, answer)) =
@@ -52,8 +52,8 @@ fn words(call: &Call) -> String {
     };
     format!(
         "{:?} {op}{}",
-        call.at.inode,
-        call.who.client.map(|it| format!(" by {}", it.0)).unwrap_or_default()
+        call.handle.inode,
+        call.credentials.client.map(|it| format!(" by {}", it.0)).unwrap_or_default()
     )
 }
 
@@ -164,7 +164,11 @@ impl World {
     }
 
     fn ask(&mut self, who: Credentials, at: Handle, op: Op) -> Verdict<Reply> {
-        Ok(ask(self.leader.as_mut().ok_or("there is no leader")?, self.now, Call { who, at, op })??)
+        Ok(ask(
+            self.leader.as_mut().ok_or("there is no leader")?,
+            self.now,
+            Call { credentials: who, handle: at, op },
+        )??)
     }
 
     /// The last one has a quota, as a user or as a tree.
@@ -173,14 +177,14 @@ impl World {
         let uid = 100 + index as u32;
         let who = Credentials { uid, gid: uid, ..Credentials::default() };
         let made =
-            self.ask(who.clone(), root, Op::Create(Create::new(&[uid as u8], Kind::Directory, 0o755)))?;
+            self.ask(who.clone(), root, Op::Create(Create::new(&[uid as u8], FileKind::Directory, 0o755)))?;
         let top = made.child.ok_or("the answer has no child")?.handle;
         let has_quota = index + 1 == GROUPS;
         let (bytes, files) =
             has_quota.then(|| (self.rng.between(8, 80) * BLOCK, self.rng.between(4, 12))).unzip();
         let account = if self.rng.coin() { Account::User(uid) } else { Account::Tree(top.inode) };
         self.ask(Credentials::default(), top, Op::SetQuota { account, bytes, files })?;
-        let all = BTreeMap::from([(top.inode, File::new(top, Kind::Directory, 0o755))]);
+        let all = BTreeMap::from([(top.inode, File::new(top, FileKind::Directory, 0o755))]);
         let group = Group::new(who, top, Tree { top: top.inode, files: all, files_max: files }, bytes);
         for client in group.clients().map(Some) {
             self.ask(
@@ -230,7 +234,7 @@ impl World {
     }
 
     fn send(&mut self, request: u64, call: Call) {
-        let request = Request { asker: ReplyTo(self.connection, request), via: 0, call };
+        let request = Request { reply_to: ReplyTo(self.connection, request), gateway: 0, call };
         self.leader.iter_mut().for_each(|leader| leader.submit(request.clone()));
     }
 
@@ -266,7 +270,7 @@ impl World {
         for (request, call) in self.unanswered(index) {
             self.steps.push(format!("{:>7} ms  {request}: {}", self.now_ms(), words(&call)));
             if let Op::Join { .. } = call.op {
-                self.recent.retain(|(_, it)| it.who.client != call.who.client);
+                self.recent.retain(|(_, it)| it.credentials.client != call.credentials.client);
             }
         }
         if self.leader.is_some() && self.rng.below(16) == 0 {
@@ -281,7 +285,7 @@ impl World {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");
         for (request, call) in self.unanswered(index) {
-            former.submit(Request { asker: ReplyTo(self.connection, request), via: 0, call });
+            former.submit(Request { reply_to: ReplyTo(self.connection, request), gateway: 0, call });
         }
         if former.turn(self.now).is_ok() {
             let answers = Vec::from_iter(former.answers(self.now.mono, held_until));
@@ -318,7 +322,7 @@ impl World {
             }
             (Op::Close, Ok(_)) => self.remember(Call { op: Op::Close, ..call }),
             (Op::Create(Create { open: true, .. }), Ok(Reply { child: Some(child), .. })) => {
-                self.remember(Call { at: child.handle, op: open, ..call });
+                self.remember(Call { handle: child.handle, op: open, ..call });
             }
             (Op::Adopt { address, len, owner, .. }, Err(_)) => self.abandon(owner, address, len.into()),
             _ => {}
@@ -331,13 +335,14 @@ impl World {
 
     /// Only the last of each client and file: a close that is repeated before an open would destroy a file without a name.
     fn remember(&mut self, call: Call) {
-        self.recent.retain(|(_, it)| (it.who.client, it.at) != (call.who.client, call.at));
+        self.recent
+            .retain(|(_, it)| (it.credentials.client, it.handle) != (call.credentials.client, call.handle));
         self.recent.push((self.now_ms(), call));
     }
 
     fn send_as(&mut self, client: ClientId, op: Op) {
         let who = Credentials { client: Some(client), ..Credentials::default() };
-        self.send(UNHEARD, Call { who, at: Handle::root(Default::default()), op });
+        self.send(UNHEARD, Call { credentials: who, handle: Handle::root(Default::default()), op });
     }
 
     fn abandon(&mut self, owner: ClientId, address: u64, len: u64) {
@@ -486,7 +491,7 @@ impl World {
             self.ask(
                 Credentials::default(),
                 dir.handle,
-                Op::Remove { name: name.clone(), what: Removal::Any },
+                Op::Remove { name: name.clone(), mode: RemoveMode::Any },
             )?;
         }
         Ok(())

@@ -6,7 +6,7 @@ use super::page::{Page, Seen, look};
 use super::program::{Action, LogAt, check_log, draw};
 use super::{Kind, Mix};
 use crate::options::Options;
-use crate::workload::{Desk, Mode, image_name};
+use crate::workload::{Mode, WorkloadState, image_name};
 use client::{AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
 use reactor::{Env, Event, IoBuf, Service, Token};
 use sim_env::rng::Stream;
@@ -81,7 +81,7 @@ impl Task {
 /// A client process.
 pub struct AppClient {
     core: ClientCore,
-    desk: Rc<Desk>,
+    desk: Rc<WorkloadState>,
     options: Rc<Options>,
     mix: Mix,
     number: usize,
@@ -104,7 +104,7 @@ impl AppClient {
         core: ClientCore,
         options: Rc<Options>,
         mix: Mix,
-        desk: Rc<Desk>,
+        desk: Rc<WorkloadState>,
         rng: Stream,
     ) -> Self {
         let process = desk.ledger.borrow_mut().begin_process(number);

@@ -15,7 +15,7 @@ pub const DATA_MARKER: u64 = u64::from_le_bytes(*b"simdata!");
 
 /// Fills a block with the contents that stand for `value` at this place. A block that mixes two writes,
 /// or lies at the wrong place, matches no value.
-pub fn fill(value: Value, place: Place, into: &mut [u8]) {
+pub fn fill(value: Value, place: BlockAddress, into: &mut [u8]) {
     if value == 0 {
         return into.fill(0);
     }
@@ -31,7 +31,7 @@ pub fn fill(value: Value, place: Place, into: &mut [u8]) {
 }
 
 /// Which value a block holds; `None` when it is the contents of no write to this place.
-pub fn recognise(place: Place, block: &[u8]) -> Option<Value> {
+pub fn recognise(place: BlockAddress, block: &[u8]) -> Option<Value> {
     let value = u64::from_le_bytes(block.get(..8)?.try_into().ok()?);
     if value == 0 {
         return block.iter().all(|byte| *byte == 0).then_some(0);
@@ -52,19 +52,19 @@ fn mix(value: u64, at: u64) -> u64 {
     x ^ (x >> 29)
 }
 
-/// `Place::block` of an image's first sector.
+/// `BlockAddress::block` of an image's first sector.
 const SECTORS: u64 = 1 << 40;
 
 /// A block of an image, or a sector of one of the blocks that are written by the sector.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Place {
+pub struct BlockAddress {
     /// The image, as the workload numbers them.
     pub image: usize,
     /// Block number in the image.
     pub block: u64,
 }
 
-impl Place {
+impl BlockAddress {
     /// A sector, counted from the beginning of the image.
     pub fn sector(image: usize, sector: u64) -> Self {
         Self { image, block: SECTORS + sector }
@@ -94,7 +94,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for BlockAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unit = if self.unit() == SECTOR_BYTES { "sector" } else { "block" };
         write!(f, "image {} {unit} {} (object {})", self.image, self.block % SECTORS, self.object())
@@ -106,7 +106,7 @@ pub type Stamp = u64;
 
 /// What an operation did to a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Did {
+pub enum BlockAccess {
     /// Wrote this value (0: zeroed it).
     Write(Value),
     /// Saw this value.
@@ -119,7 +119,7 @@ pub struct OpRecord {
     /// Which client instance.
     pub client: usize,
     /// What it did.
-    pub did: Did,
+    pub did: BlockAccess,
     /// When it was submitted.
     pub start: Stamp,
     /// When its success was known; `None`: it never was, so it may have happened, or may yet.
@@ -132,7 +132,7 @@ pub struct OpRecord {
 #[derive(Clone, Debug)]
 pub struct Pending {
     /// Which blocks.
-    pub first: Place,
+    pub first: BlockAddress,
     /// How many.
     pub blocks: u64,
     /// For writes, the value of the first block; the others follow. `None` for zeroing and reads.
@@ -182,7 +182,7 @@ impl Memory {
 /// Everything that clients did.
 #[derive(Default)]
 pub struct History {
-    blocks: BTreeMap<Place, Vec<OpRecord>>,
+    blocks: BTreeMap<BlockAddress, Vec<OpRecord>>,
     clock: Rc<Cell<Stamp>>,
     next_value: Value,
     /// See `Memory`.
@@ -212,11 +212,16 @@ impl History {
     }
 
     /// Whether a read has seen a write in one block, and what must be older than that write in another.
-    fn is_torn(&self, (place, value): (Place, Value), (other_place, other_value): (Place, Value)) -> bool {
+    fn is_torn(
+        &self,
+        (place, value): (BlockAddress, Value),
+        (other_place, other_value): (BlockAddress, Value),
+    ) -> bool {
         let write_of = |value: Value| Some(self.writes.as_ref()?.range(..=value).next_back()?.1);
         let Some((write, other)) = write_of(value).zip(write_of(other_value)) else { return false };
-        let covers =
-            |write: &Pending, place: Place| (write.first..write.first.nth(write.blocks)).contains(&place);
+        let covers = |write: &Pending, place: BlockAddress| {
+            (write.first..write.first.nth(write.blocks)).contains(&place)
+        };
         let record =
             self.blocks.get(&other.first).zip(other.slots.first()).and_then(|(ops, at)| ops.get(*at));
         let is_older = record.and_then(|record| record.end).is_some_and(|end| end < write.start);
@@ -224,7 +229,7 @@ impl History {
     }
 
     /// Adds a read that its caller has recognised.
-    pub(crate) fn note(&mut self, place: Place, read: OpRecord) {
+    pub(crate) fn note(&mut self, place: BlockAddress, read: OpRecord) {
         self.blocks.entry(place).or_default().push(read);
     }
 
@@ -264,12 +269,12 @@ impl History {
     }
 
     /// A read begins.
-    pub fn begin_read(&mut self, client: usize, at: u64, first: Place, blocks: u64) -> Pending {
+    pub fn begin_read(&mut self, client: usize, at: u64, first: BlockAddress, blocks: u64) -> Pending {
         Pending { first, blocks, value: None, start: self.tick(), at, client, slots: Vec::new() }
     }
 
     /// A write begins; it has the values `value`, `value + 1`, … of the returned operation.
-    pub fn begin_write(&mut self, client: usize, at: u64, first: Place, blocks: u64) -> Pending {
+    pub fn begin_write(&mut self, client: usize, at: u64, first: BlockAddress, blocks: u64) -> Pending {
         let value = self.next_value + 1;
         self.next_value += blocks;
         let write = self.begin_change(client, at, first, blocks, Some(value));
@@ -280,7 +285,7 @@ impl History {
     }
 
     /// A discard or write-zeroes begins.
-    pub fn begin_zero(&mut self, client: usize, at: u64, first: Place, blocks: u64) -> Pending {
+    pub fn begin_zero(&mut self, client: usize, at: u64, first: BlockAddress, blocks: u64) -> Pending {
         self.begin_change(client, at, first, blocks, None)
     }
 
@@ -288,7 +293,7 @@ impl History {
         &mut self,
         client: usize,
         at: u64,
-        first: Place,
+        first: BlockAddress,
         blocks: u64,
         value: Option<Value>,
     ) -> Pending {
@@ -302,7 +307,7 @@ impl History {
         for nth in 0..blocks {
             let place = first.nth(nth);
             let list = self.blocks.entry(place).or_default();
-            let did = Did::Write(value.map_or(0, |value| value + nth));
+            let did = BlockAccess::Write(value.map_or(0, |value| value + nth));
             slots.push(list.len());
             list.push(OpRecord { client, did, start, end: None, at });
         }
@@ -334,7 +339,7 @@ impl History {
     pub fn read_done(&mut self, op: &Pending, data: &[u8]) {
         let end = self.tick();
         self.answered_reads += 1;
-        let mut last: Option<(Place, Value)> = None;
+        let mut last: Option<(BlockAddress, Value)> = None;
         for (nth, block) in data.chunks(op.first.unit()).enumerate() {
             let place = op.first.nth(nth as u64);
             match recognise(place, block) {
@@ -349,7 +354,7 @@ impl History {
                             "torn read: client {client} read at {at} {value} from {place}, and {other} from the block before"
                         ));
                     }
-                    let did = Did::Read(value);
+                    let did = BlockAccess::Read(value);
                     let record = OpRecord { client: op.client, did, start: op.start, end: Some(end), at: op.at };
                     self.blocks.entry(place).or_default().push(record);
                 }
@@ -370,7 +375,7 @@ impl History {
     }
 
     /// All blocks that were ever touched, with their operations in order of submission.
-    pub fn blocks(&self) -> impl Iterator<Item = (Place, Vec<OpRecord>)> + '_ {
+    pub fn blocks(&self) -> impl Iterator<Item = (BlockAddress, Vec<OpRecord>)> + '_ {
         self.blocks.iter().map(|(place, list)| {
             let mut list = list.clone();
             list.sort_by_key(|op| op.start);
@@ -385,8 +390,8 @@ pub fn show(ops: &[OpRecord]) -> String {
     for op in ops {
         let end = op.end.map_or("?".to_owned(), |end| end.to_string());
         let did = match op.did {
-            Did::Write(value) => format!("write {value}"),
-            Did::Read(value) => format!("read  {value}"),
+            BlockAccess::Write(value) => format!("write {value}"),
+            BlockAccess::Read(value) => format!("read  {value}"),
         };
         out.push_str(&format!(
             "      {} client {} {did} [{}..{end}]\n",
@@ -407,7 +412,7 @@ mod tests {
         for (block, seen, is_torn) in
             [(4, [1, 2], false), (4, [3, 2], true), (4, [1, 4], true), (31, [3, 2], false)]
         {
-            let (mut history, first) = (History::default(), Place { image: 0, block });
+            let (mut history, first) = (History::default(), BlockAddress { image: 0, block });
             history.watch_for_torn_reads();
             let old = history.begin_write(0, 0, first, 2);
             history.change_done(&old);
@@ -423,8 +428,8 @@ mod tests {
 
     #[test]
     fn contents_are_recognised_at_their_place_only_and_mixes_never() {
-        let here = Place { image: 0, block: 5 };
-        let there = Place { image: 0, block: 6 };
+        let here = BlockAddress { image: 0, block: 5 };
+        let there = BlockAddress { image: 0, block: 6 };
         let mut a = vec![0; BLOCK_BYTES];
         let mut b = vec![0; BLOCK_BYTES];
         fill(11, here, &mut a);

@@ -9,7 +9,7 @@
 //! knew it had died (or that was outlived by thousands of others) may take effect again, until it is answered
 //! (`Memory`). To the client itself this never shows: what it submits behind it waits.
 
-use super::history::{Did, Memory, OpRecord, Place, Stamp, Value, show};
+use super::history::{BlockAccess, BlockAddress, Memory, OpRecord, Stamp, Value, show};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Points the exhaustive search may visit for one block before it gives up (and says so).
@@ -28,7 +28,7 @@ pub enum Verdict {
 
 /// Judges one block's operations, given in order of submission.
 /// `taken`: when a client took the image from the one before.
-pub fn judge(place: Place, ops: &[OpRecord], taken: &[Stamp], memory: &Memory) -> Verdict {
+pub fn judge(place: BlockAddress, ops: &[OpRecord], taken: &[Stamp], memory: &Memory) -> Verdict {
     let clients: BTreeSet<usize> = ops.iter().map(|op| op.client).collect();
     let verdict = match clients.len() {
         0 | 1 => in_order(ops, taken),
@@ -53,17 +53,17 @@ pub fn in_order(ops: &[OpRecord], taken: &[Stamp]) -> Verdict {
             former.append(&mut maybe);
         }
         match op.did {
-            Did::Write(value) if op.end.is_some() => {
+            BlockAccess::Write(value) if op.end.is_some() => {
                 now = value;
                 former.clear();
             }
-            Did::Write(value) => maybe.push(value),
-            Did::Read(value) if value == now => former.clear(),
-            Did::Read(value) if former.contains(&value) => {
+            BlockAccess::Write(value) => maybe.push(value),
+            BlockAccess::Read(value) if value == now => former.clear(),
+            BlockAccess::Read(value) if former.contains(&value) => {
                 now = value;
                 former.clear();
             }
-            Did::Read(value) => match maybe.iter().position(|other| *other == value) {
+            BlockAccess::Read(value) => match maybe.iter().position(|other| *other == value) {
                 Some(at) => {
                     maybe.swap_remove(at);
                     now = value;
@@ -143,11 +143,11 @@ impl<'a> Plan<'a> {
         for op in ops {
             match (op.end, op.did) {
                 (Some(_), _) => by_client.entry(op.client).or_default().push(op),
-                (None, Did::Write(0)) => plan.zeroings.push(op),
-                (None, Did::Write(value)) => {
+                (None, BlockAccess::Write(0)) => plan.zeroings.push(op),
+                (None, BlockAccess::Write(value)) => {
                     plan.unknown.insert(value, op);
                 }
-                (None, Did::Read(_)) => {}
+                (None, BlockAccess::Read(_)) => {}
             }
         }
         for lane in by_client.into_values() {
@@ -177,7 +177,7 @@ impl<'a> Plan<'a> {
             if done.has(at) {
                 continue;
             }
-            if matches!(op.did, Did::Write(_)) {
+            if matches!(op.did, BlockAccess::Write(_)) {
                 *horizon = (*horizon).min(ends.get(at).copied().unwrap_or(Stamp::MAX));
                 if !reads_left {
                     into.push((lane, at));
@@ -193,7 +193,9 @@ impl<'a> Plan<'a> {
     /// Whether this operation may write the value once more, now and again later.
     fn repeats(&self, lane: usize, at: usize, value: Value, horizon: Stamp) -> bool {
         let op = self.lanes.get(lane).and_then(|ops| ops.get(at));
-        op.is_some_and(|op| op.did == Did::Write(value) && op.start <= horizon && (self.may_repeat)(op))
+        op.is_some_and(|op| {
+            op.did == BlockAccess::Write(value) && op.start <= horizon && (self.may_repeat)(op)
+        })
     }
 
     /// What may take effect next after `point`; `None` when everything has.
@@ -217,18 +219,18 @@ impl<'a> Plan<'a> {
                 *done = done.with(at);
             }
             match op.did {
-                Did::Write(value) => step.value = value,
+                BlockAccess::Write(value) => step.value = value,
                 // A read of what is there changes nothing: it may as well come at once.
-                Did::Read(value) if value == point.value => return Some(vec![step]),
-                Did::Read(value) if in_flight(value) => step.value = value,
-                Did::Read(0) => {
+                BlockAccess::Read(value) if value == point.value => return Some(vec![step]),
+                BlockAccess::Read(value) if in_flight(value) => step.value = value,
+                BlockAccess::Read(0) => {
                     let Some(by) = self.zeroings.get(point.zeroed).filter(|by| by.start <= horizon) else {
                         continue;
                     };
                     step.value = 0;
                     step.zeroed += usize::from(!(self.may_repeat)(by));
                 }
-                Did::Read(value) => {
+                BlockAccess::Read(value) => {
                     let by = self.unknown.get(&value).filter(|by| by.start <= horizon);
                     let Some(by) = by.filter(|_| !point.used.contains(&value)) else { continue };
                     step.value = value;
@@ -286,14 +288,14 @@ mod tests {
         zones.insert(0, Zone { value: 0, first_end: 0, last_start: 0 });
         let mut starts: BTreeMap<Value, Stamp> = BTreeMap::from([(0, 0)]);
         for op in ops {
-            if let Did::Write(value) = op.did {
+            if let BlockAccess::Write(value) = op.did {
                 starts.insert(value, op.start);
                 let first_end = op.end.unwrap_or(Stamp::MAX);
                 zones.insert(value, Zone { value, first_end, last_start: op.start });
             }
         }
         for op in ops {
-            let (Did::Read(value), Some(end)) = (op.did, op.end) else { continue };
+            let (BlockAccess::Read(value), Some(end)) = (op.did, op.end) else { continue };
             let Some(start) = starts.get(&value) else {
                 return Verdict::Illegal(format!("read {value}, which nobody wrote here"));
             };
@@ -333,25 +335,26 @@ mod tests {
         Verdict::Legal
     }
 
-    fn op(client: usize, did: Did, start: Stamp, end: Option<Stamp>) -> OpRecord {
+    fn op(client: usize, did: BlockAccess, start: Stamp, end: Option<Stamp>) -> OpRecord {
         OpRecord { client, did, start, end, at: 0 }
     }
 
     #[test]
     fn one_client_reads_what_it_wrote_last() {
-        let legal = [op(0, Did::Write(1), 1, Some(2)), op(0, Did::Read(1), 3, Some(4))];
+        let legal = [op(0, BlockAccess::Write(1), 1, Some(2)), op(0, BlockAccess::Read(1), 3, Some(4))];
         assert_eq!(in_order(&legal, &[]), Verdict::Legal);
-        let stale = [legal[0], op(0, Did::Write(2), 3, Some(4)), op(0, Did::Read(1), 5, Some(6))];
+        let stale =
+            [legal[0], op(0, BlockAccess::Write(2), 3, Some(4)), op(0, BlockAccess::Read(1), 5, Some(6))];
         assert!(matches!(in_order(&stale, &[]), Verdict::Illegal(_)));
-        let order = [op(0, Did::Write(1), 1, Some(9)), op(0, Did::Read(0), 2, Some(8))];
+        let order = [op(0, BlockAccess::Write(1), 1, Some(9)), op(0, BlockAccess::Read(0), 2, Some(8))];
         assert!(matches!(in_order(&order, &[]), Verdict::Illegal(_)), "submitted later, so it comes later");
     }
 
     #[test]
     fn an_unknown_write_may_appear_late_but_once() {
-        let write = op(0, Did::Write(1), 1, None);
-        let second = op(0, Did::Write(2), 2, Some(3));
-        let read = |value, at| op(0, Did::Read(value), at, Some(at + 1));
+        let write = op(0, BlockAccess::Write(1), 1, None);
+        let second = op(0, BlockAccess::Write(2), 2, Some(3));
+        let read = |value, at| op(0, BlockAccess::Read(value), at, Some(at + 1));
         assert_eq!(in_order(&[write, second, read(2, 4), read(1, 6)], &[]), Verdict::Legal);
         assert!(matches!(in_order(&[write, second, read(1, 4), read(2, 6)], &[]), Verdict::Illegal(_)));
         assert_eq!(zones(&[write, second, read(2, 4), read(1, 6)]), Verdict::Legal);
@@ -361,8 +364,8 @@ mod tests {
     /// Small random histories, legal and not: the fast algorithm must agree with the exhaustive one.
     #[test]
     fn what_a_former_holder_sent_happens_before_the_image_is_taken_or_never() {
-        let write = |value, start, end| op(0, Did::Write(value), start, end);
-        let read = |value, start| op(0, Did::Read(value), start, Some(start + 1));
+        let write = |value, start, end| op(0, BlockAccess::Write(value), start, end);
+        let read = |value, start| op(0, BlockAccess::Read(value), start, Some(start + 1));
         let ops = [write(1, 1, Some(2)), write(2, 3, None), read(1, 10), read(2, 20)];
         assert_eq!(in_order(&ops, &[]), Verdict::Legal, "a dead client's write may come late");
         assert!(matches!(in_order(&ops, &[5]), Verdict::Illegal(_)));
@@ -385,11 +388,11 @@ mod tests {
                 let (a, b) = (stamps[2 * nth], stamps[2 * nth + 1]);
                 let did = if rng.coin() {
                     written.push(nth as u64 + 1);
-                    Did::Write(nth as u64 + 1)
+                    BlockAccess::Write(nth as u64 + 1)
                 } else {
-                    Did::Read(*rng.pick(&written).unwrap())
+                    BlockAccess::Read(*rng.pick(&written).unwrap())
                 };
-                let unknown = matches!(did, Did::Write(_)) && rng.chance(150_000);
+                let unknown = matches!(did, BlockAccess::Write(_)) && rng.chance(150_000);
                 ops.push(op(nth, did, a.min(b), (!unknown).then_some(a.max(b))));
             }
             ops.sort_by_key(|op| op.start);
@@ -413,10 +416,10 @@ mod tests {
     fn a_change_that_may_be_forgotten_may_hide_what_others_wrote_until_it_is_answered_but_not_after() {
         let history = |end| {
             [
-                op(0, Did::Write(1), 1, Some(end)),
-                op(1, Did::Read(1), 2, Some(3)),
-                op(1, Did::Write(2), 4, Some(5)),
-                op(1, Did::Read(1), 8, Some(9)),
+                op(0, BlockAccess::Write(1), 1, Some(end)),
+                op(1, BlockAccess::Read(1), 2, Some(3)),
+                op(1, BlockAccess::Write(2), 4, Some(5)),
+                op(1, BlockAccess::Read(1), 8, Some(9)),
             ]
         };
         assert!(matches!(search(&history(7), &|_| false), Verdict::Illegal(_)));
@@ -429,16 +432,16 @@ mod tests {
     #[test]
     fn zeroing_is_judged_by_search() {
         let ops = [
-            op(0, Did::Write(1), 1, Some(2)),
-            op(1, Did::Write(0), 3, Some(6)),
-            op(0, Did::Read(1), 4, Some(5)),
-            op(0, Did::Read(0), 7, Some(8)),
+            op(0, BlockAccess::Write(1), 1, Some(2)),
+            op(1, BlockAccess::Write(0), 3, Some(6)),
+            op(0, BlockAccess::Read(1), 4, Some(5)),
+            op(0, BlockAccess::Read(0), 7, Some(8)),
         ];
-        assert_eq!(judge(Place { image: 0, block: 0 }, &ops, &[], &Memory::default()), Verdict::Legal);
+        assert_eq!(judge(BlockAddress { image: 0, block: 0 }, &ops, &[], &Memory::default()), Verdict::Legal);
         let mut late = ops;
-        late[3].did = Did::Read(1);
+        late[3].did = BlockAccess::Read(1);
         assert!(matches!(
-            judge(Place { image: 0, block: 0 }, &late, &[], &Memory::default()),
+            judge(BlockAddress { image: 0, block: 0 }, &late, &[], &Memory::default()),
             Verdict::Illegal(_)
         ));
     }

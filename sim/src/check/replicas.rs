@@ -10,7 +10,7 @@ use reactor::{DiskIndex, Env, Event, Service, Token};
 use sim_env::clock::{NodeClock, SEC};
 use sim_env::disk::SimDisk;
 use sim_env::rng::Stream;
-use sim_env::universe::{CoreSpec, Step, Universe};
+use sim_env::universe::{CoreSpec, StepOutcome, Universe};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -56,7 +56,7 @@ struct Reader {
 
 const TOKENS: TokenRange = TokenRange { first: 1, count: TOKENS_MIN };
 /// Opening and reading a copy may take this long.
-const PATIENCE_NS: u64 = 600 * SEC;
+const TIMEOUT_NS: u64 = 600 * SEC;
 
 fn start_reading(store: &mut SliceStore, object: ObjectId) -> Result<(), engine_store::StoreError> {
     let held = store.shard_states(object).newest();
@@ -200,7 +200,7 @@ pub fn contents_of(devices: &[&SimDisk], geometry: SliceGeometry, as_it_is: bool
         service: Box::new(service),
     };
     if universe.spawn(0, spec).is_ok() {
-        while !contents.borrow().done && universe.now < PATIENCE_NS && universe.step() != Step::Empty {}
+        while !contents.borrow().done && universe.now < TIMEOUT_NS && universe.step() != StepOutcome::Empty {}
     }
     let mut contents = contents.take();
     if !contents.done {

@@ -3,9 +3,9 @@
 use super::model::{Claim, Model, Reset, Span};
 use super::operator::Operator;
 use super::{BLOCK, Mix, OBJECT, SECTOR_BLOCKS, SECTORS};
-use crate::check::history::{Did, History, OpRecord, Pending, Place, recognise};
+use crate::check::history::{BlockAccess, BlockAddress, History, OpRecord, Pending, recognise};
 use crate::options::Options;
-use crate::workload::{Desk, Mode, SUCCESSOR, WORK, fill_all, poisoned};
+use crate::workload::{Mode, SUCCESSOR, WORK, WorkloadState, fill_all, poisoned};
 use client::{
     AdminDone, AdminTicket, ClientCore, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Question,
     ScanResult,
@@ -38,8 +38,8 @@ enum Task {
     /// These bytes.
     Read(Range<u64>),
     /// This many cells from this one.
-    Write(Place, u64),
-    Zero(Place, u64),
+    Write(BlockAddress, u64),
+    Zero(BlockAddress, u64),
     /// `Op::Changed` since a snapshot, or `Op::Written`.
     Bitmap(Range<u64>, Option<Layer>),
     /// `Question::Blocks`, likewise.
@@ -54,33 +54,32 @@ enum Task {
 
 /// An operation to be made.
 #[derive(Clone, Debug)]
-pub(super) struct Errand(ImageId, Purpose, Task);
+pub(super) struct PlannedOp(ImageId, Purpose, Task);
 
-fn read(image: ImageId, view: Option<Layer>, blocks: &Range<u64>) -> Errand {
-    Errand(image, Purpose::View(view), Task::Read(blocks.start * BLOCK..blocks.end * BLOCK))
+fn read(image: ImageId, view: Option<Layer>, blocks: &Range<u64>) -> PlannedOp {
+    PlannedOp(image, Purpose::View(view), Task::Read(blocks.start * BLOCK..blocks.end * BLOCK))
 }
 
 /// Everything of every view, how it differs from the one before, and the space that is known.
-pub(super) fn read_back(mix: &Mix, model: &Model) -> Vec<Errand> {
+pub(super) fn read_back(mix: &Mix, model: &Model) -> Vec<PlannedOp> {
     let mut errands = Vec::new();
     for (id, _) in model.listed() {
         let mut since = None;
         for view in model.snaps_of(id).map(|(layer, _)| Some(layer)).chain([None]) {
             errands.extend(mix.within(model.bytes(id, view)).iter().map(|window| read(id, view, window)));
-            errands.push(Errand(id, Purpose::View(view), Task::Blocks(since)));
+            errands.push(PlannedOp(id, Purpose::View(view), Task::Blocks(since)));
             since = view;
         }
     }
     if let Some((any, _)) = model.listed().next() {
-        errands.extend(model.spaces.keys().map(|id| Errand(any, Purpose::View(None), Task::Space(*id))));
+        errands.extend(model.spaces.keys().map(|id| PlannedOp(any, Purpose::View(None), Task::Space(*id))));
     }
     errands
 }
 
-/// See the module.
 pub(crate) struct TreeClient {
     core: ClientCore,
-    desk: Rc<Desk>,
+    desk: Rc<WorkloadState>,
     options: Rc<Options>,
     mix: Mix,
     rng: Stream,
@@ -89,8 +88,8 @@ pub(crate) struct TreeClient {
     operator: Option<Operator>,
     handles: BTreeMap<(ImageId, Purpose), ImageHandle>,
     /// With the errand that needs it.
-    opening: BTreeMap<AdminTicket, Errand>,
-    in_flight: BTreeMap<u64, (Errand, Pending)>,
+    opening: BTreeMap<AdminTicket, PlannedOp>,
+    in_flight: BTreeMap<u64, (PlannedOp, Pending)>,
     /// Operations to start now.
     burst: u64,
 }
@@ -101,7 +100,7 @@ impl TreeClient {
         core: ClientCore,
         options: Rc<Options>,
         mix: Mix,
-        desk: Rc<Desk>,
+        desk: Rc<WorkloadState>,
         mut rng: Stream,
         planted: engine_control::Planted,
     ) -> Self {
@@ -158,7 +157,7 @@ impl TreeClient {
                 model.rush.0 -= 1;
                 errands.extend(self.rng.pick(&model.rush.1).and_then(|id| {
                     let (first, _) = self.draw_cells(model.bytes(*id, None))?;
-                    Some(Errand(*id, Purpose::View(None), Task::Write(first, 1)))
+                    Some(PlannedOp(*id, Purpose::View(None), Task::Write(first, 1)))
                 }));
             }
         } else if is_last && self.opening.is_empty() {
@@ -201,7 +200,7 @@ impl TreeClient {
     }
 
     /// The read-back may leave nothing out.
-    fn put_back(&self, model: &mut Model, errand: Errand) {
+    fn put_back(&self, model: &mut Model, errand: PlannedOp) {
         let is_read_back = self.desk.mode.get() == Mode::ReadBack && model.goal.is_none();
         if is_read_back && matches!(errand.2, Task::Read(_) | Task::Blocks(_) | Task::Space(_)) {
             model.errands.push(errand);
@@ -221,24 +220,26 @@ impl TreeClient {
     }
 
     /// Wipes, flattens, or reads what nobody has read of a snapshot.
-    fn chore(&mut self, model: &Model) -> Option<Errand> {
+    fn chore(&mut self, model: &Model) -> Option<PlannedOp> {
         let listed: Vec<_> = model.listed().collect();
         let &(id, volume) = self.rng.pick(&listed)?;
         let (image, revision) = &volume.record;
         let wipe = image.shrinking_from.filter(|_| volume.wiped != *revision).map(|from| {
-            Errand(id, Purpose::Wipe(*revision), Task::Truncate(image.size_bytes / BLOCK..from / BLOCK))
+            PlannedOp(id, Purpose::Wipe(*revision), Task::Truncate(image.size_bytes / BLOCK..from / BLOCK))
         });
         let flatten = volume
             .flattened
             .filter(|done| volume.parent.is_some_and(|parent| *done < model.snaps[&parent].bytes));
-        let flatten = flatten.map(|done| Errand(id, Purpose::Flatten, Task::Flatten(done / BLOCK / OBJECT)));
+        let flatten =
+            flatten.map(|done| PlannedOp(id, Purpose::Flatten, Task::Flatten(done / BLOCK / OBJECT)));
         let unread = model.snaps_of(id).filter(|_| model.goal.is_none()).filter_map(|(layer, snap)| {
             let is_unread = |block| self.mix.cells(block).any(|cell| snap.value(cell).is_none());
             let window =
                 self.mix.within(snap.bytes).into_iter().find(|window| window.clone().any(is_unread))?;
             Some(read(id, Some(layer), &window))
         });
-        let is_new = |new: &Errand| self.in_flight.values().all(|(old, _)| (old.0, old.1) != (new.0, new.1));
+        let is_new =
+            |new: &PlannedOp| self.in_flight.values().all(|(old, _)| (old.0, old.1) != (new.0, new.1));
         let mut errand = wipe.into_iter().chain(flatten).chain(unread).find(is_new)?;
         // As a backup does, right after it has taken the snapshot.
         if let (Purpose::View(view), true) = (errand.1, self.rng.chance(300_000)) {
@@ -249,18 +250,20 @@ impl TreeClient {
         Some(errand)
     }
 
-    fn draw_cells(&mut self, bytes: u64) -> Option<(Place, u64)> {
+    fn draw_cells(&mut self, bytes: u64) -> Option<(BlockAddress, u64)> {
         let window = self.rng.pick(&self.mix.within(bytes))?.clone();
         let whole = window.start + SECTOR_BLOCKS;
         let (first, count, most) = match self.rng.chance(self.options.sector_ppm + 50_000) {
-            true => (Place::sector(0, window.start * SECTORS), SECTOR_BLOCKS * SECTORS, u64::MAX),
-            false => (Place { image: 0, block: whole }, window.end - whole, self.options.op_blocks_max + 1),
+            true => (BlockAddress::sector(0, window.start * SECTORS), SECTOR_BLOCKS * SECTORS, u64::MAX),
+            false => {
+                (BlockAddress { image: 0, block: whole }, window.end - whole, self.options.op_blocks_max + 1)
+            }
         };
         let skip = self.rng.below(count);
         Some((first.nth(skip), if self.rng.coin() { 1 } else { self.rng.between(1, most.min(count - skip)) }))
     }
 
-    fn draw(&mut self, model: &Model) -> Option<Errand> {
+    fn draw(&mut self, model: &Model) -> Option<PlannedOp> {
         let reads = self.rng.chance(self.options.read_ppm);
         let of_snapshot = reads && self.rng.coin();
         let open = self.handles.keys().filter_map(|(id, purpose)| match purpose {
@@ -287,12 +290,12 @@ impl TreeClient {
             9..13 => return Some(read(id, view, &window)),
             _ => Task::Read(first.offset()..first.nth(count).offset()),
         };
-        Some(Errand(id, Purpose::View(view), task))
+        Some(PlannedOp(id, Purpose::View(view), task))
     }
 
     /// Submits it, or opens what it needs.
-    fn run(&mut self, env: &mut dyn Env, model: &mut Model, history: &mut History, errand: Errand) {
-        let Errand(id, purpose, _) = errand;
+    fn run(&mut self, env: &mut dyn Env, model: &mut Model, history: &mut History, errand: PlannedOp) {
+        let PlannedOp(id, purpose, _) = errand;
         if let Some(&handle) = self.handles.get(&(id, purpose)) {
             if let Some(pending) = self.submit(env, model, history, handle, &errand) {
                 self.in_flight.insert(pending.start, (errand, pending));
@@ -320,9 +323,9 @@ impl TreeClient {
         model: &Model,
         history: &mut History,
         handle: ImageHandle,
-        errand: &Errand,
+        errand: &PlannedOp,
     ) -> Option<Pending> {
-        let Errand(id, purpose, ref task) = *errand;
+        let PlannedOp(id, purpose, ref task) = *errand;
         let (client, now, image) =
             (self.number + self.process * SUCCESSOR, self.desk.now.get(), id.0 as usize);
         let info = self.core.info(handle).filter(|info| !info.removed)?;
@@ -332,9 +335,13 @@ impl TreeClient {
             {
                 return None;
             }
-            Task::Write(first, count) => history.begin_write(client, now, Place { image, ..first }, count),
-            Task::Zero(first, count) => history.begin_zero(client, now, Place { image, ..first }, count),
-            _ => history.begin_read(client, now, Place { image, block: 0 }, 0),
+            Task::Write(first, count) => {
+                history.begin_write(client, now, BlockAddress { image, ..first }, count)
+            }
+            Task::Zero(first, count) => {
+                history.begin_zero(client, now, BlockAddress { image, ..first }, count)
+            }
+            _ => history.begin_read(client, now, BlockAddress { image, block: 0 }, 0),
         };
         let (offset, len) = (pending.first.offset(), pending.blocks * pending.first.unit() as u64);
         let buffer = |range: &Range<u64>| poisoned(env, (range.end - range.start) as usize);
@@ -390,7 +397,7 @@ impl TreeClient {
     fn done(&mut self, env: &mut dyn Env, model: &mut Model, history: &mut History, done: &IoDone) {
         let Some((errand, pending)) = self.in_flight.remove(&done.user) else { return };
         let findings = self.core.findings(done).unwrap_or_default();
-        let Errand(id, purpose, ref task) = errand;
+        let PlannedOp(id, purpose, ref task) = errand;
         tracing::debug!(pending.client, pending.start, pending.value, ?errand, ?done.result);
         let Some(volume) = model.images.get_mut(&id) else { return };
         let mut wrong = None;
@@ -411,7 +418,7 @@ impl TreeClient {
                 volume.flattened = volume.flattened.max(Some((first + FLATTEN_OBJECTS) * OBJECT * BLOCK))
             }
             (_, _, Task::Truncate(blocks)) => {
-                self.run(env, model, history, Errand(id, purpose, Task::Delete(blocks.clone())))
+                self.run(env, model, history, PlannedOp(id, purpose, Task::Delete(blocks.clone())))
             }
             (_, Purpose::Wipe(revision), _) => volume.wiped = volume.wiped.max(revision),
             (_, _, Task::Space(image)) => {
@@ -461,7 +468,7 @@ impl TreeClient {
     ) -> Option<String> {
         let cells = (bytes.start / BLOCK..bytes.end.div_ceil(BLOCK)).flat_map(|block| self.mix.cells(block));
         for cell in cells.filter(|cell| bytes.contains(&cell.offset())) {
-            let place = Place { image: read.image.0 as usize, ..cell };
+            let place = BlockAddress { image: read.image.0 as usize, ..cell };
             let Some(value) = recognise(cell, &data[(cell.offset() - bytes.start) as usize..][..cell.unit()])
             else {
                 return Some(format!("garbage: no write put that into {place}"));
@@ -474,7 +481,7 @@ impl TreeClient {
             } else {
                 let Span { start, end, at, .. } = read.span;
                 model.images.get_mut(&read.image)?.cells.insert(cell, value);
-                history.note(place, OpRecord { client, did: Did::Read(value), start, end, at });
+                history.note(place, OpRecord { client, did: BlockAccess::Read(value), start, end, at });
             }
         }
         None
@@ -506,7 +513,7 @@ impl TreeClient {
     }
 
     /// Whether faults or commands explain an error.
-    fn is_excused(&self, model: &Model, Errand(id, purpose, task): &Errand, error: IoError) -> bool {
+    fn is_excused(&self, model: &Model, PlannedOp(id, purpose, task): &PlannedOp, error: IoError) -> bool {
         let safe_bytes = model.images[id].safe_bytes;
         let is_doomed = |view: &Option<Layer>| view.is_some_and(|layer| model.snaps[&(*id, layer)].doomed);
         let fills_up = self.mix.fills_up || self.mix.ballast.is_some();

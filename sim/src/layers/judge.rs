@@ -5,7 +5,7 @@
 
 use super::Mix;
 use super::model::{Claim, Model, Reset, Span};
-use crate::check::history::{Did, History, OpRecord, Place, Stamp, Value, show};
+use crate::check::history::{BlockAccess, BlockAddress, History, OpRecord, Stamp, Value, show};
 use crate::check::linear::{Verdict, search};
 use sim_env::trace::stamp;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ impl<'a> Writes<'a> {
         let mut writes = BTreeMap::new();
         for (place, ops) in history.blocks() {
             for op in ops {
-                if let Did::Write(value @ 1..) = op.did {
+                if let BlockAccess::Write(value @ 1..) = op.did {
                     writes.insert(value, (ImageId(place.image as u64), op));
                 }
             }
@@ -45,7 +45,7 @@ pub(super) fn contents(mix: &Mix, model: &Model, history: &History) -> (Vec<Stri
     let (writes, mut undecided) = (Writes::of(history), 0);
     let mut wrong: Vec<String> =
         model.claims.iter().filter_map(|claim| refute(mix, model, &writes, claim)).collect();
-    let mut real: BTreeMap<Place, Vec<OpRecord>> = history.blocks().collect();
+    let mut real: BTreeMap<BlockAddress, Vec<OpRecord>> = history.blocks().collect();
     for (place, mut implied) in implied(mix, model, &writes, &real) {
         // Only time orders them, so those that overlap get different clients.
         implied.sort_by_key(|op| op.start);
@@ -66,7 +66,8 @@ pub(super) fn contents(mix: &Mix, model: &Model, history: &History) -> (Vec<Stri
             Verdict::Undecided => undecided += 1,
             Verdict::Illegal(why) => {
                 let up_to = |last: &OpRecord| -> Vec<OpRecord> {
-                    let counts = |op: &&OpRecord| op.start <= last.start || matches!(op.did, Did::Write(_));
+                    let counts =
+                        |op: &&OpRecord| op.start <= last.start || matches!(op.did, BlockAccess::Write(_));
                     ops.iter().filter(counts).copied().collect()
                 };
                 let first = ops.partition_point(|op| judge(&up_to(op)) == Verdict::Legal);
@@ -88,11 +89,11 @@ fn implied(
     mix: &Mix,
     model: &Model,
     writes: &Writes<'_>,
-    real: &BTreeMap<Place, Vec<OpRecord>>,
-) -> BTreeMap<Place, Vec<OpRecord>> {
-    let mut all: BTreeMap<Place, Vec<OpRecord>> = BTreeMap::new();
-    let place = |image: ImageId, cell: Place| Place { image: image.0 as usize, ..cell };
-    let mut add = |place: Place, Span { start, end, at, .. }: Span, did: Option<Did>| {
+    real: &BTreeMap<BlockAddress, Vec<OpRecord>>,
+) -> BTreeMap<BlockAddress, Vec<OpRecord>> {
+    let mut all: BTreeMap<BlockAddress, Vec<OpRecord>> = BTreeMap::new();
+    let place = |image: ImageId, cell: BlockAddress| BlockAddress { image: image.0 as usize, ..cell };
+    let mut add = |place: BlockAddress, Span { start, end, at, .. }: Span, did: Option<BlockAccess>| {
         let end = end.or(Some(Stamp::MAX));
         all.entry(place).or_default().extend(did.map(|did| OpRecord {
             client: IMPLIED,
@@ -113,7 +114,7 @@ fn implied(
     for cell in mix.all_cells() {
         for ((image, _), snap) in &model.snaps {
             let span = Span { start: cuts[&snap.span.revision], ..snap.span };
-            add(place(*image, cell), span, snap.value(cell).map(Did::Read));
+            add(place(*image, cell), span, snap.value(cell).map(BlockAccess::Read));
         }
         for (image, volume) in &model.images {
             for (span, reset) in &volume.resets {
@@ -121,14 +122,14 @@ fn implied(
                     Reset::To(source) => model.snaps[&source].value(cell),
                     Reset::Cut(to, from) => (to..from).contains(&cell.offset()).then_some(0),
                 };
-                add(place(*image, cell), *span, value.map(Did::Write));
+                add(place(*image, cell), *span, value.map(BlockAccess::Write));
             }
         }
     }
     for claim in model.claims.iter().filter(|claim| claim.view.is_none()) {
         // A bitmap may show a discard that is not durable yet.
         let is_discarding = |op: &OpRecord| {
-            op.did == Did::Write(0)
+            op.did == BlockAccess::Write(0)
                 && Some(op.start) < claim.span.end
                 && op.end.is_none_or(|end| end > claim.span.start)
         };
@@ -136,14 +137,14 @@ fn implied(
         for cell in same.flat_map(|(block, _)| mix.cells(*block)) {
             let place = place(claim.image, cell);
             if !real.get(&place).is_some_and(|ops| ops.iter().any(is_discarding)) {
-                add(place, claim.span, other_value(model, claim, cell).map(Did::Read));
+                add(place, claim.span, other_value(model, claim, cell).map(BlockAccess::Read));
             }
         }
     }
     all
 }
 
-fn other_value(model: &Model, claim: &Claim, cell: Place) -> Option<Value> {
+fn other_value(model: &Model, claim: &Claim, cell: BlockAddress) -> Option<Value> {
     claim.other.map_or(Some(0), |other| model.snaps[&other].value(cell))
 }
 
@@ -180,7 +181,7 @@ mod tests {
             let (mut history, mut model) = (History::default(), Model::default());
             let span = Span { start: 0, end: Some(100), revision: Revision(1), at: 0 };
             for (image, value) in (1..).zip(held) {
-                let write = history.begin_write(image, 0, Place { image, ..cell }, 1);
+                let write = history.begin_write(image, 0, BlockAddress { image, ..cell }, 1);
                 history.change_done(&write);
                 let (name, cells) = (String::new(), [(cell, value)].into());
                 let snap = Snap {

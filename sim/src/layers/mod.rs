@@ -11,7 +11,7 @@ pub(crate) mod model;
 mod operator;
 mod recount;
 
-use crate::check::history::Place;
+use crate::check::history::BlockAddress;
 use crate::options::Options;
 use crate::workload::Mode;
 use crate::world::{ENOUGH, Over, World};
@@ -53,10 +53,10 @@ pub struct Mix {
 
 impl Mix {
     /// The registers that a block consists of: itself, or its sectors.
-    fn cells(&self, block: u64) -> impl Iterator<Item = Place> + use<> {
+    fn cells(&self, block: u64) -> impl Iterator<Item = BlockAddress> + use<> {
         let (first, count) = match self.has_sectors(block) {
-            true => (Place::sector(0, block * SECTORS), SECTORS),
-            false => (Place { image: 0, block }, 1),
+            true => (BlockAddress::sector(0, block * SECTORS), SECTORS),
+            false => (BlockAddress { image: 0, block }, 1),
         };
         (0..count).map(move |nth| first.nth(nth))
     }
@@ -69,7 +69,7 @@ impl Mix {
         self.windows.iter().cloned().flatten()
     }
 
-    fn all_cells(&self) -> impl Iterator<Item = Place> + '_ {
+    fn all_cells(&self) -> impl Iterator<Item = BlockAddress> + '_ {
         self.blocks().flat_map(|block| self.cells(block))
     }
 

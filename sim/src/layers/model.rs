@@ -1,10 +1,10 @@
 //! What was done to the tree, and what was seen of it. It outlives every process.
 //!
-//! A *view* is a snapshot or the head of an image. A *cell* is a block or a sector, named by a `Place` of image 0.
+//! A *view* is a snapshot or the head of an image. A *cell* is a block or a sector, named by a `BlockAddress` of image 0.
 
-use super::client::Errand;
+use super::client::PlannedOp;
 use super::operator::Command;
-use crate::check::history::{Place, Stamp, Value};
+use crate::check::history::{BlockAddress, Stamp, Value};
 use crate::world::Faults;
 use client::Space;
 use placement::Image;
@@ -31,7 +31,7 @@ pub(super) struct Snap {
     /// The same for all of a group.
     pub span: Span,
     /// What has been read of it.
-    pub cells: BTreeMap<Place, Value>,
+    pub cells: BTreeMap<BlockAddress, Value>,
     /// It has its name still.
     pub listed: bool,
     /// Somebody has asked for its removal, or the schedule may.
@@ -41,7 +41,7 @@ pub(super) struct Snap {
 }
 
 impl Snap {
-    pub(super) fn value(&self, cell: Place) -> Option<Value> {
+    pub(super) fn value(&self, cell: BlockAddress) -> Option<Value> {
         if cell.offset() >= self.bytes { Some(0) } else { self.cells.get(&cell).copied() }
     }
 }
@@ -73,7 +73,7 @@ pub(super) struct Volume {
     /// The layers that rollbacks began, and the one that each lies on.
     pub forks: BTreeMap<Layer, Layer>,
     /// What was read of the head last.
-    pub cells: BTreeMap<Place, Value>,
+    pub cells: BTreeMap<BlockAddress, Value>,
 }
 
 impl Volume {
@@ -107,7 +107,6 @@ pub(super) enum Goal {
     Empty,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Model {
     pub(super) images: BTreeMap<ImageId, Volume>,
@@ -123,7 +122,7 @@ pub(crate) struct Model {
     pub(super) replaced: BTreeMap<(usize, usize), bool>,
     pub(super) goal: Option<Goal>,
     /// The read-back, for any client to take.
-    pub(super) errands: Vec<Errand>,
+    pub(super) errands: Vec<PlannedOp>,
     /// What image scans have to find, once everything is at rest.
     pub(super) spaces: BTreeMap<ImageId, Space>,
     pub(super) counts: Faults,

@@ -5,7 +5,7 @@
 
 use super::model::{Goal, Model, Reset, Snap, SnapId, Span, Volume};
 use super::{BLOCK, Mix, OTHER_POOL, SECTOR_BLOCKS};
-use crate::admin::Board;
+use crate::admin::AdminState;
 use crate::check::history::History;
 use crate::world::POOL;
 use engine_control::txn::clones::{self, NewClone};
@@ -78,7 +78,7 @@ pub(super) struct Command {
 }
 
 pub(super) struct Operator {
-    pub board: Board,
+    pub board: AdminState,
     /// A transaction has no answer yet.
     pub asking: bool,
     mix: Mix,
@@ -97,7 +97,7 @@ fn with_receipt(mut request: MetaRequest, revision: Revision, applied: bool) -> 
 
 impl Operator {
     pub(super) fn new(mix: Mix, rng: Stream, planted: engine_control::Planted) -> Self {
-        Self { board: Board::default(), asking: false, mix, rng, planted, next_at: 0 }
+        Self { board: AdminState::default(), asking: false, mix, rng, planted, next_at: 0 }
     }
 
     /// What it watches.

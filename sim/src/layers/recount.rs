@@ -3,7 +3,7 @@
 use super::judge::Writes;
 use super::model::{Model, Volume};
 use super::{BLOCK, Mix, OBJECT};
-use crate::check::history::{History, Place, Value};
+use crate::check::history::{BlockAddress, History, Value};
 use crate::world::World;
 use client::Space;
 use placement::pg_of;
@@ -131,7 +131,7 @@ fn versions(
     views: &Views,
     block: u64,
 ) -> Option<BTreeSet<Views>> {
-    let (volume, cell) = (&model.images[&id], Place { image: 0, block });
+    let (volume, cell) = (&model.images[&id], BlockAddress { image: 0, block });
     let mut readers: BTreeMap<Value, Views> = BTreeMap::new();
     for view in views.iter().filter(|view| cell.offset() < model.bytes(id, **view)) {
         let value = *view.map_or(&volume.cells, |layer| &model.snaps[&(id, layer)].cells).get(&cell)?;

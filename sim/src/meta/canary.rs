@@ -4,7 +4,7 @@
 //! says so (`metadata.md`, *Ephemeral keys*). The harness keeps a key bound to a lease that outlives every run and is
 //! never renewed: it can vanish in no other way. So the store need not be asked whether it has excused itself.
 
-use crate::admin::Board;
+use crate::admin::AdminState;
 use std::fmt;
 use wire::Revision;
 use wire::control::{MetaReply, MetaRequest, Write};
@@ -16,7 +16,6 @@ const TTL_MS: u64 = 600_000;
 /// Requests of the canary, beside those of others on the board.
 const NUMBERS: u64 = 1 << 40;
 
-/// See the module.
 #[derive(Default)]
 pub struct Canary {
     asked: u64,
@@ -28,7 +27,7 @@ pub struct Canary {
 
 impl Canary {
     /// Looks at what has become of it. Where nobody dies nobody forgets.
-    pub fn look(&mut self, board: &mut Board, nobody_dies: bool) {
+    pub fn look(&mut self, board: &mut AdminState, nobody_dies: bool) {
         let seen = board.keys.get(KEY).map(|item| item.mod_revision);
         match (seen, self.lives.last_mut()) {
             (Some(made), Some((from, until))) if *from == made => *until = board.revision,

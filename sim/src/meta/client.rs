@@ -4,7 +4,7 @@ use super::Mix;
 use super::history::Hold;
 use crate::cluster::{CONTROL_PORT, node_ip};
 use crate::options::Options;
-use crate::workload::{Desk, Mode};
+use crate::workload::{Mode, WorkloadState};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
 use reactor::{Env, Event, Mono, Service, Token};
 use sim_env::rng::Stream;
@@ -64,7 +64,7 @@ struct Lock {
 /// A client process.
 pub struct MetaClient {
     core: ClientCore,
-    desk: Rc<Desk>,
+    desk: Rc<WorkloadState>,
     think_ns: u64,
     mix: Mix,
     number: usize,
@@ -87,7 +87,7 @@ impl MetaClient {
         client_options: client::Options,
         options: &Options,
         mix: Mix,
-        desk: Rc<Desk>,
+        desk: Rc<WorkloadState>,
         rng: Stream,
     ) -> Self {
         let watch = desk.meta.borrow_mut().open_watch(number);

@@ -52,7 +52,7 @@ pub fn judge(holds: &[Hold], canary: &Canary) -> Judged {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::Board;
+    use crate::admin::AdminState;
     use wire::Revision;
     use wire::control::KeyValue;
 
@@ -62,7 +62,7 @@ mod tests {
 
     /// There from one revision to another.
     fn canary(from: u64, until: u64) -> Canary {
-        let (mut canary, mut board) = (Canary::default(), Board::default());
+        let (mut canary, mut board) = (Canary::default(), AdminState::default());
         let item = KeyValue {
             key: "/canary".into(),
             value: String::new(),

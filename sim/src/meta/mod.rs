@@ -23,7 +23,7 @@ use canary::Canary;
 use regions::Regions;
 use sim_env::clock::{MS, SEC};
 use sim_env::rng::Stream;
-use sim_env::universe::Step;
+use sim_env::universe::StepOutcome;
 use std::rc::Rc;
 
 /// What a seed decides about this workload: each has its own mix.
@@ -113,8 +113,8 @@ pub fn run(options: Options, planted: Option<Planted>, trace: Option<(u64, u64)>
     let mut canary = Canary::default();
     loop {
         match cluster.universe.step() {
-            Step::Went => {}
-            Step::Harness(TICK) => {
+            StepOutcome::Went => {}
+            StepOutcome::Harness(TICK) => {
                 let now = cluster.universe.now;
                 cluster.universe.call_at(now + TICK_NS, TICK);
                 nemesis.repair_due(&mut cluster);
@@ -144,14 +144,14 @@ pub fn run(options: Options, planted: Option<Planted>, trace: Option<(u64, u64)>
                     }
                 }
             }
-            Step::Harness(_) => {
+            StepOutcome::Harness(_) => {
                 if healed.is_none() {
                     nemesis.strike(&mut cluster);
                     let next = nemesis.next_at(&cluster);
                     cluster.universe.call_at(next, STRIKE);
                 }
             }
-            Step::Empty => {
+            StepOutcome::Empty => {
                 violations.push("nothing is left to happen".to_owned());
                 break;
             }

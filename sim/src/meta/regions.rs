@@ -34,7 +34,6 @@ enum Step {
     Swap(usize, usize),
 }
 
-/// See the module.
 pub struct Regions {
     rng: Stream,
     left: VecDeque<(u64, Step)>,

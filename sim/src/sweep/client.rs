@@ -1,6 +1,6 @@
 //! The sweep's client. It writes and reads single blocks as it is told, and compares them with what was acknowledged.
 
-use crate::check::history::{Place, recognise};
+use crate::check::history::{BlockAddress, recognise};
 use crate::workload::{WORK, fill_all, image_name, poisoned};
 use client::{AdminDone, ClientCore, ImageHandle, Op, OpenMode};
 use reactor::{Env, Event, Service};
@@ -59,7 +59,7 @@ impl SweepClient {
             Request::Write(_) => {
                 let value = model.values.entry(block).or_default();
                 *value += 1;
-                fill_all(&mut buf, Place { image: 0, block }, *value);
+                fill_all(&mut buf, BlockAddress { image: 0, block }, *value);
                 Op::Write { offset, buf }
             }
         };
@@ -101,7 +101,10 @@ impl Service for SweepClient {
 
             model.failed.remove(&block);
             let expected = model.values.get(&block).copied();
-            if done.buf.is_some_and(|buf| recognise(Place { image: 0, block }, buf.as_slice()) != expected) {
+            if done
+                .buf
+                .is_some_and(|buf| recognise(BlockAddress { image: 0, block }, buf.as_slice()) != expected)
+            {
                 model.wrong.insert(block);
             }
         }

@@ -1,6 +1,6 @@
 //! A client that does one errand at a time for the harness: it opens an image, makes some operations in order, and closes it.
 
-use crate::check::history::{Place, Value, recognise};
+use crate::check::history::{BlockAddress, Value, recognise};
 use crate::workload::{WORK, fill_all, poisoned};
 use client::{AdminDone, ClientCore, ImageHandle, Op, OpenMode};
 use reactor::{Env, Event, IoBuf, Service};
@@ -29,7 +29,7 @@ pub(super) enum Step {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Errand {
+pub(super) struct Script {
     pub name: String,
     pub mode: OpenMode,
     pub steps: VecDeque<Step>,
@@ -44,7 +44,7 @@ pub(super) enum Failure {
 /// What the harness and the client share.
 #[derive(Default)]
 pub(super) struct Counter {
-    pub errand: Option<Errand>,
+    pub errand: Option<Script>,
     /// With all that was read.
     pub result: Option<Result<Blocks, Failure>>,
 }
@@ -58,8 +58,8 @@ pub(super) struct Hands {
     read: Blocks,
 }
 
-fn place(block: u64) -> Place {
-    Place { image: 0, block }
+fn place(block: u64) -> BlockAddress {
+    BlockAddress { image: 0, block }
 }
 
 impl Hands {
@@ -125,7 +125,7 @@ impl Service for Hands {
         let Event::Timer { token: WORK } = event else { return self.core.event(env, event) };
         env.set_timer(env.now().plus_ms(LOOK_MS), WORK);
         let errand = self.counter.borrow_mut().errand.take();
-        if let Some(Errand { name, mode, steps }) = errand {
+        if let Some(Script { name, mode, steps }) = errand {
             self.steps = steps;
             self.core.open(env, &name, mode);
         }

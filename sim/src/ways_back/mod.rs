@@ -10,7 +10,7 @@ mod tree;
 use crate::cluster::{CLUSTER, CONTROL_PORT, META_BYTES, NodeState, node_ip};
 use crate::options::Options;
 use crate::world::{Over, World};
-use consensus::region::Beginning;
+use consensus::region::Bootstrap;
 use engine_control::MetaCopy;
 use engine_control::restored::{self, Backup};
 use engine_control::txn::disks;
@@ -86,7 +86,6 @@ struct Run<'a> {
 }
 
 impl World {
-    /// See the module.
     pub(crate) fn go_ways_back(&mut self) -> Result<(), Over> {
         let rng = Stream::new(self.cluster.options.seed, "mishaps");
         let (counter, tree) = Default::default();
@@ -457,7 +456,7 @@ impl Run<'_> {
         let Some(restored::RestoredState { revision, keys, .. }) = state else {
             return self.fail(format!("node {node} has no copy of the metadata"));
         };
-        let beginning = Beginning { cluster: CLUSTER, node, voters, revision, keys, serves_alone: true };
+        let beginning = Bootstrap { cluster: CLUSTER, node, voters, revision, keys, serves_alone: true };
         match beginning.writes(META_BYTES, self.rng.bits()) {
             Ok(writes) => {
                 writes.iter().for_each(|(at, bytes)| self.world.cluster.region(host).preload(*at, bytes))

@@ -1,10 +1,10 @@
 //! The tree of images: one command or write at a time, so that what each image and snapshot holds is known exactly.
 
-use super::hands::{BLOCK, Blocks, Errand, Failure, Step};
+use super::hands::{BLOCK, Blocks, Failure, Script, Step};
 use super::{LIMIT_NS, Run};
 use crate::world::{Over, POOL};
 use client::OpenMode;
-use engine_control::problems::{self, Kind};
+use engine_control::problems::{self, ImageProblemKind};
 use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::snapshots::{self, NewSnapshot};
 use engine_control::txn::{self, AdminError, Keys, images};
@@ -146,7 +146,7 @@ impl Run<'_> {
     ) -> Result<Result<Blocks, Failure>, Over> {
         let (counter, mut result) = (self.counter.clone(), None);
         self.world.cluster.desk.history.borrow_mut().answered_reads += steps.len() as u64;
-        counter.borrow_mut().errand = Some(Errand { name: name.to_owned(), mode, steps: steps.into() });
+        counter.borrow_mut().errand = Some(Script { name: name.to_owned(), mode, steps: steps.into() });
         self.world.until(LIMIT_NS, "an answer to the client", |_| {
             result = counter.borrow_mut().result.take();
             result.is_none().then(|| name.to_owned())
@@ -359,7 +359,7 @@ impl Run<'_> {
             let spec = |snapshot: &Snapshot| format!("{}@{}", image.name, snapshot.name);
             let is_reported = problems
                 .iter()
-                .any(|problem| problem.image_id == image.id && problem.kind == Kind::Unreadable);
+                .any(|problem| problem.image_id == image.id && problem.kind == ImageProblemKind::Unreadable);
             let volume = self.tree.get(&image.id).filter(|volume| !(volume.is_unrecorded && is_reported));
             let Some(volume) = volume.cloned() else {
                 for name in snapshots.iter().map(spec).chain([image.name.clone()]) {

@@ -33,8 +33,7 @@ pub enum RejectReason {
 }
 
 /// Handles the requests of connections.
-// RENAME: RequestHandler
-pub trait Site {
+pub trait RequestHandler {
     /// The body of a response.
     type Body: Body<Error: std::error::Error + Send + Sync> + 'static;
 
@@ -44,13 +43,12 @@ pub trait Site {
     fn respond(
         self: Rc<Self>,
         request: hyper::Request<Incoming>,
-        link: Rc<Link>,
+        link: Rc<ConnectionState>,
     ) -> impl Future<Output = hyper::Response<Self::Body>>;
 }
 
 /// The state that a connection's requests share with its socket.
-// RENAME: ConnectionState
-pub struct Link {
+pub struct ConnectionState {
     /// The client's address.
     pub peer: IpAddr,
     /// The address that the client has connected to.
@@ -67,7 +65,7 @@ pub struct Link {
 /// Serves requests until the connection ends. When `closing` resolves, it finishes the request in flight and closes.
 pub async fn serve_connection(
     stream: TcpStream,
-    handler: Rc<impl Site>,
+    handler: Rc<impl RequestHandler>,
     is_over_limit: bool,
     closing: impl Future<Output = ()>,
 ) {
@@ -96,12 +94,12 @@ pub async fn serve_connection(
     }
 }
 
-fn set_up(stream: &TcpStream, reject_reason: Option<RejectReason>) -> io::Result<Link> {
+fn set_up(stream: &TcpStream, reject_reason: Option<RejectReason>) -> io::Result<ConnectionState> {
     let peer = stream.peer_addr()?.ip().to_canonical();
     let local = stream.local_addr()?.ip().to_canonical();
     stream.set_nodelay(true)?;
 
-    Ok(Link {
+    Ok(ConnectionState {
         peer,
         local,
         reject_reason,
@@ -111,7 +109,7 @@ fn set_up(stream: &TcpStream, reject_reason: Option<RejectReason>) -> io::Result
     })
 }
 
-fn receive_timeout(link: &Link) -> Duration {
+fn receive_timeout(link: &ConnectionState) -> Duration {
     if link.reject_reason.is_some() { LINGER_TIME } else { RECEIVE_TIME }
 }
 
@@ -143,8 +141,8 @@ fn needs_own_continue(request: &hyper::Request<Incoming>) -> bool {
 
 async fn serve_http<S>(
     stream: S,
-    handler: Rc<impl Site>,
-    link: Link,
+    handler: Rc<impl RequestHandler>,
+    link: ConnectionState,
     closing: impl Future<Output = ()> + Unpin,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -201,7 +199,7 @@ async fn drain(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result
 /// A stream that gives up on a client that does not read.
 struct Socket<S> {
     stream: S,
-    link: Rc<Link>,
+    link: Rc<ConnectionState>,
     /// This timer runs only while a write is blocked.
     send_deadline: Option<Pin<Box<Sleep>>>,
 }

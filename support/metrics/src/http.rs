@@ -16,7 +16,7 @@ pub const HTTP_TIMEOUT_MS: u64 = 5_000;
 
 /// What a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wanted {
+pub enum Page {
     /// `/metrics`.
     Metrics,
     /// `/links`.
@@ -33,7 +33,7 @@ pub enum Parsed {
     /// The request is not complete.
     More,
     /// It asks for this page.
-    Get(Wanted),
+    Get(Page),
     /// It is refused with this status and text.
     Error(u16, &'static str),
 }
@@ -103,7 +103,7 @@ impl Http {
     }
 
     /// Bytes arrived. What is wanted is to be given to `answer`.
-    pub fn bytes(&mut self, env: &mut dyn Env, conn: ConnId, bytes: &[u8]) -> Option<Wanted> {
+    pub fn bytes(&mut self, env: &mut dyn Env, conn: ConnId, bytes: &[u8]) -> Option<Page> {
         let session = self.sessions.get_mut(&conn)?;
         if session.answered {
             return None;
@@ -114,7 +114,7 @@ impl Http {
         match parse(&session.bytes) {
             Parsed::Get(wanted) => {
                 session.trusted |= self.token.as_ref().is_some_and(|token| shows(&session.bytes, token));
-                if session.trusted || wanted == Wanted::Health {
+                if session.trusted || wanted == Page::Health {
                     return Some(wanted);
                 }
                 let text = "this page needs the header `Authorization: Bearer TOKEN`\n";
@@ -193,10 +193,10 @@ pub fn parse(bytes: &[u8]) -> Parsed {
         Err(_) => Parsed::Error(400, "bad request\n"),
         Ok(httparse::Status::Complete(_)) => match (request.method, request.path) {
             (Some("GET" | "HEAD"), Some(path)) => match path.split('?').next() {
-                Some("/metrics") => Parsed::Get(Wanted::Metrics),
-                Some("/links") => Parsed::Get(Wanted::Links),
-                Some("/images") => Parsed::Get(Wanted::Images),
-                Some("/healthz") => Parsed::Get(Wanted::Health),
+                Some("/metrics") => Parsed::Get(Page::Metrics),
+                Some("/links") => Parsed::Get(Page::Links),
+                Some("/images") => Parsed::Get(Page::Images),
+                Some("/healthz") => Parsed::Get(Page::Health),
                 _ => Parsed::Error(404, "there is /metrics, /links and /healthz\n"),
             },
             _ => Parsed::Error(405, "GET and HEAD only\n"),

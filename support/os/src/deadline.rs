@@ -21,8 +21,7 @@ impl Deadline {
     }
 
     /// The remaining time, which is zero once the deadline has passed.
-    // RENAME: remaining
-    pub fn left(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 }
@@ -61,8 +60,7 @@ pub fn wait_for<T>(timeout: Duration, pause: Duration, mut check: impl FnMut(boo
 }
 
 /// Polls `condition`, and returns whether it became true within `timeout`.
-// RENAME: poll_until
-pub fn comes_true(timeout: Duration, pause: Duration, mut condition: impl FnMut() -> bool) -> bool {
+pub fn poll_until(timeout: Duration, pause: Duration, mut condition: impl FnMut() -> bool) -> bool {
     wait_for(timeout, pause, |has_expired| {
         let holds = condition();
         if holds || has_expired { Some(holds) } else { None }

@@ -6,15 +6,13 @@ use std::path::Path;
 pub type KernelVersion = (u32, u32, u32);
 
 /// The trimmed text of a file below `root`, or `None` if it cannot be read: which files exist depends on the kernel.
-// RENAME: read_trimmed
-pub fn text(root: &Path, path: &str) -> Option<String> {
+pub fn read_trimmed(root: &Path, path: &str) -> Option<String> {
     let contents = std::fs::read_to_string(root.join(path)).ok()?;
     Some(contents.trim().to_owned())
 }
 
 /// Parses the major and minor number of a release.
-// RENAME: parse_release
-pub fn parse(release: &str) -> Option<(u32, u32)> {
+pub fn parse_release(release: &str) -> Option<(u32, u32)> {
     let mut parts = release.split(|c: char| !c.is_ascii_digit());
     let major = parts.next()?.parse().ok()?;
     let minor = parts.next()?.parse().ok()?;
@@ -23,49 +21,44 @@ pub fn parse(release: &str) -> Option<(u32, u32)> {
 
 /// The upstream stable release that the running kernel was built from. Debian and Ubuntu keep names like `6.1.0` for their
 /// kernels, and give the real release in other files.
-// RENAME: upstream_version
-pub fn stable(root: &Path) -> Option<KernelVersion> {
-    let name = text(root, "proc/sys/kernel/osrelease")?;
+pub fn upstream_version(root: &Path) -> Option<KernelVersion> {
+    let name = read_trimmed(root, "proc/sys/kernel/osrelease")?;
     let release = debian_release(root).or_else(|| ubuntu_release(root)).unwrap_or(name);
 
-    let (major, minor) = parse(&release)?;
+    let (major, minor) = parse_release(&release)?;
     let patch = release.split(|c: char| !c.is_ascii_digit()).nth(2)?.parse().ok()?;
     Some((major, minor, patch))
 }
 
 fn debian_release(root: &Path) -> Option<String> {
-    let version = text(root, "proc/sys/kernel/version")?;
+    let version = read_trimmed(root, "proc/sys/kernel/version")?;
     let (_, release) = version.split_once("Debian ")?;
     Some(release.to_owned())
 }
 
 fn ubuntu_release(root: &Path) -> Option<String> {
-    let signature = text(root, "proc/version_signature")?;
+    let signature = read_trimmed(root, "proc/version_signature")?;
     Some(signature.split_whitespace().last()?.to_owned())
 }
 
 /// How far a kernel's ublk driver can be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-// RENAME: UblkSupport
-pub enum Fitness {
-    // RENAME: Full
-    Good,
+pub enum UblkSupport {
+    Full,
     /// The driver works, but cannot resize a device that is in use.
     FixedSize,
     /// The driver is too old, or known to fail.
-    // RENAME: Unusable
-    Unfit,
+    Unusable,
 }
 
-// RENAME: ublk_support
-pub fn fitness((major, minor, patch): KernelVersion) -> Fitness {
+pub fn ublk_support((major, minor, patch): KernelVersion) -> UblkSupport {
     match (major, minor) {
         // These releases have faults that range from refused devices to a panic.
-        (6, 17) => Fitness::Unfit,
-        (6, 18) if patch <= 4 => Fitness::Unfit,
-        version if version >= (6, 16) => Fitness::Good,
-        version if version >= (6, 5) => Fitness::FixedSize,
-        _ => Fitness::Unfit,
+        (6, 17) => UblkSupport::Unusable,
+        (6, 18) if patch <= 4 => UblkSupport::Unusable,
+        version if version >= (6, 16) => UblkSupport::Full,
+        version if version >= (6, 5) => UblkSupport::FixedSize,
+        _ => UblkSupport::Unusable,
     }
 }
 
@@ -75,12 +68,12 @@ mod tests {
 
     #[test]
     fn kernels_that_are_old_or_fail_are_not_used() {
-        assert_eq!(fitness((6, 1, 100)), Fitness::Unfit);
-        assert_eq!(fitness((6, 12, 0)), Fitness::FixedSize);
-        assert_eq!(fitness((6, 16, 0)), Fitness::Good);
-        assert_eq!(fitness((6, 17, 9)), Fitness::Unfit);
-        assert_eq!(fitness((6, 18, 4)), Fitness::Unfit);
-        assert_eq!(fitness((6, 18, 5)), Fitness::Good);
-        assert_eq!(fitness((7, 0, 0)), Fitness::Good);
+        assert_eq!(ublk_support((6, 1, 100)), UblkSupport::Unusable);
+        assert_eq!(ublk_support((6, 12, 0)), UblkSupport::FixedSize);
+        assert_eq!(ublk_support((6, 16, 0)), UblkSupport::Full);
+        assert_eq!(ublk_support((6, 17, 9)), UblkSupport::Unusable);
+        assert_eq!(ublk_support((6, 18, 4)), UblkSupport::Unusable);
+        assert_eq!(ublk_support((6, 18, 5)), UblkSupport::Full);
+        assert_eq!(ublk_support((7, 0, 0)), UblkSupport::Full);
     }
 }

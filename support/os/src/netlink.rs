@@ -93,10 +93,9 @@ impl Attributes {
 
 /// Iterates over attributes as pairs of type and value. It ends at the first one that is truncated.
 #[derive(Clone, Copy, Debug)]
-// RENAME: AttributeReader
-pub struct Reader<'a>(pub &'a [u8]);
+pub struct AttributeReader<'a>(pub &'a [u8]);
 
-impl<'a> Iterator for Reader<'a> {
+impl<'a> Iterator for AttributeReader<'a> {
     type Item = (u16, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -110,7 +109,7 @@ impl<'a> Iterator for Reader<'a> {
     }
 }
 
-impl<'a> Reader<'a> {
+impl<'a> AttributeReader<'a> {
     /// The first attribute of a kind.
     pub fn get(mut self, kind: u16) -> Option<&'a [u8]> {
         let (_, value) = self.find(|(found, _)| *found == kind)?;
@@ -215,7 +214,7 @@ impl Socket {
         group: &str,
     ) -> io::Result<Option<(Family, Option<u32>)>> {
         let controller = Family { id: GENL_ID_CTRL, version: CONTROLLER_VERSION };
-        let reply = match self.ask(
+        let reply = match self.call(
             controller,
             CTRL_CMD_GETFAMILY,
             &Attributes::default().text(CTRL_ATTR_FAMILY_NAME, name),
@@ -224,13 +223,12 @@ impl Socket {
             reply => reply?,
         };
 
-        let id = Reader(&reply).get(CTRL_ATTR_FAMILY_ID).and_then(|id| u16_at(id, 0));
+        let id = AttributeReader(&reply).get(CTRL_ATTR_FAMILY_ID).and_then(|id| u16_at(id, 0));
         Ok(id.map(|id| (Family { id, version }, group_id(&reply, group))))
     }
 
     /// Sends a command to a family and waits for its end; returns the attributes of the answer.
-    // RENAME: call
-    pub fn ask(&mut self, family: Family, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
+    pub fn call(&mut self, family: Family, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
         // This is `struct genlmsghdr`, whose last two bytes are reserved.
         let head = [command, family.version, 0, 0];
         let bodies = self.exchange(family.id, 0, &attributes.after(&head))?;
@@ -272,11 +270,11 @@ impl Socket {
 }
 
 fn group_id(reply: &[u8], name: &str) -> Option<u32> {
-    let groups = Reader(reply).get(CTRL_ATTR_MCAST_GROUPS)?;
-    for (_, group) in Reader(groups) {
-        let Some(group_name) = Reader(group).get(CTRL_ATTR_MCAST_GRP_NAME) else { continue };
+    let groups = AttributeReader(reply).get(CTRL_ATTR_MCAST_GROUPS)?;
+    for (_, group) in AttributeReader(groups) {
+        let Some(group_name) = AttributeReader(group).get(CTRL_ATTR_MCAST_GRP_NAME) else { continue };
         if group_name.strip_suffix(&[0]) == Some(name.as_bytes()) {
-            return u32_at(Reader(group).get(CTRL_ATTR_MCAST_GRP_ID)?, 0);
+            return u32_at(AttributeReader(group).get(CTRL_ATTR_MCAST_GRP_ID)?, 0);
         }
     }
     None
@@ -291,15 +289,13 @@ fn bind_socket(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
 
 /// The result of waiting for multicast messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
-// RENAME: Notifications
-pub enum Heard {
+pub enum Notifications {
     /// The wait has timed out, or was interrupted.
     Nothing,
     /// The command and the attributes of each message.
     Messages(Vec<(u8, Vec<u8>)>),
     /// The socket's buffer has overflowed, so messages were lost.
-    // RENAME: Overrun
-    TooMuch,
+    Overrun,
 }
 
 /// A socket that receives the messages of a multicast group.
@@ -316,13 +312,13 @@ impl Listener {
     }
 
     /// Waits for messages, at most this long.
-    pub fn next(&self, wait: Duration) -> io::Result<Heard> {
+    pub fn next(&self, wait: Duration) -> io::Result<Notifications> {
         set_socket_timeout(&self.0, Timeout::Recv, Some(wait))?;
         let mut buffer = vec![0; REPLY_BYTES_MAX];
         let len = match recv(&self.0, &mut buffer[..], RecvFlags::empty()) {
             Ok((len, _)) => len,
-            Err(Errno::AGAIN | Errno::INTR) => return Ok(Heard::Nothing),
-            Err(Errno::NOBUFS) => return Ok(Heard::TooMuch),
+            Err(Errno::AGAIN | Errno::INTR) => return Ok(Notifications::Nothing),
+            Err(Errno::NOBUFS) => return Ok(Notifications::Overrun),
             Err(error) => return Err(error.into()),
         };
 
@@ -334,7 +330,7 @@ impl Listener {
                 messages.push((command, attributes.to_vec()));
             }
         }
-        Ok(Heard::Messages(messages))
+        Ok(Notifications::Messages(messages))
     }
 }
 
@@ -351,17 +347,18 @@ mod tests {
         assert_eq!((u16_at(&bytes, 4), u16_at(&bytes, 6), u32_at(&bytes, 8)), (Some(16), Some(5), Some(5)));
         assert_eq!(bytes.get(16..20), Some(&[3, 1, 0, 0][..]));
         assert_eq!(bytes.get(24..28), Some(&b"nbd\0"[..]));
-        assert_eq!(Reader(&bytes[20..]).get(9), Some(&7u32.to_ne_bytes()[..]));
+        assert_eq!(AttributeReader(&bytes[20..]).get(9), Some(&7u32.to_ne_bytes()[..]));
     }
 
     #[test]
     fn attributes_of_any_length_are_read_as_written() {
         let inner = Attributes::default().bytes(1, b"12345").u64(2, 1 << 40);
         let all = Attributes::default().bytes(3, b"x").nested(4, &inner).u32(5, 6);
-        let kinds: Vec<(u16, usize)> = Reader(&all.0).map(|(kind, value)| (kind, value.len())).collect();
+        let kinds: Vec<(u16, usize)> =
+            AttributeReader(&all.0).map(|(kind, value)| (kind, value.len())).collect();
         assert_eq!(kinds, [(3, 1), (4, inner.0.len()), (5, 4)]);
-        let nested = Reader(&all.0).get(4).unwrap();
-        assert_eq!(Reader(nested).get(2), Some(&(1u64 << 40).to_ne_bytes()[..]));
+        let nested = AttributeReader(&all.0).get(4).unwrap();
+        assert_eq!(AttributeReader(nested).get(2), Some(&(1u64 << 40).to_ne_bytes()[..]));
     }
 
     #[test]
@@ -389,7 +386,7 @@ mod tests {
         #[test]
         fn nothing_that_comes_makes_the_reader_panic(bytes in prop::collection::vec(any::<u8>(), 0..96)) {
             let _ = parse_messages(&bytes);
-            let _ = Reader(&bytes).count();
+            let _ = AttributeReader(&bytes).count();
             let _ = group_id(&bytes, "x");
         }
     }

@@ -20,8 +20,7 @@ const LOG_AFTER: Duration = Duration::from_secs(5);
 const LOG_AGAIN: Duration = Duration::from_secs(60);
 
 /// Says how many disks are open, and that the start continues.
-// RENAME: report_opening
-pub fn opening(open: usize, all: usize) {
+pub fn report_opening(open: usize, all: usize) {
     extend_timeout(&format!("opening disks: {open} of {all} are open"));
 }
 
@@ -39,8 +38,7 @@ pub struct Notifier {
 
 impl Notifier {
     /// Reports that the node does not serve yet, and why.
-    // RENAME: report_waiting
-    pub fn waits(&mut self, status: String) {
+    pub fn report_waiting(&mut self, status: String) {
         let is_due = self.log_at.get_or_insert_with(|| Deadline::after(LOG_AFTER)).passed();
         if is_due {
             tracing::warn!("this node is not ready: {status}");
@@ -55,8 +53,7 @@ impl Notifier {
     }
 
     /// Reports that the node serves, and which disks are still missing.
-    // RENAME: report_serving
-    pub fn serves(&mut self, missing: &[String]) {
+    pub fn report_serving(&mut self, missing: &[String]) {
         let status = serving_status(missing);
         if self.logged {
             tracing::warn!("the wait is over: {status}");
@@ -83,21 +80,19 @@ pub fn is_serving(status: &str) -> bool {
 }
 
 /// Says that the node is stopping, when it is told to: it may have stopped before anybody looks at its phase.
-// RENAME: report_stopping
-pub fn stopping() {
+pub fn report_stopping() {
     notify_or_log("STOPPING=1\nSTATUS=stopping");
 }
 
 /// Failures are logged, never fatal: a node that serves must not end because nobody listens.
 fn notify_or_log(state: &str) {
-    if let Err(error) = tell(state, &[]) {
+    if let Err(error) = sd_notify(state, &[]) {
         tracing::warn!("cannot notify systemd: {error}");
     }
 }
 
 /// Sends a message with at most one descriptor, if systemd listens.
-// RENAME: sd_notify
-pub fn tell(text: &str, files: &[BorrowedFd<'_>]) -> io::Result<()> {
+pub fn sd_notify(text: &str, files: &[BorrowedFd<'_>]) -> io::Result<()> {
     let Ok(path) = std::env::var("NOTIFY_SOCKET") else { return Ok(()) };
     let address = match path.strip_prefix('@') {
         Some(name) => SocketAddrUnix::new_abstract_name(name.as_bytes())?,

@@ -46,8 +46,7 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Writes a file so that a reader sees all of it or nothing. It need not survive a power cut.
-// RENAME: write_atomically
-pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let part = with_suffix(path, ".part");
     std::fs::write(&part, bytes)?;
     std::fs::rename(&part, path)

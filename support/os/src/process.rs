@@ -14,8 +14,7 @@ use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 /// Waits on a child's pidfd until it exits. Returns `None` if the deadline passes first.
-// RENAME: wait_for_exit
-pub fn wait_for_end(
+pub fn wait_for_exit(
     child: &mut Child,
     deadline: Deadline,
 ) -> std::io::Result<Option<std::process::ExitStatus>> {
@@ -33,7 +32,7 @@ pub fn wait_for_end(
         if deadline.passed() {
             return Ok(None);
         }
-        wait_readable(&fd, deadline.left())?;
+        wait_readable(&fd, deadline.remaining())?;
     }
 }
 
@@ -92,8 +91,7 @@ pub fn become_io_flusher() -> Result<(), String> {
 }
 
 /// Starts a named thread.
-// RENAME: spawn_thread
-pub fn thread<T: Send + 'static>(
+pub fn spawn_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, Error> {
@@ -101,18 +99,20 @@ pub fn thread<T: Send + 'static>(
 }
 
 /// Starts a named thread, and only logs a failure to do so.
-// RENAME: spawn_or_log
-pub fn beside<T: Send + 'static>(
+pub fn spawn_or_log<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<JoinHandle<T>> {
-    thread(name, work).inspect_err(|error| tracing::error!("{error}")).ok()
+    spawn_thread(name, work).inspect_err(|error| tracing::error!("{error}")).ok()
 }
 
 /// Applies `map` to all items on up to `threads_max` threads, so that a slow item does not hold up the others. The results are
 /// in the order of the items.
-// RENAME: parallel_map
-pub fn ask_each<T: Sync, R: Send>(items: &[T], threads_max: usize, map: impl Fn(&T) -> R + Sync) -> Vec<R> {
+pub fn parallel_map<T: Sync, R: Send>(
+    items: &[T],
+    threads_max: usize,
+    map: impl Fn(&T) -> R + Sync,
+) -> Vec<R> {
     let next_index = AtomicUsize::new(0);
     let work = || {
         let mut results = Vec::new();
@@ -153,6 +153,6 @@ mod tests {
     fn a_child_that_was_reaped_has_ended() {
         let mut child = Command::new("true").spawn().unwrap();
         let status = child.wait().unwrap();
-        assert_eq!(wait_for_end(&mut child, Deadline::after(Duration::ZERO)).unwrap(), Some(status));
+        assert_eq!(wait_for_exit(&mut child, Deadline::after(Duration::ZERO)).unwrap(), Some(status));
     }
 }

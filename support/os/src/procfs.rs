@@ -27,8 +27,7 @@ pub fn is_in_foreground() -> bool {
 }
 
 /// Decodes a path from `/proc`, where the kernel writes blanks and backslashes as a backslash and three octal digits.
-// RENAME: unescape
-pub fn unescaped(text: &str) -> String {
+pub fn unescape(text: &str) -> String {
     let mut out = Vec::new();
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {

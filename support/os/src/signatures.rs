@@ -153,8 +153,7 @@ impl fmt::Display for Signature {
 }
 
 /// Lists the first signature of each format, for a message.
-// RENAME: describe_signatures
-pub fn listed(found: &[Signature]) -> String {
+pub fn describe_signatures(found: &[Signature]) -> String {
     let mut first = Vec::<Signature>::new();
     for signature in found {
         if !first.iter().any(|listed| listed.what == signature.what) {
@@ -188,9 +187,8 @@ impl<'a> Disk<'a> {
     }
 
     /// Finds foreign data: known signatures, or else the first non-zero byte in each of the first and last MiB. A blank disk has none.
-    // RENAME: find_foreign
-    pub fn foreign(&self) -> io::Result<Vec<Signature>> {
-        let mut found = self.known()?;
+    pub fn find_foreign(&self) -> io::Result<Vec<Signature>> {
+        let mut found = self.find_known()?;
         if !found.is_empty() {
             return Ok(found);
         }
@@ -208,7 +206,7 @@ impl<'a> Disk<'a> {
 
     /// Makes the disk blank: zeroes over every known signature and over the first and last MiB.
     pub fn erase(&self) -> io::Result<()> {
-        self.forget(&self.known()?)?;
+        self.wipe_signatures(&self.find_known()?)?;
 
         for Edge { offset, bytes } in self.edges()? {
             // Zeroes are left alone: they may be holes in a file.
@@ -222,8 +220,7 @@ impl<'a> Disk<'a> {
     }
 
     /// Writes zeroes over the blocks in which these signatures begin.
-    // RENAME: wipe_signatures
-    pub fn forget(&self, found: &[Signature]) -> io::Result<()> {
+    pub fn wipe_signatures(&self, found: &[Signature]) -> io::Result<()> {
         let block = BLOCK_BYTES as u64;
         for Signature { at, .. } in found {
             let start = at - at % block;
@@ -234,8 +231,7 @@ impl<'a> Disk<'a> {
     }
 
     /// Known signatures, wherever they are.
-    // RENAME: find_known
-    pub fn known(&self) -> io::Result<Vec<Signature>> {
+    pub fn find_known(&self) -> io::Result<Vec<Signature>> {
         let mut found = Vec::<Signature>::new();
         for magic in KNOWN {
             found.extend(self.probe(magic)?);
@@ -310,9 +306,9 @@ mod tests {
             let disk = Disk::new(&file).unwrap();
             let at = position.resolve(disk.bytes).unwrap();
             file.write_all_at(magic, at).unwrap();
-            assert_eq!(disk.foreign().unwrap(), [Signature { what, at }]);
+            assert_eq!(disk.find_foreign().unwrap(), [Signature { what, at }]);
             disk.erase().unwrap();
-            assert_eq!(disk.foreign().unwrap(), [], "{what} at {at}");
+            assert_eq!(disk.find_foreign().unwrap(), [], "{what} at {at}");
         }
     }
 
@@ -325,9 +321,9 @@ mod tests {
             let disk = Disk::new(&file).unwrap();
             let at = label.resolve(BYTES).unwrap() + 128 * KIB + 77 * KIB;
             file.write_all_at(magic, at).unwrap();
-            assert_eq!(disk.foreign().unwrap(), [Signature { what: ZFS, at }]);
+            assert_eq!(disk.find_foreign().unwrap(), [Signature { what: ZFS, at }]);
             disk.erase().unwrap();
-            assert_eq!(disk.foreign().unwrap(), []);
+            assert_eq!(disk.find_foreign().unwrap(), []);
         }
     }
 
@@ -345,11 +341,11 @@ mod tests {
         ] {
             let file = sparse(bytes);
             file.write_all_at(b"x", at).unwrap();
-            let found = Disk::new(&file).unwrap().foreign().unwrap();
+            let found = Disk::new(&file).unwrap().find_foreign().unwrap();
             let wanted = is_data.then_some(Signature { what: "unknown data", at });
             assert_eq!(found, Vec::from_iter(wanted), "byte {at} of {bytes}");
         }
-        assert_eq!(Disk::new(&sparse(0)).unwrap().foreign().unwrap(), []);
+        assert_eq!(Disk::new(&sparse(0)).unwrap().find_foreign().unwrap(), []);
     }
 
     #[test]

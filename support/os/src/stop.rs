@@ -10,8 +10,7 @@ pub struct Stop(Arc<AtomicBool>);
 
 impl Stop {
     /// Creates a token that is cancelled by setting `flag`, as a signal handler does.
-    // RENAME: from_flag
-    pub fn by(flag: Arc<AtomicBool>) -> Self {
+    pub fn from_flag(flag: Arc<AtomicBool>) -> Self {
         Self(flag)
     }
 
@@ -21,18 +20,16 @@ impl Stop {
     }
 
     /// Requests the stop from within the process.
-    // RENAME: request
-    pub fn ask(&self) {
+    pub fn request(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    // RENAME: is_requested
-    pub fn asked(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
     /// Fails with [`Error::Interrupted`] once a stop was requested.
     pub fn check(&self) -> Result<(), Error> {
-        if self.asked() { Err(Error::Interrupted) } else { Ok(()) }
+        if self.is_requested() { Err(Error::Interrupted) } else { Ok(()) }
     }
 }

@@ -270,7 +270,7 @@ impl Filesystem for Files {
     }
 }
 
-/// See the module. Unmounted when dropped.
+/// Unmounted when dropped.
 pub struct FaultyDisk {
     /// The file.
     pub path: PathBuf,

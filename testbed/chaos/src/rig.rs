@@ -332,7 +332,7 @@ impl Rig {
         let deadline = Deadline::after(time);
         while !deadline.passed() {
             self.check()?;
-            std::thread::park_timeout(LOOK.min(deadline.left()));
+            std::thread::park_timeout(LOOK.min(deadline.remaining()));
         }
         Ok(())
     }

@@ -65,7 +65,7 @@ pub fn run(target: &mut dyn Target, workloads: Vec<Workload>, seed: u64, stop: &
     let mut hang = Deadline::after(HANG_LIMIT);
     while !hang.passed() && all.iter().any(|running| !running.thread.is_finished()) {
         std::thread::park_timeout(POLL);
-        if stop.asked() {
+        if stop.is_requested() {
             return Anomaly::Inconclusive.found("the run was interrupted");
         }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 
 /// Memory.
 const MEMORY: &str = "3G";
@@ -88,7 +88,7 @@ impl Guest {
 
     /// How it ended, if it does within this time.
     pub fn ended(&mut self, within: Duration) -> Result<Option<ExitStatus>, GuestError> {
-        wait_for_end(&mut self.child, Deadline::after(within)).map_err(GuestError::io("wait for the guest"))
+        wait_for_exit(&mut self.child, Deadline::after(within)).map_err(GuestError::io("wait for the guest"))
     }
 
     /// Waits for its end however long that takes.

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 
 /// The test's name, and what it is about.
 pub const NAME: &str = "the_page_on_luks_works_word_by_word";
@@ -106,7 +106,7 @@ fn boot(
     let (mut said, mut is_done, mut is_off) = (String::new(), false, false);
     while !is_off {
         go_on()?;
-        let ended = wait_for_end(&mut qemu.0, Deadline::after(LOOK));
+        let ended = wait_for_exit(&mut qemu.0, Deadline::after(LOOK));
         is_off = ended.map_err(GuestError::io("wait for the guest"))?.is_some();
         for line in lines.new_ones()? {
             match line.split_once(CHECK).map(|(_, check)| check.trim()) {

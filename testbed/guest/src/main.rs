@@ -30,7 +30,7 @@ use clap::{Parser, Subcommand};
 use cli_output as output;
 use error::GuestError;
 use prepare::Tools;
-use run::{Run, Wanted};
+use run::{Run, TestSelection};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -97,8 +97,8 @@ fn carry_out(Cli { command, programs }: Cli) -> Result<bool, GuestError> {
     match command {
         Command::Prepare => with_tools(programs, |_, _| Ok(true)),
         Command::Run { filter, short } => {
-            let named = filter.as_deref().map_or(Wanted::All, Wanted::Named);
-            let wanted = if short { Wanted::Short } else { named };
+            let named = filter.as_deref().map_or(TestSelection::All, TestSelection::Named);
+            let wanted = if short { TestSelection::Short } else { named };
             with_tools(programs, |tools, cache| Run::new(tools, cache, wanted)?.all())
         }
         Command::Migrate { times, vhost_user } => {

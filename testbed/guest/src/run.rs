@@ -87,7 +87,7 @@ const CUT_SERIALS: [&str; 6] = ["cut1", "cut2", "cut3", "fast", "files", "lossy"
 
 /// Which tests run.
 #[derive(Clone, Copy, Debug)]
-pub enum Wanted<'a> {
+pub enum TestSelection<'a> {
     /// All but those that have to be named.
     All,
     /// Those with this in their names.
@@ -109,7 +109,7 @@ pub struct Run<'a> {
     /// This program, as the guest runs it.
     own: PathBuf,
     test_programs: Vec<TestProgram>,
-    wanted: Wanted<'a>,
+    wanted: TestSelection<'a>,
     deadline: Deadline,
     stop: Stop,
     /// During the boot for NFS.
@@ -134,7 +134,7 @@ struct Boot<'a> {
 
 impl<'a> Run<'a> {
     /// Makes its directory, in place of the last run's, and builds the programs.
-    pub fn new(tools: &'a Tools, cache: &Path, wanted: Wanted<'a>) -> Result<Self, GuestError> {
+    pub fn new(tools: &'a Tools, cache: &Path, wanted: TestSelection<'a>) -> Result<Self, GuestError> {
         let dir = cache.join("run");
         recreate_dir(&dir)?;
         let bin = dir.join("bin");
@@ -187,7 +187,7 @@ impl<'a> Run<'a> {
     /// All boots. True when every test has passed.
     pub fn all(mut self) -> Result<bool, GuestError> {
         let watch = Stopwatch::start();
-        if let Wanted::Short = self.wanted {
+        if let TestSelection::Short = self.wanted {
             let [plan, ..] = &CUT_PLANS;
             self.power_cuts(plan, &SHORT)?;
         } else {
@@ -211,7 +211,7 @@ impl<'a> Run<'a> {
         let cuts = [Phase::FirstCut, Phase::Cut, Phase::AfterCut];
         // Power cuts are one story: its parts make no sense apart.
         let with_cuts = cuts.iter().any(|phase| !tests_of(Some(*phase), self.wanted).is_empty());
-        let with_luks = !matches!(self.wanted, Wanted::Named(part) if !luks::NAME.contains(part));
+        let with_luks = !matches!(self.wanted, TestSelection::Named(part) if !luks::NAME.contains(part));
         if tests_of(None, self.wanted).is_empty() && !with_luks {
             return Err(GuestError::Demand("no test has such a name; `guest ls` lists them".into()));
         }
@@ -307,7 +307,7 @@ impl<'a> Run<'a> {
             lay_over(&mut drives, &dir, cuts)?;
             let phase = if cuts == 0 { Phase::FirstCut } else { Phase::Cut };
             let other = other.iter().filter(|_| cuts == 0).map(ToString::to_string);
-            let tests = other.chain(tests_of(Some(phase), Wanted::All)).collect();
+            let tests = other.chain(tests_of(Some(phase), TestSelection::All)).collect();
             let name = format!("{}/cut{}", plan.name, cuts + 1);
             let processors = Processors::Two;
             let boot = Boot { name, processors, drives: &drives, cuts: cuts as u32, flags, tests };
@@ -315,7 +315,7 @@ impl<'a> Run<'a> {
         }
         let cuts = plan.cuts.len();
         lay_over(&mut drives, &dir, cuts)?;
-        let tests = tests_of(Some(Phase::AfterCut), Wanted::All);
+        let tests = tests_of(Some(Phase::AfterCut), TestSelection::All);
         let name = format!("{}/after", plan.name);
         let processors = Processors::Two;
         let boot = Boot { name, processors, drives: &drives, cuts: cuts as u32, flags: &[], tests };
@@ -419,13 +419,13 @@ impl<'a> Run<'a> {
 }
 
 /// The tests that are wanted, in one kind of boot or in all.
-fn tests_of(phase: Option<Phase>, wanted: Wanted<'_>) -> Vec<String> {
+fn tests_of(phase: Option<Phase>, wanted: TestSelection<'_>) -> Vec<String> {
     let fits = |test: &&inside::Test| match wanted {
-        Wanted::All => {
+        TestSelection::All => {
             !matches!(test.phases, [Phase::Long | Phase::Nfs | Phase::Figures | Phase::Kubernetes])
         }
-        Wanted::Named(part) => test.name.contains(part),
-        Wanted::Short => SHORT.contains(&test.name),
+        TestSelection::Named(part) => test.name.contains(part),
+        TestSelection::Short => SHORT.contains(&test.name),
     };
     let of = inside::TESTS.iter().filter(|test| phase.is_none_or(|phase| test.phases.contains(&phase)));
     of.filter(fits).map(|test| test.name.to_owned()).collect()

@@ -13,7 +13,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// Longest wait for a reply.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Before a call is made again that was answered with "try later".
 const PAUSE: Duration = Duration::from_millis(20);
 const LAST_FRAGMENT: u32 = 1 << 31;
@@ -91,7 +91,7 @@ impl Connection {
         };
         let stream = connect().map_err(io::Error::from)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         // Servers tell calls apart by their numbers, also those of different connections.
         let xid = std::hash::BuildHasher::hash_one(&random_state(), 0) as u32;
         let user = Some(User { uid: 0, gid: 0, groups: Vec::new() });

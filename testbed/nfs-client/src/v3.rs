@@ -111,7 +111,6 @@ impl Connection {
         Ok(self.ask(&named(LOOKUP, directory, name))?.bytes()?.to_vec())
     }
 
-    /// See there.
     pub fn stat(&mut self, file: &[u8]) -> Result<Stat, Error> {
         Ok(Stat::read(&mut self.ask(&on(GETATTR, file, |out| out))?)?)
     }

@@ -1,7 +1,7 @@
 //! A session of NFSv4.1, with one slot.
 
 use crate::operation::*;
-use crate::{Call, Connection, Error, File, PATIENCE, PAUSE, Reader, Status, Writer, rpc};
+use crate::{Call, Connection, Error, File, PAUSE, Reader, Status, TIMEOUT, Writer, rpc};
 
 /// What names an open file or an owner's locks.
 pub type StateId = [u8; 16];
@@ -95,7 +95,7 @@ impl Session {
 
     /// The results of such a request, from those of its first operation on. It is repeated while the server says "later".
     fn run(&mut self, file: &[u8], count: u32, operations: &[u8]) -> Result<Vec<u8>, Error> {
-        for _ in 0..PATIENCE.as_millis() / PAUSE.as_millis() {
+        for _ in 0..TIMEOUT.as_millis() / PAUSE.as_millis() {
             let request = self.request(file, count, operations);
             self.connection.send(&request)?;
             let mut results = self.connection.receive_results()?;

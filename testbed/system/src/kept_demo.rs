@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::{wait_for_end, wait_readable};
+use support_os::process::{wait_for_exit, wait_readable};
 
 /// The longest silence: fio writes and verifies its part of the image meanwhile, on a machine that may be busy.
 const STEP_LIMIT: Duration = Duration::from_secs(180);
@@ -23,13 +23,13 @@ pub fn processes_about(path: &Path) -> Vec<String> {
 }
 
 /// A demonstration that keeps its cluster, and what it has said so far.
-pub struct Kept {
+pub struct KeptDemo {
     demo: Child,
     stdout: BufReader<ChildStdout>,
     pub said: Vec<String>,
 }
 
-impl Kept {
+impl KeptDemo {
     pub fn start(dir: &Path) -> Self {
         let mut demo = Command::new(binary())
             .args(["demo", "--keep", "--seconds", "0", "--image-size", "320MiB", "--dir"])
@@ -49,7 +49,7 @@ impl Kept {
         let deadline = Deadline::after(STEP_LIMIT);
         loop {
             if self.stdout.buffer().is_empty() {
-                wait_readable(self.stdout.get_ref(), deadline.left()).unwrap();
+                wait_readable(self.stdout.get_ref(), deadline.remaining()).unwrap();
             }
             let mut line = String::new();
             let is_over = deadline.passed() || self.stdout.read_line(&mut line).unwrap() == 0;
@@ -72,12 +72,12 @@ impl Kept {
     pub fn interrupt(mut self) -> (Option<i32>, String) {
         kill_process(Pid::from_raw(self.demo.id() as i32).unwrap(), Signal::INT).unwrap();
         let last = self.stdout.by_ref().lines().map(Result::unwrap).last().unwrap_or_default();
-        let status = wait_for_end(&mut self.demo, Deadline::after(LIMIT)).unwrap().expect("it does not end");
+        let status = wait_for_exit(&mut self.demo, Deadline::after(LIMIT)).unwrap().expect("it does not end");
         (status.code(), last)
     }
 }
 
-impl Drop for Kept {
+impl Drop for KeptDemo {
     fn drop(&mut self) {
         let _ = self.demo.kill().and_then(|()| self.demo.wait());
     }

@@ -31,7 +31,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::{run_to_end, wait_for_end};
+use support_os::process::{run_to_end, wait_for_exit};
 
 /// Deadline of everything that should take a moment; generous, because the machine may be busy.
 pub const LIMIT: Duration = Duration::from_secs(60);
@@ -218,7 +218,7 @@ impl TestCluster {
 pub fn failure(mut command: Command) -> String {
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = child.unwrap();
-    if wait_for_end(&mut child, Deadline::after(LIMIT)).unwrap().is_none() {
+    if wait_for_exit(&mut child, Deadline::after(LIMIT)).unwrap().is_none() {
         child.kill().unwrap();
         let output = child.wait_with_output().unwrap();
         panic!("{command:?} did not end by itself: {}", said(&output));
@@ -245,7 +245,7 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Deadline::after(LIMIT);
     while !holds() {
         assert!(!deadline.passed(), "gave up waiting for {what}");
-        let waited = LIMIT - deadline.left();
+        let waited = LIMIT - deadline.remaining();
         std::thread::park_timeout((waited / 4).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 use testbed_vhost_front::{Connection, Front, Signal as Told};
 
 /// The service as a process; killed when dropped.
@@ -93,8 +93,10 @@ impl Attached {
     /// The value of `drystone_attached_{series}`.
     pub fn metric(&self, series: &str) -> Option<f64> {
         let pages = UnixStream::connect(self.socket.with_extension("sock.http")).unwrap();
-        let (page, series) =
-            (admin::scrape::ask(pages, "x", "/metrics").unwrap(), format!("drystone_attached_{series} "));
+        let (page, series) = (
+            admin::scrape::page_from_stream(pages, "x", "/metrics").unwrap(),
+            format!("drystone_attached_{series} "),
+        );
         page.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok())
     }
 
@@ -110,7 +112,7 @@ impl Attached {
     /// Ends it as systemd does; it must leave no socket behind.
     pub fn end(&mut self) {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
-        let status = wait_for_end(&mut self.child, Deadline::after(LIMIT)).unwrap();
+        let status = wait_for_exit(&mut self.child, Deadline::after(LIMIT)).unwrap();
         assert!(status.is_some_and(|status| status.success()), "{status:?}");
         assert!(!self.socket.exists());
     }

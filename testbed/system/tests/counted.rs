@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
-use admin::scrape::Counters;
+use admin::scrape::DataCoreCounters;
 use demo::fleet::fleet_counters;
 use drystone::{AdminDone, Client, ImageHandle, IoBuf, Op, OpenMode, Options};
 use std::time::Duration;
@@ -69,7 +69,7 @@ impl Load {
     }
 
     /// Counts rounds until one has no allocation but those of housekeeping.
-    fn counted(&mut self, cluster: &TestCluster, what: &str) -> Counters {
+    fn counted(&mut self, cluster: &TestCluster, what: &str) -> DataCoreCounters {
         let nodes = cluster.fleet.nodes.len() as f64;
         let mut seen = Vec::new();
         for _ in 0..ROUNDS_MAX {

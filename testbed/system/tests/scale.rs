@@ -127,7 +127,7 @@ fn live(admin: &mut Cluster, led: &[Map<String, Value>], every: Duration, time: 
         let next = Deadline::after(every / RECORDED.count() as u32);
         keep_lease(admin, node);
         report(admin, node, &led[node as usize]);
-        admin.pause(next.left()).unwrap();
+        admin.pause(next.remaining()).unwrap();
     }
 }
 
@@ -157,7 +157,7 @@ impl Drop for Service {
 fn get(api: SocketAddr, route: &str) -> std::io::Result<String> {
     let stream = std::net::TcpStream::connect(api)?;
     stream.set_read_timeout(Some(testbed_system::LIMIT))?;
-    admin::scrape::ask(stream, "localhost", &format!("/api/v1/{route}"))
+    admin::scrape::page_from_stream(stream, "localhost", &format!("/api/v1/{route}"))
 }
 
 /// Every route that needs no file system, store or task, and what the page makes of the largest listing.
@@ -195,7 +195,7 @@ fn poll_as_a_page(api: SocketAddr, end: Deadline) {
                 Err(error) => println!("a page's poll has failed: {error}"),
             }
         }
-        std::thread::park_timeout(next.left());
+        std::thread::park_timeout(next.remaining());
     }
 }
 

@@ -1,7 +1,7 @@
 //! The check of a volume's snapshot: its database, and data that is written but has no owner.
 
 use crate::event_loop::CANCEL_CHECK_INTERVAL;
-use crate::{Error, EventLoop, ImageDevice, Setup};
+use crate::{ClientConfig, Error, EventLoop, ImageDevice};
 use client::{AdminError, ImageHandle, ImageScan, OpenMode, Question, ScanResult};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use wire::{BLOCK_BYTES, OBJECT_BLOCKS, OBJECT_BYTES};
 
 /// Checks a snapshot in the calling thread. `snapshot` is `IMAGE@SNAPSHOT`, and `check_database` is the check of the volume's kind.
 pub fn check_volume(
-    setup: &Setup,
+    setup: &ClientConfig,
     snapshot: &str,
     check_database: impl FnOnce(Box<dyn volume::Device>) -> volume::Result<Findings>,
     is_cancelled: impl Fn() -> bool + Clone + 'static,

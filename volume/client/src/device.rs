@@ -6,7 +6,7 @@ use client::{ImageHandle, IoDone, IoError, Op};
 use reactor::IoBuf;
 use std::cell::RefCell;
 use std::rc::Rc;
-use volume::{Device, Done, Fault, Io};
+use volume::{Completion, Device, Fault, Io};
 
 /// Marks the tags of reads, since the client also returns the buffers of writes. No tag of a volume has this bit.
 const READ_FLAG: u64 = 1 << 61;
@@ -45,7 +45,7 @@ impl Device for ImageDevice {
         self.event_loop.borrow_mut().submit(self.image, op, user_data);
     }
 
-    fn completed(&mut self, wait: bool) -> Option<Done> {
+    fn completed(&mut self, wait: bool) -> Option<Completion> {
         loop {
             if let Some(done) = self.event_loop.borrow_mut().next_io() {
                 return Some(to_completion(done));
@@ -60,7 +60,7 @@ impl Device for ImageDevice {
     }
 }
 
-fn to_completion(done: IoDone) -> Done {
+fn to_completion(done: IoDone) -> Completion {
     let is_read = done.user & READ_FLAG != 0;
     let result = match done.result {
         Ok(()) => match done.buf {
@@ -73,5 +73,5 @@ fn to_completion(done: IoDone) -> Done {
         }
         Err(_) => Err(Fault::Failed),
     };
-    Done { tag: done.user & !READ_FLAG, result }
+    Completion { tag: done.user & !READ_FLAG, result }
 }

@@ -21,8 +21,7 @@ pub(crate) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How to reach the cluster.
 #[derive(Clone, Debug)]
-// RENAME: ClientConfig
-pub struct Setup {
+pub struct ClientConfig {
     /// The control addresses of any of the cluster's nodes.
     pub addresses: Vec<SocketAddr>,
     /// The transport for data.
@@ -32,7 +31,7 @@ pub struct Setup {
     pub key: KeySource,
 }
 
-impl Setup {
+impl ClientConfig {
     /// Takes the transport and the key from the environment.
     pub fn new(addresses: Vec<SocketAddr>, program: impl Into<String>) -> Self {
         Self {
@@ -102,7 +101,7 @@ pub struct EventLoop {
     refused: VecDeque<IoDone>,
 }
 
-fn new_client(setup: &Setup) -> Result<ClientCore, Error> {
+fn new_client(setup: &ClientConfig) -> Result<ClientCore, Error> {
     setup.key.check().map_err(Error::transport)?;
 
     let mut client = ClientCore::new(setup.addresses.clone(), Options::default());
@@ -116,11 +115,11 @@ fn new_client(setup: &Setup) -> Result<ClientCore, Error> {
 
 impl EventLoop {
     /// Creates the loop. It connects to the cluster with the first `poll`.
-    pub fn start(setup: &Setup) -> Result<Self, Error> {
+    pub fn start(setup: &ClientConfig) -> Result<Self, Error> {
         Self::with_wait_mode(setup, WaitMode::Poll)
     }
 
-    pub(crate) fn with_wait_mode(setup: &Setup, wait_mode: WaitMode) -> Result<Self, Error> {
+    pub(crate) fn with_wait_mode(setup: &ClientConfig, wait_mode: WaitMode) -> Result<Self, Error> {
         let client = new_client(setup)?;
         let dispatcher =
             Dispatcher { client, owner_connections: BTreeSet::new(), owner_events: VecDeque::new() };

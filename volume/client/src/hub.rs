@@ -3,8 +3,8 @@
 use crate::mailbox::Wakeup;
 use crate::route::{IdCounter, Route};
 use crate::{
-    AnswerMailbox, AnswerOf, CallMailbox, Catalog, Error, EventLoop, Mailbox, Promise, Protocol, Setup,
-    VolumeRef, promise,
+    AnswerMailbox, AnswerOf, CallMailbox, Catalog, ClientConfig, Error, EventLoop, Mailbox, Promise,
+    Protocol, VolumeRef, promise,
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoError};
 use reactor::session::Identity;
@@ -31,7 +31,7 @@ struct PendingIo {
 /// executor on the same thread.
 pub struct Hub<P: Protocol> {
     pub event_loop: EventLoop,
-    setup: Setup,
+    setup: ClientConfig,
     catalog: Catalog,
     routes: BTreeMap<VolumeRef, Route<P>>,
     local_answers: AnswerMailbox<P>,
@@ -48,7 +48,7 @@ pub struct Hub<P: Protocol> {
 
 impl<P: Protocol> Hub<P> {
     /// Creates the hub. It connects to the cluster with the first poll of its event loop.
-    pub fn start(setup: &Setup) -> Result<Self, Error> {
+    pub fn start(setup: &ClientConfig) -> Result<Self, Error> {
         let mut event_loop = EventLoop::with_wait_mode(setup, P::WAIT_MODE)?;
         event_loop.with(|client, env| client.watch(env, Catalog::watched_prefixes(P::KIND)));
 
@@ -73,7 +73,7 @@ impl<P: Protocol> Hub<P> {
         })
     }
 
-    pub fn setup(&self) -> &Setup {
+    pub fn setup(&self) -> &ClientConfig {
         &self.setup
     }
 

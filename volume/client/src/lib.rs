@@ -18,7 +18,7 @@ mod route;
 pub use catalog::{Catalog, VolumeInfo, VolumeRef};
 pub use check::check_volume;
 pub use device::ImageDevice;
-pub use event_loop::{EventLoop, Setup, WaitMode};
+pub use event_loop::{ClientConfig, EventLoop, WaitMode};
 pub use executor::{Executor, TaskId};
 pub use hub::{Hub, METADATA_PING_MS};
 pub use mailbox::{AnswerMailbox, CallMailbox, Mailbox};

@@ -97,7 +97,7 @@ impl ChangedBlocks {
 
         let mut changes = Self::default();
         for scan in scans {
-            let result = cluster.scan(open, scan, Some(window), || stop.asked());
+            let result = cluster.scan(open, scan, Some(window), || stop.is_requested());
             // A cancelled scan fails as timed out, so the cancellation is reported first.
             stop.check()?;
             changes.overlay(&result?, cluster.window_objects);

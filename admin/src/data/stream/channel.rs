@@ -2,7 +2,7 @@
 
 use super::periodic::PeriodicThread;
 use crate::Error;
-use crate::data::transfer::{Polled, STOP_POLL};
+use crate::data::transfer::{InterruptibleReader, STOP_POLL};
 use crate::error::StreamError;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
@@ -37,7 +37,7 @@ struct Watchdog {
 
 /// One end of the pair of pipes.
 pub(super) struct Channel {
-    input: BufReader<Polled>,
+    input: BufReader<InterruptibleReader>,
     output: File,
     stop: Stop,
     activity: Arc<Activity>,
@@ -48,7 +48,7 @@ impl Channel {
     /// Writes to `output` can be stopped only if it is non-blocking.
     pub fn new(input: File, output: File, stop: &Stop) -> Self {
         Self {
-            input: BufReader::new(Polled(input)),
+            input: BufReader::new(InterruptibleReader(input)),
             output,
             stop: stop.clone(),
             activity: Arc::default(),
@@ -68,7 +68,7 @@ impl Channel {
                 *deadline = Deadline::after(timeout);
             } else if deadline.passed() {
                 activity.timed_out.store(true, Relaxed);
-                stop.ask();
+                stop.request();
             }
         };
         let init = move || Ok(Deadline::after(timeout));
@@ -86,7 +86,7 @@ impl Channel {
     /// If the command was stopped, `error` is only a consequence, and this returns the timeout or the interruption instead.
     pub fn root_cause(&self, error: Error) -> Error {
         // This is read first, because the watchdog sets its own flag before it requests the stop.
-        let is_stopped = self.stop.asked();
+        let is_stopped = self.stop.is_requested();
 
         if let Some(watchdog) = &self.watchdog
             && self.has_timed_out()
@@ -174,7 +174,7 @@ impl Write for Channel {
             let is_readable = !fds[1].revents().is_empty();
 
             // A peer that replies or closes before it has read everything has failed.
-            if self.stop.asked() || (is_readable && !is_writable) {
+            if self.stop.is_requested() || (is_readable && !is_writable) {
                 return Err(ErrorKind::BrokenPipe.into());
             }
         }

@@ -6,13 +6,13 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::users::check_importable;
 use meta::txn::edit::Edit;
-use meta::txn::edit::claim::{self, Arrival, Claimed, Step};
+use meta::txn::edit::claim::{self, ClaimedImage, ImportStep, IncomingSnapshot};
 use placement::Image;
 use placement::layers::{self, Layers, Receiving, Stage, key_of};
 use support_os::random_u128;
 
-fn arrival(header: &Header) -> Arrival {
-    Arrival {
+fn arrival(header: &Header) -> IncomingSnapshot {
+    IncomingSnapshot {
         stream: header.key(),
         name: header.snapshot.name.clone(),
         origin: header.snapshot.id.clone(),
@@ -31,7 +31,7 @@ pub struct Claim {
 
 impl Claim {
     fn commit(cluster: &mut Cluster, edit: Edit) -> Result<Self, Error> {
-        let (image, record): Claimed = cluster.edit(edit)?;
+        let (image, record): ClaimedImage = cluster.edit(edit)?;
         Ok(Self { image, record })
     }
 
@@ -64,7 +64,7 @@ impl Claim {
         if let Stage::Parked(layer) = claim.record.stage
             && cluster.snapshot_at(image.id, layer)?.is_none_or(|parked| parked.hidden)
         {
-            claim.step(cluster, Step::ForgetParked)?;
+            claim.step(cluster, ImportStep::ForgetParked)?;
         }
 
         claim.rewind(cluster)?;
@@ -72,7 +72,7 @@ impl Claim {
     }
 
     /// Commits one step. It fails if another command has taken the claim over.
-    fn step(&mut self, cluster: &mut Cluster, step: Step) -> Result<(), Error> {
+    fn step(&mut self, cluster: &mut Cluster, step: ImportStep) -> Result<(), Error> {
         let edit = Edit::Receive {
             image: self.image.id,
             name: self.image.name.clone(),
@@ -90,14 +90,18 @@ impl Claim {
         cluster: &mut Cluster,
         header: &Header,
         sent: Option<SendInfo<'_>>,
-    ) -> Result<Arrival, Error> {
+    ) -> Result<IncomingSnapshot, Error> {
         let namesake = cluster.snapshot_named(self.image.id, &header.snapshot.name)?;
-        let sent = sent.map(|info| claim::Sent {
+        let sent = sent.map(|info| claim::SendInfo {
             source: info.source.to_owned(),
             undated: info.undated,
             losses: info.losses,
         });
-        Ok(Arrival { namesake: namesake.map(|snapshot| snapshot.lineage.layer), sent, ..arrival(header) })
+        Ok(IncomingSnapshot {
+            namesake: namesake.map(|snapshot| snapshot.lineage.layer),
+            sent,
+            ..arrival(header)
+        })
     }
 
     /// Waits until all nodes act on the image's last snapshot or rollback.
@@ -130,7 +134,7 @@ impl Claim {
         preparation: &Preparation,
         sent: Option<SendInfo<'_>>,
     ) -> Result<(), Error> {
-        let begin = Step::Begin {
+        let begin = ImportStep::Begin {
             arrival: self.arrival(cluster, header, sent)?,
             reached_bytes: self.reached(header),
             back_to: preparation.back_to,
@@ -142,7 +146,7 @@ impl Claim {
 
     /// Records how far the stream is durable.
     pub fn checkpoint(&mut self, cluster: &mut Cluster, reached_bytes: u64) -> Result<(), Error> {
-        self.step(cluster, Step::Checkpoint(reached_bytes))
+        self.step(cluster, ImportStep::Checkpoint(reached_bytes))
     }
 
     /// Gives the image its final size and its snapshot. All of the stream must be durable.
@@ -153,13 +157,13 @@ impl Claim {
         sent: Option<SendInfo<'_>>,
     ) -> Result<(), Error> {
         let arrival = self.arrival(cluster, header, sent)?;
-        self.step(cluster, Step::Complete(arrival))
+        self.step(cluster, ImportStep::Complete(arrival))
     }
 
     /// Parks what has arrived of an incremental stream in a snapshot, and rolls the image back. No write may be in flight.
     pub fn rewind(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
         let Stage::Changing(_) = self.record.stage else { return Ok(()) };
-        self.step(cluster, Step::Rewind)?;
+        self.step(cluster, ImportStep::Rewind)?;
         self.settle(cluster)
     }
 
@@ -171,7 +175,7 @@ impl Claim {
                 name: self.image.name.clone(),
                 owner: self.record.owner,
             }),
-            Stage::Parked(_) => self.step(cluster, Step::Discard),
+            Stage::Parked(_) => self.step(cluster, ImportStep::Discard),
             Stage::Whole | Stage::Changing(_) => Ok(()),
         }
     }
@@ -180,7 +184,7 @@ impl Claim {
     pub fn release(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
         if let Stage::Whole | Stage::Parked(_) = self.record.stage {
             self.settle(cluster)?;
-            self.step(cluster, Step::Release)?;
+            self.step(cluster, ImportStep::Release)?;
         }
         Ok(())
     }

@@ -112,8 +112,7 @@ pub fn length_of(header: &Header, records: u64, data_bytes: u64) -> Result<u64, 
 
 /// What a whole stream holds.
 #[derive(Debug, Default, Serialize)]
-// RENAME: StreamSummary
-pub struct Summary {
+pub struct StreamSummary {
     #[serde(flatten)]
     pub header: Header,
     /// The length of the stream itself.
@@ -125,7 +124,7 @@ pub struct Summary {
 }
 
 /// Reads a stream to its end, and verifies all of it.
-pub fn verify(source: &mut dyn Read, idle: Idle<'_>) -> Result<Summary, Error> {
+pub fn verify(source: &mut dyn Read, idle: Idle<'_>) -> Result<StreamSummary, Error> {
     let mut reader = Reader::new(source, idle)?;
     let mut data_bytes = 0;
     let mut zero_bytes = 0;
@@ -137,7 +136,7 @@ pub fn verify(source: &mut dyn Read, idle: Idle<'_>) -> Result<Summary, Error> {
             data_bytes += record.len;
         }
     }
-    Ok(Summary { header: reader.header, stream_bytes: reader.position, data_bytes, zero_bytes })
+    Ok(StreamSummary { header: reader.header, stream_bytes: reader.position, data_bytes, zero_bytes })
 }
 
 fn chained_crc(previous: u32, fields: &[u8]) -> u32 {

@@ -6,7 +6,7 @@ use crate::Error;
 use crate::cluster::{Cluster, Contact};
 use crate::error::StreamError;
 use meta::txn::edit::{Edit, sending_key, target_checksum};
-use meta::txn::send_history::{Event, printable};
+use meta::txn::send_history::{SendEvent, printable};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::ImageId;
@@ -44,7 +44,7 @@ impl SendLease {
     pub fn acquire(&mut self, cluster: &mut Cluster, target: &str) -> Result<(), Error> {
         if self.renewer.is_none() {
             self.renewer = Some(start_renewer(cluster.contact.clone(), self.image, target.to_owned())?);
-            self.record(cluster, Event::Started(target_checksum(target)));
+            self.record(cluster, SendEvent::Started(target_checksum(target)));
         }
         Ok(())
     }
@@ -52,17 +52,17 @@ impl SendLease {
     /// Records the run's end, and only then releases the lease: a run that has started and holds no lease counts as killed.
     pub fn finish(self, cluster: &mut Cluster, error: Option<&Error>) {
         let event = match error {
-            None => Event::Succeeded,
+            None => SendEvent::Succeeded,
             // The run that holds the lease records the outcome for this target.
             Some(Error::Stream(StreamError::Running(_))) => return,
-            Some(error) if self.renewer.is_some() => Event::Failed(printable(&error.to_string())),
-            Some(error) => Event::FailedToStart(printable(&error.to_string())),
+            Some(error) if self.renewer.is_some() => SendEvent::Failed(printable(&error.to_string())),
+            Some(error) => SendEvent::FailedToStart(printable(&error.to_string())),
         };
         self.record(cluster, event);
     }
 
     /// A failure is only logged. The backup matters more than its record, which full metadata or an older node may refuse.
-    fn record(&self, cluster: &mut Cluster, event: Event) {
+    fn record(&self, cluster: &mut Cluster, event: SendEvent) {
         let edit = Edit::RecordSend {
             image: self.image,
             route: self.route,

@@ -4,7 +4,7 @@ use crate::Error;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 
 /// A thread that repeats a step until this is dropped.
 pub(super) struct PeriodicThread {
@@ -36,7 +36,7 @@ impl PeriodicThread {
                 let _ = started_tx.send(Err(error));
             }
         };
-        let periodic = Self { shutdown: Some(shutdown), thread: Some(thread(name, work)?) };
+        let periodic = Self { shutdown: Some(shutdown), thread: Some(spawn_thread(name, work)?) };
 
         match started_rx.recv() {
             Ok(Ok(())) => Ok(periodic),

@@ -4,16 +4,16 @@ use super::claim::Claim;
 use super::format::Reader;
 use super::periodic::PeriodicThread;
 use super::receive;
-use super::send::Outgoing;
-use super::source::{Source, temporary_name};
+use super::send::OutgoingStream;
+use super::source::{ExportSource, temporary_name};
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use crate::context::{Bar, Step, Unattended};
-use crate::data::transfer::{OnLost, Pace, Polled};
+use crate::context::{Bar, ProgressEvent, Unattended};
+use crate::data::transfer::{InterruptibleReader, OnLost, TransferOptions};
 use crate::error::{StreamError, doing};
 use client::OpenMode;
 use meta::space::available_below;
-use meta::txn::forecast::Reports;
+use meta::txn::forecast::NodeReports;
 use meta::txn::reads_map;
 use placement::Image;
 use placement::layers::Snapshot;
@@ -21,7 +21,7 @@ use std::io::{PipeReader, PipeWriter};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 use support_os::Stop;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 use wire::PoolId;
 
 /// How often the room in the target's pool is checked.
@@ -40,7 +40,12 @@ pub(super) struct LocalStream {
 impl LocalStream {
     /// Applies the stream to a claimed image. The new snapshot gets a temporary name. The copy fails when the pool reaches
     /// `backfillfull`, because the remaining space is reserved for clients.
-    pub fn apply(&self, cluster: &mut Cluster, claim: &mut Claim, pace: Pace<'_>) -> Result<(), Error> {
+    pub fn apply(
+        &self,
+        cluster: &mut Cluster,
+        claim: &mut Claim,
+        pace: TransferOptions<'_>,
+    ) -> Result<(), Error> {
         let no_room = || Error::NoRoom {
             what: format!("copy image {}", self.image.name),
             why: "the pool is full up to backfillfull".to_owned(),
@@ -53,7 +58,7 @@ impl LocalStream {
         let _watcher = watch_room(cluster.contact.clone(), claim.image.pool, stop_writer.clone())?;
 
         let (input, output) = std::io::pipe().map_err(doing("make a pipe"))?;
-        let writer = thread("writer", {
+        let writer = spawn_thread("writer", {
             let stream = self.clone();
             let contact = cluster.contact.clone();
             let stop = stop_writer.clone();
@@ -61,8 +66,8 @@ impl LocalStream {
         })?;
 
         let applied = read_into(cluster, claim, input, pace);
-        let is_full = stop_writer.asked();
-        stop_writer.ask();
+        let is_full = stop_writer.is_requested();
+        stop_writer.request();
         let written = writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 
         // A truncated stream only means that the writer has stopped, so its reason is reported instead.
@@ -76,11 +81,11 @@ impl LocalStream {
     fn write(&self, contact: &Contact, mut output: PipeWriter, stop: &Stop) -> Result<(), Error> {
         let cluster = &mut contact.connect()?;
         let base = self.base.as_ref();
-        let source = Source::of_snapshot(cluster, &self.image, &self.snapshot, base)?;
+        let source = ExportSource::of_snapshot(cluster, &self.image, &self.snapshot, base)?;
 
-        let written = Outgoing::find(cluster, &source, base, self.from, stop).and_then(|mut stream| {
+        let written = OutgoingStream::find(cluster, &source, base, self.from, stop).and_then(|mut stream| {
             stream.header.snapshot.name = temporary_name("move")?;
-            stream.write(cluster, &mut output, &mut OnLost::Fail, Pace::new(&Bar::hidden(), stop))
+            stream.write(cluster, &mut output, &mut OnLost::Fail, TransferOptions::new(&Bar::hidden(), stop))
         });
         source.finish(&Unattended, cluster, written)?;
         Ok(())
@@ -91,16 +96,16 @@ fn read_into(
     cluster: &mut Cluster,
     claim: &mut Claim,
     input: PipeReader,
-    pace: Pace<'_>,
+    pace: TransferOptions<'_>,
 ) -> Result<(), Error> {
-    let mut input = Polled(OwnedFd::from(input).into());
+    let mut input = InterruptibleReader(OwnedFd::from(input).into());
     // The client has to answer its node while the writer scans, or it would stop counting as a user.
     let mut idle = || {
         pace.stop.check()?;
         cluster.id().map(drop)
     };
     let mut reader = Reader::new(&mut input, &mut idle)?;
-    pace.bar.tell(Step::Restart);
+    pace.bar.report(ProgressEvent::Restart);
 
     let mut open = cluster.open_exactly(&claim.image, OpenMode::Import)?;
     let applied = receive::apply(cluster, claim, &mut open, &mut reader, None, pace);
@@ -121,7 +126,7 @@ fn watch_room(contact: Contact, pool: PoolId, stop: Stop) -> Result<PeriodicThre
         if let Some(cluster) = watcher
             && let Ok(true) = is_backfillfull(cluster, pool)
         {
-            stop.ask();
+            stop.request();
         }
     };
     PeriodicThread::start("room", ROOM_CHECK_EVERY, || Ok(None), step)
@@ -130,7 +135,7 @@ fn watch_room(contact: Contact, pool: PoolId, stop: Stop) -> Result<PeriodicThre
 fn is_backfillfull(cluster: &mut Cluster, pool: PoolId) -> Result<bool, Error> {
     let keys = cluster.keys(&reads_map())?;
     let view = &keys.view()?;
-    let reports = Reports::of(&keys)?;
+    let reports = NodeReports::of(&keys)?;
 
     let percent = view.settings().backfillfull_percent;
     let Some(pool) = view.pools().get(&pool) else { return Ok(false) };

@@ -10,7 +10,7 @@ use super::{identity, is_same_image};
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::Context;
-use crate::data::transfer::{Moved, Pace};
+use crate::data::transfer::{TransferOptions, TransferStats};
 use crate::error::StreamError;
 use crate::words::dated_name;
 use client::OpenMode;
@@ -34,8 +34,7 @@ pub struct SendInfo<'a> {
 
 /// Where a stream goes.
 #[derive(Clone, Copy)]
-// RENAME: StreamTarget
-pub struct Target<'a> {
+pub struct StreamTarget<'a> {
     pub name: &'a str,
     /// The pool in which a full stream creates the image.
     pub pool: Option<&'a str>,
@@ -45,7 +44,7 @@ pub struct Target<'a> {
 
 /// What an import has done.
 pub struct ReceiveOutcome {
-    pub moved: Moved,
+    pub moved: TransferStats,
     /// The name of the snapshot that the import took of the image's former contents, if any.
     pub kept_as: Option<String>,
 }
@@ -60,8 +59,7 @@ pub(super) struct Preparation {
 }
 
 /// The image of this name, if there is one.
-// RENAME: find_image
-pub fn existing(cluster: &mut Cluster, name: &str) -> Result<Option<Image>, Error> {
+pub fn find_image(cluster: &mut Cluster, name: &str) -> Result<Option<Image>, Error> {
     match cluster.image(name) {
         Err(Error::NotFound { .. } | Error::InTrash { .. }) => Ok(None),
         found => found.map(Some),
@@ -70,7 +68,7 @@ pub fn existing(cluster: &mut Cluster, name: &str) -> Result<Option<Image>, Erro
 
 /// How far the import of a stream into an image has come, if one runs or was cut off.
 pub fn unfinished(cluster: &mut Cluster, name: &str) -> Result<Option<Receiving>, Error> {
-    let Some(image) = existing(cluster, name)? else { return Ok(None) };
+    let Some(image) = find_image(cluster, name)? else { return Ok(None) };
     let Some(record) = cluster.options(image.id)?.receiving else { return Ok(None) };
 
     let is_kept = match record.stage {
@@ -116,9 +114,9 @@ pub fn abort(cluster: &mut Cluster, name: &str) -> Result<(), Error> {
 }
 
 /// Claims the stream's image. A full stream creates it, also in place of what is left of an earlier one of the same source.
-fn claim_target(cluster: &mut Cluster, header: &Header, target: Target<'_>) -> Result<Claim, Error> {
+fn claim_target(cluster: &mut Cluster, header: &Header, target: StreamTarget<'_>) -> Result<Claim, Error> {
     let mut pool = target.pool.map(str::to_owned);
-    if let Some(image) = existing(cluster, target.name)? {
+    if let Some(image) = find_image(cluster, target.name)? {
         super::relocate::check_not_staging(cluster, &image, "import into")?;
         let mut claim = Claim::take(cluster, &image)?;
 
@@ -147,8 +145,8 @@ pub fn receive(
     context: &dyn Context,
     cluster: &mut Cluster,
     reader: &mut Reader<'_>,
-    target: Target<'_>,
-    pace: Pace<'_>,
+    target: StreamTarget<'_>,
+    pace: TransferOptions<'_>,
 ) -> Result<ReceiveOutcome, Error> {
     let header = &reader.header.clone();
     let name = target.name;
@@ -194,7 +192,7 @@ pub(super) fn apply(
     open: &mut OpenImage,
     reader: &mut Reader<'_>,
     sent: Option<SendInfo<'_>>,
-    pace: Pace<'_>,
+    pace: TransferOptions<'_>,
 ) -> Result<ReceiveOutcome, Error> {
     let header = &reader.header.clone();
     let preparation = check_applicable(cluster, claim, *open, header, sent, pace.stop)?;

@@ -6,11 +6,11 @@
 use super::channel::Channel;
 use super::format::{Reader, SnapshotRef};
 use super::identity;
-use super::receive::{self, SendInfo, Target};
+use super::receive::{self, SendInfo, StreamTarget};
 use super::verify::{self, VerifyScope};
 use crate::cluster::{Cluster, Contact};
 use crate::context::{Bar, Unattended};
-use crate::data::transfer::{LostRange, Pace};
+use crate::data::transfer::{LostRange, TransferOptions};
 use crate::error::StreamError;
 use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
@@ -229,7 +229,7 @@ impl Receiver<'_> {
 
     /// The last backup, if the source has given data up since. It may be the only good copy of that.
     fn backup_before_loss(&mut self) -> Result<Option<Snapshot>, Error> {
-        let Some(image) = receive::existing(&mut self.cluster, &self.hello.name)? else { return Ok(None) };
+        let Some(image) = receive::find_image(&mut self.cluster, &self.hello.name)? else { return Ok(None) };
         let Some(copy) = self.cluster.options(image.id)?.copy_of else { return Ok(None) };
         let [losses_of_source, _] = copy.losses;
         if copy.source != self.hello.source || losses_of_source == self.hello.losses {
@@ -242,7 +242,7 @@ impl Receiver<'_> {
 
     fn inspect(&mut self) -> Result<TargetState, Error> {
         let now_ms = self.cluster.clock()?.date_ms;
-        let Some(image) = receive::existing(&mut self.cluster, &self.hello.name)? else {
+        let Some(image) = receive::find_image(&mut self.cluster, &self.hello.name)? else {
             // The run fails early if no pool can take the new image.
             self.pool()?;
             return Ok(TargetState { now_ms, can_repair: true, ..TargetState::default() });
@@ -305,13 +305,13 @@ impl Receiver<'_> {
         }
 
         let bar = Bar::hidden();
-        let pace = Pace { depth: self.hello.depth, ..Pace::new(&bar, self.stop) };
+        let pace = TransferOptions { depth: self.hello.depth, ..TransferOptions::new(&bar, self.stop) };
         verify::lost_ranges(cluster, &image, &backup, &scopes, pace, &mut || channel.keep_alive())
     }
 
     fn check(&mut self, base: Option<&SnapshotRef>) -> Result<(), Error> {
         let cluster = &mut self.cluster;
-        let Some(image) = receive::existing(cluster, &self.hello.name)? else { return Ok(()) };
+        let Some(image) = receive::find_image(cluster, &self.hello.name)? else { return Ok(()) };
         users::check_importable(cluster, &image)?;
 
         if image.state() == ImageState::Ready {
@@ -334,15 +334,15 @@ impl Receiver<'_> {
             })?;
         }
 
-        let is_new = receive::existing(&mut self.cluster, &self.hello.name)?.is_none();
+        let is_new = receive::find_image(&mut self.cluster, &self.hello.name)?.is_none();
         let pool = if is_new { Some(self.pool()?) } else { self.hello.pool.clone() };
 
         let stop = self.stop;
         let bar = Bar::hidden();
         let mut reader = Reader::new(channel, &mut || Ok(stop.check()?))?.allow_trailing();
         let sent = Some(SendInfo { source: &self.hello.source, undated, losses: self.losses });
-        let target = Target { name: &self.hello.name, pool: pool.as_deref(), sent };
-        let pace = Pace { depth: self.hello.depth, bar: &bar, stop, patience: None };
+        let target = StreamTarget { name: &self.hello.name, pool: pool.as_deref(), sent };
+        let pace = TransferOptions { depth: self.hello.depth, bar: &bar, stop, timeout: None };
         let received = receive::receive(&Unattended, &mut self.cluster, &mut reader, target, pace)?;
 
         // This runs after every stream, not only after a repair: an earlier run may have been killed here, or have met a reader.
@@ -364,7 +364,7 @@ impl Receiver<'_> {
     fn remove(&mut self, going: Vec<Snapshot>) -> Result<Vec<String>, Error> {
         let cluster = &mut self.cluster;
         let mut removed = Vec::new();
-        for snapshot in users::unread(cluster, going)? {
+        for snapshot in users::without_readers(cluster, going)? {
             let source = self.hello.source.clone();
             let prune = Edit::Prune { image: snapshot.image, layer: snapshot.lineage.layer, source };
             if cluster.edit(prune)? {

@@ -12,11 +12,11 @@ use super::receiver::{VisibleSnapshots, loss_count};
 use super::source::{take_snapshot_for, temporary_name};
 use super::verify::{self, VerifyScope};
 use crate::cluster::Cluster;
-use crate::data::transfer::Pace;
+use crate::data::transfer::TransferOptions;
 use crate::error::StreamError;
 use crate::{Error, users};
 use client::OpenMode;
-use meta::txn::edit::{Edit, Purpose};
+use meta::txn::edit::{Edit, SnapshotPurpose};
 use meta::txn::{AdminError, moves};
 use placement::layers::{self, ImageOptions, Snapshot, Stage};
 use placement::{Image, ImageState};
@@ -112,7 +112,12 @@ fn release_source(cluster: &mut Cluster, source: ImageId) -> Result<(), Error> {
 }
 
 /// Fills the staging image, and puts it in the place of the source.
-pub fn run(cluster: &mut Cluster, source: ImageId, staging: &Image, pace: Pace<'_>) -> Result<(), Error> {
+pub fn run(
+    cluster: &mut Cluster,
+    source: ImageId,
+    staging: &Image,
+    pace: TransferOptions<'_>,
+) -> Result<(), Error> {
     let claim = claim_staging(cluster, staging)?;
     // Other runs and `status` know by this handle that the move is at work, also between two streams.
     let open = cluster.open_exactly(staging, OpenMode::Import)?;
@@ -127,7 +132,7 @@ struct ImageMove<'a> {
     staging: Claim,
     /// The source's snapshot that the staging image is equal to.
     last_copied: Option<Snapshot>,
-    pace: Pace<'a>,
+    pace: TransferOptions<'a>,
 }
 
 impl ImageMove<'_> {
@@ -138,7 +143,7 @@ impl ImageMove<'_> {
         self.copy_snapshots()?;
 
         for _ in 0..ROUNDS_MAX {
-            let purpose = Purpose::Send { target: moves::TARGET.to_owned(), undated: false };
+            let purpose = SnapshotPurpose::Send { target: moves::TARGET.to_owned(), undated: false };
             let now_ms = self.cluster.clock()?.date_ms;
             take_snapshot_for(self.cluster, self.source, temporary_name("move")?, now_ms, purpose)?;
             self.copy_snapshots()?;

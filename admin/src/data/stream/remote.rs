@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 
 /// How long a receiver gets to park what has arrived, once the channel is closed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -65,7 +65,7 @@ struct ChildGuard {
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        if let Ok(Some(_)) = wait_for_end(&mut self.child, Deadline::after(self.exit_timeout)) {
+        if let Ok(Some(_)) = wait_for_exit(&mut self.child, Deadline::after(self.exit_timeout)) {
             return;
         }
 
@@ -140,7 +140,7 @@ impl RemoteReceiver {
             }
             None => {
                 // The exit status only adds detail to the message.
-                let status = match wait_for_end(&mut self.process.child, Deadline::after(STATUS_TIMEOUT)) {
+                let status = match wait_for_exit(&mut self.process.child, Deadline::after(STATUS_TIMEOUT)) {
                     Ok(Some(status)) => format!(" ({status})"),
                     Ok(None) | Err(_) => String::new(),
                 };

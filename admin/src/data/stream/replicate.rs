@@ -12,19 +12,19 @@ use super::identity;
 use super::lease::SendLease;
 use super::receiver::{Backup, Hello, Request, TargetState, VERSION, VerifyMode};
 use super::remote::{RemoteReceiver, Route};
-use super::retention::Keep;
-use super::send::Outgoing;
-use super::source::{Source, take_snapshot_for};
+use super::retention::RetentionPolicy;
+use super::send::OutgoingStream;
+use super::source::{ExportSource, take_snapshot_for};
 use crate::cluster::Cluster;
 use crate::context::Unattended;
-use crate::data::transfer::{LostRange, OnLost, Pace};
+use crate::data::transfer::{LostRange, OnLost, TransferOptions};
 use crate::error::StreamError;
 use crate::units::ByteSize;
 use crate::words::dated_name;
 use crate::{Error, users};
 use client::OpenMode;
 use meta::txn::AdminError;
-use meta::txn::edit::Purpose;
+use meta::txn::edit::SnapshotPurpose;
 use placement::Image;
 use placement::layers::Snapshot;
 use schemars::JsonSchema;
@@ -38,8 +38,7 @@ const CLOCK_SKEW_MAX_MS: u64 = 15 * 60_000;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
-// RENAME: SendJob
-pub struct Job {
+pub struct SendJob {
     /// The image, or the snapshot to send in place of a new one.
     pub spec: String,
     pub route: Route,
@@ -48,7 +47,7 @@ pub struct Job {
     /// The pool in which the target creates the image.
     pub pool: Option<String>,
     /// Which backups the target keeps.
-    pub keep: Keep,
+    pub keep: RetentionPolicy,
     /// How long the transfer may go without progress.
     pub timeout: Duration,
     /// Have the target read all of the new backup.
@@ -75,8 +74,7 @@ pub struct Transfer {
 /// The result of sending an image to another cluster.
 #[derive(Debug, Default, Serialize, JsonSchema)]
 #[schemars(rename = "Sent")]
-// RENAME: SendReport
-pub struct Report {
+pub struct SendReport {
     /// The image's name on the source.
     pub image: String,
     /// The image's name on the target.
@@ -96,7 +94,11 @@ pub struct Report {
 }
 
 /// Brings the target up to date.
-pub(crate) fn replicate(cluster: &mut Cluster, job: &Job, pace: Pace<'_>) -> Result<Report, Error> {
+pub(crate) fn replicate(
+    cluster: &mut Cluster,
+    job: &SendJob,
+    pace: TransferOptions<'_>,
+) -> Result<SendReport, Error> {
     let (image, named) = cluster.resolve(&job.spec)?;
     if named.is_none() && cluster.is_restricted()? {
         // Check that the key may read the image before a snapshot is taken for it.
@@ -106,7 +108,8 @@ pub(crate) fn replicate(cluster: &mut Cluster, job: &Job, pace: Pace<'_>) -> Res
 
     let target = job.name.as_ref().unwrap_or(&image.name).clone();
     let mut lease = SendLease::new(image.id, &job.route, &target);
-    let mut report = Report { image: image.name.clone(), target, dry_run: job.dry_run, ..Report::default() };
+    let mut report =
+        SendReport { image: image.name.clone(), target, dry_run: job.dry_run, ..SendReport::default() };
 
     // The loop ends, because each restart has removed the one snapshot that could be resumed.
     let result = loop {
@@ -126,12 +129,12 @@ pub(crate) fn replicate(cluster: &mut Cluster, job: &Job, pace: Pace<'_>) -> Res
 /// Starts a receiver and works with it. `named` is the snapshot that the user wants sent instead of a new one.
 fn run_session(
     cluster: &mut Cluster,
-    job: &Job,
+    job: &SendJob,
     image: &Image,
     named: Option<&Snapshot>,
     lease: &mut SendLease,
-    pace: Pace<'_>,
-    report: &mut Report,
+    pace: TransferOptions<'_>,
+    report: &mut SendReport,
 ) -> Result<SessionOutcome, Error> {
     let mut remote = RemoteReceiver::start(&cluster.contact, &job.route, job.timeout, pace.stop)?;
 
@@ -157,8 +160,8 @@ struct PlannedStream {
 struct SendSession<'a> {
     cluster: &'a mut Cluster,
     remote: &'a mut RemoteReceiver,
-    job: &'a Job,
-    pace: Pace<'a>,
+    job: &'a SendJob,
+    pace: TransferOptions<'a>,
     image: Image,
     cluster_id: ClusterId,
     /// The identity of the target image, which is stored as `Snapshot::sent_to`.
@@ -168,17 +171,17 @@ struct SendSession<'a> {
     target_state: TargetState,
     /// The time in the source's cluster when the target reported its own.
     now_ms: u64,
-    report: &'a mut Report,
+    report: &'a mut SendReport,
 }
 
 impl<'a> SendSession<'a> {
     fn begin(
         cluster: &'a mut Cluster,
         remote: &'a mut RemoteReceiver,
-        job: &'a Job,
+        job: &'a SendJob,
         image: Image,
-        pace: Pace<'a>,
-        report: &'a mut Report,
+        pace: TransferOptions<'a>,
+        report: &'a mut SendReport,
     ) -> Result<Self, Error> {
         let cluster_id = cluster.id()?;
         let name = report.target.clone();
@@ -357,9 +360,9 @@ impl<'a> SendSession<'a> {
 
     /// Has the target replace its copy of a snapshot by one in which these ranges are written again.
     fn repair(&mut self, snapshot: &Snapshot, lost: Vec<LostRange>) -> Result<(), Error> {
-        let source = Source::of_snapshot(self.cluster, &self.image, snapshot, None)?;
-        let sent =
-            Outgoing::repair(self.cluster, &source, &lost).and_then(|stream| self.send(&stream, snapshot));
+        let source = ExportSource::of_snapshot(self.cluster, &self.image, snapshot, None)?;
+        let sent = OutgoingStream::repair(self.cluster, &source, &lost)
+            .and_then(|stream| self.send(&stream, snapshot));
         source.finish(&Unattended, self.cluster, sent)?;
 
         self.warn(format!(
@@ -471,7 +474,7 @@ impl<'a> SendSession<'a> {
                 });
             }
 
-            let purpose = Purpose::Send { target: self.target.clone(), undated };
+            let purpose = SnapshotPurpose::Send { target: self.target.clone(), undated };
             match take_snapshot_for(self.cluster, image, name.clone(), now_ms, purpose) {
                 // A run for another target has begun in the same second.
                 Err(Error::Plan(AdminError::Exists { .. })) => taken.insert(name),
@@ -487,7 +490,7 @@ impl<'a> SendSession<'a> {
     }
 
     /// Sends the stream of `snapshot`, and returns the bytes of data in it.
-    fn send(&mut self, stream: &Outgoing<'_>, snapshot: &Snapshot) -> Result<u64, Error> {
+    fn send(&mut self, stream: &OutgoingStream<'_>, snapshot: &Snapshot) -> Result<u64, Error> {
         if self.job.dry_run {
             return Ok(stream.estimate(self.cluster, self.pace.stop)?.data_bytes);
         }
@@ -511,12 +514,12 @@ impl<'a> SendSession<'a> {
         let is_placeholder =
             self.job.dry_run && !self.source_snapshots.contains_key(&identity(self.cluster_id, snapshot));
         let source = if is_placeholder {
-            Source::unguarded(self.cluster, &self.image)?
+            ExportSource::unguarded(self.cluster, &self.image)?
         } else {
-            Source::of_snapshot(self.cluster, &self.image, snapshot, base)?
+            ExportSource::of_snapshot(self.cluster, &self.image, snapshot, base)?
         };
 
-        let sent = Outgoing::find(self.cluster, &source, base, planned.from, self.pace.stop)
+        let sent = OutgoingStream::find(self.cluster, &source, base, planned.from, self.pace.stop)
             .and_then(|stream| self.send(&stream, snapshot));
         let data_bytes = source.finish(&Unattended, self.cluster, sent)?.value;
 
@@ -568,7 +571,7 @@ impl<'a> SendSession<'a> {
             }
         }
 
-        for snapshot in users::unread(self.cluster, unneeded)? {
+        for snapshot in users::without_readers(self.cluster, unneeded)? {
             if !self.job.dry_run {
                 match self.cluster.remove_snapshot(&snapshot) {
                     Ok(()) | Err(Error::Plan(AdminError::NotFound { .. })) => {}

@@ -5,15 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The rules for which backups to keep. Without any rule, all are kept.
 #[derive(Clone, Debug, Default)]
-// RENAME: RetentionPolicy
-pub struct Keep {
+pub struct RetentionPolicy {
     /// How many of the newest backups are kept.
     pub last: u32,
     /// Maps the length of a period, in seconds, to a count. The first backup is kept in that many of the last periods that have one.
     pub periods: BTreeMap<u64, u32>,
 }
 
-impl Keep {
+impl RetentionPolicy {
     /// Returns the indexes of the backups that no rule keeps, given their times in order of arrival. The newest is always kept.
     ///
     /// A time is `None` if it cannot be trusted. Such a backup begins no period and so displaces no other. It stays as long
@@ -74,7 +73,7 @@ mod tests {
     use meta::date::{DAY_S, MONTH_S, WEEK_S};
 
     /// Backs up and prunes on each of `nights`, and returns the days, counted from 1970, whose backups are left.
-    fn left(keep: &Keep, nights: impl Iterator<Item = (u64, Option<u64>)>) -> Vec<u64> {
+    fn left(keep: &RetentionPolicy, nights: impl Iterator<Item = (u64, Option<u64>)>) -> Vec<u64> {
         let mut backups = Vec::new();
         for (day, dated) in nights {
             backups.push((day, dated.map(|day| day * DAY_S * 1000 + 7_200_000)));
@@ -86,8 +85,8 @@ mod tests {
         backups.into_iter().map(|(day, _)| day).collect()
     }
 
-    fn usual() -> Keep {
-        Keep { last: 0, periods: [(DAY_S, 3), (WEEK_S, 2), (MONTH_S, 3)].into() }
+    fn usual() -> RetentionPolicy {
+        RetentionPolicy { last: 0, periods: [(DAY_S, 3), (WEEK_S, 2), (MONTH_S, 3)].into() }
     }
 
     #[test]
@@ -95,8 +94,14 @@ mod tests {
         let right = |day| (day, Some(day));
         assert_eq!(left(&usual(), (0..100).map(right)), [31, 59, 90, 91, 97, 98, 99]);
         assert_eq!(left(&usual(), (0..100).chain([400]).map(right)), [59, 90, 98, 99, 400]);
-        assert_eq!(left(&Keep { last: 2, ..Keep::default() }, (0..9).map(right)), [7, 8]);
-        assert_eq!(left(&Keep { last: 0, periods: [(DAY_S, 0)].into() }, (0..3).map(right)), [0, 1, 2]);
+        assert_eq!(
+            left(&RetentionPolicy { last: 2, ..RetentionPolicy::default() }, (0..9).map(right)),
+            [7, 8]
+        );
+        assert_eq!(
+            left(&RetentionPolicy { last: 0, periods: [(DAY_S, 0)].into() }, (0..3).map(right)),
+            [0, 1, 2]
+        );
     }
 
     #[test]

@@ -3,11 +3,13 @@
 use super::changes::{ChangedBlocks, Extent};
 use super::format::{Header, RECORD_BYTES_MAX, SnapshotRef, Writer, length_of};
 use super::identity;
-use super::source::{Source, temporary_name};
+use super::source::{ExportSource, temporary_name};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::context::{Bar, Step};
-use crate::data::transfer::{LostRange, Moved, OnLost, Pace, Pipeline, data_runs, write_failed};
+use crate::context::{Bar, ProgressEvent};
+use crate::data::transfer::{
+    LostRange, OnLost, Pipeline, TransferOptions, TransferStats, data_runs, write_failed,
+};
 use placement::Image;
 use placement::layers::Snapshot;
 use serde::Serialize;
@@ -42,20 +44,19 @@ pub struct Estimate {
 }
 
 /// A stream that is ready to be written.
-// RENAME: OutgoingStream
-pub struct Outgoing<'a> {
+pub struct OutgoingStream<'a> {
     pub header: Header,
-    source: &'a Source,
+    source: &'a ExportSource,
     base: Option<&'a Snapshot>,
     /// The first window of the stream's blocks.
     first_window: ChangedBlocks,
 }
 
-impl<'a> Outgoing<'a> {
+impl<'a> OutgoingStream<'a> {
     /// Finds what differs from the base, or from zeroes, from this byte of the image on.
     pub fn find(
         cluster: &mut Cluster,
-        source: &'a Source,
+        source: &'a ExportSource,
         base: Option<&'a Snapshot>,
         from: u64,
         stop: &Stop,
@@ -66,7 +67,11 @@ impl<'a> Outgoing<'a> {
     }
 
     /// The stream that repairs a copy of a snapshot: it builds on that very snapshot, and has these ranges.
-    pub fn repair(cluster: &mut Cluster, source: &'a Source, lost: &[LostRange]) -> Result<Self, Error> {
+    pub fn repair(
+        cluster: &mut Cluster,
+        source: &'a ExportSource,
+        lost: &[LostRange],
+    ) -> Result<Self, Error> {
         let mut stream = Self::empty(cluster, source, source.snapshot.as_ref(), 0)?;
         stream.check_names(cluster)?;
 
@@ -79,7 +84,7 @@ impl<'a> Outgoing<'a> {
 
     fn empty(
         cluster: &mut Cluster,
-        source: &'a Source,
+        source: &'a ExportSource,
         base: Option<&'a Snapshot>,
         from: u64,
     ) -> Result<Self, Error> {
@@ -179,16 +184,16 @@ impl<'a> Outgoing<'a> {
         cluster: &mut Cluster,
         out: &mut dyn Write,
         on_lost: &mut OnLost,
-        pace: Pace<'_>,
-    ) -> Result<Moved, Error> {
+        pace: TransferOptions<'_>,
+    ) -> Result<TransferStats, Error> {
         let bar = pace.bar;
-        bar.tell(Step::Restart);
+        bar.report(ProgressEvent::Restart);
 
         let mut encoder = Encoder {
             writer: Writer::new(BufWriter::new(out), &self.header).map_err(write_failed)?,
             is_incremental: self.header.base.is_some(),
             unflushed_bytes: 0,
-            moved: Moved::default(),
+            moved: TransferStats::default(),
             bar,
         };
 
@@ -196,14 +201,18 @@ impl<'a> Outgoing<'a> {
         let mut listed_bytes = 0;
         self.for_each_window(cluster, pace.stop, |cluster, window| {
             listed_bytes += self.data_bytes(window);
-            bar.tell(Step::Length(listed_bytes));
+            bar.report(ProgressEvent::Length(listed_bytes));
 
             let ranges = self.extents(window).map(|extent| extent.offset..extent.offset + extent.length);
-            Pipeline::new(cluster, self.source.open, "read the snapshot", Pace { bar: &hidden, ..pace }).run(
-                |pipeline| {
-                    pipeline.read_in_order(ranges, on_lost, |offset, bytes| encoder.encode(offset, bytes))
-                },
+            Pipeline::new(
+                cluster,
+                self.source.open,
+                "read the snapshot",
+                TransferOptions { bar: &hidden, ..pace },
             )
+            .run(|pipeline| {
+                pipeline.read_in_order(ranges, on_lost, |offset, bytes| encoder.encode(offset, bytes))
+            })
         })?;
 
         encoder.writer.finish().map_err(write_failed)?;
@@ -218,7 +227,7 @@ struct Encoder<'a, W> {
     is_incremental: bool,
     /// The bytes that were read since the last flush.
     unflushed_bytes: u64,
-    moved: Moved,
+    moved: TransferStats,
     bar: &'a Bar,
 }
 
@@ -246,7 +255,7 @@ impl<W: Write> Encoder<'_, W> {
             self.unflushed_bytes = 0;
             self.writer.flush()?;
         }
-        self.bar.tell(Step::Position(self.moved.data_bytes));
+        self.bar.report(ProgressEvent::Position(self.moved.data_bytes));
         Ok(())
     }
 }

@@ -9,10 +9,10 @@ use crate::Error;
 use crate::cluster::{Cluster, Contact, OpenImage};
 use crate::context::Context;
 use crate::error::StreamError;
-use crate::users::{self, Asked};
+use crate::users::{self, QueryScope};
 use crate::words::dated_name;
 use client::OpenMode;
-use meta::txn::edit::{Edit, Purpose};
+use meta::txn::edit::{Edit, SnapshotPurpose};
 use placement::layers::{self, Snapshot};
 use placement::{Access, Hold, Image, key};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,7 +34,7 @@ pub fn take_snapshot_for(
     image: ImageId,
     name: String,
     created_ms: u64,
-    purpose: Purpose,
+    purpose: SnapshotPurpose,
 ) -> Result<Snapshot, Error> {
     let taken = cluster.edit(Edit::SnapshotFor { image, name, created_ms, purpose })?;
     cluster.settle(cluster.committed())?;
@@ -43,7 +43,7 @@ pub fn take_snapshot_for(
 
 /// Takes a snapshot for this command alone. The cluster removes it if the command does not.
 pub fn take_temporary(cluster: &mut Cluster, image: ImageId, purpose: &str) -> Result<Snapshot, Error> {
-    take_snapshot_for(cluster, image, temporary_name(purpose)?, wall_ms(), Purpose::Temporary)
+    take_snapshot_for(cluster, image, temporary_name(purpose)?, wall_ms(), SnapshotPurpose::Temporary)
 }
 
 pub(super) fn temporary_name(purpose: &str) -> Result<String, Error> {
@@ -74,7 +74,7 @@ impl WriterStatus {
             return Ok(Self::Yes);
         }
 
-        let found = users::ask(cluster, Some(image), Asked::Live)?;
+        let found = users::query(cluster, Some(image), QueryScope::LiveNodes)?;
         let mut status = Self::No;
         for user in found.of(image).filter(|user| !users::is_this_process(user)) {
             let of_user = match user.access {
@@ -188,7 +188,7 @@ fn was_removed(cluster: &mut Cluster, image: ImageId, snapshot: &Snapshot) -> bo
     }
 }
 
-/// The result of reading a [`Source`].
+/// The result of reading a [`ExportSource`].
 pub struct ReadOutcome<T> {
     pub value: T,
     /// Whether the data is known to be of one instant.
@@ -196,8 +196,7 @@ pub struct ReadOutcome<T> {
 }
 
 /// An image or snapshot that is open for an export. It must be ended with `finish`.
-// RENAME: ExportSource
-pub struct Source {
+pub struct ExportSource {
     pub image: Image,
     /// The snapshot that is read, or `None` if it is the image itself.
     pub snapshot: Option<Snapshot>,
@@ -208,7 +207,7 @@ pub struct Source {
     watch: Option<WriterWatch>,
 }
 
-impl Source {
+impl ExportSource {
     /// Opens a snapshot, and keeps it and the base of its stream from being removed.
     pub fn of_snapshot(
         cluster: &mut Cluster,
@@ -332,16 +331,5 @@ impl Source {
             None => true,
         };
         Ok(ReadOutcome { value, is_consistent })
-    }
-
-    // TEMPORARY: use finish
-    pub fn close<T>(
-        self,
-        context: &dyn Context,
-        cluster: &mut Cluster,
-        result: Result<T, Error>,
-    ) -> Result<(T, bool), Error> {
-        let outcome = self.finish(context, cluster, result)?;
-        Ok((outcome.value, outcome.is_consistent))
     }
 }

@@ -3,7 +3,7 @@
 use super::changes::{ChangedBlocks, ImageView};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::data::transfer::{CHUNK_BYTES, LostRange, OnLost, Pace, Pipeline};
+use crate::data::transfer::{CHUNK_BYTES, LostRange, OnLost, Pipeline, TransferOptions};
 use client::OpenMode;
 use meta::txn::AdminError;
 use meta::txn::edit::Edit;
@@ -36,7 +36,7 @@ impl VerifyScope {
 
 /// The objects of an image that are known to have lost blocks, or `None` if any object may have.
 pub(super) fn damaged_objects(cluster: &mut Cluster, image: &Image) -> Result<Option<BTreeSet<u64>>, Error> {
-    match cluster.foresee(Edit::FindDamage { image: image.id }) {
+    match cluster.dry_run(Edit::FindDamage { image: image.id }) {
         // An older node cannot answer this query for a restricted key.
         Err(Error::Plan(AdminError::Unreadable(_))) => Ok(None),
         found => found,
@@ -49,7 +49,7 @@ pub(super) fn lost_ranges(
     image: &Image,
     snapshot: &Snapshot,
     scopes: &[VerifyScope],
-    pace: Pace<'_>,
+    pace: TransferOptions<'_>,
     progress: &mut dyn FnMut() -> std::io::Result<()>,
 ) -> Result<Vec<LostRange>, Error> {
     let open = cluster.open(&format!("{}@{}", image.name, snapshot.name), OpenMode::Maintenance)?;
@@ -77,7 +77,7 @@ fn read_scopes(
     cluster: &mut Cluster,
     view: ImageView<'_>,
     scopes: &[VerifyScope],
-    pace: Pace<'_>,
+    pace: TransferOptions<'_>,
     progress: &mut dyn FnMut() -> std::io::Result<()>,
 ) -> Result<Vec<LostRange>, Error> {
     let object_range = |index: &u64| index * OBJECT_BYTES as u64..(index + 1) * OBJECT_BYTES as u64;

@@ -2,7 +2,7 @@
 
 use super::{CHUNK_BYTES, Pipeline, write_failed};
 use crate::Error;
-use crate::context::Step;
+use crate::context::ProgressEvent;
 use client::{Op, SubmitError};
 use meta::problems::LostRange;
 use reactor::IoBuf;
@@ -129,7 +129,7 @@ impl Pipeline<'_> {
                 };
 
                 write(offset, buf.as_slice()).map_err(write_failed)?;
-                self.pace.bar.tell(Step::Position(offset + buf.len() as u64));
+                self.pace.bar.report(ProgressEvent::Position(offset + buf.len() as u64));
                 if buf.len() == CHUNK_BYTES as usize {
                     self.spare.push(buf);
                 }

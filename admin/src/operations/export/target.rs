@@ -98,9 +98,12 @@ fn open_device(path: &Path, force: bool) -> Result<File, Error> {
     }
 
     // The device is refused in any case; what it holds only improves the message.
-    let found = signatures::Disk::new(&file).and_then(|disk| disk.known()).unwrap_or_default();
-    let holds =
-        if found.is_empty() { String::new() } else { format!(" that holds {}", signatures::listed(&found)) };
+    let found = signatures::Disk::new(&file).and_then(|disk| disk.find_known()).unwrap_or_default();
+    let holds = if found.is_empty() {
+        String::new()
+    } else {
+        format!(" that holds {}", signatures::describe_signatures(&found))
+    };
     Err(refused(path, &format!("it is a block device{holds}: --force overwrites it")))
 }
 

@@ -33,7 +33,7 @@ pub enum State {
 
 /// A device that is there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Found {
+pub struct DeviceStatus {
     /// What it was marked with when it was made.
     pub mark: u64,
     /// What it is doing.
@@ -156,7 +156,7 @@ impl Control {
     }
 
     /// A device that is there.
-    pub fn find(&mut self, device: u32) -> Result<Option<Found>, UblkError> {
+    pub fn find(&mut self, device: u32) -> Result<Option<DeviceStatus>, UblkError> {
         let mut bytes = [0u64; size_of::<Info>() / 8];
         let payload = (bytes.as_mut_ptr() as u64, size_of::<Info>() as u16);
         match self.call(abi::GET_INFO, device, payload, 0) {
@@ -170,7 +170,7 @@ impl Control {
                     abi::QUIESCED => State::Orphaned,
                     _ => State::Dead,
                 };
-                Ok(Some(Found { mark: info.mark, state }))
+                Ok(Some(DeviceStatus { mark: info.mark, state }))
             }
         }
     }

@@ -9,7 +9,7 @@ mod control;
 mod queue;
 mod server;
 
-pub use control::{Control, Found, State};
+pub use control::{Control, DeviceStatus, State};
 pub use server::{Served, serve};
 
 use std::io;

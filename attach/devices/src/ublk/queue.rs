@@ -20,7 +20,7 @@ type Ring = io_uring::IoUring;
 
 /// What the kernel wants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wanted {
+pub enum RequestKind {
     Read,
     Write,
     Flush,
@@ -33,7 +33,7 @@ pub enum Wanted {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
     pub tag: u16,
-    pub wanted: Wanted,
+    pub wanted: RequestKind,
     pub offset: u64,
     pub len: u64,
 }
@@ -118,12 +118,12 @@ impl Queue {
             let Description { operation, sectors, first_sector, .. } =
                 unsafe { place.cast::<Description>().read_volatile() };
             let wanted = match operation as u8 {
-                abi::READ => Wanted::Read,
-                abi::WRITE => Wanted::Write,
-                abi::FLUSH => Wanted::Flush,
-                abi::DISCARD => Wanted::Discard,
-                abi::WRITE_ZEROES => Wanted::WriteZeroes,
-                other => Wanted::Unknown(other),
+                abi::READ => RequestKind::Read,
+                abi::WRITE => RequestKind::Write,
+                abi::FLUSH => RequestKind::Flush,
+                abi::DISCARD => RequestKind::Discard,
+                abi::WRITE_ZEROES => RequestKind::WriteZeroes,
+                other => RequestKind::Unknown(other),
             };
             let (offset, len) = (first_sector * SECTOR_BYTES, u64::from(sectors) * SECTOR_BYTES);
             return Some(Request { tag, wanted, offset, len });

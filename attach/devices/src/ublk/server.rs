@@ -1,6 +1,6 @@
 //! Serves a device: its requests become operations of the client library.
 
-use super::queue::{Queue, Request, Wanted};
+use super::queue::{Queue, Request, RequestKind};
 use super::{DEPTH, IO_BYTES, UblkError};
 use crate::errno_of;
 use crate::usage::Meter;
@@ -112,20 +112,20 @@ impl Server {
     fn begin(&mut self, request: Request) -> Result<(), UblkError> {
         let Request { tag, wanted, offset, len } = request;
         let op = match wanted {
-            Wanted::Read | Wanted::Write => {
+            RequestKind::Read | RequestKind::Write => {
                 let Some(buffer) = self.queue.buffer(tag).filter(|_| len <= u64::from(IO_BYTES)) else {
                     return self.queue.answer(tag, -libc::EINVAL);
                 };
                 // SAFETY: the tag's own buffer: the driver does not touch it until the request is answered, and it lives until
                 // the client has nothing in flight.
                 let buf = unsafe { IoBuf::foreign(buffer, len as usize) };
-                if wanted == Wanted::Read { Op::Read { offset, buf } } else { Op::Write { offset, buf } }
+                if wanted == RequestKind::Read { Op::Read { offset, buf } } else { Op::Write { offset, buf } }
             }
-            Wanted::Discard => Op::Discard { offset, len },
-            Wanted::WriteZeroes => Op::WriteZeroes { offset, len },
+            RequestKind::Discard => Op::Discard { offset, len },
+            RequestKind::WriteZeroes => Op::WriteZeroes { offset, len },
             // Whatever was answered is durable.
-            Wanted::Flush => return self.queue.answer(tag, 0),
-            Wanted::Unknown(_) => return self.queue.answer(tag, -libc::EOPNOTSUPP),
+            RequestKind::Flush => return self.queue.answer(tag, 0),
+            RequestKind::Unknown(_) => return self.queue.answer(tag, -libc::EOPNOTSUPP),
         };
         match self.client.submit(self.image, op, u64::from(tag)) {
             Ok(_) => {

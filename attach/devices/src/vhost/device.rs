@@ -69,7 +69,7 @@ struct Request {
 }
 
 /// What has become of a request that was to begin.
-enum Begun {
+enum Submission {
     /// The client library has it.
     Submitted { bytes: u64 },
     /// It has to wait for room.
@@ -264,20 +264,22 @@ impl Device {
             self.requests.len() - 1
         });
         match self.submit(place, &mut buffers) {
-            Begun::Submitted { bytes } => {
+            Submission::Submitted { bytes } => {
                 self.bytes += bytes;
                 self.requests[place] = Some(Request { queue, head, status, buffers, bytes, guest });
                 return;
             }
-            Begun::Busy => self.waiting.push_front((queue, head)),
-            Begun::Ended { result, written } => self.answer(queue, head, Some((status, result)), written),
+            Submission::Busy => self.waiting.push_front((queue, head)),
+            Submission::Ended { result, written } => {
+                self.answer(queue, head, Some((status, result)), written)
+            }
         }
         self.free.push(place);
         self.recycle(buffers);
     }
 
-    fn submit(&mut self, place: usize, buffers: &mut Buffers) -> Begun {
-        let ended = |result| Begun::Ended { result, written: 0 };
+    fn submit(&mut self, place: usize, buffers: &mut Buffers) -> Submission {
+        let ended = |result| Submission::Ended { result, written: 0 };
         let Some((kind, offset)) = take_header(&self.guest, &mut buffers.readable) else {
             return ended(FAILED);
         };
@@ -286,7 +288,7 @@ impl Device {
             return ended(FAILED);
         }
         if self.bytes > 0 && self.bytes + bytes > BYTES_MAX {
-            return Begun::Busy;
+            return Submission::Busy;
         }
 
         let op = match kind {
@@ -296,7 +298,7 @@ impl Device {
             IDENTITY => {
                 scatter(&self.guest, &buffers.writable, &self.serial);
                 let written = bytes_of(&buffers.writable).min(SERIAL_BYTES as u64) as u32;
-                return Begun::Ended { result: DONE, written };
+                return Submission::Ended { result: DONE, written };
             }
             _ => return ended(UNSUPPORTED),
         };
@@ -309,8 +311,8 @@ impl Device {
         }
 
         match self.client.submit(self.image, op, place as u64) {
-            Ok(_) => Begun::Submitted { bytes },
-            Err((SubmitError::Busy, _)) => Begun::Busy,
+            Ok(_) => Submission::Submitted { bytes },
+            Err((SubmitError::Busy, _)) => Submission::Busy,
             Err((error, _)) => {
                 self.warn(error);
                 ended(FAILED)

@@ -16,7 +16,7 @@ fn string(text: &str) -> Vec<u8> {
     [&(text.len() as u32).to_be_bytes()[..], text.as_bytes()].concat()
 }
 
-fn wish(name: &str, questions: &[u16]) -> Vec<u8> {
+fn export_request(name: &str, questions: &[u16]) -> Vec<u8> {
     let mut data = string(name);
     data.extend_from_slice(&(questions.len() as u16).to_be_bytes());
     questions.iter().for_each(|question| data.extend_from_slice(&question.to_be_bytes()));
@@ -102,8 +102,8 @@ fn usual() -> Vec<u8> {
         option(option::LIST, &[]),
         option(99, b"what is this"),
         option(option::SET_META_CONTEXT, &queries(IMAGE, &["qemu:dirty-bitmap:x", "base:allocation"])),
-        option(option::INFO, &wish("other", &[])),
-        option(option::GO, &wish(IMAGE, &[3, 1])),
+        option(option::INFO, &export_request("other", &[])),
+        option(option::GO, &export_request(IMAGE, &[3, 1])),
     ]
     .concat()
 }
@@ -141,7 +141,8 @@ fn contexts_hold_for_the_image_they_were_chosen_for() {
     let structured = option(option::STRUCTURED_REPLY, &[]);
     let chosen = |asked: &[&str], of: &str| {
         let set = option(option::SET_META_CONTEXT, &queries(of, asked));
-        let stream = [flags(3), structured.clone(), set, option(option::GO, &wish(IMAGE, &[]))].concat();
+        let stream =
+            [flags(3), structured.clone(), set, option(option::GO, &export_request(IMAGE, &[]))].concat();
         let Next::Transmit(agreed) = talk(&stream, &[usize::MAX]).1 else { panic!("no transmission") };
         agreed.allocation
     };
@@ -215,7 +216,10 @@ fn before_tls_nobody_is_asked_and_nothing_is_agreed() {
     assert_eq!(say(&mut handshake, &start), (vec![(option::STARTTLS, answer::ACK)], Next::StartTls));
     assert!(!handshake.is_structured());
     assert_eq!(say(&mut handshake, &start), invalid);
-    assert_eq!(say(&mut handshake, &option(option::GO, &wish(IMAGE, &[]))).1, Next::Open(IMAGE.to_owned()));
+    assert_eq!(
+        say(&mut handshake, &option(option::GO, &export_request(IMAGE, &[]))).1,
+        Next::Open(IMAGE.to_owned())
+    );
 }
 
 #[test]
@@ -227,7 +231,7 @@ fn before_tls_a_client_may_leave_but_not_take_the_old_way_in() {
 
 #[test]
 fn bytes_ahead_of_tls_end_the_connection() {
-    for ahead in [option(option::GO, &wish(IMAGE, &[])), vec![0]] {
+    for ahead in [option(option::GO, &export_request(IMAGE, &[])), vec![0]] {
         let stream = [option(option::STARTTLS, &[]), ahead].concat();
         assert_eq!(say(&mut requiring_tls(), &stream), (vec![], Next::Refuse("bytes ahead of TLS")));
     }
@@ -235,7 +239,8 @@ fn bytes_ahead_of_tls_end_the_connection() {
 
 #[test]
 fn without_keys_tls_is_declined_and_the_client_may_go_on() {
-    let stream = [flags(3), option(option::STARTTLS, &[]), option(option::GO, &wish(IMAGE, &[]))].concat();
+    let stream =
+        [flags(3), option(option::STARTTLS, &[]), option(option::GO, &export_request(IMAGE, &[]))].concat();
     let (out, next) = talk(&stream, &[usize::MAX]);
     assert_eq!(
         (kinds(&out)[0], next),

@@ -18,7 +18,7 @@ use placement::{Hold, key};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use support_os::host_name;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 use wire::HoldNumber;
 
 impl Directory {
@@ -81,7 +81,7 @@ impl Directory {
 /// to another image while paths still lead to it.
 pub fn dead_end(device: Device) -> Result<Export, Error> {
     let (connection, ours) = UnixStream::pair().map_err(|source| Error::io("make a socket", source))?;
-    thread("fenced", move || drop(refuse_all(&ours)))?;
+    spawn_thread("fenced", move || drop(refuse_all(&ours)))?;
     Ok(Export { connection, size_bytes: device::size_bytes(device), flags: 0 })
 }
 

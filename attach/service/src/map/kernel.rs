@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::process::Command;
 use std::time::Duration;
-use support_os::netlink::{Attributes, Family, Heard, Listener, Reader, Socket, u32_at};
+use support_os::netlink::{AttributeReader, Attributes, Family, Listener, Notifications, Socket, u32_at};
 
 /// The family, its version, and the group that hears of connections that have ended.
 const FAMILY: &str = "nbd";
@@ -90,9 +90,9 @@ impl Kernel {
 
     /// A new device for an image. The kernel keeps the connection.
     pub fn connect(&mut self, export: &Export, backend: &Backend) -> Result<Device, MapError> {
-        let answer = self.socket.ask(self.family, CONNECT, &order(export, backend));
+        let answer = self.socket.call(self.family, CONNECT, &order(export, backend));
         let answer = answer.map_err(failed("make a device"))?;
-        let index = Reader(&answer).get(INDEX).and_then(|index| u32_at(index, 0));
+        let index = AttributeReader(&answer).get(INDEX).and_then(|index| u32_at(index, 0));
         let none = || failed("name the device it made")(io::ErrorKind::InvalidData.into());
         let device = Device::nbd(index.ok_or_else(none)?);
         if device::backend_of(device).as_ref() == Some(backend) {
@@ -115,7 +115,7 @@ impl Kernel {
     ) -> Result<(), MapError> {
         let which =
             Attributes::default().u32(INDEX, device.number).text(BACKEND_IDENTIFIER, backend.as_str());
-        let done = self.socket.ask(self.family, RECONFIGURE, &how(which));
+        let done = self.socket.call(self.family, RECONFIGURE, &how(which));
         done.map(|_| ()).map_err(failed(format!("give {device} a new {what}")))
     }
 
@@ -135,7 +135,8 @@ impl Kernel {
             // This restores the block layer's usual timeout for the device's next user.
             let _ = self.change(device, &backend, "time limit", |to| to.u64(TIMEOUT, 0));
         }
-        let done = self.socket.ask(self.family, DISCONNECT, &Attributes::default().u32(INDEX, device.number));
+        let done =
+            self.socket.call(self.family, DISCONNECT, &Attributes::default().u32(INDEX, device.number));
         done.map(|_| ()).map_err(failed(format!("disconnect {device}")))
     }
 
@@ -169,11 +170,11 @@ pub enum Dead {
 impl DeadLinks {
     /// The next ones; none after this wait.
     pub fn next(&self, wait: Duration) -> Result<Dead, MapError> {
-        let index = |attributes: &[u8]| u32_at(Reader(attributes).get(INDEX)?, 0).map(Device::nbd);
+        let index = |attributes: &[u8]| u32_at(AttributeReader(attributes).get(INDEX)?, 0).map(Device::nbd);
         Ok(match self.0.next(wait).map_err(failed("tell of dead connections"))? {
-            Heard::Nothing => Dead::Some(Vec::new()),
-            Heard::TooMuch => Dead::Any,
-            Heard::Messages(all) => {
+            Notifications::Nothing => Dead::Some(Vec::new()),
+            Notifications::Overrun => Dead::Any,
+            Notifications::Messages(all) => {
                 let dead = all.iter().filter(|(command, _)| *command == LINK_DEAD);
                 Dead::Some(dead.filter_map(|(_, attributes)| index(attributes)).collect())
             }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Deadline;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 
 /// How often metrics are published.
 const TURN: Duration = Duration::from_millis(250);
@@ -26,9 +26,9 @@ impl Monitor {
     pub fn start(cluster: Option<String>, store: Store, stop: Stop) -> Result<Self, Error> {
         let monitor = Self::default();
         let own = monitor.clone();
-        thread("monitor", move || {
+        spawn_thread("monitor", move || {
             let (mut client, mut published) = (None, Vec::new());
-            while !stop.asked() {
+            while !stop.is_requested() {
                 client = client.or_else(|| watch(&cluster.clone().or_else(|| store.service_cluster())?));
                 client = client.and_then(|client| own.follow(client));
                 if client.is_none() {
@@ -55,7 +55,7 @@ impl Monitor {
     fn follow(&self, mut client: Client) -> Option<Client> {
         let turn = Deadline::after(TURN);
         while !turn.passed() {
-            client.poll(Some(turn.left())).ok()?;
+            client.poll(Some(turn.remaining())).ok()?;
             while let Some(AdminDone::Watch { changes, .. }) = client.next_admin() {
                 let mut images = self.0.lock().unwrap_or_else(PoisonError::into_inner);
                 for change in changes {

@@ -22,7 +22,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 use wire::ClusterId;
 
 /// How often the driver is asked whether it has noticed the end of a device's former server.
@@ -132,7 +132,7 @@ impl Servers {
             pool: pool.clone(),
         };
         let shared = served.clone();
-        let thread = thread("image", move || order.carry_out(&shared))?;
+        let thread = spawn_thread("image", move || order.carry_out(&shared))?;
         self.running.insert(backend.clone(), Server { served, thread, told_bytes: 0, cluster, pool });
         Ok(())
     }

@@ -8,7 +8,7 @@ use crate::error::MapError;
 use crate::record::{Record, Store};
 use std::path::Path;
 use std::time::Duration;
-use support_os::deadline::{comes_true, wait_for};
+use support_os::deadline::{poll_until, wait_for};
 
 /// How long programs that only look at new devices, as udev's do, may take to close one.
 const LOOKING_LIMIT: Duration = Duration::from_secs(3);
@@ -18,7 +18,7 @@ const FREE_LIMIT: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(50);
 
 /// What is to be unmapped.
-struct Found {
+struct UnmapTarget {
     /// The image's name, as far as it is known.
     image: String,
     mapped: Option<(Backend, Option<Record>)>,
@@ -28,7 +28,7 @@ struct Found {
 pub fn run(wanted: &str, force: bool) -> Result<String, Error> {
     only_root("unmap images")?;
     let store = Store::of_host();
-    let Found { image, mapped } = find(&store, wanted)?;
+    let UnmapTarget { image, mapped } = find(&store, wanted)?;
     let mut done = format!("{image}: it was not mapped");
     if let Some((backend, record)) = mapped {
         let device = device::find(&backend);
@@ -65,14 +65,14 @@ pub fn run(wanted: &str, force: bool) -> Result<String, Error> {
     Ok(done)
 }
 
-fn find(store: &Store, wanted: &str) -> Result<Found, Error> {
+fn find(store: &Store, wanted: &str) -> Result<UnmapTarget, Error> {
     let running = store.all_running();
     if wanted.starts_with('/') {
         let foreign = || MapError::Foreign(wanted.to_owned());
         let backend = Device::at(Path::new(wanted)).and_then(device::backend_of).ok_or_else(foreign)?;
         let record = running.into_iter().find_map(|(found, record)| (found == backend).then_some(record));
         let image = record.as_ref().map_or_else(|| wanted.to_owned(), |record| record.image.clone());
-        return Ok(Found { image, mapped: Some((backend, record)) });
+        return Ok(UnmapTarget { image, mapped: Some((backend, record)) });
     }
     let with_pool = running.iter().find(|(_, record)| format!("{}/{}", record.pool, record.image) == wanted);
     let wanted = &with_pool.map_or(wanted, |(_, record)| &record.image).to_owned();
@@ -83,7 +83,7 @@ fn find(store: &Store, wanted: &str) -> Result<Found, Error> {
     if mapped.is_none() && !store.is_lasting(wanted) {
         return Err(MapError::NotMapped(wanted.to_owned()).into());
     }
-    Ok(Found { image: wanted.to_owned(), mapped })
+    Ok(UnmapTarget { image: wanted.to_owned(), mapped })
 }
 
 /// Who uses the device, but for programs that only have a look.
@@ -102,6 +102,6 @@ fn free(device: Device, backend: &Backend) -> Result<(), MapError> {
         Driver::Ublk => attach_devices::ublk::Control::open()?.remove(device.number)?,
     }
     let is_free = || device::backend_of(device).as_ref() != Some(backend);
-    comes_true(FREE_LIMIT, LOOK, || is_free() || !device::users(device).is_empty());
+    poll_until(FREE_LIMIT, LOOK, || is_free() || !device::users(device).is_empty());
     Ok(())
 }

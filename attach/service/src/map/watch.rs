@@ -70,7 +70,7 @@ impl Task {
 }
 
 /// A device and what is known of its connection.
-struct Care {
+struct WatchedDevice {
     /// It needs another connection, or another size.
     wanted: bool,
     task: Task,
@@ -79,7 +79,7 @@ struct Care {
     still: Stopwatch,
 }
 
-impl Care {
+impl WatchedDevice {
     /// Nobody knows what has happened before: one connection more does no harm.
     fn new() -> Self {
         Self { wanted: true, task: Task::new(), progress: None, still: Stopwatch::start() }
@@ -103,7 +103,7 @@ struct Watch<'a> {
     contact: &'a Contact,
     store: &'a Store,
     kernel: Kernel,
-    devices: BTreeMap<Backend, Care>,
+    devices: BTreeMap<Backend, WatchedDevice>,
     servers: Servers,
     monitor: Monitor,
     /// Images that are to be mapped and are not yet, by name.
@@ -134,20 +134,20 @@ pub fn run(
     let mut watch = Watch { contact, store, kernel, devices: BTreeMap::new(), servers, monitor, missing };
     let starting = Deadline::after(START_LIMIT);
     let mut notifier = Notifier::default();
-    while !stop.asked() {
+    while !stop.is_requested() {
         watch.look();
         watch.map_missing(&stop, context);
         watch.serve(&stop);
         let wait = watch.connect(&stop);
         if watch.missing.is_empty() || starting.passed() {
-            notifier.serves(&[]);
+            notifier.report_serving(&[]);
         }
         match dead_links.next(wait)? {
             Dead::Any => watch.devices.values_mut().for_each(|care| care.wanted = true),
             Dead::Some(dead) => dead.into_iter().for_each(|device| watch.died(device)),
         }
     }
-    notify::stopping();
+    notify::report_stopping();
     watch.servers.stop();
     Ok(())
 }
@@ -170,7 +170,7 @@ impl Watch<'_> {
             let is_nbd = device.driver == Driver::Nbd;
             if is_nbd && running.iter().any(|(found, _)| *found == backend) {
                 let size_bytes = self.monitor.size_bytes(&backend);
-                self.devices.entry(backend).or_insert_with(Care::new).look(device, size_bytes);
+                self.devices.entry(backend).or_insert_with(WatchedDevice::new).look(device, size_bytes);
             }
         }
     }
@@ -186,7 +186,7 @@ impl Watch<'_> {
     fn map_missing(&mut self, stop: &Stop, context: &dyn Context) {
         let (contact, store) = (self.contact, self.store);
         self.missing.retain(|image, (record, task)| {
-            if !task.due.passed() || stop.asked() {
+            if !task.due.passed() || stop.is_requested() {
                 return true;
             }
             // Somebody may have unmapped it meanwhile.
@@ -239,8 +239,8 @@ impl Watch<'_> {
             }
         }
         for (backend, record) in &running {
-            let task = &mut self.devices.entry(backend.clone()).or_insert_with(Care::new).task;
-            if self.servers.has(backend) || !task.due.passed() || stop.asked() {
+            let task = &mut self.devices.entry(backend.clone()).or_insert_with(WatchedDevice::new).task;
+            if self.servers.has(backend) || !task.due.passed() || stop.is_requested() {
                 continue;
             }
             if task.since.elapsed() >= GOOD {
@@ -265,9 +265,9 @@ impl Watch<'_> {
         let wanted = self.devices.iter_mut().filter(|(_, care)| care.wanted && care.task.due.passed());
         let records: BTreeMap<Backend, Record> = store.all_running().into_iter().collect();
         let (mut directory, mut wait) = (None, TURN);
-        for (backend, Care { wanted, task, .. }) in wanted {
+        for (backend, WatchedDevice { wanted, task, .. }) in wanted {
             let is_nbd = |record: &&Record| record.driver == Driver::Nbd;
-            let Some(record) = records.get(backend).filter(is_nbd).filter(|_| !stop.asked()) else {
+            let Some(record) = records.get(backend).filter(is_nbd).filter(|_| !stop.is_requested()) else {
                 continue;
             };
             match connect_one(contact, store, kernel, &mut directory, backend, record) {

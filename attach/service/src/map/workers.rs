@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 
 /// The longest sleep: how long a thread outlives its pool.
 const TURN: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ impl WorkerPool {
             };
             let logged =
                 move || work().unwrap_or_else(|error| tracing::error!("a worker thread has failed: {error}"));
-            pool.threads.push(thread(&format!("worker-{place}"), logged)?);
+            pool.threads.push(spawn_thread(&format!("worker-{place}"), logged)?);
         }
         Ok(pool)
     }

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 use wire::control::{MetaReply, MetaRequest};
 
 /// The longest sleep: how long a wish to stop may go unseen.
@@ -73,7 +73,7 @@ fn serial(client: &mut Client, image: ImageHandle, name: &str) -> Result<String,
 }
 
 /// An image's socket, and the virtual machine that uses it.
-struct Door {
+struct ImageSocket {
     name: String,
     listener: UnixListener,
     _claimed: Claimed,
@@ -102,7 +102,7 @@ impl Machines {
     /// Begins to listen.
     pub fn start(dir: PathBuf, setup: Setup) -> Result<Self, Error> {
         let stop = setup.stop.clone();
-        let thread = thread("machines", move || {
+        let thread = spawn_thread("machines", move || {
             if let Err(error) = setup.listen(&dir) {
                 tracing::error!("virtual machines cannot use vhost-user any more: {error}");
             }
@@ -126,22 +126,23 @@ impl Setup {
         let failed = |error: drystone::CoreError| Error::Admin(admin::Error::Client(error.to_string()));
         let mut client = Client::hosted(&self.addresses, Options::default(), self.hosting).map_err(failed)?;
         client.watch(&[key::IMAGES, layers::SNAPSHOTS]);
-        let mut doors: BTreeMap<String, Door> = BTreeMap::new();
+        let mut image_sockets: BTreeMap<String, ImageSocket> = BTreeMap::new();
         let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();
         let mut names = BTreeMap::new();
         while !self.stop.load(Ordering::Relaxed) {
             while client.poll(None).map_err(failed)? > 0 {}
             while let Some(done) = client.next_admin() {
                 if let AdminDone::Watch { changes, .. } = done {
-                    follow(&mut doors, &mut protected, &mut names, dir, &changes);
+                    follow(&mut image_sockets, &mut protected, &mut names, dir, &changes);
                 }
             }
-            for door in doors.values_mut() {
-                door.admit(self);
+            for image_socket in image_sockets.values_mut() {
+                image_socket.admit(self);
             }
-            let free = doors.values().filter(|door| door.machine.is_none());
-            let mut wanted: Vec<PollFd<'_>> =
-                free.map(|door| PollFd::from_borrowed_fd(door.listener.as_fd(), PollFlags::IN)).collect();
+            let free = image_sockets.values().filter(|image_socket| image_socket.machine.is_none());
+            let mut wanted: Vec<PollFd<'_>> = free
+                .map(|image_socket| PollFd::from_borrowed_fd(image_socket.listener.as_fd(), PollFlags::IN))
+                .collect();
             let own = client.event_fd().map_err(|source| Error::io("wait", source))?;
             wanted.push(PollFd::from_borrowed_fd(own, PollFlags::IN));
             // A signal is as good as a connection.
@@ -149,8 +150,10 @@ impl Setup {
         }
         // Those whose requests nobody answers end with this program.
         let deadline = Deadline::after(STOP_LIMIT);
-        let is_at_work = |door: &Door| door.machine.as_ref().is_some_and(|machine| !machine.is_finished());
-        while doors.values().any(is_at_work) && !deadline.passed() {
+        let is_at_work = |image_socket: &ImageSocket| {
+            image_socket.machine.as_ref().is_some_and(|machine| !machine.is_finished())
+        };
+        while image_sockets.values().any(is_at_work) && !deadline.passed() {
             std::thread::park_timeout(LOOK);
         }
         Ok(())
@@ -198,7 +201,7 @@ impl Setup {
 
 /// Opens and closes doors as images and protected snapshots come and go.
 fn follow(
-    doors: &mut BTreeMap<String, Door>,
+    image_sockets: &mut BTreeMap<String, ImageSocket>,
     protected: &mut BTreeMap<String, Snapshot>,
     names: &mut BTreeMap<String, String>,
     dir: &Path,
@@ -218,26 +221,31 @@ fn follow(
                 None => names.remove(key),
             };
             let image = image.filter(|image| image.state() == ImageState::Ready);
-            name_door(doors, dir, key, image.map(|image| image.name));
+            name_image_socket(image_sockets, dir, key, image.map(|image| image.name));
         } else if let Ok(snapshot @ Snapshot { protected: true, .. }) = serde_json::from_str(value) {
             protected.insert(key.clone(), snapshot);
         } else {
             protected.remove(key);
-            doors.remove(key);
+            image_sockets.remove(key);
         }
     }
     for (key, snapshot) in protected {
         let name = names.get(&key::image(snapshot.image)).map(|image| format!("{image}@{}", snapshot.name));
-        name_door(doors, dir, key, name);
+        name_image_socket(image_sockets, dir, key, name);
     }
 }
 
 /// Sees to it that a record has a door of this name, or none.
-fn name_door(doors: &mut BTreeMap<String, Door>, dir: &Path, key: &str, name: Option<String>) {
-    if doors.get(key).map(|door| &door.name) == name.as_ref() {
+fn name_image_socket(
+    image_sockets: &mut BTreeMap<String, ImageSocket>,
+    dir: &Path,
+    key: &str,
+    name: Option<String>,
+) {
+    if image_sockets.get(key).map(|image_socket| &image_socket.name) == name.as_ref() {
         return;
     }
-    doors.remove(key);
+    image_sockets.remove(key);
     let Some(name) = name else { return };
     let opened = Claimed::new(&socket_of(dir, &name)).and_then(|(listener, claimed)| {
         let done = listener.set_nonblocking(true);
@@ -245,13 +253,13 @@ fn name_door(doors: &mut BTreeMap<String, Door>, dir: &Path, key: &str, name: Op
     });
     match opened {
         Ok((listener, _claimed)) => {
-            doors.insert(key.to_owned(), Door { name, listener, _claimed, machine: None });
+            image_sockets.insert(key.to_owned(), ImageSocket { name, listener, _claimed, machine: None });
         }
         Err(error) => tracing::warn!(name, "virtual machines cannot use it by vhost-user: {error}"),
     }
 }
 
-impl Door {
+impl ImageSocket {
     /// Lets the next machine in when the last one has gone.
     fn admit(&mut self, setup: &Setup) {
         if self.machine.as_ref().is_some_and(JoinHandle::is_finished) {
@@ -262,7 +270,7 @@ impl Door {
         {
             let setup = setup.clone();
             let name = self.name.clone();
-            match thread("machine", move || setup.serve(stream, &name)) {
+            match spawn_thread("machine", move || setup.serve(stream, &name)) {
                 Ok(machine) => self.machine = Some(machine),
                 Err(error) => tracing::warn!("{error}"),
             }

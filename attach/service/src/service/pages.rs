@@ -7,7 +7,7 @@ use prometheus::TextEncoder;
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 use reactor::{ConnId, Env, Event, Service, Token};
 use support_metrics::family::{counter, family, gauge, histogram, label};
-use support_metrics::http::{Http, Wanted};
+use support_metrics::http::{Http, Page};
 use wire::pages::{BearerToken, HEALTHY};
 
 /// The listener for pages beside the service's socket. Who may connect to it may use every image, and needs no bearer token.
@@ -33,18 +33,18 @@ impl Front {
         merged([self.attach.usages(), attach_devices::usages(), Store::of_host().usages()].concat())
     }
 
-    fn answer(&mut self, env: &mut dyn Env, conn: ConnId, wanted: Wanted) {
+    fn answer(&mut self, env: &mut dyn Env, conn: ConnId, wanted: Page) {
         let (kind, page) = match wanted {
-            Wanted::Metrics => {
+            Page::Metrics => {
                 let text = TextEncoder::new().encode_to_string(&families(&self.usages()));
                 ("text/plain; version=0.0.4; charset=utf-8", text.map_err(|error| error.to_string()))
             }
-            Wanted::Images => {
+            Page::Images => {
                 let text = serde_json::to_string(&self.usages());
                 ("application/json", text.map_err(|error| error.to_string()))
             }
-            Wanted::Health => ("text/plain; charset=utf-8", Ok(HEALTHY.1.to_owned())),
-            Wanted::Links => {
+            Page::Health => ("text/plain; charset=utf-8", Ok(HEALTHY.1.to_owned())),
+            Page::Links => {
                 return self.http.answer(env, conn, 404, "text/plain", "nodes have this page\n");
             }
         };

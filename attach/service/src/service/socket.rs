@@ -37,7 +37,7 @@ fn identity(path: &Path) -> io::Result<Identity> {
 
 /// What lies at a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Found {
+enum SocketState {
     Nothing,
     /// A socket at which nobody listens any more.
     Stale,
@@ -46,23 +46,23 @@ enum Found {
     Other,
 }
 
-fn look(path: &Path) -> io::Result<Found> {
+fn look(path: &Path) -> io::Result<SocketState> {
     let stat = match lstat(path) {
         Ok(stat) => stat,
-        Err(Errno::NOENT) => return Ok(Found::Nothing),
+        Err(Errno::NOENT) => return Ok(SocketState::Nothing),
         Err(error) => return Err(error.into()),
     };
     if FileType::from_raw_mode(stat.st_mode) != FileType::Socket {
-        return Ok(Found::Other);
+        return Ok(SocketState::Other);
     }
     // Not blocking: a service that hangs with a full queue lives, too.
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let probe = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     match connect(&probe, &SocketAddrUnix::new(path)?) {
-        Err(Errno::CONNREFUSED) => Ok(Found::Stale),
-        Err(Errno::NOENT) => Ok(Found::Nothing),
+        Err(Errno::CONNREFUSED) => Ok(SocketState::Stale),
+        Err(Errno::NOENT) => Ok(SocketState::Nothing),
         // A socket of another kind has an owner as well.
-        Ok(()) | Err(Errno::AGAIN | Errno::PROTOTYPE) => Ok(Found::Living),
+        Ok(()) | Err(Errno::AGAIN | Errno::PROTOTYPE) => Ok(SocketState::Living),
         Err(error) => Err(error.into()),
     }
 }
@@ -85,7 +85,7 @@ impl Claimed {
     pub fn inherit(path: &Path, listener: UnixListener) -> Option<(UnixListener, Self)> {
         // Looking connects, and that connection has to arrive here.
         let is_there = listener.local_addr().ok()?.as_pathname() == Some(path)
-            && look(path).ok()? == Found::Living
+            && look(path).ok()? == SocketState::Living
             && poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&Timespec::default())) == Ok(1);
         let file = identity(path).ok().filter(|_| is_there)?;
         Some((listener, Self { path: path.to_owned(), file }))
@@ -98,16 +98,18 @@ impl Claimed {
         let refused = |why: &str| Error::refused(what(), why.to_owned());
         let _lock = lock_folder(path).map_err(failed)?;
         let settled =
-            |is_late| Some(look(path)).filter(|found| is_late || !matches!(found, Ok(Found::Living)));
+            |is_late| Some(look(path)).filter(|found| is_late || !matches!(found, Ok(SocketState::Living)));
         match wait_for(CLOSING_LIMIT, LOOK, settled).map_err(failed)? {
-            Found::Nothing => {}
-            Found::Stale => std::fs::remove_file(path).map_err(failed)?,
-            Found::Living => {
+            SocketState::Nothing => {}
+            SocketState::Stale => std::fs::remove_file(path).map_err(failed)?,
+            SocketState::Living => {
                 return Err(refused(
                     "another service listens there; stop it, take its place with --replace, or choose another --socket",
                 ));
             }
-            Found::Other => return Err(refused("there is a file that is no socket; remove it yourself")),
+            SocketState::Other => {
+                return Err(refused("there is a file that is no socket; remove it yourself"));
+            }
         }
         let before = umask(MASK);
         let listener = UnixListener::bind(path);

@@ -4,7 +4,7 @@
 use rustix::io::{FdFlags, fcntl_setfd};
 use std::os::fd::{AsFd, FromRawFd};
 use std::os::unix::net::UnixListener;
-use support_os::notify::tell;
+use support_os::notify::sd_notify;
 
 /// The number of the first descriptor that systemd passes.
 const FIRST: i32 = 3;
@@ -22,8 +22,8 @@ pub fn take() -> Option<UnixListener> {
 
 /// Has systemd keep this socket instead of the one that it has.
 pub fn keep(listener: &UnixListener) {
-    let kept = tell("FDSTOREREMOVE=1\nFDNAME=nbd", &[])
-        .and_then(|()| tell("FDSTORE=1\nFDNAME=nbd", &[listener.as_fd()]));
+    let kept = sd_notify("FDSTOREREMOVE=1\nFDNAME=nbd", &[])
+        .and_then(|()| sd_notify("FDSTORE=1\nFDNAME=nbd", &[listener.as_fd()]));
     if let Err(error) = kept {
         tracing::warn!("systemd does not keep the socket through a crash: {error}");
     }

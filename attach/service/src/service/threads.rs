@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 
 /// Makes a thread's loop, on that thread.
 pub type MakeCore = dyn Fn() -> Result<ForeignCore<Front>, Error> + Send + Sync;
@@ -137,7 +137,7 @@ impl Threads {
             let make = make.clone();
             let shared = shared.clone();
             let (started, has_started) = channel();
-            let other = thread(&format!("attach-{place}"), move || {
+            let other = spawn_thread(&format!("attach-{place}"), move || {
                 let mut own = Loop::new(&*make, shared, place, commands)?;
                 let _ = started.send(());
                 own.run()

@@ -6,7 +6,7 @@ use client::FencingToken;
 use rustix::process::Pid;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
-use support_os::paths::{with_suffix, write_whole};
+use support_os::paths::{with_suffix, write_atomically};
 
 #[derive(Clone)]
 pub struct TokenFiles(PathBuf);
@@ -30,7 +30,7 @@ impl TokenFiles {
         for file in fs::read_dir(&self.0)?.flatten().filter(|file| pid(file).is_some_and(is_over)) {
             let _ = fs::remove_file(file.path());
         }
-        write_whole(&self.path(user), &serde_json::to_vec(&token)?)
+        write_atomically(&self.path(user), &serde_json::to_vec(&token)?)
     }
 }
 

@@ -66,7 +66,7 @@ pub fn check(
 fn with_same_serial(cluster: &mut Cluster, image: &Image) -> Option<String> {
     let serial = image.name.as_bytes().get(..SERIAL_BYTES)?;
     let prefix = (0..=SERIAL_BYTES).rev().find_map(|end| image.name.get(..end))?;
-    let (alike, _) = cluster.range_part(&key::image_name(prefix)).ok()?;
+    let alike = cluster.first_page(&key::image_name(prefix)).ok()?.items;
     let mut by_name =
         |id| cluster.options(id).is_ok_and(|options| !options.labels.contains_key(SERIAL_LABEL));
     by_name(image.id).then_some(())?;

@@ -29,7 +29,7 @@ type Users = BTreeMap<String, Psk>;
 
 /// What is wrong with a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(super) enum Mistake {
+pub(super) enum KeyLineError {
     #[error("is not USER:KEY")]
     NoColon,
     #[error("needs a user's name of {} to {} bytes before the colon", USER_BYTES.start(), USER_BYTES.end())]
@@ -42,27 +42,27 @@ pub(super) enum Mistake {
     Twice,
 }
 
-fn parse_line(line: &str) -> Result<(String, Psk), Mistake> {
-    let (user, rest) = line.split_once(':').ok_or(Mistake::NoColon)?;
+fn parse_line(line: &str) -> Result<(String, Psk), KeyLineError> {
+    let (user, rest) = line.split_once(':').ok_or(KeyLineError::NoColon)?;
     let (user, digits) = (user.trim(), rest.split('#').next().unwrap_or_default().trim());
     if !USER_BYTES.contains(&user.len()) || user.contains(char::is_control) {
-        return Err(Mistake::User);
+        return Err(KeyLineError::User);
     }
     let digits: Option<Vec<u8>> = digits.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect();
-    let digits = digits.filter(|digits| digits.len().is_multiple_of(2)).ok_or(Mistake::NotHex)?;
+    let digits = digits.filter(|digits| digits.len().is_multiple_of(2)).ok_or(KeyLineError::NotHex)?;
     let key: Vec<u8> = digits.as_chunks().0.iter().map(|[high, low]| high << 4 | low).collect();
-    KEY_BYTES.contains(&key.len()).then(|| (user.to_owned(), Psk(key))).ok_or(Mistake::KeyLength)
+    KEY_BYTES.contains(&key.len()).then(|| (user.to_owned(), Psk(key))).ok_or(KeyLineError::KeyLength)
 }
 
 /// The users of a file, or the number of its first wrong line.
-pub(super) fn parse(text: &str) -> Result<Users, (usize, Mistake)> {
+pub(super) fn parse(text: &str) -> Result<Users, (usize, KeyLineError)> {
     let mut users = Users::new();
     // Files that were joined have a byte order mark at any line.
     let lines = text.lines().map(|line| line.trim_start_matches('\u{feff}').trim());
     for (number, line) in (1..).zip(lines).filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
         let (user, key) = parse_line(line).map_err(|mistake| (number, mistake))?;
         if users.insert(user, key).is_some() {
-            return Err((number, Mistake::Twice));
+            return Err((number, KeyLineError::Twice));
         }
     }
     Ok(users)
@@ -168,16 +168,16 @@ mod tests {
     #[test]
     fn a_wrong_line_is_named_by_its_number() {
         for (line, mistake) in [
-            (HEX.to_owned(), Mistake::NoColon),
-            (format!(":{HEX}"), Mistake::User),
-            (format!("{}:{HEX}", "u".repeat(129)), Mistake::User),
-            (format!("{HEX}:bert"), Mistake::NotHex),
-            (format!("bert:0x{HEX}"), Mistake::NotHex),
-            (format!("bert:{HEX}0"), Mistake::NotHex),
-            ("bert:".to_owned(), Mistake::KeyLength),
-            (format!("bert:{}", &HEX[2..]), Mistake::KeyLength),
-            (format!("bert:{}", HEX.repeat(17)), Mistake::KeyLength),
-            (format!("anna:{HEX}"), Mistake::Twice),
+            (HEX.to_owned(), KeyLineError::NoColon),
+            (format!(":{HEX}"), KeyLineError::User),
+            (format!("{}:{HEX}", "u".repeat(129)), KeyLineError::User),
+            (format!("{HEX}:bert"), KeyLineError::NotHex),
+            (format!("bert:0x{HEX}"), KeyLineError::NotHex),
+            (format!("bert:{HEX}0"), KeyLineError::NotHex),
+            ("bert:".to_owned(), KeyLineError::KeyLength),
+            (format!("bert:{}", &HEX[2..]), KeyLineError::KeyLength),
+            (format!("bert:{}", HEX.repeat(17)), KeyLineError::KeyLength),
+            (format!("anna:{HEX}"), KeyLineError::Twice),
         ] {
             assert_eq!(parse(&format!("anna:{HEX}\n\n{line}\n")).err(), Some((3, mistake)), "{line}");
         }

@@ -5,7 +5,7 @@ use crate::cmd::{Consent, Global, Table, or_dash};
 use crate::consent::WithConsent;
 use admin::health::ClusterStatus;
 use admin::operations::disk::Retire;
-use admin::units::{ByteSize, millis};
+use admin::units::{ByteSize, format_millis};
 use clap::Args;
 use node::Error;
 use node::drives::{self, NewDisk};
@@ -78,7 +78,7 @@ pub fn list(global: &Global) -> Result<(), Error> {
         .with(">SLICES", |disk| format!("{}/{}", disk.slices - disk.slices_failed, disk.slices))
         .with(">USED", |disk| ByteSize(disk.used_bytes))
         .with(">SIZE", |disk| ByteSize(disk.size_bytes))
-        .with(">PER OP", |disk| or_dash((disk.service_us > 0).then(|| millis(disk.service_us))))
+        .with(">PER OP", |disk| or_dash((disk.service_us > 0).then(|| format_millis(disk.service_us))))
         .with("STATE", |disk| disk.state());
     Ok(global.either(&disks, &table.text())?)
 }

@@ -12,7 +12,7 @@ use node::note::{self, DiskLabel, Owner};
 use node::{Error, backup, rescue};
 use std::io::Read;
 use std::path::PathBuf;
-use support_os::signatures::listed;
+use support_os::signatures::describe_signatures;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision};
 
 /// `disk info`.
@@ -34,7 +34,7 @@ fn disk_text(view: &DiskView<'_>) -> String {
         path.display()
     )];
     if unused_bytes > 0 {
-        lines.push(format!("  note     it {}", disk_status::grown(unused_bytes, path, node)));
+        lines.push(format!("  note     it {}", disk_status::describe_growth(unused_bytes, path, node)));
     }
 
     lines.extend(view.fast.iter().map(|FastView { ssd, path, size_bytes, .. }| {
@@ -43,7 +43,7 @@ fn disk_text(view: &DiskView<'_>) -> String {
     }));
     lines.extend(view.device.iter().map(|device| format!("  device   {}", device_text(device))));
     if !view.leftovers.is_empty() {
-        let left = listed(&view.leftovers);
+        let left = describe_signatures(&view.leftovers);
         let word = shell_word(path);
         lines.push(format!(
             "  warning  left of an earlier use, and others may take the disk for theirs: {left}\n           \

@@ -5,8 +5,8 @@ use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
 use admin::error::doing;
-use admin::files::{MOUNT_PROGRAM, image_name, own_name};
-use files_fuse::{LEADER_TIMEOUT, Mount, MountOptions, MountPoint, Setup, UnmountMode};
+use admin::files::{MOUNT_PROGRAM, fs_image_name, strip_volume_prefix};
+use files_fuse::{ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode};
 use placement::files::{Kind, SERVICES, Service};
 use std::path::PathBuf;
 use std::process::Command;
@@ -70,7 +70,7 @@ fn mount_in_background(global: &Global) -> Result<(), Error> {
 
 fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
     let contact = global.contact();
-    let name = own_name(&args.name);
+    let name = strip_volume_prefix(&args.name);
     let mount_point = MountPoint::claim(name, &args.dir).map_err(from_fuse)?;
 
     let options = MountOptions {
@@ -79,7 +79,7 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
         allow_other: args.allow_other,
         leader_timeout: leader_timeout(&contact, name)?,
     };
-    let mut setup = Setup::new(contact.addresses()?, MOUNT_PROGRAM);
+    let mut setup = ClientConfig::new(contact.addresses()?, MOUNT_PROGRAM);
     setup.transport = contact.transport.unwrap_or(setup.transport);
     setup.key = contact.key.clone();
 
@@ -106,7 +106,7 @@ fn leader_timeout(contact: &Contact, name: &str) -> Result<Duration, Error> {
         return Err(Error::refused(format!("mount {name}"), why));
     }
     if name.contains('@') {
-        cluster.snapshot(&image_name(name))?;
+        cluster.snapshot(&fs_image_name(name))?;
     }
 
     match cluster.list::<Service>(SERVICES) {

@@ -3,21 +3,21 @@
 use crate::cmd::{Global, Table, or_dash, or_unknown, volume, yes_no};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::error::Described;
-use admin::files::{Services, ShownFs, export_flags, quota_in_words};
+use admin::error::DisplayUser;
+use admin::files::{FsDetails, Services, describe_fs_quota, export_flags};
 use admin::units::ByteSize;
 use meta::txn::some_of;
 use placement::files::{Export, Kind};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-fn networks(shown: &ShownFs) -> Option<String> {
+fn networks(shown: &FsDetails) -> Option<String> {
     let all = Vec::from_iter(shown.exports.iter().map(|export| export.to));
     (!all.is_empty()).then(|| some_of(&all))
 }
 
 pub(super) fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
-    let all = ShownFs::all(cluster)?;
+    let all = FsDetails::read_all(cluster)?;
     let table = volume::columns(&all, |fs| (&fs.name, &fs.status, fs.used_bytes, fs.quota_bytes))
         .with(">FILES", |line| or_unknown(line.files))
         .with("EXPORTED TO", |line| or_dash(networks(line)));
@@ -28,9 +28,9 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> 
 
 pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), Error> {
     let info = admin::listings::file_system(cluster, name)?;
-    let about @ ShownFs { name, status, of_image, .. } = &info.about;
+    let about @ FsDetails { name, status, attributes: of_image, .. } = &info.details;
     let why = status.unserved_because.as_ref().map_or_else(String::new, |why| format!(": {why}"));
-    let quota = format!("quota     {}", quota_in_words(about.quota_bytes, about.quota_files));
+    let quota = format!("quota     {}", describe_fs_quota(about.quota_bytes, about.quota_files));
     let used = about
         .used_bytes
         .zip(about.files)
@@ -43,7 +43,7 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result
             .map(|export| format!("export    {} ({})", export.to, export_flags(export).join(", "))),
     );
     lines.extend(about.mount.iter().map(|mount| format!("mount     {}", mount.nfs4)));
-    lines.extend(info.users.iter().map(|user| format!("open      {}", Described(user))));
+    lines.extend(info.users.iter().map(|user| format!("open      {}", DisplayUser(user))));
     global.either(&info, &lines.join("\n"))
 }
 
@@ -56,8 +56,8 @@ struct ShownExport<'a> {
 
 pub(super) fn exports(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), Error> {
     let all = match name.map(|name| cluster.file_system(name)).transpose()? {
-        Some(image) => vec![ShownFs::one(cluster, image.id)?],
-        None => ShownFs::all(cluster)?,
+        Some(image) => vec![FsDetails::read(cluster, image.id)?],
+        None => FsDetails::read_all(cluster)?,
     };
 
     let each =

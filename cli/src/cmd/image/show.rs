@@ -2,12 +2,12 @@
 
 use crate::cmd::{Global, Table, or_dash, or_unknown, output};
 use admin::cluster::Cluster;
-use admin::error::{Described, Silence, Silent};
-use admin::family::{CloneDepth, Period, ShownImage};
-use admin::listings::images::{self, CountedSnapshot, Found, ImageInfo, ListedImage, Wanted};
-use admin::operations::image::in_words;
+use admin::error::{DisplayUser, NoReplyReason, SilentNode};
+use admin::family::{CloneDepth, ImageDetails, ScheduleRule};
+use admin::listings::images::{self, CountedSnapshot, ImageFilter, ImageInfo, ImageListing, ListedImage};
+use admin::operations::image::describe_limits;
 use admin::units::{ByteSize, Seconds, disk_size};
-use admin::usage::{self, ImageSpace, Used};
+use admin::usage::{self, ImageSpace, SpaceUsage};
 use admin::{Error, users};
 use meta::date::date;
 use meta::txn::some_of;
@@ -52,42 +52,43 @@ pub struct AskArgs {
 
 fn users_in_short(shown: &ListedImage) -> String {
     match shown.users.as_slice() {
-        [] if shown.nodes_not_asked.iter().any(Silent::may_hide_users) => "?".to_owned(),
+        [] if shown.nodes_not_asked.iter().any(SilentNode::may_hide_users) => "?".to_owned(),
         [] => "-".to_owned(),
-        [one] => users::in_short(one),
-        [first, more @ ..] => format!("{}+{}", users::in_short(first), more.len()),
+        [one] => users::short_name(one),
+        [first, more @ ..] => format!("{}+{}", users::short_name(first), more.len()),
     }
 }
 
-fn remarks(silent: &[Silent], shown: &[ListedImage]) -> Vec<String> {
-    let unasked = silent.iter().filter(|silent| silent.may_hide_users() && silent.why != Silence::Skipped);
-    unasked.map(Silent::to_string).chain(shown.iter().filter_map(ListedImage::advice)).collect()
+fn remarks(silent: &[SilentNode], shown: &[ListedImage]) -> Vec<String> {
+    let unasked =
+        silent.iter().filter(|silent| silent.may_hide_users() && silent.why != NoReplyReason::Skipped);
+    unasked.map(SilentNode::to_string).chain(shown.iter().filter_map(ListedImage::advice)).collect()
 }
 
 pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> Result<(), Error> {
-    let mut wanted = Wanted::default();
+    let mut wanted = ImageFilter::default();
     wanted.pool = args.pool.clone();
     wanted.label = args.label.clone();
     wanted.all = args.all;
     wanted.no_users = args.no_users;
-    let Found { shown, volumes, trashed, silent, .. } = images::list(cluster, &wanted)?;
+    let ImageListing { images: shown, volumes, trashed, silent, .. } = images::list(cluster, &wanted)?;
     if global.json {
         return output::json(&shown);
     }
 
-    let pools = shown.iter().map(|line| line.about.image.pool).collect();
+    let pools = shown.iter().map(|line| line.details.image.pool).collect();
     let counted = (!args.no_users).then(|| usage::count(cluster, &pools, LIST_LIMIT));
     let used: BTreeMap<ImageId, ByteSize> =
         counted.iter().flatten().flatten().map(|used| (used.id, ByteSize(used.used_bytes))).collect();
     let table = Table::of(&shown)
-        .with("NAME", |line| &line.about.image.name)
-        .with(">NUMBER", |line| line.about.image.id)
-        .with("POOL", |line| &line.about.pool_name)
-        .with(">SIZE", |line| or_dash(line.about.size()))
+        .with("NAME", |line| &line.details.image.name)
+        .with(">NUMBER", |line| line.details.image.id)
+        .with("POOL", |line| &line.details.pool_name)
+        .with(">SIZE", |line| or_dash(line.details.size()))
         .with("OPEN BY", users_in_short)
-        .with("STATE", |line| line.about.image.state())
-        .with(">USED", |line| or_unknown(used.get(&line.about.image.id)))
-        .with("PARENT", |line| or_dash(line.about.parent.as_ref()));
+        .with("STATE", |line| line.details.image.state())
+        .with(">USED", |line| or_unknown(used.get(&line.details.image.id)))
+        .with("PARENT", |line| or_dash(line.details.parent.as_ref()));
     output::line(&table.text())?;
     if let Some(Err(_)) = counted {
         output::aside("the space could not be counted at once: see `drystone image du`");
@@ -105,18 +106,19 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
 }
 
 pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str, args: &AskArgs) -> Result<(), Error> {
-    let limit = (!args.no_space).then(|| args.timeout.unwrap_or(images::INFO_LIMIT));
-    let asked = if args.no_users { admin::users::Asked::Nobody } else { admin::users::Asked::Live };
+    let limit = (!args.no_space).then(|| args.timeout.unwrap_or(images::DEFAULT_SPACE_TIMEOUT));
+    let asked =
+        if args.no_users { admin::users::QueryScope::NoNodes } else { admin::users::QueryScope::LiveNodes };
     let info = images::ImageInfo::read(cluster, name, limit, asked)?;
     global.either(&info, &text(&info, name))?;
-    global.remark(remarks(&info.shown.nodes_not_asked, std::slice::from_ref(&info.shown)));
+    global.remark(remarks(&info.listed.nodes_not_asked, std::slice::from_ref(&info.listed)));
     Ok(())
 }
 
 fn text(info: &ImageInfo, name: &str) -> String {
-    let named = info.named.as_ref();
-    let ShownImage { image, pool_name, labels, schedule, parent, flattening, trashed, .. } =
-        &info.shown.about;
+    let named = info.snapshot_record.as_ref();
+    let ImageDetails { image, pool_name, labels, schedule, parent, flattening, trashed, .. } =
+        &info.listed.details;
     let (bytes, created_ms) =
         named.map_or((image.disk_bytes(), image.created_ms), |named| (named.disk_bytes, named.created_ms));
     let mut lines = vec![
@@ -134,21 +136,21 @@ fn text(info: &ImageInfo, name: &str) -> String {
     lines.extend(parent.iter().map(|parent| format!("parent   {parent}")));
     lines.extend(flattening.map(|progress| format!("flatten  {progress}")));
     if !image.limits.is_none() {
-        lines.push(format!("limits   {}", in_words(&image.limits)));
+        lines.push(format!("limits   {}", describe_limits(&image.limits)));
     }
 
     if !schedule.is_empty() {
-        lines.push(format!("schedule {}", Period::in_words(schedule)));
+        lines.push(format!("schedule {}", ScheduleRule::describe_all(schedule)));
     }
 
     lines.extend(labels.iter().map(|(key, value)| format!("label    {key}={value}")));
-    lines.extend(info.shown.users.iter().map(|user| format!("open     {}", Described(user))));
+    lines.extend(info.listed.users.iter().map(|user| format!("open     {}", DisplayUser(user))));
     lines.extend(info.space.iter().map(ImageSpace::lines));
     lines.extend(info.space_error.iter().map(|why| format!("used     ? ({why})")));
     if info.snapshot.is_some() || !info.snapshots.is_empty() {
         let mut table = Table::new(&["SNAPSHOT", ">UNIQUE", ">REMOVAL FREES", "CLONES", "NOTES"]);
 
-        for CountedSnapshot { about, unique_bytes, frees_bytes, .. } in
+        for CountedSnapshot { details: about, unique_bytes, frees_bytes, .. } in
             info.snapshot.iter().chain(&info.snapshots)
         {
             let [unique, frees] = [unique_bytes, frees_bytes].map(|bytes| or_unknown(bytes.map(ByteSize)));
@@ -202,9 +204,10 @@ pub(super) fn du(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Resul
     let all = usage::count_in(cluster, args.pool.as_deref(), args.ask.timeout.unwrap_or(DU_LIMIT))?;
     let mut table =
         Table::new(&["NAME", "POOL", ">SIZE", ">USED", ">IMAGE ALONE", ">ONE SNAPSHOT", ">SHARED", "NOTES"]);
-    let mut add = |name: &str, pool: &str, of: &[Used], note: Option<String>| {
-        let sum =
-            |bytes: fn(&Used) -> u64| ByteSize(of.iter().map(bytes).fold(0, u64::saturating_add)).to_string();
+    let mut add = |name: &str, pool: &str, of: &[SpaceUsage], note: Option<String>| {
+        let sum = |bytes: fn(&SpaceUsage) -> u64| {
+            ByteSize(of.iter().map(bytes).fold(0, u64::saturating_add)).to_string()
+        };
         table.row([
             name.to_owned(),
             pool.to_owned(),

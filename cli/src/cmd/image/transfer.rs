@@ -5,7 +5,7 @@ use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::data::stream::format::Summary;
+use admin::data::stream::format::StreamSummary;
 use admin::data::stream::{receive, receiver};
 use admin::operations::Operation;
 use admin::operations::export::Export;
@@ -40,7 +40,7 @@ pub(super) fn import(global: &Global, cluster: &mut Cluster, args: ImportArgs) -
 /// `drystone image verify`, which needs no cluster.
 pub(super) fn verify(global: &Global, path: &Path) -> Result<(), Error> {
     let summary = import::verify(global, path)?;
-    let Summary { header, stream_bytes, data_bytes, zero_bytes } = &summary;
+    let StreamSummary { header, stream_bytes, data_bytes, zero_bytes } = &summary;
     let mut lines = vec![
         format!("snapshot   {:?}, taken {}", header.snapshot.name, meta::date::date(header.created_ms)),
         header.base.as_ref().map_or("builds on  nothing: it is a full stream".into(), |base| {

@@ -3,7 +3,7 @@
 use crate::cmd::{Global, Table, output};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::family::Family;
+use admin::family::CloneGraph;
 use admin::units::disk_size;
 use meta::date::date;
 use placement::layers::{Lineage, Snapshot};
@@ -24,7 +24,7 @@ pub(super) fn run(
     }
 
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
-    let family = Family::read(cluster)?;
+    let family = CloneGraph::read(cluster)?;
     let with_snapshots = family
         .layers
         .values()
@@ -42,7 +42,7 @@ pub(super) fn run(
 
 struct Tree<'a> {
     cluster: &'a mut Cluster,
-    family: &'a Family,
+    family: &'a CloneGraph,
     table: Table,
     drawn: BTreeSet<ImageId>,
 }
@@ -83,7 +83,7 @@ impl Tree<'_> {
 
         for (at, snapshot) in snapshots.iter().enumerate() {
             let [lead, indent] = branch(&indent, at + 1 == snapshots.len());
-            let shown = family.show(snapshot);
+            let shown = family.snapshot_details(snapshot);
             let mut notes = shown.notes();
             notes.extend(rolled_back(&snapshot.lineage, snapshots.split_at(at).0));
             self.row(format!("{lead}{}", shown.spec()), snapshot.disk_bytes, snapshot.created_ms, notes);

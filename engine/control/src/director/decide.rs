@@ -16,13 +16,13 @@
 //! A drained node's slice becomes primary only where no other in-sync member is up. One whose process has been replaced
 //! becomes primary again only where no other can, or once all is clean.
 
-use super::gone::Gone;
+use super::gone::RetiredSlices;
 use super::salvage::{salvage, without_given_up};
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use meta::pg::has_minimum;
 pub use meta::pg::{begin_hand_over, may_serve};
-use placement::{Aim, PgRecord, Pool, Scheme};
+use placement::{PgRecord, PgTarget, Pool, Scheme};
 use std::collections::BTreeSet;
 use wire::{Epoch, NodeId, SessionId, SliceId};
 
@@ -37,7 +37,7 @@ pub struct Situation<'a> {
     /// The PG's pool.
     pub pool: &'a Pool,
     /// Where placement wants the copies.
-    pub aim: &'a Aim,
+    pub aim: &'a PgTarget,
     /// The director, or everything, has just begun: members that are not here yet are on their way.
     pub settling: bool,
     /// Nodes that have gone since it began: they are not on their way.
@@ -45,7 +45,7 @@ pub struct Situation<'a> {
     /// Members that are not to be taken back yet.
     pub held: &'a BTreeSet<SliceId>,
     /// Members that will never be back.
-    pub gone: &'a Gone,
+    pub gone: &'a RetiredSlices,
     /// A member's process has changed without leaving: begin a new epoch even if nothing else changes.
     pub restarted: bool,
     /// The process that may still act as primary has said that it does not.
@@ -218,7 +218,7 @@ impl Situation<'_> {
 
     fn with_members(&self, old: &PgRecord) -> Option<PgRecord> {
         let on_its_way = |slice: &SliceId| {
-            let gone = |home: crate::view::Home| {
+            let gone = |home: crate::view::SliceLocation| {
                 !self.view.live().contains_key(&home.node) && !self.lost.contains(&home.node)
             };
             self.view.home(*slice).is_some_and(gone) || self.view.is_opening(*slice) && !self.serves(old)
@@ -227,7 +227,7 @@ impl Situation<'_> {
             return None;
         }
         let fence = self.fence(old);
-        let Aim { target, positions, .. } = self.aim.clone();
+        let PgTarget { target, positions, .. } = self.aim.clone();
         let mut new = PgRecord { target, positions, ..old.clone() };
         let mut acting = self.acting(&new, fence);
         let synced: Vec<SliceId> = acting.iter().copied().filter(|s| old.in_sync.contains(s)).collect();
@@ -375,11 +375,11 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
     let situation = Situation {
         view,
         pool,
-        aim: &Aim::of(record),
+        aim: &PgTarget::of(record),
         settling: false,
         lost: &BTreeSet::new(),
         held: &held,
-        gone: &Gone::default(),
+        gone: &RetiredSlices::default(),
         restarted: false,
         consent: true,
         planted: Planted::none(),

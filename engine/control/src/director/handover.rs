@@ -27,7 +27,7 @@ pub const HAND_OVER_PAUSE_MS: std::ops::RangeInclusive<u64> = 5_000..=600_000;
 
 /// Why a PG should have another primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Why {
+pub enum HandoverReason {
     /// Placement prefers another member: there is time.
     Preferred,
     /// An administrator has drained its node: at once.
@@ -53,7 +53,7 @@ pub enum Halfway {
 #[derive(Debug, Default)]
 pub struct HandOvers {
     /// PGs that would like another primary, and since when.
-    wanted: BTreeMap<PgId, (Why, Mono)>,
+    wanted: BTreeMap<PgId, (HandoverReason, Mono)>,
     in_progress: BTreeMap<PgId, InProgress>,
     /// None before then.
     from: Mono,
@@ -126,11 +126,11 @@ impl HandOvers {
         }
     }
 
-    fn may_begin(&self, why: Why, since: Mono, now: Mono) -> bool {
+    fn may_begin(&self, why: HandoverReason, since: Mono, now: Mono) -> bool {
         let at_once = if self.succeeded { HAND_OVERS } else { 1 };
         let ripe = match why {
-            Why::Drained => true,
-            Why::Preferred => {
+            HandoverReason::Drained => true,
+            HandoverReason::Preferred => {
                 now >= since.plus_ms(HAND_OVER_AFTER_MS)
                     && now >= self.quiet_since.plus_ms(HAND_OVER_AFTER_MS)
             }
@@ -139,7 +139,7 @@ impl HandOvers {
     }
 
     /// The PG would like another primary than this one; whether the first half is to be written now.
-    pub fn want(&mut self, pg: PgId, why: Why, former: SliceId, now: Mono) -> bool {
+    pub fn want(&mut self, pg: PgId, why: HandoverReason, former: SliceId, now: Mono) -> bool {
         let wanted = self.wanted.entry(pg).or_insert((why, now));
         wanted.0 = why;
         let since = wanted.1;
@@ -174,7 +174,7 @@ mod tests {
 
     /// Wants the PGs' hand-overs; those that are begun.
     fn begun(hand_overs: &mut HandOvers, pgs: std::ops::Range<u32>, now: Mono) -> Vec<u32> {
-        pgs.filter(|index| hand_overs.want(pg(*index), Why::Drained, SliceId(1), now)).collect()
+        pgs.filter(|index| hand_overs.want(pg(*index), HandoverReason::Drained, SliceId(1), now)).collect()
     }
 
     #[test]

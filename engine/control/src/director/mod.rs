@@ -16,7 +16,7 @@ mod restored;
 mod split;
 
 use crate::planted::{Bug, Planted};
-use crate::view::{PgEntry, Touched, View};
+use crate::view::{PgEntry, View, ViewChange};
 pub use bundle::put_record;
 pub use meta::placing::{assigner_of, fits, rule_of, targets_of};
 pub use meta::salvage;
@@ -24,9 +24,9 @@ pub use meta::view::gone;
 
 use bundle::Bundle;
 use decide::{Situation, begin_hand_over};
-use handover::{Halfway, HandOvers, Why};
+use handover::{Halfway, HandOvers, HandoverReason};
 use hold_down::HoldDowns;
-use placement::{Aim, Assigner, PgRecord, PlacementError, Pool, Positions, Topology, key};
+use placement::{Assigner, PgRecord, PgTarget, PlacementError, Pool, Positions, Topology, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub struct Counters {
 }
 
 pub struct Director {
-    leading: Option<Leading>,
+    leading: Option<LeaderState>,
     next_batch: u64,
     planted: Planted,
     counters: Counters,
@@ -84,7 +84,7 @@ enum Batch {
 }
 
 #[derive(Default)]
-struct Leading {
+struct LeaderState {
     settle_until: Mono,
     settled: bool,
     /// Everything has just started; over then.
@@ -153,7 +153,7 @@ impl Director {
 
     /// The local voter has become the leader.
     pub fn lead(&mut self, view: &View, now: Mono) {
-        let mut leading = Leading {
+        let mut leading = LeaderState {
             settle_until: now.plus_ms(SETTLE_MS),
             // Who is live is forgotten only with a majority of the voters.
             starting_until: (view.live().is_empty() && !view.pgs().is_empty())
@@ -165,7 +165,7 @@ impl Director {
             out: view.out().clone(),
             retarget: view.pools().keys().copied().collect(),
             hand_overs: HandOvers::new(now),
-            ..Leading::default()
+            ..LeaderState::default()
         };
         view.live().keys().for_each(|node| leading.note_failed(view, *node));
         leading.doubt_the_absent(view);
@@ -179,11 +179,11 @@ impl Director {
     }
 
     /// A change has been applied to the view.
-    pub fn touched(&mut self, view: &View, touched: Touched, now: Mono) {
+    pub fn touched(&mut self, view: &View, touched: ViewChange, now: Mono) {
         let Some(leading) = &mut self.leading else { return };
         match touched {
-            Touched::Pg(pg) => leading.touched_pg(view, pg, now),
-            Touched::Live { node, before } => {
+            ViewChange::Pg(pg) => leading.touched_pg(view, pg, now),
+            ViewChange::Live { node, before } => {
                 // Merged, not inserted one by one: a node may take part in thousands.
                 let mut pgs = view.pgs_of_node(node);
                 let session = view.live().get(&node).map(|live| live.session);
@@ -211,28 +211,28 @@ impl Director {
                 }
                 leading.dirty.append(&mut pgs);
             }
-            Touched::Node(node) | Touched::Drain(node) => {
+            ViewChange::Node(node) | ViewChange::Drain(node) => {
                 leading.follow_topology(view);
                 leading.dirty.append(&mut view.pgs_of_node(node));
             }
-            Touched::Layout => {
+            ViewChange::Layout => {
                 leading.follow_topology(view);
                 leading.retarget.extend(view.pools().keys());
             }
-            Touched::Pool(pool) => {
+            ViewChange::Pool(pool) => {
                 leading.retarget.insert(pool);
                 leading.dirty_pools.insert(pool);
                 leading.dirty.extend(view.pgs_of_pool(pool).map(|(pg, _)| pg));
             }
-            Touched::Image(pool) => {
+            ViewChange::Image(pool) => {
                 leading.dirty_pools.insert(pool);
             }
-            Touched::Disk(disk) => {
+            ViewChange::Disk(disk) => {
                 if let Some((record, _)) = view.disk(disk).filter(|(record, _)| record.retired.is_some()) {
                     leading.dirty.extend(record.slices.iter().flat_map(|mark| view.pgs_of_slice(mark.slice)));
                 }
             }
-            Touched::Restored => {
+            ViewChange::Restored => {
                 // Coded PGs that are still to be made stay where their shards lie.
                 let is_unmade = |pool: &&Pool| view.pgs_of_pool(pool.id).count() < pool.pg_count as usize;
                 for pool in view.pools().values().filter(|pool| pool.code.is_some()).filter(is_unmade) {
@@ -242,14 +242,14 @@ impl Director {
                 leading.dirty_pools.extend(view.pools().keys());
                 leading.dirty.extend(view.pgs().keys());
             }
-            Touched::Cluster
-            | Touched::Scrub(_)
-            | Touched::Lost(_)
-            | Touched::Settings
-            | Touched::Hold(_)
-            | Touched::Layers
-            | Touched::Access
-            | Touched::Other => {}
+            ViewChange::Cluster
+            | ViewChange::Scrub(_)
+            | ViewChange::Lost(_)
+            | ViewChange::Settings
+            | ViewChange::Hold(_)
+            | ViewChange::Layers
+            | ViewChange::Access
+            | ViewChange::Other => {}
         }
     }
 
@@ -375,7 +375,7 @@ impl Director {
     }
 }
 
-impl Leading {
+impl LeaderState {
     fn touched_pg(&mut self, view: &View, pg: PgId, now: Mono) {
         self.dirty.insert(pg);
         let Some(entry) = view.pgs().get(&pg) else {
@@ -442,8 +442,8 @@ impl Leading {
         let none = Positions::new();
         let dealt = targets.and_then(|(_, dealt)| dealt.get(pg.index as usize)).unwrap_or(&none);
         let record = &*view.record_or_found(pool, pg);
-        let aim = placed.and_then(|wanted| Aim::new(pool.code, record, wanted, dealt));
-        let aim = aim.or_else(|| Some(Aim::of(&entry?.record)))?;
+        let aim = placed.and_then(|wanted| PgTarget::new(pool.code, record, wanted, dealt));
+        let aim = aim.or_else(|| Some(PgTarget::of(&entry?.record)))?;
         let mut held = self.hold_downs.of(pg, entry.map(|entry| &entry.record), now);
         // A shard that was taken back because nobody served without it stays: the PG would stop and start without end.
         held.retain(|slice| {
@@ -499,9 +499,9 @@ impl Leading {
             return Some(next);
         }
         let why = if situation.wants_relief(&entry.record) {
-            Some(Why::Drained)
+            Some(HandoverReason::Drained)
         } else {
-            situation.wants_hand_over(&entry.record).then_some(Why::Preferred)
+            situation.wants_hand_over(&entry.record).then_some(HandoverReason::Preferred)
         };
         let (Some(why), Some(former)) = (why, entry.record.primary) else {
             self.hand_overs.unwanted(pg);

@@ -1,6 +1,6 @@
 //! Where placement wants the copies: from which slices there are to a target for every PG.
 
-use super::Leading;
+use super::LeaderState;
 use crate::planted::{Bug, Planted};
 use crate::view::View;
 use meta::placing::{assigner_of, fits};
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{NodeId, PgId, PoolId, SliceId};
 
-impl Leading {
+impl LeaderState {
     /// What a live node says of its slices.
     pub(super) fn note_failed(&mut self, view: &View, node: NodeId) {
         let live = view.live().get(&node);

@@ -12,11 +12,11 @@
 
 use super::bundle::Bundle;
 use super::decide::begin_hand_over;
-use super::{Leading, PGS_PER_TXN};
+use super::{LeaderState, PGS_PER_TXN};
 use crate::planted::{Bug, Planted};
 use crate::txn::put;
 use crate::view::View;
-use meta::split::{Wait, inheritance, stopped, wait_of};
+use meta::split::{SplitBlocker, inheritance, stopped, wait_of};
 use placement::split::{Split, Stage, split_key};
 use placement::{PgRecord, Pool, key};
 use reactor::Mono;
@@ -50,7 +50,7 @@ pub(super) enum Handled {
     NoRoom,
 }
 
-impl Leading {
+impl LeaderState {
     /// The transactions that take splits to their next stage.
     pub(super) fn advance_splits(&mut self, view: &View, now: Mono, planted: Planted) -> Vec<MetaRequest> {
         self.splits.seen.retain(|pool, _| view.splits.of(*pool).is_some());
@@ -148,7 +148,9 @@ fn next_stage(view: &View, id: PoolId, split: Split, passed_ms: u64, planted: Pl
             enter(Stage::Waiting, split.attempts.saturating_add(1))
         }
         (Stage::Dividing, None) => over(),
-        (Stage::Dividing, Some(Wait::Catalogues(_))) if planted.has(Bug::MovesBeforeCatalogues) => over(),
+        (Stage::Dividing, Some(SplitBlocker::Catalogues(_))) if planted.has(Bug::MovesBeforeCatalogues) => {
+            over()
+        }
         _ => None,
     }
 }

@@ -3,8 +3,8 @@
 
 use super::{Link, Linked};
 use crate::config::{LEASE_TTL_MS, RECONNECT_MIN_MS, Voter};
-use crate::me::Me;
-use reactor::session::{MetaClient, Refusal, Told};
+use crate::me::NodeIdentity;
+use reactor::session::{MetaClient, MetaEvent, Refusal};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, VecDeque};
 use wire::access::{Denial, Key};
@@ -39,7 +39,7 @@ pub struct UplinkEnd {
 
 /// Another voter, asked as well while the one that a node follows does not answer. It is not watched.
 #[derive(Debug)]
-struct Beside {
+struct HedgedLink {
     link: Link,
     meta: MetaClient,
     since: Mono,
@@ -73,7 +73,7 @@ pub struct Uplink {
     sent: BTreeMap<u64, Repeat>,
     /// Since when this voter is tried.
     tried: Option<Mono>,
-    beside: Option<Beside>,
+    beside: Option<HedgedLink>,
     out: Vec<UplinkOut>,
 }
 
@@ -181,7 +181,7 @@ impl Uplink {
     }
 
     /// The connection is established.
-    pub fn connected(&mut self, env: &mut dyn Env, me: &Me, conn: ConnId) {
+    pub fn connected(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId) {
         match &mut self.beside {
             Some(beside) if beside.link.owns(conn) => beside.link.connected(env, me),
             _ => self.link.connected(env, me),
@@ -241,7 +241,7 @@ impl Uplink {
         if let Some(voter) = self.another(after) {
             let mut link = Link::new(voter);
             link.on_tick(env);
-            self.beside = Some(Beside { link, meta: MetaClient::default(), since: now });
+            self.beside = Some(HedgedLink { link, meta: MetaClient::default(), since: now });
         }
     }
 
@@ -263,7 +263,7 @@ impl Uplink {
 
     /// Gives the other voter what may be done twice and is not answered.
     fn ask_beside(&mut self, env: &mut dyn Env) {
-        let Some(Beside { link, meta, .. }) = &mut self.beside else { return };
+        let Some(HedgedLink { link, meta, .. }) = &mut self.beside else { return };
         let Some(conn) = link.ready() else { return };
         for (ticket, request) in &self.sent {
             let Repeat::Harmless(request) = request else { continue };
@@ -326,13 +326,13 @@ impl Uplink {
     }
 
     /// A frame arrived.
-    pub fn frame(&mut self, env: &mut dyn Env, me: &Me, conn: ConnId, frame: &Frame) {
+    pub fn frame(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId, frame: &Frame) {
         if let Some(beside) = self.beside.as_mut().filter(|beside| beside.link.owns(conn)) {
             match beside.link.frame(env, me, frame) {
                 Linked::Up if !self.link.is_up() => self.change_over(env),
                 Linked::Up => self.ask_beside(env),
                 Linked::Message(msg) => {
-                    if let Told::Reply(ticket, reply) = beside.meta.take(msg) {
+                    if let MetaEvent::Reply(ticket, reply) = beside.meta.take(msg) {
                         self.beside_answers(ticket, reply);
                     }
                 }
@@ -367,17 +367,17 @@ impl Uplink {
 
     fn on_message(&mut self, env: &mut dyn Env, msg: ControlMsg) {
         match self.meta.take(msg) {
-            Told::Reply(ticket, reply) if self.sent.remove(&ticket).is_some() => {
+            MetaEvent::Reply(ticket, reply) if self.sent.remove(&ticket).is_some() => {
                 self.out.push(UplinkOut::Reply(ticket, reply));
             }
-            Told::Part => self.snapshot_at = env.now(),
-            Told::Snapshot(revision, items) => {
+            MetaEvent::Part => self.snapshot_at = env.now(),
+            MetaEvent::Snapshot(revision, items) => {
                 self.snapshot_at = env.now();
                 self.out.push(UplinkOut::Snapshot(revision, items));
             }
-            Told::Changes(revision, changes) => self.out.push(UplinkOut::Changes(revision, changes)),
+            MetaEvent::Changes(revision, changes) => self.out.push(UplinkOut::Changes(revision, changes)),
             // Another voter, or this one when it has caught up.
-            Told::Stale | Told::Broken => self.link.drop_connection(env),
+            MetaEvent::Stale | MetaEvent::Broken => self.link.drop_connection(env),
             _ => {}
         }
     }

@@ -8,7 +8,7 @@
 //! *Limit:* planning goes over all keys in one step of the control core. No restored placement group serves at that time.
 
 use super::Backup;
-use super::merge::{Merged, text};
+use super::merge::{Merged, record_json};
 use super::restore::{NOT_TAKEN, combine, far_above, is_below};
 use crate::copies::MetaCopy;
 use crate::date::date;
@@ -93,7 +93,7 @@ impl Catalogue {
             // The slices have answered with the records of before in mind.
             txn.writes.push(Write::DeletePrefix { prefix: HELD.into() });
         }
-        txn.writes.push(Write::Put { key: RESTORED.into(), value: text(&restored), lease: None });
+        txn.writes.push(Write::Put { key: RESTORED.into(), value: record_json(&restored), lease: None });
         Some(MetaRequest::Txn { compares: txn.compares, writes: txn.writes })
     }
 
@@ -137,7 +137,7 @@ impl Catalogue {
         txn.change(
             key::NEXT_ID,
             revisions.get(key::NEXT_ID),
-            Some(text(&NextId { pool: next.pool, image: next.image })),
+            Some(record_json(&NextId { pool: next.pool, image: next.image })),
         );
 
         let made = date(self.backup.at_ms);
@@ -167,7 +167,7 @@ fn keep_registered(view: &View, now: &Backup, keys: &mut BTreeMap<String, String
             let Some(mut record) = now.get::<DiskRecord>(&disk) else { continue };
             let known = keys.get(&disk).and_then(|value| serde_json::from_str::<DiskRecord>(value).ok());
             record.retired = record.retired.or(known.and_then(|known| known.retired));
-            keys.insert(disk, text(&record));
+            keys.insert(disk, record_json(&record));
         }
     }
 }

@@ -3,8 +3,8 @@
 //! A snapshot that was removed must not come back from an older backup, as its blocks may be gone. So the disks note which ones
 //! they have left out, and only those are taken from an older file.
 
-use super::merge::text;
-use super::{Backup, LEFT_OUT, LeftOut};
+use super::merge::record_json;
+use super::{Backup, LEFT_OUT, OmittedRecords};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ pub(super) fn left_out(backup: &Backup) -> BTreeSet<Spare> {
     let unreadable = backup.below(layers::SNAPSHOTS).filter(|(key, _)| backup.get::<Snapshot>(key).is_none());
     let unreadable = unreadable.filter_map(|(key, _)| layers::parse_snapshot_key(key));
     let mut all: BTreeSet<Spare> = unreadable.map(|(image, layer)| (image, Some(layer))).collect();
-    for LeftOut { image, snapshots, options } in backup.all(LEFT_OUT) {
+    for OmittedRecords { image, snapshots, options } in backup.all(LEFT_OUT) {
         all.extend(options.then_some((image, None)));
         all.extend(snapshots.into_iter().scan(0, |layer: &mut u32, step| {
             *layer = layer.checked_add(step)?;
@@ -36,21 +36,22 @@ pub(super) fn left_out(backup: &Backup) -> BTreeSet<Spare> {
 }
 
 /// Notes in `keys` what they still lack of the records that `source` lacks.
-pub(super) fn carry_over(source: &Backup, keys: &mut BTreeMap<String, String>) -> Vec<LeftOut> {
+pub(super) fn carry_over(source: &Backup, keys: &mut BTreeMap<String, String>) -> Vec<OmittedRecords> {
     let mut missing = left_out(source);
     missing.retain(|spare| !keys.contains_key(&key_of_spare(*spare)));
     write_left_out(missing, keys)
 }
 
-fn write_left_out(missing: BTreeSet<Spare>, keys: &mut BTreeMap<String, String>) -> Vec<LeftOut> {
-    let mut pages: BTreeMap<String, (LeftOut, u32)> = BTreeMap::new();
+fn write_left_out(missing: BTreeSet<Spare>, keys: &mut BTreeMap<String, String>) -> Vec<OmittedRecords> {
+    let mut pages: BTreeMap<String, (OmittedRecords, u32)> = BTreeMap::new();
     for (image, layer) in missing {
         let key = format!("{}/{}", key_of(LEFT_OUT, image), layer.unwrap_or_default().0 / PAGE_LAYERS);
-        let (page, last) = pages.entry(key).or_insert((LeftOut { image, ..LeftOut::default() }, 0));
+        let (page, last) =
+            pages.entry(key).or_insert((OmittedRecords { image, ..OmittedRecords::default() }, 0));
         page.options |= layer.is_none();
         page.snapshots.extend(layer.map(|layer| layer.0 - std::mem::replace(last, layer.0)));
     }
-    keys.extend(pages.iter().map(|(key, (page, _))| (key.clone(), text(page))));
+    keys.extend(pages.iter().map(|(key, (page, _))| (key.clone(), record_json(page))));
     pages.into_values().map(|(page, _)| page).collect()
 }
 

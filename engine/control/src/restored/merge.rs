@@ -4,10 +4,10 @@
 //! cannot know: records that found no room in a catalogue, or that somebody has deleted or overwritten by hand. An image that
 //! was removed between the two has been erased. It comes back only where a person's file asks for it, and then as damaged.
 
-use super::LeftOut;
+use super::OmittedRecords;
 use super::layers::{Spare, carry_over, left_out};
 use super::{Backup, LEFT_OUT};
-pub(crate) use meta::restored::text;
+pub(crate) use meta::restored::record_json;
 use placement::layers::{self, ImageOptions, Layers, Lineage, Snapshot, Stage, key_of};
 use placement::restored::{Damage, Doubt, Known};
 use placement::{Image, ImageState, Pool, files, key};
@@ -35,7 +35,7 @@ pub(super) struct Merged {
     pub keys: BTreeMap<String, String>,
     pub pools: Vec<Pool>,
     pub images: Vec<Image>,
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<OmittedRecords>,
     pub doubts: BTreeMap<ImageId, Doubt>,
 }
 
@@ -197,22 +197,25 @@ impl Records {
     fn write(self, id: ImageId, merged: &mut Merged) {
         let keys = &mut merged.keys;
         for snapshot in self.snapshots.values() {
-            keys.insert(snapshot.key(), text(snapshot));
+            keys.insert(snapshot.key(), record_json(snapshot));
             // What an import has set aside has a slash in its name, and must not be opened.
             if !snapshot.hidden && !snapshot.name.contains('/') {
-                keys.insert(layers::snapshot_name_key(id, &snapshot.name), text(&snapshot.lineage.layer));
+                keys.insert(
+                    layers::snapshot_name_key(id, &snapshot.name),
+                    record_json(&snapshot.lineage.layer),
+                );
             }
         }
         if let Some(mut record) = self.layers {
             record.snapshots = self.snapshots.len() as u32;
             record.former_name.take_if(|_| self.image.is_some());
-            keys.insert(key_of(layers::LAYERS, id), text(&record));
+            keys.insert(key_of(layers::LAYERS, id), record_json(&record));
         }
-        keys.extend(self.options.map(|options| (key_of(layers::OPTIONS, id), text(&options))));
-        keys.extend(self.flattening.map(|done| (key_of(layers::FLATTENING, id), text(&done))));
+        keys.extend(self.options.map(|options| (key_of(layers::OPTIONS, id), record_json(&options))));
+        keys.extend(self.flattening.map(|done| (key_of(layers::FLATTENING, id), record_json(&done))));
         if let Some(image) = self.image {
-            keys.insert(key::image(id), text(&image));
-            keys.insert(key::image_name(&image.name), text(&id));
+            keys.insert(key::image(id), record_json(&image));
+            keys.insert(key::image_name(&image.name), record_json(&id));
             merged.doubts.extend(self.doubt.filter(|_| image.damaged.is_none()).map(|doubt| (id, doubt)));
             merged.images.push(image);
         }
@@ -290,8 +293,8 @@ fn add_older(all: &mut BTreeMap<ImageId, Records>, newer: &Backup, older: &Backu
 pub(super) fn merge(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Merged {
     let mut merged = Merged { pools: pools(newer, older, wanted), ..Merged::default() };
     for pool in &merged.pools {
-        merged.keys.insert(key::pool(pool.id), text(pool));
-        merged.keys.insert(key::pool_name(&pool.name), text(&pool.id));
+        merged.keys.insert(key::pool(pool.id), record_json(pool));
+        merged.keys.insert(key::pool_name(&pool.name), record_json(&pool.id));
     }
     let mut all = Records::read(newer);
     let recorded: BTreeSet<ImageId> =
@@ -307,7 +310,7 @@ pub(super) fn merge(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Me
             Some(image) => image.name = name,
             None => {
                 taken.insert(name);
-                merged.keys.insert(name_key, text(&id));
+                merged.keys.insert(name_key, record_json(&id));
             }
         }
     }

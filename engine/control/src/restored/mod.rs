@@ -30,8 +30,10 @@ pub use catalogue::Catalogue;
 pub use inventory::Inventories;
 pub(crate) use inventory::{LOOK_MS, held};
 pub use layers::{Spare, spares, without};
-pub(crate) use merge::text;
-pub use meta::restored::{LEFT_OUT, LeftOut, NotYet, Pending, confirm, reads_confirm, unheard};
+pub(crate) use merge::record_json;
+pub use meta::restored::{
+    ConfirmBlocker, LEFT_OUT, OmittedRecords, PendingRestore, confirm, reads_confirm, unheard,
+};
 pub use restore::{RestoredState, restore};
 pub use settle::settle;
 pub use text::BackupError;

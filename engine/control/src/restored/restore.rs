@@ -2,8 +2,8 @@
 //!
 //! What follows from the disks themselves is left out: the nodes say it when they are up (`placement::restored`).
 
-use super::merge::{MERGED, Merged, merge, text};
-use super::{Backup, LeftOut};
+use super::merge::{MERGED, Merged, merge, record_json};
+use super::{Backup, OmittedRecords};
 use consensus::{GROUP_KEY, Group, VOTERS_KEY};
 use meta::txn::access::strictest;
 use placement::access::{self, ACCESS};
@@ -66,7 +66,7 @@ pub struct RestoredState {
     /// The nodes whose disks are expected.
     pub nodes: Vec<Node>,
     /// What is missing from it.
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<OmittedRecords>,
 }
 
 impl RestoredState {
@@ -75,7 +75,7 @@ impl RestoredState {
         let own = self.keys.iter().find(|(key, _)| key == ACCESS).map(|(_, value)| policy_in(value));
         let policy = own.into_iter().chain(least).reduce(strictest)?;
         self.keys.retain(|(key, _)| key != ACCESS);
-        self.keys.push((ACCESS.into(), text(&policy)));
+        self.keys.push((ACCESS.into(), record_json(&policy)));
         self.keys.sort();
         Some(policy)
     }
@@ -104,7 +104,7 @@ pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup,
     merged.keys.extend(spreads.map(|(key, value)| (key.clone(), value.clone())));
     let policies = [newer].into_iter().chain(older).filter_map(|backup| backup.keys.get(ACCESS));
     let policy = policies.map(|value| policy_in(value)).reduce(strictest);
-    merged.keys.extend(policy.map(|policy| (ACCESS.into(), text(&policy))));
+    merged.keys.extend(policy.map(|policy| (ACCESS.into(), record_json(&policy))));
     merged
 }
 
@@ -135,7 +135,7 @@ pub fn restore(
     let Merged { mut keys, pools, images, left_out, doubts } = combine(newer, older, settings, wanted);
 
     let next = far_above(sources().map(Backup::next).fold(Known::default(), Known::max));
-    keys.insert(key::NEXT_ID.into(), text(&next));
+    keys.insert(key::NEXT_ID.into(), record_json(&next));
     let source =
         Source { age: newer.age(), new_images: next.image, file: of_file, taking: None, forked_above: None };
     let mut restored = Restored {
@@ -148,7 +148,7 @@ pub fn restore(
         ..Restored::default()
     };
     restored.add_doubts(doubts);
-    keys.insert(RESTORED.into(), text(&restored));
+    keys.insert(RESTORED.into(), record_json(&restored));
     keys.insert(GROUP_KEY.into(), Group { identity, succeeds: predecessors(belongs, sources()) }.json());
 
     let revision = Revision(sources().map(|backup| backup.revision.0).max().unwrap_or(0) + REVISIONS_GAP);

@@ -137,7 +137,7 @@ impl Backup {
         for _ in 0..5 {
             let said =
                 held(NodeId(1), &self.view(), &self.restored().unwrap(), inventory, catalogue.as_ref());
-            self.keys.insert(held_key(SliceId(1)), merge::text(&said));
+            self.keys.insert(held_key(SliceId(1)), merge::record_json(&said));
             let items = self.items();
             let Some(request) = settle(&self.view(), |key| items.iter().find(|item| item.key == key)) else {
                 break;
@@ -340,7 +340,7 @@ fn a_large_difference_is_written_in_parts_and_what_was_created_meanwhile_stays()
     let id = rebuilt.next().image.0;
     let mut now = rebuilt.image(id, "fresh", 1).with(key::NEXT_ID, json!({"pool": 70_000, "image": id + 1}));
     assert_eq!(now.hear(&newest, 1), 1);
-    assert!(matches!(confirm(&now.view(), true), Err(NotYet::Taking(_))));
+    assert!(matches!(confirm(&now.view(), true), Err(ConfirmBlocker::Taking(_))));
     assert_eq!(now.hear(&middle, 9), 0);
     assert!((2..9).contains(&now.hear(&newest, 9)));
     assert_eq!(now.images(), [newest.images(), vec!["fresh".into()]].concat());
@@ -396,16 +396,16 @@ fn only_data_written_since_the_record_makes_an_image_grow() {
 fn going_on_without_a_host_names_the_placement_groups_that_only_it_may_hold() {
     let mut now = after_restore(5, None, Some(&state(10, 2).image(1, "a", 1).node(1).node(2)));
     now.keys.insert(held_key(SliceId(1)), json!({"node": 1, "epoch": 1, "pgs": {"1": ""}}).to_string());
-    assert_eq!(confirm(&now.view(), false), Err(NotYet::Unheard("2 (h)".into())));
-    assert_eq!(Pending::of(&now.view()).unwrap().unheld, [PgId { pool: POOL, index: 0 }]);
+    assert_eq!(confirm(&now.view(), false), Err(ConfirmBlocker::Unheard("2 (h)".into())));
+    assert_eq!(PendingRestore::of(&now.view()).unwrap().unheld, [PgId { pool: POOL, index: 0 }]);
     let two_copies = now.clone().amend(key::pool(POOL), json!({"copies": 2}));
-    assert!(Pending::of(&two_copies.view()).unwrap().unheld.is_empty());
+    assert!(PendingRestore::of(&two_copies.view()).unwrap().unheld.is_empty());
     now.apply(confirm(&now.view(), true).unwrap().unwrap());
     assert_eq!(now.restored().unwrap().without, [SliceId(2)].into());
 
     // It comes late. The placement group has no record, as it belongs on that very host.
     now.begin(&SliceInventory { pgs: [(POOL, BTreeSet::new())].into(), ..SliceInventory::default() }, None);
     let now = now.with(held_key(SliceId(2)), json!({"node": 2, "epoch": 0, "pgs": {}, "held_back": true}));
-    assert_eq!(confirm(&now.view(), false), Err(NotYet::Late("2 (h)".into())));
+    assert_eq!(confirm(&now.view(), false), Err(ConfirmBlocker::Late("2 (h)".into())));
     assert!(confirm(&now.view(), true).is_ok_and(|step| step.is_some()));
 }

@@ -4,9 +4,9 @@
 
 use super::Server;
 use super::requests::{Scene, json, one_item};
-use super::sight::sees;
+use super::visibility::sees;
 use engine::load::{CoreLoad, Counts, Load};
-use meta::rates::{self, ASK_RATES, IMAGES_REPORTED_MAX, ImageReport, Report};
+use meta::rates::{self, ASK_RATES, IMAGES_REPORTED_MAX, ImageReport, LoadReport};
 use placement::key;
 use reactor::{ConnId, Mono};
 use std::cmp::Reverse;
@@ -85,9 +85,9 @@ fn reported(load: &Load) -> [rates::Counts; 2] {
 }
 
 impl Reader {
-    fn report(&mut self, scene: &Scene<'_>, is_whole: bool) -> Report {
+    fn report(&mut self, scene: &Scene<'_>, is_whole: bool) -> LoadReport {
         let (total, mut images) = (std::mem::take(&mut self.total), std::mem::take(&mut self.images));
-        let empty = Report { node: scene.node, is_whole, ..Report::default() };
+        let empty = LoadReport { node: scene.node, is_whole, ..LoadReport::default() };
         let Some(before) = self.answered_at.replace(scene.now) else { return empty };
         keep_busiest(&mut images, IMAGES_REPORTED_MAX);
         let named = |(id, load): (&ImageId, &Load)| {
@@ -95,7 +95,7 @@ impl Reader {
             Some(ImageReport { id: *id, name: name.to_owned(), pool: pool.to_owned(), load: reported(load) })
         };
         let images = images.iter().filter_map(named).collect();
-        Report { span_ns: Some(scene.now.since(before)), load: reported(&total), images, ..empty }
+        LoadReport { span_ns: Some(scene.now.since(before)), load: reported(&total), images, ..empty }
     }
 }
 

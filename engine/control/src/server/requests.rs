@@ -4,7 +4,7 @@
 //! A restricted key sends no transaction of its own making, but for those that take and give back an image. It sends an *edit*,
 //! which this node plans from its own copy of the keys (`meta::txn::edit`).
 
-use super::sight::{Sight, sees};
+use super::visibility::{Visibility, sees};
 use super::{Server, Session};
 use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
 use crate::mirror::Mirror;
@@ -42,7 +42,7 @@ pub struct Scene<'a> {
 }
 
 /// What is done with the store's answer.
-enum Then {
+enum Continuation {
     /// It is passed on.
     Pass,
     /// The peer gets at most this many of the keys that it sees.
@@ -66,13 +66,13 @@ enum Entry {
 pub(super) struct Call {
     conn: ConnId,
     ticket: u64,
-    then: Then,
+    then: Continuation,
 }
 
 /// What becomes of a request.
 enum Next {
     Answer(MetaReply),
-    Ask(MetaRequest, Then),
+    Ask(MetaRequest, Continuation),
     Deny,
 }
 
@@ -126,11 +126,11 @@ impl Server {
 
     fn judge(&self, scene: &Scene<'_>, session: &Session, request: MetaRequest) -> Next {
         let peer = &session.accepted;
-        let (sight, own_lease) = (Sight::of(peer, scene.view), peer.session().0);
+        let (visibility, own_lease) = (Visibility::of(peer, scene.view), peer.session().0);
         let rights = if let Caller::Key(key) = peer.caller() { Some(&key.rights) } else { None };
         let has_lease = rights.is_some_and(|rights| rights.role == KeyRole::User);
-        match (&request, sight, rights) {
-            (_, Some(Sight::Node), _) => Next::Ask(request, Then::Pass),
+        match (&request, visibility, rights) {
+            (_, Some(Visibility::Node), _) => Next::Ask(request, Continuation::Pass),
             (MetaRequest::Range { prefix, .. }, ..) if prefix == ASK_SECRETS => {
                 self.give_secrets(scene, session)
             }
@@ -151,16 +151,16 @@ impl Server {
                 Next::Answer(one_item(prefix, json(&may), scene.mirror.revision()))
             }
             (MetaRequest::Range { limit, .. }, Some(_), _) => {
-                let then = Then::Filter(*limit);
+                let then = Continuation::Filter(*limit);
                 Next::Ask(request, then)
             }
             // With the caller's limit, `more` would tell of keys that it does not see.
             (MetaRequest::Range { prefix, limit }, None, _) => Next::Ask(
                 MetaRequest::Range { prefix: prefix.clone(), limit: u32::MAX },
-                Then::Filter(*limit),
+                Continuation::Filter(*limit),
             ),
-            (MetaRequest::Txn { writes, .. }, Some(sight), _) => {
-                match writes.iter().all(|one| sight.may_write(one)) {
+            (MetaRequest::Txn { writes, .. }, Some(visibility), _) => {
+                match writes.iter().all(|one| visibility.may_write(one)) {
                     true => self.audited(scene, session, request, None),
                     false => Next::Deny,
                 }
@@ -168,7 +168,7 @@ impl Server {
             (MetaRequest::Txn { compares, writes }, None, Some(rights)) => match writes.as_slice() {
                 [Write::Put { key, value, .. }] if key == ASK_EDIT => {
                     let newest = MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 };
-                    Next::Ask(newest, Then::Plan(value.clone()))
+                    Next::Ask(newest, Continuation::Plan(value.clone()))
                 }
                 _ if rights::may_hold(scene.view, rights, peer.session(), compares, writes) => {
                     self.audited(scene, session, request, None)
@@ -177,15 +177,15 @@ impl Server {
             },
             (MetaRequest::ChangeVoters { .. } | MetaRequest::CancelVoters, Some(_), _) => {
                 self.note(scene, session, "asked to change", "the metadata voters");
-                Next::Ask(request, Then::Pass)
+                Next::Ask(request, Continuation::Pass)
             }
             (
                 MetaRequest::LeaseKeep { lease, ttl_ms: ..=LEASE_MAX_MS }
                 | MetaRequest::LeaseRevoke { lease },
                 None,
                 _,
-            ) if has_lease && *lease == own_lease => Next::Ask(request, Then::Pass),
-            (_, Some(_), _) | (MetaRequest::Voters, ..) => Next::Ask(request, Then::Pass),
+            ) if has_lease && *lease == own_lease => Next::Ask(request, Continuation::Pass),
+            (_, Some(_), _) | (MetaRequest::Voters, ..) => Next::Ask(request, Continuation::Pass),
             _ => Next::Deny,
         }
     }
@@ -209,10 +209,10 @@ impl Server {
                 let writes = writes.iter().cloned().chain([entry.clone()]).collect();
                 Next::Ask(
                     MetaRequest::Txn { compares: compares.clone(), writes },
-                    Then::Commit(Entry::Inside(entry, bare), done),
+                    Continuation::Commit(Entry::Inside(entry, bare), done),
                 )
             }
-            None => Next::Ask(bare, Then::Commit(Entry::None, done)),
+            None => Next::Ask(bare, Continuation::Commit(Entry::None, done)),
         }
     }
 
@@ -242,7 +242,10 @@ impl Server {
             audit::note(&session.actor(), "got", "the cluster's secret", scene.wall.0, self.place(scene));
         let done = one_item(ASK_SECRETS, json(secrets), scene.mirror.revision());
         let txn = |writes| MetaRequest::Txn { compares: Vec::new(), writes };
-        Next::Ask(txn(vec![entry.clone()]), Then::Commit(Entry::Inside(entry, txn(Vec::new())), Some(done)))
+        Next::Ask(
+            txn(vec![entry.clone()]),
+            Continuation::Commit(Entry::Inside(entry, txn(Vec::new())), Some(done)),
+        )
     }
 
     fn callers(&self, scene: &Scene<'_>) -> MetaReply {
@@ -321,10 +324,10 @@ impl Server {
         let peer = &session.accepted;
         // Rights go by the node's copy, which has to know the images that the answer speaks of.
         let (needed, wait_ms) = match (&call.then, &reply) {
-            (Then::Filter(_), MetaReply::Range { items, .. }) if peer.caller().is_restricted() => {
+            (Continuation::Filter(_), MetaReply::Range { items, .. }) if peer.caller().is_restricted() => {
                 (items.iter().map(|item| item.mod_revision).max(), RANGE_WAIT_MS)
             }
-            (Then::Plan(_), MetaReply::Range { revision, .. }) => (Some(*revision), EDIT_WAIT_MS),
+            (Continuation::Plan(_), MetaReply::Range { revision, .. }) => (Some(*revision), EDIT_WAIT_MS),
             _ => (None, 0),
         };
         let lags = needed.is_some_and(|needed| scene.mirror.revision() < needed || !scene.mirror.is_ready());
@@ -332,7 +335,9 @@ impl Server {
             return self.waiting.push((call, reply, since));
         }
         let next = match (call.then, reply, peer.caller()) {
-            (Then::Plan(json), MetaReply::Range { .. }, Caller::Key(key)) if scene.mirror.is_ready() => {
+            (Continuation::Plan(json), MetaReply::Range { .. }, Caller::Key(key))
+                if scene.mirror.is_ready() =>
+            {
                 let answer = edit::answer(scene.mirror, scene.view, &key.rights, &json, scene.wall.0);
                 let refusal = serde_json::from_str::<Result<IgnoredAny, AdminError>>(&answer.reply);
                 let is_denied = matches!(refusal, Ok(Err(AdminError::Denied { .. })));
@@ -347,9 +352,9 @@ impl Server {
                 next
             }
             // Nothing has been done, whatever became of the read.
-            (Then::Plan(_), ..) => Next::Answer(MetaReply::failed(Status::NotActive)),
-            (Then::Filter(_), ..) if lags => Next::Answer(MetaReply::failed(Status::NotActive)),
-            (Then::Filter(limit), MetaReply::Range { revision, mut items, mut more }, caller) => {
+            (Continuation::Plan(_), ..) => Next::Answer(MetaReply::failed(Status::NotActive)),
+            (Continuation::Filter(_), ..) if lags => Next::Answer(MetaReply::failed(Status::NotActive)),
+            (Continuation::Filter(limit), MetaReply::Range { revision, mut items, mut more }, caller) => {
                 items.retain(|item| sees(peer, scene.view, &item.key));
                 if caller.is_restricted() {
                     more |= items.len() > limit as usize;
@@ -357,12 +362,12 @@ impl Server {
                 }
                 Next::Answer(MetaReply::Range { revision, items, more })
             }
-            (Then::Commit(Entry::Inside(entry, bare), done), MetaReply::Failed { status }, _)
+            (Continuation::Commit(Entry::Inside(entry, bare), done), MetaReply::Failed { status }, _)
                 if matches!(Status::from_u8(status), Status::NoSpace | Status::Invalid) =>
             {
-                Next::Ask(bare, Then::Commit(Entry::After(entry), done))
+                Next::Ask(bare, Continuation::Commit(Entry::After(entry), done))
             }
-            (Then::Commit(entry, done), MetaReply::Applied { revision }, _) => {
+            (Continuation::Commit(entry, done), MetaReply::Applied { revision }, _) => {
                 if let Entry::After(entry) = entry {
                     self.notes.get_mut().push(entry);
                 }

@@ -200,7 +200,7 @@ fn pgs_that_aim_at_the_dead_one_of_two_hosts_serve_where_they_are_until_it_is_re
     world.expire(2);
 
     assert!(world.out_after(&mut Reconciler::default(), 700).is_empty());
-    assert_eq!(nodes::out_waits(&world.view), Some(nodes::OutWaits::ManyDown));
+    assert_eq!(nodes::mark_out_blocker(&world.view), Some(nodes::MarkOutBlocker::ManyDown));
     assert_eq!(world.primaries_of(1), PGS as usize);
     assert!(world.records().values().any(|entry| !entry.record.is_whole(1)));
 

@@ -1,7 +1,7 @@
 //! Metadata that was restored is older than the disks.
 
 use super::*;
-use engine_control::restored::{NotYet, confirm, settle, unheard};
+use engine_control::restored::{ConfirmBlocker, confirm, settle, unheard};
 use placement::restored::{Held, HeldImage, HeldShards, Known, PgSet, RESTORED, Restored, held_key};
 use placement::{Image, NextId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -221,6 +221,6 @@ fn shards_without_a_record_of_their_pool_are_not_guessed_at_and_not_erased_unask
     let mut world = restored();
     hear_shards(&mut world, PoolId(3), &[(10, 0), (20, 1), (30, 2)]);
     assert_eq!((world.view.pools().len(), world.view.pgs().len()), (1, PGS as usize));
-    assert_eq!(confirm(&world.view, false), Err(NotYet::NoPool("3".into())));
+    assert_eq!(confirm(&world.view, false), Err(ConfirmBlocker::NoPool("3".into())));
     assert!(matches!(confirm(&world.view, true), Ok(Some(_))));
 }

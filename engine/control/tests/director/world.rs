@@ -3,7 +3,7 @@
 
 use engine_control::Planted;
 use engine_control::director::decide::{PgRequest, finish_hand_over, fulfil};
-use engine_control::director::gone::Gone;
+use engine_control::director::gone::RetiredSlices;
 use engine_control::director::{Director, Plan, put_record};
 use engine_control::view::{PgEntry, View};
 use placement::{Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key};
@@ -178,7 +178,7 @@ impl World {
             let is_lost = |slice: &&SliceId| !new.in_sync.contains(slice) && slice.0 / 10 != self.gone_back;
             let lost: Vec<_> = old.in_sync.iter().filter(is_lost).collect();
             let scheme = self.view.scheme(pg.pool);
-            if !lost.is_empty() && Gone::of(&self.view).may_go_on_without(scheme, old) {
+            if !lost.is_empty() && RetiredSlices::of(&self.view).may_go_on_without(scheme, old) {
                 let may_act = old.primary_session.is_some() && scheme.code().is_none();
                 assert!(old.primary.is_none() && !may_act, "{pg}: {old:?} -> {new:?}");
                 continue;

@@ -9,8 +9,8 @@ use crate::v3::{DOT_DOT_COOKIE, NANOSECONDS_PER_SECOND, TIME_RESOLUTION};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
 use files_protocol::{
-    Attr, Body, Changes, FILE_BYTES_MAX, Handle, IO_BYTES_MAX, Inode, Kind, LEASE_S, LINKS_MAX,
-    NAME_BYTES_MAX, Op, Space, Time, When,
+    Attr, AttrChanges, Body, FILE_BYTES_MAX, FileKind, Handle, IO_BYTES_MAX, Inode, LEASE_S, LINKS_MAX,
+    NAME_BYTES_MAX, Op, SetTime, SpaceUsage, Time,
 };
 use wire::ImageId;
 
@@ -78,7 +78,7 @@ const fn span(first: u32, last: u32) -> Bitmap {
 
 const WRITE_ONLY: Bitmap = 1 << TIME_ACCESS_SET | 1 << TIME_MODIFY_SET;
 const SETTABLE: Bitmap = 1 << SIZE | 1 << MODE | span(OWNER, OWNER_GROUP) | WRITE_ONLY;
-/// The attributes whose values come from `Op::Space`.
+/// The attributes whose values come from `Op::SpaceUsage`.
 const SPACE_ATTRS: Bitmap = span(FILES_AVAIL, FILES_TOTAL) | span(SPACE_AVAIL, SPACE_TOTAL);
 const SUPPORTED: Bitmap = span(SUPPORTED_ATTRS, RDATTR_ERROR)
     | 1 << ACLSUPPORT
@@ -96,7 +96,7 @@ const PSEUDO_IMAGE: ImageId = ImageId(u64::MAX);
 /// The attributes that a client wants to set.
 #[derive(Default)]
 pub(super) struct NewAttrs {
-    pub(super) changes: Changes,
+    pub(super) changes: AttrChanges,
     pub(super) bitmap: Bitmap,
 }
 
@@ -136,16 +136,16 @@ fn read_owner(values: &mut Reader) -> Result<u32, Status> {
     }
 }
 
-fn read_settime4(values: &mut Reader) -> Result<When, Status> {
+fn read_settime4(values: &mut Reader) -> Result<SetTime, Status> {
     match values.u32()? {
-        SET_TO_SERVER_TIME4 => Ok(When::Now),
+        SET_TO_SERVER_TIME4 => Ok(SetTime::Now),
         SET_TO_CLIENT_TIME4 => {
             let seconds = values.u64()? as i64;
             let nanoseconds = values.u32()?;
             if nanoseconds >= NANOSECONDS_PER_SECOND {
                 return Err(Status::INVAL);
             }
-            Ok(When::At(Time::new(seconds, nanoseconds)))
+            Ok(SetTime::At(Time::new(seconds, nanoseconds)))
         }
         _ => Err(Status::BADXDR),
     }
@@ -163,7 +163,7 @@ pub(super) fn read_new_attrs(args: &mut Reader<'_>) -> Result<NewAttrs, Status> 
     }
 
     let has = |attribute: u32| bitmap & (1 << attribute) != 0;
-    let mut changes = Changes::default();
+    let mut changes = AttrChanges::default();
     if has(SIZE) {
         changes.size = Some(values.u64()?);
     }
@@ -193,7 +193,7 @@ pub(super) fn read_new_attrs(args: &mut Reader<'_>) -> Result<NewAttrs, Status> 
 pub(super) fn synthetic_directory(image: ImageId, time: Time) -> Attr {
     Attr {
         handle: Handle::root(image),
-        kind: Kind::Directory,
+        kind: FileKind::Directory,
         mode: 0o555,
         links: 2,
         uid: ROOT,
@@ -227,11 +227,17 @@ impl Writer {
         self.u64(seconds as u64).u32(nanoseconds)
     }
 
-    pub(super) fn fattr4(&mut self, requested: Bitmap, attr: &Attr, space: &Space, format: HandleFormat) {
+    pub(super) fn fattr4(
+        &mut self,
+        requested: Bitmap,
+        attr: &Attr,
+        space: &SpaceUsage,
+        format: HandleFormat,
+    ) {
         self.bitmap4(requested).length_prefixed(|out| out.attr_values(requested, attr, space, format));
     }
 
-    fn attr_values(&mut self, requested: Bitmap, attr: &Attr, space: &Space, format: HandleFormat) {
+    fn attr_values(&mut self, requested: Bitmap, attr: &Attr, space: &SpaceUsage, format: HandleFormat) {
         let mut remaining = requested;
         while remaining != 0 {
             self.attr_value(remaining.trailing_zeros(), attr, space, format);
@@ -241,7 +247,7 @@ impl Writer {
     }
 
     #[inline]
-    fn attr_value(&mut self, attribute: u32, attr: &Attr, space: &Space, format: HandleFormat) {
+    fn attr_value(&mut self, attribute: u32, attr: &Attr, space: &SpaceUsage, format: HandleFormat) {
         let file = attr.handle;
         let is_pseudo_root = file.image == PSEUDO_IMAGE;
 
@@ -260,10 +266,10 @@ impl Writer {
             ACLSUPPORT => self.u32(0),
             FILEHANDLE if is_pseudo_root => self.bytes(handle::PSEUDO_ROOT),
             FILEHANDLE => self.file_handle(file, format),
-            MOUNTED_ON_FILEID if !is_pseudo_root && file.number() == Inode::ROOT.0 => {
+            MOUNTED_ON_FILEID if !is_pseudo_root && file.file_id() == Inode::ROOT.0 => {
                 self.u64(mount_point_id(file.image))
             }
-            FILEID | MOUNTED_ON_FILEID => self.u64(file.number()),
+            FILEID | MOUNTED_ON_FILEID => self.u64(file.file_id()),
             FILES_AVAIL | FILES_FREE => self.u64(space.free_files),
             FILES_TOTAL => self.u64(space.files.saturating_add(space.free_files)),
             MAXFILESIZE => self.u64(FILE_BYTES_MAX),
@@ -324,10 +330,10 @@ impl<H: Host> Compound<'_, H> {
     }
 
     /// The space of the current file system, or zeroes if none of the requested attributes needs it.
-    pub(super) async fn fetch_space(&mut self, requested: Bitmap) -> Result<Space, Status> {
-        let Some(file) = self.require_current()?.file else { return Ok(Space::default()) };
+    pub(super) async fn fetch_space(&mut self, requested: Bitmap) -> Result<SpaceUsage, Status> {
+        let Some(file) = self.require_current()?.file else { return Ok(SpaceUsage::default()) };
         if requested & SPACE_ATTRS == 0 {
-            return Ok(Space::default());
+            return Ok(SpaceUsage::default());
         }
 
         let reply = self.call(file, Op::Space).await?;

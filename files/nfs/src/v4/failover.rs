@@ -64,12 +64,12 @@ impl<'a, H: Host> Compound<'a, H> {
         target: &mut LeasedFile<'a, H>,
         kind: ChangeKind,
     ) -> Result<Option<Reply>, Status> {
-        target.fs.credentials.once = None;
+        target.fs.credentials.idempotency_key = None;
         let request = self.request.ok_or(Status::SERVERFAULT)?;
         let key = request.idempotency_key(self.op_index, kind);
 
         let reply = target.fs.call(Handle::root(target.file.image), Op::Cancel(key)).await?;
-        if reply.body != Body::Made(true) {
+        if reply.body != Body::Applied(true) {
             return Ok(None);
         }
 

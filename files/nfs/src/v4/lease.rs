@@ -49,14 +49,12 @@ impl LeaseTask {
 
 impl<H: Host> Server<H> {
     /// Tasks must be started in this order, and before any request that arrives later.
-    // RENAME: next_lease_task
-    pub fn next_chore(&self) -> Option<LeaseTask> {
+    pub fn next_lease_task(&self) -> Option<LeaseTask> {
         self.state.borrow_mut().tasks.pop_front()
     }
 
     /// Runs a task. This waits for as long as the file system has no leader.
-    // RENAME: run_lease_task
-    pub async fn do_chore(&self, task: LeaseTask) {
+    pub async fn run_lease_task(&self, task: LeaseTask) {
         let files = self.host.files();
         let root = Handle::root(task.image);
         let credentials = task.credentials();
@@ -251,7 +249,8 @@ impl<'a, H: Host> Compound<'a, H> {
 
     /// Gives the next call for `target` the key of a change of the current operation.
     pub(super) fn assign_idempotency_key(&self, target: &mut LeasedFile<H>, kind: ChangeKind) {
-        target.fs.credentials.once = self.request.map(|request| request.idempotency_key(self.op_index, kind));
+        target.fs.credentials.idempotency_key =
+            self.request.map(|request| request.idempotency_key(self.op_index, kind));
     }
 
     /// Sends an operation to the leader in such a way that a change is executed at most once.
@@ -260,7 +259,7 @@ impl<'a, H: Host> Compound<'a, H> {
         target: &mut LeasedFile<'a, H>,
         op: Op,
     ) -> Result<Reply, Status> {
-        target.fs.credentials.once = None;
+        target.fs.credentials.idempotency_key = None;
         if is_non_idempotent(&op) {
             let kind = if matches!(op, Op::Create(_)) { ChangeKind::Create } else { ChangeKind::Modify };
             // On a dead session only a change that was executed goes on, so that the leader merely repeats its reply.

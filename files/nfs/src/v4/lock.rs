@@ -103,7 +103,7 @@ impl<'a, H: Host> Compound<'a, H> {
     ) -> Result<(), Status> {
         // Nobody writes in a snapshot, so no lock there ever conflicts.
         if target.file.snapshot.is_some() {
-            return if op.changes() { Err(Status::ROFS) } else { Ok(()) };
+            return if op.is_write() { Err(Status::ROFS) } else { Ok(()) };
         }
 
         let Body::Conflict(held) = self.call_leased(target, op).await?.body else { return Ok(()) };

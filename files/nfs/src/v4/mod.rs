@@ -167,9 +167,9 @@ pub(crate) async fn answer_compound<H: Host>(
     let op_count = args.u32()?;
 
     let results_offset = out.size();
-    let status_mark = out.gap();
+    let status_mark = out.reserve_word();
     out.bytes(tag);
-    let count_mark = out.gap();
+    let count_mark = out.reserve_word();
     let first_result = out.mark();
 
     let mut compound = Compound {
@@ -230,7 +230,7 @@ impl<'a, H: Host> Compound<'a, H> {
                 return status;
             }
         };
-        let status_mark = out.u32(opcode).gap();
+        let status_mark = out.u32(opcode).reserve_word();
         let body = out.mark();
 
         let mut status = match self.execute(opcode, args, out).await {

@@ -9,7 +9,8 @@ use crate::v3::{COOKIE_VERIFIER, DOT_COOKIE, DOT_DOT_COOKIE};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, SMALL_REPLY_BYTES, Status, handle, rpc};
 use files_protocol::{
-    Attr, Body, Create, ENTRIES_MAX, Entry, Handle, Kind, Op, Removal, Renaming, Space, Stamp, Time,
+    Attr, Body, ChangeStamp, Create, ENTRIES_MAX, Entry, FileKind, Handle, Op, RemoveMode, RenameMode,
+    SpaceUsage, Time,
 };
 
 // enum secinfo_style4
@@ -42,7 +43,7 @@ pub(super) struct ChangeInfo {
 }
 
 impl ChangeInfo {
-    fn new(before: Option<Stamp>, after: &Attr) -> Self {
+    fn new(before: Option<ChangeStamp>, after: &Attr) -> Self {
         Self {
             atomic: before.is_some(),
             before: before.map_or(after.ctime, |stamp| stamp.ctime),
@@ -109,7 +110,7 @@ impl<H: Host> Compound<'_, H> {
 
         let reply = match self.call(directory, Op::Lookup { name }).await {
             Ok(reply) => reply,
-            Err(Status::NOTDIR) if self.fetch_attr().await?.kind == Kind::Symlink => {
+            Err(Status::NOTDIR) if self.fetch_attr().await?.kind == FileKind::Symlink => {
                 return Err(Status::SYMLINK);
             }
             Err(status) => return Err(status),
@@ -175,7 +176,7 @@ impl<H: Host> Compound<'_, H> {
     pub(super) async fn access(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let requested = args.u32()?;
         let Some(file) = self.require_current()?.file else {
-            out.u32(requested & supported_access(Kind::Directory))
+            out.u32(requested & supported_access(FileKind::Directory))
                 .u32(requested & (ACCESS_READ | ACCESS_LOOKUP));
             return Ok(());
         };
@@ -215,7 +216,7 @@ impl<H: Host> Compound<'_, H> {
             Some(directory) => {
                 let entry_bytes = self.usual_entry_bytes(directory, requested, &space);
                 let limit = ((max_bytes / entry_bytes) as u32).clamp(1, ENTRIES_MAX);
-                self.call(directory, Op::List { cookie, most: limit }).await?.body
+                self.call(directory, Op::List { cookie, limit: limit }).await?.body
             }
             None => {
                 // Each file system has its own format of handles, which only its leader knows. Clients then look the name up.
@@ -234,7 +235,7 @@ impl<H: Host> Compound<'_, H> {
     }
 
     /// Estimates the size of an entry with these attributes, which decides how many entries the leader is asked for.
-    fn usual_entry_bytes(&self, directory: Handle, requested: Bitmap, space: &Space) -> usize {
+    fn usual_entry_bytes(&self, directory: Handle, requested: Bitmap, space: &SpaceUsage) -> usize {
         let attr = synthetic_directory(directory.image, Time(0));
         let mut sample = Writer::new();
         sample.fattr4(requested, &attr, space, self.caller.handle_format.get());
@@ -259,15 +260,15 @@ impl<H: Host> Compound<'_, H> {
     pub(super) async fn create(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let directory = self.current_file_or(Status::ROFS)?;
 
-        let kind = Kind::from_number(args.u32()?).ok_or(Status::BADTYPE)?;
+        let kind = FileKind::from_number(args.u32()?).ok_or(Status::BADTYPE)?;
         let mut target = Vec::new();
         let mut device = (0, 0);
         match kind {
             // Regular files are created by OPEN.
-            Kind::File => return Err(Status::BADTYPE),
-            Kind::Symlink => target = checked_target(args.bytes()?)?,
-            Kind::BlockDevice | Kind::CharDevice => device = (args.u32()?, args.u32()?),
-            Kind::Directory | Kind::Socket | Kind::Fifo => {}
+            FileKind::File => return Err(Status::BADTYPE),
+            FileKind::Symlink => target = checked_target(args.bytes()?)?,
+            FileKind::BlockDevice | FileKind::CharDevice => device = (args.u32()?, args.u32()?),
+            FileKind::Directory | FileKind::Socket | FileKind::Fifo => {}
         }
         let name = read_name(args)?;
         let attrs = read_new_attrs(args)?;
@@ -299,7 +300,7 @@ impl<H: Host> Compound<'_, H> {
         let name = read_name(args)?;
         let directory = self.current_file_or(Status::ROFS)?;
 
-        let reply = self.call(directory, Op::Remove { name, what: Removal::Any }).await?;
+        let reply = self.call(directory, Op::Remove { name, mode: RemoveMode::Any }).await?;
         ChangeInfo::new(reply.before, &reply.attr).write(out);
         self.cache_attr(reply.attr);
         Ok(())
@@ -312,7 +313,7 @@ impl<H: Host> Compound<'_, H> {
         let target_directory = self.current_file_or(Status::ROFS)?;
         let source_directory = in_same_file_system(saved, target_directory)?;
 
-        let op = Op::Rename { name, to: target_directory, to_name, how: Renaming::Replace };
+        let op = Op::Rename { name, to: target_directory, to_name, mode: RenameMode::Replace };
         let reply = self.call(source_directory, op).await?;
 
         let (target_before, target_after) = reply.target.unwrap_or((reply.before, reply.attr));

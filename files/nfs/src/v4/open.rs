@@ -13,7 +13,7 @@ use super::{Compound, FileContext, NFS4_OPAQUE_LIMIT};
 use crate::caller::{ACCESS_EXECUTE, ACCESS_READ, new_file};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
-use files_protocol::{Attr, Changes, Create, Existing, Handle, Kind, Op, Share, Time, When};
+use files_protocol::{Attr, AttrChanges, Create, FileKind, Handle, IfExists, Op, SetTime, Share, Time};
 
 // The low byte of `share_access` is the access itself, and the next one says which delegation the client wants.
 const SHARE_ACCESS_MASK: u32 = 0x00ff;
@@ -62,7 +62,7 @@ enum OpenClaim {
 
 /// A `createhow4`.
 struct CreateHow {
-    existing: Existing,
+    existing: IfExists,
     attrs: NewAttrs,
 }
 
@@ -97,9 +97,9 @@ fn read_share(args: &mut Reader<'_>) -> Result<ShareArgs, Status> {
 fn read_create_how(args: &mut Reader<'_>) -> Result<CreateHow, Status> {
     let mode = args.u32()?;
     let existing = match mode {
-        UNCHECKED4 => Existing::Use,
-        GUARDED4 => Existing::Refuse,
-        EXCLUSIVE4 | EXCLUSIVE4_1 => Existing::Verifier(args.u64()?),
+        UNCHECKED4 => IfExists::Use,
+        GUARDED4 => IfExists::Refuse,
+        EXCLUSIVE4 | EXCLUSIVE4_1 => IfExists::Verifier(args.u64()?),
         _ => return Err(Status::BADXDR),
     };
 
@@ -141,10 +141,10 @@ fn write_open_result(change: &ChangeInfo, attrs_set: Bitmap, wanted_delegation: 
     };
 }
 
-fn check_regular_file(kind: Kind) -> Result<(), Status> {
+fn check_regular_file(kind: FileKind) -> Result<(), Status> {
     match kind {
-        Kind::File => Ok(()),
-        Kind::Directory => Err(Status::ISDIR),
+        FileKind::File => Ok(()),
+        FileKind::Directory => Err(Status::ISDIR),
         // Linux reacts to this status by looking the name up, which is right for special files too.
         _ => Err(Status::SYMLINK),
     }
@@ -222,7 +222,7 @@ impl<'a, H: Host> Compound<'a, H> {
         }
 
         // POSIX wants a new time for an empty file, too, and clients leave that to the server.
-        let changes = Changes { size: Some(0), mtime: Some(When::Now), ..Changes::default() };
+        let changes = AttrChanges { size: Some(0), mtime: Some(SetTime::Now), ..AttrChanges::default() };
         let reply = self.call_leased(target, Op::SetAttr { changes, ctime: None }).await?;
         self.cache_attr(reply.attr);
         Ok(())
@@ -293,9 +293,9 @@ impl<'a, H: Host> Compound<'a, H> {
         let mut target = self.ensure_lease(self.current_file_or(Status::ROFS)?).await?;
 
         // The leader must not use an existing file, which has to pass the checks of an open before it is truncated.
-        let may_exist = how.existing == Existing::Use;
-        let existing = if may_exist { Existing::Refuse } else { how.existing };
-        let create = Create { existing, open: true, ..new_file(&name, Kind::File, how.attrs.changes) };
+        let may_exist = how.existing == IfExists::Use;
+        let existing = if may_exist { IfExists::Refuse } else { how.existing };
+        let create = Create { existing, open: true, ..new_file(&name, FileKind::File, how.attrs.changes) };
 
         let reply = match self.call_leased(&mut target, Op::Create(create)).await {
             Err(status @ (Status::EXIST | Status::ACCESS | Status::ROFS | Status::NOSPC | Status::DQUOT))

@@ -57,7 +57,7 @@ impl StateTable {
             .pending_opens
             .values()
             .filter(|open| open.clientid == clientid)
-            .filter(|open| open.file.image == file.image && open.file.number() == file.number())
+            .filter(|open| open.file.image == file.image && open.file.file_id() == file.file_id())
             .map(|open| open.share);
 
         granted.chain(pending).reduce(Share::union)
@@ -182,7 +182,7 @@ impl<'a, H: Host> Compound<'a, H> {
         if let Some(task) = task
             && held.deny != OPEN4_SHARE_DENY_NONE
         {
-            Box::pin(self.caller.server.do_chore(task)).await;
+            Box::pin(self.caller.server.run_lease_task(task)).await;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Whether a key may make an edit. That is checked twice: by what the edit says that it needs, before anything is planned, and by
 //! the keys that its transaction writes, whatever the edit is.
 
-use super::{Edit, Purpose, SENDING};
+use super::{Edit, SENDING, SnapshotPurpose};
 use crate::key::SEND_HISTORY;
 use crate::rights::{image_of_key, reads_ancestors};
 use crate::txn::files::check_image_name;
@@ -104,15 +104,15 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         &mut self,
         image: ImageId,
         name: &str,
-        purpose: &Purpose,
+        purpose: &SnapshotPurpose,
     ) -> Result<(), AdminError> {
         let Err(write_denied) = self.require(image, Right::Write) else { return Ok(()) };
         self.require(image, Right::Read)?;
 
         // A reader gets no name that a person or a schedule may want.
         let has_reserved_name = match purpose {
-            Purpose::Temporary => name.starts_with("export-") || name.starts_with("copy-"),
-            Purpose::Send { .. } => {
+            SnapshotPurpose::Temporary => name.starts_with("export-") || name.starts_with("copy-"),
+            SnapshotPurpose::Send { .. } => {
                 self.require_send(image)?;
                 name.starts_with("send-")
             }

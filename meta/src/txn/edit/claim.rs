@@ -17,13 +17,11 @@ use wire::{HoldNumber, ImageId, Layer};
 pub(in crate::txn) const NOUN: &str = "claim of this import on image";
 
 /// The image and its record, as a step leaves them.
-// RENAME: ClaimedImage
-pub type Claimed = (Image, Receiving);
+pub type ClaimedImage = (Image, Receiving);
 
 /// What `image send` says of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: SendInfo
-pub struct Sent {
+pub struct SendInfo {
     /// See `Snapshot::sent_from`.
     pub source: String,
     /// See `Snapshot::undated`.
@@ -34,8 +32,7 @@ pub struct Sent {
 
 /// The snapshot that a stream brings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-// RENAME: IncomingSnapshot
-pub struct Arrival {
+pub struct IncomingSnapshot {
     /// See `Receiving::stream`.
     pub stream: String,
     pub name: String,
@@ -48,10 +45,10 @@ pub struct Arrival {
     /// When it was taken, milliseconds since 1970.
     pub created_ms: u64,
     /// Set if the stream comes from `image send`.
-    pub sent: Option<Sent>,
+    pub sent: Option<SendInfo>,
 }
 
-impl Arrival {
+impl IncomingSnapshot {
     fn record(&self, owner: u64, reached_bytes: u64, stage: Stage) -> Receiving {
         Receiving {
             owner,
@@ -66,11 +63,10 @@ impl Arrival {
 /// What the owner of a claim does next.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-// RENAME: ImportStep
-pub enum Step {
+pub enum ImportStep {
     /// Keeps the way back, and brings in what is parked of this stream. What is parked of another one goes.
     Begin {
-        arrival: Arrival,
+        arrival: IncomingSnapshot,
         /// How much of the stream an earlier run has received.
         reached_bytes: u64,
         /// The image is rolled back to the stream's base.
@@ -81,7 +77,7 @@ pub enum Step {
     /// The stream is durable up to this byte.
     Checkpoint(u64),
     /// The whole stream is durable: the image gets its size and its snapshot.
-    Complete(Arrival),
+    Complete(IncomingSnapshot),
     /// Parks what has come of an increment, and makes the image what it was.
     Rewind,
     /// Somebody has removed what was parked.
@@ -92,7 +88,7 @@ pub enum Step {
     Release,
 }
 
-impl Step {
+impl ImportStep {
     /// What `step` needs to know, if the claim is at this stage.
     pub(super) fn reads(&self, id: ImageId, stage: Stage) -> Vec<String> {
         let aside =
@@ -194,7 +190,7 @@ impl TxnChain {
     }
 
     /// Gives the image the stream's size and snapshot. Returns the snapshot's layer.
-    fn complete(&mut self, arrival: &Arrival) -> Result<Layer, AdminError> {
+    fn complete(&mut self, arrival: &IncomingSnapshot) -> Result<Layer, AdminError> {
         self.open(Some(arrival.disk_bytes))?;
         self.push(backups::make_room(&self.keys, self.id, &arrival.name)?);
 
@@ -210,7 +206,7 @@ impl TxnChain {
     }
 
     /// Refuses now what would be refused at the end of the stream.
-    fn check_can_complete(&self, arrival: &Arrival) -> Result<(), AdminError> {
+    fn check_can_complete(&self, arrival: &IncomingSnapshot) -> Result<(), AdminError> {
         self.clone().complete(arrival)?;
         Ok(())
     }
@@ -222,17 +218,22 @@ impl TxnChain {
     }
 
     /// Records that `image send` has left the image equal to this snapshot.
-    fn note_copy(&mut self, arrival: &Arrival, layer: Layer, hold: HoldNumber) -> Result<(), AdminError> {
+    fn note_copy(
+        &mut self,
+        arrival: &IncomingSnapshot,
+        layer: Layer,
+        hold: HoldNumber,
+    ) -> Result<(), AdminError> {
         let Some(sent) = &arrival.sent else { return Ok(()) };
         let copy = CopyOf { losses: sent.losses, source: sent.source.clone(), layer, hold };
         self.change_options(|options| options.copy_of = Some(copy.clone()))
     }
 
-    fn apply(&mut self, step: &Step, record: &mut Receiving) -> Result<(), AdminError> {
+    fn apply(&mut self, step: &ImportStep, record: &mut Receiving) -> Result<(), AdminError> {
         let hold = self.keys.get::<Hold>(&key::hold(self.id))?.map_or(HoldNumber(0), |hold| hold.number);
 
         match step {
-            Step::Begin { arrival, reached_bytes, back_to, keep_as } => {
+            ImportStep::Begin { arrival, reached_bytes, back_to, keep_as } => {
                 self.check_can_complete(arrival)?;
                 self.open(None)?;
                 if let Some(name) = keep_as {
@@ -248,16 +249,16 @@ impl TxnChain {
                 *record = arrival.record(record.owner, *reached_bytes, Stage::Changing(undo));
                 self.close()?;
             }
-            Step::Checkpoint(reached_bytes) => record.reached_bytes = *reached_bytes,
-            Step::Complete(arrival) => {
+            ImportStep::Checkpoint(reached_bytes) => record.reached_bytes = *reached_bytes,
+            ImportStep::Complete(arrival) => {
                 let layer = self.complete(arrival)?;
                 self.note_copy(arrival, layer, hold)?;
                 self.discard(record)?;
             }
-            Step::Rewind => self.rewind(record)?,
-            Step::ForgetParked => record.stage = Stage::Whole,
-            Step::Discard => self.discard(record)?,
-            Step::Release => self.open(None)?,
+            ImportStep::Rewind => self.rewind(record)?,
+            ImportStep::ForgetParked => record.stage = Stage::Whole,
+            ImportStep::Discard => self.discard(record)?,
+            ImportStep::Release => self.open(None)?,
         }
         Ok(())
     }
@@ -293,7 +294,7 @@ impl TxnChain {
     }
 
     /// Stores the claim's record, or deletes it if the image is released and nothing is parked.
-    fn finish(mut self, record: Receiving) -> Result<(Claimed, MetaRequest), AdminError> {
+    fn finish(mut self, record: Receiving) -> Result<(ClaimedImage, MetaRequest), AdminError> {
         let image = self.image()?;
         let keeps_record = image.importing || record.stage != Stage::Whole;
         // A leader writes as soon as it has a volume. Then the next stream would not fit.
@@ -317,9 +318,9 @@ pub(super) fn create(
     pool: &str,
     name: &str,
     owner: u64,
-    arrival: &Arrival,
+    arrival: &IncomingSnapshot,
     now_ms: u64,
-) -> Result<(Claimed, MetaRequest), AdminError> {
+) -> Result<(ClaimedImage, MetaRequest), AdminError> {
     let (image, request) = import::begin_import(keys, pool, name, arrival.disk_bytes, now_ms)?;
     let mut chain = TxnChain::new(keys, image.id, now_ms);
     chain.push(request);
@@ -334,7 +335,7 @@ pub(super) fn take(
     id: ImageId,
     owner: u64,
     now_ms: u64,
-) -> Result<(Claimed, MetaRequest), AdminError> {
+) -> Result<(ClaimedImage, MetaRequest), AdminError> {
     let former = images::options_of(keys, id)?.receiving;
     let mut chain = TxnChain::new(keys, id, now_ms);
     let image = chain.image()?;
@@ -364,9 +365,9 @@ pub(super) fn step(
     keys: &Keys,
     id: ImageId,
     mut record: Receiving,
-    step: &Step,
+    step: &ImportStep,
     now_ms: u64,
-) -> Result<(Claimed, MetaRequest), AdminError> {
+) -> Result<(ClaimedImage, MetaRequest), AdminError> {
     let mut chain = TxnChain::new(keys, id, now_ms);
     chain.apply(step, &mut record)?;
     chain.finish(record)

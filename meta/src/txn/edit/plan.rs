@@ -1,6 +1,6 @@
 //! What each edit reads, and the transaction that it becomes.
 
-use super::{Edit, Labels, Purpose, claim, sending_key, unreadable};
+use super::{Edit, Labels, SnapshotPurpose, claim, sending_key, unreadable};
 use crate::txn::files::{self, FsChange};
 use crate::txn::generations::{self, LiveHolder};
 use crate::txn::snapshots::{self, LayerError, NewSnapshot};
@@ -215,7 +215,7 @@ impl Edit {
     }
 }
 
-impl Purpose {
+impl SnapshotPurpose {
     fn mark(&self, snapshot: &mut Snapshot) {
         match self {
             Self::Temporary => snapshot.temporary = true,

@@ -23,51 +23,47 @@ const SHORT_BYTES_MAX: usize = 8 << 10;
 /// The value of `placement::access::ASK_EDIT`. The reply is a `Result` with an `AdminError`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-// RENAME: EditRequest
-pub enum Ask {
+pub enum EditRequest {
     /// Asks for the caller's own `Rights`.
     Rights,
     /// Asks for the plan of an edit.
     Plan(Edit),
     /// Plans the edit again, and commits it if the plan still has this seal.
-    Commit(Edit, Seal),
+    Commit(Edit, PlanSeal),
 }
 
 /// What tells one plan of an edit from another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-// RENAME: PlanSeal
-pub struct Seal {
+pub struct PlanSeal {
     now_ms: u64,
     checksum: u32,
 }
 
 /// A node's plan of an edit.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-// RENAME: EditPlan
-pub struct Planned {
+pub struct EditPlan {
     /// The edit's result.
     pub result: Value,
     /// If this is the seal that was asked for, the edit is committed.
-    pub seal: Seal,
+    pub seal: PlanSeal,
     /// The keys that an uncommitted plan would write, with their values unless they are deleted.
     pub writes: Vec<(String, Option<String>)>,
 }
 
 /// What a node is to do about a request.
 #[derive(Debug)]
-// RENAME: EditResponse
-pub struct Answer {
+pub struct EditResponse {
     /// The transaction to apply before the reply is sent.
     pub txn: Option<MetaRequest>,
     /// The JSON for the client.
     pub reply: String,
 }
 
-/// Answers an [`Ask`] of a key with these rights. `view` is that of `source`.
-pub fn answer(source: &impl Source, view: &View, rights: &Rights, json: &str, now_ms: u64) -> Answer {
+/// Answers an [`EditRequest`] of a key with these rights. `view` is that of `source`.
+pub fn answer(source: &impl Source, view: &View, rights: &Rights, json: &str, now_ms: u64) -> EditResponse {
     match handle(source, view, rights, json, now_ms) {
         Ok(response) => response,
-        Err(error) => Answer { txn: None, reply: encode_error(error) },
+        Err(error) => EditResponse { txn: None, reply: encode_error(error) },
     }
 }
 
@@ -77,11 +73,11 @@ fn handle(
     rights: &Rights,
     json: &str,
     now_ms: u64,
-) -> Result<Answer, AdminError> {
+) -> Result<EditResponse, AdminError> {
     match decode(json)? {
-        Ask::Rights => Ok(Answer { txn: None, reply: encode_success(rights)? }),
-        Ask::Plan(edit) => plan(source, view, rights, &edit, None, now_ms),
-        Ask::Commit(edit, seal) => plan(source, view, rights, &edit, Some(seal), now_ms),
+        EditRequest::Rights => Ok(EditResponse { txn: None, reply: encode_success(rights)? }),
+        EditRequest::Plan(edit) => plan(source, view, rights, &edit, None, now_ms),
+        EditRequest::Commit(edit, seal) => plan(source, view, rights, &edit, Some(seal), now_ms),
     }
 }
 
@@ -98,11 +94,11 @@ fn encode_error(error: AdminError) -> String {
     }
 }
 
-fn decode(json: &str) -> Result<Ask, AdminError> {
+fn decode(json: &str) -> Result<EditRequest, AdminError> {
     check_length(json, ASK_BYTES_MAX)?;
     let request = serde_json::from_str(json).map_err(unreadable)?;
 
-    if let Ask::Plan(edit) | Ask::Commit(edit, _) = &request
+    if let EditRequest::Plan(edit) | EditRequest::Commit(edit, _) = &request
         && !may_be_long(edit)
     {
         check_length(json, SHORT_BYTES_MAX)?;
@@ -136,9 +132,9 @@ fn plan(
     view: &View,
     rights: &Rights,
     edit: &Edit,
-    to_commit: Option<Seal>,
+    to_commit: Option<PlanSeal>,
     now_ms: u64,
-) -> Result<Answer, AdminError> {
+) -> Result<EditResponse, AdminError> {
     let mut checker = RightsChecker::new(source, view, rights);
     checker.check_edit(edit)?;
 
@@ -155,12 +151,15 @@ fn plan(
 
     let writes = visible_writes(checker.check_writes(&mut txn)?);
     let checksum = wire::block_crc(&serde_json::to_vec(&writes).map_err(unreadable)?);
-    let seal = Seal { now_ms, checksum };
+    let seal = PlanSeal { now_ms, checksum };
 
     if to_commit == Some(seal) {
-        Ok(Answer { txn: Some(txn), reply: encode_success(&Planned { result, seal, writes: Vec::new() })? })
+        Ok(EditResponse {
+            txn: Some(txn),
+            reply: encode_success(&EditPlan { result, seal, writes: Vec::new() })?,
+        })
     } else {
-        Ok(Answer { txn: None, reply: encode_success(&Planned { result, seal, writes })? })
+        Ok(EditResponse { txn: None, reply: encode_success(&EditPlan { result, seal, writes })? })
     }
 }
 

@@ -48,12 +48,12 @@ fn clone(image: ImageId, layer: Layer, name: &str) -> Edit {
     Edit::Clone { new, labels: Vec::new(), flatten: false, remove_snapshot: false }
 }
 
-fn snapshot_for(image: ImageId, name: &str, purpose: Purpose) -> Edit {
+fn snapshot_for(image: ImageId, name: &str, purpose: SnapshotPurpose) -> Edit {
     Edit::SnapshotFor { image, name: name.into(), created_ms: NOW, purpose }
 }
 
-fn send() -> Purpose {
-    Purpose::Send { target: "there".into(), undated: false }
+fn send() -> SnapshotPurpose {
+    SnapshotPurpose::Send { target: "there".into(), undated: false }
 }
 
 pub(crate) fn txn(writes: Vec<Write>) -> MetaRequest {
@@ -80,17 +80,22 @@ pub(crate) fn cluster() -> Keys {
     keys
 }
 
-fn ask(keys: &Keys, rights: &Rights, ask: &Ask) -> (Result<Planned, AdminError>, Option<MetaRequest>) {
-    let Answer { txn, reply } = answer(keys, &keys.view().unwrap(), rights, &json!(ask).to_string(), NOW);
+fn ask(
+    keys: &Keys,
+    rights: &Rights,
+    ask: &EditRequest,
+) -> (Result<EditPlan, AdminError>, Option<MetaRequest>) {
+    let EditResponse { txn, reply } =
+        answer(keys, &keys.view().unwrap(), rights, &json!(ask).to_string(), NOW);
     (serde_json::from_str(&reply).unwrap(), txn)
 }
 
 /// Plans and commits an edit, as a client does.
 pub(crate) fn make(keys: &mut Keys, rights: &Rights, edit: Edit) -> Result<Value, AdminError> {
-    let (planned, txn) = ask(keys, rights, &Ask::Plan(edit.clone()));
+    let (planned, txn) = ask(keys, rights, &EditRequest::Plan(edit.clone()));
     assert!(txn.is_none());
 
-    let (made, txn) = ask(keys, rights, &Ask::Commit(edit, planned?.seal));
+    let (made, txn) = ask(keys, rights, &EditRequest::Commit(edit, planned?.seal));
     *keys = keys.after(&txn.unwrap());
     Ok(made?.result)
 }
@@ -112,7 +117,7 @@ fn changes_of(image: ImageId) -> Vec<Edit> {
         Edit::Trash { image, since_ms: NOW, expires_ms: None },
         Edit::Remove { image, from_trash: false },
         Edit::Snapshots { group: vec![(image, "t".into())] },
-        snapshot_for(image, "monday", Purpose::Temporary),
+        snapshot_for(image, "monday", SnapshotPurpose::Temporary),
         Edit::RemoveSnapshot { image, layer },
         Edit::RenameSnapshot { image, layer, name: "t".into() },
         Edit::Protect { image, layer, protected: true },
@@ -191,7 +196,7 @@ fn cloning_and_flattening_need_all_ancestors() {
 #[test]
 fn a_reader_takes_and_removes_only_what_export_and_send_need() {
     let mut keys = cluster();
-    for (layer, name, purpose) in [(1, "export-1", Purpose::Temporary), (2, "send-1", send())] {
+    for (layer, name, purpose) in [(1, "export-1", SnapshotPurpose::Temporary), (2, "send-1", send())] {
         make(&mut keys, &read_only(), snapshot_for(VM, name, purpose)).unwrap();
         make(&mut keys, &read_only(), Edit::RemoveSnapshot { image: VM, layer: Layer(layer) }).unwrap();
     }
@@ -236,20 +241,20 @@ fn a_transaction_that_writes_anything_else_is_refused() {
 fn only_the_plan_that_the_client_has_seen_is_committed() {
     let mut keys = cluster();
     let edit = create("ssd", "vm2");
-    let seal = ask(&keys, &user(), &Ask::Plan(edit.clone())).0.unwrap().seal;
+    let seal = ask(&keys, &user(), &EditRequest::Plan(edit.clone())).0.unwrap().seal;
     make(&mut keys, &user(), create("ssd", "vm3")).unwrap();
 
-    let (planned, txn) = ask(&keys, &user(), &Ask::Commit(edit, seal));
+    let (planned, txn) = ask(&keys, &user(), &EditRequest::Commit(edit, seal));
     assert!(txn.is_none() && planned.unwrap().seal != seal);
 }
 
 #[test]
 fn what_is_no_edit_is_refused() {
     let keys = cluster();
-    let long =
-        json!(Ask::Plan(Edit::Prune { image: VM, layer: FIRST, source: "x".repeat(9000) })).to_string();
+    let long = json!(EditRequest::Plan(Edit::Prune { image: VM, layer: FIRST, source: "x".repeat(9000) }))
+        .to_string();
     for text in ["", "{}", r#"{"plan":{"nothing":{"image":1,"more":1}}}"#, &"[".repeat(200_000), &long] {
-        let Answer { txn, reply } = answer(&keys, &keys.view().unwrap(), &user(), text, NOW);
+        let EditResponse { txn, reply } = answer(&keys, &keys.view().unwrap(), &user(), text, NOW);
         let reply: Result<Value, AdminError> = serde_json::from_str(&reply).unwrap();
         assert!(txn.is_none() && matches!(reply, Err(AdminError::Unreadable(_))), "{reply:?}");
     }
@@ -278,7 +283,7 @@ fn of_two_stores_that_ask_for_one_port_at_once_only_one_gets_it() {
 
 #[test]
 fn a_long_note_fits_into_a_key_and_keeps_its_short_details() {
-    let note = crate::note::Note::new(crate::note::Act::Allowed)
+    let note = crate::note::Note::new(crate::note::NoteAction::Allowed)
         .with("prefix", "\n".repeat(1024))
         .with("user", "anna");
     let key = note.key(VM);

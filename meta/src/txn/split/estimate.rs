@@ -1,7 +1,7 @@
 //! What a split would gain, for its dry run.
 
 use crate::placing::assigner_of;
-use crate::txn::forecast::Reports;
+use crate::txn::forecast::NodeReports;
 use crate::txn::{AdminError, Keys, put, unconditional};
 use placement::split::{SPLITS, Split};
 use placement::{Pool, key};
@@ -10,15 +10,14 @@ use wire::control::Write;
 use wire::{OBJECT_BLOCKS, PoolId, SliceId};
 
 /// The keys right after a split, before anything has moved. Each parent's bytes are shared evenly.
-// RENAME: keys_after_split
-pub fn foreseen(keys: &Keys, pool: &Pool, split: Split) -> Result<Keys, AdminError> {
+pub fn keys_after_split(keys: &Keys, pool: &Pool, split: Split) -> Result<Keys, AdminError> {
     let view = keys.view()?;
     let factor = u64::from(split.to / split.from);
 
     let mut writes = vec![put(key::pool(pool.id), &Pool { pg_count: split.to, ..pool.clone() })?];
     writes.extend([SPLITS, key::STATS].map(|prefix| Write::DeletePrefix { prefix: prefix.to_owned() }));
 
-    let mut reports = Reports::of(keys)?;
+    let mut reports = NodeReports::of(keys)?;
     for (parent, entry) in view.pgs_of_pool(pool.id) {
         for child in split.children(*parent) {
             writes.push(put(key::pg(child), &entry.record)?);
@@ -52,7 +51,7 @@ struct SliceShare {
 /// The bytes of images that a pool can hold once its copies are where placement wants them.
 pub fn capacity(keys: &Keys, pool: PoolId) -> Result<Option<u64>, AdminError> {
     let view = keys.view()?;
-    let reports = Reports::of(keys)?;
+    let reports = NodeReports::of(keys)?;
     let Some(pool) = view.pools().get(&pool) else { return Ok(None) };
 
     // A pool that cannot be placed has no capacity to tell.

@@ -1,6 +1,6 @@
 //! What a split that is in progress waits for.
 
-use super::{call_off, old_node};
+use super::{cancel_command, old_node};
 use crate::txn::some_of;
 use crate::view::View;
 use placement::split::{OldClient, Report, Split, Stage};
@@ -10,8 +10,7 @@ use wire::{NodeId, PgId, SliceId};
 
 /// What keeps a split from its next stage.
 #[derive(Clone, PartialEq, Eq, Debug)]
-// RENAME: SplitBlocker
-pub enum Wait {
+pub enum SplitBlocker {
     /// This node runs an earlier release.
     OldNode(NodeId),
     /// These clients run earlier releases.
@@ -30,14 +29,14 @@ pub enum Wait {
     Catalogues(Vec<NodeId>),
 }
 
-impl Wait {
+impl SplitBlocker {
     /// Whether it is over in moments, without anybody's help.
     pub fn is_brief(&self) -> bool {
         matches!(self, Self::Reports(_) | Self::Primaries(_) | Self::Children(_) | Self::Catalogues(_))
     }
 }
 
-impl fmt::Display for Wait {
+impl fmt::Display for SplitBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::OldNode(node) => write!(f, "node {node} to be upgraded and restarted"),
@@ -68,37 +67,38 @@ fn describe_client(view: &View, client: &OldClient) -> String {
 }
 
 /// What a pool's split waits for, if anything.
-pub fn wait_of(view: &View, pool: &Pool) -> Option<Wait> {
+pub fn wait_of(view: &View, pool: &Pool) -> Option<SplitBlocker> {
     let (split, revision) = *view.splits.all.get(&pool.id)?;
 
     if split.stage == Stage::Dividing {
         let missing = split.to.saturating_sub(view.pgs_of_pool(pool.id).count() as u32);
         if missing > 0 {
-            return Some(Wait::Children(missing));
+            return Some(SplitBlocker::Children(missing));
         }
         let nodes = nodes_where(view, pool, |report| report.is_none_or(|report| !report.has_count));
-        return nodes.map(Wait::Catalogues);
+        return nodes.map(SplitBlocker::Catalogues);
     }
 
     if let Some(node) = old_node(view) {
-        return Some(Wait::OldNode(node.id));
+        return Some(SplitBlocker::OldNode(node.id));
     }
     if let Some(clients) = old_clients(view, pool) {
-        return Some(Wait::OldClients(clients));
+        return Some(SplitBlocker::OldClients(clients));
     }
     if let Some(nodes) = nodes_where(view, pool, |report| report.is_some_and(|report| report.lacks_room)) {
-        return Some(Wait::Room(nodes));
+        return Some(SplitBlocker::Room(nodes));
     }
 
     if split.stage == Stage::Waiting {
         if let Some(pgs) = parents_where(view, pool, split, |record| is_degraded(view, pool, record)) {
-            return Some(Wait::Degraded(pgs));
+            return Some(SplitBlocker::Degraded(pgs));
         }
     } else if let Some(pgs) = parents_where(view, pool, split, |record| may_still_serve(view, record)) {
-        return Some(Wait::Primaries(pgs));
+        return Some(SplitBlocker::Primaries(pgs));
     }
 
-    nodes_where(view, pool, |report| report.is_none_or(|report| report.of != revision)).map(Wait::Reports)
+    nodes_where(view, pool, |report| report.is_none_or(|report| report.of != revision))
+        .map(SplitBlocker::Reports)
 }
 
 fn non_empty<T>(items: impl Iterator<Item = T>) -> Option<Vec<T>> {
@@ -152,7 +152,7 @@ pub fn describe(view: &View, pool: &Pool) -> Option<(String, bool)> {
         if attempts > 0 {
             text += &format!("; {attempts} pause(s) were given up, and it tries again");
         }
-        text += &format!("; {} calls it off", call_off(pool));
+        text += &format!("; {} calls it off", cancel_command(pool));
     }
     Some((text, needs_help))
 }

@@ -71,10 +71,10 @@ fn a_peer_that_never_ends_a_frame_is_given_up_and_one_that_is_slow_is_not() {
     for goes_on in [false, true] {
         let mut end = amid_a_frame();
         let mut now = Mono(7);
-        let mut patience = Patience::new(now);
+        let mut stall_detector = StallDetector::new(now);
         // The rest of the frame is all that it owes.
         assert!(end.link.awaits_peer() && !end.link.awaits_acknowledgements());
-        let mut seen = vec![patience.look(&end.link, now)];
+        let mut seen = vec![stall_detector.look(&end.link, now)];
         for part in 1..8 {
             for _ in 0..PART_MS / LOOK_MS - 1 {
                 now = now.plus_ms(LOOK_MS);
@@ -85,7 +85,7 @@ fn a_peer_that_never_ends_a_frame_is_given_up_and_one_that_is_slow_is_not() {
                 message_with(&mut end, Kind::Credits, 1, &[]).unwrap();
                 end.fill();
                 complete_all(&mut end);
-                seen.push(patience.look(&end.link, now));
+                seen.push(stall_detector.look(&end.link, now));
             }
             if goes_on {
                 let head = large_head_of(&end, PART_BYTES);
@@ -153,8 +153,8 @@ fn a_peer_that_sends_more_than_it_was_granted_is_refused() {
 fn a_peer_that_never_returns_credits_is_given_up_in_time_and_not_before() {
     let mut pair = Pair::new(4 << 20);
     let mut now = Mono(7);
-    let mut patience = Patience::new(now);
-    assert_eq!(patience.look(&pair.ends[0].link, now), Stall::Nothing);
+    let mut stall_detector = StallDetector::new(now);
+    assert_eq!(stall_detector.look(&pair.ends[0].link, now), Stall::Nothing);
     (0..2 * RECEIVES).for_each(|_| pair.take(Step::Push { side: 0, len: 100 }));
     pair.ends[0].fill();
     // The device has done its part; the peer takes everything and posts nothing again.
@@ -167,13 +167,13 @@ fn a_peer_that_never_returns_credits_is_given_up_in_time_and_not_before() {
     end.fill();
     assert!(end.sends.is_empty(), "there is nothing to send with");
     for _ in 0..STALL_MS / LOOK_MS {
-        assert_eq!(patience.look(&end.link, now), Stall::Waiting, "at {now:?}");
+        assert_eq!(stall_detector.look(&end.link, now), Stall::Waiting, "at {now:?}");
         now = now.plus_ms(LOOK_MS);
         // That it says something changes nothing.
         message(end, Kind::Credits, &[]).unwrap();
         end.fill();
     }
-    assert_eq!(patience.look(&end.link, now), Stall::Over);
+    assert_eq!(stall_detector.look(&end.link, now), Stall::Over);
 }
 
 /// The end that connected: what it sends are requests.
@@ -201,11 +201,11 @@ fn borne_with_for_ms(mut end: End, frames: u16, len: usize, pause_ms: u64) -> u6
         end.link.push(Frame { header, crcs, payload: Some(block.clone()) }).unwrap();
     }
     let begin = Mono(7);
-    let (mut now, mut patience) = (begin, Patience::new(begin));
+    let (mut now, mut stall_detector) = (begin, StallDetector::new(begin));
     let mut given = begin;
     end.fill();
     complete_all(&mut end);
-    while patience.look(&end.link, now) != Stall::Over {
+    while stall_detector.look(&end.link, now) != Stall::Over {
         now = now.plus_ms(LOOK_MS);
         if now.since(given) >= pause_ms * 1_000_000 {
             given = now;
@@ -234,10 +234,10 @@ fn our_own_requests_do_not_shorten_the_time_of_a_peer() {
 }
 
 /// Looks as often as `transport` does, for this long, and says what it saw last.
-fn watch(patience: &mut Patience, link: &Link, now: &mut Mono, ms: u64) -> Stall {
+fn watch(stall_detector: &mut StallDetector, link: &Link, now: &mut Mono, ms: u64) -> Stall {
     let looks = (0..ms / LOOK_MS).map(|_| {
         *now = now.plus_ms(LOOK_MS);
-        patience.look(link, *now)
+        stall_detector.look(link, *now)
     });
     looks.fold(Stall::Nothing, |_, seen| seen)
 }
@@ -251,24 +251,24 @@ fn the_time_of_a_peer_begins_when_it_has_switched() {
     end.fill();
     complete_all(&mut end);
     let mut now = Mono(7);
-    let mut patience = Patience::new(now);
+    let mut stall_detector = StallDetector::new(now);
     // It fetches nothing while it reads what was sent over TCP.
-    assert_eq!(watch(&mut patience, &end.link, &mut now, 2 * STALL_MS), Stall::Waiting);
+    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, 2 * STALL_MS), Stall::Waiting);
     end.link.peer_switched();
-    assert_eq!(watch(&mut patience, &end.link, &mut now, STALL_MS - LOOK_MS), Stall::Waiting);
-    assert_eq!(watch(&mut patience, &end.link, &mut now, LOOK_MS), Stall::Over);
+    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, STALL_MS - LOOK_MS), Stall::Waiting);
+    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, LOOK_MS), Stall::Over);
 }
 
 #[test]
 fn a_pause_of_our_own_loop_does_not_count_against_a_peer() {
     let mut end = requesting();
     let mut now = Mono(7);
-    let mut patience = Patience::new(now);
+    let mut stall_detector = StallDetector::new(now);
     // The frame has not even been given to the device when the loop comes back.
     end.link.push(frame(1, 4096, &end.arena)).unwrap();
     now = now.plus_ms(2 * SLOW_MS);
-    assert_eq!(patience.look(&end.link, now), Stall::Waiting);
-    assert_eq!(watch(&mut patience, &end.link, &mut now, STALL_MS), Stall::Over);
+    assert_eq!(stall_detector.look(&end.link, now), Stall::Waiting);
+    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, STALL_MS), Stall::Over);
 }
 
 #[test]
@@ -293,7 +293,7 @@ fn a_peer_that_never_says_done_is_given_up_and_one_that_is_slow_is_not() {
     for says_done in [false, true] {
         let mut pair = Pair::new(4 << 20);
         let mut now = Mono(7);
-        let mut patience = Patience::new(now);
+        let mut stall_detector = StallDetector::new(now);
         KEYS.iter().for_each(|_| pair.take(Step::Push { side: 0, len: 8192 }));
         pair.ends[0].fill();
         while !pair.ends[0].sends.is_empty() {
@@ -305,11 +305,11 @@ fn a_peer_that_never_says_done_is_given_up_and_one_that_is_slow_is_not() {
             pair.perform(1, true);
         });
         pair.ends[1].fill();
-        assert_eq!(patience.look(&pair.ends[0].link, now), Stall::Waiting);
+        assert_eq!(stall_detector.look(&pair.ends[0].link, now), Stall::Waiting);
         // And says so of one payload every four seconds.
         let mut seen = Vec::new();
         for _ in KEYS {
-            seen.push(watch(&mut patience, &pair.ends[0].link, &mut now, STALL_MS - 2 * LOOK_MS));
+            seen.push(watch(&mut stall_detector, &pair.ends[0].link, &mut now, STALL_MS - 2 * LOOK_MS));
             if says_done {
                 pair.perform(1, true);
                 pair.ends[0].fill();

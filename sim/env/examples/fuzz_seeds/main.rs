@@ -11,7 +11,7 @@ use engine_store::{
 use reactor::{DiskIndex, DiskInfo, Env, Event, IoBuf, Service, Token};
 use sim_env::clock::{NodeClock, SEC, US};
 use sim_env::disk::DiskProfile;
-use sim_env::universe::{CoreSpec, DiskId, Step, Universe};
+use sim_env::universe::{CoreSpec, DiskId, StepOutcome, Universe};
 use std::collections::VecDeque;
 use std::error::Error;
 use std::net::Ipv4Addr;
@@ -509,7 +509,7 @@ fn disks() -> Result<Seeds, Box<dyn Error>> {
     let end = 3 * SEC;
     universe.call_at(PAUSE_MS * 1_000_000 / 2, 1);
     while universe.now < end {
-        if let Step::Harness(_) = universe.step() {
+        if let StepOutcome::Harness(_) = universe.step() {
             let now = image(&universe, disk);
             if seeds.last() != Some(&now) {
                 seeds.push(now);

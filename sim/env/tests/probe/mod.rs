@@ -7,7 +7,7 @@
 
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, IoBuf, Service, Token};
 use sim_env::clock::{MS, NodeClock, US};
-use sim_env::universe::{CoreSpec, HostId, Step, Universe};
+use sim_env::universe::{CoreSpec, HostId, StepOutcome, Universe};
 use std::cell::RefCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
@@ -163,7 +163,7 @@ pub fn world(seed: u64, hosts: usize) -> Universe {
 pub fn run(u: &mut Universe, ns: u64) {
     let end = u.now + ns;
     u.call_at(end, 9);
-    while u.step() != Step::Harness(9) {}
+    while u.step() != StepOutcome::Harness(9) {}
 }
 
 /// A server on host 0, a client on host 1.

@@ -6,7 +6,7 @@ use placement::files::{ADDRESS_HOLDER, Network, S3Service, Service, leader_key};
 use placement::key;
 use reactor::Mono;
 use serde_json::json;
-use serve_election::{ADDRESS_LIFETIME_S, Details, Election, Formats, Host, Record, Ticket, Volumes};
+use serve_election::{ADDRESS_LIFETIME_S, Election, Formats, Host, Record, ServiceDetails, Ticket, Volumes};
 use sim_env::rng::Stream;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -109,7 +109,8 @@ impl Machine {
             address_failure: None,
         };
         let formats = Formats { files: self.release, s3: self.release };
-        let details = Details { formats, nfs_bound: self.nfs, s3_bound: self.s3, ..Details::default() };
+        let details =
+            ServiceDetails { formats, nfs_bound: self.nfs, s3_bound: self.s3, ..ServiceDetails::default() };
         Record { service, s3: Some(s3), details: (self.release != LEGACY).then_some(details) }
     }
 

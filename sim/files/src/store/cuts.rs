@@ -36,11 +36,11 @@ pub struct View<'a> {
 }
 
 pub fn all_buckets() -> Op {
-    Op::Buckets { owner: None, prefix: String::new(), after: String::new(), most: PAGE_MAX }
+    Op::Buckets { owner: None, prefix: String::new(), after: String::new(), limit: PAGE_MAX }
 }
 
-fn all_of(bucket: BucketId, what: Listed) -> Op {
-    Op::List(Listing { bucket, what, most: PAGE_MAX, ..Listing::default() })
+fn all_of(bucket: BucketId, what: ListScope) -> Op {
+    Op::List(ListQuery { bucket, scope: what, limit: PAGE_MAX, ..ListQuery::default() })
 }
 
 impl View<'_> {
@@ -56,8 +56,8 @@ impl View<'_> {
         let due =
             self.model.buckets.values().filter(|it| at.config.may_expire && !it.due(at.date_ms).is_empty());
         for bucket in Vec::from_iter(due.map(|it| it.bucket.id)) {
-            let ops = [Listed::Versions(None), Listed::Uploads(None)].map(|what| all_of(bucket, what));
-            let mut page = |op| -> Verdict<Page> { Ok(ask(self.leader, op, at)??.try_into()?) };
+            let ops = [ListScope::Versions(None), ListScope::Uploads(None)].map(|what| all_of(bucket, what));
+            let mut page = |op| -> Verdict<ListPage> { Ok(ask(self.leader, op, at)??.try_into()?) };
             let pages = [page(&ops[0])?, page(&ops[1])?];
             done.extend(self.model.follow(bucket, pages.each_ref(), at)?);
             for (op, page) in ops.into_iter().zip(pages) {
@@ -73,25 +73,29 @@ impl View<'_> {
     fn compare_all(&mut self) -> Verdict {
         let mut ops = vec![all_buckets(), Op::Usage, Op::AccessKeys { user: None, after: String::new() }];
         for (name, held) in &self.model.buckets {
-            let whats = [Listed::Objects, Listed::Versions(None), Listed::Uploads(None)];
+            let whats = [ListScope::Objects, ListScope::Versions(None), ListScope::Uploads(None)];
             ops.extend(whats.map(|what| all_of(held.bucket.id, what)));
             let bucket = Some(name.clone());
             let documents = held.documents.keys().cloned().collect();
-            ops.push(Op::Begin(Begin { bucket: bucket.clone(), documents, ..Begin::default() }));
+            ops.push(Op::Begin(BeginRequest {
+                bucket: bucket.clone(),
+                documents,
+                ..BeginRequest::default()
+            }));
             for Entry { key, version, upload, .. } in
                 held.all_versions().chain(held.uploads.values()).map(|it| it.entry.clone())
             {
-                ops.push(Op::Begin(Begin {
+                ops.push(Op::Begin(BeginRequest {
                     bucket: bucket.clone(),
                     key: Some(key),
                     version: Some(version),
                     upload,
-                    ..Begin::default()
+                    ..BeginRequest::default()
                 }));
                 ops.extend(upload.map(|upload| Op::Parts {
                     upload,
                     from: PartsFrom::After(0),
-                    most: PAGE_MAX,
+                    limit: PAGE_MAX,
                 }));
             }
         }

@@ -76,7 +76,7 @@ pub struct Gateway {
     renew_at_ms: u64,
 }
 
-pub fn data_in(op: &mut Op) -> Option<&mut Data> {
+pub fn data_in(op: &mut Op) -> Option<&mut ObjectData> {
     if let Op::Put { data, .. } | Op::PutPart { data, .. } = op { Some(data) } else { None }
 }
 
@@ -91,10 +91,10 @@ impl Reading {
         }
     }
 
-    fn begin(begun: &Begun, version: &Version, around: &mut Around<'_>) -> Option<Self> {
+    fn begin(begun: &BeginReply, version: &Version, around: &mut Around<'_>) -> Option<Self> {
         let object = begun.object.as_ref()?;
         let size = version.entry.size;
-        let name = Name::new(begun.bucket.as_ref()?.id, &object.entry.key);
+        let name = ObjectName::new(begun.bucket.as_ref()?.id, &object.entry.key);
         let is_intact = Op::IsIntact { name, number: object.content.number, mark: begun.mark };
         let start = around.rng.below(2) * around.rng.below(size);
         let unmapped = start..size - around.rng.below(2) * around.rng.below(size - start);
@@ -174,7 +174,7 @@ impl Gateway {
                 lane => {
                     let len = if lane.is_some_and(|it| span <= it.span) { span } else { LANE_BYTES };
                     return Some(Some(Op::Reserve {
-                        reservation: Reservation(around.rng.bits() >> 1 | 1),
+                        reservation: ReservationId(around.rng.bits() >> 1 | 1),
                         len,
                     }));
                 }
@@ -211,7 +211,7 @@ impl Gateway {
     fn read(reading: &mut Reading, around: &mut Around<'_>) -> Verdict<Option<Option<Op>>> {
         if let Some(upload) = reading.version.entry.upload.filter(|_| !reading.unmapped.is_empty()) {
             let from = PartsFrom::Offset(reading.unmapped.start);
-            return Ok(Some(Some(Op::Parts { upload, from, most: around.rng.between(1, 3) as u32 })));
+            return Ok(Some(Some(Op::Parts { upload, from, limit: around.rng.between(1, 3) as u32 })));
         }
         let Some((offset, range)) = reading.pieces.pop_front() else {
             let is_there = around.model.has(&reading.version);
@@ -275,7 +275,8 @@ impl Gateway {
         found: Option<&Version>,
         around: &mut Around<'_>,
     ) -> Verdict {
-        let is_own = |job: &Job| job.call.as_ref().is_some_and(|it| it.once == call.once);
+        let is_own =
+            |job: &Job| job.call.as_ref().is_some_and(|it| it.idempotency_key == call.idempotency_key);
         let Some(at) = self.jobs.iter().position(is_own) else { return Ok(()) };
         let mut job = Job { call: None, ..self.jobs.remove(at) };
         if let Ok(Reply::Renewed { lost, mark }) = answer {
@@ -323,11 +324,11 @@ impl Gateway {
                 );
             }
             (Task::Read(reading), _, Err(_)) => return reading.fail(around),
-            (Task::Call, Op::List(listing), Ok(Reply::Page(Page { next: Some(next), .. })))
+            (Task::Call, Op::List(listing), Ok(Reply::Page(ListPage { next: Some(next), .. })))
                 if !around.is_calm =>
             {
                 let mut listing = listing.clone();
-                (listing.after, listing.what) = next.clone();
+                (listing.after, listing.scope) = next.clone();
                 self.start(Request::Call(Op::List(listing)), around.rng);
                 return Ok(());
             }

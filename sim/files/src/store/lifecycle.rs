@@ -78,7 +78,7 @@ impl Model {
     pub fn follow(
         &mut self,
         bucket: BucketId,
-        [versions, uploads]: [&Page; 2],
+        [versions, uploads]: [&ListPage; 2],
         at: &Moment,
     ) -> Verdict<Vec<&'static str>> {
         let mut done = Vec::new();

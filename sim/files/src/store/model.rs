@@ -64,7 +64,7 @@ impl Version {
 #[derive(Clone)]
 pub struct Completed {
     pub entry: Entry,
-    pub stored: Stored,
+    pub stored: StoredVersion,
     pub may_be_forgotten: bool,
 }
 
@@ -144,7 +144,7 @@ pub struct Reserved {
 pub struct Model {
     pub buckets: BTreeMap<String, Held>,
     pub access_keys: BTreeMap<String, AccessKey>,
-    pub reserved: BTreeMap<Reservation, Reserved>,
+    pub reserved: BTreeMap<ReservationId, Reserved>,
     /// Of all addresses that were given out.
     pub end: u64,
     /// To the changes that may come again.

@@ -49,8 +49,8 @@ impl Refusals {
             return self.when(matches.is_some() || size.or(*modified_s).is_some(), Error::NoSuchKey);
         };
         let fails = [
-            matches.as_ref().map(|it| !it.fits(entry.etag)),
-            matches_not.as_ref().map(|it| it.fits(entry.etag)),
+            matches.as_ref().map(|it| !it.matches(entry.etag)),
+            matches_not.as_ref().map(|it| it.matches(entry.etag)),
             size.map(|size| size != entry.size),
             modified_s.map(|second| second != entry.modified_ms / 1000),
         ];
@@ -93,35 +93,35 @@ impl Refusals {
         self.when(is_full && !held.documents.contains_key(name), Error::TooMany);
     }
 
-    fn setting(&mut self, held: &Held, setting: &Setting) {
+    fn setting(&mut self, held: &Held, setting: &BucketSetting) {
         match setting {
-            Setting::Versioning(is_on) => {
+            BucketSetting::Versioning(is_on) => {
                 self.when(!is_on && held.bucket.is_lockable, Error::NeedsVersioning)
             }
-            Setting::Lock(_) => {
+            BucketSetting::Lock(_) => {
                 self.when(held.bucket.versioning != Versioning::Enabled, Error::NeedsVersioning)
             }
-            Setting::Document { name, text, was } => {
+            BucketSetting::Document { name, text, was } => {
                 self.when(
                     was.as_ref().is_some_and(|it| it.as_ref() != held.documents.get(name)),
                     Error::Changed,
                 );
                 self.document(held, name, text.as_ref());
             }
-            Setting::Lifecycle { rules, name, text } => {
+            BucketSetting::Lifecycle { rules, name, text } => {
                 self.when(rules.len() > RULES_MAX, Error::TooMany);
                 self.document(held, name, text.as_ref());
             }
-            Setting::Owner(owner) => self.when(!is_name(owner), Error::Invalid),
+            BucketSetting::Owner(owner) => self.when(!is_name(owner), Error::Invalid),
             _ => {}
         }
     }
 
-    fn change(&mut self, held: &Held, found: &Version, change: &Change, at: &Moment) {
+    fn change(&mut self, held: &Held, found: &Version, change: &VersionChange, at: &Moment) {
         self.when(found.entry.is_marker, Error::IsMarker);
         match change {
-            Change::Tags(tags) => self.tags(tags),
-            Change::Retention(new, bypasses) if held.bucket.is_lockable => {
+            VersionChange::Tags(tags) => self.tags(tags),
+            VersionChange::Retention(new, bypasses) if held.bucket.is_lockable => {
                 let both = found.details.retention.zip(*new);
                 let is_longer =
                     both.is_some_and(|(old, new)| old.mode == new.mode && old.until_ms <= new.until_ms);
@@ -132,7 +132,7 @@ impl Refusals {
     }
 
     fn in_bucket(&mut self, model: &Model, held: &Held, op: &Op, at: &Moment) {
-        let open = |name: &Name, upload: &UploadId| held.uploads.get(&(name.key.clone(), *upload));
+        let open = |name: &ObjectName, upload: &UploadId| held.uploads.get(&(name.key.clone(), *upload));
         match op {
             Op::Put { name, data, details, condition } => {
                 self.new_version(held, &name.key, details);
@@ -159,7 +159,10 @@ impl Refusals {
                 }
             }
             Op::Change { name, version, change } => {
-                self.when(!held.bucket.is_lockable && !matches!(change, Change::Tags(_)), Error::NotLockable);
+                self.when(
+                    !held.bucket.is_lockable && !matches!(change, VersionChange::Tags(_)),
+                    Error::NotLockable,
+                );
                 match held.find(&name.key, *version) {
                     Some(found) => self.change(held, found, change, at),
                     None => self.must.push(version.map_or(Error::NoSuchKey, |_| Error::NoSuchVersion)),
@@ -240,7 +243,7 @@ impl Refusals {
 
     pub fn of(model: &Model, op: &Op, at: &Moment) -> Self {
         let bucket = match op {
-            Op::List(Listing { bucket, .. })
+            Op::List(ListQuery { bucket, .. })
             | Op::DeleteBucket { bucket, .. }
             | Op::SetBucket { bucket, .. } => Some(*bucket),
             Op::Put { name, .. }

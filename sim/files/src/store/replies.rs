@@ -5,7 +5,7 @@ use super::refusals::Refusals;
 use crate::Verdict;
 use s3_protocol::*;
 
-fn part_of(data: &Data, number: u32, modified_ms: u64) -> Part {
+fn part_of(data: &ObjectData, number: u32, modified_ms: u64) -> Part {
     let Extent { size, address, .. } = data.extent;
     let etag = Etag { md5: data.md5, parts: 0 };
     Part { number, size, address, modified_ms, etag, checksum: data.checksum.clone(), offset: 0 }
@@ -18,24 +18,28 @@ impl Held {
         bucket
     }
 
-    fn stored(&self, key: &str, version: Option<VersionId>) -> Verdict<Stored> {
+    fn stored(&self, key: &str, version: Option<VersionId>) -> Verdict<StoredVersion> {
         let it = self.find(key, version).ok_or("the version is gone")?;
-        Ok(Stored { version: it.entry.version, modified_ms: it.entry.modified_ms, expiry: self.expiry(it) })
+        Ok(StoredVersion {
+            version: it.entry.version,
+            modified_ms: it.entry.modified_ms,
+            expiry: self.expiry(it),
+        })
     }
 
     /// Everything in order, then what comes after the marker, then one page of that.
-    pub fn list(&self, listing: &Listing) -> Page {
-        let Listing { what, prefix, delimiter, after, most, .. } = listing;
+    pub fn list(&self, listing: &ListQuery) -> ListPage {
+        let ListQuery { scope: what, prefix, delimiter, after, limit: most, .. } = listing;
         let null = self.find(after, Some(VersionId::NULL));
         let all: Vec<&Version> = match what {
-            Listed::Uploads(_) => self.uploads.values().collect(),
-            Listed::Versions(_) => self.all_versions().collect(),
+            ListScope::Uploads(_) => self.uploads.values().collect(),
+            ListScope::Versions(_) => self.all_versions().collect(),
             _ => self.all_versions().filter(|it| it.entry.is_latest && !it.entry.is_marker).collect(),
         };
         let follows = |it: &Version| match *what {
-            Listed::Uploads(Some(upload)) => it.entry.upload > Some(upload),
-            Listed::Versions(Some(VersionId::NULL)) => null.is_none_or(|null| it.order < null.order),
-            Listed::Versions(Some(version)) => it.order.0 < version,
+            ListScope::Uploads(Some(upload)) => it.entry.upload > Some(upload),
+            ListScope::Versions(Some(VersionId::NULL)) => null.is_none_or(|null| it.order < null.order),
+            ListScope::Versions(Some(version)) => it.order.0 < version,
             _ => false,
         };
         let mut lines: Vec<(&str, Option<&Entry>)> = Vec::new();
@@ -53,13 +57,13 @@ impl Held {
         let (page, rest) = lines.split_at(lines.len().min(*most as usize));
         let next = page.last().filter(|_| !rest.is_empty()).map(|(key, entry)| {
             let what = match what {
-                Listed::Uploads(_) => Listed::Uploads(entry.and_then(|it| it.upload)),
-                Listed::Versions(_) => Listed::Versions(entry.map(|it| it.version)),
-                _ => Listed::Objects,
+                ListScope::Uploads(_) => ListScope::Uploads(entry.and_then(|it| it.upload)),
+                ListScope::Versions(_) => ListScope::Versions(entry.map(|it| it.version)),
+                _ => ListScope::Objects,
             };
             (key.to_string(), what)
         });
-        Page {
+        ListPage {
             entries: page.iter().filter_map(|(_, entry)| entry.cloned()).collect(),
             prefixes: page
                 .iter()
@@ -88,22 +92,22 @@ impl Held {
         })
     }
 
-    fn set(&mut self, setting: &Setting) {
+    fn set(&mut self, setting: &BucketSetting) {
         match setting.clone() {
-            Setting::Versioning(true) => self.bucket.versioning = Versioning::Enabled,
-            Setting::Versioning(false) => self.bucket.versioning = Versioning::Suspended,
-            Setting::Lock(default) => {
+            BucketSetting::Versioning(true) => self.bucket.versioning = Versioning::Enabled,
+            BucketSetting::Versioning(false) => self.bucket.versioning = Versioning::Suspended,
+            BucketSetting::Lock(default) => {
                 self.bucket.is_lockable = true;
                 self.bucket.default_retention = default;
             }
-            Setting::Document { name, text: Some(text), .. } => drop(self.documents.insert(name, text)),
-            Setting::Document { name, .. } => drop(self.documents.remove(&name)),
-            Setting::Lifecycle { rules, name, text } => {
+            BucketSetting::Document { name, text: Some(text), .. } => drop(self.documents.insert(name, text)),
+            BucketSetting::Document { name, .. } => drop(self.documents.remove(&name)),
+            BucketSetting::Lifecycle { rules, name, text } => {
                 self.rules = rules;
-                self.set(&Setting::Document { name, text, was: None });
+                self.set(&BucketSetting::Document { name, text, was: None });
             }
-            Setting::Quota(quota) => self.bucket.quota = quota,
-            Setting::Owner(owner) => self.bucket.owner = owner,
+            BucketSetting::Quota(quota) => self.bucket.quota = quota,
+            BucketSetting::Owner(owner) => self.bucket.owner = owner,
         }
     }
 }
@@ -112,7 +116,7 @@ impl Model {
     /// Judges an answer, and does what it says has been done.
     pub fn judge(&mut self, call: &Call, answer: &Answer, at: &Moment) -> Verdict {
         let op = &call.op;
-        if let Some(first) = self.replies.get(&call.once) {
+        if let Some(first) = self.replies.get(&call.idempotency_key) {
             let is_same = match (first, answer) {
                 (Reply::Stored(first), Ok(Reply::Stored(again))) => first.version == again.version,
                 _ => answer.as_ref() == Ok(first),
@@ -131,8 +135,8 @@ impl Model {
         // These are right however often they come.
         let is_harmless =
             matches!(op, Op::Complete { .. } | Op::Reserve { .. } | Op::Renew(_) | Op::Abandon(_));
-        if op.changes() && !is_harmless {
-            self.replies.insert(call.once, right);
+        if op.is_write() && !is_harmless {
+            self.replies.insert(call.idempotency_key, right);
         }
         Ok(())
     }
@@ -151,8 +155,8 @@ impl Model {
         Ok(())
     }
 
-    fn begin(&self, begin: &Begin, seen: &Begun, at: &Moment) -> Begun {
-        let mut begun = Begun {
+    fn begin(&self, begin: &BeginRequest, seen: &BeginReply, at: &Moment) -> BeginReply {
+        let mut begun = BeginReply {
             access_key: begin.access_key.as_ref().and_then(|id| self.access_keys.get(id)).cloned(),
             is_pool_full: at.config.limits.is_pool_full,
             now_ms: at.date_ms,
@@ -199,7 +203,13 @@ impl Model {
     }
 
     /// Makes a version, with the id that the reply gives it.
-    fn add(&mut self, name: &Name, mut new: Version, seen: &Reply, at: &Moment) -> Verdict<Stored> {
+    fn add(
+        &mut self,
+        name: &ObjectName,
+        mut new: Version,
+        seen: &Reply,
+        at: &Moment,
+    ) -> Verdict<StoredVersion> {
         let id = match seen {
             Reply::Stored(it) => it.version,
             Reply::Deleted(it) => it.version.ok_or("a delete marker has no id")?,
@@ -223,7 +233,7 @@ impl Model {
         held.stored(&name.key, None)
     }
 
-    fn reserve(&mut self, id: Reservation, address: u64, len: u64, at: &Moment) -> Verdict {
+    fn reserve(&mut self, id: ReservationId, address: u64, len: u64, at: &Moment) -> Verdict {
         let range = address..address + len;
         let until_ms = at.mono_ms + LEASE_MS;
         let is_same = self.reserved.get(&id).is_some_and(|it| it.free.first() == Some(&range));
@@ -234,7 +244,7 @@ impl Model {
     }
 
     /// Returns those that are gone.
-    fn renew(&mut self, all: &[Reservation], seen: &[Reservation], at: &Moment) -> Vec<Reservation> {
+    fn renew(&mut self, all: &[ReservationId], seen: &[ReservationId], at: &Moment) -> Vec<ReservationId> {
         self.reserved.retain(|id, it| !(it.is_doubtful && seen.contains(id)));
         for (_, it) in self.reserved.iter_mut().filter(|(id, _)| all.contains(id)) {
             it.until_ms = at.mono_ms + LEASE_MS;
@@ -250,10 +260,10 @@ impl Model {
                 Reply::Begun(Box::new(self.begin(begin, seen, at)))
             }
             (Op::List(listing), _) => Reply::Page(self.held_mut(listing.bucket)?.list(listing)),
-            (Op::Parts { upload, from, most }, Reply::Parts(seen)) => {
+            (Op::Parts { upload, from, limit: most }, Reply::Parts(seen)) => {
                 Reply::Parts(self.parts(*upload, *from, *most).unwrap_or_else(|| seen.clone()))
             }
-            (Op::Buckets { owner, prefix, after, most }, Reply::Buckets(seen)) => {
+            (Op::Buckets { owner, prefix, after, limit: most }, Reply::Buckets(seen)) => {
                 self.learn_ids(seen)?;
                 let fits = |it: &Bucket| {
                     it.name > *after
@@ -313,11 +323,11 @@ impl Model {
                         ..Version::default()
                     };
                     let version = Some(self.add(name, marker, seen, at)?.version);
-                    return Ok(Reply::Deleted(Deleted { version, is_marker: true }));
+                    return Ok(Reply::Deleted(DeletedVersion { version, is_marker: true }));
                 }
                 let is_marker = held.find(&name.key, *version).is_some_and(|it| it.entry.is_marker);
                 held.remove(&name.key, version.unwrap_or(VersionId::NULL));
-                Reply::Deleted(Deleted { version: *version, is_marker })
+                Reply::Deleted(DeletedVersion { version: *version, is_marker })
             }
             (Op::Change { name, version, change }, _) => {
                 let held = self.held_mut(name.bucket)?;
@@ -325,9 +335,9 @@ impl Model {
                 let found = all.find(|it| version.is_none_or(|id| id == it.entry.version));
                 let details = &mut found.ok_or("the version is gone")?.details;
                 match change.clone() {
-                    Change::Tags(tags) => details.tags = tags,
-                    Change::Retention(retention, _) => details.retention = retention,
-                    Change::LegalHold(is_on) => details.legal_hold = Some(is_on),
+                    VersionChange::Tags(tags) => details.tags = tags,
+                    VersionChange::Retention(retention, _) => details.retention = retention,
+                    VersionChange::LegalHold(is_on) => details.legal_hold = Some(is_on),
                 }
                 Reply::Stored(held.stored(&name.key, *version)?)
             }

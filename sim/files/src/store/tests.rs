@@ -21,20 +21,20 @@ struct Rig {
     once: u64,
 }
 
-fn put(name: Name, extent: Extent, details: Details) -> Op {
+fn put(name: ObjectName, extent: Extent, details: Details) -> Op {
     Op::Put {
         name,
-        data: Data { extent, md5: [0; 16], checksum: None },
+        data: ObjectData { extent, md5: [0; 16], checksum: None },
         details,
         condition: Condition::default(),
     }
 }
 
-fn delete(name: Name, version: Option<VersionId>) -> Op {
+fn delete(name: ObjectName, version: Option<VersionId>) -> Op {
     Op::Delete { name, version, condition: Condition::default(), bypasses_governance: true }
 }
 
-fn complete(name: Name, upload: UploadId, parts: Vec<(u32, u64)>) -> Op {
+fn complete(name: ObjectName, upload: UploadId, parts: Vec<(u32, u64)>) -> Op {
     Op::Complete {
         name,
         upload,
@@ -72,8 +72,8 @@ impl Rig {
         rig
     }
 
-    fn name(&self, key: impl Into<String>) -> Name {
-        Name::new(self.bucket, key)
+    fn name(&self, key: impl Into<String>) -> ObjectName {
+        ObjectName::new(self.bucket, key)
     }
 
     fn put(&self, key: impl Into<String>) -> Op {
@@ -102,13 +102,13 @@ impl Rig {
     }
 
     fn set_rule(&mut self, rule: Rule) {
-        let setting = Setting::Lifecycle { rules: vec![rule], name: "lifecycle".into(), text: None };
+        let setting = BucketSetting::Lifecycle { rules: vec![rule], name: "lifecycle".into(), text: None };
         self.all([Op::SetBucket { bucket: self.bucket, setting }]);
     }
 
     /// One written block each.
     fn extents(&mut self, count: u64) -> Vec<Extent> {
-        let reservation = Reservation(self.once);
+        let reservation = ReservationId(self.once);
         let len = count * BLOCK;
         let Reply::Reserved { address, .. } = self.all([Op::Reserve { reservation, len }]).remove(0) else {
             panic!()
@@ -129,18 +129,18 @@ impl Rig {
             name: self.name(key),
             upload,
             number,
-            data: Data { extent, md5: [0; 16], checksum: None },
+            data: ObjectData { extent, md5: [0; 16], checksum: None },
         }
     }
 
-    fn list(&self, what: Listed, after: &str, delimiter: &str, most: u32) -> Op {
-        Op::List(Listing {
+    fn list(&self, what: ListScope, after: &str, delimiter: &str, most: u32) -> Op {
+        Op::List(ListQuery {
             bucket: self.bucket,
-            what,
+            scope: what,
             after: after.into(),
             delimiter: delimiter.into(),
-            most,
-            ..Listing::default()
+            limit: most,
+            ..ListQuery::default()
         })
     }
 
@@ -162,7 +162,7 @@ impl Rig {
     fn copy_after(&self, sql: &str) -> Blocks {
         let image = image_of(&self.image.borrow().blocks);
         let db = Database::open_live(device(&image), &CONTENTS).unwrap();
-        assert!(db.run(sql, []).unwrap() > 0, "{sql}");
+        assert!(db.execute(sql, []).unwrap() > 0, "{sql}");
         db.checkpoint().unwrap();
         db.set("copied", 1).unwrap();
         image.borrow().blocks.clone()
@@ -191,7 +191,7 @@ fn key(prefix: &str, number: u32) -> String {
 #[track_caller]
 fn cheap_page((pages, reply): (u64, Reply)) -> (usize, usize) {
     assert!(pages <= SEEK_PAGES_MAX, "{pages} pages");
-    let page = Page::try_from(reply).unwrap();
+    let page = ListPage::try_from(reply).unwrap();
     (page.entries.len(), page.prefixes.len())
 }
 
@@ -201,19 +201,20 @@ fn a_page_and_a_put_cost_the_same_anywhere_in_a_large_bucket() {
     let keys = ["a", "b", "c"].into_iter().flat_map(|prefix| (0..10_000).map(move |at| key(prefix, at)));
     rig.all(Vec::from_iter(keys.map(|key| rig.put(key))));
     let cold = rig.cold();
-    for what in [Listed::Objects, Listed::Versions(None)] {
+    for what in [ListScope::Objects, ListScope::Versions(None)] {
         for after in [String::new(), key("b", 5_000), key("c", 9_900)] {
             assert_eq!(cheap_page(cold(rig.list(what, &after, "", 20))), (20, 0));
         }
         assert_eq!(cheap_page(cold(rig.list(what, "", "/", PAGE_MAX))), (0, 3));
         assert_eq!(cheap_page(cold(rig.list(what, "a/", "/", 1))), (0, 1));
     }
-    let absent = Listing { bucket: rig.bucket, prefix: "aa".into(), most: PAGE_MAX, ..Listing::default() };
+    let absent =
+        ListQuery { bucket: rig.bucket, prefix: "aa".into(), limit: PAGE_MAX, ..ListQuery::default() };
     assert_eq!(cheap_page(cold(Op::List(absent))), (0, 0));
     for key in ["0".into(), key("b", 5_000), "d".into()] {
         assert!(cold(rig.put(key)).0 <= SEEK_PAGES_MAX);
     }
-    let (pages, _) = cold(rig.list(Listed::Objects, "", "", PAGE_MAX));
+    let (pages, _) = cold(rig.list(ListScope::Objects, "", "", PAGE_MAX));
     assert!(pages * 10 > 2 * SEEK_PAGES_MAX, "a walk through one prefix would not be noticed: {pages}");
 }
 
@@ -224,14 +225,14 @@ fn deleted_versions_and_delete_markers_cost_a_page_and_a_put_nothing() {
     let ops = keys.flat_map(|key| [rig.put(&key), delete(rig.name(key), None)]);
     let replies = rig.all(Vec::from_iter(ops.chain([rig.put("a"), rig.put("d")])));
     assert_eq!(rig.one::<Usage>(Op::Usage).objects, 50_002);
-    let old = Stored::try_from(replies[30_100].clone()).unwrap().version;
+    let old = StoredVersion::try_from(replies[30_100].clone()).unwrap().version;
     let cold = rig.cold();
     for delimiter in ["", "/"] {
-        assert_eq!(cheap_page(cold(rig.list(Listed::Objects, "", delimiter, PAGE_MAX))), (2, 0));
+        assert_eq!(cheap_page(cold(rig.list(ListScope::Objects, "", delimiter, PAGE_MAX))), (2, 0));
     }
-    assert_eq!(cheap_page(cold(rig.list(Listed::Versions(None), "", "/", PAGE_MAX))), (2, 2));
-    assert_eq!(cheap_page(cold(rig.list(Listed::Versions(Some(old)), &key("c", 0), "", 20))), (20, 0));
-    assert_eq!(cheap_page(cold(rig.list(Listed::Versions(None), &key("c", 0), "", 20))), (1, 0));
+    assert_eq!(cheap_page(cold(rig.list(ListScope::Versions(None), "", "/", PAGE_MAX))), (2, 2));
+    assert_eq!(cheap_page(cold(rig.list(ListScope::Versions(Some(old)), &key("c", 0), "", 20))), (20, 0));
+    assert_eq!(cheap_page(cold(rig.list(ListScope::Versions(None), &key("c", 0), "", 20))), (1, 0));
     let name = rig.name(key("c", 0));
     for op in [
         rig.put(&name.key),
@@ -258,7 +259,7 @@ fn an_upload_of_ten_thousand_parts_does_not_grow_slower_and_any_offset_is_found(
         name: rig.name("a"),
         upload,
         number,
-        data: Data { extent: *extent, md5: [0; 16], checksum: checksum.clone() },
+        data: ObjectData { extent: *extent, md5: [0; 16], checksum: checksum.clone() },
     };
     let mut ops = Vec::from_iter((1..).zip(&extents).map(part));
     let last = ops.pop().unwrap();
@@ -270,7 +271,7 @@ fn an_upload_of_ten_thousand_parts_does_not_grow_slower_and_any_offset_is_found(
     ]);
 
     let mut size = 0;
-    let at = |offset| Op::Parts { upload, from: PartsFrom::Offset(offset), most: 1 };
+    let at = |offset| Op::Parts { upload, from: PartsFrom::Offset(offset), limit: 1 };
     for extent in &extents {
         for offset in [size, size + extent.size - 1] {
             let found = rig.one::<Vec<Part>>(at(offset)).remove(0);
@@ -300,7 +301,7 @@ fn abandoned_uploads_are_shown_with_their_bytes_and_their_space_is_back_a_day_la
         .map(|((at, upload), extent)| rig.part(&key("a", at), upload, 1, *extent));
     rig.all(Vec::from_iter(parts));
     rig.wait(DAY_MS - 60_000);
-    let page: Page = rig.one(rig.list(Listed::Uploads(None), "", "", PAGE_MAX));
+    let page: ListPage = rig.one(rig.list(ListScope::Uploads(None), "", "", PAGE_MAX));
     assert!(page.entries.iter().map(|it| it.size).eq(extents.iter().map(|it| it.size)));
     let bytes = extents.iter().map(|it| it.size).sum();
     assert_eq!(rig.one::<Usage>(Op::Usage), Usage { bytes, uploads: 1000, upload_bytes: bytes, objects: 0 });
@@ -312,7 +313,7 @@ fn abandoned_uploads_are_shown_with_their_bytes_and_their_space_is_back_a_day_la
 #[test]
 fn lifecycle_and_the_removal_of_a_bucket_go_on_over_many_steps() {
     let mut rig = Rig::new(false, None);
-    rig.all([Op::SetBucket { bucket: rig.bucket, setting: Setting::Versioning(true) }]);
+    rig.all([Op::SetBucket { bucket: rig.bucket, setting: BucketSetting::Versioning(true) }]);
     // Steps end amid the seven versions of a key.
     let extents = (0..).zip(rig.extents(7 * 500));
     rig.all(Vec::from_iter(
@@ -375,8 +376,9 @@ fn retention_holds_against_lifecycle_and_the_removal_of_its_bucket_and_allows_ne
         let retention =
             Some(Retention { mode: LockMode::Compliance, until_ms: rig.at.date_ms + 10 * DAY_MS });
         let extent = rig.extents(1)[0];
-        let locked: Stored = rig.one(put(rig.name("a"), extent, Details { retention, ..Details::default() }));
-        assert!(rig.one::<Stored>(rig.put("a")).version > locked.version);
+        let locked: StoredVersion =
+            rig.one(put(rig.name("a"), extent, Details { retention, ..Details::default() }));
+        assert!(rig.one::<StoredVersion>(rig.put("a")).version > locked.version);
         let remove = |with_objects| Op::DeleteBucket { bucket: rig.bucket, with_objects };
         let ops = [remove(false), remove(true), delete(rig.name("a"), Some(locked.version))];
         assert_eq!(rig.answers(ops), [Error::NotEmpty, Error::Locked, Error::Locked].map(Err));
@@ -402,7 +404,7 @@ fn a_clock_that_is_a_month_off_ends_nothing_early_and_stops_nothing_afterwards()
 
         rig = restart(rig, errors[0]);
         let retention = Some(Retention { mode: LockMode::Compliance, until_ms: rig.at.date_ms + 3 * DAY_MS });
-        let locked: Stored =
+        let locked: StoredVersion =
             rig.one(put(rig.name("a"), Extent::default(), Details { retention, ..Details::default() }));
         rig.all([rig.put("a"), rig.put("b"), rig.put("b")]);
         rig.upload("c");
@@ -437,11 +439,12 @@ fn a_retention_that_is_set_later_lasts_its_length_whatever_the_clock_does() {
         };
 
         set_clock(&mut rig, errors[0]);
-        let version = Some(rig.one::<Stored>(rig.put("a")).version);
+        let version = Some(rig.one::<StoredVersion>(rig.put("a")).version);
         set_clock(&mut rig, errors[1]);
         let until_ms = rig.at.date_ms + DAY_MS;
         for (until_ms, next_error) in [(until_ms, errors[2]), (until_ms + 1, errors[3])] {
-            let change = Change::Retention(Some(Retention { mode: LockMode::Compliance, until_ms }), false);
+            let change =
+                VersionChange::Retention(Some(Retention { mode: LockMode::Compliance, until_ms }), false);
             rig.all([Op::Change { name: rig.name("a"), version, change }]);
             set_clock(&mut rig, next_error);
         }

@@ -100,12 +100,12 @@ impl<'a> Work<'a> {
         }
     }
 
-    fn data(&mut self) -> Data {
+    fn data(&mut self) -> ObjectData {
         let some = self.rng.between(1, 3 * BLOCK);
         let size = self.rng.weighted((8, some), &[(1, 0), (1, 1), (1, BLOCK), (1, 2 * BLOCK)]);
         let md5 = (u128::from(self.rng.bits()) << 64 | u128::from(self.rng.bits())).to_le_bytes();
-        Data {
-            extent: Extent { size, reservation: Reservation::default(), address: 0, span: 0 },
+        ObjectData {
+            extent: Extent { size, reservation: ReservationId::default(), address: 0, span: 0 },
             md5,
             checksum: self.checksum(),
         }
@@ -113,11 +113,11 @@ impl<'a> Work<'a> {
 
     fn condition(&mut self, found: Option<&Version>) -> Condition {
         let entry = found.filter(|_| self.rng.below(4) > 0).map(|it| it.entry.clone()).unwrap_or_default();
-        let etag = Match::OneOf(vec!["other".into(), entry.etag.to_string()]);
+        let etag = EtagMatch::OneOf(vec!["other".into(), entry.etag.to_string()]);
         match self.rng.below(20) {
-            0 | 1 => Condition { matches_not: Some(Match::Any), ..Condition::default() },
+            0 | 1 => Condition { matches_not: Some(EtagMatch::Any), ..Condition::default() },
             2 => Condition { matches_not: Some(etag), ..Condition::default() },
-            3 => Condition { matches: Some(Match::Any), ..Condition::default() },
+            3 => Condition { matches: Some(EtagMatch::Any), ..Condition::default() },
             4 | 5 => Condition { matches: Some(etag), ..Condition::default() },
             6 => Condition {
                 size: Some(entry.size),
@@ -155,19 +155,19 @@ impl<'a> Work<'a> {
         rule
     }
 
-    pub fn lifecycle(&mut self) -> Setting {
+    pub fn lifecycle(&mut self) -> BucketSetting {
         let rules = Vec::from_iter((0..self.rng.below(4)).map(|id| self.rule(id)));
-        Setting::Lifecycle {
+        BucketSetting::Lifecycle {
             text: (!rules.is_empty()).then(|| rules.len().to_string()),
             rules,
             name: "lifecycle".into(),
         }
     }
 
-    fn setting(&mut self, held: &Held) -> Setting {
+    fn setting(&mut self, held: &Held) -> BucketSetting {
         match self.rng.below(12) {
-            0..4 => Setting::Versioning(self.rng.coin()),
-            4 => Setting::Lock(self.rarely(2, |it| DefaultRetention {
+            0..4 => BucketSetting::Versioning(self.rng.coin()),
+            4 => BucketSetting::Lock(self.rarely(2, |it| DefaultRetention {
                 mode: it.mode(),
                 count: it.small(1, 4),
                 is_years: it.rng.below(5) == 0,
@@ -175,39 +175,39 @@ impl<'a> Work<'a> {
             5 | 6 => {
                 let name = self.text(&DOCUMENTS);
                 let was = self.rarely(2, |it| held.documents.get(&name).filter(|_| it.rng.coin()).cloned());
-                Setting::Document { name, text: self.rng.coin().then(|| self.text(&KEYS)), was }
+                BucketSetting::Document { name, text: self.rng.coin().then(|| self.text(&KEYS)), was }
             }
             7 | 8 => self.lifecycle(),
-            9 | 10 => Setting::Quota(Quota {
+            9 | 10 => BucketSetting::Quota(Quota {
                 bytes: self.rarely(2, |it| it.rng.below(30 * BLOCK)),
                 objects: self.rarely(3, |it| it.rng.below(20)),
             }),
-            _ => Setting::Owner(self.text(&USERS)),
+            _ => BucketSetting::Owner(self.text(&USERS)),
         }
     }
 
-    fn listing(&mut self, held: &Held, version: Option<VersionId>, key: String) -> Listing {
+    fn listing(&mut self, held: &Held, version: Option<VersionId>, key: String) -> ListQuery {
         let upload = self.any(held.uploads.keys().filter(|it| it.0 == key).map(|it| it.1));
         let (after, version, upload) = match self.rng.below(4) {
             0 => (key, version, upload),
             1 => (self.prefix(), None, None),
             _ => Default::default(),
         };
-        Listing {
+        ListQuery {
             bucket: held.bucket.id,
-            what: self.rng.weighted(
-                (2, Listed::Objects),
-                &[(3, Listed::Versions(version)), (1, Listed::Uploads(upload))],
+            scope: self.rng.weighted(
+                (2, ListScope::Objects),
+                &[(3, ListScope::Versions(version)), (1, ListScope::Uploads(upload))],
             ),
             prefix: self.prefix(),
             delimiter: self.text(&DELIMITERS),
             after,
-            most: self.rng.weighted((6, 1), &[(5, 2), (3, 4), (1, 0), (3, PAGE_MAX), (1, u32::MAX)]),
+            limit: self.rng.weighted((6, 1), &[(5, 2), (3, 4), (1, 0), (3, PAGE_MAX), (1, u32::MAX)]),
         }
     }
 
     /// About an upload that is open, or complete already.
-    fn multipart(&mut self, held: &Held, name: Name) -> Request {
+    fn multipart(&mut self, held: &Held, name: ObjectName) -> Request {
         let is_about_open = self.rng.below(6) > 0;
         let id = if is_about_open { self.any(held.uploads.keys()) } else { self.any(held.completed.keys()) };
         let Some(id) = id.filter(|_| self.rng.below(10) > 0) else {
@@ -218,18 +218,18 @@ impl<'a> Work<'a> {
             });
         };
         let key = self.rarely(30, |_| name.key).unwrap_or_else(|| id.0.clone());
-        let name = Name::new(name.bucket, &key);
+        let name = ObjectName::new(name.bucket, &key);
         let upload = id.1;
         let parts = held.uploads.get(id).map_or(&[][..], |it| &it.parts);
         Request::Call(match self.rng.below(if is_about_open { 14 + 3 * parts.len() as u64 } else { 8 }) {
             0 => Op::Abort { name, upload },
-            1 => Op::Begin(Begin {
+            1 => Op::Begin(BeginRequest {
                 bucket: Some(held.bucket.name.clone()),
                 key: Some(key),
                 upload: Some(upload),
-                ..Begin::default()
+                ..BeginRequest::default()
             }),
-            2 => Op::Parts { upload, from: PartsFrom::After(self.small(0, 2)), most: self.small(1, 4) },
+            2 => Op::Parts { upload, from: PartsFrom::After(self.small(0, 2)), limit: self.small(1, 4) },
             3 if !is_about_open => Op::Abort { name, upload },
             drawn if drawn == 4 || is_about_open && drawn < 14 => {
                 let number = self.small(1, 4);
@@ -267,7 +267,7 @@ impl<'a> Work<'a> {
                 owner: self.rarely(2, |_| user),
                 prefix: self.text(&["", "one", "t"]),
                 after: self.text(&["", "one", "p"]),
-                most: self.small(0, 4),
+                limit: self.small(0, 4),
             },
             _ => Op::CreateBucket {
                 name: self.text(&BUCKETS),
@@ -284,9 +284,9 @@ impl<'a> Work<'a> {
     /// For all gateways at once: a key that each of them would be the first to put.
     pub fn race(&mut self, gateways: usize) -> Vec<Request> {
         let Some(held) = self.bucket() else { return Vec::new() };
-        let name = Name::new(held.bucket.id, self.text(&KEYS));
+        let name = ObjectName::new(held.bucket.id, self.text(&KEYS));
         let put = |_| {
-            let condition = Condition { matches_not: Some(Match::Any), ..Condition::default() };
+            let condition = Condition { matches_not: Some(EtagMatch::Any), ..Condition::default() };
             Request::Write(Op::Put {
                 name: name.clone(),
                 data: self.data(),
@@ -308,7 +308,7 @@ impl<'a> Work<'a> {
             2..7 => self.any(ids),
             _ => None,
         };
-        let name = Name::new(bucket, &key);
+        let name = ObjectName::new(bucket, &key);
         let found = held.find(&key, version);
         Request::Call(match self.rng.below(200) {
             0..45 => {
@@ -323,13 +323,13 @@ impl<'a> Work<'a> {
             }
             45..90 => return self.multipart(held, name),
             90..115 => {
-                return Request::Read(Op::Begin(Begin {
+                return Request::Read(Op::Begin(BeginRequest {
                     access_key: self.rarely(2, |it| it.text(&["K1", "K2"])),
                     bucket: Some(held.bucket.name.clone()),
                     documents: Vec::from_iter(self.rarely(2, |it| it.text(&DOCUMENTS))),
                     key: Some(key),
                     version,
-                    ..Begin::default()
+                    ..BeginRequest::default()
                 }));
             }
             115..140 => Op::Delete {
@@ -340,11 +340,12 @@ impl<'a> Work<'a> {
             },
             140..152 => {
                 let change = match self.rng.below(if held.bucket.is_lockable { 5 } else { 24 }) {
-                    0 => Change::LegalHold(self.rng.coin()),
-                    1..4 => {
-                        Change::Retention((self.rng.below(4) > 0).then(|| self.retention()), self.rng.coin())
-                    }
-                    _ => Change::Tags(self.tags()),
+                    0 => VersionChange::LegalHold(self.rng.coin()),
+                    1..4 => VersionChange::Retention(
+                        (self.rng.below(4) > 0).then(|| self.retention()),
+                        self.rng.coin(),
+                    ),
+                    _ => VersionChange::Tags(self.tags()),
                 };
                 Op::Change { name, version, change }
             }
@@ -360,10 +361,10 @@ impl<'a> Work<'a> {
     fn wrong_extent(&mut self, huge: u64) -> Extent {
         let own =
             self.any(self.model.reserved.iter().filter_map(|(id, it)| Some((*id, it.free.first()?.start))));
-        let (reservation, address) = own.unwrap_or((Reservation(1), DATA_AT));
+        let (reservation, address) = own.unwrap_or((ReservationId(1), DATA_AT));
         let mut extent = Extent { reservation, address, size: 1, span: BLOCK };
         match self.rng.below(7) {
-            0 => extent.reservation = Reservation(self.rng.weighted((1, huge), &[(1, 0), (1, 2)])),
+            0 => extent.reservation = ReservationId(self.rng.weighted((1, huge), &[(1, 0), (1, 2)])),
             1 => extent.address += 512,
             2 => extent.address = self.rng.weighted((1, huge), &[(1, 0), (1, DATA_AT - BLOCK)]),
             3 => extent.span += 1,
@@ -380,13 +381,13 @@ impl<'a> Work<'a> {
         extent
     }
 
-    fn nonsense(&mut self, held: &Held, mut name: Name) -> Op {
+    fn nonsense(&mut self, held: &Held, mut name: ObjectName) -> Op {
         let huge = self.any(HUGE).unwrap_or_default();
         let long = "é".repeat(KEY_BYTES_MAX / 2) + "x";
         let bucket = self.rarely(8, |_| BucketId(huge)).unwrap_or(name.bucket);
         let open = self.any(held.uploads.keys()).filter(|_| self.rng.coin());
         let upload = open.map_or(UploadId(huge), |it| it.1);
-        name = Name::new(
+        name = ObjectName::new(
             bucket,
             open.map_or_else(
                 || self.text(&["", &long, &long[..KEY_BYTES_MAX], &name.key]),
@@ -397,7 +398,7 @@ impl<'a> Work<'a> {
         let condition = Condition::default();
         let tags = Vec::from_iter(self.rarely(3, |_| ("x".into(), "y".repeat(DETAILS_BYTES_MAX + 1))));
         let details = Details { tags: tags.clone(), ..Details::default() };
-        let data = Data::default();
+        let data = ObjectData::default();
         let mut op = match self.rng.below(21) {
             0..3 => Op::Put { name, data, details, condition },
             3 | 4 => Op::PutPart {
@@ -408,7 +409,7 @@ impl<'a> Work<'a> {
             },
             5 => Op::Abandon(self.wrong_extent(huge)),
             6 => Op::Delete { name, version, condition, bypasses_governance: true },
-            7 => Op::Change { name, version, change: Change::Tags(tags) },
+            7 => Op::Change { name, version, change: VersionChange::Tags(tags) },
             8 => Op::CreateUpload { name, details, checksum: None },
             9 => {
                 let parts =
@@ -418,34 +419,37 @@ impl<'a> Work<'a> {
             10 => Op::Abort { name, upload },
             11 => {
                 let from = if self.rng.coin() { PartsFrom::Offset(huge) } else { PartsFrom::After(u32::MAX) };
-                Op::Parts { upload, from, most: u32::MAX }
+                Op::Parts { upload, from, limit: u32::MAX }
             }
             12 => {
-                let what =
-                    if self.rng.coin() { Listed::Versions(version) } else { Listed::Uploads(Some(upload)) };
-                Op::List(Listing {
+                let what = if self.rng.coin() {
+                    ListScope::Versions(version)
+                } else {
+                    ListScope::Uploads(Some(upload))
+                };
+                Op::List(ListQuery {
                     bucket,
-                    what,
+                    scope: what,
                     after: name.key,
                     delimiter: long,
-                    most: u32::MAX,
-                    ..Listing::default()
+                    limit: u32::MAX,
+                    ..ListQuery::default()
                 })
             }
-            13 => Op::Begin(Begin {
+            13 => Op::Begin(BeginRequest {
                 bucket: Some(held.bucket.name.clone()),
                 key: Some(name.key),
                 version,
                 upload: Some(upload),
-                ..Begin::default()
+                ..BeginRequest::default()
             }),
             14 => {
                 let (id, len) = self
                     .rng
                     .weighted((1, (0, BLOCK)), &[(1, (u64::MAX, BLOCK)), (1, (4, 0)), (1, (4, huge))]);
-                Op::Reserve { reservation: Reservation(id), len }
+                Op::Reserve { reservation: ReservationId(id), len }
             }
-            15 => Op::Renew(vec![Reservation(0), Reservation(huge)]),
+            15 => Op::Renew(vec![ReservationId(0), ReservationId(huge)]),
             16 => {
                 let range = self.rng.weighted(
                     (1, (huge, BLOCK)),
@@ -456,7 +460,7 @@ impl<'a> Work<'a> {
             17 => Op::IsIntact {
                 name,
                 number: huge,
-                mark: Mark {
+                mark: GarbageMark {
                     generation: self.rng.below(2),
                     garbage: huge,
                     hold: wire::HoldNumber::default(),
@@ -482,7 +486,7 @@ impl<'a> Work<'a> {
         op
     }
 
-    fn odd_setting(&mut self, huge: u64, long: String) -> Setting {
+    fn odd_setting(&mut self, huge: u64, long: String) -> BucketSetting {
         let most = Some(u32::MAX);
         let rule = Rule {
             expire_days: most,
@@ -491,21 +495,21 @@ impl<'a> Work<'a> {
             abort_days: most,
             ..Rule::default()
         };
-        let mut lifecycle = |rules| Setting::Lifecycle {
+        let mut lifecycle = |rules| BucketSetting::Lifecycle {
             rules,
             name: "lifecycle".into(),
             text: self.rarely(4, |_| long.repeat(256)),
         };
         let rules = [lifecycle(vec![rule.clone()]), lifecycle(vec![rule; RULES_MAX + 1])];
         let others = [
-            Setting::Document { name: long.clone(), text: Some(String::new()), was: None },
-            Setting::Quota(Quota { bytes: Some(huge), objects: Some(huge) }),
-            Setting::Lock(Some(DefaultRetention {
+            BucketSetting::Document { name: long.clone(), text: Some(String::new()), was: None },
+            BucketSetting::Quota(Quota { bytes: Some(huge), objects: Some(huge) }),
+            BucketSetting::Lock(Some(DefaultRetention {
                 count: u32::MAX,
                 is_years: true,
                 mode: LockMode::default(),
             })),
         ];
-        self.any(rules.into_iter().chain(others)).unwrap_or(Setting::Owner(long))
+        self.any(rules.into_iter().chain(others)).unwrap_or(BucketSetting::Owner(long))
     }
 }

@@ -154,7 +154,8 @@ impl World {
         let is_lockable = self.rng.coin();
         self.finish([create(TALLY, false), create(BUCKETS[0], is_lockable)])?;
         let bucket = self.model.buckets.get(BUCKETS[0]).ok_or("there is no bucket")?.bucket.id;
-        let settings = [Some(self.work().lifecycle()), self.rng.coin().then_some(Setting::Versioning(true))];
+        let settings =
+            [Some(self.work().lifecycle()), self.rng.coin().then_some(BucketSetting::Versioning(true))];
         self.finish(settings.into_iter().flatten().map(|setting| Op::SetBucket { bucket, setting }))?;
         self.is_calm = false;
         Ok(())
@@ -313,7 +314,7 @@ impl World {
         let bytes = Some(tally(&self.model).unwrap_or(0) + 1);
         Some(call(
             self.rng.bits() | 1,
-            Op::SetBucket { bucket, setting: Setting::Quota(Quota { bytes, objects: None }) },
+            Op::SetBucket { bucket, setting: BucketSetting::Quota(Quota { bytes, objects: None }) },
         ))
     }
 
@@ -348,7 +349,7 @@ impl World {
                 let words = [format!("{:?}", call.op), format!("{answer:?}")];
                 self.steps.push(format!("{:>7} ms  {:.400} -> {:.300}", self.at.mono_ms, words[0], words[1]));
                 let mut image = self.image.borrow_mut();
-                let is_again = self.model.replies.contains_key(&call.once);
+                let is_again = self.model.replies.contains_key(&call.idempotency_key);
                 image.count(if is_again { "answers: given again" } else { kind_of(&call.op, &answer) });
                 let found = self.model.found_by(&call.op).cloned();
                 self.model.judge(call, &answer, &self.at)?;
@@ -398,10 +399,11 @@ impl World {
             Ok(())
         })?;
         self.rng.shuffle(&mut calls);
-        if calls.iter().any(|it| it.op.changes()) {
+        if calls.iter().any(|it| it.op.is_write()) {
             calls.extend(self.next_tally());
         }
-        let waiting = BTreeSet::from_iter(self.gateways.iter().flat_map(Gateway::calls).map(|it| it.once));
+        let waiting =
+            BTreeSet::from_iter(self.gateways.iter().flat_map(Gateway::calls).map(|it| it.idempotency_key));
         self.model.replies.retain(|once, _| waiting.contains(once));
         let before = self.model.clone();
         let at = self.at;
@@ -485,8 +487,9 @@ impl World {
         self.at.date_ms += 5 * 366 * DAY_MS;
         let lockable = self.model.buckets.values().filter(|it| it.bucket.is_lockable);
         let versions = lockable.flat_map(|held| held.all_versions().map(|it| (held.bucket.id, &it.entry)));
-        let all = Vec::from_iter(versions.map(|(bucket, it)| (Name::new(bucket, &it.key), Some(it.version))));
-        let change = Change::LegalHold(false);
+        let all =
+            Vec::from_iter(versions.map(|(bucket, it)| (ObjectName::new(bucket, &it.key), Some(it.version))));
+        let change = VersionChange::LegalHold(false);
         self.finish(all.iter().cloned().map(|(name, version)| Op::Change {
             name,
             version,
@@ -496,7 +499,7 @@ impl World {
             let bucket = held.bucket.id;
             let before = usage([held]).objects;
             let delete = |it: &Version| Op::Delete {
-                name: Name::new(bucket, &it.entry.key),
+                name: ObjectName::new(bucket, &it.entry.key),
                 version: Some(it.entry.version),
                 condition: Condition::default(),
                 // Some retention lasts for millions of years.

@@ -6,7 +6,7 @@ use super::cluster::{IMAGE, Nodes};
 use super::hostile::{Attack, DONE, FRAME, LARGE, rdma_error};
 use super::hostile_peer::{Happened, Lent};
 use super::offers::encoded;
-use super::pattern::{self, Found};
+use super::pattern::{self, BlockContent};
 use super::system::wait_until;
 use crate::error::{GuestError, demand};
 use placement::{Node, PgRecord, key, pg_of};
@@ -67,7 +67,7 @@ impl Attack {
 fn is_the_object(lent: &Lent, bytes: &[u8]) -> bool {
     let blocks = || (0..).zip(bytes.chunks_exact(pattern::BLOCK));
     BlockCrcs::of(bytes) == lent.crcs
-        && blocks().any(|(number, block)| matches!(pattern::recognise(block, number), Found::Write(_)))
+        && blocks().any(|(number, block)| matches!(pattern::recognise(block, number), BlockContent::Write(_)))
 }
 
 /// A key that is good, used by whom it is for, by somebody else, and when its time is over.

@@ -228,7 +228,7 @@ fn abandoned(host: &Host, driver: &str, behind: &mut Service) -> Result<(), Gues
     wait_until("dd to wait for the device", || Ok(read.exists() && text(&stat)?.contains(") D ")))?;
     has(&refused(nodes.command(&["unmap", IMAGE]))?, &["open in dd", "--force"])?;
     nodes.command(&["unmap", "--force", IMAGE])?;
-    let ended = support_os::process::wait_for_end(&mut reader, Deadline::after(LIMIT))
+    let ended = support_os::process::wait_for_exit(&mut reader, Deadline::after(LIMIT))
         .map_err(GuestError::io("wait for dd"))?;
     // The NBD client gives an error, the ublk driver the end of the device.
     let bytes = std::fs::read(&read).map_err(GuestError::io("see what dd has read"))?.len();

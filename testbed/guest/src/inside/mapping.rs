@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use support_os::deadline::Deadline;
-use support_os::process::{last_lines, wait_for_end};
+use support_os::process::{last_lines, wait_for_exit};
 
 /// Bytes of each node's disk, a sparse file in memory, and of the image.
 const DISK_BYTES: u64 = 384 << 20;
@@ -49,8 +49,8 @@ impl Service {
     /// Starts a new one beside it, for which this one must make way.
     pub fn upgrade(&mut self) -> Result<(), GuestError> {
         let mut old = std::mem::replace(&mut self.process, spawn(&mut self.command)?);
-        let ended =
-            wait_for_end(&mut old.0, Deadline::after(LIMIT)).map_err(GuestError::io("wait for a service"))?;
+        let ended = wait_for_exit(&mut old.0, Deadline::after(LIMIT))
+            .map_err(GuestError::io("wait for a service"))?;
         demand(ended.is_some_and(|status| status.success()), || format!("the old service: {ended:?}"))
     }
 }

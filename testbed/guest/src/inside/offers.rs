@@ -115,7 +115,7 @@ impl UnknownPeer {
     pub fn ends_within(&mut self, time: Duration) -> Result<bool, GuestError> {
         let deadline = Deadline::after(time);
         while !deadline.passed() {
-            let left = deadline.left().max(Duration::from_millis(1));
+            let left = deadline.remaining().max(Duration::from_millis(1));
             self.0.set_read_timeout(Some(left)).map_err(GuestError::io("set a limit"))?;
             match self.0.read(&mut [0; 256]) {
                 Ok(0) => return Ok(true),

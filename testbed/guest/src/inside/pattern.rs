@@ -38,7 +38,7 @@ pub fn block(stamp: u64, number: u64) -> Vec<u8> {
 
 /// What a block holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Found {
+pub enum BlockContent {
     /// Zeroes: never written.
     Blank,
     /// This write, whole.
@@ -48,14 +48,14 @@ pub enum Found {
 }
 
 /// Recognises a block.
-pub fn recognise(bytes: &[u8], number: u64) -> Found {
+pub fn recognise(bytes: &[u8], number: u64) -> BlockContent {
     if bytes.iter().all(|byte| *byte == 0) {
-        return Found::Blank;
+        return BlockContent::Blank;
     }
     let stamp = bytes.get(8..16).and_then(|word| word.try_into().ok()).map(u64::from_le_bytes);
     match stamp {
-        Some(stamp) if block(stamp, number) == bytes => Found::Write(stamp),
-        _ => Found::Garbage,
+        Some(stamp) if block(stamp, number) == bytes => BlockContent::Write(stamp),
+        _ => BlockContent::Garbage,
     }
 }
 
@@ -67,10 +67,10 @@ mod tests {
     fn a_block_is_recognised_only_whole_and_in_its_place() {
         let mut bytes = block(77, 5);
         assert_eq!(bytes.len(), BLOCK);
-        assert_eq!(recognise(&bytes, 5), Found::Write(77));
-        assert_eq!(recognise(&bytes, 6), Found::Garbage);
+        assert_eq!(recognise(&bytes, 5), BlockContent::Write(77));
+        assert_eq!(recognise(&bytes, 6), BlockContent::Garbage);
         bytes[BLOCK - 1] ^= 1;
-        assert_eq!(recognise(&bytes, 5), Found::Garbage);
-        assert_eq!(recognise(&[0; BLOCK], 5), Found::Blank);
+        assert_eq!(recognise(&bytes, 5), BlockContent::Garbage);
+        assert_eq!(recognise(&[0; BLOCK], 5), BlockContent::Blank);
     }
 }

@@ -3,7 +3,7 @@
 use super::Context;
 use super::cluster::{IMAGE, Nodes, check, prepare_pair};
 use super::drive::Drive;
-use super::pattern::{self, BLOCK, Found, Rng};
+use super::pattern::{self, BLOCK, BlockContent, Rng};
 use super::system::Mount;
 use crate::error::{GuestError, demand};
 use crate::manifest::{ACKED, Ack};
@@ -160,11 +160,11 @@ impl Writer {
 }
 
 /// Whether a block may hold this after that acknowledgement: the write itself or a later one, whole.
-fn may_hold(found: Found, acked: Option<u64>) -> bool {
+fn may_hold(found: BlockContent, acked: Option<u64>) -> bool {
     match (found, acked) {
-        (Found::Garbage, _) | (Found::Blank, Some(_)) => false,
-        (Found::Blank | Found::Write(_), None) => true,
-        (Found::Write(stamp), Some(acked)) => stamp >= acked,
+        (BlockContent::Garbage, _) | (BlockContent::Blank, Some(_)) => false,
+        (BlockContent::Blank | BlockContent::Write(_), None) => true,
+        (BlockContent::Write(stamp), Some(acked)) => stamp >= acked,
     }
 }
 
@@ -289,8 +289,8 @@ pub fn a_drive_loses_only_what_was_not_flushed(context: &Context) -> Result<(), 
         let found = pattern::recognise(&bytes, number);
         let stamp = if number < LOSSY_BLOCKS { FLUSHED } else { UNFLUSHED } + number;
         let may_be_lost = number >= LOSSY_BLOCKS;
-        lost += u32::from(found == Found::Blank);
-        let fine = found == Found::Write(stamp) || (may_be_lost && found == Found::Blank);
+        lost += u32::from(found == BlockContent::Blank);
+        let fine = found == BlockContent::Write(stamp) || (may_be_lost && found == BlockContent::Blank);
         demand(fine, || format!("block {number} holds {found:?} instead of write {stamp}"))?;
     }
     let volatile = context.manifest.volatile;
@@ -303,11 +303,11 @@ mod tests {
 
     #[test]
     fn a_lost_or_torn_write_is_seen_and_an_unanswered_one_is_fine() {
-        assert!(may_hold(Found::Write(5), Some(5)));
-        assert!(may_hold(Found::Write(6), Some(5)));
-        assert!(may_hold(Found::Write(6), None) && may_hold(Found::Blank, None));
-        assert!(!may_hold(Found::Write(4), Some(5)));
-        assert!(!may_hold(Found::Blank, Some(5)));
-        assert!(!may_hold(Found::Garbage, None));
+        assert!(may_hold(BlockContent::Write(5), Some(5)));
+        assert!(may_hold(BlockContent::Write(6), Some(5)));
+        assert!(may_hold(BlockContent::Write(6), None) && may_hold(BlockContent::Blank, None));
+        assert!(!may_hold(BlockContent::Write(4), Some(5)));
+        assert!(!may_hold(BlockContent::Blank, Some(5)));
+        assert!(!may_hold(BlockContent::Garbage, None));
     }
 }

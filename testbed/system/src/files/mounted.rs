@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 
 /// Killed and unmounted when dropped.
 pub struct Mounted {
@@ -50,7 +50,7 @@ impl Mounted {
 
     /// Whether its process has ended without an error.
     pub fn ends(&mut self) -> bool {
-        wait_for_end(&mut self.process, Deadline::after(LIMIT)).unwrap().unwrap().success()
+        wait_for_exit(&mut self.process, Deadline::after(LIMIT)).unwrap().unwrap().success()
     }
 }
 

@@ -3,14 +3,14 @@
 use crate::disk_rig::log_file;
 use crate::{LIMIT, TestCluster, wait_until};
 use demo::fleet::send_signal;
-use files_gateway::{Gateway, Setup};
+use files_gateway::{ClientConfig, Gateway};
 use files_protocol::Handle;
 use placement::files::{Leader, SERVICES, image_name, leader_key};
 use rustix::process::{Pid, Signal};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 
 /// A `drystone serve`. Dropping it kills it.
 pub struct Service {
@@ -126,7 +126,7 @@ impl Rig {
     /// Waits for its end; whether that was without an error.
     pub fn ends(&mut self, index: usize) -> bool {
         let ended =
-            wait_for_end(self.services[index].child.as_mut().unwrap(), Deadline::after(LIMIT)).unwrap();
+            wait_for_exit(self.services[index].child.as_mut().unwrap(), Deadline::after(LIMIT)).unwrap();
         let ended = ended.expect("the service to end");
         self.services[index].child = None;
         ended.success()
@@ -154,7 +154,7 @@ impl Rig {
 
     /// A gateway in this thread, and the root of `home`.
     pub fn gateway(&self) -> (Gateway, Handle) {
-        let gateway = Gateway::start(&Setup::new(self.cluster.fleet.controls(), "test")).unwrap();
+        let gateway = Gateway::start(&ClientConfig::new(self.cluster.fleet.controls(), "test")).unwrap();
         let root = gateway.block_on(LIMIT, gateway.open("home")).unwrap().unwrap();
         (gateway, root)
     }

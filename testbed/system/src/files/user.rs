@@ -2,7 +2,7 @@
 
 use super::rig::Rig;
 use crate::LIMIT;
-use files_gateway::{Gateway, Setup};
+use files_gateway::{ClientConfig, Gateway};
 use files_protocol::*;
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ pub struct User {
 
 impl User {
     pub fn of(addresses: Vec<SocketAddr>, name: &str, key: drystone::KeySource) -> Self {
-        let mut setup = Setup::new(addresses, "test");
+        let mut setup = ClientConfig::new(addresses, "test");
         setup.key = key;
         let gateway = Gateway::start(&setup).unwrap();
         let root = gateway.block_on(LIMIT, gateway.open(name)).unwrap().unwrap();
@@ -35,7 +35,7 @@ impl User {
     }
 
     pub fn put(&self, name: &str, bytes: &[u8]) -> Result<Handle, Error> {
-        let made = self.call(self.root, Op::Create(Create::new(name.as_bytes(), Kind::File, 0o644)))?;
+        let made = self.call(self.root, Op::Create(Create::new(name.as_bytes(), FileKind::File, 0o644)))?;
         let file = made.child.unwrap().handle;
         self.write(file, 0, bytes).map(|_| file)
     }
@@ -49,6 +49,6 @@ impl User {
     }
 
     pub fn remove(&self, name: &str) -> Answer {
-        self.call(self.root, Op::Remove { name: name.into(), what: Removal::File })
+        self.call(self.root, Op::Remove { name: name.into(), mode: RemoveMode::File })
     }
 }

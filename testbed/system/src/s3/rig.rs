@@ -2,9 +2,9 @@
 
 use crate::files::rig::Rig;
 use crate::{TestCluster, wait_until};
-use files_gateway::Setup;
+use files_gateway::ClientConfig;
 use placement::files::Kind;
-use s3_gateway::{Client, Store};
+use s3_gateway::{BlockingClient, Store};
 use s3_protocol::*;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -129,13 +129,13 @@ impl S3Rig {
     }
 
     /// A gateway of `main` in this thread.
-    pub fn client(&self) -> Client {
+    pub fn client(&self) -> BlockingClient {
         self.client_of("main")
     }
 
-    pub fn client_of(&self, store: &str) -> Client {
+    pub fn client_of(&self, store: &str) -> BlockingClient {
         let image = self.cluster.admin().image(&Kind::Store.image_name(store)).unwrap().id;
-        Client::connect(&Setup::new(self.cluster.fleet.controls(), "test"), image).unwrap()
+        BlockingClient::connect(&ClientConfig::new(self.cluster.fleet.controls(), "test"), image).unwrap()
     }
 
     pub fn add_key(&self, user: &str) -> AccessKey {
@@ -153,8 +153,12 @@ impl S3Rig {
 }
 
 /// Looks up a bucket, and the latest version of a key in it.
-pub async fn begin(store: &Store, bucket: &str, key: &str) -> Result<Begun, Error> {
-    let begin = Begin { bucket: Some(bucket.to_owned()), key: Some(key.to_owned()), ..Begin::default() };
+pub async fn begin(store: &Store, bucket: &str, key: &str) -> Result<BeginReply, Error> {
+    let begin = BeginRequest {
+        bucket: Some(bucket.to_owned()),
+        key: Some(key.to_owned()),
+        ..BeginRequest::default()
+    };
     store.call(Op::Begin(begin)).await
 }
 
@@ -166,13 +170,13 @@ pub async fn bucket(store: &Store, name: &str) -> BucketId {
 }
 
 /// Past HTTP. Its ETag is all zeroes.
-pub async fn put(store: &Store, bucket: BucketId, key: &str, bytes: &[u8]) -> Result<Stored, Error> {
+pub async fn put(store: &Store, bucket: BucketId, key: &str, bytes: &[u8]) -> Result<StoredVersion, Error> {
     let mut writer = store.writer(bytes.len() as u64).await?;
     writer.write(bytes).await?;
 
     let put = |extent| Op::Put {
-        name: Name::new(bucket, key),
-        data: Data { extent, md5: [0; 16], checksum: None },
+        name: ObjectName::new(bucket, key),
+        data: ObjectData { extent, md5: [0; 16], checksum: None },
         details: Details::default(),
         condition: Condition::default(),
     };
@@ -180,7 +184,7 @@ pub async fn put(store: &Store, bucket: BucketId, key: &str, bytes: &[u8]) -> Re
 }
 
 /// All of what was looked up.
-pub async fn read(store: &Store, begun: &Begun) -> Result<Vec<u8>, Error> {
+pub async fn read(store: &Store, begun: &BeginReply) -> Result<Vec<u8>, Error> {
     let size = begun.object.as_ref().ok_or(Error::NoSuchKey)?.entry.size;
     let (mut reader, mut all) = (store.reader(begun, 0..size)?, Vec::new());
     while let Some(piece) = reader.next().await? {
@@ -193,7 +197,7 @@ pub async fn get(store: &Store, bucket: &str, key: &str) -> Result<Vec<u8>, Erro
     read(store, &begin(store, bucket, key).await?).await
 }
 
-pub async fn delete(store: &Store, bucket: BucketId, key: &str) -> Result<Deleted, Error> {
-    let (name, condition) = (Name::new(bucket, key), Condition::default());
+pub async fn delete(store: &Store, bucket: BucketId, key: &str) -> Result<DeletedVersion, Error> {
+    let (name, condition) = (ObjectName::new(bucket, key), Condition::default());
     store.call(Op::Delete { name, version: None, condition, bypasses_governance: false }).await
 }

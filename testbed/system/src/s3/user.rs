@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 
 const SCENES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/s3-clients/scenes");
 /// Of one scene.
@@ -59,7 +59,7 @@ impl User {
 impl Scene {
     /// False while it runs. It must not fail.
     pub fn passes_within(&mut self, time: Duration) -> bool {
-        let ended = wait_for_end(&mut self.child, Deadline::after(time)).unwrap();
+        let ended = wait_for_exit(&mut self.child, Deadline::after(time)).unwrap();
         ended.inspect(|status| assert!(status.success(), "{}", self.log.display())).is_some()
     }
 }

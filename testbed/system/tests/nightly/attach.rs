@@ -399,7 +399,7 @@ fn clients_that_vanish_or_flood_leave_nothing_behind() {
     });
     let files = || std::fs::read_dir(format!("/proc/{}/fd", served.child.id())).unwrap().count();
     let before = files();
-    let unknown = [&attach::proto::OPTION_MAGIC.to_be_bytes()[..], &[0, 0, 0, 99, 0, 0, 0, 0]].concat();
+    let unknown = [&attach_nbd::proto::OPTION_MAGIC.to_be_bytes()[..], &[0, 0, 0, 99, 0, 0, 0, 0]].concat();
     for _ in 0..10 {
         let mut flood = std::os::unix::net::UnixStream::connect(&served.socket).unwrap();
         flood.write_all(&[0, 0, 0, 3]).unwrap();

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 use std::process::Command;
 use testbed_system::hosts::assert_says;
-use testbed_system::kept_demo::{Kept, nothing_is_left};
+use testbed_system::kept_demo::{KeptDemo, nothing_is_left};
 use testbed_system::{binary, said, temp_dir};
 
 #[test]
@@ -20,7 +20,7 @@ fn the_program_alone_shows_everything_through_nbd() {
 #[test]
 fn a_kept_cluster_is_used_as_printed_a_dead_node_is_told_and_ctrl_c_clears_it_away() {
     let dir = temp_dir();
-    let mut kept = Kept::start(dir.path());
+    let mut kept = KeptDemo::start(dir.path());
     let commands = kept.commands();
     assert!(commands.contains("drystone status") && commands.contains("fio "), "{commands}");
     let shell = Command::new("sh").args(["-e", "-c", &commands]).current_dir(dir.path()).output().unwrap();

@@ -5,11 +5,11 @@ mod clients;
 mod hosts;
 mod network;
 
-use files_protocol::{Create, Credentials, Files, Kind, Op};
+use files_protocol::{Create, Credentials, FileKind, Files, Op};
 use std::process::Command;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 use testbed_system::files::mounted::Mounted;
 use testbed_system::files::rig::Rig;
 use testbed_system::{LIMIT, TestCluster};
@@ -28,7 +28,7 @@ fn passes(suite: &str) {
     let (mut kills, mut life) = (0, LIFE.0);
     let status = loop {
         let leader = rig.leader("home");
-        if let Some(status) = wait_for_end(&mut child, Deadline::after(life)).unwrap() {
+        if let Some(status) = wait_for_exit(&mut child, Deadline::after(life)).unwrap() {
             break status;
         }
         if deadline.passed() {
@@ -95,7 +95,7 @@ fn the_files_that_sixteen_clients_make_in_one_directory_are_restored_on_another_
             let (own, tell) = (gateway.clone(), tell.clone());
             gateway.spawn(async move {
                 for number in (first..count).step_by((CLIENTS * IN_FLIGHT) as usize) {
-                    let new = Create::new(number.to_string().as_bytes(), Kind::File, 0o644);
+                    let new = Create::new(number.to_string().as_bytes(), FileKind::File, 0o644);
                     own.call(&Credentials::default(), root, Op::Create(new)).await.unwrap();
                     tell.send(()).unwrap();
                 }
@@ -118,7 +118,7 @@ fn the_files_that_sixteen_clients_make_in_one_directory_are_restored_on_another_
 
     let there = TestCluster::with_image(1, 1 << 20);
     let mut send = rig.cluster.command(&["image", "send", "fs/home", "--to", &there.fleet.cluster_flag()]);
-    let sent = wait_for_end(&mut send.spawn().unwrap(), Deadline::after(SUITE_LIMIT)).unwrap();
+    let sent = wait_for_exit(&mut send.spawn().unwrap(), Deadline::after(SUITE_LIMIT)).unwrap();
     assert!(sent.unwrap().success());
     there.ok(&["fs", "start", "home"]);
     let restored = Rig::on(there, None, 1);

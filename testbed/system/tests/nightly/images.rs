@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 use testbed_system::{LIMIT, TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -129,7 +129,7 @@ fn an_import_is_whole_or_none_however_it_ends() {
     let mut import = half_import(&cluster, "term", &[]);
     let pipe = import.stdin.take();
     signal(&import, Signal::TERM);
-    assert!(!wait_for_end(&mut import, Deadline::after(LIMIT)).unwrap().unwrap().success());
+    assert!(!wait_for_exit(&mut import, Deadline::after(LIMIT)).unwrap().unwrap().success());
     drop(pipe);
     assert_eq!(state(&cluster, "term"), None);
     // Too little and too much.

@@ -1,7 +1,7 @@
 //! `image move` killed at each of its steps, held up, and with more snapshots than one transaction takes.
 
 use meta::txn::edit::Edit;
-use meta::txn::edit::claim::Claimed;
+use meta::txn::edit::claim::ClaimedImage;
 use serde_json::json;
 use testbed_system::damage::{await_problems, spoil};
 use testbed_system::moving::{Belongings, kill_move, pool_name, two_pools};
@@ -72,7 +72,7 @@ fn a_move_stops_at_a_lost_block_and_at_backfillfull_and_says_so() {
 
     // What a run leaves that is killed just before its end.
     let image = cluster.admin().image("i").unwrap().id;
-    cluster.admin().edit::<Claimed>(Edit::Claim { image, name: "i".into(), owner: 1 }).unwrap();
+    cluster.admin().edit::<ClaimedImage>(Edit::Claim { image, name: "i".into(), owner: 1 }).unwrap();
     cluster.run(MOVE);
     assert_eq!(Belongings::of(&cluster), before);
     await_problems(&cluster, &[]);

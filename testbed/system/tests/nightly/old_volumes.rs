@@ -2,7 +2,6 @@
 
 use crate::old_layouts::install;
 use client::OpenMode;
-use files_gateway::{EventLoop, ImageDevice, Setup};
 use std::cell::RefCell;
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
@@ -12,6 +11,7 @@ use testbed_system::files::mounted::Mounted;
 use testbed_system::s3::http_client::S3;
 use testbed_system::s3::rig::S3Rig;
 use testbed_system::{TestCluster, binary, pattern, temp_dir, wait_until};
+use volume_client::{ClientConfig, EventLoop, ImageDevice};
 
 /// Longer than the restart of a service takes.
 const MIGRATE_SOON: &str = "--migrate-after=15s";
@@ -20,13 +20,13 @@ const MIGRATE_SOON: &str = "--migrate-after=15s";
 fn formats(cluster: &TestCluster, snapshot: &str) -> [u32; 2] {
     [(1, "fs", "home"), (2, "s3", "main")].map(|(kind, group, name)| {
         cluster.run(&format!("{group} snap create {name}@{snapshot}"));
-        let mut station = EventLoop::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap();
+        let mut station = EventLoop::start(&ClientConfig::new(cluster.fleet.controls(), "test")).unwrap();
         let image =
             station.open(&format!("{group}/{name}@{snapshot}"), OpenMode::ReadOnly, &|| true).unwrap();
 
         let device = ImageDevice::boxed(&Rc::new(RefCell::new(station)), image, || true);
         let contents = volume::Contents { name, kind, migrations: &[], schema: "" };
-        volume::Database::open(device, &contents, true).unwrap().format()
+        volume::Database::open_snapshot(device, &contents).unwrap().format()
     })
 }
 

@@ -181,7 +181,7 @@ fn files_that_are_no_whole_backup_of_this_cluster_are_refused() {
 }
 
 #[test]
-fn two_hosts_that_both_begin_anew_are_brought_together_again() {
+fn two_hosts_that_both_start_afresh_are_brought_together_again() {
     let (mut cluster, contents) = filled();
     wait_for_catalogues(&cluster);
     lose_everything(&mut cluster);

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 use testbed_system::clients::{Clients, verify};
 use testbed_system::{TestCluster, pattern, said, wait_until};
 use wire::NodeId;
@@ -110,7 +110,7 @@ impl Year {
                 _ if line.starts_with("image") => Duration::from_secs(10),
                 _ => LIMIT,
             };
-            let end = wait_for_end(&mut child, Deadline::after(patience)).unwrap();
+            let end = wait_for_exit(&mut child, Deadline::after(patience)).unwrap();
             child.kill().unwrap();
             let said = said(&child.wait_with_output().unwrap());
             let outcome = said.lines().find(|line| line.starts_with("error")).unwrap_or(if end.is_some() {

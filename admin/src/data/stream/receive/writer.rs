@@ -2,11 +2,11 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
-use crate::context::Step;
+use crate::context::ProgressEvent;
 use crate::data::stream::changes::{ChangedBlocks, Extent, ImageView};
 use crate::data::stream::claim::Claim;
 use crate::data::stream::format::{Reader, Record};
-use crate::data::transfer::{Moved, Pace, Pipeline};
+use crate::data::transfer::{Pipeline, TransferOptions, TransferStats};
 use client::{MAX_IO_BYTES, Op};
 use reactor::IoBuf;
 use std::time::Duration;
@@ -22,8 +22,8 @@ pub(super) fn write_records(
     open: OpenImage,
     reader: &mut Reader<'_>,
     stale_from: u64,
-    pace: Pace<'_>,
-) -> Result<Moved, Error> {
+    pace: TransferOptions<'_>,
+) -> Result<TransferStats, Error> {
     let reached = claim.reached(&reader.header);
     let stored = if stale_from < claim.image.size_bytes {
         let view = ImageView { image: &claim.image, snapshot: None, open };
@@ -57,8 +57,8 @@ struct RecordWriter<'a> {
 }
 
 impl RecordWriter<'_> {
-    fn write_all(&mut self, reader: &mut Reader<'_>) -> Result<Moved, Error> {
-        let mut moved = Moved::default();
+    fn write_all(&mut self, reader: &mut Reader<'_>) -> Result<TransferStats, Error> {
+        let mut moved = TransferStats::default();
         while let Some(record) = self.next_record(reader)? {
             self.tick()?;
             if record.offset + record.len <= self.reached {
@@ -73,7 +73,7 @@ impl RecordWriter<'_> {
 
             // A volume's data lies terabytes after its database, so an offset says nothing about its progress.
             let progress = if reader.header.file_system { moved.total_bytes } else { self.reached };
-            self.pipeline.pace.bar.tell(Step::Position(progress));
+            self.pipeline.pace.bar.report(ProgressEvent::Position(progress));
         }
 
         self.checkpoint()?;

@@ -55,7 +55,7 @@ fn an_empty_directory_over_disks_in_use_founds_nothing() {
 }
 
 #[test]
-fn a_node_installed_anew_serves_again_under_its_old_number() {
+fn a_node_reinstalled_serves_again_under_its_old_number() {
     let mut cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
     cluster.wait_clean();

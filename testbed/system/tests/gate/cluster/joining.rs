@@ -147,7 +147,7 @@ fn a_repeated_command_adds_disks_and_neither_drops_nor_wipes_one() {
 }
 
 #[test]
-fn a_host_that_was_installed_anew_founds_nothing_and_comes_back_with_its_data() {
+fn a_host_that_was_reinstalled_founds_nothing_and_comes_back_with_its_data() {
     isolated(|| {
         let ([mut first, second, _third], token) = Host::cluster([512; 3]);
         second.ok("pool create p --copies 1 --pgs 8");

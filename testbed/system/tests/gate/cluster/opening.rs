@@ -68,7 +68,7 @@ impl Rig {
     }
 
     fn targets(&self) -> Vec<Vec<SliceId>> {
-        self.state().records().map(|(_, record)| record.target.clone()).collect()
+        self.state().pg_records().map(|(_, record)| record.target.clone()).collect()
     }
 }
 

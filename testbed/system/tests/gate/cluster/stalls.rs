@@ -6,7 +6,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::net::UnixDatagram;
 use std::process::Stdio;
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
+use support_os::process::wait_for_exit;
 use testbed_system::disk_rig::wait_for_problem;
 use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
 
@@ -53,7 +53,7 @@ fn systemd_hears_for_whom_a_node_waits_and_that_it_is_ready_when_it_serves() {
     wait_for("READY=1\nSTATUS=serving");
     kill_process(Pid::from_child(&first), Signal::TERM).unwrap();
     wait_for("STOPPING=1\nSTATUS=stopping");
-    assert!(wait_for_end(&mut first, Deadline::after(LIMIT)).unwrap().unwrap().success());
+    assert!(wait_for_exit(&mut first, Deadline::after(LIMIT)).unwrap().unwrap().success());
 }
 
 #[test]

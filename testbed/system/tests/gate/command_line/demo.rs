@@ -5,8 +5,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use support_os::deadline::Deadline;
-use support_os::process::wait_for_end;
-use testbed_system::kept_demo::{Kept, nothing_is_left, processes_about};
+use support_os::process::wait_for_exit;
+use testbed_system::kept_demo::{KeptDemo, nothing_is_left, processes_about};
 use testbed_system::{LIMIT, binary, temp_dir, wait_until};
 
 /// Starts the demonstration, interrupts it when it prints `at`, and returns its last line.
@@ -24,7 +24,7 @@ fn interrupted_at(at: &str, signal: Signal) -> String {
     assert!(lines.any(|line| line.contains(at)), "the demonstration never printed '{at}'");
     kill_process(Pid::from_raw(demo.id() as i32).unwrap(), signal).unwrap();
     let last = lines.last().unwrap_or_default();
-    assert!(wait_for_end(&mut demo, Deadline::after(LIMIT)).unwrap().is_some(), "it does not end");
+    assert!(wait_for_exit(&mut demo, Deadline::after(LIMIT)).unwrap().is_some(), "it does not end");
     wait_until("all its processes to be gone", || processes_about(dir.path()).is_empty());
     if signal != Signal::KILL {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "files are left");
@@ -35,7 +35,7 @@ fn interrupted_at(at: &str, signal: Signal) -> String {
 #[test]
 fn a_kept_cluster_that_is_ended_in_order_is_no_failure() {
     let dir = temp_dir();
-    let kept = Kept::start(dir.path());
+    let kept = KeptDemo::start(dir.path());
     for words in [
         "on the 2+1 pool: 16384 operations, all verified",
         "rebuilt shards: 8192 blocks verified",

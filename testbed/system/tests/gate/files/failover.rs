@@ -1,7 +1,6 @@
 //! Leaders that die, hang and stop; full and coded pools; damage; keys; the service address.
 
 use drystone::OpenMode;
-use files_gateway::{EventLoop, ImageDevice, Setup};
 use files_protocol::*;
 use rustix::process::Signal;
 use std::cell::{Cell, RefCell};
@@ -12,6 +11,7 @@ use testbed_system::files::user::User;
 use testbed_system::hosts::{isolated, run};
 use testbed_system::restoring::{lose_metadata, revive, wait_for_catalogues};
 use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
+use volume_client::{ClientConfig, EventLoop, ImageDevice};
 
 /// Small ones go through the leader, and large ones to the primaries.
 fn contents(number: u64) -> Vec<u8> {
@@ -32,7 +32,7 @@ fn what_was_answered_is_there_once_after_leaders_die_hang_and_stop() {
             let who = Credentials::default();
             while goes_on.get() {
                 let number = made.replace(made.get() + 1);
-                let new = Create::new(number.to_string().as_bytes(), Kind::File, 0o644);
+                let new = Create::new(number.to_string().as_bytes(), FileKind::File, 0o644);
                 let file = gateway.call(&who, root, Op::Create(new)).await.unwrap().child.unwrap().handle;
                 gateway.write(&who, file, Some(0), &contents(number)).await.unwrap();
                 gateway.write(&who, log, None, &number.to_le_bytes()).await.unwrap();
@@ -158,14 +158,15 @@ fn a_check_frees_what_has_leaked_but_nothing_after_an_error() {
     };
     let change = |statements: &[&str]| {
         cluster.ok(&["fs", "stop", "home"]);
-        let station =
-            Rc::new(RefCell::new(EventLoop::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap()));
+        let station = Rc::new(RefCell::new(
+            EventLoop::start(&ClientConfig::new(cluster.fleet.controls(), "test")).unwrap(),
+        ));
         let image = station.borrow_mut().open("fs/home", OpenMode::TakeOver, &|| true).unwrap();
         let contents = volume::Contents { name: "file system", kind: 1, migrations: &[], schema: "" };
         let mut database =
-            volume::Database::open(ImageDevice::boxed(&station, image, || true), &contents, false).unwrap();
+            volume::Database::open_live(ImageDevice::boxed(&station, image, || true), &contents).unwrap();
         database.begin().unwrap();
-        statements.iter().for_each(|sql| assert!(database.run(sql, []).unwrap() > 0));
+        statements.iter().for_each(|sql| assert!(database.execute(sql, []).unwrap() > 0));
         database.commit().unwrap();
         drop((database, station));
         cluster.ok(&["fs", "start", "home"]);

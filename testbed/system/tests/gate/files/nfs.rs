@@ -184,7 +184,7 @@ fn a_dead_hosts_locks_end_when_it_mounts_again_or_are_broken() {
         panic!()
     };
     assert_eq!(locks[0].label, "host at 127.0.0.1");
-    ask(files_protocol::Op::Expel(locks[0].client));
+    ask(files_protocol::Op::Evict(locks[0].client));
     assert_eq!((restarted.write(&open, 0, b"late"), restarted.flags), (refused(Status::EXPIRED), 0x10));
     let open = restarted.open(&root, "db", 0o666, 0).unwrap();
     assert_eq!(restarted.read(&open, 0, 9), Ok(Vec::new()));

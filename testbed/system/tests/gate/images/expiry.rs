@@ -1,7 +1,7 @@
 //! Nothing expires early: not by a wrong clock, and not by a guess at what was meant.
 
 use drystone::{OpenMode, Write};
-use engine_control::clock::{CLOCK, Time};
+use engine_control::clock::{CLOCK, ClusterTime};
 use engine_control::date::{DAY_S, MONTH_S, date, later};
 use placement::{Successor, key};
 use serde_json::{Value, json};
@@ -232,8 +232,8 @@ fn a_snapshot_that_was_taken_in_the_future_does_not_stand_for_its_period() {
     let name = clocks.wait_for_snapshots("i", 1)[0]["name"].as_str().unwrap().to_owned();
     // As if the date had stood still, or had been set back, while two periods passed.
     let mut admin = clocks.cluster.admin();
-    let (time, _) = admin.get::<Time>(CLOCK).unwrap().unwrap();
-    let value = json!(Time { running_ms: later(time.running_ms, 1200 * MONTH_S), ..time }).to_string();
+    let (time, _) = admin.get::<ClusterTime>(CLOCK).unwrap().unwrap();
+    let value = json!(ClusterTime { running_ms: later(time.running_ms, 1200 * MONTH_S), ..time }).to_string();
     admin.txn(Vec::new(), vec![Write::Put { key: CLOCK.into(), value, lease: None }]).unwrap();
     clocks.wait_for_log(&format!("removed snapshot i@{name} of "));
     assert_eq!(clocks.wait_for_snapshots("i", 1)[0]["name"], format!("{name}-1"));

@@ -1,7 +1,7 @@
 //! An image moves to another pool with all that belongs to it, whatever happens meanwhile.
 
 use crate::recovery::damage::assert_has;
-use admin::context::{Bar, Context, Step};
+use admin::context::{Bar, Context, ProgressEvent};
 use admin::operations::Operation;
 use admin::operations::relocate::MoveImage;
 use admin::{Failure, Kind};
@@ -31,7 +31,7 @@ fn move_with(cluster: &Rc<TestCluster>, meanwhile: impl Fn(&TestCluster, u32) + 
     let shared = cluster.clone();
     let streams = Cell::new(0);
     let bar = Bar::new(move |step| {
-        if let Step::Restart = step {
+        if let ProgressEvent::Restart = step {
             meanwhile(&shared, streams.replace(streams.get() + 1));
         }
     });

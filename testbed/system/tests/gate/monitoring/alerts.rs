@@ -37,7 +37,7 @@ fn a_loop_that_is_held_up_counts_a_stall_and_how_long_it_was() {
         cluster.fleet.signal(0, Signal::STOP).unwrap();
         let deadline = Deadline::after(PAUSE);
         while !deadline.passed() {
-            std::thread::park_timeout(deadline.left());
+            std::thread::park_timeout(deadline.remaining());
         }
         cluster.fleet.signal(0, Signal::CONT).unwrap();
         clients.more(20);

@@ -48,7 +48,7 @@ fn image(cluster: &TestCluster, name: &str, objects: u64) {
 fn is_up_to_date(cluster: &TestCluster) -> bool {
     let state = admin::state::ClusterState::read(&mut cluster.admin()).unwrap();
     let mut due: BTreeMap<String, u64> = BTreeMap::new();
-    for (pg, record) in state.records() {
+    for (pg, record) in state.pg_records() {
         let objects = state.reports.pg(pg, record).map_or(0, |stat| stat.objects);
         record.target.iter().for_each(|slice| *due.entry(slice.to_string()).or_default() += objects);
     }

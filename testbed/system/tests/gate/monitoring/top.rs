@@ -2,9 +2,9 @@
 
 use admin::cluster::{Cluster, Contact, OpenImage};
 use admin::rates::capacity::{self, CapacityHistory};
-use admin::rates::{Absence, Meter, Order, Rates, Sample};
+use admin::rates::{MissingReason, RateMeter, RateMetric, RateSample, Rates};
 use drystone::OpenMode;
-use meta::clock::{CLOCK, Time};
+use meta::clock::{CLOCK, ClusterTime};
 use meta::rates::CAPACITY_HISTORY;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -25,12 +25,12 @@ fn counts(rates: &Rates, seconds: f64) -> [u64; 4] {
 }
 
 /// The same of all nodes.
-fn total(sample: &Sample) -> [u64; 4] {
+fn total(sample: &RateSample) -> [u64; 4] {
     let all = sample.nodes.iter().map(|node| counts(&node.rates, node.seconds));
     all.fold([0; 4], |sum, one| std::array::from_fn(|at| sum[at] + one[at]))
 }
 
-fn absences(sample: &Sample) -> Vec<(u64, Absence)> {
+fn absences(sample: &RateSample) -> Vec<(u64, MissingReason)> {
     sample.missing.iter().map(|node| (node.node.0, node.why)).collect()
 }
 
@@ -53,13 +53,13 @@ fn every_operation_counts_once_and_nodes_that_are_left_out_are_named() {
     };
     let expected = [80, 80 * 4096, 50, 40 * 4096 + (10 << 17)];
 
-    let (mut admin, mut meter, mut other) = (cluster.admin(), Meter::default(), Meter::default());
-    let mut look = |meter: &mut Meter| meter.sample(&mut admin).unwrap();
+    let (mut admin, mut meter, mut other) = (cluster.admin(), RateMeter::default(), RateMeter::default());
+    let mut look = |meter: &mut RateMeter| meter.sample(&mut admin).unwrap();
     assert!(look(&mut meter).nodes.is_empty(), "the first sample covers no time");
     let near = |cluster: &TestCluster| {
         admin::scrape::data_core_sum(&cluster.metrics(0), "drystone_near_reads_total")
     };
-    let mut sample = Sample::default();
+    let mut sample = RateSample::default();
     wait_until("all nodes answer, and members have answered reads", || {
         let before = near(&cluster);
         look(&mut meter);
@@ -70,9 +70,9 @@ fn every_operation_counts_once_and_nodes_that_are_left_out_are_named() {
         sample.missing.is_empty() && near(&cluster) > before
     });
     assert_eq!(total(&sample), expected);
-    let names = |sample: &Sample| Vec::from_iter(sample.images.iter().map(|one| one.image.clone()));
+    let names = |sample: &RateSample| Vec::from_iter(sample.images.iter().map(|one| one.image.clone()));
     assert_eq!(names(&sample), ["i", "large"]);
-    sample.sort(Order::Bytes);
+    sample.sort(RateMetric::Bytes);
     assert_eq!(names(&sample), ["large", "i"]);
     assert!(sample.rates.writes.mean_ms > Some(0.0) && sample.rates.writes.p99_ms > Some(0.0));
     let idle = look(&mut meter);
@@ -80,9 +80,9 @@ fn every_operation_counts_once_and_nodes_that_are_left_out_are_named() {
 
     cluster.fleet.signal(2, Signal::STOP).unwrap();
     let hung = absences(&look(&mut meter));
-    assert!(matches!(hung[..], [(3, Absence::Unreachable | Absence::Down)]), "{hung:?}");
+    assert!(matches!(hung[..], [(3, MissingReason::Unreachable | MissingReason::Down)]), "{hung:?}");
     cluster.fleet.kill(2).unwrap();
-    wait_until("the node is down", || absences(&look(&mut meter)) == [(3, Absence::Down)]);
+    wait_until("the node is down", || absences(&look(&mut meter)) == [(3, MissingReason::Down)]);
     let text = cluster.ok(&words("top --rounds 1"));
     assert!(
         text.contains("\n2 of 3 ") && text.contains("left out: node 3 (") && !text.contains('\x1b'),
@@ -148,7 +148,7 @@ fn read(admin: &mut Cluster, image: OpenImage) {
 #[test]
 fn what_a_clone_inherits_counts_once_and_a_users_key_sees_only_its_own_images() {
     let Closed { cluster, own, monitor, mut admin, .. } = closed();
-    let (run, mut meter) = (|key: &Path, line: &str| run_with(&cluster, key, line), Meter::default());
+    let (run, mut meter) = (|key: &Path, line: &str| run_with(&cluster, key, line), RateMeter::default());
     let vm = admin.open("vm", OpenMode::ReadOnly).unwrap();
     wait_until("the node answers", || meter.sample(&mut admin).unwrap().missing.is_empty());
     (0..7).for_each(|_| read(&mut admin, vm));
@@ -193,7 +193,7 @@ fn used_space_is_recorded_once_an_hour_outside_the_audit_trail() {
         CapacityHistory::read(&mut admin).unwrap().pools[0].series.points.last().unwrap().used_bytes
             == 1 << 20
     });
-    let now_s = admin.value::<Time>(CLOCK).unwrap().unwrap().running_ms / 1000;
+    let now_s = admin.value::<ClusterTime>(CLOCK).unwrap().unwrap().running_ms / 1000;
     let days = Vec::from_iter(
         (0..10).map(|day| json!([now_s - (10 - day) * 86_400, day * (1 << 20) / 10, 1 << 30])),
     );

@@ -20,8 +20,8 @@ fn list(user: &User, path: &str, attr: Attr, lines: &mut Vec<String>) {
         Body::Bytes(bytes) => bytes,
         other => panic!("{other:?}"),
     };
-    let mut bytes = if kind == Kind::Symlink { bytes_of(Op::ReadLink) } else { Vec::new() };
-    while kind == Kind::File && (bytes.len() as u64) < attr.size {
+    let mut bytes = if kind == FileKind::Symlink { bytes_of(Op::ReadLink) } else { Vec::new() };
+    while kind == FileKind::File && (bytes.len() as u64) < attr.size {
         let who = Credentials::default();
         let read = user.gateway.read(&who, handle, bytes.len() as u64, 1 << 20);
         bytes.extend(user.gateway.block_on(LIMIT, read).unwrap().unwrap().1.as_slice());
@@ -33,8 +33,8 @@ fn list(user: &User, path: &str, attr: Attr, lines: &mut Vec<String>) {
     let mode = [0, 0o10, 0o04, 0o06, 0o02, 0o12, 0o14, 0o01][kind as usize] << 12 | mode;
     let (len, time, sums) = (bytes.len(), mtime.0, format!("{} {}", digest(&bytes), digest(&further)));
     lines.push(format!("{path} {mode:o} {links} {uid} {gid} {len} {time} {major}:{minor} {sums}"));
-    if kind == Kind::Directory {
-        let listed = user.call(handle, Op::List { cookie: 0, most: 100 }).unwrap().body;
+    if kind == FileKind::Directory {
+        let listed = user.call(handle, Op::List { cookie: 0, limit: 100 }).unwrap().body;
         let Body::Entries { mut entries, is_end: true } = listed else { panic!("{listed:?}") };
         entries.sort_by(|one, other| one.name.cmp(&other.name));
         for entry in entries {

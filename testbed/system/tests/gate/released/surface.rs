@@ -267,7 +267,9 @@ fn json_exit_codes_metrics_and_routes_stay() {
         let nodes = cluster.fleet.nodes.iter().map(|node| node.addresses.as_ref().unwrap().http);
         let of_nodes = nodes.map(|http| ("node", admin::scrape::page(http, route).ok()));
         let pages = UnixStream::connect(attached.socket.with_extension("sock.http")).unwrap();
-        for (program, page) in of_nodes.chain([("attach", admin::scrape::ask(pages, "x", route).ok())]) {
+        for (program, page) in
+            of_nodes.chain([("attach", admin::scrape::page_from_stream(pages, "x", route).ok())])
+        {
             let Some(page) = page else { continue };
             found.insert(format!("route {program} {route}"));
             match serde_json::from_str(&page) {

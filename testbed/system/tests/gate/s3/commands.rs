@@ -1,6 +1,6 @@
 //! The commands for stores, and stores among images. Requests go through curl.
 
-use s3_protocol::{Details, Error, Name, Op};
+use s3_protocol::{Details, Error, ObjectName, Op};
 use serde_json::{Value, json};
 use std::net::TcpListener;
 use std::process::Command;
@@ -212,7 +212,7 @@ fn a_key_reaches_what_it_owns_or_is_allowed() {
     cluster.refuses("s3 bucket rm photos", "invalid", "4 object(s)");
     cluster.run("s3 bucket rm s3://photos --with-objects");
     assert_eq!(cluster.names("s3 bucket ls"), ["vault"]);
-    let name = Name::new(rig.client().block_on(async |store| bucket(&store, "parts").await), "a\u{1b}");
+    let name = ObjectName::new(rig.client().block_on(async |store| bucket(&store, "parts").await), "a\u{1b}");
     rig.client()
         .call::<s3_protocol::UploadId>(Op::CreateUpload { name, details: Details::default(), checksum: None })
         .unwrap();

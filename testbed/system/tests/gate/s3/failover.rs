@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use rustix::process::Signal;
-use s3_gateway::Client;
+use s3_gateway::BlockingClient;
 use s3_protocol::*;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use testbed_system::s3::rig::*;
@@ -16,12 +16,15 @@ fn contents(number: u64) -> Vec<u8> {
 /// Has four writers put objects into a bucket with versions while `harm` runs. That gets a function which waits for more of them.
 fn write_through(rig: &mut S3Rig, harm: impl FnOnce(&mut S3Rig, &dyn Fn(&str))) {
     let (begun, made, goes_on) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(true));
-    let setup = files_gateway::Setup::new(rig.cluster.fleet.controls(), "test");
+    let setup = files_gateway::ClientConfig::new(rig.cluster.fleet.controls(), "test");
     let image = rig.cluster.admin().image("s3/main").unwrap().id;
     let write = || {
-        Client::connect(&setup, image).unwrap().block_on(async |store| {
+        BlockingClient::connect(&setup, image).unwrap().block_on(async |store| {
             let bucket = bucket(&store, "all").await;
-            store.call::<()>(Op::SetBucket { bucket, setting: Setting::Versioning(true) }).await.unwrap();
+            store
+                .call::<()>(Op::SetBucket { bucket, setting: BucketSetting::Versioning(true) })
+                .await
+                .unwrap();
             let writer = async || {
                 while goes_on.load(Relaxed) {
                     let number = begun.fetch_add(1, Relaxed);
@@ -118,7 +121,7 @@ fn a_download_outlasts_a_delete_and_fails_once_the_space_is_back() {
 }
 
 /// To the snapshot `empty`. The client runs meanwhile, so that it closes the store.
-fn roll_back(rig: &S3Rig, client: &Client) {
+fn roll_back(rig: &S3Rig, client: &BlockingClient) {
     rig.cluster.ok(&["s3", "stop", "main"]);
     wait_until("the rollback", || {
         let mut command = rig.cluster.command(&["s3", "snap", "rollback", "main@empty", "--yes"]);

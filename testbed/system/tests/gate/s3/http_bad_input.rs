@@ -1,6 +1,6 @@
 //! Requests that are odd, wrong or not allowed: each gets S3's own error, and nothing is half stored.
 
-use s3_protocol::{AccessKey, Bucket, Op, POLICY, Setting};
+use s3_protocol::{AccessKey, Bucket, BucketSetting, Op, POLICY};
 use std::net::Shutdown;
 use testbed_system::pattern;
 use testbed_system::s3::http_client::*;
@@ -331,9 +331,9 @@ fn slips_destroy_nothing_and_a_stored_one_is_named() {
     assert_eq!(s3.put("/box?policy").body(policy).code(), "MalformedPolicy");
 
     // As a gateway of an earlier release stores it.
-    let all = Op::Buckets { owner: None, prefix: "box".into(), after: String::new(), most: 1 };
+    let all = Op::Buckets { owner: None, prefix: "box".into(), after: String::new(), limit: 1 };
     let bucket = rig.client().call::<Vec<Bucket>>(all).unwrap()[0].id;
-    let setting = Setting::Document { name: POLICY.into(), text: Some(policy.into()), was: None };
+    let setting = BucketSetting::Document { name: POLICY.into(), text: Some(policy.into()), was: None };
     rig.client().call::<()>(Op::SetBucket { bucket, setting }).unwrap();
     assert_eq!(s3.put("/box/k").code(), "AccessDenied");
     assert_eq!(s3.get("/box/k").ok().text(), "data");

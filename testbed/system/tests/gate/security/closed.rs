@@ -509,7 +509,7 @@ fn keys_and_the_secret_change_every_second_under_verified_writes_while_nodes_are
             }
             let change = change.join().unwrap();
             assert!(change.status.success(), "{}", said(&change));
-            std::thread::park_timeout(second.left());
+            std::thread::park_timeout(second.remaining());
         }
         let output = fio.join().unwrap();
         assert!(output.status.success(), "{}{}", String::from_utf8_lossy(&output.stdout), said(&output));

@@ -3,12 +3,12 @@
 use admin::cluster::{Cluster, Contact};
 use admin::context::Unattended;
 use admin::operations::{Definition, Operation, RequiredRole};
-use admin::units::End;
+use admin::units::Expiry;
 use admin::{Error, Failure, Kind, operations as op};
 use client::OpenMode;
 use drystone::KeySource;
 use meta::txn::edit::Edit;
-use meta::txn::edit::claim::{Arrival, Claimed};
+use meta::txn::edit::claim::{ClaimedImage, IncomingSnapshot};
 use meta::txn::join::Token;
 use meta::txn::put;
 use placement::access::{KeyRecord, KeySecret, key_of};
@@ -279,12 +279,17 @@ fn every_operation_takes_the_right_key() {
     Holder::root(&cluster)
         .ok("snap create vm@gone; snap create vm@old; image clone vm@s vm-clone; fs create vm --pool p; s3 create vm --pool p");
     Holder::root(&cluster).ok("snap create vm-spare@s; trash move vm-junk");
-    op::trash::Move { name: "vm-trashed".into(), expires: End::Never, force: true }
+    op::trash::Move { name: "vm-trashed".into(), expires: Expiry::Never, force: true }
         .run(&mut admin, &Unattended)
         .unwrap();
-    let arrival = Arrival { name: "s".into(), disk_bytes: 4096, ..Arrival::default() };
+    let arrival = IncomingSnapshot { name: "s".into(), disk_bytes: 4096, ..IncomingSnapshot::default() };
     admin
-        .edit::<Claimed>(Edit::CreateClaimed { pool: "p".into(), name: "vm-cut".into(), owner: 1, arrival })
+        .edit::<ClaimedImage>(Edit::CreateClaimed {
+            pool: "p".into(),
+            name: "vm-cut".into(),
+            owner: 1,
+            arrival,
+        })
         .unwrap();
 
     let rights = Rights { images: vec!["vm*".into(), "fs/vm*".into(), "s3/vm*".into()], ..user_of("") };

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
-use support_os::process::thread;
+use support_os::process::spawn_thread;
 use testbed_nfs_client::v4::{Open, Session};
 use testbed_nfs_client::{Connection, Error, Status};
 use testbed_system::files::mounted::Mounted;
@@ -106,7 +106,7 @@ fn client(name: &'static str, mut step: Box<dyn FnMut(u64) + Send>) -> Client {
         }
         step
     };
-    (name, progress, thread(name, work).unwrap())
+    (name, progress, spawn_thread(name, work).unwrap())
 }
 
 impl Clients {

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::{Child, Stdio};
 use support_os::deadline::Deadline;
-use support_os::process::{last_lines, wait_for_end};
+use support_os::process::{last_lines, wait_for_exit};
 use testbed_system::files::mounted::Mounted;
 use testbed_system::hosts::{Host, in_network, run};
 use testbed_system::{LIMIT, wait_until};
@@ -77,7 +77,7 @@ impl Network {
     pub fn end_service(&mut self, index: usize, signal: Signal) {
         let mut service = self.services[index].take().unwrap();
         kill_process(Pid::from_child(&service), signal).unwrap();
-        let ended = wait_for_end(&mut service, Deadline::after(LIMIT)).unwrap().unwrap();
+        let ended = wait_for_exit(&mut service, Deadline::after(LIMIT)).unwrap().unwrap();
         assert_eq!(ended.success(), signal == Signal::TERM);
         // The kernel gives the ports of a killed process back a moment later.
         let is_free = |port| node::check::port((Ipv4Addr::UNSPECIFIED, port).into()).is_ok();

@@ -2,7 +2,9 @@
 
 use super::{column, json, problems, refused, run};
 use files_gateway::Gateway;
-use files_protocol::{Body, ClientId, Create, Credentials, Files, Handle, Kind, Lock, LockKind, Op, Reply};
+use files_protocol::{
+    Body, ClientId, Create, Credentials, FileKind, Files, Handle, Lock, LockKind, Op, Reply,
+};
 use serde_json::Value;
 use testbed_system::files::rig::Rig;
 use testbed_system::{LIMIT, TestCluster, pattern, wait_until};
@@ -11,13 +13,13 @@ fn call(gateway: &Gateway, who: &Credentials, at: Handle, op: Op) -> Reply {
     gateway.block_on(LIMIT, gateway.call(who, at, op)).unwrap().unwrap()
 }
 
-fn make(gateway: &Gateway, who: &Credentials, dir: Handle, name: &str, kind: Kind) -> Handle {
+fn make(gateway: &Gateway, who: &Credentials, dir: Handle, name: &str, kind: FileKind) -> Handle {
     call(gateway, who, dir, Op::Create(Create::new(name.as_bytes(), kind, 0o777))).child.unwrap().handle
 }
 
 /// A file of 8 KiB.
 fn file(gateway: &Gateway, who: &Credentials, dir: Handle, name: &str) -> Handle {
-    let file = make(gateway, who, dir, name, Kind::File);
+    let file = make(gateway, who, dir, name, FileKind::File);
     gateway.block_on(LIMIT, gateway.write(who, file, Some(0), &pattern(1, 8192))).unwrap().unwrap();
     file
 }
@@ -67,7 +69,7 @@ fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
     let rig = Rig::start(1);
     let (cluster, (gateway, root)) = (&rig.cluster, rig.gateway());
     let user = &Credentials { uid: 1000, gid: 100, ..Credentials::default() };
-    let locked = file(&gateway, user, make(&gateway, user, root, "d", Kind::Directory), "f");
+    let locked = file(&gateway, user, make(&gateway, user, root, "d", FileKind::Directory), "f");
 
     let set = json(cluster, "fs quota set home --tree /d --bytes 1M");
     assert_eq!((&set["path"], &set["used_bytes"]), (&json!("/d"), &json!(8192)));

@@ -95,8 +95,11 @@ fn a_listing_meets_each_replaced_name_once(rig: &mut Rig) {
 
 fn a_mount_opens_a_file_that_was_removed_after_its_lookup(rig: &mut Rig) {
     let user = User::keyless(rig, "home");
-    let mount =
-        Credentials { is_checked: true, client: Some(files_protocol::ClientId(1)), ..Credentials::default() };
+    let mount = Credentials {
+        is_kernel_checked: true,
+        client: Some(files_protocol::ClientId(1)),
+        ..Credentials::default()
+    };
     let call = |at, op| user.gateway.block_on(LIMIT, user.gateway.call(&mount, at, op)).unwrap();
     call(user.root, Op::Join { verifier: 1, label: String::new() }).unwrap();
 

@@ -13,13 +13,13 @@ const NOT_WITHOUT_KEY: [&str; 3] = [KEYS, KEY_USES, JOIN_TOKENS];
 
 /// Peers that are not restricted, by what they see. Those of one kind can share a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Sight {
+pub(super) enum Visibility {
     Node,
     Admin,
     Keyless,
 }
 
-impl Sight {
+impl Visibility {
     /// `None` for a restricted one.
     pub(super) fn of(peer: &Accepted, view: &View) -> Option<Self> {
         match (peer.role(), peer.caller()) {
@@ -55,8 +55,8 @@ impl Sight {
 
 /// Whether a peer sees a key.
 pub(super) fn sees(peer: &Accepted, view: &View, key: &str) -> bool {
-    match (Sight::of(peer, view), peer.caller()) {
-        (Some(sight), _) => sight.sees(key),
+    match (Visibility::of(peer, view), peer.caller()) {
+        (Some(visibility), _) => visibility.sees(key),
         (None, Caller::Key(own)) => meta::rights::sees(view, &own.rights, key),
         (None, _) => false,
     }

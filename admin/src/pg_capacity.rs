@@ -33,7 +33,7 @@ fn free_metadata_bytes(cluster: &mut Cluster) -> Option<u64> {
             continue;
         }
 
-        let Ok(mut voter) = cluster.contact.of_node(node.control, VOTER_TIMEOUT) else { continue };
+        let Ok(mut voter) = cluster.contact.connect_to_node(node.control, VOTER_TIMEOUT) else { continue };
         if let Some(free_bytes) = query_free_bytes(&mut voter) {
             return Some(free_bytes);
         }
