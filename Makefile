@@ -120,6 +120,11 @@ picture:
 page-shots:
 	$(PAGE_PYTHON) api/tests/browser/pictures.py all $(TARGET)/page-shots
 
+## make doc: the manual of the public crate, in target/rustdoc/doc. Warnings are errors. With its own directory it waits for no build.
+.PHONY: doc
+doc:
+	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --quiet --no-deps -p drystone --target-dir $(TARGET)/rustdoc
+
 ## make licences: licences, bans and sources of dependencies. `deny.checked` has the sums of what was checked last.
 .PHONY: licences
 licences:

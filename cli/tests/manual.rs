@@ -21,7 +21,10 @@ fn names_in(folder: &str) -> Vec<String> {
 fn pages() -> Vec<String> {
     let mut pages = names_in("docs");
     pages.extend(names_in("deploy").iter().map(|folder| format!("{folder}/README.md")));
-    pages.extend(["deploy/README.md", "ARCHITECTURE.md", "CHANGELOG.md"].map(String::from));
+    pages.extend(
+        ["deploy/README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"]
+            .map(String::from),
+    );
     pages.retain(|page| page.ends_with(".md") && root().join(page).exists());
     pages
 }
