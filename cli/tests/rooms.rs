@@ -1,4 +1,4 @@
-//! Knowledge runs one way: between the files and folders of a crate, and from administration to the engine not at all.
+//! Knowledge runs one way: between the files and folders of a crate, and between the top folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -97,18 +97,81 @@ fn below_the_command_nothing_prints_prompts_or_catches_signals() {
     for room in rooms() {
         let found = of_terminals(&room);
         // The engine for fio has no caller that could print for it.
-        assert_eq!(!found.is_empty(), ["cli", "bench/fio"].contains(&room.as_str()), "{room} has {found:?}");
+        assert_eq!(
+            !found.is_empty(),
+            ["cli", "cli/output", "bench/fio"].contains(&room.as_str()),
+            "{room} has {found:?}"
+        );
+    }
+}
+
+/// A top folder may import from the groups before its own.
+const LAYERS: &[&[&str]] = &[
+    &["wire"],
+    &["reactor", "placement"],
+    &["support", "net-tcp", "net-rdma", "consensus", "meta"],
+    &["engine", "client"],
+    &["volume"],
+    &["files", "s3"],
+    &["admin"],
+    &["attach", "node", "api", "demo"],
+    &["serve"],
+    &["cli"],
+    &["sim"],
+    &["testbed"],
+    &["bench"],
+];
+
+fn manifest(folder: &str) -> toml::Table {
+    std::fs::read_to_string(root().join(folder).join("Cargo.toml")).unwrap().parse().unwrap()
+}
+
+/// For the folder of each crate, those of our crates that it imports outside of tests.
+fn crate_graph() -> Graph {
+    let workspace = &manifest(".")["workspace"];
+    let folder_of =
+        |name: &String| Some(workspace["dependencies"].get(name)?.get("path")?.as_str()?.to_owned());
+
+    let mut graph = Graph::new();
+    for member in workspace["members"].as_array().unwrap() {
+        let folder = member.as_str().unwrap();
+        let imported =
+            manifest(folder)["dependencies"].as_table().unwrap().keys().filter_map(folder_of).collect();
+        graph.insert(folder.to_owned(), imported);
+    }
+    graph
+}
+
+#[test]
+fn no_import_between_top_folders_runs_back_up() {
+    let top = |folder: &str| folder.split('/').next().unwrap().to_owned();
+    let layer = |folder: &str| LAYERS.iter().position(|layer| layer.contains(&top(folder).as_str())).unwrap();
+
+    for (folder, imported) in crate_graph() {
+        for other in imported {
+            assert!(
+                top(&other) == top(&folder) || layer(&other) < layer(&folder),
+                "{folder} imports {other}"
+            );
+        }
     }
 }
 
 #[test]
-fn administration_does_not_link_the_engine() {
-    let lock = std::fs::read_to_string(root().join("Cargo.lock")).unwrap();
-    let package = |text: &str| {
-        let needed = text.lines().filter_map(|line| line.strip_prefix(" \"")?.split(['"', ' ']).next());
-        (text.split('"').nth(1).unwrap().to_owned(), needed.map(str::to_owned).collect())
-    };
-    let needed = reachable(&lock.split("[[package]]").skip(1).map(package).collect(), "admin");
-    assert!(needed.contains("meta"));
-    assert!(["engine", "store", "control"].iter().all(|name| !needed.contains(*name)), "{needed:?}");
+fn a_private_crate_is_named_after_its_path() {
+    const PUBLIC: [&str; 2] = ["client/native", "bench/fio"];
+
+    for folder in crate_graph().keys().filter(|folder| !PUBLIC.contains(&folder.as_str())) {
+        assert_eq!(manifest(folder)["package"]["name"].as_str().unwrap(), folder.replace('/', "-"));
+    }
+}
+
+#[test]
+fn administration_and_services_do_not_link_the_engine() {
+    let graph = crate_graph();
+    for folder in ["admin/volumes", "serve", "attach/service"] {
+        let linked = reachable(&graph, folder);
+        assert!(linked.contains("meta"));
+        assert!(!linked.iter().any(|other| other.starts_with("engine")), "{folder} links {linked:?}");
+    }
 }

@@ -126,7 +126,7 @@ impl VolumeKind for FileSystemVolume {
     }
 
     fn forget(&mut self, connection: u64) {
-        self.queue.retain(|request| request.reply_to.connection() != connection);
+        self.queue.retain(|request| request.reply_to.connection != connection);
     }
 
     fn backlog(&self) -> usize {

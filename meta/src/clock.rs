@@ -10,6 +10,7 @@ use crate::txn::{AdminError, Keys, Source, put};
 use crate::view::View;
 use placement::{Node, key};
 use reactor::Mono;
+use reactor::invariant::OrBug;
 use serde::{Deserialize, Serialize};
 use wire::control::{Compare, MetaRequest};
 use wire::{NodeId, Revision};
@@ -196,7 +197,7 @@ impl Clock {
         self.write_due = now.plus_ms(CLOCK_INTERVAL_MS);
         Some(MetaRequest::Txn {
             compares: vec![Compare::ModRevision { key: CLOCK.to_owned(), revision: self.revision }],
-            writes: vec![put(CLOCK.to_owned(), &time).ok()?],
+            writes: vec![put(CLOCK.to_owned(), &time).ok().or_bug()?],
         })
     }
 }

@@ -5,6 +5,7 @@ use crate::txn::some_of;
 use crate::view::View;
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{FailureDomain, Node, Pool, key, layers};
+use reactor::invariant::OrBug;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use thiserror::Error;
@@ -265,5 +266,5 @@ fn has_reported(view: &View, restored: &Restored, slice: SliceId) -> bool {
 /// A record as it is stored.
 pub fn record_json<T: Serialize>(value: &T) -> String {
     // Records consist of numbers, texts and lists, so serialising them cannot fail.
-    serde_json::to_string(value).unwrap_or_default()
+    serde_json::to_string(value).ok().or_bug().unwrap_or_default()
 }

@@ -123,7 +123,7 @@ impl VolumeKind for StoreVolume {
 
     fn forget(&mut self, connection: u64) {
         for queue in [&mut self.reads, &mut self.changes] {
-            queue.retain(|request| request.reply_to.connection() != connection);
+            queue.retain(|request| request.reply_to.connection != connection);
         }
     }
 

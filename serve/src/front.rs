@@ -213,7 +213,7 @@ impl<L: Lead> Frontend<L> {
 
         let right = self.admission.right_of(&connection.accepted);
         let session = connection.accepted.session();
-        let reply_to = ReplyTo(conn.0, frame.header.request);
+        let reply_to = ReplyTo { connection: conn.0, request: frame.header.request };
         match self.check_call(bytes, right) {
             CallVerdict::Accept(call) => {
                 let origin =
@@ -252,11 +252,11 @@ impl<L: Lead> Frontend<L> {
 
     /// Sends an answer, unless its connection has ended.
     pub(crate) fn answer(&mut self, env: &mut dyn Env, reply_to: ReplyTo, answer: &AnswerOf<L::Protocol>) {
-        let conn = ConnId(reply_to.connection());
+        let conn = ConnId(reply_to.connection);
         let Some(connection) = self.connections.get_mut(&conn) else { return };
         connection.calls_in_flight = connection.calls_in_flight.saturating_sub(1);
 
-        if !send_message(env, conn, reply_to.request(), answer) {
+        if !send_message(env, conn, reply_to.request, answer) {
             self.close(env, conn);
         }
     }

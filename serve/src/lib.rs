@@ -1,14 +1,14 @@
 //! `serve`: the service behind `drystone serve`.
 //!
 //! The calling thread follows the metadata, and drives the crate `serve_election` (`supervisor`). Each file system or store that it leads has
-//! a thread (`leading`, `lead`), to which gateways connect (`front`). One more thread is the gateway for NFS (`nfs_server`, `nfs`), and
+//! a thread (`leader_thread`, `lead`), to which gateways connect (`front`). One more thread is the gateway for NFS (`nfs_server`, `nfs`), and
 //! several are for S3 (`s3_server`, `s3_worker`). One answers the API (the crate `api`). `parts` keeps those three running.
 //! `address` is the address that moves between services.
 
 mod address;
 mod front;
 mod lead;
-mod leading;
+mod leader_thread;
 mod metrics;
 mod nfs;
 mod nfs_server;

@@ -1,6 +1,6 @@
 //! The thread that is the gateway for NFS.
 
-use crate::leading::LocalGateway;
+use crate::leader_thread::LocalGateway;
 use crate::nfs::{NfsListener, NfsStats};
 use crate::parts::{PartThread, join_all};
 use crate::{client_error, locked};

@@ -1,6 +1,6 @@
 //! The S3 part of a service: a port for each store, and the workers that serve those ports.
 
-use crate::leading::LocalGateway;
+use crate::leader_thread::LocalGateway;
 use crate::parts::PartThread;
 use crate::s3_worker::{
     CONNECTIONS_MAX, PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections,

@@ -3,7 +3,7 @@
 //! The first worker also accepts all connections, and gives each to the worker that has the fewest.
 
 use crate::client_error;
-use crate::leading::LocalGateway;
+use crate::leader_thread::LocalGateway;
 use admin::Error;
 use futures_util::future::{Either, select};
 use s3_gateway::{Gateway, StoreProtocol};

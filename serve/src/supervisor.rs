@@ -2,7 +2,7 @@
 
 use crate::address::ServiceAddress;
 use crate::front::Admission;
-use crate::leading::{LeaderOptions, LeaderThread, SharedState};
+use crate::leader_thread::{LeaderOptions, LeaderThread, SharedState};
 use crate::metrics::{MetricsSnapshot, VolumeStats};
 use crate::parts::Parts;
 use crate::readings::ClusterReadings;

@@ -1,6 +1,6 @@
 //! `sim`: whole clusters in one thread, in virtual time, from one seed.
 //!
-//! `simenv` is the simulated environment. Here are what runs on it (`cluster`, `workload`, `admin`, and
+//! `sim_env` is the simulated environment. Here are what runs on it (`cluster`, `workload`, `admin`, and
 //! `solo` for a slice store alone), the faults (`nemesis`), what every seed draws (`options`), and the
 //! checkers that judge a run (`check`). `planted` proves that the checkers see deliberate bugs.
 //!

@@ -6,16 +6,9 @@ const NS_PER_MS: u64 = 1_000_000;
 
 /// Where an answer goes: the number of a connection, and that of a request on it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct ReplyTo(pub u64, pub u64);
-
-impl ReplyTo {
-    pub fn connection(self) -> u64 {
-        self.0
-    }
-
-    pub fn request(self) -> u64 {
-        self.1
-    }
+pub struct ReplyTo {
+    pub connection: u64,
+    pub request: u64,
 }
 
 /// Nanoseconds since 1970.

@@ -28,24 +28,6 @@ fn decode_result<T: DeserializeOwned>(result: Value) -> Result<T, Error> {
     serde_json::from_value(result).map_err(|error| AdminError::Unreadable(error.to_string()).into())
 }
 
-/// Names what an edit changes, for error messages.
-fn changed_by(edit: &Edit) -> &'static str {
-    match edit {
-        Edit::Create { .. }
-        | Edit::BeginImport { .. }
-        | Edit::Clone { .. }
-        | Edit::CreateClaimed { .. }
-        | Edit::CreateFileSystem { .. }
-        | Edit::CreateStore { .. } => "the list of images",
-        Edit::RemoveSnapshot { .. }
-        | Edit::RenameSnapshot { .. }
-        | Edit::Protect { .. }
-        | Edit::Prune { .. } => "the snapshot",
-        Edit::FileSystem { .. } => "its options",
-        _ => "the image",
-    }
-}
-
 fn is_reply_lost(error: &Error) -> bool {
     matches!(error, Error::Admin { source: client::AdminError::OutcomeUnknown, .. })
 }
@@ -85,7 +67,7 @@ impl Cluster {
 
     /// Commits an edit. The documentation of each [`Edit`] gives the type of its result.
     pub fn edit<T: DeserializeOwned>(&mut self, edit: Edit) -> Result<T, Error> {
-        let what = changed_by(&edit);
+        let what = edit.subject();
         let result = if self.is_restricted()? {
             self.retry(what, |cluster| cluster.edit_by_node(&edit))?
         } else {

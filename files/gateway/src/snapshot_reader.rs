@@ -111,14 +111,14 @@ impl ReaderThread {
         while event_loop.borrow_mut().next_event().is_some() {}
 
         for (id, call) in calls.take() {
-            leader.submit(Request { reply_to: ReplyTo(0, id), gateway: 0, call });
+            leader.submit(Request { reply_to: ReplyTo { connection: 0, request: id }, gateway: 0, call });
         }
         let now = event_loop.borrow_mut().now();
         leader.turn(now)?;
 
         // A snapshot needs no hold, so these times pass the leader's check of it.
         let answers = leader.answers(Mono(0), Mono(1));
-        self.answers.put(answers.map(|(reply_to, answer)| (reply_to.request(), answer)).collect());
+        self.answers.put(answers.map(|(reply_to, answer)| (reply_to.request, answer)).collect());
 
         // The wakeups of calls that arrived while the database waited are used up.
         let timeout_ns = if calls.is_empty() { leader.due().since(now.mono) } else { 0 };

@@ -218,8 +218,8 @@ fn snapshots_and_clones() {
         generations::roll_back(keys, VM, Layer(1), generations::LiveHolder::Fence)
     });
 
-    store.logs("protected snapshot vm@a", |keys| snapshots::protect(keys, VM, Layer(0), true));
-    store.logs("unprotected snapshot vm@a", |keys| snapshots::protect(keys, VM, Layer(0), false));
+    store.logs("protected snapshot vm@a", |keys| txn::edit::plan_protect(keys, VM, Layer(0), true));
+    store.logs("unprotected snapshot vm@a", |keys| txn::edit::plan_protect(keys, VM, Layer(0), false));
     store.logs("renamed snapshot vm@a to=z", |keys| Ok(snapshots::rename(keys, VM, Layer(0), "z")?.1));
 
     let clone = NewClone { image: VM, layer: Layer(0), name: "c".into(), pool: "p".into(), size_bytes: None };

@@ -7,6 +7,7 @@ pub use failure::DiskFailure;
 use super::{AdminError, Keys, put};
 use crate::view::View;
 use placement::{Disk, DiskRecord, PgRecord, Retired, key};
+use reactor::invariant::OrBug;
 use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{DiskUuid, Epoch, PgId, SliceId};
@@ -265,6 +266,6 @@ pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
 
     Some(MetaRequest::Txn {
         compares: vec![view.node_unchanged(node.id)],
-        writes: vec![put(key::node(node.id), &node).ok()?],
+        writes: vec![put(key::node(node.id), &node).ok().or_bug()?],
     })
 }

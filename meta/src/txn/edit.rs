@@ -3,7 +3,6 @@
 
 mod check;
 pub mod claim;
-mod plan;
 mod serve;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -11,12 +10,21 @@ pub(crate) mod tests;
 pub use serve::{EditPlan, EditRequest, EditResponse, PlanSeal, answer};
 
 use super::clones::NewClone;
-use super::files::FsChange;
-use super::{AdminError, send_history};
+use super::files::{self, FsChange};
+use super::generations::{self, LiveHolder};
+use super::snapshots::{self, LayerError, NewSnapshot};
+use super::{
+    AdminError, InitialState, Keys, TxnBuilder, backups, clones, create_image, finish_shrink, image_of,
+    images, import, limit_image, moves, new_image, put, reads_create_image, reads_image_id, resize_image,
+    send_history, unconditional,
+};
 use claim::{ImportStep, IncomingSnapshot};
-use placement::layers::{Stage, key_of};
-use placement::{Image, Successor};
+use placement::files::{Kind, VOLUME_BYTES};
+use placement::layers::{ImageOptions, Snapshot, Stage, key_of};
+use placement::{Image, ImageState, Limits, Successor, key};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer, Revision};
 
 pub use crate::key::SENDING;
@@ -145,4 +153,363 @@ pub enum Edit {
 
 fn unreadable(error: impl ToString) -> AdminError {
     AdminError::Unreadable(error.to_string())
+}
+
+/// An edit's result as JSON, and its transaction.
+type PlanResult = Result<(Value, MetaRequest), AdminError>;
+
+impl Edit {
+    /// Names what an edit changes, for error messages.
+    pub fn subject(&self) -> &'static str {
+        match self {
+            Self::Create { .. }
+            | Self::BeginImport { .. }
+            | Self::Clone { .. }
+            | Self::CreateClaimed { .. }
+            | Self::CreateFileSystem { .. }
+            | Self::CreateStore { .. } => "the list of images",
+            Self::RemoveSnapshot { .. }
+            | Self::RenameSnapshot { .. }
+            | Self::Protect { .. }
+            | Self::Prune { .. } => "the snapshot",
+            Self::FileSystem { .. } => "its options",
+            _ => "the image",
+        }
+    }
+
+    /// The prefixes that `plan` needs to know.
+    pub fn reads(&self) -> Vec<String> {
+        match self {
+            Self::Nothing { .. } => Vec::new(),
+            Self::Create { name, .. }
+            | Self::BeginImport { name, .. }
+            | Self::CreateFileSystem { name, .. } => reads_create_image(name),
+            Self::GrowImport { image, .. } | Self::FinishImport { image, .. } => import::reads_import(image),
+            Self::Resize { image, name, .. } | Self::Limit { image, name, .. } => {
+                vec![key::image_name(name), key::image(*image), key::generation(*image)]
+            }
+            Self::FinishShrink { image, .. } | Self::Admit { image, .. } => vec![key::image(*image)],
+            Self::CreateStore { name, .. } => [files::reads_ports(), reads_create_image(name)].concat(),
+            Self::Restore { image, name } if Kind::of(name) == Some(Kind::Store) => {
+                [files::reads_ports(), images::reads_rename(*image, name)].concat()
+            }
+            Self::FileSystem { image, change: FsChange::Store { port: Some(_), .. } } => {
+                [files::reads_ports(), images::reads_options(*image)].concat()
+            }
+            Self::Rename { image, name } | Self::Restore { image, name } => {
+                images::reads_rename(*image, name)
+            }
+            Self::Label { image, .. } | Self::Schedule { image, .. } | Self::FileSystem { image, .. } => {
+                images::reads_options(*image)
+            }
+            Self::Trash { image, .. } | Self::Remove { image, .. } | Self::RemoveClaimed { image, .. } => {
+                images::reads_remove(*image)
+            }
+            Self::Snapshots { group } => snapshots::reads_create(&group_of(group)),
+            Self::SnapshotFor { image, name, .. } => snapshots::reads_create(&[new_snapshot(*image, name)]),
+            Self::RemoveSnapshot { image, layer }
+            | Self::Protect { image, layer, .. }
+            | Self::RollBack { image, layer, .. } => snapshots::reads(*image, *layer),
+            Self::RenameSnapshot { image, layer, name } => snapshots::reads_rename(*image, *layer, name),
+            Self::Prune { image, layer, .. } => backups::reads_prune(*image, *layer),
+            Self::Clone { new, .. } => clones::reads_create(new),
+            Self::Flatten { image, .. } | Self::CancelFlatten { image } => clones::reads_flatten(*image),
+            Self::TakeTurn { image, target, .. } => vec![sending_key(*image, target)],
+            Self::RecordSend { image, .. } | Self::ForgetSends { image } => send_history::reads(*image),
+            Self::FindDamage { image } => backups::reads_damaged(*image),
+            Self::BeginMove { image, name, .. } => moves::reads_begin(*image, name),
+            Self::FinishMove { image, staging, .. } => moves::reads_finish(*image, *staging),
+            Self::CreateClaimed { name, .. } => {
+                [reads_create_image(name), snapshots::reads_create(&[])].concat()
+            }
+            Self::Claim { image, name, .. } => [images::reads_options(*image), reads_image_id(name)].concat(),
+            Self::Receive { image, stage, step, .. } => step.reads(*image, *stage),
+        }
+    }
+
+    /// Returns the edit's result and its transaction. `now_ms` is the wall clock, and is only recorded for people to read.
+    pub fn plan(&self, keys: &Keys, now_ms: u64) -> PlanResult {
+        match self {
+            Self::Nothing { .. } => no_result(empty_txn()),
+            Self::Create { pool, name, size_bytes, labels } => {
+                let (image, creation) = create_image(keys, pool, name, *size_bytes, now_ms)?;
+                let request = add_labels(keys, image.id, labels, creation)?;
+                with_result((image, request))
+            }
+            Self::BeginImport { pool, name, size_bytes } => {
+                files::check_disk_name(name)?;
+                with_result(import::begin_import(keys, pool, name, *size_bytes, now_ms)?)
+            }
+            Self::GrowImport { image, size_bytes } => {
+                with_result(import::grow_import(keys, image, *size_bytes)?)
+            }
+            Self::FinishImport { image, size_bytes } => {
+                with_result(import::finish_import(keys, image, *size_bytes)?)
+            }
+            Self::Resize { image, name, size_bytes, shrink, force } => {
+                let (resized, mut request) = resize_image(keys, name, *size_bytes, *shrink)?;
+                // With `force` its users are meant to continue.
+                if resized.size_bytes < image_of(keys, *image)?.size_bytes && !force {
+                    request = generations::raise(keys, *image, request)?;
+                }
+                with_result((resized, request))
+            }
+            Self::FinishShrink { image, revision } => plan_finish_shrink(keys, *image, *revision),
+            Self::Limit { image, name, iops, bytes_per_second, burst_s } => {
+                let record = keys.get::<Image>(&key::image(*image))?;
+                let old = record.map(|record| record.limits).unwrap_or_default();
+                let limits = Limits {
+                    iops: iops.unwrap_or(old.iops),
+                    bytes_per_second: bytes_per_second.unwrap_or(old.bytes_per_second),
+                    burst_s: burst_s.unwrap_or(old.burst_s),
+                };
+                with_result(limit_image(keys, name, limits)?)
+            }
+            Self::Rename { image, name } => no_result(images::rename(keys, *image, name)?),
+            Self::Label { image, set, remove } => {
+                with_result(images::change_options(keys, *image, |options| {
+                    options.labels.retain(|name, _| !remove.contains(name));
+                    options.labels.extend(set.iter().cloned());
+                })?)
+            }
+            Self::Schedule { image, periods, at_s, off } => {
+                with_result(images::change_options(keys, *image, |options| {
+                    if *off {
+                        options.schedule.clear();
+                    } else {
+                        options.schedule.extend(periods.iter().copied());
+                    }
+                    options.at_s = at_s.or(options.at_s);
+                })?)
+            }
+            Self::Admit { image, successor } => {
+                let id = image_of(keys, *image)?.id;
+                no_result(unconditional(vec![put(key::successor(id), successor)?]))
+            }
+            Self::Trash { image, since_ms, expires_ms } => {
+                no_result(images::trash(keys, *image, *since_ms, *expires_ms)?)
+            }
+            Self::Restore { image, name } => no_result(images::restore(keys, *image, name)?),
+            Self::Remove { image, from_trash } => {
+                let record = image_of(keys, *image)?;
+                if *from_trash && record.state() != ImageState::Trashed {
+                    return Err(LayerError::NotTrashed(record.name).into());
+                }
+                no_result(images::remove(keys, *image)?)
+            }
+            Self::Snapshots { group } => with_result(snapshots::create(keys, &group_of(group), now_ms)?),
+            Self::SnapshotFor { image, name, created_ms, purpose } => {
+                let new = new_snapshot(*image, name);
+                with_result(snapshots::create_marked(keys, &new, *created_ms, |snapshot| {
+                    purpose.mark(snapshot)
+                })?)
+            }
+            Self::RemoveSnapshot { image, layer } => no_result(snapshots::remove(keys, *image, *layer)?),
+            Self::RenameSnapshot { image, layer, name } => {
+                with_result(snapshots::rename(keys, *image, *layer, name)?)
+            }
+            Self::Protect { image, layer, protected } => {
+                no_result(plan_protect(keys, *image, *layer, *protected)?)
+            }
+            Self::RollBack { image, layer, force } => {
+                let holder = if *force { LiveHolder::Fence } else { LiveHolder::Refuse };
+                no_result(generations::roll_back(keys, *image, *layer, holder)?)
+            }
+            Self::Prune { image, layer, source } => {
+                with_result(backups::prune(keys, *image, *layer, source)?)
+            }
+            Self::Clone { new, labels, flatten, remove_snapshot } => {
+                let (image, creation) = clones::create(keys, new, now_ms)?;
+                let mut request = add_labels(keys, image.id, labels, creation)?;
+                if *remove_snapshot {
+                    let removal = snapshots::remove(&keys.after(&request), new.image, new.layer)?;
+                    append_writes(&mut request, removal);
+                }
+                if *flatten {
+                    let (_, start) = clones::flatten(&keys.after(&request), image.id, 0)?;
+                    append_writes(&mut request, start);
+                }
+                with_result((image, request))
+            }
+            Self::Flatten { image, done_bytes } => with_result(clones::flatten(keys, *image, *done_bytes)?),
+            Self::CancelFlatten { image } => with_result(clones::cancel_flatten(keys, *image)),
+            Self::TakeTurn { image, target, process, lease } => {
+                plan_take_turn(keys, sending_key(*image, target), process, *lease)
+            }
+            Self::RecordSend { image, route, description, event } => {
+                no_result(send_history::record(keys, *image, *route, description, event, now_ms)?)
+            }
+            Self::ForgetSends { image } => no_result(send_history::forget(keys, *image)),
+            Self::FindDamage { image } => with_result((backups::damaged_objects(keys, *image)?, empty_txn())),
+            Self::BeginMove { image, pool, name } => with_result(moves::begin(keys, *image, pool, name)?),
+            Self::FinishMove { image, name, owner, staging, staging_owner } => {
+                claim::require_owner(keys, *image, name, *owner)?;
+                claim::require_owner(keys, *staging, name, *staging_owner)?;
+                with_result(moves::finish(keys, *image, *staging)?)
+            }
+            Self::CreateClaimed { pool, name, owner, arrival } => {
+                with_result(claim::create(keys, pool, name, *owner, arrival, now_ms)?)
+            }
+            Self::Claim { image, owner, .. } => with_result(claim::take(keys, *image, *owner, now_ms)?),
+            Self::Receive { image, name, owner, step, .. } => {
+                let record = claim::require_owner(keys, *image, name, *owner)?;
+                with_result(claim::step(keys, *image, record, step, now_ms)?)
+            }
+            Self::RemoveClaimed { image, name, owner } => {
+                claim::require_owner(keys, *image, name, *owner)?;
+                no_result(images::remove(keys, *image)?)
+            }
+            Self::CreateFileSystem { pool, name, labels, bytes, files } => {
+                let quota = FsChange::Quota { bytes: *bytes, files: *files };
+                plan_create_file_system(keys, pool, name, labels, &quota, now_ms)
+            }
+            Self::CreateStore { pool, name, labels, changes } => {
+                plan_create_store(keys, pool, name, labels, changes.as_slice(), now_ms)
+            }
+            Self::FileSystem { image, change } => with_result(files::change(keys, *image, change)?),
+        }
+    }
+}
+
+impl SnapshotPurpose {
+    fn mark(&self, snapshot: &mut Snapshot) {
+        match self {
+            Self::Temporary => snapshot.temporary = true,
+            Self::Send { target, undated } => {
+                snapshot.sent_to = Some(target.clone());
+                snapshot.undated = *undated;
+            }
+        }
+    }
+}
+
+fn plan_finish_shrink(keys: &Keys, image: ImageId, revision: Revision) -> PlanResult {
+    let is_unchanged = keys.items.get(&key::image(image)).is_some_and(|item| item.mod_revision == revision);
+    if !is_unchanged {
+        return no_result(empty_txn());
+    }
+    no_result(finish_shrink(&image_of(keys, image)?, revision)?)
+}
+
+fn plan_take_turn(keys: &Keys, key: String, process: &str, lease: u64) -> PlanResult {
+    if let Some(taken) = keys.items.get(&key) {
+        return with_result((taken.lease == Some(lease), empty_txn()));
+    }
+
+    let compares = vec![keys.unchanged(key.clone())];
+    let writes = vec![Write::Put { key, value: Value::from(process).to_string(), lease: Some(lease) }];
+    with_result((true, MetaRequest::Txn { compares, writes }))
+}
+
+fn plan_create_file_system(
+    keys: &Keys,
+    pool: &str,
+    name: &str,
+    labels: &Labels,
+    quota: &FsChange,
+    now_ms: u64,
+) -> PlanResult {
+    files::check_volume_name(name)?;
+    let (image, mut request) = new_image(keys, pool, name, VOLUME_BYTES, now_ms, InitialState::Ready)?;
+
+    append_options(keys, &mut request, image.id, |options| {
+        options.labels.extend(labels.iter().cloned());
+        quota.apply(&mut options.fs);
+    })?;
+    with_result((image, request))
+}
+
+fn plan_create_store(
+    keys: &Keys,
+    pool: &str,
+    name: &str,
+    labels: &Labels,
+    changes: &[FsChange],
+    now_ms: u64,
+) -> PlanResult {
+    files::check_same_kind(Some(Kind::Store), name)?;
+    let (image, creation) = new_image(keys, pool, name, VOLUME_BYTES, now_ms, InitialState::Ready)?;
+
+    let mut request = add_labels(keys, image.id, labels, creation)?;
+    for change in changes {
+        let (_, step) = files::change(&keys.after(&request), image.id, change)?;
+        append_writes(&mut request, step);
+    }
+    with_result((image, request))
+}
+
+fn empty_txn() -> MetaRequest {
+    unconditional(Vec::new())
+}
+
+fn with_result((result, request): (impl Serialize, MetaRequest)) -> PlanResult {
+    Ok((serde_json::to_value(result).map_err(unreadable)?, request))
+}
+
+fn no_result(request: MetaRequest) -> PlanResult {
+    Ok((Value::Null, request))
+}
+
+fn new_snapshot(image: ImageId, name: &str) -> NewSnapshot {
+    NewSnapshot { image, name: name.to_owned(), period_s: None }
+}
+
+fn group_of(group: &[(ImageId, String)]) -> Vec<NewSnapshot> {
+    group.iter().map(|(image, name)| new_snapshot(*image, name)).collect()
+}
+
+/// Adds the writes of a second step, which was planned on what `request` leaves. Its comparisons are dropped, so it must rely on
+/// nothing that `request` does not. Of two puts of one key the later stays.
+fn append_writes(request: &mut MetaRequest, step: MetaRequest) {
+    let MetaRequest::Txn { writes, .. } = request else { return };
+    let MetaRequest::Txn { writes: later_writes, .. } = step else { return };
+
+    for later in &later_writes {
+        if let Write::Put { key: replaced, .. } = later {
+            writes.retain(|write| !matches!(write, Write::Put { key, .. } if key == replaced));
+        }
+    }
+    writes.extend(later_writes);
+}
+
+/// Adds options to the transaction that creates an image.
+fn append_options(
+    keys: &Keys,
+    creation: &mut MetaRequest,
+    image: ImageId,
+    change: impl Fn(&mut ImageOptions),
+) -> Result<(), AdminError> {
+    let (_, step) = images::change_options(&keys.after(creation), image, change)?;
+    append_writes(creation, step);
+    Ok(())
+}
+
+/// Adds labels, if there are any, to the transaction that creates an image.
+fn add_labels(
+    keys: &Keys,
+    image: ImageId,
+    labels: &Labels,
+    mut creation: MetaRequest,
+) -> Result<MetaRequest, AdminError> {
+    if !labels.is_empty() {
+        append_options(keys, &mut creation, image, |options| options.labels.extend(labels.iter().cloned()))?;
+    }
+    Ok(creation)
+}
+
+/// Protects a snapshot and its image from removal, or ends that.
+pub(crate) fn plan_protect(
+    keys: &Keys,
+    image: ImageId,
+    layer: Layer,
+    protected: bool,
+) -> Result<MetaRequest, AdminError> {
+    let snapshot = snapshots::find(keys, image, layer)?;
+    let record = super::image_record::require_ready(image_of(keys, image)?)?;
+
+    let mut txn = TxnBuilder::new(keys);
+    // The image's record is written back unchanged, so that a removal that was planned meanwhile fails.
+    txn.put(key::image(image), &record)?;
+    txn.put(snapshot.key(), &Snapshot { protected, ..snapshot })?;
+    Ok(txn.finish())
 }

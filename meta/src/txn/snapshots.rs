@@ -251,23 +251,6 @@ pub(super) fn check_unprotected(image: &Image, snapshot: &Snapshot) -> Result<()
     }
 }
 
-/// Protects a snapshot and its image from removal, or ends that.
-pub fn protect(
-    keys: &Keys,
-    image: ImageId,
-    layer: Layer,
-    protected: bool,
-) -> Result<MetaRequest, AdminError> {
-    let snapshot = find(keys, image, layer)?;
-    let record = require_ready(image_of(keys, image)?)?;
-
-    let mut txn = TxnBuilder::new(keys);
-    // The image's record is written back unchanged, so that a removal that was planned meanwhile fails.
-    txn.put(key::image(image), &record)?;
-    txn.put(snapshot.key(), &Snapshot { protected, ..snapshot })?;
-    Ok(txn.finish())
-}
-
 /// The prefixes that `rename` reads.
 pub fn reads_rename(image: ImageId, layer: Layer, name: &str) -> Vec<String> {
     vec![key::image(image), layers::snapshot_key(image, layer), layers::snapshot_name_key(image, name)]

@@ -13,6 +13,7 @@ use crate::view::View;
 use placement::split::{FACTOR_MAX, RELEASE, Split, Stage, split_key};
 use placement::trouble::{LostBlocks, LostObject, lost_key};
 use placement::{Node, PG_COUNT_MAX, PgRecord, Pool, key, pg_of};
+use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
@@ -170,7 +171,7 @@ pub fn inheritance(view: &View, split: Split, parent: PgId) -> Vec<Write> {
     let (scrub, scrub_revision) = view.scrub(parent);
     if scrub_revision != Revision(0) {
         for child in split.children(parent) {
-            writes.extend(put(key::scrub(child), &scrub).ok());
+            writes.extend(put(key::scrub(child), &scrub).ok().or_bug());
         }
     }
 
@@ -181,7 +182,7 @@ pub fn inheritance(view: &View, split: Split, parent: PgId) -> Vec<Write> {
         };
         let objects: Vec<LostObject> = lost.objects.iter().filter(is_own).cloned().collect();
         if lost.more || !objects.is_empty() {
-            writes.extend(put(lost_key(pg), &LostBlocks { objects, ..*lost }).ok());
+            writes.extend(put(lost_key(pg), &LostBlocks { objects, ..*lost }).ok().or_bug());
         } else if pg == parent {
             writes.push(Write::Delete { key: lost_key(pg) });
         }

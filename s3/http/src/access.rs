@@ -30,7 +30,7 @@ pub(crate) fn check_acl(ctx: &RequestContext) -> Result<()> {
     match ctx.request.header("x-amz-acl").unwrap_or("") {
         "" | "private" | "bucket-owner-full-control" | "bucket-owner-read" => Ok(()),
         "public-read" | "public-read-write" | "authenticated-read" => {
-            if is_block_enabled(&ctx.begun, "BlockPublicAcls") {
+            if is_block_enabled(&ctx.begin_reply, "BlockPublicAcls") {
                 return Err(access_denied());
             }
             Err(acls_not_supported())
@@ -110,7 +110,7 @@ pub(crate) async fn put_policy(ctx: &mut RequestContext) -> Result<Response> {
 
     let policy = Policy::parse(&text)?;
     policy.validate(&ctx.request.bucket)?;
-    if policy.is_public() && is_block_enabled(&ctx.begun, "BlockPublicPolicy") {
+    if policy.is_public() && is_block_enabled(&ctx.begin_reply, "BlockPublicPolicy") {
         return Err(ErrorCode::AccessDenied.error("the bucket's public access block forbids a public policy"));
     }
 
@@ -119,7 +119,7 @@ pub(crate) async fn put_policy(ctx: &mut RequestContext) -> Result<Response> {
 }
 
 pub(crate) fn policy_status(ctx: &RequestContext) -> Response {
-    let is_public = match ctx.policy(&ctx.begun).as_deref() {
+    let is_public = match ctx.policy(&ctx.begin_reply).as_deref() {
         Some(Ok(policy)) => policy.is_public(),
         // A policy that cannot be parsed allows nothing.
         Some(Err(_)) | None => false,

@@ -29,7 +29,7 @@ pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
         ErrorCode::InvalidBucketName,
         "a bucket's name has 3 to 63 of a-z, 0-9, dots and hyphens",
     )?;
-    if ctx.begun.bucket.as_ref().is_some_and(|bucket| bucket.owner != key.user) {
+    if ctx.begin_reply.bucket.as_ref().is_some_and(|bucket| bucket.owner != key.user) {
         return Err(ErrorCode::BucketAlreadyExists.error("another user has a bucket of this name"));
     }
     check_acl(ctx)?;
@@ -39,7 +39,7 @@ pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
 
     let is_lockable = ctx.request.flag("x-amz-bucket-object-lock-enabled")?;
     let response = Response::ok().header("location", format_args!("/{name}"));
-    if let Some(existing) = &ctx.begun.bucket {
+    if let Some(existing) = &ctx.begin_reply.bucket {
         if is_lockable && !existing.is_lockable {
             return Err(ErrorCode::BucketAlreadyOwnedByYou.error("the bucket is there, without object lock"));
         }
@@ -52,9 +52,9 @@ pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
         Ok(()) => Ok(response),
         // Another request won the race, perhaps from another thread of the same client.
         Err(Error::Exists) => {
-            let begun =
+            let begin_reply =
                 ctx.endpoint.begin(BeginRequest { bucket: Some(name), ..BeginRequest::default() }).await?;
-            match begun.bucket {
+            match begin_reply.bucket {
                 Some(bucket) if bucket.owner == key.user && (bucket.is_lockable || !is_lockable) => {
                     Ok(response)
                 }
@@ -112,7 +112,7 @@ pub(crate) async fn put_versioning(ctx: &mut RequestContext) -> Result<Response>
 }
 
 pub(crate) fn get_document(ctx: &RequestContext, name: &str, if_missing: ErrorCode) -> Result<Response> {
-    let Some(text) = ctx.begun.document(name) else {
+    let Some(text) = ctx.begin_reply.document(name) else {
         return Err(if_missing.error("the bucket has no such setting"));
     };
 

@@ -23,7 +23,7 @@ pub(crate) struct Signer {
 /// The resource of an action: the request's own bucket or object, the source of a copy, or one of many objects to delete.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
-    pub begun: &'a BeginReply,
+    pub begin_reply: &'a BeginReply,
     pub key: &'a str,
     pub version: Option<VersionId>,
 }
@@ -35,7 +35,7 @@ pub(crate) struct RequestContext {
     pub request: Request,
     pub body: RequestBody,
     /// The leader's view of the access key, bucket and object when the request began.
-    pub begun: BeginReply,
+    pub begin_reply: BeginReply,
     pub version: Option<VersionId>,
     /// An anonymous request has no signer.
     pub signer: Option<Signer>,
@@ -59,7 +59,7 @@ impl RequestContext {
             id,
             request,
             body,
-            begun: BeginReply::default(),
+            begin_reply: BeginReply::default(),
             version: None,
             signer: None,
             chain: None,
@@ -74,7 +74,7 @@ impl RequestContext {
 
     pub fn bucket(&self) -> Result<&Bucket> {
         let missing = || S3Error::from(Error::NoSuchBucket).field("BucketName", &self.request.bucket);
-        self.begun.bucket.as_ref().ok_or_else(missing)
+        self.begin_reply.bucket.as_ref().ok_or_else(missing)
     }
 
     pub fn object_name(&self) -> Result<ObjectName> {
@@ -82,7 +82,7 @@ impl RequestContext {
     }
 
     pub fn target(&self) -> Target<'_> {
-        Target { begun: &self.begun, key: &self.request.key, version: self.version }
+        Target { begin_reply: &self.begin_reply, key: &self.request.key, version: self.version }
     }
 
     /// Sends an operation to the store's leader.
@@ -128,7 +128,7 @@ impl RequestContext {
 
     /// The version that the target names. Only a user who may list a key learns that it does not exist.
     pub fn find_object<'a>(&self, target: Target<'a>) -> Result<&'a Object> {
-        let delete_marker = match &target.begun.object {
+        let delete_marker = match &target.begin_reply.object {
             Some(object) if !object.entry.is_marker => return Ok(object),
             marker => marker,
         };

@@ -19,7 +19,7 @@ const SOURCE_VERSION: &str = "x-amz-copy-source-version-id";
 
 /// A version that the sender may read, and that meets the conditions.
 struct CopySource {
-    begun: BeginReply,
+    begin_reply: BeginReply,
     object: Object,
     version: Option<VersionId>,
 }
@@ -82,16 +82,16 @@ async fn open_source(ctx: &RequestContext) -> Result<CopySource> {
         version,
         upload: None,
     };
-    let begun = ctx.endpoint.begin(begin).await?;
+    let begin_reply = ctx.endpoint.begin(begin).await?;
 
-    let owner = &begun.bucket.as_ref().ok_or(Error::NoSuchBucket)?.owner;
+    let owner = &begin_reply.bucket.as_ref().ok_or(Error::NoSuchBucket)?.owner;
     let expected_owner = ctx.request.header("x-amz-source-expected-bucket-owner");
-    let target = Target { begun: &begun, key: &key, version };
+    let target = Target { begin_reply: &begin_reply, key: &key, version };
     if !ctx.is_allowed("GetObject", target) || expected_owner.is_some_and(|expected| expected != owner) {
         return Err(access_denied());
     }
 
-    let is_marker = begun.object.as_ref().is_some_and(|object| object.entry.is_marker);
+    let is_marker = begin_reply.object.as_ref().is_some_and(|object| object.entry.is_marker);
     if is_marker && version.is_some() {
         return Err(ErrorCode::InvalidRequest.error("a delete marker cannot be copied"));
     }
@@ -100,7 +100,7 @@ async fn open_source(ctx: &RequestContext) -> Result<CopySource> {
     let freshness = check_preconditions(&ctx.request, &COPY_SOURCE_CONDITIONS, &object.entry)?;
     ensure(freshness == Freshness::Modified, ErrorCode::PreconditionFailed, "a condition does not hold")?;
 
-    Ok(CopySource { begun, object, version })
+    Ok(CopySource { begin_reply, object, version })
 }
 
 async fn copy_data(
@@ -135,10 +135,10 @@ pub(crate) async fn object(ctx: &mut RequestContext) -> Result<Response> {
     let tagging = Directive::from_header(request, "x-amz-tagging-directive")?;
     let requested_kind = ChecksumKind::named_in(request, "x-amz-checksum-algorithm")?;
 
-    let CopySource { begun, object: source, version } = open_source(ctx).await?;
+    let CopySource { begin_reply, object: source, version } = open_source(ctx).await?;
     let entry = source.entry;
 
-    let is_same_bucket = begun.bucket.as_ref().is_some_and(|bucket| bucket.name == request.bucket);
+    let is_same_bucket = begin_reply.bucket.as_ref().is_some_and(|bucket| bucket.name == request.bucket);
     let changes_something = metadata == Directive::Replace
         || tagging == Directive::Replace
         || version.is_some()
@@ -155,7 +155,7 @@ pub(crate) async fn object(ctx: &mut RequestContext) -> Result<Response> {
         details.headers = source.details.headers;
     }
     if tagging == Directive::Copy {
-        let target = Target { begun: &begun, key: &entry.key, version };
+        let target = Target { begin_reply: &begin_reply, key: &entry.key, version };
         if !source.details.tags.is_empty() && !ctx.is_allowed("GetObjectTagging", target) {
             return Err(ErrorCode::AccessDenied.error("to copy tags needs the right to read them"));
         }
@@ -167,7 +167,7 @@ pub(crate) async fn object(ctx: &mut RequestContext) -> Result<Response> {
     let condition = precheck_condition(ctx)?;
     let kind = requested_kind.or(entry.checksum.as_ref().and_then(ChecksumKind::of));
     let mut writer = open_writer(ctx, entry.size, entry.size).await?;
-    let reader = ctx.endpoint.store.reader(&begun, 0..entry.size)?;
+    let reader = ctx.endpoint.store.reader(&begin_reply, 0..entry.size)?;
 
     let copy = async move {
         let digests = copy_data(reader, &mut writer, kind).await?;
@@ -179,7 +179,7 @@ pub(crate) async fn object(ctx: &mut RequestContext) -> Result<Response> {
         Ok(Response::xml(xml).stored(&stored))
     };
     let response = with_keepalive(ctx.id.clone(), copy).await?;
-    Ok(response.version(SOURCE_VERSION, &begun, entry.version))
+    Ok(response.version(SOURCE_VERSION, &begin_reply, entry.version))
 }
 
 /// Unlike the range of a download, that of a copy has to name both of its ends.
@@ -202,8 +202,8 @@ pub(crate) async fn part(ctx: &RequestContext) -> Result<Response> {
 
     let length = range.end - range.start;
     let mut writer = open_writer(ctx, length, length).await?;
-    let reader = ctx.endpoint.store.reader(&source.begun, range)?;
-    let now_ms = source.begun.now_ms;
+    let reader = ctx.endpoint.store.reader(&source.begin_reply, range)?;
+    let now_ms = source.begin_reply.now_ms;
 
     let copy = async move {
         let digests = copy_data(reader, &mut writer, checksum_kind).await?;
@@ -213,5 +213,5 @@ pub(crate) async fn part(ctx: &RequestContext) -> Result<Response> {
         Ok(Response::xml(result_xml("CopyPartResult", &digests, now_ms)))
     };
     let response = with_keepalive(ctx.id.clone(), copy).await?;
-    Ok(response.version(SOURCE_VERSION, &source.begun, entry.version))
+    Ok(response.version(SOURCE_VERSION, &source.begin_reply, entry.version))
 }

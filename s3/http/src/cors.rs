@@ -101,7 +101,7 @@ pub(crate) async fn put(ctx: &mut RequestContext) -> Result<Response> {
 /// Adds the headers of the first rule that allows the request. Error responses get them too.
 pub(crate) fn add_headers(ctx: &RequestContext, mut response: Response) -> Response {
     let request = &ctx.request;
-    let Some(text) = ctx.begun.document(DOCUMENT) else { return response };
+    let Some(text) = ctx.begin_reply.document(DOCUMENT) else { return response };
     let Some(origin) = request.header("origin") else { return response };
     response = response
         .static_header("vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
@@ -141,7 +141,7 @@ pub(crate) async fn preflight(ctx: &mut RequestContext) -> Result<Response> {
         documents: vec![DOCUMENT.to_owned()],
         ..BeginRequest::default()
     };
-    ctx.begun = ctx.endpoint.begin(begin).await?;
+    ctx.begin_reply = ctx.endpoint.begin(begin).await?;
     ctx.bucket()?;
 
     let response = add_headers(ctx, Response::ok());

@@ -75,7 +75,7 @@ async fn authorize_and_delete(ctx: &RequestContext, object: &ObjectIdentifier) -
         None => None,
     };
 
-    let target = Target { begun: &ctx.begun, key: &object.key, version };
+    let target = Target { begin_reply: &ctx.begin_reply, key: &object.key, version };
     if !ctx.is_allowed("DeleteObject", target) {
         return Err(access_denied());
     }

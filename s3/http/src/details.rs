@@ -148,8 +148,9 @@ pub(crate) fn write_condition(request: &Request) -> Result<Condition> {
 
 impl Response {
     /// Names the version that was read, unless the bucket has never had versioning.
-    pub fn version(self, header: &'static str, begun: &BeginReply, version: VersionId) -> Self {
-        let has_versions = begun.bucket.as_ref().is_some_and(|bucket| bucket.versioning != Versioning::Off);
+    pub fn version(self, header: &'static str, begin_reply: &BeginReply, version: VersionId) -> Self {
+        let has_versions =
+            begin_reply.bucket.as_ref().is_some_and(|bucket| bucket.versioning != Versioning::Off);
         if has_versions { self.header(header, version) } else { self }
     }
 

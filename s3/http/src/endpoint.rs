@@ -70,9 +70,9 @@ impl Endpoint {
     }
 
     pub(crate) async fn begin(&self, begin: BeginRequest) -> Result<BeginReply, Error> {
-        let begun = self.store.call(Op::Begin(begin)).await?;
+        let begin_reply = self.store.call(Op::Begin(begin)).await?;
         self.last_leader_reply.set(Some(Instant::now()));
-        Ok(begun)
+        Ok(begin_reply)
     }
 
     async fn health(&self) -> Result<Response> {
@@ -210,11 +210,12 @@ async fn authenticate(ctx: &mut RequestContext, operation: Operation) -> Result<
         version: ctx.version,
         upload: multipart::upload_id(request),
     };
-    ctx.begun = ctx.endpoint.begin(begin).await?;
+    ctx.begin_reply = ctx.endpoint.begin(begin).await?;
 
     let Some(authorization) = authorization else { return Ok(()) };
-    let key = ctx.begun.access_key.take().ok_or(Error::NoSuchAccessKey)?;
-    ctx.chain = authorization.verify(request, &key.secret, ctx.begun.now_ms, &ctx.endpoint.signing_keys)?;
+    let key = ctx.begin_reply.access_key.take().ok_or(Error::NoSuchAccessKey)?;
+    ctx.chain =
+        authorization.verify(request, &key.secret, ctx.begin_reply.now_ms, &ctx.endpoint.signing_keys)?;
 
     let auth_type = if authorization.is_presigned() { "REST-QUERY-STRING" } else { "REST-HEADER" };
     ctx.signer = Some(Signer { key, auth_type, is_v4: authorization.is_v4() });

@@ -67,8 +67,8 @@ async fn authenticate(ctx: &mut RequestContext, fields: &Fields) -> Result<Range
     };
 
     let begin = BeginRequest { access_key: Some(access_key.to_owned()), ..BeginRequest::default() };
-    let begun = ctx.endpoint.begin(begin).await?;
-    let key = begun.access_key.ok_or(Error::NoSuchAccessKey)?;
+    let begin_reply = ctx.endpoint.begin(begin).await?;
+    let key = begin_reply.access_key.ok_or(Error::NoSuchAccessKey)?;
 
     let expected = match scope {
         Some(scope) => sign_v4(&signing_key(&key.secret, scope), policy),
@@ -80,7 +80,7 @@ async fn authenticate(ctx: &mut RequestContext, fields: &Fields) -> Result<Range
 
     let policy =
         BASE64_STANDARD.decode(policy.replace(['\r', '\n'], "")).map_err(|_| form_policy::invalid())?;
-    let sizes = form_policy::check(&policy, fields, begun.now_ms)?;
+    let sizes = form_policy::check(&policy, fields, begin_reply.now_ms)?;
 
     ctx.signer = Some(Signer { key, auth_type: "POST", is_v4: scope.is_some() });
     Ok(sizes)

@@ -173,7 +173,7 @@ pub(crate) async fn put(ctx: &mut RequestContext) -> Result<Response> {
 }
 
 pub(crate) fn get(ctx: &RequestContext) -> Result<Response> {
-    let minimum = ctx.begun.document(MINIMUM_SIZE).unwrap_or(DEFAULT_MINIMUM_SIZE);
+    let minimum = ctx.begin_reply.document(MINIMUM_SIZE).unwrap_or(DEFAULT_MINIMUM_SIZE);
     let response = get_document(ctx, DOCUMENT, ErrorCode::NoSuchLifecycleConfiguration)?;
     Ok(response.header(MINIMUM_SIZE, minimum))
 }

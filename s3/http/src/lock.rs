@@ -47,7 +47,9 @@ pub(crate) fn validate_retention(
 ) -> Result<Option<Retention>> {
     match (mode, until_ms) {
         (None, None) => Ok(None),
-        (Some(mode), Some(until_ms)) if until_ms > ctx.begun.now_ms => Ok(Some(Retention { mode, until_ms })),
+        (Some(mode), Some(until_ms)) if until_ms > ctx.begin_reply.now_ms => {
+            Ok(Some(Retention { mode, until_ms }))
+        }
         (Some(_), Some(_)) => Err(ErrorCode::InvalidArgument.error("a retention has to end in the future")),
         _ => Err(ErrorCode::InvalidArgument.error("a retention needs a mode and a date")),
     }

@@ -33,7 +33,7 @@ pub(crate) fn upload_id(request: &Request) -> Option<UploadId> {
 /// The upload that the request names, even if it has been completed.
 fn find_upload(ctx: &RequestContext) -> Result<(UploadId, &Upload), Error> {
     let id = upload_id(&ctx.request).ok_or(Error::NoSuchUpload)?;
-    let upload = ctx.begun.upload.as_ref().ok_or(Error::NoSuchUpload)?;
+    let upload = ctx.begin_reply.upload.as_ref().ok_or(Error::NoSuchUpload)?;
     Ok((id, upload))
 }
 

@@ -16,8 +16,8 @@ use std::rc::Rc;
 pub(crate) const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
 
 /// Whether a setting of the bucket's public access block is on.
-pub(crate) fn is_block_enabled(begun: &BeginReply, setting: &str) -> bool {
-    begun.document(PUBLIC_ACCESS_BLOCK).is_some_and(|text| text.contains(&format!("<{setting}>true<")))
+pub(crate) fn is_block_enabled(begin_reply: &BeginReply, setting: &str) -> bool {
+    begin_reply.document(PUBLIC_ACCESS_BLOCK).is_some_and(|text| text.contains(&format!("<{setting}>true<")))
 }
 
 /// Some actions have another name when they are on a specific version, such as `GetObjectVersion`.
@@ -52,7 +52,7 @@ impl RequestContext {
             // The signature is in the body.
             Operation::PostObject => true,
             // `find_object` decides whether the sender may learn that the object is missing.
-            Operation::GetObject | Operation::HeadObject if self.begun.object.is_none() => true,
+            Operation::GetObject | Operation::HeadObject if self.begin_reply.object.is_none() => true,
             // The owner can always repair a policy.
             Operation::GetBucketPolicy | Operation::PutBucketPolicy | Operation::DeleteBucketPolicy
                 if is_owner =>
@@ -78,15 +78,15 @@ impl RequestContext {
     }
 
     fn policy_could_allow(&self, action: &str) -> bool {
-        match self.policy(&self.begun).as_deref() {
+        match self.policy(&self.begin_reply).as_deref() {
             Some(Ok(policy)) => policy.could_allow(self.user(), action),
             Some(Err(_)) | None => false,
         }
     }
 
     /// The result of parsing the bucket's policy, if it has one.
-    pub fn policy(&self, begun: &BeginReply) -> Option<Rc<Result<Policy>>> {
-        let text = begun.document(POLICY)?;
+    pub fn policy(&self, begin_reply: &BeginReply) -> Option<Rc<Result<Policy>>> {
+        let text = begin_reply.document(POLICY)?;
         Some(self.endpoint.policies.get_or_insert_with(text, Policy::parse))
     }
 
@@ -99,10 +99,10 @@ impl RequestContext {
     }
 
     pub fn is_allowed(&self, action: &str, target: Target<'_>) -> bool {
-        let Some(bucket) = &target.begun.bucket else { return false };
+        let Some(bucket) = &target.begin_reply.bucket else { return false };
         let is_owner = self.user() == Some(&bucket.owner);
 
-        let Some(policy) = self.policy(target.begun) else { return is_owner };
+        let Some(policy) = self.policy(target.begin_reply) else { return is_owner };
         // A policy that this release cannot parse might deny anything.
         let Ok(policy) = &*policy else { return false };
 
@@ -121,7 +121,7 @@ impl RequestContext {
             _ if is_owner => true,
             Some(Effect::Allow) => {
                 let is_restricted =
-                    is_block_enabled(target.begun, "RestrictPublicBuckets") && policy.is_public();
+                    is_block_enabled(target.begin_reply, "RestrictPublicBuckets") && policy.is_public();
                 !is_restricted
             }
             None => false,
@@ -136,7 +136,7 @@ impl RequestContext {
     /// The values that this request has for a condition key.
     fn condition_values(&self, key: &ConditionKey, action: &str, target: Target<'_>) -> Vec<String> {
         // The tags and locks of a multipart upload were requested when it was created.
-        let requested = match &self.begun.upload {
+        let requested = match &self.begin_reply.upload {
             Some(upload) => &upload.details,
             None => &self.requested,
         };
@@ -144,7 +144,7 @@ impl RequestContext {
         let value = match key {
             ConditionKey::SourceIp => Some(self.link.peer.to_string()),
             ConditionKey::SecureTransport => Some(self.endpoint.tls.is_some().to_string()),
-            ConditionKey::Time => Some((target.begun.now_ms / 1000).to_string()),
+            ConditionKey::Time => Some((target.begin_reply.now_ms / 1000).to_string()),
             ConditionKey::User => self.user().map(str::to_owned),
             ConditionKey::UserArn => self.user().map(|user| format!("arn:aws:iam:::user/{user}")),
             ConditionKey::SignatureVersion => match &self.signer {
@@ -159,7 +159,7 @@ impl RequestContext {
             ConditionKey::Version => target.version.map(|version| version.to_string()),
             ConditionKey::ExistingTag(_) if action == "PutObject" => None,
             ConditionKey::ExistingTag(name) => {
-                target.begun.object.as_ref().and_then(|object| tag_value(&object.details.tags, name))
+                target.begin_reply.object.as_ref().and_then(|object| tag_value(&object.details.tags, name))
             }
             ConditionKey::RequestTag(name) => tag_value(&requested.tags, name),
             ConditionKey::RequestTagKeys => {
@@ -170,7 +170,7 @@ impl RequestContext {
                 requested.retention.map(|retention| Iso(retention.until_ms).to_string())
             }
             ConditionKey::LockDays => requested.retention.map(|retention| {
-                let remaining_ms = retention.until_ms.saturating_sub(target.begun.now_ms);
+                let remaining_ms = retention.until_ms.saturating_sub(target.begin_reply.now_ms);
                 remaining_ms.div_ceil(DAY_MS).to_string()
             }),
             ConditionKey::LegalHold => requested.legal_hold.map(|is_on| hold_name(is_on).into()),

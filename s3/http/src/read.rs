@@ -204,7 +204,7 @@ fn describe(ctx: &RequestContext, object: &Object) -> Result<Response> {
     let response = response
         .header("etag", QuotedEtag(object.entry.etag))
         .header("last-modified", time::http(object.entry.modified_ms))
-        .version("x-amz-version-id", &ctx.begun, object.entry.version)
+        .version("x-amz-version-id", &ctx.begin_reply, object.entry.version)
         .expiry(object.expiry.as_ref());
     Ok(add_tags_and_locks(ctx, &object.details, response))
 }
@@ -307,7 +307,7 @@ impl Download {
 /// Reads the first piece, so that an object that cannot be read gets an error and no `200`.
 async fn start_download(ctx: &RequestContext, range: Range<u64>) -> Result<Body> {
     let length = range.end - range.start;
-    let mut reader = ctx.endpoint.store.reader(&ctx.begun, range)?;
+    let mut reader = ctx.endpoint.store.reader(&ctx.begin_reply, range)?;
 
     let first = reader.next().await?.ok_or(Error::Io)?;
     ctx.endpoint.counters.record_sent(first.remaining());
@@ -388,7 +388,7 @@ pub(crate) async fn attributes(ctx: &RequestContext) -> Result<Response> {
     }
 
     let response = Response::xml(xml).header("last-modified", time::http(entry.modified_ms));
-    Ok(response.version("x-amz-version-id", &ctx.begun, entry.version))
+    Ok(response.version("x-amz-version-id", &ctx.begin_reply, entry.version))
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ fn to_xml(tags: &[Tag]) -> XmlWriter {
 pub(crate) fn get(ctx: &RequestContext) -> Result<Response> {
     let object = ctx.object()?;
     let response = Response::xml(to_xml(&object.details.tags));
-    Ok(response.version("x-amz-version-id", &ctx.begun, object.entry.version))
+    Ok(response.version("x-amz-version-id", &ctx.begin_reply, object.entry.version))
 }
 
 pub(crate) async fn put(ctx: &mut RequestContext) -> Result<Response> {

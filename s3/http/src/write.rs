@@ -14,10 +14,10 @@ use s3_protocol::{Condition, Error, Op, PART_BYTES_MAX, StoredVersion, UploadId,
 /// before the client sends the data.
 pub(crate) async fn open_writer(ctx: &RequestContext, min_size: u64, max_size: u64) -> Result<ObjectWriter> {
     ensure(min_size <= PART_BYTES_MAX, ErrorCode::EntityTooLarge, "more than 5 GiB have to come in parts")?;
-    if ctx.begun.room_bytes.is_some_and(|available| available < min_size) {
+    if ctx.begin_reply.room_bytes.is_some_and(|available| available < min_size) {
         return Err(Error::QuotaExceeded.into());
     }
-    if ctx.begun.is_pool_full && max_size > 0 {
+    if ctx.begin_reply.is_pool_full && max_size > 0 {
         return Err(Error::NoSpace.into());
     }
 
@@ -27,7 +27,7 @@ pub(crate) async fn open_writer(ctx: &RequestContext, min_size: u64, max_size: u
 /// Checks the condition of a write before the client sends the data. The leader checks it again at the commit.
 pub(crate) fn precheck_condition(ctx: &RequestContext) -> Result<Condition> {
     let condition = details::write_condition(&ctx.request)?;
-    condition.check(ctx.begun.object.as_ref().map(|object| &object.entry))?;
+    condition.check(ctx.begin_reply.object.as_ref().map(|object| &object.entry))?;
     Ok(condition)
 }
 
@@ -98,5 +98,5 @@ pub(crate) async fn update_object(ctx: &RequestContext, change: VersionChange) -
 
     let op = Op::Change { name: ctx.object_name()?, version: ctx.version, change };
     let stored: StoredVersion = ctx.call(op).await?;
-    Ok(Response::ok().version("x-amz-version-id", &ctx.begun, stored.version))
+    Ok(Response::ok().version("x-amz-version-id", &ctx.begin_reply, stored.version))
 }

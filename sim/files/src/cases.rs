@@ -68,7 +68,11 @@ impl Volume {
     /// Submits calls for one turn, each through its gateway.
     fn together(&mut self, calls: &[(u64, Call)]) -> Vec<Answer> {
         for (id, (via, call)) in (0..).zip(calls.iter().cloned()) {
-            self.leader.submit(Request { reply_to: ReplyTo(0, id), gateway: via, call });
+            self.leader.submit(Request {
+                reply_to: ReplyTo { connection: 0, request: id },
+                gateway: via,
+                call,
+            });
         }
         (0..=calls.len()).for_each(|_| self.turn());
         let mut answers = Vec::from_iter(self.leader.answers(self.now.mono, Mono(u64::MAX)));

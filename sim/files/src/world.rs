@@ -234,7 +234,8 @@ impl World {
     }
 
     fn send(&mut self, request: u64, call: Call) {
-        let request = Request { reply_to: ReplyTo(self.connection, request), gateway: 0, call };
+        let request =
+            Request { reply_to: ReplyTo { connection: self.connection, request }, gateway: 0, call };
         self.leader.iter_mut().for_each(|leader| leader.submit(request.clone()));
     }
 
@@ -285,7 +286,11 @@ impl World {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");
         for (request, call) in self.unanswered(index) {
-            former.submit(Request { reply_to: ReplyTo(self.connection, request), gateway: 0, call });
+            former.submit(Request {
+                reply_to: ReplyTo { connection: self.connection, request },
+                gateway: 0,
+                call,
+            });
         }
         if former.turn(self.now).is_ok() {
             let answers = Vec::from_iter(former.answers(self.now.mono, held_until));
@@ -295,7 +300,7 @@ impl World {
         Ok(())
     }
 
-    fn deliver(&mut self, ReplyTo(connection, request): ReplyTo, answer: &Answer) -> Verdict {
+    fn deliver(&mut self, ReplyTo { connection, request }: ReplyTo, answer: &Answer) -> Verdict {
         if connection != self.connection || request == UNHEARD {
             return Ok(());
         }

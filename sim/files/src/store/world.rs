@@ -332,7 +332,8 @@ impl World {
     fn serve(&mut self, leader: &mut Leader, calls: &[Call], answered: &mut Vec<Answered>) -> Verdict<bool> {
         leader.set_config(self.at.config);
         for (at, call) in (0..).zip(calls) {
-            leader.submit(s3::Request { reply_to: ReplyTo(1, at), call: call.clone() });
+            leader
+                .submit(s3::Request { reply_to: ReplyTo { connection: 1, request: at }, call: call.clone() });
         }
         // Those that change nothing may get the first turn to themselves.
         let now = self.at.now();
@@ -342,7 +343,7 @@ impl World {
         }
         for _ in 0..2 {
             is_alive = is_alive && self.survived(leader.turn(now))?.is_some();
-            for (ReplyTo(_, at), answer) in
+            for (ReplyTo { connection: _, request: at }, answer) in
                 Vec::from_iter(leader.answers(now.mono, now.mono.plus_ms(HOLD_MS)))
             {
                 let call = calls.get(at as usize).ok_or("an answer to nothing")?;

@@ -348,7 +348,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         for (connection, local) in (FIRST_LOCAL_CONNECTION..).zip(&self.local_connections) {
             for (request, call) in local.calls.take() {
                 let origin = CallOrigin {
-                    reply_to: ReplyTo(connection, request),
+                    reply_to: ReplyTo { connection, request },
                     gateway: local.gateway.session.0,
                     is_reader: false,
                 };
@@ -381,10 +381,10 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
         for (reply_to, answer) in self.leader.answers(now, held_until) {
             self.answered += 1;
-            if let Some(index) = reply_to.connection().checked_sub(FIRST_LOCAL_CONNECTION)
+            if let Some(index) = reply_to.connection.checked_sub(FIRST_LOCAL_CONNECTION)
                 && let Some(local) = self.local_connections.get_mut(index as usize)
             {
-                local.answers.push((reply_to.request(), answer));
+                local.answers.push((reply_to.request, answer));
             } else {
                 event_loop.with(|_, env| front.answer(env, reply_to, &answer));
             }
