@@ -74,10 +74,11 @@ impl Destination {
 
     fn name(&self, cluster: &mut Cluster, source: ImageId) -> Result<&str, Error> {
         let source = cluster.image_by_id(source)?;
-        Ok(cluster.new_image_like(&source, &self.name, self.pool.as_deref())?.1)
+        let (_, name) = cluster.new_image_like(&source, &self.name, self.pool.as_deref())?;
+        Ok(name)
     }
 
-    /// The clone of a snapshot that it is, in this pool.
+    /// Describes the destination as a clone of `snapshot` in `pool`.
     fn new_clone(&self, cluster: &mut Cluster, snapshot: &Snapshot, pool: String) -> Result<NewClone, Error> {
         let name = self.name(cluster, snapshot.image)?.to_owned();
         let size_bytes = self.size.map(|size| size.for_image().0);
@@ -119,17 +120,16 @@ impl Operation for Create {
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edit: Edit) -> ApplyResult<Self> {
         let image: Image = cluster.edit(edit)?;
         warn_of_fewer_copies(context, cluster, &image)?;
+
         let size = if is_volume(&image.name) {
             String::new()
         } else {
             format!(", {}", ByteSize(image.disk_bytes()).exact())
         };
 
-        image_outcome(
-            cluster,
-            image.id,
-            format!("{} cloned from {}: number {}{size}", display_name(&image.name), self.snapshot, image.id),
-        )
+        let text =
+            format!("{} cloned from {}: number {}{size}", display_name(&image.name), self.snapshot, image.id);
+        image_outcome(cluster, image.id, text)
     }
 }
 
@@ -153,6 +153,78 @@ impl Duplicate {
     fn what(&self) -> String {
         format!("copy {} to {}", self.source, self.to.name)
     }
+
+    /// Refuses a wrong name, pool or size before the source gets a snapshot. Returns the destination's pool.
+    fn validate_destination(
+        &self,
+        cluster: &mut Cluster,
+        source: &Image,
+        named: Option<&Snapshot>,
+        pool: &str,
+        name: String,
+    ) -> Result<Pool, Error> {
+        let min_bytes = named.map_or(source.disk_bytes(), |snapshot| snapshot.disk_bytes);
+        if self.to.size.is_some_and(|size| size.for_image().0 < min_bytes) {
+            return Err(Error::Plan(LayerError::SmallClone(min_bytes).into()));
+        }
+
+        let pool = pool.to_owned();
+        let labels = Vec::new();
+        let create = if is_volume(&name) {
+            Edit::CreateFileSystem { pool, name, labels, bytes: None, files: None }
+        } else {
+            Edit::Create { pool, name, size_bytes: source.size_bytes, labels }
+        };
+
+        let planned: Image = cluster.dry_run(create)?;
+        cluster.pool_of(&planned)
+    }
+
+    /// Creates a clone that the cluster flattens, from the named snapshot or else from a temporary one.
+    fn start_copy(
+        &self,
+        cluster: &mut Cluster,
+        source: ImageId,
+        named: Option<Snapshot>,
+        pool: String,
+    ) -> Result<Image, Error> {
+        let is_temporary = named.is_none();
+        let snapshot = match named {
+            Some(snapshot) => snapshot,
+            None => crate::data::stream::source::take_temporary(cluster, source, "copy")?,
+        };
+
+        let created = self.to.new_clone(cluster, &snapshot, pool).and_then(|new| {
+            let labels = self.to.labels.clone();
+            cluster.edit::<Image>(Edit::Clone { new, labels, flatten: true, remove_snapshot: is_temporary })
+        });
+
+        // A failed cleanup is only logged, as the caller needs the clone's own error.
+        if created.is_err()
+            && is_temporary
+            && let Err(error) = cluster.remove_snapshot(&snapshot)
+        {
+            tracing::warn!("snapshot {}@{} may be left: {error}", self.source, snapshot.name);
+        }
+        created
+    }
+
+    /// Waits for all data, and aborts the copy if the pool fills up first.
+    fn wait_for_copy(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        image: &Image,
+    ) -> Result<(), Error> {
+        match wait_until_flat(context, cluster, image, "copying") {
+            Err(Error::Full { .. }) => {
+                let cleanup = abort_copy(cluster, image)?;
+                let why = format!("the pool is full up to backfillfull; {cleanup}");
+                Err(Error::NoRoom { what: self.what(), why })
+            }
+            result => result,
+        }
+    }
 }
 
 pub struct PlannedCopy {
@@ -172,22 +244,8 @@ impl Operation for Duplicate {
         let pool = self.to.pool(cluster, &source)?;
         let name = self.to.name(cluster, source.id)?.to_owned();
 
-        // A wrong name, pool or size is refused before the source gets a snapshot.
-        let least = named.as_ref().map_or(source.disk_bytes(), |named| named.disk_bytes);
-        if self.to.size.is_some_and(|size| size.for_image().0 < least) {
-            return Err(Error::Plan(LayerError::SmallClone(least).into()));
-        }
+        let target = self.validate_destination(cluster, &source, named.as_ref(), &pool, name)?;
 
-        let size_bytes = source.size_bytes;
-        let labels = Vec::new();
-        let create = if is_volume(&name) {
-            Edit::CreateFileSystem { pool: pool.clone(), name, labels, bytes: None, files: None }
-        } else {
-            Edit::Create { pool: pool.clone(), name, size_bytes, labels }
-        };
-
-        let planned: Image = cluster.dry_run(create)?;
-        let target = cluster.pool_of(&planned)?;
         let layer = named.as_ref().map(|named| named.lineage.layer);
         let plan = cost::plan(cluster, self.what(), &source, &target, |scan| {
             Ok(scan.readable(&source, layer)?.map(sum_bytes))
@@ -196,7 +254,7 @@ impl Operation for Duplicate {
         // Whoever waits for all data is spared a copy that cannot finish.
         if !self.no_wait
             && !context.is_dry_run()
-            && let Some(why) = plan.cost.and_then(cost::lacks)
+            && let Some(why) = plan.cost.and_then(cost::shortfall)
         {
             return Err(Error::NoRoom { what: plan.what, why });
         }
@@ -210,50 +268,24 @@ impl Operation for Duplicate {
         subject: Self::Subject,
     ) -> ApplyResult<Self> {
         let PlannedCopy { source, named, pool } = subject;
-        let spec = &self.source;
-        let is_temporary = named.is_none();
-        let left_behind = if is_temporary { left_behind(cluster, &source)? } else { None };
-        let snapshot = match named {
-            Some(snapshot) => snapshot,
-            None => crate::data::stream::source::take_temporary(cluster, source.id, "copy")?,
-        };
+        let omissions = if named.is_none() { describe_omissions(cluster, &source)? } else { None };
 
-        let created = self.to.new_clone(cluster, &snapshot, pool).and_then(|new| {
-            let labels = self.to.labels.clone();
-            cluster.edit::<Image>(Edit::Clone { new, labels, flatten: true, remove_snapshot: is_temporary })
-        });
-        if created.is_err()
-            && is_temporary
-            && let Err(error) = cluster.remove_snapshot(&snapshot)
-        {
-            tracing::warn!("snapshot {spec}@{} may be left: {error}", snapshot.name);
+        let image = self.start_copy(cluster, source.id, named, pool)?;
+        let mut text = format!("{} copied from {}", display_name(&image.name), self.source);
+        if self.no_wait {
+            text += "; it is usable now, and its data follows: see `drystone tasks`";
+        } else {
+            self.wait_for_copy(cluster, context, &image)?;
         }
 
-        let image = created?;
-        if !self.no_wait {
-            match wait_until_flat(context, cluster, &image, "copying") {
-                Err(Error::Full { .. }) => {
-                    let why = format!("the pool is full up to backfillfull; {}", give_up(cluster, &image)?);
-                    return Err(Error::NoRoom { what: self.what(), why });
-                }
-                waited => waited?,
-            }
-        }
-
-        let rest =
-            if !self.no_wait { "" } else { "; it is usable now, and its data follows: see `drystone tasks`" };
-        let mut outcome = image_outcome(
-            cluster,
-            image.id,
-            format!("{} copied from {spec}{rest}", display_name(&image.name)),
-        )?;
-        outcome.notes.extend(left_behind);
+        let mut outcome = image_outcome(cluster, image.id, text)?;
+        outcome.notes.extend(omissions);
         Ok(outcome)
     }
 }
 
 /// Says what a copy does not get of its source, for those who mean it to take the source's place.
-fn left_behind(cluster: &mut Cluster, source: &Image) -> Result<Option<String>, Error> {
+fn describe_omissions(cluster: &mut Cluster, source: &Image) -> Result<Option<String>, Error> {
     let options = cluster.options(source.id)?;
     let parts = [
         ("snapshots", cluster.snapshots(source.id)?.iter().any(meta::txn::moves::is_copied)),
@@ -296,7 +328,7 @@ impl Operation for Flatten {
         cluster.check_right(Edit::Flatten { image: image.id, done_bytes: 0 })?;
         let is_clone = cluster.layers(image.id)?.is_some_and(|record| record.parent.is_some());
 
-        // The cluster would begin only after that.
+        // Flattening begins only once restored metadata is confirmed, so the wait would not end.
         if self.wait && is_clone && !cluster.range(placement::restored::RESTORED)?.is_empty() {
             return Err(Error::Plan(snapshots::LayerError::Restored.into()));
         }
@@ -368,12 +400,13 @@ impl Operation for CancelFlatten {
 fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Image) -> Result<(), Error> {
     let pools = cluster.pools()?;
     let ancestors = cluster.ancestors(clone.id)?;
-    let own = pools.iter().find(|pool| pool.id == clone.pool);
-    let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
+    let Some(own) = pools.iter().find(|pool| pool.id == clone.pool) else { return Ok(()) };
+
     let survived = |pool: &Pool| meta::txn::codes::Protection::of(pool).failures_survived;
-    if let Some((own, weakest)) = own.zip(inherited.min_by_key(|pool| survived(pool)))
-        && survived(weakest) < survived(own)
-    {
+    let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
+    let Some(weakest) = inherited.min_by_key(|pool| survived(pool)) else { return Ok(()) };
+
+    if survived(weakest) < survived(own) {
         context.note(&format!(
             "warning: pool {} keeps {}, but what the clone inherits stays in pool {}, which keeps {}. \
              `drystone image flatten {}` copies it over",
@@ -388,7 +421,7 @@ fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Im
 }
 
 /// Ends a copy that does not fit, and says what is left of it. One that somebody has begun to use stays, as a clone.
-fn give_up(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
+fn abort_copy(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
     stop_flattening(cluster, image.id)?;
     let is_untouched = cluster.image_by_id(image.id)? == *image && cluster.snapshots(image.id)?.is_empty();
     if is_untouched && users::check_unused(cluster, image, "remove the copy").is_ok() {
@@ -401,27 +434,27 @@ fn give_up(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
 /// Cancels flattening, and returns whether the image was being flattened.
 fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
     let has_old_node = cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.is_at_least(0, 4));
-    let mut was_asked = false;
+    let mut was_flattening = false;
     while cluster.edit(Edit::CancelFlatten { image })? {
-        was_asked = true;
+        was_flattening = true;
         if !has_old_node {
             break;
         }
         cluster.pause(OLD_LEADER_LAG)?;
     }
-    Ok(was_asked)
+    Ok(was_flattening)
 }
 
 /// Why flattening stands still, if it does. Fails where a person has to act: for a full pool and for lost blocks.
-fn reason_to_wait(cluster: &mut Cluster, image: &Image) -> Result<Option<JobBlocker>, Error> {
-    let wait = wait_of(&ClusterState::read_visible(cluster)?.view, image, Job::Flatten);
-    match &wait {
+fn flatten_blocker(cluster: &mut Cluster, image: &Image) -> Result<Option<JobBlocker>, Error> {
+    let blocker = wait_of(&ClusterState::read_visible(cluster)?.view, image, Job::Flatten);
+    match &blocker {
         Some(JobBlocker::Stall(Stall::Full)) => Err(Error::Full { image: image.name.clone() }),
         Some(lost @ JobBlocker::Stall(Stall::Lost { offset, .. })) => {
             let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
             Err(Error::ImageIo { what: "flatten the image", offset: *offset, why, cause: None })
         }
-        _ => Ok(wait),
+        _ => Ok(blocker),
     }
 }
 
@@ -437,23 +470,25 @@ fn wait_until_flat(
     let mut next_stall_check = Deadline::after(STALL_CHECK_INTERVAL);
 
     loop {
-        let now = Progress::of_flattening(&cluster.keys(&clones::reads_flatten(image.id))?, image.id)?;
+        let progress = Progress::of_flattening(&cluster.keys(&clones::reads_flatten(image.id))?, image.id)?;
         // A removed image has no progress either, and must not count as flattened.
         cluster.image_by_id(image.id)?;
-        let Some(now) = now else { break };
+        let Some(progress) = progress else { break };
+
         if next_stall_check.passed() {
-            let wait = reason_to_wait(cluster, image)?;
-            if let Some(why) = &wait
-                && wait != reported
+            let blocker = flatten_blocker(cluster, image)?;
+            if let Some(why) = &blocker
+                && blocker != reported
             {
                 bar.report(ProgressEvent::Note(&format!("waiting: {why}; {}", why.advice())));
             }
-            reported = wait;
+            reported = blocker;
             next_stall_check = Deadline::after(STALL_CHECK_INTERVAL);
         }
-        if let Some(now) = now.if_measurable() {
-            bar.report(ProgressEvent::Length(now.total_bytes));
-            bar.report(ProgressEvent::Position(now.done_bytes));
+
+        if let Some(progress) = progress.if_measurable() {
+            bar.report(ProgressEvent::Length(progress.total_bytes));
+            bar.report(ProgressEvent::Position(progress.done_bytes));
         }
         cluster.pause(POLL_INTERVAL)?;
     }

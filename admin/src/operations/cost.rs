@@ -13,7 +13,7 @@ use std::time::Duration;
 use support_os::Stop;
 
 /// How long the nodes may take over one question. A plan does without the number rather than wait for a PG that is down.
-const COUNT_LIMIT: Duration = Duration::from_secs(3);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The plan of copying into `pool` the bytes of `source` that `count` finds.
 pub(super) fn plan(
@@ -23,15 +23,7 @@ pub(super) fn plan(
     pool: &Pool,
     count: impl FnOnce(&mut FootprintScan<'_>) -> Result<Option<u64>, Error>,
 ) -> Result<Plan, Error> {
-    let via = cluster.open_exactly(source, OpenMode::Maintenance)?;
-    let stop = Stop::never();
-    let counted =
-        count(&mut FootprintScan { cluster, via, timeout: Some(COUNT_LIMIT), stop: &stop, rest_factor: 0 });
-    let copy_bytes = match counted {
-        Err(Error::Scan(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
-        bytes => bytes?,
-    };
-
+    let copy_bytes = count_bytes(cluster, source, count)?;
     let ClusterState { view, reports, .. } = &ClusterState::read_visible(cluster)?;
     let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, reports.slices());
 
@@ -57,14 +49,30 @@ pub(super) fn plan(
 
     let cost = Cost { copy_bytes, fits_bytes };
     let mut plan = Plan { cost: Some(cost), ..Plan::with(what, effects) };
-    if lacks(cost).is_some() {
+    if shortfall(cost).is_some() {
         plan.warn("it does not fit: copying stops at backfillfull until there is room");
     }
     Ok(plan)
 }
 
-/// Why it does not fit, if so.
-pub(super) fn lacks(cost: Cost) -> Option<String> {
+/// Runs `count` on the source. Returns `None` if the nodes cannot answer now.
+fn count_bytes(
+    cluster: &mut Cluster,
+    source: &Image,
+    count: impl FnOnce(&mut FootprintScan<'_>) -> Result<Option<u64>, Error>,
+) -> Result<Option<u64>, Error> {
+    let via = cluster.open_exactly(source, OpenMode::Maintenance)?;
+    let stop = Stop::never();
+    let mut scan = FootprintScan { cluster, via, timeout: Some(COUNT_TIMEOUT), stop: &stop, rest_factor: 0 };
+
+    match count(&mut scan) {
+        Err(Error::Scan(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => Ok(None),
+        result => result,
+    }
+}
+
+/// Explains why the data does not fit in the pool, if it is known not to.
+pub(super) fn shortfall(cost: Cost) -> Option<String> {
     let copy = ByteSize(cost.copy_bytes?);
     let fits = ByteSize(cost.fits_bytes?);
     if copy <= fits {

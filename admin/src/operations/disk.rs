@@ -24,9 +24,9 @@ pub(super) const OPERATIONS: &[Definition] =
 
 /// How long a node may take to open an empty disk: some reads and writes of each slice, and two transactions. One that
 /// has data needs longer, and is taken all the same when this is over.
-const TAKE_LIMIT: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long placement groups may take to continue without a disk: a lease, and a transaction for each.
-const LEAVE_LIMIT: Duration = Duration::from_secs(60);
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Has a running node take a prepared disk, and replies when it has.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -59,26 +59,20 @@ impl Operation for Add {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
         let Self { node, disk, ref path } = *self;
-        let name = key::new_disk(node, disk);
+        let request_key = key::new_disk(node, disk);
         let new = NewDisk { path: path.display().to_string(), refused: None };
         cluster.apply("the new disk", &[], |_| {
-            Ok(MetaRequest::Txn { compares: Vec::new(), writes: vec![put(name.clone(), &new)?] })
+            Ok(MetaRequest::Txn { compares: Vec::new(), writes: vec![put(request_key.clone(), &new)?] })
         })?;
 
         let path = path.display();
         let what = format!("have node {node} take {path}");
-        cluster.wait_until(TAKE_LIMIT, |cluster, is_late| match cluster.value::<NewDisk>(&name)? {
-            Some(NewDisk { refused: Some(why), .. }) => {
-                cluster.txn(Vec::new(), vec![Write::Delete { key: name.clone() }])?;
-                Err(Error::refused(&what, why))
-            }
-
-            // It keeps opening a disk with data; only a node that does not even begin is not waited for.
-            Some(_) if is_late => {
-                Err(Error::timed_out(format!("node {node} to take {path} (it keeps trying)"), TAKE_LIMIT))
-            }
-            waiting => Ok(waiting.is_none().then_some(())),
-        })?;
+        wait_until_opened(
+            cluster,
+            &request_key,
+            &what,
+            &format!("node {node} to take {path} (it keeps trying)"),
+        )?;
 
         let record = cluster.value::<Node>(&key::node(node))?;
         let is_taken = record.is_some_and(|record| record.disks.iter().any(|listed| listed.uuid == disk));
@@ -89,6 +83,29 @@ impl Operation for Add {
         let filling = crate::layout::describe_backfill(cluster, disk)?;
         done(format!("disk {disk} on {path} serves on node {node} and {filling}"))
     }
+}
+
+/// Waits until the node has removed the request, or has written a refusal into it.
+fn wait_until_opened(
+    cluster: &mut Cluster,
+    request_key: &str,
+    what: &str,
+    awaited: &str,
+) -> Result<(), Error> {
+    cluster.wait_until(OPEN_TIMEOUT, |cluster, is_late| {
+        let Some(request) = cluster.value::<NewDisk>(request_key)? else { return Ok(Some(())) };
+
+        if let Some(why) = request.refused {
+            cluster.txn(Vec::new(), vec![Write::Delete { key: request_key.to_owned() }])?;
+            return Err(Error::refused(what, why));
+        }
+
+        // The request stays after a timeout, so the node keeps opening a disk that has data.
+        if is_late {
+            return Err(Error::timed_out(awaited.to_owned(), OPEN_TIMEOUT));
+        }
+        Ok(None)
+    })
 }
 
 /// Takes a disk out of the cluster for good, and replies when it is off the map.
@@ -138,7 +155,7 @@ impl Retire {
         }
     }
 
-    /// The plan in a cluster like this. Refuses what would cost more than was said.
+    /// Plans the retirement in the given state. Refuses a loss that the request has not accepted.
     pub fn plan_on(&self, current: &ClusterState, old: &ResolvedDisk) -> Result<Plan, Error> {
         let what = format!("retire {}", old.name());
         if old.is_in_service && !self.force {
@@ -174,25 +191,34 @@ impl Operation for Retire {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, old: ResolvedDisk) -> ApplyResult<Self> {
         let disk = old.disk.uuid;
-        let how = self.record();
-        let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &how))?;
-        let deadline = Deadline::after(LEAVE_LIMIT);
+        let record = self.record();
+        let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &record))?;
+        wait_until_unlisted(cluster, &old)?;
 
-        loop {
-            let view = cluster.keys(&reads_map())?.view()?;
-            if !view.nodes().values().flat_map(|node| &node.disks).any(|listed| listed.uuid == disk) {
-                let done = format!("{} is retired", old.name());
-                return Ok(Outcome::new(RetiredDisk { done: done.clone(), disk, lost }, done));
-            }
-            if deadline.passed() {
-                let what = format!("placement groups to continue without {}", old.name());
-                return Err(Error::timed_out(what, LEAVE_LIMIT));
-            }
+        let done = format!("{} is retired", old.name());
+        Ok(Outcome::new(RetiredDisk { done: done.clone(), disk, lost }, done))
+    }
+}
 
-            match unlist_retired(&view) {
-                Some(request) => cluster.attempt(request)?,
-                None => cluster.wait_for_change()?,
-            }
+/// Takes a retired disk off the map as soon as its placement groups continue without it.
+fn wait_until_unlisted(cluster: &mut Cluster, retired: &ResolvedDisk) -> Result<(), Error> {
+    let deadline = Deadline::after(RETIRE_TIMEOUT);
+
+    loop {
+        let view = cluster.keys(&reads_map())?.view()?;
+        let is_listed =
+            view.nodes().values().flat_map(|node| &node.disks).any(|disk| disk.uuid == retired.disk.uuid);
+        if !is_listed {
+            return Ok(());
+        }
+        if deadline.passed() {
+            let what = format!("placement groups to continue without {}", retired.name());
+            return Err(Error::timed_out(what, RETIRE_TIMEOUT));
+        }
+
+        match unlist_retired(&view) {
+            Some(request) => cluster.attempt(request)?,
+            None => cluster.wait_for_change()?,
         }
     }
 }

@@ -152,7 +152,7 @@ impl Export {
         range: &ExportRange,
         mut sink: Sink,
         device: Option<&Device>,
-        pace: TransferOptions<'_>,
+        options: TransferOptions<'_>,
     ) -> Result<(TransferStats, Vec<LostRange>), Error> {
         let mut on_lost = if self.skip_lost { OnLost::Skip(Vec::new()) } else { OnLost::Fail };
         if !self.is_stream() {
@@ -160,22 +160,23 @@ impl Export {
                 device.check_room(cluster.disk_bytes(source.open))?;
             }
 
-            let moved = transfer::export(cluster, source.open, sink, &mut on_lost, pace)?;
+            let moved = transfer::export(cluster, source.open, sink, &mut on_lost, options)?;
             return Ok((moved, on_lost.into_ranges()));
         }
 
-        let mut stream = OutgoingStream::find(cluster, source, range.base.as_ref(), range.from, pace.stop)?;
+        let mut stream =
+            OutgoingStream::find(cluster, source, range.base.as_ref(), range.from, options.stop)?;
         if self.skip_lost {
             stream.detach(cluster)?;
         }
         if let Some(device) = device {
-            device.check_room(stream.estimate(cluster, pace.stop)?.stream_bytes)?;
+            device.check_room(stream.estimate(cluster, options.stop)?.stream_bytes)?;
         }
 
         let moved = match &mut sink {
-            Sink::Stream(out) => stream.write(cluster, out, &mut on_lost, pace)?,
+            Sink::Stream(out) => stream.write(cluster, out, &mut on_lost, options)?,
             Sink::Sparse(file) => {
-                let moved = stream.write(cluster, file, &mut on_lost, pace)?;
+                let moved = stream.write(cluster, file, &mut on_lost, options)?;
                 file.sync_all().map_err(write_failed)?;
                 moved
             }
@@ -227,8 +228,8 @@ impl Operation for Export {
         };
 
         let bar = context.image_bar("exporting", source.open.size_bytes);
-        let pace = TransferOptions { depth: self.depth.into(), bar: &bar, stop: &stop, timeout: None };
-        let written = self.write(cluster, &source, &range, target.sink, target.device.as_ref(), pace);
+        let options = TransferOptions { depth: self.depth.into(), bar: &bar, stop: &stop, timeout: None };
+        let written = self.write(cluster, &source, &range, target.sink, target.device.as_ref(), options);
         bar.report(ProgressEvent::End);
         let read = source.finish(context, cluster, written)?;
         let (moved, lost) = read.value;
@@ -247,14 +248,13 @@ impl Operation for Export {
         }
 
         warn_of_losses(context, &self.name, &lost);
-        Ok(Outcome::new(
-            Exported::Written { moved, one_instant: read.is_consistent, lost },
-            moved.summary(&format!("image {} exported", self.name)),
-        ))
+
+        let text = moved.summary(&format!("image {} exported", self.name));
+        Ok(Outcome::new(Exported::Written { moved, one_instant: read.is_consistent, lost }, text))
     }
 }
 
-/// Programs find the ranges in the reply.
+/// Warns of skipped ranges, and lists them for a person. Programs find them in the reply.
 fn warn_of_losses(context: &dyn Context, name: &str, lost: &[LostRange]) {
     if lost.is_empty() {
         return;
@@ -274,9 +274,13 @@ fn warn_of_losses(context: &dyn Context, name: &str, lost: &[LostRange]) {
 }
 
 /// The estimate for a raw disk of `disk_bytes`, or else for a stream.
-fn estimate_outcome(name: &str, found: Estimate, disk_bytes: Option<u64>) -> Outcome<Exported> {
-    let Estimate { stream_bytes, data_bytes } = found;
-    let (what, output_bytes) = disk_bytes.map_or(("stream", stream_bytes), |bytes| ("raw disk", bytes));
+fn estimate_outcome(name: &str, estimate: Estimate, disk_bytes: Option<u64>) -> Outcome<Exported> {
+    let Estimate { stream_bytes, data_bytes } = estimate;
+    let (what, output_bytes) = match disk_bytes {
+        Some(bytes) => ("raw disk", bytes),
+        None => ("stream", stream_bytes),
+    };
+
     let text = format!(
         "the {what} of {name} would have at most {}, with at most {} of data",
         ByteSize(output_bytes),

@@ -33,17 +33,17 @@ pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<SetAddress>("fs/address"),
 ];
 
-/// The file system as it is now. A person is told if its clients would wait.
+/// Replies with the file system's current state, and notes why it cannot be mounted, if so.
 fn fs_outcome(
     cluster: &mut Cluster,
     image: ImageId,
     text: impl FnOnce(&FsDetails) -> String,
 ) -> Result<Outcome<FsDetails>, Error> {
-    let shown = FsDetails::read(cluster, image)?;
-    let notes = Vec::from_iter(
-        shown.status.unserved_because.iter().map(|why| format!("it cannot be mounted yet: {why}")),
-    );
-    Ok(Outcome { text: text(&shown), reply: shown, notes })
+    let details = FsDetails::read(cluster, image)?;
+    let reasons = details.status.unserved_because.iter();
+    let notes = reasons.map(|why| format!("it cannot be mounted yet: {why}")).collect();
+
+    Ok(Outcome { text: text(&details), reply: details, notes })
 }
 
 /// The pool of a new volume: the one that is named, or the only one.
@@ -53,10 +53,15 @@ pub(super) fn pool_for(
     named: Option<&String>,
 ) -> Result<String, Error> {
     let pools = cluster.pools()?.into_iter().filter(|pool| !pool.removing);
-    let why = match (named, &Vec::from_iter(pools.map(|pool| pool.name))[..]) {
-        (Some(pool), _) | (None, [pool]) => return Ok(pool.clone()),
-        (None, []) => "there is no pool: see `drystone pool create --help`".to_owned(),
-        (None, all) => format!("give --pool: there are {}", some_of(all)),
+    if let Some(pool) = named {
+        return Ok(pool.clone());
+    }
+
+    let names: Vec<String> = pools.map(|pool| pool.name).collect();
+    let why = match names.as_slice() {
+        [only] => return Ok(only.clone()),
+        [] => "there is no pool: see `drystone pool create --help`".to_owned(),
+        several => format!("give --pool: there are {}", some_of(several)),
     };
     Err(Error::refused(format!("make {}", display_name(image_name)), why))
 }
@@ -167,9 +172,14 @@ pub struct Limit {
     pub limits: FsLimits,
 }
 
+pub struct PlannedFsChange {
+    image: Image,
+    change: FsChange,
+}
+
 impl Operation for Limit {
     const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = (Image, FsChange);
+    type Subject = PlannedFsChange;
     type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
@@ -183,27 +193,31 @@ impl Operation for Limit {
 
         let effect =
             format!("its quota from now on: {}", describe_fs_quota(after.quota_bytes, after.quota_files));
-        Ok(Planned::Proceed((image, change), Plan::new(format!("limit file system {}", self.name), effect)))
+        Ok(Planned::Proceed(
+            PlannedFsChange { image, change },
+            Plan::new(format!("limit file system {}", self.name), effect),
+        ))
     }
 
     fn apply(
         &self,
         cluster: &mut Cluster,
         _: &dyn Context,
-        (image, change): Self::Subject,
+        PlannedFsChange { image, change }: Self::Subject,
     ) -> ApplyResult<Self> {
         cluster.change_file_system(image.id, change)?;
-        let now = FsDetails::read(cluster, image.id)?;
+        let details = FsDetails::read(cluster, image.id)?;
         let text = format!(
             "{}: quota {}",
             display_name(&image.name),
-            describe_fs_quota(now.quota_bytes, now.quota_files)
+            describe_fs_quota(details.quota_bytes, details.quota_files)
         );
+
         let mut notes = Vec::new();
-        if exceeds(now.used_bytes, now.quota_bytes) || exceeds(now.files, now.quota_files) {
+        if exceeds(details.used_bytes, details.quota_bytes) || exceeds(details.files, details.quota_files) {
             notes.push(OVER_QUOTA.to_owned());
         }
-        Ok(Outcome { reply: now, text, notes })
+        Ok(Outcome { reply: details, text, notes })
     }
 }
 
@@ -227,7 +241,8 @@ impl Operation for Stop {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         let others = stop(cluster, &image)?;
-        let mut outcome = fs_outcome(cluster, image.id, |now| format!("file system {} stopped", now.name))?;
+        let mut outcome =
+            fs_outcome(cluster, image.id, |details| format!("file system {} stopped", details.name))?;
         outcome.notes.extend(others);
         Ok(outcome)
     }
@@ -253,7 +268,7 @@ impl Operation for Start {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         cluster.change_file_system(image.id, FsChange::Stopped(false))?;
-        fs_outcome(cluster, image.id, |now| format!("file system {} started", now.name))
+        fs_outcome(cluster, image.id, |details| format!("file system {} started", details.name))
     }
 }
 
@@ -297,8 +312,8 @@ impl AddExports {
         }
 
         let mut text = format!("file system {} exported to {}", file_system.name, some_of(&networks));
-        if let Some(lines) = &file_system.mount {
-            text += &format!(". On a client:\n  {}\nor, without locks:\n  {}", lines.nfs4, lines.nfs3);
+        if let Some(commands) = &file_system.mount {
+            text += &format!(". On a client:\n  {}\nor, without locks:\n  {}", commands.nfs4, commands.nfs3);
         }
         text
     }
@@ -331,15 +346,16 @@ impl Operation for AddExports {
         let mut outcome = fs_outcome(cluster, image.id, |file_system| self.describe(file_system))?;
 
         let word = meta::txn::last_word(&outcome.reply.name);
-        outcome.notes.extend(match &outcome.reply.mount {
-            None => Some(format!(
+        match &outcome.reply.mount {
+None => outcome.notes.push(format!(
                 "`drystone serve` must run with NFS; then `drystone fs exports {word}` shows the command that mounts it"
             )),
-            Some(lines) if !lines.moves => {
-                Some("these clients wait while that host is down: `drystone fs address` sets an address that moves".into())
+            Some(commands) if !commands.moves => {
+                let note = "these clients wait while that host is down: `drystone fs address` sets an address that moves";
+                outcome.notes.push(note.to_owned());
             }
-            Some(_) => None,
-        });
+            Some(_) => {}
+        }
 
         if options.stopped {
             outcome.notes.push(format!("it is stopped: see `drystone fs start {word}`"));
@@ -366,37 +382,42 @@ pub struct RemoveExports {
 
 impl Operation for RemoveExports {
     const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = (Image, Vec<Network>);
+    type Subject = PlannedFsChange;
     type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(self.to.is_empty() == self.all, "end exports", "give to or all")?;
 
         let image = cluster.file_system_to_change(&self.name)?;
-        let all = Vec::from_iter(cluster.options(image.id)?.fs.exports.iter().map(|export| export.to));
-        let networks = if self.all { all.clone() } else { self.to.clone() };
-        if let Some(missing) = networks.iter().find(|to| !all.iter().any(|own| is_same_network(*own, **to))) {
-            return Err(Error::not_found("export", missing));
+        let exported: Vec<Network> =
+            cluster.options(image.id)?.fs.exports.iter().map(|export| export.to).collect();
+        let networks = if self.all { exported.clone() } else { self.to.clone() };
+        for network in &networks {
+            if !exported.iter().any(|existing| is_same_network(*existing, *network)) {
+                return Err(Error::not_found("export", network));
+            }
         }
 
-        let effect = "mounts there get errors, unless another export has their hosts".to_owned();
-        let plan = Plan::new(
-            format!("end the exports of {} to {}", display_name(&image.name), some_of(&networks)),
-            effect,
-        );
-        Ok(Planned::Confirm((image, networks), plan))
+        let what = format!("end the exports of {} to {}", display_name(&image.name), some_of(&networks));
+        let plan =
+            Plan::new(what, "mounts there get errors, unless another export has their hosts".to_owned());
+        Ok(Planned::Confirm(PlannedFsChange { image, change: FsChange::Unexport(networks) }, plan))
     }
 
     fn apply(
         &self,
         cluster: &mut Cluster,
         _: &dyn Context,
-        (image, networks): Self::Subject,
+        PlannedFsChange { image, change }: Self::Subject,
     ) -> ApplyResult<Self> {
-        let left = cluster.change_file_system(image.id, FsChange::Unexport(networks))?.exports;
-        let text = match Vec::from_iter(left.iter().map(|export| export.to)) {
-            left if left.is_empty() => format!("{} is not exported", display_name(&image.name)),
-            left => format!("{} stays exported to {}", display_name(&image.name), some_of(&left)),
+        let options = cluster.change_file_system(image.id, change)?;
+        let remaining: Vec<Network> = options.exports.iter().map(|export| export.to).collect();
+
+        let name = display_name(&image.name);
+        let text = if remaining.is_empty() {
+            format!("{name} is not exported")
+        } else {
+            format!("{name} stays exported to {}", some_of(&remaining))
         };
         Ok(Outcome::new(FsDetails::read(cluster, image.id)?, text))
     }
@@ -413,7 +434,7 @@ pub struct SetAddress {
     pub address: Option<OrNone<Network>>,
 }
 
-/// Networks of one or two addresses have neither.
+/// Networks of one or two addresses have neither a network nor a broadcast address (RFC 3021).
 fn is_network_or_broadcast(Network { address, bits, .. }: Network) -> bool {
     let std::net::IpAddr::V4(address) = address else { return false };
     let host_mask = u32::MAX.checked_shr(bits.into()).unwrap_or(0);

@@ -142,11 +142,9 @@ impl Operation for Rename {
         let id = image.id;
         let new_name = cluster.name_in_pool_of(&image, &self.new_name)?;
         cluster.edit::<()>(Edit::Rename { image: id, name: new_name.to_owned() })?;
-        image_outcome(
-            cluster,
-            id,
-            format!("{} is now {}", display_name(&self.name), files::strip_volume_prefix(new_name)),
-        )
+
+        let text = format!("{} is now {}", display_name(&self.name), files::strip_volume_prefix(new_name));
+        image_outcome(cluster, id, text)
     }
 }
 
@@ -175,12 +173,12 @@ impl Operation for Label {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image(&self.name)?.id;
         let edit = Edit::Label { image, set: self.set.clone(), remove: self.remove.clone() };
-        let only_shows = self.set.is_empty() && self.remove.is_empty();
-        let options = if only_shows { cluster.options(image)? } else { cluster.dry_run(edit.clone())? };
+        let is_query = self.set.is_empty() && self.remove.is_empty();
+        let options = if is_query { cluster.options(image)? } else { cluster.dry_run(edit.clone())? };
 
         let effect = format!("its labels from now on: {}", some_of(&label_lines(&options)));
         let plan = Plan::new(format!("label {}", display_name(&self.name)), effect);
-        if only_shows {
+        if is_query {
             return Ok(Planned::Finished(labels_outcome(options), plan));
         }
         Ok(Planned::Proceed(edit, plan))
@@ -311,7 +309,8 @@ impl Operation for Admit {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
         let host = fields::given(&self.host, "host")?;
         let holder = cluster.value::<Hold>(&key::hold(image.id))?.filter(|hold| !hold.free);
-        // Also without a holder: a source that has not written since its own migration holds nothing yet.
+
+        // The host is admitted even without a holder: a source that has not written since its own migration holds nothing yet.
         let now = cluster.clock()?;
         let lasts_ms = self.minutes.saturating_mul(60_000);
         let successor = Successor {
@@ -321,12 +320,15 @@ impl Operation for Admit {
         };
 
         cluster.edit::<()>(Edit::Admit { image: image.id, successor })?;
-        done(match holder.map(|holder| holder.program.host) {
-            Some(now) => {
-                format!("{}: host {host} has it with its first write there, and until then {now}", image.name)
-            }
-            None => format!("{}: nobody has it, so any host can attach it", image.name),
-        })
+
+        let Some(holder) = holder else {
+            return done(format!("{}: nobody has it, so any host can attach it", image.name));
+        };
+        let current_host = holder.program.host;
+        done(format!(
+            "{}: host {host} has it with its first write there, and until then {current_host}",
+            image.name
+        ))
     }
 }
 
@@ -363,21 +365,22 @@ impl Operation for Remove {
         let name = &self.name;
         let image = cluster.image_to_change(name)?;
         let kind = cluster.kind_of(&image)?;
-        let all = match kind {
+        let contents = match kind {
             Some(Kind::Store) => "buckets, objects and access keys".into(),
             Some(_) => "files".into(),
             None => ByteSize(image.size_bytes).to_string(),
         };
 
-        let effect = format!("all of its {all} are destroyed at once; that cannot be undone");
+        let effect = format!("all of its {contents} are destroyed at once; that cannot be undone");
         let mut plan = Plan::new(self.what(), effect);
         if kind == Some(Kind::Store) {
             plan.warn(files::OBJECT_LOCK_WARNING);
         }
 
         let keys = cluster.keys(&images::reads_remove(image.id))?;
-        // What would be refused is not asked about.
+        // A removal that would be refused fails before the confirmation.
         images::remove(&keys, image.id)?;
+
         let snapshots = keys.all(placement::layers::SNAPSHOTS)?;
         let mut hidden = Vec::new();
         if !snapshots.is_empty() {
@@ -389,7 +392,7 @@ impl Operation for Remove {
     }
 
     fn check(&self, cluster: &mut Cluster, ImageRemoval { image, .. }: &Self::Subject) -> Result<(), Error> {
-        // Of an image whose removal has begun its users know already.
+        // Once a removal has begun, the users of the image know of it already.
         if self.force || image.state() == ImageState::Removing {
             return Ok(());
         }
@@ -405,6 +408,7 @@ impl Operation for Remove {
         let ImageRemoval { image, hidden } = subject;
         let bar = context.image_bar("removing", image.size_bytes);
         let stop = context.stop()?;
+
         let remove = |cluster: &mut Cluster| erase(cluster, &image, TransferOptions::new(&bar, &stop));
         let is_erased = if self.force {
             remove(cluster)?
@@ -412,6 +416,7 @@ impl Operation for Remove {
             files::with_volume_stopped(cluster, &image, &self.what(), remove)?
         };
         bar.report(ProgressEvent::End);
+
         if !is_erased && context.has_reader() {
             context.note("its space is freed in the background: see `drystone tasks`");
         }
@@ -421,7 +426,11 @@ impl Operation for Remove {
 
 /// Removes an image, and returns whether all of its data is erased already. The record goes first, so that primaries refuse late
 /// writes. A restricted key leaves erasing to the cluster, and so does a volume, which has too many addresses to walk through.
-pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: TransferOptions<'_>) -> Result<bool, Error> {
+pub(super) fn erase(
+    cluster: &mut Cluster,
+    image: &Image,
+    options: TransferOptions<'_>,
+) -> Result<bool, Error> {
     if image.state() == ImageState::Damaged || cluster.is_restricted()? || cluster.kind_of(image)?.is_some() {
         cluster.remove_image(image)?;
         return Ok(false);
@@ -432,22 +441,23 @@ pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: TransferOptions<
     cluster.remove_image(image)?;
 
     // Only now can it get no more snapshots. Which layers clones need is for the primaries to say.
-    if cluster.layers(image.id)?.is_some()
-        || current.pg_records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
-    {
+    let has_layers = cluster.layers(image.id)?.is_some();
+    let lacks_primary =
+        current.pg_records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none());
+    if has_layers || lacks_primary {
         return Ok(false);
     }
 
     let deadline = Deadline::after(ERASE_LIMIT);
     let bar = Bar::hidden();
-    let step = TransferOptions { timeout: Some(ERASE_LIMIT), bar: &bar, ..pace };
+    let step_options = TransferOptions { timeout: Some(ERASE_LIMIT), bar: &bar, ..options };
 
     for from in (0..open.size_bytes).step_by(ERASE_STEP_BYTES as usize) {
-        pace.bar.report(ProgressEvent::Position(from));
+        options.bar.report(ProgressEvent::Position(from));
         let to = open.size_bytes.min(from + ERASE_STEP_BYTES);
 
         // A failure is no error, as the cluster erases whatever is left.
-        if deadline.passed() || transfer::wipe(cluster, open, from, to, step).is_err() {
+        if deadline.passed() || transfer::wipe(cluster, open, from, to, step_options).is_err() {
             return Ok(false);
         }
     }

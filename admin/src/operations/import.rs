@@ -155,14 +155,14 @@ impl Operation for Import {
         Ok(Planned::Proceed(resolved, Plan::new(format!("import {}", self.name), effect)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, args: Self) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, request: Self) -> ApplyResult<Self> {
         let stop = context.stop()?;
-        let opened = open_source(context, &args.source, &stop)?;
-        match &args.pool {
-            Some(pool) if args.raw || !(args.stream || is_stream(&opened.head)) => {
-                import_disk(context, cluster, &args, pool, opened, stop)
-            }
-            _ => import_stream(context, cluster, &args, opened.source, &stop),
+        let opened = open_source(context, &request.source, &stop)?;
+
+        let is_disk = request.raw || !(request.stream || is_stream(&opened.head));
+        match &request.pool {
+            Some(pool) if is_disk => import_disk(context, cluster, &request, pool, opened, stop),
+            _ => import_stream(context, cluster, &request, opened.source, &stop),
         }
     }
 }
@@ -202,80 +202,74 @@ impl Operation for Abort {
 fn import_stream(
     context: &dyn Context,
     cluster: &mut Cluster,
-    args: &Import,
+    request: &Import,
     source: ImportSource,
     stop: &Stop,
 ) -> ApplyResult<Import> {
-    let idle = &mut || Ok(stop.check()?);
+    let check_stop = &mut || Ok(stop.check()?);
     let mut source: Box<dyn Read> = match source {
         ImportSource::Stream(pipe) => pipe,
         // A file can be verified before anything is written.
         ImportSource::Sparse(mut file) => {
-            format::verify(&mut file, idle)?;
+            format::verify(&mut file, check_stop)?;
             file.rewind().map_err(|source| Error::io("read the stream", source))?;
             Box::new(file)
         }
     };
 
-    let mut reader = Reader::new(&mut source, idle)?;
-    if args.size.or(args.expect).is_some() {
+    let mut reader = Reader::new(&mut source, check_stop)?;
+    if request.size.or(request.expect).is_some() {
         return Err(Error::refused("import a stream", "it has its own size: leave out --size and --expect"));
     }
-    if args.again {
-        remove_leftover(context, cluster, &args.name, stop)?;
+    if request.again {
+        remove_leftover(context, cluster, &request.name, stop)?;
     }
 
     let bar = context.image_bar("importing", reader.header.size_bytes());
-    let pace = TransferOptions { depth: args.depth.into(), bar: &bar, stop, timeout: None };
-    let target = StreamTarget { name: &args.name, pool: args.pool.as_deref(), sent: None };
-    let moved = receive::receive(context, cluster, &mut reader, target, pace).map(|received| received.moved);
+    let options = TransferOptions { depth: request.depth.into(), bar: &bar, stop, timeout: None };
+    let target = StreamTarget { name: &request.name, pool: request.pool.as_deref(), sent: None };
+    let received = receive::receive(context, cluster, &mut reader, target, options);
     bar.report(ProgressEvent::End);
-    let what = format!("snapshot {}@{} imported", args.name, reader.header.snapshot.name);
-    moved.map(|moved| Outcome::new(moved, moved.summary(&what)))
+    let stats = received?.moved;
+
+    let what = format!("snapshot {}@{} imported", request.name, reader.header.snapshot.name);
+    Ok(Outcome::new(stats, stats.summary(&what)))
 }
 
 fn import_disk(
     context: &dyn Context,
     cluster: &mut Cluster,
-    args: &Import,
+    request: &Import,
     pool: &str,
     opened: OpenedSource,
     stop: Stop,
 ) -> ApplyResult<Import> {
-    if let Some(kind) = placement::files::Kind::of(&args.name) {
-        let noun = kind.noun();
-        let command = kind.command();
-        let why = format!(
-            "that is the name of a {noun}: make it with `drystone {command} create`, and copy files into it"
-        );
-        return Err(Error::refused(format!("import a disk as {}", args.name), why));
+    check_disk_name(&request.name)?;
+    if !request.raw {
+        check_raw(&opened, request, pool)?;
     }
 
-    if !args.raw {
-        check_raw(&opened, args, pool)?;
-    }
-
-    let expect = expected_bytes(args, &opened)?;
-    let size = image_bytes(args, expect)?;
-    if args.again {
-        remove_leftover(context, cluster, &args.name, &stop)?;
+    let expect = expected_bytes(request, &opened)?;
+    let size = image_bytes(request, expect)?;
+    if request.again {
+        remove_leftover(context, cluster, &request.name, &stop)?;
     }
 
     // A pipe does not say how much will come: the image grows with it.
-    let image = begin(cluster, args, pool, size.unwrap_or(PIPE_SIZE_FIRST_BYTES))?;
+    let image = begin(cluster, request, pool, size.unwrap_or(PIPE_SIZE_FIRST_BYTES))?;
     let bar = context.bar("importing", expect.or(size));
     let beyond = if size.is_some() { OnOverflow::Refuse } else { OnOverflow::Grow(&image) };
     let import = transfer::Import { source: opened.source, expect, beyond };
-    let pace = TransferOptions { depth: args.depth.into(), bar: &bar, stop: &stop, timeout: None };
-    let imported = fill(cluster, &image, import, size, pace);
+    let options = TransferOptions { depth: request.depth.into(), bar: &bar, stop: &stop, timeout: None };
+    let imported = write_and_finish(cluster, &image, import, size, options);
     bar.report(ProgressEvent::End);
 
-    let moved = imported.inspect_err(|_| clean_up_failure(cluster, &image))?;
+    let stats = imported.inspect_err(|_| clean_up_failure(cluster, &image))?;
 
-    let mut outcome = Outcome::new(moved, moved.summary(&format!("image {} imported", args.name)));
-    let length = ByteSize(expect.unwrap_or(moved.total_bytes));
+    let mut outcome = Outcome::new(stats, stats.summary(&format!("image {} imported", request.name)));
+    let length = ByteSize(expect.unwrap_or(stats.total_bytes));
     let added = length.for_image().0 - length.0;
-    if added > 0 && args.size.is_none() {
+    if added > 0 && request.size.is_none() {
         // Whoever looks for something at the very end, such as a second partition table, should know.
         let note = format!("the image is padded with {added} zero bytes: the source ends within a sector");
         outcome.notes.push(note);
@@ -283,9 +277,21 @@ fn import_disk(
     Ok(outcome)
 }
 
+/// Refuses a name that is reserved for a file system or a store.
+fn check_disk_name(name: &str) -> Result<(), Error> {
+    let Some(kind) = placement::files::Kind::of(name) else { return Ok(()) };
+
+    let noun = kind.noun();
+    let command = kind.command();
+    let why = format!(
+        "that is the name of a {noun}: make it with `drystone {command} create`, and copy files into it"
+    );
+    Err(Error::refused(format!("import a disk as {name}"), why))
+}
+
 /// How many bytes must come, if the source or the request says it.
-fn expected_bytes(args: &Import, opened: &OpenedSource) -> Result<Option<u64>, Error> {
-    match (args.expect, opened.length) {
+fn expected_bytes(request: &Import, opened: &OpenedSource) -> Result<Option<u64>, Error> {
+    match (request.expect, opened.length) {
         (Some(expect), Some(length)) if expect.0 != length => {
             Err(Error::Length { got: ByteSize(length).exact(), expect: expect.exact() })
         }
@@ -295,16 +301,16 @@ fn expected_bytes(args: &Import, opened: &OpenedSource) -> Result<Option<u64>, E
 }
 
 /// The size of the new image, if that is known before the source has ended.
-fn image_bytes(args: &Import, source_bytes: Option<u64>) -> Result<Option<u64>, Error> {
-    if let Some(size) = args.size
+fn image_bytes(request: &Import, source_bytes: Option<u64>) -> Result<Option<u64>, Error> {
+    if let Some(size) = request.size
         && let Some(length) = source_bytes
         && size.0 < length
     {
         let why = format!("it has {length} bytes, more than --size {size}: give more, or leave it out");
-        return Err(Error::refused(format!("import {}", args.source.display()), why));
+        return Err(Error::refused(format!("import {}", request.source.display()), why));
     }
 
-    let size = args.size.or(source_bytes.map(ByteSize));
+    let size = request.size.or(source_bytes.map(ByteSize));
     Ok(size.map(|size| size.for_image().0))
 }
 
@@ -321,37 +327,38 @@ fn clean_up_failure(cluster: &mut Cluster, image: &Image) {
     }
 }
 
-/// Creates the image, which nobody else can open until it is filled. Where what was cut off has the name, the error says
-/// how to continue.
-fn begin(cluster: &mut Cluster, args: &Import, pool: &str, size_bytes: u64) -> Result<Image, Error> {
-    let begin = Edit::BeginImport { pool: pool.to_owned(), name: args.name.clone(), size_bytes };
+/// Creates the image, which nobody else can open until it is filled. If an interrupted import holds the name, the error
+/// says how to continue.
+fn begin(cluster: &mut Cluster, request: &Import, pool: &str, size_bytes: u64) -> Result<Image, Error> {
+    let begin = Edit::BeginImport { pool: pool.to_owned(), name: request.name.clone(), size_bytes };
     let exists = match cluster.edit(begin) {
         Err(Error::Plan(exists @ meta::txn::AdminError::Exists { .. })) => exists,
         result => return result,
     };
 
-    match cluster.image(&args.name) {
+    match cluster.image(&request.name) {
         Ok(image) if image.state() != ImageState::Ready => Err(Error::refused(
-            format!("import image {}", args.name),
+            format!("import image {}", request.name),
             format!("there is one that is {}: --again removes it first if that was cut off", image.state()),
         )),
         _ => Err(exists.into()),
     }
 }
 
-fn fill(
+fn write_and_finish(
     cluster: &mut Cluster,
     image: &Image,
     import: transfer::Import<'_>,
     size: Option<u64>,
-    pace: TransferOptions<'_>,
+    options: TransferOptions<'_>,
 ) -> Result<TransferStats, Error> {
     let open = cluster.open(&image.name, OpenMode::Import)?;
-    let moved = transfer::import(cluster, open, import, pace)?;
+    let stats = transfer::import(cluster, open, import, options)?;
+
     // Nothing was written past the end of a pipe: the record alone becomes smaller.
-    let size = ByteSize(moved.total_bytes.max(size.unwrap_or(1))).for_image().0;
+    let size = ByteSize(stats.total_bytes.max(size.unwrap_or(1))).for_image().0;
     cluster.edit::<Image>(Edit::FinishImport { image: image.clone(), size_bytes: size })?;
-    Ok(moved)
+    Ok(stats)
 }
 
 /// Removes what an import left that was cut off, and nothing else.
@@ -375,7 +382,7 @@ fn remove_leftover(
     }
 
     let bar = context.image_bar("removing what was left", image.size_bytes);
-    // By a client of its own: deletions that are left in flight must not be taken for the import's operations.
+    // This uses a separate client: deletions that are left in flight must not be taken for the import's operations.
     erase(&mut cluster.contact.connect()?, &image, TransferOptions::new(&bar, stop))?;
     bar.report(ProgressEvent::End);
     Ok(())
@@ -390,7 +397,7 @@ fn remove_failed(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
     let bar = Bar::hidden();
     let keep_going = Stop::never();
     match erase(cluster, image, TransferOptions::new(&bar, &keep_going)) {
-        // Somebody was faster.
+        // Another client may have removed it first.
         Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
         Err(error) => Err(error),
     }
@@ -412,24 +419,22 @@ struct OpenedSource {
     source: ImportSource,
     /// Known for files and block devices.
     length: Option<u64>,
-    /// How it begins.
+    /// Its first bytes, by which the format is detected.
     head: Vec<u8>,
-    /// How a file ends.
+    /// The last bytes of a regular file, where VHD has its footer.
     tail: Vec<u8>,
 }
 
-fn check_raw(opened: &OpenedSource, args: &Import, pool: &str) -> Result<(), Error> {
-    let Some(format) =
-        ContainerFormat::from_header(&opened.head).or(ContainerFormat::from_footer(&opened.tail))
-    else {
-        return Ok(());
+fn check_raw(opened: &OpenedSource, request: &Import, pool: &str) -> Result<(), Error> {
+    let detected = ContainerFormat::from_header(&opened.head).or(ContainerFormat::from_footer(&opened.tail));
+    let Some(format) = detected else { return Ok(()) };
+
+    let path = if request.source.as_os_str() == "-" { None } else { Some(request.source.as_path()) };
+    let file = match path {
+        Some(path) => path.display().to_string(),
+        None => "what comes from the pipe".to_owned(),
     };
-    let pipe = args.source.as_os_str() == "-";
-    Err(Error::NotRaw {
-        file: if pipe { "what comes from the pipe".to_owned() } else { args.source.display().to_string() },
-        format,
-        convert: format.import_advice((!pipe).then_some(&args.source), &args.name, pool),
-    })
+    Err(Error::NotRaw { file, format, convert: format.import_advice(path, &request.name, pool) })
 }
 
 /// Opens a source, and looks at how it begins.
@@ -443,17 +448,12 @@ fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened
     let mut file = OpenOptions::new().read(true).open(path).map_err(failed)?;
     let meta = file.metadata().map_err(failed)?;
     if meta.is_file() {
-        let part = |at: u64, len: usize| -> Result<Vec<u8>, Error> {
-            let mut bytes = vec![0; len];
-            let got = file.read_at(&mut bytes, at).map_err(failed)?;
-            bytes.truncate(got);
-            Ok(bytes)
-        };
-
-        let head = part(0, HEAD_BYTES)?;
-        let tail = part(meta.len().saturating_sub(VHD_FOOTER_BYTES), VHD_FOOTER_BYTES as usize)?;
+        let footer_offset = meta.len().saturating_sub(VHD_FOOTER_BYTES);
+        let head = read_up_to(&file, 0, HEAD_BYTES).map_err(failed)?;
+        let tail = read_up_to(&file, footer_offset, VHD_FOOTER_BYTES as usize).map_err(failed)?;
         return Ok(OpenedSource { source: ImportSource::Sparse(file), length: Some(meta.len()), head, tail });
     }
+
     if meta.file_type().is_block_device() {
         let length = file.seek(SeekFrom::End(0)).map_err(failed)?;
         file.rewind().map_err(failed)?;
@@ -466,12 +466,20 @@ fn open_source(context: &dyn Context, path: &Path, stop: &Stop) -> Result<Opened
     open_stream(file, None, stop)
 }
 
-/// Looks at the start of a stream, which is then read as if nobody had.
+fn read_up_to(file: &File, offset: u64, len: usize) -> std::io::Result<Vec<u8>> {
+    let mut bytes = vec![0; len];
+    let read = file.read_at(&mut bytes, offset)?;
+    bytes.truncate(read);
+    Ok(bytes)
+}
+
+/// Peeks at the start of a stream. The returned source still yields all of its bytes.
 fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<OpenedSource, Error> {
     let mut stream = InterruptibleReader(file);
     let mut head = vec![0; HEAD_BYTES];
     let got = read_full(&mut stream, &mut head, stop)?;
     head.truncate(got);
+
     let source = ImportSource::Stream(Box::new(Cursor::new(head.clone()).chain(stream)));
     Ok(OpenedSource { source, length, head, tail: Vec::new() })
 }

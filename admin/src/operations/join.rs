@@ -109,6 +109,7 @@ impl Operation for IssueToken {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, contact: SocketAddr) -> ApplyResult<Self> {
         let has_secret = cluster.value::<Policy>(ACCESS)?.is_some();
         let token = Token::new(cluster.id()?, has_secret, new_secret()?);
+
         let now = cluster.clock()?;
         let Validity { since_ms, expires_ms } =
             self.ttl.unwrap_or(Expiry::After(TOKEN_TTL.0)).validity(now)?;
@@ -124,11 +125,14 @@ impl Operation for IssueToken {
             .apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
 
         let text = join_line(contact, token);
-        let end = expires_ms.map_or("never expires".into(), |ms| format!("is valid until {}", date(ms)));
+        let validity = match expires_ms {
+            Some(ms) => format!("is valid until {}", date(ms)),
+            None => "never expires".to_owned(),
+        };
         Ok(Outcome {
             reply: Invitation { expires_ms, join: text.clone(), token },
             text,
-            notes: vec![format!("the token {end}")],
+            notes: vec![format!("the token {validity}")],
         })
     }
 }

@@ -33,7 +33,7 @@ pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Remove>("key/rm"),
 ];
 
-fn read(cluster: &mut Cluster) -> Result<Keys, Error> {
+fn read_keys(cluster: &mut Cluster) -> Result<Keys, Error> {
     check_administrator(cluster)?;
     cluster.keys(&reads_keys())
 }
@@ -74,8 +74,8 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
         return Ok(Vec::new());
     }
 
-    let callers = ConnectedClients::query(cluster)?;
-    if let Some(gap) = callers.incomplete_note() {
+    let clients = ConnectedClients::query(cluster)?;
+    if let Some(gap) = clients.incomplete_note() {
         context.note(&gap);
     }
 
@@ -92,7 +92,7 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
             .iter()
             .map(|secret| ListedSecret { id: secret.verifier.id, created_ms: secret.created_ms })
             .collect();
-        let connected = callers.other_processes(|client| client.key.as_ref() == Some(&name));
+        let connected = clients.other_processes(|client| client.key.as_ref() == Some(&name));
         listed.push(ListedKey { name, rights, secrets, last_use, connected });
     }
     Ok(listed)
@@ -121,48 +121,71 @@ pub struct IssuedKey {
 pub struct NewSecret {
     key: Key,
     record: KeySecret,
-    output: Option<(PathBuf, KeyFile)>,
+    output: Option<OutputFile>,
+}
+
+struct OutputFile {
+    path: PathBuf,
+    file: KeyFile,
 }
 
 impl NewSecret {
     fn new(cluster: &mut Cluster, output: Option<&PathBuf>) -> Result<Self, Error> {
-        // The file `-` is standard output, where the reply goes anyway.
-        let output = output.filter(|path| path.as_os_str() != "-");
         let secret = new_secret()?;
-        Ok(Self {
-            key: Key::new(cluster.id()?, secret),
-            record: KeySecret { verifier: secret.verifier(), created_ms: cluster.clock()?.date_ms },
-            output: output.map(|path| KeyFile::inspect(path).map(|file| (path.clone(), file))).transpose()?,
-        })
+        let key = Key::new(cluster.id()?, secret);
+        let record = KeySecret { verifier: secret.verifier(), created_ms: cluster.clock()?.date_ms };
+
+        // The file `-` is standard output, where the reply goes anyway.
+        let output = match output {
+            Some(path) if path.as_os_str() != "-" => {
+                Some(OutputFile { path: path.clone(), file: KeyFile::inspect(path)? })
+            }
+            _ => None,
+        };
+        Ok(Self { key, record, output })
     }
 
     /// What its file holds now.
-    fn replaces(&self) -> KeyFileContents {
-        self.output.as_ref().map_or(KeyFileContents::Nothing, |(_, file)| file.contents)
+    fn file_contents(&self) -> KeyFileContents {
+        self.output.as_ref().map_or(KeyFileContents::Nothing, |output| output.file.contents)
     }
 
-    fn occupied(&self, why: &str) -> Error {
-        let path = self.output.as_ref().map(|(path, _)| path.display().to_string()).unwrap_or_default();
+    fn overwrite_refusal(&self, why: &str) -> Error {
+        let path = self.output.as_ref().map(|output| output.path.display().to_string()).unwrap_or_default();
         Error::refused(
             format!("write the key to {path}"),
             format!("{why}: choose another file, or remove it first"),
         )
     }
 
-    /// Has the cluster know it, and hands it out.
+    /// The secret in the output file. Refuses a file that holds anything but a key of this cluster.
+    fn replaced_secret(&self) -> Result<Option<SecretId>, Error> {
+        match self.file_contents() {
+            KeyFileContents::Nothing => Ok(None),
+            KeyFileContents::Other => {
+                Err(self.overwrite_refusal("it holds something else than a client's key"))
+            }
+            KeyFileContents::Key(old) if old.tag() != self.key.tag() => {
+                Err(self.overwrite_refusal("it holds a key of another cluster"))
+            }
+            KeyFileContents::Key(old) => Ok(Some(old.secret().id())),
+        }
+    }
+
+    /// Registers the secret with the cluster, and then publishes it in the file or the reply.
     fn commit(
         self,
         cluster: &mut Cluster,
         plan: impl Fn(&Keys, KeySecret) -> Result<(KeyRecord, MetaRequest), AdminError>,
     ) -> Result<Outcome<IssuedKey>, Error> {
-        let staged = self.output.as_ref().map(|(_, file)| file.stage(self.key)).transpose()?;
+        let staged = self.output.as_ref().map(|output| output.file.stage(self.key)).transpose()?;
         let KeyRecord { name, rights, .. } =
             cluster.change("the key", &reads_keys(), |keys| plan(keys, self.record))?;
         if let Some(staged) = staged {
             staged.publish()?;
         }
 
-        let file = self.output.map(|(path, _)| path.display().to_string());
+        let file = self.output.map(|output| output.path.display().to_string());
         let mut notes = vec![format!("key {name}: {}", describe_rights(&rights))];
         let (key, text) = match &file {
             Some(file) => (None, format!("key {name} is in {file}")),
@@ -246,19 +269,19 @@ impl Operation for Create {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let rights = self.rights.to_rights(KeyRole::User);
-        let drawn = NewSecret::new(cluster, self.output.as_ref())?;
-        access::create_key(&read(cluster)?, &self.name, &rights, drawn.record)?;
-        if !matches!(drawn.replaces(), KeyFileContents::Nothing) {
-            return Err(drawn.occupied("it exists"));
+        let new_secret = NewSecret::new(cluster, self.output.as_ref())?;
+        access::create_key(&read_keys(cluster)?, &self.name, &rights, new_secret.record)?;
+        if !matches!(new_secret.file_contents(), KeyFileContents::Nothing) {
+            return Err(new_secret.overwrite_refusal("it exists"));
         }
 
         let effect = format!("its rights: {}", describe_rights(&rights));
-        Ok(Planned::Proceed(drawn, Plan::new(format!("create key {}", self.name), effect)))
+        Ok(Planned::Proceed(new_secret, Plan::new(format!("create key {}", self.name), effect)))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, drawn: NewSecret) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, new_secret: NewSecret) -> ApplyResult<Self> {
         let rights = self.rights.to_rights(KeyRole::User);
-        drawn.commit(cluster, |keys, secret| access::create_key(keys, &self.name, &rights, secret))
+        new_secret.commit(cluster, |keys, secret| access::create_key(keys, &self.name, &rights, secret))
     }
 }
 
@@ -275,66 +298,76 @@ pub struct Change {
     pub output: Option<PathBuf>,
 }
 
+pub struct Rotation {
+    new_secret: NewSecret,
+    /// The old secrets that may be dropped to make room for the new one.
+    unused: BTreeSet<SecretId>,
+}
+
+/// The secrets that are known to be unused, if the key has no room for another.
+fn evictable_secrets(
+    cluster: &mut Cluster,
+    record: &KeyRecord,
+    in_file: Option<SecretId>,
+) -> Result<BTreeSet<SecretId>, Error> {
+    if record.secrets.len() < KEY_SECRETS_MAX {
+        return Ok(BTreeSet::new());
+    }
+
+    let clients = ConnectedClients::query(cluster)?;
+    if clients.incomplete_note().is_some() {
+        return Ok(BTreeSet::new());
+    }
+
+    // The file's secret stays, too: this command may be cut off before it has replaced the file.
+    let used: Vec<SecretId> =
+        clients.connected.iter().filter_map(|client| client.secret).chain(in_file).collect();
+    let ids = record.secrets.iter().map(|secret| secret.verifier.id);
+    Ok(ids.filter(|id| !used.contains(id)).collect())
+}
+
 impl Operation for Change {
     const ROLE: RequiredRole = RequiredRole::Administrator;
-    /// The new secret, and the old ones that may be dropped to make room for it.
-    type Subject = (NewSecret, BTreeSet<SecretId>);
+    type Subject = Rotation;
     type Reply = IssuedKey;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let keys = read(cluster)?;
+        let keys = read_keys(cluster)?;
         let record = find_key(&keys, &self.name)?;
-        let drawn = NewSecret::new(cluster, self.output.as_ref())?;
-        let in_file = match drawn.replaces() {
-            KeyFileContents::Nothing => None,
-            KeyFileContents::Other => {
-                return Err(drawn.occupied("it holds something else than a client's key"));
-            }
-            KeyFileContents::Key(old) if old.tag() != drawn.key.tag() => {
-                return Err(drawn.occupied("it holds a key of another cluster"));
-            }
-            KeyFileContents::Key(old) => Some(old.secret().id()),
-        };
-
-        if let Some(other) =
-            in_file.and_then(|id| access::owner_of(&keys, id)).filter(|key| *key != self.name)
+        let new_secret = NewSecret::new(cluster, self.output.as_ref())?;
+        let in_file = new_secret.replaced_secret()?;
+        if let Some(id) = in_file
+            && let Some(owner) = access::owner_of(&keys, id)
+            && owner != self.name
         {
-            return Err(drawn.occupied(&format!("it holds key {other}")));
+            return Err(new_secret.overwrite_refusal(&format!("it holds key {owner}")));
         }
 
-        let mut unused = BTreeSet::new();
-        if record.secrets.len() >= KEY_SECRETS_MAX {
-            let callers = ConnectedClients::query(cluster)?;
-
-            // What the file holds stays, too: this command may be cut off before it has replaced that.
-            let used =
-                Vec::from_iter(callers.connected.iter().filter_map(|client| client.secret).chain(in_file));
-            let all = record.secrets.iter().map(|secret| secret.verifier.id);
-            unused.extend(all.filter(|id| !used.contains(id) && callers.incomplete_note().is_none()));
-        }
-        access::add_secret(&keys, &self.name, drawn.record, &unused)?;
+        let unused = evictable_secrets(cluster, &record, in_file)?;
+        access::add_secret(&keys, &self.name, new_secret.record, &unused)?;
 
         let what = format!("give key {} a new secret", self.name);
         let plan = Plan::with(what, ["the older ones hold until the change is finished"]);
-        Ok(Planned::Proceed((drawn, unused), plan))
+        Ok(Planned::Proceed(Rotation { new_secret, unused }, plan))
     }
 
     fn apply(
         &self,
         cluster: &mut Cluster,
         _: &dyn Context,
-        (drawn, unused): Self::Subject,
+        Rotation { new_secret, unused }: Self::Subject,
     ) -> ApplyResult<Self> {
         let name = &self.name;
-        let mut made =
-            drawn.commit(cluster, |keys, secret| access::add_secret(keys, name, secret, &unused))?;
+        let mut outcome =
+            new_secret.commit(cluster, |keys, secret| access::add_secret(keys, name, secret, &unused))?;
         if !unused.is_empty() {
-            made.notes.push(format!("a key has {KEY_SECRETS_MAX} secrets at most: the oldest that nobody is connected with was dropped"));
+            outcome.notes.push(format!("a key has {KEY_SECRETS_MAX} secrets at most: the oldest that nobody is connected with was dropped"));
         }
 
-        made.notes
+        outcome
+            .notes
             .push(format!("when all its clients have the new secret: drystone key change {name} --finish"));
-        Ok(made)
+        Ok(outcome)
     }
 }
 
@@ -353,13 +386,13 @@ pub struct Finish {
 impl Finish {
     /// Who would be locked out.
     fn obstacle(&self, cluster: &mut Cluster, newest: SecretId) -> Result<Option<String>, Error> {
-        let mut callers = ConnectedClients::with_key(cluster, &self.name)?;
-        callers.connected.retain(|client| client.secret != Some(newest));
-        if callers.connected.is_empty() {
-            return Ok(callers.incomplete_note());
+        let mut clients = ConnectedClients::with_key(cluster, &self.name)?;
+        clients.connected.retain(|client| client.secret != Some(newest));
+        if clients.connected.is_empty() {
+            return Ok(clients.incomplete_note());
         }
 
-        let users = summarize_clients(&callers.connected);
+        let users = summarize_clients(&clients.connected);
         Ok(Some(format!("an older secret of key {} is still used by {users}", self.name)))
     }
 }
@@ -370,15 +403,15 @@ impl Operation for Finish {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let KeyRecord { name, secrets, .. } = find_key(&read(cluster)?, &self.name)?;
+        let KeyRecord { name, secrets, .. } = find_key(&read_keys(cluster)?, &self.name)?;
         let [older @ .., _, newest] = secrets.as_slice() else {
             return done(format!("key {name} has only one secret")).map(Planned::unchanged);
         };
 
         let what = format!("drop {} older secret(s) of key {name}", older.len() + 1);
-        let made = meta::date::date(newest.created_ms);
+        let created = meta::date::date(newest.created_ms);
         let effect =
-            format!("only the secret that was made at {made} holds: whoever has an older one is refused");
+            format!("only the secret that was made at {created} holds: whoever has an older one is refused");
         let mut plan = Plan::new(what, effect);
         if self.force {
             plan.extend(self.obstacle(cluster, newest.verifier.id)?.map(warning));
@@ -393,7 +426,8 @@ impl Operation for Finish {
 
         cluster.wait_until(KEY_RELOAD_TIMEOUT, |cluster, is_late| match self.obstacle(cluster, *newest)? {
             Some(why) if is_late => Err(AccessRefusal::InUse(why).into()),
-            obstacle => Ok(obstacle.is_none().then_some(())),
+            Some(_) => Ok(None),
+            None => Ok(Some(())),
         })
     }
 
@@ -424,7 +458,7 @@ impl Operation for Set {
         // A request that has lost its fields would give a user everything.
         require(!self.rights.is_empty(), "replace a key's rights", "give some, or a role")?;
 
-        let keys = read(cluster)?;
+        let keys = read_keys(cluster)?;
         let name = &self.name;
         let before = find_key(&keys, name)?.rights;
         let rights = self.rights.to_rights(before.role);
@@ -468,14 +502,14 @@ impl Operation for Remove {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        access::remove_key(&read(cluster)?, &self.name)?;
-        let callers = ConnectedClients::with_key(cluster, &self.name)?;
-        let effect = match callers.connected.as_slice() {
+        access::remove_key(&read_keys(cluster)?, &self.name)?;
+        let clients = ConnectedClients::with_key(cluster, &self.name)?;
+        let effect = match clients.connected.as_slice() {
             [] => "nobody is connected with it".into(),
             users => warning(format!("these are cut off, and get errors: {}", summarize_clients(users))),
         };
 
-        let effects = std::iter::once(effect).chain(callers.incomplete_note().map(Into::into));
+        let effects = std::iter::once(effect).chain(clients.incomplete_note().map(Into::into));
         Ok(Planned::Confirm((), Plan::with(format!("remove key {}", self.name), effects)))
     }
 

@@ -267,11 +267,14 @@ impl PlannedDisks {
             }
 
             let slices = self.disks.iter().flat_map(|disk| slices_of(&view, *disk));
-            match slices.flat_map(|slice| view.pgs_of_slice(slice)).count() {
-                0 => Ok(Some(())),
-                left if is_late => Err(Error::TimedOut { what: format!("{left} copies to leave"), seconds }),
-                _ => Ok(None),
+            let copies = slices.flat_map(|slice| view.pgs_of_slice(slice)).count();
+            if copies == 0 {
+                return Ok(Some(()));
             }
+            if is_late {
+                return Err(Error::TimedOut { what: format!("{copies} copies to leave"), seconds });
+            }
+            Ok(None)
         })
     }
 }
@@ -413,19 +416,8 @@ impl Operation for DrainDomain {
         let nodes = nodes_in(&current.view, self.level, &self.label)?;
         let request = self.request(&current.keys)?;
         let what = format!("put {} {} into maintenance", self.level, self.label);
-        let voters = &current.roster.voters;
-        let stays = |node: &&NodeId| {
-            let is_away = nodes.contains(node) || current.view.drains().contains_key(node);
-            !is_away && current.is_up(**node) && current.cannot_vote(**node).is_none()
-        };
-
-        let left = voters.iter().filter(stays).count();
-        if request.is_some() && 2 * left <= voters.len() {
-            let why = format!(
-                "all pools would stop: only {left} of the {} metadata voters would be left. See `drystone meta voters`",
-                voters.len()
-            );
-            return Err(Error::refused(what, why));
+        if request.is_some() {
+            check_quorum_without(&current, &nodes, &what)?;
         }
 
         let names = some_of(&Vec::from_iter(&nodes));
@@ -439,23 +431,56 @@ impl Operation for DrainDomain {
         let changed = commit(cluster, |keys| self.request(keys))?;
         let name = format!("{} {}", self.level, self.label);
         if let Some(seconds) = self.wait {
-            cluster.wait_until(Duration::from_secs(seconds), |cluster, is_late| {
-                let current = ClusterState::read(cluster)?;
-                if !nodes.iter().all(|node| current.view.drains().contains_key(node)) {
-                    let why = "a node was undrained or removed in the meantime";
-                    return Err(Error::refused(format!("finish the drain of {name}"), why));
-                }
-                match nodes.iter().map(|node| current.pg_counts(*node).primaries).sum::<usize>() {
-                    0 => Ok(Some(())),
-                    left if is_late => {
-                        Err(Error::TimedOut { what: format!("{left} primaries to leave {name}"), seconds })
-                    }
-                    _ => Ok(None),
-                }
-            })?;
+            wait_for_domain(cluster, &nodes, &name, seconds)?;
         }
         Ok(outcome(format!("{name} is in maintenance"), changed))
     }
+}
+
+/// Refuses maintenance that would leave no majority of the metadata voters.
+fn check_quorum_without(current: &ClusterState, nodes: &BTreeSet<NodeId>, what: &str) -> Result<(), Error> {
+    let voters = &current.roster.voters;
+    let mut remaining = 0;
+    for voter in voters {
+        let is_drained = nodes.contains(voter) || current.view.drains().contains_key(voter);
+        if !is_drained && current.is_up(*voter) && current.cannot_vote(*voter).is_none() {
+            remaining += 1;
+        }
+    }
+    if 2 * remaining > voters.len() {
+        return Ok(());
+    }
+
+    let why = format!(
+        "all pools would stop: only {remaining} of the {} metadata voters would be left. See `drystone meta voters`",
+        voters.len()
+    );
+    Err(Error::refused(what, why))
+}
+
+/// Waits until the nodes of a failure domain have no primaries.
+fn wait_for_domain(
+    cluster: &mut Cluster,
+    nodes: &BTreeSet<NodeId>,
+    name: &str,
+    seconds: u64,
+) -> Result<(), Error> {
+    cluster.wait_until(Duration::from_secs(seconds), |cluster, is_late| {
+        let current = ClusterState::read(cluster)?;
+        if !nodes.iter().all(|node| current.view.drains().contains_key(node)) {
+            let why = "a node was undrained or removed in the meantime";
+            return Err(Error::refused(format!("finish the drain of {name}"), why));
+        }
+
+        let primaries: usize = nodes.iter().map(|node| current.pg_counts(*node).primaries).sum();
+        if primaries == 0 {
+            return Ok(Some(()));
+        }
+        if is_late {
+            return Err(Error::TimedOut { what: format!("{primaries} primaries to leave {name}"), seconds });
+        }
+        Ok(None)
+    })
 }
 
 /// Ends the maintenance of a rack, a room or a site.
@@ -479,9 +504,14 @@ impl Operation for UndrainDomain {
         let current = ClusterState::read(cluster)?;
         let request = layout::undrain_domain(&current.keys, (self.level, &self.label))?;
         let nodes = nodes_in(&current.view, self.level, &self.label)?;
-        let stays =
-            |node| format!("node {node} stays drained of its copies, until `drystone node undrain {node}`");
-        let effects = nodes.intersection(&current.view.emptied()).map(|node| stays(*node)).collect();
+
+        let mut effects = Vec::new();
+        for node in nodes.intersection(&current.view.emptied()) {
+            effects.push(format!(
+                "node {node} stays drained of its copies, until `drystone node undrain {node}`"
+            ));
+        }
+
         let what = format!("end the maintenance of {} {}", self.level, self.label);
         plan_change((), what, &current, request, |_| effects)
     }

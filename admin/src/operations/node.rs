@@ -47,7 +47,7 @@ pub struct Drain {
 
 type Transaction = fn(&Keys, NodeId, &placement::Drain) -> Result<MetaRequest, AdminError>;
 
-fn given_away(scope: DrainScope) -> &'static str {
+fn describe_scope(scope: DrainScope) -> &'static str {
     if scope == DrainScope::Primaries { "its primaries" } else { "its primaries and copies" }
 }
 
@@ -64,13 +64,17 @@ impl Drain {
         let scope = if self.primaries_only { DrainScope::Primaries } else { DrainScope::Everything };
         let drain =
             placement::Drain { scope, since_ms: wall_ms(), downtime_s: self.downtime.map(|time| time.0) };
-        // Scripts drain before a restart, also where copies have nowhere to go. Only `--wait` asks for an empty node.
-        let lack = nodes::drain(&current.keys, node, &drain).err();
-        let lack = lack.filter(|why| {
-            self.wait.is_none() && matches!(why, AdminError::NoRoom { .. } | AdminError::TooFull { .. })
-        });
 
-        if let Some(why) = &lack {
+        // Scripts drain before a restart, also where copies have nowhere to go. Only `--wait` asks for an empty node.
+        // Any other error comes up again when the transaction is built below.
+        let shortfall = match nodes::drain(&current.keys, node, &drain) {
+            Err(why @ (AdminError::NoRoom { .. } | AdminError::TooFull { .. })) if self.wait.is_none() => {
+                Some(why)
+            }
+            _ => None,
+        };
+
+        if let Some(why) = &shortfall {
             context.note(&format!(
                 "WARNING: {why}\nWARNING: node {node} will not become empty, and must not be taken away"
             ));
@@ -79,29 +83,32 @@ impl Drain {
             }
         }
 
-        let transaction: Transaction = if lack.is_some() { nodes::drain_what_fits } else { nodes::drain };
+        let transaction: Transaction =
+            if shortfall.is_some() { nodes::drain_what_fits } else { nodes::drain };
         let request = transaction(&current.keys, node, &drain)?;
-        let (mut plan, after) = Plan::of(
-            format!("drain {} of {}", current.node_name(node), given_away(scope)),
-            current,
-            &request,
-        )?;
+        let what = format!("drain {} of {}", current.node_name(node), describe_scope(scope));
+        let (mut plan, after) = Plan::of(what, current, &request)?;
 
         let was_voter = current.roster.has(node);
-        if !self.primaries_only {
-            if was_voter {
-                plan.effects.push(after.vote_outlook(node));
-            }
-        } else if after.view.emptied().contains(&node) {
-            plan.effects.push("it stays drained of its copies, too, until `drystone node undrain`".into());
-        } else {
-            if let Some(grace) = after.view.grace_s(node) {
-                plan.effects.push(format!("it may be down for {} before it is marked out", Seconds(grace)));
-            }
-            plan.extend(after.stop_warnings(node).into_iter().map(Effect::Warning));
+        if self.primaries_only {
+            describe_maintenance(&mut plan, &after, node);
+        } else if was_voter {
+            plan.effects.push(after.vote_outlook(node));
         }
         Ok(Planned::Confirm(PlannedDrain { node, drain, transaction, was_voter }, plan))
     }
+}
+
+fn describe_maintenance(plan: &mut Plan, after: &ClusterState, node: NodeId) {
+    if after.view.emptied().contains(&node) {
+        plan.effects.push("it stays drained of its copies, too, until `drystone node undrain`".into());
+        return;
+    }
+
+    if let Some(grace) = after.view.grace_s(node) {
+        plan.effects.push(format!("it may be down for {} before it is marked out", Seconds(grace)));
+    }
+    plan.extend(after.stop_warnings(node).into_iter().map(Effect::Warning));
 }
 
 impl Operation for Drain {
@@ -127,7 +134,7 @@ impl Operation for Drain {
         };
 
         let state = match (self.wait, drain.scope) {
-            (None, scope) => &format!("is giving away {}", given_away(scope)),
+            (None, scope) => &format!("is giving away {}", describe_scope(scope)),
             (_, DrainScope::Primaries) => "is primary of nothing",
             (_, DrainScope::Everything) => "holds nothing any more",
         };
@@ -253,6 +260,7 @@ impl Operation for Remove {
         let current = ClusterState::read(cluster)?;
         let record = Retired { at_ms: wall_ms(), replaced_by: None, loss_accepted: accept_data_loss };
         let (lost, request) = nodes::forget_node(&current.keys, node, &record)?;
+
         let (mut plan, after) = Plan::of(format!("forget {}", current.node_name(node)), &current, &request)?;
         plan.extend(planned_loss(&after, &lost)?);
         if after.roster.has(node) {
@@ -267,9 +275,9 @@ impl Operation for Remove {
         let lost =
             cluster.change("the node", &reads_map(), |keys| nodes::forget_node(keys, node, &record))?;
         let vote = transfer_vote(cluster, node, was_voter)?;
+        let salvage = wait_for_salvage(cluster, &lost)?;
 
-        let mut outcome =
-            done(format!("node {node} is forgotten{vote}{}", wait_for_salvage(cluster, &lost)?))?;
+        let mut outcome = done(format!("node {node} is forgotten{vote}{salvage}"))?;
         if cluster.value::<wire::access::Policy>(placement::access::ACCESS)?.is_some() {
             let advice = "its host still has the cluster's secret, and is a node again if it is started. Stop it for good; then \
                           `drystone cluster secure --new-secret` replaces the secret";

@@ -225,16 +225,16 @@ impl Create {
     /// The default pool, with what the request says in its place.
     fn new_pool(&self) -> Result<NewPool, Error> {
         let code = self.code()?;
-        let asked = self.settings.to_change()?;
-        let defaults = PoolSpec::new(&self.name, asked.copies.unwrap_or(DEFAULT_COPIES));
+        let requested = self.settings.to_change()?;
+        let defaults = PoolSpec::new(&self.name, requested.copies.unwrap_or(DEFAULT_COPIES));
 
         let scrub = ScrubPlan {
-            light_secs: asked.light_scrub_secs.unwrap_or(defaults.scrub.light_secs),
-            deep_secs: asked.deep_scrub_secs.unwrap_or(defaults.scrub.deep_secs),
+            light_secs: requested.light_scrub_secs.unwrap_or(defaults.scrub.light_secs),
+            deep_secs: requested.deep_scrub_secs.unwrap_or(defaults.scrub.deep_secs),
         };
 
-        let spec = PoolSpec { min_copies: asked.min_copies, code, pg_count: self.pgs, scrub, ..defaults };
-        Ok(NewPool { spec, spread: asked.spread })
+        let spec = PoolSpec { min_copies: requested.min_copies, code, pg_count: self.pgs, scrub, ..defaults };
+        Ok(NewPool { spec, spread: requested.spread })
     }
 
     /// Adds to a refusal for too few hosts that several nodes share one, if that is so.
@@ -272,6 +272,7 @@ impl Operation for Create {
 
         crate::pg_capacity::check_metadata(cluster, &pool, 0, pool.pg_count)?;
         crate::pg_capacity::check_cores(&keys.after(&request), &pool)?;
+
         let spread = keys.after(&request).get(&layout::pool_key(pool.id))?.unwrap_or_default();
         let what =
             format!("create pool {} with {} in {} placement groups", pool.name, pool.kept(), pool.pg_count);
@@ -291,8 +292,10 @@ impl Operation for Create {
         let text = format!("pool {name} created: number {id}, {}, {pg_count} placement groups", pool.kept());
         let spread = spread_of(cluster, &pool)?;
         let mut notes = vec![tolerance(&pool, &spread)];
-        let all = current.view.topology();
-        if new.spread.classes.is_none() && !all.classes().into_iter().all(|class| spread.takes(Some(class))) {
+
+        let topology = current.view.topology();
+        let takes_all_classes = topology.classes().into_iter().all(|class| spread.takes(Some(class)));
+        if new.spread.classes.is_none() && !takes_all_classes {
             let classes = spread.classes.join(",");
             notes.push(format!(
                 "It takes only disks of the class {classes}, so as not to mix hard disks with others."
@@ -351,7 +354,8 @@ fn tolerance_of_shared_domains(pool: &Pool, kind: &str, per_domain: u8) -> Strin
     let served = failures_served / per_domain;
     let survived = failures_survived / per_domain;
     let left = copies - per_domain;
-    let more = match (served, survived) {
+
+    let advice = match (served, survived) {
         (_, 0) => format!(" WARNING: data is lost with a single {kind}."),
         (0, _) => format!(
             " To continue without one, with less protection of new writes: drystone pool set --min-copies {left} {name}"
@@ -366,7 +370,7 @@ fn tolerance_of_shared_domains(pool: &Pool, kind: &str, per_domain: u8) -> Strin
 
     format!(
         "A {kind} has up to {per_domain} of the {}, and the minimum is {min_copies}: {served} {kind}(s) may fail with I/O going on, and \
-             {survived} without loss of data.{more}",
+             {survived} without loss of data.{advice}",
         pool.kept()
     )
 }
@@ -375,7 +379,8 @@ fn tolerance_of_code(pool: &Pool, kind: &str, code: Code) -> String {
     let name = last_word(&pool.name);
     let Pool { copies, min_copies, .. } = *pool;
     let Protection { usable_ratio, failures_served, failures_survived } = Protection::of(pool);
-    let more = if min_copies == code.data() {
+
+    let advice = if min_copies == code.data() {
         format!(
             "While {failures_served} {kind}(s) are down, writes are unprotected: one more failure loses them. To stop I/O \
                  instead: drystone pool set --min-copies {} {name}",
@@ -389,7 +394,7 @@ fn tolerance_of_code(pool: &Pool, kind: &str, code: Code) -> String {
 
     format!(
         "{:.0}% of the disks' space is usable. {failures_served} {kind}(s) may fail with writes going on, and \
-             {failures_survived} without loss of data.\n{more}",
+             {failures_survived} without loss of data.\n{advice}",
         usable_ratio * 100.0
     )
 }
@@ -467,20 +472,23 @@ impl Operation for Change {
         );
 
         let (mut plan, after) = Plan::of(what, &current, &request)?;
-        let spreads = change.spread != SpreadChange::default();
-        if spreads {
+        let changes_spread = change.spread != SpreadChange::default();
+        if changes_spread {
             let spread = after.view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
             plan.effects
                 .extend([describe_spread(&pool, &spread), tolerance(&pool, &spread).replace('\n', " ")]);
         }
 
         for (depth, secs) in [("light", change.light_scrub_secs), ("deep", change.deep_scrub_secs)] {
-            plan.effects.extend(secs.map(|secs| format!("{depth} scrubs: {}", interval(secs))));
+            if let Some(secs) = secs {
+                plan.effects.push(format!("{depth} scrubs: {}", interval(secs)));
+            }
         }
 
         let before = current.view.pools().get(&pool.id).map_or(0, |before| before.copies);
         describe_lost_redundancy(&mut plan, &pool, before);
-        if change.copies.is_some() || change.min_copies.is_some() || spreads {
+
+        if change.copies.is_some() || change.min_copies.is_some() || changes_spread {
             return Ok(Planned::Confirm(change, plan));
         }
         Ok(Planned::Proceed(change, plan))
@@ -489,7 +497,8 @@ impl Operation for Change {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, change: PoolChange) -> ApplyResult<Self> {
         let pool = cluster
             .change("the pool", &reads_change_pool(), |keys| change_pool(keys, &self.pool, &change))?;
-        let [light, deep] = [pool.scrub.light_secs, pool.scrub.deep_secs].map(interval);
+        let light = interval(pool.scrub.light_secs);
+        let deep = interval(pool.scrub.deep_secs);
         let spread = spread_of(cluster, &pool)?;
 
         let text = format!(
@@ -541,6 +550,7 @@ impl Operation for Remove {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let keys = cluster.keys(&[txn::reads_remove_pool(), vec![KEYS.to_owned()]].concat())?;
         txn::remove_pool(&keys, &self.name)?;
+
         let mut plan =
             Plan::new(format!("remove pool {}", self.name), "it has no images: no data is lost".into());
         let names =

@@ -67,10 +67,13 @@ impl Operation for Put {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> ApplyResult<Self> {
-        let unchanged =
-            |revision| Compare::ModRevision { key: self.key.clone(), revision: Revision(revision) };
+        let mut compares = Vec::new();
+        if let Some(revision) = self.if_revision {
+            compares.push(Compare::ModRevision { key: self.key.clone(), revision: Revision(revision) });
+        }
+
         let put = Write::Put { key: self.key.clone(), value: self.value.clone(), lease: None };
-        write(cluster, Vec::from_iter(self.if_revision.map(unchanged)), put)
+        write(cluster, compares, put)
     }
 }
 
@@ -93,9 +96,10 @@ impl Operation for Delete {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let key = self.key.clone();
-        let found = cluster.range(&key)?.into_iter().map(|item| item.key);
-        let found: Vec<String> = found.filter(|name| self.prefix || *name == key).collect();
-        let plan = Plan::new(format!("delete {} key(s), without any check", found.len()), some_of(&found));
+        let matching = cluster.range(&key)?.into_iter().map(|item| item.key);
+        let matching: Vec<String> = matching.filter(|name| self.prefix || *name == key).collect();
+        let plan =
+            Plan::new(format!("delete {} key(s), without any check", matching.len()), some_of(&matching));
 
         let deletion = if self.prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } };
         Ok(Planned::Confirm(deletion, plan))

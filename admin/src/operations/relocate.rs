@@ -54,10 +54,14 @@ impl MoveImage {
 
     fn describe(&self, cluster: &mut Cluster, images: &MoveImages, pool: &Pool) -> Result<Plan, Error> {
         let MoveImages { source, staging } = images;
-        // By a client of its own: a count that is given up stays in flight, and must not be taken for a write of the move.
+        // This uses a separate client: a count that is given up stays in flight, and must not be taken for a write of the move.
         let mut plan = cost::plan(&mut cluster.contact.connect()?, self.what(), source, pool, |scan| {
-            let arrived = staging.as_ref().map_or(Ok(Some(0)), |staging| scan.total_bytes(staging))?;
-            Ok(scan.total_bytes(source)?.zip(arrived).map(|(all, arrived)| all.saturating_sub(arrived)))
+            let copied = match staging {
+                Some(staging) => scan.total_bytes(staging)?,
+                None => Some(0),
+            };
+            let total = scan.total_bytes(source)?;
+            Ok(total.zip(copied).map(|(total, copied)| total.saturating_sub(copied)))
         })?;
 
         plan.extend(["it keeps its name, snapshots, schedule, limits and labels, and gets a new number"]);
@@ -70,7 +74,8 @@ impl MoveImage {
 
         let former = cluster.pool_of(source)?;
         let snapshots = cluster.snapshots(source.id)?;
-        if let parents @ 1.. = CloneGraph::read(cluster)?.retained_by_clones(&snapshots).len() {
+        let parents = CloneGraph::read(cluster)?.retained_by_clones(&snapshots).len();
+        if parents > 0 {
             plan.extend([format!(
                 "{parents} of its snapshots also stay in pool {}, hidden, until their clones are flattened, moved or removed",
                 former.name
@@ -113,13 +118,15 @@ impl Operation for MoveImage {
                 let text = format!("{} is in pool {} already", display_name(&self.name), pool.name);
                 return image_outcome(cluster, source.id, text).map(Planned::unchanged);
             }
-            None => drop(cluster.dry_run::<Image>(self.begin(&source))?),
+            None => {
+                cluster.dry_run::<Image>(self.begin(&source))?;
+            }
         }
 
         let images = MoveImages { source, staging };
         let plan = self.describe(cluster, &images, &pool)?;
         if !context.is_dry_run()
-            && let Some(why) = plan.cost.and_then(cost::lacks)
+            && let Some(why) = plan.cost.and_then(cost::shortfall)
         {
             return Err(Error::NoRoom { what: plan.what, why });
         }
@@ -152,11 +159,8 @@ impl Operation for MoveImage {
         }
         moved?;
 
-        image_outcome(
-            cluster,
-            staging.id,
-            format!("{} moved to pool {}", display_name(&source.name), self.pool),
-        )
+        let text = format!("{} moved to pool {}", display_name(&source.name), self.pool);
+        image_outcome(cluster, staging.id, text)
     }
 }
 

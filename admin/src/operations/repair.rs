@@ -41,57 +41,72 @@ impl Operation for AcceptDisk {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::read(cluster)?;
-        let found = resolve_disk(&current, &self.disk, self.node)?;
-        let disk = found.disk.uuid;
-        let what = format!("accept {}", found.name());
-        if found.is_in_service {
+        let resolved = resolve_disk(&current, &self.disk, self.node)?;
+        let disk = resolved.disk.uuid;
+        let what = format!("accept {}", resolved.name());
+        if resolved.is_in_service {
             return Err(Error::refused(what, "it serves: nothing has to be accepted"));
         }
 
-        let (alone, _) = accept_disk(&current.keys, disk)?;
-        let loss = if found.is_damaged {
-            "what only this disk had in the damaged part: twelve objects for each page of the index, or the writes after the gap \
-             in the log. Nobody knows which these are, so they will read as an older state or as zeroes. Compare the images with \
-             a backup afterwards"
-        } else {
-            "writes that only this disk had, and that the older copy lacks. If the disk as it was still exists, start the node \
-             with that instead"
-        };
-
-        let own = slices_of(&current.view, disk).flat_map(|slice| current.view.pgs_of_slice(slice));
-        let mut records = own.filter_map(|pg| Some(&current.view.pgs().get(&pg)?.record));
-        let others_serve =
-            records.all(|record| record.in_sync.iter().any(|slice| current.view.serves(*slice)));
-
-        let effect = if alone.is_empty() && !others_serve {
-            "some of its PGs then depend on complete copies that are down or damaged, and wait for those. \
-             `drystone explain pg` names them"
-                .to_owned()
-        } else if alone.is_empty() {
-            "every PG has a complete copy on another disk, and this one is recovered from those".to_owned()
-        } else {
-            format!(
-                "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: {loss}",
-                some_of(&alone),
-                some_of(&current.keys.images_in(&current.view, &alone)?)
-            )
-        };
-
+        let (sole_pgs, _) = accept_disk(&current.keys, disk)?;
+        let effect = describe_acceptance(&current, &resolved, &sole_pgs)?;
         let mut plan = Plan::new(what, effect);
-        plan.extend(salvage::plan(&current, &alone, &slices_of(&current.view, disk).collect()));
-        Ok(Planned::Confirm(found, plan))
+        plan.extend(salvage::plan(&current, &sole_pgs, &slices_of(&current.view, disk).collect()));
+        Ok(Planned::Confirm(resolved, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, found: ResolvedDisk) -> ApplyResult<Self> {
-        cluster.change("the disk", &reads_map(), |keys| accept_disk(keys, found.disk.uuid))?;
-        let name = found.name();
-        let node = found.node;
-        if found.is_damaged {
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, resolved: ResolvedDisk) -> ApplyResult<Self> {
+        cluster.change("the disk", &reads_map(), |keys| accept_disk(keys, resolved.disk.uuid))?;
+
+        let name = resolved.name();
+        let node = resolved.node;
+        if resolved.is_damaged {
             return done(format!(
                 "{name} is accepted: it opens with what is left, and is merged with the other copies"
             ));
         }
         done(format!("{name} is accepted. Restart node {node}: then it is merged with the other copies"))
+    }
+}
+
+/// Says what accepting a disk costs. `sole_pgs` are the PGs of which no other disk has a complete copy.
+fn describe_acceptance(
+    current: &ClusterState,
+    resolved: &ResolvedDisk,
+    sole_pgs: &[PgId],
+) -> Result<String, Error> {
+    if sole_pgs.is_empty() {
+        return Ok(describe_recovery(current, resolved).to_owned());
+    }
+
+    let loss = if resolved.is_damaged {
+        "what only this disk had in the damaged part: twelve objects for each page of the index, or the writes after the gap \
+         in the log. Nobody knows which these are, so they will read as an older state or as zeroes. Compare the images with \
+         a backup afterwards"
+    } else {
+        "writes that only this disk had, and that the older copy lacks. If the disk as it was still exists, start the node \
+         with that instead"
+    };
+
+    let images = current.keys.images_in(&current.view, sole_pgs)?;
+    Ok(format!(
+        "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: {loss}",
+        some_of(sole_pgs),
+        some_of(&images)
+    ))
+}
+
+fn describe_recovery(current: &ClusterState, resolved: &ResolvedDisk) -> &'static str {
+    let view = &current.view;
+    let pgs = slices_of(view, resolved.disk.uuid).flat_map(|slice| view.pgs_of_slice(slice));
+    let mut entries = pgs.filter_map(|pg| view.pgs().get(&pg));
+    let others_serve = entries.all(|entry| entry.record.in_sync.iter().any(|slice| view.serves(*slice)));
+
+    if others_serve {
+        "every PG has a complete copy on another disk, and this one is recovered from those"
+    } else {
+        "some of its PGs then depend on complete copies that are down or damaged, and wait for those. \
+         `drystone explain pg` names them"
     }
 }
 
@@ -119,6 +134,7 @@ impl Operation for AcceptPg {
         let pg = self.pg;
         let current = ClusterState::with_problems(cluster)?;
         accept_pg(&current.keys, pg)?;
+
         let what = format!("give up what placement group {pg} cannot decode");
         let record = match current.view.pgs().get(&pg) {
             Some(entry) if current.awaits_consent(pg) => &entry.record,
@@ -135,6 +151,7 @@ impl Operation for AcceptPg {
         );
         let mut plan = Plan::new(what, effect);
         plan.extend([salvage::stale_blocks(&current)]);
+
         let absent = current.unreachable_sources(record);
         if !absent.is_empty() {
             plan.warn(format!(
@@ -183,21 +200,16 @@ impl Operation for ConfirmRestore {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let nothing = || {
-            done("nothing to confirm: the metadata was not restored, or that was confirmed already".into())
-                .map(Planned::unchanged)
-        };
-
-        let Some(now) = read_unconfirmed(cluster)? else { return nothing() };
+        let Some(restore) = read_unconfirmed(cluster)? else { return nothing_to_confirm() };
         let what = "confirm the restored metadata";
-        let step =
-            confirm(&now.view, self.without_missing).map_err(|why| Error::refused(what, why.to_string()))?;
-        let Some(MetaRequest::Txn { compares, mut writes }) = step else { return nothing() };
+        let request = confirm(&restore.view, self.without_missing)
+            .map_err(|why| Error::refused(what, why.to_string()))?;
+        let Some(MetaRequest::Txn { compares, mut writes }) = request else { return nothing_to_confirm() };
         if self.without_missing {
             writes.push(disks::count_loss(&cluster.keys(&[disks::LOSSES.to_owned()])?)?);
         }
 
-        let (prefix, then) = match now.obstacle {
+        let (prefix, effect) = match restore.obstacle {
             Some(ConfirmBlocker::Unheard(_)) => (
                 "",
                 "the placement groups begin without what is missing; when all images are right, confirm once more",
@@ -205,29 +217,17 @@ impl Operation for ConfirmRestore {
             _ => ("confirmed: ", "what no record claims may be erased from now on"),
         };
 
-        let mut plan = Plan::new(what.into(), then.to_owned());
-        plan.effects.push(format!("the metadata was restored from {}", now.from));
-        match &now.obstacle {
-            Some(ConfirmBlocker::Unheard(nodes)) => plan.effects.push(format!(
-                "if nodes {nodes} ran longer than all others, what was changed and written in that time \
-                 is missing"
-            )),
-            Some(ConfirmBlocker::NoPool(pools)) => {
-                plan.warn(format!("all images of pool(s) number {pools} are erased"))
-            }
-            Some(ConfirmBlocker::Late(nodes)) => {
-                plan.warn(format!("what only nodes {nodes} know or hold is destroyed"))
-            }
-            _ => {}
-        }
+        let mut plan = Plan::new(what.into(), effect.to_owned());
+        plan.effects.push(format!("the metadata was restored from {}", restore.from));
+        describe_blocker(&mut plan, restore.obstacle.as_ref());
+        plan.extend(restore.warnings.into_iter().map(Effect::Warning));
 
-        plan.extend(now.warnings.into_iter().map(Effect::Warning));
-        let damaged = now.view.image_records().values().filter(|image| image.damaged.is_some());
+        let damaged = restore.view.image_records().values().filter(|image| image.damaged.is_some());
         let damaged: Vec<&str> = damaged.map(|image| image.name.as_str()).collect();
         if !damaged.is_empty() {
             plan.effects.push(format!("image(s) {} stay damaged until they are removed", some_of(&damaged)));
         }
-        Ok(Planned::Confirm(Confirmation { compares, writes, result: [prefix, then].concat() }, plan))
+        Ok(Planned::Confirm(Confirmation { compares, writes, result: [prefix, effect].concat() }, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
@@ -236,5 +236,27 @@ impl Operation for ConfirmRestore {
             MetaReply::Applied { .. } => done(result),
             _ => Err(Error::Changed { what: "the restored metadata".into() }),
         }
+    }
+}
+
+fn nothing_to_confirm() -> PlanResult<ConfirmRestore> {
+    let text = "nothing to confirm: the metadata was not restored, or that was confirmed already";
+    done(text.into()).map(Planned::unchanged)
+}
+
+/// Adds what is lost by confirming in spite of `blocker`.
+fn describe_blocker(plan: &mut Plan, blocker: Option<&ConfirmBlocker>) {
+    match blocker {
+        Some(ConfirmBlocker::Unheard(nodes)) => plan.effects.push(format!(
+            "if nodes {nodes} ran longer than all others, what was changed and written in that time \
+             is missing"
+        )),
+        Some(ConfirmBlocker::NoPool(pools)) => {
+            plan.warn(format!("all images of pool(s) number {pools} are erased"))
+        }
+        Some(ConfirmBlocker::Late(nodes)) => {
+            plan.warn(format!("what only nodes {nodes} know or hold is destroyed"))
+        }
+        _ => {}
     }
 }

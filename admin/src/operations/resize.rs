@@ -91,6 +91,11 @@ fn truncated_bytes(image: &Image, size: ByteSize) -> ByteSize {
     ByteSize(image.size_bytes.saturating_sub(size.in_blocks().0))
 }
 
+pub struct PlannedResize {
+    image: Image,
+    size: ByteSize,
+}
+
 impl Resize {
     fn edit(&self, image: &Image, size: ByteSize) -> Edit {
         let Self { shrink, force, .. } = *self;
@@ -100,7 +105,7 @@ impl Resize {
 
 impl Operation for Resize {
     const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = (Image, ByteSize);
+    type Subject = PlannedResize;
     type Reply = Resized;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
@@ -119,12 +124,22 @@ impl Operation for Resize {
         let what = format!("resize image {} from {} to {size}", image.name, ByteSize(image.size_bytes));
         let truncated = truncated_bytes(&image, size);
         if truncated.0 == 0 {
-            return Ok(Planned::Proceed((image, size), Plan::with(what, ["no data is lost"])));
+            return Ok(Planned::Proceed(
+                PlannedResize { image, size },
+                Plan::with(what, ["no data is lost"]),
+            ));
         }
-        Ok(Planned::Confirm((image, size), Plan::new(what, format!("its last {truncated} are destroyed"))))
+        Ok(Planned::Confirm(
+            PlannedResize { image, size },
+            Plan::new(what, format!("its last {truncated} are destroyed")),
+        ))
     }
 
-    fn check(&self, cluster: &mut Cluster, (image, size): &Self::Subject) -> Result<(), Error> {
+    fn check(
+        &self,
+        cluster: &mut Cluster,
+        PlannedResize { image, size }: &Self::Subject,
+    ) -> Result<(), Error> {
         if self.force || truncated_bytes(image, *size).0 == 0 {
             return Ok(());
         }
@@ -137,19 +152,17 @@ impl Operation for Resize {
         context: &dyn Context,
         subject: Self::Subject,
     ) -> ApplyResult<Self> {
-        let (image, size) = subject;
+        let PlannedResize { image, size } = subject;
+
+        // An interrupted shrink is finished first, so that growing cannot expose old data.
         finish_shrink(context, cluster, &image)?;
         let resized: Image = cluster.edit(self.edit(&image, size))?;
         finish_shrink(context, cluster, &image)?;
+
         let disk_bytes = ByteSize(resized.disk_bytes());
         if disk_bytes.0 > image.disk_bytes() && context.has_reader() {
             tell_users_of_growth(context, cluster, &image);
-            if let Ok(Some((Hold { free: false, program, .. }, _))) = cluster.get(&key::hold(image.id)) {
-                let host = program.host;
-                context.note(&format!(
-            "note: if a QEMU on {host} uses it over NBD, `drystone attach reconnect --help` says how it gets the new size"
-        ));
-            }
+            tell_holder_of_growth(context, cluster, &image);
         }
 
         let done = format!("image {} now has {}", image.name, disk_bytes.exact());
@@ -167,6 +180,16 @@ fn tell_users_of_growth(context: &dyn Context, cluster: &mut Cluster, image: &Im
             crate::error::DisplayUser(user)
         ));
     }
+}
+
+/// Says how the holder's host gets the new size. This is only advice, so a failed read is ignored.
+fn tell_holder_of_growth(context: &dyn Context, cluster: &mut Cluster, image: &Image) {
+    let Ok(Some((Hold { free: false, program, .. }, _))) = cluster.get(&key::hold(image.id)) else { return };
+
+    let host = program.host;
+    context.note(&format!(
+        "note: if a QEMU on {host} uses it over NBD, `drystone attach reconnect --help` says how it gets the new size"
+    ));
 }
 
 /// Erases what lies past the end of an image that was made smaller, by this command or by another.

@@ -28,12 +28,12 @@ pub(super) struct Device {
 }
 
 impl Device {
-    /// Leaves the position where it is.
+    /// Measures the space from the file's position to its end, and restores the position.
     fn of(mut file: File, path: &Path) -> std::io::Result<Self> {
-        let at = file.stream_position()?;
+        let position = file.stream_position()?;
         let end = file.seek(SeekFrom::End(0))?;
-        file.seek(SeekFrom::Start(at))?;
-        Ok(Self { file, path: path.to_owned(), room_bytes: end.saturating_sub(at) })
+        file.seek(SeekFrom::Start(position))?;
+        Ok(Self { file, path: path.to_owned(), room_bytes: end.saturating_sub(position) })
     }
 
     pub fn check_room(&self, bytes: u64) -> Result<(), Error> {
@@ -53,13 +53,13 @@ impl Device {
 impl Target {
     /// A regular file is written beside its place; devices and pipes are written as they are.
     pub fn open(context: &dyn Context, path: &Path, force: bool) -> Result<Self, Error> {
-        let failed = |source| failure(path, source);
+        let failed = |source| write_error(path, source);
         let file = match std::fs::metadata(path) {
             _ if path.as_os_str() == "-" => context.output().map_err(failed)?,
             Ok(meta) if meta.file_type().is_block_device() => open_device(path, force)?,
             Ok(meta) if !meta.is_file() => OpenOptions::new().write(true).open(path).map_err(failed)?,
             Ok(_) if !force => return Err(failed(ErrorKind::AlreadyExists.into())),
-            _ => return open_file(path, force).map(|(sink, partial)| Self { sink, partial, device: None }),
+            _ => return open_file(path, force),
         };
 
         if file.is_terminal() {
@@ -77,7 +77,10 @@ impl Target {
     }
 
     pub fn check_room(&self, bytes: u64) -> Result<(), Error> {
-        self.device.as_ref().map_or(Ok(()), |device| device.check_room(bytes))
+        match &self.device {
+            Some(device) => device.check_room(bytes),
+            None => Ok(()),
+        }
     }
 }
 
@@ -90,7 +93,7 @@ fn open_device(path: &Path, force: bool) -> Result<File, Error> {
         ErrorKind::ResourceBusy => {
             refused(path, "the device is in use: it is mounted, or another program has it")
         }
-        _ => failure(path, error),
+        _ => write_error(path, error),
     })?;
 
     if force {
@@ -119,11 +122,12 @@ pub(super) struct PartialFile {
 }
 
 impl PartialFile {
-    /// In the target's directory, under a name that says what it is if nobody is left to remove it.
+    /// Creates the file in the target's directory, under a name that explains it if a crash leaves it behind.
     fn create(target: PathBuf, force: bool) -> std::io::Result<Self> {
         let mut prefix = target.file_name().unwrap_or_default().to_os_string();
         prefix.push(".");
-        // What it replaces was for certain people; a new file is for those that the umask leaves.
+
+        // A replaced file passes its permissions on. The umask applies in either case.
         let mode = std::fs::metadata(&target).map_or(0o666, |meta| meta.permissions().mode() & 0o777);
         let file = tempfile::Builder::new()
             .prefix(&prefix)
@@ -133,11 +137,11 @@ impl PartialFile {
         Ok(Self { file, target, force })
     }
 
-    /// Its data is on disk; now it gets its name, at once and whole.
+    /// Renames the file to its target atomically. The caller has synced its data.
     pub fn persist(self) -> Result<(), Error> {
         let Self { file, target, force } = self;
         let persisted = if force { file.persist(&target) } else { file.persist_noclobber(&target) };
-        persisted.map_err(|error| failure(&target, error.error))?;
+        persisted.map_err(|error| write_error(&target, error.error))?;
 
         // The name itself is to survive a power cut, too. Not every file system can do it.
         let _ = open_directory_of(&target).and_then(|directory| directory.sync_all());
@@ -145,21 +149,21 @@ impl PartialFile {
     }
 }
 
-fn failure(target: &Path, source: std::io::Error) -> Error {
+fn write_error(target: &Path, source: std::io::Error) -> Error {
     if source.kind() == ErrorKind::AlreadyExists {
         return refused(target, "the file exists: --force overwrites it");
     }
     Error::io(format!("write {}", target.display()), source)
 }
 
-fn open_file(path: &Path, force: bool) -> Result<(Sink, Option<PartialFile>), Error> {
-    let failed = |source| failure(path, source);
+fn open_file(path: &Path, force: bool) -> Result<Target, Error> {
+    let failed = |source| write_error(path, source);
     // Through a symbolic link the file is replaced to which it leads.
     let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     match PartialFile::create(target, force) {
         Ok(partial) => {
             let file = partial.file.as_file().try_clone().map_err(failed)?;
-            Ok((Sink::Sparse(file), Some(partial)))
+            Ok(Target { sink: Sink::Sparse(file), partial: Some(partial), device: None })
         }
 
         // A file that may be written in a directory that may not.
@@ -169,7 +173,7 @@ fn open_file(path: &Path, force: bool) -> Result<(Sink, Option<PartialFile>), Er
                 "{} is written in place: until this ends, a part of it is missing",
                 path.display()
             );
-            Ok((Sink::Sparse(file), None))
+            Ok(Target { sink: Sink::Sparse(file), partial: None, device: None })
         }
         Err(error) => Err(failed(error)),
     }
