@@ -46,7 +46,7 @@ pub trait Context {
         self.bar(verb, crate::units::disk_size(image_bytes).map(|size| size.0))
     }
 
-    /// Work on this many placement groups begins. Its steps count those.
+    /// Work on this many placement groups begins. Its positions count those.
     fn pg_bar(&self, _verb: &'static str, _pgs: u64) -> Bar {
         Bar::hidden()
     }
@@ -84,7 +84,7 @@ pub enum ProgressEvent<'a> {
 pub struct Bar(Box<dyn Fn(ProgressEvent<'_>)>);
 
 impl Bar {
-    /// A bar whose steps go to this function.
+    /// A bar whose events go to this function.
     pub fn new(show: impl Fn(ProgressEvent<'_>) + 'static) -> Self {
         Self(Box::new(show))
     }
@@ -94,8 +94,8 @@ impl Bar {
         Self::new(|_| {})
     }
 
-    /// Reports a step.
-    pub fn report(&self, step: ProgressEvent<'_>) {
-        (self.0)(step);
+    /// Reports progress.
+    pub fn report(&self, event: ProgressEvent<'_>) {
+        (self.0)(event);
     }
 }

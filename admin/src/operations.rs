@@ -229,8 +229,11 @@ pub struct Removal {
 }
 
 fn removed(done: String, hidden: Vec<SnapshotDetails>) -> Result<Outcome<Removal>, Error> {
-    let stays: String = hidden.iter().map(|snapshot| format!("\n{}", snapshot.retention_note())).collect();
-    Ok(Outcome::new(Removal { done: done.clone(), hidden }, done + &stays))
+    let mut text = done.clone();
+    for snapshot in &hidden {
+        text += &format!("\n{}", snapshot.retention_note());
+    }
+    Ok(Outcome::new(Removal { done, hidden }, text))
 }
 
 /// The outcome that replies with an image as it is now.

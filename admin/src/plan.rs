@@ -95,11 +95,12 @@ impl Plan {
     /// The plan of a transaction, and the cluster as it leaves it.
     pub fn of(
         what: String,
-        now: &ClusterState,
+        before: &ClusterState,
         request: &MetaRequest,
     ) -> Result<(Self, ClusterState), Error> {
-        let after = ClusterState::from_keys(now.keys.after(request), now.roster.clone())?;
+        let after = ClusterState::from_keys(before.keys.after(request), before.roster.clone())?;
         let forecast = after.forecast();
+
         let mut plan = Self::new(what, describe_forecast(&forecast));
         match forecast.below_minimum {
             0 => plan.extend(["no PG falls below its minimum of copies"]),
@@ -117,7 +118,8 @@ impl Plan {
             ));
         }
 
-        if let waiting @ 1.. = forecast.waiting {
+        let waiting = forecast.waiting;
+        if waiting > 0 {
             plan.warn(format!(
                 "{waiting} copies of PGs cannot be made now: their place or their source is down"
             ));

@@ -13,7 +13,7 @@ pub(crate) type Fields = Map<String, Value>;
 /// More fields than any request has. Looking for the wrong one copies the body once for each.
 const FIELDS_SEARCHED_MAX: usize = 16;
 
-fn unusable(why: impl Into<String>) -> Error {
+fn bad_request(why: impl Into<String>) -> Error {
     Error::refused("use this request", why)
 }
 
@@ -37,8 +37,8 @@ pub(crate) fn request_schema(generate: fn(SchemaGenerator) -> Schema) -> Value {
 pub(crate) fn of_body(body: &[u8]) -> Result<Fields, Error> {
     match serde_json::from_slice(if body.is_empty() { b"{}" } else { body }) {
         Ok(Value::Object(fields)) => Ok(fields),
-        Ok(_) => Err(unusable("its body has to be a JSON object")),
-        Err(error) => Err(unusable(format!("its body is not JSON: {error}"))),
+        Ok(_) => Err(bad_request("its body has to be a JSON object")),
+        Err(error) => Err(bad_request(format!("its body is not JSON: {error}"))),
     }
 }
 
@@ -67,7 +67,7 @@ impl Query {
                     items.push(text.into());
                 }
             } else if fields.insert(name.clone(), typed_value(property, &text)).is_some() {
-                return Err(unusable(format!("the parameter {name} is given twice")));
+                return Err(bad_request(format!("the parameter {name} is given twice")));
             }
         }
         Ok(fields)
@@ -76,7 +76,7 @@ impl Query {
     /// Refuses what nobody has taken.
     pub fn end(self) -> Result<(), Error> {
         match self.0.first() {
-            Some((name, _)) => Err(unusable(format!("this route has no parameter {name:?}"))),
+            Some((name, _)) => Err(bad_request(format!("this route has no parameter {name:?}"))),
             None => Ok(()),
         }
     }
@@ -86,7 +86,7 @@ impl Query {
 fn decode(text: &str) -> Result<String, Error> {
     let spaced = text.replace('+', " ");
     let decoded =
-        percent_decode_str(&spaced).decode_utf8().map_err(|_| unusable("its query is not UTF-8"))?;
+        percent_decode_str(&spaced).decode_utf8().map_err(|_| bad_request("its query is not UTF-8"))?;
     Ok(decoded.into_owned())
 }
 
@@ -114,21 +114,21 @@ pub(crate) fn parse<T: DeserializeOwned>(fields: &Fields) -> Result<T, Error> {
 
 /// The request that `parser` makes of these fields. An error names the field that is wrong.
 pub(crate) fn parse_with<T>(parser: fn(Value) -> serde_json::Result<T>, fields: &Fields) -> Result<T, Error> {
-    let complaint = |fields: Fields| parser(fields.into()).err().map(|error| error.to_string());
-    parser(fields.clone().into()).map_err(|error| name_bad_field(fields, error.to_string(), &complaint))
+    let parse_error = |fields: Fields| parser(fields.into()).err().map(|error| error.to_string());
+    parser(fields.clone().into()).map_err(|error| name_bad_field(fields, error.to_string(), &parse_error))
 }
 
 /// Serde does not say which value it has refused, so this finds it by parsing again.
-fn name_bad_field(fields: &Fields, why: String, complaint: &dyn Fn(Fields) -> Option<String>) -> Error {
+fn name_bad_field(fields: &Fields, why: String, parse_error: &dyn Fn(Fields) -> Option<String>) -> Error {
     // Missing and unknown fields are named already.
     if why.contains(" field `") {
-        return unusable(why);
+        return bad_request(why);
     }
 
     for (name, value) in fields {
         let alone = Fields::from_iter([(name.clone(), value.clone())]);
-        if complaint(alone).as_ref() == Some(&why) {
-            return unusable(format!("{name}: {why}"));
+        if parse_error(alone).as_ref() == Some(&why) {
+            return bad_request(format!("{name}: {why}"));
         }
     }
 
@@ -136,9 +136,9 @@ fn name_bad_field(fields: &Fields, why: String, complaint: &dyn Fn(Fields) -> Op
     for name in fields.keys().take(FIELDS_SEARCHED_MAX) {
         let mut others = fields.clone();
         others.remove(name);
-        if complaint(others).is_none() {
-            return unusable(format!("{name}: {why}"));
+        if parse_error(others).is_none() {
+            return bad_request(format!("{name}: {why}"));
         }
     }
-    unusable(why)
+    bad_request(why)
 }

@@ -167,12 +167,12 @@ fn path_item(route: &Route, generator: &mut SchemaGenerator) -> Value {
 }
 
 /// An answer may get more fields in any release.
-fn leave_open(schema: &mut Value) {
+fn allow_unknown_fields(schema: &mut Value) {
     match schema {
-        Value::Array(all) => all.iter_mut().for_each(leave_open),
+        Value::Array(all) => all.iter_mut().for_each(allow_unknown_fields),
         Value::Object(all) => {
             all.retain(|key, value| !(key.ends_with("Properties") && *value == false));
-            all.values_mut().for_each(leave_open);
+            all.values_mut().for_each(allow_unknown_fields);
         }
         _ => {}
     }
@@ -182,25 +182,17 @@ pub(crate) fn document(routes: &[Route]) -> Value {
     let mut settings = SchemaSettings::draft2020_12().for_serialize();
     settings.definitions_path = "/components/schemas".into();
     let generator = &mut settings.into_generator();
-    let paths = Map::from_iter(
-        routes.iter().map(|route| (format!("{PREFIX}{}", route.path), path_item(route, generator))),
-    );
-    let responses = json!({
-        "Task": { "description": "It goes on as a task.", "content": json_content(generator.subschema_for::<TaskStatus>().to_value()) },
-        "Failure": { "description": "Why it has failed.", "content": json_content(generator.subschema_for::<ApiError>().to_value()) },
-    });
 
-    let repeat = json!({
-        "name": "Idempotency-Key",
-        "in": "header",
-        "description": "A request that is repeated with the same value is carried out once.",
-        "schema": { "type": "string", "minLength": 1, "maxLength": 255 },
-    });
+    let mut paths = Map::new();
+    for route in routes {
+        paths.insert(format!("{PREFIX}{}", route.path), path_item(route, generator));
+    }
+    let responses = shared_responses(generator);
 
-    let shared = parameters(&schema_of::<RunOptions>()).into_iter().chain([repeat]);
-    let shared = Map::from_iter(shared.map(|one| (one["name"].as_str().unwrap_or_default().to_owned(), one)));
+    // The generator has all definitions only after the paths and responses are made.
     let mut schemas = Value::from(generator.take_definitions(true));
-    leave_open(&mut schemas);
+    allow_unknown_fields(&mut schemas);
+
     let key =
         json!({ "type": "http", "scheme": "bearer", "description": "A key of the cluster, or a session." });
     json!({
@@ -208,6 +200,33 @@ pub(crate) fn document(routes: &[Route]) -> Value {
         "info": { "title": "Drystone", "version": "1", "description": "The API of `drystone serve`. docs/api.md explains it." },
         "security": [{ "key": [] }],
         "paths": paths,
-        "components": { "schemas": schemas, "responses": responses, "parameters": shared, "securitySchemes": { "key": key } },
+        "components": { "schemas": schemas, "responses": responses, "parameters": shared_parameters(), "securitySchemes": { "key": key } },
     })
+}
+
+fn shared_responses(generator: &mut SchemaGenerator) -> Value {
+    let task = generator.subschema_for::<TaskStatus>().to_value();
+    let failure = generator.subschema_for::<ApiError>().to_value();
+    json!({
+        "Task": { "description": "It goes on as a task.", "content": json_content(task) },
+        "Failure": { "description": "Why it has failed.", "content": json_content(failure) },
+    })
+}
+
+/// The parameters that [`shared_parameter`] refers to, by name.
+fn shared_parameters() -> Map<String, Value> {
+    let idempotency_key = json!({
+        "name": "Idempotency-Key",
+        "in": "header",
+        "description": "A request that is repeated with the same value is carried out once.",
+        "schema": { "type": "string", "minLength": 1, "maxLength": 255 },
+    });
+
+    let mut by_name = Map::new();
+    for parameter in parameters(&schema_of::<RunOptions>()).into_iter().chain([idempotency_key]) {
+        if let Some(name) = parameter["name"].as_str() {
+            by_name.insert(name.to_owned(), parameter);
+        }
+    }
+    by_name
 }

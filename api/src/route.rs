@@ -123,8 +123,10 @@ impl Route {
         summary: &str,
         read: fn(&mut ReadContext<'_>, Q) -> Result<T, Error>,
     ) -> Self {
-        let read: Read = Arc::new(move |reading, fields| {
-            Ok(ReadOutput::Json(serde_json::to_vec(&read(reading, parse(fields)?)?)?.into()))
+        let read: Read = Arc::new(move |context, fields| {
+            let reply = read(context, parse(fields)?)?;
+            let json = serde_json::to_vec(&reply)?;
+            Ok(ReadOutput::Json(json.into()))
         });
         Self::new::<Q, T>(path, summary, Action::Read { read, order: None, lasts: METADATA_TTL })
     }
@@ -133,12 +135,13 @@ impl Route {
     pub fn list<Q: RequestType, T: Serialize + JsonSchema + 'static>(
         path: &'static str,
         summary: &str,
-        (sorts, searches): (&'static [&'static str], &'static [&'static str]),
+        (sortable, searchable): (&'static [&'static str], &'static [&'static str]),
         list: fn(&mut Cluster, Q) -> Result<Vec<T>, Error>,
     ) -> Self {
-        let order = ListingFields { sortable: sorts, searchable: searches };
-        let read: Read = Arc::new(move |reading, fields| {
-            Rows::new(order, list(reading.cluster, parse(fields)?)?).map(ReadOutput::Listing)
+        let order = ListingFields { sortable, searchable };
+        let read: Read = Arc::new(move |context, fields| {
+            let items = list(context.cluster, parse(fields)?)?;
+            Rows::new(order, items).map(ReadOutput::Listing)
         });
         Self::new::<Q, T>(path, summary, Action::Read { read, order: Some(order), lasts: METADATA_TTL })
     }
@@ -157,8 +160,9 @@ impl Route {
         summary: &str,
         answer: fn(&Service, &CallerIdentity, Q) -> Result<T, Error>,
     ) -> Self {
-        let answer: Instant = Box::new(move |service, who, fields| {
-            Ok(serde_json::to_value(answer(service, who, parse(fields)?)?)?)
+        let answer: Instant = Box::new(move |service, caller, fields| {
+            let reply = answer(service, caller, parse(fields)?)?;
+            Ok(serde_json::to_value(reply)?)
         });
         Self::new::<Q, T>(path, summary, Action::Instant(answer))
     }
@@ -166,7 +170,7 @@ impl Route {
     /// The route of an operation.
     pub fn change(operation: &'static Definition) -> Self {
         let change = Change {
-            operation: operation,
+            operation,
             flow: operation.flow,
             prepare: Box::new(move |fields| prepare(operation, fields)),
         };

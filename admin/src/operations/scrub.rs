@@ -109,12 +109,12 @@ impl Operation for Scrub {
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, pgs: Vec<PgId>) -> ApplyResult<Self> {
         let mut missing = missing_copies(cluster, &pgs)?;
-        let found = scrub(context, cluster, &pgs, self.depth())?;
+        let records = scrub(context, cluster, &pgs, self.depth())?;
         // A copy that has come or gone meanwhile was not compared in full.
         missing.extend(missing_copies(cluster, &pgs)?);
 
-        let objects: u64 = found.values().map(|record| record.objects).sum();
-        let bad: u64 = found.values().map(|record| record.errors).sum();
+        let objects: u64 = records.values().map(|record| record.objects).sum();
+        let bad: u64 = records.values().map(|record| record.errors).sum();
         let mut text = match bad {
             0 if missing.is_empty() => format!("{objects} objects compared: all copies are there and equal"),
             0 if self.deep => {
@@ -127,11 +127,11 @@ impl Operation for Scrub {
         };
 
         if !missing.is_empty() {
-            text += &format!("\n{}", not_compared(&missing));
+            text += &format!("\n{}", describe_missing(&missing));
         }
 
         let mut reply = BTreeMap::new();
-        for (pg, record) in found {
+        for (pg, record) in records {
             let copies_missing = missing.get(&pg).copied().unwrap_or(0);
             reply.insert(pg.to_string(), Scrubbed { pg, record, copies_missing });
         }
@@ -160,8 +160,8 @@ impl Operation for Repair {
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, pgs: Vec<PgId>) -> ApplyResult<Self> {
         let mut bad = 0;
         for round in 0..REPAIR_ROUNDS {
-            let found = scrub(context, cluster, &pgs, ScrubDepth::Deep)?;
-            let errors: u64 = found.values().map(|record| record.errors).sum();
+            let records = scrub(context, cluster, &pgs, ScrubDepth::Deep)?;
+            let errors: u64 = records.values().map(|record| record.errors).sum();
             if errors > 0 {
                 bad = bad.max(errors);
                 continue;
@@ -169,7 +169,7 @@ impl Operation for Repair {
 
             let missing = missing_copies(cluster, &pgs)?;
             let text = if !missing.is_empty() {
-                format!("{bad} objects were repaired; {}", not_compared(&missing))
+                format!("{bad} objects were repaired; {}", describe_missing(&missing))
             } else if round == 0 {
                 "nothing to repair: all copies are there and equal".to_owned()
             } else {
@@ -184,6 +184,23 @@ impl Operation for Repair {
     }
 }
 
+/// Refuses a placement group that stays without a primary, as nobody would scrub it.
+fn wait_for_primaries(cluster: &mut Cluster, pgs: &[PgId]) -> Result<(), Error> {
+    cluster.wait_until(HAND_OVER_LIMIT, |cluster, is_late| {
+        let records = cluster.by_pg::<PgRecord>(key::PGS, key::parse_pg)?;
+        let leaderless = pgs.iter().find(|pg| records.get(pg).is_some_and(|record| record.primary.is_none()));
+
+        match leaderless {
+            None => Ok(Some(())),
+            Some(pg) if is_late => {
+                let what = format!("compare the copies of placement group {pg}");
+                Err(Error::refused(what, "it has no primary now; see `drystone status`"))
+            }
+            Some(_) => Ok(None),
+        }
+    })
+}
+
 /// Asks for scrubs and waits until all have been made.
 fn scrub(
     context: &dyn Context,
@@ -191,47 +208,47 @@ fn scrub(
     pgs: &[PgId],
     depth: ScrubDepth,
 ) -> Result<BTreeMap<PgId, ScrubRecord>, Error> {
-    let leaderless = cluster.wait_until(HAND_OVER_LIMIT, |cluster, is_late| {
-        let records = cluster.by_pg::<PgRecord>(key::PGS, key::parse_pg)?;
-        let first = pgs.iter().find(|pg| records.get(pg).is_some_and(|record| record.primary.is_none()));
-        Ok((is_late || first.is_none()).then_some(first))
-    })?;
-    if let Some(pg) = leaderless {
-        let what = format!("compare the copies of placement group {pg}");
-        return Err(Error::refused(what, "it has no primary now; see `drystone status`"));
-    }
+    wait_for_primaries(cluster, pgs)?;
 
     for pg in pgs {
         cluster.apply("the placement group", &reads_want_scrub(*pg), |keys| want_scrub(keys, *pg, depth))?;
     }
 
     let bar = context.pg_bar("comparing copies", pgs.len() as u64);
-    let mut known = BTreeMap::new();
+    let mut records = BTreeMap::new();
     cluster.watch(key::SCRUBS, |_, changes| {
         for change in changes {
             if let Change::Put(item) = change
                 && let Some(pg) = key::parse_scrub(&item.key)
             {
-                known.insert(pg, decode::<ScrubRecord>(item)?);
+                records.insert(pg, decode::<ScrubRecord>(item)?);
             }
         }
 
-        let waiting = |pg: &&PgId| known.get(pg).is_none_or(|record| record.wanted.is_some());
-        let left = pgs.iter().filter(waiting).count();
-        bar.report(ProgressEvent::Position((pgs.len() - left) as u64));
-        Ok(left > 0)
+        let is_pending = |pg: &&PgId| records.get(pg).is_none_or(|record| record.wanted.is_some());
+        let pending = pgs.iter().filter(is_pending).count();
+        bar.report(ProgressEvent::Position((pgs.len() - pending) as u64));
+        Ok(pending > 0)
     })?;
 
     bar.report(ProgressEvent::End);
-    known.retain(|pg, _| pgs.contains(pg));
-    Ok(known)
+    records.retain(|pg, _| pgs.contains(pg));
+    Ok(records)
 }
 
 /// Those of these placement groups that lack complete copies, and how many.
 fn missing_copies(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, Error> {
-    let current = ClusterState::read(cluster)?;
-    let lacks = |pg: &PgId| Some((*pg, current.missing_copies(*pg, &current.view.pgs().get(pg)?.record)));
-    Ok(pgs.iter().filter_map(lacks).filter(|(_, copies)| *copies > 0).collect())
+    let state = ClusterState::read(cluster)?;
+
+    let mut missing = BTreeMap::new();
+    for pg in pgs {
+        let Some(entry) = state.view.pgs().get(pg) else { continue };
+        let copies = state.missing_copies(*pg, &entry.record);
+        if copies > 0 {
+            missing.insert(*pg, copies);
+        }
+    }
+    Ok(missing)
 }
 
 /// Whether all of these placement groups are of erasure-coded pools.
@@ -254,7 +271,7 @@ fn in_terms_of_pool(cluster: &mut Cluster, pgs: &[PgId], text: String) -> Result
 }
 
 /// What a scrub could not look at.
-fn not_compared(missing: &BTreeMap<PgId, usize>) -> String {
+fn describe_missing(missing: &BTreeMap<PgId, usize>) -> String {
     let copies = missing.values().sum::<usize>();
     let pgs = some_of(&missing.keys().collect::<Vec<_>>());
     format!(

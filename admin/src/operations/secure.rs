@@ -30,8 +30,8 @@ pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<ChangeSecret>("cluster/new-secret").command("cluster secure --new-secret"),
 ];
 
-/// A shorter wait is usual, and not told.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+/// A shorter wait is usual, and is not reported.
+const REPORT_AFTER: Duration = Duration::from_secs(1);
 
 /// Who is let in after the request.
 #[derive(Serialize, JsonSchema)]
@@ -52,8 +52,11 @@ fn wait_limit(seconds: Option<u32>) -> Duration {
     Duration::from_secs(seconds.unwrap_or(DEFAULT_SECS).into())
 }
 
-fn read(cluster: &mut Cluster) -> Result<(Keys, AccessStatus), Error> {
-    let keys = cluster.keys(&[reads_access(), vec![key::NODES.to_owned(), key::LIVE.to_owned()]].concat())?;
+fn read_access(cluster: &mut Cluster) -> Result<(Keys, AccessStatus), Error> {
+    let mut prefixes = reads_access();
+    prefixes.extend([key::NODES.to_owned(), key::LIVE.to_owned()]);
+
+    let keys = cluster.keys(&prefixes)?;
     let status = AccessStatus::of(&keys, &keys.view()?);
     Ok((keys, status))
 }
@@ -68,20 +71,22 @@ fn await_change(
     context: &dyn Context,
     limit: Duration,
 ) -> Result<AccessStatus, Error> {
-    let quiet = Deadline::after(TELL_AFTER);
-    let mut told = None;
-    let mut grace = None;
+    let quiet_period = Deadline::after(REPORT_AFTER);
+    let mut last_reported = None;
+    let mut reload_deadline = None;
+
     cluster.wait_until(limit, |cluster, is_late| {
-        let status = match read(cluster) {
+        let status = match read_access(cluster) {
             // This command may call with the very secret that is being replaced.
             Err(error) if denial_of(&error).is_some() => {
-                let is_over = grace.get_or_insert(Deadline::after(KEY_RELOAD_TIMEOUT)).passed();
+                let is_over = reload_deadline.get_or_insert(Deadline::after(KEY_RELOAD_TIMEOUT)).passed();
                 return if is_over { Err(error) } else { Ok(None) };
             }
-            read => read?.1,
+            Err(error) => return Err(error),
+            Ok((_, status)) => status,
         };
 
-        grace = None;
+        reload_deadline = None;
         let Some(awaited) = status.secret_change.as_ref().map(SecretChangeStatus::waits_for) else {
             return Ok(Some(status));
         };
@@ -92,31 +97,61 @@ fn await_change(
             ));
         }
 
-        if quiet.passed() && told.as_ref() != Some(&awaited) {
+        if quiet_period.passed() && last_reported.as_ref() != Some(&awaited) {
             context.note(&format!("waiting for {awaited}"));
-            told = Some(awaited);
+            last_reported = Some(awaited);
         }
         Ok(None)
     })
 }
 
+struct KeylessClients {
+    clients: Vec<Connected>,
+    /// Says why the list may be incomplete.
+    incomplete_note: Option<String>,
+}
+
 /// The clients without a key, after those on nodes have had a moment to find the secret.
-fn keyless(cluster: &mut Cluster) -> Result<(Vec<Connected>, Option<String>), Error> {
+fn find_keyless(cluster: &mut Cluster) -> Result<KeylessClients, Error> {
     cluster.wait_until(KEY_RELOAD_TIMEOUT, |cluster, is_late| {
-        let callers = ConnectedClients::query(cluster)?;
-        let found = callers.other_processes(|client| client.secret.is_none());
-        let gap = callers.incomplete_note();
-        Ok((is_late || found.is_empty() && gap.is_none()).then_some((found, gap)))
+        let connected = ConnectedClients::query(cluster)?;
+        let clients = connected.other_processes(|client| client.secret.is_none());
+        let incomplete_note = connected.incomplete_note();
+
+        let all_have_keys = clients.is_empty() && incomplete_note.is_none();
+        if !all_have_keys && !is_late {
+            return Ok(None);
+        }
+        Ok(Some(KeylessClients { clients, incomplete_note }))
     })
 }
 
+fn describe_keyless(clients: &[Connected]) -> String {
+    if clients.is_empty() {
+        return "No client without a key is connected now.".to_owned();
+    }
+
+    let lines: Vec<_> = clients.iter().map(describe_connected).collect();
+    format!("Connected without a key:\n  {}", lines.join("\n  "))
+}
+
+/// Asks for an open cluster's first secret. Returns false if somebody else was faster.
+fn request_first_secret(cluster: &mut Cluster) -> Result<bool, Error> {
+    match cluster.apply("who is let in", &reads_access(), access::secure) {
+        Ok(()) => Ok(true),
+        Err(Error::Plan(meta::txn::AdminError::Exists { .. })) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 /// A warning if services run, and none on a node's host. Only there can one read the secret, which it needs to lead.
-fn leaders_left(cluster: &mut Cluster) -> Result<Option<Effect>, Error> {
+fn no_leader_warning(cluster: &mut Cluster) -> Result<Option<Effect>, Error> {
     let nodes = cluster.list::<placement::Node>(key::NODES)?;
     let services = crate::files::Services::read(cluster)?.services;
     let hosts = Vec::from_iter(services.iter().map(|service| &service.host));
-    let is_warned = !hosts.is_empty() && !nodes.iter().any(|node| hosts.contains(&&node.host));
-    if !is_warned {
+
+    let runs_on_node = nodes.iter().any(|node| hosts.contains(&&node.host));
+    if hosts.is_empty() || runs_on_node {
         return Ok(None);
     }
 
@@ -143,7 +178,7 @@ impl Operation for Secure {
     type Reply = Secured;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
-        let (_, status) = read(cluster)?;
+        let (_, status) = read_access(cluster)?;
         if status.clients != ClientAdmission::Open {
             let what = "the cluster has a secret already";
             if context.is_dry_run() {
@@ -163,8 +198,9 @@ impl Operation for Secure {
             "no node can go back to a version without keys",
         ];
 
-        let effects = effects.map(Effect::from).into_iter().chain(leaders_left(cluster)?);
-        Ok(Planned::Confirm(true, Plan::with("give the cluster a secret".into(), effects)))
+        let mut plan = Plan::with("give the cluster a secret".into(), effects);
+        plan.extend(no_leader_warning(cluster)?);
+        Ok(Planned::Confirm(true, plan))
     }
 
     fn check(&self, cluster: &mut Cluster, is_open: &bool) -> Result<(), Error> {
@@ -185,35 +221,22 @@ impl Operation for Secure {
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, is_open: bool) -> ApplyResult<Self> {
-        let changed = is_open
-            && match cluster.apply("who is let in", &reads_access(), access::secure) {
-                // Somebody else was faster.
-                Err(Error::Plan(meta::txn::AdminError::Exists { .. })) => false,
-                Err(error) => return Err(error),
-                Ok(()) => true,
-            };
+        let changed = is_open && request_first_secret(cluster)?;
         let status = await_change(cluster, context, wait_limit(self.wait))?;
         if status.clients == ClientAdmission::Keys {
             return Ok(outcome(status, changed, "the cluster is closed: only clients with a key are let in"));
         }
 
-        let (found, gap) = keyless(cluster)?;
-        let list = match found.as_slice() {
-            [] => "No client without a key is connected now.".to_owned(),
-            all => format!(
-                "Connected without a key:\n  {}",
-                Vec::from_iter(all.iter().map(describe_connected)).join("\n  ")
-            ),
-        };
-
+        let KeylessClients { clients, incomplete_note } = find_keyless(cluster)?;
+        let list = describe_keyless(&clients);
         let text = format!(
             "The cluster has a secret, and lets clients with and without a key in.\n{list}\nNext, as root on a node:\n\
              1. for each client, also those that run only now and then: `drystone key create NAME --output FILE`\n\
              2. put that file on the client's host as /etc/drystone/client.key\n\
              3. `drystone cluster secure` lists who is left; then `drystone cluster secure --finish`"
         );
-        let reply = Secured { access: status, changed, keyless: Some(found) };
-        Ok(Outcome { reply, text, notes: Vec::from_iter(gap) })
+        let reply = Secured { access: status, changed, keyless: Some(clients) };
+        Ok(Outcome { reply, text, notes: Vec::from_iter(incomplete_note) })
     }
 }
 
@@ -228,7 +251,7 @@ pub struct PolicyChange {
 impl PolicyChange {
     fn plan(self, cluster: &mut Cluster) -> Result<Planned<Self, Secured>, Error> {
         check_administrator(cluster)?;
-        let (keys, status) = read(cluster)?;
+        let (keys, status) = read_access(cluster)?;
 
         let before = access::policy(&keys)?;
         let mut after = before;
@@ -242,16 +265,16 @@ impl PolicyChange {
     fn apply(self, cluster: &mut Cluster) -> Result<Outcome<Secured>, Error> {
         cluster.apply("who is let in", &reads_policy(), |keys| access::change_policy(keys, self.store))?;
 
-        let (_, status) = read(cluster)?;
+        let (_, status) = read_access(cluster)?;
         Ok(outcome(status, true, self.result))
     }
 }
 
 /// Says who would be locked out of a closed cluster.
-fn obstacle(cluster: &mut Cluster) -> Result<Option<String>, Error> {
-    let (clients, gap) = keyless(cluster)?;
+fn describe_lockout(cluster: &mut Cluster) -> Result<Option<String>, Error> {
+    let KeylessClients { clients, incomplete_note } = find_keyless(cluster)?;
     if clients.is_empty() {
-        return Ok(gap);
+        return Ok(incomplete_note);
     }
     Ok(Some(format!("these clients have no key: {}", summarize_clients(&clients))))
 }
@@ -281,7 +304,7 @@ impl Operation for Close {
         let Planned::Confirm(_, plan) = &mut planned else { return Ok(planned) };
 
         if self.force {
-            plan.extend(obstacle(cluster)?.map(warning));
+            plan.extend(describe_lockout(cluster)?.map(warning));
         } else if unfinished_change(&cluster.keys(&reads_access())?)?.is_some_and(|change| change.again) {
             return Err(AccessRefusal::Unfinished.into());
         }
@@ -290,7 +313,7 @@ impl Operation for Close {
 
     fn check(&self, cluster: &mut Cluster, _: &PolicyChange) -> Result<(), Error> {
         if !self.force
-            && let Some(why) = obstacle(cluster)?
+            && let Some(why) = describe_lockout(cluster)?
         {
             return Err(AccessRefusal::InUse(why).into());
         }
@@ -388,36 +411,43 @@ impl Operation for ChangeSecret {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         check_administrator(cluster)?;
-        let keys = read(cluster)?.0;
+        let (keys, _) = read_access(cluster)?;
+        // An open cluster has no policy, and is refused here.
         access::policy(&keys)?;
+
         let running = unfinished_change(&keys)?;
         let view = keys.view()?;
         let (up, down): (Vec<NodeId>, _) =
             view.nodes().keys().partition(|node| view.live().contains_key(node));
-        let leaves_out = running.is_some_and(|change| change.without_missing);
-        let (what, effect) = match running {
-            Some(_) => ("finish the change of the secret that is in progress", "no further secret is drawn"),
-            None => (
-                "change the cluster's secret",
-                "clients' keys and tokens hold; copies of a node's secret do not",
+        let already_skips_missing = running.is_some_and(|change| change.without_missing);
+
+        let mut plan = match running {
+            Some(_) => Plan::with(
+                "finish the change of the secret that is in progress".into(),
+                ["no further secret is drawn"],
+            ),
+            None => Plan::with(
+                "change the cluster's secret".into(),
+                ["clients' keys and tokens hold; copies of a node's secret do not"],
             ),
         };
+        plan.effects.push(format!("node(s) {} get it now", some_of(&up)));
 
-        let mut effects = vec![Effect::from(effect), format!("node(s) {} get it now", some_of(&up)).into()];
         if !down.is_empty() {
-            effects.push(if self.without_missing || leaves_out {
-                warning(describe_left_out(&down))
+            if self.without_missing || already_skips_missing {
+                plan.warn(describe_left_out(&down));
             } else {
-                warning(format!("the old secret holds until node(s) {} are up again", some_of(&down)))
-            });
+                plan.warn(format!("the old secret holds until node(s) {} are up again", some_of(&down)));
+            }
         }
 
-        let writes = running.is_none() || (self.without_missing && !leaves_out);
-        Ok(Planned::Confirm(writes, Plan::with(what.into(), effects)))
+        // A change in progress is only rewritten to make it stop waiting for nodes that are down.
+        let needs_write = running.is_none() || (self.without_missing && !already_skips_missing);
+        Ok(Planned::Confirm(needs_write, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, writes: bool) -> ApplyResult<Self> {
-        if writes {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, needs_write: bool) -> ApplyResult<Self> {
+        if needs_write {
             cluster.apply("the secret", &reads_access(), |keys| {
                 access::ask_for_secret(keys, self.without_missing)
             })?;
@@ -425,6 +455,6 @@ impl Operation for ChangeSecret {
 
         let status = await_change(cluster, context, wait_limit(self.wait))?;
         let notes = Vec::from_iter(status.left_out_note());
-        Ok(Outcome { notes, ..outcome(status, writes, "the cluster has a new secret") })
+        Ok(Outcome { notes, ..outcome(status, needs_write, "the cluster has a new secret") })
     }
 }

@@ -124,7 +124,8 @@ impl SendImage {
         Ok(Route::To(fields::given(&self.to, "to")?.clone(), key_path.map(PathBuf::from)))
     }
 
-    fn keep(&self) -> Result<RetentionPolicy, Error> {
+    /// Without `every`, `keep` counts the newest snapshots of any period.
+    fn retention_policy(&self) -> Result<RetentionPolicy, Error> {
         let last = if self.retention.every.is_none() { self.retention.keep.unwrap_or(0) } else { 0 };
         Ok(RetentionPolicy { last, periods: self.retention.periods()? })
     }
@@ -147,7 +148,7 @@ impl Operation for SendImage {
             route: self.route(key_file.as_ref())?,
             name: None,
             pool: self.pool.clone(),
-            keep: self.keep()?,
+            keep: self.retention_policy()?,
             timeout: Duration::from_secs(self.timeout.unwrap_or(DEFAULT_TIMEOUT).0),
             verify: self.verify,
             dry_run: context.is_dry_run(),
@@ -185,11 +186,9 @@ fn run_job(
 ) -> Result<Outcome<SendReport>, Error> {
     let stop = context.stop()?;
     let bar = context.bar("sending", Some(0));
-    let report = replicate(
-        cluster,
-        job,
-        TransferOptions { depth: job.depth.into(), ..TransferOptions::new(&bar, &stop) },
-    );
+    let options = TransferOptions { depth: job.depth.into(), ..TransferOptions::new(&bar, &stop) };
+
+    let report = replicate(cluster, job, options);
     bar.report(ProgressEvent::End);
 
     let report = report?;
@@ -227,18 +226,19 @@ impl Operation for ForgetSends {
 }
 
 fn describe_report(report: &SendReport) -> String {
-    let (send, at_most, remove) =
-        if report.dry_run { ("would send", "at most ", "would remove") } else { ("sent", "", "removed") };
+    let send = if report.dry_run { "would send" } else { "sent" };
+    let at_most = if report.dry_run { "at most " } else { "" };
+    let remove = if report.dry_run { "would remove" } else { "removed" };
     let mut lines = Vec::new();
 
     for Transfer { snapshot, base, resumed_bytes, data_bytes } in &report.transfers {
         let rest = if *resumed_bytes > 0 { "the rest of " } else { "" };
-        let since = base.as_ref().map_or("in full".to_owned(), |base| format!("since {base}"));
-        lines.push(format!(
-            "{send} {rest}{}@{snapshot} {since}: {at_most}{}",
-            report.image,
-            ByteSize(*data_bytes)
-        ));
+        let since = match base {
+            Some(base) => format!("since {base}"),
+            None => "in full".to_owned(),
+        };
+        let size = ByteSize(*data_bytes);
+        lines.push(format!("{send} {rest}{}@{snapshot} {since}: {at_most}{size}", report.image));
     }
 
     if lines.is_empty() {

@@ -59,24 +59,36 @@ pub fn values(settings: &Settings) -> [(&'static str, Value); 9] {
 
 /// A setting's value in a new cluster.
 fn default_of(name: &str) -> Result<Value, Error> {
-    let found = values(&Settings::default()).into_iter().find(|(known, _)| *known == name);
-    found.map(|(_, value)| value).ok_or_else(|| Error::not_found("setting", name))
+    for (known, value) in values(&Settings::default()) {
+        if known == name {
+            return Ok(value);
+        }
+    }
+    Err(Error::not_found("setting", name))
 }
 
 fn parse_percent(text: &str) -> Result<u8, String> {
-    let bad = || format!("'{text}' is no threshold: write 85% or 0.85");
-    let value = match text.strip_suffix('%') {
-        Some(percent) => percent.trim().parse::<u8>().map_err(|_| bad())?,
-        None => {
-            let part: f64 = text.parse().map_err(|_| bad())?;
-            let percent = (part * 100.0).round();
-            if !(0.0..=1.0).contains(&part) || (percent / 100.0 - part).abs() > 1e-9 {
-                return Err(bad());
-            }
-            percent as u8
-        }
+    let percent = match text.strip_suffix('%') {
+        Some(number) => number.trim().parse().ok(),
+        None => fraction_as_percent(text),
     };
-    if value <= 100 { Ok(value) } else { Err(bad()) }
+
+    match percent {
+        Some(percent @ 0..=100) => Ok(percent),
+        _ => Err(format!("'{text}' is no threshold: write 85% or 0.85")),
+    }
+}
+
+/// Reads a number from 0 to 1 that is a whole percentage.
+fn fraction_as_percent(text: &str) -> Option<u8> {
+    const ROUNDING_TOLERANCE: f64 = 1e-9;
+
+    let fraction: f64 = text.parse().ok()?;
+    let percent = (fraction * 100.0).round();
+    if !(0.0..=1.0).contains(&fraction) || (percent / 100.0 - fraction).abs() > ROUNDING_TOLERANCE {
+        return None;
+    }
+    Some(percent as u8)
 }
 
 /// The command line's parser for the names in [`values`].
@@ -223,10 +235,9 @@ mod tests {
 
     #[test]
     fn thresholds_are_percentages_or_parts_of_one() {
-        assert_eq!(
-            (parse_percent("85%"), parse_percent("0.85"), parse_percent("1"), parse_percent("0.07")),
-            (Ok(85), Ok(85), Ok(100), Ok(7))
-        );
+        for (text, percent) in [("85%", 85), ("0.85", 85), ("1", 100), ("0.07", 7)] {
+            assert_eq!(parse_percent(text), Ok(percent));
+        }
 
         for bad in ["85", "101%", "-1%", "1.01", "0.855", "NaN", "inf", "", "%", "8 5%"] {
             assert!(parse_percent(bad).is_err(), "{bad:?} is taken");
@@ -235,8 +246,8 @@ mod tests {
 
     #[test]
     fn every_setting_has_its_own_place() {
-        let usual = values(&Settings::default());
-        for (name, value) in usual {
+        let defaults = values(&Settings::default());
+        for (name, value) in defaults {
             let value = match value {
                 Value::Flag(on) => Value::Flag(!on),
                 Value::Percent(percent) => Value::Percent(percent + 1),
@@ -245,7 +256,7 @@ mod tests {
 
             let mut settings = Settings::default();
             Assignment { name: name.into(), value }.store(&mut settings);
-            let changed = values(&settings).into_iter().filter(|one| !usual.contains(one));
+            let changed = values(&settings).into_iter().filter(|setting| !defaults.contains(setting));
             assert_eq!(changed.collect::<Vec<_>>(), [(name, value)]);
         }
     }

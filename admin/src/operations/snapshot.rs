@@ -156,18 +156,18 @@ pub struct SnapshotRemoval {
 impl SnapshotRemoval {
     fn plan(self, cluster: &mut Cluster) -> Result<Planned<Self, Removal>, Error> {
         for snapshot in &self.snapshots {
-            cluster
-                .check_right(Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer })?;
+            let edit = Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer };
+            cluster.check_right(edit)?;
         }
 
-        let family = CloneGraph::read(cluster)?;
+        let graph = CloneGraph::read(cluster)?;
         // An import that is in progress needs them to continue, or to be undone.
-        let mut images = self.snapshots.iter().filter_map(|snapshot| family.images.get(&snapshot.image));
+        let mut images = self.snapshots.iter().filter_map(|snapshot| graph.images.get(&snapshot.image));
         if let Some(image) = images.find(|image| image.state() == placement::ImageState::Importing) {
             return Err(AdminError::Importing { name: image.name.clone() }.into());
         }
         if let Some(protected) = self.snapshots.iter().find(|snapshot| snapshot.protected) {
-            return Err(Error::Plan(LayerError::Protected(family.snapshot_details(protected).spec()).into()));
+            return Err(Error::Plan(LayerError::Protected(graph.snapshot_details(protected).spec()).into()));
         }
 
         let mut plan = Plan::new(
@@ -178,8 +178,9 @@ impl SnapshotRemoval {
             users::check_no_readers(cluster, &self.snapshots, &plan.what)?;
         }
 
-        plan.effects
-            .extend(family.retained_by_clones(&self.snapshots).iter().map(SnapshotDetails::retention_note));
+        for retained in graph.retained_by_clones(&self.snapshots) {
+            plan.effects.push(retained.retention_note());
+        }
         Ok(Planned::Confirm(self, plan))
     }
 
@@ -191,10 +192,9 @@ impl SnapshotRemoval {
                 result => result?,
             }
         }
-        removed(
-            format!("{} removed", self.what),
-            CloneGraph::read(cluster)?.retained_by_clones(&self.snapshots),
-        )
+
+        let hidden = CloneGraph::read(cluster)?.retained_by_clones(&self.snapshots);
+        removed(format!("{} removed", self.what), hidden)
     }
 }
 
@@ -250,10 +250,11 @@ impl Operation for Rename {
         let edit = self.edit(cluster, &image, &snapshot)?;
         let renamed = cluster.edit(edit)?;
 
-        let shown = CloneGraph::read(cluster)?.snapshot_details(&renamed);
-        let kept = if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
-        let text = format!("snapshot {} is now {}{kept}", self.snapshot, shown.spec());
-        Ok(Outcome::new(shown, text))
+        let details = CloneGraph::read(cluster)?.snapshot_details(&renamed);
+        let schedule_note =
+            if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
+        let text = format!("snapshot {} is now {}{schedule_note}", self.snapshot, details.spec());
+        Ok(Outcome::new(details, text))
     }
 }
 
@@ -352,10 +353,11 @@ impl Operation for RollBack {
             date(snapshot.created_ms)
         );
         let mut plan = Plan::new(format!("roll {} back to {spec}", display_name(&image.name)), effect);
-        let now = ByteSize(image.disk_bytes());
-        let then = ByteSize(snapshot.disk_bytes);
-        if now != then {
-            plan.effects.push(format!("its size changes from {now} to {then}"));
+
+        let current_size = ByteSize(image.disk_bytes());
+        let snapshot_size = ByteSize(snapshot.disk_bytes);
+        if current_size != snapshot_size {
+            plan.effects.push(format!("its size changes from {current_size} to {snapshot_size}"));
         }
 
         if placement::files::Kind::of(&image.name) == Some(placement::files::Kind::Store) {
@@ -373,12 +375,9 @@ impl Operation for RollBack {
             return Ok(());
         }
 
-        match users::check_unused(
-            cluster,
-            image,
-            &format!("roll {} back to {}", display_name(&image.name), self.snapshot),
-        ) {
-            Err(Error::InUse { why, .. }) if only_a_silent_holder(cluster, image.id, &why)? => Ok(()),
+        let what = format!("roll {} back to {}", display_name(&image.name), self.snapshot);
+        match users::check_unused(cluster, image, &what) {
+            Err(Error::InUse { why, .. }) if has_only_expired_holder(cluster, image.id, &why)? => Ok(()),
             checked => checked,
         }
     }
@@ -388,19 +387,22 @@ impl Operation for RollBack {
         let layer = snapshot.lineage.layer;
         cluster.edit::<()>(Edit::RollBack { image: id, layer, force: self.force })?;
         cluster.settle(cluster.committed())?;
+
         image_outcome(cluster, id, format!("{} rolled back to {}", display_name(&name), self.snapshot))
     }
 }
 
 /// Whether the only user is a holder that has stopped renewing its lease. Any host could take the image from it, too.
-fn only_a_silent_holder(cluster: &mut Cluster, id: ImageId, why: &InUse) -> Result<bool, Error> {
-    let Some((hold, _)) = cluster.get::<Hold>(&key::hold(id))?.filter(|(hold, _)| !hold.free) else {
-        return Ok(false);
-    };
+fn has_only_expired_holder(cluster: &mut Cluster, id: ImageId, why: &InUse) -> Result<bool, Error> {
+    let Some((hold, _)) = cluster.get::<Hold>(&key::hold(id))? else { return Ok(false) };
 
-    Ok(why.silent.is_empty()
-        && why.users.iter().all(|user| user.program.as_ref() == Some(&hold.program))
-        && cluster.range(&key::holder_alive(id))?.is_empty())
+    let has_other_users = why.users.iter().any(|user| user.program.as_ref() != Some(&hold.program));
+    if hold.free || has_other_users || !why.silent.is_empty() {
+        return Ok(false);
+    }
+
+    let leases = cluster.range(&key::holder_alive(id))?;
+    Ok(leases.is_empty())
 }
 
 /// Has the cluster take and remove snapshots regularly. Periods that are not named stay as they are, and 0 ends one.
@@ -471,8 +473,8 @@ impl Operation for Schedule {
 
         let image = cluster.image(&self.image)?;
         let edit = Edit::Schedule { image: image.id, periods, at_s: self.at.map(|at| at.0), off: self.off };
-        let only_shows = sets_nothing && !self.off;
-        let options = if only_shows { cluster.options(image.id)? } else { cluster.dry_run(edit.clone())? };
+        let is_query = sets_nothing && !self.off;
+        let options = if is_query { cluster.options(image.id)? } else { cluster.dry_run(edit.clone())? };
         if self.at.is_some() && options.schedule.is_empty() {
             let why = "it has no schedule: add a period, like --daily 7";
             return Err(Error::refused(format!("set a time of day for image {}", image.name), why));
@@ -481,7 +483,7 @@ impl Operation for Schedule {
         let schedule = ScheduleRule::all(&options);
         let what = format!("change the schedule of {}", display_name(&self.image));
         let plan = Plan::new(what, format!("from now on: {}", ScheduleRule::describe_all(&schedule)));
-        if only_shows {
+        if is_query {
             return Ok(Planned::Finished(schedule_outcome(&image, schedule), plan));
         }
         Ok(Planned::Proceed((image, edit), plan))

@@ -4,7 +4,7 @@ use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, Re
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, ProgressEvent};
-use crate::plan::{Plan, warning};
+use crate::plan::Plan;
 use crate::state::{ClusterState, describe_forecast};
 use crate::units::{ByteSize, Seconds};
 use clap::Args;
@@ -55,49 +55,60 @@ pub struct Grown {
 }
 
 /// A core counts the objects of all its slices, one slice after the other.
-fn objects_on_cores(current: &ClusterState) -> BTreeMap<(NodeId, u16), u64> {
+fn objects_on_cores(state: &ClusterState) -> BTreeMap<(NodeId, u16), u64> {
     let mut sums = BTreeMap::new();
-    for node in current.view.nodes().values() {
+    for node in state.view.nodes().values() {
         for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
-            *sums.entry((node.id, slice.core)).or_default() +=
-                current.reports.slice(node.id, slice.id).map_or(0, |stat| stat.objects);
+            let objects = state.reports.slice(node.id, slice.id).map_or(0, |stat| stat.objects);
+            *sums.entry((node.id, slice.core)).or_default() += objects;
         }
     }
     sums
 }
 
-fn pause_seconds(asked: placement::split::Split, objects: u64) -> u64 {
-    1 + u64::from(asked.from + asked.to) / PGS_PER_SECOND + objects / OBJECTS_PER_SECOND
+fn count_active_pgs(state: &ClusterState, pool: &Pool) -> u64 {
+    let active = state
+        .pg_records()
+        .filter(|(pg, record)| pg.pool == pool.id && state.pg_is(*pg, record, PgWord::Active));
+    active.count() as u64
+}
+
+fn pause_seconds(change: placement::split::Split, objects: u64) -> u64 {
+    1 + u64::from(change.from + change.to) / PGS_PER_SECOND + objects / OBJECTS_PER_SECOND
 }
 
 fn forecast(
-    current: &ClusterState,
+    state: &ClusterState,
     pool: &Pool,
-    asked: placement::split::Split,
+    change: placement::split::Split,
     request: &MetaRequest,
 ) -> Result<Plan, Error> {
-    let after = ClusterState::from_keys(
-        split::keys_after_split(&current.keys, pool, asked)?,
-        current.roster.clone(),
-    )?;
-    let what = format!("split the {} placement groups of pool {} into {}", asked.from, pool.name, asked.to);
-    let nothing = MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
-    let (mut plan, _) = Plan::of(what, &after, &nothing)?;
-    let seconds = pause_seconds(asked, objects_on_cores(current).into_values().max().unwrap_or(0));
-    plan.effects
-        .insert(0, format!("clients of the pool pause for about {}, and get no error", Seconds(seconds)));
-    if let Some((now, then)) =
-        split::capacity(&current.keys, pool.id)?.zip(split::capacity(&after.keys, pool.id)?)
-    {
-        let now = ByteSize(now);
-        let then = ByteSize(then);
+    let split_keys = split::keys_after_split(&state.keys, pool, change)?;
+    let after = ClusterState::from_keys(split_keys, state.roster.clone())?;
+
+    let what = format!("split the {} placement groups of pool {} into {}", change.from, pool.name, change.to);
+    let empty_txn = MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
+    let (mut plan, _) = Plan::of(what, &after, &empty_txn)?;
+
+    let busiest_core_objects = objects_on_cores(state).into_values().max().unwrap_or(0);
+    let pause = Seconds(pause_seconds(change, busiest_core_objects));
+    plan.effects.insert(0, format!("clients of the pool pause for about {pause}, and get no error"));
+
+    let old_capacity = split::capacity(&state.keys, pool.id)?.map(ByteSize);
+    let new_capacity = split::capacity(&after.keys, pool.id)?.map(ByteSize);
+    if let (Some(old), Some(new)) = (old_capacity, new_capacity) {
         plan.effects.push(format!(
-            "when the copies have moved, its capacity is about {then}; without the split {now}"
+            "when the copies have moved, its capacity is about {new}; without the split {old}"
         ));
     }
 
-    let wait = split::wait_of(&current.keys.after(request).view()?, pool).filter(|wait| !wait.is_brief());
-    plan.extend(wait.map(|wait| warning(format!("the split first waits for {wait}"))));
+    let requested_view = state.keys.after(request).view()?;
+    if let Some(wait) = split::wait_of(&requested_view, pool)
+        && !wait.is_brief()
+    {
+        plan.warn(format!("the split first waits for {wait}"));
+    }
+
     plan.effects.push("the number of placement groups cannot be lowered again".to_owned());
     Ok(plan)
 }
@@ -108,19 +119,20 @@ impl Operation for Split {
     type Reply = Grown;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let current = ClusterState::read(cluster)?;
-        let ((pool, asked), request) = split::ask(&current.keys, &self.pool, self.pgs)?;
-        Ok(match asked {
-            SplitOutcome::Begins(asked) => {
-                crate::pg_capacity::check_metadata(cluster, &pool, asked.from, asked.to)?;
-                Planned::Confirm((), forecast(&current, &pool, asked, &request)?)
+        let state = ClusterState::read(cluster)?;
+        let ((pool, change), request) = split::ask(&state.keys, &self.pool, self.pgs)?;
+
+        Ok(match change {
+            SplitOutcome::Begins(change) => {
+                crate::pg_capacity::check_metadata(cluster, &pool, change.from, change.to)?;
+                Planned::Confirm((), forecast(&state, &pool, change, &request)?)
             }
-            SplitOutcome::Cancels(asked) => {
+            SplitOutcome::Cancels(change) => {
                 let what =
-                    format!("call off the split of pool {} into {} placement groups", pool.name, asked.to);
+                    format!("call off the split of pool {} into {} placement groups", pool.name, change.to);
                 Planned::Confirm(
                     (),
-                    Plan::new(what, format!("it keeps its {}, and nothing moves", asked.from)),
+                    Plan::new(what, format!("it keeps its {}, and nothing moves", change.from)),
                 )
             }
             SplitOutcome::Continues => {
@@ -135,12 +147,13 @@ impl Operation for Split {
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, (): ()) -> ApplyResult<Self> {
-        let (pool, asked) =
+        let (pool, change) =
             cluster.change("the pool", &reads_map(), |keys| split::ask(keys, &self.pool, self.pgs))?;
+
         let name = pool.name.clone();
         let pgs = self.pgs;
-        let changed = matches!(asked, SplitOutcome::Begins(_) | SplitOutcome::Cancels(_));
-        if matches!(asked, SplitOutcome::Cancels(_) | SplitOutcome::Nothing) {
+        let changed = matches!(change, SplitOutcome::Begins(_) | SplitOutcome::Cancels(_));
+        if matches!(change, SplitOutcome::Cancels(_) | SplitOutcome::Nothing) {
             let text = format!("pool {name} keeps its {pgs} placement groups");
             return Ok(Outcome::new(Grown { pool, splitting_to: None, changed }, text));
         }
@@ -152,20 +165,29 @@ impl Operation for Split {
             return Ok(Outcome::new(Grown { pool, splitting_to: Some(pgs), changed }, text));
         }
 
-        let (pool, current) = self.watch(cluster, context, &pool)?;
+        let (pool, state) = self.watch(cluster, context, &pool)?;
         let text = format!("pool {name} has {pgs} placement groups");
         let mut outcome = Outcome::new(Grown { pool, splitting_to: None, changed }, text);
-        let forecast = current.forecast();
+
+        let forecast = state.forecast();
         if forecast.copies > 0 {
-            outcome
-                .notes
-                .push(format!("{}; `drystone status` shows how far it is", describe_forecast(&forecast)));
+            let moves = describe_forecast(&forecast);
+            outcome.notes.push(format!("{moves}; `drystone status` shows how far it is"));
         }
         Ok(outcome)
     }
 }
 
 impl Split {
+    /// The pool's latest record, if it has the requested placement groups or is still to get them.
+    fn pool_unless_cancelled(&self, state: &ClusterState, pool: &Pool) -> Option<Pool> {
+        let latest = state.view.pools().get(&pool.id)?;
+        let is_split = latest.pg_count.is_multiple_of(self.pgs);
+        let is_pending = state.view.splits.of(latest.id).is_some_and(|split| split.to == self.pgs);
+
+        if !latest.removing && (is_split || is_pending) { Some(latest.clone()) } else { None }
+    }
+
     /// Waits until the split is over, and says what holds it up.
     fn watch(
         &self,
@@ -174,40 +196,30 @@ impl Split {
         pool: &Pool,
     ) -> Result<(Pool, ClusterState), Error> {
         let bar = context.pg_bar("splitting", self.pgs.into());
-        let mut said = String::new();
-        let over = cluster.wait_until(WATCH_LIMIT, |cluster, _| {
-            let current = ClusterState::read(cluster)?;
-            let now = current.view.pools().get(&pool.id).filter(|now| !now.removing);
-            let is_meant = |now: &&Pool| {
-                now.pg_count.is_multiple_of(self.pgs)
-                    || current.view.splits.of(now.id).is_some_and(|split| split.to == self.pgs)
-            };
+        let mut last_reported = String::new();
 
-            let Some(now) = now.filter(is_meant).cloned() else {
+        let result = cluster.wait_until(WATCH_LIMIT, |cluster, _| {
+            let state = ClusterState::read(cluster)?;
+            let Some(latest) = self.pool_unless_cancelled(&state, pool) else {
                 let what = format!("finish the split of pool {}", pool.name);
                 return Err(Error::refused(what, "it was called off, or the pool was removed"));
             };
 
-            let Some((text, needs_help)) = split::describe(&current.view, &now) else {
-                return Ok(Some((now, current)));
+            let Some((text, needs_help)) = split::describe(&state.view, &latest) else {
+                return Ok(Some((latest, state)));
             };
-            if needs_help && text != said {
-                context.note(&format!("pool {} {text}. The cluster goes on without this command", now.name));
-                said = text;
+            if needs_help && text != last_reported {
+                context
+                    .note(&format!("pool {} {text}. The cluster goes on without this command", latest.name));
+                last_reported = text;
             }
 
-            let serves = current
-                .pg_records()
-                .filter(|(pg, record)| pg.pool == now.id && current.pg_is(*pg, record, PgWord::Active));
-            bar.report(ProgressEvent::Position(if now.pg_count == self.pgs {
-                serves.count() as u64
-            } else {
-                0
-            }));
+            let active = if latest.pg_count == self.pgs { count_active_pgs(&state, &latest) } else { 0 };
+            bar.report(ProgressEvent::Position(active));
             Ok(None)
         });
 
         bar.report(ProgressEvent::End);
-        over
+        result
     }
 }

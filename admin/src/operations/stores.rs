@@ -150,6 +150,7 @@ impl Operation for Create {
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let quota = self.settings.quota_change()?;
         self.settings.check_port(cluster)?;
+
         let name = volume_image_name(Kind::Store, &self.name);
         let pool = pool_for(cluster, &name, self.pool.as_ref())?;
         let plan = creation_plan(&name, &pool);
@@ -205,7 +206,10 @@ impl Operation for Change {
 
         let change = self.settings.change(self.settings.port);
         let after: FsOptions = cluster.dry_run(Edit::FileSystem { image: image.id, change })?;
-        let port = after.port.map_or("no port".into(), |port| format!("port {port}"));
+        let port = match after.port {
+            Some(port) => format!("port {port}"),
+            None => "no port".to_owned(),
+        };
 
         let effect = format!("from now on it has {port}, and these domains: {}", some_of(&after.domains));
         Ok(Planned::Proceed((image, quota), Plan::new(format!("change store {}", self.name), effect)))
@@ -219,13 +223,13 @@ impl Operation for Change {
     ) -> ApplyResult<Self> {
         cluster.change_file_system(image.id, self.settings.change(self.settings.port))?;
         if !quota.is_empty() {
-            cluster
-                .change_file_system(image.id, FsChange::Quota { bytes: quota.bytes, files: quota.count })?;
+            let change = FsChange::Quota { bytes: quota.bytes, files: quota.count };
+            cluster.change_file_system(image.id, change)?;
         }
 
         let mut outcome = wait_until_served(cluster, image.id, "changed")?;
-        let now = &outcome.reply;
-        if exceeds(now.used_bytes, now.quota_bytes) || exceeds(now.objects, now.quota_objects) {
+        let store = &outcome.reply;
+        if exceeds(store.used_bytes, store.quota_bytes) || exceeds(store.objects, store.quota_objects) {
             outcome.notes.push(OVER_QUOTA.to_owned());
         }
         Ok(outcome)

@@ -96,6 +96,7 @@ impl Operation for Move {
         let name = display_name(&self.name);
         let id = image.id;
         let Validity { since_ms, expires_ms } = self.expires.validity(cluster.clock()?)?;
+
         let trash =
             |cluster: &mut Cluster| cluster.edit::<()>(Edit::Trash { image: id, since_ms, expires_ms });
         if self.force {
@@ -103,8 +104,11 @@ impl Operation for Move {
         } else {
             files::with_volume_stopped(cluster, &image, &self.what(), trash)?;
         }
-        let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
 
+        let until = match expires_ms {
+            Some(ms) => format!(" until {}", date(ms)),
+            None => String::new(),
+        };
         let text =
             format!("{name} is in the trash{until}: `drystone trash restore {TRASH}{id}` brings it back");
         image_outcome(cluster, id, text)
@@ -188,32 +192,41 @@ pub struct Purge {
     pub all: bool,
 }
 
+pub struct PlannedPurge {
+    purged: Vec<ImageDetails>,
+    /// How many entries stay, as they have not expired.
+    kept: usize,
+}
+
 impl Operation for Purge {
     const ROLE: RequiredRole = RequiredRole::User;
-    /// The entries to remove, and how many others stay.
-    type Subject = (Vec<ImageDetails>, usize);
+    type Subject = PlannedPurge;
     type Reply = Removal;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let rights = cluster.rights()?;
-        let mut own = entries(cluster)?;
-        own.retain(|entry| rights.to_image(&entry.pool_name, former_name(entry)) == Right::Write);
+        let mut writable = entries(cluster)?;
+        writable.retain(|entry| rights.to_image(&entry.pool_name, former_name(entry)) == Right::Write);
 
         // Only the leader knows when an entry has expired, and removes it then.
         let (purged, kept): (Vec<_>, Vec<_>) =
-            own.into_iter().partition(|entry| self.all || expires_ms(entry).is_none());
-        let effect =
-            format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&purged));
+            writable.into_iter().partition(|entry| self.all || expires_ms(entry).is_none());
+
+        let effect = format!(
+            "these are destroyed with their snapshots; that cannot be undone: {}",
+            describe_entries(&purged)
+        );
         let mut plan = Plan::new("empty the trash".into(), effect);
         let has_store = purged.iter().any(|entry| Kind::of(former_name(entry)) == Some(Kind::Store));
         if has_store {
             plan.warn(OBJECT_LOCK_WARNING);
         }
-        Ok(Planned::Confirm((purged, kept.len()), plan))
+        Ok(Planned::Confirm(PlannedPurge { purged, kept: kept.len() }, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> ApplyResult<Self> {
-        let (purged, kept) = subject;
+        let PlannedPurge { purged, kept } = subject;
+
         let mut snapshots = Vec::new();
         for entry in &purged {
             snapshots.extend(cluster.snapshots(entry.image.id)?);
@@ -230,10 +243,9 @@ impl Operation for Purge {
 
 /// The images in the trash.
 pub fn entries(cluster: &mut Cluster) -> Result<Vec<ImageDetails>, Error> {
-    Ok(ImageDetails::read_all(cluster)?
-        .into_iter()
-        .filter(|shown| shown.image.state() == ImageState::Trashed)
-        .collect())
+    let mut images = ImageDetails::read_all(cluster)?;
+    images.retain(|details| details.image.state() == ImageState::Trashed);
+    Ok(images)
 }
 
 /// The name that an entry had.
@@ -248,23 +260,23 @@ pub fn expires_ms(entry: &ImageDetails) -> Option<u64> {
 
 /// An entry by its name, or by the one that it had.
 pub fn find(cluster: &mut Cluster, name: &str) -> Result<ImageDetails, Error> {
-    let mut found = entries(cluster)?;
-    let in_pool = |entry: &ImageDetails| format!("{}/{}", entry.pool_name, former_name(entry));
-    found.retain(|entry| entry.image.name == name || former_name(entry) == name || in_pool(entry) == name);
-    if found.len() > 1 {
+    let mut candidates = entries(cluster)?;
+    let qualified_name = |entry: &ImageDetails| format!("{}/{}", entry.pool_name, former_name(entry));
+    candidates.retain(|entry| {
+        entry.image.name == name || former_name(entry) == name || qualified_name(entry) == name
+    });
+
+    if candidates.len() > 1 {
         return Err(Error::refused(
             format!("tell which {name} is meant"),
-            format!("name one of {}", names(&found)),
+            format!("name one of {}", describe_entries(&candidates)),
         ));
     }
-    found.pop().ok_or_else(|| Error::not_found("trash entry", name))
+    candidates.pop().ok_or_else(|| Error::not_found("trash entry", name))
 }
 
-fn names(entries: &[ImageDetails]) -> String {
-    some_of(
-        &entries
-            .iter()
-            .map(|entry| format!("{} ({})", entry.image.name, former_name(entry)))
-            .collect::<Vec<_>>(),
-    )
+fn describe_entries(entries: &[ImageDetails]) -> String {
+    let labels: Vec<_> =
+        entries.iter().map(|entry| format!("{} ({})", entry.image.name, former_name(entry))).collect();
+    some_of(&labels)
 }

@@ -30,7 +30,7 @@ pub(super) const OPERATIONS: &[Definition] = &[
 /// How long a change may take when nothing is said: most of it is filling the new voters.
 pub const WAIT_SECS: u64 = 120;
 /// How long a refusal for voters that were not heard is tried again: the leader forgets whom it has heard twice a second.
-const HEARD_LIMIT: Duration = Duration::from_secs(2);
+const QUORUM_RETRY_LIMIT: Duration = Duration::from_secs(2);
 /// Pause between two polls of a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -143,18 +143,37 @@ impl VoterChange {
         }
     }
 
-    fn is_done(&self, now: &Members) -> bool {
+    fn is_done(&self, membership: &Members) -> bool {
         let votes = |node: &NodeId| {
-            now.members.iter().any(|member| member.node == *node && member.role != VoterRole::Learner)
+            membership.members.iter().any(|member| member.node == *node && member.role != VoterRole::Learner)
         };
         self.add.iter().all(votes) && !self.remove.iter().any(votes)
     }
 
     /// Whether this very change is done or in progress.
-    fn has_begun(&self, now: &Members) -> bool {
-        let joins = |node: &NodeId| now.target.contains(node);
-        self.is_done(now)
-            || !now.target.is_empty() && self.add.iter().all(joins) && !self.remove.iter().any(joins)
+    fn has_begun(&self, membership: &Members) -> bool {
+        let in_target = |node: &NodeId| membership.target.contains(node);
+        let is_in_progress = !membership.target.is_empty()
+            && self.add.iter().all(in_target)
+            && !self.remove.iter().any(in_target);
+        self.is_done(membership) || is_in_progress
+    }
+
+    /// Checks a change that has not begun, and returns the addresses of the new voters.
+    fn validate(&self, state: &ClusterState) -> Result<Vec<VoterAddress>, VotersProblem> {
+        let mut addresses = Vec::new();
+        for node in &self.add {
+            addresses.push(address(state, *node)?);
+        }
+
+        let voters = &state.roster.voters;
+        if self.add.iter().any(|node| voters.contains(node)) {
+            return Err(VotersProblem::AlreadyVoter);
+        }
+        if self.remove.iter().any(|node| !voters.contains(node)) {
+            return Err(VotersProblem::NoVoter);
+        }
+        Ok(addresses)
     }
 
     fn plan(self, cluster: &mut Cluster) -> Result<Planned<PlannedVoters, Done>, Error> {
@@ -162,33 +181,23 @@ impl VoterChange {
         let what = self.what();
         let add = &self.add;
         let remove = &self.remove;
-        let now = cluster.voters()?;
-        if now.settled && self.is_done(&now) {
+
+        let membership = cluster.voters()?;
+        if membership.settled && self.is_done(&membership) {
             return done("nothing to do: these are the voters already".into()).map(Planned::unchanged);
         }
 
-        if !now.target.is_empty() && !self.has_begun(&now) {
+        if !membership.target.is_empty() && !self.has_begun(&membership) {
             return Err(refusal(&what, Status::ChangeUnderWay));
         }
 
         let failed = |problem| Error::Voters { what: what.clone(), problem };
-        let mut current = ClusterState::read(cluster)?;
-        let mut addresses = Vec::new();
-        if !self.has_begun(&now) {
-            for node in add {
-                addresses.push(address(&current, *node).map_err(failed)?);
-            }
-
-            if add.iter().any(|node| current.roster.voters.contains(node)) {
-                return Err(failed(VotersProblem::AlreadyVoter));
-            }
-            if remove.iter().any(|node| !current.roster.voters.contains(node)) {
-                return Err(failed(VotersProblem::NoVoter));
-            }
-        }
+        let mut state = ClusterState::read(cluster)?;
+        let addresses =
+            if self.has_begun(&membership) { Vec::new() } else { self.validate(&state).map_err(failed)? };
         let request = MetaRequest::ChangeVoters { add: addresses, remove: remove.to_vec() };
 
-        let voters = &mut current.roster.voters;
+        let voters = &mut state.roster.voters;
         voters.retain(|node| !remove.contains(node) && !add.contains(node));
         voters.extend(add);
         voters.sort_unstable();
@@ -200,12 +209,12 @@ impl VoterChange {
         let effect = format!(
             "within seconds nodes {} keep the metadata; {} of them may fail then",
             list(voters),
-            current.spare_voters()
+            state.spare_voters()
         );
 
         // The number is the administrator's from now on.
-        let forgets_number = add.len() != remove.len() && current.view.voters_wanted().is_some();
-        let planned = PlannedVoters { change: self, before: now, request, forgets_number };
+        let forgets_number = add.len() != remove.len() && state.view.voters_wanted().is_some();
+        let planned = PlannedVoters { change: self, before: membership, request, forgets_number };
         Ok(Planned::Confirm(planned, Plan::new(what, effect)))
     }
 }
@@ -236,20 +245,22 @@ impl PlannedVoters {
 
     fn submit(&self, cluster: &mut Cluster, deadline: Deadline) -> Result<(), Error> {
         let what = self.change.what();
-        let heard = Deadline::after(HEARD_LIMIT);
+        let quorum_deadline = Deadline::after(QUORUM_RETRY_LIMIT);
         loop {
             let answer = cluster.change_voters(&what, self.request.clone());
+            if matches!(answer, Ok(Ok(()))) {
+                return Ok(());
+            }
 
-            // The request may have been carried out and its answer lost: the members tell.
-            if matches!(answer, Ok(Ok(())))
-                || self.change.has_begun(&retry_until(cluster, deadline, Cluster::voters)?)
-            {
+            // The request may have been carried out and its answer lost, which the membership shows.
+            let membership = retry_until(cluster, deadline, Cluster::voters)?;
+            if self.change.has_begun(&membership) {
                 return Ok(());
             }
 
             match answer {
                 Err(error) if deadline.passed() => return Err(error),
-                Ok(Err(status)) if status != Status::QuorumAtRisk || heard.passed() => {
+                Ok(Err(status)) if status != Status::QuorumAtRisk || quorum_deadline.passed() => {
                     return Err(refusal(&what, status));
                 }
                 _ => cluster.pause(POLL_INTERVAL)?,
@@ -265,20 +276,20 @@ impl PlannedVoters {
     ) -> Result<Outcome<Done>, Error> {
         let what = self.change.what();
         loop {
-            let now = retry_until(cluster, deadline, Cluster::voters)?;
-            if now.settled && self.change.is_done(&now) {
-                let voters: Vec<NodeId> = now.members.iter().map(|member| member.node).collect();
+            let membership = retry_until(cluster, deadline, Cluster::voters)?;
+            if membership.settled && self.change.is_done(&membership) {
+                let voters: Vec<NodeId> = membership.members.iter().map(|member| member.node).collect();
                 return done(format!("nodes {} keep the metadata now", list(&voters)));
             }
 
-            if now.target.is_empty() && !self.change.is_done(&now) {
+            if membership.target.is_empty() && !self.change.is_done(&membership) {
                 return Err(Error::Voters { what, problem: VotersProblem::Cancelled });
             }
             if deadline.passed() {
-                let lags = now.members.iter().find(|member| member.role == VoterRole::Learner);
+                let learner = membership.members.iter().find(|member| member.role == VoterRole::Learner);
                 let problem = VotersProblem::TimedOut {
                     seconds: wait.as_secs(),
-                    learner: lags.map(|member| (member.node, member.behind, member.heard)),
+                    learner: learner.map(|member| (member.node, member.behind, member.heard)),
                 };
                 return Err(Error::Voters { what, problem });
             }
@@ -342,11 +353,11 @@ fn refusal(what: &str, status: Status) -> Error {
 }
 
 /// Where a node that is to vote is reached; it must be up, and stay.
-fn address(current: &ClusterState, node: NodeId) -> Result<VoterAddress, VotersProblem> {
-    match current.view.nodes().get(&node) {
+fn address(state: &ClusterState, node: NodeId) -> Result<VoterAddress, VotersProblem> {
+    match state.view.nodes().get(&node) {
         None => Err(VotersProblem::UnknownNode(node)),
-        Some(_) if !current.is_up(node) => Err(VotersProblem::NodeDown(node)),
-        Some(_) if votes::is_dismissed(&current.view, node) => Err(VotersProblem::NodeDrained(node)),
+        Some(_) if !state.is_up(node) => Err(VotersProblem::NodeDown(node)),
+        Some(_) if votes::is_dismissed(&state.view, node) => Err(VotersProblem::NodeDrained(node)),
         Some(record) => Ok(VoterAddress { node, address: record.control.to_string() }),
     }
 }
@@ -365,34 +376,31 @@ fn retry_until<T>(
     }
 }
 
-/// Waits until a node that was emptied or forgotten has given its vote away, or cannot; what is to be said of that. It takes the
+/// Waits until a node that was emptied or forgotten has given its vote away, or cannot, and returns a note that says which. It takes the
 /// reconciler's steps itself, for a leader that runs 0.1.0 has no reconciler.
 pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, was_voter: bool) -> Result<String, Error> {
     let deadline = Deadline::after(Duration::from_secs(WAIT_SECS));
     loop {
         let keys = retry_until(cluster, deadline, |cluster| cluster.keys(&meta::txn::reads_map()))?;
-        let now = retry_until(cluster, deadline, Cluster::voters)?;
-        let current = ClusterState::from_keys(keys, Roster::of(&now.members))?;
-        match (current.roster.has(node), votes::next_step(&current.view, &current.roster, &BTreeSet::new())) {
-            (false, _) if !was_voter => return Ok(String::new()),
-            _ if !now.settled => {}
-            (false, _) => {
-                return Ok(format!(
-                    "\nit has given its vote away: nodes {} keep the metadata",
-                    list(&current.roster.voters)
-                ));
+        let membership = retry_until(cluster, deadline, Cluster::voters)?;
+        let state = ClusterState::from_keys(keys, Roster::of(&membership.members))?;
+
+        let is_voter = state.roster.has(node);
+        if !is_voter && !was_voter {
+            return Ok(String::new());
+        }
+
+        if membership.settled {
+            if !is_voter {
+                let voters = list(&state.roster.voters);
+                return Ok(format!("\nit has given its vote away: nodes {voters} keep the metadata"));
             }
 
+            let Some(step) = votes::next_step(&state.view, &state.roster, &BTreeSet::new()) else {
+                return Ok(still_voter_warning(&state, node));
+            };
             // A step that fails is planned again in the next round.
-            (true, Some(step)) => drop(cluster.attempt(step)),
-            (true, None) => {
-                let risks: String =
-                    current.stop_warnings(node).iter().map(|risk| format!("\n{risk}")).collect();
-                return Ok(format!(
-                    "\nWARNING: it still counts as a metadata voter; {}{risks}",
-                    current.vote_outlook(node)
-                ));
-            }
+            drop(cluster.attempt(step));
         }
 
         if deadline.passed() {
@@ -403,4 +411,12 @@ pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, was_voter: bool
         }
         cluster.pause(POLL_INTERVAL)?;
     }
+}
+
+fn still_voter_warning(state: &ClusterState, node: NodeId) -> String {
+    let mut text = format!("\nWARNING: it still counts as a metadata voter; {}", state.vote_outlook(node));
+    for risk in state.stop_warnings(node) {
+        text += &format!("\n{risk}");
+    }
+    text
 }

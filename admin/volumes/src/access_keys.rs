@@ -53,15 +53,16 @@ pub struct AccessKeyInfo {
 
 /// The access keys of a store, by user and age.
 pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<AccessKeyInfo>, Error> {
-    let mut all = Store::to_read(cluster, store, "list the access keys of")?.keys(None)?;
-    all.sort_by(|one, other| (&one.user, one.created_ms).cmp(&(&other.user, other.created_ms)));
-    let show = |AccessKey { id, user, may_create_buckets, created_ms, .. }| AccessKeyInfo {
+    let mut keys = Store::to_read(cluster, store, "list the access keys of")?.keys(None)?;
+    keys.sort_by(|one, other| (&one.user, one.created_ms).cmp(&(&other.user, other.created_ms)));
+
+    let without_secret = |AccessKey { id, user, may_create_buckets, created_ms, .. }| AccessKeyInfo {
         access_key: id,
         user,
         may_create_buckets,
         created_ms,
     };
-    Ok(all.into_iter().map(show).collect())
+    Ok(keys.into_iter().map(without_secret).collect())
 }
 
 /// What a client signs with.
@@ -70,9 +71,9 @@ struct KeyPair {
     secret: String,
 }
 
-fn is_word(text: &str, bytes_max: usize, further: &str) -> bool {
+fn is_valid_name(text: &str, bytes_max: usize, punctuation: &str) -> bool {
     (1..=bytes_max).contains(&text.len())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || further.contains(c))
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
 impl KeyPair {
@@ -82,23 +83,27 @@ impl KeyPair {
             secret: random_text::<SECRET_BYTES>(SECRET_ALPHABET)?,
         })
     }
+
     /// Refuses what no client could sign with. The error repeats neither: they may have been swapped.
     fn imported(id: &str, secret: &str) -> Result<Self, Error> {
-        let why = if !is_word(id, NAME_BYTES_MAX, "._@-") {
-            format!("its id has 1 to {NAME_BYTES_MAX} letters, digits, '.', '_', '@' or '-'")
-        } else if !(SECRET_BYTES_MIN..=NAME_BYTES_MAX).contains(&secret.len())
-            || secret.contains(char::is_control)
-        {
-            format!("its secret is one line of {SECRET_BYTES_MIN} to {NAME_BYTES_MAX} bytes")
-        } else {
-            return Ok(Self { id: id.to_owned(), secret: secret.to_owned() });
-        };
-        Err(Error::refused("take over that access key", why))
+        const WHAT: &str = "take over that access key";
+
+        if !is_valid_name(id, NAME_BYTES_MAX, "._@-") {
+            let why = format!("its id has 1 to {NAME_BYTES_MAX} letters, digits, '.', '_', '@' or '-'");
+            return Err(Error::refused(WHAT, why));
+        }
+
+        let has_valid_length = (SECRET_BYTES_MIN..=NAME_BYTES_MAX).contains(&secret.len());
+        if !has_valid_length || secret.contains(char::is_control) {
+            let why = format!("its secret is one line of {SECRET_BYTES_MIN} to {NAME_BYTES_MAX} bytes");
+            return Err(Error::refused(WHAT, why));
+        }
+        Ok(Self { id: id.to_owned(), secret: secret.to_owned() })
     }
 }
 
-fn random_text<const N: usize>(letters: &[u8]) -> Result<String, Error> {
-    let letter = |byte: u8| letters.iter().cycle().nth(byte.into()).copied().map(char::from);
+fn random_text<const N: usize>(alphabet: &[u8]) -> Result<String, Error> {
+    let letter = |byte: u8| alphabet.iter().cycle().nth(byte.into()).copied().map(char::from);
     Ok(random_bytes::<N>()?.into_iter().filter_map(letter).collect())
 }
 
@@ -157,14 +162,17 @@ impl NewKey {
         );
         Outcome { text: self.exports(secret), reply: self, notes: vec![usage] }
     }
+
     /// Lines for a shell, after which aws, rclone and restic work.
     fn exports(&self, secret: &str) -> String {
-        let own = [
+        let variables = [
             ("AWS_ACCESS_KEY_ID", &*self.access_key),
             ("AWS_SECRET_ACCESS_KEY", secret),
             ("AWS_DEFAULT_REGION", REGION),
         ];
-        let mut lines = Vec::from_iter(own.map(|(name, value)| format!("export {name}={}", quoted(value))));
+        let mut lines =
+            Vec::from_iter(variables.map(|(name, value)| format!("export {name}={}", quoted(value))));
+
         if let Some(url) = self.endpoint.as_deref().map(quoted) {
             let remote = "RCLONE_CONFIG_DRYSTONE";
             lines.push(format!("export AWS_ENDPOINT_URL={url}"));
@@ -200,7 +208,7 @@ impl Operation for Create {
             (Some(id), Some(secret)) => KeyPair::imported(id, &secret.0)?,
             _ => return Err(Error::refused("take over a key", "give access_key and secret_key")),
         };
-        if !is_word(&self.user, USER_BYTES_MAX, "+=,.@_-") {
+        if !is_valid_name(&self.user, USER_BYTES_MAX, "+=,.@_-") {
             let why =
                 format!("a user's name has 1 to {USER_BYTES_MAX} letters, digits, or any of + = , . @ _ -");
             return Err(Error::refused(format!("make an access key for {:?}", self.user), why));
@@ -281,24 +289,28 @@ impl Operation for Remove {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let store = Store::to_change(cluster, self.store.as_deref(), "remove an access key of")?;
-        let begin = BeginRequest { access_key: Some(self.key.clone()), ..BeginRequest::default() };
-        let begun: BeginReply = store.call(Op::Begin(begin))?;
-        let own = store.keys(Some(begun.access_key.as_ref().map_or(&self.key, |key| &key.user)))?;
-        let key = match (begun.access_key, &own[..]) {
+        let request = BeginRequest { access_key: Some(self.key.clone()), ..BeginRequest::default() };
+        let reply: BeginReply = store.call(Op::Begin(request))?;
+
+        // A name that is no key's id is taken for a user's.
+        let user = reply.access_key.as_ref().map_or(&self.key, |key| &key.user);
+        let user_keys = store.keys(Some(user))?;
+        let key = match (reply.access_key, &user_keys[..]) {
             (Some(key), _) => key,
             (None, [only]) => only.clone(),
             (None, []) => return Err(Error::not_found("access key", &self.key)),
-            (None, all) => {
-                let why = format!("name one of {}", some_of(&Vec::from_iter(all.iter().map(|key| &key.id))));
+            (None, keys) => {
+                let why = format!("name one of {}", some_of(&Vec::from_iter(keys.iter().map(|key| &key.id))));
                 return Err(Error::refused(format!("tell which key of user {} is meant", self.key), why));
             }
         };
 
         let effect = "clients and presigned URLs that use it are refused from then on";
         let mut plan = Plan::new(format!("remove {key:?}"), effect.to_owned());
-        let last = "it is the user's last: its buckets and rights stay, for the next key of that name";
-        if own.len() == 1 {
-            plan.effects.push(last.to_owned());
+        let last_key_note =
+            "it is the user's last: its buckets and rights stay, for the next key of that name";
+        if user_keys.len() == 1 {
+            plan.effects.push(last_key_note.to_owned());
         }
         Ok(Planned::Confirm((store, key), plan))
     }
@@ -310,6 +322,7 @@ impl Operation for Remove {
         (store, key): Self::Subject,
     ) -> ApplyResult<Self> {
         store.call::<()>(Op::RemoveAccessKey(key.id.clone()))?;
+
         let note =
             Note::new(NoteAction::RemovedAccessKey).with("user", &key.user).with("access_key", &key.id);
         audit(cluster, context, store.id, note);

@@ -1,7 +1,7 @@
 //! A store's buckets, as its administrator sees and changes them.
 
-use crate::grants::{self, GrantSummary};
-use crate::leader::{audit, text};
+use crate::grants::{self, GrantSummary, PolicySummary};
+use crate::leader::{audit, printable};
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
@@ -89,14 +89,14 @@ impl BucketSummary {
 
 /// All buckets of a store.
 pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<BucketSummary>, Error> {
-    let all =
+    let buckets =
         Store::to_read(cluster, store, "list the buckets of")?.list(|last: Option<&Bucket>| Op::Buckets {
             owner: None,
             prefix: String::new(),
             after: last.map(|last| last.name.clone()).unwrap_or_default(),
             limit: PAGE_MAX,
         })?;
-    Ok(all.into_iter().map(BucketSummary::new).collect())
+    Ok(buckets.into_iter().map(BucketSummary::new).collect())
 }
 
 /// A multipart upload that is not complete.
@@ -130,21 +130,22 @@ pub struct BucketInfo {
 pub fn info(cluster: &mut Cluster, store: Option<&str>, name: &str) -> Result<BucketInfo, Error> {
     let store = Store::to_read(cluster, store, "look at a bucket of")?;
     let (bucket, policy) = store.bucket(name)?;
-    let listing = ListQuery {
+    let query = ListQuery {
         bucket: bucket.id,
         scope: ListScope::Uploads(None),
         limit: UPLOADS_SHOWN_MAX,
         ..ListQuery::default()
     };
 
-    let uploads = store.call::<ListPage>(Op::List(listing))?.entries.into_iter().map(|entry| UploadSummary {
-        key: text(entry.key.as_bytes()),
+    let page: ListPage = store.call(Op::List(query))?;
+    let uploads = page.entries.into_iter().map(|entry| UploadSummary {
+        key: printable(entry.key.as_bytes()),
         upload_id: entry.upload.unwrap_or_default().to_string(),
         created_ms: entry.modified_ms,
         used_bytes: entry.size,
     });
 
-    let (allowed, other_statements) = grants::in_policy(policy.as_deref())?;
+    let PolicySummary { grants: allowed, other_statements } = grants::summarize(policy.as_deref())?;
     Ok(BucketInfo {
         bucket: BucketSummary::new(bucket),
         allowed,
@@ -291,10 +292,8 @@ impl Operation for Change {
             store.call::<()>(Op::SetBucket { bucket: bucket.id, setting: BucketSetting::Quota(quota) })?;
         }
         if let Some(owner) = &self.owner {
-            store.call::<()>(Op::SetBucket {
-                bucket: bucket.id,
-                setting: BucketSetting::Owner(owner.clone()),
-            })?;
+            let setting = BucketSetting::Owner(owner.clone());
+            store.call::<()>(Op::SetBucket { bucket: bucket.id, setting })?;
         }
 
         let (changed, _) = store.bucket(&self.name)?;
@@ -331,29 +330,27 @@ impl Operation for Remove {
         let store = Store::to_change(cluster, self.store.as_deref(), "remove a bucket of")?;
         let (bucket, _) = store.bucket(&self.name)?;
         let what = format!("remove bucket {} of user {}", bucket.name, bucket.owner);
+
         let usage = bucket.usage;
-        let has = format!(
-            "{} object(s) of {}",
-            usage.objects,
-            ByteSize(usage.bytes.saturating_sub(usage.upload_bytes))
-        );
+        let object_bytes = ByteSize(usage.bytes.saturating_sub(usage.upload_bytes));
+        let contents = format!("{} object(s) of {object_bytes}", usage.objects);
 
-        let mut plan = match usage.objects {
-            0 => {
-                Plan::new(what, "it has no objects; its policy and its other settings go with it".to_owned())
-            }
-            _ if bucket.is_lockable => {
-                let why = format!(
-                    "it has object lock, and {has}: delete their versions with an S3 client, once they are not locked"
-                );
-                return Err(Error::refused(what, why));
-            }
-            _ if self.with_objects => {
-                Plan::new(what, format!("its {has} are destroyed; that cannot be undone"))
-            }
-            _ => return Err(Error::refused(what, format!("it has {has}: --with-objects destroys them"))),
+        if usage.objects > 0 && bucket.is_lockable {
+            let why = format!(
+                "it has object lock, and {contents}: delete their versions with an S3 client, once they are not locked"
+            );
+            return Err(Error::refused(what, why));
+        }
+        if usage.objects > 0 && !self.with_objects {
+            return Err(Error::refused(what, format!("it has {contents}: --with-objects destroys them")));
+        }
+
+        let effect = if usage.objects == 0 {
+            "it has no objects; its policy and its other settings go with it".to_owned()
+        } else {
+            format!("its {contents} are destroyed; that cannot be undone")
         };
-
+        let mut plan = Plan::new(what, effect);
         if usage.uploads > 0 {
             plan.effects.push(format!("its {} upload(s) are aborted", usage.uploads));
         }
@@ -367,6 +364,7 @@ impl Operation for Remove {
         (store, bucket): Self::Subject,
     ) -> ApplyResult<Self> {
         store.call::<()>(Op::DeleteBucket { bucket: bucket.id, with_objects: self.with_objects })?;
+
         let note = Note::new(NoteAction::RemovedBucket)
             .with("bucket", &bucket.name)
             .with("objects", bucket.usage.objects);

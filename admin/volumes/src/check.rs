@@ -1,6 +1,6 @@
 //! A volume's database is checked against itself and against what is stored, in a snapshot and while it is in use.
 
-use crate::leader::{CALL_LIMIT, Leader, audit, check_led, failed, setup};
+use crate::leader::{CALL_LIMIT, Leader, audit, client_config, gateway_error, require_leader};
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
@@ -26,7 +26,7 @@ pub(super) const OPERATIONS: &[Definition] =
 /// Ranges that one call frees.
 const FREED_AT_ONCE_MAX: usize = 1000;
 /// What errors call freeing.
-const VERB: &str = "free space in";
+const FREE_VERB: &str = "free space in";
 
 /// Checks a file system as it is now, or a snapshot of it.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -147,14 +147,14 @@ pub struct CheckedStore {
 }
 
 impl From<&Checked> for CheckedStore {
-    fn from(found: &Checked) -> Self {
-        let Checked { files: objects, directories: buckets, used_bytes, leaked_bytes, freed, .. } = *found;
+    fn from(findings: &Checked) -> Self {
+        let Checked { files: objects, directories: buckets, used_bytes, leaked_bytes, freed, .. } = *findings;
         Self {
             objects,
             buckets,
             used_bytes,
-            problems: found.problems.clone(),
-            warnings: found.warnings.clone(),
+            problems: findings.problems.clone(),
+            warnings: findings.warnings.clone(),
             leaked_bytes,
             freed,
         }
@@ -164,7 +164,11 @@ impl From<&Checked> for CheckedStore {
 impl Checked {
     /// Problems of the volume `name` are an error.
     pub fn verdict(&self, kind: Kind, name: &str) -> Result<(), Error> {
-        let count @ 1.. = self.problems.len() else { return Ok(()) };
+        let count = self.problems.len();
+        if count == 0 {
+            return Ok(());
+        }
+
         let why = format!("it has {count} problem(s); check its snapshots, and clone the last good one");
         Err(Error::Volume { what: format!("vouch for {} {name}", kind.noun()), why })
     }
@@ -216,7 +220,7 @@ impl VolumeCheck {
             require(!self.names_snapshot(), &what, "nothing can be freed in a snapshot: leave out --free")?;
 
             // A missing leader is reported before the check, which may take long.
-            check_led(cluster, &image, VERB)?;
+            require_leader(cluster, &image, FREE_VERB)?;
         }
 
         let snapshot = if self.names_snapshot() {
@@ -226,9 +230,10 @@ impl VolumeCheck {
         };
 
         let spec = format!("{}@{}", strip_volume_prefix(&image.name), snapshot.name);
-        let setup = setup(cluster, kind)?;
+        let config = client_config(cluster, kind)?;
         let signal = stop.clone();
         let is_cancelled = move || signal.is_requested();
+
         let mut warnings = Vec::new();
         let mut check_policy = |bucket: &str, text: &str| {
             if let Some(flaw) = s3_http::policy_error(bucket, text) {
@@ -236,9 +241,9 @@ impl VolumeCheck {
             }
         };
 
-        let found = match kind {
-            Kind::Store => s3_gateway::check(&setup, &spec, &mut check_policy, is_cancelled),
-            _ => files_gateway::check(&setup, &spec, is_cancelled),
+        let findings = match kind {
+            Kind::Store => s3_gateway::check(&config, &spec, &mut check_policy, is_cancelled),
+            _ => files_gateway::check(&config, &spec, is_cancelled),
         };
         if !self.names_snapshot()
             && let Err(error) = cluster.remove_snapshot(&snapshot)
@@ -246,14 +251,17 @@ impl VolumeCheck {
             tracing::info!("snapshot {spec} is left to the cluster: {error}");
         }
 
-        let found = found.map_err(|error| failed(&what, error))?;
-        let leaked_bytes = found.leaked.iter().map(|(_, len)| len).sum();
-        let freed = self.free && found.problems.is_empty() && leaked_bytes > 0;
+        let findings = findings.map_err(|error| gateway_error(&what, error))?;
+        let leaked_bytes = findings.leaked.iter().map(|(_, len)| len).sum();
         let files_gateway::Findings { files, directories, used_bytes, problems, generation, leaked, .. } =
-            found;
-        let free = Free { kind, name: image.name, id: image.id, generation, ranges: leaked };
-        if freed && free.run(cluster, context)?.is_none() {
-            return Ok(None);
+            findings;
+
+        let freed = self.free && problems.is_empty() && leaked_bytes > 0;
+        if freed {
+            let free = Free { kind, name: image.name, id: image.id, generation, ranges: leaked };
+            if free.run(cluster, context)?.is_none() {
+                return Ok(None);
+            }
         }
         Ok(Some(Checked { files, directories, used_bytes, problems, warnings, leaked_bytes, freed }))
     }
@@ -294,18 +302,19 @@ impl Operation for Free {
         }
 
         let leader = if self.kind == Kind::Store {
-            VolumeLeader::Store(Box::new(Store::to_read(cluster, Some(&image.name), VERB)?))
+            VolumeLeader::Store(Box::new(Store::to_read(cluster, Some(&image.name), FREE_VERB)?))
         } else {
-            VolumeLeader::FileSystem(Box::new(Leader::of(cluster, &image, VERB)?))
+            VolumeLeader::FileSystem(Box::new(Leader::of(cluster, &image, FREE_VERB)?))
         };
 
         let effect = format!("{} that belong to nothing are discarded", ByteSize(self.bytes()));
-        Ok(Planned::Confirm(leader, Plan::new(format!("{VERB} {}", display_name(&image.name)), effect)))
+        Ok(Planned::Confirm(leader, Plan::new(format!("{FREE_VERB} {}", display_name(&image.name)), effect)))
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, leader: VolumeLeader) -> ApplyResult<Self> {
         let stop = context.stop()?;
         let generation = self.generation;
+
         for chunk in self.ranges.chunks(FREED_AT_ONCE_MAX) {
             stop.check()?;
             let ranges = chunk.to_vec();

@@ -1,7 +1,7 @@
 //! Who may use a bucket beside its owner, written as statements of its policy. Their `Sid`s say whom and what they are for; all
 //! other statements stay as they are.
 
-use crate::leader::{audit, text};
+use crate::leader::{audit, printable};
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
@@ -86,8 +86,12 @@ pub struct GrantSummary {
 
 impl std::fmt::Display for GrantSummary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let who = self.user.as_ref().map_or("everybody".to_owned(), |user| format!("user {user}"));
-        write!(f, "{who} may read{} ", if self.read_only { "" } else { " and write" })?;
+        match &self.user {
+            Some(user) => write!(f, "user {user}")?,
+            None => write!(f, "everybody")?,
+        }
+        f.write_str(if self.read_only { " may read " } else { " may read and write " })?;
+
         if self.prefix.is_empty() {
             write!(f, "all objects")
         } else {
@@ -96,8 +100,13 @@ impl std::fmt::Display for GrantSummary {
     }
 }
 
-/// A policy without its statements, and those.
-fn parse(policy: Option<&str>) -> Result<(Map<String, Value>, Vec<Value>), Error> {
+struct PolicyDocument {
+    /// All members but `Statement`.
+    rest: Map<String, Value>,
+    statements: Vec<Value>,
+}
+
+fn parse(policy: Option<&str>) -> Result<PolicyDocument, Error> {
     let unreadable = |error: serde_json::Error| Error::Volume {
         what: "read the bucket's policy".into(),
         why: error.to_string(),
@@ -106,36 +115,40 @@ fn parse(policy: Option<&str>) -> Result<(Map<String, Value>, Vec<Value>), Error
     let mut rest: Map<String, Value> =
         serde_json::from_str(policy.unwrap_or(r#"{"Version": "2012-10-17"}"#)).map_err(unreadable)?;
     let statements = match rest.remove("Statement") {
-        Some(Value::Array(all)) => all,
+        Some(Value::Array(statements)) => statements,
         one => Vec::from_iter(one),
     };
-    Ok((rest, statements))
+    Ok(PolicyDocument { rest, statements })
 }
 
 /// The user and prefix of a statement that was written here, in hexadecimal.
-fn mark_of(statement: &Value) -> Option<&str> {
+fn sid_suffix_of(statement: &Value) -> Option<&str> {
     SIDS.iter().find_map(|start| statement["Sid"].as_str()?.strip_prefix(start))
 }
 
 fn grant_of(statement: &Value) -> Option<GrantSummary> {
-    let mark = statement["Sid"].as_str()?.strip_prefix(SIDS[0])?;
-    let whole = text(&hex::decode(mark).ok()?);
-    let (user, prefix) = whole.split_once('/')?;
+    let suffix = statement["Sid"].as_str()?.strip_prefix(SIDS[0])?;
+    let user_and_prefix = printable(&hex::decode(suffix).ok()?);
+    let (user, prefix) = user_and_prefix.split_once('/')?;
     let read_only = !statement["Action"].as_array()?.contains(&WRITE[0].into());
     Some(GrantSummary {
-        user: (!user.is_empty()).then(|| user.to_owned()),
+        user: if user.is_empty() { None } else { Some(user.to_owned()) },
         prefix: prefix.to_owned(),
         read_only,
     })
 }
 
-/// The grants in a policy, and how many other statements it has.
-pub(crate) fn in_policy(policy: Option<&str>) -> Result<(Vec<GrantSummary>, usize), Error> {
-    let (_, all) = parse(policy)?;
-    Ok((
-        all.iter().filter_map(grant_of).collect(),
-        all.iter().filter(|statement| mark_of(statement).is_none()).count(),
-    ))
+pub(crate) struct PolicySummary {
+    pub grants: Vec<GrantSummary>,
+    /// How many statements belong to no grant.
+    pub other_statements: usize,
+}
+
+pub(crate) fn summarize(policy: Option<&str>) -> Result<PolicySummary, Error> {
+    let statements = parse(policy)?.statements;
+    let grants = statements.iter().filter_map(grant_of).collect();
+    let other_statements = statements.iter().filter(|statement| sid_suffix_of(statement).is_none()).count();
+    Ok(PolicySummary { grants, other_statements })
 }
 
 impl Grant {
@@ -146,9 +159,9 @@ impl Grant {
         Self { bucket: bucket.to_owned(), prefix: prefix.to_owned(), user }
     }
 
-    fn mark(&self) -> String {
-        let whole = format!("{}/{}", self.user.as_deref().unwrap_or_default(), self.prefix);
-        hex::encode(whole)
+    fn sid_suffix(&self) -> String {
+        let user_and_prefix = format!("{}/{}", self.user.as_deref().unwrap_or_default(), self.prefix);
+        hex::encode(user_and_prefix)
     }
 
     fn statements(&self, read_only: bool) -> Vec<Value> {
@@ -161,7 +174,7 @@ impl Grant {
 
         let statement = |sid: &str, actions: &[&str], resource: &str| {
             json!({
-                "Sid": sid.to_owned() + &self.mark(),
+                "Sid": sid.to_owned() + &self.sid_suffix(),
                 "Effect": "Allow",
                 "Principal": principal,
                 "Action": actions,
@@ -169,40 +182,47 @@ impl Grant {
             })
         };
 
-        let [objects, listing, whole] = SIDS;
-        let keys = format!("{bucket}/{prefix}*");
+        let [objects_sid, listing_sid, bucket_sid] = SIDS;
+        let objects_arn = format!("{bucket}/{prefix}*");
         if self.user.is_none() {
-            return vec![statement(objects, &READ[..1], &keys)];
+            return vec![statement(objects_sid, &READ[..1], &objects_arn)];
         }
 
-        let mut listing = statement(listing, &["s3:ListBucket", "s3:ListBucketVersions"], &bucket);
-        let mut of_bucket = vec!["s3:GetBucketLocation", "s3:GetBucketVersioning"];
+        let mut listing = statement(listing_sid, &["s3:ListBucket", "s3:ListBucketVersions"], &bucket);
+        let mut bucket_actions = vec!["s3:GetBucketLocation", "s3:GetBucketVersioning"];
         if !prefix.is_empty() {
             listing["Condition"] = json!({"StringLike": {"s3:prefix": format!("{prefix}*")}});
         } else if !read_only {
-            of_bucket.push("s3:ListBucketMultipartUploads");
+            bucket_actions.push("s3:ListBucketMultipartUploads");
         }
 
-        let actions = [&READ[..], if read_only { &[] } else { &WRITE }].concat();
-        vec![statement(objects, &actions, &keys), listing, statement(whole, &of_bucket, &bucket)]
+        let mut actions = READ.to_vec();
+        if !read_only {
+            actions.extend(WRITE);
+        }
+        vec![
+            statement(objects_sid, &actions, &objects_arn),
+            listing,
+            statement(bucket_sid, &bucket_actions, &bucket),
+        ]
     }
 
     /// A policy with these statements in place of this grant's. One without statements is none.
-    fn edited(&self, policy: Option<&str>, new: Vec<Value>) -> Result<Option<String>, Error> {
-        let (mut rest, mut all) = parse(policy)?;
-        let mark = self.mark();
-        all.retain(|statement| mark_of(statement) != Some(&mark));
-        all.extend(new);
-        if all.is_empty() {
+    fn replace_in(&self, policy: Option<&str>, new: Vec<Value>) -> Result<Option<String>, Error> {
+        let PolicyDocument { mut rest, mut statements } = parse(policy)?;
+        let suffix = self.sid_suffix();
+        statements.retain(|statement| sid_suffix_of(statement) != Some(&suffix));
+        statements.extend(new);
+        if statements.is_empty() {
             return Ok(None);
         }
 
-        rest.insert("Statement".to_owned(), all.into());
+        rest.insert("Statement".to_owned(), statements.into());
         Ok(Some(Value::from(rest).to_string()))
     }
 
-    fn note(&self, act: NoteAction) -> Note {
-        let note = Note::new(act)
+    fn note(&self, action: NoteAction) -> Note {
+        let note = Note::new(action)
             .with("bucket", &self.bucket)
             .with("prefix", Some(&self.prefix).filter(|prefix| !prefix.is_empty()));
         note.with("user", &self.user).with("public", self.user.is_none().then_some(true))
@@ -247,7 +267,7 @@ impl Allow {
         let Grant { user, prefix, .. } = grant;
         GrantSummary {
             user: user.clone(),
-            prefix: text(prefix.as_bytes()),
+            prefix: printable(prefix.as_bytes()),
             read_only: self.read_only || user.is_none(),
         }
     }
@@ -280,7 +300,7 @@ impl Operation for Allow {
             ));
         }
 
-        let text = grant.edited(was.as_deref(), grant.statements(self.read_only))?;
+        let text = grant.replace_in(was.as_deref(), grant.statements(self.read_only))?;
         if text.as_ref().is_some_and(|text| text.len() > POLICY_BYTES_MAX) {
             let why = format!(
                 "its policy would have more than {POLICY_BYTES_MAX} bytes: give several users one statement there"
@@ -296,13 +316,12 @@ impl Operation for Allow {
         Ok(Planned::Proceed(edit, Plan::new(what, summary.to_string())))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edited: PolicyEdit) -> ApplyResult<Self> {
-        let summary = self.summary(&edited.grant);
-        let text = format!("bucket {}: {summary}", edited.grant.bucket);
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edit: PolicyEdit) -> ApplyResult<Self> {
+        let summary = self.summary(&edit.grant);
+        let text = format!("bucket {}: {summary}", edit.grant.bucket);
 
-        let note =
-            edited.grant.note(NoteAction::Allowed).with("read_only", summary.read_only.then_some(true));
-        edited.commit(cluster, context, note)?;
+        let note = edit.grant.note(NoteAction::Allowed).with("read_only", summary.read_only.then_some(true));
+        edit.commit(cluster, context, note)?;
         done(text)
     }
 }
@@ -326,39 +345,41 @@ impl Operation for Disallow {
         let store = Store::to_change(cluster, self.grant.store.as_deref(), "end access in")?;
         let (bucket, was) = store.bucket(&grant.bucket)?;
 
-        let mark = grant.mark();
-        let (_, statements) = parse(was.as_deref())?;
-        if !statements.iter().any(|statement| mark_of(statement) == Some(&mark)) {
-            let (given, _) = in_policy(was.as_deref())?;
+        let suffix = grant.sid_suffix();
+        let statements = parse(was.as_deref())?.statements;
+        if !statements.iter().any(|statement| sid_suffix_of(statement) == Some(&suffix)) {
+            let given = summarize(was.as_deref())?.grants;
             let why =
                 format!("`drystone s3 allow` has not given just that. It has given: {}", some_of(&given));
             return Err(Error::refused(format!("end access to bucket {}", bucket.name), why));
         }
 
-        let text = grant.edited(was.as_deref(), Vec::new())?;
-        let (left, _) = in_policy(text.as_deref())?;
+        let text = grant.replace_in(was.as_deref(), Vec::new())?;
+        let remaining = summarize(text.as_deref())?.grants;
         let plan = Plan::new(
             format!("end an access to bucket {}", grant.bucket),
-            format!("these grants stay: {}", some_of(&left)),
+            format!("these grants stay: {}", some_of(&remaining)),
         );
         Ok(Planned::Proceed(PolicyEdit { grant, store, bucket: bucket.id, was, text }, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edited: PolicyEdit) -> ApplyResult<Self> {
-        let (left, others) = in_policy(edited.text.as_deref())?;
-        let mut outcome = done(format!("bucket {}: that access has ended", edited.grant.bucket))?;
-        for grant in left {
-            if grant.user.is_none() || grant.user == edited.grant.user {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edit: PolicyEdit) -> ApplyResult<Self> {
+        let PolicySummary { grants: remaining, other_statements } = summarize(edit.text.as_deref())?;
+        let mut outcome = done(format!("bucket {}: that access has ended", edit.grant.bucket))?;
+        for grant in remaining {
+            if grant.user.is_none() || grant.user == edit.grant.user {
                 outcome.notes.push(format!("as before, {grant}"));
             }
         }
 
-        if others > 0 {
-            outcome.notes.push(format!("{others} other statement(s) of its policy may allow it still"));
+        if other_statements > 0 {
+            outcome
+                .notes
+                .push(format!("{other_statements} other statement(s) of its policy may allow it still"));
         }
 
-        let note = edited.grant.note(NoteAction::Disallowed);
-        edited.commit(cluster, context, note)?;
+        let note = edit.grant.note(NoteAction::Disallowed);
+        edit.commit(cluster, context, note)?;
         Ok(outcome)
     }
 }
@@ -370,30 +391,31 @@ mod tests {
     #[test]
     fn a_grant_replaces_only_itself() {
         let foreign = json!({"Id": "mine", "Statement": {"Sid": "x", "Effect": "Deny"}}).to_string();
-        let [bob, everybody] = [Some("bob".into()), None].map(|user| Grant::new("s3://b/ü/", user));
+        let bob = Grant::new("s3://b/ü/", Some("bob".into()));
+        let everybody = Grant::new("s3://b/ü/", None);
         let mut policy = Some(foreign);
 
         for (grant, read_only) in [(&bob, true), (&everybody, false), (&bob, false)] {
-            policy = grant.edited(policy.as_deref(), grant.statements(read_only)).unwrap();
+            policy = grant.replace_in(policy.as_deref(), grant.statements(read_only)).unwrap();
         }
 
-        let (grants, others) = in_policy(policy.as_deref()).unwrap();
-        let said = [
+        let PolicySummary { grants, other_statements } = summarize(policy.as_deref()).unwrap();
+        let expected = [
             "everybody may read the objects that begin with 'ü/'",
             "user bob may read and write the objects that begin with 'ü/'",
         ];
         assert_eq!(
-            (Vec::from_iter(grants.iter().map(GrantSummary::to_string)), others),
-            (said.map(String::from).to_vec(), 1)
+            (Vec::from_iter(grants.iter().map(GrantSummary::to_string)), other_statements),
+            (expected.map(String::from).to_vec(), 1)
         );
 
         for grant in [&bob, &everybody] {
-            policy = grant.edited(policy.as_deref(), Vec::new()).unwrap();
+            policy = grant.replace_in(policy.as_deref(), Vec::new()).unwrap();
         }
 
-        let left: Value = policy.unwrap().parse().unwrap();
-        assert_eq!(left, json!({"Id": "mine", "Statement": [{"Sid": "x", "Effect": "Deny"}]}));
-        let only = bob.edited(None, bob.statements(true)).unwrap();
-        assert_eq!(bob.edited(only.as_deref(), Vec::new()).unwrap(), None);
+        let remaining: Value = policy.unwrap().parse().unwrap();
+        assert_eq!(remaining, json!({"Id": "mine", "Statement": [{"Sid": "x", "Effect": "Deny"}]}));
+        let only = bob.replace_in(None, bob.statements(true)).unwrap();
+        assert_eq!(bob.replace_in(only.as_deref(), Vec::new()).unwrap(), None);
     }
 }

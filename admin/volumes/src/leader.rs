@@ -5,7 +5,7 @@ use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::files::{FsDetails, VolumeState, display_name, start_command, strip_volume_prefix};
 use files_gateway::{ClientConfig, Gateway};
-use files_protocol::{Credentials, Files, Handle, Op, Reply};
+use files_protocol::{Credentials, Error as Refusal, Files, Handle, Op, Reply};
 use meta::note::Note;
 use meta::txn::AdminError;
 use meta::txn::edit::Edit;
@@ -19,15 +19,15 @@ use wire::ImageId;
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// How a gateway reaches the same cluster with the same key.
-pub(crate) fn setup(cluster: &Cluster, kind: Kind) -> Result<ClientConfig, Error> {
-    let mut setup = ClientConfig::new(cluster.contact.addresses()?, format!("drystone {}", kind.command()));
-    setup.transport = cluster.contact.transport.unwrap_or(setup.transport);
-    setup.key = cluster.contact.key.clone();
-    Ok(setup)
+pub(crate) fn client_config(cluster: &Cluster, kind: Kind) -> Result<ClientConfig, Error> {
+    let mut config = ClientConfig::new(cluster.contact.addresses()?, format!("drystone {}", kind.command()));
+    config.transport = cluster.contact.transport.unwrap_or(config.transport);
+    config.key = cluster.contact.key.clone();
+    Ok(config)
 }
 
 /// The failure of a gateway at `what`.
-pub(crate) fn failed(what: &str, error: files_gateway::Error) -> Error {
+pub(crate) fn gateway_error(what: &str, error: files_gateway::Error) -> Error {
     match error {
         files_gateway::Error::Open(source) => Error::Admin { what: what.to_owned(), source },
         files_gateway::Error::Cancelled => Error::Interrupted,
@@ -36,11 +36,11 @@ pub(crate) fn failed(what: &str, error: files_gateway::Error) -> Error {
 }
 
 /// Refuses at once if a volume has no leader and is not about to get one. Returns what errors say cannot be done.
-pub(crate) fn check_led(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<String, Error> {
+pub(crate) fn require_leader(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<String, Error> {
     let what = format!("{verb} {}", display_name(&image.name));
-    let now = FsDetails::read(cluster, image.id)?.status;
-    let why = match now.state {
-        VolumeState::Served | VolumeState::Unserved => now.unserved_because,
+    let status = FsDetails::read(cluster, image.id)?.status;
+    let why = match status.state {
+        VolumeState::Served | VolumeState::Unserved => status.unserved_because,
         VolumeState::Stopped => {
             Some(format!("it is stopped; {} serves it again", start_command(&image.name)))
         }
@@ -62,7 +62,7 @@ pub(crate) fn audit(cluster: &mut Cluster, context: &dyn Context, volume: ImageI
 }
 
 /// The error for a leader that has not answered in this time.
-pub(crate) fn silent(what: String, limit: Duration) -> Error {
+pub(crate) fn leader_timeout(what: String, limit: Duration) -> Error {
     let why = format!("none has answered for {} s; can this host reach the services?", limit.as_secs());
     Error::NoLeader { what, why }
 }
@@ -79,33 +79,35 @@ pub struct Leader {
 impl Leader {
     /// Connects to a file system's leader. Errors say "cannot `verb` file system…".
     pub(crate) fn of(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<Self, Error> {
-        let what = check_led(cluster, image, verb)?;
+        let what = require_leader(cluster, image, verb)?;
         let name = strip_volume_prefix(&image.name);
-        let gateway =
-            Gateway::start(&setup(cluster, Kind::FileSystem)?).map_err(|error| failed(&what, error))?;
+        let config = client_config(cluster, Kind::FileSystem)?;
+        let gateway = Gateway::start(&config).map_err(|error| gateway_error(&what, error))?;
+
         match gateway.block_on(CALL_LIMIT, gateway.open(name)).and_then(|opened| opened) {
             Ok(root) if root.image == image.id => Ok(Self { gateway, root, what }),
             Ok(_) => Err(Error::Changed { what: display_name(&image.name) }),
-            Err(error) => Err(failed(&what, error)),
+            Err(error) => Err(gateway_error(&what, error)),
         }
     }
 
     /// Calls the leader, and waits for at most `limit`.
-    pub(crate) fn call(&self, at: Handle, op: Op, limit: Duration) -> Result<Reply, Error> {
-        use files_protocol::Error as Refusal;
-        let what = self.what.clone();
-        match self.gateway.block_on(limit, self.gateway.call(&Credentials::default(), at, op)) {
-            Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(Refusal::ReadOnly | Refusal::Denied | Refusal::NotPermitted)) => {
-                Err(AdminError::Denied(what).into())
-            }
+    pub(crate) fn call(&self, handle: Handle, op: Op, limit: Duration) -> Result<Reply, Error> {
+        match self.gateway.block_on(limit, self.gateway.call(&Credentials::default(), handle, op)) {
+            Ok(answer) => answer.map_err(|refusal| self.error_for(refusal)),
+            Err(files_gateway::Error::TimedOut) => Err(leader_timeout(self.what.clone(), limit)),
+            Err(error) => Err(gateway_error(&self.what, error)),
+        }
+    }
 
-            Ok(Err(
-                why @ (Refusal::NotFound | Refusal::NotDirectory | Refusal::NameTooLong | Refusal::Invalid),
-            )) => Err(Error::refused(what, why.to_string())),
-            Ok(Err(why)) => Err(Error::Volume { what, why: why.to_string() }),
-            Err(files_gateway::Error::TimedOut) => Err(silent(what, limit)),
-            Err(error) => Err(failed(&what, error)),
+    fn error_for(&self, refusal: Refusal) -> Error {
+        let what = self.what.clone();
+        match refusal {
+            Refusal::ReadOnly | Refusal::Denied | Refusal::NotPermitted => AdminError::Denied(what).into(),
+            Refusal::NotFound | Refusal::NotDirectory | Refusal::NameTooLong | Refusal::Invalid => {
+                Error::refused(what, refusal.to_string())
+            }
+            _ => Error::Volume { what, why: refusal.to_string() },
         }
     }
 
@@ -120,16 +122,18 @@ impl Leader {
         let mut all = Vec::new();
 
         while all.len() < LISTED_MAX {
-            match items(self.call(self.root, next(all.last()), CALL_LIMIT)?) {
-                part if part.is_empty() => return Ok(all),
-                part => all.extend(part),
+            let reply = self.call(self.root, next(all.last()), CALL_LIMIT)?;
+            let page = items(reply);
+            if page.is_empty() {
+                return Ok(all);
             }
+            all.extend(page);
         }
         Err(Error::Volume { what: self.what.clone(), why: format!("there are more than {LISTED_MAX}") })
     }
 }
 
 /// Bytes that anybody may have chosen, as text that is safe for a terminal.
-pub(crate) fn text(bytes: &[u8]) -> String {
+pub(crate) fn printable(bytes: &[u8]) -> String {
     admin::audit::escape_controls(&String::from_utf8_lossy(bytes))
 }

@@ -1,6 +1,6 @@
 //! Who holds locks in a file system, and how a client loses them before its lease ends.
 
-use crate::leader::{CALL_LIMIT, Leader, audit, text};
+use crate::leader::{CALL_LIMIT, Leader, audit, printable};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
@@ -38,30 +38,37 @@ pub struct LockInfo {
     pub pid: Option<u32>,
 }
 
+impl LockInfo {
+    fn new(held: &HeldLock) -> Self {
+        let lock = &held.lock;
+        Self {
+            path: printable(&held.path),
+            inode: held.inode.0,
+            write: lock.kind == LockKind::Write,
+            first: lock.first,
+            last: if lock.last == u64::MAX { None } else { Some(lock.last) },
+            client: client_name(held.client),
+            label: printable(held.label.as_bytes()),
+            pid: if lock.pid == 0 { None } else { Some(lock.pid) },
+        }
+    }
+}
+
 fn client_name(client: ClientId) -> String {
     format!("{:016x}", client.0)
 }
 
 fn held_locks(leader: &Leader) -> Result<Vec<HeldLock>, Error> {
     let locks_in = |reply: Reply| if let Body::Locks(locks) = reply.body { locks } else { Vec::new() };
-    leader
-        .list(|last: Option<&HeldLock>| Op::ListLocks { after: last.map_or(0, |last| last.number) }, locks_in)
+    let next_page = |last: Option<&HeldLock>| Op::ListLocks { after: last.map_or(0, |last| last.number) };
+    leader.list(next_page, locks_in)
 }
 
 /// All locks in a file system.
 pub fn list(cluster: &mut Cluster, name: &str) -> Result<Vec<LockInfo>, Error> {
     let image = cluster.file_system(name)?;
-    let show = |held: &HeldLock| LockInfo {
-        path: text(&held.path),
-        inode: held.inode.0,
-        write: held.lock.kind == LockKind::Write,
-        first: held.lock.first,
-        last: Some(held.lock.last).filter(|last| *last != u64::MAX),
-        client: client_name(held.client),
-        label: text(held.label.as_bytes()),
-        pid: Some(held.lock.pid).filter(|pid| *pid != 0),
-    };
-    Ok(held_locks(&Leader::of(cluster, &image, "list the locks of")?)?.iter().map(show).collect())
+    let leader = Leader::of(cluster, &image, "list the locks of")?;
+    Ok(held_locks(&leader)?.iter().map(LockInfo::new).collect())
 }
 
 /// Ends the lease of a client that holds locks.
@@ -93,10 +100,11 @@ impl Operation for Break {
         let client = fields::given(&self.client, "client")?;
         let image = cluster.file_system_to_change(&self.name)?;
         let leader = Leader::of(cluster, &image, "break locks in")?;
+
         let mut held = held_locks(&leader)?.into_iter().filter(|held| client_name(held.client) == *client);
         let first = held.next().ok_or_else(|| Error::not_found("client with locks", client))?;
         let count = 1 + held.count();
-        let what = format!("break the {count} lock(s) of {}", text(first.label.as_bytes()));
+        let what = format!("break the {count} lock(s) of {}", printable(first.label.as_bytes()));
 
         let effect = "others can take them. If its programs still run, they may write without their locks";
         Ok(Planned::Confirm(Eviction { leader, first, count }, Plan::with(what, [effect])))
@@ -109,6 +117,7 @@ impl Operation for Break {
         Eviction { leader, first, count }: Eviction,
     ) -> ApplyResult<Self> {
         leader.call(leader.root, Op::Evict(first.client), CALL_LIMIT)?;
+
         let note = Note::new(NoteAction::BrokeLocks).with("client", &first.label).with("locks", count);
         audit(cluster, context, leader.root.image, note);
         done(format!("{count} lock(s) of client {} broken", client_name(first.client)))

@@ -1,6 +1,6 @@
 //! Quotas of users, groups and trees.
 
-use crate::leader::{CALL_LIMIT, Leader, audit, text};
+use crate::leader::{CALL_LIMIT, Leader, audit, printable};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
@@ -56,13 +56,17 @@ impl QuotaUsage {
         };
 
         let Quota { used_bytes, used_files: files, bytes: quota_bytes, files: quota_files, .. } = *quota;
-        let path = id.is_none().then(|| text(&quota.path));
+        let path = if id.is_none() { Some(printable(&quota.path)) } else { None };
         Self { kind, id, path, used_bytes, files, quota_bytes, quota_files }
     }
 
     /// Its number or path.
     pub fn name(&self) -> String {
-        self.path.clone().or(self.id.map(|id| id.to_string())).unwrap_or_default()
+        match (&self.path, self.id) {
+            (Some(path), _) => path.clone(),
+            (None, Some(id)) => id.to_string(),
+            (None, None) => String::new(),
+        }
     }
 }
 
@@ -77,31 +81,43 @@ fn all_quotas(leader: &Leader) -> Result<Vec<Quota>, Error> {
 /// All accounts of a file system that have files or a limit.
 pub fn list(cluster: &mut Cluster, name: &str) -> Result<Vec<QuotaUsage>, Error> {
     let image = cluster.file_system(name)?;
-    Ok(all_quotas(&Leader::of(cluster, &image, "list the quotas of")?)?.iter().map(QuotaUsage::new).collect())
+    let leader = Leader::of(cluster, &image, "list the quotas of")?;
+    Ok(all_quotas(&leader)?.iter().map(QuotaUsage::new).collect())
 }
 
 /// A number, or the number of a name. `getent` also knows the directories that this host uses.
-fn number_of(kind: &'static str, database: &str, name: &str) -> Result<u32, Error> {
-    let look_up = || {
-        let entry = run_to_end(Command::new("getent").args(["--", database, name])).ok()?;
-        String::from_utf8_lossy(&entry).split(':').nth(2)?.trim().parse().ok()
-    };
-    name.parse().ok().or_else(look_up).ok_or_else(|| Error::not_found(kind, name))
+fn resolve_id(kind: &'static str, database: &str, name: &str) -> Result<u32, Error> {
+    if let Ok(id) = name.parse() {
+        return Ok(id);
+    }
+    getent_id(database, name).ok_or_else(|| Error::not_found(kind, name))
 }
 
-fn directory(leader: &Leader, path: &Path) -> Result<Handle, Error> {
-    let mut at = leader.root;
-    for part in path.components().filter(|part| *part != Component::RootDir) {
-        let found = leader.call(at, Op::Lookup { name: part.as_os_str().as_bytes().to_vec() }, CALL_LIMIT);
-        let child = match found {
+/// Reads the id from an entry like `name:password:id:…`. `getent` fails for an unknown name, so a failure means `None`.
+fn getent_id(database: &str, name: &str) -> Option<u32> {
+    let output = run_to_end(Command::new("getent").args(["--", database, name])).ok()?;
+    let entry = String::from_utf8_lossy(&output);
+    entry.split(':').nth(2)?.trim().parse().ok()
+}
+
+fn resolve_directory(leader: &Leader, path: &Path) -> Result<Handle, Error> {
+    let mut handle = leader.root;
+    for component in path.components().filter(|component| *component != Component::RootDir) {
+        let lookup = Op::Lookup { name: component.as_os_str().as_bytes().to_vec() };
+        let child = match leader.call(handle, lookup, CALL_LIMIT) {
+            Ok(reply) => reply.child,
             Err(Error::Refused { .. }) => None,
-            found => found?
-                .child
-                .filter(|child| child.kind == FileKind::Directory && child.handle.snapshot.is_none()),
+            Err(error) => return Err(error),
         };
-        at = child.ok_or_else(|| Error::not_found("directory", path.display()))?.handle;
+
+        handle = match child {
+            Some(child) if child.kind == FileKind::Directory && child.handle.snapshot.is_none() => {
+                child.handle
+            }
+            _ => return Err(Error::not_found("directory", path.display())),
+        };
     }
-    Ok(at)
+    Ok(handle)
 }
 
 /// Limits a user, a group, or what lies below a directory. A limit that is not given stays as it is.
@@ -144,7 +160,7 @@ struct QuotaTarget {
 impl Set {
     fn target(&self, leader: &Leader) -> Result<QuotaTarget, Error> {
         if let Some(user) = &self.user {
-            let id = number_of("user", "passwd", user)?;
+            let id = resolve_id("user", "passwd", user)?;
             return Ok(QuotaTarget {
                 account: Account::User(id),
                 directory: leader.root,
@@ -153,7 +169,7 @@ impl Set {
         }
 
         if let Some(group) = &self.group {
-            let id = number_of("group", "group", group)?;
+            let id = resolve_id("group", "group", group)?;
             return Ok(QuotaTarget {
                 account: Account::Group(id),
                 directory: leader.root,
@@ -162,7 +178,7 @@ impl Set {
         }
 
         let path = fields::given(&self.tree, "tree")?;
-        let directory = directory(leader, path)?;
+        let directory = resolve_directory(leader, path)?;
         require(
             directory.inode != leader.root.inode,
             "set a quota on the root",
@@ -228,16 +244,22 @@ impl Operation for Set {
         context: &dyn Context,
         planned: PlannedQuota,
     ) -> ApplyResult<Self> {
-        let now = QuotaUsage::new(&self.store(&planned)?);
-        let limits = describe_fs_quota(now.quota_bytes, now.quota_files);
-        let used = ByteSize(now.used_bytes);
+        let usage = QuotaUsage::new(&self.store(&planned)?);
+        let limits = describe_fs_quota(usage.quota_bytes, usage.quota_files);
+        let used = ByteSize(usage.used_bytes);
 
-        let text =
-            format!("{} {}: quota {limits}; it has {used} in {} file(s)", now.kind, now.name(), now.files);
-        let note = Note::new(NoteAction::SetInnerQuota).with(now.kind, now.name());
+        let text = format!(
+            "{} {}: quota {limits}; it has {used} in {} file(s)",
+            usage.kind,
+            usage.name(),
+            usage.files
+        );
 
-        let note = note.with("quota_bytes", now.quota_bytes).with("files", now.quota_files);
+        let note = Note::new(NoteAction::SetInnerQuota)
+            .with(usage.kind, usage.name())
+            .with("quota_bytes", usage.quota_bytes)
+            .with("files", usage.quota_files);
         audit(cluster, context, planned.leader.root.image, note);
-        Ok(Outcome::new(now, text))
+        Ok(Outcome::new(usage, text))
     }
 }

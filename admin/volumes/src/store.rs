@@ -1,6 +1,6 @@
 //! Blocking calls to the leader of one store.
 
-use crate::leader::{CALL_LIMIT, check_led, failed, setup, silent};
+use crate::leader::{CALL_LIMIT, client_config, gateway_error, leader_timeout, require_leader};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::files::strip_volume_prefix;
@@ -26,9 +26,11 @@ impl Store {
     pub(crate) fn to_read(cluster: &mut Cluster, name: Option<&str>, verb: &str) -> Result<Self, Error> {
         let name = cluster.store_name(name)?;
         let image = cluster.volume(Kind::Store, &name)?;
-        let what = check_led(cluster, &image, verb)?;
-        let client = BlockingClient::connect(&setup(cluster, Kind::Store)?, image.id)
-            .map_err(|error| failed(&what, error))?;
+        let what = require_leader(cluster, &image, verb)?;
+
+        let config = client_config(cluster, Kind::Store)?;
+        let client =
+            BlockingClient::connect(&config, image.id).map_err(|error| gateway_error(&what, error))?;
         Ok(Self { client, id: image.id, name: strip_volume_prefix(&image.name).to_owned(), what })
     }
 
@@ -51,7 +53,7 @@ impl Store {
         let what = self.what.clone();
         match why {
             Refusal::Denied | Refusal::ReadOnly => AdminError::Denied(what).into(),
-            Refusal::Unavailable => silent(what, CALL_LIMIT),
+            Refusal::Unavailable => leader_timeout(what, CALL_LIMIT),
             Refusal::NoSpace => Error::NoRoom { what, why: why.to_string() },
             Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
             Refusal::Io | Refusal::Unsupported => Error::Volume { what, why: why.to_string() },
@@ -72,10 +74,11 @@ impl Store {
         let mut all = Vec::new();
 
         loop {
-            match self.call::<Vec<T>>(next(all.last()))? {
-                page if page.is_empty() => return Ok(all),
-                page => all.extend(page),
+            let page: Vec<T> = self.call(next(all.last()))?;
+            if page.is_empty() {
+                return Ok(all);
             }
+            all.extend(page);
         }
     }
 
@@ -94,13 +97,15 @@ impl Store {
 
     /// A bucket and its policy.
     pub(crate) fn bucket(&self, name: &str) -> Result<(Bucket, Option<String>), Error> {
-        let begin = BeginRequest {
+        let request = BeginRequest {
             bucket: Some(name.to_owned()),
             documents: vec![POLICY.to_owned()],
             ..BeginRequest::default()
         };
-        let begun: BeginReply = self.call(Op::Begin(begin))?;
-        let policy = begun.document(POLICY).map(str::to_owned);
-        Ok((begun.bucket.ok_or_else(|| Error::not_found("bucket", name))?, policy))
+        let reply: BeginReply = self.call(Op::Begin(request))?;
+
+        let policy = reply.document(POLICY).map(str::to_owned);
+        let bucket = reply.bucket.ok_or_else(|| Error::not_found("bucket", name))?;
+        Ok((bucket, policy))
     }
 }
