@@ -166,7 +166,7 @@ fn parse_entry(item: &KeyValue) -> Entry {
         name: item.key.clone(),
         ..AuditEvent::default()
     };
-    Entry { key: "?".into(), event: event, ..Entry::default() }
+    Entry { key: "?".into(), event, ..Entry::default() }
 }
 
 #[cfg(test)]

@@ -185,5 +185,5 @@ pub fn file_system(cluster: &mut Cluster, name: &str) -> Result<FsInfo, Error> {
     let id = cluster.file_system(name)?.id;
     let details = FsDetails::read(cluster, id)?;
     let report = users::query(cluster, Some(id), QueryScope::LiveNodes)?;
-    Ok(FsInfo { details: details, users: report.of(id).cloned().collect() })
+    Ok(FsInfo { details, users: report.of(id).cloned().collect() })
 }

@@ -216,8 +216,7 @@ impl<L: Lead> Frontend<L> {
         let reply_to = ReplyTo { connection: conn.0, request: frame.header.request };
         match self.check_call(bytes, right) {
             CallVerdict::Accept(call) => {
-                let origin =
-                    CallOrigin { reply_to: reply_to, gateway: session.0, is_reader: right < Right::Write };
+                let origin = CallOrigin { reply_to, gateway: session.0, is_reader: right < Right::Write };
                 self.events.push(FrontendEvent::Call(origin, call));
             }
             CallVerdict::Refuse(error) => self.answer(env, reply_to, &Err(error)),

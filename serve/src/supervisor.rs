@@ -444,7 +444,7 @@ impl Supervisor {
         };
 
         let shared = SharedState {
-            config: config,
+            config,
             cache_bytes: self.cache_budget_bytes / self.leaders.len().max(1) as u64,
             date: date.map(|date| (date.read_at, date.date_ms)),
             ..SharedState::default()

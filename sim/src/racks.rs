@@ -75,9 +75,11 @@ impl World {
 
     /// Before the faults: the second pool, the labels, and the first pool's rule.
     pub(crate) fn label_racks(&mut self, racks: Racks) -> Result<(), Over> {
-        let mut spread = Spread::default();
-        spread.classes = CLASSES.map(str::to_owned).to_vec();
-        spread.primary_class = Some(CLASSES[1].to_owned());
+        let mut spread = Spread {
+            classes: CLASSES.map(str::to_owned).to_vec(),
+            primary_class: Some(CLASSES[1].to_owned()),
+            ..Spread::default()
+        };
         let spec = PoolSpec {
             name: "by-disk".to_owned(),
             copies: 3,

@@ -29,9 +29,7 @@ impl Options {
 
 /// What a node finds out about such a disk.
 pub(crate) fn traits() -> DiskTraits {
-    let mut traits = DiskTraits::default();
-    traits.class = Some("hdd".to_owned());
-    traits
+    DiskTraits { class: Some("hdd".to_owned()), ..DiskTraits::default() }
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub struct ListedImage {
 impl ListedImage {
     fn new(details: ImageDetails, report: &UserReport) -> Self {
         let users = report.of(details.image.id).cloned().collect();
-        Self { details: details, users, nodes_not_asked: report.silent.clone() }
+        Self { details, users, nodes_not_asked: report.silent.clone() }
     }
 
     /// Says what to do about an image that is damaged, or whose import or removal was abandoned.
@@ -126,7 +126,7 @@ pub fn list(cluster: &mut Cluster, filter: &ImageFilter) -> Result<ImageListing,
     let scope = if filter.no_users { QueryScope::NoNodes } else { QueryScope::LiveNodes };
     let report = users::query(cluster, None, scope)?;
     let images = images.into_iter().map(|details| ListedImage::new(details, &report)).collect();
-    Ok(ImageListing { images: images, volumes, trashed, silent: report.silent })
+    Ok(ImageListing { images, volumes, trashed, silent: report.silent })
 }
 
 /// An image with its users, its snapshots and the space that they take.
@@ -233,7 +233,7 @@ fn add_snapshot_space(
             Some(bytes) if sees_all_clones => Some(bytes),
             _ => None,
         };
-        counted.push(CountedSnapshot { details: details, unique_bytes, frees_bytes });
+        counted.push(CountedSnapshot { details, unique_bytes, frees_bytes });
     }
     Ok(counted)
 }

@@ -299,7 +299,7 @@ impl Gateway {
                 return Err(Error::Stale);
             }
 
-            let mut call = Call { credentials: credentials.clone(), handle: handle, op };
+            let mut call = Call { credentials: credentials.clone(), handle, op };
             if call.credentials.idempotency_key.is_none() {
                 call.credentials.idempotency_key = Some(IdempotencyKey(state.hub.next_idempotency_key()));
             }

@@ -386,7 +386,7 @@ impl<H: Host> Caller<'_, H> {
 
         let entry_bytes = if is_plus { USUAL_ENTRY_PLUS_BYTES } else { USUAL_ENTRY_BYTES };
         let limit = ((max_bytes / entry_bytes) as u32).clamp(1, ENTRIES_MAX);
-        let reply = fs.call(directory, Op::List { cookie, limit: limit }).await?;
+        let reply = fs.call(directory, Op::List { cookie, limit }).await?;
         let Body::Entries { entries, is_end } = reply.body else { return Err(Status::SERVERFAULT) };
 
         // The leader lists neither "." nor "..", but returns the parent as `child`.

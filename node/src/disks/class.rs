@@ -22,10 +22,11 @@ pub(crate) fn offer(disk: &OwnDisk, status: &ControlStatus) {
 
 /// What a node finds out about a disk.
 pub(crate) fn traits(path: &Path, behind: Option<wire::DiskUuid>) -> DiskTraits {
-    let mut traits = DiskTraits::default();
-    traits.class = Some(if behind.is_some() { "hdd" } else { suggest(path) }.to_owned());
-    traits.behind = behind;
-    traits
+    DiskTraits {
+        class: Some(if behind.is_some() { "hdd" } else { suggest(path) }.to_owned()),
+        behind,
+        ..DiskTraits::default()
+    }
 }
 
 /// `nvme`, `ssd` or `hdd`.

@@ -150,7 +150,7 @@ impl ObjectReader {
             let limit = parts_max.min(PAGE_MAX.into()) as u32;
 
             let page_start = range.start;
-            let op = Op::Parts { upload: *upload, from: PartsFrom::Offset(page_start), limit: limit };
+            let op = Op::Parts { upload: *upload, from: PartsFrom::Offset(page_start), limit };
             for part in self.source.store.call::<Vec<Part>>(op).await? {
                 let end = range.end.min(part.offset + part.size);
                 if (part.offset..end).contains(&range.start) {

@@ -58,7 +58,7 @@ impl<'a> KeyListing<'a> {
             prefix: request.parameter_or_empty("prefix").to_owned(),
             delimiter: request.parameter_or_empty("delimiter").to_owned(),
             after: after.to_owned(),
-            limit: limit,
+            limit,
         };
         let page = if limit > 0 { ctx.call(Op::List(listing)).await? } else { ListPage::default() };
 

@@ -115,7 +115,7 @@ pub(crate) async fn fetch_parts(
     after: u32,
     limit: u32,
 ) -> Result<Vec<Part>> {
-    ctx.call(Op::Parts { upload, from: PartsFrom::After(after), limit: limit }).await
+    ctx.call(Op::Parts { upload, from: PartsFrom::After(after), limit }).await
 }
 
 /// Fetches a page of parts, and writes the markers that say where it begins and ends.

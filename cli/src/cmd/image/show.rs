@@ -66,11 +66,12 @@ fn remarks(silent: &[SilentNode], shown: &[ListedImage]) -> Vec<String> {
 }
 
 pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> Result<(), Error> {
-    let mut wanted = ImageFilter::default();
-    wanted.pool = args.pool.clone();
-    wanted.label = args.label.clone();
-    wanted.all = args.all;
-    wanted.no_users = args.no_users;
+    let wanted = ImageFilter {
+        pool: args.pool.clone(),
+        label: args.label.clone(),
+        all: args.all,
+        no_users: args.no_users,
+    };
     let ImageListing { images: shown, volumes, trashed, silent, .. } = images::list(cluster, &wanted)?;
     if global.json {
         return output::json(&shown);

@@ -216,7 +216,7 @@ impl<H: Host> Compound<'_, H> {
             Some(directory) => {
                 let entry_bytes = self.usual_entry_bytes(directory, requested, &space);
                 let limit = ((max_bytes / entry_bytes) as u32).clamp(1, ENTRIES_MAX);
-                self.call(directory, Op::List { cookie, limit: limit }).await?.body
+                self.call(directory, Op::List { cookie, limit }).await?.body
             }
             None => {
                 // Each file system has its own format of handles, which only its leader knows. Clients then look the name up.

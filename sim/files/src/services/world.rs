@@ -167,8 +167,7 @@ impl World {
 
     fn set_volume(&mut self, number: u64) -> Verdict {
         let kind = if number == 0 { Kind::FileSystem } else { Kind::Store };
-        let mut options = FsOptions::default();
-        options.stopped = self.shared.rng.chance(20 * PERCENT);
+        let mut options = FsOptions { stopped: self.shared.rng.chance(20 * PERCENT), ..FsOptions::default() };
         if self.shared.rng.chance(75 * PERCENT) {
             match kind {
                 Kind::Store => options.port = Some(9000 + number as u16),

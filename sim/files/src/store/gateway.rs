@@ -168,8 +168,8 @@ impl Gateway {
                 Some(lane) if span <= lane.span && around.rng.below(12) > 0 => {
                     writing.extent =
                         Some(Extent { reservation: lane.reservation, address: lane.address, span, size: 0 });
-                    lane.address = lane.address + span;
-                    lane.span = lane.span - span;
+                    lane.address += span;
+                    lane.span -= span;
                 }
                 lane => {
                     let len = if lane.is_some_and(|it| span <= it.span) { span } else { LANE_BYTES };

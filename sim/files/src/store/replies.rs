@@ -375,7 +375,7 @@ impl Model {
                 new.entry.checksum = checksum.clone();
                 for part in &mut new.parts {
                     part.offset = new.entry.size;
-                    new.entry.size = new.entry.size + part.size;
+                    new.entry.size += part.size;
                 }
                 let stored = self.add(name, new, seen, at)?;
                 let held = self.held_mut(name.bucket)?;

@@ -147,8 +147,8 @@ impl Rig {
     /// Lets time pass, and then gives the leader some seconds for its chores.
     fn wait(&mut self, ms: u64) {
         for ms in [ms].into_iter().chain([50; 100]) {
-            self.at.mono_ms = self.at.mono_ms + ms;
-            self.at.date_ms = self.at.date_ms + ms;
+            self.at.mono_ms += ms;
+            self.at.date_ms += ms;
             self.leader.turn(self.at.now()).unwrap();
             while self.image.borrow_mut().advance() {}
         }

@@ -122,8 +122,8 @@ impl World {
     }
 
     fn pass(&mut self, ms: u64) {
-        self.at.mono_ms = self.at.mono_ms + ms;
-        self.at.date_ms = self.at.date_ms + ms;
+        self.at.mono_ms += ms;
+        self.at.date_ms += ms;
         self.image.borrow_mut().now_ms = self.at.mono_ms;
     }
 
