@@ -40,8 +40,10 @@ fn every_command_that_changes_something_has_a_dry_run() {
 
 const SETUP: &str = "image create a -p p -s 1M
     image create old -p p -s 1M
+    image create spare -p p -s 1M
     trash move old
-    snap create a@s a@kept
+    snap create a@s
+    snap create a@kept
     snap protect a@kept
     key create k
     set noscrub
@@ -70,7 +72,7 @@ const CHANGES: &str = "image create b -p p -s 1M
     snap protect a@s
     snap unprotect a@kept
     snap schedule a --daily 7
-    trash move a
+    trash move spare
     trash restore old
     pg scrub --pool p
     pg repair 1.0
