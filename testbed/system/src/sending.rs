@@ -166,9 +166,9 @@ impl Pair {
         };
         let has_succeeded = match failure {
             Failure::Cut(bytes) => through(format!("stdbuf -o0 head -c {bytes} |")),
-            // The banner is a line, too.
+            // The banner is a line, too. A shell that stayed would keep the pipe open, and the sender would wait for its timeout.
             Failure::Answers(count) => {
-                through(format!("bash -c 'exec \"$@\" > >(stdbuf -o0 head -n {})' sh", count + 1))
+                through(format!("exec bash -c 'exec \"$@\" > >(stdbuf -o0 head -n {})' sh", count + 1))
             }
             Failure::KillSender(bytes) | Failure::KillReceiver(bytes) => {
                 let mut stalled = self.stall(bytes, flags);
