@@ -9,7 +9,7 @@ pub use load::{Direction, Measurement, Workload};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::health::ClusterStatus;
+use crate::health::{ClusterStatus, INACTIVE_GRACE};
 use crate::units::ByteSize;
 use breakdown::NodeTimes;
 use drystone::{Hosting, OpenMode, Options};
@@ -83,7 +83,7 @@ impl Bench {
         let removed = cluster.remove_image(&image);
         if removed.is_err() {
             context.note(&format!(
-                "the scratch image is left: `drystone image rm {}` removes it, and so does the next run",
+                "the scratch image may be left: `drystone image rm {}` removes it, and so does the next run",
                 image.name
             ));
         }
@@ -113,7 +113,10 @@ impl Bench {
             return Err(refused(format!("--size must be at least {}", ByteSize(IMAGE_BYTES_MIN))));
         }
 
-        let status = ClusterStatus::read(cluster)?.pools.into_iter().find(|status| status.id == pool.id);
+        let status = ClusterStatus::read_with_grace(cluster, INACTIVE_GRACE)?
+            .pools
+            .into_iter()
+            .find(|status| status.id == pool.id);
         let status = status.ok_or_else(|| Error::not_found("pool", &pool.name))?;
         if status.active < status.pgs {
             return Err(refused(

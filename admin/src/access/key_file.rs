@@ -45,6 +45,7 @@ impl KeyFile {
         let metadata = match std::fs::metadata(path) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == ErrorKind::NotFound => {
+                directory_of(path).metadata().map_err(at("write", path))?;
                 return Ok(Self {
                     path: path.to_owned(),
                     existing: None,

@@ -94,17 +94,38 @@ fn context_input() -> PathBuf {
 }
 
 impl Import {
-    /// Whether the source is a disk or a stream is not known before it is read.
-    fn effect_on_existing(&self, context: &dyn Context) -> Result<&'static str, Error> {
-        if self.again {
-            return Ok("what an import of this name has left is removed first");
+    /// The pool of the new image, if the source is to be imported as a disk and not as a stream.
+    fn pool_for_disk(&self, opened: &OpenedSource) -> Option<&str> {
+        let is_disk = self.raw || !(self.stream || is_stream(&opened.head));
+        if is_disk { self.pool.as_deref() } else { None }
+    }
+
+    /// For a dry run: checks the start of the source, and returns whether it is known to be a disk. A pipe is left unread.
+    fn inspect_source(&self, context: &dyn Context) -> Result<bool, Error> {
+        let is_pipe = self.source.metadata().is_ok_and(|file| file.file_type().is_fifo());
+        if is_pipe || self.source == context_input() {
+            return Ok(self.raw);
         }
 
-        // A real run finds this out in `begin`, which has advice on how to continue.
-        if self.raw && context.is_dry_run() {
-            return Err(AdminError::Exists { kind: "image", name: self.name.clone() }.into());
+        let opened = open_source(context, &self.source, &Stop::never())?;
+        if let Some(pool) = self.pool_for_disk(&opened) {
+            check_disk(self, pool, &opened)?;
+            image_bytes(self, expected_bytes(self, &opened)?)?;
+            return Ok(true);
         }
-        Ok("the image exists: only a stream that builds on one of its snapshots is taken")
+
+        if let ImportSource::Sparse(mut file) = opened.source {
+            Reader::new(&mut file, &mut || Ok(()))?;
+        }
+        Ok(false)
+    }
+
+    fn effect_on_existing(&self) -> &'static str {
+        if self.again {
+            "what an import of this name has left is removed first"
+        } else {
+            "the image exists: only a stream that builds on one of its snapshots is taken"
+        }
     }
 
     fn effect_on_new(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<String, Error> {
@@ -142,16 +163,23 @@ impl Operation for Import {
             new_image(&self.name, self.pool.as_deref())?
         };
 
+        let resolved = Self { name: name.to_owned(), pool: pool.map(str::to_owned), ..self.clone() };
+
         // Refuses an image of that name in another pool.
-        let effect = match receive::find_image(cluster, &self.name)? {
+        let existing = receive::find_image(cluster, &self.name)?;
+        let is_disk = context.is_dry_run() && resolved.inspect_source(context)?;
+        let effect = match existing {
             Some(image) => {
                 cluster.check_right(Edit::Nothing { image: image.id })?;
-                self.effect_on_existing(context)?.to_owned()
+                // A real run finds this out in `begin`, which has advice on how to continue.
+                if is_disk && !self.again {
+                    return Err(AdminError::Exists { kind: "image", name: self.name.clone() }.into());
+                }
+                self.effect_on_existing().to_owned()
             }
-            None => self.effect_on_new(cluster, context)?,
+            None => resolved.effect_on_new(cluster, context)?,
         };
 
-        let resolved = Self { name: name.to_owned(), pool: pool.map(str::to_owned), ..self.clone() };
         Ok(Planned::Proceed(resolved, Plan::new(format!("import {}", self.name), effect)))
     }
 
@@ -159,10 +187,9 @@ impl Operation for Import {
         let stop = context.stop()?;
         let opened = open_source(context, &request.source, &stop)?;
 
-        let is_disk = request.raw || !(request.stream || is_stream(&opened.head));
-        match &request.pool {
-            Some(pool) if is_disk => import_disk(context, cluster, &request, pool, opened, stop),
-            _ => import_stream(context, cluster, &request, opened.source, &stop),
+        match request.pool_for_disk(&opened) {
+            Some(pool) => import_disk(context, cluster, &request, pool, opened, stop),
+            None => import_stream(context, cluster, &request, opened.source, &stop),
         }
     }
 }
@@ -244,10 +271,7 @@ fn import_disk(
     opened: OpenedSource,
     stop: Stop,
 ) -> ApplyResult<Import> {
-    check_disk_name(&request.name)?;
-    if !request.raw {
-        check_raw(&opened, request, pool)?;
-    }
+    check_disk(request, pool, &opened)?;
 
     let expect = expected_bytes(request, &opened)?;
     let size = image_bytes(request, expect)?;
@@ -275,6 +299,14 @@ fn import_disk(
         outcome.notes.push(note);
     }
     Ok(outcome)
+}
+
+fn check_disk(request: &Import, pool: &str, opened: &OpenedSource) -> Result<(), Error> {
+    check_disk_name(&request.name)?;
+    if !request.raw {
+        check_raw(opened, request, pool)?;
+    }
+    Ok(())
 }
 
 /// Refuses a name that is reserved for a file system or a store.

@@ -202,7 +202,7 @@ impl Operation for Create {
     type Subject = PlannedKey;
     type Reply = NewKey;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let pair = match (&self.access_key, &self.secret_key) {
             (None, None) => KeyPair::random()?,
             (Some(id), Some(secret)) => KeyPair::imported(id, &secret.0)?,
@@ -217,6 +217,13 @@ impl Operation for Create {
         let store = Store::to_change(cluster, self.store.as_deref(), "make an access key in")?;
         let status = StoreDetails::read(cluster, store.id)?;
         let others = store.keys(Some(&self.user))?;
+        // In a real run the leader refuses this.
+        if context.is_dry_run()
+            && self.access_key.is_some()
+            && store.keys(None)?.iter().any(|key| key.id == pair.id)
+        {
+            return Err(meta::txn::AdminError::Exists { kind: "access key", name: pair.id }.into());
+        }
 
         let what = format!("give user {} an access key in store {}", self.user, store.name);
         let plan = Plan::new(what, format!("the user has {} key(s) then", others.len() + 1));

@@ -11,7 +11,6 @@ use crate::consent::WithConsent;
 use admin::Error;
 use admin::operations::files;
 use admin::operations::snapshot::Schedule;
-use admin::plan::Plan;
 use admin_volumes::check::CheckFileSystem;
 use admin_volumes::locks;
 use clap::Subcommand;
@@ -118,8 +117,7 @@ NFS and S3 clients that use this address continue when a service's host fails.")
 pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
     if let FsCommand::Unmount { args, dry_run } = &command {
         if *dry_run {
-            let effect = "while programs use it that takes --force, and they get errors";
-            return global.show_plan(&Plan::with("end the mount".into(), [effect]));
+            return mount::plan_unmount(global, args);
         }
         return mount::unmount(global, args);
     }

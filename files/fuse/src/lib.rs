@@ -28,4 +28,4 @@ pub use background::detach;
 pub use error::Error;
 pub use files_gateway::ClientConfig;
 pub use mount::{LEADER_TIMEOUT, Mount, MountOptions};
-pub use mount_point::{MountPoint, UnmountMode, unmount};
+pub use mount_point::{MountPoint, UnmountMode, find_mount, unmount};

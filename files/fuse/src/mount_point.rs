@@ -82,12 +82,7 @@ fn stable_client_id(dir: &OwnedFd) -> Option<ClientId> {
 
 /// Unmounts a file system of ours. A dead mount is always forced.
 pub fn unmount(dir: &Path, mut mode: UnmountMode) -> Result<(), Error> {
-    let path = resolve(dir).map_err(at("unmount", dir))?;
-    if mounted_on(&path)?.is_none() {
-        let why = "`drystone fs mount` has mounted nothing there";
-        return Err(Error::refused(format!("unmount {}", dir.display()), why));
-    }
-
+    let path = find_mount(dir)?;
     if mode == UnmountMode::IfIdle && is_dead(&path) {
         mode = UnmountMode::Force;
     }
@@ -99,6 +94,17 @@ pub fn unmount(dir: &Path, mut mode: UnmountMode) -> Result<(), Error> {
         std::thread::park_timeout(EXIT_POLL);
     }
     Ok(())
+}
+
+/// The path of a mount that is to be ended. Refuses a directory on which nothing of ours is mounted.
+pub fn find_mount(dir: &Path) -> Result<PathBuf, Error> {
+    let path = resolve(dir).map_err(at("unmount", dir))?;
+    if mounted_on(&path)?.is_none() {
+        let why = "`drystone fs mount` has mounted nothing there";
+        return Err(Error::refused(format!("unmount {}", dir.display()), why));
+    }
+
+    Ok(path)
 }
 
 /// The path as the kernel lists it. A file system that is mounted there is not asked: it may be dead, or have no leader.

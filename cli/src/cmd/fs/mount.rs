@@ -6,6 +6,7 @@ use admin::cluster::Contact;
 use admin::context::Context;
 use admin::error::doing;
 use admin::files::{MOUNT_PROGRAM, fs_image_name, strip_volume_prefix};
+use admin::plan::Plan;
 use files_fuse::{ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode};
 use placement::files::{Kind, SERVICES, Service};
 use std::path::PathBuf;
@@ -124,6 +125,13 @@ pub struct UnmountArgs {
     /// Unmount even while programs use it: they get errors
     #[arg(long)]
     force: bool,
+}
+
+pub(super) fn plan_unmount(global: &Global, args: &UnmountArgs) -> Result<(), Error> {
+    let path = files_fuse::find_mount(&args.dir).map_err(from_fuse)?;
+
+    let effect = "while programs use it that takes --force, and they get errors";
+    global.show_plan(&Plan::with(format!("unmount {}", path.display()), [effect]))
 }
 
 pub(super) fn unmount(global: &Global, args: &UnmountArgs) -> Result<(), Error> {

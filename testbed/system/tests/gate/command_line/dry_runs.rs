@@ -3,6 +3,7 @@
 use clap::CommandFactory;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use testbed_system::TestCluster;
 use testbed_system::api::ApiRig;
 
 /// Commands that only read. Some write what they have read to a file.
@@ -144,4 +145,24 @@ fn a_dry_run_prints_its_plan_and_changes_nothing() {
 
     assert_eq!(state(&rig), before);
     assert!(!new_file.exists());
+}
+
+#[test]
+fn a_dry_run_refuses_the_local_files_that_a_real_run_refuses() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let dir = cluster.dir.path().to_str().unwrap();
+    std::fs::write(format!("{dir}/disk"), [7; 8192]).unwrap();
+    cluster.run(&format!("image import {dir}/disk j --pool p --dry-run"));
+
+    for line in [
+        format!("image import {dir}/missing j --pool p"),
+        format!("image import {dir}/disk j --pool p --stream"),
+        format!("image import {dir}/disk j --pool p --size 4K"),
+        format!("image import {dir}/disk i --pool p"),
+        format!("image import {dir}/disk nowhere/j"),
+        format!("fs unmount {dir}"),
+    ] {
+        let words = Vec::from_iter(line.split(' '));
+        assert_eq!(cluster.fails(&[&words[..], &["--dry-run"]].concat()), cluster.fails(&words), "{line}");
+    }
 }
