@@ -15,8 +15,7 @@ use support_os::deadline::Stopwatch;
 use wire::BLOCK_BYTES;
 use wire::shard::Code;
 
-pub const YARDSTICKS: &str =
-    "R of coded-…: three copies on the same nodes; of coded-…-encode: ISA-L called directly";
+pub const YARDSTICKS: &str = "R of coded-…: three copies on the same nodes; of coded-…-encode: ISA-L called directly. …-floor: a read and a write of three copies";
 /// The pool and its image.
 const CODED: &str = "coded";
 /// The two pools take short turns, so that a change in the machine's speed hits both.
@@ -86,9 +85,33 @@ pub fn measure(report: &mut Report, wanted: &dyn Fn(&str) -> bool, args: &Args) 
                 report.add(row, copies?, coded?);
             }
         }
+        if let Some(small_writes) = rows.iter().find(|row| row.name == "coded-2+1-write-4k-d128") {
+            let pairs = (0..runs).map(|_| read_modify_write_us(&setting, small_writes, seconds));
+            let pairs = pairs.collect::<Result<Vec<_>, _>>()?;
+            report.add_pairs(
+                &format!("{}-floor", small_writes.name),
+                "us CPU/op",
+                &pairs,
+                small_writes.reach,
+            );
+        }
         setting.end()?;
     }
     Ok(())
+}
+
+/// A small write to 2+1 has to read one block first. This is the CPU time of three copies for a write with a read beside it, and for a
+/// write alone.
+fn read_modify_write_us(setting: &Setting, writes: &Row, seconds: u32) -> Result<[f64; 2], Error> {
+    let cpu_us = |row: &Row| -> Result<f64, Error> {
+        let before = setting.nodes_cpu()?;
+        let result = setting.fio(row, &setting.image_target(), seconds)?;
+        let cpu = setting.nodes_cpu()?.saturating_sub(before) + result.cpu;
+        Ok(cpu.as_secs_f64() * 1e6 / result.ios as f64)
+    };
+
+    let half_reads = Row { rw: "randrw", ..*writes };
+    Ok([2.0 * cpu_us(&half_reads)?, cpu_us(writes)?])
 }
 
 unsafe extern "C" {
