@@ -1,5 +1,5 @@
 # The commands a person needs. Each installs what it needs and lacks, and no more, through `deploy/install-tools`
-# (Debian packages by name, in groups). docs/testing.md says which tests run where.
+# (Debian packages by name, in groups). docs/internals/testing.md says which tests run where.
 CARGO ?= cargo
 export CARGO_BUILD_JOBS ?= 2
 # One build of everything with all features: the tests, and the programs that `.ci/run` harms and simulates with.
@@ -94,7 +94,7 @@ lint: lint-scripts
 	$(CARGO) clippy --workspace --exclude sim --all-targets -- -D warnings
 
 ## make lint-platforms: ruff, mypy, perlcritic and shellcheck on the drivers for Proxmox VE, OpenNebula, OpenStack and libvirt.
-## make platform-test [FILTER=name] [GUEST=1] [PROGRAMS=DIR]: their tests. Needs root, and some need sources: docs/platforms.md.
+## make platform-test [FILTER=name] [GUEST=1] [PROGRAMS=DIR]: their tests. Needs root, and some need sources: docs/use/platforms.md.
 .PHONY: lint-platforms platform-test
 lint-platforms:
 	@deploy/install-tools lint-platforms
@@ -136,7 +136,7 @@ licences:
 ## million objects, the time to place 100,000 PGs, and what `make counts` counts; after them the figures of block devices,
 ## from the guest.
 ## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph, MinIO and SeaweedFS. Both take
-## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/performance.md has the method. bench-ceph and bench-s3 are the halves of bench-peers.
+## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/reference/performance.md has the method. bench-ceph and bench-s3 are the halves of bench-peers.
 .PHONY: bench bench-peers bench-ceph bench-s3 bench-programs
 bench-programs: tools-package
 	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) -p cli -p drystone_fio
@@ -260,7 +260,7 @@ kubernetes-test: $(if $(PROGRAMS),,everything)
 header:
 	DRYSTONE_WRITE_HEADER=1 $(CARGO) test -p drystone --test header
 
-## make surface: add new commands, flags, JSON keys and metrics to cli/tests/released/surface.txt (docs/compatibility.md).
+## make surface: add new commands, flags, JSON keys and metrics to cli/tests/released/surface.txt (docs/reference/compatibility.md).
 .PHONY: surface
 surface: everything
 	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --test gate -- --test-threads=1 released::surface

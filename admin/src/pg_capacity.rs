@@ -67,7 +67,7 @@ pub(crate) fn check_metadata(
 
     let reason = format!(
         "their records need up to {} of the metadata, which has {} left for them and for all new images and \
-         snapshots. {advice}, or give the voters larger regions: see docs/growing.md",
+         snapshots. {advice}, or give the voters larger regions: see docs/operate/growing.md",
         ByteSize(needed_bytes),
         ByteSize(free_bytes)
     );

@@ -197,7 +197,7 @@ pub(crate) fn document(routes: &[Route]) -> Value {
         json!({ "type": "http", "scheme": "bearer", "description": "A key of the cluster, or a session." });
     json!({
         "openapi": "3.1.0",
-        "info": { "title": "Drystone", "version": "1", "description": "The API of `drystone serve`. docs/api.md explains it." },
+        "info": { "title": "Drystone", "version": "1", "description": "The API of `drystone serve`. docs/reference/api.md explains it." },
         "security": [{ "key": [] }],
         "paths": paths,
         "components": { "schemas": schemas, "responses": responses, "parameters": shared_parameters(), "securitySchemes": { "key": key } },

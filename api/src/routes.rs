@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn the_manual_has_every_route() {
         let routes = all();
-        let manual = include_str!("../../docs/api.md");
+        let manual = include_str!("../../docs/reference/api.md");
 
         for route in &routes {
             assert_eq!(routes.iter().filter(|other| other.path == route.path).count(), 1, "{}", route.path);
@@ -119,7 +119,7 @@ mod tests {
                 }),
                 _ => manual.contains(&format!("{}`", route.path.replace("{id}", "ID"))),
             };
-            assert!(is_listed, "docs/api.md lacks {}", route.path);
+            assert!(is_listed, "docs/reference/api.md lacks {}", route.path);
         }
     }
 }

@@ -76,7 +76,7 @@ fn links_lead_to_files_and_headings() {
 
 #[test]
 fn every_metric_and_alert_is_listed() {
-    let (page, rules) = (read("docs/monitoring.md"), read("deploy/prometheus/alerts.yml"));
+    let (page, rules) = (read("docs/operate/monitoring.md"), read("deploy/prometheus/alerts.yml"));
     let surface = read("cli/tests/released/surface.txt");
     let metrics: Vec<_> = surface.lines().filter(|line| line.starts_with("metric ")).collect();
     // Some metrics exist only during a failure: the rules name them.
@@ -95,16 +95,16 @@ fn every_metric_and_alert_is_listed() {
 
 #[test]
 fn the_examples_in_the_manual_are_those_that_are_compiled() {
-    let (page, examples) = (read("docs/library.md"), names_in("client/native/examples"));
+    let (page, examples) = (read("docs/use/library.md"), names_in("client/native/examples"));
     assert!(!examples.is_empty());
     for example in examples {
-        assert!(page.contains(&read(&example)), "docs/library.md differs from {example}");
+        assert!(page.contains(&read(&example)), "docs/use/library.md differs from {example}");
     }
 }
 
 #[test]
 fn the_figures_in_the_readme_are_those_of_the_performance_page() {
-    let (readme, page) = (read("README.md"), read("docs/performance.md"));
+    let (readme, page) = (read("README.md"), read("docs/reference/performance.md"));
     let cell = |row: &str, nth: usize| {
         let line = page.lines().find(|line| line.starts_with(&format!("| {row} |"))).unwrap();
         line.split('|').nth(nth).unwrap().trim().to_owned()

@@ -3,7 +3,7 @@
 //! `ClientCore` keeps a map of the placement groups it needs, splits operations at object borders, sends
 //! each part to the core that is the PG's primary, and sends it again until it is answered. Overlapping
 //! operations of one client are performed in the order of submission, others in any order; every
-//! completion means durable (`docs/client.md`).
+//! completion means durable (`docs/internals/client.md`).
 //!
 //! This room may know `wire`, `placement` and the traits of `reactor`. The simulator drives it as it is;
 //! `client/native` puts it on a real network and behind a C interface.

@@ -1,5 +1,5 @@
 //! Bytes of the region on disk: superblock, snapshot headers, log blocks and the records in them.
-//! Pure encoding and decoding; `docs/metadata.md` shows the same for people.
+//! Pure encoding and decoding; `docs/internals/metadata.md` shows the same for people.
 //!
 //! The region is cut into 4096-byte blocks: two copies of the superblock, snapshot area A, snapshot area
 //! B, and the log, a ring. Everything is little-endian and carries a CRC-32 over all of its block after

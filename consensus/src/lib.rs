@@ -5,7 +5,7 @@
 //! completions, ticks, messages and requests, calls `flush`, and takes outputs with `poll`. Inside,
 //! `running` (with `asking` and `images`) drives the crate `raft`, `journal` its durable log and snapshots, `machine` the replicated
 //! state, `serving` what only a leader knows, `reads` linearizable reads, `transfer` images between
-//! voters, `members` who belongs to the group and `changing` how that changes. `bounds` has every limit; `docs/metadata.md` says what is guaranteed, and shows the bytes.
+//! voters, `members` who belongs to the group and `changing` how that changes. `bounds` has every limit; `docs/internals/metadata.md` says what is guaranteed, and shows the bytes.
 //!
 //! This room knows `wire` and the traits of `reactor`. Start reading at `node`, then `running`.
 

@@ -52,7 +52,7 @@ pub struct Actor {
     pub program: Option<Program>,
 }
 
-/// One recorded action. docs/audit.md lists the actions and kinds; they are text, so that entries of later versions can be read.
+/// One recorded action. docs/operate/audit.md lists the actions and kinds; they are text, so that entries of later versions can be read.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Deed")]
 pub struct AuditEvent {

@@ -207,7 +207,7 @@ impl Device {
     }
 
     /// For soft RoCE on emulated processors: waits seconds for an acknowledgement, so dead paths are noticed late. There
-    /// acknowledgements are late whenever the host is busy, and a retransmission can break a connection (docs/rdma.md).
+    /// acknowledgements are late whenever the host is busy, and a retransmission can break a connection (docs/operate/rdma.md).
     #[must_use]
     pub fn emulated(mut self) -> Self {
         self.ack_timeout = EMULATED_ACK_TIMEOUT;

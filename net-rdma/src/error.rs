@@ -44,7 +44,7 @@ pub enum RdmaError {
     NoWindows(String),
     /// The device claims memory windows, and its driver gives none.
     #[error(
-        "RDMA device {device} cannot allocate a memory window of type 2: {error}; docs/rdma.md names cards that work"
+        "RDMA device {device} cannot allocate a memory window of type 2: {error}; docs/operate/rdma.md names cards that work"
     )]
     WindowRefused {
         /// Its name.

@@ -2,7 +2,7 @@
 //!
 //! Two tables keep apart what must be equal on every node (`[cluster]`) and what belongs to this process
 //! alone (`[node]`). Each key is documented exactly once, here, at the field that receives it; the
-//! `section!` macro keeps that text, and `docs/config.md` is printed from it (`reference`). Unknown keys
+//! `section!` macro keeps that text, and `docs/reference/config.md` is printed from it (`reference`). Unknown keys
 //! are refused: a misspelt key that is silently ignored is the worst kind of setting.
 
 pub mod edit;
@@ -188,7 +188,7 @@ section! {
         http: SocketAddr,
         /// A file with a token, such as `openssl rand -hex 32` prints. `/metrics` and `/links` then need the header
         /// `Authorization: Bearer TOKEN`, and without it `/healthz` says only whether the node takes part
-        /// ([monitoring](monitoring.md#a-token-for-the-pages)). Give all nodes the same. It is read when the node starts.
+        /// ([monitoring](../operate/monitoring.md#a-token-for-the-pages)). Give all nodes the same. It is read when the node starts.
         #[example = "\"/etc/drystone/metrics.token\""]
         #[default = "none: the pages are open"]
         metrics_token_file: PathBuf,
@@ -224,12 +224,12 @@ section! {
         buffer_bytes: ByteSize,
         /// Memory for the index and the block maps of all disks, taken as data is stored: 1.4 GB for a TB that lies in order, up
         /// to 2.4 GB when scattered. With less, some reads read the drive twice, and `drystone status` says how many
-        /// ([memory](memory.md)). Buffers come on top. At least 16MiB; the node takes no more than its host and cgroup have room for.
+        /// ([memory](../operate/memory.md)). Buffers come on top. At least 16MiB; the node takes no more than its host and cgroup have room for.
         #[example = "\"32GiB\""]
         #[default = "half of what the host or the cgroup has beside the buffers"]
         memory: ByteSize,
         /// Size of the metadata region in `data_dir`, fixed when the node first starts. Its space is taken then, so that the
-        /// node still votes when the file system is full; btrfs and ZFS cannot do that ([a full root disk](metadata.md#a-region-that-cannot-be-written)).
+        /// node still votes when the file system is full; btrfs and ZFS cannot do that ([a full root disk](../internals/metadata.md#a-region-that-cannot-be-written)).
         /// The same on every voter: the smallest bounds what all can keep.
         #[example = "\"64MiB\""]
         #[default = "64MiB"]
@@ -687,7 +687,7 @@ const TABLES: [(&str, &[&str], &[KeyDoc]); 2] = [
     ("node", NodeSection::ABOUT, NodeSection::KEYS),
 ];
 
-/// `docs/config.md`.
+/// `docs/reference/config.md`.
 pub fn reference() -> String {
     let mut out = String::from(
         "# Node configuration\n\n\
@@ -718,7 +718,7 @@ pub fn reference() -> String {
 
 /// A file to start from: one node that is also the only voter, everything else as comments.
 pub fn starter(cluster: ClusterId, ip: IpAddr) -> String {
-    let mut out = String::from("# Drystone node. The keys are explained in docs/config.md.\n");
+    let mut out = String::from("# Drystone node. The keys are explained in docs/reference/config.md.\n");
     for (table, about, keys) in TABLES {
         let _ = write!(out, "\n# {}\n[{table}]\n", text_of(about));
         for key in keys {
@@ -814,8 +814,12 @@ mod tests {
 
     #[test]
     fn the_reference_page_is_up_to_date() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/config.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/config.md");
         let stored = std::fs::read_to_string(page).unwrap();
-        assert_eq!(stored, reference(), "run: drystone node --print-config-reference > docs/config.md");
+        assert_eq!(
+            stored,
+            reference(),
+            "run: drystone node --print-config-reference > docs/reference/config.md"
+        );
     }
 }

@@ -114,7 +114,7 @@ impl Failure for Error {
     fn hint(&self) -> Option<String> {
         Some(match self {
             Self::Admin(error) => error.hint()?,
-            Self::Config(_) => "docs/config.md explains every key; `drystone node --new-config` prints a file".into(),
+            Self::Config(_) => "docs/reference/config.md explains every key; `drystone node --new-config` prints a file".into(),
             Self::DiskOpen(reactor::backend::DiskOpenError::InUse(_)) => {
                 "another node or a mounted file system has it: `fuser -v DISK` says who".into()
             }
@@ -320,11 +320,13 @@ impl DiskProblem {
     fn hint(&self, path: &str) -> Option<String> {
         Some(match self {
             Self::Blank => format!("prepare it: drystone disk prepare {path}"),
-            Self::NotOpen => "`lsblk` shows the open ones; docs/luks.md says how to open one of LUKS".into(),
+            Self::NotOpen => {
+                "`lsblk` shows the open ones; docs/operate/luks.md says how to open one of LUKS".into()
+            }
             Self::Mapped { mapping } => format!("if that is meant, name it: {}", shell_word(mapping)),
             Self::Foreign { found, .. } if found.iter().any(Signature::is_luks) => {
                 format!(
-                    "to keep it encrypted, open it and name its mapping in /dev/mapper: see docs/luks.md. If nobody needs what is \
+                    "to keep it encrypted, open it and name its mapping in /dev/mapper: see docs/operate/luks.md. If nobody needs what is \
                  on it: wipefs --all {path}"
                 )
             }
@@ -359,7 +361,7 @@ impl DiskProblem {
             Self::Version(_) => "use the version of Drystone that wrote it".into(),
             Self::NoSsd { .. } => {
                 "put the SSD back: it is found under any name. If it is lost, so is what the disk \
-                holds: see docs/ssd-and-hdd.md"
+                holds: see docs/operate/ssd-and-hdd.md"
                     .into()
             }
             Self::Pair { .. } => format!(

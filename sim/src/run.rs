@@ -11,7 +11,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The steps that a seed may take. Every wait has a limit in virtual time, so this one is for events that cause each other while
-/// hardly any time passes. `docs/simulator.md` has the measured margin.
+/// hardly any time passes. `docs/internals/simulator.md` has the measured margin.
 pub const STEPS_MAX: u64 = 50_000_000;
 
 /// Which world a seed builds.

@@ -1,4 +1,4 @@
-//! Who may connect, and what each may do. `docs/security.md` says the same for people.
+//! Who may connect, and what each may do. `docs/operate/security.md` says the same for people.
 //!
 //! Every caller proves a [`Secret`]: a client's key, a join token, or the cluster's own. Nodes check it against a
 //! [`Verifier`] in their [`Keyring`], which also says who that [`Caller`] is. A client's key has [`Rights`].

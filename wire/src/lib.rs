@@ -5,7 +5,7 @@
 //! control plane (`control`), with the receiving side of a `subscription`, and keys (`access`). This room knows nobody; everybody knows it. It does no I/O.
 //!
 //! Start reading at `frame`: a connection is a sequence of frames, and a frame is a 104-byte header,
-//! its checksums, and a payload. `docs/wire.md` describes the same bytes for people.
+//! its checksums, and a payload. `docs/internals/wire.md` describes the same bytes for people.
 
 #![warn(missing_docs)]
 

@@ -1,4 +1,4 @@
-//! How an object of an erasure-coded pool is cut into shards. `docs/erasure.md` tells the same to people.
+//! How an object of an erasure-coded pool is cut into shards. `docs/operate/erasure.md` tells the same to people.
 //!
 //! Each data *position* holds one run of the object's blocks, under their own numbers. *Row* j is block j of every run; a block
 //! without data counts as zeroes. Each parity position holds one block for each row that has data, under the row's number.

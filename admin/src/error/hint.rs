@@ -58,7 +58,7 @@ fn request_hint(error: &RequestError) -> Option<&'static str> {
         }
         RequestError::NoAnswer { last: Status::NoSpace } => {
             "the metadata is full: remove pools, images or snapshots that are not needed, \
-             or see docs/growing.md"
+             or see docs/operate/growing.md"
         }
         RequestError::NoAnswer { .. } => {
             "more than half of the voters must be running: start the missing nodes. \

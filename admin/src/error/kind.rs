@@ -11,7 +11,7 @@ use meta::txn::snapshots::LayerError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The category of a failure, for programs to act on. Treat an unknown one as `failed`. docs/errors.md explains each.
+/// The category of a failure, for programs to act on. Treat an unknown one as `failed`. docs/reference/errors.md explains each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ErrorKind")]
 #[serde(rename_all = "snake_case")]

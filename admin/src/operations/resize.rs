@@ -176,7 +176,7 @@ fn tell_users_of_growth(context: &dyn Context, cluster: &mut Cluster, image: &Im
     if let Some(user) = users.of(image.id).next() {
         context.note(&format!(
             "note: the image is open: {}. A running QEMU on NBD has to reconnect, and then needs block_resize \
-             (virsh blockresize) to see the new size: see \"Grow a disk that is in use\" in docs/attach.md",
+             (virsh blockresize) to see the new size: see \"Grow a disk that is in use\" in docs/use/attach.md",
             crate::error::DisplayUser(user)
         ));
     }

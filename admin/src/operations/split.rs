@@ -20,7 +20,7 @@ use wire::control::MetaRequest;
 
 pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Split>("pool/split").command("pool set")];
 
-/// For the forecast of the pause, as docs/growing.md has measured them: PGs, old and new together, that a second of it is enough for.
+/// For the forecast of the pause, as docs/operate/growing.md has measured them: PGs, old and new together, that a second of it is enough for.
 const PGS_PER_SECOND: u64 = 2_000;
 /// For the same forecast: the objects that a core counts in a second.
 const OBJECTS_PER_SECOND: u64 = 10_000_000;

@@ -168,7 +168,7 @@ impl MapError {
             Self::UnfitKernel => "`--driver nbd` works with this kernel".into(),
             Self::NobodyServes => "systemctl start drystone-map; `modprobe ublk_drv` must work".into(),
             Self::NoService { .. } => {
-                "start it: systemctl start drystone-attach (docs/attach.md); --socket names another place"
+                "start it: systemctl start drystone-attach (docs/use/attach.md); --socket names another place"
                     .into()
             }
             Self::NoAnswer { .. } => "`drystone status` says whether the cluster serves".into(),

@@ -53,7 +53,7 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
     /// Read an image straight from disks, without a cluster; or list the images on them
     ///
     /// The disks are only read, and no node may have them open. What cannot be brought back is named byte by byte, and the
-    /// exit code is 1. docs/rescue.md says more.
+    /// exit code is 1. docs/operate/rescue.md says more.
     #[command(after_help = "Examples:
   drystone disk rescue /dev/sdb /dev/sdc /dev/sdd   what is there, and whether it is whole
   drystone disk rescue /dev/sdb /dev/sdc /dev/sdd --image vm1 --to vm1.raw")]

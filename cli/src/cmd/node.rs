@@ -97,7 +97,7 @@ pub struct NodeArgs {
     /// Check the configuration against this host and its disks, and exit; the node may be running
     #[arg(long)]
     pub check: bool,
-    /// Print docs/config.md and exit
+    /// Print docs/reference/config.md and exit
     #[arg(long)]
     pub print_config_reference: bool,
     /// Print a configuration file to start from, with a new cluster identity, and exit

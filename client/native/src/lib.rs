@@ -3,7 +3,7 @@
 //! `Client` puts `client::ClientCore` on the reactor's loop with TCP, in the caller's thread: submit,
 //! poll, and an eventfd to wait on; no other thread, no wake-up. Use several in several threads.
 //! `blocking` is a convenience on top, with a thread of its own. `capi` is the C interface, whose header
-//! `include/drystone.h` is generated from it. `docs/client.md` has the rules of ordering and failure.
+//! `include/drystone.h` is generated from it. `docs/internals/client.md` has the rules of ordering and failure.
 //!
 //! This room may know `client`, `wire`, `reactor` and the transports. Start reading at `nonblocking`.
 

@@ -77,7 +77,7 @@ def lacking(variable: str) -> NoReturn:
     """Fails a test that needs what a variable names, unless the caller has chosen to do without."""
     if variable in os.environ.get("WITHOUT", "").split():
         pytest.skip(f"NOT RUN: without {variable}")
-    pytest.fail(f"set {variable} (docs/platforms.md), or WITHOUT={variable} to skip its tests", pytrace=False)
+    pytest.fail(f"set {variable} (docs/use/platforms.md), or WITHOUT={variable} to skip its tests", pytrace=False)
 
 
 class Nodes:

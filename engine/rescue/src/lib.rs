@@ -1,7 +1,7 @@
 //! `engine_rescue`: disks in, image out, without a cluster. It only reads, and opens no file of its own.
 //!
 //! `scan` walks the disks and keeps what they hold of each object, `object` chooses a version and reads its blocks from copies or
-//! shards, `views` says which layers and parents an image consists of, and `export` puts it together. `docs/rescue.md` tells the same
+//! shards, `views` says which layers and parents an image consists of, and `export` puts it together. `docs/operate/rescue.md` tells the same
 //! to people.
 
 mod export;

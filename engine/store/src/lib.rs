@@ -7,7 +7,7 @@
 //!
 //! It may know `wire` and `reactor`'s traits. Start reading at `types` (what callers see), then `write`
 //! and `log` (commits), `tentative` (shards), `overlay` (what the log says that pages do not yet say), `checkpoint`, `open`; `memory` is what a read finds
-//! its blocks by, `placing` and `moves` keep them in order, on a hard disk with `front` and `write_back`, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/disk-format.md`
+//! its blocks by, `placing` and `moves` keep them in order, on a hard disk with `front` and `write_back`, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/internals/disk-format.md`
 //! tells the same to people. Damage to those bytes is the matter of `anchor`, `gap`, `salvage` and `scrub`.
 
 mod alloc;

@@ -137,7 +137,7 @@ fn full_metadata(view: &View) -> Option<ClusterProblem> {
     let percent = view.live().values().filter_map(|live| live.metadata_percent).max()?;
     let sentence =
         format!("the metadata is {percent}% full, and at 87% no image, snapshot, pool or disk can be added");
-    let advice = "remove images, snapshots or pools that are not needed, or enlarge node.meta_bytes as docs/growing.md says";
+    let advice = "remove images, snapshots or pools that are not needed, or enlarge node.meta_bytes as docs/operate/growing.md says";
     Some(ClusterProblem::of_metadata(ClusterProblemKind::MetadataFull, sentence, advice.to_owned()))
 }
 
@@ -266,7 +266,7 @@ fn full_ssd_shares(view: &View, node: &Node) -> Vec<ClusterProblem> {
             disk.path, node.id, node.host
         ),
         advice: format!(
-            "empty it with `drystone disk drain {}`, then give it a larger share as docs/ssd-and-hdd.md says",
+            "empty it with `drystone disk drain {}`, then give it a larger share as docs/operate/ssd-and-hdd.md says",
             disk.uuid
         ),
     })

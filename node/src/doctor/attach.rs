@@ -94,7 +94,7 @@ fn volume_groups(host: &Host) -> Finding {
     // Only LVM knows which of its files counts: a list in `lvmlocal.conf` replaces that of `lvm.conf`.
     let said = Command::new(program).args(["--typeconfig", "full", "devices/global_filter"]).output();
     let Some(said) = said.ok().filter(|said| said.status.success()) else {
-        let fix = "run `lvmconfig --typeconfig full devices/global_filter` as root, and see docs/map.md";
+        let fix = "run `lvmconfig --typeconfig full devices/global_filter` as root, and see docs/use/map.md";
         return Finding::note(LVM, "lvmconfig does not tell the filter", LVM_HARM, fix);
     };
     let local = host.text("etc/lvm/lvmlocal.conf").unwrap_or_default();

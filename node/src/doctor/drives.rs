@@ -85,7 +85,7 @@ pub(super) fn discards(host: &Host, kernel: Option<(u32, u32)>) -> Finding {
     let closed: Vec<String> =
         closed.filter_map(|mapping| host.text(&format!("sys/block/{mapping}/dm/name"))).collect();
     if unable.is_empty() && !closed.is_empty() {
-        let fix = "for LUKS, the option `discard` in /etc/crypttab: see docs/luks.md";
+        let fix = "for LUKS, the option `discard` in /etc/crypttab: see docs/operate/luks.md";
         return Finding::note(
             CHECK,
             format!("not let through by the mapping {}", closed.join(", ")),

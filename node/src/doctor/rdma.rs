@@ -18,8 +18,7 @@ const PAYLOAD_MAX: u32 = 4096;
 const NO_GID: &str = "0000:0000:0000:0000:0000:0000:0000:0000";
 /// PCI drivers of cards without memory windows of type 2: Broadcom, Intel E810 and X722, Amazon EFA.
 const WITHOUT_WINDOWS: [&str; 4] = ["bnxt_en", "ice", "i40e", "efa"];
-const CARDS: &str =
-    "RDMA needs a RoCE card with memory windows, such as ConnectX-4 or later (mlx5_ib): see docs/rdma.md";
+const CARDS: &str = "RDMA needs a RoCE card with memory windows, such as ConnectX-4 or later (mlx5_ib): see docs/operate/rdma.md";
 
 /// An address of a RoCE v2 port.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn the_manual_names_every_operation() {
-        let manual = include_str!("../../../docs/s3-operations.md");
+        let manual = include_str!("../../../docs/reference/s3-operations.md");
         let words: Vec<&str> = manual.split(|c: char| !c.is_ascii_alphanumeric()).collect();
         let missing: Vec<_> =
             ROUTES.iter().map(|route| route.operation.name()).filter(|name| !words.contains(name)).collect();

@@ -5,7 +5,7 @@
 //! a cluster of processes, `load` are clients whose operations `history` checks, `verify` is stock fio beside
 //! them. `scenario/` has what is done to the cluster, `stage` what surrounds every scenario, `failover` the
 //! trials with their `writer`, `background` what recovery and scrub cost clients, `verdict` whether that is too much.
-//! docs/chaos.md explains what is demanded.
+//! docs/internals/chaos.md explains what is demanded.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `stage`.
 

@@ -1,4 +1,4 @@
-//! Checks what several clients see at once, through the real kernel, while leaders are killed (docs/consistency.md).
+//! Checks what several clients see at once, through the real kernel, while leaders are killed (docs/internals/consistency.md).
 //!
 //! `files` and `s3` have the workloads, `runner` and `stage` run them, and `judge` decides whether their histories are allowed.
 

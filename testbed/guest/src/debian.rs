@@ -123,7 +123,7 @@ fn follow(machine: &mut Machine, seen: &mut usize, until: &str) -> Result<(), Gu
     }
 }
 
-/// Grows the image under the machine, as docs/attach.md has it for each way.
+/// Grows the image under the machine, as docs/use/attach.md has it for each way.
 fn grow(
     setting: &Setting,
     host: &mut Host,

@@ -1,4 +1,4 @@
-//! The test of docs/luks.md. The page needs systemd and udev, so it has a Debian of its own, with NVMe drives.
+//! The test of docs/operate/luks.md. The page needs systemd and udev, so it has a Debian of its own, with NVMe drives.
 //!
 //! `debian/make-luks` makes the root file system, and `debian/luks` is the test. It has two boots; in the second a drive is dead.
 
@@ -17,8 +17,7 @@ use support_os::process::wait_for_exit;
 
 /// The test's name, and what it is about.
 pub const NAME: &str = "the_page_on_luks_works_word_by_word";
-pub const ABOUT: &str =
-    "docs/luks.md under systemd: nothing readable on the drives; closed, late, dead and retired mappings";
+pub const ABOUT: &str = "docs/operate/luks.md under systemd: nothing readable on the drives; closed, late, dead and retired mappings";
 const MAKE_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/debian/make-luks");
 /// The drives as the page calls them, and the one that dies.
 const SERIALS: [&str; 4] = ["SERIAL0", "SERIAL1", "SERIAL2", "SERIAL3"];

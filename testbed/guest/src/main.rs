@@ -3,7 +3,7 @@
 //! Two programs in one. On the host, `prepare` fetches kernel and tools (`apt` without touching the machine's
 //! sources), `programs` builds what the guest runs, `run` boots (`boot`, `drives`) and follows what the guest writes
 //! into the directory that both share (`manifest`, `follow`). In the guest the same program runs as `guest inside`:
-//! `inside/` has the tests, by subject. docs/guest.md explains how to add one. Two commands need no guest of that kind, but a
+//! `inside/` has the tests, by subject. docs/internals/guest.md explains how to add one. Two commands need no guest of that kind, but a
 //! `machine` with an image as its disk: `migrate` moves one to and fro, and `debian` boots a whole system. So does
 //! the test `luks`.
 //!

@@ -12,7 +12,7 @@ use wire::{ClusterId, NodeId};
 /// Which node of this machine, as `drystone node` is told.
 #[derive(Args, Debug)]
 pub struct LocalNode {
-    /// The node's configuration file (docs/config.md explains every key)
+    /// The node's configuration file (docs/reference/config.md explains every key)
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The cluster's identity: 32 hexadecimal digits [cluster.id]

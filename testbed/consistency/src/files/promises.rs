@@ -1,4 +1,4 @@
-//! What docs/files.md and docs/nfs.md promise beyond close-to-open consistency, atomic renames, and changes that are made exactly once.
+//! What docs/use/files.md and docs/use/nfs.md promise beyond close-to-open consistency, atomic renames, and changes that are made exactly once.
 //! This is the only place where the checker tells protocols apart.
 
 #[derive(Clone, Copy, Debug)]

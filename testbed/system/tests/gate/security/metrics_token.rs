@@ -126,7 +126,7 @@ fn the_attach_service_needs_its_token_over_tcp_alone_and_silent_peers_keep_nobod
 
 #[test]
 fn prometheus_takes_the_setting_in_the_manual() {
-    let page = include_str!("../../../../../docs/monitoring.md");
+    let page = include_str!("../../../../../docs/operate/monitoring.md");
     let setting = page.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
     let (dir, named) = (temp_dir(), "/etc/prometheus/drystone.token");
     assert!(setting.contains(named), "{setting}");

@@ -13,7 +13,7 @@ const MARKERS: &str = "conditional_write or not (fails_on_aws or bucket_logging 
 const PASSES_MIN: usize = 370;
 
 #[test]
-#[ignore = "needs a copy of ceph/s3-tests in S3_TESTS: docs/testing.md has the command"]
+#[ignore = "needs a copy of ceph/s3-tests in S3_TESTS: docs/internals/testing.md has the command"]
 fn the_suite_of_ceph_fails_only_where_it_is_known_to() {
     let suite = std::env::var("S3_TESTS").expect("S3_TESTS names the suite");
     let rig = S3Rig::on(small_cluster(), 1, false);
