@@ -5,7 +5,7 @@ pub(crate) mod key_file;
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
 use meta::txn::access::unfinished_change;
-use meta::txn::{Keys, some_of};
+use meta::txn::{Keys, listed, plural, some_of};
 use meta::view::View;
 use placement::access::{ASK_CALLERS, ASK_SECRETS, Connected, KEYS, SECRETS, SecretStep};
 use placement::{Node, key};
@@ -154,11 +154,16 @@ impl SecretChangeStatus {
         match (self.down.as_slice(), self.awaited.as_slice()) {
             ([], []) => "the leader of the metadata".to_owned(),
             ([], awaited) => {
-                format!("node(s) {}, which are up: if that lasts, their logs say why", some_of(awaited))
+                format!(
+                    "{}, which {} up: if that lasts, the log there says why",
+                    listed(awaited, "node", "nodes"),
+                    plural(awaited.len(), "is", "are")
+                )
             }
             (down, _) => format!(
-                "node(s) {}: start them, or leave them out with `drystone cluster secure --new-secret --without-missing`",
-                some_of(down)
+                "{}: start {them}, or leave {them} out with `drystone cluster secure --new-secret --without-missing`",
+                listed(down, "node", "nodes"),
+                them = plural(down.len(), "it", "them")
             ),
         }
     }
@@ -232,8 +237,9 @@ impl AccessStatus {
 
 pub(crate) fn describe_left_out(nodes: &[NodeId]) -> String {
     format!(
-        "node(s) {} are left out of the new secret: on each, run `drystone cluster join HOST --token TOKEN` with a new token",
-        some_of(nodes)
+        "{} {} left out of the new secret: there, run `drystone cluster join HOST --token TOKEN` with a new token",
+        listed(nodes, "node", "nodes"),
+        plural(nodes.len(), "is", "are")
     )
 }
 
@@ -301,7 +307,11 @@ impl ConnectedClients {
         if nodes.is_empty() {
             return None;
         }
-        Some(format!("node(s) {} did not name all their clients", some_of(&nodes)))
+        Some(format!(
+            "{} did not name all {} clients",
+            listed(&nodes, "node", "nodes"),
+            plural(nodes.len(), "its", "their")
+        ))
     }
 }
 

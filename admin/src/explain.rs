@@ -111,7 +111,21 @@ impl Explainer<'_> {
     fn report_disk_problem(&mut self, disk: &DiskStatus) {
         if let Some(problem) = disk.problem() {
             self.report(problem);
-            self.advise(disk.remedy(""));
+            let state = self.state;
+            if disk.opening_percent.is_none() {
+                self.advise_rescue(slices_of(&state.view, disk.disk));
+            }
+            self.advise(disk.remedy(self.data_loss_flag(slices_of(&state.view, disk.disk))));
+        }
+    }
+
+    /// Says how to save the data that only these slices have, if any. It precedes the advice that gives them up.
+    fn advise_rescue(&mut self, mut slices: impl Iterator<Item = SliceId>) {
+        if slices.any(|slice| self.irreplaceable.contains(&slice)) {
+            self.advise(
+                "some data depends on disks that do not serve. Before you give one up, save the images that can still be \
+                 read from it: see `drystone disk rescue --help`",
+            );
         }
     }
 

@@ -558,8 +558,8 @@ mod tests {
                 "norecover is set",
                 "slice h1:sdb/0 (92%) reached 90%, too full for recovery in the background",
                 "slice h2:sdb/0 (86%) and 1 more reached 85%, nearly full",
-                "pool p: recovery of 1 PG(s) waits for space on slices that are too full for it",
-                "pool p: 1 PG(s) lack copies, 2 object copies to recover",
+                "pool p: recovery of 1 PG waits for space on slices that are too full for it",
+                "pool p: 1 PG lacks copies; 2 copies of objects remain to be recovered",
             ]
         );
         assert_eq!(

@@ -8,7 +8,7 @@ use meta::domains::DownDomain;
 use meta::pg_count::PgShortage;
 use meta::txn::layout::HARD_DISKS;
 use meta::txn::spread::Domain;
-use meta::txn::{quoted, some_of};
+use meta::txn::{counted, listed, plural, quoted, some_of};
 use placement::layout::{self, Layout, Level, Spread};
 use placement::{Pool, Topology, key};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,12 @@ pub(crate) fn describe_pg_shortage(pool: &Pool, shortage: &PgShortage) -> String
     } else {
         format!("that costs {}% of its capacity", shortage.lost_percent)
     };
-    format!("pool {} has only {} PG(s) for {} slices, and {cost}", pool.name, pool.pg_count, shortage.slices)
+    format!(
+        "pool {} has only {} for {} slices, and {cost}",
+        pool.name,
+        counted(pool.pg_count, "PG", "PGs"),
+        shortage.slices
+    )
 }
 
 pub(crate) fn pg_shortage_advice(pool: &Pool, shortage: &PgShortage) -> String {
@@ -121,14 +126,16 @@ pub(crate) fn describe_hdd_changes(before: &Layout, after: &Layout) -> Vec<Strin
     let mut lines = Vec::new();
     if to_hdd > 0 {
         lines.push(format!(
-            "from now on {to_hdd} disk(s) are driven as hard disks: small writes are gathered and written \
-             back, and scrub and recovery share by the disk's time"
+            "from now on {}: small writes are gathered and written \
+             back, and scrub and recovery share by the disk's time",
+            counted(to_hdd, "disk is driven as a hard disk", "disks are driven as hard disks")
         ));
     }
     if to_flash > 0 {
         lines.push(format!(
-            "from now on {to_flash} disk(s) are driven as flash: scrub and recovery no longer spare a disk's \
-             head, and would slow down the clients of a real hard disk"
+            "from now on {} driven as flash: scrub and recovery no longer spare a disk's \
+             head, and would slow down the clients of a real hard disk",
+            counted(to_flash, "disk is", "disks are")
         ));
     }
     lines
@@ -206,9 +213,10 @@ fn unlabelled_nodes_note(topology: &Topology, spreads: &[Spread], level: Level) 
 
     let first = nodes.first()?;
     Some(format!(
-        "node(s) {} have no {level}, and get no data of the pools that spread over {level}s: \
+        "{} {} no {level}, and will get no data of the pools that spread over {level}s: \
          `drystone node set {first} --{level} LABEL`",
-        some_of(&Vec::from_iter(&nodes))
+        listed(&Vec::from_iter(&nodes), "node", "nodes"),
+        plural(nodes.len(), "has", "have")
     ))
 }
 

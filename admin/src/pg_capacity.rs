@@ -5,7 +5,7 @@ use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::units::ByteSize;
 use meta::pg_count::{ASK_ROOM, PGS_PER_CORE_MAX, record_bytes};
-use meta::txn::Keys;
+use meta::txn::{Keys, counted};
 use placement::{Node, Pool, key};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -87,8 +87,9 @@ pub(crate) fn check_cores(keys: &Keys, pool: &Pool) -> Result<(), Error> {
     }
 
     let reason = format!(
-        "a core takes at most {PGS_PER_CORE_MAX}, and its disks have {cores} core(s). \
-         Give --pgs {limit} or less"
+        "a core takes at most {PGS_PER_CORE_MAX}, and its disks have {}. \
+         Give --pgs {limit} or less",
+        counted(cores, "core", "cores")
     );
     Err(refusal(pool, pool.pg_count, reason))
 }

@@ -2,6 +2,7 @@
 
 use crate::Error;
 use crate::state::{ClusterState, describe_forecast};
+use meta::txn::counted;
 use meta::txn::forecast::Forecast;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -105,7 +106,8 @@ impl Plan {
         match forecast.below_minimum {
             0 => plan.extend(["no PG falls below its minimum of copies"]),
             count => plan.warn(format!(
-                "{count} PG(s) have fewer complete copies than their minimum until new ones are made"
+                "{} fewer complete copies than the minimum until new ones are made",
+                counted(count, "PG has", "PGs have")
             )),
         }
 
@@ -121,7 +123,8 @@ impl Plan {
         let waiting = forecast.waiting;
         if waiting > 0 {
             plan.warn(format!(
-                "{waiting} copies of PGs cannot be made now: their place or their source is down"
+                "{} cannot be made now: the source or the destination is down",
+                counted(waiting, "copy of a PG", "copies of PGs")
             ));
         }
 

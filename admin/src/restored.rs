@@ -4,7 +4,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use meta::date::date;
 use meta::restored::{ConfirmBlocker, LEFT_OUT, OmittedRecords, PendingRestore, reads_confirm};
-use meta::txn::some_of;
+use meta::txn::listed;
 use meta::view::View;
 use placement::restored::{Doubt, RESTORED, Restored};
 use std::collections::BTreeMap;
@@ -37,9 +37,9 @@ pub fn read_unconfirmed(cluster: &mut Cluster) -> Result<Option<UnconfirmedResto
     let incomplete_images = keys.images_in(&view, &pending.unheld)?;
     if !incomplete_images.is_empty() {
         warnings.push(format!(
-            "WARNING: parts of image(s) {} may lie on the missing disks alone, and read as zeroes without \
+            "WARNING: parts of {} may lie on the missing disks alone, and read as zeroes without \
              them, or fail to read in an erasure-coded pool",
-            some_of(&incomplete_images)
+            listed(&incomplete_images, "image", "images")
         ));
     }
 
@@ -60,7 +60,9 @@ fn suspect_image_warnings(view: &View, restored: &Restored) -> Vec<String> {
 
     images_by_doubt
         .iter()
-        .map(|(doubt, names)| format!("WARNING: check the contents of image(s) {}: {doubt}", some_of(names)))
+        .map(|(doubt, names)| {
+            format!("WARNING: check the contents of {}: {doubt}", listed(names, "image", "images"))
+        })
         .collect()
 }
 

@@ -6,7 +6,7 @@ use crate::plan::Effect;
 use crate::state::ClusterState;
 use crate::{Error, salvage};
 use meta::txn::disks::{DiskFailure, is_retired};
-use meta::txn::some_of;
+use meta::txn::{listed, plural};
 use placement::layout::Weight;
 use placement::{Disk, Slice};
 use std::collections::BTreeSet;
@@ -155,8 +155,9 @@ fn describe_loss(state: &ClusterState, lost: &[PgId]) -> Result<String, Error> {
     };
 
     Ok(format!(
-        "LOST with it: what it alone held of placement group(s) {}. Images with parts there: {images}. They \
+        "LOST with it: what it alone held of {} {}. Images with parts there: {images}. They \
          read as the newest of the other copies has them, or as zeroes.{erasure_remark}",
+        plural(pgs.len(), "placement group", "placement groups"),
         pgs.join(", ")
     ))
 }
@@ -184,9 +185,9 @@ pub fn wait_for_salvage(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, 
             return Ok(None);
         }
         Ok(Some(format!(
-            "\n{loss}\nNot to be used yet: placement group(s) {}. A disk with another copy is not up (start \
+            "\n{loss}\nNot to be used yet: {}. A disk with another copy is not up (start \
              it, or retire it, too), or too few disks are left: `drystone status` says which.",
-            some_of(&waiting)
+            listed(&waiting, "placement group", "placement groups")
         )))
     })
 }

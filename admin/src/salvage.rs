@@ -4,6 +4,7 @@ use crate::disk_status::DiskStatus;
 use crate::plan::{Effect, warning};
 use crate::state::ClusterState;
 use meta::salvage::salvage;
+use meta::txn::counted;
 use meta::txn::disks::slices_of;
 use placement::PgRecord;
 use std::collections::BTreeSet;
@@ -25,13 +26,15 @@ impl MergeSource {
 
         if self.disk.is_damaged() {
             format!(
-                "{count} PG(s) wait for {name}, which is damaged and may have newer data: see \
-                 `drystone disk accept {uuid} --dry-run`"
+                "{} for {name}, which is damaged and may have newer data: see \
+                 `drystone disk accept {uuid} --dry-run`",
+                counted(count, "PG waits", "PGs wait")
             )
         } else {
             format!(
-                "{count} PG(s) wait for {name}, which is out of reach and may have newer data: start it. If \
-                 it is gone for good, see `drystone disk retire {uuid} --dry-run`"
+                "{} for {name}, which is out of reach and may have newer data: start it. If \
+                 it is gone for good, see `drystone disk retire {uuid} --dry-run`",
+                counted(count, "PG waits", "PGs wait")
             )
         }
     }
@@ -73,9 +76,9 @@ pub fn plan(state: &ClusterState, pgs: &[PgId], accepted: &BTreeSet<SliceId>) ->
     for source in merge_sources(state, &salvaged, accepted) {
         if source.is_up {
             lines.push(Effect::Plain(format!(
-                "what {} has of {} PG(s) is compared: the newest state of each object wins",
+                "what {} has of {} is compared: the newest state of each object wins",
                 source.disk.name(),
-                source.pg_count
+                counted(source.pg_count, "PG", "PGs")
             )));
         } else {
             lines.push(warning(source.describe_wait()));

@@ -5,15 +5,16 @@ use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
 use crate::state::{ClusterState, describe_forecast};
 use crate::units::ByteSize;
-use meta::problems::wait_of;
+use meta::problems::{JobBlocker, wait_of};
 use meta::txn::disks::is_retired;
-use meta::txn::{last_word, some_of};
+use meta::txn::{counted, last_word, some_of};
 use placement::layers::{self, Seen};
 use placement::trouble::Job;
-use placement::{DrainScope, Image, ImageState, NewDisk, ScrubRecord, key};
+use placement::{DrainScope, Image, ImageState, NewDisk, PgWord, ScrubRecord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::ImageId;
 
 /// Work that the cluster does in the background.
 #[derive(Serialize, JsonSchema)]
@@ -82,7 +83,11 @@ impl TaskCollector<'_> {
             let copies = if is_emptied { counts.copies } else { 0 };
 
             let status = if counts.primaries > 0 || copies > 0 {
-                format!("{} primaries and {copies} copies to go", counts.primaries)
+                format!(
+                    "{} and {} to go",
+                    counted(counts.primaries, "primary", "primaries"),
+                    counted(copies, "copy", "copies")
+                )
             } else if is_emptied && state.roster.has(node) {
                 state.vote_outlook(node)
             } else {
@@ -119,7 +124,7 @@ impl TaskCollector<'_> {
             let subject = format!("{} of node {}", disk.path, disk.node);
             let status = match self.state.copies_on(disk.disk) {
                 0 => "done".to_owned(),
-                copies => format!("{copies} copies to go"),
+                copies => format!("{} to go", counted(copies, "copy", "copies")),
             };
             self.add("drain", subject, format!("{status}; `drystone disk undrain {}` ends it", disk.disk));
         }
@@ -141,7 +146,10 @@ impl TaskCollector<'_> {
         let status = if roster.is_changing() {
             format!("joining: {}; leaving: {}", some_of(&roster.joining), some_of(&roster.leaving))
         } else if let Some(wanted) = self.state.view.voters_wanted() {
-            format!("{} voters become {wanted} again when there are nodes for that", roster.voters.len())
+            format!(
+                "{} {wanted} again when there are nodes for that",
+                counted(roster.voters.len(), "voter becomes", "voters become")
+            )
         } else {
             return;
         };
@@ -158,7 +166,11 @@ impl TaskCollector<'_> {
 
         for pool in view.pools().values().filter(|pool| pool.removing) {
             let remaining = view.pgs_of_pool(pool.id).count();
-            self.add("remove", format!("pool {}", pool.name), format!("{remaining} PGs to go"));
+            self.add(
+                "remove",
+                format!("pool {}", pool.name),
+                format!("{} to go", counted(remaining, "PG", "PGs")),
+            );
         }
     }
 
@@ -226,7 +238,7 @@ impl TaskCollector<'_> {
             self.add(
                 "scrub",
                 "asked for",
-                format!("{requested} PGs to go; `drystone pg ls` shows the results"),
+                format!("{} to go; `drystone pg ls` shows the results", counted(requested, "PG", "PGs")),
             );
         }
         Ok(())
@@ -265,8 +277,51 @@ impl TaskCollector<'_> {
 
             let name = name_of(id, image, state.view.layers().of(id));
             let progress = Progress { done_bytes, total_bytes: size_bytes.max(done_bytes) };
-            self.add_with_progress("compact", &name, progress, "removed layers are being freed and merged");
+            let status = match compaction_blocker(state, id) {
+                Some(reason) => format!("waits: {reason}"),
+                None => "removed layers are being freed and merged".to_owned(),
+            };
+            self.add_with_progress("compact", &name, progress, &status);
         }
         Ok(())
     }
+}
+
+/// Says what keeps the primaries from merging an image's layers. They report no reason, so this follows the conditions in the
+/// engine's `primary::compact`.
+fn compaction_blocker(state: &ClusterState, image: ImageId) -> Option<String> {
+    let view = &state.view;
+    if view.holdings().are_hints() {
+        return Some(JobBlocker::Restored.to_string());
+    }
+
+    let pool = view.pools().get(&view.layers().of(image)?.pool)?;
+    let scheme = pool.scheme();
+    let full = view.full();
+
+    let mut reasons = BTreeSet::new();
+    for (pg, record) in state.pg_records().filter(|(pg, _)| pg.pool == pool.id) {
+        let complete = record.in_sync.iter().copied().filter(|slice| view.serves(*slice));
+        if !state.pg_is(pg, record, PgWord::Active) {
+            reasons.insert("some PGs do not serve (see `drystone explain pg`)");
+        } else if pool.code.is_some() && scheme.count(record, complete) <= scheme.needed() {
+            reasons.insert(
+                "old data is not rewritten while its pool has no redundancy left (see `drystone explain pg`)",
+            );
+        }
+
+        if state.pg_is(pg, record, PgWord::TooFull) || record.acting.iter().any(|slice| full.contains(slice))
+        {
+            reasons.insert("its pool is too full to merge layers (see `drystone explain full`)");
+        }
+        if view
+            .troubles()
+            .lost(pg)
+            .is_some_and(|lost| lost.objects.iter().any(|object| object.image == image))
+        {
+            reasons.insert("objects with lost blocks cannot be merged (see `drystone status`)");
+        }
+    }
+
+    if reasons.is_empty() { None } else { Some(Vec::from_iter(reasons).join("; ")) }
 }

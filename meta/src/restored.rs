@@ -1,7 +1,7 @@
 //! `meta confirm`: what restored metadata still waits for, what a person gives up, and the transaction that does it.
 
 use crate::txn::disks::is_retired;
-use crate::txn::some_of;
+use crate::txn::{counted, some_of};
 use crate::view::View;
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{FailureDomain, Node, Pool, key, layers};
@@ -35,11 +35,12 @@ impl OmittedRecords {
         let snapshots: usize = all.iter().map(|omitted| omitted.snapshots.len()).sum();
         let options = match all.iter().filter(|omitted| omitted.options).count() {
             0 => String::new(),
-            images => format!(" and the labels and schedules of {images} image(s)"),
+            images => format!(" and the labels and schedules of {}", counted(images, "image", "images")),
         };
         Some(format!(
-            "WARNING: {snapshots} snapshot(s){options} are not in the disks' copy of the metadata, and are lost with `drystone meta confirm`; \
-             `drystone meta restore` with a recent file brings them back"
+            "WARNING: the disks' copy of the metadata lacks {}{options}, which will be lost with `drystone meta confirm`; \
+             `drystone meta restore` with a recent file prevents that",
+            counted(snapshots, "snapshot", "snapshots")
         ))
     }
 }
@@ -85,7 +86,7 @@ pub enum ConfirmBlocker {
     Late(String),
     /// Shards were found that nothing can put together.
     #[error(
-        "the disks hold shards of erasure-coded pool(s) number {0}, of which no record is left: their images cannot be read. To \
+        "the disks hold shards of erasure-coded pools of which no record is left (number {0}): their images cannot be read. To \
          bring them back, stop all nodes and restore a metadata backup that has the pool, or see `drystone disk rescue --help`; to \
          erase them, confirm with --without-missing"
     )]

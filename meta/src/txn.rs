@@ -46,7 +46,7 @@ pub use pools::{
     PoolSpec, create_pool, create_pool_on, reads_create_pool, reads_remove_pool, reads_want_scrub,
     remove_pool, want_scrub,
 };
-pub use text::{first_of, last_word, quoted, some_of};
+pub use text::{counted, first_of, last_word, listed, plural, quoted, some_of};
 
 pub(crate) use builder::unconditional;
 

@@ -235,7 +235,7 @@ pub enum DiskProblem {
         ours: wire::GroupId,
     },
     /// Belongs to another node.
-    #[error("the disk belongs to node {found}, this is node {ours}")]
+    #[error("the disk belongs to node {found}, this is node {ours}. {}", meta::txn::disks::dead_host_advice(*found))]
     OtherNode {
         /// Its node.
         found: wire::NodeId,

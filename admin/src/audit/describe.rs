@@ -49,6 +49,10 @@ fn describe_event(event: &AuditEvent) -> String {
     for (name, value) in &event.details {
         if name == "replaced_by" && *value == PENDING_REPLACEMENT.to_string() {
             remarks.push("to be replaced".to_owned());
+        } else if name == "keep"
+            && let Some(rules) = describe_schedule(value)
+        {
+            remarks.push(rules);
         } else if name.starts_with("from") || name == "to" || name == "to_bytes" {
             text += &format!(" {}", describe_detail(name, value));
         } else {
@@ -126,6 +130,16 @@ fn describe_detail(name: &str, value: &Value) -> String {
         Value::String(text) => format!("{label} {text}"),
         other => format!("{label} {other}"),
     }
+}
+
+/// Describes the rules of a schedule, which are recorded as `3600s=24,86400s=7`.
+fn describe_schedule(value: &Value) -> Option<String> {
+    let mut rules = Vec::new();
+    for rule in value.as_str()?.split(',') {
+        let (period_s, count) = rule.trim().split_once("s=")?;
+        rules.push(format!("every {}, keeping {count}", Seconds(period_s.parse().ok()?)));
+    }
+    Some(rules.join("; "))
 }
 
 /// Describes a number whose name ends with its unit, such as `to_bytes`.

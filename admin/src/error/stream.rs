@@ -5,6 +5,10 @@ use crate::words::dated_name;
 use meta::txn::quoted;
 use thiserror::Error;
 
+/// A target that is written or open may be the live image, which no hint should lead anybody to close or roll back.
+const FAILOVER_ADVICE: &str = "if this image has taken over after a failover, leave it as it is: stop sending to it, \
+                               and send it in the other direction";
+
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StreamError {
     #[error("the source is not a stream")]
@@ -87,6 +91,10 @@ pub enum StreamError {
     #[error("the line to the other end {0}")]
     Channel(String),
 
+    /// The sender has waited this many seconds for the receiver.
+    #[error("gave up after {0} s waiting for the target")]
+    TargetTimedOut(u64),
+
     /// The receiver has failed.
     #[error("on the target: {message}")]
     Target { kind: Kind, message: String, hint: Option<String> },
@@ -107,7 +115,8 @@ impl StreamError {
                 let kept = meta::txn::last_word(&format!("{image}@{new_name}"));
                 let base = meta::txn::last_word(&format!("{image}@{snapshot}"));
                 format!(
-                    "`drystone snap create {kept}` keeps those changes. After that, `drystone snap rollback {base}`, and repeat the command"
+                    "{FAILOVER_ADVICE}. Only if it is to remain a backup: `drystone snap create {kept}` keeps the changes, \
+                     `drystone snap rollback {base}` undoes them, and the command can be repeated"
                 )
             }
             Self::Exists(_) => "choose another name for the new image".into(),
@@ -138,6 +147,14 @@ impl StreamError {
                  with --via it is looked for on that host"
                     .into()
             }
+            Self::TargetTimedOut(_) => {
+                "check the connection to the target, and run `drystone status` on the target. \
+                 The next run continues where this one stopped"
+                    .into()
+            }
+            Self::Target { kind: Kind::InUse, hint: Some(hint), .. } => {
+                format!("on the target: {FAILOVER_ADVICE}. Otherwise {hint}")
+            }
             Self::Target { hint, .. } => format!("on the target: {}", hint.as_ref()?),
             _ => return None,
         };
@@ -151,7 +168,7 @@ impl StreamError {
             Self::Disturbed(_) => Kind::InUse,
             Self::Running(_) => Kind::Busy,
             Self::Damaged(_) | Self::StagingDamaged(_) => Kind::Failed,
-            Self::Channel(_) => Kind::Unreachable,
+            Self::Channel(_) | Self::TargetTimedOut(_) => Kind::Unreachable,
             Self::Target { kind, .. } => *kind,
             _ => Kind::Invalid,
         }

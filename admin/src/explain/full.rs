@@ -8,7 +8,7 @@ use crate::units::{ByteSize, Seconds};
 use crate::usage::{self, ImageLifecycle, SpaceUsage};
 use meta::problems::{ClusterProblemKind, ImageProblemKind};
 use meta::txn::codes::Protection;
-use meta::txn::last_word;
+use meta::txn::{counted, last_word};
 use placement::{Pool, Settings, SliceStat};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -241,9 +241,12 @@ fn slices_fullest_first(state: &ClusterState) -> Vec<SliceFullness<'_>> {
 fn describe_overhead(pool: &Pool) -> String {
     match pool.code {
         Some(code) => {
-            format!("{:.2} times or more with the code {code}", 1.0 / Protection::of(pool).usable_ratio)
+            format!(
+                "which takes at least {:.2} times that space with the code {code}",
+                1.0 / Protection::of(pool).usable_ratio
+            )
         }
-        None => format!("{} times", pool.copies),
+        None => format!("stored as {}", counted(pool.copies, "copy", "copies")),
     }
 }
 

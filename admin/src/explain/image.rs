@@ -5,7 +5,7 @@ use crate::Error;
 use crate::files::{display_name, endpoints, start_command, strip_volume_prefix};
 use crate::units::ByteSize;
 use meta::problems::{ProblemScope, name_of, why_leaderless};
-use meta::txn::{last_word, pgs_of_image, some_of, with_ancestors};
+use meta::txn::{counted, last_word, pgs_of_image, some_of, with_ancestors};
 use placement::files::{Kind, is_volume};
 use placement::{Image, Pool};
 use std::collections::BTreeSet;
@@ -26,10 +26,10 @@ impl Explainer<'_> {
             let Some(pool) = state.view.pools().get(&ancestor.pool) else { continue };
             let inherited = Vec::from_iter(pgs_of_image(&state.view, &ancestor));
             self.report(format!(
-                "it inherits from {}, which has {}, in {} PG(s) of pool {}",
+                "it inherits from {}, which has {}, in {} of pool {}",
                 display_name(&name_of(&state.view, ancestor.id)),
                 pool.kept(),
-                inherited.len(),
+                counted(inherited.len(), "PG", "PGs"),
                 pool.name
             ));
             pgs.extend(inherited);
@@ -55,11 +55,11 @@ impl Explainer<'_> {
         let size =
             if is_volume(&image.name) { String::new() } else { format!("{}, ", ByteSize(image.size_bytes)) };
         self.report(format!(
-            "{} ({size}{}) has {}, in {} PG(s) of pool {}:",
+            "{} ({size}{}) has {}, in {} of pool {}:",
             display_name(&image.name),
             image.state(),
             pool.kept(),
-            pgs.len(),
+            counted(pgs.len(), "PG", "PGs"),
             pool.name
         ));
 

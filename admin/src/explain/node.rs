@@ -5,7 +5,8 @@ use crate::Error;
 use crate::state::PgCounts;
 use crate::units::ByteSize;
 use meta::problems::ProblemScope;
-use meta::txn::votes;
+use meta::txn::disks::slices_of;
+use meta::txn::{counted, votes};
 use wire::NodeId;
 
 impl Explainer<'_> {
@@ -33,7 +34,10 @@ impl Explainer<'_> {
         self.report(format!("{} is {liveness}", state.node_name(node)));
 
         let PgCounts { primaries, copies } = state.pg_counts(node);
-        self.report(format!("it has a place in {copies} PG(s), and is primary of {primaries}"));
+        self.report(format!(
+            "it is a member of {}, and the primary of {primaries}",
+            counted(copies, "PG", "PGs")
+        ));
 
         self.report_disks(node);
         self.report_vote(node);
@@ -49,6 +53,7 @@ impl Explainer<'_> {
         if state.is_up(node) {
             self.report_stop_safety(node);
         } else {
+            self.advise_rescue(state.view.disks_of(node).flat_map(|disk| slices_of(&state.view, disk)));
             let flag = self.data_loss_flag_for_node(node);
             self.advise(format!("start it; if it is lost for good: `drystone node rm {node}{flag}`"));
         }

@@ -7,7 +7,7 @@ use crate::state::ClusterState;
 use meta::placing::fits;
 use meta::problems::{ClusterProblemKind, ImageProblemKind};
 use meta::txn::disks::slices_of;
-use meta::txn::{quoted, some_of};
+use meta::txn::{plural, quoted, some_of};
 use placement::{PgRecord, PgWord, Pool, Topology};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, PgId, SliceId};
@@ -79,10 +79,7 @@ impl Explainer<'_> {
                 self.report(format!("pool {} {progress}", pool.name));
             }
         }
-        self.report(format!(
-            "{clean} of {} PG(s) are clean: they serve, with all copies in their places",
-            pgs.len()
-        ));
+        self.report(describe_clean_count(clean, pgs.len()));
         for (cause, affected) in &pgs_by_cause {
             self.report(format!("{cause}: PG {}", some_of(affected)));
         }
@@ -154,7 +151,7 @@ impl Explainer<'_> {
 
         if self.state.awaits_consent(pg.id) {
             let cause = "too few disks have the same version of some objects: disks were lost, or have gone \
-                         back in time (a backup put back, or a drive that forgot)";
+                         back in time (they were restored from a backup, or have lost writes)";
             causes.push(cause.to_owned());
             self.advise(format!(
                 "if no disk can supply them, give up the blocks that cannot be decoded: \
@@ -268,6 +265,7 @@ impl Explainer<'_> {
 
         let statuses = state.disks();
         if let Some(damaged) = statuses.iter().find(|status| status.is_damaged() && has_slice(status.disk)) {
+            self.advise_rescue(slices_of(view, damaged.disk));
             self.advise(damaged.damage_advice());
             return format!("the log or the index of {} is damaged", damaged.name());
         }
@@ -282,7 +280,10 @@ impl Explainer<'_> {
         // A disk is given up as a whole, so any of its slices can make the flag necessary.
         let disk = view.disks_of(node).find(|disk| has_slice(*disk));
         let disk_slices = disk.into_iter().flat_map(|disk| slices_of(view, disk));
-        let flag = self.data_loss_flag(disk_slices.chain([slice]));
+        let given_up: Vec<SliceId> = disk_slices.chain([slice]).collect();
+        self.advise_rescue(given_up.iter().copied());
+
+        let flag = self.data_loss_flag(given_up.into_iter());
         let uuid = disk.map(|disk| disk.to_string()).unwrap_or_default();
         let is_irreplaceable = self.irreplaceable.contains(&slice);
 
@@ -315,6 +316,17 @@ impl Explainer<'_> {
             ));
         }
         format!("a disk of {node_name} does not serve")
+    }
+}
+
+fn describe_clean_count(clean: usize, total: usize) -> String {
+    match (clean, total) {
+        (_, 0) => "there are no PGs".to_owned(),
+        (0, 1) => "the PG is not clean".to_owned(),
+        (_, 1) => "the PG is clean".to_owned(),
+        (0, _) => format!("none of the {total} PGs is clean"),
+        _ if clean == total => format!("all {total} PGs are clean"),
+        _ => format!("{clean} of the {total} PGs {} clean", plural(clean, "is", "are")),
     }
 }
 

@@ -7,8 +7,8 @@ use meta::pg_count::PgShortage;
 use meta::placing::fits;
 use meta::problems::ProblemScope;
 use meta::survival::Survival;
-use meta::txn::quoted;
 use meta::txn::spread::Domain;
+use meta::txn::{plural, quoted};
 use placement::layout::Level;
 use placement::{Pool, Topology};
 use std::cmp::Reverse;
@@ -123,13 +123,14 @@ fn describe_fault_tolerance(
     }
 
     let remark = if tolerated < served {
-        format!(" (the metadata voters allow no more; the pool would {served})")
+        format!(" (the metadata voters allow no more; the pool alone would allow {served})")
     } else {
         String::new()
     };
     format!(
-        "{tolerated} {}(s) may fail with I/O going on{remark}, and {survived} without loss of data",
-        domain.word()
+        "{tolerated} {}{} may fail with I/O going on{remark}, and {survived} without loss of data",
+        domain.word(),
+        plural(tolerated, "", "s")
     )
 }
 

@@ -7,6 +7,7 @@ use crate::operations::image::describe_limits;
 use crate::state::describe_forecast;
 use crate::units::format_millis;
 use meta::problems::{ClusterProblemKind, ImageProblem, ImageProblemKind};
+use meta::txn::counted;
 use placement::PgWord;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId};
@@ -48,7 +49,10 @@ impl Explainer<'_> {
             .collect();
 
         if !inactive.is_empty() {
-            self.report(format!("clients wait for {} PG(s) that do not serve", inactive.len()));
+            self.report(format!(
+                "clients wait for {} not serve",
+                counted(inactive.len(), "PG that does", "PGs that do")
+            ));
             self.report_pg_health(&inactive);
         }
     }

@@ -3,7 +3,7 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use meta::services::Record;
-use meta::txn::{Keys, some_of};
+use meta::txn::{Keys, counted, some_of};
 use meta::view::{FileMap, View};
 use placement::files::{ADDRESS, Kind, Network, SERVICES, Service};
 use placement::key;
@@ -136,10 +136,18 @@ impl FilesStatus {
 
         let mut parts = Vec::new();
         if self.file_systems > 0 || self.stores == 0 {
-            parts.push(format!("{} file system(s), {} served", self.file_systems, self.served));
+            parts.push(format!(
+                "{}, {} served",
+                counted(self.file_systems, "file system", "file systems"),
+                self.served
+            ));
         }
         if self.stores > 0 {
-            parts.push(format!("{} S3 store(s), {} served", self.stores, self.stores_served));
+            parts.push(format!(
+                "{}, {} served",
+                counted(self.stores, "S3 store", "S3 stores"),
+                self.stores_served
+            ));
         }
 
         if services.is_empty() {

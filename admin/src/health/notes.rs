@@ -61,7 +61,7 @@ fn overcommitment(pool: &PoolStatus) -> Option<String> {
     }
 
     Some(format!(
-        "pool {} is overcommitted: its images may grow to {provisioned}, and {capacity} fit: {} too much",
+        "pool {} is overcommitted: its images may grow to {provisioned}, but it has room for {capacity}, which is {} less",
         pool.name,
         ByteSize(pool.space.overcommitted_bytes)
     ))

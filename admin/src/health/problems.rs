@@ -9,7 +9,7 @@ use crate::units::Seconds;
 use crate::{layout, salvage};
 use meta::placing::fits;
 use meta::problems::ImageProblem;
-use meta::txn::{quoted, votes};
+use meta::txn::{counted, quoted, votes};
 use placement::{DiskRecord, DrainScope, PgWord, Settings};
 use wire::{PoolId, SliceId};
 
@@ -140,7 +140,8 @@ impl ProblemList {
                 let advice = "free space in the file system of its data_dir, or repair that";
                 self.warn(format!(
                     "{name} serves its disks but cannot vote, {reason}; \
-                     {spare} more voter(s) may fail: {advice}"
+                     {} may fail: {advice}",
+                    counted(spare, "more voter", "more voters")
                 ));
             } else if votes::is_dismissed(&state.view, voter) {
                 self.warn(format!("{name} is still a metadata voter; {}", state.vote_outlook(voter)));
@@ -148,7 +149,10 @@ impl ProblemList {
         }
 
         for &node in &state.roster.joining {
-            self.warn(format!("{} is to vote, and has not received the metadata yet", state.node_name(node)));
+            self.warn(format!(
+                "{} is becoming a metadata voter, and has not received the metadata yet",
+                state.node_name(node)
+            ));
         }
     }
 
@@ -220,7 +224,8 @@ impl ProblemList {
                     disk.disk
                 ),
                 left => format!(
-                    "being drained, with {left} copies to go: `drystone explain pg` says what they wait for"
+                    "being drained, with {} to go: see `drystone explain pg`",
+                    counted(left, "copy", "copies")
                 ),
             };
             self.warn(format!("{} is {progress}", disk.name()));
@@ -267,8 +272,8 @@ impl ProblemList {
         let name = &pool.name;
         if pool.too_full > 0 {
             self.warn(format!(
-                "pool {name}: recovery of {} PG(s) waits for space on slices that are too full for it",
-                pool.too_full
+                "pool {name}: recovery of {} waits for space on slices that are too full for it",
+                counted(pool.too_full, "PG", "PGs")
             ));
         }
 
@@ -276,8 +281,9 @@ impl ProblemList {
         if unlisted > 0 {
             let loss = if pool.code.is_some() { "too few shards are good" } else { "no copy is good" };
             let message = format!(
-                "pool {name}: {unlisted} PG(s) have blocks of which {loss}, and not all are listed by image; \
+                "pool {name}: {} blocks of which {loss}, and not all are listed by image; \
                  `drystone pg scrub --deep --pool {}` looks for them again",
+                counted(unlisted, "PG has", "PGs have"),
                 quoted(name)
             );
             self.add(Health::Error, message);
@@ -286,8 +292,8 @@ impl ProblemList {
         if pool.inconsistent > 0 {
             let copies = copies_or_shards(pool);
             self.warn(format!(
-                "pool {name}: {} PG(s) have bad {copies} that are being repaired",
-                pool.inconsistent
+                "pool {name}: {} bad {copies} that are being repaired",
+                counted(pool.inconsistent, "PG has", "PGs have")
             ));
         }
     }
@@ -298,16 +304,26 @@ impl ProblemList {
         let copies = copies_or_shards(pool);
         let inactive = pool.pgs.saturating_sub(pool.active + pool.changing);
         let unclean = pool.pgs.saturating_sub(pool.clean);
+        let backlog = match missing {
+            0 => String::new(),
+            1 => "; 1 object remains to be recovered".to_owned(),
+            _ => format!("; {missing} {copies} of objects remain to be recovered"),
+        };
 
         if inactive > 0 {
-            self.add(Health::Error, format!("pool {name}: {inactive} PG(s) do not serve"));
+            self.add(
+                Health::Error,
+                format!("pool {name}: {} not serve", counted(inactive, "PG does", "PGs do")),
+            );
         } else if *degraded > 0 {
             self.warn(format!(
-                "pool {name}: {degraded} PG(s) lack {copies}, {missing} object {copies} to recover"
+                "pool {name}: {} {copies}{backlog}",
+                counted(*degraded, "PG lacks", "PGs lack")
             ));
         } else if unclean > 0 {
             self.warn(format!(
-                "pool {name}: {unclean} PG(s) are being moved or compared, {missing} object {copies} to go"
+                "pool {name}: {} being moved or compared{backlog}",
+                counted(unclean, "PG is", "PGs are")
             ));
         }
     }
@@ -350,9 +366,10 @@ fn rollback_warning(state: &ClusterState, disk: &DiskRecord) -> Option<String> {
     let registered = node_disks.find(|candidate| candidate.slices.iter().any(|slice| is_on_disk(&slice.id)));
     let path = registered.map_or("a disk", |registered| &registered.path);
     Some(format!(
-        "node {}: {path} has gone back in time (a backup put back, a drive that forgot, or damage): \
-         {recovering} PG(s) are being recovered to it",
-        disk.node
+        "node {}: {path} has gone back in time (it was restored from a backup, has lost writes, or is damaged): \
+         {} being recovered to it",
+        disk.node,
+        counted(recovering, "PG is", "PGs are")
     ))
 }
 

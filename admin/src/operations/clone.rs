@@ -8,6 +8,7 @@ use super::{
 use crate::cluster::Cluster;
 use crate::context::{Context, ProgressEvent};
 use crate::data::footprint::sum_bytes;
+use crate::data::stream::source::{has_writer, take_temporary};
 use crate::family::{ImageDetails, Progress};
 use crate::files::display_name;
 use crate::plan::Plan;
@@ -191,7 +192,7 @@ impl Duplicate {
         let is_temporary = named.is_none();
         let snapshot = match named {
             Some(snapshot) => snapshot,
-            None => crate::data::stream::source::take_temporary(cluster, source, "copy")?,
+            None => take_temporary(cluster, source, "copy")?,
         };
 
         let created = self.to.new_clone(cluster, &snapshot, pool).and_then(|new| {
@@ -250,6 +251,12 @@ impl Operation for Duplicate {
         let plan = cost::plan(cluster, self.what(), &source, &target, |scan| {
             Ok(scan.readable(&source, layer)?.map(sum_bytes))
         })?;
+        if named.is_none() && has_writer(cluster, source.id)? {
+            context.note(&format!(
+                "note: {} is open for writing: the copy gets what it holds now, and later writes are not copied",
+                display_name(&source.name)
+            ));
+        }
 
         // Whoever waits for all data is spared a copy that cannot finish.
         if !self.no_wait

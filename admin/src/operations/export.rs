@@ -131,6 +131,11 @@ impl Export {
         range: &ExportRange,
     ) -> ApplyResult<Self> {
         let stop = context.stop()?;
+        let device = match &self.target {
+            Some(path) => Target::dry_run(path, self.force)?,
+            None => None,
+        };
+
         let base = range.base.as_ref();
         let source = match &range.named {
             Some(snapshot) => ExportSource::of_snapshot(cluster, &range.image, snapshot, base)?,
@@ -141,6 +146,9 @@ impl Export {
         let estimated = OutgoingStream::find(cluster, &source, base, range.from, &stop)
             .and_then(|stream| stream.estimate(cluster, &stop));
         let estimate = source.finish(context, cluster, estimated)?.value;
+        if let Some(device) = device {
+            device.check_room(disk_bytes.unwrap_or(estimate.stream_bytes))?;
+        }
         Ok(estimate_outcome(&self.name, estimate, disk_bytes))
     }
 

@@ -101,7 +101,7 @@ impl Import {
     }
 
     /// For a dry run: checks the start of the source, and returns whether it is known to be a disk. A pipe is left unread.
-    fn inspect_source(&self, context: &dyn Context) -> Result<bool, Error> {
+    fn inspect_source(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<bool, Error> {
         let is_pipe = self.source.metadata().is_ok_and(|file| file.file_type().is_fifo());
         if is_pipe || self.source == context_input() {
             return Ok(self.raw);
@@ -115,7 +115,11 @@ impl Import {
         }
 
         if let ImportSource::Sparse(mut file) = opened.source {
-            Reader::new(&mut file, &mut || Ok(()))?;
+            let reader = Reader::new(&mut file, &mut || Ok(()))?;
+            check_stream_flags(self)?;
+
+            let target = StreamTarget { name: &self.name, pool: self.pool.as_deref(), sent: None };
+            receive::dry_run(cluster, &reader.header, target, &context.stop()?)?;
         }
         Ok(false)
     }
@@ -167,7 +171,7 @@ impl Operation for Import {
 
         // Refuses an image of that name in another pool.
         let existing = receive::find_image(cluster, &self.name)?;
-        let is_disk = context.is_dry_run() && resolved.inspect_source(context)?;
+        let is_disk = context.is_dry_run() && resolved.inspect_source(cluster, context)?;
         let effect = match existing {
             Some(image) => {
                 cluster.check_right(Edit::Nothing { image: image.id })?;
@@ -226,6 +230,13 @@ impl Operation for Abort {
     }
 }
 
+fn check_stream_flags(request: &Import) -> Result<(), Error> {
+    if request.size.or(request.expect).is_some() {
+        return Err(Error::refused("import a stream", "it has its own size: leave out --size and --expect"));
+    }
+    Ok(())
+}
+
 fn import_stream(
     context: &dyn Context,
     cluster: &mut Cluster,
@@ -245,9 +256,7 @@ fn import_stream(
     };
 
     let mut reader = Reader::new(&mut source, check_stop)?;
-    if request.size.or(request.expect).is_some() {
-        return Err(Error::refused("import a stream", "it has its own size: leave out --size and --expect"));
-    }
+    check_stream_flags(request)?;
     if request.again {
         remove_leftover(context, cluster, &request.name, stop)?;
     }

@@ -6,7 +6,7 @@ use meta::pg::may_serve;
 use meta::placing::fits;
 use meta::txn::forecast::{FILL_BYTES_PER_SECOND, Forecast};
 use meta::txn::nodes::{MarkOutBlocker, mark_out_blocker};
-use meta::txn::{some_of, votes};
+use meta::txn::{counted, some_of, votes};
 use placement::{Node, PgRecord};
 use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
@@ -91,8 +91,8 @@ impl ClusterState {
         if !waiting.is_empty() {
             let shards = if self.any_erasure_coded(&waiting) { ", or too few other shards" } else { "" };
             return Some(format!(
-                "{} PG(s) have no other complete copy that is up{shards}, and wait for it",
-                waiting.len()
+                "{} no other complete copy that is up{shards}, and must wait for it",
+                counted(waiting.len(), "PG has", "PGs have")
             ));
         }
 
@@ -158,8 +158,9 @@ impl ClusterState {
         let stopping = self.pg_records().filter(|(pg, record)| self.pg_depends_on(*pg, record, node)).count();
         if stopping > 0 {
             warnings.push(format!(
-                "WARNING: while node {node} is stopped, {stopping} PG(s) are below their minimum and do not \
-                 serve"
+                "WARNING: while node {node} is stopped, {} minimum and cannot \
+                 serve",
+                counted(stopping, "PG is below its", "PGs are below their")
             ));
         }
 
@@ -218,7 +219,7 @@ pub fn describe_forecast(forecast: &Forecast) -> String {
     let time = Seconds(forecast.seconds.max(1));
     let rate = ByteSize(FILL_BYTES_PER_SECOND);
     format!(
-        "{} copies of PGs are to be made, about {size}: roughly {time} at {rate}/s per disk",
-        forecast.copies
+        "{} to be made, about {size}: roughly {time} at {rate}/s per disk",
+        counted(forecast.copies, "copy of a PG is", "copies of PGs are")
     )
 }

@@ -19,7 +19,7 @@ use crate::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use engine::msg::generation;
-use meta::txn::disks::DiskFailure;
+use meta::txn::disks::{DiskFailure, dead_host_advice};
 use placement::{Disk, DiskRecord, PgRecord, SliceMark, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +52,7 @@ pub enum Refusal {
         disk: DiskUuid,
     },
     /// Another node has it.
-    #[error("disk {disk} belongs to node {owner}: it must not be used by two nodes")]
+    #[error("disk {disk} belongs to node {owner}: it must not be used by two nodes. {}", dead_host_advice(*owner))]
     OtherNode {
         /// The disk.
         disk: DiskUuid,

@@ -663,7 +663,7 @@ fn administrators_get_helpful_errors() {
 
     let keys = client.read(&mut rig, &txn::reads_remove_pool());
     let error = txn::remove_pool(&keys, "p").unwrap_err();
-    assert!(error.to_string().contains("still holds 2 image(s)"), "{error}");
+    assert!(error.to_string().contains("still holds 2 images"), "{error}");
 
     let mut keys = client.read(&mut rig, &txn::reads_image_id("disk"));
     let id = txn::image_id(&keys, "disk").unwrap();

@@ -2,7 +2,7 @@
 
 use crate::date::date;
 use crate::txn::votes::{Roster, is_dismissed};
-use crate::txn::{last_word, some_of};
+use crate::txn::{counted, last_word, some_of};
 use crate::view::View;
 use placement::{FailureDomain, Node, PgRecord, Pool};
 use schemars::JsonSchema;
@@ -156,7 +156,7 @@ fn missing_voters(view: &View, roster: &Roster) -> Option<ClusterProblem> {
         return None;
     }
 
-    let sentence = format!("the metadata has {count} voter(s) of the {wanted} that it is meant to have");
+    let sentence = format!("the metadata has {count} of the {wanted} voters that it is meant to have");
     let advice = format!(
         "two of the nodes {} join as soon as they are up, undrained and able to vote",
         some_of(&spare)
@@ -195,8 +195,8 @@ fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<ClusterProblem> {
     let oldest_ms = *overdue.iter().min()?;
 
     let what = format!(
-        "has {} PG(s) that are overdue for a deep scrub: the oldest is of {}",
-        overdue.len(),
+        "has {} overdue for a deep scrub: the oldest is of {}",
+        counted(overdue.len(), "PG that is", "PGs that are"),
         date(oldest_ms)
     );
     let advice = if view.settings().noscrub {
@@ -235,7 +235,10 @@ fn unprotected(view: &View, pool: &Pool) -> Option<ClusterProblem> {
         return None;
     }
 
-    let what = format!("has the failure domain disk: {exposed} PG(s) would lose data with one host");
+    let what = format!(
+        "has the failure domain disk: {} would lose data with one host",
+        counted(exposed, "PG", "PGs")
+    );
     let advice = format!(
         "unless that is intended, with {} hosts or more: `drystone pool set --failure-domain host {name}`",
         pool.copies

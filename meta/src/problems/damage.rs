@@ -1,7 +1,7 @@
 //! Data that cannot be read, and the images, snapshots and clones that it belongs to.
 
 use super::{ImageProblem, ImageProblemKind, LostRange};
-use crate::txn::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
+use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, some_of, with_ancestors};
 use crate::view::View;
 use placement::layers::Lineage;
 use placement::restored::Damage;
@@ -72,10 +72,10 @@ impl AffectedReaders {
         if !self.snapshots.is_empty() {
             let specs: Vec<String> =
                 self.snapshots.iter().map(|snapshot| format!("{image_name}@{snapshot}")).collect();
-            readers.push(format!("snapshot(s) {}", some_of(&specs)));
+            readers.push(listed(&specs, "snapshot", "snapshots"));
         }
         if !self.clones.is_empty() {
-            readers.push(format!("clone(s) {} unless overwritten there", some_of(&self.clones)));
+            readers.push(format!("{} unless overwritten there", listed(&self.clones, "clone", "clones")));
         }
         readers.join(", and in ")
     }
@@ -163,10 +163,11 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
 
     let or_more = if damage.has_unlisted { " or more" } else { "" };
     let what = format!(
-        "has {} block(s){or_more} of which {}, at byte {}: reading them fails in {}",
-        offsets.len(),
+        "has {}{or_more} of which {}, at byte {}: reading {} fails in {}",
+        counted(offsets.len(), "block", "blocks"),
         if damage.is_coded { "too few shards are good" } else { "no copy is good" },
         some_of(&ranges),
+        plural(offsets.len(), "it", "them"),
         readers.describe(&name)
     );
     let problem = ImageProblem::new(view, ImageProblemKind::LostBlocks, image, &what, advice.join("; "));
@@ -262,9 +263,10 @@ pub(super) fn unavailable_parents(view: &View) -> Vec<ImageProblem> {
             }
 
             let what = format!(
-                "inherits from image {}, whose placement group(s) {} do not serve: reads of what it inherits there wait",
+                "inherits from image {}, whose {} {} not serve: reads of what it inherits there wait",
                 super::name_of(view, ancestor.id),
-                some_of(pgs)
+                listed(pgs, "placement group", "placement groups"),
+                plural(pgs.len(), "does", "do")
             );
             let advice = format!(
                 "`drystone explain pg` says what they wait for; afterwards `drystone image flatten {}` makes it independent",

@@ -143,7 +143,7 @@ fn a_job_is_a_problem_while_it_is_due_and_cannot_go_on() {
     assert!(world.only(0).sentence.contains("pool is full"));
 
     world.pg(None);
-    assert!(world.only(0).sentence.contains("1.0 do not serve"));
+    assert!(world.only(0).sentence.contains("1.0 does not serve"));
 
     world.0.apply(&Change::Delete { key: layers::key_of(FLATTENING, clone) });
     assert_eq!(world.messages(0), [""; 0]);

@@ -2,7 +2,7 @@
 
 use super::{ImageProblem, ImageProblemKind};
 use crate::date::date;
-use crate::txn::{last_word, pgs_of_image, quoted, some_of, with_ancestors};
+use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, with_ancestors};
 use crate::view::View;
 use placement::layers::SNAPSHOTS_MAX;
 use placement::trouble::{Job, Stall};
@@ -67,11 +67,17 @@ impl std::fmt::Display for JobBlocker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Restored => write!(f, "the metadata was restored and is not confirmed yet"),
-            Self::Down(pgs) => write!(f, "placement group(s) {} do not serve", some_of(pgs)),
+            Self::Down(pgs) => write!(
+                f,
+                "{} {} not serve",
+                listed(pgs, "placement group", "placement groups"),
+                plural(pgs.len(), "does", "do")
+            ),
             Self::Stall(Stall::Full) => write!(f, "its pool is full up to backfillfull"),
             Self::Stall(Stall::Lost { offset, objects }) => write!(
                 f,
-                "it inherits lost blocks in {objects} object(s), the first from byte {offset}; the rest is copied"
+                "it inherits lost blocks in {}, the first from byte {offset}; the rest is copied",
+                counted(*objects, "object", "objects")
             ),
             Self::Stall(Stall::CutOff) => write!(f, "its command was cut off"),
             Self::Stall(Stall::Failed { error }) => write!(f, "{error}"),

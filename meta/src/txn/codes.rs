@@ -20,7 +20,7 @@ pub enum CodeRefusal {
          use `--copies 1`"
     )]
     NoParity,
-    #[error("one data shard and {0} parity shard(s) are copies: use `--copies {copies}`", copies = u16::from(*.0) + 1)]
+    #[error("with one data shard, the parity shards are copies: use `--copies {copies}`", copies = u16::from(*.0) + 1)]
     Copies(u8),
     #[error("{0}. Usual codes are 2+1, 4+2 and 8+3")]
     Range(CodeError),

@@ -269,3 +269,11 @@ pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
         writes: vec![put(key::node(node.id), &node).ok().or_bug()?],
     })
 }
+
+/// Says what to do with a disk that was taken out of the host of node `owner`.
+pub fn dead_host_advice(owner: wire::NodeId) -> String {
+    format!(
+        "If the host of node {owner} is dead, join a host of the same name and address with its disks to keep their data. To \
+         reuse the disk here, run `drystone node rm {owner}`, and erase it with `drystone disk prepare --force`"
+    )
+}

@@ -1,7 +1,8 @@
 //! Why a transaction is refused.
 
 use super::{
-    COPIES_MAX, NAME_BYTES_MAX, access, codes, edit, files, join, layout, snapshots, some_of, split,
+    COPIES_MAX, NAME_BYTES_MAX, access, codes, counted, edit, files, join, layout, listed, plural, snapshots,
+    some_of, split,
 };
 use placement::PlacementError;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -58,7 +59,7 @@ pub enum AdminError {
     TooManyCopies(u8),
     #[error("min copies must be from 1 to the number of copies ({copies}), not {min_copies}")]
     MinCopies { copies: u8, min_copies: u8 },
-    #[error("pool {name:?} still holds {count} image(s), {first:?} for one: remove them first")]
+    #[error("pool {name:?} still holds {} {first:?}: remove {} first", counted(*.count, "image,", "images, including"), plural(*.count, "it", "them"))]
     NotEmpty { name: String, count: usize, first: String },
     /// A node may be forgotten only when it is down.
     #[error("node {0} is up: stop it first (`drystone node drain` moves its copies while it works)")]
@@ -79,9 +80,7 @@ pub enum AdminError {
     },
     /// Data would be lost.
     #[error(
-        "placement group(s) {} have no other complete copy that is up, or too few other shards. Images with parts there: {}. --accept-data-loss gives that up",
-        some_of(.pgs), some_of(.images)
-    )]
+        "{} {} no other complete copy that is up, or too few other shards. Images with parts there: {}. --accept-data-loss gives that up", listed(.pgs, "placement group", "placement groups"), plural(.pgs.len(), "has", "have"), some_of(.images))]
     #[serde(skip)]
     LastCopy { pgs: Vec<PgId>, images: Vec<String> },
     /// A node's version is too old for `disk accept`.

@@ -75,7 +75,7 @@ pub enum LayoutRefusal {
     )]
     TooFull { node: NodeId, percent: u64 },
     #[error(
-        "pool {pool} would stop: without {domain}, and the nodes that are down or in maintenance, {pgs} of its PG(s) are below their \
+        "pool {pool} would stop: without {domain}, and the nodes that are down or in maintenance, {pgs} of its PGs would be below the \
          minimum. `drystone explain pool` says what it survives"
     )]
     WouldStop { pool: String, domain: String, pgs: usize },

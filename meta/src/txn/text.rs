@@ -1,7 +1,24 @@
-//! Lists and shell words in messages.
+//! Counts, lists and shell words in messages.
+
+use std::fmt::Display;
 
 /// Most names that [`some_of`] lists.
 const LISTED_MAX: usize = 8;
+
+/// Chooses the words that agree with a count.
+pub fn plural<'a, N: PartialEq + From<u8>>(count: N, one: &'a str, other: &'a str) -> &'a str {
+    if count == N::from(1) { one } else { other }
+}
+
+/// A count with the words that agree with it: `1 PG is`, `2 PGs are`.
+pub fn counted<N: Copy + Display + PartialEq + From<u8>>(count: N, one: &str, other: &str) -> String {
+    format!("{count} {}", plural(count, one, other))
+}
+
+/// A noun with the first few names: `node 1`, `nodes 1, 2`.
+pub fn listed<T: ToString>(all: &[T], one: &str, other: &str) -> String {
+    format!("{} {}", plural(all.len(), one, other), some_of(all))
+}
 
 /// The first few of some names, and how many more there are.
 pub fn some_of<T: ToString>(all: &[T]) -> String {

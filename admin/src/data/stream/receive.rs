@@ -16,10 +16,14 @@ use crate::words::dated_name;
 use client::OpenMode;
 use meta::txn::quoted;
 use placement::layers::{CopyOf, Receiving, Snapshot, Stage};
-use placement::{Image, Pool, key};
+use placement::{Image, ImageState, Pool, key};
+use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::wall_ms;
 use wire::{ClusterId, Layer};
+
+/// How long a stream waits for a full pool to get back the space of the one that it replaces.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What `image send` tells the target about a stream.
 #[derive(Clone, Copy)]
@@ -30,6 +34,8 @@ pub struct SendInfo<'a> {
     pub undated: bool,
     /// How often the source's cluster and the target's have given data up, in that order.
     pub losses: [u64; 2],
+    /// The stream takes the place of an unfinished one, whose data is discarded.
+    pub frees_space: bool,
 }
 
 /// Where a stream goes.
@@ -150,9 +156,7 @@ pub fn receive(
 ) -> Result<ReceiveOutcome, Error> {
     let header = &reader.header.clone();
     let name = target.name;
-    if header.kind() != placement::files::Kind::of(name) {
-        meta::txn::files::check_same_kind(header.kind(), name)?;
-    }
+    check_kind(header, name)?;
 
     let mut claim = claim_target(cluster, header, target)?;
     let applied = cluster.open(name, OpenMode::Import).and_then(|mut open| {
@@ -206,6 +210,13 @@ pub(super) fn apply(
     }
     cluster.grow_import(&claim.image, open, claim.image.size_bytes.max(header.size_bytes()))?;
 
+    if sent.is_some_and(|sent| sent.frees_space) {
+        cluster.wait_until(RECLAIM_TIMEOUT, |cluster, timed_out| {
+            pace.stop.check()?;
+            Ok((timed_out || !cluster.is_full(claim.image.pool)?).then_some(()))
+        })?;
+    }
+
     // What a full stream leaves out must read as zeroes. No data may stay past the end either: it would show if the image grew.
     let stale_from = if header.base.is_none() && !is_new { 0 } else { header.size_bytes() };
     let moved = writer::write_records(cluster, claim, *open, reader, stale_from, pace)?;
@@ -228,6 +239,58 @@ fn clean_up(cluster: &mut Cluster, claim: &mut Claim) -> Result<(), Error> {
     }
 }
 
+/// For a dry run: refuses what [`receive`] would refuse of a stream with this header, without claiming the image.
+pub fn dry_run(
+    cluster: &mut Cluster,
+    header: &Header,
+    target: StreamTarget<'_>,
+    stop: &Stop,
+) -> Result<(), Error> {
+    check_kind(header, target.name)?;
+
+    if let Some(image) = find_image(cluster, target.name)? {
+        super::relocate::check_not_staging(cluster, &image, "import into")?;
+        crate::users::check_importable(cluster, &image)?;
+        check_not_repeated(cluster, &image, header)?;
+
+        // The contents of a half-imported image can be judged only after the rollback that a claim brings.
+        if image.state() == ImageState::Ready {
+            let open = cluster.open_exactly(&image, OpenMode::Maintenance)?;
+            let planned = plan_preparation(cluster, &image, open, header.base.as_ref(), None, stop);
+            cluster.close(open);
+            planned?;
+        }
+    } else if let Some(base) = &header.base {
+        return Err(StreamError::NoBase(base.name.clone()).into());
+    } else if target.pool.is_none() {
+        return Err(StreamError::NoPool.into());
+    }
+
+    let resumed = unfinished(cluster, target.name)?.filter(|record| record.stream == header.key());
+    let reached = resumed.map_or(0, |record| record.reached_bytes);
+    if reached < header.from {
+        return Err(StreamError::Gap { from: header.from, reached }.into());
+    }
+    Ok(())
+}
+
+fn check_kind(header: &Header, name: &str) -> Result<(), Error> {
+    if header.kind() != placement::files::Kind::of(name) {
+        meta::txn::files::check_same_kind(header.kind(), name)?;
+    }
+    Ok(())
+}
+
+fn check_not_repeated(cluster: &mut Cluster, image: &Image, header: &Header) -> Result<(), Error> {
+    let cluster_id = cluster.id()?;
+    let is_copy =
+        |snapshot: &Snapshot| !snapshot.hidden && identity(cluster_id, snapshot) == header.snapshot.id;
+    if let Some(known) = cluster.snapshots(image.id)?.into_iter().find(is_copy) {
+        return Err(StreamError::Repeated(known.name).into());
+    }
+    Ok(())
+}
+
 /// Checks that this stream is the next one for this image.
 fn check_applicable(
     cluster: &mut Cluster,
@@ -238,12 +301,9 @@ fn check_applicable(
     stop: &Stop,
 ) -> Result<Preparation, Error> {
     let image = &claim.image;
-    let cluster_id = cluster.id()?;
-    let is_copy =
-        |snapshot: &Snapshot| !snapshot.hidden && identity(cluster_id, snapshot) == header.snapshot.id;
     let is_repair = sent.is_some() && header.is_repair();
-    if !is_repair && let Some(known) = cluster.snapshots(image.id)?.into_iter().find(is_copy) {
-        return Err(StreamError::Repeated(known.name).into());
+    if !is_repair {
+        check_not_repeated(cluster, image, header)?;
     }
 
     let resumes_new_image = claim.record.stage == Stage::Filling && claim.record.stream == header.key();

@@ -81,6 +81,30 @@ pub(super) struct RemoteError {
     pub kind: Kind,
     pub message: String,
     pub hint: Option<String>,
+    /// The target does not take the stream, so there is nothing to resume. Older receivers do not say.
+    #[serde(default)]
+    pub is_refusal: bool,
+}
+
+/// Tells a stream that is not taken from one that has broken off.
+fn is_refusal(error: &Error) -> bool {
+    if let Error::Stream(StreamError::Truncated(_) | StreamError::Altered(_) | StreamError::Invalid(_)) =
+        error
+    {
+        return false;
+    }
+
+    match error.kind() {
+        Kind::NotFound
+        | Kind::Exists
+        | Kind::InUse
+        | Kind::Protected
+        | Kind::OldNode
+        | Kind::Invalid
+        | Kind::Denied => true,
+        Kind::Full | Kind::Busy => matches!(error, Error::Plan(_)),
+        Kind::Unreachable | Kind::Failed => false,
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -129,7 +153,12 @@ pub fn serve(contact: &Contact, input: File, output: File, stop: &Stop) -> Resul
     let Err(error) = run_session(contact, &mut channel, stop) else { return Ok(()) };
 
     let error = channel.root_cause(error);
-    let failure = RemoteError { kind: error.kind(), message: error.to_string(), hint: error.hint() };
+    let failure = RemoteError {
+        kind: error.kind(),
+        message: error.to_string(),
+        hint: error.hint(),
+        is_refusal: is_refusal(&error),
+    };
     // If this fails, the sender is gone, and there is nobody left to report to.
     let _ = channel.send_message(&Reply::<()>::Err(failure));
     Err(Error::Reported)
@@ -340,7 +369,11 @@ impl Receiver<'_> {
         let stop = self.stop;
         let bar = Bar::hidden();
         let mut reader = Reader::new(channel, &mut || Ok(stop.check()?))?.allow_trailing();
-        let sent = Some(SendInfo { source: &self.hello.source, undated, losses: self.losses });
+        let unfinished = receive::unfinished(&mut self.cluster, &self.hello.name)?;
+        let frees_space =
+            unfinished.is_some_and(|record| record.reached_bytes > 0 && record.stream != reader.header.key());
+
+        let sent = Some(SendInfo { source: &self.hello.source, undated, losses: self.losses, frees_space });
         let target = StreamTarget { name: &self.hello.name, pool: pool.as_deref(), sent };
         let pace = TransferOptions { depth: self.hello.depth, bar: &bar, stop, timeout: None };
         let received = receive::receive(&Unattended, &mut self.cluster, &mut reader, target, pace)?;

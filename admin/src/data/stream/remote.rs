@@ -80,6 +80,16 @@ impl Drop for ChildGuard {
 pub(super) struct RemoteReceiver {
     channel: Channel,
     process: ChildGuard,
+    state: ReceiverState,
+}
+
+/// What the sender has last heard of its receiver.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReceiverState {
+    Answered,
+    /// A reply is due, or the last one was a failure.
+    Awaited,
+    Refused,
 }
 
 impl RemoteReceiver {
@@ -99,7 +109,11 @@ impl RemoteReceiver {
         let input = OwnedFd::from(stdout.ok_or(std::io::ErrorKind::BrokenPipe)?);
         let output = OwnedFd::from(stdin.ok_or(std::io::ErrorKind::BrokenPipe)?);
         rustix::io::ioctl_fionbio(&output, true)?;
-        Ok(Self { channel: Channel::new(File::from(input), File::from(output), stop), process })
+        Ok(Self {
+            channel: Channel::new(File::from(input), File::from(output), stop),
+            process,
+            state: ReceiverState::Awaited,
+        })
     }
 
     /// Sends a message and waits for its reply.
@@ -133,9 +147,16 @@ impl RemoteReceiver {
     }
 
     fn read_reply<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
+        self.state = ReceiverState::Awaited;
         match self.channel.receive_message::<Reply<T>>()? {
-            Some(Ok(value)) => Ok(value),
-            Some(Err(RemoteError { kind, message, hint })) => {
+            Some(Ok(value)) => {
+                self.state = ReceiverState::Answered;
+                Ok(value)
+            }
+            Some(Err(RemoteError { kind, message, hint, is_refusal })) => {
+                if is_refusal {
+                    self.state = ReceiverState::Refused;
+                }
                 Err(StreamError::Target { kind, message, hint }.into())
             }
             None => {
@@ -149,11 +170,23 @@ impl RemoteReceiver {
         }
     }
 
+    /// Whether the receiver has ended by refusing a request.
+    pub fn has_refused(&self) -> bool {
+        self.state == ReceiverState::Refused
+    }
+
     /// Ends the receiver after a failure, and returns the failure's root cause.
     pub fn fail(mut self, error: Error) -> Error {
         if self.channel.has_timed_out() {
             self.process.exit_timeout = STATUS_TIMEOUT;
         }
-        self.channel.root_cause(error)
+
+        match self.channel.root_cause(error) {
+            // Otherwise the sender was waiting for its own cluster.
+            Error::TimedOut { seconds, .. } if self.state == ReceiverState::Awaited => {
+                StreamError::TargetTimedOut(seconds).into()
+            }
+            cause => cause,
+        }
     }
 }

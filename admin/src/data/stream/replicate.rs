@@ -21,7 +21,7 @@ use crate::data::transfer::{LostRange, OnLost, TransferOptions};
 use crate::error::StreamError;
 use crate::units::ByteSize;
 use crate::words::dated_name;
-use crate::{Error, users};
+use crate::{Error, Kind, users};
 use client::OpenMode;
 use meta::txn::AdminError;
 use meta::txn::edit::SnapshotPurpose;
@@ -234,8 +234,7 @@ impl<'a> SendSession<'a> {
 
         if let Some(planned) = resumable {
             match self.transfer(&planned) {
-                // A snapshot that cannot be read must not hold up the next: the image may have been repaired since.
-                Err(error) if error.is_lost_block() && named.is_none() => {
+                Err(error) if named.is_none() && self.is_obstacle(&planned, &error)? => {
                     self.cluster.remove_snapshot(&planned.snapshot)?;
                     self.warn(format!(
                         "snapshot {} of an earlier run was given up: {error}",
@@ -255,11 +254,41 @@ impl<'a> SendSession<'a> {
             self.abort_unfinished()?;
         } else {
             let base = self.bases().first().copied().cloned();
-            self.transfer(&PlannedStream { snapshot: snapshot.clone(), base, from: 0 })?;
+            let sent = self.transfer(&PlannedStream { snapshot: snapshot.clone(), base, from: 0 });
+            // A failed cleanup is only logged: the caller needs the refusal, and the next run prunes the snapshot.
+            if named.is_none()
+                && self.remote.has_refused()
+                && let Err(error) = self.cluster.remove_snapshot(&snapshot)
+            {
+                tracing::warn!("snapshot {}@{} may be left: {error}", self.image.name, snapshot.name);
+            }
+            sent?;
         }
 
         self.finish(&snapshot)?;
         Ok(SessionOutcome::Done)
+    }
+
+    /// Whether a new snapshot may succeed where the resumed one has failed with this error.
+    fn is_obstacle(&mut self, resumed: &PlannedStream, error: &Error) -> Result<bool, Error> {
+        if !matches!(error, Error::Stream(StreamError::Target { kind: Kind::Full, .. })) {
+            // The image may have been repaired since.
+            return Ok(error.is_lost_block());
+        }
+
+        // Unless data was discarded since, a new snapshot does not fit either, and what has arrived is worth keeping.
+        let base = resumed.base.as_ref();
+        let snapshot = ExportSource::of_snapshot(self.cluster, &self.image, &resumed.snapshot, base)?;
+        let snapshot_bytes = self.data_bytes(snapshot, base)?;
+        let head = ExportSource::unguarded(self.cluster, &self.image)?;
+        Ok(self.data_bytes(head, base)? < snapshot_bytes)
+    }
+
+    /// The most data that a whole stream of `source` would hold.
+    fn data_bytes(&mut self, source: ExportSource, base: Option<&Snapshot>) -> Result<u64, Error> {
+        let estimate = OutgoingStream::find(self.cluster, &source, base, 0, self.pace.stop)
+            .and_then(|stream| stream.estimate(self.cluster, self.pace.stop));
+        Ok(source.finish(&Unattended, self.cluster, estimate)?.value.data_bytes)
     }
 
     fn warn(&mut self, warning: impl Into<String>) {

@@ -92,6 +92,11 @@ impl WriterStatus {
     }
 }
 
+/// Whether another process has an image open, and is not known to only read it.
+pub(crate) fn has_writer(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
+    Ok(WriterStatus::query(cluster, image)? >= WriterStatus::Perhaps)
+}
+
 /// What is known of the writers of an image that is read without a snapshot.
 struct WriterWatch {
     hold: HoldNumber,

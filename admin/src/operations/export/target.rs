@@ -4,7 +4,8 @@ use crate::Error;
 use crate::context::Context;
 use crate::data::transfer::Sink;
 use crate::units::ByteSize;
-use rustix::fs::OFlags;
+use rustix::fs::{Access, OFlags};
+use rustix::io::Errno;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{ErrorKind, IsTerminal, Seek, SeekFrom};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
@@ -56,7 +57,10 @@ impl Target {
         let failed = |source| write_error(path, source);
         let file = match std::fs::metadata(path) {
             _ if path.as_os_str() == "-" => context.output().map_err(failed)?,
-            Ok(meta) if meta.file_type().is_block_device() => open_device(path, force)?,
+            Ok(meta) if meta.file_type().is_block_device() => {
+                // Without --force it is only looked at: closing a device that was open for writing makes udev probe it.
+                open_device(path, force, OpenOptions::new().read(!force).write(force))?
+            }
             Ok(meta) if !meta.is_file() => OpenOptions::new().write(true).open(path).map_err(failed)?,
             Ok(_) if !force => return Err(failed(ErrorKind::AlreadyExists.into())),
             _ => return open_file(path, force),
@@ -76,6 +80,28 @@ impl Target {
         Ok(Self { sink: Sink::Stream(Box::new(file)), partial: None, device })
     }
 
+    /// Refuses the paths that [`Self::open`] refuses, but opens nothing for writing. Returns the block device, if it is one.
+    pub fn dry_run(path: &Path, force: bool) -> Result<Option<Device>, Error> {
+        let failed = |source| write_error(path, source);
+        let writable = match std::fs::metadata(path) {
+            _ if path.as_os_str() == "-" => Ok(()),
+            Ok(meta) if meta.file_type().is_block_device() => {
+                let file = open_device(path, force, OpenOptions::new().read(true))?;
+                check_writable(path).map_err(failed)?;
+                return Device::of(file, path).map(Some).map_err(failed);
+            }
+            Ok(meta) if meta.is_dir() => Err(Errno::ISDIR.into()),
+            Ok(meta) if !meta.is_file() => check_writable(path),
+            Ok(_) if !force => Err(ErrorKind::AlreadyExists.into()),
+            Ok(_) => check_writable(directory_of(path)).or_else(|_| check_writable(path)),
+            Err(error) if error.kind() == ErrorKind::NotFound => check_writable(directory_of(path)),
+            Err(error) => Err(error),
+        };
+
+        writable.map_err(failed)?;
+        Ok(None)
+    }
+
     pub fn check_room(&self, bytes: u64) -> Result<(), Error> {
         match &self.device {
             Some(device) => device.check_room(bytes),
@@ -84,11 +110,13 @@ impl Target {
     }
 }
 
+fn check_writable(path: &Path) -> std::io::Result<()> {
+    Ok(rustix::fs::access(path, Access::WRITE_OK)?)
+}
+
 /// Opens a block device exclusively: not one that is mounted, or that LVM, RAID or a node has.
-fn open_device(path: &Path, force: bool) -> Result<File, Error> {
-    // Without --force it is only looked at: closing a device that was open for writing makes udev probe it.
-    let opened =
-        OpenOptions::new().read(!force).write(force).custom_flags(OFlags::EXCL.bits() as i32).open(path);
+fn open_device(path: &Path, force: bool, options: &mut OpenOptions) -> Result<File, Error> {
+    let opened = options.custom_flags(OFlags::EXCL.bits() as i32).open(path);
     let file = opened.map_err(|error| match error.kind() {
         ErrorKind::ResourceBusy => {
             refused(path, "the device is in use: it is mounted, or another program has it")
@@ -175,6 +203,7 @@ fn open_file(path: &Path, force: bool) -> Result<Target, Error> {
             );
             Ok(Target { sink: Sink::Sparse(file), partial: None, device: None })
         }
-        Err(error) => Err(failed(error)),
+        // The directory's own error is preferred, because this one names the temporary file.
+        Err(error) => Err(failed(check_writable(directory_of(path)).err().unwrap_or(error))),
     }
 }

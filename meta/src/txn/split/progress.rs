@@ -1,7 +1,7 @@
 //! What a split that is in progress waits for.
 
 use super::{cancel_command, old_node};
-use crate::txn::some_of;
+use crate::txn::{counted, listed, plural, some_of};
 use crate::view::View;
 use placement::split::{OldClient, Report, Split, Stage};
 use placement::{PgRecord, Pool};
@@ -43,13 +43,22 @@ impl fmt::Display for SplitBlocker {
             Self::OldClients(names) => {
                 write!(f, "clients of earlier releases to be upgraded or stopped: {}", some_of(names))
             }
-            Self::Room(nodes) => write!(f, "room in the metadata region of node(s) {}", some_of(nodes)),
-            Self::Degraded(pgs) => write!(f, "PG(s) {} to have all their copies", some_of(pgs)),
-            Self::Reports(nodes) => write!(f, "node(s) {} to name their clients", some_of(nodes)),
-            Self::Primaries(pgs) => write!(f, "the primaries of PG(s) {} to stop", some_of(pgs)),
-            Self::Children(count) => write!(f, "the records of {count} new PG(s)"),
+            Self::Room(nodes) => {
+                write!(f, "room in the metadata region of {}", listed(nodes, "node", "nodes"))
+            }
+            Self::Degraded(pgs) => write!(
+                f,
+                "{} to have all {} copies",
+                listed(pgs, "PG", "PGs"),
+                plural(pgs.len(), "its", "their")
+            ),
+            Self::Reports(nodes) => write!(f, "the list of clients from {}", listed(nodes, "node", "nodes")),
+            Self::Primaries(pgs) => {
+                write!(f, "the {} to stop", listed(pgs, "primary of PG", "primaries of PGs"))
+            }
+            Self::Children(count) => write!(f, "the records of {}", counted(*count, "new PG", "new PGs")),
             Self::Catalogues(nodes) => {
-                write!(f, "node(s) {} to write the new number on their disks", some_of(nodes))
+                write!(f, "{} to write the new number to disk", listed(nodes, "node", "nodes"))
             }
         }
     }
@@ -150,7 +159,8 @@ pub fn describe(view: &View, pool: &Pool) -> Option<(String, bool)> {
     }
     if stage != Stage::Dividing {
         if attempts > 0 {
-            text += &format!("; {attempts} pause(s) were given up, and it tries again");
+            text +=
+                &format!("; {} given up, and it tries again", counted(attempts, "pause was", "pauses were"));
         }
         text += &format!("; {} calls it off", cancel_command(pool));
     }

@@ -149,7 +149,7 @@ fn a_deleted_disk_file_is_evacuated_and_its_node_votes_without_it() {
     let disk = cluster.fleet.nodes[2].disk.clone();
     std::fs::remove_file(&disk).unwrap();
     wait_for_problem(&cluster, &["its file was deleted"]);
-    wait_until("its copies to leave", || run(&cluster, "explain node 3").contains("a place in 0 PG(s)"));
+    wait_until("its copies to leave", || run(&cluster, "explain node 3").contains("a member of 0 PGs"));
     kill(&mut cluster, 3);
     // Something is there, and refused.
     std::fs::write(&disk, vec![0; 1 << 20]).unwrap();
@@ -223,7 +223,7 @@ fn a_dry_run_changes_nothing_and_a_terminal_is_asked() {
         ("image resize i --size 8M --shrink", "32MiB"),
         ("meta voters replace 1 4", "nodes 2, 3, 4"),
         ("meta del /pools/ --prefix", "2 key(s)"),
-        (&format!("disk retire {disk} --force"), "fewer complete copies than their minimum"),
+        (&format!("disk retire {disk} --force"), "fewer complete copies than the minimum"),
         (&format!("disk replace {disk} {} --create 1G --force", new.display()), "roughly"),
         (&format!("disk add {} --create 1G --node 1", new.display()), "roughly"),
     ] {

@@ -78,9 +78,7 @@ fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
     let (first, second) = (change("d"), change("d"));
     assert_eq!((first.status, second.status, &first.json()["id"]), (202, 202, &second.json()["id"]));
     let route = format!("tasks/own/{}", first.json()["id"].as_str().unwrap());
-    wait_until("it to say why", || {
-        api.get(&route).ok()["notes"].to_string().contains("waiting for node(s) 3")
-    });
+    wait_until("it to say why", || api.get(&route).ok()["notes"].to_string().contains("waiting for node 3"));
     other.post(&format!("{route}/cancel"), json!({})).refuses(404, "not_found", "task");
     api.post(&format!("{route}/cancel"), json!({})).ok();
     let end = api.end_of(&first.json());

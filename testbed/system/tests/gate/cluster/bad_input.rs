@@ -395,7 +395,10 @@ fn another_nodes_disk_is_refused(cluster: &mut TestCluster) {
     // The two are a majority only with the vote of the node that has no disk.
     cluster.fleet.spawn(2).unwrap();
     cluster.start_node(1);
-    testbed_system::disk_rig::wait_for_problem(cluster, &["belongs to node 1, this is node 2"]);
+    testbed_system::disk_rig::wait_for_problem(
+        cluster,
+        &["belongs to node 1, this is node 2", "drystone node rm 1"],
+    );
 }
 
 fn a_node_that_joins_twice_is_refused_and_the_first_goes_on(cluster: &TestCluster) {

@@ -153,6 +153,8 @@ fn a_dry_run_refuses_the_local_files_that_a_real_run_refuses() {
     let dir = cluster.dir.path().to_str().unwrap();
     std::fs::write(format!("{dir}/disk"), [7; 8192]).unwrap();
     cluster.run(&format!("image import {dir}/disk j --pool p --dry-run"));
+    cluster.run(&format!("image export i {dir}/disk --force --dry-run"));
+    assert_eq!(std::fs::read(format!("{dir}/disk")).unwrap(), [7; 8192]);
 
     for line in [
         format!("image import {dir}/missing j --pool p"),
@@ -161,6 +163,9 @@ fn a_dry_run_refuses_the_local_files_that_a_real_run_refuses() {
         format!("image import {dir}/disk i --pool p"),
         format!("image import {dir}/disk nowhere/j"),
         format!("fs unmount {dir}"),
+        format!("image export i {dir}/disk"),
+        format!("image export i {dir}"),
+        format!("image export i {dir}/missing/disk"),
     ] {
         let words = Vec::from_iter(line.split(' '));
         assert_eq!(cluster.fails(&[&words[..], &["--dry-run"]].concat()), cluster.fails(&words), "{line}");

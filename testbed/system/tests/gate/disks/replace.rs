@@ -362,7 +362,8 @@ fn disks_that_a_running_node_must_not_take_are_refused_with_the_reason() {
     let own = cluster.fleet.nodes[1].disk.clone();
     sparse_copy(&own, at("copy"));
     assert!(add(&at("copy"), "2").contains("or a copy of it"));
-    assert!(add(&at("copy"), "3").contains("belongs to node 2"));
+    let refusal = add(&at("copy"), "3");
+    assert!(refusal.contains("belongs to node 2") && refusal.contains("drystone node rm 2"), "{refusal}");
     assert!(add(own.to_str().unwrap(), "2").contains("node 2 has disk"));
     // Of another cluster.
     let other = ["--create", &create, "--cluster-id", "00000000000000000000000000000abc"];

@@ -64,7 +64,7 @@ fn a_file_system_is_made_limited_exported_and_removed() {
     let cluster = &with_home();
     let provisioned = || json(cluster, "pool ls")[0]["provisioned_bytes"].as_u64().unwrap();
     assert_eq!((provisioned(), &json(cluster, "status")["health"]), (1 << 20, &json!("ok")));
-    assert!(run(cluster, "status").contains("1 file system(s), 0 served; no `drystone serve` runs"));
+    assert!(run(cluster, "status").contains("1 file system, 0 served; no `drystone serve` runs"));
     assert_eq!(column(&json(cluster, "image ls"), "name"), ["i"]);
     refused(cluster, "fs create home", "exists", "file system \"home\" exists");
     for name in ["..", "a/b", "a@b", &"x".repeat(256)] {

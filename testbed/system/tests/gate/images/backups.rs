@@ -206,6 +206,8 @@ fn a_block_device_is_written_only_if_it_is_free_large_enough_and_given_up() {
     let path = large.device.to_str().unwrap();
     run("mkfs.ext4", &["-q", path]);
     refused(&large, "", "--force overwrites it");
+    refused(&large, " --dry-run", "--force overwrites it");
+    refused(&small, " --force --dry-run", "nothing was written");
     refused(&small, " --force", "nothing was written");
     refused(&small, " --force --stream", "nothing was written");
     let exclusive = rustix::fs::OFlags::EXCL.bits() as i32;
@@ -430,4 +432,58 @@ fn the_last_backup_from_before_a_loss_at_the_source_is_never_pruned() {
 
     assert_eq!(snapshots(&pair.there, "i").len(), 2);
     assert!(pair.there.export(&format!("i@{name}")) == good);
+}
+
+#[test]
+fn after_a_failover_the_old_send_leaves_no_snapshot_and_advises_the_other_direction() {
+    let mut pair = Pair::new(MIB);
+    pair.heal("");
+    let before = snapshots(&pair.here, "i");
+    let refused = |kind: &str| {
+        let refusal = pair.run("").unwrap_err();
+        assert_eq!(refusal["kind"], kind);
+        assert_eq!(snapshots(&pair.here, "i"), before);
+        assert_says(refusal["hint"].as_str().unwrap(), "send it in the other direction");
+    };
+
+    let machine = pair.there.client().open("i", OpenMode::ReadWrite).unwrap();
+    machine.write_at(0, &[9; 4096]).unwrap();
+    refused("in_use");
+    drop(machine);
+    refused("invalid");
+
+    pair.there.run(&format!("image send i --to {}", pair.here.fleet.cluster_flag()));
+    assert_eq!(pair.here.export("i")[..4096], [9; 4096]);
+}
+
+#[test]
+fn a_target_that_hangs_is_named_in_the_hint() {
+    let mut pair = Pair::new(4 * MIB);
+    pair.work(0, 4 * MIB);
+    // The line stays open until the sender ends the shell.
+    let hang = "tail -s 0.1 --pid $$ -f /dev/null";
+    for bytes in [0, MIB] {
+        let via = format!("{{ stdbuf -o0 head -c {bytes}; {hang}; }} | {}", pair.login());
+        let told = failure(pair.command(["--via", &via], "--timeout 3s"));
+        assert_says(&told, r#""unreachable""#);
+        assert_says(&told, "on the target");
+    }
+}
+
+#[test]
+fn a_snapshot_that_does_not_fit_is_given_up_once_its_data_is_discarded() {
+    let mut pair = Pair::new(32 * MIB);
+    pair.heal("");
+    pair.work(0, 32 * MIB);
+    assert!(!pair.fail(Failure::Cut(28 * MIB), ""));
+    script(&pair.there, "set nearfull 2%; set backfillfull 2%; set full 2%");
+    let mut admin = pair.there.admin();
+    let pool = admin.image("i").unwrap().pool;
+    wait_until("the target to be full", || admin.is_full(pool).unwrap());
+
+    assert_eq!(pair.run("").unwrap_err()["kind"], "full");
+    assert!(resume_point(&pair.there, "i") >= 27 * MIB);
+
+    pair.here.client().open("i", OpenMode::ReadWrite).unwrap().discard(MIB, 31 * MIB).unwrap();
+    assert_says(pair.heal("")["warnings"][0].as_str().unwrap(), "was given up");
 }

@@ -182,6 +182,32 @@ fn wrong_streams_are_refused_with_the_reason_and_change_nothing() {
 }
 
 #[test]
+fn a_dry_run_refuses_the_streams_that_an_import_refuses() {
+    let (cluster, [full, next]) = &two_snapshots();
+    let file = cluster.dir.path().join("stream");
+    let both_refuse = |stream: &[u8], target: &str, why: &str| {
+        std::fs::write(&file, stream).unwrap();
+        for flag in [" --dry-run", ""] {
+            let refusal = cluster.fails(&words(&format!("image import {} {target}{flag}", file.display())));
+            assert!(refusal.contains(why), "{why}{flag}: {refusal}");
+        }
+    };
+
+    both_refuse(next, "b", "in order");
+    both_refuse(full, "twin", "exists");
+    import(cluster, "b", full);
+    both_refuse(full, "b", "imported already");
+    both_refuse(&export(cluster, "twin@2 --since 1"), "b", "another chain");
+    both_refuse(&export(cluster, "i@2 --since 1 --resume 4096"), "b", "--resume 0");
+    both_refuse(next, "b --size 1G", "its own size");
+
+    script(cluster, &format!("image import {} b --dry-run", file.display()));
+    assert_eq!(snapshots(cluster, "b"), ["1"]);
+    write(cluster, "b", 0, 4096);
+    both_refuse(next, "b", "has changed since");
+}
+
+#[test]
 fn a_transfer_that_is_cut_or_killed_is_never_seen_and_goes_on_where_it_was() {
     let (cluster, [full, next]) = &two_snapshots();
     let two_and_a_half = ..5 << 19;

@@ -106,13 +106,42 @@ fn two_plus_one_on_three_hosts_goes_on_when_one_is_killed() {
         cluster.fleet.kill(index).unwrap();
         wait_for(&cluster, "service without it", |status| status.nodes_up() == 2 && status.is_active());
         clients.more(200);
-        assert!(run(&cluster, "status").contains("4 PG(s) lack shards"));
+        assert!(run(&cluster, "status").contains("4 PGs lack shards"));
         assert!(run(&cluster, "explain node 3").contains("below their minimum"));
         cluster.start_node(index);
         cluster.wait_clean();
     }
     verify(&cluster, &clients.finish());
     assert!(run(&cluster, "pg scrub --deep --pool p").contains("all shards are there and consistent"));
+}
+
+#[test]
+fn a_degraded_pool_says_why_compaction_waits_and_when_to_rescue() {
+    let mut cluster = coded(3, "2+1");
+    cluster.import("i", &pattern(1, MIB));
+    run(&cluster, "snap create i@s");
+    cluster.write("i", 0, &[7; 4096]);
+    cluster.fleet.stop(2).unwrap();
+    wait_for(&cluster, "service without it", |status| status.nodes_up() == 2 && status.is_active());
+    run(&cluster, "snap rm i@s");
+    wait_until("the reason", || run(&cluster, "tasks").contains("no redundancy left"));
+    assert!(!run(&cluster, "explain pg").contains("disk rescue"));
+
+    cluster.fleet.stop(1).unwrap();
+    for command in ["explain pg", "explain node 2"] {
+        wait_until(command, || run(&cluster, command).contains("disk rescue"));
+    }
+
+    // The node is back, but its disk is not.
+    std::fs::remove_file(&cluster.fleet.nodes[1].disk).unwrap();
+    cluster.start_node(1);
+    for command in ["explain pg", "explain node 2"] {
+        wait_until(command, || {
+            run(&cluster, command)
+                .split_once("disk replace")
+                .is_some_and(|(before, _)| before.contains("disk rescue"))
+        });
+    }
 }
 
 #[test]
@@ -216,7 +245,7 @@ fn data_is_counted_once_and_takes_what_the_code_says() {
     });
     assert_eq!(json(&cluster, "pool ls")[0]["usable_ratio"], 32.0 / 43.0);
     assert!(
-        run(&cluster, "explain full").contains("pool p holds 8MiB, 1.34 times"),
+        run(&cluster, "explain full").contains("pool p holds 8MiB, which takes at least 1.34 times"),
         "{}",
         run(&cluster, "explain full")
     );

@@ -87,7 +87,7 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
     cluster.import("i", &data);
     assert_says(
         &cluster.ok(&words("explain pool p")),
-        "1 rack(s) may fail with I/O going on, and 2 without loss",
+        "1 rack may fail with I/O going on, and 2 without loss",
     );
     refuses(
         &cluster,
@@ -111,7 +111,7 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
         [&json!("room"), &json!(2), &json!(2)]
     );
     run(&cluster, "pool set p --failure-domain rack");
-    wait_until("a copy in each rack", || cluster.ok(&words("explain pool")).contains("1 rack(s) may fail"));
+    wait_until("a copy in each rack", || cluster.ok(&words("explain pool")).contains("1 rack may fail"));
     cluster.wait_clean();
     (2..4).for_each(|index| cluster.fleet.kill(index).unwrap());
     wait_until("the rack to be named", || {
@@ -144,10 +144,7 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
         [&json!("disk"), &json!("host"), &json!(4)]
     );
     settle(&cluster);
-    assert_says(
-        &cluster.ok(&words("explain pool")),
-        "1 host(s) may fail with I/O going on, and 1 without loss",
-    );
+    assert_says(&cluster.ok(&words("explain pool")), "1 host may fail with I/O going on, and 1 without loss");
     refuses(
         &cluster,
         &[
@@ -222,10 +219,10 @@ fn the_plan_says_when_a_class_changes_how_disks_are_driven() {
     wait_until("the disk's class", || column(&cluster, "disk ls", "class") == ["ssd"]);
     let set = format!("disk set {} --class", column(&cluster, "disk ls", "disk")[0].as_str().unwrap());
     let plan = |class: &str| run(&cluster, &format!("{set} {class} --dry-run"))["effects"].to_string();
-    assert_says(&plan("hdd"), "1 disk(s) are driven as hard disks");
+    assert_says(&plan("hdd"), "1 disk is driven as a hard disk");
     assert!(!plan("nvme").contains("driven"));
     run(&cluster, &format!("{set} hdd"));
-    assert_says(&plan("archive"), "1 disk(s) are driven as flash");
+    assert_says(&plan("archive"), "1 disk is driven as flash");
 }
 
 #[test]

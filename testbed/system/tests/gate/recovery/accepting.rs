@@ -56,13 +56,13 @@ fn an_accepted_older_copy_waits_for_the_newer_one_and_does_not_win_over_it() {
     let advice = problem(&cluster, "drystone disk accept");
     let (dry_run, good) = (hinted(&advice), cluster.fleet.nodes[1].disk.display().to_string());
     let plan = cluster.ok(&dry_run);
-    assert!(plan.contains(&format!("wait for disk {good} ")), "{plan}");
+    assert!(plan.contains(&format!(" for disk {good} ")), "{plan}");
     let instead = cluster.ok(&["disk", "retire", dry_run[2], "--accept-data-loss", "--dry-run"]);
     assert!(instead.contains("may still have more than the others") && instead.contains(&good), "{instead}");
     cluster.ok(&dry_run[..3]);
     cluster.fleet.stop(0).unwrap();
     cluster.start_node(0);
-    let waits = problem(&cluster, &format!("wait for disk {good} "));
+    let waits = problem(&cluster, &format!(" for disk {good} "));
     assert!(cluster.fails(&hinted(&waits)).contains("--accept-data-loss"));
     assert!(cluster.fails(&["node", "rm", "2"]).contains("--accept-data-loss"));
 
@@ -134,7 +134,7 @@ fn a_voter_with_a_full_root_disk_serves_its_disks_and_votes_again_when_there_is_
     root.fill();
     write_until_stalled(&cluster);
     let said = problem(&cluster, "node 1 (host1) serves its disks but cannot vote");
-    assert!(said.contains("no space left") && said.contains("0 more voter(s) may fail"), "{said}");
+    assert!(said.contains("no space left") && said.contains("0 more voters may fail"), "{said}");
     fill(&cluster, 1);
 
     cluster.fleet.kill(0).unwrap();

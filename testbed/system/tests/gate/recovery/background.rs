@@ -82,7 +82,7 @@ fn a_lost_block_ends_the_wait_after_the_rest_is_flattened_and_never_reads_as_zer
     cluster.refuses(
         "image flatten c --wait",
         "failed",
-        "lost blocks in 1 object(s), the first from byte 1048576",
+        "lost blocks in 1 object, the first from byte 1048576",
     );
     await_problems(&cluster, &[("lost_blocks", "i"), ("flatten_stalled", "c")]);
     assert_has(&cluster.run("tasks"), "waits: it inherits lost blocks");
@@ -109,7 +109,7 @@ fn a_copy_says_which_pgs_it_waits_for_and_is_removed_when_the_pool_fills() {
         cluster.command(&["image", "copy", "i", "x", "-p", "q"]).stderr(Stdio::piped()).spawn().unwrap();
     let (mut errors, mut said) = (BufReader::new(copy.stderr.take().unwrap()), String::new());
     await_problems(&cluster, &[("flatten_stalled", "x"), ("shrink_stalled", "small")]);
-    while !said.contains("waiting: placement group(s) 2.") {
+    while !said.contains("waiting: placement group") {
         assert!(errors.read_line(&mut said).unwrap() > 0, "{said}");
     }
 
@@ -153,4 +153,27 @@ fn a_clone_is_told_of_a_weaker_parent_which_is_no_image_once_it_is_removed() {
         json!([status["pools"][0]["images"], status["pools"][1]["images"], status["images"]]),
         json!([2, 0, 2])
     );
+}
+
+#[test]
+fn a_copy_of_an_open_image_says_that_later_writes_stay_behind() {
+    let cluster = TestCluster::with_image(1, MIB as u64);
+    let note = "later writes are not copied";
+    cluster.run("snap create i@s");
+    assert!(!asides(&cluster, "image copy i a").contains(note));
+
+    let _machine = cluster.client().open("i", OpenMode::Exclusive).unwrap();
+    assert_has(&asides(&cluster, "image copy i b --dry-run"), note);
+    assert_has(&asides(&cluster, "image copy i b"), note);
+    assert!(!asides(&cluster, "image copy i@s c").contains(note));
+}
+
+#[test]
+fn counts_and_schedules_are_put_into_words() {
+    let cluster = with_snapshot(1, &pattern(1, MIB));
+    cluster.run("snap schedule i --daily 7 --hourly 24");
+    assert_has(&cluster.run("log"), "every 1 h, keeping 24; every 1 d, keeping 7");
+    assert_has(&cluster.run("explain full"), "stored as 1 copy");
+    assert_has(&cluster.run("explain pg 1.0"), "the PG is clean");
+    assert_has(&cluster.run("explain pool"), "0 hosts may fail");
 }

@@ -46,7 +46,7 @@ fn a_block_that_a_read_found_lost_is_named_with_its_readers_until_the_last_is_go
     cluster.start_node(0);
     cluster.wait_clean();
     let status = cluster.run("status");
-    for words in ["health ERROR", "at byte 1048576", "in the image", "i@s", "clone(s) c", "+unfound"] {
+    for words in ["health ERROR", "at byte 1048576", "in the image", "i@s", "clone c", "+unfound"] {
         assert_has(&status, words);
     }
     assert_has(
@@ -79,7 +79,7 @@ fn blocks_that_a_scrub_found_lost_outlast_their_primary_and_go_one_by_one() {
     }
     cluster.run("pg scrub --pool p --deep");
     let await_count = |cluster: &TestCluster, count: usize| {
-        wait_until("the count", || cluster.run("status").contains(&format!("image i has {count} block(s)")));
+        wait_until("the count", || cluster.run("status").contains(&format!("image i has {count} block")));
     };
     await_count(&cluster, 3);
     assert_has(&cluster.run("status"), "at byte 0 to 8191, 524288");
@@ -93,7 +93,7 @@ fn blocks_that_a_scrub_found_lost_outlast_their_primary_and_go_one_by_one() {
         cluster.start_node(node);
         cluster.wait_clean();
     }
-    assert_has(&cluster.run("status"), "image i has 3 block(s)");
+    assert_has(&cluster.run("status"), "image i has 3 blocks");
     cluster.write("i", 0, &pattern(3, BLOCK));
     await_count(&cluster, 2);
     cluster.run("image rm j");

@@ -299,7 +299,7 @@ fn status_names_a_port_in_use_and_a_quota_and_a_full_pool_lets_keys_and_buckets_
     drop(other);
     wait_until("the port to be taken", || problems(cluster) == json!([]));
     assert_eq!(cluster.data("s3 info")["endpoint"], format!("http://{}:{port}", rig.address(0).ip()));
-    assert_tells(cluster, "status", "1 S3 store(s), 1 served");
+    assert_tells(cluster, "status", "1 S3 store, 1 served");
 
     let (id, bytes) = (client.block_on(async |store| bucket(&store, "one").await), pattern(1, 1 << 20));
     let write = |key: &str| client.block_on(async |store| put(&store, id, key, &bytes).await).map(drop);

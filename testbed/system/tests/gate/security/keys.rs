@@ -226,13 +226,13 @@ fn a_token_brings_the_secret_and_a_node_that_was_left_out_gets_it_again() {
 
         second.kill();
         first.wait_for_status("node 2 (h2) is down");
-        first.refuses("cluster secure --new-secret --wait 1", "node(s) 2: start them");
-        assert_says(&first.ok("status"), "a change of the secret waits for node(s) 2");
+        first.refuses("cluster secure --new-secret --wait 1", "node 2: start it");
+        assert_says(&first.ok("status"), "a change of the secret waits for node 2");
         // A node that only hangs finds this secret in its socket when it wakes.
         let handed_out = secrets(&first).held;
-        assert_says(&first.ok("cluster secure --new-secret --without-missing"), "node(s) 2 are left out");
+        assert_says(&first.ok("cluster secure --new-secret --without-missing"), "node 2 is left out");
         assert!(!handed_out.contains(&secrets(&first).held[0]));
-        assert_says(&first.ok("status"), "node(s) 2 are left out");
+        assert_says(&first.ok("status"), "node 2 is left out");
         assert_says(&first.ok("log --last 1"), "asked for a new secret");
         second.spawn();
         second.refuses(&second.setup("join 127.0.0.1"), "`drystone cluster token`");

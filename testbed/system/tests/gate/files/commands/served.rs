@@ -43,7 +43,7 @@ fn a_served_file_system_is_stopped_rolled_back_and_removed() {
         "{said}"
     );
     assert_eq!(problems(cluster), ["fs_near_quota"]);
-    assert!(run(cluster, "status").contains("1 file system(s), 1 served; services on "));
+    assert!(run(cluster, "status").contains("1 file system, 1 served; services on "));
 
     run(cluster, "fs unexport home --all");
     call(&gateway, &Credentials::default(), root, Op::GetAttr);
