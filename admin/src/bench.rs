@@ -94,17 +94,8 @@ impl Bench {
     }
 
     fn find_pool(&self, cluster: &mut Cluster) -> Result<Pool, Error> {
-        if let Some(name) = &self.pool {
-            return cluster.pool(name);
-        }
-
-        let mut pools = cluster.pools()?;
-        let why = match pools.len() {
-            1 => return Ok(pools.remove(0)),
-            0 => "there is none: see `drystone pool create --help`".to_owned(),
-            count => format!("there are {count} pools: name one with --pool"),
-        };
-        Err(Error::refused("measure a pool", why))
+        let name = cluster.pool_or_only(self.pool.as_deref(), "measure a pool")?;
+        cluster.pool(&name)
     }
 
     fn image_bytes(&self, cluster: &mut Cluster, pool: &Pool, context: &dyn Context) -> Result<u64, Error> {

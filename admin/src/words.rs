@@ -1,6 +1,11 @@
-//! Formats paths for hints, and generates the names of snapshots.
+//! The words that hints are made of, and the generated names of snapshots.
 
 use std::path::Path;
+
+/// The line that starts `drystone serve` on a host with the package.
+pub const START_SERVE: &str = "systemctl enable --now drystone-serve";
+/// The line that starts `drystone attach` on a host with the package.
+pub const START_ATTACH: &str = "systemctl enable --now drystone-attach";
 
 /// Quotes a path for a shell.
 pub fn shell_word(path: &Path) -> String {

@@ -8,6 +8,7 @@ use crate::viewer::MirrorScope;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::{ErrorReport, doing};
+use admin::words::START_SERVE;
 use placement::access::ACCESS;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -68,8 +69,7 @@ fn find_only_service() -> Result<SocketAddr, Error> {
     let why = match Vec::from_iter(services).as_slice() {
         [only] => return Ok(*only),
         [] => {
-            "no `drystone serve` answers the API on this host: start one, or run this on a host that has one"
-                .to_owned()
+            format!("no `drystone serve` answers the API on this host: `{START_SERVE}` starts one")
         }
         all => format!("give --api: there are services at {}", meta::txn::some_of(all)),
     };
@@ -100,9 +100,13 @@ fn link_refused(api: SocketAddr, why: String) -> Error {
 
 /// Connects to the service's socket, and checks that its owner may be given the key.
 fn connect_to_trusted_service(api: SocketAddr) -> Result<UnixStream, Error> {
-    let stream = socket_address(api)
-        .and_then(|address| UnixStream::connect_addr(&address))
-        .map_err(|_| link_refused(api, "no `drystone serve` of this host answers the API there".into()))?;
+    let stream =
+        socket_address(api).and_then(|address| UnixStream::connect_addr(&address)).map_err(|_| {
+            link_refused(
+                api,
+                format!("no `drystone serve` of this host answers the API there: `{START_SERVE}` starts one"),
+            )
+        })?;
 
     let owner = rustix::net::sockopt::socket_peercred(&stream)
         .map_err(|errno| Error::io("see who listens", errno.into()))?;

@@ -17,7 +17,8 @@ pub(crate) fn check(headers: &HeaderMap, local: IpAddr, hosts: &[String]) -> Res
     let name = authority.host().trim_matches(['[', ']']);
     if !is_own_host(name, local, hosts) {
         let refusal = ApiError::invalid(format!("this service does not answer for the host '{name}'"));
-        let hint = "call it by its address, or give its name to `drystone serve --api-host NAME`";
+        let hint = "call it by its address, or give its name to `drystone serve --api-host NAME` \
+                    (in serve.env: DRYSTONE_SERVE_API_HOST)";
         return Err(refusal.status(StatusCode::MISDIRECTED_REQUEST).hint(hint));
     }
 

@@ -57,13 +57,14 @@ impl Settings {
     pub fn check(&self) -> Result<(), Error> {
         let is_loopback = self.address().ip().to_canonical().is_loopback();
         if self.certificate.is_none() && !self.without_tls && !is_loopback {
-            let why = "keys would cross the network in the clear: give --api-cert and --api-key, or --api-without-tls";
+            let why = "keys would cross the network in the clear: give --api-cert and --api-key, or --api-without-tls \
+                       (in serve.env: DRYSTONE_SERVE_API_CERT, DRYSTONE_SERVE_API_KEY, DRYSTONE_SERVE_API_WITHOUT_TLS)";
             return Err(self.refusal(why.into()));
         }
 
         if let Some(name) = self.hosts.iter().find(|name| !is_valid_host(name)) {
             return Err(self.refusal(format!(
-                "--api-host takes a name or an address without a scheme or a port, not {name:?}"
+                "--api-host takes a name or an address without a scheme or a port, not {name:?} (in serve.env: DRYSTONE_SERVE_API_HOST)"
             )));
         }
         Ok(())
@@ -122,7 +123,10 @@ impl Listeners {
     fn bind(settings: &Settings) -> Result<Self, Error> {
         let action = format!("listen at {}", settings.address());
         let http = TcpListener::bind(settings.address()).map_err(|error| {
-            Error::refused(action.clone(), format!("{error}; --api chooses another address, or none"))
+            Error::refused(
+                action.clone(),
+                format!("{error}; --api chooses another address, or none (in serve.env: DRYSTONE_SERVE_API)"),
+            )
         })?;
         http.set_nonblocking(true).map_err(doing(action.clone()))?;
         let address = http.local_addr().map_err(doing(action))?;

@@ -35,6 +35,20 @@ pub fn is_person() -> bool {
         && procfs::is_in_foreground()
 }
 
+/// Returns the answer in lower case, or `None` at the end of the input.
+fn ask(prompt: &str) -> Result<Option<String>, Error> {
+    let mut answer = String::new();
+    let bytes = write!(std::io::stderr(), "{prompt} ")
+        .and_then(|()| std::io::stdin().read_line(&mut answer))
+        .map_err(|source| Error::io("ask at the terminal", source))?;
+    Ok((bytes > 0).then(|| answer.trim().to_lowercase()))
+}
+
+/// Offers something that most people want, so that Enter accepts it.
+pub fn offer(question: &str) -> Result<bool, Error> {
+    Ok(matches!(ask(&format!("{question} [Y/n]"))?.as_deref(), Some("" | "y" | "yes")))
+}
+
 impl Consent {
     /// Shows the plan; whether it is to be carried out. Standard output is left to the command's result.
     pub fn given(self, json: bool, plan: &Plan) -> Result<bool, Error> {
@@ -54,18 +68,12 @@ impl Consent {
         }
 
         output::aside(&text);
-        let input = std::io::stdin();
-        let mut errors = std::io::stderr();
         if self.yes || !is_person() {
             return Ok(true);
         }
 
-        let mut answer = String::new();
-        write!(errors, "Go on? [y/N] ")
-            .and_then(|()| input.read_line(&mut answer))
-            .map_err(|source| Error::io("ask at the terminal", source))?;
-        match answer.trim().to_lowercase().as_str() {
-            "y" | "yes" => Ok(true),
+        match ask("Go on? [y/N]")?.as_deref() {
+            Some("y" | "yes") => Ok(true),
             _ => Err(Error::refused(plan.what.clone(), "not confirmed; nothing was changed")),
         }
     }

@@ -64,6 +64,7 @@ pub fn problem(path: &Path, problem: impl Into<DiskProblem>) -> Error {
 /// Opens a disk and locks it.
 pub(crate) fn lock(path: &Path) -> Result<Arc<DiskFile>, Error> {
     DiskFile::open(path).map_err(|error| match error {
+        _ if path.is_dir() => problem(path, DiskProblem::Directory),
         DiskOpenError::Missing(_) if path.starts_with(mapper::DIR) => problem(path, DiskProblem::NotOpen),
         DiskOpenError::InUse(_) => match Block::at(path).and_then(|drive| drive.holder()?.mapping()) {
             Some(mapping) => problem(path, DiskProblem::Mapped { mapping }),
@@ -80,6 +81,10 @@ fn open(path: &Path, write: bool) -> Result<File, Error> {
 /// Opens a disk that a node may be using. Nothing is read ahead: the kernel would lock pages of slices for as long as a drive
 /// hangs, and a loop's direct writes there would wait for them, past the end of its process.
 pub(crate) fn open_as(path: &Path, options: &OpenOptions) -> Result<File, Error> {
+    if path.is_dir() {
+        return Err(problem(path, DiskProblem::Directory));
+    }
+
     let open = || {
         let file = options.open(path)?;
         fadvise(&file, 0, None, Advice::Random)?;

@@ -21,7 +21,7 @@ use admin::state::ClusterState;
 use admin::units::ByteSize;
 use consensus::{GROUP_KEY, Group};
 use engine_store::DiskSuper;
-use meta::txn::put;
+use meta::txn::{counted, put};
 use placement::{Disk, Live, Node, Slice, key, layout};
 use rustix::fs::{Access, access};
 use std::fs::OpenOptions;
@@ -104,7 +104,7 @@ impl NewDisk {
             return Ok(vec![format!("{path} is prepared already")]);
         }
 
-        let mut effects = vec![format!("{path} gets {} slices", new.slices())];
+        let mut effects = vec![format!("{path} gets {}", counted(new.slices(), "slice", "slices"))];
         if new.overwrite {
             effects.push(format!("whatever is on {path} is destroyed"));
         }

@@ -2,6 +2,7 @@
 
 use admin::words::shell_word;
 use admin::{Failure, Kind};
+use meta::txn::counted;
 use placement::SsdFailure;
 use std::path::PathBuf;
 use support_os::signatures::{Signature, describe_signatures};
@@ -44,7 +45,7 @@ pub enum Error {
         problem: engine_control::restored::BackupError,
     },
     /// `disk check` found damage; it has been printed.
-    #[error("{path} is damaged: {findings} finding(s)")]
+    #[error("{path} is damaged: {}", counted(*.findings, "finding", "findings"))]
     Damaged {
         /// The disk.
         path: PathBuf,
@@ -52,7 +53,7 @@ pub enum Error {
         findings: usize,
     },
     /// `doctor` found what keeps a node from working as it should; it has been printed.
-    #[error("this host has {problems} problem(s)")]
+    #[error("this host has {}", counted(*.problems, "problem", "problems"))]
     Unfit {
         /// How many.
         problems: usize,
@@ -181,6 +182,9 @@ pub enum DiskProblem {
     /// Never prepared.
     #[error("the disk is blank: it was never prepared")]
     Blank,
+    /// The path names a directory.
+    #[error("it is a directory, and a disk is a block device or a regular file")]
+    Directory,
     /// A name in `/dev/mapper` that is not there.
     #[error("the mapping is not open")]
     NotOpen,
@@ -191,7 +195,7 @@ pub enum DiskProblem {
         mapping: PathBuf,
     },
     /// Prepared already, and not as asked for.
-    #[error("the disk is prepared already: Drystone disk {disk} of cluster {cluster}, {slices} slices")]
+    #[error("the disk is prepared already: Drystone disk {disk} of cluster {cluster}, {}", counted(*.slices, "slice", "slices"))]
     Prepared {
         /// Its identity.
         disk: wire::DiskUuid,
@@ -287,7 +291,7 @@ pub enum DiskProblem {
     #[error("a disk cannot be the SSD in front of itself")]
     OwnSsd,
     /// It is an SSD with shares.
-    #[error("it is SSD {} of cluster {}, in front of {} disk(s)", .0.ssd, .0.cluster, .0.shares.len())]
+    #[error("it is SSD {} of cluster {}, in front of {}", .0.ssd, .0.cluster, counted(.0.shares.len(), "disk", "disks"))]
     IsSsd(Box<engine_store::SsdSuper>),
     /// What is to be an SSD holds something else.
     #[error("it cannot be the SSD in front: {0}")]
@@ -320,6 +324,9 @@ impl DiskProblem {
     fn hint(&self, path: &str) -> Option<String> {
         Some(match self {
             Self::Blank => format!("prepare it: drystone disk prepare {path}"),
+            Self::Directory => format!(
+                "`lsblk` lists the devices. For a trial, make a file and name that: `truncate -s 20G {path}/disk`"
+            ),
             Self::NotOpen => {
                 "`lsblk` shows the open ones; docs/operate/luks.md says how to open one of LUKS".into()
             }

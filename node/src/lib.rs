@@ -21,6 +21,7 @@ pub mod rescue;
 pub mod restore;
 pub mod run;
 pub mod secrets;
+pub mod services;
 pub mod setup;
 
 mod own_secret;

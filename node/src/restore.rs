@@ -10,6 +10,7 @@ use admin::error::at;
 use engine_control::restored::{OmittedRecords, RestoredState, newest_of, restore};
 use engine_store::DiskLabel;
 use meta::date::date;
+use meta::txn::counted;
 use placement::access::KEYS;
 use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
@@ -158,7 +159,7 @@ fn keep_closed(
         Some(policy) => policy,
     };
     let keys = Vec::from_iter(state.keys.iter().filter_map(|(key, _)| key.strip_prefix(KEYS)));
-    let mut lines = vec![format!("{} keys: {}", keys.len(), names(keys.iter().copied()))];
+    let mut lines = vec![format!("{}: {}", counted(keys.len(), "key", "keys"), names(keys.iter().copied()))];
     lines.push(match policy.clients {
         Clients::Keys => "the cluster stays closed".to_owned(),
         Clients::Both => "clients with and without a key are let in".to_owned(),
@@ -216,16 +217,20 @@ fn in_words(
 ) -> String {
     let mut lines = vec![format!("From {from}:")];
     let (pools, images) = (&state.pools, &state.images);
-    lines.push(format!("  {} pools: {}", pools.len(), names(pools.iter().map(|pool| pool.name.as_str()))));
     lines.push(format!(
-        "  {} images: {}",
-        images.len(),
+        "  {}: {}",
+        counted(pools.len(), "pool", "pools"),
+        names(pools.iter().map(|pool| pool.name.as_str()))
+    ));
+    lines.push(format!(
+        "  {}: {}",
+        counted(images.len(), "image", "images"),
         names(images.iter().map(|image| image.name.as_str()))
     ));
     if let count @ 1.. =
         state.keys.iter().filter(|(key, _)| key.starts_with(placement::layers::SNAPSHOTS)).count()
     {
-        lines.push(format!("  {count} snapshots"));
+        lines.push(format!("  {}", counted(count, "snapshot", "snapshots")));
     }
     let mut damaged: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (image, why) in images.iter().filter_map(|image| Some((image, image.damaged?))) {

@@ -20,7 +20,12 @@ pub fn output_of(program: &str, args: &[&str]) -> Result<String, Error> {
 
 /// A property of the unit; `None` without systemd or without the unit.
 pub fn property(name: &str) -> Option<String> {
-    let text = output_of("systemctl", &["show", "--property", &format!("LoadState,{name}"), UNIT]).ok()?;
+    property_of(UNIT, name)
+}
+
+/// A property of any unit; `None` without systemd or without that unit.
+pub fn property_of(unit: &str, name: &str) -> Option<String> {
+    let text = output_of("systemctl", &["show", "--property", &format!("LoadState,{name}"), unit]).ok()?;
     let value = |name| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     value(name).filter(|_| value("LoadState") == Some("loaded")).map(str::to_owned)
 }

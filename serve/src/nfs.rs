@@ -106,8 +106,10 @@ impl NfsListener {
         portmap: Option<SocketAddr>,
     ) -> Result<Self, admin::Error> {
         let address = listen(gateway, nfs).map_err(|error| {
-            let why =
-                format!("{error}; stop the host's own NFS server, or choose another address with --nfs");
+            let why = format!(
+                "{error}; stop the host's own NFS server, or choose another address with --nfs \
+                 (in serve.env: DRYSTONE_SERVE_NFS)"
+            );
             admin::Error::refused(format!("listen for NFS at {nfs}"), why)
         })?;
         let registration = portmap.and_then(|portmap| start_portmapper(gateway, portmap, address));

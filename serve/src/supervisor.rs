@@ -26,6 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use support_metrics::http::{Http, Page};
+use support_os::Stop;
 use support_os::notify::{self, Notifier};
 use volume::Limits;
 use volume_client::{ClientConfig, EventLoop};
@@ -34,6 +35,8 @@ use wire::control::{Change, MetaReply, MetaRequest};
 use wire::subscription::key_and_item;
 use wire::{ImageId, PoolId, Status};
 
+/// How long the start waits for the cluster. A boot must go on without one.
+const REGISTRATION_MS: u64 = 3_000;
 /// How often the pools' space is read, in milliseconds.
 const SPACE_POLL_MS: u64 = 3_000;
 /// How often a service that leads nothing reads the date.
@@ -100,9 +103,6 @@ pub(crate) fn run(
     event_loop.with(|client, env| client.watch(env, WATCHED_PREFIXES.map(str::to_owned).to_vec()));
     parts.maintain(&mut event_loop, &setup, &View::default());
 
-    Notifier::default().report_serving(&[]);
-    let mut result = context.announce(&startup_message(&parts));
-
     let migrate_after_ms = settings.migrate_after.as_millis() as u64;
     let mut election = Election::new(event_loop.client().session(), migrate_after_ms, Planted::none());
 
@@ -126,6 +126,10 @@ pub(crate) fn run(
         refresh_at: Mono(0),
     };
 
+    let mut result = supervisor.register(&mut election, &stop).and_then(|()| {
+        Notifier::default().report_serving(&[]);
+        context.announce(&startup_message(&supervisor.parts))
+    });
     while result.is_ok() && !stop.is_requested() {
         result = supervisor.turn(&mut election);
     }
@@ -182,6 +186,20 @@ fn is_permanent_rejection(error: &AdminError) -> bool {
 }
 
 impl Supervisor {
+    /// Runs until the cluster lists this service, so that a command which follows its start finds it.
+    fn register(&mut self, election: &mut Election, stop: &Stop) -> Result<(), Error> {
+        let session = self.event_loop.client().session().to_string();
+        let deadline = self.event_loop.mono().plus_ms(REGISTRATION_MS);
+
+        while !self.view.files.services.contains_key(&session)
+            && self.event_loop.mono() < deadline
+            && !stop.is_requested()
+        {
+            self.turn(election)?;
+        }
+        Ok(())
+    }
+
     fn turn(&mut self, election: &mut Election) -> Result<(), Error> {
         self.poll(election)?;
         self.refresh();

@@ -60,6 +60,22 @@ impl Cluster {
         found.ok_or_else(|| Error::not_found("pool", name))
     }
 
+    /// The name of the pool that was given, or else that of the only one. A refusal says "cannot `what`".
+    pub fn pool_or_only(&mut self, named: Option<&str>, what: &str) -> Result<String, Error> {
+        if let Some(pool) = named {
+            return Ok(pool.to_owned());
+        }
+
+        let pools = self.pools()?.into_iter().filter(|pool| !pool.removing);
+        let names: Vec<String> = pools.map(|pool| pool.name).collect();
+        let why = match names.as_slice() {
+            [only] => return Ok(only.clone()),
+            [] => "there is no pool: see `drystone pool create --help`".to_owned(),
+            several => format!("give --pool: there are {}", meta::txn::some_of(several)),
+        };
+        Err(Error::refused(what, why))
+    }
+
     pub fn pool_of(&mut self, image: &Image) -> Result<Pool, Error> {
         self.value(&key::pool(image.pool))?.ok_or_else(|| Error::not_found("pool", image.pool))
     }

@@ -42,7 +42,7 @@ fn fixed_hint(error: &Error) -> Option<&'static str> {
         Error::Node { .. } => {
             "`drystone doctor` checks this host; the node's log says more (`journalctl -u drystone`)"
         }
-        Error::Io { source, .. } => io_hint(source.kind())?,
+        Error::Io { source, .. } => io_hint(source)?,
         Error::Voters { problem, .. } => problem.hint()?,
         Error::Changed { .. } => "look at it again and repeat the command if it still makes sense",
         Error::Fio(_) => "apt-get install fio (the engine fits the versions of Debian 12 and 13)",
@@ -53,7 +53,7 @@ fn fixed_hint(error: &Error) -> Option<&'static str> {
 fn request_hint(error: &RequestError) -> Option<&'static str> {
     Some(match error {
         RequestError::Unreachable { .. } => {
-            "is a node running there (`drystone node`), is this its control address, \
+            "is a node running there (`systemctl start drystone`, or `drystone node`), is this its control address, \
              and does a firewall let the port through?"
         }
         RequestError::NoAnswer { last: Status::NoSpace } => {
@@ -61,7 +61,7 @@ fn request_hint(error: &RequestError) -> Option<&'static str> {
              or see docs/operate/growing.md"
         }
         RequestError::NoAnswer { .. } => {
-            "more than half of the voters must be running: start the missing nodes. \
+            "more than half of the voters must be running: start the missing nodes (`systemctl start drystone`). \
              If they run, this node's log says why it cannot reach them"
         }
         RequestError::Refused { status: Status::NoMetadata, .. } => {
@@ -174,9 +174,11 @@ fn image_hint(cause: IoError) -> Option<&'static str> {
 }
 
 /// Returns `None` where the operating system's own message says it all.
-fn io_hint(kind: ErrorKind) -> Option<&'static str> {
-    Some(match kind {
-        ErrorKind::NotFound => "is the path right, and is the file system mounted?",
+fn io_hint(error: &std::io::Error) -> Option<&'static str> {
+    Some(match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory => {
+            "is the path right, and is the file system mounted?"
+        }
         ErrorKind::PermissionDenied => "run it as root, or as a user who may",
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
             "make room there, or choose another place"
@@ -190,6 +192,9 @@ fn io_hint(kind: ErrorKind) -> Option<&'static str> {
         }
         // Whoever read the output has seen enough.
         ErrorKind::BrokenPipe => return None,
+        ErrorKind::AddrNotAvailable => "`ip address` lists the addresses of this host",
+        // The kernel has no part in an error without a number.
+        _ if error.raw_os_error().is_none() => return None,
         _ => "`dmesg` may say more, if a device is at fault",
     })
 }
@@ -207,7 +212,7 @@ mod tests {
             (io(ErrorKind::PermissionDenied), "as root"),
             (io(ErrorKind::StorageFull), "make room"),
             (io(ErrorKind::AlreadyExists), "another name"),
-            (io(ErrorKind::Other), "dmesg"),
+            (Error::io("read x", std::io::Error::from_raw_os_error(5)), "dmesg"),
             (image_io(IoError::TimedOut), "what does not serve"),
             (image_io(IoError::Corrupt), "what is damaged"),
             (image_io(IoError::NoSpace), "drystone explain full"),

@@ -104,7 +104,7 @@ impl StreamError {
     pub fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::NotAStream => "`drystone image export … --stream` makes one; \
-             `drystone image import … --pool POOL` takes a raw disk"
+             a raw disk is imported under a name that no image has yet"
                 .into(),
             Self::Truncated(_) | Self::Altered(_) => "repeat the transfer".into(),
             Self::NoBase(_) | Self::Foreign(_) => {

@@ -8,6 +8,7 @@ use crate::state::ClusterState;
 use crate::units::{ByteSize, disk_size};
 use client::{IoError, OpenMode};
 use meta::space::available_below;
+use meta::txn::counted;
 use placement::{Image, Pool};
 use std::time::Duration;
 use support_os::Stop;
@@ -44,7 +45,10 @@ pub(super) fn plan(
         .filter(|layers| layers.pool == pool.id)
         .count();
     if competing > 0 {
-        effects.push(format!("{competing} other clone(s) are being flattened into the same room"));
+        effects.push(format!(
+            "{} being flattened into the same room",
+            counted(competing, "other clone is", "other clones are")
+        ));
     }
 
     let cost = Cost { copy_bytes, fits_bytes };

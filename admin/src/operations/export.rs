@@ -15,6 +15,7 @@ use crate::data::transfer::{
 use crate::plan::Plan;
 use crate::units::ByteSize;
 use clap::{ArgGroup, Args};
+use meta::txn::counted;
 use placement::Image;
 use placement::files::Kind;
 use placement::layers::Snapshot;
@@ -270,9 +271,9 @@ fn warn_of_losses(context: &dyn Context, name: &str, lost: &[LostRange]) {
 
     let total = ByteSize(lost.iter().map(|range| range.length).sum());
     context.note(&format!(
-        "warning: {total} of {name} are lost, in {} range(s): the export has zeroes there. `drystone status` says whether some \
+        "warning: {total} of {name} are lost, in {}: the export has zeroes there. `drystone status` says whether some \
          can still come back",
-        lost.len()
+        counted(lost.len(), "range", "ranges")
     ));
     if context.has_reader() {
         for LostRange { offset, length } in lost {

@@ -27,7 +27,7 @@ impl<T: FromStr> FromStr for OrNone<T> {
     type Err = T::Err;
 
     fn from_str(text: &str) -> Result<Self, T::Err> {
-        if text == "none" {
+        if text.eq_ignore_ascii_case("none") {
             return Ok(Self(None));
         }
         Ok(Self(Some(text.parse()?)))

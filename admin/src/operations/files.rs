@@ -12,6 +12,7 @@ use crate::error::DisplayUser;
 use crate::files::{self, FsDetails, describe_fs_quota, display_name, export_flags, fs_image_name};
 use crate::plan::Plan;
 use crate::units::{ByteSize, typed};
+use crate::words::START_SERVE;
 use clap::Args;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, is_same_network, set_address};
@@ -44,26 +45,6 @@ fn fs_outcome(
     let notes = reasons.map(|why| format!("it cannot be mounted yet: {why}")).collect();
 
     Ok(Outcome { text: text(&details), reply: details, notes })
-}
-
-/// The pool of a new volume: the one that is named, or the only one.
-pub(super) fn pool_for(
-    cluster: &mut Cluster,
-    image_name: &str,
-    named: Option<&String>,
-) -> Result<String, Error> {
-    let pools = cluster.pools()?.into_iter().filter(|pool| !pool.removing);
-    if let Some(pool) = named {
-        return Ok(pool.clone());
-    }
-
-    let names: Vec<String> = pools.map(|pool| pool.name).collect();
-    let why = match names.as_slice() {
-        [only] => return Ok(only.clone()),
-        [] => "there is no pool: see `drystone pool create --help`".to_owned(),
-        several => format!("give --pool: there are {}", some_of(several)),
-    };
-    Err(Error::refused(format!("make {}", display_name(image_name)), why))
 }
 
 /// What a person is told of a volume whose quota has been set below what it has.
@@ -125,6 +106,10 @@ pub struct Create {
     /// The pool it lives in [default: the only one].
     #[arg(short, long)]
     pub pool: Option<String>,
+    /// Also let the hosts of these networks mount it by NFS, like 10.0.0.0/24; the flag may be repeated.
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
+    #[serde(default)]
+    pub export: Vec<Network>,
     #[command(flatten)]
     #[serde(flatten)]
     pub limits: FsLimits,
@@ -143,8 +128,9 @@ impl Operation for Create {
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let quota = QuotaChange::new(self.limits.quota, self.limits.max_files)?;
         let name = fs_image_name(&self.name);
-        let pool = pool_for(cluster, &name, self.pool.as_ref())?;
-        let plan = creation_plan(&name, &pool);
+        let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make {}", display_name(&name)))?;
+        let mut plan = creation_plan(&name, &pool);
+        plan.extend(self.export.iter().map(|network| format!("hosts in {network} may mount it")));
 
         let labels = self.labels.clone();
         let edit = Edit::CreateFileSystem { pool, name, labels, bytes: quota.bytes, files: quota.count };
@@ -152,11 +138,20 @@ impl Operation for Create {
         Ok(Planned::Proceed(edit, plan))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, edit: Edit) -> ApplyResult<Self> {
-        let Image { id, .. } = cluster.edit(edit)?;
-        fs_outcome(cluster, id, |new| {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, edit: Edit) -> ApplyResult<Self> {
+        let image: Image = cluster.edit(edit)?;
+        let created = fs_outcome(cluster, image.id, |new| {
             format!("file system {} created in pool {}", new.name, new.status.pool_name)
-        })
+        })?;
+        if self.export.is_empty() {
+            return Ok(created);
+        }
+
+        let export = AddExports { name: self.name.clone(), to: self.export.clone(), ..AddExports::default() };
+        let exported = export.apply(cluster, context, image).inspect_err(|_| {
+            context.note("the file system was created: continue with `drystone fs export`");
+        })?;
+        Ok(Outcome { text: format!("{}\n{}", created.text, exported.text), ..exported })
     }
 }
 
@@ -273,7 +268,7 @@ impl Operation for Start {
 }
 
 /// Lets hosts mount a file system by NFS. Each export takes the place of one for the same network.
-#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[derive(Debug, Default, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddExports {
     /// The file system.
@@ -347,8 +342,8 @@ impl Operation for AddExports {
 
         let word = meta::txn::last_word(&outcome.reply.name);
         match &outcome.reply.mount {
-None => outcome.notes.push(format!(
-                "`drystone serve` must run with NFS; then `drystone fs exports {word}` shows the command that mounts it"
+            None => outcome.notes.push(format!(
+                "`drystone serve` must run with NFS (`{START_SERVE}`); then `drystone fs exports {word}` shows the command that mounts it"
             )),
             Some(commands) if !commands.moves => {
                 let note = "these clients wait while that host is down: `drystone fs address` sets an address that moves";

@@ -16,7 +16,7 @@ use crate::{Error, users};
 use clap::Args;
 use client::OpenMode;
 use meta::txn::edit::Edit;
-use meta::txn::{images, some_of};
+use meta::txn::{counted, images, some_of};
 use placement::files::{Kind, is_volume};
 use placement::layers::ImageOptions;
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
@@ -56,10 +56,8 @@ fn default_minutes() -> u64 {
 pub struct Create {
     /// Its name. The command also takes POOL/NAME.
     pub name: String,
-    /// The pool it lives in.
+    /// The pool it lives in [default: the only one].
     #[arg(short, long)]
-    #[serde(deserialize_with = "fields::required")]
-    #[schemars(with = "String")]
     pub pool: Option<String>,
     /// Its size, like 100GiB or 1.5T; units are binary (1G = 1GB = 1GiB). Rounded up to 4096 bytes unless it is a multiple of 512.
     #[arg(short, long)]
@@ -77,7 +75,7 @@ impl Operation for Create {
     type Reply = ImageDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
-        let pool = fields::given(&self.pool, "pool")?;
+        let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make image {}", self.name))?;
         let size = self.size.for_image();
         let edit = Edit::Create {
             pool: pool.clone(),
@@ -300,8 +298,8 @@ impl Operation for Admit {
 
         let what = format!("admit host {} to image {}", fields::given(&self.host, "host")?, self.name);
         let effect = format!(
-            "it has the image with its first write within {} minute(s), and the present holder is fenced then",
-            self.minutes
+            "it has the image with its first write within {}, and the present holder is fenced then",
+            counted(self.minutes, "minute", "minutes")
         );
         Ok(Planned::Proceed(image, Plan::new(what, effect)))
     }
@@ -385,7 +383,8 @@ impl Operation for Remove {
         let mut hidden = Vec::new();
         if !snapshots.is_empty() {
             hidden = CloneGraph::read(cluster)?.retained_by_clones(&snapshots);
-            plan.effects.push(format!("its {} snapshot(s) go with it", snapshots.len()));
+            plan.effects
+                .push(format!("its {} with it", counted(snapshots.len(), "snapshot goes", "snapshots go")));
             plan.effects.extend(hidden.iter().map(SnapshotDetails::retention_note));
         }
         Ok(Planned::Confirm(ImageRemoval { image, hidden }, plan))

@@ -62,7 +62,7 @@ pub struct Import {
         required = false
     )]
     pub name: String,
-    /// The pool of a new image.
+    /// The pool of a new image [default: the only one].
     #[arg(long)]
     pub pool: Option<String>,
     /// Refuse a source that is not a stream, like the empty pipe of an export that has failed.
@@ -76,7 +76,7 @@ pub struct Import {
     #[arg(long, value_name = "SIZE")]
     pub expect: Option<ByteSize>,
     /// Import byte by byte what looks like a stream, or a qcow2, VMDK, VHDX or compressed file.
-    #[arg(long, requires = "pool")]
+    #[arg(long)]
     #[serde(default)]
     pub raw: bool,
     /// First remove what an import of this name left that was cut off.
@@ -153,13 +153,7 @@ impl Operation for Import {
     type Reply = TransferStats;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
-        if self.raw {
-            require(
-                self.pool.is_some() && !self.stream,
-                "import byte by byte",
-                "give a pool, and leave stream out",
-            )?;
-        }
+        require(!(self.raw && self.stream), "import byte by byte", "leave stream out")?;
 
         let (pool, name) = if cluster.means_volume(&self.name)? {
             (self.pool.as_deref(), self.name.as_str())
@@ -167,10 +161,22 @@ impl Operation for Import {
             new_image(&self.name, self.pool.as_deref())?
         };
 
-        let resolved = Self { name: name.to_owned(), pool: pool.map(str::to_owned), ..self.clone() };
+        let mut resolved = Self { name: name.to_owned(), pool: pool.map(str::to_owned), ..self.clone() };
 
         // Refuses an image of that name in another pool.
         let existing = receive::find_image(cluster, &self.name)?;
+
+        // An image that exists takes only streams, and those need no pool.
+        let is_new = existing.as_ref().is_none_or(|image| self.again && image.state() != ImageState::Ready);
+        if is_new || self.raw {
+            match cluster.pool_or_only(pool, &format!("import {name} as a new image")) {
+                Ok(pool) => resolved.pool = Some(pool),
+                // What was cut off may be an incremental stream.
+                Err(Error::Refused { .. }) if existing.is_some() && !self.raw => {}
+                Err(error) => return Err(error),
+            }
+        }
+
         let is_disk = context.is_dry_run() && resolved.inspect_source(cluster, context)?;
         let effect = match existing {
             Some(image) => {

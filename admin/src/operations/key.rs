@@ -14,7 +14,7 @@ use crate::plan::{Plan, warning};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::access::{self, AccessRefusal, find_key, reads_keys};
-use meta::txn::{AdminError, Keys};
+use meta::txn::{AdminError, Keys, counted};
 use placement::access::{
     ACCESS, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
 };
@@ -408,7 +408,8 @@ impl Operation for Finish {
             return done(format!("key {name} has only one secret")).map(Planned::unchanged);
         };
 
-        let what = format!("drop {} older secret(s) of key {name}", older.len() + 1);
+        let what =
+            format!("drop {} of key {name}", counted(older.len() + 1, "older secret", "older secrets"));
         let created = meta::date::date(newest.created_ms);
         let effect =
             format!("only the secret that was made at {created} holds: whoever has an older one is refused");

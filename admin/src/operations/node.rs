@@ -10,7 +10,7 @@ use crate::retirement::{planned_loss, wait_for_salvage};
 use crate::state::{ClusterState, PgCounts};
 use crate::units::Seconds;
 use clap::Args;
-use meta::txn::{AdminError, Keys, nodes, reads_map};
+use meta::txn::{AdminError, Keys, counted, nodes, reads_map};
 use placement::{DrainScope, Retired};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -153,8 +153,9 @@ fn check_primaries_can_move(current: &ClusterState, node: NodeId, primaries: usi
     }
 
     let why = format!(
-        "{primaries} placement group(s) have no copy on another node, and stop serving while it is down. \
-         Drain it without --primaries-only to move them"
+        "{} no copy on another node, and will stop serving while it is down. \
+         Drain it without --primaries-only to move the data",
+        counted(primaries, "placement group has", "placement groups have")
     );
     Err(Error::refused(format!("finish the drain of node {node}"), why))
 }
@@ -195,7 +196,11 @@ fn wait_until_drained(
             check_copies_can_move(&current, node)?;
         }
         if is_late {
-            let what = format!("node {node} to be drained: it has {primaries} primaries, {copies} copies");
+            let what = format!(
+                "node {node} to be drained: it has {}, {}",
+                counted(primaries, "primary", "primaries"),
+                counted(copies, "copy", "copies")
+            );
             return Err(Error::TimedOut { what, seconds });
         }
         Ok(None)

@@ -14,7 +14,7 @@ use meta::space::PoolSpace;
 use meta::txn::change::{PoolChange, change_pool, reads_change_pool};
 use meta::txn::codes::{self, Protection};
 use meta::txn::spread::{Domain, SpreadChange};
-use meta::txn::{self, COPIES_MAX, PoolSpec, last_word};
+use meta::txn::{self, COPIES_MAX, PoolSpec, counted, last_word};
 use placement::access::KEYS;
 use placement::layout::{self, Level, Spread};
 use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
@@ -126,7 +126,7 @@ impl From<DomainName> for Domain {
 #[derive(Debug, Default, Args, Deserialize, JsonSchema)]
 pub struct PoolSettings {
     /// Copies of each object [a new pool: 3].
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
+    #[arg(long, alias = "replicas", value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
     pub copies: Option<u8>,
     /// Live copies or shards below which a placement group stops serving [a new pool, or with --copies: more than half of the
     /// copies; N+1 shards, or N if K is 1].
@@ -185,7 +185,7 @@ pub struct Create {
     /// Its name.
     pub name: String,
     /// An erasure code in place of copies: N data shards (2 to 8) and K parity shards (1 to 4), of which any K may be lost.
-    #[arg(long, value_name = "N+K", conflicts_with = "copies")]
+    #[arg(long, aliases = ["erasure", "erasure-code"], value_name = "N+K", conflicts_with = "copies")]
     pub ec: Option<String>,
     /// The rest of a code that was typed with spaces.
     #[arg(hide = true)]
@@ -274,8 +274,12 @@ impl Operation for Create {
         crate::pg_capacity::check_cores(&keys.after(&request), &pool)?;
 
         let spread = keys.after(&request).get(&layout::pool_key(pool.id))?.unwrap_or_default();
-        let what =
-            format!("create pool {} with {} in {} placement groups", pool.name, pool.kept(), pool.pg_count);
+        let what = format!(
+            "create pool {} with {} in {}",
+            pool.name,
+            pool.kept(),
+            counted(pool.pg_count, "placement group", "placement groups")
+        );
         let plan = Plan::with(what, [describe_spread(&pool, &spread), tolerance(&pool, &spread)]);
         Ok(Planned::Proceed(new, plan))
     }
@@ -289,7 +293,11 @@ impl Operation for Create {
         let current = ClusterState::read(cluster).unwrap_or_default();
         let Pool { name, id, pg_count, .. } = &pool;
 
-        let text = format!("pool {name} created: number {id}, {}, {pg_count} placement groups", pool.kept());
+        let text = format!(
+            "pool {name} created: number {id}, {}, {}",
+            pool.kept(),
+            counted(pg_count, "placement group", "placement groups")
+        );
         let spread = spread_of(cluster, &pool)?;
         let mut notes = vec![tolerance(&pool, &spread)];
 
@@ -362,17 +370,24 @@ fn tolerance_of_shared_domains(pool: &Pool, kind: &str, per_domain: u8) -> Strin
         ),
         _ if usize::from(min_copies) == pool.scheme().needed() => {
             format!(
-                " While {served} {kind}(s) are down, writes are unprotected: one more failure loses them."
+                " With {} down, writes are unprotected: one more failure loses them.",
+                domains(served, kind)
             )
         }
         _ => String::new(),
     };
 
     format!(
-        "A {kind} has up to {per_domain} of the {}, and the minimum is {min_copies}: {served} {kind}(s) may fail with I/O going on, and \
+        "A {kind} has up to {per_domain} of the {}, and the minimum is {min_copies}: {} may fail with I/O going on, and \
              {survived} without loss of data.{advice}",
-        pool.kept()
+        pool.kept(),
+        domains(served, kind)
     )
+}
+
+/// `1 host`, `2 racks`.
+fn domains(count: u8, kind: &str) -> String {
+    counted(count, kind, &format!("{kind}s"))
 }
 
 fn tolerance_of_code(pool: &Pool, kind: &str, code: Code) -> String {
@@ -382,8 +397,9 @@ fn tolerance_of_code(pool: &Pool, kind: &str, code: Code) -> String {
 
     let advice = if min_copies == code.data() {
         format!(
-            "While {failures_served} {kind}(s) are down, writes are unprotected: one more failure loses them. To stop I/O \
+            "With {} down, writes are unprotected: one more failure loses them. To stop I/O \
                  instead: drystone pool set --min-copies {} {name}",
+            domains(failures_served, kind),
             min_copies + 1
         )
     } else {
@@ -393,9 +409,10 @@ fn tolerance_of_code(pool: &Pool, kind: &str, code: Code) -> String {
     };
 
     format!(
-        "{:.0}% of the disks' space is usable. {failures_served} {kind}(s) may fail with writes going on, and \
+        "{:.0}% of the disks' space is usable. {} may fail with writes going on, and \
              {failures_survived} without loss of data.\n{advice}",
-        usable_ratio * 100.0
+        usable_ratio * 100.0,
+        domains(failures_served, kind)
     )
 }
 
@@ -413,8 +430,9 @@ fn tolerance_of_copies(pool: &Pool, kind: &str) -> String {
             copies - 1
         ),
         spare => format!(
-            "I/O continues while {spare} {kind}(s) are down: the minimum is {min_copies} of {copies} copies. `drystone pool set` \
-             changes both."
+            "I/O continues with {} down: the minimum is {min_copies} of {copies} copies. `drystone pool set` \
+             changes both.",
+            domains(spare, kind)
         ),
     }
 }
@@ -429,7 +447,7 @@ pub struct Change {
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Only to say why it cannot be changed.
-    #[arg(long, value_name = "N+K", hide = true)]
+    #[arg(long, aliases = ["erasure", "erasure-code"], value_name = "N+K", hide = true)]
     #[serde(skip)]
     pub ec: Option<String>,
     #[command(flatten)]

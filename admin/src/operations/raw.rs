@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
 use clap::Args;
-use meta::txn::some_of;
+use meta::txn::{counted, some_of};
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,13 @@ fn write(cluster: &mut Cluster, compares: Vec<Compare>, write: Write) -> Result<
     }
 }
 
+/// For a dry run: has the nodes judge a write, under a condition that never holds. Only they know which keys are reserved.
+fn check_permitted(cluster: &mut Cluster, write: Write) -> Result<(), Error> {
+    let never =
+        Compare::ModRevision { key: placement::key::CLUSTER.to_owned(), revision: Revision(u64::MAX) };
+    cluster.txn(vec![never], vec![write]).map(drop)
+}
+
 /// Sets a key of the metadata, without any check.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -43,6 +50,12 @@ pub struct Put {
     /// Only if the key was last changed at this revision; 0 means that it must not exist.
     #[arg(long, value_name = "REVISION")]
     pub if_revision: Option<u64>,
+}
+
+impl Put {
+    fn to_write(&self) -> Write {
+        Write::Put { key: self.key.clone(), value: self.value.clone(), lease: None }
+    }
 }
 
 impl Operation for Put {
@@ -57,6 +70,8 @@ impl Operation for Put {
         let mut plan = Plan::with(format!("write {}, without any check", self.key), Vec::<String>::new());
         // A real run only writes, so that it also replaces a value that cannot be read.
         if context.is_dry_run() {
+            check_permitted(cluster, self.to_write())?;
+
             let current = cluster.get::<IgnoredAny>(&self.key)?.map_or(0, |(_, revision)| revision.0);
             if self.if_revision.is_some_and(|wanted| wanted != current) {
                 return Err(Error::Changed { what: "the key".into() });
@@ -72,8 +87,7 @@ impl Operation for Put {
             compares.push(Compare::ModRevision { key: self.key.clone(), revision: Revision(revision) });
         }
 
-        let put = Write::Put { key: self.key.clone(), value: self.value.clone(), lease: None };
-        write(cluster, compares, put)
+        write(cluster, compares, self.to_write())
     }
 }
 
@@ -94,14 +108,19 @@ impl Operation for Delete {
     type Subject = Write;
     type Reply = Written;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let key = self.key.clone();
         let matching = cluster.range(&key)?.into_iter().map(|item| item.key);
         let matching: Vec<String> = matching.filter(|name| self.prefix || *name == key).collect();
-        let plan =
-            Plan::new(format!("delete {} key(s), without any check", matching.len()), some_of(&matching));
+        let plan = Plan::new(
+            format!("delete {}, without any check", counted(matching.len(), "key", "keys")),
+            some_of(&matching),
+        );
 
         let deletion = if self.prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } };
+        if context.is_dry_run() {
+            check_permitted(cluster, deletion.clone())?;
+        }
         Ok(Planned::Confirm(deletion, plan))
     }
 

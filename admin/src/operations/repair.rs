@@ -11,7 +11,7 @@ use crate::{Error, listings, salvage};
 use clap::Args;
 use meta::restored::{ConfirmBlocker, confirm};
 use meta::txn::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
-use meta::txn::{reads_map, some_of};
+use meta::txn::{listed, reads_map, some_of};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
@@ -90,8 +90,8 @@ fn describe_acceptance(
 
     let images = current.keys.images_in(&current.view, sole_pgs)?;
     Ok(format!(
-        "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: {loss}",
-        some_of(sole_pgs),
+        "no other disk has a complete copy of {}. Images with parts there: {}. LOST: {loss}",
+        listed(sole_pgs, "PG", "PGs"),
         some_of(&images)
     ))
 }
@@ -225,7 +225,8 @@ impl Operation for ConfirmRestore {
         let damaged = restore.view.image_records().values().filter(|image| image.damaged.is_some());
         let damaged: Vec<&str> = damaged.map(|image| image.name.as_str()).collect();
         if !damaged.is_empty() {
-            plan.effects.push(format!("image(s) {} stay damaged until they are removed", some_of(&damaged)));
+            plan.effects
+                .push(format!("{} will stay damaged until removed", listed(&damaged, "image", "images")));
         }
         Ok(Planned::Confirm(Confirmation { compares, writes, result: [prefix, effect].concat() }, plan))
     }
@@ -252,7 +253,7 @@ fn describe_blocker(plan: &mut Plan, blocker: Option<&ConfirmBlocker>) {
              is missing"
         )),
         Some(ConfirmBlocker::NoPool(pools)) => {
-            plan.warn(format!("all images of pool(s) number {pools} are erased"))
+            plan.warn(format!("all images are erased in the pools with these numbers: {pools}"))
         }
         Some(ConfirmBlocker::Late(nodes)) => {
             plan.warn(format!("what only nodes {nodes} know or hold is destroyed"))

@@ -10,7 +10,7 @@ use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::{Error, listings};
 use clap::Args;
-use meta::txn::{reads_want_scrub, some_of, want_scrub};
+use meta::txn::{counted, listed, reads_want_scrub, want_scrub};
 use placement::{PgRecord, ScrubDepth, ScrubRecord, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,10 @@ impl PgSelection {
             _ => "their versions are compared; what is bad is repaired from a good copy",
         };
 
-        let plan = Plan::with(format!("compare the copies of {} placement group(s)", pgs.len()), [effect]);
+        let plan = Plan::with(
+            format!("compare the copies of {}", counted(pgs.len(), "placement group", "placement groups")),
+            [effect],
+        );
         Ok(Planned::Proceed(pgs, plan))
     }
 }
@@ -114,15 +117,16 @@ impl Operation for Scrub {
         missing.extend(missing_copies(cluster, &pgs)?);
 
         let objects: u64 = records.values().map(|record| record.objects).sum();
+        let objects = counted(objects, "object", "objects");
         let bad: u64 = records.values().map(|record| record.errors).sum();
         let mut text = match bad {
-            0 if missing.is_empty() => format!("{objects} objects compared: all copies are there and equal"),
+            0 if missing.is_empty() => format!("{objects} compared: all copies are there and equal"),
             0 if self.deep => {
-                format!("{objects} objects compared block by block: the copies that are up are equal")
+                format!("{objects} compared block by block: the copies that are up are equal")
             }
-            0 => format!("{objects} objects compared by version: the copies that are up are equal"),
+            0 => format!("{objects} compared by version: the copies that are up are equal"),
             bad => format!(
-                "{objects} objects compared, {bad} with a bad or different copy: they are repaired from good copies, and `drystone status` names what has none"
+                "{objects} compared, {bad} with a bad or different copy: they are repaired from good copies, and `drystone status` names what has none"
             ),
         };
 
@@ -169,11 +173,18 @@ impl Operation for Repair {
 
             let missing = missing_copies(cluster, &pgs)?;
             let text = if !missing.is_empty() {
-                format!("{bad} objects were repaired; {}", describe_missing(&missing))
+                format!(
+                    "{} repaired; {}",
+                    counted(bad, "object was", "objects were"),
+                    describe_missing(&missing)
+                )
             } else if round == 0 {
                 "nothing to repair: all copies are there and equal".to_owned()
             } else {
-                format!("{bad} objects had a bad or different copy; all copies are equal now")
+                format!(
+                    "{} had a bad or different copy; all copies are equal now",
+                    counted(bad, "object", "objects")
+                )
             };
             return done(in_terms_of_pool(cluster, &pgs, text)?);
         }
@@ -273,8 +284,7 @@ fn in_terms_of_pool(cluster: &mut Cluster, pgs: &[PgId], text: String) -> Result
 /// What a scrub could not look at.
 fn describe_missing(missing: &BTreeMap<PgId, usize>) -> String {
     let copies = missing.values().sum::<usize>();
-    let pgs = some_of(&missing.keys().collect::<Vec<_>>());
-    format!(
-        "{copies} copies are missing and were not compared, of placement group(s) {pgs}: see `drystone explain pg`"
-    )
+    let pgs = listed(&missing.keys().collect::<Vec<_>>(), "placement group", "placement groups");
+    let copies = counted(copies, "copy is missing and was", "copies are missing and were");
+    format!("{copies} not compared, of {pgs}: see `drystone explain pg`")
 }

@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::plan::{Effect, Plan, warning};
 use clap::{Args, ValueEnum};
 use meta::txn::access::{self, AccessRefusal, reads_access, reads_policy, unfinished_change};
-use meta::txn::{Keys, some_of};
+use meta::txn::{Keys, listed, plural, some_of};
 use placement::access::Connected;
 use placement::key;
 use schemars::JsonSchema;
@@ -157,7 +157,7 @@ fn no_leader_warning(cluster: &mut Cluster) -> Result<Option<Effect>, Error> {
 
     Ok(Some(warning(format!(
         "no service ({}) runs on a node's host, so none can lead file systems and stores afterwards: \
-         start `drystone serve` there first",
+         run `systemctl enable --now drystone-serve` there first",
         some_of(&hosts)
     ))))
 }
@@ -431,13 +431,17 @@ impl Operation for ChangeSecret {
                 ["clients' keys and tokens hold; copies of a node's secret do not"],
             ),
         };
-        plan.effects.push(format!("node(s) {} get it now", some_of(&up)));
+        plan.effects.push(format!("it goes to {} now", listed(&up, "node", "nodes")));
 
         if !down.is_empty() {
             if self.without_missing || already_skips_missing {
                 plan.warn(describe_left_out(&down));
             } else {
-                plan.warn(format!("the old secret holds until node(s) {} are up again", some_of(&down)));
+                plan.warn(format!(
+                    "the old secret holds until {} {} up again",
+                    listed(&down, "node", "nodes"),
+                    plural(down.len(), "is", "are")
+                ));
             }
         }
 

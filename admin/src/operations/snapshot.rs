@@ -16,7 +16,7 @@ use clap::Args;
 use meta::date::date;
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::LayerError;
-use meta::txn::{AdminError, some_of};
+use meta::txn::{AdminError, counted, some_of};
 use placement::layers::Snapshot;
 use placement::{Hold, Image, key};
 use schemars::JsonSchema;
@@ -137,7 +137,7 @@ impl Operation for Purge {
         let mut snapshots = cluster.snapshots(image.id)?;
         snapshots.retain(|snapshot| !snapshot.hidden);
 
-        let what = format!("{} snapshot(s) of {}", snapshots.len(), self.image);
+        let what = format!("{} of {}", counted(snapshots.len(), "snapshot", "snapshots"), self.image);
         SnapshotRemoval { snapshots, what, force: self.force }.plan(cluster)
     }
 

@@ -1,7 +1,7 @@
 //! Stores are made, given ports and limits, and stopped. All else is done to their images, or by their leaders.
 
 use super::fields::{self, OrNone, QuotaChange};
-use super::files::{OVER_QUOTA, creation_plan, exceeds, plan_start, plan_stop, pool_for, stop};
+use super::files::{OVER_QUOTA, creation_plan, exceeds, plan_start, plan_stop, stop};
 use super::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
     validate_in_dry_run,
@@ -121,6 +121,7 @@ impl StoreSettings {
 /// Makes an empty store.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[group(skip)]
 pub struct Create {
     /// Its name.
     pub name: String,
@@ -142,17 +143,14 @@ pub struct NewStore {
     pool: String,
 }
 
-impl Operation for Create {
-    const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = NewStore;
-    type Reply = StoreDetails;
-
-    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+impl Create {
+    /// Plans the store, also for operations that go on to fill it.
+    pub fn prepare(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<(NewStore, Plan), Error> {
         let quota = self.settings.quota_change()?;
         self.settings.check_port(cluster)?;
 
         let name = volume_image_name(Kind::Store, &self.name);
-        let pool = pool_for(cluster, &name, self.pool.as_ref())?;
+        let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make {}", display_name(&name)))?;
         let plan = creation_plan(&name, &pool);
 
         let port = self.settings.port.unwrap_or(Port::FirstFree);
@@ -162,7 +160,18 @@ impl Operation for Create {
         ]);
         let edit = Edit::CreateStore { pool: pool.clone(), name, labels: self.labels.clone(), changes };
         validate_in_dry_run(cluster, context, &edit)?;
-        Ok(Planned::Proceed(NewStore { edit, pool }, plan))
+        Ok((NewStore { edit, pool }, plan))
+    }
+}
+
+impl Operation for Create {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = NewStore;
+    type Reply = StoreDetails;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let (store, plan) = self.prepare(cluster, context)?;
+        Ok(Planned::Proceed(store, plan))
     }
 
     fn apply(

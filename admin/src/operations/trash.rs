@@ -15,7 +15,7 @@ use crate::units::{Expiry, typed};
 use clap::Args;
 use meta::date::date;
 use meta::txn::edit::Edit;
-use meta::txn::some_of;
+use meta::txn::{counted, some_of};
 use placement::files::Kind;
 use placement::layers::TRASH;
 use placement::{Image, ImageState};
@@ -233,7 +233,7 @@ impl Operation for Purge {
             cluster.remove_image(&entry.image)?;
         }
 
-        let mut done = format!("{} image(s) removed", purged.len());
+        let mut done = format!("{} removed", counted(purged.len(), "image", "images"));
         if kept > 0 {
             done += &format!("; {kept} not expired yet: --all removes those, too");
         }

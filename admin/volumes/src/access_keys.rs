@@ -13,7 +13,7 @@ use admin::operations::{
 use admin::plan::Plan;
 use clap::Args;
 use meta::note::{Note, NoteAction};
-use meta::txn::{quoted, some_of};
+use meta::txn::{counted, quoted, some_of};
 use s3_protocol::{AccessKey, BeginReply, BeginRequest, NAME_BYTES_MAX, Op};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -74,6 +74,14 @@ struct KeyPair {
 fn is_valid_name(text: &str, bytes_max: usize, punctuation: &str) -> bool {
     (1..=bytes_max).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+}
+
+pub(crate) fn check_user_name(user: &str) -> Result<(), Error> {
+    if !is_valid_name(user, USER_BYTES_MAX, "+=,.@_-") {
+        let why = format!("a user's name has 1 to {USER_BYTES_MAX} letters, digits, or any of + = , . @ _ -");
+        return Err(Error::refused(format!("make an access key for {user:?}"), why));
+    }
+    Ok(())
 }
 
 impl KeyPair {
@@ -208,11 +216,7 @@ impl Operation for Create {
             (Some(id), Some(secret)) => KeyPair::imported(id, &secret.0)?,
             _ => return Err(Error::refused("take over a key", "give access_key and secret_key")),
         };
-        if !is_valid_name(&self.user, USER_BYTES_MAX, "+=,.@_-") {
-            let why =
-                format!("a user's name has 1 to {USER_BYTES_MAX} letters, digits, or any of + = , . @ _ -");
-            return Err(Error::refused(format!("make an access key for {:?}", self.user), why));
-        }
+        check_user_name(&self.user)?;
 
         let store = Store::to_change(cluster, self.store.as_deref(), "make an access key in")?;
         let status = StoreDetails::read(cluster, store.id)?;
@@ -226,7 +230,7 @@ impl Operation for Create {
         }
 
         let what = format!("give user {} an access key in store {}", self.user, store.name);
-        let plan = Plan::new(what, format!("the user has {} key(s) then", others.len() + 1));
+        let plan = Plan::new(what, format!("the user has {} then", counted(others.len() + 1, "key", "keys")));
         Ok(Planned::Proceed(PlannedKey { store, status, pair, others }, plan))
     }
 
@@ -264,9 +268,10 @@ impl Operation for Create {
 
         let mut outcome = reply.into_outcome();
         if !others.is_empty() {
-            outcome
-                .notes
-                .push(format!("user {user} has {} more key(s): see `drystone s3 key ls`", others.len()));
+            outcome.notes.push(format!(
+                "user {user} has {}: see `drystone s3 key ls`",
+                counted(others.len(), "more key", "more keys")
+            ));
         }
         if !is_trusted {
             outcome.notes.push("like those, this one may create no buckets".to_owned());

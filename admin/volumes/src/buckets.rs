@@ -15,7 +15,7 @@ use admin::plan::Plan;
 use admin::units::ByteSize;
 use clap::{ArgGroup, Args};
 use meta::note::{Note, NoteAction};
-use meta::txn::AdminError;
+use meta::txn::{AdminError, counted};
 use s3_protocol::{
     Bucket, BucketSetting, ListPage, ListQuery, ListScope, Op, PAGE_MAX, Quota, Versioning, is_bucket_name,
 };
@@ -178,17 +178,22 @@ pub struct Create {
     pub store: Option<String>,
 }
 
+pub(crate) fn check_bucket_name(name: &str) -> Result<(), Error> {
+    if !is_bucket_name(name) {
+        let why = "a bucket's name has 3 to 63 small letters, digits, '-' or '.', begins and ends with a letter or digit, \
+                   and is no IP address";
+        return Err(Error::refused(format!("make bucket {name:?}"), why));
+    }
+    Ok(())
+}
+
 impl Operation for Create {
     const ROLE: RequiredRole = RequiredRole::User;
     type Subject = Store;
     type Reply = BucketSummary;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        if !is_bucket_name(&self.name) {
-            let why = "a bucket's name has 3 to 63 small letters, digits, '-' or '.', begins and ends with a letter or digit, \
-                       and is no IP address";
-            return Err(Error::refused(format!("make bucket {:?}", self.name), why));
-        }
+        check_bucket_name(&self.name)?;
 
         let store = Store::to_change(cluster, self.store.as_deref(), "make a bucket in")?;
         store.check_user(&self.owner)?;
@@ -333,7 +338,7 @@ impl Operation for Remove {
 
         let usage = bucket.usage;
         let object_bytes = ByteSize(usage.bytes.saturating_sub(usage.upload_bytes));
-        let contents = format!("{} object(s) of {object_bytes}", usage.objects);
+        let contents = format!("{} of {object_bytes}", counted(usage.objects, "object", "objects"));
 
         if usage.objects > 0 && bucket.is_lockable {
             let why = format!(
@@ -352,7 +357,7 @@ impl Operation for Remove {
         };
         let mut plan = Plan::new(what, effect);
         if usage.uploads > 0 {
-            plan.effects.push(format!("its {} upload(s) are aborted", usage.uploads));
+            plan.effects.push(format!("its {} aborted", counted(usage.uploads, "upload is", "uploads are")));
         }
         Ok(Planned::Confirm((store, bucket), plan))
     }

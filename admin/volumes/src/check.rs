@@ -5,7 +5,7 @@ use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::data::stream::source::take_temporary;
+use admin::data::stream::source::{hold_number, take_temporary};
 use admin::files::{display_name, strip_volume_prefix, volume_image_name};
 use admin::operations::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, fields,
@@ -15,10 +15,14 @@ use admin::plan::Plan;
 use admin::units::ByteSize;
 use clap::Args;
 use meta::note::{Note, NoteAction};
+use meta::txn::snapshots::LayerError;
+use meta::txn::{AdminError, counted, last_word};
 use placement::files::Kind;
+use placement::layers::Snapshot;
+use placement::{Image, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use wire::ImageId;
+use wire::{HoldNumber, ImageId};
 
 pub(super) const OPERATIONS: &[Definition] =
     &[Definition::of::<CheckFileSystem>("fs/check"), Definition::of::<CheckStore>("s3/check")];
@@ -169,12 +173,49 @@ impl Checked {
             return Ok(());
         }
 
-        let why = format!("it has {count} problem(s); check its snapshots, and clone the last good one");
+        let why = format!(
+            "it has {}; check its snapshots, and clone the last good one",
+            counted(count, "problem", "problems")
+        );
         Err(Error::Volume { what: format!("vouch for {} {name}", kind.noun()), why })
     }
 }
 
+/// What a check reads.
+enum Source {
+    Named(Snapshot),
+    Temporary(Snapshot),
+    /// The volume itself. The result counts only if no leader has taken it since it had this hold number.
+    Idle {
+        hold: HoldNumber,
+    },
+}
+
 impl VolumeCheck {
+    fn source(&self, cluster: &mut Cluster, context: &dyn Context, image: &Image) -> Result<Source, Error> {
+        if self.names_snapshot() {
+            return Ok(Source::Named(cluster.snapshot(&volume_image_name(self.kind, &self.name))?.1));
+        }
+
+        // Restored metadata allows no snapshot until it is confirmed, and the check is what that decision rests on.
+        let refusal = match take_temporary(cluster, image.id, "check") {
+            Err(refusal @ Error::Plan(AdminError::Layers(LayerError::Restored))) if !self.free => refusal,
+            result => return result.map(Source::Temporary),
+        };
+
+        let hold = hold_number(cluster, image.id)?;
+        if cluster.range(&key::holder_alive(image.id))?.is_empty() {
+            return Ok(Source::Idle { hold });
+        }
+
+        let command = self.kind.command();
+        let word = last_word(strip_volume_prefix(&image.name));
+        context.note(&format!(
+            "to check it before the metadata is confirmed, stop it first: `drystone {command} stop {word}`"
+        ));
+        Err(refusal)
+    }
+
     fn volume(&self) -> &str {
         self.name.split_once('@').map_or(&self.name, |(volume, _)| volume)
     }
@@ -204,7 +245,7 @@ impl VolumeCheck {
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Outcome<Checked>, Error> {
         let checked = self.run(cluster, context)?.ok_or(Error::Interrupted)?;
-        let text = format!("{}: {} problem(s)", self.name, checked.problems.len());
+        let text = format!("{}: {}", self.name, counted(checked.problems.len(), "problem", "problems"));
         Ok(Outcome::new(checked, text))
     }
 
@@ -223,13 +264,12 @@ impl VolumeCheck {
             require_leader(cluster, &image, FREE_VERB)?;
         }
 
-        let snapshot = if self.names_snapshot() {
-            cluster.snapshot(&volume_image_name(kind, &self.name))?.1
-        } else {
-            take_temporary(cluster, image.id, "check")?
+        let source = self.source(cluster, context, &image)?;
+        let name = strip_volume_prefix(&image.name);
+        let spec = match &source {
+            Source::Named(snapshot) | Source::Temporary(snapshot) => format!("{name}@{}", snapshot.name),
+            Source::Idle { .. } => name.to_owned(),
         };
-
-        let spec = format!("{}@{}", strip_volume_prefix(&image.name), snapshot.name);
         let config = client_config(cluster, kind)?;
         let signal = stop.clone();
         let is_cancelled = move || signal.is_requested();
@@ -245,8 +285,13 @@ impl VolumeCheck {
             Kind::Store => s3_gateway::check(&config, &spec, &mut check_policy, is_cancelled),
             _ => files_gateway::check(&config, &spec, is_cancelled),
         };
-        if !self.names_snapshot()
-            && let Err(error) = cluster.remove_snapshot(&snapshot)
+        if let Source::Idle { hold } = &source
+            && *hold != hold_number(cluster, image.id)?
+        {
+            return Err(Error::Changed { what: display_name(&image.name) });
+        }
+        if let Source::Temporary(snapshot) = &source
+            && let Err(error) = cluster.remove_snapshot(snapshot)
         {
             tracing::info!("snapshot {spec} is left to the cluster: {error}");
         }

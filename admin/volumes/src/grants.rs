@@ -12,7 +12,7 @@ use admin::operations::{
 use admin::plan::Plan;
 use clap::{ArgGroup, Args};
 use meta::note::{Note, NoteAction};
-use meta::txn::some_of;
+use meta::txn::{counted, some_of};
 use s3_protocol::{BucketId, BucketSetting, KEY_BYTES_MAX, Op, POLICY};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -373,9 +373,10 @@ impl Operation for Disallow {
         }
 
         if other_statements > 0 {
-            outcome
-                .notes
-                .push(format!("{other_statements} other statement(s) of its policy may allow it still"));
+            outcome.notes.push(format!(
+                "{} of its policy may allow it still",
+                counted(other_statements, "other statement", "other statements")
+            ));
         }
 
         let note = edit.grant.note(NoteAction::Disallowed);

@@ -3,7 +3,7 @@
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
-use admin::files::{FsDetails, VolumeState, display_name, start_command, strip_volume_prefix};
+use admin::files::{FsDetails, Services, VolumeState, display_name, start_command, strip_volume_prefix};
 use files_gateway::{ClientConfig, Gateway};
 use files_protocol::{Credentials, Error as Refusal, Files, Handle, Op, Reply};
 use meta::note::Note;
@@ -17,6 +17,17 @@ use wire::ImageId;
 
 /// How long a call may take: several takeovers.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(30);
+
+/// How long a service that a script has just started may take to register.
+const REGISTRATION_LIMIT: Duration = Duration::from_secs(5);
+
+/// Returns whether any service runs, or registers soon.
+pub(crate) fn wait_for_service(cluster: &mut Cluster) -> Result<bool, Error> {
+    cluster.wait_until(REGISTRATION_LIMIT, |cluster, is_late| {
+        let runs = !Services::read(cluster)?.services.is_empty();
+        Ok((runs || is_late).then_some(runs))
+    })
+}
 
 /// How a gateway reaches the same cluster with the same key.
 pub(crate) fn client_config(cluster: &Cluster, kind: Kind) -> Result<ClientConfig, Error> {
@@ -35,10 +46,14 @@ pub(crate) fn gateway_error(what: &str, error: files_gateway::Error) -> Error {
     }
 }
 
-/// Refuses at once if a volume has no leader and is not about to get one. Returns what errors say cannot be done.
+/// Refuses if a volume has no leader and is not about to get one. Returns what errors say cannot be done.
 pub(crate) fn require_leader(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<String, Error> {
     let what = format!("{verb} {}", display_name(&image.name));
-    let status = FsDetails::read(cluster, image.id)?.status;
+    let mut status = FsDetails::read(cluster, image.id)?.status;
+    if status.unserved_because.is_some() && wait_for_service(cluster)? {
+        status = FsDetails::read(cluster, image.id)?.status;
+    }
+
     let why = match status.state {
         VolumeState::Served | VolumeState::Unserved => status.unserved_because,
         VolumeState::Stopped => {

@@ -7,6 +7,7 @@
 pub mod access_keys;
 pub mod buckets;
 pub mod check;
+pub mod first_user;
 pub mod grants;
 mod leader;
 pub mod locks;

@@ -11,6 +11,7 @@ use admin::plan::Plan;
 use clap::Args;
 use files_protocol::{Body, ClientId, HeldLock, LockKind, Op, Reply};
 use meta::note::{Note, NoteAction};
+use meta::txn::counted;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +105,8 @@ impl Operation for Break {
         let mut held = held_locks(&leader)?.into_iter().filter(|held| client_name(held.client) == *client);
         let first = held.next().ok_or_else(|| Error::not_found("client with locks", client))?;
         let count = 1 + held.count();
-        let what = format!("break the {count} lock(s) of {}", printable(first.label.as_bytes()));
+        let what =
+            format!("break {} of {}", counted(count, "lock", "locks"), printable(first.label.as_bytes()));
 
         let effect = "others can take them. If its programs still run, they may write without their locks";
         Ok(Planned::Confirm(Eviction { leader, first, count }, Plan::with(what, [effect])))
@@ -120,6 +122,6 @@ impl Operation for Break {
 
         let note = Note::new(NoteAction::BrokeLocks).with("client", &first.label).with("locks", count);
         audit(cluster, context, leader.root.image, note);
-        done(format!("{count} lock(s) of client {} broken", client_name(first.client)))
+        done(format!("{} of client {} broken", counted(count, "lock", "locks"), client_name(first.client)))
     }
 }

@@ -14,6 +14,7 @@ use admin::units::ByteSize;
 use clap::{ArgGroup, Args};
 use files_protocol::{Account, Body, FileKind, Handle, Op, Quota, Reply};
 use meta::note::{Note, NoteAction};
+use meta::txn::counted;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
@@ -249,10 +250,10 @@ impl Operation for Set {
         let used = ByteSize(usage.used_bytes);
 
         let text = format!(
-            "{} {}: quota {limits}; it has {used} in {} file(s)",
+            "{} {}: quota {limits}; it has {used} in {}",
             usage.kind,
             usage.name(),
-            usage.files
+            counted(usage.files, "file", "files")
         );
 
         let note = Note::new(NoteAction::SetInnerQuota)

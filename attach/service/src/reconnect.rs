@@ -1,6 +1,7 @@
 //! NBD tells an image's size only to new connections, so a running QEMU is made to connect again.
 
 use admin::Error;
+use admin::words::START_ATTACH;
 use attach_nbd::proto::{self, answer, option};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -13,22 +14,36 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 /// Length of the service's greeting and of the header of its answer, which ends with the answer's kind and length.
 const ANSWER_BYTES: usize = 18 + 20;
 
+const NO_CLIENT: &str =
+    "no NBD client of this host has it open. Mapped devices and vhost-user get a new size by themselves";
+
+fn refused(image: &str, why: impl Into<String>) -> Error {
+    Error::refused(format!("make the clients of {image} reconnect"), why)
+}
+
+fn no_service(socket: &Path, error: &io::Error) -> String {
+    format!("{}: {error}; does the service run? `{START_ATTACH}` starts it", socket.display())
+}
+
+/// For a dry run: refuses if there is no service, or if it has no client of the image. The service does not tell of which kind
+/// its clients are, so an image that is only mapped passes here.
+pub fn check(socket: &Path, image: &str) -> Result<(), Error> {
+    UnixStream::connect(socket).map_err(|error| refused(image, no_service(socket, &error)))?;
+    if crate::usage::is_open(socket, image)? { Ok(()) } else { Err(refused(image, NO_CLIENT)) }
+}
+
 /// Has the service at a socket close, at their next request, the connections that were made before an image grew.
 pub fn run(socket: &Path, image: &str) -> Result<(), Error> {
     let why = match ask(socket, image) {
         Ok(Some(answer::ACK)) => return Ok(()),
-Ok(Some(answer::ERR_UNKNOWN)) => {
-            "no NBD client of this host has it open. Mapped devices and vhost-user get a new size by themselves".into()
-        }
+        Ok(Some(answer::ERR_UNKNOWN)) => NO_CLIENT.into(),
         Ok(Some(answer::ERR_UNSUP)) => {
             "the service is older than this command; restarting it makes all its clients reconnect".into()
         }
         Ok(_) => format!("what listens at {} does not understand the request", socket.display()),
-        Err(error) => {
-            format!("{}: {error}; does the service run? systemctl status drystone-attach", socket.display())
-        }
+        Err(error) => no_service(socket, &error),
     };
-    Err(Error::refused(format!("make the clients of {image} reconnect"), why))
+    Err(refused(image, why))
 }
 
 /// The kind of the service's answer.

@@ -2,9 +2,11 @@
 
 use crate::service::pages_socket;
 use admin::rates::Rates;
+use admin::words::START_ATTACH;
 use admin::{Error, scrape};
 use client::ImageUsage;
 use serde::Serialize;
+use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use support_os::deadline::Stopwatch;
@@ -78,13 +80,24 @@ impl Meter {
     }
 }
 
+/// Whether it is certain that no service runs at this socket.
+pub fn is_stopped(socket: &Path) -> bool {
+    UnixStream::connect(pages_socket(socket))
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
+}
+
+/// Whether the service at this socket has a client of an image.
+pub(crate) fn is_open(socket: &Path, image: &str) -> Result<bool, Error> {
+    Ok(look(&pages_socket(socket))?.iter().any(|usage| usage.name == image && usage.handles > 0))
+}
+
 fn look(pages: &Path) -> Result<Vec<ImageUsage>, Error> {
     let page =
         UnixStream::connect(pages).and_then(|stream| scrape::page_from_stream(stream, "drystone", "/images"));
     let page = page.map_err(|source| {
         Error::refused(
             format!("ask `drystone attach` at {}", pages.display()),
-            format!("{source}; does it run? systemctl status drystone-attach"),
+            format!("{source}; does it run? `{START_ATTACH}` starts it"),
         )
     })?;
     Ok(serde_json::from_str(&page)?)

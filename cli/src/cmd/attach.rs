@@ -4,7 +4,7 @@
 mod show;
 
 use super::top::{Rounds, ms, with_rates};
-use super::{Global, Table};
+use super::{Global, Table, values};
 use crate::consent::WithConsent;
 use admin::operations::image::Admit;
 use admin::plan::Plan;
@@ -27,6 +27,7 @@ use std::path::PathBuf;
   nbdinfo \"$(drystone attach show vm1 --for nbd)\"
 
 It serves until SIGTERM or Ctrl-C. Whoever may write to the socket may read and change every image.")]
+#[command(mut_args = values::unset_if_blank)]
 pub struct AttachArgs {
     /// Something else than serving
     #[command(subcommand)]
@@ -35,7 +36,7 @@ pub struct AttachArgs {
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
     /// Also listen on TCP. Without --tls-psk there is no encryption and no password: for a network of trusted hosts only
-    #[arg(long, env = "DRYSTONE_ATTACH_LISTEN", value_name = "IP:PORT")]
+    #[arg(long, env = "DRYSTONE_ATTACH_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
     pub listen: Option<SocketAddr>,
     /// Clients over TCP must use TLS with a key of this file, which has lines of USER:HEXKEY. Changes count within a second
     #[arg(long, env = "DRYSTONE_TLS_PSK", value_name = "FILE")]
@@ -45,7 +46,7 @@ pub struct AttachArgs {
     #[arg(conflicts_with_all = ["read_only", "shared"])]
     pub vhost_user: Option<PathBuf>,
     /// Also serve metrics for Prometheus, at http://IP:PORT/metrics
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub metrics: Option<SocketAddr>,
     /// Requests to that address need the bearer token in this file
     #[arg(long, env = admin::scrape::TOKEN_VARIABLE, value_name = "FILE")]
@@ -69,6 +70,7 @@ pub struct AttachArgs {
 
 /// Threads, and how they wait.
 #[derive(Args, Debug)]
+#[command(mut_args = values::unset_if_blank)]
 pub struct ThreadArgs {
     /// Threads that the disks share [default: one for four CPUs, at most 8]
     #[arg(long, env = "DRYSTONE_ATTACH_THREADS", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(THREADS_MAX)))]
@@ -118,7 +120,8 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
             change.request.host.get_or_insert_with(support_os::host_name);
             Ok(global.change(&mut global.connect()?, change)?)
         }
-        Some(AttachCommand::Reconnect(ReconnectArgs { image, dry_run: true, .. })) => {
+        Some(AttachCommand::Reconnect(ReconnectArgs { image, socket, dry_run: true })) => {
+            attach_service::reconnect::check(&socket, &image)?;
             let effect =
                 "each NBD connection that was made before the image grew is closed at its next request";
             Ok(global.show_plan(&Plan::with(format!("reconnect the clients of {image}"), [effect]))?)

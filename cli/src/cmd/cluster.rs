@@ -2,14 +2,16 @@
 
 use super::disk::FastArgs;
 use super::{Consent, Global, output};
-use crate::consent::{WithConsent, is_person};
+use crate::consent::{WithConsent, is_person, offer};
 use admin::operations::join::IssueToken;
 use admin::operations::layout::LocationArgs;
 use admin::operations::secure::{AllowKeyless, ChangeSecret, Close, Encrypt, Secure};
+use admin::plan::Plan;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
 use meta::txn::join::Token;
 use meta::txn::some_of;
+use node::services::{self, ServicesState};
 use node::setup::{self, Founding, Options, Setup};
 use node::{Error, config};
 use std::net::IpAddr;
@@ -156,6 +158,9 @@ pub struct HostArgs {
     /// Destroy what is on the disks, unless they are this node's own
     #[arg(long)]
     force: bool,
+    /// Also enable and start drystone-serve and drystone-attach [default: ask at a terminal, and otherwise not]
+    #[arg(long, conflicts_with = "no_start")]
+    serve: bool,
     /// Do not enable and start the systemd unit
     #[arg(long)]
     no_start: bool,
@@ -204,13 +209,82 @@ impl HostArgs {
     }
 }
 
-/// Shows the plan; whether it is to be carried out.
-fn agrees(global: &Global, consent: Consent, setup: &Setup<'_>) -> Result<bool, admin::Error> {
-    if consent.dry_run && global.json {
-        output::json(&setup.summary())?;
-        return Ok(false);
+/// What `create` and `join` show and ask, before and after the host is set up.
+struct Dialogue<'a> {
+    global: &'a Global,
+    consent: Consent,
+    /// `--serve` was given, and has something to do.
+    enables_services: bool,
+    options: Options,
+}
+
+impl<'a> Dialogue<'a> {
+    fn begin(global: &'a Global, host: HostArgs) -> Result<Self, Error> {
+        // As for the node's unit, a dry run may come before the package is installed.
+        if host.serve && !host.consent.dry_run {
+            services::check_installed()?;
+        }
+
+        let enables_services = host.serve && services::state() != ServicesState::Enabled;
+        Ok(Self { global, consent: host.consent, enables_services, options: host.options() })
     }
-    setup.plan().map_or(Ok(true), |plan| consent.given(global.json, &plan))
+
+    fn summary(&self, setup: &Setup<'_>) -> serde_json::Value {
+        let mut summary = setup.summary();
+        if self.enables_services
+            && let Some(changed) = summary.get_mut("changed")
+        {
+            *changed = true.into();
+        }
+        summary
+    }
+
+    /// Shows the plan, and returns whether it is to be carried out.
+    fn agrees(&self, setup: &Setup<'_>) -> Result<bool, admin::Error> {
+        if self.consent.dry_run && self.global.json {
+            output::json(&self.summary(setup))?;
+            return Ok(false);
+        }
+
+        let mut plan = setup.plan();
+        if self.enables_services {
+            match &mut plan {
+                Some(plan) => plan.extend([services::EFFECT]),
+                None => plan = Some(Plan::with("serve from this host".to_owned(), [services::EFFECT])),
+            }
+        }
+        plan.map_or(Ok(true), |plan| self.consent.given(self.global.json, &plan))
+    }
+
+    /// Prints the result before it turns to the services, so that their failure does not hide the token.
+    fn finish(&self, setup: &Setup<'_>, text: &str) -> Result<(), Error> {
+        self.global.either(&self.summary(setup), text)?;
+
+        if self.enables_services || self.offer_services()? {
+            services::enable(!self.options.no_wait)?;
+            self.global.remark(["", services::EFFECT]);
+        }
+        Ok(())
+    }
+
+    /// Only a person's answer opens further ports: `--yes` and scripts get the line that does it.
+    fn offer_services(&self) -> Result<bool, admin::Error> {
+        if self.global.json || self.options.no_start || services::state() != ServicesState::Disabled {
+            return Ok(false);
+        }
+
+        let question =
+            "\nAlso serve NFS, S3, the console and images from this host (drystone-serve, drystone-attach)?";
+        if !self.consent.yes && is_person() && offer(question)? {
+            return Ok(true);
+        }
+
+        output::aside(&format!(
+            "\nTo serve NFS, S3, the console and images from this host: {}",
+            services::ENABLE_LINE
+        ));
+        Ok(false)
+    }
 }
 
 /// Runs the command.
@@ -219,17 +293,15 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
         ClusterCommand::Create(CreateArgs { voters, cluster_id, closed, open, host }) => {
             let closed = (closed || open).then_some(closed);
             let founding = Founding { cluster_id, voters, closed, closed_by_default: is_person() };
-            let consent = host.consent;
-            let host = host.options();
-            if let Some(done) = setup::create(&host, founding, &|setup| agrees(global, consent, setup))? {
-                global.either(&done.summary(), &done.text())?;
+            let dialogue = Dialogue::begin(global, host)?;
+            if let Some(done) = setup::create(&dialogue.options, founding, &|setup| dialogue.agrees(setup))? {
+                dialogue.finish(&done, &done.text())?;
             }
         }
         ClusterCommand::Join(JoinArgs { contact, token, host }) => {
-            let consent = host.consent;
-            let host = host.options();
+            let dialogue = Dialogue::begin(global, host)?;
             let joined =
-                setup::join(&host, &contact, token, global, &|setup| agrees(global, consent, setup))?;
+                setup::join(&dialogue.options, &contact, token, global, &|setup| dialogue.agrees(setup))?;
             let Some((done, roster)) = joined else { return Ok(()) };
             let voters = roster.map(|roster| {
                 if roster.is_changing() {
@@ -238,7 +310,7 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
                     format!("\nmetadata voters: {}", some_of(&roster.voters))
                 }
             });
-            global.either(&done.summary(), &(done.text() + &voters.unwrap_or_default()))?;
+            dialogue.finish(&done, &(done.text() + &voters.unwrap_or_default()))?;
         }
         ClusterCommand::Secure(args) => secure(global, args)?,
         ClusterCommand::Token(change) => global.change(&mut global.connect()?, change)?,

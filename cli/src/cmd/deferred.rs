@@ -1,7 +1,7 @@
 //! Groups of commands that are defined only when one of them is used. Defining all takes longer than most commands run.
 
-use super::Cli;
-use clap::{ArgMatches, Command, FromArgMatches, Parser, Subcommand};
+use super::{Cli, help, output, values};
+use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Subcommand};
 use std::cell::Cell;
 
 thread_local! {
@@ -12,10 +12,29 @@ thread_local! {
 /// Parses the program's arguments. It ends the program after help or wrong usage.
 pub fn parse() -> Cli {
     DEFERS.set(true);
-    let parsed = Cli::try_parse();
+    let parsed = Cli::command().try_get_matches();
     DEFERS.set(false);
 
-    parsed.unwrap_or_else(|_| Cli::parse())
+    let matches = parsed.unwrap_or_else(|_| parse_with_all_commands());
+    let cli =
+        Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
+    cli.global.remark(values::size_warnings(&matches));
+    cli
+}
+
+fn parse_with_all_commands() -> ArgMatches {
+    let mut root = help::grouped(Cli::command());
+    let error = match root.try_get_matches_from_mut(std::env::args_os()) {
+        Ok(matches) => return matches,
+        Err(error) => error,
+    };
+
+    if error.use_stderr() {
+        for note in values::variable_notes(&root, &error) {
+            output::aside(&note);
+        }
+    }
+    error.exit()
 }
 
 /// Such a group. With clap's own `defer` attribute the doc comments of types would replace the descriptions of commands.

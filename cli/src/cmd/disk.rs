@@ -11,6 +11,7 @@ use admin::plan::Plan;
 use admin::units::ByteSize;
 use change::{AddArgs, ReplaceArgs};
 use clap::{Args, Subcommand};
+use meta::txn::counted;
 use node::Error;
 use node::disks::Prepared;
 use node::disks::info::DiskView;
@@ -187,7 +188,7 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
             effects.extend(args.new_disk(path.clone()).plan_prepare(cluster)?);
         }
 
-        let what = format!("prepare {} disk(s) for cluster {cluster}", args.disks.len());
+        let what = format!("prepare {} for cluster {cluster}", counted(args.disks.len(), "disk", "disks"));
         return Ok(global.show_plan(&Plan::with(what, effects))?);
     }
 
@@ -204,7 +205,11 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
             let behind = superblock.fast.as_ref().map_or(String::new(), |fast| {
                 format!(", behind {} of {}", ByteSize(fast.share.len), fast.path)
             });
-            output::line(&format!("{}: {what}: disk {disk}, {count} slices{behind}", path.display()))?;
+            output::line(&format!(
+                "{}: {what}: disk {disk}, {}{behind}",
+                path.display(),
+                counted(count, "slice", "slices")
+            ))?;
         }
         done.push(DiskView::of(path, &superblock, Some(fresh)));
     }

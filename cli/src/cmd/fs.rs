@@ -2,11 +2,11 @@
 
 mod inside;
 mod mount;
-mod show;
+pub(super) mod show;
 
 use super::snap::SnapCommand;
 use super::volume::{CloneArgs, RenameArgs, Volumes};
-use super::{Consent, Global};
+use super::{Consent, Global, help};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::operations::files;
@@ -21,7 +21,7 @@ use placement::files::Kind;
 pub enum FsCommand {
     /// Create a file system; it takes space only for what is written to it
     #[command(after_help = "Examples:
-  drystone fs create home --pool ssd
+  drystone fs create home --export 10.0.0.0/24
   drystone fs create scratch --pool ssd --quota 2T
 
 `drystone serve` has to run on some host. Everybody may make files in the root directory, as in /tmp.")]
@@ -85,11 +85,13 @@ NFS trusts these hosts to say who their users are. Of several exports that have 
     /// Take, list and remove snapshots of file systems; roll back to one
     #[command(subcommand, visible_alias = "snapshot")]
     #[command(
-        after_help = "IMAGE is the name of a file system here. Its snapshots are in the hidden directory .snapshots of its root."
+        after_help = "The snapshots of a file system are in the hidden directory .snapshots of its root."
     )]
+    #[command(mut_subcommands = |command| help::command_for(Kind::FileSystem, command))]
     Snap(SnapCommand),
     /// Have the cluster take and remove snapshots of a file system regularly
     #[command(after_help = "Example:\n  drystone fs schedule home --hourly 24 --daily 7 --at 02:30")]
+    #[command(mut_args = |arg| help::argument_for(Kind::FileSystem, arg))]
     Schedule(WithConsent<Schedule>),
     /// Make a new file system from a snapshot, at once; it has no exports and no quota of its own
     Clone(WithConsent<CloneArgs>),

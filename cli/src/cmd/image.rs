@@ -169,10 +169,15 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
 /// On the command line, POOL/NAME may stand for `--pool`.
 fn create(global: &Global, cluster: &mut Cluster, change: WithConsent<image::Create>) -> Result<(), Error> {
     let WithConsent { request, consent } = change;
-    let (Some(pool), name) = admin::cluster::names::new_image(&request.name, request.pool.as_deref())? else {
-        return Err(super::usage_error("image create", "give --pool, or name the image POOL/NAME"));
+    let (pool, name) = admin::cluster::names::new_image(&request.name, request.pool.as_deref())?;
+    let pool = match cluster.pool_or_only(pool, &format!("make image {name}")) {
+        // Programs know a missing pool by the exit code of wrong usage.
+        Err(refusal @ Error::Refused { .. }) => {
+            return Err(super::usage_error("image create", &refusal.to_string()));
+        }
+        result => result?,
     };
 
-    let request = image::Create { name: name.to_owned(), pool: Some(pool.to_owned()), ..request };
+    let request = image::Create { name: name.to_owned(), pool: Some(pool), ..request };
     global.asking(consent).perform(cluster, request)
 }

@@ -133,10 +133,14 @@ fn plan_map(global: &Global, name: &str, args: &MapArgs) -> Result<Plan, admin::
 /// Runs `unmap`.
 pub fn unmap(global: &Global, args: &UnmapArgs) -> Result<(), Error> {
     if args.dry_run {
-        let in_use =
-            if args.force { "whoever uses it gets errors" } else { "that is refused while it is in use" };
-        let effects = ["its device is given back, and not mapped again after a restart", in_use];
-        return Ok(global.show_plan(&Plan::with(format!("unmap {}", args.image), effects))?);
+        map::unmap::check(&args.image, args.force)?;
+
+        let effect = "its device is given back, and not mapped again after a restart";
+        let mut plan = Plan::with(format!("unmap {}", args.image), [effect]);
+        if args.force {
+            plan.extend(["whoever uses it gets errors"]);
+        }
+        return Ok(global.show_plan(&plan)?);
     }
     Ok(global.done(&map::unmap::run(&args.image, args.force)?)?)
 }

@@ -9,6 +9,7 @@ pub mod disk;
 pub mod doctor;
 pub mod explain;
 mod fs;
+mod help;
 pub mod image;
 pub mod key;
 pub mod layout;
@@ -27,6 +28,7 @@ pub mod snap;
 pub mod status;
 mod top;
 pub mod trash;
+mod values;
 mod volume;
 pub mod voters;
 
@@ -49,14 +51,14 @@ const VERSION: &str = if reactor::BUGS_CAN_BE_PLANTED {
     env!("CARGO_PKG_VERSION")
 };
 
-/// Distributed block storage: nodes, pools, images, and the tools to run them.
+/// Distributed storage for virtual disks, shared file systems and S3 buckets.
 #[derive(Parser, Debug)]
 #[command(name = "drystone", version = VERSION, max_term_width = 100, arg_required_else_help = true)]
 #[command(after_help = "Examples:
   drystone demo                                      a cluster on this machine, tested and measured
   drystone cluster create --disk /dev/nvme1n1        begin a cluster with this host
   drystone --cluster 10.0.0.1:7700 status            look at a cluster
-  drystone image create vm1 --pool ssd --size 100G   make a virtual disk")]
+  drystone image create vm1 --size 100G              make a virtual disk")]
 pub struct Cli {
     /// Flags of every command.
     #[command(flatten)]
@@ -135,7 +137,7 @@ pub enum Command {
     S3(Deferred<s3::S3Command>),
     /// Lead file systems and stores, and serve them by NFS and S3; answer the HTTP API
     Serve(Box<serve::ServeArgs>),
-    /// Print a link that logs in to the page of `drystone serve`, once
+    /// Print a link that logs in to the web console, once
     #[command(alias = "dashboard")]
     Console(serve::ConsoleArgs),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one

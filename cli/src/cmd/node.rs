@@ -6,6 +6,7 @@ use super::{Global, output};
 use admin::units::ByteSize;
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use meta::txn::counted;
 use node::Error;
 use node::config::{ConfigFile, NodeSection, Nvme, Poll, reference, socket_address, starter};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -189,9 +190,9 @@ pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), Error> {
         problems.iter().for_each(|problem| output::failure(problem));
         return if problems.is_empty() {
             Ok(global.done(&format!(
-                "node {} can run on this host with {} disk(s)",
+                "node {} can run on this host with {}",
                 config.id,
-                config.disks.len()
+                counted(config.disks.len(), "disk", "disks")
             ))?)
         } else {
             Err(Error::Admin(admin::Error::Reported))

@@ -4,17 +4,21 @@ mod inside;
 
 use super::snap::SnapCommand;
 use super::volume::{self, CloneArgs, RenameArgs, Volumes};
-use super::{Consent, Global, or_dash, or_unknown};
+use super::{Consent, Global, help, or_dash, or_unknown};
 use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::files::{StoreDetails, describe_quota};
+use admin::operations::files::SetAddress;
 use admin::operations::snapshot::Schedule;
 use admin::operations::stores;
 use admin::units::{ByteSize, Seconds};
+use admin_volumes::buckets::bucket_name;
 use admin_volumes::check::CheckStore;
+use admin_volumes::first_user::CreateWithUser;
 use admin_volumes::grants;
 use clap::Subcommand;
+use meta::txn::counted;
 use placement::files::Kind;
 
 /// What to do with stores.
@@ -22,11 +26,20 @@ use placement::files::Kind;
 pub enum S3Command {
     /// Create a store, which holds buckets and access keys, and print its endpoint
     #[command(after_help = "Examples:
-  drystone s3 create main
+  drystone s3 create main --user anna --bucket photos
   drystone s3 create archive --pool cold --port 9100 --quota 50T
 
-`drystone serve` has to run on some host. Nobody can use a store until `drystone s3 key create` has made a key.")]
-    Create(WithConsent<stores::Create>),
+`drystone serve` has to run on some host. Nobody can use a store until --user or `drystone s3 key create` has made a key.")]
+    Create {
+        #[command(flatten)]
+        change: WithConsent<stores::Create>,
+        /// Also give this user an access key, and print what aws, rclone and restic need
+        #[arg(long)]
+        user: Option<String>,
+        /// Also create a bucket for that user; may be repeated
+        #[arg(long = "bucket", value_name = "NAME", requires = "user", value_parser = bucket_name)]
+        buckets: Vec<String>,
+    },
     /// List stores, what they take, and their endpoints
     #[command(visible_alias = "list")]
     Ls,
@@ -76,12 +89,12 @@ It writes statements into the bucket's policy, and leaves the others there alone
     Start(WithConsent<stores::Start>),
     /// Take, list and remove snapshots of stores; roll back to one
     #[command(subcommand, visible_alias = "snapshot")]
-    #[command(
-        after_help = "IMAGE is the name of a store here. A snapshot has all its buckets, keys and policies."
-    )]
+    #[command(after_help = "The snapshot of a store has all its buckets, keys and policies.")]
+    #[command(mut_subcommands = |command| help::command_for(Kind::Store, command))]
     Snap(SnapCommand),
     /// Have the cluster take and remove snapshots of a store regularly
     #[command(after_help = "Example:\n  drystone s3 schedule main --daily 7 --at 02:30")]
+    #[command(mut_args = |arg| help::argument_for(Kind::Store, arg))]
     Schedule(WithConsent<Schedule>),
     /// Make a new store from a snapshot, at once; it has the same keys, and no port yet
     Clone(WithConsent<CloneArgs>),
@@ -90,6 +103,12 @@ It writes statements into the bucket's policy, and leaves the others there alone
         after_help = "It reads a snapshot, so the store may be in use. The exit code is 1 if something is wrong."
     )]
     Check(WithConsent<CheckStore>),
+    /// Show the services and the address that moves between them, or set that
+    #[command(after_help = "Example:
+  drystone s3 address 10.0.0.100/24
+
+S3 and NFS share this address. Clients that use it continue when a service's host fails.")]
+    Address(WithConsent<SetAddress>),
 }
 
 /// Runs the command.
@@ -101,7 +120,16 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
         S3Command::Info { name } => info(global, cluster, name.as_deref()),
         S3Command::Key(command) => inside::key(global, cluster, command),
         S3Command::Bucket(command) => inside::bucket(global, cluster, command),
-        S3Command::Create(change) => global.change(cluster, change),
+        S3Command::Create { change, user: None, .. } => global.change(cluster, change),
+        S3Command::Create { change, user: Some(user), buckets } => {
+            let request =
+                CreateWithUser { store: change.request, user, buckets: buckets.into_iter().collect() };
+            global.asking(change.consent).perform(cluster, request)
+        }
+        S3Command::Address(change) if change.request.address.is_none() => {
+            super::fs::show::address(global, cluster)
+        }
+        S3Command::Address(change) => global.change(cluster, change),
         S3Command::Set(change) => global.change(cluster, change),
         S3Command::Allow(change) => global.change(cluster, change),
         S3Command::Disallow(change) => global.change(cluster, change),
@@ -141,7 +169,8 @@ fn info(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<()
     ];
 
     let used = about.used_bytes.zip(about.objects);
-    let used = used.map(|(bytes, objects)| format!("{} in {objects} object(s)", ByteSize(bytes)));
+    let used = used
+        .map(|(bytes, objects)| format!("{} in {}", ByteSize(bytes), counted(objects, "object", "objects")));
     let mut lines = volume::info_lines((Kind::Store, name), (status, of_image), "", &settings, used);
     lines.push(format!("port      {}", or_dash(about.port)));
     lines.extend(about.domains.iter().map(|domain| format!("domain    {domain}")));

@@ -1,6 +1,6 @@
 //! `drystone serve`: file systems, NFS, S3 and the API, until told to stop. `console`: a link to its page.
 
-use super::Global;
+use super::{Global, values};
 use admin::Error;
 use admin::operations::fields::OrNone;
 use admin::units::Seconds;
@@ -18,15 +18,16 @@ use std::time::Duration;
   drystone serve --nfs 10.0.0.1:12049 --portmap none   beside another NFS server
 
 It serves until SIGTERM or Ctrl-C. Run it on two hosts or more: they take over from each other.")]
+#[command(mut_args = values::unset_if_blank)]
 pub struct ServeArgs {
     /// Where NFS clients connect, or none [default: port 2049 of all addresses]
-    #[arg(long, env = "DRYSTONE_SERVE_NFS", value_name = "IP:PORT|none")]
+    #[arg(long, env = "DRYSTONE_SERVE_NFS", value_name = "IP:PORT|none", value_parser = values::address_or_none)]
     nfs: Option<OrNone<SocketAddr>>,
     /// Where NFSv3 clients ask for that port, or none [default: port 111 of all addresses]
-    #[arg(long, env = "DRYSTONE_SERVE_PORTMAP", value_name = "IP:PORT|none")]
+    #[arg(long, env = "DRYSTONE_SERVE_PORTMAP", value_name = "IP:PORT|none", value_parser = values::address_or_none)]
     portmap: Option<OrNone<SocketAddr>>,
     /// Where S3 clients connect, at the port of each store, or none [default: all addresses]
-    #[arg(long, env = "DRYSTONE_SERVE_S3", value_name = "IP|none")]
+    #[arg(long, env = "DRYSTONE_SERVE_S3", value_name = "IP|none", value_parser = values::ip_or_none)]
     s3: Option<OrNone<IpAddr>>,
     /// Speak S3 only over TLS, with the certificate and its chain in this PEM file; it is read again when it changes
     #[arg(long, env = "DRYSTONE_SERVE_S3_CERT", value_name = "FILE", requires = "s3_key")]
@@ -38,7 +39,7 @@ pub struct ServeArgs {
     #[arg(long, env = "DRYSTONE_SERVE_S3_THREADS", value_name = "N")]
     s3_threads: Option<NonZeroU16>,
     /// Where the HTTP API and its page are answered, or none [default: 127.0.0.1:7790, if that is free]
-    #[arg(long, env = "DRYSTONE_SERVE_API", value_name = "IP:PORT|none")]
+    #[arg(long, env = "DRYSTONE_SERVE_API", value_name = "IP:PORT|none", value_parser = values::address_or_none)]
     api: Option<OrNone<SocketAddr>>,
     /// Speak it only over TLS, with the certificate and its chain in this PEM file; it is read again when it changes
     #[arg(long, env = "DRYSTONE_SERVE_API_CERT", value_name = "FILE", requires = "api_key")]
@@ -48,15 +49,16 @@ pub struct ServeArgs {
     api_key: Option<PathBuf>,
     /// Answer it beyond loopback without TLS: keys cross the network in the clear
     #[arg(long, env = "DRYSTONE_SERVE_API_WITHOUT_TLS", conflicts_with = "api_cert")]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new())]
     api_without_tls: bool,
     /// A name by which its clients reach this host; may be repeated
-    #[arg(long, env = "DRYSTONE_SERVE_API_HOST", value_name = "NAME", value_delimiter = ',')]
+    #[arg(long, env = "DRYSTONE_SERVE_API_HOST", value_name = "NAME", value_delimiter = ',', value_parser = values::trimmed)]
     api_host: Vec<String>,
     /// Where mounts and other services connect [default: any port of the address that routes to the cluster]
-    #[arg(long, env = "DRYSTONE_SERVE_LISTEN", value_name = "IP:PORT")]
+    #[arg(long, env = "DRYSTONE_SERVE_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
     listen: Option<SocketAddr>,
     /// Also serve metrics for Prometheus, at http://IP:PORT/metrics
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     metrics: Option<SocketAddr>,
     /// Requests to that address need the bearer token in this file
     #[arg(long, env = admin::scrape::TOKEN_VARIABLE, value_name = "FILE")]
@@ -84,11 +86,12 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     settings.metrics_token_file = args.metrics_token_file;
     settings.migrate_after =
         args.migrate_after.map_or(settings.migrate_after, |delay| Duration::from_secs(delay.0));
-    let mut api = api::Settings::default();
-    api.certificate = args.api_cert.zip(args.api_key);
-    api.without_tls = args.api_without_tls;
-    api.hosts = args.api_host;
-    api.listen = args.api.and_then(|given| given.0);
+    let api = api::Settings {
+        certificate: args.api_cert.zip(args.api_key),
+        without_tls: args.api_without_tls,
+        hosts: args.api_host.into_iter().filter(|name| !name.is_empty()).collect(),
+        listen: args.api.and_then(|given| given.0),
+    };
     settings.api = args.api.is_none_or(|given| given.0.is_some()).then_some(api);
     serve::serve(&global.contact(), &settings, global)
 }
@@ -101,7 +104,7 @@ Run it on a host with `drystone serve`. The page then has the rights of this com
 From another host, forward the port first: ssh -L 7790:127.0.0.1:7790 HOST")]
 pub struct ConsoleArgs {
     /// Where the service answers its API [default: that of the only service on this host]
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     api: Option<SocketAddr>,
 }
 

@@ -10,6 +10,7 @@ use admin::files::{FsDetails, ImageAttributes, StoreDetails, VolumeStatus, volum
 use admin::operations::{Operation, Outcome, clone, fields, image};
 use admin::units::ByteSize;
 use admin_volumes::check::{CheckedStore, VolumeCheck};
+use meta::txn::counted;
 use placement::files::Kind;
 
 /// A command about volumes of one kind.
@@ -79,13 +80,14 @@ impl Volumes<'_> {
         let name = &request.name;
         let used = ByteSize(found.used_bytes);
         let leaked = ByteSize(found.leaked_bytes);
-        let (thing, holders) =
-            if self.kind == Kind::Store { ("object", "bucket(s)") } else { ("file", "directories") };
+        let (thing, holders) = if self.kind == Kind::Store {
+            ("object", counted(found.directories, "bucket", "buckets"))
+        } else {
+            ("file", counted(found.directories, "directory", "directories"))
+        };
+        let things = counted(found.files, thing, &format!("{thing}s"));
         let verdict = if found.problems.is_empty() { "no problems" } else { "PROBLEMS:" };
-        let mut lines = vec![format!(
-            "{name}: {} {thing}(s), {} {holders}, {used}; {verdict}",
-            found.files, found.directories
-        )];
+        let mut lines = vec![format!("{name}: {things}, {holders}, {used}; {verdict}")];
         lines.extend(
             found.problems.iter().map(|problem| format!("  - {}", admin::audit::escape_controls(problem))),
         );

@@ -161,7 +161,8 @@ fn join_leader(client: &MountClient, mount_point: &MountPoint, options: &MountOp
         Ok(Ok(())) => return Ok(()),
         Ok(Err(refusal)) => refusal.to_string(),
         Err(files_gateway::Error::TimedOut) => {
-            let advice = "is `drystone serve` running on some host? `drystone status` says more";
+            let advice = "is `drystone serve` running on some host? `systemctl enable --now drystone-serve` starts it, \
+                          and `drystone status` says more";
             format!("no service has led it within {} s; {advice}", options.leader_timeout.as_secs())
         }
         Err(error) => error.to_string(),

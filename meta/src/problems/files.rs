@@ -32,7 +32,8 @@ pub fn why_leaderless(view: &View, image: ImageId) -> Option<(String, &'static s
         return None;
     }
     if view.files.services.is_empty() {
-        return Some(("no service runs".to_owned(), "start `drystone serve` on one host or more"));
+        let advice = "start `drystone serve` on one host or more: `systemctl enable --now drystone-serve`";
+        return Some(("no service runs".to_owned(), advice));
     }
 
     let kind = view.names_of(image).and_then(|(_, _, name)| records::Kind::of(name));

@@ -3,6 +3,7 @@
 use super::{Finding, Host};
 use crate::disks;
 use admin::words::shell_word;
+use meta::txn::counted;
 use support_os::signatures::describe_signatures;
 
 const CHECK: &str = "NVMe poll queues";
@@ -44,7 +45,7 @@ pub(super) fn poll_queues(host: &Host) -> Finding {
         return Finding::ok(CHECK, "no NVMe drives here to poll");
     }
     if without.is_empty() {
-        return Finding::ok(CHECK, format!("on all {} drive(s)", all.len()));
+        return Finding::ok(CHECK, format!("on {}", counted(all.len(), "drive", "drives")));
     }
     let parameter = host.text("sys/module/nvme/parameters/poll_queues");
     let found = match parameter.as_deref() {
@@ -117,7 +118,9 @@ pub(super) fn leftovers(host: &Host) -> Finding {
         }
     }
     match left.is_empty() {
-        true => Finding::ok(CHECK, format!("none on {looked_at} prepared disk(s)")),
+        true => {
+            Finding::ok(CHECK, format!("none on {}", counted(looked_at, "prepared disk", "prepared disks")))
+        }
         false => {
             let fix = format!("with the node stopped: {}", fixes.join("; "));
             Finding::problem(CHECK, left.join("; "), WHY, fix)
@@ -147,7 +150,7 @@ mod tests {
         assert_eq!(finding.found, "none on nvme1n1 (the driver's poll_queues is 2)");
         assert!(finding.fix.unwrap().contains("options nvme poll_queues=4"));
         tree.put("sys/block/nvme1n1/holders/dm-0", "");
-        assert_eq!(poll_queues(&tree.host()).found, "on all 1 drive(s)");
+        assert_eq!(poll_queues(&tree.host()).found, "on 1 drive");
     }
 
     #[test]
@@ -191,9 +194,9 @@ mod tests {
         let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
         file.set_len(64 << 20).unwrap();
         let host = Host { disks: vec![path.clone(), "/srv/none".into()], ..tree.host() };
-        assert_eq!(leftovers(&host).found, "none on 0 prepared disk(s)");
+        assert_eq!(leftovers(&host).found, "none on 0 prepared disks");
         prepare(&path, wire::ClusterId(7), None, 1, Existing::Keep).unwrap();
-        assert_eq!(leftovers(&host).found, "none on 1 prepared disk(s)");
+        assert_eq!(leftovers(&host).found, "none on 1 prepared disk");
         file.write_all_at(b"_BHRfS_M", 65600).unwrap();
         let finding = leftovers(&host);
         assert_eq!(finding.verdict, Verdict::Problem);

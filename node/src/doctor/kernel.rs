@@ -3,6 +3,7 @@
 use super::{Finding, Host};
 use crate::run::locked_besides_buffers;
 use admin::units::ByteSize;
+use meta::txn::counted;
 use support_os::kernel::{parse_release, upstream_version};
 
 /// The oldest kernel whose io_uring has what the loop uses.
@@ -82,11 +83,11 @@ pub(super) fn memlock(host: &Host, rdma: bool, polls: bool) -> Finding {
     let times = rings + u64::from(rdma);
     let buffers = u64::from(host.cores).saturating_mul(host.buffer_bytes).saturating_mul(times);
     let wanted = ByteSize(buffers.saturating_add(locked_besides_buffers(host.cores, rings)));
-    let cores = host.cores;
+    let demand = counted(host.cores, "core wants", "cores want");
     let Some(limit) = host.memlock.map(ByteSize) else {
-        return Finding::ok(CHECK, format!("unlimited; {cores} core(s) want {wanted}"));
+        return Finding::ok(CHECK, format!("unlimited; {demand} {wanted}"));
     };
-    let found = format!("the limit here is {limit}; {cores} core(s) want {wanted}");
+    let found = format!("the limit here is {limit}; {demand} {wanted}");
     let fix = "LimitMEMLOCK=infinity in the node's unit (the unit in deploy/ has it), or `ulimit -l unlimited` in \
                the shell that starts it";
     match (limit >= wanted, rdma) {

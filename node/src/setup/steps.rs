@@ -20,7 +20,7 @@ use admin::units::ByteSize;
 use admin::words::shell_word;
 use drystone::KeySource;
 use meta::txn::join::Token;
-use meta::txn::layout;
+use meta::txn::{counted, layout};
 use placement::{Node, key};
 use reactor::backend::DiskFile;
 use rustix::fs::{Access, access, statvfs};
@@ -107,7 +107,9 @@ impl Disk {
         let note = disks::hard_disk_note(disks::class::suggest(path), args.slices, args.fast.is_some());
         let note = note.map(|note| format!("; {note}")).unwrap_or_default();
         match contents {
-            None => Ok(disk(Some(slices), format!("blank, gets {slices} slice(s){note}"))),
+            None => {
+                Ok(disk(Some(slices), format!("blank, gets {}{note}", counted(slices, "slice", "slices"))))
+            }
             Some(contents) if args.force => {
                 Ok(disk(Some(slices), format!("WARNING: {contents}. That is DESTROYED{note}")))
             }

@@ -53,7 +53,7 @@ pub(super) fn temporary_name(purpose: &str) -> Result<String, Error> {
 }
 
 /// The number under which an image was last held. Attaching it for writing raises that.
-pub(super) fn hold_number(cluster: &mut Cluster, image: ImageId) -> Result<HoldNumber, Error> {
+pub fn hold_number(cluster: &mut Cluster, image: ImageId) -> Result<HoldNumber, Error> {
     Ok(cluster.value::<Hold>(&key::hold(image))?.map_or(HoldNumber(0), |hold| hold.number))
 }
 

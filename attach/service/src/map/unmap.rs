@@ -26,18 +26,11 @@ struct UnmapTarget {
 
 /// Unmaps the image with this name or path, with `force` also while it is used. Says what was done.
 pub fn run(wanted: &str, force: bool) -> Result<String, Error> {
-    only_root("unmap images")?;
     let store = Store::of_host();
-    let UnmapTarget { image, mapped } = find(&store, wanted)?;
+    let UnmapTarget { image, mapped } = find_unused(&store, wanted, force)?;
     let mut done = format!("{image}: it was not mapped");
     if let Some((backend, record)) = mapped {
         let device = device::find(&backend);
-        if let Some(device) = device.filter(|_| !force) {
-            let users = users(device);
-            if !users.is_empty() {
-                return Err(MapError::InUse { image, device, users }.into());
-            }
-        }
         let _lock = store.lock()?;
         let (first, generation) = (store.first_hold(&backend), store.generation(&backend));
         // First of all, or the watching program would connect it again.
@@ -63,6 +56,27 @@ pub fn run(wanted: &str, force: bool) -> Result<String, Error> {
         done.push_str("; it will not be mapped after a restart");
     }
     Ok(done)
+}
+
+/// For a dry run: refuses what [`run`] would refuse.
+pub fn check(wanted: &str, force: bool) -> Result<(), Error> {
+    find_unused(&Store::of_host(), wanted, force).map(drop)
+}
+
+fn find_unused(store: &Store, wanted: &str, force: bool) -> Result<UnmapTarget, Error> {
+    only_root("unmap images")?;
+    let target = find(store, wanted)?;
+
+    if !force
+        && let Some((backend, _)) = &target.mapped
+        && let Some(device) = device::find(backend)
+    {
+        let users = users(device);
+        if !users.is_empty() {
+            return Err(MapError::InUse { image: target.image, device, users }.into());
+        }
+    }
+    Ok(target)
 }
 
 fn find(store: &Store, wanted: &str) -> Result<UnmapTarget, Error> {

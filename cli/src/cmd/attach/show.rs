@@ -2,6 +2,7 @@
 
 use crate::cmd::Global;
 use admin::Error;
+use admin::words::START_ATTACH;
 use attach_service::service::{MACHINES, SOCKET};
 use attach_service::snippets::{self, Credentials, Server, names, version};
 use clap::{Args, ValueEnum};
@@ -127,7 +128,24 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
         Program::Nbd => snippets::uri(export, server, tls.as_ref()),
         Program::VhostUser => snippets::vhost_user(image, &args.vhost_user, args.qemu_version)?,
     };
+    global.remark(missing_service(args));
     global.either(&text, &text)
+}
+
+/// Says how to start the service, if the printed text needs one on this host that does not run.
+fn missing_service(args: &ShowArgs) -> Option<String> {
+    if args.program.uses_vhost_user() {
+        let dir = args.vhost_user.display();
+        let note = format!(
+            "note: no service has its sockets in {dir}. Set DRYSTONE_ATTACH_VHOST_USER={dir} in /etc/drystone/attach.env, \
+             and run `systemctl restart drystone-attach`"
+        );
+        return matches!(args.vhost_user.try_exists(), Ok(false)).then_some(note);
+    }
+
+    let is_missing = args.tcp.is_none() && attach_service::usage::is_stopped(&args.socket);
+    is_missing
+        .then(|| format!("note: no service listens at {}; `{START_ATTACH}` starts it", args.socket.display()))
 }
 
 #[cfg(test)]

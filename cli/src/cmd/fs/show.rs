@@ -6,7 +6,7 @@ use admin::cluster::Cluster;
 use admin::error::DisplayUser;
 use admin::files::{FsDetails, Services, describe_fs_quota, export_flags};
 use admin::units::ByteSize;
-use meta::txn::some_of;
+use meta::txn::{counted, some_of};
 use placement::files::{Export, Kind};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -34,7 +34,7 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result
     let used = about
         .used_bytes
         .zip(about.files)
-        .map(|(bytes, files)| format!("{} in {files} file(s)", ByteSize(bytes)));
+        .map(|(bytes, files)| format!("{} in {}", ByteSize(bytes), counted(files, "file", "files")));
     let mut lines = volume::info_lines((Kind::FileSystem, name), (status, of_image), &why, &[quota], used);
     lines.extend(
         about
@@ -73,7 +73,7 @@ pub(super) fn exports(global: &Global, cluster: &mut Cluster, name: Option<&str>
     global.either(&lines, &(table.text() + &how))
 }
 
-pub(super) fn address(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
+pub fn address(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let shown = Services::read(cluster)?;
     let table = Table::of(&shown.services)
         .with("SERVICE", |line| &line.host)

@@ -10,7 +10,7 @@ use admin::units::{ByteSize, Seconds, disk_size};
 use admin::usage::{self, ImageSpace, SpaceUsage};
 use admin::{Error, users};
 use meta::date::date;
-use meta::txn::some_of;
+use meta::txn::{counted, some_of};
 use std::collections::BTreeMap;
 use wire::ImageId;
 
@@ -96,7 +96,8 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     }
 
     for (kind, count) in volumes {
-        output::aside(&format!("{count} {}(s) besides: see `drystone {} ls`", kind.noun(), kind.command()));
+        let others = counted(count, kind.noun(), &format!("{}s", kind.noun()));
+        output::aside(&format!("{others} besides: see `drystone {} ls`", kind.command()));
     }
     if trashed > 0 {
         output::aside(&format!("{trashed} more in the trash: see `drystone trash ls`"));

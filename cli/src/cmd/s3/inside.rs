@@ -5,15 +5,17 @@ use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
+use admin::error::at;
 use admin::operations::fields::SecretText;
 use admin::units::ByteSize;
 use admin_volumes::access_keys;
 use admin_volumes::buckets::{self, BucketInfo, bucket_name};
 use clap::{Args, Subcommand};
 use meta::date::date;
+use meta::txn::counted;
+use std::fs::File;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
-use support_os::paths::read_text;
 
 /// More of a file is not read: no secret is as long.
 const SECRET_FILE_BYTES_MAX: u64 = 4096;
@@ -53,21 +55,20 @@ A user owns the buckets that it creates, and reaches others only by `drystone s3
 
 fn read_secret(global: &Global, file: Option<&Path>) -> Result<String, Error> {
     let file = file.filter(|file| *file != Path::new("-"));
-    if file.is_none() && std::io::stdin().is_terminal() {
+    let failed = at("read the secret from", file.unwrap_or(Path::new("standard input")));
+
+    // The file is read once, so it may be a pipe, as a shell makes for `<(…)`.
+    let source =
+        file.map_or_else(|| global.input(), |file| File::options().read(true).open(file)).map_err(failed)?;
+    if source.is_terminal() {
         return Err(Error::refused(
             "read a secret from a terminal, which shows it",
             "give --secret-file, or pipe it in",
         ));
     }
 
-    let piped = || std::io::read_to_string(global.input()?.take(SECRET_FILE_BYTES_MAX));
-    let text = file.map_or_else(piped, |file| read_text(file, SECRET_FILE_BYTES_MAX));
-    Ok(text
-        .map_err(|source| Error::io("read the secret from a plain file or from standard input", source))?
-        .lines()
-        .next()
-        .unwrap_or_default()
-        .to_owned())
+    let text = std::io::read_to_string(source.take(SECRET_FILE_BYTES_MAX)).map_err(failed)?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
 pub(super) fn key(global: &Global, cluster: &mut Cluster, command: KeyCommand) -> Result<(), Error> {
@@ -127,12 +128,19 @@ fn in_words(info: &BucketInfo) -> String {
             about.versioning,
             if about.object_lock { ", with object lock" } else { "" }
         ),
-        format!("used       {} in {} object(s)", ByteSize(about.used_bytes), about.objects),
+        format!(
+            "used       {} in {}",
+            ByteSize(about.used_bytes),
+            counted(about.objects, "object", "objects")
+        ),
         format!("quota      {}", about.quota()),
     ];
     lines.extend(info.allowed.iter().map(|grant| format!("allowed    {grant}")));
     if others > 0 {
-        lines.push(format!("policy     {others} statement(s) that an S3 client has put"));
+        lines.push(format!(
+            "policy     {} that an S3 client has put",
+            counted(others, "statement", "statements")
+        ));
     }
 
     lines.push(format!("uploads    {} of {}", about.uploads, ByteSize(about.upload_bytes)));

@@ -222,7 +222,7 @@ fn a_dry_run_changes_nothing_and_a_terminal_is_asked() {
         ("image rm i", "40MiB"),
         ("image resize i --size 8M --shrink", "32MiB"),
         ("meta voters replace 1 4", "nodes 2, 3, 4"),
-        ("meta del /pools/ --prefix", "2 key(s)"),
+        ("meta del /pools/ --prefix", "2 keys"),
         (&format!("disk retire {disk} --force"), "fewer complete copies than the minimum"),
         (&format!("disk replace {disk} {} --create 1G --force", new.display()), "roughly"),
         (&format!("disk add {} --create 1G --node 1", new.display()), "roughly"),

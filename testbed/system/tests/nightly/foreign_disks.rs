@@ -94,7 +94,7 @@ fn signatures_that_an_earlier_build_left_are_named_and_can_be_erased() {
     assert!(ok(disk(&["info"], &path)).contains("btrfs"), "a check without --repair writes nothing");
     ok(disk(&["check", "--repair"], &path));
     assert!(!ok(disk(&["info"], &path)).contains("btrfs"));
-    assert!(doctor().contains("none on 1 prepared disk(s)"));
+    assert!(doctor().contains("none on 1 prepared disk"));
 }
 
 #[test]

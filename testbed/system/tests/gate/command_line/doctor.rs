@@ -26,6 +26,6 @@ fn the_exit_code_says_whether_there_is_a_problem() {
 fn each_finding_has_a_line_for_people() {
     let text = String::from_utf8(doctor(&["--cores", "2"]).stdout).unwrap();
     assert!(text.lines().any(|line| line.starts_with("ok ") && line.contains("kernel version")), "{text}");
-    assert!(text.contains("2 core(s) want"), "{text}");
+    assert!(text.contains("2 cores want"), "{text}");
     assert_eq!(doctor(&["--cores", "0"]).status.code(), Some(2));
 }

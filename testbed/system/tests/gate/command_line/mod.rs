@@ -3,6 +3,7 @@
 mod demo;
 mod doctor;
 mod dry_runs;
+mod first_steps;
 mod habits;
 mod messages;
 mod operations;

@@ -82,11 +82,11 @@ fn what_cannot_be_a_pair_is_refused_and_nothing_is_written() {
     host.refuses(&prepare("a --fast ssd --fast-size 1T"), "33 MiB left");
     ["a", "ssd"].iter().for_each(|disk| host.refuses(&format!("disk info {disk}"), "blank"));
 
-    assert_says(&host.ok(&prepare(&format!("a b {FAST}"))), "1 slices, behind 16");
+    assert_says(&host.ok(&prepare(&format!("a b {FAST}"))), "1 slice, behind 16");
     assert_says(&host.ok(&prepare(&format!("a {FAST}"))), "nothing changed");
     assert_eq!(shares(&host, "ssd"), ["a", "b"].map(|disk| identity(&host, disk)));
     host.refuses(&prepare(&format!("c {FAST}")), "1 MiB left");
-    host.refuses(&prepare("ssd"), "in front of 2 disk(s)");
+    host.refuses(&prepare("ssd"), "in front of 2 disks");
     host.ok(&prepare("c --fast other"));
     host.refuses(&prepare("a --fast other"), "it belongs behind SSD");
     host.refuses("disk check a --fast other", "it belongs behind SSD");

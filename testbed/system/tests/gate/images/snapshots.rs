@@ -132,7 +132,7 @@ fn labels_and_snapshots_follow_an_image_through_renaming_and_the_trash() {
     assert!(cluster.names("image ls").is_empty());
     cluster.refuses("trash restore a", "invalid", "trash/2 (a), trash/3 (a)");
     wait_until("the parent to expire", || cluster.names("trash ls") == ["trash/2", "trash/3"]);
-    assert_says(&cluster.run("trash purge"), "1 image(s) removed; 1 not expired");
+    assert_says(&cluster.run("trash purge"), "1 image removed; 1 not expired");
     assert_eq!(cluster.data("trash restore a back")["labels"], json!({"owner": "bo"}));
     cluster.assert_holds("back@two", &pattern(1, MIB));
     cluster.run("trash mv back");

@@ -10,8 +10,8 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gate/released/0
 #[test]
 fn a_killed_node_with_parity_and_volumes_of_format_2_opens_whole() {
     with_node(FOLDER, || {
-        assert_says(&ok("fs check home"), "2 file(s)");
-        assert_says(&ok("s3 check main"), "11 object(s)");
+        assert_says(&ok("fs check home"), "2 files");
+        assert_says(&ok("s3 check main"), "11 objects");
 
         let get = |path: &str| run(&format!("{CURL} --retry 9 --retry-connrefused {ENDPOINT}/{path}"));
         assert_eq!(get("locked/later"), "retained later");

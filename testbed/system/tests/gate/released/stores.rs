@@ -28,12 +28,12 @@ fn a_killed_store_of_format_1_opens_whole() {
             let all = format!("{headers} md5 {md5} {text}");
             stored.lines().flat_map(|line| line.split("><")).for_each(|words| assert_says(&all, words));
         }
-        assert_says(&ok("s3 check main@monday"), "9 object(s)");
+        assert_says(&ok("s3 check main@monday"), "9 objects");
 
         let delete = |path: &str| run(&format!("{CURL} -X DELETE {ENDPOINT}/{path}"));
         assert_says(&delete("locked/kept?versionId=00066396f1b5e590"), "AccessDenied");
         assert_eq!(delete("plain/parts"), "");
         run(&format!("{CURL} -f -T {body} {ENDPOINT}/plain/new"));
-        assert_says(&ok("s3 check main"), "10 object(s)");
+        assert_says(&ok("s3 check main"), "10 objects");
     });
 }

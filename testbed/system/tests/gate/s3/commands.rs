@@ -209,7 +209,7 @@ fn a_key_reaches_what_it_owns_or_is_allowed() {
     );
     cluster.refuses("s3 bucket create vault --owner guest", "exists", "vault");
     cluster.refuses("s3 bucket rm vault --with-objects", "invalid", "object lock");
-    cluster.refuses("s3 bucket rm photos", "invalid", "4 object(s)");
+    cluster.refuses("s3 bucket rm photos", "invalid", "4 objects");
     cluster.run("s3 bucket rm s3://photos --with-objects");
     assert_eq!(cluster.names("s3 bucket ls"), ["vault"]);
     let name = ObjectName::new(rig.client().block_on(async |store| bucket(&store, "parts").await), "a\u{1b}");

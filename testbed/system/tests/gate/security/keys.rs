@@ -334,7 +334,7 @@ fn restored_metadata_keeps_the_cluster_closed_and_removed_keys_out() {
                 host.refuses("meta rebuild --config node.toml --yes", "Copy that file from any other node");
             }
             let said = host.ok(&format!("meta {way} --config node.toml --yes"));
-            assert!(said.contains("1 keys: kept") && said.contains("stays closed"), "{said}");
+            assert!(said.contains("1 key: kept") && said.contains("stays closed"), "{said}");
             host.start();
             client.comes_in("kept");
             client.stays_out("removed");
