@@ -218,7 +218,7 @@ pub fn check_owner(path: &Path, found: &DiskSuper, cluster: ClusterId, node: Nod
 pub(crate) fn other_contents(refusal: Error) -> Result<Option<String>, Error> {
     match refusal {
         Error::Disk { problem: DiskProblem::Blank, .. } => Ok(None),
-        Error::Disk { problem, .. } if !matches!(problem, DiskProblem::Io(_)) => {
+        Error::Disk { problem, .. } if !matches!(problem, DiskProblem::Io(_) | DiskProblem::Directory) => {
             Ok(Some(problem.to_string()))
         }
         error => Err(error),

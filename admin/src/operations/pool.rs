@@ -296,7 +296,7 @@ impl Operation for Create {
         let text = format!(
             "pool {name} created: number {id}, {}, {}",
             pool.kept(),
-            counted(pg_count, "placement group", "placement groups")
+            counted(*pg_count, "placement group", "placement groups")
         );
         let spread = spread_of(cluster, &pool)?;
         let mut notes = vec![tolerance(&pool, &spread)];

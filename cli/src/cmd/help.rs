@@ -67,6 +67,7 @@ pub(super) fn argument_for(kind: Kind, mut arg: Arg) -> Arg {
         Some("IMAGE") => arg.value_name("NAME"),
         Some("IMAGE@SNAPSHOT") => arg.value_name("NAME@SNAPSHOT"),
         Some("[IMAGE@]SNAPSHOT") => arg.value_name("[NAME@]SNAPSHOT"),
+        Some("[IMAGE@]NAME") => arg.value_name("[NAME@]NEW_NAME"),
         _ => arg,
     }
 }

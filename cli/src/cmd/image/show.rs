@@ -78,9 +78,9 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     }
 
     let pools = shown.iter().map(|line| line.details.image.pool).collect();
-    let counted = (!args.no_users).then(|| usage::count(cluster, &pools, LIST_LIMIT));
+    let measured = (!args.no_users).then(|| usage::count(cluster, &pools, LIST_LIMIT));
     let used: BTreeMap<ImageId, ByteSize> =
-        counted.iter().flatten().flatten().map(|used| (used.id, ByteSize(used.used_bytes))).collect();
+        measured.iter().flatten().flatten().map(|used| (used.id, ByteSize(used.used_bytes))).collect();
     let table = Table::of(&shown)
         .with("NAME", |line| &line.details.image.name)
         .with(">NUMBER", |line| line.details.image.id)
@@ -91,7 +91,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
         .with(">USED", |line| or_unknown(used.get(&line.details.image.id)))
         .with("PARENT", |line| or_dash(line.details.parent.as_ref()));
     output::line(&table.text())?;
-    if let Some(Err(_)) = counted {
+    if let Some(Err(_)) = measured {
         output::aside("the space could not be counted at once: see `drystone image du`");
     }
 

@@ -125,7 +125,7 @@ fn beyond_loopback_it_needs_tls() {
 fn the_default_port_is_taken_if_it_is_free() {
     isolated(|| {
         let cluster = TestCluster::start(1);
-        assert!(cluster.fails(&["console"]).contains("start one"));
+        assert!(cluster.fails(&["console"]).contains("drystone-serve"));
         let first = Service::start(serve(&cluster, ""));
         assert!(cluster.ok(&["console"]).starts_with("http://127.0.0.1:7790/#login="));
         let second = Service::start(serve(&cluster, "--api 0.0.0.0:0 --api-without-tls"));

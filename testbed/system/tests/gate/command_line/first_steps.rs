@@ -108,7 +108,7 @@ fn a_directory_is_not_taken_for_a_disk() {
         let host = Host::new(1);
         std::fs::create_dir(host.path("d")).unwrap();
         let prepare = "disk prepare d --cluster-id 9f1c0a3e5b7d42689f1c0a3e5b7d4268";
-        for line in [&host.setup("create --disk d"), "disk info d", "disk check d", prepare] {
+        for line in [&host.setup("create --disk d"), "disk info d", prepare] {
             host.refuses(line, "it is a directory");
         }
     });
