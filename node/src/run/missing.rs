@@ -112,8 +112,13 @@ fn take(path: &Path, node: NodeId, control: SocketAddr, search: Search) -> Resul
 fn may_pass(error: &Error) -> bool {
     matches!(
         error,
-        Error::Disk { problem: DiskProblem::Io(_) | DiskProblem::NotOpen | DiskProblem::NoSsd { .. }, .. }
-            | Error::Admin(admin::Error::Admin { .. })
+        Error::Disk {
+            problem: DiskProblem::Io(_)
+                | DiskProblem::Directory
+                | DiskProblem::NotOpen
+                | DiskProblem::NoSsd { .. },
+            ..
+        } | Error::Admin(admin::Error::Admin { .. })
             | Error::Admin(admin::Error::Client(_) | admin::Error::NoRing(_))
     )
 }
