@@ -278,7 +278,7 @@ pub(super) mod tests {
             found[0] == 0 && found[1] > 7 && found.ends_with(&[9_998, 9_999]),
             "the parent and the newest stay"
         );
-        assert!(warning.unwrap().contains(&format!(" {} snapshots ", 9_999 - found.len())));
+        assert!(warning.unwrap().contains(&format!(" {} snapshots", 9_999 - found.len())));
 
         let (_, found, warning) = restored(&state(10, 2, 0..10_000), unpack(&pack(&rebuilt)).as_ref());
         assert!(found.into_iter().eq(wanted) && warning.is_none());
