@@ -19,26 +19,27 @@ impl Mapping {
     /// would have the kernel clear and keep all of it.
     pub fn private(len: usize) -> io::Result<Self> {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        let mapping = Self::new(len, libc::PROT_READ | libc::PROT_WRITE, flags, -1)?;
+        let mapping = Self::new(len, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0)?;
         // SAFETY: advice on this very mapping. It fails only where there are no huge pages.
         unsafe { libc::madvise(mapping.start.as_ptr().cast(), len, libc::MADV_NOHUGEPAGE) };
         Ok(mapping)
     }
 
-    /// The beginning of a file, to be read.
-    pub fn shared(file: &File, len: usize) -> io::Result<Self> {
-        Self::new(len, libc::PROT_READ, libc::MAP_SHARED | libc::MAP_POPULATE, file.as_raw_fd())
+    /// A part of a file, to be read.
+    pub fn shared(file: &File, offset: usize, len: usize) -> io::Result<Self> {
+        Self::new(len, libc::PROT_READ, libc::MAP_SHARED | libc::MAP_POPULATE, file.as_raw_fd(), offset)
     }
 
     /// The beginning of a file, to be read and written.
     pub fn writable(file: &File, len: usize) -> io::Result<Self> {
         let protection = libc::PROT_READ | libc::PROT_WRITE;
-        Self::new(len, protection, libc::MAP_SHARED | libc::MAP_NORESERVE, file.as_raw_fd())
+        Self::new(len, protection, libc::MAP_SHARED | libc::MAP_NORESERVE, file.as_raw_fd(), 0)
     }
 
-    fn new(len: usize, protection: i32, flags: i32, file: i32) -> io::Result<Self> {
+    fn new(len: usize, protection: i32, flags: i32, file: i32, offset: usize) -> io::Result<Self> {
         // SAFETY: a new mapping wherever the kernel finds room; the result is checked.
-        let start = unsafe { libc::mmap(std::ptr::null_mut(), len, protection, flags, file, 0) };
+        let start =
+            unsafe { libc::mmap(std::ptr::null_mut(), len, protection, flags, file, offset as libc::off_t) };
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }

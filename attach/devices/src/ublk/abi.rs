@@ -101,6 +101,9 @@ pub struct Description {
 }
 const _: () = assert!(size_of::<Description>() == 24);
 
+/// `UBLK_MAX_QUEUE_DEPTH`. In a device's file each queue has room for this many descriptions, rounded up to pages.
+pub const MAX_QUEUE_DEPTH: usize = 4096;
+
 pub const READ: u8 = 0;
 pub const WRITE: u8 = 1;
 pub const FLUSH: u8 = 2;
@@ -124,9 +127,10 @@ pub fn control(device: u32, payload: (u64, u16), data: u64) -> [u8; 80] {
     bytes
 }
 
-/// The structure of a command on a device's file: queue 0.
-pub fn io(tag: u16, result: i32, buffer: u64) -> [u8; IO_BYTES] {
+/// The structure of a command on a device's file.
+pub fn io(queue: u16, tag: u16, result: i32, buffer: u64) -> [u8; IO_BYTES] {
     let mut bytes = [0; IO_BYTES];
+    bytes[..2].copy_from_slice(&queue.to_ne_bytes());
     bytes[2..4].copy_from_slice(&tag.to_ne_bytes());
     bytes[4..8].copy_from_slice(&result.to_ne_bytes());
     bytes[8..].copy_from_slice(&buffer.to_ne_bytes());

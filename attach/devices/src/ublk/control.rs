@@ -1,7 +1,7 @@
 //! The driver's control file: devices are made, started, found and removed here.
 
 use super::abi::{self, Info, Parameters};
-use super::{DEPTH, IO_BYTES, UblkError, failed};
+use super::{DEPTH, IO_BYTES, QUEUES_MAX, UblkError, failed};
 use io_uring::{opcode, squeue, types::Fd};
 use std::fs::File;
 use std::io;
@@ -38,6 +38,8 @@ pub struct DeviceStatus {
     pub mark: u64,
     /// What it is doing.
     pub state: State,
+    /// The number of its queues, which is fixed when it is made.
+    pub queues: u16,
 }
 
 /// The driver.
@@ -76,10 +78,10 @@ impl Control {
         }
     }
 
-    /// Makes a device with a mark and returns its number. It appears with `start`.
-    pub fn add(&mut self, mark: u64) -> Result<u32, UblkError> {
+    /// Makes a device with a mark and returns its number. It appears with `start`. It has no more queues than the host has CPUs.
+    pub fn add(&mut self, mark: u64, queues: usize) -> Result<u32, UblkError> {
         let mut info = Info {
-            queues: 1,
+            queues: queues.clamp(1, QUEUES_MAX.into()) as u16,
             depth: DEPTH,
             io_bytes: IO_BYTES,
             device: abi::ANY_DEVICE,
@@ -117,7 +119,7 @@ impl Control {
         done.map(|_| ()).map_err(failed("describe a device"))
     }
 
-    /// Has a device appear. Returns when a thread of this process serves its queue.
+    /// Has a device appear. Returns when a thread of this process serves its queues.
     pub fn start(&mut self, device: u32) -> Result<(), UblkError> {
         let done = self.call(abi::START, device, (0, 0), u64::from(std::process::id()));
         done.map(|_| ()).map_err(failed("start a device"))
@@ -132,7 +134,7 @@ impl Control {
         }
     }
 
-    /// Gives a device the requests that have waited. Returns when a thread of this process serves its queue.
+    /// Gives a device the requests that have waited. Returns when a thread of this process serves its queues.
     pub fn end_recovery(&mut self, device: u32) -> Result<(), UblkError> {
         let done = self.call(abi::END_RECOVERY, device, (0, 0), u64::from(std::process::id()));
         done.map(|_| ()).map_err(failed("give a device another server"))
@@ -170,7 +172,7 @@ impl Control {
                     abi::QUIESCED => State::Orphaned,
                     _ => State::Dead,
                 };
-                Ok(Some(DeviceStatus { mark: info.mark, state }))
+                Ok(Some(DeviceStatus { mark: info.mark, state, queues: info.queues }))
             }
         }
     }

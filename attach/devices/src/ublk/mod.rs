@@ -1,7 +1,7 @@
 //! An image as a block device that the kernel's ublk driver makes and this process serves.
 //!
 //! `Control` makes devices, starts them, finds those that a process has left behind, and removes them. `serve` runs one: it
-//! takes the requests of a `Queue` and gives them to the client library, in a thread of its own. The process may die: the
+//! takes the requests of its `Queues` and gives them to the client library, in a thread of its own. The process may die: the
 //! kernel keeps the device and its requests until another one serves it. `abi` has the kernel's numbers.
 
 mod abi;
@@ -16,7 +16,9 @@ use std::io;
 use std::path::PathBuf;
 use thiserror::Error;
 
-/// Requests of a device in flight: the kernel keeps further ones.
+/// Queues of a device at most. The kernel spreads the host's CPUs over them.
+pub const QUEUES_MAX: u16 = 4;
+/// Requests of a queue in flight: the kernel keeps further ones.
 pub const DEPTH: u16 = 128;
 /// Longest read or write of the kernel's, in bytes.
 pub const IO_BYTES: u32 = 1 << 20;

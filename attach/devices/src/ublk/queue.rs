@@ -1,7 +1,8 @@
-//! A device's requests. Each has a tag, a place in memory that the driver shares, and a buffer.
+//! A device's requests. Each has a tag, a place in memory that the driver shares, and a buffer. Tags are numbered through all
+//! queues here, while the driver counts them in each.
 
 use super::abi::{self, Description};
-use super::{DEPTH, IO_BYTES, UblkError, failed};
+use super::{Control, DEPTH, IO_BYTES, UblkError, failed};
 use crate::memory::Mapping;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{opcode, squeue};
@@ -39,10 +40,11 @@ pub struct Request {
 }
 
 /// The requests of one device. All calls come from the thread that has made it.
-pub struct Queue {
+pub struct Queues {
     file: File,
     ring: Ring,
-    descriptions: Option<Mapping>,
+    /// One for each queue.
+    descriptions: Vec<Mapping>,
     buffers: Mapping,
     /// Tags for which the driver will give no more requests.
     ended: u16,
@@ -50,26 +52,41 @@ pub struct Queue {
     watching: bool,
 }
 
-impl Queue {
+impl Queues {
     /// Tells the driver that this thread serves the device.
     #[allow(clippy::disallowed_methods, reason = "a device file")]
     pub fn open(device: u32) -> Result<Self, UblkError> {
         let path = format!("/dev/ublkc{device}");
         let no_driver = |source| UblkError::NoDriver { path: path.clone().into(), source };
         let file = File::options().read(true).write(true).open(&path).map_err(no_driver)?;
-        let described = usize::from(DEPTH) * size_of::<Description>();
+        let status = Control::open()?.find(device)?;
+        let count = status.ok_or_else(|| no_driver(io::ErrorKind::NotFound.into()))?.queues;
+        let tags = count * DEPTH;
+
         let no_memory = || failed("share memory");
-        let buffers = Mapping::private(usize::from(DEPTH) * IO_BYTES as usize).map_err(no_memory())?;
-        let ring = Ring::builder().build(u32::from(DEPTH) + 2).map_err(failed("be reached by io_uring"))?;
-        let mut queue = Self { file, ring, descriptions: None, buffers, ended: 0, watching: false };
-        for tag in 0..DEPTH {
-            queue.command(abi::FETCH, tag, 0)?;
+        let buffers = Mapping::private(usize::from(tags) * IO_BYTES as usize).map_err(no_memory())?;
+        let ring = Ring::builder().build(u32::from(tags) + 2).map_err(failed("be reached by io_uring"))?;
+        let mut queues = Self { file, ring, descriptions: Vec::new(), buffers, ended: 0, watching: false };
+
+        // One system call fetches for all queues, so that a crash cannot leave only some of them with a server.
+        for tag in 0..tags {
+            queues.command(abi::FETCH, tag, 0)?;
         }
-        queue.ring.submit().map_err(failed("take a server"))?;
+        queues.ring.submit().map_err(failed("take a server"))?;
+
         // Last: Linux 6.12 ties the device to the process that maps this, and can only undo that for one that has fetched.
-        let descriptions = Mapping::shared(&queue.file, described.next_multiple_of(page_bytes()));
-        queue.descriptions = Some(descriptions.map_err(no_memory())?);
-        Ok(queue)
+        let bytes_of = |depth: usize| (depth * size_of::<Description>()).next_multiple_of(page_bytes());
+        for queue in 0..usize::from(count) {
+            let offset = queue * bytes_of(abi::MAX_QUEUE_DEPTH);
+            let descriptions = Mapping::shared(&queues.file, offset, bytes_of(DEPTH.into()));
+            queues.descriptions.push(descriptions.map_err(no_memory())?);
+        }
+        Ok(queues)
+    }
+
+    /// The number of tags in all queues.
+    pub fn tags(&self) -> usize {
+        self.descriptions.len() * usize::from(DEPTH)
     }
 
     /// The memory of a tag's data.
@@ -80,7 +97,8 @@ impl Queue {
     fn command(&mut self, number: u32, tag: u16, result: i32) -> Result<(), UblkError> {
         let buffer = self.buffer(tag).map_or(0, |buffer| buffer.as_ptr() as u64);
         let command = opcode::UringCmd16::new(Fd(self.file.as_raw_fd()), number);
-        let entry = command.cmd(abi::io(tag, result, buffer)).build().user_data(u64::from(tag));
+        let entry =
+            command.cmd(abi::io(tag / DEPTH, tag % DEPTH, result, buffer)).build().user_data(u64::from(tag));
         self.push(&entry)
     }
 
@@ -110,8 +128,9 @@ impl Queue {
                 self.ended += 1;
                 continue;
             }
-            let place = usize::from(tag) * size_of::<Description>();
-            let Some(place) = self.descriptions.as_ref()?.at(place, size_of::<Description>()) else {
+            let descriptions = self.descriptions.get(usize::from(tag / DEPTH))?;
+            let place = usize::from(tag % DEPTH) * size_of::<Description>();
+            let Some(place) = descriptions.at(place, size_of::<Description>()) else {
                 continue;
             };
             // SAFETY: within the shared memory and aligned; the driver has written it before it said so.
@@ -141,7 +160,7 @@ impl Queue {
 
     /// Whether the device is being removed: no requests come any more.
     pub fn has_ended(&self) -> bool {
-        self.ended >= DEPTH
+        usize::from(self.ended) >= self.tags()
     }
 
     /// Sends the answers, and waits for requests, for another descriptor to become readable, or until the time is over.

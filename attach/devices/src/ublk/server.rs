@@ -1,7 +1,7 @@
 //! Serves a device: its requests become operations of the client library.
 
-use super::queue::{Queue, Request, RequestKind};
-use super::{DEPTH, IO_BYTES, UblkError};
+use super::queue::{Queues, Request, RequestKind};
+use super::{IO_BYTES, UblkError};
 use crate::errno_of;
 use crate::usage::Meter;
 use attach_nbd::problem::DenialLog;
@@ -33,18 +33,19 @@ pub fn serve(
     served: &Served,
     ready: impl FnOnce(),
 ) -> Result<(), UblkError> {
+    let queues = Queues::open(device)?;
     let mut server = Server {
-        queue: Queue::open(device)?,
+        begun: vec![None; queues.tags()],
+        queues,
         client,
         image,
         waiting: VecDeque::new(),
-        begun: [None; DEPTH as usize],
         no_space: SpaceWait::default(),
         denials: DenialLog::default(),
     };
     let mut meter = Meter::register();
     ready();
-    while !server.queue.has_ended() && !served.stop.load(Ordering::Acquire) {
+    while !server.queues.has_ended() && !served.stop.load(Ordering::Acquire) {
         server.turn()?;
         meter.publish(&mut server.client, &server.no_space);
         if let Some(info) = server.client.info(image) {
@@ -53,20 +54,20 @@ pub fn serve(
     }
     // A device that waits for its next server has users still. Unmapping does not wait for a cluster that does not answer.
     let unmapped = served.unmapped.load(Ordering::Relaxed) && !server.client.is_busy();
-    let gone = server.queue.has_ended() || unmapped;
+    let gone = server.queues.has_ended() || unmapped;
     crate::end(&mut server.client, image, gone, drop)?;
     Ok(())
 }
 
 struct Server {
-    /// Before the queue: it may still read and write the buffers there until it is dropped.
+    /// Before the queues: it may still read and write the buffers there until it is dropped.
     client: Client,
-    queue: Queue,
+    queues: Queues,
     image: ImageHandle,
     /// Requests for which the client library had no room: at most one for each tag.
     waiting: VecDeque<Request>,
     /// Requests that the client library has, by tag.
-    begun: [Option<Request>; DEPTH as usize],
+    begun: Vec<Option<Request>>,
     /// Changes that found the pool full. The driver lets requests of root's devices wait for any time.
     no_space: SpaceWait<Request>,
     denials: DenialLog,
@@ -85,7 +86,7 @@ impl Server {
                 continue;
             }
             let bytes = done.buf.map_or(0, |buf| buf.len() as i32);
-            self.queue.answer(done.user as u16, done.result.map_or_else(errno_of, |()| bytes))?;
+            self.queues.answer(done.user as u16, done.result.map_or_else(errno_of, |()| bytes))?;
         }
         while self.no_space.is_active()
             && let Some(request) = self.no_space.due(self.client.now().0)
@@ -97,14 +98,14 @@ impl Server {
             let Some(request) = self.waiting.pop_front() else { break };
             self.begin(request)?;
         }
-        while let Some(request) = self.queue.next() {
+        while let Some(request) = self.queues.next() {
             idle = false;
             self.begin(request)?;
         }
-        if idle && !self.client.spin(|| self.queue.poll())? {
+        if idle && !self.client.spin(|| self.queues.poll())? {
             let limit = self.client.next_due().unwrap_or(SLEEP_MAX).min(SLEEP_MAX);
             let other = self.client.event_fd().map_err(super::failed("be waited for"))?;
-            self.queue.wait(other, limit)?;
+            self.queues.wait(other, limit)?;
         }
         Ok(())
     }
@@ -113,8 +114,8 @@ impl Server {
         let Request { tag, wanted, offset, len } = request;
         let op = match wanted {
             RequestKind::Read | RequestKind::Write => {
-                let Some(buffer) = self.queue.buffer(tag).filter(|_| len <= u64::from(IO_BYTES)) else {
-                    return self.queue.answer(tag, -libc::EINVAL);
+                let Some(buffer) = self.queues.buffer(tag).filter(|_| len <= u64::from(IO_BYTES)) else {
+                    return self.queues.answer(tag, -libc::EINVAL);
                 };
                 // SAFETY: the tag's own buffer: the driver does not touch it until the request is answered, and it lives until
                 // the client has nothing in flight.
@@ -124,8 +125,8 @@ impl Server {
             RequestKind::Discard => Op::Discard { offset, len },
             RequestKind::WriteZeroes => Op::WriteZeroes { offset, len },
             // Whatever was answered is durable.
-            RequestKind::Flush => return self.queue.answer(tag, 0),
-            RequestKind::Unknown(_) => return self.queue.answer(tag, -libc::EOPNOTSUPP),
+            RequestKind::Flush => return self.queues.answer(tag, 0),
+            RequestKind::Unknown(_) => return self.queues.answer(tag, -libc::EOPNOTSUPP),
         };
         match self.client.submit(self.image, op, u64::from(tag)) {
             Ok(_) => {
@@ -140,7 +141,7 @@ impl Server {
             }
             Err((error, _)) => {
                 tracing::warn!(%error, ?request, "a request of the kernel is refused");
-                self.queue.answer(tag, -libc::EIO)
+                self.queues.answer(tag, -libc::EIO)
             }
         }
     }

@@ -37,7 +37,7 @@ fn mark(backend: &Backend) -> u64 {
     backend.as_str().as_bytes().iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
-/// A new device gets no I/O scheduler, and one tag stays free. Linux 6.12 notices a server's death by the commands that wait on
+/// A new device gets no I/O scheduler, and one tag of each queue stays free. Linux 6.12 notices a server's death by the commands that wait on
 /// free tags; with a full queue only when a request times out, after 30 seconds.
 fn tune(device: Device) {
     let tuned = device::tune(device, "scheduler", "none")
@@ -241,7 +241,7 @@ impl Order {
     }
 
     fn make(&self, driver: &mut Control, size_bytes: u64, read_only: bool) -> Result<u32, Error> {
-        let number = driver.add(mark(&self.backend)).map_err(MapError::Ublk)?;
+        let number = driver.add(mark(&self.backend), self.pool.thread_count()).map_err(MapError::Ublk)?;
         let described = self.store.name(Device::ublk(number), &self.backend).and_then(|()| {
             driver.describe(number, size_bytes, read_only).map_err(|error| MapError::Ublk(error).into())
         });

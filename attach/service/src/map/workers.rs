@@ -50,6 +50,10 @@ impl WorkerPool {
         Ok(pool)
     }
 
+    pub fn thread_count(&self) -> usize {
+        self.threads.len()
+    }
+
     /// Whether a thread has ended. The requests that it had would never be answered.
     pub fn has_failed(&self) -> bool {
         self.threads.iter().any(JoinHandle::is_finished)

@@ -49,6 +49,16 @@ fn selinux_mounts_are_promised_only_where_mount_can_make_them() {
 }
 
 #[test]
+fn one_value_has_the_workers_map_by_ublk() {
+    let setting = json!({"name": "DRYSTONE_MAP_DRIVER", "value": "ublk"});
+    for (flags, on) in [("", false), ("--set node.ublk=true", true)] {
+        let pod = pod(flags, "drystone-node");
+        let variables = named(&pod["containers"], &json!("driver"))["env"].as_array().unwrap();
+        assert_eq!(variables.contains(&setting), on);
+    }
+}
+
+#[test]
 fn an_upgrade_can_leave_the_attach_pods_alone() {
     let upgrade = "--set image=v2,node.attachImage=v1";
     assert_eq!(pod(upgrade, "drystone-attach"), pod("", "drystone-attach"));

@@ -55,6 +55,39 @@ fn costs(host: &Host, target: &Target) -> Result<Vec<(f64, f64)>, GuestError> {
     OPERATIONS.into_iter().map(cost).collect()
 }
 
+/// The CPU time for an operation of the service's busiest thread and of all, each divided by that of fio with our engine.
+fn service_cost(
+    host: &Host,
+    pid: u32,
+    device: &Target,
+    rw: &'static str,
+    library_us: f64,
+) -> Result<String, GuestError> {
+    let usage =
+        || support_os::procfs::thread_usage(pid).map_err(GuestError::io("read the service's CPU time"));
+    let before = usage()?;
+    let result = many(host, device, rw)?;
+
+    let mut busiest = Duration::ZERO;
+    let mut all = Duration::ZERO;
+    for (thread, now) in usage()? {
+        let cpu = now.since(before.get(&thread)).cpu;
+        busiest = busiest.max(cpu);
+        all += cpu;
+    }
+
+    let ratio = |cpu| per_operation_us(cpu, &result) / library_us;
+    Ok(format!("busiest thread {:.2} L, all {:.2} L", ratio(busiest), ratio(all)))
+}
+
+fn many(host: &Host, target: &Target, rw: &'static str) -> Result<FioResult, GuestError> {
+    end(start(host, target, rw, "4k", &format!("--norandommap --io_size={}k", 4 * MANY))?)
+}
+
+fn per_operation_us(cpu: Duration, result: &FioResult) -> f64 {
+    cpu.as_secs_f64() * 1e6 / result.ios as f64
+}
+
 pub fn figures_of_block_devices(context: &Context) -> Result<(), GuestError> {
     let host = Host::new(context)?;
     let tell = |name: String, value: f64, target: &str, reached: bool| {
@@ -73,12 +106,25 @@ pub fn figures_of_block_devices(context: &Context) -> Result<(), GuestError> {
         }
         Ok(costs)
     };
-    let engine = costs("engine", &engine)?;
+    let library = &engine;
+    let engine = costs("engine", library)?;
+    let mut library_us = Vec::new();
+    for rw in OPERATIONS {
+        let result = many(&host, library, rw)?;
+        library_us.push(per_operation_us(result.job_cpu, &result));
+    }
+
     let by = |driver| -> Result<_, GuestError> {
         let [mut server, _other] = host.services(driver)?;
         let device = host.map(driver)?;
         let target = Target::File(device.path.clone().into());
-        let (costs, mut pause_s) = (costs(driver, &target)?, 0.0f64);
+        let costs = costs(driver, &target)?;
+        for (rw, library_us) in OPERATIONS.into_iter().zip(&library_us) {
+            let cost = service_cost(&host, server.process.0.id(), &target, rw, *library_us)?;
+            say(&context.share, &format!("  {rw} by {driver}, the service: {cost}"))?;
+        }
+
+        let mut pause_s = 0.0f64;
         for _ in 0..KILLS {
             let load = start(&host, &target, "randwrite", "4k", "--time_based --runtime=3")?;
             device.goes_on()?;

@@ -52,6 +52,9 @@ fn outlives(context: &Context, driver: &str, without_service: &[&str]) -> Result
     has(&refused(nodes.command(&["map", "nobody"]))?, &["nobody"])?;
     demand(device.path == format!("/dev/drystone/{POOL}/{IMAGE}"), || device.path.clone())?;
     has(&nodes.command(&["map", "ls"])?, &[&device.path, &device.name, "160MiB"])?;
+    if driver == UBLK {
+        has(&text(format!("/sys/block/{}/mq/1/cpu_list", device.name))?, &["1"])?;
+    }
 
     let mount = Mount::fresh(Path::new(&device.path), Path::new("/run/mapped"))?;
     has(&refused(nodes.command(&["unmap", IMAGE]))?, &["mounted at /run/mapped", "umount /run/mapped"])?;

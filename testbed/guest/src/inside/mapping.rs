@@ -152,11 +152,13 @@ fn io_errors() -> Result<Vec<String>, GuestError> {
 /// fio writes a file in pieces from 512 bytes to 64 KiB, and verifies it. Each run has bytes of its own: a lost write shows.
 pub fn fio_verifies(at: &Path, run: u64) -> Result<(), GuestError> {
     let how =
-        ["--name=verify", "--ioengine=io_uring", "--direct=1", "--rw=randwrite", "--iodepth=16", "--size=4M"];
+        ["--name=verify", "--ioengine=io_uring", "--direct=1", "--rw=randwrite", "--iodepth=48", "--size=2M"];
     let (at, pattern) = (format!("--directory={}", utf8(at)?), format!("--verify_pattern=0x{run:016x}%o"));
     let more =
         ["--bssplit=512/10:4k/80:64k/10", "--verify=pattern", "--verify_fatal=1", "--verify_state_save=0"];
-    tool("fio", &[&how[..], &more, &[&at, &pattern]].concat()).map(|_| ())
+    // A job on each CPU, so that all queues of the device are used.
+    let jobs = ["--numjobs=2", "--cpus_allowed=0,1", "--cpus_allowed_policy=split"];
+    tool("fio", &[&how[..], &more, &jobs, &[&at, &pattern]].concat()).map(|_| ())
 }
 
 /// Runs `load` again and again, with its number, while `work` is done. Returns how often.
