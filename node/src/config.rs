@@ -188,7 +188,7 @@ section! {
         http: SocketAddr,
         /// A file with a token, such as `openssl rand -hex 32` prints. `/metrics` and `/links` then need the header
         /// `Authorization: Bearer TOKEN`, and without it `/healthz` says only whether the node takes part
-        /// ([monitoring](../operate/monitoring.md#a-token-for-the-pages)). Give all nodes the same. It is read when the node starts.
+        /// ([monitoring](../operate/monitoring.md#a-token-for-the-endpoints)). Give all nodes the same. It is read when the node starts.
         #[example = "\"/etc/drystone/metrics.token\""]
         #[default = "none: the pages are open"]
         metrics_token_file: PathBuf,
@@ -222,8 +222,8 @@ section! {
         #[example = "\"64MiB\""]
         #[default = "64MiB"]
         buffer_bytes: ByteSize,
-        /// Memory for the index and the block maps of all disks, taken as data is stored: 1.4 GB for a TB that lies in order, up
-        /// to 2.4 GB when scattered. With less, some reads read the drive twice, and `drystone status` says how many
+        /// Memory for the index and the block maps of all disks, taken as data is stored.
+        /// With too little, some reads read the drive twice, and `drystone status` says how many
         /// ([memory](../operate/memory.md)). Buffers come on top. At least 16MiB; the node takes no more than its host and cgroup have room for.
         #[example = "\"32GiB\""]
         #[default = "half of what the host or the cgroup has beside the buffers"]

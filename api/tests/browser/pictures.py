@@ -38,11 +38,11 @@ s3 bucket create nightly --owner backup --lock
 s3 bucket create photos --owner backup
 """
 LOADS = {
-    "postgres-1": (150, "--bs=8k"),
-    "web-1": (50, "--bs=16k"),
-    "mail": (30, "--bs=4k"),
-    "web-2": (20, "--bs=16k"),
-    "ci-runner": (90, "--bs=32k --thinktime=25s --thinktime_iotime=15s --rate_ignore_thinktime=1"),
+    "postgres-1": (4000, "--bs=8k --iodepth=4"),
+    "web-1": (600, "--bs=16k"),
+    "mail": (900, "--bs=4k"),
+    "web-2": (300, "--bs=16k"),
+    "ci-runner": (800, "--bs=32k --thinktime=25s --thinktime_iotime=15s --rate_ignore_thinktime=1"),
 }
 
 

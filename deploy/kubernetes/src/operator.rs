@@ -302,7 +302,8 @@ impl Round<'_> {
                 .map(|image| &*image.name)
                 .collect();
             let named = names[..names.len().min(NAMED_MAX)].join(", ");
-            parts.push(format!("{pool}, under {} volume(s) [{named}]", names.len()));
+            let noun = if names.len() == 1 { "volume" } else { "volumes" };
+            parts.push(format!("{pool}, under {} {noun} [{named}]", names.len()));
         }
         Ok(if parts.is_empty() { "a pod is not ready".into() } else { parts.join("; ") })
     }
