@@ -8,6 +8,8 @@ EVERYTHING := $(WORKSPACE) --all-targets
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 $(if $(word 2,$(TARGET)),$(error make cannot use a CARGO_TARGET_DIR with a space in it))
 BUILT := $(TARGET)/debug
+BUILD_RELEASE = $(CARGO) build --release -p cli -p drystone_fio
+.DEFAULT_GOAL := demo
 SHIPPED := --release --config .cargo/shipped.toml
 
 # Tests that fail on a machine without root, loop devices, FUSE or time namespaces. There they are skipped by name, and
@@ -15,7 +17,7 @@ SHIPPED := --release --config .cargo/shipped.toml
 NEED_MOUNTS := disks_on_loop_devices a_disk_that_vanishes_goes_out_and_its_node a_disk_whose_file_system_is_full_goes_out \
 	a_disk_that_hangs_goes_out_and_its_node a_block_device_is_written_only_if a_node_goes_on_when_the_file_system_of \
 	disks_that_are_frozen_one_after all_disks_may_be_frozen_at_once the_only_copy_is_waited_for_and_named files::mount \
-	cluster::opening
+	cluster::opening start::mounts
 SKIP = $(addprefix --skip ,$(shell \
 	[ $$(id -u) = 0 ] && [ -e /dev/loop-control ] || echo $(NEED_MOUNTS); [ -c /dev/fuse ] || echo files::mount; \
 	unshare $$([ $$(id -u) = 0 ] || echo --map-root-user) --time --fork true 2>/dev/null || echo time_passes_while_the_machine_sleeps))
@@ -24,10 +26,17 @@ SKIP = $(addprefix --skip ,$(shell \
 # `cargo clippy` sets the same variables.
 LINTED := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
 
+## make run [DIR=~/drystone-data] [PROGRAMS=DIR] [FLAGS="--size 20GiB"]: build, and run a cluster of one host whose data stays in DIR.
+.PHONY: run
+DIR = $(HOME)/drystone-data
+run: $(if $(PROGRAMS),,tools-build)
+	$(if $(PROGRAMS),,$(BUILD_RELEASE))
+	@exec "$(or $(PROGRAMS),$(TARGET)/release)/drystone" start "$(DIR)" $(FLAGS)
+
 ## make demo [KEEP=1] [PROGRAMS=DIR] [FLAGS="--seconds 1"]: build, start three nodes here, run fio through a node's death, print a table.
 .PHONY: demo release
 release: tools-demo
-	$(CARGO) build --release -p cli -p drystone_fio
+	$(BUILD_RELEASE)
 demo: tools-demo $(if $(PROGRAMS),,release)
 	$(or $(PROGRAMS),$(TARGET)/release)/drystone demo $(if $(KEEP),--keep) $(FLAGS)
 
@@ -266,7 +275,7 @@ surface: everything
 	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --test gate -- --test-threads=1 released::surface
 	DRYSTONE_BLESS=1 DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --lib -- openapi::
 
-TOOLS := $(addprefix tools-,demo test chaos nightly s3-clients s3-peers rdma page nightly-page lint-page lint package hosts)
+TOOLS := $(addprefix tools-,build demo test chaos nightly s3-clients s3-peers rdma page nightly-page lint-page lint package hosts)
 .PHONY: $(TOOLS)
 $(TOOLS): tools-%:
 	@deploy/install-tools $*

@@ -1,7 +1,10 @@
-//! The manual is complete: the README lists every page, links lead somewhere, and reference pages have all there is.
+//! The manual is complete: its contents list every page, links lead somewhere, and reference pages have all there is.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+
+const CONTENTS: &str = "docs/README.md";
+const FOLDERS: [&str; 5] = ["docs/start", "docs/use", "docs/operate", "docs/reference", "docs/internals"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -17,9 +20,9 @@ fn names_in(folder: &str) -> Vec<String> {
     entries.map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display())).collect()
 }
 
-/// All pages but the README, named from the top of the repository.
+/// All pages but the README and the contents, named from the top of the repository.
 fn pages() -> Vec<String> {
-    let mut pages = names_in("docs");
+    let mut pages = Vec::from_iter(FOLDERS.into_iter().flat_map(names_in));
     pages.extend(names_in("deploy").iter().map(|folder| format!("{folder}/README.md")));
     pages.extend(
         ["deploy/README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"]
@@ -51,8 +54,16 @@ fn words<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
 }
 
 #[test]
-fn the_readme_lists_every_page() {
-    let listed = links(read("README.md").split_once("\n## The manual\n").unwrap().1);
+fn every_page_is_in_the_folder_of_its_readers() {
+    let mut strays = names_in("docs");
+    strays.retain(|name| !FOLDERS.contains(&name.as_str()) && name != CONTENTS && !name.ends_with(".png"));
+    assert!(strays.is_empty(), "{strays:?}");
+}
+
+#[test]
+fn the_contents_list_every_page() {
+    let from_the_top = |link: String| format!("docs/{link}").replace("docs/../", "");
+    let listed = Vec::from_iter(links(&read(CONTENTS)).into_iter().map(from_the_top));
     let (found, missing): (Vec<_>, Vec<_>) = pages().into_iter().partition(|page| listed.contains(page));
     assert!(found.len() > 30 && missing.is_empty(), "{missing:?}");
 }
@@ -60,7 +71,7 @@ fn the_readme_lists_every_page() {
 #[test]
 fn links_lead_to_files_and_headings() {
     let (mut count, mut broken) = (0, Vec::new());
-    for page in pages().into_iter().chain(["README.md".to_owned()]) {
+    for page in pages().into_iter().chain(["README.md", CONTENTS].map(String::from)) {
         let from = root().join(&page);
         for link in links(&read(&from)).iter().filter(|link| !link.contains("://")) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
@@ -76,7 +87,8 @@ fn links_lead_to_files_and_headings() {
 
 #[test]
 fn every_metric_and_alert_is_listed() {
-    let (page, rules) = (read("docs/operate/monitoring.md"), read("deploy/prometheus/alerts.yml"));
+    let page = read("docs/operate/monitoring.md") + &read("docs/reference/metrics.md");
+    let rules = read("deploy/prometheus/alerts.yml");
     let surface = read("cli/tests/released/surface.txt");
     let metrics: Vec<_> = surface.lines().filter(|line| line.starts_with("metric ")).collect();
     // Some metrics exist only during a failure: the rules name them.
@@ -104,15 +116,33 @@ fn the_examples_in_the_manual_are_those_that_are_compiled() {
 
 #[test]
 fn the_figures_in_the_readme_are_those_of_the_performance_page() {
-    let (readme, page) = (read("README.md"), read("docs/reference/performance.md"));
-    let cell = |row: &str, nth: usize| {
-        let line = page.lines().find(|line| line.starts_with(&format!("| {row} |"))).unwrap();
-        line.split('|').nth(nth).unwrap().trim().to_owned()
-    };
-    for op in ["write", "read"] {
-        let (cpu, p50) =
-            (cell(&format!("{op} 4 KiB, depth 128"), 2), cell(&format!("{op} 4 KiB, depth 1"), 3));
-        let row = format!("| {op} | {cpu} µs | {p50} µs |");
-        assert!(readme.contains(&row), "README.md lacks {row}");
+    let readme = read("README.md").replace("**", "");
+    let page = read("docs/reference/performance.md");
+    let headlines = table_rows(&readme, "| against Ceph");
+    let ceph = table_rows(&page, "| work | CPU time | p99 |");
+    let s3 = table_rows(&page, "| work | Drystone | MinIO |");
+    assert_eq!(headlines.len(), 4);
+
+    for (headline, measured) in headlines.iter().zip(s3) {
+        assert!(ceph.iter().any(|row| *row == headline[..3]), "{headline:?}");
+
+        let (our_rate, our_cpu) = rate_and_cpu_time(measured[1]);
+        let (their_rate, their_cpu) = rate_and_cpu_time(measured[2]);
+        let ratios = [our_cpu / their_cpu, their_rate / our_rate].map(|ratio| format!("{ratio:.2}"));
+        assert_eq!(headline[4..], ratios, "{measured:?}");
     }
+}
+
+/// The cells of the first table whose heading begins so.
+fn table_rows<'a>(text: &'a str, heading: &str) -> Vec<Vec<&'a str>> {
+    let body = text.lines().skip_while(|line| !line.starts_with(heading)).skip(2);
+    let rows = body.take_while(|line| line.starts_with('|'));
+    rows.map(|row| row.trim_matches('|').split('|').map(str::trim).collect()).collect()
+}
+
+/// Reads a cell like `4,400; 160 µs`.
+fn rate_and_cpu_time(cell: &str) -> (f64, f64) {
+    let number = |text: &str| text.split_whitespace().next().unwrap().replace(',', "").parse().unwrap();
+    let (rate, cpu_time) = cell.split_once(';').unwrap();
+    (number(rate), number(cpu_time))
 }

@@ -115,7 +115,7 @@ const LAYERS: &[&[&str]] = &[
     &["files", "s3"],
     &["admin"],
     &["attach", "node", "api", "demo"],
-    &["serve"],
+    &["serve", "standalone"],
     &["cli"],
     &["sim"],
     &["testbed"],

@@ -398,7 +398,7 @@ impl Fleet {
 }
 
 /// Kills a process. One that waits for a drive that hangs does not end, and is left behind.
-fn end(child: &mut Child) -> std::io::Result<()> {
+pub(crate) fn end(child: &mut Child) -> std::io::Result<()> {
     if child.try_wait()?.is_some() {
         return Ok(());
     }

@@ -38,7 +38,15 @@ impl MountCommands {
             None => reachable_host(service?, nfs_address.map(|address| address.ip())),
         };
         let port = nfs_address.map_or(NFS_PORT, |address| address.port());
+        Some(Self { moves: map.address.is_some(), ..Self::at(host, port, name) })
+    }
 
+    /// The commands for the service that listens at `address`.
+    pub fn of_service(address: std::net::SocketAddr, name: &str) -> Self {
+        Self::at(bracketed(address.ip()), address.port(), name)
+    }
+
+    fn at(host: String, port: u16, name: &str) -> Self {
         let mut v4_options = "vers=4.1,timeo=20,retrans=5".to_owned();
         let mut v3_options = "vers=3,nolock,timeo=20".to_owned();
         if port != NFS_PORT {
@@ -48,13 +56,13 @@ impl MountCommands {
         }
 
         let source = quoted(&format!("{host}:/{name}"));
-        Some(Self {
+        Self {
             host,
             port,
-            moves: map.address.is_some(),
+            moves: false,
             nfs4: format!("mount -t nfs -o {v4_options} {source} /mnt"),
             nfs3: format!("mount -t nfs -o {v3_options} {source} /mnt"),
-        })
+        }
     }
 }
 

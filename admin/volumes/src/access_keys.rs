@@ -168,29 +168,27 @@ impl NewKey {
              aws --endpoint-url \"$AWS_ENDPOINT_URL\" s3 ls\n  rclone lsd drystone:\n  \
              restic --repo \"s3:$AWS_ENDPOINT_URL/BUCKET\" init"
         );
-        Outcome { text: self.exports(secret), reply: self, notes: vec![usage] }
+        let text = shell_exports(&self.access_key, secret, self.endpoint.as_deref());
+        Outcome { text, reply: self, notes: vec![usage] }
     }
+}
 
-    /// Lines for a shell, after which aws, rclone and restic work.
-    fn exports(&self, secret: &str) -> String {
-        let variables = [
-            ("AWS_ACCESS_KEY_ID", &*self.access_key),
-            ("AWS_SECRET_ACCESS_KEY", secret),
-            ("AWS_DEFAULT_REGION", REGION),
-        ];
-        let mut lines =
-            Vec::from_iter(variables.map(|(name, value)| format!("export {name}={}", quoted(value))));
+/// Lines for a shell, after which aws, rclone and restic work.
+pub fn shell_exports(access_key: &str, secret: &str, endpoint: Option<&str>) -> String {
+    let variables = [
+        ("AWS_ACCESS_KEY_ID", access_key),
+        ("AWS_SECRET_ACCESS_KEY", secret),
+        ("AWS_DEFAULT_REGION", REGION),
+    ];
+    let mut lines = Vec::from_iter(variables.map(|(name, value)| format!("export {name}={}", quoted(value))));
 
-        if let Some(url) = self.endpoint.as_deref().map(quoted) {
-            let remote = "RCLONE_CONFIG_DRYSTONE";
-            lines.push(format!("export AWS_ENDPOINT_URL={url}"));
-            lines.push(format!(
-                "export {remote}_TYPE=s3 {remote}_PROVIDER=Other {remote}_LIST_URL_ENCODE=true"
-            ));
-            lines.push(format!("export {remote}_ENV_AUTH=true {remote}_ENDPOINT={url}"));
-        }
-        lines.join("\n")
+    if let Some(url) = endpoint.map(quoted) {
+        let remote = "RCLONE_CONFIG_DRYSTONE";
+        lines.push(format!("export AWS_ENDPOINT_URL={url}"));
+        lines.push(format!("export {remote}_TYPE=s3 {remote}_PROVIDER=Other {remote}_LIST_URL_ENCODE=true"));
+        lines.push(format!("export {remote}_ENV_AUTH=true {remote}_ENDPOINT={url}"));
     }
+    lines.join("\n")
 }
 
 fn secret_file_flag(fields: &Fields) -> Option<(&str, &str)> {

@@ -156,6 +156,12 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
     }
 }
 
+/// Where commands look for the service. As clap's `env`, the variable would conflict with `--tcp`.
+fn default_socket() -> PathBuf {
+    let named = std::env::var_os("DRYSTONE_NBD_SOCKET").filter(|path| !path.is_empty());
+    named.map_or_else(|| SOCKET.into(), PathBuf::from)
+}
+
 /// Which image, at which service.
 #[derive(Args, Debug)]
 #[command(after_help = "Example, on the virtual machine's host:
@@ -168,8 +174,8 @@ Each NBD connection that was made before the image grew is closed at its next re
 pub struct ReconnectArgs {
     /// The image's name
     pub image: String,
-    /// The service's unix socket
-    #[arg(long, value_name = "PATH", default_value = SOCKET)]
+    /// The service's unix socket; DRYSTONE_NBD_SOCKET sets the default
+    #[arg(long, value_name = "PATH", default_value_os_t = default_socket())]
     pub socket: PathBuf,
     /// Say what would happen, and change nothing
     #[arg(long)]
@@ -187,8 +193,8 @@ pub struct TopArgs {
     /// How often.
     #[command(flatten)]
     pub rounds: Rounds,
-    /// The service's unix socket
-    #[arg(long, value_name = "PATH", default_value = SOCKET)]
+    /// The service's unix socket; DRYSTONE_NBD_SOCKET sets the default
+    #[arg(long, value_name = "PATH", default_value_os_t = default_socket())]
     pub socket: PathBuf,
 }
 

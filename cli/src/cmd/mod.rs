@@ -25,6 +25,7 @@ mod s3;
 mod serve;
 pub mod settings;
 pub mod snap;
+mod start;
 pub mod status;
 mod top;
 pub mod trash;
@@ -55,6 +56,7 @@ const VERSION: &str = if reactor::BUGS_CAN_BE_PLANTED {
 #[derive(Parser, Debug)]
 #[command(name = "drystone", version = VERSION, max_term_width = 100, arg_required_else_help = true)]
 #[command(after_help = "Examples:
+  drystone start ~/drystone-data                     storage on this machine that keeps its data
   drystone demo                                      a cluster on this machine, tested and measured
   drystone cluster create --disk /dev/nvme1n1        begin a cluster with this host
   drystone --cluster 10.0.0.1:7700 status            look at a cluster
@@ -71,6 +73,8 @@ pub struct Cli {
 /// The commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
+    /// Run a cluster of one host in a directory, without root; its data stays
+    Start(start::StartArgs),
     /// Make this host the first of a new cluster, or have it join one; close a cluster
     #[command(subcommand)]
     Cluster(Deferred<cluster::ClusterCommand>),
@@ -227,6 +231,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Cluster(Deferred(command)) => cluster::run(&global, command)?,
         Command::Key(Deferred(command)) => key::run(&global, command)?,
         Command::Node(args) => node::run(&global, *args)?,
+        Command::Start(args) => start::run(&global, args)?,
         Command::Demo(args) => demo::run(&global, args)?,
         Command::Doctor(args) => doctor::run(&global, &args)?,
         Command::Status(args) => status::run(&global, &args)?,

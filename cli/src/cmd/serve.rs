@@ -102,9 +102,10 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
   drystone console
 Run it on a host with `drystone serve`. The page then has the rights of this command's key.
 From another host, forward the port first: ssh -L 7790:127.0.0.1:7790 HOST")]
+#[command(mut_args = values::unset_if_blank)]
 pub struct ConsoleArgs {
     /// Where the service answers its API [default: that of the only service on this host]
-    #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
+    #[arg(long, env = "DRYSTONE_CONSOLE_API", value_name = "IP:PORT", value_parser = values::address)]
     api: Option<SocketAddr>,
 }
 

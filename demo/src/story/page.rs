@@ -1,8 +1,9 @@
 //! The page of a cluster that is kept. It changes nothing without keys, so the cluster gets a secret; clients without a key are
 //! still let in.
 
-use super::served::{Child, said};
+use super::served::said;
 use super::{Demo, REFRESH, STEP_LIMIT};
+use crate::child::Child;
 use admin::Error;
 use admin::error::doing;
 use admin::words::shell_word;

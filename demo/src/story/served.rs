@@ -1,11 +1,11 @@
 //! A scene of the demonstration: an image for programs that know nothing of Drystone, here QEMU's own tools over NBD.
 
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
+use crate::child::{self, Child};
 use admin::Error;
 use admin::error::doing;
 use std::ffi::OsStr;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use support_os::deadline::{Deadline, Stopwatch};
@@ -22,18 +22,9 @@ pub(super) struct Service {
     socket: PathBuf,
 }
 
-/// A process that is killed when this is dropped.
-pub(super) struct Child(pub std::process::Child);
-
-impl Drop for Child {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
 /// What a program said, if it did what it should.
 pub(super) fn said(command: &mut Command) -> Result<String, Error> {
-    let what = command.get_program().to_string_lossy().replace("setpriv", "drystone");
+    let what = command.get_program().to_string_lossy().into_owned();
     let output = command.stdin(Stdio::null()).output().map_err(doing(format!("start {what}")))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
@@ -78,10 +69,8 @@ impl Demo<'_> {
 
     /// This program, aimed at the cluster. Ctrl-C at the terminal is not for it.
     pub(super) fn command(&self) -> Command {
-        // setpriv (util-linux) makes the kernel end it with this process, whatever happens to that.
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "--"]).arg(&self.binary).process_group(0);
-        command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdin(Stdio::null());
+        let mut command = child::command(&self.binary);
+        command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag());
         command
     }
 

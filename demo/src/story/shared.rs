@@ -1,8 +1,9 @@
 //! A scene of the demonstration: files in a file system whose leader dies. The files go through a gateway in this process, as
 //! those of NFS and FUSE do, so it needs neither root nor a kernel module.
 
-use super::served::{Child, said};
+use super::served::said;
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
+use crate::child::Child;
 use admin::Error;
 use admin::files::FsDetails;
 use files_gateway::{ClientConfig, Gateway};

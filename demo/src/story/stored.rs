@@ -1,8 +1,9 @@
 //! A scene of the demonstration: objects in a store whose leader dies. The requests are S3's own, signed here, so it needs no
 //! client to be installed.
 
-use super::served::{Child, said};
+use super::served::said;
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
+use crate::child::Child;
 use admin::Error;
 use admin::files::StoreDetails;
 use ring::{digest, hmac};

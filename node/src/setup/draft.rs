@@ -17,7 +17,7 @@ const DEFAULT_DATA_DIR: &str = "/var/lib/drystone";
 const OWN_KEYS: [&str; 7] = ["id", "host", "control", "data", "http", "data_dir", "disks"];
 
 /// How a host is to be set up. What is not given has its default, or stays as it is.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Options {
     /// Blank disks to use.
     pub disks: Vec<PathBuf>,
@@ -139,7 +139,7 @@ impl Options {
     }
 
     /// Changes what the flags name.
-    pub(super) fn apply(&self, document: &mut Document) -> Result<(), Error> {
+    pub fn apply(&self, document: &mut Document) -> Result<(), Error> {
         let mut now = document.values()?.resolve()?;
         let dir = self.data_dir.as_deref().map(absolute).transpose()?;
         if self.id.is_some_and(|id| id != now.id)

@@ -75,7 +75,8 @@ fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
     let room = access(existing, Access::WRITE_OK).and_then(|()| statvfs(existing));
     let room = room.map_err(|error| at("write to", dir)(error.into()))?;
     let (free, needed) = (ByteSize(room.f_bavail.saturating_mul(room.f_frsize)), ByteSize(bytes));
-    match free < needed {
+    // Some file systems, such as ramfs, report no size at all.
+    match room.f_blocks > 0 && free < needed {
         true => Err(refused(format!(
             "the file system of {} is full: {needed} are needed, {free} are free",
             dir.display()

@@ -81,6 +81,13 @@ impl Mount {
         Self { at: at.into(), _device: None, frozen: false }
     }
 
+    /// A file system in memory that refuses O_DIRECT, and reports no size.
+    pub fn ramfs(at: &Path) -> Self {
+        std::fs::create_dir_all(at).unwrap();
+        tool("mount", &["-t", "ramfs", "-o", "mode=1777", "ramfs", at.to_str().unwrap()]);
+        Self { at: at.into(), _device: None, frozen: false }
+    }
+
     /// A file system on a loop device, which can be frozen.
     pub fn ext4(at: &Path, file: &Path, bytes: u64) -> Self {
         std::fs::create_dir_all(at).unwrap();

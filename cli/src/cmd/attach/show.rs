@@ -3,7 +3,7 @@
 use crate::cmd::Global;
 use admin::Error;
 use admin::words::START_ATTACH;
-use attach_service::service::{MACHINES, SOCKET};
+use attach_service::service::MACHINES;
 use attach_service::snippets::{self, Credentials, Server, names, version};
 use clap::{Args, ValueEnum};
 use cli_output as output;
@@ -22,8 +22,8 @@ pub struct ShowArgs {
     /// qemu-img take, vhost-user flags for QEMU, libvirt-vhost-user XML
     #[arg(long = "for", value_name = "PROGRAM")]
     pub program: Program,
-    /// The service's unix socket
-    #[arg(long, value_name = "PATH", default_value = SOCKET)]
+    /// The service's unix socket; DRYSTONE_NBD_SOCKET sets the default
+    #[arg(long, value_name = "PATH", default_value_os_t = super::default_socket())]
     pub socket: PathBuf,
     /// The service's address, for programs on other hosts
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "socket", value_parser = host_and_port)]

@@ -18,3 +18,4 @@ mod recovery;
 mod released;
 mod s3;
 mod security;
+mod start;

@@ -15,7 +15,7 @@ const READS: &str = "attach show, attach top, completion, disk info, disk ls, di
 
 /// Services and their login, helpers that the program starts itself, and measurements on scratch data.
 const SERVICES: &str =
-    "attach, bench, console, demo, disk note, fs mount, image receive, map watch, node, serve";
+    "attach, bench, console, demo, disk note, fs mount, image receive, map watch, node, serve, start";
 
 fn collect_without_dry_run(parent: &clap::Command, prefix: &str, found: &mut BTreeSet<String>) {
     for command in parent.get_subcommands() {

@@ -1,0 +1,59 @@
+//! What the caller chooses.
+
+use crate::space::DISK_SIZE_MIN;
+use admin::units::ByteSize;
+use node::Error;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, UdpSocket};
+use std::path::PathBuf;
+
+/// An address or port that is not given stays as it was at the last start.
+#[derive(Debug)]
+pub struct Options {
+    /// The `drystone` program, which runs the services.
+    pub program: PathBuf,
+    /// Global flags for the services, such as `--verbose`.
+    pub service_flags: Vec<String>,
+    pub dir: PathBuf,
+    /// The disks of a new cluster, in place of a sparse file.
+    pub disks: Vec<PathBuf>,
+    /// Whether those disks are used even if they hold data.
+    pub force: bool,
+    /// The size of a new cluster's sparse file.
+    pub size: Option<ByteSize>,
+    /// Where the node, NFS and S3 listen.
+    pub address: Option<IpAddr>,
+    pub control_port: Option<u16>,
+    pub nfs_port: Option<u16>,
+    pub s3_port: Option<u16>,
+    pub api_port: Option<u16>,
+}
+
+impl Options {
+    /// Refuses what is wrong whatever the directory holds, before anything is written.
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        node::config::check_tilde("DIR", &self.dir)?;
+
+        if let Some(size) = self.size.filter(|size| *size < DISK_SIZE_MIN) {
+            let why = format!("--size must be at least {DISK_SIZE_MIN}");
+            return Err(Error::refused(format!("create a disk of {size}"), why));
+        }
+
+        let mut seen = BTreeSet::new();
+        for port in [self.control_port, self.nfs_port, self.s3_port, self.api_port].into_iter().flatten() {
+            if !seen.insert(port) {
+                return Err(Error::refused(format!("use port {port} twice"), "give each service its own"));
+            }
+        }
+        self.address.map_or(Ok(()), check_address)
+    }
+}
+
+/// A node publishes its address to clients, so a wildcard will not do.
+pub(crate) fn check_address(address: IpAddr) -> Result<(), Error> {
+    if address.is_unspecified() || address.is_multicast() || UdpSocket::bind((address, 0)).is_err() {
+        let why = "it is not an address of this host. Give --address one that `ip address` lists";
+        return Err(Error::refused(format!("listen on {address}"), why));
+    }
+    Ok(())
+}

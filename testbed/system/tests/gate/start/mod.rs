@@ -1,0 +1,7 @@
+//! `drystone start`, as a user without root. `DRYSTONE_PROGRAM=/usr/bin/drystone` tests an installed program.
+
+mod bad_input;
+mod lifecycle;
+mod mounts;
+mod pages;
+mod rig;
