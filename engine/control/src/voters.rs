@@ -6,7 +6,7 @@
 //! as far as what this node has seen, it becomes the way to the store. A voter that was removed goes the other way,
 //! and so does one whose region cannot be written, until it can: the node's disks serve all the same.
 
-use crate::config::{ControlConfig, ControlError, Voter};
+use crate::config::{ControlConfig, ControlError, DiskLabel, Voter};
 use crate::core::{ControlCore, META_TOKENS};
 use crate::drive::Meta;
 use crate::links::{Link, Uplink};
@@ -42,6 +42,20 @@ pub(crate) struct KnownVoter {
     pub address: Option<String>,
 }
 
+/// A revision that this node's metadata region must have reached, by the word of its disks.
+///
+/// An only voter has stored all that it has applied, and no other would bring it up to date. So its disks' copy of the metadata counts
+/// too. Otherwise an older region would give the numbers of later images out again, with their data.
+fn stored_revision(config: &ControlConfig, label: &DiskLabel) -> Revision {
+    let is_only_voter = matches!(label.voters.as_slice(), [voter] if voter.node == config.node);
+    let copied = config.status.get().catalogue.and_then(|catalogue| catalogue.revision_in(label.group));
+
+    match copied {
+        Some(revision) if is_only_voter => revision.max(label.revision),
+        _ => label.revision,
+    }
+}
+
 fn meta_config(config: &ControlConfig) -> Option<MetaConfig> {
     let region = config.meta?;
     let remembered = config.disk_labels.iter().flat_map(|label| &label.voters);
@@ -51,7 +65,7 @@ fn meta_config(config: &ControlConfig) -> Option<MetaConfig> {
         node: config.node,
         voters: config.voters.iter().map(|voter| voter.node).collect(),
         remembered: remembered.map(|voter| voter.node).collect(),
-        seen: newest.map(|label| (label.group, label.revision)),
+        seen: newest.map(|label| (label.group, stored_revision(config, label))),
         addresses: config.voters.iter().map(address).collect(),
         cluster: config.cluster,
         disk: region.disk,

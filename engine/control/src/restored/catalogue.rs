@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::access::{Clients, Policy};
 use wire::control::{Compare, MetaRequest, Write};
-use wire::{Epoch, NodeId, Revision};
+use wire::{Epoch, GroupId, NodeId, Revision};
 
 /// Keys changed in one transaction, and their bytes: with `/restored` and the comparisons below the store's bounds.
 const TXN_MAX: (usize, usize) = (500, 96 << 10);
@@ -42,6 +42,11 @@ impl Catalogue {
 
     pub(crate) fn newer(known: Option<Arc<Self>>, offered: Arc<Self>) -> Arc<Self> {
         known.filter(|known| !offered.age.is_newer_than(&known.age)).unwrap_or(offered)
+    }
+
+    /// Its revision, if it is a state of this group.
+    pub(crate) fn revision_in(&self, group: GroupId) -> Option<Revision> {
+        (self.backup.group.as_ref()?.identity == group).then_some(self.backup.revision)
     }
 
     /// Whether the cluster let nobody in without a key.

@@ -21,6 +21,31 @@ fn a_rebuild_on_a_host_that_was_down_takes_what_the_others_know() {
 }
 
 #[test]
+fn an_only_voter_with_an_older_region_waits_for_a_rebuild() {
+    let mut cluster = TestCluster::with_image(1, MIB as u64);
+    cluster.fleet.stop_all().unwrap();
+    let dir = cluster.fleet.nodes[0].dir.clone();
+    let older = std::fs::read(dir.join("meta")).unwrap();
+
+    cluster.fleet.start_all().unwrap();
+    cluster.import("later", &pattern(1, MIB));
+    wait_for_catalogues_of(&cluster, 0..1);
+    cluster.fleet.stop_all().unwrap();
+    std::fs::write(dir.join("meta"), older).unwrap();
+
+    cluster.fleet.spawn(0).unwrap();
+    wait_until("the node to ask for a rebuild", || {
+        std::fs::read_to_string(dir.join("log")).unwrap().contains("drystone meta rebuild")
+    });
+    cluster.fleet.stop(0).unwrap();
+
+    revive(&cluster, 0, &["rebuild"]);
+    cluster.fleet.start_all().unwrap();
+    confirm(&cluster);
+    assert!(cluster.export("later") == pattern(1, MIB));
+}
+
+#[test]
 fn what_was_erased_since_the_backup_is_damaged_until_it_is_removed() {
     let mut cluster = TestCluster::with_image(1, MIB as u64);
     cluster.import("a", &pattern(1, MIB));
