@@ -34,6 +34,7 @@ pub mod restored;
 pub mod retirement;
 pub mod salvage;
 pub mod scrape;
+pub mod standalone;
 pub mod state;
 pub mod tasks;
 pub mod tree;

@@ -16,7 +16,11 @@ impl Pool {
 
     /// The same for people: `3 copies`, `4+2 shards`.
     pub fn kept(&self) -> String {
-        self.code.map_or_else(|| format!("{} copies", self.copies), |code| format!("{code} shards"))
+        match self.code {
+            Some(code) => format!("{code} shards"),
+            None if self.copies == 1 => "1 copy".to_owned(),
+            None => format!("{} copies", self.copies),
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use admin::Error;
 use admin::error::at;
+use admin::standalone::LOCK_FILE;
 use admin::words::shell_word;
 use node::config::NodeConfig;
 use rustix::fs::{FlockOperation, flock};
@@ -16,8 +17,6 @@ use std::time::Duration;
 use support_os::deadline::wait_for;
 use support_os::paths::{absolute, write_durably};
 
-/// It is the first file to be created, and marks the directory as a cluster's.
-const LOCK_FILE: &str = "drystone.lock";
 const STATE_FILE: &str = "start.json";
 const SOCKET_FILE: &str = "nbd.sock";
 pub const PRIVATE_FILE: u32 = 0o600;

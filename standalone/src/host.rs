@@ -2,8 +2,9 @@
 
 use crate::directory::{Directory, RELEASE_POLL, RELEASE_TIMEOUT};
 use crate::options::{Options, check_address};
-use crate::{ports, space};
+use crate::{missing, ports, space};
 use admin::context::Context;
+use admin::standalone::LOCK_FILE;
 use admin::units::ByteSize;
 use admin::words::shell_word;
 use node::Error;
@@ -68,6 +69,7 @@ impl Host {
         }
 
         let config = read_config(directory)?;
+        missing::check(directory, &config, context)?;
         warn_of_ignored_flags(directory, &config, options, context);
         wait_for_release(&config)?;
         Ok(Self { socket: directory.prepare_socket(&config)?, config, nfs, api })
@@ -152,11 +154,12 @@ fn change_address(directory: &Directory, control: SocketAddr, context: &dyn Cont
 fn follow_move(directory: &Directory) -> Result<(), Error> {
     let config = read_config(directory)?;
     let data_dir = directory.data_dir();
-    if config.data_dir == data_dir || !data_dir.exists() {
+    let old_root = directory_of(&config.data_dir);
+    let is_copy = old_root != directory.path && old_root.join(LOCK_FILE).exists();
+    if config.data_dir == data_dir || !(is_copy || data_dir.exists()) {
         return Ok(());
     }
 
-    let old_root = directory_of(&config.data_dir);
     edit::change(&directory.config_file(), |document| {
         document.set("node", "data_dir", data_dir.display().to_string());
         for disk in &config.disks {
@@ -201,6 +204,12 @@ fn wait_for_release(config: &NodeConfig) -> Result<(), Error> {
         });
     }
 
-    ports::require_free(config.data, "the key `data` in node.toml")?;
+    if config.data.port() != ANY_PORT {
+        // Each data core has a port of its own.
+        let cores = usize::from(config.cores.unwrap_or(1));
+        for port in (config.data.port()..=u16::MAX).take(cores) {
+            ports::require_free(SocketAddr::new(config.data.ip(), port), "the key `data` in node.toml")?;
+        }
+    }
     Ok(ports::require_free(config.http, "the key `http` in node.toml")?)
 }

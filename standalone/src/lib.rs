@@ -9,6 +9,7 @@
 mod directory;
 pub mod endpoints;
 mod host;
+mod missing;
 pub mod options;
 mod ports;
 mod provision;

@@ -1,9 +1,11 @@
 //! Tells the user what to do about an error.
 
 use super::{Error, InUse, is_service};
+use crate::standalone::start_command;
 use client::{AdminError as RequestError, IoError};
 use meta::txn::AdminError as PlanError;
 use meta::txn::snapshots::LayerError;
+use placement::files::Kind;
 use std::io::ErrorKind;
 use wire::Status;
 
@@ -20,7 +22,21 @@ pub(super) fn of(error: &Error) -> Option<String> {
         Error::InTrash { entry, .. } => Some(format!(
             "`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned"
         )),
-        _ => fixed_hint(error).map(str::to_owned),
+        _ => standalone_hint(error).or_else(|| fixed_hint(error).map(str::to_owned)),
+    }
+}
+
+/// Replaces the hints that name systemd, where `drystone start` runs the node.
+fn standalone_hint(error: &Error) -> Option<String> {
+    match error {
+        Error::Admin { source: RequestError::Unreachable { .. }, .. } => {
+            Some(format!("is a node running there? `{}` starts the one on this host", start_command()?))
+        }
+        Error::Node { .. } => Some(format!(
+            "`drystone doctor` checks this host; the output of `{}` says more",
+            start_command()?
+        )),
+        _ => None,
     }
 }
 
@@ -85,6 +101,17 @@ fn plan_hint(refusal: &PlanError) -> Option<String> {
             "among images, s3/NAME is a store: `drystone s3 create` makes one"
         }
         PlanError::NotFound { kind, .. } => return not_found_hint(kind),
+        // A creation that was interrupted may have left out its later steps.
+        PlanError::Exists { kind, name } if *kind == Kind::Store.noun() => {
+            return Some(format!(
+                "to use that store, `drystone s3 key create USER --store={}` prints a new access key, \
+                 and `drystone s3 bucket create` adds a bucket",
+                meta::txn::quoted(name)
+            ));
+        }
+        PlanError::Exists { kind, .. } if *kind == Kind::FileSystem.noun() => {
+            "to use that file system, `drystone fs export` lets hosts mount it"
+        }
         PlanError::NotEmpty { .. } => {
             "`drystone image ls --all` shows them, with those in the trash, \
              `drystone fs ls` the file systems, and `drystone s3 ls` the stores"
@@ -124,8 +151,7 @@ fn stop_hint(image: &str) -> Option<String> {
     let (kind, volume_name) = meta::txn::files::split_volume_name(image)?;
     let command = kind.command();
     let word = meta::txn::last_word(volume_name);
-    let first =
-        if kind == placement::files::Kind::FileSystem { "end its FUSE mounts first. Then " } else { "" };
+    let first = if kind == Kind::FileSystem { "end its FUSE mounts first. Then " } else { "" };
 
     Some(format!(
         "{first}`drystone {command} stop {word}` has the services close it, and `drystone {command} start {word}` ends that. \

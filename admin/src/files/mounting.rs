@@ -46,6 +46,11 @@ impl MountCommands {
         Self::at(bracketed(address.ip()), address.port(), name)
     }
 
+    /// Whether the commands work only on the service's own host.
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    }
+
     fn at(host: String, port: u16, name: &str) -> Self {
         let mut v4_options = "vers=4.1,timeo=20,retrans=5".to_owned();
         let mut v3_options = "vers=3,nolock,timeo=20".to_owned();

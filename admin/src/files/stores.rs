@@ -47,6 +47,9 @@ pub struct StoreDetails {
     /// Whether some service is about to lead the store, or to listen for it.
     #[serde(skip)]
     pub(crate) is_starting: bool,
+    /// Whether some service has found the store's port in use on its host.
+    #[serde(skip)]
+    pub(crate) is_port_in_use: bool,
 }
 
 impl StoreDetails {
@@ -74,9 +77,11 @@ impl StoreDetails {
             && volume.status.unserved_because.is_none();
         let awaits_leader = can_be_served && volume.status.leader.is_none();
         let mut awaits_listener = false;
+        let mut is_port_in_use = false;
         let mut listen_problem = None;
         if can_be_served && let Some(port) = options.port {
             awaits_listener = !map.gateways().all(|(_, s3)| has_tried_to_listen(s3, id, port));
+            is_port_in_use = map.gateways().any(|(_, s3)| has_found_in_use(s3, id, port));
             listen_problem = why_unanswered(&metadata.view, id, &last_word(&volume.name));
         }
 
@@ -96,6 +101,7 @@ impl StoreDetails {
             keep_deleted_s: options.keep_deleted_s.unwrap_or(KEEP_DELETED_S),
             attributes: volume.attributes,
             is_starting: awaits_leader || awaits_listener,
+            is_port_in_use,
         }
     }
 
@@ -125,6 +131,12 @@ fn has_tried_to_listen(s3: &S3Service, store: ImageId, port: u16) -> bool {
         Some(text) => ListenFailure::parse(text).is_some_and(|failure| failure.address.port() == port),
         None => s3.stores.contains(&store),
     }
+}
+
+/// The record has only the operating system's message, and no error number.
+fn has_found_in_use(s3: &S3Service, store: ImageId, port: u16) -> bool {
+    let failure = s3.failures.get(&store).and_then(|text| ListenFailure::parse(text));
+    failure.is_some_and(|failure| failure.address.port() == port && failure.why.contains("in use"))
 }
 
 fn url(s3: &S3Service, host: &str, port: u16) -> String {

@@ -11,6 +11,7 @@ use crate::context::Context;
 use crate::error::DisplayUser;
 use crate::files::{self, FsDetails, describe_fs_quota, display_name, export_flags, fs_image_name};
 use crate::plan::Plan;
+use crate::standalone::loopback_warning;
 use crate::units::{ByteSize, typed};
 use crate::words::START_SERVE;
 use clap::Args;
@@ -110,6 +111,10 @@ pub struct Create {
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
     #[serde(default)]
     pub export: Vec<Network>,
+    /// Let that export also admit clients that use a port above 1023, as any user of those hosts can.
+    #[arg(long, requires = "export")]
+    #[serde(default)]
+    pub any_port: bool,
     #[command(flatten)]
     #[serde(flatten)]
     pub limits: FsLimits,
@@ -126,6 +131,7 @@ impl Operation for Create {
     type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        require(!self.any_port || !self.export.is_empty(), "export to nobody", "give a network in export")?;
         let quota = QuotaChange::new(self.limits.quota, self.limits.max_files)?;
         let name = fs_image_name(&self.name);
         let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make {}", display_name(&name)))?;
@@ -147,7 +153,12 @@ impl Operation for Create {
             return Ok(created);
         }
 
-        let export = AddExports { name: self.name.clone(), to: self.export.clone(), ..AddExports::default() };
+        let export = AddExports {
+            name: self.name.clone(),
+            to: self.export.clone(),
+            any_port: self.any_port,
+            ..AddExports::default()
+        };
         let exported = export.apply(cluster, context, image).inspect_err(|_| {
             context.note("the file system was created: continue with `drystone fs export`");
         })?;
@@ -350,6 +361,15 @@ impl Operation for AddExports {
                 outcome.notes.push(note.to_owned());
             }
             Some(_) => {}
+        }
+
+        let is_local = self.to.iter().all(|network| network.address.is_loopback());
+        if !is_local && outcome.reply.mount.as_ref().is_some_and(files::MountCommands::is_loopback) {
+            outcome.notes.push(loopback_warning("the address of `drystone serve --nfs`"));
+        }
+        if is_local && !self.any_port {
+            let note = "clients that run without root, such as nfs-ls, need `drystone fs export --any-port`";
+            outcome.notes.push(note.to_owned());
         }
 
         if options.stopped {

@@ -7,6 +7,7 @@ use crate::access::{denial_of, new_secret};
 use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, Validity, decode};
 use crate::context::Context;
 use crate::plan::Plan;
+use crate::standalone::loopback_warning;
 use crate::state::ClusterState;
 use crate::units::{Expiry, Seconds, typed};
 use clap::Args;
@@ -129,11 +130,12 @@ impl Operation for IssueToken {
             Some(ms) => format!("is valid until {}", date(ms)),
             None => "never expires".to_owned(),
         };
-        Ok(Outcome {
-            reply: Invitation { expires_ms, join: text.clone(), token },
-            text,
-            notes: vec![format!("the token {validity}")],
-        })
+
+        let mut notes = vec![format!("the token {validity}")];
+        if contact.ip().is_loopback() {
+            notes.push(loopback_warning("the addresses in node.toml"));
+        }
+        Ok(Outcome { reply: Invitation { expires_ms, join: text.clone(), token }, text, notes })
     }
 }
 

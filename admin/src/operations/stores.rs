@@ -21,6 +21,7 @@ use placement::files::{FsOptions, Kind};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::time::Duration;
 use wire::ImageId;
 
@@ -33,6 +34,8 @@ pub(super) const OPERATIONS: &[Definition] = &[
 
 /// How long a command waits to see whether the services answer for a store.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+/// How many further ports `auto` tries when another program has the first.
+const PORT_ATTEMPTS_MAX: usize = 32;
 
 /// The store once the services have taken it up, or have failed to. `done` is followed by its endpoint.
 fn wait_until_served(
@@ -50,6 +53,32 @@ fn wait_until_served(
         text += &format!("\nendpoint: {endpoint}");
     }
     Ok(Outcome { text, notes: Vec::from_iter(store.obstacle()), reply: store })
+}
+
+/// As `wait_until_served`. An automatic port is given up for the next if it is in use and no service answers on it.
+fn wait_for_port(
+    cluster: &mut Cluster,
+    image: ImageId,
+    wanted: Option<Port>,
+    done: &str,
+) -> Result<Outcome<StoreDetails>, Error> {
+    let mut outcome = wait_until_served(cluster, image, done)?;
+    let (Some(Port::FirstFree), Some(first)) = (wanted, outcome.reply.port) else { return Ok(outcome) };
+
+    for port in (first..=u16::MAX).skip(1).take(PORT_ATTEMPTS_MAX).filter_map(NonZeroU16::new) {
+        if !outcome.reply.is_port_in_use || !outcome.reply.endpoints.is_empty() {
+            break;
+        }
+
+        let change = FsChange::Store { port: Some(Port::Number(port)), domains: None, keep_deleted_s: None };
+        match check_store_port(cluster, port.get()).and_then(|()| cluster.change_file_system(image, change)) {
+            Ok(_) => outcome = wait_until_served(cluster, image, done)?,
+            // The cluster itself or another store has this port.
+            Err(Error::Refused { .. } | Error::Plan(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(outcome)
 }
 
 /// Reads a number, `auto` or `none`.
@@ -70,7 +99,7 @@ fn port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Port>, D::E
 /// What a store is made with, and what can be changed later.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 pub struct StoreSettings {
-    /// Where every service answers for it: a number, `none`, or `auto`, which a new store gets: the first from 9000 that no store has.
+    /// Where every service answers for it: a number, `none`, or `auto`, which a new store gets: the first free one from 9000.
     #[arg(long, value_name = "N|auto|none", value_parser = parse_port)]
     #[serde(default, deserialize_with = "port")]
     #[schemars(with = "Option<typed::TextOrNumber>")]
@@ -181,7 +210,8 @@ impl Operation for Create {
         NewStore { edit, pool }: NewStore,
     ) -> ApplyResult<Self> {
         let image: Image = cluster.edit(edit)?;
-        let mut outcome = wait_until_served(cluster, image.id, &format!("created in pool {pool}"))?;
+        let port = self.settings.port.or(Some(Port::FirstFree));
+        let mut outcome = wait_for_port(cluster, image.id, port, &format!("created in pool {pool}"))?;
         if outcome.notes.is_empty() {
             let store = meta::txn::quoted(&outcome.reply.name);
             outcome.notes.push(format!("`drystone s3 key create USER --store={store}` makes an access key"));
@@ -236,7 +266,7 @@ impl Operation for Change {
             cluster.change_file_system(image.id, change)?;
         }
 
-        let mut outcome = wait_until_served(cluster, image.id, "changed")?;
+        let mut outcome = wait_for_port(cluster, image.id, self.settings.port, "changed")?;
         let store = &outcome.reply;
         if exceeds(store.used_bytes, store.quota_bytes) || exceeds(store.objects, store.quota_objects) {
             outcome.notes.push(OVER_QUOTA.to_owned());

@@ -167,10 +167,11 @@ impl MapError {
             }
             Self::UnfitKernel => "`--driver nbd` works with this kernel".into(),
             Self::NobodyServes => "systemctl start drystone-map; `modprobe ublk_drv` must work".into(),
-            Self::NoService { .. } => {
-                "start it: systemctl start drystone-attach (docs/use/attach.md); --socket names another place"
-                    .into()
-            }
+            Self::NoService { .. } => match admin::standalone::start_command() {
+                Some(command) => format!("`{command}` starts it; --socket names another place"),
+                None => "start it: systemctl start drystone-attach (docs/use/attach.md); --socket names another place"
+                    .into(),
+            },
             Self::NoAnswer { .. } => "`drystone status` says whether the cluster serves".into(),
             Self::Refused { .. } => "`drystone image ls` shows the images, and who has them open".into(),
             Self::Kernel { .. } => "`dmesg` may say more".into(),

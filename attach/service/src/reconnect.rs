@@ -1,7 +1,7 @@
 //! NBD tells an image's size only to new connections, so a running QEMU is made to connect again.
 
 use admin::Error;
-use admin::words::START_ATTACH;
+use admin::words::start_attach;
 use attach_nbd::proto::{self, answer, option};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -22,7 +22,7 @@ fn refused(image: &str, why: impl Into<String>) -> Error {
 }
 
 fn no_service(socket: &Path, error: &io::Error) -> String {
-    format!("{}: {error}; does the service run? `{START_ATTACH}` starts it", socket.display())
+    format!("{}: {error}; does the service run? `{}` starts it", socket.display(), start_attach())
 }
 
 /// For a dry run: refuses if there is no service, or if it has no client of the image. The service does not tell of which kind

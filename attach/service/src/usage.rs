@@ -2,7 +2,7 @@
 
 use crate::service::pages_socket;
 use admin::rates::Rates;
-use admin::words::START_ATTACH;
+use admin::words::start_attach;
 use admin::{Error, scrape};
 use client::ImageUsage;
 use serde::Serialize;
@@ -97,7 +97,7 @@ fn look(pages: &Path) -> Result<Vec<ImageUsage>, Error> {
     let page = page.map_err(|source| {
         Error::refused(
             format!("ask `drystone attach` at {}", pages.display()),
-            format!("{source}; does it run? `{START_ATTACH}` starts it"),
+            format!("{source}; does it run? `{}` starts it", start_attach()),
         )
     })?;
     Ok(serde_json::from_str(&page)?)

@@ -28,8 +28,11 @@ pub(super) fn examine(host: &Host) -> Vec<Finding> {
 fn service(host: &Host) -> Finding {
     const CHECK: &str = "drystone attach";
     let sockets = host.text("proc/net/unix").unwrap_or_default();
-    if sockets.lines().any(|line| line.ends_with(&format!(" {SOCKET}"))) {
-        Finding::ok(CHECK, format!("serves at {SOCKET}"))
+    let named = std::env::var("DRYSTONE_NBD_SOCKET").ok().filter(|path| !path.is_empty());
+    let is_bound = |socket: &&str| sockets.lines().any(|line| line.ends_with(&format!(" {socket}")));
+
+    if let Some(socket) = named.as_deref().into_iter().chain([SOCKET]).find(is_bound) {
+        Finding::ok(CHECK, format!("serves at {socket}"))
     } else if host.exists(SETTINGS) {
         Finding::note(
             CHECK,

@@ -2,7 +2,7 @@
 
 use crate::cmd::Global;
 use admin::Error;
-use admin::words::START_ATTACH;
+use admin::words::start_attach;
 use attach_service::service::MACHINES;
 use attach_service::snippets::{self, Credentials, Server, names, version};
 use clap::{Args, ValueEnum};
@@ -144,8 +144,9 @@ fn missing_service(args: &ShowArgs) -> Option<String> {
     }
 
     let is_missing = args.tcp.is_none() && attach_service::usage::is_stopped(&args.socket);
-    is_missing
-        .then(|| format!("note: no service listens at {}; `{START_ATTACH}` starts it", args.socket.display()))
+    is_missing.then(|| {
+        format!("note: no service listens at {}; `{}` starts it", args.socket.display(), start_attach())
+    })
 }
 
 #[cfg(test)]

@@ -61,8 +61,15 @@ impl LocalNode {
         }?)
     }
 
-    /// The node's configuration, with only these flags in the place of the file's keys.
+    /// The node's configuration, with only these flags in the place of the file's keys. Without a file or a number, this
+    /// host's node is meant.
     pub fn resolve(&self) -> Result<NodeConfig, Error> {
+        if self.config.is_none() && self.id.is_none() {
+            let path = node::config::default_path();
+            if path.exists() {
+                return Ok(ConfigFile::load(&path, self.as_file())?);
+            }
+        }
         self.resolve_with(self.as_file())
     }
 }

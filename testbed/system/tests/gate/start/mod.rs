@@ -3,5 +3,6 @@
 mod bad_input;
 mod lifecycle;
 mod mounts;
+mod next_steps;
 mod pages;
 mod rig;

@@ -1,0 +1,24 @@
+//! Recognises a cluster that `drystone start` runs, so that hints do not send its user to systemd.
+
+use crate::words::shell_word;
+use std::path::PathBuf;
+use support_os::paths::directory_of;
+
+/// It is the first file that `drystone start` creates, and marks the directory as a cluster's.
+pub const LOCK_FILE: &str = "drystone.lock";
+
+/// The command that runs this host's services, if `DRYSTONE_CONFIG` points into such a directory.
+pub fn start_command() -> Option<String> {
+    let config = PathBuf::from(std::env::var_os("DRYSTONE_CONFIG")?);
+    let directory = directory_of(&config);
+    directory.join(LOCK_FILE).exists().then(|| format!("drystone start {}", shell_word(directory)))
+}
+
+/// Warns that an address which was printed for other hosts is a loopback address. `setting` is what changes it under systemd.
+pub(crate) fn loopback_warning(setting: &str) -> String {
+    let remedy = match start_command() {
+        Some(command) => format!("restart with `{command} --address IP`"),
+        None => format!("change {setting}"),
+    };
+    format!("other hosts cannot reach this loopback address: {remedy}")
+}

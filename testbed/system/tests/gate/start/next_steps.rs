@@ -1,0 +1,74 @@
+//! Other commands know a cluster that `drystone start` runs, and their advice works for it.
+
+use super::rig::User;
+use std::net::TcpListener;
+
+/// Checks the output of a command, whether or not it fails.
+fn assert_advises(user: &User, command: &str, words: &str) {
+    let output = user.ok(&format!(". data/env; drystone {command} 2>&1 || true"));
+    assert!(output.contains(words), "{command}: {output}");
+}
+
+#[test]
+fn hints_name_the_directory_and_its_services() {
+    let user = User::new();
+    let start = format!("drystone start {}", user.path("data").display());
+    let running = user.start("data $FLAGS");
+
+    assert_advises(&user, "doctor", &format!("serves at {}", user.path("data/run/nbd.sock").display()));
+    assert_advises(&user, "explain pool main", "1 copy");
+    assert_advises(&user, "s3 create objects --user anna", "drystone s3 key create USER --store=objects");
+    assert_advises(&user, "fs create files", "drystone fs export");
+    for command in ["cluster token", "fs create far --export 192.0.2.0/24"] {
+        assert_advises(&user, command, &format!("{start} --address IP"));
+    }
+
+    assert_advises(&user, "fs create strict --export 127.0.0.1", "--any-port");
+    user.ok(". data/env; drystone fs create near --export 127.0.0.1 --any-port");
+    let list = running.line("nfs-ls").replace("/files", "/near");
+    testbed_system::wait_until("the export", || user.ok(&format!("{list} || echo refused")).is_empty());
+
+    running.interrupt();
+    for command in ["status", "attach show disk1", "attach reconnect disk1"] {
+        assert_advises(&user, command, &start);
+    }
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "stands for another program")]
+fn the_ports_of_other_programs_are_skipped_or_named() {
+    let user = User::new();
+    let [high, low] = user.ports[0].to_be_bytes();
+    let ip = format!("127.61.{high}.{low}");
+    let _others = [9000, 7711].map(|port| TcpListener::bind((ip.as_str(), port)).unwrap());
+    let running = user.start(&format!("data --address {ip} $FLAGS"));
+
+    assert_advises(&user, "s3 create one --user anna", &format!("http://{ip}:9001"));
+    assert_advises(&user, "s3 create two --port 9000", "has port 9000, but");
+    assert_advises(&user, "s3 set two --port auto", &format!("http://{ip}:9002"));
+    running.interrupt();
+
+    user.ok(&format!(r#"sed -i '/^data *=/d; /^\[node\]/a data = "{ip}:7710"' data/node.toml"#));
+    user.refused("data", "the key `data` in node.toml");
+}
+
+#[test]
+fn a_missing_file_is_named_with_a_remedy_that_works() {
+    let user = User::new();
+    let running = user.start("data $FLAGS");
+    user.store(&running);
+    running.interrupt();
+
+    for file in ["disk", "node/meta", "node/secret"] {
+        user.ok(&format!("mv data/{file} aside"));
+        user.refused("data", &format!("data/{file} is missing"));
+        user.ok(&format!("mv aside data/{file}"));
+    }
+
+    // The copy must not fall back on the original's files.
+    user.ok("cp -a data copy; rm -r copy/node");
+    user.refused("copy", "copy/node.toml --new-secret");
+
+    user.ok("rm -r data/node; . data/env; drystone meta rebuild --new-secret --yes");
+    user.compare(&user.start("data"));
+}
