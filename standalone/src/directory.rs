@@ -190,6 +190,7 @@ impl Directory {
     }
 
     /// Makes a private directory for the attach service's socket, and returns the socket's path. It is the same at each start.
+    /// The directory is never removed: another user could take its name while QEMU waits to reconnect.
     pub fn prepare_socket(&self, config: &NodeConfig) -> Result<PathBuf, Error> {
         let fits = |dir: &PathBuf| {
             let longest = attach_service::service::pages_socket(&dir.join(SOCKET_FILE));

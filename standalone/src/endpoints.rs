@@ -4,6 +4,7 @@ use crate::directory::{Credentials, Directory, write_private};
 use crate::host::Host;
 use crate::provision::{BUCKET, FILE_SYSTEM, IMAGE, STORE, find_file_system, find_store};
 use crate::retry::retry;
+use crate::space::require_space;
 use crate::supervisor::OVERRIDING_VARIABLES;
 use admin::Error;
 use admin::cluster::Cluster;
@@ -83,11 +84,14 @@ impl Endpoints {
         let mut warn = |error: Error| warnings.push(error.to_string());
 
         retry(deadline, stop, || check_active(cluster, host)).unwrap_or_else(&mut warn);
+        require_space(&directory.disk_file())?;
+
         let s3 = retry(deadline, stop, || S3Endpoint::read(cluster, host, credentials));
         let s3 = s3.map_err(&mut warn).ok().flatten();
         let link = retry(deadline, stop, || api::console::request_link(cluster, Some(host.api)));
         let console = link.map_err(&mut warn).ok().map(|link| link.url);
         stop.check()?;
+        require_space(&directory.disk_file())?;
 
         warnings.extend(find_store(cluster)?.as_ref().and_then(StoreDetails::obstacle));
         let single_copy_pools = cluster.pools()?.into_iter().filter(|pool| pool.copies == 1);

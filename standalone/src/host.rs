@@ -47,6 +47,12 @@ impl Host {
         let ip = options.address.or(previous.map(|control| control.ip())).unwrap_or(LOOPBACK);
         check_address(ip)?;
 
+        let moves_to_loopback = ip.is_loopback() && previous.is_some_and(|control| control.ip() != ip);
+        if moves_to_loopback && read_config(directory)?.voters.len() > 1 {
+            let why = "the cluster's other hosts cannot reach a loopback address. Leave --address out";
+            return Err(Error::refused(format!("move this node to {ip}"), why));
+        }
+
         let control =
             ports::CONTROL.choose(ip, options.control_port.or(previous.map(|control| control.port())))?;
         let nfs = ports::NFS.choose(ip, options.nfs_port.or(directory.state.nfs_port))?;

@@ -42,6 +42,9 @@ pub fn run(options: &Options, context: &dyn Context, on_ready: OnReady<'_>) -> R
     host::prepare_io_uring()?;
 
     let mut directory = Directory::open(&options.dir)?;
+    let choice_lock = if directory.state.provisioned { None } else { ports::lock_choice(options, &stop) };
+    stop.check()?;
+
     let host = Host::prepare(&mut directory, options, context)?;
     let mut space = SpaceMonitor::new(directory.disk_file())?;
     space.check(context);
@@ -60,6 +63,7 @@ pub fn run(options: &Options, context: &dyn Context, on_ready: OnReady<'_>) -> R
     provision::run(&mut cluster, &mut directory, &host, options, &stop)?;
 
     let endpoints = Endpoints::wait_for(&mut cluster, &directory, &host, &stop)?;
+    drop(choice_lock);
     drop(cluster);
     endpoints.write_env_file(&directory, &host, &options.program)?;
     on_ready(&endpoints)?;

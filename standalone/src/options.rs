@@ -30,6 +30,10 @@ pub struct Options {
 }
 
 impl Options {
+    pub(crate) fn ports(&self) -> [Option<u16>; 4] {
+        [self.control_port, self.nfs_port, self.s3_port, self.api_port]
+    }
+
     /// Refuses what is wrong whatever the directory holds, before anything is written.
     pub(crate) fn validate(&self) -> Result<(), Error> {
         node::config::check_tilde("DIR", &self.dir)?;
@@ -40,7 +44,7 @@ impl Options {
         }
 
         let mut seen = BTreeSet::new();
-        for port in [self.control_port, self.nfs_port, self.s3_port, self.api_port].into_iter().flatten() {
+        for port in self.ports().into_iter().flatten() {
             if !seen.insert(port) {
                 return Err(Error::refused(format!("use port {port} twice"), "give each service its own"));
             }

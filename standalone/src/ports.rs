@@ -1,10 +1,20 @@
 //! The choice of ports. Clients remember them, so only the first start avoids one that is in use.
 
 use crate::directory::{RELEASE_POLL, RELEASE_TIMEOUT};
+use crate::options::Options;
 use admin::Error;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self as unix, UnixDatagram};
+use std::time::Duration;
+use support_os::Stop;
 use support_os::deadline::wait_for;
+
+/// The name of an abstract socket, which has the same scope as ports and ends with its process.
+const CHOICE_LOCK: &str = "drystone-start-ports";
+/// Any user can hold the lock, so a start goes on without it after this time.
+const CHOICE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A service's port.
 pub struct Port {
@@ -20,6 +30,19 @@ pub const API: Port = Port { default: 7790, flag: "--api-port" };
 #[allow(clippy::disallowed_methods, reason = "probes a port for a child process, outside the seam")]
 fn try_bind(address: SocketAddr) -> io::Result<()> {
     TcpListener::bind(address).map(drop)
+}
+
+/// Makes first starts take turns, so that two do not choose the same free port. It is held until the services listen.
+pub fn lock_choice(options: &Options, stop: &Stop) -> Option<UnixDatagram> {
+    if options.ports().iter().all(Option::is_some) {
+        return None;
+    }
+
+    let name = unix::SocketAddr::from_abstract_name(CHOICE_LOCK).ok()?;
+    wait_for(CHOICE_TIMEOUT, RELEASE_POLL, |has_expired| match UnixDatagram::bind_addr(&name) {
+        Err(error) if error.kind() == ErrorKind::AddrInUse && !has_expired && !stop.is_requested() => None,
+        result => Some(result.ok()),
+    })
 }
 
 pub fn is_free(ip: IpAddr, port: u16) -> bool {

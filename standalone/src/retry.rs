@@ -14,8 +14,9 @@ pub fn retry<T>(
     mut attempt: impl FnMut() -> Result<T, Error>,
 ) -> Result<T, Error> {
     loop {
+        stop.check()?;
         let result = attempt();
-        if result.is_ok() || deadline.passed() || stop.is_requested() {
+        if result.is_ok() || deadline.passed() {
             return result;
         }
         std::thread::park_timeout(PAUSE);

@@ -20,6 +20,8 @@ const DEFAULT_SIZE_MAX: ByteSize = ByteSize(100 * GIB);
 const LOW_SPACE: ByteSize = ByteSize(128 << 20);
 /// With less than this, the node's own writes would take the disk offline.
 const NO_SPACE: ByteSize = ByteSize(8 << 20);
+/// How much the user is advised to free, because a restart writes to parts of the file that are still holes.
+const RECOVERY_SPACE: ByteSize = ByteSize(GIB);
 /// The warning is repeated while there is no space, because the node's errors bury it.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -54,6 +56,18 @@ pub fn create_disk_file(path: &Path, size: Option<ByteSize>, context: &dyn Conte
     Ok(())
 }
 
+/// Fails if the file system is full.
+pub fn require_space(disk_file: &Path) -> Result<(), Error> {
+    if free_space(disk_file).is_ok_and(|free| free < NO_SPACE) {
+        let what = format!("start in {}", shell_word(directory_of(disk_file)));
+        let why = format!(
+            "its file system is full, and recovery needs space too. Stored data is kept: free {RECOVERY_SPACE}, or move the directory"
+        );
+        return Err(Error::refused(what, why));
+    }
+    Ok(())
+}
+
 /// Warns when the file system runs low. The cluster itself sees only the file's nominal size.
 pub struct SpaceMonitor {
     disk_file: PathBuf,
@@ -64,13 +78,7 @@ pub struct SpaceMonitor {
 impl SpaceMonitor {
     /// Fails if the file system is full already.
     pub fn new(disk_file: PathBuf) -> Result<Self, Error> {
-        if free_space(&disk_file).is_ok_and(|free| free < NO_SPACE) {
-            let what = format!("start in {}", shell_word(directory_of(&disk_file)));
-            return Err(Error::refused(
-                what,
-                "its file system is full. Free some space, or move the directory",
-            ));
-        }
+        require_space(&disk_file)?;
         Ok(Self { disk_file, remind_at: None })
     }
 
@@ -83,7 +91,7 @@ impl SpaceMonitor {
             self.remind_at = Some(Deadline::after(REMINDER_INTERVAL));
             context.note(&format!(
                 "warning: the file system of {} has only {free} free. When it is full, the disk goes offline and clients wait; \
-                 stored data is kept. Then free some space or move the directory, and restart this command",
+                 stored data is kept. Then free some space ({RECOVERY_SPACE} is advised) or move the directory, and restart this command",
                 shell_word(directory_of(&self.disk_file))
             ));
         } else if free.0 > 2 * LOW_SPACE.0 {

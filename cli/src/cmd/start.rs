@@ -69,7 +69,9 @@ pub fn run(global: &Global, args: StartArgs) -> Result<(), node::Error> {
     };
     standalone::run(&options, global, &|endpoints| {
         global.remark(endpoints.warnings.iter().map(|warning| format!("warning: {warning}")));
-        global.either(endpoints, &instructions(endpoints))
+        global.either(endpoints, &instructions(endpoints)).inspect_err(|_| {
+            cli_output::aside("error: the cluster stops, because its endpoints cannot be printed");
+        })
     })
 }
 
@@ -94,9 +96,9 @@ fn instructions(endpoints: &Endpoints) -> String {
     if let Some(NfsEndpoint { name, mount, url }) = &endpoints.file_system {
         sections.push(format!("File system \"{name}\":\n  sudo {mount}\n  nfs-ls {}", quoted(url)));
     }
-    if let Some(NbdEndpoint { name, size_bytes, url, .. }) = &endpoints.image {
+    if let Some(NbdEndpoint { name, size_bytes, url, qemu }) = &endpoints.image {
         sections.push(format!(
-            "Virtual disk \"{name}\", {size}:\n  qemu-img info {url}\n  qemu-system-x86_64 -m 2G -drive format=raw,if=virtio,file={url}",
+            "Virtual disk \"{name}\", {size}:\n  qemu-img info {url}\n  qemu-system-x86_64 -m 2G {qemu}",
             size = ByteSize(*size_bytes),
             url = quoted(url)
         ));

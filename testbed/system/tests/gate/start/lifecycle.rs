@@ -104,3 +104,16 @@ fn a_service_that_dies_is_restarted_but_not_for_ever() {
     assert!(running.stderr().contains("ended again after 5 restarts"));
     user.ok("chmod 700 data/run");
 }
+
+#[test]
+fn two_first_starts_at_once_choose_different_ports() {
+    let users = [User::new(), User::new()];
+    let [high, low] = users[0].ports[0].to_be_bytes();
+    let starting = users.each_ref().map(|user| {
+        user.spawn_start(&format!("data --address 127.61.{high}.{low} --api-port {}", user.ports[3]))
+    });
+
+    let [one, other] = starting.map(|running| running.until(LAST_LINE));
+    assert_ne!(one.line("nfs-ls"), other.line("nfs-ls"));
+    assert_ne!(one.line("aws"), other.line("aws"));
+}

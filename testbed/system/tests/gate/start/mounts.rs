@@ -35,7 +35,7 @@ fn a_host_disk_that_fills_is_named_and_loses_nothing() {
     drop(writer);
 
     running.kill();
-    user.refused("small/data", "is full");
+    user.refused("small/data", "free 1GiB");
     user.ok("rm small/filler");
     let running = user.start("small/data");
     user.compare(&running);

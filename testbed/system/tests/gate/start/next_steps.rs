@@ -15,6 +15,7 @@ fn hints_name_the_directory_and_its_services() {
     let start = format!("drystone start {}", user.path("data").display());
     let running = user.start("data $FLAGS");
 
+    assert!(running.line("qemu-system").contains("reconnect-delay"));
     assert_advises(&user, "doctor", &format!("serves at {}", user.path("data/run/nbd.sock").display()));
     assert_advises(&user, "explain pool main", "1 copy");
     assert_advises(&user, "s3 create objects --user anna", "drystone s3 key create USER --store=objects");
@@ -29,9 +30,10 @@ fn hints_name_the_directory_and_its_services() {
     testbed_system::wait_until("the export", || user.ok(&format!("{list} || echo refused")).is_empty());
 
     running.interrupt();
-    for command in ["status", "attach show disk1", "attach reconnect disk1"] {
+    for command in ["status", "attach show disk1 --for nbd", "attach reconnect disk1"] {
         assert_advises(&user, command, &start);
     }
+    assert!(user.ok(r#"("$DRYSTONE" start data | true) 2>&1 || true"#).contains("the cluster stops"));
 }
 
 #[test]

@@ -98,6 +98,7 @@ fn the_cluster_grows_to_three_hosts_and_survives_the_loss_of_the_first() {
         store["port"]
     ));
 
+    user.refused("~/drystone-data --address 127.0.0.1", "other hosts cannot reach");
     let first = user.start("~/drystone-data");
     assert!(!first.stdout().contains("one copy"));
     user.compare(&first);
