@@ -132,6 +132,8 @@ fn found(
     if host.disks.is_empty() {
         space::create_disk_file(&directory.disk_file(), options.size, context)?;
         host.disks.push(directory.disk_file());
+        // When the host's file system fills, several slices would fail one after the other, and the cluster would copy data between them.
+        host.slices = Some(1);
         // Deleted data then gives its space back to the host.
         host.set.push("discard = true".to_owned());
     }

@@ -20,8 +20,6 @@ const DEFAULT_SIZE_MAX: ByteSize = ByteSize(100 * GIB);
 const LOW_SPACE: ByteSize = ByteSize(128 << 20);
 /// With less than this, the node's own writes would take the disk offline.
 const NO_SPACE: ByteSize = ByteSize(8 << 20);
-/// How much the user is advised to free, because a restart writes to parts of the file that are still holes.
-const RECOVERY_SPACE: ByteSize = ByteSize(GIB);
 /// The warning is repeated while there is no space, because the node's errors bury it.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -60,9 +58,7 @@ pub fn create_disk_file(path: &Path, size: Option<ByteSize>, context: &dyn Conte
 pub fn require_space(disk_file: &Path) -> Result<(), Error> {
     if free_space(disk_file).is_ok_and(|free| free < NO_SPACE) {
         let what = format!("start in {}", shell_word(directory_of(disk_file)));
-        let why = format!(
-            "its file system is full, and recovery needs space too. Stored data is kept: free {RECOVERY_SPACE}, or move the directory"
-        );
+        let why = "its file system is full. Stored data is kept: free some space, or move the directory";
         return Err(Error::refused(what, why));
     }
     Ok(())
@@ -91,7 +87,7 @@ impl SpaceMonitor {
             self.remind_at = Some(Deadline::after(REMINDER_INTERVAL));
             context.note(&format!(
                 "warning: the file system of {} has only {free} free. When it is full, the disk goes offline and clients wait; \
-                 stored data is kept. Then free some space ({RECOVERY_SPACE} is advised) or move the directory, and restart this command",
+                 stored data is kept. Then free some space or move the directory, and restart this command",
                 shell_word(directory_of(&self.disk_file))
             ));
         } else if free.0 > 2 * LOW_SPACE.0 {

@@ -28,16 +28,18 @@ fn a_host_disk_that_fills_is_named_and_loses_nothing() {
     user.store(&running);
 
     user.ok(fill);
+    user.ok("truncate --size -64M small/filler");
     let image = running.line("qemu-img info").replace("qemu-img info", "");
-    let write = format!("exec qemu-io -f raw -c 'write 16M 16M' {image}");
+    let write = format!("exec qemu-io -f raw -c 'write 16M 70M' {image}");
     let writer = user.spawn(&write);
     let running = running.until("free some space").until("no space left");
     drop(writer);
 
     running.kill();
-    user.refused("small/data", "free 1GiB");
-    user.ok("rm small/filler");
+    user.refused("small/data", "free some space");
+    user.ok("truncate --size -12M small/filler");
     let running = user.start("small/data");
     user.compare(&running);
+    user.ok("rm small/filler");
     user.ok(&write);
 }
