@@ -62,7 +62,7 @@ pub(super) fn plan_stop<R>(image: Image, effect: &str) -> Planned<Image, R> {
 }
 
 /// Stops a volume, and says who else keeps it open.
-pub(super) fn stop(cluster: &mut Cluster, image: &Image) -> Result<Vec<String>, Error> {
+pub fn stop(cluster: &mut Cluster, image: &Image) -> Result<Vec<String>, Error> {
     cluster.change_file_system(image.id, FsChange::Stopped(true))?;
     let others = files::wait_until_closed(cluster, image)?;
     Ok(others.iter().map(|user| format!("it stays open: {}", DisplayUser(user))).collect())

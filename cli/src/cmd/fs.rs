@@ -13,6 +13,7 @@ use admin::operations::files;
 use admin::operations::snapshot::Schedule;
 use admin_volumes::check::CheckFileSystem;
 use admin_volumes::locks;
+use admin_volumes::repair::RepairFileSystem;
 use clap::Subcommand;
 use placement::files::Kind;
 
@@ -106,6 +107,14 @@ NFS trusts these hosts to say who their users are. Of several exports that have 
         after_help = "It reads a snapshot, so the file system may be in use. The exit code is 1 if something is wrong."
     )]
     Check(WithConsent<CheckFileSystem>),
+    /// Rebuild a damaged file system's names from every page that can be read
+    #[command(after_help = "Examples:
+  drystone fs repair home --dry-run
+  drystone fs repair home
+  drystone fs repair home --finish
+
+The file system is stopped meanwhile, and a snapshot keeps it as it was. If the repair is cut off, run it again.")]
+    Repair(WithConsent<RepairFileSystem>),
     /// Show the services and the address that moves between them, or set that
     #[command(after_help = "Examples:
   drystone fs address 10.0.0.100/24
@@ -153,6 +162,7 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Schedule(change) => volumes.snapshots(SnapCommand::Schedule(change)),
         FsCommand::Clone(change) => volumes.clone_to(change),
         FsCommand::Quota(command) => inside::quota(global, cluster, command),
+        FsCommand::Repair(change) => global.change(cluster, change),
         FsCommand::Check(change) => volumes.check(&change.request.resolve(), change.consent),
     }
 }

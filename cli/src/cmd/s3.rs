@@ -17,6 +17,7 @@ use admin_volumes::buckets::bucket_name;
 use admin_volumes::check::CheckStore;
 use admin_volumes::first_user::CreateWithUser;
 use admin_volumes::grants;
+use admin_volumes::repair::RepairStore;
 use clap::Subcommand;
 use meta::txn::counted;
 use placement::files::Kind;
@@ -103,6 +104,14 @@ It writes statements into the bucket's policy, and leaves the others there alone
         after_help = "It reads a snapshot, so the store may be in use. The exit code is 1 if something is wrong."
     )]
     Check(WithConsent<CheckStore>),
+    /// Rebuild a damaged store's names from every page that can be read
+    #[command(after_help = "Examples:
+  drystone s3 repair main --dry-run
+  drystone s3 repair main
+  drystone s3 repair main --finish
+
+The store is stopped meanwhile, and a snapshot keeps it as it was. If the repair is cut off, run it again.")]
+    Repair(WithConsent<RepairStore>),
     /// Show the services and the address that moves between them, or set that
     #[command(after_help = "Example:
   drystone s3 address 10.0.0.100/24
@@ -140,6 +149,7 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
         S3Command::Snap(command) => volumes.snapshots(command),
         S3Command::Schedule(change) => volumes.snapshots(SnapCommand::Schedule(change)),
         S3Command::Clone(change) => volumes.clone_to(change),
+        S3Command::Repair(change) => global.change(cluster, change),
         S3Command::Check(change) => {
             let check = change.request.resolve(volumes.cluster)?;
             volumes.check(&check, change.consent)

@@ -10,6 +10,7 @@ pub mod frame;
 pub mod http;
 pub mod meta;
 pub mod nfs;
+pub mod page;
 pub mod proof;
 pub mod raft;
 pub mod rdma;
@@ -19,13 +20,14 @@ pub mod s3;
 pub type Run = fn(&[u8]);
 
 /// Every target: its name, which is that of its corpus, and what takes an input.
-pub const TARGETS: [(&str, Run); 10] = [
+pub const TARGETS: [(&str, Run); 11] = [
     ("control", control::run),
     ("disk", disk::run),
     ("frame", frame::run),
     ("http", http::run),
     ("meta", meta::run),
     ("nfs", nfs::run),
+    ("page", page::run),
     ("proof", proof::run),
     ("raft", raft::run),
     ("rdma", rdma::run),

@@ -610,6 +610,15 @@ fn s3() -> Seeds {
 }
 
 #[allow(clippy::disallowed_methods, reason = "a tool writes its files")]
+/// The leaf of a table and the interior page of an index, each with the row `(7, 'a')`, and a trunk of the freelist.
+fn pages() -> Seeds {
+    vec![
+        vec![13, 0, 0, 0, 1, 0, 10, 0, 0, 10, 5, 1, 3, 1, 15, 7, b'a'],
+        vec![2, 0, 0, 0, 1, 0, 14, 0, 0, 0, 0, 4, 0, 14, 0, 0, 0, 3, 5, 3, 1, 15, 7, b'a'],
+        vec![0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 5],
+    ]
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
     let to = std::env::args().nth(1).ok_or("usage: fuzz_seeds DIRECTORY")?;
     for (target, seeds) in [
@@ -623,6 +632,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("proof", proof()),
         ("nfs", nfs()),
         ("s3", s3()),
+        ("page", pages()),
     ] {
         let dir = Path::new(&to).join(target);
         std::fs::create_dir_all(&dir)?;

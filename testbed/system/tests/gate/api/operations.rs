@@ -117,6 +117,7 @@ const OTHERS: &str = r#"
 200 fs/address {"address": "none"}
 200 fs/quota-set {"name": "home", "user": 1000, "bytes": "1M"}
 404 fs/break-locks {"name": "home", "client": "00"}
+200 fs/repair {"name": "home"}
 200 fs/check {"name": "home"}
 200 fs/stop {"name": "home"}
 200 fs/start {"name": "home"}
@@ -131,6 +132,7 @@ const OTHERS: &str = r#"
 200 s3/disallow {"path": "photos/a b", "to": "bob"}
 200 s3/bucket-rm {"name": "photos"}
 200 s3/key-rm {"key": "bob"}
+200 s3/repair {"name": "main"}
 200 s3/check {"name": "main"}
 200 s3/stop {"name": "main"}
 200 s3/start {"name": "main"}

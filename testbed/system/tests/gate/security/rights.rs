@@ -201,7 +201,9 @@ meta/put {"key": "/mine", "value": "1"}
 meta/del {"key": "/mine"}
 fs/quota-set {"name": "vm", "user": 7, "files": 9}
 fs/break-locks {"name": "vm", "client": "0"}
+fs/repair {"name": "vm"}
 fs/check {"name": "vm", "free": true}
+s3/repair {"name": "vm"}
 s3/check {"name": "vm", "free": true}
 s3/key-create {"store": "vm", "user": "u"}
 s3/key-rm {"store": "vm", "key": "u"}

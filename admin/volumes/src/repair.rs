@@ -1,0 +1,462 @@
+//! A volume's names are rebuilt from every page that can be read.
+//!
+//! The volume is stopped, and a protected snapshot keeps it as it was. That is the source, also for a repair that is run again after
+//! it was cut off. As long as the snapshot exists, `check` frees nothing.
+
+use crate::check::VolumeCheck;
+use crate::leader::{client_config, gateway_error};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::context::{Context, ProgressEvent};
+use admin::data::stream::source::take_temporary;
+use admin::files::{display_name, start_command, strip_volume_prefix};
+use admin::operations::files::stop;
+use admin::operations::{
+    ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, fields, require,
+};
+use admin::plan::Plan;
+use admin::units::ByteSize;
+use admin::words::dated_name;
+use clap::Args;
+use files_gateway::repair::{Damage, Progress, Repairer, Report};
+use meta::txn::edit::Edit;
+use meta::txn::files::FsChange;
+use meta::txn::{counted, last_word, some_of};
+use placement::Image;
+use placement::files::{FsOptions, Kind};
+use placement::layers::Snapshot;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use support_os::deadline::wall_ms;
+
+pub(super) const OPERATIONS: &[Definition] =
+    &[Definition::of::<RepairFileSystem>("fs/repair"), Definition::of::<RepairStore>("s3/repair")];
+
+const SNAPSHOT_PREFIX: &str = "repair";
+const PAGE_BYTES: u64 = wire::BLOCK_BYTES as u64;
+
+/// Rebuilds a damaged file system's names from every page that can be read.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RepairFileSystem {
+    /// The file system.
+    pub name: String,
+    /// Accept the result of earlier repairs: remove their snapshots, and allow data that no file has to be freed.
+    #[arg(long)]
+    #[serde(default)]
+    pub finish: bool,
+}
+
+impl Operation for RepairFileSystem {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = VolumeRepair;
+    type Reply = RepairedVolume;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        VolumeRepair::plan(cluster, context, Kind::FileSystem, &self.name, self.finish)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, repair: VolumeRepair) -> ApplyResult<Self> {
+        repair.apply(cluster, context)
+    }
+}
+
+/// Rebuilds a damaged store's names from every page that can be read.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RepairStore {
+    /// The store [the command's default: the only store].
+    #[serde(deserialize_with = "fields::required")]
+    #[schemars(with = "String")]
+    pub name: Option<String>,
+    /// Accept the result of earlier repairs: remove their snapshots, and allow data that no object has to be freed.
+    #[arg(long)]
+    #[serde(default)]
+    pub finish: bool,
+}
+
+impl Operation for RepairStore {
+    const ROLE: RequiredRole = RequiredRole::User;
+    type Subject = VolumeRepair;
+    type Reply = RepairedVolume;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let name = cluster.store_name(self.name.as_deref())?;
+        VolumeRepair::plan(cluster, context, Kind::Store, &name, self.finish)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, repair: VolumeRepair) -> ApplyResult<Self> {
+        repair.apply(cluster, context)
+    }
+}
+
+/// What the repair of a file system or store has brought back.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+pub struct RepairedVolume {
+    /// Whether the names were rebuilt. If not, all counts are 0.
+    repaired: bool,
+    /// The name of the snapshot that has the state before.
+    snapshot: Option<String>,
+    /// The pages of names that are known to be lost.
+    lost_pages: u64,
+    /// Whether recent changes are lost.
+    lost_commits: bool,
+    /// Files or objects that have their names.
+    named: u64,
+    /// Those that were put into `lost+found`.
+    nameless: u64,
+    /// Those that were closed, because their rights are lost.
+    restricted: u64,
+    /// Those of which a part cannot be found.
+    incomplete: u64,
+    /// Those that are known to be gone.
+    dropped: u64,
+    /// What a person must know or do, a sentence each.
+    notes: Vec<String>,
+}
+
+/// What the header of a half-built volume says.
+#[derive(Clone, Copy)]
+struct Token {
+    /// The source's date, which a rename leaves as it is.
+    snapshot_ms: u64,
+    was_running: bool,
+}
+
+impl Token {
+    fn encode(self) -> u64 {
+        (self.snapshot_ms << 1) | u64::from(self.was_running)
+    }
+
+    fn decode(word: u64) -> Self {
+        Self { snapshot_ms: word >> 1, was_running: word & 1 == 1 }
+    }
+}
+
+/// The snapshots of the repairs that nobody has accepted yet.
+fn snapshots_of_repairs(cluster: &mut Cluster, image: &Image) -> Result<Vec<Snapshot>, Error> {
+    let pattern = |name: &str| name.replace(|letter: char| letter.is_ascii_digit(), "0");
+    let dated = pattern(&dated_name(SNAPSHOT_PREFIX, wall_ms(), |_| false));
+
+    let mut snapshots = cluster.snapshots(image.id)?;
+    snapshots.retain(|snapshot| !snapshot.hidden && pattern(&snapshot.name).starts_with(&dated));
+    Ok(snapshots)
+}
+
+fn command(kind: Kind, words: &str, image: &Image) -> String {
+    format!("`drystone {} {words} {}`", kind.command(), last_word(strip_volume_prefix(&image.name)))
+}
+
+/// Refuses to free data while it may be that of files or objects which a repair has not found.
+pub(crate) fn require_accepted(cluster: &mut Cluster, kind: Kind, image: &Image) -> Result<(), Error> {
+    let what = format!("free space in {}", display_name(&image.name));
+    let why = format!(
+        "it is kept after a repair, until {} accepts the result",
+        command(kind, "repair --finish", image)
+    );
+    require(snapshots_of_repairs(cluster, image)?.is_empty(), &what, &why)
+}
+
+fn protect(cluster: &mut Cluster, snapshot: &Snapshot, protected: bool) -> Result<(), Error> {
+    cluster.edit(Edit::Protect { image: snapshot.image, layer: snapshot.lineage.layer, protected })
+}
+
+fn with_bar<T>(context: &dyn Context, verb: &'static str, work: impl FnOnce(&dyn Fn(Progress)) -> T) -> T {
+    let bar = context.bar(verb, Some(0));
+    let result = work(&|Progress { done, total }| {
+        bar.report(ProgressEvent::Length(total * PAGE_BYTES));
+        bar.report(ProgressEvent::Position(done * PAGE_BYTES));
+    });
+    bar.report(ProgressEvent::End);
+    result
+}
+
+/// The repair of a volume of either kind.
+pub struct VolumeRepair {
+    kind: Kind,
+    image: Image,
+    /// With `finish`, the snapshots to remove.
+    accepted: Option<Vec<Snapshot>>,
+}
+
+type PlannedRepair = Result<Planned<VolumeRepair, RepairedVolume>, Error>;
+
+impl VolumeRepair {
+    fn what(&self) -> String {
+        format!("repair {}", display_name(&self.image.name))
+    }
+
+    fn command(&self, words: &str) -> String {
+        command(self.kind, words, &self.image)
+    }
+
+    fn spec(&self, snapshot: &Snapshot) -> String {
+        format!("{}@{}", self.image.name, snapshot.name)
+    }
+
+    fn with_repairer<T>(
+        &self,
+        cluster: &Cluster,
+        is_cancelled: impl Fn() -> bool + 'static,
+        step: impl FnOnce(Repairer) -> Result<T, files_gateway::Error>,
+    ) -> Result<T, Error> {
+        let rules = if self.kind == Kind::Store {
+            &s3_gateway::REPAIR_RULES
+        } else {
+            &files_gateway::repair::REPAIR_RULES
+        };
+        let repairer = Repairer::start(&client_config(cluster, self.kind)?, rules, is_cancelled);
+        repairer.and_then(step).map_err(|error| gateway_error(&self.what(), error))
+    }
+
+    /// The token and the source of a repair that was cut off.
+    fn unfinished(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+    ) -> Result<Option<(Token, Snapshot)>, Error> {
+        let stop = context.stop()?;
+        let word = self.with_repairer(
+            cluster,
+            move || stop.is_requested(),
+            |repairer| repairer.unfinished(&self.image.name),
+        )?;
+        let Some(token) = word.map(Token::decode) else { return Ok(None) };
+
+        // Of two with the same date the earlier is the source, or equals it.
+        let snapshots = cluster.snapshots(self.image.id)?.into_iter();
+        let dated = snapshots.filter(|snapshot| !snapshot.hidden && snapshot.created_ms == token.snapshot_ms);
+        let why = "an earlier repair was cut off, and its snapshot is not here: roll back to another, or restore a copy";
+        let source = dated
+            .min_by_key(|snapshot| snapshot.lineage.layer)
+            .ok_or_else(|| Error::refused(self.what(), why))?;
+        Ok(Some((token, source)))
+    }
+
+    fn plan(
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        kind: Kind,
+        name: &str,
+        finish: bool,
+    ) -> PlannedRepair {
+        let repair = Self { kind, image: cluster.volume_to_change(kind, name)?, accepted: None };
+        let unfinished = repair.unfinished(cluster, context)?;
+        if finish {
+            let why = format!("it is half done; {} completes it", repair.command("repair"));
+            require(unfinished.is_none(), "accept the repair", &why)?;
+            return repair.plan_finish(cluster);
+        }
+
+        let why = "its pool is full, and the new names need room beside the old: add a disk, or remove images or snapshots";
+        require(!cluster.is_full(repair.image.pool)?, &repair.what(), why)?;
+
+        let Some((_, source)) = unfinished else { return repair.plan_rebuild(cluster, context) };
+        let effect =
+            format!("an earlier repair has not ended; it begins again from snapshot {}", source.name);
+        let plan = Plan::new(repair.what(), effect);
+        Ok(Planned::Confirm(repair, plan))
+    }
+
+    fn unchanged(&self, text: String) -> PlannedRepair {
+        let plan = Plan::new(self.what(), text.clone());
+        Ok(Planned::Finished(Outcome::new(RepairedVolume::default(), text), plan))
+    }
+
+    fn survey(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Damage, Error> {
+        let stop = context.stop()?;
+        let snapshot = take_temporary(cluster, self.image.id, "survey")?;
+        let spec = self.spec(&snapshot);
+
+        let damage = with_bar(context, "reading", |progress| {
+            self.with_repairer(
+                cluster,
+                move || stop.is_requested(),
+                |repairer| repairer.survey(&spec, progress),
+            )
+        });
+        if let Err(error) = cluster.remove_snapshot(&snapshot) {
+            tracing::info!("snapshot {spec} is left to the cluster: {error}");
+        }
+        damage
+    }
+
+    fn problems(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<String>, Error> {
+        let check = VolumeCheck::of(self.kind, &self.image.name);
+        Ok(check.run(cluster, context)?.ok_or(Error::Interrupted)?.problems)
+    }
+
+    fn plan_rebuild(self, cluster: &mut Cluster, context: &dyn Context) -> PlannedRepair {
+        let damage = self.survey(cluster, context)?;
+        let mut findings = Vec::new();
+        if damage.is_empty() {
+            findings = self.problems(cluster, context)?;
+            if findings.is_empty() {
+                return self
+                    .unchanged(format!("the names of {} need no repair", display_name(&self.image.name)));
+            }
+        }
+        if damage.is_header_lost {
+            findings.push("its header is lost".to_owned());
+        }
+        if damage.lost_pages > 0 {
+            findings.push(format!(
+                "it has lost at least {} of its {} pages of names",
+                damage.lost_pages, damage.pages
+            ));
+        }
+        if !damage.tables.is_empty() {
+            findings.push(format!("the damage is in {}", some_of(&damage.tables)));
+        }
+
+        let users =
+            if self.kind == Kind::Store { "requests fail" } else { "mounts wait, and lose their locks" };
+        let mut plan = Plan::with(self.what(), findings);
+        plan.extend([
+            format!("it is stopped meanwhile: {users}"),
+            "a protected snapshot keeps it as it is, and no data is freed".to_owned(),
+            format!(
+                "its names are rebuilt from every page that can be read, into about {}",
+                ByteSize(damage.pages * PAGE_BYTES)
+            ),
+            "whatever has lost its rights is closed to its users".to_owned(),
+        ]);
+        if damage.has_lost_commits {
+            plan.warn("recent changes are lost, and may have taken rights away: all users are shut out until you let them in again");
+        }
+        Ok(Planned::Confirm(self, plan))
+    }
+
+    fn plan_finish(self, cluster: &mut Cluster) -> PlannedRepair {
+        let name = display_name(&self.image.name);
+        let snapshots = snapshots_of_repairs(cluster, &self.image)?;
+        if snapshots.is_empty() {
+            return self.unchanged(format!("{name} has no repair to accept"));
+        }
+
+        let removals = snapshots
+            .iter()
+            .map(|snapshot| format!("snapshot {} is removed; that cannot be undone", snapshot.name));
+        let mut plan = Plan::with(format!("accept the repair of {name}"), removals);
+        plan.extend([format!(
+            "{} can then discard the data that belongs to nothing",
+            self.command("check --free")
+        )]);
+        Ok(Planned::Confirm(Self { accepted: Some(snapshots), ..self }, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Outcome<RepairedVolume>, Error> {
+        // Much may have happened while the plan waited for its answer.
+        let is_renamed = cluster.volume(self.kind, &self.image.name)?.id != self.image.id;
+        if is_renamed || (self.accepted.is_some() && self.unfinished(cluster, context)?.is_some()) {
+            return Err(Error::Changed { what: display_name(&self.image.name) });
+        }
+        let Some(snapshots) = &self.accepted else { return self.rebuild(cluster, context) };
+
+        for snapshot in snapshots {
+            protect(cluster, snapshot, false)?;
+            cluster.remove_snapshot(snapshot)?;
+        }
+        let text = format!(
+            "the repair is accepted; {} frees the data that belongs to nothing",
+            self.command("check --free")
+        );
+        Ok(Outcome::new(RepairedVolume::default(), text))
+    }
+
+    fn start(&self, cluster: &mut Cluster) -> Result<(), Error> {
+        cluster
+            .edit::<FsOptions>(Edit::FileSystem { image: self.image.id, change: FsChange::Stopped(false) })?;
+        Ok(())
+    }
+
+    /// Stops the volume, and finds or takes the source.
+    fn prepare(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        was_running: bool,
+    ) -> Result<(Token, Snapshot), Error> {
+        stop(cluster, &self.image)?;
+        if let Some((token, source)) = self.unfinished(cluster, context)? {
+            return Ok((Token { was_running: was_running || token.was_running, ..token }, source));
+        }
+
+        let others = cluster.snapshots(self.image.id)?;
+        let name =
+            dated_name(SNAPSHOT_PREFIX, wall_ms(), |name| others.iter().any(|other| other.name == name));
+        cluster.take_snapshots(&[(self.image.id, &name)])?;
+
+        let (_, source) = cluster.snapshot(&format!("{}@{name}", self.image.name))?;
+        protect(cluster, &source, true)?;
+        Ok((Token { snapshot_ms: source.created_ms, was_running }, source))
+    }
+
+    fn rebuild(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+    ) -> Result<Outcome<RepairedVolume>, Error> {
+        let stop = context.stop()?;
+        stop.check()?;
+
+        let was_running = !cluster.options(self.image.id)?.fs.stopped;
+        let prepared = self.prepare(cluster, context, was_running);
+        if prepared.is_err() && was_running {
+            self.start(cluster)?;
+        }
+        let (token, source) = prepared?;
+
+        let report = with_bar(context, "repairing", |progress| {
+            let repair = |repairer: Repairer| {
+                repairer.repair(&self.spec(&source), &self.image.name, token.encode(), progress)
+            };
+            self.with_repairer(cluster, move || stop.is_requested(), repair)
+        });
+        let mut report = report.inspect_err(|_| {
+            context.note(&format!(
+                "it stays stopped, and nothing more is lost: run {} again",
+                self.command("repair")
+            ));
+        })?;
+
+        // The report cannot be had again, so nothing that follows may fail the command.
+        if !token.was_running || self.start(cluster).is_err() {
+            report.notes.push(format!("it is stopped; {} serves it again", start_command(&self.image.name)));
+        }
+        report.notes.push(format!(
+            "{} lists what has lost data, and updates the cluster's status",
+            self.command("check")
+        ));
+        report.notes.push(format!(
+            "snapshot {} and the data that belongs to nothing are kept until you run {}",
+            source.name,
+            self.command("repair --finish")
+        ));
+        Ok(self.outcome(report, source))
+    }
+
+    fn outcome(&self, report: Report, source: Snapshot) -> Outcome<RepairedVolume> {
+        let Report { damage, named, nameless, restricted, incomplete, dropped, notes } = report;
+        let (one, many) = if self.kind == Kind::Store { ("object", "objects") } else { ("file", "files") };
+        let text = format!(
+            "{} repaired: {} with a name, {nameless} without, {restricted} restricted, {incomplete} incomplete, {dropped} gone",
+            display_name(&self.image.name),
+            counted(named as usize, one, many)
+        );
+
+        let reply = RepairedVolume {
+            repaired: true,
+            snapshot: Some(source.name),
+            lost_pages: damage.lost_pages,
+            lost_commits: damage.has_lost_commits,
+            named,
+            nameless,
+            restricted,
+            incomplete,
+            dropped,
+            notes: notes.clone(),
+        };
+        Outcome { reply, text, notes }
+    }
+}

@@ -1,0 +1,118 @@
+//! The repair of a volume in the cluster, in the calling thread. It reads a snapshot, and builds on the live image.
+
+use crate::check::scan_written_blocks;
+use crate::event_loop::CANCEL_CHECK_INTERVAL;
+use crate::{ClientConfig, Error, EventLoop, ImageDevice};
+use client::{ImageHandle, OpenMode};
+use placement::losses::LEDGER_AT;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+use volume::repair::{Damage, Options, Progress, Report, Rules};
+use volume::{Device, Range};
+use wire::{BLOCK_BYTES, OBJECT_BLOCKS, OBJECT_BYTES};
+
+/// How long the hold is tried to be given back. Otherwise it expires.
+const RELEASE_MS: u64 = 2_000;
+
+/// A client for one step of a repair. Its images stay open until it is dropped.
+pub struct Repairer {
+    rules: &'static Rules,
+    event_loop: Rc<RefCell<EventLoop>>,
+    should_continue: Rc<dyn Fn() -> bool>,
+}
+
+impl Repairer {
+    pub fn start(
+        setup: &ClientConfig,
+        rules: &'static Rules,
+        is_cancelled: impl Fn() -> bool + 'static,
+    ) -> Result<Self, Error> {
+        let event_loop = Rc::new(RefCell::new(EventLoop::start(setup)?));
+        Ok(Self { rules, event_loop, should_continue: Rc::new(move || !is_cancelled()) })
+    }
+
+    fn open(&self, name: &str, mode: OpenMode) -> Result<ImageHandle, Error> {
+        self.event_loop.borrow_mut().open(name, mode, &*self.should_continue)
+    }
+
+    /// The devices share the loop's completions, so only one at a time may have operations in flight.
+    fn device(&self, image: ImageHandle) -> Box<dyn Device> {
+        let should_continue = self.should_continue.clone();
+        ImageDevice::boxed(&self.event_loop, image, move || should_continue())
+    }
+
+    /// A cancellation makes the devices fail.
+    fn cause(&self, error: volume::Error) -> Error {
+        if (self.should_continue)() { error.into() } else { Error::Cancelled }
+    }
+
+    /// The token of the repair that has begun on an image, and has not ended.
+    pub fn unfinished(self, image: &str) -> Result<Option<u64>, Error> {
+        let mut device = self.device(self.open(image, OpenMode::ReadOnly)?);
+        self.rules.unfinished(device.as_mut()).map_err(|error| self.cause(error))
+    }
+
+    /// Finds out what the database of `IMAGE@SNAPSHOT` has lost.
+    pub fn survey(self, snapshot: &str, progress: &dyn Fn(Progress)) -> Result<Damage, Error> {
+        let device = self.device(self.open(snapshot, OpenMode::ReadOnly)?);
+        self.rules.survey(device, progress).map_err(|error| self.cause(error))
+    }
+
+    /// Takes the hold on an image, and rebuilds its database from that of `IMAGE@SNAPSHOT`.
+    pub fn repair(
+        self,
+        snapshot: &str,
+        image: &str,
+        token: u64,
+        progress: &dyn Fn(Progress),
+    ) -> Result<Report, Error> {
+        let source = self.open(snapshot, OpenMode::ReadOnly)?;
+        let target = self.open(image, OpenMode::Exclusive)?;
+
+        let progress = |step| {
+            // This renews the hold while no I/O does. If the loop has failed, the next I/O says so.
+            let _ = self.event_loop.borrow_mut().poll(Duration::ZERO);
+            progress(step);
+        };
+        let now = self.event_loop.borrow_mut().now().wall;
+        let options = Options { now, token, progress: &progress, stored: &|| self.stored(source) };
+        let outcome = self.rules.repair(self.device(source), self.device(target), options);
+
+        self.release(target)?;
+        outcome.map_err(|error| self.cause(error))
+    }
+
+    /// The addresses that are known to have data. A scan that fails knows of none, and the repair then reads them.
+    fn stored(&self, image: ImageHandle) -> Vec<Range> {
+        let scan = scan_written_blocks(&mut self.event_loop.borrow_mut(), image, &*self.should_continue);
+        let Ok(Some(written)) = scan else { return Vec::new() };
+
+        let mut ranges: Vec<Range> = Vec::new();
+        for (object, _, data_mask) in written.blocks() {
+            for block in (0..OBJECT_BLOCKS as u64).filter(|block| data_mask & (1 << block) != 0) {
+                let start = object * OBJECT_BYTES as u64 + block * BLOCK_BYTES as u64;
+                let end = start + BLOCK_BYTES as u64;
+                match ranges.last_mut() {
+                    Some(last) if last.end == start => last.end = end,
+                    _ => ranges.push(start..end),
+                }
+            }
+        }
+        ranges.retain(|range| range.start < LEDGER_AT);
+        volume::merged(ranges)
+    }
+
+    fn release(&self, image: ImageHandle) -> Result<(), Error> {
+        let mut event_loop = self.event_loop.borrow_mut();
+        event_loop.with(|client, env| client.close(env, image));
+
+        let deadline = event_loop.mono().plus_ms(RELEASE_MS);
+        while (event_loop.client().gives_back() || event_loop.client().is_busy())
+            && event_loop.mono() < deadline
+        {
+            event_loop.poll(CANCEL_CHECK_INTERVAL)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,50 @@
+//! Blocking I/O on a device, in which a block without a good copy is no error.
+
+use crate::{Device, Error, Fault, Io, Result};
+use wire::BLOCK_BYTES;
+
+/// This many bytes without contents end a log or database whose length is lost. A loss does not take 32 adjacent objects.
+pub(super) const BLANK_RUN_BYTES: usize = 4 << 20;
+
+/// Does one operation. No other may be in flight.
+pub(crate) fn perform(device: &mut dyn Device, io: Io) -> Result<Vec<u8>> {
+    device.submit(io, 0);
+    device.completed(true).map_or(Err(Fault::Lost), |done| done.result).map_err(Error::Device)
+}
+
+#[derive(Default)]
+pub(crate) struct Blocks {
+    /// A damaged block has zeroes here, as it has after its loss was accepted.
+    pub bytes: Vec<u8>,
+    /// One flag for each block.
+    pub is_damaged: Vec<bool>,
+}
+
+impl Blocks {
+    pub(crate) fn read(device: &mut dyn Device, address: u64, len: usize) -> Result<Self> {
+        let mut blocks = Self::default();
+        blocks.append(device, address, len)?;
+        Ok(blocks)
+    }
+
+    /// Reads whole blocks. Any fault but damage is an error, since the blocks may still be there.
+    pub(super) fn append(&mut self, device: &mut dyn Device, address: u64, len: usize) -> Result {
+        match perform(device, Io::Read { address, len }) {
+            Ok(bytes) => {
+                self.bytes.extend(bytes);
+                self.is_damaged.resize(self.bytes.len() / BLOCK_BYTES, false);
+            }
+            Err(Error::Device(Fault::Damaged)) if len == BLOCK_BYTES => {
+                self.bytes.extend([0; BLOCK_BYTES]);
+                self.is_damaged.push(true);
+            }
+            Err(Error::Device(Fault::Damaged)) => {
+                let half = (len / 2).next_multiple_of(BLOCK_BYTES);
+                self.append(device, address, half)?;
+                self.append(device, address + half as u64, len - half)?;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
