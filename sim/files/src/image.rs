@@ -39,7 +39,7 @@ impl Blocks {
         bytes
     }
 
-    fn write(&mut self, address: u64, bytes: &[u8]) {
+    pub fn write(&mut self, address: u64, bytes: &[u8]) {
         for number in numbers(address, bytes.len() as u64) {
             let [inside, among] = shared(number, address, bytes.len());
             let block = self.0.entry(number).or_insert_with(|| Rc::new([0; BLOCK as usize]));

@@ -2,7 +2,7 @@
 //!
 //! Start reading at `world`, which is one seed. `image` is the device, `work` draws requests, `model` says what they should do,
 //! `group` judges the answers, and `cuts` judges copies of the image. `store` is the same for an S3 store.
-//! `services` simulates who leads, and who holds the service address.
+//! `services` simulates who leads, and who holds the service address. `sweep` loses each block of a volume in turn.
 
 /// Ends with a [`Verdict`] against the leader, unless something holds.
 macro_rules! ensure {
@@ -21,6 +21,7 @@ mod image;
 mod model;
 mod services;
 mod store;
+mod sweep;
 mod work;
 mod world;
 
@@ -56,6 +57,14 @@ struct Options {
     /// The services' choice of leaders and of the holder of their address.
     #[arg(long, conflicts_with = "store")]
     services: bool,
+    /// Lose each block and each placement group of a small volume in turn, and repair it.
+    #[arg(long, conflicts_with_all = ["services", "planted", "seeds"])]
+    sweep: bool,
+    #[command(flatten)]
+    selection: sweep::Selection,
+    /// Measure the repair of a volume with this many names and one lost page.
+    #[arg(long, value_name = "NAMES", conflicts_with_all = ["services", "planted", "seeds", "sweep"])]
+    measure_repair: Option<u64>,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
@@ -110,10 +119,24 @@ fn passes<World: Simulation>(options: &Options) -> bool {
     }
 }
 
+fn survives_damage<F: sweep::Fixture>(options: &Options) -> bool {
+    let verdict = match options.measure_repair {
+        Some(names) => sweep::figures::run::<F>(names),
+        None => sweep::run::<F>(&options.selection, options.from),
+    };
+    verdict.inspect_err(|wrong| println!("FAILED: {wrong}")).is_ok()
+}
+
 fn main() -> ExitCode {
     let options = Options::parse();
     let has_passed = if options.services {
         passes::<services::World>(&options)
+    } else if options.sweep || options.measure_repair.is_some() {
+        if options.store {
+            survives_damage::<sweep::Store>(&options)
+        } else {
+            survives_damage::<sweep::FileSystem>(&options)
+        }
     } else if options.store {
         passes::<store::World>(&options)
     } else {

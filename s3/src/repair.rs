@@ -1,0 +1,168 @@
+//! A store's rules for [`volume::repair`]. Whatever is not known for sure is decided against access and against deletion.
+//!
+//! | lost | result |
+//! |---|---|
+//! | an access key | It is gone. |
+//! | a bucket's row | The bucket has no owner, and is closed by a statement in its policy that denies everything. |
+//! | a policy, a public access block | The bucket is closed, or blocks all public access. |
+//! | lifecycle rules, or their document | The bucket's lifecycle is disabled. |
+//! | the latest version of a key | An unreadable version or a delete marker hides the older ones, and lifecycle is disabled. |
+//! | a version's tags and locks | The version moves to a quarantine bucket, which has no owner. |
+//! | a part | Its bytes are an error. An upload in progress lacks it. |
+//! | commits | Any right may have been revoked, and any lock set. All keys go, all buckets are closed, and legal holds are set. |
+//!
+//! Rows that were waiting for their deletion are left out, so their data is unclaimed like that of lost rows.
+
+mod buckets;
+mod documents;
+mod parts;
+mod versions;
+
+use crate::clock::PERIODS_FORMAT;
+use crate::rows::column;
+use crate::state::{NEXT_NUMBER, NUMBERS_PER_MS};
+use crate::stored::{Record, decode};
+use buckets::RepairedBucket;
+use parts::MultipartVersion;
+use s3_protocol::DAY_MS;
+use std::collections::{BTreeMap, BTreeSet};
+use volume::repair::{Damage, Options, Progress, Rebuild, Report, Rules, Salvaged, Value};
+use volume::{Device, Now, Result};
+
+const BLOCK: u64 = wire::BLOCK_BYTES as u64;
+/// How far the numbers skip ahead if their bound is lost.
+const NUMBERS_JUMP: u64 = DAY_MS * NUMBERS_PER_MS;
+
+pub const REPAIR_RULES: Rules = Rules {
+    contents: &crate::CONTENTS,
+    fits,
+    data_ranges: "SELECT address, address + size FROM (SELECT address, size FROM parts
+        UNION ALL SELECT address, size FROM objects WHERE upload IS NULL
+        UNION ALL SELECT address, size FROM history WHERE upload IS NULL) WHERE size",
+    rebuild,
+};
+
+/// Builds a sound database on `target` from all that can be read of the store on `source`.
+pub fn repair(source: Box<dyn Device>, target: Box<dyn Device>, options: Options<'_>) -> Result<Report> {
+    REPAIR_RULES.repair(source, target, options)
+}
+
+/// Finds what is lost of a store's database, and changes nothing.
+pub fn survey(source: Box<dyn Device>, progress: &dyn Fn(Progress)) -> Result<Damage> {
+    REPAIR_RULES.survey(source, progress)
+}
+
+/// Tells apart the rows of tables that have the same columns.
+fn fits(table: &str, values: &[Value]) -> bool {
+    let may_be = |column: usize, test: fn(&Value) -> bool| {
+        values.get(column).is_some_and(|value| *value == Value::Lost || test(value))
+    };
+    let is_null = |value: &Value| *value == Value::Null;
+    let is_set = |value: &Value| *value != Value::Null;
+    let is_version = may_be(column::RANK, |rank| matches!(rank, Value::Int(..0)));
+
+    match table {
+        "objects" => is_version && may_be(column::SINCE, is_null) && may_be(column::FACTS, is_set),
+        "history" => is_version && (may_be(column::SINCE, is_set) || may_be(column::FACTS, is_null)),
+        "uploads" => may_be(column::RANK, |rank| matches!(rank, Value::Int(1..))),
+        _ => true,
+    }
+}
+
+fn record<T: Record>(row: &Salvaged, column: usize) -> Option<T> {
+    decode(row.values.get(column)?.bytes()?)
+}
+
+struct Repair<'a, 'b> {
+    rebuild: &'a Rebuild<'b>,
+    report: &'a mut Report,
+    now_ms: u64,
+    buckets: BTreeMap<u64, RepairedBucket>,
+    removed_buckets: BTreeSet<u64>,
+    multipart_versions: Vec<MultipartVersion>,
+    /// A row of `objects` has lost its overflow pages.
+    has_incomplete_objects: bool,
+    /// This is above the number of each bucket, version and upload that was seen so far.
+    next_number: u64,
+}
+
+fn rebuild(rebuild: &Rebuild<'_>, report: &mut Report) -> Result {
+    let now_ms = Now { wall: rebuild.now(), ..Now::default() }.wall_ms();
+    let mut repair = Repair {
+        rebuild,
+        report,
+        now_ms,
+        buckets: BTreeMap::new(),
+        removed_buckets: BTreeSet::new(),
+        multipart_versions: Vec::new(),
+        has_incomplete_objects: false,
+        next_number: now_ms * NUMBERS_PER_MS,
+    };
+
+    repair.copy_access_keys()?;
+    repair.copy_periods()?;
+    repair.load_buckets()?;
+    let needs_quarantine = repair.copy_versions()?;
+    let uploads = repair.copy_uploads()?;
+
+    // All numbers have been seen, so new ones can be given out.
+    repair.next_number = rebuild.restore_counter(NEXT_NUMBER, repair.next_number, NUMBERS_JUMP)?;
+    if needs_quarantine {
+        repair.quarantine_versions()?;
+    }
+    repair.copy_parts(&uploads)?;
+
+    // The same now holds for addresses.
+    repair.fill_missing_parts()?;
+    repair.order_versions()?;
+
+    repair.name_buckets();
+    repair.copy_documents()?;
+    repair.store_buckets()?;
+    repair.report_buckets();
+    rebuild.db().set(NEXT_NUMBER, repair.next_number)
+}
+
+impl Repair<'_, '_> {
+    fn observe_number(&mut self, number: u64) {
+        self.next_number = self.next_number.max(number.saturating_add(1));
+    }
+
+    fn allocate_number(&mut self) -> u64 {
+        self.next_number += 1;
+        self.next_number - 1
+    }
+
+    fn note(&mut self, text: &str) {
+        self.report.notes.push(text.to_owned());
+    }
+
+    fn copy_access_keys(&mut self) -> Result {
+        if self.rebuild.has_lost_commits() {
+            self.note(
+                "All access keys are removed, because a lost commit may have revoked any of them. Check the owners in \
+                 `drystone s3 bucket ls`, and then issue keys with `drystone s3 key create`.",
+            );
+            return Ok(());
+        }
+
+        if !self.rebuild.is_whole("access_keys") {
+            self.note("Access keys are lost. `drystone s3 key ls` lists those that are left.");
+        }
+        self.rebuild.copy("access_keys")
+    }
+
+    fn copy_periods(&mut self) -> Result {
+        if self.rebuild.db().format() < PERIODS_FORMAT {
+            return Ok(());
+        }
+
+        if !self.rebuild.is_whole("periods") {
+            self.note(
+                "Records of past outages and clock changes may be lost, and then no longer delay the end of a retention \
+                 beyond its date. Check that the cluster's date is right.",
+            );
+        }
+        self.rebuild.copy("periods")
+    }
+}

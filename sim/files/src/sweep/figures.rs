@@ -1,0 +1,161 @@
+//! Measures the repair of a large volume that has lost one page: how many names are back, the time, and the peak of memory.
+//!
+//! The images are temporary files, so that they do not count as memory. They keep no file data.
+
+use super::Fixture;
+use super::btree::Node;
+use super::driver::{Driver, LATER, START, checkpoint};
+use super::layout::block_of;
+use crate::Verdict;
+use crate::image::{BLOCK, numbers};
+use placement::files::DATA_AT;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::rc::Rc;
+use volume::repair::Options;
+use volume::{Completion, Database, Device, Fault, Io, VolumeKind};
+
+/// At most one of this many names may be missing.
+const NAMES_PER_LOSS_MIN: u64 = 1000;
+const PEAK_MIB_MAX: u64 = 1024;
+/// All but the repair runs with small caches, because the peak is that of the whole process.
+const CACHE_BYTES: u64 = 8 << 20;
+/// Linux counts a process's time in this unit, `USER_HZ`.
+const TICKS_PER_S: f64 = 100.0;
+
+struct FileImage {
+    file: File,
+    written: RefCell<BTreeSet<u64>>,
+    lost: Cell<Option<u64>>,
+}
+
+impl FileImage {
+    fn new() -> Verdict<Rc<Self>> {
+        Ok(Rc::new(Self { file: tempfile::tempfile()?, written: RefCell::default(), lost: Cell::new(None) }))
+    }
+
+    fn device(self: &Rc<Self>) -> Box<dyn Device> {
+        Box::new(Port { image: self.clone(), completions: VecDeque::new() })
+    }
+
+    /// The database reads and writes only whole blocks.
+    fn execute(&self, io: Io) -> Result<Vec<u8>, Fault> {
+        let mut written = self.written.borrow_mut();
+        match io {
+            Io::Read { address, len } => {
+                let blocks = numbers(address, len as u64);
+                if self.lost.get().is_some_and(|lost| blocks.contains(&lost)) {
+                    return Err(Fault::Damaged);
+                }
+
+                let mut bytes = vec![0; len];
+                for (block, into) in blocks.zip(bytes.chunks_mut(BLOCK as usize)) {
+                    if written.contains(&block) {
+                        self.file.read_exact_at(into, block * BLOCK).map_err(|_| Fault::Failed)?;
+                    }
+                }
+                return Ok(bytes);
+            }
+            Io::Write { address, .. } if address >= DATA_AT => {}
+            Io::Write { address, bytes } => {
+                self.file.write_all_at(&bytes, address).map_err(|_| Fault::Failed)?;
+                written.extend(numbers(address, bytes.len() as u64));
+            }
+            Io::Discard { address, len } => written.retain(|block| !numbers(address, len).contains(block)),
+        }
+        Ok(Vec::new())
+    }
+}
+
+struct Port {
+    image: Rc<FileImage>,
+    completions: VecDeque<Completion>,
+}
+
+impl Device for Port {
+    fn submit(&mut self, io: Io, tag: u64) {
+        self.completions.push_back(Completion { tag, result: self.image.execute(io) });
+    }
+
+    fn completed(&mut self, _: bool) -> Option<Completion> {
+        self.completions.pop_front()
+    }
+}
+
+fn cpu_seconds() -> Verdict<f64> {
+    /// The fields between the command's name and `utime`, which `stime` follows.
+    const FIELDS_BEFORE: usize = 11;
+
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    let (_, fields) = stat.rsplit_once(')').ok_or("the process has no name")?;
+    let ticks: Result<f64, _> =
+        fields.split_whitespace().skip(FIELDS_BEFORE).take(2).map(str::parse::<f64>).sum();
+    Ok(ticks? / TICKS_PER_S)
+}
+
+fn peak_mib() -> Verdict<u64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let kib = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
+    Ok(kib.ok_or("the peak of memory is not known")?.parse::<u64>()? / 1024)
+}
+
+/// The root and the middle leaf of each table, with their names.
+fn choose_pages<F: Fixture>(image: &Rc<FileImage>) -> Verdict<Vec<(String, u64)>> {
+    let db = Database::open_snapshot(image.device(), &F::Volume::CONTENTS)?;
+    let mut chosen = Vec::new();
+    for table in F::NAME_TABLES {
+        let root = db
+            .query_u64("SELECT rootpage FROM sqlite_schema WHERE name = ?", [table])?
+            .ok_or("no such table")?;
+        chosen.push((format!("the root of {table}"), root));
+
+        let mut page = root;
+        loop {
+            let bytes = image.execute(Io::Read { address: block_of(page) * BLOCK, len: BLOCK as usize })?;
+            let children = Node::decode(page, &bytes).children;
+            let Some(middle) = children.get(children.len() / 2) else { break };
+            page = *middle;
+        }
+        if page != root {
+            chosen.push((format!("a leaf of {table}"), page));
+        }
+    }
+    Ok(chosen)
+}
+
+pub fn run<F: Fixture>(count: u64) -> Verdict {
+    let source = FileImage::new()?;
+    let mut driver = Driver::<F>::open(source.device(), START)?;
+    driver.leader.limit_cache(CACHE_BYTES)?;
+    F::populate(&mut driver, count)?;
+    drop(driver);
+    checkpoint::<F>(source.device())?;
+
+    for (name, page) in choose_pages::<F>(&source)? {
+        source.lost.set(Some(block_of(page)));
+        let target = FileImage::new()?;
+
+        let started = cpu_seconds()?;
+        let report = F::repair(source.device(), target.device(), Options::new(LATER.wall))?;
+        let seconds = cpu_seconds()? - started;
+        let peak = peak_mib()?;
+
+        let mut driver = Driver::<F>::open(target.device(), LATER)?;
+        driver.leader.limit_cache(CACHE_BYTES)?;
+        let named = F::count_named(&mut driver)?;
+        let percent = 100.0 * named as f64 / count as f64;
+        println!(
+            "without {name}: {named} of {count} names are back ({percent:.4} %), {} restricted; {seconds:.1} s of CPU, {peak} MiB",
+            report.restricted
+        );
+
+        let missing = count - named;
+        ensure!(report.damage.lost_pages > 0, "the repair has not met the loss");
+        ensure!(missing * NAMES_PER_LOSS_MIN <= count, "too many names are missing");
+        ensure!(missing == report.dropped + report.nameless, "the report does not count the missing names");
+        ensure!(peak <= PEAK_MIB_MAX, "the repair takes too much memory");
+    }
+    Ok(())
+}
