@@ -77,7 +77,7 @@ pub(crate) fn pack_device((major, minor): (u32, u32)) -> i64 {
     (i64::from(major) << 32) | i64::from(minor)
 }
 
-fn unpack_device(extra: i64) -> (u32, u32) {
+pub(crate) fn unpack_device(extra: i64) -> (u32, u32) {
     ((extra >> 32) as u32, extra as u32)
 }
 

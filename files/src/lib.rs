@@ -11,23 +11,28 @@ mod clients;
 mod data;
 mod dispatch;
 mod extents;
+mod extract;
 mod hot;
 mod inode;
 mod leader;
 mod locks;
+mod lost;
 mod names;
 mod planted;
 mod quota;
 mod recall;
+mod repair;
 mod replay;
 mod reserved;
 mod retention;
 mod shares;
 mod state;
 
-pub use check::check;
+pub use check::{check, check_with_probe};
+pub use extract::EXTRACTOR;
 pub use leader::{FileSystemVolume, Leader, Request};
 pub use planted::Bug;
+pub use repair::{REPAIR_RULES, repair, survey};
 pub use state::FileSystemConfig;
 
 /// The newest format that this release can lead.

@@ -9,14 +9,17 @@ mod background;
 mod buckets;
 mod check;
 mod clock;
+mod extract;
 mod leader;
 mod lifecycle;
 mod listing;
+mod lost;
 mod objects;
 mod planted;
 mod quota;
 #[cfg(test)]
 mod released;
+mod repair;
 mod replay;
 mod reserved;
 mod rows;
@@ -25,8 +28,10 @@ mod stored;
 mod uploads;
 
 pub use check::{check, check_with_policies};
+pub use extract::EXTRACTOR;
 pub use leader::{Leader, Request, StoreStats, StoreVolume};
 pub use planted::Bug;
+pub use repair::{REPAIR_RULES, repair, survey};
 pub use state::{KEEP_DELETED_MS_MAX, RunningTime, StoreConfig};
 
 /// The newest format that this release can lead.

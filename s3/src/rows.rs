@@ -11,7 +11,7 @@ use std::ops::Range;
 use volume::{Result, Row, params};
 
 /// The positions of the columns in all three tables.
-mod column {
+pub(crate) mod column {
     pub const BUCKET: usize = 0;
     pub const KEY: usize = 1;
     pub const RANK: usize = 2;
@@ -109,7 +109,7 @@ pub(crate) fn read_record<T: Record>(row: &Row<'_>, column: usize) -> rusqlite::
 }
 
 impl ObjectRow {
-    fn read(row: &Row<'_>, table: Table, columns: Columns) -> rusqlite::Result<Self> {
+    pub(crate) fn read(row: &Row<'_>, table: Table, columns: Columns) -> rusqlite::Result<Self> {
         let number = row.get::<_, i64>(column::RANK)?.unsigned_abs();
         let since_ms: Option<u64> = row.get(column::SINCE)?;
         let is_marker = row.get_ref(column::FACTS)? == ValueRef::Null;

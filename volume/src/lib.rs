@@ -4,11 +4,13 @@
 //! | from | what |
 //! |---|---|
 //! | 0 | a header block: magic, kind and required format: see `format` |
+//! | 512 KiB | the counters as the last `repair` has left them |
 //! | 1 MiB | the database's write-ahead log |
 //! | 1 GiB | the database |
 //! | 16 TiB | data. An address is never used twice: see `space` |
 //!
-//! It names no clock, thread or socket: all I/O goes to a [`Device`]. After any [`Error`] a volume is dropped and opened again.
+//! It names no clock, thread or socket: all I/O goes to a [`Device`]. A lost page fails only the `step` that needs it.
+//! After any other [`Error`] a volume is dropped and opened again.
 
 mod check;
 mod chunks;
@@ -16,12 +18,17 @@ pub mod codec;
 mod database;
 mod device;
 mod disk;
+pub mod extract;
 mod format;
 mod identity;
 mod inputs;
 mod leader;
+pub mod lost;
+pub mod repair;
 mod replies;
+mod salvage;
 mod space;
+mod step;
 mod vfs;
 
 pub use check::{Findings, Soundness};
@@ -34,6 +41,7 @@ pub use leader::{DriverBug, Leader, Outbox, TurnScope, VolumeKind};
 pub use replies::{REPLIES_MAX, Replies};
 pub use rusqlite::{Row, params};
 pub use space::{Allocation, Owner, RESERVATION_BYTES, Range, Space, merged};
+pub use step::{Settlement, Steps, UndoMap};
 
 pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
@@ -50,13 +58,34 @@ pub enum Error {
     /// A later release has written the volume.
     #[error("it has format {0}, which this release does not know: upgrade")]
     Format(u32),
+    /// The database is half built.
+    #[error("its repair has not finished: if that was cut off, run it again")]
+    Repairing,
     /// The header says that there is a database, but there is none.
     #[error("its database is gone: roll it back to a snapshot, or restore a copy")]
     Lost,
+    /// The log breaks off at a lost block. To go on from there would undo acknowledged changes, and use addresses twice.
+    #[error("a part of its log is lost, which may have held its last changes")]
+    LostCommits,
     #[error("it has used all its addresses: copy its files to a new one")]
     Exhausted,
     #[error(transparent)]
     Encode(#[from] codec::EncodeError),
+}
+
+impl Error {
+    /// Whether a part of the header, the log or the database is lost or malformed, so that a repair is the remedy.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Device(Fault::Damaged) | Self::Lost | Self::LostCommits => true,
+            Self::Database(error) => vfs::is_malformed(error),
+            _ => false,
+        }
+    }
+
+    pub fn is_no_space(&self) -> bool {
+        matches!(self, Self::Device(Fault::NoSpace))
+    }
 }
 
 /// Why a leader has not done an operation. `E` is the error of its protocol.
@@ -64,7 +93,7 @@ pub enum Error {
 pub enum OpError<E> {
     /// The operation is refused, and this error is its answer.
     Refused(E),
-    /// The leader cannot go on.
+    /// The volume has failed. Unless its step can be undone, the leader cannot go on.
     Fatal(Error),
 }
 

@@ -51,13 +51,14 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
   drystone disk check /dev/nvme0n1
   drystone disk check /dev/nvme0n1 --data           also verify every block's checksum")]
     Check(CheckArgs),
-    /// Read an image straight from disks, without a cluster; or list the images on them
+    /// Read an image, a file system or a store straight from disks, without a cluster; or list the images on them
     ///
     /// The disks are only read, and no node may have them open. What cannot be brought back is named byte by byte, and the
     /// exit code is 1. docs/operate/rescue.md says more.
     #[command(after_help = "Examples:
   drystone disk rescue /dev/sdb /dev/sdc /dev/sdd   what is there, and whether it is whole
-  drystone disk rescue /dev/sdb /dev/sdc /dev/sdd --image vm1 --to vm1.raw")]
+  drystone disk rescue /dev/sdb /dev/sdc /dev/sdd --image vm1 --to vm1.raw
+  drystone disk rescue /dev/sdb /dev/sdc /dev/sdd --image fs/home --to /mnt/empty")]
     Rescue(RescueArgs),
     /// List the disks of the cluster: where they are, what state they are in
     #[command(visible_alias = "list")]

@@ -20,6 +20,8 @@ pub const RANGES_MAX: usize = 1 << 20;
 /// they all count as lost once a group may be missing, so that the work grows with the data and not with the size.
 const GROUPS_TOLD_BYTES_MAX: u64 = 2 * RANGES_MAX as u64 * PG_STRIPE_OBJECTS * OBJECT_BYTES as u64;
 
+pub(crate) const ALL_OBJECTS: Range<u64> = 0..u64::MAX;
+
 /// What became of an image.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Outcome {
@@ -106,11 +108,12 @@ impl Outcome {
     }
 }
 
-/// Goes through a view. `take` gets each object with the index and the blocks of data that are read from it, and returns those that it
+/// Goes through some objects of a view. `take` gets each object with the index and the blocks of data that are read from it, and returns those that it
 /// cannot have.
-fn go_through(
+pub(crate) fn go_through(
     found: &DiskScan<'_>,
     view: &View,
+    objects: Range<u64>,
     mut take: impl FnMut(u64, &Chosen<'_>, u32) -> Result<u32, Error>,
 ) -> Result<Outcome, Error> {
     let cursor = |generation| {
@@ -120,8 +123,10 @@ fn go_through(
     };
     let mut cursors: Vec<Cursor<'_>> = view.generations.iter().map(cursor).collect();
     let mut outcome = Outcome { size_bytes: view.bytes, notes: view.notes.clone(), ..Outcome::default() };
-    let (end, mut from, mut doubtful) = (view.bytes.div_ceil(OBJECT_BYTES as u64), 0, 0);
-    let by_groups = view.bytes <= GROUPS_TOLD_BYTES_MAX;
+    let end = view.bytes.div_ceil(OBJECT_BYTES as u64).min(objects.end);
+    let mut from = objects.start;
+    let mut doubtful = 0;
+    let by_groups = end.saturating_sub(from) <= GROUPS_TOLD_BYTES_MAX / OBJECT_BYTES as u64;
     // Below this index whatever is skipped counts as lost.
     let unsure = cursors.iter().filter(|cursor| !by_groups && cursor.is_unsure());
     let unsure_end = unsure.map(|cursor| cursor.generation.objects).max().unwrap_or(0);
@@ -204,7 +209,8 @@ pub fn list(disks: &[Disk<'_>], records: &Records) -> Result<(Vec<Entry>, Vec<St
             let lost_bytes = match view.generations.iter().all(has_all) {
                 true => 0,
                 false => {
-                    go_through(&found, &view, |_, chosen, blocks| Ok(chosen.lacking(blocks)))?.lost_bytes
+                    go_through(&found, &view, ALL_OBJECTS, |_, chosen, blocks| Ok(chosen.lacking(blocks)))?
+                        .lost_bytes
                 }
             };
             let pool = records.pools.get(&pool).map_or_else(|| pool.to_string(), |pool| pool.name.clone());
@@ -214,6 +220,19 @@ pub fn list(disks: &[Disk<'_>], records: &Records) -> Result<(Vec<Entry>, Vec<St
     Ok((entries, found.notes))
 }
 
+/// Walks the disks for the blocks of `NAME[@SNAPSHOT]`.
+pub(crate) fn find<'a>(
+    disks: &[Disk<'_>],
+    records: &'a Records,
+    name: &str,
+) -> Result<(DiskScan<'a>, View), Error> {
+    let not_found = || Error::NotFound(name.to_owned());
+    let (image, snapshot) = records.find(name).ok_or_else(not_found)?;
+    let found = DiskScan::scan(disks, records, Some(&records.family(image)))?;
+    let view = found.view(None, image, snapshot).ok_or_else(not_found)?;
+    Ok((found, view))
+}
+
 /// Reads `NAME[@SNAPSHOT]`. `write` gets its bytes with their offsets, but none that are zeroes or lost.
 pub fn export(
     disks: &[Disk<'_>],
@@ -221,16 +240,13 @@ pub fn export(
     name: &str,
     mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
 ) -> Result<Outcome, Error> {
-    let not_found = || Error::NotFound(name.to_owned());
-    let (image, snapshot) = records.find(name).ok_or_else(not_found)?;
-    let found = DiskScan::scan(disks, records, Some(&records.family(image)))?;
-    let view = found.view(None, image, snapshot).ok_or_else(not_found)?;
+    let (found, view) = find(disks, records, name)?;
     let (mut reader, mut bytes) = (Reader::default(), vec![[0; BLOCK_BYTES]; wire::OBJECT_BLOCKS]);
-    let mut outcome = go_through(&found, &view, |index, chosen, wanted| {
+    let mut outcome = go_through(&found, &view, ALL_OBJECTS, |index, chosen, wanted| {
         let (mut lost, mut filled) = (0, 0);
         for block in blocks(wanted) {
             let Some(to) = bytes.get_mut(block) else { continue };
-            match reader.read(&found, chosen, block, to) {
+            match reader.read(&found, disks, chosen, block, to) {
                 true => filled |= u32::from(*to != [0; BLOCK_BYTES]) << block,
                 false => lost |= 1 << block,
             }

@@ -1,10 +1,11 @@
 //! `engine_rescue`: disks in, image out, without a cluster. It only reads, and opens no file of its own.
 //!
 //! `scan` walks the disks and keeps what they hold of each object, `object` chooses a version and reads its blocks from copies or
-//! shards, `views` says which layers and parents an image consists of, and `export` puts it together. `docs/operate/rescue.md` tells the same
-//! to people.
+//! shards, `views` says which layers and parents an image consists of, and `export` puts it together. `image` reads it at any
+//! place. `docs/operate/rescue.md` tells the same to people.
 
 mod export;
+mod image;
 mod object;
 mod scan;
 mod views;
@@ -13,6 +14,7 @@ use thiserror::Error;
 use wire::ClusterId;
 
 pub use export::{Entry, Outcome, RANGES_MAX, export, list};
+pub use image::{BlockState, Blocks, OpenImage};
 pub use scan::Disk;
 pub use views::Records;
 

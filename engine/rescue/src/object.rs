@@ -7,7 +7,7 @@ use wire::layers::Level;
 use wire::shard::{Code, Marks, Shard};
 use wire::{BLOCK_BYTES, Version};
 
-use crate::scan::{DiskScan, Part};
+use crate::scan::{Disk, DiskScan, Part};
 
 /// The version of an object that counts.
 #[derive(Clone, Copy, Default)]
@@ -127,17 +127,19 @@ impl Reader {
     pub(crate) fn read(
         &mut self,
         found: &DiskScan<'_>,
+        disks: &[Disk<'_>],
         chosen: &Chosen<'_>,
         block: usize,
         to: &mut [u8],
     ) -> bool {
-        chosen.holding(block).any(|part| found.read(part, block, to))
-            || self.decode(found, chosen, block, to).is_some()
+        chosen.holding(block).any(|part| found.read(disks, part, block, to))
+            || self.decode(found, disks, chosen, block, to).is_some()
     }
 
     fn decode(
         &mut self,
         found: &DiskScan<'_>,
+        disks: &[Disk<'_>],
         chosen: &Chosen<'_>,
         block: usize,
         to: &mut [u8],
@@ -150,7 +152,7 @@ impl Reader {
         let good = others.filter_map(|((shard, stored), bytes)| {
             bytes.fill(0);
             let is_good =
-                stored.is_none_or(|(mut parts, own)| parts.any(|part| found.read(part, own, bytes)));
+                stored.is_none_or(|(mut parts, own)| parts.any(|part| found.read(disks, part, own, bytes)));
             is_good.then_some((shard.position(), &*bytes))
         });
         let sources: Vec<_> = good.take(code.data().into()).collect();

@@ -3,6 +3,7 @@
 //! An object that no disk has was never written, or lay on disks that are missing. Every member of a placement group has a record of
 //! every object, so one undamaged disk with anything of the group tells which it is.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine_store::check::{State, check_with};
@@ -51,8 +52,7 @@ struct BlockLocation {
 
 /// All that was found.
 pub(crate) struct DiskScan<'a> {
-    disks: &'a [Disk<'a>],
-    pub(crate) records: &'a Records,
+    pub(crate) records: Cow<'a, Records>,
     /// By object; of each the newest first.
     pub(crate) parts: Vec<Part>,
     places: Vec<BlockLocation>,
@@ -86,14 +86,13 @@ fn stretch_of(object: ObjectId) -> (ImageId, u64) {
 impl<'a> DiskScan<'a> {
     /// Walks the disks. With `wanted` it keeps only these images, and the places of their blocks.
     pub(crate) fn scan(
-        disks: &'a [Disk<'a>],
+        disks: &[Disk<'_>],
         records: &'a Records,
         wanted: Option<&BTreeSet<ImageId>>,
     ) -> Result<Self, Error> {
         let (parts, places, groups, stretches, notes) = Default::default();
         let mut found = Self {
-            disks,
-            records,
+            records: Cow::Borrowed(records),
             parts,
             places,
             groups,
@@ -139,6 +138,12 @@ impl<'a> DiskScan<'a> {
             .sort_unstable_by(|a, b| (a.object, b.version, a.disk).cmp(&(b.object, a.version, b.disk)));
         found.count_missing(&whole);
         Ok(found)
+    }
+
+    pub(crate) fn into_owned(self) -> DiskScan<'static> {
+        let Self { records, parts, places, groups, stretches, missing, has_damage, notes } = self;
+        let records = Cow::Owned(records.into_owned());
+        DiskScan { records, parts, places, groups, stretches, missing, has_damage, notes }
     }
 
     fn add(&mut self, disk: u32, state: &State, with_places: bool) {
@@ -217,10 +222,10 @@ impl<'a> DiskScan<'a> {
     }
 
     /// Reads one of a part's own blocks; whether it is there and matches its checksum.
-    pub(crate) fn read(&self, part: &Part, block: usize, to: &mut [u8]) -> bool {
+    pub(crate) fn read(&self, disks: &[Disk<'_>], part: &Part, block: usize, to: &mut [u8]) -> bool {
         let before = (part.stored & !(u32::MAX << block)).count_ones() as usize;
         let place = self.places.get(part.first + before).filter(|_| part.stored >> block & 1 == 1);
-        place.zip(self.disks.get(part.disk as usize)).is_some_and(|(&BlockLocation { offset, crc }, disk)| {
+        place.zip(disks.get(part.disk as usize)).is_some_and(|(&BlockLocation { offset, crc }, disk)| {
             disk.device.read_at(offset, to).is_ok() && block_crc(to) == crc
         })
     }

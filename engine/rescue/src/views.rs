@@ -89,7 +89,7 @@ impl DiskScan<'_> {
 
     /// `None` when neither records nor objects know it.
     pub(crate) fn view(&self, pool: Option<PoolId>, image: ImageId, snapshot: Option<Layer>) -> Option<View> {
-        let records = self.records;
+        let records = &*self.records;
         let (record, layers) = (records.images.get(&image), records.layers.get(&image));
         let of_objects =
             || self.parts.iter().find(|part| part.object.image.base() == image).map(|part| part.object.pool);

@@ -11,7 +11,7 @@ use node::disks::offline::{self, Checked, severity};
 use node::note::{self, DiskLabel, Owner};
 use node::{Error, backup, rescue};
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use support_os::signatures::describe_signatures;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision};
 
@@ -166,8 +166,8 @@ pub struct RescueArgs {
     /// The image or snapshot to bring back; its number where the disks know no names
     #[arg(long, value_name = "NAME[@SNAPSHOT]", requires = "to")]
     pub image: Option<String>,
-    /// A new file for its bytes
-    #[arg(long, value_name = "FILE", requires = "image")]
+    /// A new file for its bytes, or an empty directory for the files of fs/NAME or the objects of s3/NAME
+    #[arg(long, value_name = "PATH", requires = "image")]
     pub to: Option<PathBuf>,
 }
 
@@ -176,6 +176,14 @@ pub fn rescue(global: &Global, args: &RescueArgs) -> Result<(), Error> {
     let Some((image, to)) = args.image.as_ref().zip(args.to.as_ref()) else {
         return list_rescuable(global, &args.disks);
     };
+    if to.is_dir() {
+        return rescue_tree(global, &args.disks, image, to);
+    }
+    if placement::files::is_volume(image) && !global.json {
+        cli_output::aside(
+            "note: this writes the raw image; for its files or objects, give an empty directory to --to",
+        );
+    }
 
     let outcome = rescue::export(&args.disks, image, to)?;
     let mut lines = noted(&outcome.notes);
@@ -192,6 +200,29 @@ pub fn rescue(global: &Global, args: &RescueArgs) -> Result<(), Error> {
 
     global.either(&outcome, &lines.join("\n"))?;
     if outcome.lost.is_empty() { Ok(()) } else { Err(Error::Admin(admin::Error::Reported)) }
+}
+
+fn rescue_tree(global: &Global, disks: &[PathBuf], image: &str, to: &Path) -> Result<(), Error> {
+    let outcome = rescue::extract(disks, image, to)?;
+    let mut lines = noted(&outcome.notes);
+    lines.extend(outcome.damaged_names.iter().map(|name| format!("damaged: {name}")));
+    lines.push(format!("{image}: {} whole file(s) are in {}", outcome.whole, to.display()));
+
+    let exceptions = [
+        (outcome.damaged, "damaged"),
+        (outcome.renamed, "renamed"),
+        (outcome.noncurrent, "noncurrent version(s)"),
+        (outcome.skipped, "device(s) or socket(s) skipped"),
+    ];
+    for (count, what) in exceptions {
+        if count > 0 {
+            lines.push(format!("  {count} {what}"));
+        }
+    }
+    lines.push(format!("the manifest is {}", outcome.manifest.display()));
+
+    global.either(&outcome, &lines.join("\n"))?;
+    if outcome.is_complete() { Ok(()) } else { Err(Error::Admin(admin::Error::Reported)) }
 }
 
 fn list_rescuable(global: &Global, disks: &[PathBuf]) -> Result<(), Error> {

@@ -1,0 +1,153 @@
+//! The walk through all objects, for a rescue. A bucket is a directory, and so is each part of a key before a slash.
+
+use crate::rows::{Columns, Cursor, ObjectRow, Table, read_record};
+use s3_protocol::{Bucket, BucketId, LockMode, Object};
+use volume::extract::{Claim, Content, ExtractError, Extractor, Metadata, PAGE_ROWS, Piece, Sink};
+use volume::{Database, Result, WallTime, params};
+
+pub const EXTRACTOR: Extractor = Extractor { contents: &crate::CONTENTS, walk };
+
+const NS_PER_MS: i64 = 1_000_000;
+
+fn walk(db: &Database, sink: &mut dyn Sink) -> Result<(), ExtractError> {
+    for bucket in db.query_all("SELECT record FROM buckets", [], |row| read_record::<Bucket>(row, 0))? {
+        sink.enter(bucket.name.as_bytes())?;
+        show_objects(db, sink, bucket.id)?;
+
+        // A key may have been deleted, so its earlier versions make no directories.
+        for_each_version(db, Table::History, bucket.id, |object| {
+            show(db, sink, &object.entry.key, Claim::Noncurrent, object)
+        })?;
+
+        let sql = "SELECT name, CAST(text AS BLOB) FROM documents WHERE bucket = ?";
+        let mut properties = db.query_all(sql, [bucket.id.0], |row| row.try_into())?;
+        properties.push(("owner".to_owned(), bucket.owner.into_bytes()));
+        sink.leave(&Metadata { properties, ..Metadata::default() })?;
+    }
+
+    if let Some(uploads @ 1..) = db.query_u64("SELECT sum(uploads) FROM buckets", [])? {
+        sink.note(format!("{uploads} multipart upload(s) were never completed, and are left out"));
+    }
+    sink.leave(&Metadata::default())
+}
+
+fn for_each_version(
+    db: &Database,
+    table: Table,
+    bucket: BucketId,
+    mut visit: impl FnMut(&Object) -> Result<(), ExtractError>,
+) -> Result<(), ExtractError> {
+    let sql = if table == Table::Objects {
+        "SELECT * FROM objects WHERE bucket = ?1 AND key >= ?2 AND (key > ?2 OR rank > ?3) ORDER BY key LIMIT ?4"
+    } else {
+        "SELECT * FROM history WHERE bucket = ?1 AND (key, rank) > (?2, ?3) ORDER BY key, rank LIMIT ?4"
+    };
+
+    let mut after = Cursor::before("");
+    loop {
+        let values = params![bucket.0, after.key, after.rank, PAGE_ROWS];
+        let rows = db.query_all(sql, values, |row| ObjectRow::read(row, table, Columns::All))?;
+        let Some(last) = rows.last().map(ObjectRow::cursor).filter(|last| *last > after) else {
+            return Ok(());
+        };
+        after = last;
+
+        for row in rows.iter().filter(|row| !row.entry().is_marker) {
+            visit(&row.object)?;
+        }
+    }
+}
+
+/// Keys with the same prefix follow each other, so each directory is entered once.
+fn show_objects(db: &Database, sink: &mut dyn Sink, bucket: BucketId) -> Result<(), ExtractError> {
+    let mut open: Vec<(String, Metadata)> = Vec::new();
+    for_each_version(db, Table::Objects, bucket, |object| {
+        let mut directories: Vec<&str> = object.entry.key.split('/').collect();
+        let name = directories.pop().unwrap_or_default();
+
+        let shared = open.iter().zip(&directories).take_while(|((open, _), wanted)| open == *wanted).count();
+        for (_, metadata) in open.drain(shared..).rev() {
+            sink.leave(&metadata)?;
+        }
+        for directory in directories.into_iter().skip(shared) {
+            sink.enter(directory.as_bytes())?;
+            open.push((directory.to_owned(), Metadata::default()));
+        }
+
+        // Clients mark a directory with an empty object whose key ends in a slash.
+        if name.is_empty()
+            && object.entry.size == 0
+            && let Some((_, of_directory)) = open.last_mut()
+        {
+            *of_directory = metadata(object);
+            return Ok(());
+        }
+
+        let claim = if is_prefix(db, bucket, &object.entry.key)? { Claim::Shadowed } else { Claim::Current };
+        show(db, sink, name, claim, object)
+    })?;
+
+    for (_, metadata) in open.iter().rev() {
+        sink.leave(metadata)?;
+    }
+    Ok(())
+}
+
+fn is_prefix(db: &Database, bucket: BucketId, key: &str) -> Result<bool> {
+    let prefix = format!("{key}/");
+    let sql = "SELECT 1 FROM objects WHERE bucket = ? AND key >= ? AND key < ? LIMIT 1";
+    Ok(db.query_u64(sql, params![bucket.0, prefix.as_bytes(), Cursor::past(&prefix).key])?.is_some())
+}
+
+fn show(
+    db: &Database,
+    sink: &mut dyn Sink,
+    name: &str,
+    claim: Claim,
+    object: &Object,
+) -> Result<(), ExtractError> {
+    let pieces = |from: u64| Ok(Vec::from_iter(piece_at(db, object, from)?));
+    let content = Content::Regular { size: object.entry.size, pieces: &pieces };
+    sink.file(name.as_bytes(), claim, &metadata(object), &content)
+}
+
+/// An object has no holes: bytes without a part are lost.
+fn piece_at(db: &Database, object: &Object, offset: u64) -> Result<Option<Piece>> {
+    let size = object.entry.size;
+    if offset >= size {
+        return Ok(None);
+    }
+    let Some(upload) = object.entry.upload else {
+        return Ok(Some(Piece {
+            offset,
+            len: size - offset,
+            address: Some(object.content.address + offset),
+        }));
+    };
+
+    let sql = "SELECT offset, size, address FROM parts WHERE upload = ? AND offset >= ? AND size > 0 ORDER BY offset LIMIT 1";
+    let next = Piece::query(db, sql, [upload.0, offset])?.pop();
+    let gap = next.map_or(size, |part| part.offset) - offset;
+    Ok(if gap == 0 { next } else { Some(Piece { offset, len: gap, address: None }) })
+}
+
+fn metadata(Object { entry, details, .. }: &Object) -> Metadata {
+    let mut properties = details.headers.clone();
+    let mut add = |name: &str, value: &str| properties.push((name.to_owned(), value.into()));
+    add("etag", &entry.etag.to_string());
+    add("version", &entry.version.to_string());
+    for (name, value) in &details.tags {
+        add(&format!("tag:{name}"), value);
+    }
+
+    if let Some(retention) = details.retention {
+        add("lock-mode", if retention.mode == LockMode::Compliance { "COMPLIANCE" } else { "GOVERNANCE" });
+        add("retain-until-ms", &retention.until_ms.to_string());
+    }
+    if details.legal_hold == Some(true) {
+        add("legal-hold", "ON");
+    }
+
+    let mtime = WallTime((entry.modified_ms as i64).saturating_mul(NS_PER_MS));
+    Metadata { mtime: Some(mtime), properties, ..Metadata::default() }
+}
