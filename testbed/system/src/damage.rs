@@ -47,3 +47,22 @@ pub fn await_problems(cluster: &TestCluster, wanted: &[(&str, &str)]) -> Value {
     });
     all
 }
+
+/// Spoils each block of a disk that is a leaf of a SQLite index, or of a table without row ids, and has this text.
+pub fn spoil_page_of_names(disk: &Path, text: &str) {
+    const INDEX_LEAF: u8 = 10;
+
+    let file = std::fs::OpenOptions::new().read(true).write(true).open(disk).unwrap();
+    let mut block = vec![0; BLOCK];
+    let mut spoiled = 0;
+    let mut at = 0;
+    while let Ok(data) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(at)) {
+        file.read_exact_at(&mut block, data).unwrap();
+        if block[0] == INDEX_LEAF && block.windows(text.len()).any(|window| window == text.as_bytes()) {
+            file.write_all_at(&[0], data).unwrap();
+            spoiled += 1;
+        }
+        at = data + BLOCK as u64;
+    }
+    assert!(spoiled > 0, "no page on {} has {text}", disk.display());
+}

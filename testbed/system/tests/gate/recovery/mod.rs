@@ -3,8 +3,12 @@
 mod accepting;
 mod background;
 pub mod damage;
+mod lost_data;
 mod old_copies;
 mod rebuilding;
 mod rescue;
 mod restore;
 mod structures;
+mod volume_damage;
+mod volume_repair;
+mod volume_rescue;

@@ -1,0 +1,210 @@
+//! The steps of docs/operate/repair.md, after a page of names and a block of data have decayed. These tests need root.
+
+use super::volume_rescue::Rescued;
+use demo::fleet::send_signal;
+use drystone::OpenMode;
+use rustix::fs::XattrFlags;
+use rustix::process::{Pid, Signal};
+use s3_protocol::{Condition, Details, ObjectData, ObjectName, Op, StoredVersion};
+use serde_json::Value;
+use std::fs;
+use std::process::Stdio;
+use std::time::Duration;
+use support_os::deadline::Deadline;
+use testbed_system::files::mounted::Mounted;
+use testbed_system::files::rig::Rig;
+use testbed_system::restoring::wait_for_catalogues_of;
+use testbed_system::s3::http_client::{small_cluster, start};
+use testbed_system::s3::rig::bucket;
+use testbed_system::{LIMIT, TestCluster, damage, pattern, said, wait_until};
+
+const NAMES: usize = 100;
+/// The name whose page is lost.
+const VICTIM: usize = 50;
+const NAMES_PER_PAGE_MAX: usize = 20;
+/// So many rows of this size make the log begin again. All earlier names are then only in the database.
+const FILLER_ROWS: u64 = 300;
+const FILLER_BYTES: usize = 30_000;
+
+fn name(index: usize) -> String {
+    format!("name-{index:03}-{}", "x".repeat(200))
+}
+
+fn film() -> Vec<u8> {
+    pattern(1 << 20, 20_000)
+}
+
+/// Damages the volume while nothing runs, and rescues it for comparison. The service stays down.
+fn decay(rig: &mut Rig, image: &str) -> Rescued {
+    wait_for_catalogues_of(&rig.cluster, 0..1);
+    rig.stop(0);
+    rig.cluster.fleet.stop_all().unwrap();
+    damage::spoil_page_of_names(&rig.cluster.fleet.nodes[0].disk, &name(VICTIM));
+    damage::spoil(&rig.cluster, &film());
+
+    let rescued = Rescued::from(&rig.cluster, &[0], image);
+    assert_eq!(rescued.outcome["repaired"], true);
+    rig.cluster.start_node(0);
+    rescued
+}
+
+fn failing_check(cluster: &TestCluster, kind: &str, volume: &str) -> Value {
+    let output = cluster.command(&[kind, "check", volume, "--json"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{}", said(&output));
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(&output)))
+}
+
+/// Lets a repair run in small steps, and kills it as soon as it has marked the image's header.
+fn kill_a_repair(cluster: &TestCluster, kind: &str, volume: &str) {
+    const STEP: Duration = Duration::from_micros(500);
+
+    let client = cluster.client();
+    let image = client.open(&format!("{kind}/{volume}"), OpenMode::ReadOnly).unwrap();
+    let header = || {
+        let mut block = vec![0; 4096];
+        image.read_at(0, &mut block).unwrap();
+        block
+    };
+    let sound = header();
+
+    let mut child =
+        cluster.command(&[kind, "repair", volume, "--yes"]).stdout(Stdio::null()).spawn().unwrap();
+    let deadline = Deadline::after(LIMIT);
+    while header() == sound && !deadline.passed() && child.try_wait().unwrap().is_none() {
+        send_signal(Pid::from_child(&child), Signal::CONT).unwrap();
+        std::thread::park_timeout(STEP);
+        send_signal(Pid::from_child(&child), Signal::STOP).unwrap();
+    }
+    child.kill().and_then(|()| child.wait()).unwrap();
+    assert!(header() != sound, "the repair was not cut off");
+}
+
+/// From the warning to the check that names the damaged file. Returns the repair's report.
+fn repair(cluster: &TestCluster, kind: &str, volume: &str, damaged: &str) -> Value {
+    wait_until("the warning", || cluster.run("status").contains(&format!("drystone {kind} repair")));
+    cluster.run("pg scrub --deep --pool p");
+    wait_until("the bad block of data", || cluster.run("status").contains(&format!("drystone {kind} check")));
+    assert_eq!(failing_check(cluster, kind, volume)["damaged_names"], true);
+
+    let snapshots = || cluster.run(&format!("{kind} snap ls {volume}")).matches("repair-").count();
+    cluster.run(&format!("{kind} repair {volume} --dry-run"));
+    assert_eq!(snapshots(), 0);
+
+    kill_a_repair(cluster, kind, volume);
+    let report = cluster.data(&format!("{kind} repair {volume} --yes"));
+    assert!(report["repaired"] == true && report["lost_commits"] == false, "{report}");
+    assert_eq!(snapshots(), 1);
+
+    let checked = failing_check(cluster, kind, volume);
+    assert!(checked["damaged_names"] == false && checked["damaged_count"] == 1, "{checked}");
+    assert_eq!(checked["damaged"][0]["name"], damaged);
+
+    // Lost data alone is no reason to rebuild the names.
+    assert_eq!(cluster.data(&format!("{kind} repair {volume} --yes"))["repaired"], false);
+    report
+}
+
+/// From the restored files to a cluster without warnings.
+fn finish(cluster: &TestCluster, kind: &str, volume: &str) {
+    cluster.run(&format!("{kind} check {volume}"));
+    cluster.fails(&[kind, "check", volume, "--free"]);
+
+    cluster.run(&format!("{kind} repair {volume} --finish --yes"));
+    cluster.run(&format!("{kind} check {volume} --free"));
+    damage::await_problems(cluster, &[]);
+}
+
+#[test]
+fn a_file_system_goes_from_the_warning_to_the_restored_files() {
+    let cluster = small_cluster();
+    cluster.wait_clean();
+    cluster.run("fs create home --pool p");
+    let mut rig = Rig::on(cluster, None, 1);
+    let mount = Mounted::new(&rig.cluster, "home", "mount", &[]);
+    let path = |index: usize| mount.at("letters").join(name(index));
+
+    fs::write(mount.at("film"), film()).unwrap();
+    fs::create_dir(mount.at("letters")).unwrap();
+    (0..NAMES).for_each(|index| fs::write(path(index), index.to_string()).unwrap());
+    for seed in 0..FILLER_ROWS {
+        rustix::fs::setxattr(
+            mount.at("letters"),
+            "user.filler",
+            &pattern(seed, FILLER_BYTES),
+            XattrFlags::empty(),
+        )
+        .unwrap();
+    }
+
+    let rescued = decay(&mut rig, "fs/home");
+    rescued.assert_damaged("film", &film());
+    assert_eq!(rescued.outcome["whole"], NAMES);
+
+    rig.start_service(0);
+    assert_eq!(fs::read(path(VICTIM)).unwrap_err().raw_os_error(), Some(libc::EIO));
+    assert_eq!(fs::read(path(0)).unwrap(), b"0");
+
+    let report = repair(&rig.cluster, "fs", "home", "/film");
+    let nameless = Vec::from_iter(fs::read_dir(mount.at("lost+found")).unwrap().map(Result::unwrap));
+    assert_eq!(report["nameless"], nameless.len());
+    assert!((1..=NAMES_PER_PAGE_MAX).contains(&nameless.len()));
+    for entry in nameless {
+        let text = fs::read_to_string(entry.path()).unwrap();
+        assert_eq!(rescued.read(entry.path().strip_prefix(&mount.path).unwrap()), text.as_bytes());
+        fs::rename(entry.path(), path(text.parse().unwrap())).unwrap();
+    }
+
+    assert_eq!(fs::read(mount.at("film")).unwrap_err().raw_os_error(), Some(libc::EIO));
+    fs::write(mount.at("film"), film()).unwrap();
+    finish(&rig.cluster, "fs", "home");
+
+    assert!(fs::read(mount.at("film")).unwrap() == film());
+    (0..NAMES).for_each(|index| assert_eq!(fs::read_to_string(path(index)).unwrap(), index.to_string()));
+}
+
+#[test]
+fn a_store_goes_from_the_warning_to_the_restored_objects() {
+    let (mut rig, s3) = start(1);
+    let path = |index: usize| format!("/box/{}", name(index));
+    let put = |index: usize| drop(s3.put(&path(index)).body(index.to_string()).ok());
+    rig.cluster.run("s3 set main --keep-deleted 1s");
+
+    s3.put("/box/film").body(film()).ok();
+    (0..NAMES).for_each(put);
+    rig.client().block_on(async |store| {
+        let other = bucket(&store, "other").await;
+        for seed in 0..FILLER_ROWS {
+            let headers = vec![("filler".to_owned(), pattern(seed, FILLER_BYTES))];
+            let put = |extent| Op::Put {
+                name: ObjectName::new(other, "filler"),
+                data: ObjectData { extent, md5: [0; 16], checksum: None },
+                details: Details { headers: headers.clone(), ..Details::default() },
+                condition: Condition::default(),
+            };
+            let _: StoredVersion = store.writer(0).await.unwrap().commit(put).await.unwrap();
+        }
+    });
+
+    let rescued = decay(&mut rig, "s3/main");
+    rescued.assert_damaged("box/film", &film());
+
+    rig.start_service(0);
+    assert_eq!(s3.get(&path(VICTIM)).send().status, 500);
+    assert_eq!(s3.get(&path(0)).ok().body, b"0");
+
+    let report = repair(&rig.cluster, "s3", "main", "box/film");
+    let listed = s3.get("/box").ok().all("Key");
+    let (kept, gone): (Vec<_>, Vec<_>) = (0..NAMES).partition(|index| listed.contains(&name(*index)));
+    assert!(gone.contains(&VICTIM) && gone.len() <= NAMES_PER_PAGE_MAX, "{gone:?}");
+    assert_eq!(report["dropped"], gone.len());
+    for index in kept {
+        assert_eq!(rescued.read(format!("box/{}", name(index))), index.to_string().as_bytes());
+    }
+
+    gone.into_iter().for_each(put);
+    s3.put("/box/film").body(film()).ok();
+    finish(&rig.cluster, "s3", "main");
+
+    assert!(s3.get("/box/film").ok().body == film());
+    (0..NAMES).for_each(|index| assert_eq!(s3.get(&path(index)).ok().text(), index.to_string()));
+}
