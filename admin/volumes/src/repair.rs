@@ -283,7 +283,11 @@ impl VolumeRepair {
 
     fn problems(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<String>, Error> {
         let check = VolumeCheck::of(self.kind, &self.image.name);
-        Ok(check.run(cluster, context)?.ok_or(Error::Interrupted)?.problems)
+        let checked = check.run(cluster, context)?.ok_or(Error::Interrupted)?;
+
+        // Lost data counts as one problem, but no repair brings it back.
+        let has_others = checked.problems.len() > usize::from(checked.damaged_count > 0);
+        Ok(if has_others { checked.problems } else { Vec::new() })
     }
 
     fn plan_rebuild(self, cluster: &mut Cluster, context: &dyn Context) -> PlannedRepair {

@@ -22,6 +22,8 @@ const CACHE_BYTES: u64 = 144 << 20;
 const COUNTERS_AT: [u64; 4] = [512 << 10, 640 << 10, 768 << 10, 896 << 10];
 /// A lost counter of addresses goes on this far above all that is known: four million reservations.
 const ADDRESS_JUMP: u64 = 1 << 50;
+/// The setting that counts the repairs.
+const REPAIRS: &str = "repairs";
 const DATA_READ_BYTES: u64 = 1 << 20;
 const STEPS_PER_REPORT: u64 = 1024;
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -339,6 +341,10 @@ impl<'a> Rebuild<'a> {
         let db = self.db.get_mut();
         db.set(LOG_FILLED, db.setting(HOLD)?.unwrap_or(0))?;
         db.commit()?;
+
+        // A loss in the log costs more than one in the database. The commit after the checkpoint begins a new log.
+        db.checkpoint()?;
+        db.set(REPAIRS, db.setting(REPAIRS)?.unwrap_or(0) + 1)?;
 
         let mut bytes = codec::encode(self.counters.get_mut())?;
         bytes.resize(BLOCK_BYTES, 0);
