@@ -1,6 +1,7 @@
 //! The invariants of a file system's tables, as the queries of its consistency check.
 
 use crate::CONTENTS;
+use volume::lost::Probe;
 use volume::{Device, Findings, Soundness};
 
 const FILE_SYSTEM: Soundness = Soundness {
@@ -53,5 +54,10 @@ const RULES: [&str; 14] = [
 
 /// Checks the database of a snapshot. `leaked` and `generation` are the caller's to fill in.
 pub fn check(device: Box<dyn Device>) -> volume::Result<Findings> {
-    FILE_SYSTEM.check(device, |_| Ok(()))
+    check_with_probe(device, &mut |_| Vec::new())
+}
+
+/// Checks like [`check`], and asks `probe` which data the cluster has lost.
+pub fn check_with_probe(device: Box<dyn Device>, probe: Probe<'_>) -> volume::Result<Findings> {
+    FILE_SYSTEM.check(device, |db, findings| crate::lost::list_damaged(db, probe, findings))
 }

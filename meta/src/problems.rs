@@ -29,6 +29,10 @@ pub enum ImageProblemKind {
     Unreadable,
     /// It or one of its snapshots has blocks of which no copy is good.
     LostBlocks,
+    /// The leader of a file system or store cannot read a part of its database.
+    DamagedNames,
+    /// Files or objects have lost data, or may have since a loss was accepted.
+    LostData,
     /// It inherits from an image in another pool, of which a part does not serve.
     ParentUnavailable,
     /// Its schedule takes no snapshots.
@@ -65,6 +69,8 @@ impl ImageProblemKind {
     pub const ALL: &[Self] = &[
         Self::Unreadable,
         Self::LostBlocks,
+        Self::DamagedNames,
+        Self::LostData,
         Self::ParentUnavailable,
         Self::ScheduleOverdue,
         Self::BackupFailing,
@@ -87,6 +93,8 @@ impl ImageProblemKind {
         match self {
             Self::Unreadable => "unreadable",
             Self::LostBlocks => "lost_blocks",
+            Self::DamagedNames => "damaged_names",
+            Self::LostData => "lost_data",
             Self::ParentUnavailable => "parent_unavailable",
             Self::ScheduleOverdue => "schedule_overdue",
             Self::BackupFailing => "backup_failing",

@@ -19,8 +19,16 @@ use wire::{HoldNumber, ImageId, PoolId, SessionId};
 /// What a monitor does not see.
 const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
-const COMMON_KEYS: [&str; 7] =
-    [key::CLUSTER, key::SETTINGS, CLOCK, LOSSES, restored::RESTORED, access::ACCESS, USERS];
+const COMMON_KEYS: [&str; 8] = [
+    key::CLUSTER,
+    key::SETTINGS,
+    CLOCK,
+    LOSSES,
+    placement::losses::VOLUME_LOSSES,
+    restored::RESTORED,
+    access::ACCESS,
+    USERS,
+];
 /// The prefixes that every user sees.
 const COMMON_PREFIXES: [&str; 6] =
     [key::NODES, key::LIVE, placement::layout::DISKS, layers::SEEN, files::SERVICES, files::ADDRESS];

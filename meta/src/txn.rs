@@ -24,6 +24,7 @@ pub mod import;
 pub mod join;
 mod keys;
 pub mod layout;
+pub mod losses;
 pub mod moves;
 pub mod nodes;
 pub mod pg_count;

@@ -8,6 +8,7 @@
 //! - `trouble`: the records of lost blocks, and of background work that stands still.
 //! - `gaps`: when the layers that a rollback has cut out can be forgotten.
 //! - `files`: the records of file systems and their services.
+//! - `losses`: where file systems and stores may have lost data.
 //! - `split`: the records of a pool that gets more PGs.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
@@ -20,6 +21,7 @@ pub mod gaps;
 pub mod hold;
 pub mod layers;
 pub mod layout;
+pub mod losses;
 pub mod map;
 pub mod memory;
 mod network;

@@ -2,6 +2,7 @@
 
 use crate::rows::read_record;
 use s3_protocol::{Bucket, POLICY};
+use volume::lost::Probe;
 use volume::{Device, Findings, Soundness};
 
 const STORE: Soundness = Soundness {
@@ -39,16 +40,18 @@ const STORE: Soundness = Soundness {
 
 /// Checks the database of a snapshot. `files` counts objects, and `directories` buckets.
 pub fn check(device: Box<dyn Device>) -> volume::Result<Findings> {
-    check_with_policies(device, &mut |_, _| {})
+    check_with_policies(device, &mut |_| Vec::new(), &mut |_, _| {})
 }
 
-/// Checks like [`check`], and shows `visit` the name and the policy of each bucket that has one.
+/// Checks like [`check`], asks `probe` which data the cluster has lost, and shows `visit` the name and the policy of each bucket that has one.
 pub fn check_with_policies(
     device: Box<dyn Device>,
+    probe: Probe<'_>,
     visit: &mut dyn FnMut(&str, &str),
 ) -> volume::Result<Findings> {
     let sql = "SELECT record, text FROM buckets JOIN documents ON bucket = id WHERE name = ?";
-    STORE.check(device, |db| {
+    STORE.check(device, |db, findings| {
+        crate::lost::list_damaged(db, probe, findings)?;
         db.for_each_row(sql, [POLICY], |row| {
             let bucket: Bucket = read_record(row, 0)?;
             let policy = row.get_ref(1)?.as_str()?;

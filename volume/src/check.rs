@@ -1,5 +1,6 @@
 //! The consistency check of a volume. It reads a snapshot, so it takes as long as it needs and disturbs nobody.
 
+use crate::lost::{DAMAGED_LISTED_MAX, Damaged};
 use crate::{Contents, Database, Device, Error, Fault, Range, Result, Space};
 use placement::files::DATA_AT;
 
@@ -17,6 +18,11 @@ pub struct Findings {
     pub used_bytes: u64,
     /// One sentence for each inconsistency.
     pub problems: Vec<String>,
+    /// Whether a part of the database cannot be read. The counts and the list of damage are incomplete then.
+    pub has_damaged_names: bool,
+    /// The files or objects that have lost data, in order, and at most [`DAMAGED_LISTED_MAX`]. They are no inconsistency.
+    pub damaged: Vec<Damaged>,
+    pub damaged_count: u64,
     /// The image's generation, which `Op::Free` needs.
     pub generation: u64,
     /// The address and length of data that is written and has no owner. It is empty whenever there is a problem.
@@ -26,6 +32,30 @@ pub struct Findings {
 }
 
 impl Findings {
+    pub fn add_damaged(&mut self, damaged: Damaged) {
+        self.damaged_count += 1;
+        if self.damaged.len() < DAMAGED_LISTED_MAX {
+            self.damaged.push(damaged);
+        }
+    }
+
+    /// Makes a problem of a step's error, so that the steps that need other pages still run.
+    fn note<T>(&mut self, outcome: Result<T>) -> Result<Option<T>> {
+        match outcome {
+            Ok(value) => Ok(Some(value)),
+            // These say nothing about the volume's health.
+            Err(error @ (Error::Device(Fault::Lost) | Error::Format(_))) => Err(error),
+            Err(error) => {
+                self.has_damaged_names |= error.is_damage() || matches!(error, Error::Repairing);
+                let problem = error.to_string();
+                if !self.problems.contains(&problem) {
+                    self.problems.push(problem);
+                }
+                Ok(None)
+            }
+        }
+    }
+
     /// Records the whole blocks within a gap between two owners.
     fn add_unowned(&mut self, gap: Range) {
         let start = gap.start.checked_next_multiple_of(BLOCK).unwrap_or(u64::MAX);
@@ -53,21 +83,22 @@ impl Soundness {
     pub fn check(
         &self,
         device: Box<dyn Device>,
-        inspect: impl FnOnce(&Database) -> Result,
+        inspect: impl FnOnce(&Database, &mut Findings) -> Result,
     ) -> Result<Findings> {
         let mut findings = Findings::default();
-        let outcome = Database::open_snapshot(device, self.contents).and_then(|db| {
-            self.check_tables(&db, &mut findings)?;
-            self.check_addresses(&db, &mut findings)?;
-            inspect(&db)
-        });
+        let Some(db) = findings.note(Database::open_snapshot(device, self.contents))? else {
+            return Ok(findings);
+        };
 
-        match outcome {
-            Ok(()) => {}
-            // These say nothing about the volume's health.
-            Err(error @ (Error::Device(Fault::Lost) | Error::Format(_))) => return Err(error),
-            Err(error) => findings.problems.push(error.to_string()),
+        let outcomes = [
+            self.check_tables(&db, &mut findings),
+            self.check_addresses(&db, &mut findings),
+            inspect(&db, &mut findings),
+        ];
+        for outcome in outcomes {
+            findings.note(outcome)?;
         }
+        findings.damaged.sort_unstable();
 
         // Nothing may be freed on the word of a damaged database.
         if !findings.problems.is_empty() {
@@ -79,14 +110,18 @@ impl Soundness {
     fn check_tables(&self, db: &Database, findings: &mut Findings) -> Result {
         let messages_of = |sql: &str| db.query_all(sql, [], |row| row.get::<_, String>(0));
 
-        for message in messages_of(&format!("PRAGMA integrity_check({PROBLEMS_PER_RULE_MAX})"))? {
+        let messages =
+            findings.note(messages_of(&format!("PRAGMA integrity_check({PROBLEMS_PER_RULE_MAX})")))?;
+        for message in messages.into_iter().flatten() {
             if message != "ok" {
+                findings.has_damaged_names = true;
                 findings.problems.push(format!("its database is damaged: {message}"));
             }
         }
 
         for rule in self.rules {
-            findings.problems.extend(messages_of(&format!("{rule} LIMIT {PROBLEMS_PER_RULE_MAX}"))?);
+            let messages = findings.note(messages_of(&format!("{rule} LIMIT {PROBLEMS_PER_RULE_MAX}")))?;
+            findings.problems.extend(messages.into_iter().flatten());
         }
 
         if let Some((files, directories, used_bytes)) = db.query_row(self.counts, [], |row| row.try_into())? {

@@ -13,6 +13,7 @@ mod claim;
 pub mod diff;
 pub mod format;
 mod lease;
+pub mod lost;
 mod periodic;
 mod pipe;
 pub mod receive;

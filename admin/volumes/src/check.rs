@@ -5,6 +5,8 @@ use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
+use admin::data::stream::changes::ImageView;
+use admin::data::stream::lost::{LossFinder, volume_losses};
 use admin::data::stream::source::{hold_number, take_temporary};
 use admin::files::{display_name, strip_volume_prefix, volume_image_name};
 use admin::operations::{
@@ -14,14 +16,19 @@ use admin::operations::{
 use admin::plan::Plan;
 use admin::units::ByteSize;
 use clap::Args;
+use client::OpenMode;
+use files_gateway::Findings;
 use meta::note::{Note, NoteAction};
+use meta::txn::losses::record_verdict;
 use meta::txn::snapshots::LayerError;
 use meta::txn::{AdminError, counted, last_word};
 use placement::files::Kind;
 use placement::layers::Snapshot;
+use placement::losses::{VOLUME_LOSSES, Verdict, VolumeLosses};
 use placement::{Image, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use support_os::Stop;
 use wire::{HoldNumber, ImageId};
 
 pub(super) const OPERATIONS: &[Definition] =
@@ -114,6 +121,38 @@ pub struct VolumeCheck {
     free: bool,
 }
 
+/// A file or an object that has lost data.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Damaged {
+    /// The path from the root, or `BUCKET/KEY`.
+    pub name: String,
+    /// The object's version, if it has one.
+    pub version: Option<String>,
+    /// The multipart upload, if that is not complete.
+    pub upload: Option<String>,
+    /// The bytes that cannot be read.
+    pub lost_bytes: u64,
+}
+
+impl From<files_gateway::Damaged> for Damaged {
+    fn from(files_gateway::Damaged { name, version, upload, lost_bytes }: files_gateway::Damaged) -> Self {
+        Self { name, version, upload, lost_bytes }
+    }
+}
+
+impl std::fmt::Display for Damaged {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.name)?;
+        if let Some(version) = &self.version {
+            write!(f, " (version {version})")?;
+        }
+        if let Some(upload) = &self.upload {
+            write!(f, " (upload {upload})")?;
+        }
+        write!(f, ": {} lost", ByteSize(self.lost_bytes))
+    }
+}
+
 /// What a check has found.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct Checked {
@@ -125,6 +164,12 @@ pub struct Checked {
     pub used_bytes: u64,
     /// What is wrong, a sentence each.
     pub problems: Vec<String>,
+    /// The files that have lost data, at most 100,000.
+    pub damaged: Vec<Damaged>,
+    /// How many have lost data.
+    pub damaged_count: u64,
+    /// Whether a part of the database cannot be read. The counts and the list of damage are incomplete then.
+    pub damaged_names: bool,
     /// Only stores have warnings, which `CheckedStore` shows.
     #[serde(skip)]
     pub warnings: Vec<String>,
@@ -142,6 +187,12 @@ pub struct CheckedStore {
     used_bytes: u64,
     /// What is wrong, a sentence each.
     problems: Vec<String>,
+    /// The objects that have lost data, at most 100,000.
+    damaged: Vec<Damaged>,
+    /// How many have lost data.
+    damaged_count: u64,
+    /// Whether a part of the database cannot be read. The counts and the list of damage are incomplete then.
+    damaged_names: bool,
     /// Policies that do not protect what they seem to, a sentence each. That is no damage.
     warnings: Vec<String>,
     /// Bytes that are stored and belong to nothing. That is no damage.
@@ -158,6 +209,9 @@ impl From<&Checked> for CheckedStore {
             buckets,
             used_bytes,
             problems: findings.problems.clone(),
+            damaged: findings.damaged.clone(),
+            damaged_count: findings.damaged_count,
+            damaged_names: findings.damaged_names,
             warnings: findings.warnings.clone(),
             leaked_bytes,
             freed,
@@ -173,10 +227,14 @@ impl Checked {
             return Ok(());
         }
 
-        let why = format!(
-            "it has {}; check its snapshots, and clone the last good one",
-            counted(count, "problem", "problems")
-        );
+        let advice = if self.damaged_names && !name.contains('@') {
+            format!("`drystone {} repair {}` rebuilds its names", kind.command(), last_word(name))
+        } else if self.damaged_count > 0 && count == 1 && !name.contains('@') {
+            "replace or delete what has lost data, and check again".to_owned()
+        } else {
+            "check its snapshots, and clone the last good one".to_owned()
+        };
+        let why = format!("it has {}; {advice}", counted(count, "problem", "problems"));
         Err(Error::Volume { what: format!("vouch for {} {name}", kind.noun()), why })
     }
 }
@@ -192,6 +250,10 @@ enum Source {
 }
 
 impl VolumeCheck {
+    pub(crate) fn of(kind: Kind, name: &str) -> Self {
+        Self { kind, name: name.to_owned(), free: false }
+    }
+
     fn source(&self, cluster: &mut Cluster, context: &dyn Context, image: &Image) -> Result<Source, Error> {
         if self.names_snapshot() {
             return Ok(Source::Named(cluster.snapshot(&volume_image_name(self.kind, &self.name))?.1));
@@ -259,32 +321,29 @@ impl VolumeCheck {
         let what = format!("check {}", display_name(&image.name));
         if self.free {
             require(!self.names_snapshot(), &what, "nothing can be freed in a snapshot: leave out --free")?;
+            crate::repair::require_accepted(cluster, kind, &image)?;
 
             // A missing leader is reported before the check, which may take long.
             require_leader(cluster, &image, FREE_VERB)?;
         }
 
+        let losses = volume_losses(cluster)?;
         let source = self.source(cluster, context, &image)?;
         let name = strip_volume_prefix(&image.name);
         let spec = match &source {
             Source::Named(snapshot) | Source::Temporary(snapshot) => format!("{name}@{}", snapshot.name),
             Source::Idle { .. } => name.to_owned(),
         };
-        let config = client_config(cluster, kind)?;
-        let signal = stop.clone();
-        let is_cancelled = move || signal.is_requested();
-
-        let mut warnings = Vec::new();
-        let mut check_policy = |bucket: &str, text: &str| {
-            if let Some(flaw) = s3_http::policy_error(bucket, text) {
-                warnings.push(format!("the policy of bucket {bucket} has a part without effect: {flaw}"));
-            }
+        let snapshot = match &source {
+            Source::Named(snapshot) | Source::Temporary(snapshot) => Some(snapshot.lineage.layer),
+            Source::Idle { .. } => None,
         };
 
-        let findings = match kind {
-            Kind::Store => s3_gateway::check(&config, &spec, &mut check_policy, is_cancelled),
-            _ => files_gateway::check(&config, &spec, is_cancelled),
-        };
+        let inspection = cluster.open(&kind.image_name(&spec), OpenMode::ReadOnly).and_then(|open| {
+            let inspection = self.inspect(cluster, ImageView { image: &image, snapshot, open }, &spec, &stop);
+            cluster.close(open);
+            inspection
+        });
         if let Source::Idle { hold } = &source
             && *hold != hold_number(cluster, image.id)?
         {
@@ -296,10 +355,16 @@ impl VolumeCheck {
             tracing::info!("snapshot {spec} is left to the cluster: {error}");
         }
 
-        let findings = findings.map_err(|error| gateway_error(&what, error))?;
+        let inspection = inspection?;
+        if !self.names_snapshot() && !context.is_dry_run() {
+            inspection.publish(cluster, context, &losses, image.id);
+        }
+
+        let Inspection { findings, warnings, .. } = inspection;
         let leaked_bytes = findings.leaked.iter().map(|(_, len)| len).sum();
-        let files_gateway::Findings { files, directories, used_bytes, problems, generation, leaked, .. } =
-            findings;
+        let Findings {
+            files, directories, used_bytes, mut problems, damaged_count, generation, leaked, ..
+        } = findings;
 
         let freed = self.free && problems.is_empty() && leaked_bytes > 0;
         if freed {
@@ -308,7 +373,96 @@ impl VolumeCheck {
                 return Ok(None);
             }
         }
-        Ok(Some(Checked { files, directories, used_bytes, problems, warnings, leaked_bytes, freed }))
+
+        if damaged_count > 0 {
+            let (one, many) =
+                if kind == Kind::Store { ("object has", "objects have") } else { ("file has", "files have") };
+            problems.push(format!("{} lost data", counted(damaged_count, one, many)));
+        }
+        Ok(Some(Checked {
+            files,
+            directories,
+            used_bytes,
+            problems,
+            damaged: findings.damaged.into_iter().map(Damaged::from).collect(),
+            damaged_count,
+            damaged_names: findings.has_damaged_names,
+            warnings,
+            leaked_bytes,
+            freed,
+        }))
+    }
+
+    /// Checks the database of `spec`, which is open as `view`, and finds what has lost data.
+    fn inspect(
+        &self,
+        cluster: &mut Cluster,
+        view: ImageView<'_>,
+        spec: &str,
+        stop: &Stop,
+    ) -> Result<Inspection, Error> {
+        let config = client_config(cluster, self.kind)?;
+        let signal = stop.clone();
+        let is_cancelled = move || signal.is_requested();
+
+        let mut warnings = Vec::new();
+        let mut check_policy = |bucket: &str, text: &str| {
+            if let Some(flaw) = s3_http::policy_error(bucket, text) {
+                warnings.push(format!("the policy of bucket {bucket} has a part without effect: {flaw}"));
+            }
+        };
+
+        let mut finder = LossFinder::new(cluster, view, stop)?;
+        let mut failure = None;
+        let mut probe = |addresses| {
+            if failure.is_some() {
+                return Vec::new();
+            }
+            finder.lost_at(cluster, addresses).unwrap_or_else(|error| {
+                failure = Some(error);
+                Vec::new()
+            })
+        };
+
+        let findings = match self.kind {
+            Kind::Store => s3_gateway::check(&config, spec, &mut probe, &mut check_policy, is_cancelled),
+            Kind::FileSystem => files_gateway::check(&config, spec, &mut probe, is_cancelled),
+        };
+        if let Some(error) = failure {
+            return Err(error);
+        }
+
+        let what = format!("check {}", display_name(&view.image.name));
+        let findings = findings.map_err(|error| gateway_error(&what, error))?;
+        Ok(Inspection { findings, warnings, has_only_bad_blocks: finder.has_only_bad_blocks() })
+    }
+}
+
+/// What reading a volume has shown.
+struct Inspection {
+    findings: Findings,
+    warnings: Vec<String>,
+    has_only_bad_blocks: bool,
+}
+
+impl Inspection {
+    /// Brings the warning of `status` up to date. `losses` is the record from before the check.
+    fn publish(&self, cluster: &mut Cluster, context: &dyn Context, losses: &VolumeLosses, volume: ImageId) {
+        let before = losses.verdicts.get(&volume).copied();
+        let verdict = match self.findings.damaged_count {
+            0 if self.findings.problems.is_empty() => None,
+            0 => before,
+            _ if self.has_only_bad_blocks && before.is_none() => None,
+            count => Some(Verdict::Damaged(count)),
+        };
+        if verdict == before {
+            return;
+        }
+
+        let plan = |keys: &_| record_verdict(keys, losses, volume, verdict);
+        if let Err(error) = cluster.apply("the record of losses", &[VOLUME_LOSSES.to_owned()], plan) {
+            context.note(&format!("note: `drystone status` will not show this result: {error}"));
+        }
     }
 }
 
@@ -345,6 +499,7 @@ impl Operation for Free {
         if image.id != self.id {
             return Err(Error::Changed { what: display_name(&image.name) });
         }
+        crate::repair::require_accepted(cluster, self.kind, &image)?;
 
         let leader = if self.kind == Kind::Store {
             VolumeLeader::Store(Box::new(Store::to_read(cluster, Some(&image.name), FREE_VERB)?))

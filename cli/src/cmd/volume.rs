@@ -91,6 +91,9 @@ impl Volumes<'_> {
         lines.extend(
             found.problems.iter().map(|problem| format!("  - {}", admin::audit::escape_controls(problem))),
         );
+        for damaged in &found.damaged {
+            lines.push(format!("      {}", admin::audit::escape_controls(&damaged.to_string())));
+        }
         lines.extend(
             found
                 .warnings

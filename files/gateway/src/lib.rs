@@ -15,13 +15,23 @@ mod write;
 pub use gateway::Gateway;
 pub use protocol::FilesProtocol;
 pub use volume::Findings;
+pub use volume::lost::{Damaged, Probe};
 pub use volume_client::{ClientConfig, Error, TaskId};
+
+/// What the repair of a file system takes.
+pub mod repair {
+    pub use files::REPAIR_RULES;
+    pub use volume::repair::{Damage, Progress, Report};
+    pub use volume_client::Repairer;
+}
 
 /// Checks the file system's snapshot `NAME@SNAPSHOT` in the calling thread.
 pub fn check(
     setup: &ClientConfig,
     snapshot: &str,
+    probe: Probe<'_>,
     is_cancelled: impl Fn() -> bool + Clone + 'static,
 ) -> Result<Findings, Error> {
-    volume_client::check_volume(setup, &placement::files::image_name(snapshot), files::check, is_cancelled)
+    let check_database = |device| files::check_with_probe(device, probe);
+    volume_client::check_volume(setup, &placement::files::image_name(snapshot), check_database, is_cancelled)
 }

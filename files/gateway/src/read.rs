@@ -6,7 +6,9 @@ use crate::protocol::volume_of;
 use client::{ImageHandle, IoError};
 use files_protocol::{Attr, Body, Credentials, Error, Files, Handle, MAP_VALID_MS, MappedExtent, Op};
 use reactor::{IoBuf, Mono};
+use std::cell::RefMut;
 use std::ptr::NonNull;
+use volume_client::verify_zeroes;
 
 /// Where a range of a file lies in the volume.
 struct Mapping {
@@ -42,9 +44,13 @@ impl Gateway {
                 result = result.and(read.await);
             }
 
+            if result.is_ok() {
+                result = self.verify_extents(image, &mapping.extents, offset, &buf).await;
+            }
+
             match result {
                 Ok(()) if self.now() < mapping.valid_until => return Ok((mapping.attr, buf)),
-                Ok(()) => {}
+                Ok(()) | Err(IoError::Corrupt) => {}
                 // The file system has been rolled back.
                 Err(IoError::FENCED) => {
                     self.state().close_image(volume, image);
@@ -55,11 +61,31 @@ impl Gateway {
 
             // The addresses may have been discarded meanwhile, unless the file still has them.
             let latest = self.map_range(credentials, file, offset, len).await?;
-            if result.is_ok() && latest.len == mapping.len && latest.extents == mapping.extents {
-                return Ok((mapping.attr, buf));
+            if result != Err(IoError::FENCED)
+                && latest.len == mapping.len
+                && latest.extents == mapping.extents
+            {
+                return result.map(|()| (mapping.attr, buf)).map_err(to_file_error);
             }
             mapping = latest;
         }
+    }
+
+    /// Fails if zeroes that were read into `buf` stand for lost data.
+    async fn verify_extents(
+        &self,
+        image: ImageHandle,
+        extents: &[MappedExtent],
+        offset: u64,
+        buf: &IoBuf,
+    ) -> Result<(), IoError> {
+        let hub = || RefMut::map(self.state(), |state| &mut state.hub);
+        for extent in extents {
+            let start = (extent.offset - offset) as usize;
+            let data = buf.as_slice().get(start..start + extent.len as usize).ok_or(IoError::Invalid)?;
+            verify_zeroes(hub, image, extent.address, data).await?;
+        }
+        Ok(())
     }
 
     /// Maps up to `len` bytes. A fragmented range takes several calls.

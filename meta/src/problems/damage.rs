@@ -1,8 +1,11 @@
 //! Data that cannot be read, and the images, snapshots and clones that it belongs to.
 
+use super::files::{check_advice, repair_advice};
 use super::{ImageProblem, ImageProblemKind, LostRange};
+use crate::txn::files::split_volume_name;
 use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, some_of, with_ancestors};
 use crate::view::View;
+use placement::files::{DATA_AT, Kind};
 use placement::layers::Lineage;
 use placement::restored::Damage;
 use placement::trouble::LostObject;
@@ -80,6 +83,24 @@ impl AffectedReaders {
         readers.join(", and in ")
     }
 
+    /// The advice for a file system or store, whose blocks nobody can write by their offsets.
+    fn volume_advice(&self, kind: Kind, name: &str, offsets: &[u64]) -> Vec<String> {
+        let mut advice = Vec::new();
+        if self.head && offsets.iter().any(|offset| *offset < DATA_AT) {
+            advice.push(repair_advice(kind, name));
+        }
+        if self.head && offsets.iter().any(|offset| *offset >= DATA_AT) {
+            advice.push(check_advice(kind, name));
+        }
+        if !self.snapshots.is_empty() {
+            advice.push("a snapshot stays damaged until it is removed".to_owned());
+        }
+        if !self.clones.is_empty() {
+            advice.push("check each clone, replace what it has lost, then flatten it".to_owned());
+        }
+        advice
+    }
+
     fn repair_advice(&self, image_name: &str) -> Vec<String> {
         let mut advice = Vec::new();
         if self.head {
@@ -153,20 +174,34 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
              be read of them: see `drystone pg accept {pg} --dry-run`"
         ));
     }
-    advice.extend(readers.repair_advice(&name));
-    if readers.head && damage.undecided.is_none() && (damage.has_unlisted || ranges.len() > 1) {
+
+    let volume = split_volume_name(&name);
+    advice.extend(match volume {
+        Some((kind, name)) => readers.volume_advice(kind, name, &offsets),
+        None => readers.repair_advice(&name),
+    });
+    if volume.is_none()
+        && readers.head
+        && damage.undecided.is_none()
+        && (damage.has_unlisted || ranges.len() > 1)
+    {
         advice.push(format!(
             "`drystone image export {} FILE --skip-lost` saves the rest and lists every range",
             quoted(&name)
         ));
     }
 
+    let place = match volume {
+        None => format!("at byte {}", some_of(&ranges)),
+        Some(_) if offsets.iter().all(|offset| *offset < DATA_AT) => "in its names".to_owned(),
+        Some(_) if offsets.iter().all(|offset| *offset >= DATA_AT) => "in its data".to_owned(),
+        Some(_) => "in its names and its data".to_owned(),
+    };
     let or_more = if damage.has_unlisted { " or more" } else { "" };
     let what = format!(
-        "has {}{or_more} of which {}, at byte {}: reading {} fails in {}",
+        "has {}{or_more} of which {}, {place}: reading {} fails in {}",
         counted(offsets.len(), "block", "blocks"),
         if damage.is_coded { "too few shards are good" } else { "no copy is good" },
-        some_of(&ranges),
         plural(offsets.len(), "it", "them"),
         readers.describe(&name)
     );

@@ -4,9 +4,10 @@
 
 use super::{ImageProblem, ImageProblemKind};
 use crate::txn::files::split_volume_name;
-use crate::txn::{first_of, last_word};
+use crate::txn::{counted, first_of, last_word};
 use crate::view::View;
 use placement::files::{self as records, FsOptions, Service};
+use placement::losses::Verdict;
 use wire::ImageId;
 
 /// From this share of a quota on, it is a problem.
@@ -96,6 +97,7 @@ impl VolumeCheck<'_> {
     fn problem(&self, kind: ImageProblemKind, what: &str, advice: String) -> ImageProblem {
         let kind = match (self.kind, kind) {
             (records::Kind::FileSystem, _) => kind,
+            _ if kind.is_damage() => kind,
             (records::Kind::Store, ImageProblemKind::FsStopped) => ImageProblemKind::S3Stopped,
             (records::Kind::Store, ImageProblemKind::FsAddressUnheld) => ImageProblemKind::S3Unanswered,
             (records::Kind::Store, ImageProblemKind::FsNearQuota) => ImageProblemKind::S3NearQuota,
@@ -161,9 +163,29 @@ impl VolumeCheck<'_> {
         Some(self.problem(ImageProblemKind::FsAddressUnheld, &what, advice.to_owned()))
     }
 
+    fn damaged_names(&self) -> Option<ImageProblem> {
+        self.view.files.leaders.get(&self.image).filter(|leader| leader.has_damaged_names)?;
+
+        let what = "has a damaged database: the requests that need the lost part fail";
+        Some(self.problem(ImageProblemKind::DamagedNames, what, repair_advice(self.kind, self.name)))
+    }
+
+    fn lost_data(&self) -> Option<ImageProblem> {
+        let what = match self.view.files.losses.verdicts.get(&self.image)? {
+            Verdict::Unchecked => "may have lost data in placement groups that were given up".to_owned(),
+            Verdict::Damaged(count) => {
+                let (one, many) = nouns(self.kind);
+                format!("had {} with lost data at its last check", counted(*count, one, many))
+            }
+        };
+
+        let advice = format!("{}, and check again to end this warning", check_advice(self.kind, self.name));
+        Some(self.problem(ImageProblemKind::LostData, &what, advice))
+    }
+
     fn near_quota(&self) -> Option<ImageProblem> {
         let leader = self.view.files.leaders.get(&self.image)?;
-        let things = if self.kind == records::Kind::Store { "objects" } else { "files" };
+        let (_, things) = nouns(self.kind);
 
         let what = if let Some(percent) = critical_percent(leader.used_bytes, self.options.quota_bytes) {
             format!("has reached {percent} % of its quota")
@@ -181,6 +203,28 @@ impl VolumeCheck<'_> {
     }
 }
 
+/// What a volume holds, in the singular and the plural.
+fn nouns(kind: records::Kind) -> (&'static str, &'static str) {
+    if kind == records::Kind::Store { ("object", "objects") } else { ("file", "files") }
+}
+
+pub(super) fn check_advice(kind: records::Kind, name: &str) -> String {
+    let (_, things) = nouns(kind);
+    format!(
+        "`drystone {} check {}` lists the damaged {things}: replace or delete them",
+        kind.command(),
+        last_word(name)
+    )
+}
+
+pub(super) fn repair_advice(kind: records::Kind, name: &str) -> String {
+    format!(
+        "`drystone {} repair --dry-run {}` shows how its names can be rebuilt",
+        kind.command(),
+        last_word(name)
+    )
+}
+
 /// The used share of a limit, if it has reached [`QUOTA_PERCENT`].
 fn critical_percent(used: u64, limit: Option<u64>) -> Option<u128> {
     let percent = (u128::from(used) * 100).checked_div(limit?.into())?;
@@ -192,6 +236,8 @@ pub(super) fn all(view: &View) -> Vec<ImageProblem> {
     for (image, options) in records::Kind::ALL.iter().flat_map(|kind| view.volumes(*kind)) {
         let Some((kind, name)) = split_volume_name(&image.name) else { continue };
         let check = VolumeCheck { view, image: image.id, kind, name, options };
+        problems.extend(check.damaged_names());
+        problems.extend(check.lost_data());
         problems.extend(check.unreachable());
         problems.extend(check.near_quota());
     }

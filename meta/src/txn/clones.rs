@@ -46,6 +46,7 @@ pub fn reads_create(new: &NewClone) -> Vec<String> {
     let parent = [
         layers::LAYERS.to_owned(),
         restored::RESTORED.to_owned(),
+        placement::losses::VOLUME_LOSSES.to_owned(),
         key::image(new.image),
         key_of(layers::OPTIONS, new.image),
         layers::snapshot_key(new.image, new.layer),
@@ -85,6 +86,9 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
 
     let mut txn = TxnBuilder::new(keys);
     txn.include(creation);
+    if placement::files::is_volume(&new.name) {
+        txn.include(super::losses::inherit(keys, source.id, image.id)?);
+    }
     txn.require_unchanged(key::image(source.id));
     txn.require_unchanged(snapshot.key());
     txn.put_layers(&Layers { image: image.id, pool: image.pool, head, parent, ..Layers::default() })?;

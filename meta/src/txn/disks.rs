@@ -4,8 +4,9 @@ mod failure;
 
 pub use failure::DiskFailure;
 
-use super::{AdminError, Keys, put};
+use super::{AdminError, Keys, losses, put};
 use crate::view::View;
+use placement::losses::VOLUME_LOSSES;
 use placement::{Disk, DiskRecord, PgRecord, Retired, key};
 use reactor::invariant::OrBug;
 use std::collections::BTreeSet;
@@ -122,9 +123,14 @@ pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaReques
         }
     }
 
-    let writes =
+    let mut writes =
         vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?, count_loss(keys)?];
-    Ok((alone, MetaRequest::Txn { compares: vec![keys.unchanged(key::disk(disk))], writes }))
+    let mut compares = vec![keys.unchanged(key::disk(disk))];
+    if let Some(write) = losses::give_up(keys, &view, &alone)? {
+        compares.push(keys.unchanged(VOLUME_LOSSES.to_owned()));
+        writes.push(write);
+    }
+    Ok((alone, MetaRequest::Txn { compares, writes }))
 }
 
 /// The prefixes that `accept_pg` reads.
@@ -223,10 +229,16 @@ pub(super) fn retire(
             lost.insert(*pg);
         }
     }
+
+    let lost: Vec<PgId> = lost.into_iter().collect();
     if !lost.is_empty() {
         writes.push(count_loss(keys)?);
+        if let Some(write) = losses::give_up(keys, view, &lost)? {
+            risk.compares.push(keys.unchanged(VOLUME_LOSSES.to_owned()));
+            writes.push(write);
+        }
     }
-    Ok(RetirePlan { lost: lost.into_iter().collect(), writes })
+    Ok(RetirePlan { lost, writes })
 }
 
 /// The disks of forgotten nodes that are in sync for these PGs, and are neither retired nor `retiring`.

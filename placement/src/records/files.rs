@@ -201,6 +201,9 @@ pub struct Leader {
     /// The number of files a few seconds ago.
     #[serde(default)]
     pub files: u64,
+    /// The leader has met a part of the database that cannot be read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_damaged_names: bool,
 }
 
 /// A running `drystone serve`.

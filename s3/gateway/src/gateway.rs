@@ -56,8 +56,12 @@ impl ThreadState {
 
     /// Lends the hub. What is submitted to it goes out in one batch, after the other ready tasks have run.
     pub(crate) fn with_hub<R>(&self, call: impl FnOnce(&mut Hub<StoreProtocol>) -> R) -> R {
+        call(&mut self.borrow_hub())
+    }
+
+    pub(crate) fn borrow_hub(&self) -> std::cell::RefMut<'_, Hub<StoreProtocol>> {
         self.wake_driver();
-        call(&mut self.hub.borrow_mut())
+        self.hub.borrow_mut()
     }
 
     /// Has the driver spawn a task. This is for destructors, which may run when the runtime is gone.

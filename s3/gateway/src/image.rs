@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
+use volume_client::verify_zeroes;
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -181,7 +182,12 @@ impl Store {
             IoDirection::Write => client::Op::Write { offset, buf },
         };
 
-        match self.thread().with_hub(|hub| hub.submit_io(image, op, memory)).await {
+        let mut result = self.thread().with_hub(|hub| hub.submit_io(image, op, memory)).await;
+        if result.is_ok() && direction == IoDirection::Read {
+            result = verify_zeroes(|| self.thread().borrow_hub(), image, offset, memory.as_slice()).await;
+        }
+
+        match result {
             Ok(()) => Ok(IoOutcome::Done),
             Err(IoError::FENCED) => {
                 self.close_image(image);
@@ -191,6 +197,10 @@ impl Store {
             Err(IoError::NoSpace) => Err(Error::NoSpace),
             Err(IoError::DENIED) => Err(Error::Denied),
             Err(IoError::ImageRemoved | IoError::NotFound) => Err(Error::NoSuchStore),
+            Err(IoError::Corrupt) if direction == IoDirection::Read => {
+                tracing::warn!(image = %self.state.image_id, offset, "an object has lost data: `drystone s3 check` names it");
+                Err(Error::Io)
+            }
             Err(error) => {
                 tracing::warn!(image = %self.state.image_id, offset, "an object's data cannot be reached: {error}");
                 Err(Error::Io)

@@ -16,20 +16,23 @@ mod writer;
 pub use blocking::BlockingClient;
 pub use gateway::{Gateway, StoreProtocol};
 pub use reader::{ObjectChunk, ObjectReader};
+pub use s3::REPAIR_RULES;
 pub use store::Store;
 pub use volume_client::ClientConfig;
 pub use writer::ObjectWriter;
 
 use placement::files::Kind;
 use volume::Findings;
+use volume::lost::Probe;
 
 /// Checks the store's snapshot `NAME@SNAPSHOT` in the calling thread, as `s3::check_with_policies` does.
 pub fn check(
     setup: &ClientConfig,
     snapshot: &str,
+    probe: Probe<'_>,
     visit_policy: &mut dyn FnMut(&str, &str),
     is_cancelled: impl Fn() -> bool + Clone + 'static,
 ) -> Result<Findings, volume_client::Error> {
-    let check_database = |device| s3::check_with_policies(device, visit_policy);
+    let check_database = |device| s3::check_with_policies(device, probe, visit_policy);
     volume_client::check_volume(setup, &Kind::Store.image_name(snapshot), check_database, is_cancelled)
 }

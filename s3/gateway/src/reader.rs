@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
 use volume::Range;
+use volume_client::zero_blocks;
 use wire::BLOCK_BYTES;
 
 /// Some bytes of an object.
@@ -61,23 +62,12 @@ impl SourceVersion {
             }
         }
 
-        if has_zero_block(address, buf.as_slice()) {
+        if zero_blocks(address, buf.as_slice()).next().is_some() {
             let op = Op::IsIntact { name: self.name.clone(), number: self.number, mark: self.mark };
             store.call::<()>(op).await?;
         }
         Ok(ObjectChunk { buf, consumed: 0 })
     }
-}
-
-/// Whether all that was read of any one block of the volume is zeroes.
-fn has_zero_block(address: u64, data: &[u8]) -> bool {
-    let rest_of_first_block = BLOCK_BYTES - address as usize % BLOCK_BYTES;
-    let (head, aligned) = data.split_at(data.len().min(rest_of_first_block));
-    is_zero(head) || aligned.chunks(BLOCK_BYTES).any(is_zero)
-}
-
-fn is_zero(block: &[u8]) -> bool {
-    [0; BLOCK_BYTES].starts_with(block)
 }
 
 /// The bytes of a multipart object whose addresses have not been looked up yet.

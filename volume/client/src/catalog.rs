@@ -3,6 +3,7 @@
 use placement::files::{self, FsOptions, Kind, Leader};
 use placement::key;
 use placement::layers::{self, ImageOptions};
+use placement::losses::{VOLUME_LOSSES, VolumeLosses};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -39,12 +40,19 @@ pub struct Catalog {
     options_by_key: BTreeMap<String, ImageOptions>,
     leaders: BTreeMap<ImageId, SocketAddr>,
     generations: BTreeMap<ImageId, u64>,
+    losses: VolumeLosses,
     volumes: Option<Rc<[VolumeInfo]>>,
 }
 
 /// A record that this release cannot read counts as absent.
 fn parse<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<T> {
     serde_json::from_str(&item?.value).ok()
+}
+
+/// The new record of losses, if these changes have one.
+pub fn changed_losses(changes: &[Change]) -> Option<VolumeLosses> {
+    let (_, item) = changes.iter().map(key_and_item).rfind(|(key, _)| *key == VOLUME_LOSSES)?;
+    Some(parse(item).unwrap_or_default())
 }
 
 /// Returns whether the map may have changed.
@@ -61,7 +69,12 @@ fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V
 impl Catalog {
     /// The prefixes of the keys whose changes `apply` needs.
     pub(crate) fn watched_prefixes(kind: Kind) -> Vec<String> {
-        vec![key::image_name(kind.prefix()), layers::OPTIONS.to_owned(), key::HOLDS.to_owned()]
+        vec![
+            key::image_name(kind.prefix()),
+            layers::OPTIONS.to_owned(),
+            key::HOLDS.to_owned(),
+            VOLUME_LOSSES.to_owned(),
+        ]
     }
 
     pub(crate) fn apply(&mut self, kind: Kind, changes: &[Change]) {
@@ -119,6 +132,14 @@ impl Catalog {
     /// The volume, if it is listed and not stopped.
     pub fn find_running(&self, image: ImageId) -> Option<&VolumeInfo> {
         self.find(image).filter(|volume| !volume.options.stopped)
+    }
+
+    pub(crate) fn losses(&self) -> &VolumeLosses {
+        &self.losses
+    }
+
+    pub(crate) fn set_losses(&mut self, losses: VolumeLosses) {
+        self.losses = losses;
     }
 
     pub fn generation(&self, image: ImageId) -> Option<u64> {

@@ -40,7 +40,7 @@ pub fn check_volume(
 }
 
 /// Returns `None` if the scan has no result, as when it exceeds its bound. Nothing counts as leaked then.
-fn scan_written_blocks(
+pub(crate) fn scan_written_blocks(
     event_loop: &mut EventLoop,
     image: ImageHandle,
     should_continue: &dyn Fn() -> bool,

@@ -3,10 +3,11 @@
 use crate::EventLoop;
 use crate::event_loop::CANCEL_CHECK_INTERVAL;
 use client::{ImageHandle, IoDone, IoError, Op};
+use placement::losses::{Ledger, VOLUME_LOSSES, VolumeLosses};
 use reactor::IoBuf;
 use std::cell::RefCell;
 use std::rc::Rc;
-use volume::{Completion, Device, Fault, Io};
+use volume::{Completion, Device, Fault, Io, Range};
 
 /// Marks the tags of reads, since the client also returns the buffers of writes. No tag of a volume has this bit.
 const READ_FLAG: u64 = 1 << 61;
@@ -45,6 +46,17 @@ impl Device for ImageDevice {
         self.event_loop.borrow_mut().submit(self.image, op, user_data);
     }
 
+    fn suspects(&self, ledger: Ledger, addresses: &Range) -> Option<bool> {
+        let mut event_loop = self.event_loop.borrow_mut();
+        let losses = match event_loop.read_key(VOLUME_LOSSES).ok()? {
+            Some(item) => serde_json::from_str(&item.value).ok()?,
+            None => VolumeLosses::default(),
+        };
+
+        let volume = event_loop.client().info(self.image)?.id;
+        Some(ledger.with_losses(&losses, volume).suspects(addresses))
+    }
+
     fn completed(&mut self, wait: bool) -> Option<Completion> {
         loop {
             if let Some(done) = self.event_loop.borrow_mut().next_io() {
@@ -67,11 +79,18 @@ fn to_completion(done: IoDone) -> Completion {
             Some(buf) if is_read => Ok(buf.as_slice().to_vec()),
             _ => Ok(Vec::new()),
         },
-        Err(IoError::NoSpace) => Err(Fault::NoSpace),
-        Err(IoError::FENCED | IoError::DENIED | IoError::ImageRemoved | IoError::NotFound) => {
-            Err(Fault::Lost)
-        }
-        Err(_) => Err(Fault::Failed),
+        // Such a write has lost nothing, and the next leader tries again.
+        Err(IoError::Device) if !is_read => Err(Fault::Failed),
+        Err(error) => Err(fault_of(error)),
     };
     Completion { tag: done.user & !READ_FLAG, result }
+}
+
+pub(crate) fn fault_of(error: IoError) -> Fault {
+    match error {
+        IoError::NoSpace => Fault::NoSpace,
+        IoError::FENCED | IoError::DENIED | IoError::ImageRemoved | IoError::NotFound => Fault::Lost,
+        IoError::Corrupt | IoError::Device => Fault::Damaged,
+        _ => Fault::Failed,
+    }
 }

@@ -13,9 +13,11 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, SystemTime};
 use volume::{Now, WallTime};
+use wire::control::{KeyValue, MetaReply, MetaRequest};
 
 /// The memory for received data. Its pages are allocated when they are first used.
 const ARENA_BYTES: usize = 64 << 20;
+const READ_KEY_MS: u64 = 5_000;
 /// How often a blocking wait checks whether it has been cancelled.
 pub(crate) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -97,8 +99,10 @@ pub struct EventLoop {
     core: ForeignCore<Dispatcher>,
     /// The operations for which the client had no room, in order.
     backlog: VecDeque<QueuedIo>,
-    /// The completions of operations that the client has refused.
+    /// The completions of operations that the client has refused, and those that were put back.
     refused: VecDeque<IoDone>,
+    /// The results that have come while `read_key` waited for its own.
+    deferred_admin: VecDeque<AdminDone>,
 }
 
 fn new_client(setup: &ClientConfig) -> Result<ClientCore, Error> {
@@ -137,7 +141,7 @@ impl EventLoop {
             ..CoreOptions::default()
         };
         let core = ForeignCore::new(options, transport, dispatcher)?;
-        Ok(Self { core, backlog: VecDeque::new(), refused: VecDeque::new() })
+        Ok(Self { core, backlog: VecDeque::new(), refused: VecDeque::new(), deferred_admin: VecDeque::new() })
     }
 
     /// Sends what is queued, and receives what has arrived. It sleeps only if no completion is waiting to be taken.
@@ -191,7 +195,26 @@ impl EventLoop {
 
     /// The next result of the client's `open`, `meta` or `watch`.
     pub fn next_admin(&mut self) -> Option<AdminDone> {
-        self.core.service_mut().client.poll_admin()
+        self.deferred_admin.pop_front().or_else(|| self.core.service_mut().client.poll_admin())
+    }
+
+    /// Reads a key of the metadata, and blocks for at most `READ_KEY_MS`. All other events stay queued.
+    pub(crate) fn read_key(&mut self, key: &str) -> Result<Option<KeyValue>, Error> {
+        let own = self
+            .with(|client, env| client.meta(env, MetaRequest::Range { prefix: key.to_owned(), limit: 1 }));
+
+        let deadline = self.mono().plus_ms(READ_KEY_MS);
+        while self.mono() < deadline {
+            match self.core.service_mut().client.poll_admin() {
+                Some(AdminDone::Meta { ticket, result }) if ticket == own => {
+                    let MetaReply::Range { mut items, .. } = result? else { break };
+                    return Ok(items.pop());
+                }
+                Some(other) => self.deferred_admin.push_back(other),
+                None => self.poll(CANCEL_CHECK_INTERVAL)?,
+            }
+        }
+        Err(Error::Cancelled)
     }
 
     /// A handle with which other threads send messages to this loop, and so wake it.
@@ -253,6 +276,11 @@ impl EventLoop {
             let done = IoDone { ticket: client::Ticket(0), user: user_data, result: Err(error), buf: None };
             self.refused.push_back(done);
         }
+    }
+
+    /// Has `next_io` return these completions again.
+    pub(crate) fn put_back(&mut self, completions: Vec<IoDone>) {
+        self.refused.extend(completions);
     }
 
     pub(crate) fn next_io(&mut self) -> Option<IoDone> {

@@ -4,12 +4,14 @@ use crate::mailbox::Wakeup;
 use crate::route::{IdCounter, Route};
 use crate::{
     AnswerMailbox, AnswerOf, CallMailbox, Catalog, ClientConfig, Error, EventLoop, Mailbox, Promise,
-    Protocol, VolumeRef, promise,
+    Protocol, VolumeRef, changed_losses, promise,
 };
-use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoError};
+use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError};
+use placement::losses::Ledger;
 use reactor::session::Identity;
 use reactor::{Env, Event, IoBuf, Mono};
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 use std::time::Duration;
 use wire::access::SessionClaim;
 use wire::control::{MetaRequest, Role};
@@ -38,6 +40,9 @@ pub struct Hub<P: Protocol> {
     /// The events that belong to no route.
     owner_events: VecDeque<Event>,
     pending_io: BTreeMap<u64, PendingIo>,
+    pending_owned: BTreeMap<u64, Promise<IoDone>>,
+    /// The ledgers of the open images in which zeroes were read: see `losses`.
+    pub(crate) ledgers: BTreeMap<ImageHandle, Rc<Ledger>>,
     pending_admin: BTreeMap<AdminTicket, Promise<AdminDone>>,
     claim: SessionClaim,
     instance_id: u64,
@@ -64,6 +69,8 @@ impl<P: Protocol> Hub<P> {
             local_answers,
             owner_events: VecDeque::new(),
             pending_io: BTreeMap::new(),
+            pending_owned: BTreeMap::new(),
+            ledgers: BTreeMap::new(),
             pending_admin: BTreeMap::new(),
             claim,
             instance_id,
@@ -171,6 +178,19 @@ impl<P: Protocol> Hub<P> {
         done
     }
 
+    /// Starts an operation that owns its buffer, which comes back with the completion.
+    pub(crate) fn submit_owned(
+        &mut self,
+        image: ImageHandle,
+        op: client::Op,
+    ) -> impl Future<Output = IoDone> + use<P> {
+        let (promise, done) = promise();
+        let id = self.next_id();
+        self.pending_owned.insert(id, promise);
+        self.event_loop.submit(image, op, id);
+        done
+    }
+
     /// Handles all that the event loop's last poll has received. Returns whether the metadata has changed.
     pub fn dispatch(&mut self, now: Mono) -> bool {
         let mut has_metadata_changed = false;
@@ -178,6 +198,10 @@ impl<P: Protocol> Hub<P> {
             match &done {
                 AdminDone::Watch { changes, .. } => {
                     self.catalog.apply(P::KIND, changes);
+                    if let Some(losses) = changed_losses(changes) {
+                        self.catalog.set_losses(losses);
+                        self.ledgers.clear();
+                    }
                     has_metadata_changed = true;
                 }
                 AdminDone::Opened { ticket, .. } | AdminDone::Meta { ticket, .. } => {
@@ -189,6 +213,8 @@ impl<P: Protocol> Hub<P> {
         while let Some(done) = self.event_loop.next_io() {
             if let Some(io) = self.pending_io.remove(&done.user) {
                 io.promise.resolve(done.result);
+            } else if let Some(promise) = self.pending_owned.remove(&done.user) {
+                promise.resolve(done);
             }
         }
 

@@ -10,20 +10,24 @@ mod device;
 mod event_loop;
 mod executor;
 mod hub;
+mod losses;
 mod mailbox;
 mod promise;
 mod protocol;
+mod repair;
 mod route;
 
-pub use catalog::{Catalog, VolumeInfo, VolumeRef};
+pub use catalog::{Catalog, VolumeInfo, VolumeRef, changed_losses};
 pub use check::check_volume;
 pub use device::ImageDevice;
 pub use event_loop::{ClientConfig, EventLoop, WaitMode};
 pub use executor::{Executor, TaskId};
 pub use hub::{Hub, METADATA_PING_MS};
+pub use losses::{LedgerFile, verify_zeroes, zero_blocks};
 pub use mailbox::{AnswerMailbox, CallMailbox, Mailbox};
 pub use promise::{Promise, promise};
 pub use protocol::{AnswerOf, Protocol, Replay, ReplayKey, send_message};
+pub use repair::Repairer;
 pub use route::IN_FLIGHT_MAX;
 
 use reactor::backend::CoreError;

@@ -155,13 +155,27 @@ impl ChangedBlocks {
     /// Lists all blocks of these byte ranges as data.
     pub fn of_ranges(ranges: impl Iterator<Item = Range<u64>>) -> Self {
         let mut changes = Self::default();
-        for offset in ranges.flat_map(|range| range.step_by(BLOCK_BYTES)) {
-            let block = offset % OBJECT_BYTES as u64 / BLOCK_BYTES as u64;
-            let masks = changes.masks.entry(offset / OBJECT_BYTES as u64).or_default();
-            masks.changed |= 1 << block;
-            masks.data = masks.changed;
-        }
+        changes.include(ranges, 0);
         changes
+    }
+
+    /// Adds these byte ranges as data, as far as they lie in this window, which begins at byte `from`.
+    pub(super) fn include(&mut self, ranges: impl Iterator<Item = Range<u64>>, from: u64) {
+        let window = from..self.next.unwrap_or(u64::MAX);
+        for offset in
+            ranges.flat_map(|range| range.step_by(BLOCK_BYTES)).filter(|offset| window.contains(offset))
+        {
+            let block = offset % OBJECT_BYTES as u64 / BLOCK_BYTES as u64;
+            let masks = self.masks.entry(offset / OBJECT_BYTES as u64).or_default();
+            masks.changed |= 1 << block;
+            masks.data |= 1 << block;
+        }
+    }
+
+    /// Whether the block at this offset is listed as data.
+    pub(super) fn has_data(&self, offset: u64) -> bool {
+        let block = offset % OBJECT_BYTES as u64 / BLOCK_BYTES as u64;
+        self.masks.get(&(offset / OBJECT_BYTES as u64)).is_some_and(|masks| masks.data & (1 << block) != 0)
     }
 
     /// Ends the window at byte `end`, unless it ends earlier. A window made of several scans reaches only as far as the shortest.

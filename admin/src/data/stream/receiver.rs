@@ -6,6 +6,7 @@
 use super::channel::Channel;
 use super::format::{Reader, SnapshotRef};
 use super::identity;
+use super::lost::stored_ledger;
 use super::receive::{self, SendInfo, StreamTarget};
 use super::verify::{self, VerifyScope};
 use crate::cluster::{Cluster, Contact};
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::ops::Range;
 use std::time::Duration;
 use support_os::Stop;
 
@@ -128,6 +130,9 @@ pub(super) struct TargetState {
     /// The receiver knows `Request::Verify`, and takes streams that repair. Older ones do not.
     #[serde(default)]
     pub can_repair: bool,
+    /// What the newest backup of a volume lacks because its source could not read it. Older receivers keep no such record.
+    #[serde(default)]
+    pub skipped: Option<Vec<Range<u64>>>,
 }
 
 /// A snapshot on the target.
@@ -274,7 +279,12 @@ impl Receiver<'_> {
         let Some(image) = receive::find_image(&mut self.cluster, &self.hello.name)? else {
             // The run fails early if no pool can take the new image.
             self.pool()?;
-            return Ok(TargetState { now_ms, can_repair: true, ..TargetState::default() });
+            return Ok(TargetState {
+                now_ms,
+                can_repair: true,
+                skipped: Some(Vec::new()),
+                ..TargetState::default()
+            });
         };
 
         let before_loss = self.backup_before_loss()?.map(|backup| backup.name);
@@ -299,6 +309,12 @@ impl Receiver<'_> {
         }
 
         let is_unfinished_stale = unfinished.is_some() && has_loss_since_checkpoint(cluster, &image)?;
+        let skipped = match snapshots.last() {
+            Some(newest) if is_copy && placement::files::is_volume(&image.name) => {
+                self.skipped_in(&image, &newest.snapshot)?
+            }
+            _ => Vec::new(),
+        };
         Ok(TargetState {
             now_ms,
             is_foreign: !is_copy && !is_new,
@@ -308,7 +324,15 @@ impl Receiver<'_> {
             unfinished,
             is_unfinished_stale,
             can_repair: true,
+            skipped: Some(skipped),
         })
+    }
+
+    fn skipped_in(&mut self, image: &Image, backup: &SnapshotRef) -> Result<Vec<Range<u64>>, Error> {
+        let open = self.cluster.open(&format!("{}@{}", image.name, backup.name), OpenMode::Maintenance)?;
+        let ledger = stored_ledger(&mut self.cluster, open, TransferOptions::new(&Bar::hidden(), self.stop));
+        self.cluster.close(open);
+        Ok(ledger?.skipped().collect())
     }
 
     fn verify(

@@ -524,10 +524,23 @@ impl<'a> SendSession<'a> {
             return Ok(stream.estimate(self.cluster, self.pace.stop)?.data_bytes);
         }
 
+        // An older receiver would forget what was skipped. A repair has to bring all that it is asked for.
+        let may_skip =
+            stream.header.file_system && self.target_state.skipped.is_some() && !stream.header.is_repair();
+        let mut on_lost = if may_skip { OnLost::SkipData(Vec::new()) } else { OnLost::Fail };
+
         let request = Request::Receive { undated: self.is_undated(snapshot) };
         let (moved, kept_as) = self.remote.call_with_stream(&request, |channel| {
-            stream.write(self.cluster, channel, &mut OnLost::Fail, self.pace)
+            stream.write(self.cluster, channel, &mut on_lost, self.pace)
         })?;
+
+        let lost_bytes: u64 = on_lost.into_ranges().iter().map(|range| range.length).sum();
+        if lost_bytes > 0
+            && let Some((kind, name)) = meta::txn::files::split_volume_name(&self.image.name)
+        {
+            let check = format!("drystone {} check {}", kind.command(), meta::txn::last_word(name));
+            self.warn(format!("{} cannot be read, and reading them fails in this backup too: `{check}` lists what is damaged", ByteSize(lost_bytes)));
+        }
 
         if let Some(name) = kept_as {
             self.warn(format!(
@@ -549,6 +562,7 @@ impl<'a> SendSession<'a> {
         };
 
         let sent = OutgoingStream::find(self.cluster, &source, base, planned.from, self.pace.stop)
+            .map(|stream| stream.retrying(self.target_state.skipped.as_deref().unwrap_or_default()))
             .and_then(|stream| self.send(&stream, snapshot));
         let data_bytes = source.finish(&Unattended, self.cluster, sent)?.value;
 

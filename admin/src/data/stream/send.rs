@@ -2,8 +2,8 @@
 
 use super::changes::{ChangedBlocks, Extent};
 use super::format::{Header, RECORD_BYTES_MAX, SnapshotRef, Writer, length_of};
-use super::identity;
 use super::source::{ExportSource, temporary_name};
+use super::{identity, lost};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Bar, ProgressEvent};
@@ -12,8 +12,10 @@ use crate::data::transfer::{
 };
 use placement::Image;
 use placement::layers::Snapshot;
+use placement::losses::LEDGER_AT;
 use serde::Serialize;
 use std::io::{BufWriter, Write};
+use std::ops::Range;
 use support_os::Stop;
 use support_os::deadline::wall_ms;
 use support_os::random_u128;
@@ -21,6 +23,8 @@ use wire::BLOCK_BYTES;
 
 /// A full stream leaves out zeroes, but has a record after reading this much, so that its receiver sees progress.
 const SILENT_BYTES_MAX: u64 = 256 << 20;
+/// A longer skipped range is not tried again: it was joined from many, and consists mostly of what lies between them.
+const RETRIED_BYTES_MAX: u64 = 16 << 20;
 
 /// The snapshot of this image that `name`, `@name` or `image@name` means.
 pub fn base_of(cluster: &mut Cluster, image: &Image, since: &str) -> Result<Snapshot, Error> {
@@ -50,6 +54,8 @@ pub struct OutgoingStream<'a> {
     base: Option<&'a Snapshot>,
     /// The first window of the stream's blocks.
     first_window: ChangedBlocks,
+    /// Ranges that are sent although they have not changed.
+    retried: Vec<Range<u64>>,
 }
 
 impl<'a> OutgoingStream<'a> {
@@ -114,7 +120,7 @@ impl<'a> OutgoingStream<'a> {
             file_system: kind.is_some(),
             store: kind == Some(placement::files::Kind::Store),
         };
-        Ok(Self { header, source, base, first_window: ChangedBlocks::default() })
+        Ok(Self { header, source, base, first_window: ChangedBlocks::default(), retried: Vec::new() })
     }
 
     /// Gives the stream an identity of its own. One that may have zeroes for lost blocks must not pass for its snapshot.
@@ -123,9 +129,19 @@ impl<'a> OutgoingStream<'a> {
         Ok(())
     }
 
+    /// Adds what earlier streams had to skip, since a disk with a good copy may have come back.
+    #[must_use]
+    pub(super) fn retrying(mut self, skipped: &[Range<u64>]) -> Self {
+        let is_short = |range: &&Range<u64>| range.end.saturating_sub(range.start) <= RETRIED_BYTES_MAX;
+        self.retried = skipped.iter().filter(is_short).cloned().collect();
+        self.first_window.include(self.retried.iter().cloned(), self.header.from);
+        self
+    }
+
     fn window(&self, cluster: &mut Cluster, from: u64, stop: &Stop) -> Result<ChangedBlocks, Error> {
         let since = self.base.map(|base| base.lineage.layer);
-        let changes = ChangedBlocks::with_inherited(cluster, self.source.view(), since, from, stop)?;
+        let mut changes = ChangedBlocks::with_inherited(cluster, self.source.view(), since, from, stop)?;
+        changes.include(self.retried.iter().cloned(), from);
         self.check_names(cluster)?;
         Ok(changes)
     }
@@ -158,7 +174,8 @@ impl<'a> OutgoingStream<'a> {
     }
 
     fn extents(&self, window: &ChangedBlocks) -> impl Iterator<Item = Extent> {
-        window.extents(self.header.from..self.source.open.size_bytes, RECORD_BYTES_MAX)
+        let end = if self.header.file_system { LEDGER_AT } else { self.source.open.size_bytes };
+        window.extents(self.header.from..end, RECORD_BYTES_MAX)
     }
 
     fn data_bytes(&self, window: &ChangedBlocks) -> u64 {
@@ -215,8 +232,34 @@ impl<'a> OutgoingStream<'a> {
             })
         })?;
 
+        if self.header.file_system && self.header.from <= LEDGER_AT {
+            self.write_ledger(cluster, &mut encoder.writer, on_lost, pace)?;
+        }
         encoder.writer.finish().map_err(write_failed)?;
         Ok(encoder.moved)
+    }
+
+    /// Ends a damaged volume's stream with a ledger by which its lost data is an error in the copy, too.
+    fn write_ledger(
+        &self,
+        cluster: &mut Cluster,
+        writer: &mut Writer<impl Write>,
+        on_lost: &OnLost,
+        pace: TransferOptions<'_>,
+    ) -> Result<(), Error> {
+        let view = self.source.view();
+        let mut ledger = lost::ledger(cluster, view, pace)?;
+        ledger.add_skipped(on_lost.skipped().into_iter().flatten().map(lost::bytes_of));
+
+        // What an interrupted transfer has skipped is on the cluster's record, since it has tried to read that.
+        if self.header.from > 0 && on_lost.skipped().is_some() {
+            ledger.add_skipped(lost::unreadable(cluster, view, pace)?.iter().map(lost::bytes_of));
+        }
+
+        if ledger.is_empty() {
+            return Ok(());
+        }
+        writer.write_data(LEDGER_AT, &ledger.encode()).map_err(write_failed)
     }
 }
 

@@ -61,7 +61,7 @@ pub(super) fn lost_ranges(
 }
 
 /// Sorts ranges, and merges those that touch or overlap, as the ranges of different scopes may.
-fn coalesce(mut ranges: Vec<LostRange>) -> Vec<LostRange> {
+pub(super) fn coalesce(mut ranges: Vec<LostRange>) -> Vec<LostRange> {
     ranges.sort_by_key(|range| range.offset);
     ranges.dedup_by(|next, kept| {
         let touches = next.offset <= kept.offset + kept.length;
@@ -73,7 +73,7 @@ fn coalesce(mut ranges: Vec<LostRange>) -> Vec<LostRange> {
     ranges
 }
 
-fn read_scopes(
+pub(super) fn read_scopes(
     cluster: &mut Cluster,
     view: ImageView<'_>,
     scopes: &[VerifyScope],

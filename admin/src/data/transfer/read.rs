@@ -18,6 +18,8 @@ pub enum OnLost {
     Fail,
     /// The transfer substitutes zeroes, and adds the block to this list.
     Skip(Vec<LostRange>),
+    /// The transfer skips lost blocks of a volume's data, and fails at those of its names.
+    SkipData(Vec<LostRange>),
 }
 
 impl OnLost {
@@ -25,12 +27,28 @@ impl OnLost {
     pub fn into_ranges(self) -> Vec<LostRange> {
         match self {
             Self::Fail => Vec::new(),
-            Self::Skip(ranges) => ranges,
+            Self::Skip(ranges) | Self::SkipData(ranges) => ranges,
+        }
+    }
+
+    /// The ranges that were skipped so far, or `None` if that is not allowed.
+    pub fn skipped(&self) -> Option<&[LostRange]> {
+        match self {
+            Self::Fail => None,
+            Self::Skip(ranges) | Self::SkipData(ranges) => Some(ranges),
+        }
+    }
+
+    fn skips(&self, offset: u64) -> bool {
+        match self {
+            Self::Fail => false,
+            Self::Skip(_) => true,
+            Self::SkipData(_) => offset >= placement::files::DATA_AT,
         }
     }
 
     fn record_block(&mut self, offset: u64) -> Result<(), Error> {
-        let Self::Skip(ranges) = self else { return Ok(()) };
+        let (Self::Skip(ranges) | Self::SkipData(ranges)) = self else { return Ok(()) };
         match ranges.last_mut() {
             Some(last) if last.offset + last.length == offset => last.length += BLOCK_BYTES as u64,
             _ => ranges.push(LostRange { offset, length: BLOCK_BYTES as u64 }),
@@ -161,7 +179,7 @@ impl Pipeline<'_> {
                 let buf = io.buf.ok_or_else(|| self.failed(offset, "the read has returned no buffer"))?;
                 window.slots.insert(offset, Slot::Read(buf));
             }
-            Err(error) if error.is_lost_block() && matches!(on_lost, OnLost::Skip(_)) => window.split(offset),
+            Err(error) if error.is_lost_block() && on_lost.skips(offset) => window.split(offset),
             Err(error) => return Err(error),
         }
         Ok(())

@@ -5,9 +5,11 @@ use crate::cluster::{Cluster, OpenImage};
 use crate::context::ProgressEvent;
 use crate::data::stream::changes::{ChangedBlocks, Extent, ImageView};
 use crate::data::stream::claim::Claim;
-use crate::data::stream::format::{Reader, Record};
+use crate::data::stream::format::{Header, Reader, Record};
+use crate::data::stream::lost::{stored_ledger, volume_losses};
 use crate::data::transfer::{Pipeline, TransferOptions, TransferStats};
 use client::{MAX_IO_BYTES, Op};
+use placement::losses::{LEDGER_AT, Ledger};
 use reactor::IoBuf;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -67,13 +69,21 @@ impl RecordWriter<'_> {
             }
 
             self.erase_until(record.offset)?;
-            self.submit(&record)?;
+            if reader.header.file_system && record.offset == LEDGER_AT {
+                self.write_ledger(Ledger::decode(&record.data), &reader.header)?;
+            } else {
+                self.submit(&record)?;
+            }
             moved.total_bytes += record.len;
             moved.data_bytes += record.data.len() as u64;
 
             // A volume's data lies terabytes after its database, so an offset says nothing about its progress.
             let progress = if reader.header.file_system { moved.total_bytes } else { self.reached };
             self.pipeline.pace.bar.report(ProgressEvent::Position(progress));
+        }
+
+        if reader.header.file_system && reader.header.base.is_none() && self.reached <= LEDGER_AT {
+            self.write_ledger(Ledger::default(), &reader.header)?;
         }
 
         self.checkpoint()?;
@@ -91,6 +101,27 @@ impl RecordWriter<'_> {
             self.checkpoint()?;
         }
         result
+    }
+
+    /// Writes a volume's ledger, with what only the copy knows: what earlier streams have skipped, and this cluster's own losses.
+    fn write_ledger(&mut self, mut ledger: Ledger, header: &Header) -> Result<(), Error> {
+        self.pipeline.drain()?;
+        if header.base.is_some() {
+            ledger.absorb(stored_ledger(self.pipeline.cluster, self.pipeline.image, self.pipeline.pace)?);
+        } else {
+            // A full stream has replaced all that those losses hit.
+            let mut own =
+                Ledger::default().with_losses(&volume_losses(self.pipeline.cluster)?, self.claim.image.id);
+            own.settle(0);
+            ledger.absorb(own);
+        }
+        if ledger.is_empty() {
+            return Ok(());
+        }
+
+        let data = ledger.encode();
+        self.erase_until(LEDGER_AT)?;
+        self.submit(&Record { offset: LEDGER_AT, len: data.len() as u64, data })
     }
 
     fn submit(&mut self, record: &Record) -> Result<(), Error> {

@@ -1,0 +1,192 @@
+//! Where file systems and stores may have lost data without an error to show for it.
+//!
+//! What a given-up PG held reads as zeroes, and so does what a stream had to skip. Written zeroes often take no space either, so an
+//! unstored block is lost only where the volume's [`Ledger`] *suspects* it. Addresses are never used twice, and nothing more is
+//! written to suspect ones, so later data is never taken for lost.
+//!
+//! The transaction that accepts a loss enters it in [`VolumeLosses`]. Each leader copies it into the ledger in its image, where it
+//! follows clones and streams, and outlasts the metadata. Readers go by both.
+
+use super::files::{DATA_AT, VOLUME_BYTES};
+use super::map::{PG_STRIPE_OBJECTS, pg_of};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use wire::{BLOCK_BYTES, ImageId, OBJECT_BYTES, ObjectId, PoolId};
+
+/// Key of the [`VolumeLosses`].
+pub const VOLUME_LOSSES: &str = "/losses/volumes";
+/// The ledger is one object, so that it is written whole or not at all.
+pub const LEDGER_BYTES: usize = OBJECT_BYTES;
+/// It is a volume's last object, since a stream knows only at its end what it has skipped.
+pub const LEDGER_AT: u64 = VOLUME_BYTES - LEDGER_BYTES as u64;
+
+/// Beyond this many skipped ranges, the nearest ones are joined.
+const SKIPPED_MAX: usize = 1024;
+const STRIPE_BYTES: u64 = PG_STRIPE_OBJECTS * OBJECT_BYTES as u64;
+
+/// Placement groups of one pool that were given up together.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Loss {
+    pub pool: PoolId,
+    /// The pool's count at the time, so that a later split changes nothing.
+    pub pg_count: u32,
+    pub pgs: BTreeSet<u32>,
+    /// The sum of their epochs, which tells two losses of the same PGs apart.
+    pub epochs: u64,
+}
+
+/// A loss, and the volumes that it may have hit.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AcceptedLoss {
+    pub loss: Loss,
+    /// For each volume, the images in that pool whose data it reads: its own, and its ancestors'.
+    pub volumes: BTreeMap<ImageId, Vec<ImageId>>,
+}
+
+/// Why `status` warns of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// It has not passed a check since a loss.
+    Unchecked,
+    /// Its last check has found this many damaged files or objects.
+    Damaged(u64),
+}
+
+/// What the metadata knows about the losses of all volumes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeLosses {
+    /// The oldest comes first. They stay for the sake of earlier snapshots, whose ledgers lack them.
+    pub accepted: Vec<AcceptedLoss>,
+    pub verdicts: BTreeMap<ImageId, Verdict>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct LedgerEntry {
+    loss: Loss,
+    /// The image whose number placed the data.
+    image: ImageId,
+    /// The first address that was given out after the loss. Until a leader has settled that, all are suspect.
+    below: Option<u64>,
+}
+
+impl LedgerEntry {
+    fn suspects(&self, addresses: &Range<u64>) -> bool {
+        let end = addresses.end.min(self.below.unwrap_or(LEDGER_AT));
+        let is_given_up = |stripe: u64| {
+            let object =
+                ObjectId { pool: self.loss.pool, image: self.image, index: stripe * PG_STRIPE_OBJECTS };
+            self.loss.pgs.contains(&pg_of(object, self.loss.pg_count).index)
+        };
+        addresses.start < end && (addresses.start / STRIPE_BYTES..end.div_ceil(STRIPE_BYTES)).any(is_given_up)
+    }
+}
+
+/// The suspect addresses of one volume. It is stored as JSON, followed by zeroes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ledger {
+    entries: Vec<LedgerEntry>,
+    /// What the streams that made this copy could not read, in order and without overlap.
+    skipped: Vec<Range<u64>>,
+}
+
+impl Ledger {
+    /// Reads the object at [`LEDGER_AT`]. In an undamaged volume it was never written.
+    pub fn decode(bytes: &[u8]) -> Self {
+        let text = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
+        serde_json::from_slice(text).unwrap_or_default()
+    }
+
+    /// Returns whole blocks. A ledger that does not fit becomes one that suspects all addresses up to its last.
+    pub fn encode(&self) -> Vec<u8> {
+        match serde_json::to_vec(self) {
+            Ok(mut bytes) if bytes.len() < LEDGER_BYTES => {
+                bytes.resize((bytes.len() + 1).next_multiple_of(BLOCK_BYTES), 0);
+                bytes
+            }
+            _ => {
+                let ends = self.entries.iter().map(|entry| entry.below.unwrap_or(LEDGER_AT));
+                let end = ends.chain(self.skipped.last().map(|range| range.end)).fold(DATA_AT, u64::max);
+
+                let mut coarse = Self::default();
+                coarse.add_skipped(std::iter::once(DATA_AT..end));
+                coarse.encode()
+            }
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty() && self.skipped.is_empty()
+    }
+
+    /// Adds the losses of a volume that so far only the metadata has.
+    #[must_use]
+    pub fn with_losses(mut self, losses: &VolumeLosses, volume: ImageId) -> Self {
+        for AcceptedLoss { loss, volumes } in &losses.accepted {
+            for &image in volumes.get(&volume).into_iter().flatten() {
+                self.add_entry(LedgerEntry { loss: loss.clone(), image, below: None });
+            }
+        }
+        self
+    }
+
+    /// Adds what only another ledger of the same volume has.
+    pub fn absorb(&mut self, other: Self) {
+        other.entries.into_iter().for_each(|entry| self.add_entry(entry));
+        self.add_skipped(other.skipped.into_iter());
+    }
+
+    fn add_entry(&mut self, new: LedgerEntry) {
+        if !self.entries.iter().any(|entry| entry.image == new.image && entry.loss == new.loss) {
+            self.entries.push(new);
+        }
+    }
+
+    /// Whether a leader has taken note of every loss.
+    pub fn is_settled(&self) -> bool {
+        self.entries.iter().all(|entry| entry.below.is_some())
+    }
+
+    /// Records that all data from now on goes to this address or later ones.
+    pub fn settle(&mut self, next_address: u64) {
+        for entry in &mut self.entries {
+            entry.below.get_or_insert(next_address);
+        }
+    }
+
+    /// Whether any of these addresses is lost unless it is stored.
+    pub fn suspects(&self, addresses: &Range<u64>) -> bool {
+        let next = self.skipped.partition_point(|range| range.end <= addresses.start);
+        let was_skipped = self.skipped.get(next).is_some_and(|range| range.start < addresses.end);
+        was_skipped || self.entries.iter().any(|entry| entry.suspects(addresses))
+    }
+
+    pub fn skipped(&self) -> impl Iterator<Item = Range<u64>> {
+        self.skipped.iter().cloned()
+    }
+
+    pub fn add_skipped(&mut self, ranges: impl Iterator<Item = Range<u64>>) {
+        self.skipped.extend(ranges);
+        self.skipped.sort_unstable_by_key(|range| range.start);
+        self.join_skipped(0);
+
+        let mut gap = BLOCK_BYTES as u64;
+        while self.skipped.len() > SKIPPED_MAX {
+            self.join_skipped(gap);
+            gap = gap.saturating_mul(2);
+        }
+    }
+
+    fn join_skipped(&mut self, gap_max: u64) {
+        self.skipped.dedup_by(|next, previous| {
+            let joins = next.start <= previous.end.saturating_add(gap_max);
+            if joins {
+                previous.end = previous.end.max(next.end);
+            }
+            joins
+        });
+    }
+}

@@ -1,0 +1,81 @@
+//! Objects that have lost data.
+
+use crate::rows::read_record;
+use crate::state::State;
+use s3_protocol::{Bucket, Object, UploadId, VersionId};
+use std::collections::BTreeMap;
+use volume::lost::{Damaged, Losses, Probe};
+use volume::{Database, Findings, Result};
+
+const WRITTEN: &str = "SELECT address, address + size FROM (SELECT address, size FROM parts
+    UNION ALL SELECT address, size FROM objects WHERE upload IS NULL
+    UNION ALL SELECT address, size FROM history WHERE upload IS NULL) WHERE size";
+
+/// All versions and uploads with data. The last two columns are the ids of the version and of the upload, where they are shown.
+const OWNERS: &str = "SELECT bucket, key, address, size, upload, is_null, iif(is_null, NULL, -rank), NULL FROM objects WHERE size
+    UNION ALL SELECT bucket, key, address, size, upload, is_null, -rank, NULL FROM history WHERE size
+    UNION ALL SELECT bucket, key, 0, size, upload, 0, NULL, upload FROM uploads WHERE size";
+
+impl State {
+    /// Whether any of a version's data is marked as lost.
+    pub(crate) fn has_marked_data(&self, object: &Object) -> Result<bool> {
+        if self.losses.is_empty() {
+            return Ok(false);
+        }
+        let Some(upload) = object.entry.upload else {
+            let address = object.content.address;
+            return Ok(self.losses.touches(&(address..address + object.entry.size)));
+        };
+
+        let sql = "SELECT address, address + size FROM parts WHERE upload = ?";
+        let parts = self.db.query_all(sql, [upload.0], |row| Ok(row.get(0)?..row.get(1)?))?;
+        Ok(parts.iter().any(|part| self.losses.touches(part)))
+    }
+}
+
+/// Lists the versions and uploads that have lost data.
+pub(crate) fn list_damaged(db: &Database, probe: Probe<'_>, findings: &mut Findings) -> Result {
+    let losses = Losses::find(db, WRITTEN, probe)?;
+    if losses.is_empty() {
+        return Ok(());
+    }
+
+    let mut lost_by_upload: BTreeMap<u64, u64> = BTreeMap::new();
+    db.for_each_row("SELECT address, address + size, upload FROM parts", [], |row| {
+        let lost_bytes = losses.bytes_within(&(row.get(0)?..row.get(1)?));
+        if lost_bytes > 0 {
+            *lost_by_upload.entry(row.get(2)?).or_default() += lost_bytes;
+        }
+        Ok(())
+    })?;
+
+    let mut buckets: BTreeMap<u64, String> = BTreeMap::new();
+    db.for_each_row("SELECT id, record FROM buckets", [], |row| {
+        buckets.insert(row.get(0)?, read_record::<Bucket>(row, 1)?.name);
+        Ok(())
+    })?;
+
+    db.for_each_row(OWNERS, [], |row| {
+        let lost_bytes = match row.get::<_, Option<u64>>(4)? {
+            Some(upload) => lost_by_upload.get(&upload).copied().unwrap_or(0),
+            None => {
+                let address: u64 = row.get(2)?;
+                losses.bytes_within(&(address..address + row.get::<_, u64>(3)?))
+            }
+        };
+
+        // The rows of a removed bucket are on their way out.
+        let Some(bucket) = buckets.get(&row.get(0)?).filter(|_| lost_bytes > 0) else { return Ok(()) };
+        let key = String::from_utf8_lossy(row.get_ref(1)?.as_bytes()?);
+        let is_null: bool = row.get(5)?;
+        let version_of = |number| if is_null { VersionId::NULL } else { VersionId(number) };
+
+        findings.add_damaged(Damaged {
+            name: format!("{bucket}/{key}"),
+            version: row.get::<_, Option<u64>>(6)?.map(|number| version_of(number).to_string()),
+            upload: row.get::<_, Option<u64>>(7)?.map(|id| UploadId(id).to_string()),
+            lost_bytes,
+        });
+        Ok(())
+    })
+}
