@@ -3,12 +3,11 @@
 //! A lease lives in the leader's memory, and a new leader gives each its whole time. So there is no grace period.
 
 use crate::inode::InodeRow;
-use crate::retention::RETAINER;
 use crate::state::{Outcome, STEP_ROWS, State};
 use files_protocol::{Body, ClientId, Credentials, Error, Inode, LEASE_S, OWNER_BYTES_MAX};
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use volume::{Owner, Result, params, require};
+use volume::{Owner, Result, Steps, params, require};
 
 /// The most clients of one file system.
 const CLIENTS_MAX: usize = 16_384;
@@ -43,23 +42,23 @@ impl State {
     }
 
     pub(crate) fn load_leases(&mut self) -> Result {
-        let sql = "SELECT name, id, verifier, via, (SELECT count(*) FROM opens WHERE client = c.id),
-            (SELECT count(*) FROM locks WHERE client = c.id) FROM clients c";
+        let sql = "SELECT name, id, verifier, via FROM clients";
+        let rows: Vec<(i64, u64, i64, i64)> = self.db.query_all(sql, [], |row| row.try_into())?;
         let expires = self.lease_end();
 
-        self.db.for_each_row(sql, [], |row| {
-            let client = ClientId(row.get::<_, i64>(0)? as u64);
-            let lease = ClientLease {
-                id: row.get(1)?,
-                verifier: row.get(2)?,
-                gateway: row.get(3)?,
-                expires,
-                opens: row.get(4)?,
-                locks: row.get(5)?,
-            };
-            self.leases.insert(client, lease);
-            Ok(())
-        })
+        for (name, id, verifier, gateway) in rows {
+            let opens = self.count_rows("SELECT count(*) FROM opens WHERE client = ?", id)?;
+            let locks = self.count_rows("SELECT count(*) FROM locks WHERE client = ?", id)?;
+            self.leases
+                .insert(ClientId(name as u64), ClientLease { id, verifier, gateway, expires, opens, locks });
+        }
+        Ok(())
+    }
+
+    fn count_rows(&mut self, sql: &str, client: u64) -> Result<u64> {
+        let count = self.db.attempt(|| self.db.query_u64(sql, [client]))?.flatten();
+        self.are_counts_partial |= count.is_none();
+        Ok(count.unwrap_or(0))
     }
 
     pub(crate) fn lease(&self, client: Option<ClientId>) -> Result<ClientLease, Error> {
@@ -79,7 +78,7 @@ impl State {
 
     pub(crate) fn renew(&mut self, client: ClientId) -> Result<ClientLease, Error> {
         let expires = self.lease_end();
-        let lease = self.lease_mut(Some(client))?;
+        let lease = self.leases.untracked().get_mut(&client).ok_or(Error::Expired)?;
         lease.expires = expires;
         Ok(*lease)
     }
@@ -127,7 +126,7 @@ impl State {
         self.must_commit = true;
 
         let locks = self.db.execute("DELETE FROM locks WHERE client = ?", [lease.id])?;
-        self.holds(locks as u64 == lease.locks);
+        self.holds(locks as u64 == lease.locks || self.are_counts_partial);
 
         self.db.execute("INSERT INTO leaving VALUES (?)", [lease.id])?;
         self.has_background_work = true;
@@ -152,20 +151,28 @@ impl State {
             .collect();
 
         for (client, lease) in expired {
-            let sql = "SELECT label FROM clients WHERE id = ?";
-            if lease.locks > 0
-                && let Some(label) = self.db.query_row(sql, [lease.id], |row| row.get::<_, String>(0))?
-            {
-                tracing::warn!(client = label, "a client was silent for {LEASE_S} s, and has lost its locks");
+            // An eviction that meets a lost page is tried again after another lease.
+            if self.step(|state| state.evict_silent(client, lease))?.is_none() {
+                self.leases.insert(client, ClientLease { expires: self.lease_end(), ..lease });
             }
-            self.evict(client)?;
+        }
+        Ok(())
+    }
+
+    fn evict_silent(&mut self, client: ClientId, lease: ClientLease) -> Result {
+        let label: Option<String> =
+            self.db.query_row("SELECT label FROM clients WHERE id = ?", [lease.id], |row| row.get(0))?;
+        self.evict(client)?;
+
+        if lease.locks > 0 {
+            tracing::warn!(client = label, "a client was silent for {LEASE_S} s, and has lost its locks");
         }
         Ok(())
     }
 
     /// Time in which the leader itself has not run must not count against its clients.
     pub(crate) fn extend_leases(&mut self, stalled_ns: u64) {
-        for lease in self.leases.values_mut() {
+        for lease in self.leases.untracked().values_mut() {
             lease.expires = lease.expires.plus_ns(stalled_ns);
         }
     }
@@ -189,10 +196,10 @@ impl State {
     }
 
     pub(crate) fn close(&mut self, caller: &Credentials, inode: Inode) -> Outcome {
-        let id = self.lease(caller.client)?.id;
+        let ClientLease { id, opens, .. } = self.lease(caller.client)?;
         if self.find(inode)?.is_some() && self.remove_open(inode, id)? {
-            let lease = self.lease_mut(caller.client)?;
-            lease.opens = lease.opens.checked_sub(1).or_bug().unwrap_or(0);
+            self.holds(opens > 0 || self.are_counts_partial);
+            self.lease_mut(caller.client)?.opens = opens.saturating_sub(1);
         }
         Ok(())
     }
@@ -212,9 +219,19 @@ impl State {
 
     /// Closes some files of a former client. Returns whether there may be more.
     pub(crate) fn close_files_of_evicted(&mut self) -> Result<bool> {
+        // The client that retains files has the number 0, and so is never found.
         let sql = "SELECT min(client) FROM leaving WHERE client > ?";
-        let Some(client) = self.db.query_u64(sql, [RETAINER])? else { return Ok(false) };
+        let Some(client) = self.db.attempt(|| self.db.query_u64(sql, [self.stuck_client]))?.flatten() else {
+            return Ok(false);
+        };
 
+        if self.step(|state| state.close_files_of(client))?.is_none() {
+            self.stuck_client = client;
+        }
+        Ok(true)
+    }
+
+    fn close_files_of(&mut self, client: u64) -> Result {
         let sql = "SELECT inode FROM opens WHERE client = ? LIMIT ?";
         let inodes: Vec<u64> = self.db.query_all(sql, [client, CLOSES_PER_STEP], |row| row.get(0))?;
         if inodes.is_empty() {
@@ -224,6 +241,6 @@ impl State {
         for inode in inodes {
             self.remove_open(Inode(inode), client)?;
         }
-        Ok(true)
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@ use crate::state::{Outcome, Progress, STEP_ROWS, State, clamp_to_sql};
 use files_protocol::{
     Body, Credentials, Error, FILE_BYTES_MAX, IO_BYTES_MAX, IdempotencyKey, Inode, MappedExtent, Reply,
 };
-use volume::{Fault, Io, Range, ReplyTo, Result, require};
+use volume::{Fault, Io, Range, ReplyTo, Result, Steps, require};
 
 /// A file that grows gets as much preallocated as it has data, up to this.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 20;
@@ -31,6 +31,8 @@ pub(crate) struct InFlightWrite {
     pub growth: u64,
     /// All bytes of the range had been written before, so no extent changes.
     pub keeps_extents: bool,
+    /// Where the bytes go, if not to the file's own extents: see `lost`.
+    pub relocated: Option<Extent>,
     /// The writer may keep the file's set-user-ID and set-group-ID bits.
     pub is_privileged: bool,
     pub pieces_left: usize,
@@ -57,6 +59,10 @@ struct ReleaseStep {
     new: Vec<Extent>,
     /// From where on the range is free, if more steps are needed.
     stopped_at: Option<u64>,
+}
+
+pub(crate) fn error_of(fault: Fault) -> Error {
+    if fault == Fault::NoSpace { Error::NoSpace } else { Error::Io }
 }
 
 /// Refuses a range that ends beyond the largest file.
@@ -139,6 +145,9 @@ impl State {
         let start = offset.min(file.size);
         let end = file.size.min(start + u64::from(len));
         let scan = self.scan_extents(file.id, start..end)?;
+        let is_lost = |piece: MappedExtent| self.losses.touches(&(piece.address..piece.address + piece.len));
+        require(!scan.written().any(is_lost), Error::Io)?;
+
         let mapped_end = scan.stopped_at.unwrap_or(end);
         Ok(Body::Map { len: (mapped_end - start) as u32, pieces: scan.written().collect() })
     }
@@ -181,13 +190,17 @@ impl State {
         if bytes.is_empty() {
             return Ok(Progress::Done(self.reply(&file, Body::None)));
         }
-        if self.is_write_window_full() {
+        if self.is_write_window_full() || self.is_relocating(file.id) {
             return Ok(Progress::Blocked);
         }
 
         let file_end = self.size_after_writes(&file);
         let range = checked_range(offset.unwrap_or(file_end), bytes.len() as u64)?;
         let old = self.load_extents(file.id, &range)?;
+        if self.must_relocate(&old, &range) {
+            return self.start_relocated_write(caller, file, range, bytes);
+        }
+
         let gaps = extents::gaps(&old, &range);
         let covered = extents::covered(&old, &range);
         let keeps_extents = gaps.is_empty() && covered == old;
@@ -214,6 +227,7 @@ impl State {
             is_append: offset.is_none(),
             growth,
             keeps_extents,
+            relocated: None,
             is_privileged: is_root(caller),
             pieces_left: pieces.len(),
             fault: None,
@@ -271,12 +285,14 @@ impl State {
             self.store(&file)?;
             self.must_commit = true;
 
-            let error = if fault == Fault::NoSpace { Error::NoSpace } else { Error::Io };
-            return Err(error.into());
+            return Err(error_of(fault).into());
         }
 
         self.holds(!write.is_append || write.range.start <= file.size);
         let mut changes_only_times = file.mode == old_mode;
+        if let Some(extent) = write.relocated {
+            self.adopt_relocated(&mut file, extent)?;
+        }
         if !write.keeps_extents {
             let old = self.load_extents(file.id, &write.range)?;
             let new = extents::covered(&old, &write.range);
@@ -297,7 +313,7 @@ impl State {
     }
 
     /// Fails the appends that were placed behind a failed write, because they would leave zeroes in its place.
-    fn fail_appends(&mut self, inode: Inode, fault: Fault) {
+    pub(crate) fn fail_appends(&mut self, inode: Inode, fault: Fault) {
         for write in self.writes.values_mut() {
             if write.file.id == inode && write.is_append {
                 write.fault.get_or_insert(fault);
@@ -346,9 +362,19 @@ impl State {
 
     /// Frees a step of the first file that is pending deletion. Returns whether there may be more.
     pub(crate) fn free_pending_deletion(&mut self) -> Result<bool> {
-        let Some(inode) = self.db.query_u64("SELECT min(inode) FROM doomed", [])? else { return Ok(false) };
-        if self.release_removed(Inode(inode))? {
-            self.db.execute("DELETE FROM doomed WHERE inode = ?", [inode])?;
+        let sql = "SELECT min(inode) FROM doomed WHERE inode > ?";
+        let Some(inode) = self.db.attempt(|| self.db.query_u64(sql, [self.stuck_deletion]))?.flatten() else {
+            return Ok(false);
+        };
+
+        let freed = self.step(|state| {
+            if state.release_removed(Inode(inode))? {
+                state.db.execute("DELETE FROM doomed WHERE inode = ?", [inode])?;
+            }
+            Ok(())
+        })?;
+        if freed.is_none() {
+            self.stuck_deletion = inode;
         }
         Ok(true)
     }

@@ -3,29 +3,22 @@
 use crate::inode::{MAY_WRITE, is_root};
 use crate::state::{Outcome, Progress, State};
 use files_protocol::{Body, Call, Error, Handle, MappedExtent, Op, XattrMode};
-use volume::{OpError, require};
+use volume::{OpError, Steps, require};
 
 impl State {
-    /// Executes a call, so that it leaves nothing behind if it is refused.
+    /// Executes a call within a step, so that it leaves nothing behind if it is refused.
     pub(crate) fn execute(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
         // These are refused before they change anything, and decide themselves whether they need a commit.
         if !call.op.is_write() || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. }) {
             return self.dispatch(call, gateway);
         }
 
-        self.db.execute("SAVEPOINT change", [])?;
         let outcome = self.dispatch(call, gateway);
         match outcome {
             Ok(Progress::Done(_) | Progress::Partial) => self.must_commit = true,
-            Ok(_) => {}
-            Err(OpError::Refused(_)) => {
-                self.db.execute("ROLLBACK TO change", [])?;
-                self.cached_inode.set(None);
-            }
-            Err(OpError::Fatal(_)) => return outcome,
+            Err(OpError::Refused(_)) => self.undo_step()?,
+            Ok(_) | Err(OpError::Fatal(_)) => {}
         }
-
-        self.db.execute("RELEASE change", [])?;
         outcome
     }
 

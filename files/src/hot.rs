@@ -13,11 +13,15 @@ const HOT_MS: u64 = 5_000;
 
 impl State {
     pub(crate) fn mark_hot(&mut self, inode: Inode) -> Result {
-        if let Some(last_write) = self.hot.get_mut(&inode) {
+        if let Some(last_write) = self.hot.untracked().get_mut(&inode) {
             *last_write = self.now.mono;
         } else if self.hot.len() < HOT_FILES_MAX {
-            self.hot.insert(inode, self.now.mono);
-            self.db.execute("INSERT OR IGNORE INTO hot VALUES (?)", [inode.0])?;
+            // Without its row the file is just not hot.
+            let stored =
+                self.db.attempt(|| self.db.execute("INSERT OR IGNORE INTO hot VALUES (?)", [inode.0]))?;
+            if stored.is_some() {
+                self.hot.insert(inode, self.now.mono);
+            }
         }
         Ok(())
     }
@@ -46,14 +50,22 @@ impl State {
 
     /// Advances the times of the last leader's hot files. They may lack the last overwrites, so caches must not trust them.
     pub(crate) fn recover_hot_files(&self, now: Time) -> Result {
+        let inodes: Vec<i64> = self.db.query_all("SELECT inode FROM hot", [], |row| row.get(0))?;
+        for inode in inodes {
+            self.db.attempt(|| self.recover_hot_file(inode, now))?;
+        }
+        Ok(())
+    }
+
+    fn recover_hot_file(&self, inode: i64, now: Time) -> Result {
         if !self.has_bug(Bug::ForgetHotFiles) {
             // The new ctime is whole milliseconds from now, so it has this leader's microseconds (`State::next_timestamp`).
             let sql = "UPDATE inodes SET mtime = mtime + 1, ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
-                WHERE id IN hot";
-            self.db.execute(sql, [now.0])?;
+                WHERE id = ?2";
+            self.db.execute(sql, [now.0, inode])?;
         }
 
-        self.db.execute("DELETE FROM hot", [])?;
+        self.db.execute("DELETE FROM hot WHERE inode = ?", [inode])?;
         Ok(())
     }
 }

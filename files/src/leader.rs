@@ -6,11 +6,11 @@
 //! The invariants, besides the driver's:
 //!
 //! - Every other change sets `State::must_commit`, and no turn ends while that is set.
-//! - A change that is refused leaves nothing behind.
+//! - A change that is refused, or meets a lost page, leaves nothing behind.
 //! - The changes of one file's data start in the order of their arrival, and its writes finish in the order of their start.
 //! - A write counts in the extents and in the size only when its data is durable.
 
-use crate::data::InFlightWrite;
+use crate::data::{InFlightWrite, error_of};
 use crate::inode::NO_TREE;
 use crate::recall::Recalls;
 use crate::replay::{self, StoredReply};
@@ -19,12 +19,13 @@ use crate::{Bug, CONTENTS};
 use files_protocol::{
     Answer, Body, Call, Error, Handle, IdempotencyKey, MAP_VALID_MS, Op, Reply, SpaceUsage,
 };
+use placement::losses::Ledger;
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use std::collections::{BTreeSet, VecDeque};
 use volume::{
-    Contents, Database, DriverBug, Io, Now, OpError, Outbox, Replies, ReplyTo, Result, VolumeIdentity,
-    VolumeKind, claim_volume, require,
+    Contents, Database, DriverBug, Fault, Io, Now, OpError, Outbox, Replies, ReplyTo, Result, Steps,
+    VolumeIdentity, VolumeKind, claim_volume, require,
 };
 
 const TURN_REQUESTS_MAX: usize = 512;
@@ -85,22 +86,27 @@ impl VolumeKind for FileSystemVolume {
         })
     }
 
-    fn take_over(&mut self) -> Result {
+    fn take_over(&mut self) -> Result<bool> {
         let state = &mut self.state;
-        state.load_leases()?;
-        state.remove_orphaned_shares()?;
+        let has_leases = state.step(State::load_leases)?.is_some();
+        state.step(|state| state.remove_orphaned_shares())?;
 
-        let has_new_identity = claim_volume(&state.db, &state.identity)?;
-        if has_new_identity {
-            state.evict_all()?;
-        }
+        let claim = state.step(|state| {
+            let has_new_identity = claim_volume(&state.db, &state.identity)?;
+            if has_new_identity { state.evict_all() } else { Ok(()) }
+        })?;
 
         // The schema creates the root without times.
         let now = state.next_timestamp();
         let sql = "UPDATE inodes SET atime = ?1, mtime = ?1, ctime = ?1 WHERE id = 1 AND ctime = 0";
-        state.db.execute(sql, [now.0])?;
+        state.step(|state| state.db.execute(sql, [now.0]))?;
 
-        state.recover_hot_files(now)
+        state.step(|state| state.recover_hot_files(now))?;
+        Ok(has_leases && claim.is_some())
+    }
+
+    fn is_pool_full(&self) -> bool {
+        self.state.limits.is_pool_full
     }
 
     fn storage(&self) -> (&Database, &volume::Space) {
@@ -114,6 +120,14 @@ impl VolumeKind for FileSystemVolume {
     fn set_config(&mut self, config: FileSystemConfig) {
         self.state.limits = config.limits;
         self.state.bug = config.bug;
+    }
+
+    fn prepare_for_loss(&mut self, ledger: &Ledger) -> Result {
+        self.state.prepare_for_loss(ledger)
+    }
+
+    fn set_ledger(&mut self, ledger: Ledger) {
+        self.state.ledger = ledger;
     }
 
     fn has_bug(&self, bug: DriverBug) -> bool {
@@ -166,20 +180,30 @@ impl VolumeKind for FileSystemVolume {
 
     fn tick(&mut self, replies: &Replies) -> Result {
         self.state.evict_expired()?;
-        self.state.unmark_idle_hot_files()?;
+        self.state.step(State::unmark_idle_hot_files)?;
         self.recalls.tick(replies);
         Ok(())
     }
 
     fn do_background_work(&mut self) -> Result {
         let state = &mut self.state;
+        if state.db.is_read_only() {
+            state.has_background_work = false;
+            return Ok(());
+        }
+
         if state.has_background_work {
             // A step sets the flag itself when it creates work for another.
             state.has_background_work = false;
             let has_deletions = state.free_pending_deletion()?;
             let has_opens = state.close_files_of_evicted()?;
-            let has_retagging = state.continue_retagging()?;
-            state.has_background_work |= has_deletions || has_opens || has_retagging;
+            let has_retagging = state.step(State::continue_retagging)?;
+            state.is_retagging_stuck = has_retagging.is_none();
+            state.has_background_work |= has_deletions || has_opens || has_retagging == Some(true);
+        }
+        if !state.has_background_work {
+            state.stuck_deletion = 0;
+            state.stuck_client = 0;
         }
 
         if !state.is_snapshot() {
@@ -226,10 +250,20 @@ impl VolumeKind for FileSystemVolume {
     }
 }
 
+impl Steps for FileSystemVolume {
+    fn storage(&mut self) -> (&mut Database, &mut volume::Space) {
+        self.state.storage()
+    }
+
+    fn settle(&mut self, settlement: volume::Settlement) {
+        self.state.settle(settlement);
+    }
+}
+
 impl FileSystemVolume {
-    /// What the whole file system holds, and can still take.
+    /// What the whole file system holds, and can still take. All is 0 if its account is on a lost page.
     pub fn space(&self) -> Result<SpaceUsage> {
-        self.state.space_of(NO_TREE)
+        Ok(self.state.db.attempt(|| self.state.space_of(NO_TREE))?.unwrap_or_default())
     }
 
     /// The number of clients that have a lease.
@@ -259,41 +293,42 @@ impl FileSystemVolume {
 
         for tag in finished_tags {
             if let Some(write) = self.state.writes.remove(&tag).or_bug() {
-                let outcome = self.state.finish_write(&write);
-                self.answer(outbox, write.reply_to, write.key, outcome)?;
+                let answer = self.step(|volume| {
+                    let answer = OpError::into_answer(volume.state.finish_write(&write))?;
+                    if let Ok(reply) = &answer {
+                        volume.record(&mut outbox.replies, write.key, reply)?;
+                    }
+                    Ok(answer)
+                })?;
+
+                if answer.is_none() {
+                    self.state.fail_appends(write.file.id, Fault::Damaged);
+                }
+                outbox.push(write.reply_to, answer.unwrap_or(Err(Error::Io)));
             }
         }
         Ok(())
     }
 
-    /// Queues an answer. With a key, the reply is also stored for repetitions of the change.
-    fn answer(
-        &self,
-        outbox: &mut Outbox<Answer>,
-        reply_to: ReplyTo,
-        key: Option<IdempotencyKey>,
-        outcome: Outcome<Reply>,
-    ) -> Result {
+    /// Ends the step of a request that has succeeded. With a key, the reply is stored for repetitions of the change.
+    fn record(&self, replies: &mut Replies, key: Option<IdempotencyKey>, reply: &Reply) -> Result {
         let state = &self.state;
-        if let Ok(reply) = &outcome {
-            if let Some(key) = key {
-                state.holds(outbox.replies.get(&key.0).is_none());
-                outbox.replies.insert(&state.db, key.0, StoredReply::of(reply).0)?;
-            }
-            if reply.before.is_some() {
-                // Of all changes only the overwrite of a hot file is answered without a commit.
-                state.holds(state.must_commit || state.hot.contains_key(&reply.attr.handle.inode));
-            }
+        if reply.before.is_some() {
+            // Of all changes only the overwrite of a hot file is answered without a commit.
+            state.holds(state.must_commit || state.hot.contains_key(&reply.attr.handle.inode));
         }
 
-        outbox.push(reply_to, OpError::into_answer(outcome)?);
+        if let Some(key) = key {
+            state.holds(replies.get(&key.0).is_none());
+            replies.insert(&state.db, key.0, StoredReply::of(reply).0)?;
+        }
         Ok(())
     }
 
     /// Ensures that the stored bound is above every inode number that this turn can give out.
     fn reserve_inode_numbers(&mut self) -> Result {
         let may_run_out = self.state.next_inode + TURN_REQUESTS_MAX as u64 > self.inodes_reserved_below;
-        if may_run_out && !self.state.is_snapshot() {
+        if may_run_out && !self.state.is_snapshot() && !self.state.db.is_read_only() {
             self.inodes_reserved_below = self.state.next_inode + INODES_AHEAD;
             self.state.db.set(NEXT_INODE, self.inodes_reserved_below)?;
         }
@@ -319,7 +354,15 @@ impl FileSystemVolume {
                 continue;
             }
 
-            match self.attempt(&request, &mut outbox.replies) {
+            let progress = self.step(|volume| {
+                let progress = OpError::into_answer(volume.attempt(&request, outbox))?;
+                if let Ok(Progress::Done(reply)) = &progress {
+                    volume.record(&mut outbox.replies, key, reply)?;
+                }
+                Ok(progress)
+            })?;
+
+            match progress.unwrap_or(Err(Error::Io)) {
                 Ok(progress @ (Progress::Blocked | Progress::Partial)) => {
                     self.is_runnable |= matches!(progress, Progress::Partial);
                     blocked_files.insert(inode);
@@ -329,9 +372,8 @@ impl FileSystemVolume {
                 Ok(Progress::Writing { write, pieces }) => {
                     self.queue_write(InFlightWrite { reply_to, ..write }, pieces)
                 }
-                Ok(Progress::Done(reply)) => self.answer(outbox, reply_to, key, Ok(reply))?,
-                Ok(Progress::Replayed(reply)) => self.answer(outbox, reply_to, None, Ok(reply))?,
-                Err(error) => self.answer(outbox, reply_to, None, Err(error))?,
+                Ok(Progress::Done(reply) | Progress::Replayed(reply)) => outbox.push(reply_to, Ok(reply)),
+                Err(error) => outbox.push(reply_to, Err(error)),
             }
             served += 1;
         }
@@ -357,7 +399,8 @@ impl FileSystemVolume {
     }
 
     /// Takes a request as far as it can go in this turn.
-    fn attempt(&mut self, request: &Request, replies: &mut Replies) -> Outcome<Progress> {
+    fn attempt(&mut self, request: &Request, outbox: &mut Outbox<Answer>) -> Outcome<Progress> {
+        let replies = &mut outbox.replies;
         let call = &request.call;
         let gateway = request.gateway;
         let state = &mut self.state;
@@ -377,6 +420,10 @@ impl FileSystemVolume {
             if let Some(stored) = replies.get(&key.0) {
                 return state.replay(call, StoredReply(stored)).map(Progress::Replayed);
             }
+        }
+
+        if let Some(fault) = outbox.write_fault {
+            require(!must_be_durable(&call.op), error_of(fault))?;
         }
 
         match call.op {
@@ -405,6 +452,15 @@ impl FileSystemVolume {
         let file = self.state.resolve(handle)?;
         let recalled = self.recalls.recall(replies, key, gateway);
         Ok(Progress::Done(self.state.reply(&file, Body::Recalled(recalled))))
+    }
+}
+
+/// Whether a leader that only reads refuses an operation. Clients may join it and open files, which the next leader will not know.
+fn must_be_durable(op: &Op) -> bool {
+    match op {
+        Op::Lock { reclaim, .. } => !reclaim,
+        Op::AddShare(share) => share.deny != 0,
+        _ => op.is_write(),
     }
 }
 

@@ -185,7 +185,8 @@ impl State {
         for lock in self.db.query_all(select!("WHERE l.inode = ?"), [inode.0], read_lock)? {
             self.db.execute("DELETE FROM locks WHERE id = ?", [lock.number])?;
             if let Some(lease) = self.leases.get_mut(&lock.client).or_bug() {
-                lease.locks = lease.locks.checked_sub(1).or_bug().unwrap_or(0);
+                reactor::invariant::holds(lease.locks > 0 || self.are_counts_partial);
+                lease.locks = lease.locks.saturating_sub(1);
             }
         }
         Ok(())

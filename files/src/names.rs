@@ -15,9 +15,9 @@ use reactor::invariant::OrBug;
 use volume::{Result, params, require};
 
 /// The cookie of a directory's first entry. All lower ones stand for the start of a listing.
-const FIRST_COOKIE: i64 = 3;
+pub(crate) const FIRST_COOKIE: i64 = 3;
 /// The size that every directory reports.
-const DIRECTORY_BYTES: u64 = 4096;
+pub(crate) const DIRECTORY_BYTES: u64 = 4096;
 /// The longest path that is reported.
 const PATH_BYTES_MAX: usize = 4096;
 /// The multiplier of Fibonacci hashing.

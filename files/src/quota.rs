@@ -19,13 +19,13 @@ const RETAGS_PER_STEP: u64 = STEP_ROWS / 4;
 const KIND_FILE_SYSTEM: u64 = 0;
 const KIND_USER: u64 = 1;
 const KIND_GROUP: u64 = 2;
-const KIND_TREE: u64 = 3;
+pub(crate) const KIND_TREE: u64 = 3;
 
 /// The primary key of the table `accounts`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AccountKey {
-    kind: u64,
-    id: u64,
+    pub kind: u64,
+    pub id: u64,
 }
 
 impl AccountKey {
@@ -284,6 +284,7 @@ impl State {
             require(dir.is_dir(), Error::NotDirectory)?;
             account = Account::Tree(dir.id);
             if self.next_retagging()?.is_some() {
+                require(!self.is_retagging_stuck, Error::Io)?;
                 return Ok(Progress::Partial);
             }
 

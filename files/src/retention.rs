@@ -13,8 +13,7 @@ use crate::state::{Outcome, State};
 use files_protocol::{Handle, Inode, RETENTION_MS};
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use std::collections::{BTreeMap, VecDeque};
-use volume::Result;
+use volume::{Result, Settlement, Steps, UndoMap};
 
 /// The client that has retained files open. Those of the table `clients` count from 1.
 pub(crate) const RETAINER: u64 = 0;
@@ -28,6 +27,7 @@ pub(crate) struct HiddenUsage {
     pub files: u64,
 }
 
+#[derive(Clone, Copy)]
 struct RetainedFile {
     inode: Inode,
     expires: Mono,
@@ -35,17 +35,29 @@ struct RetainedFile {
 
 #[derive(Default)]
 pub(crate) struct Retention {
-    /// All retained files, the oldest first.
-    queue: VecDeque<RetainedFile>,
+    /// All retained files by a rising number, and so the oldest first.
+    queue: UndoMap<u64, RetainedFile>,
     /// Nothing finds a hidden file, so these rows stay as they are stored.
-    hidden: BTreeMap<Inode, InodeRow>,
+    hidden: UndoMap<Inode, InodeRow>,
     /// The sums over `hidden`. An account without hidden files has no entry.
-    usage: BTreeMap<AccountKey, HiddenUsage>,
+    usage: UndoMap<AccountKey, HiddenUsage>,
 }
 
 impl Retention {
     fn enqueue(&mut self, inode: Inode, now: Mono) {
-        self.queue.push_back(RetainedFile { inode, expires: now.plus_ms(RETENTION_MS) });
+        let number = self.queue.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.queue.insert(number, RetainedFile { inode, expires: now.plus_ms(RETENTION_MS) });
+    }
+
+    fn dequeue(&mut self) -> Option<RetainedFile> {
+        let oldest = *self.queue.keys().next()?;
+        self.queue.remove(&oldest)
+    }
+
+    pub(crate) fn settle(&mut self, settlement: Settlement) {
+        self.queue.settle(settlement);
+        self.hidden.settle(settlement);
+        self.usage.settle(settlement);
     }
 
     pub(crate) fn is_hidden(&self, inode: Inode) -> bool {
@@ -64,9 +76,9 @@ impl Retention {
     pub(crate) fn hide(&mut self, file: InodeRow) {
         self.hidden.insert(file.id, file);
         for account in accounts_of(&file) {
-            let usage = self.usage.entry(account).or_default();
-            usage.bytes += file.used;
-            usage.files += 1;
+            let usage = self.usage(account);
+            self.usage
+                .insert(account, HiddenUsage { bytes: usage.bytes + file.used, files: usage.files + 1 });
         }
     }
 
@@ -86,14 +98,20 @@ impl State {
     /// A new leader gives each file its whole time.
     pub(crate) fn load_retained(&mut self) -> Result {
         let sql = "SELECT inode FROM opens WHERE client = ?";
-        for inode in self.db.query_all(sql, [RETAINER], |row| row.get(0).map(Inode))? {
-            self.retention.enqueue(inode, self.now.mono);
-            if self.last_opener(inode)? == Some(RETAINER)
-                && let Some(file) = self.find(inode)?
-                && file.links == 0
-            {
-                self.retention.hide(file);
-            }
+        let inodes = self.db.attempt(|| self.db.query_all(sql, [RETAINER], |row| row.get(0).map(Inode)))?;
+        for inode in inodes.into_iter().flatten() {
+            self.step(|state| state.resume_retention(inode))?;
+        }
+        Ok(())
+    }
+
+    fn resume_retention(&mut self, inode: Inode) -> Result {
+        self.retention.enqueue(inode, self.now.mono);
+        if self.last_opener(inode)? == Some(RETAINER)
+            && let Some(file) = self.find(inode)?
+            && file.links == 0
+        {
+            self.retention.hide(file);
         }
         Ok(())
     }
@@ -133,17 +151,21 @@ impl State {
     /// Ends the retention of some files whose time is over, or whose space the pool needs. Returns whether there may be more.
     pub(crate) fn release_expired(&mut self) -> Result<bool> {
         for _ in 0..CLOSES_PER_STEP {
-            let Some(oldest) = self.retention.queue.front() else { return Ok(false) };
+            let Some(oldest) = self.retention.queue.values().next() else { return Ok(false) };
             if oldest.expires > self.now.mono && !self.limits.is_pool_full {
                 return Ok(false);
             }
-            self.release_oldest()?;
+
+            // A file that cannot be destroyed stays hidden, and must not hold up the others.
+            if self.step(Self::release_oldest)?.is_none() {
+                self.retention.dequeue();
+            }
         }
         Ok(true)
     }
 
     fn release_oldest(&mut self) -> Result {
-        if let Some(oldest) = self.retention.queue.pop_front().or_bug() {
+        if let Some(oldest) = self.retention.dequeue().or_bug() {
             self.retention.unhide(oldest.inode);
             self.remove_open(oldest.inode, RETAINER)?;
         }

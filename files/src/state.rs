@@ -6,10 +6,12 @@ use crate::data::InFlightWrite;
 use crate::inode::InodeRow;
 use crate::retention::Retention;
 use files_protocol::{ClientId, Error, IdempotencyKey, Inode, Reply, Time};
+use placement::losses::Ledger;
 use reactor::Mono;
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use volume::{Database, Io, Limits, Now, OpError, Result, Space, VolumeIdentity};
+use volume::lost::Losses;
+use volume::{Database, Io, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity};
 
 /// The most rows that one step of longer work touches.
 pub(crate) const STEP_ROWS: u64 = 1000;
@@ -57,6 +59,9 @@ pub(crate) enum Progress {
 pub(crate) struct State {
     pub db: Database,
     pub space: Space,
+    /// The addresses that are marked as lost.
+    pub losses: Losses,
+    pub ledger: Ledger,
     pub identity: VolumeIdentity,
     pub limits: Limits,
     pub bug: Option<Bug>,
@@ -65,18 +70,41 @@ pub(crate) struct State {
     pub next_inode: u64,
     /// The row of `inodes` that was found last, as it is stored now. Most requests begin at the same file as the one before.
     pub cached_inode: Cell<Option<InodeRow>>,
-    pub leases: BTreeMap<ClientId, ClientLease>,
+    pub leases: UndoMap<ClientId, ClientLease>,
+    /// A lost page has kept the takeover from counting all open files and locks.
+    pub are_counts_partial: bool,
     pub retention: Retention,
     /// The writes in flight by their tags, and so in the order of their start.
     pub writes: BTreeMap<u64, InFlightWrite>,
     /// The rows of the table `hot`, each with the time of the file's last write.
-    pub hot: BTreeMap<Inode, Mono>,
+    pub hot: UndoMap<Inode, Mono>,
     /// No answer may leave before the next commit.
     pub must_commit: bool,
     /// No data may be written before the next commit.
     pub has_uncommitted_reservation: bool,
     /// One of the tables `doomed`, `leaving` and `retagging` may have rows.
     pub has_background_work: bool,
+    /// The last row of `doomed` whose work has met a lost page in this round of background work, or 0.
+    pub stuck_deletion: u64,
+    /// The same for `leaving`.
+    pub stuck_client: u64,
+    /// The last step of retagging has met a lost page.
+    pub is_retagging_stuck: bool,
+}
+
+impl Steps for State {
+    fn storage(&mut self) -> (&mut Database, &mut Space) {
+        (&mut self.db, &mut self.space)
+    }
+
+    fn settle(&mut self, settlement: Settlement) {
+        self.leases.settle(settlement);
+        self.retention.settle(settlement);
+        self.hot.settle(settlement);
+        if settlement == Settlement::Undo {
+            self.cached_inode.set(None);
+        }
+    }
 }
 
 impl State {
@@ -88,6 +116,8 @@ impl State {
     ) -> Result<Self> {
         let next_inode = db.setting(NEXT_INODE)?.unwrap_or(Inode::SNAPSHOTS.0 + 1);
         Ok(Self {
+            losses: Losses::load(&db)?,
+            ledger: Ledger::default(),
             db,
             space: Space::default(),
             identity,
@@ -97,13 +127,17 @@ impl State {
             last_timestamp: Time::default(),
             next_inode,
             cached_inode: Cell::new(None),
-            leases: BTreeMap::new(),
+            leases: UndoMap::default(),
+            are_counts_partial: false,
             retention: Retention::default(),
             writes: BTreeMap::new(),
-            hot: BTreeMap::new(),
+            hot: UndoMap::default(),
             must_commit: false,
             has_uncommitted_reservation: false,
             has_background_work: identity.snapshot.is_none(),
+            stuck_deletion: 0,
+            stuck_client: 0,
+            is_retagging_stuck: false,
         })
     }
 

@@ -4,7 +4,7 @@ use crate::reserved::data_blocks;
 use crate::rows::{Columns, Cursor, Table};
 use crate::state::{STEP_ROWS, State};
 use s3_protocol::BucketId;
-use volume::Result;
+use volume::{Result, Steps};
 
 /// The parts of a deleted version stay listed this long, for a download that is about to ask for them.
 const PENDING_DELETION_MS: u64 = 10_000;
@@ -15,45 +15,65 @@ impl State {
         if self.free_pending_deletions()? || self.purge_removed_bucket()? {
             return Ok(true);
         }
-        if !self.config.may_expire {
+        // Without its rule an upload would end early.
+        if !self.config.may_expire || !self.buckets.has_all_rules() {
             return Ok(false);
         }
-        Ok(self.expire_uploads()? || self.continue_lifecycle_scan()?)
+        Ok(self.step(Self::expire_uploads)? == Some(true) || self.continue_lifecycle_scan()?)
     }
 
     fn free_pending_deletions(&mut self) -> Result<bool> {
         let delay_ms = self.keep_deleted_ms().min(PENDING_DELETION_MS);
         let mut rows_left = STEP_ROWS;
         while rows_left > 0 {
-            let sql = "SELECT id, upload, at FROM doomed ORDER BY id LIMIT 1";
-            let oldest: Option<(u64, u64, u64)> = self.db.query_row(sql, [], |row| row.try_into())?;
+            let sql = "SELECT id, upload, at FROM doomed WHERE id > ? ORDER BY id LIMIT 1";
+            let oldest: Option<(u64, u64, u64)> = self
+                .db
+                .attempt(|| self.db.query_row(sql, [self.stuck_deletion], |row| row.try_into()))?
+                .flatten();
             let Some((id, upload, deleted_ms)) = oldest else { return Ok(false) };
             // The difference is absolute, so that a date that has jumped back does not hold up the queue.
             if deleted_ms.abs_diff(self.now_ms()) < delay_ms {
                 return Ok(false);
             }
 
-            let sql = "DELETE FROM parts WHERE upload = ?1 AND number IN (SELECT number FROM parts WHERE upload = ?1 LIMIT ?2)
-                RETURNING address, size";
-            let ranges = self
-                .db
-                .query_all(sql, [upload, rows_left], |row| Ok(data_blocks(row.get(0)?, row.get(1)?)))?;
-            let deleted_parts = ranges.len() as u64;
-            if deleted_parts < rows_left {
-                self.db.execute("DELETE FROM doomed WHERE id = ?", [id])?;
+            let deleted_parts = self.step(|state| state.free_parts(id, upload, rows_left))?;
+            if deleted_parts.is_none() {
+                self.stuck_deletion = id;
             }
-
-            self.space.free(&self.db, ranges)?;
-            rows_left = rows_left.saturating_sub(deleted_parts + 1);
+            rows_left = rows_left.saturating_sub(deleted_parts.unwrap_or(0) + 1);
         }
         Ok(true)
     }
 
+    /// Frees up to `limit` parts of a row of `doomed`, and returns how many.
+    fn free_parts(&mut self, id: u64, upload: u64, limit: u64) -> Result<u64> {
+        let sql = "DELETE FROM parts WHERE upload = ?1 AND number IN (SELECT number FROM parts WHERE upload = ?1 LIMIT ?2)
+            RETURNING address, size";
+        let ranges =
+            self.db.query_all(sql, [upload, limit], |row| Ok(data_blocks(row.get(0)?, row.get(1)?)))?;
+        let deleted_parts = ranges.len() as u64;
+        if deleted_parts < limit {
+            self.db.execute("DELETE FROM doomed WHERE id = ?", [id])?;
+        }
+
+        self.space.free(&self.db, ranges)?;
+        Ok(deleted_parts)
+    }
+
     fn purge_removed_bucket(&mut self) -> Result<bool> {
-        let Some(bucket) = self.db.query_u64("SELECT bucket FROM removed LIMIT 1", [])? else {
+        let sql = "SELECT min(bucket) FROM removed WHERE bucket > ?";
+        let Some(bucket) = self.db.attempt(|| self.db.query_u64(sql, [self.stuck_bucket]))?.flatten() else {
             return Ok(false);
         };
 
+        if self.step(|state| state.purge_rows_of(bucket))?.is_none() {
+            self.stuck_bucket = bucket;
+        }
+        Ok(true)
+    }
+
+    fn purge_rows_of(&mut self, bucket: u64) -> Result {
         let all_keys = Cursor::before("")..Cursor::past("");
         let rows = self.scan(Table::ALL, BucketId(bucket), &all_keys, STEP_ROWS, Columns::WithoutDetails)?;
         for row in &rows {
@@ -63,6 +83,6 @@ impl State {
         if (rows.len() as u64) < STEP_ROWS {
             self.db.execute("DELETE FROM removed WHERE bucket = ?", [bucket])?;
         }
-        Ok(true)
+        Ok(())
     }
 }

@@ -8,27 +8,40 @@ use s3_protocol::{
     BUCKETS_MAX, Bucket, BucketId, BucketSetting, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Error, NAME_BYTES_MAX,
     PAGE_MAX, Quota, RULES_MAX, Rule, Usage, Versioning, is_bucket_name,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Bound;
-use volume::{Database, Result, params, require};
+use std::rc::Rc;
+use volume::{Database, Fault, Result, Settlement, UndoMap, params, require};
 
 /// What the lifecycle rules of all buckets may take.
 const ALL_RULES_BYTES_MAX: u64 = 32 << 20;
+/// A setting with this prefix and a bucket's name has its id. Only a repair reads it, if the bucket's row is lost.
+pub(crate) const NAME_SETTING_PREFIX: &str = "bucket ";
 
+/// Each change of usage keeps a copy for undoing it, so the large fields are shared.
+#[derive(Clone)]
 pub(crate) struct CachedBucket {
     pub bucket: Bucket,
-    rules: Vec<Rule>,
-    document_names: BTreeSet<String>,
+    rules: Rc<Vec<Rule>>,
+    document_names: Rc<BTreeSet<String>>,
 }
 
 #[derive(Default)]
 pub(crate) struct Buckets {
-    by_id: BTreeMap<BucketId, CachedBucket>,
-    by_name: BTreeMap<String, BucketId>,
+    by_id: UndoMap<BucketId, CachedBucket>,
+    by_name: UndoMap<String, BucketId>,
     /// The buckets whose rows are out of date.
     dirty: BTreeSet<BucketId>,
     /// The sum of the usage of all buckets.
     pub total: Usage,
+    /// What `total` was before the current step.
+    settled_total: Usage,
+    /// Some buckets are on a lost page, so no name is known to be free.
+    lacks_buckets: bool,
+    /// The same for the names of documents. A policy must not be taken for absent then.
+    lacks_documents: bool,
+    /// The same for lifecycle rules.
+    lacks_rules: bool,
 }
 
 fn combine(usage: &mut Usage, other: Usage, operator: fn(u64, u64) -> u64) {
@@ -48,36 +61,78 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
 }
 
+/// Stores the second copy of a bucket's name, unless it is there.
+pub(crate) fn store_name(db: &Database, bucket: &Bucket) -> Result {
+    let setting = format!("{NAME_SETTING_PREFIX}{}", bucket.name);
+    if db.setting(&setting)? != Some(bucket.id.0) {
+        db.set(&setting, bucket.id.0)?;
+    }
+    Ok(())
+}
+
+/// Visits the rows of a query that ends in `ORDER BY`. If a page is lost, it also goes from the other end, and returns false.
+fn visit_readable(
+    db: &Database,
+    sql: &str,
+    mut visit: impl FnMut(&volume::Row<'_>) -> rusqlite::Result<()>,
+) -> Result<bool> {
+    let is_whole = db.attempt(|| db.for_each_row(sql, [], &mut visit))?.is_some();
+    if !is_whole {
+        db.attempt(|| db.for_each_row(&format!("{sql} DESC"), [], &mut visit))?;
+    }
+    Ok(is_whole)
+}
+
 impl Buckets {
     pub(crate) fn load(db: &Database) -> Result<Self> {
         let mut buckets = Self::default();
-        db.for_each_row("SELECT record FROM buckets", [], |row| {
+        buckets.lacks_buckets = !visit_readable(db, "SELECT record FROM buckets ORDER BY id", |row| {
             buckets.add(read_record(row, 0)?);
             Ok(())
         })?;
 
-        db.for_each_row("SELECT bucket, name FROM documents", [], |row| {
-            let (id, name) = row.try_into()?;
-            if let Some(cached) = buckets.by_id.get_mut(&BucketId(id)) {
-                cached.document_names.insert(name);
-            }
-            Ok(())
-        })?;
+        buckets.lacks_documents =
+            !visit_readable(db, "SELECT bucket, name FROM documents ORDER BY bucket", |row| {
+                let (id, name) = row.try_into()?;
+                if let Some(cached) = buckets.by_id.untracked().get_mut(&BucketId(id)) {
+                    Rc::make_mut(&mut cached.document_names).insert(name);
+                }
+                Ok(())
+            })?;
 
-        db.for_each_row("SELECT bucket, rules FROM rules", [], |row| {
-            if let Some(cached) = buckets.by_id.get_mut(&BucketId(row.get(0)?)) {
-                cached.rules = read_record(row, 1)?;
-            }
-            Ok(())
-        })?;
+        buckets.lacks_rules =
+            !visit_readable(db, "SELECT bucket, rules FROM rules ORDER BY bucket", |row| {
+                if let Some(cached) = buckets.by_id.untracked().get_mut(&BucketId(row.get(0)?)) {
+                    cached.rules = Rc::new(read_record(row, 1)?);
+                }
+                Ok(())
+            })?;
         Ok(buckets)
+    }
+
+    pub(crate) fn settle(&mut self, settlement: Settlement) {
+        self.by_id.settle(settlement);
+        self.by_name.settle(settlement);
+        match settlement {
+            Settlement::Keep => self.settled_total = self.total,
+            Settlement::Undo => self.total = self.settled_total,
+        }
+    }
+
+    /// Fails unless all buckets are known.
+    pub(crate) fn require_all(&self) -> Result {
+        if self.lacks_buckets { Err(volume::Error::Device(Fault::Damaged)) } else { Ok(()) }
+    }
+
+    pub(crate) fn has_all_rules(&self) -> bool {
+        !self.lacks_buckets && !self.lacks_rules
     }
 
     fn add(&mut self, bucket: Bucket) {
         combine(&mut self.total, bucket.usage, u64::saturating_add);
         self.by_name.insert(bucket.name.clone(), bucket.id);
         self.by_id
-            .insert(bucket.id, CachedBucket { bucket, rules: Vec::new(), document_names: BTreeSet::new() });
+            .insert(bucket.id, CachedBucket { bucket, rules: Rc::default(), document_names: Rc::default() });
     }
 
     fn remove(&mut self, id: BucketId) {
@@ -92,11 +147,14 @@ impl Buckets {
     }
 
     pub(crate) fn get(&self, id: BucketId) -> Result<&CachedBucket, Error> {
-        self.by_id.get(&id).ok_or(Error::NoSuchBucket)
+        self.by_id.get(&id).ok_or(if self.lacks_buckets { Error::Io } else { Error::NoSuchBucket })
     }
 
-    pub(crate) fn named(&self, name: &str) -> Option<&CachedBucket> {
-        self.by_id.get(self.by_name.get(name)?)
+    pub(crate) fn named(&self, name: &str) -> Result<Option<&CachedBucket>> {
+        match self.by_name.get(name) {
+            Some(id) => Ok(self.by_id.get(id)),
+            None => self.require_all().map(|()| None),
+        }
     }
 
     /// A bucket's lifecycle rules. A removed bucket has none.
@@ -158,9 +216,17 @@ impl Buckets {
 }
 
 impl State {
+    /// Adds the second copies of names that an earlier release has not stored.
+    pub(crate) fn store_bucket_names(&mut self) -> Result {
+        if self.db.is_read_only() || self.config.limits.is_pool_full {
+            return Ok(());
+        }
+        self.buckets.by_id.values().try_for_each(|cached| store_name(&self.db, &cached.bucket))
+    }
+
     pub(crate) fn create_bucket(&mut self, name: &str, owner: &str, is_lockable: bool) -> Outcome {
         require(is_bucket_name(name) && is_valid_name(owner), Error::Invalid)?;
-        require(self.buckets.named(name).is_none(), Error::Exists)?;
+        require(self.buckets.named(name)?.is_none(), Error::Exists)?;
         require(self.buckets.count() < BUCKETS_MAX, Error::TooMany)?;
 
         let id = BucketId(self.allocate_number()?);
@@ -176,7 +242,7 @@ impl State {
             usage: Usage::default(),
         });
         self.buckets.dirty.insert(id);
-        Ok(())
+        Ok(store_name(&self.db, &self.buckets.get(id)?.bucket)?)
     }
 
     pub(crate) fn require_empty_bucket(&self, id: BucketId) -> Outcome {
@@ -188,17 +254,19 @@ impl State {
         let bucket = &self.buckets.get(id)?.bucket;
         require(bucket.usage.objects == 0 || !bucket.is_lockable, Error::Locked)?;
 
+        self.db.execute("DELETE FROM settings WHERE name = ? || ?", [NAME_SETTING_PREFIX, &bucket.name])?;
         self.buckets.remove(id);
         self.db.execute("DELETE FROM buckets WHERE id = ?", [id.0])?;
         self.db.execute("DELETE FROM documents WHERE bucket = ?", [id.0])?;
         self.db.execute("DELETE FROM rules WHERE bucket = ?", [id.0])?;
         self.db.execute("DELETE FROM walks WHERE bucket = ?", [id.0])?;
         self.db.execute("INSERT INTO removed VALUES (?)", [id.0])?;
+        self.stuck_bucket = 0;
         Ok(())
     }
 
     pub(crate) fn document(&self, cached: &CachedBucket, name: &str) -> Result<Option<String>> {
-        if !cached.document_names.contains(name) {
+        if !cached.document_names.contains(name) && !self.buckets.lacks_documents {
             return Ok(None);
         }
 
@@ -211,7 +279,7 @@ impl State {
         let names = &self.buckets.get(id)?.document_names;
         let Some(text) = text else {
             self.db.execute("DELETE FROM documents WHERE bucket = ? AND name = ?", params![id.0, name])?;
-            self.buckets.modify(id)?.document_names.remove(name);
+            Rc::make_mut(&mut self.buckets.modify(id)?.document_names).remove(name);
             return Ok(());
         };
 
@@ -219,7 +287,7 @@ impl State {
         require(names.contains(name) || (names.len() as u64) < DOCUMENTS_MAX, Error::TooMany)?;
 
         self.db.execute("REPLACE INTO documents VALUES (?, ?, ?)", params![id.0, name, text])?;
-        self.buckets.modify(id)?.document_names.insert(name.to_owned());
+        Rc::make_mut(&mut self.buckets.modify(id)?.document_names).insert(name.to_owned());
         Ok(())
     }
 
@@ -233,7 +301,7 @@ impl State {
         self.set_document(id, name, text)?;
         self.db.execute("REPLACE INTO rules VALUES (?, ?)", params![id.0, record])?;
         self.db.execute("REPLACE INTO walks VALUES (?, 0, NULL, NULL, 0)", [id.0])?;
-        self.buckets.modify(id)?.rules = rules;
+        self.buckets.modify(id)?.rules = Rc::new(rules);
         Ok(())
     }
 

@@ -7,7 +7,7 @@
 use volume::{Database, Result, params};
 
 /// The format that has the table `periods`. Before it they are only in the leader's memory.
-const PERIODS_FORMAT: u32 = 2;
+pub(crate) const PERIODS_FORMAT: u32 = 2;
 /// A change of the lag by no more than this is noise from reading two clocks.
 const NOISE_MS: i64 = 2_000;
 /// How far the running time may fall back: a cluster that crashes goes on from what it has stored last.

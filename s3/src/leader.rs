@@ -8,18 +8,21 @@
 //! - An operation checks everything before it writes, so one that is refused needs no rollback.
 //! - The clock is advanced before anything is dated or expired by it.
 
+use crate::buckets::Buckets;
 use crate::objects::Governance;
 use crate::replay::stored_reply;
 use crate::state::{KEEP_DELETED_MS_MAX, Outcome, State, StoreConfig};
 use crate::uploads::Manifest;
 use crate::{Bug, CONTENTS};
+use placement::losses::Ledger;
 use reactor::Mono;
 use reactor::invariant::holds;
-use s3_protocol::{Answer, Call, ListQuery, Op, PAGE_MAX, Reply, Usage};
+use s3_protocol::{Answer, Call, Error, ListQuery, Op, PAGE_MAX, Reply, Usage};
 use std::collections::VecDeque;
+use volume::lost::Losses;
 use volume::{
-    Contents, Database, DriverBug, Now, OpError, Outbox, Replies, ReplyTo, Result, Space, TurnScope,
-    VolumeIdentity, VolumeKind, claim_volume,
+    Contents, Database, DriverBug, Fault, Now, OpError, Outbox, Replies, ReplyTo, Result, Space, Steps,
+    TurnScope, VolumeIdentity, VolumeKind, claim_volume,
 };
 
 /// What the reads of one turn may cost, and what its changes may.
@@ -82,15 +85,26 @@ impl VolumeKind for StoreVolume {
         })
     }
 
-    fn take_over(&mut self) -> Result {
-        self.state.load()?;
-        self.state.load_leases()?;
+    fn take_over(&mut self) -> Result<bool> {
+        let state = &mut self.state;
+        state.buckets = Buckets::load(&state.db)?;
+        state.losses = Losses::load(&state.db)?;
+        state.step(State::load_leases)?;
+        state.step(State::store_bucket_names)?;
 
-        let has_new_identity = claim_volume(&self.state.db, &self.state.identity)?;
-        if has_new_identity {
-            self.state.end_all_leases()?;
-        }
-        Ok(())
+        let claim = state.step(|state| {
+            state.load()?;
+            let has_new_identity = claim_volume(&state.db, &state.identity)?;
+            if has_new_identity {
+                state.end_all_leases()?;
+            }
+            Ok(())
+        })?;
+        Ok(claim.is_some())
+    }
+
+    fn is_pool_full(&self) -> bool {
+        self.state.config.limits.is_pool_full
     }
 
     fn storage(&self) -> (&Database, &Space) {
@@ -103,6 +117,10 @@ impl VolumeKind for StoreVolume {
 
     fn set_config(&mut self, config: StoreConfig) {
         self.state.config = config;
+    }
+
+    fn prepare_for_loss(&mut self, _: &Ledger) -> Result {
+        self.state.end_all_leases()
     }
 
     fn has_bug(&self, bug: DriverBug) -> bool {
@@ -155,7 +173,9 @@ impl VolumeKind for StoreVolume {
     }
 
     fn apply(&mut self, outbox: &mut Outbox<Answer>) -> Result {
-        self.state.advance_clock()?;
+        if outbox.write_fault.is_none() {
+            self.state.advance_clock()?;
+        }
         serve_queue(&mut self.state, &mut self.changes, outbox)?;
 
         // A store's leader writes no data, so only discards complete.
@@ -171,7 +191,7 @@ impl VolumeKind for StoreVolume {
     fn do_background_work(&mut self) -> Result {
         let now = self.state.now.mono;
         if now >= self.background_work_at {
-            let has_more = self.state.run_background_step()?;
+            let has_more = !self.state.db.is_read_only() && self.state.run_background_step()?;
             self.background_work_at = now.plus_ms(if has_more { STEP_PAUSE_MS } else { IDLE_PAUSE_MS });
         }
         Ok(())
@@ -217,25 +237,38 @@ fn cost(op: &Op) -> usize {
 
 /// Answers as many calls of a queue as one turn has time for.
 fn serve_queue(state: &mut State, queue: &mut VecDeque<Request>, outbox: &mut Outbox<Answer>) -> Result {
+    let mut requests = Vec::new();
     let mut spent = 0;
     while spent < TURN_COST_MAX
-        && let Some(Request { reply_to, call }) = queue.pop_front()
+        && let Some(request) = queue.pop_front()
     {
-        spent += cost(&call.op);
-        let answer = state.execute_once(&call, &mut outbox.replies)?;
-        outbox.push(reply_to, answer);
+        spent += cost(&request.call.op);
+        requests.push(request);
+    }
+
+    let answers = outbox
+        .step_each(state, &requests, |state, outbox, request| state.execute_once(&request.call, outbox))?;
+    for (request, answer) in requests.iter().zip(answers) {
+        outbox.push(request.reply_to, answer.unwrap_or(Err(Error::Io)));
     }
     Ok(())
 }
 
 impl State {
     /// Executes a call, unless it is a change that has been made before.
-    fn execute_once(&mut self, call: &Call, replies: &mut Replies) -> Result<Answer> {
+    fn execute_once(&mut self, call: &Call, outbox: &mut Outbox<Answer>) -> Result<Answer> {
+        let replies = &mut outbox.replies;
         if !call.op.is_write() {
             return OpError::into_answer(self.dispatch(&call.op));
         }
         if let Some(stored) = replies.get(&call.idempotency_key) {
             return self.replay(&call.op, stored).map(Ok);
+        }
+        // A renewal changes no row.
+        if let Some(fault) = outbox.write_fault
+            && !matches!(call.op, Op::Renew(_))
+        {
+            return Ok(Err(if fault == Fault::NoSpace { Error::NoSpace } else { Error::Io }));
         }
 
         let answer = OpError::into_answer(self.dispatch(&call.op))?;
@@ -280,6 +313,7 @@ impl State {
             }
 
             Op::Buckets { owner, prefix, after, limit: most } => {
+                self.buckets.require_all()?;
                 Reply::Buckets(self.buckets.list(owner.as_deref(), prefix, after, *most))
             }
             Op::CreateBucket { name, owner, is_lockable } => {

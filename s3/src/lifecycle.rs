@@ -6,9 +6,8 @@ use crate::Bug;
 use crate::objects::Governance;
 use crate::rows::{Columns, Cursor, ObjectRow, Table};
 use crate::state::{STEP_ROWS, State};
-use rusqlite::types::Null;
 use s3_protocol::{BucketId, Condition, DAY_MS, Expiry, Rule};
-use volume::{OpError, Result, params};
+use volume::{OpError, Result, Steps, params};
 
 /// How often an upload that is older than a day is checked.
 const UPLOAD_RECHECK_MS: u64 = DAY_MS / 24;
@@ -107,14 +106,26 @@ impl State {
 
     /// Applies the rules to one step's rows of a bucket that is due. Returns whether there may be more.
     pub(crate) fn continue_lifecycle_scan(&mut self) -> Result<bool> {
-        let Some(LifecycleScan { bucket, cursor, mut noncurrent_versions }) = self.next_lifecycle_scan()?
-        else {
-            return Ok(false);
-        };
+        let Some(scan) = self.db.attempt(|| self.next_lifecycle_scan())?.flatten() else { return Ok(false) };
+        let bucket = scan.bucket;
+
+        // A scan that meets a lost page ends for today, so that the other buckets get their turn.
+        Ok(self.step(|state| state.advance_scan(scan))?.is_some()
+            || self.step(|state| state.end_scan(bucket))?.is_some())
+    }
+
+    fn end_scan(&self, bucket: BucketId) -> Result {
+        let next_midnight_ms = Rule::days_after(self.now_ms() + 1, 0);
+        self.db.execute("REPLACE INTO walks VALUES (?, ?, NULL, NULL, 0)", [bucket.0, next_midnight_ms])?;
+        Ok(())
+    }
+
+    fn advance_scan(&mut self, scan: LifecycleScan) -> Result {
+        let LifecycleScan { bucket, cursor, mut noncurrent_versions } = scan;
         let rules = self.buckets.rules(bucket);
         if rules.is_empty() {
             self.db.execute("DELETE FROM walks WHERE bucket = ?", [bucket.0])?;
-            return Ok(true);
+            return Ok(());
         }
 
         let prefix = shared_prefix(rules);
@@ -141,10 +152,9 @@ impl State {
                 params![bucket.0, self.now_ms(), cursor.key, cursor.rank, noncurrent_versions],
             )?;
         } else {
-            let next_midnight_ms = Rule::days_after(self.now_ms() + 1, 0);
-            self.db.execute(sql, params![bucket.0, next_midnight_ms, Null, Null, 0])?;
+            self.end_scan(bucket)?;
         }
-        Ok(true)
+        Ok(())
     }
 
     /// `position` is the row's place among the noncurrent versions of its key, where the newest has 1.
@@ -195,7 +205,7 @@ impl State {
         }
 
         match self.delete(&row.name(), None, &Condition::default(), Governance::Enforced) {
-            // A lock may refuse the deletion. The next scan tries again.
+            // A lock or a full pool may refuse the deletion. The next scan tries again.
             Ok(_) | Err(OpError::Refused(_)) => Ok(()),
             Err(OpError::Fatal(error)) => Err(error),
         }

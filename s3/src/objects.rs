@@ -125,7 +125,7 @@ impl State {
             begun.access_key = self.access_key(id)?;
         }
 
-        let Some(cached) = begin.bucket.as_deref().and_then(|name| self.buckets.named(name)) else {
+        let Some(cached) = begin.bucket.as_deref().map_or(Ok(None), |name| self.buckets.named(name))? else {
             return Ok(begun);
         };
         let bucket = &cached.bucket;
@@ -340,6 +340,10 @@ impl State {
         if version.is_none() && versioning != Versioning::Off {
             check_key(name)?;
             let plan = self.plan_version(name, condition)?;
+            if plan.replaced.is_none() {
+                self.require_free_pool()?;
+            }
+
             let marker = self.add_version(name, plan, NewVersion::delete_marker())?;
             return Ok(DeletedVersion { version: Some(marker.entry().version), is_marker: true });
         }
@@ -368,7 +372,12 @@ impl State {
         require(!row.entry().is_marker, Error::IsMarker)?;
 
         match change {
-            VersionChange::Tags(tags) => row.object.details.tags.clone_from(tags),
+            VersionChange::Tags(tags) => {
+                if !tags.is_empty() {
+                    self.require_free_pool()?;
+                }
+                row.object.details.tags.clone_from(tags);
+            }
             VersionChange::LegalHold(is_on) => row.object.details.legal_hold = Some(*is_on),
             VersionChange::Retention(retention, bypasses_governance) => {
                 self.set_retention(&mut row, *retention, Governance::bypassed_if(*bypasses_governance))?;

@@ -42,11 +42,18 @@ impl State {
         [in_bucket, in_store].into_iter().flatten().min()
     }
 
+    /// Refuses a change that frees nothing in a full pool. The space that such a pool keeps for the database is for deleting.
+    pub(crate) fn require_free_pool(&self) -> Outcome {
+        require(!self.config.limits.is_pool_full, Error::NoSpace)
+    }
+
     /// Refuses unless what is added fits in place of what is freed.
     pub(crate) fn require_space(&self, bucket: &Bucket, added: QuotaCharge, freed: QuotaCharge) -> Outcome {
         require(added.bytes <= PART_BYTES_MAX, Error::TooLarge)?;
-        // The space that a full pool keeps for the database is for deleting.
-        require(added.bytes > 0 || !self.config.limits.is_pool_full, Error::NoSpace)?;
+        // Data that the pool has taken gets its row.
+        if added.bytes == 0 {
+            self.require_free_pool()?;
+        }
 
         if let Some(allowed) = self.bytes_allowed(bucket, freed.bytes) {
             require(added.bytes <= allowed, Error::QuotaExceeded)?;

@@ -8,7 +8,7 @@ use reactor::Mono;
 use s3_protocol::{
     Error, Extent, GarbageMark, LEASE_MS, ObjectName, PAGE_MAX, PART_BYTES_MAX, ReservationId,
 };
-use volume::{Owner, Range, Result, Space, require};
+use volume::{Owner, Range, Result, Space, Steps, require};
 
 /// The most reservations of one store.
 const RESERVATIONS_MAX: usize = 1 << 16;
@@ -57,7 +57,10 @@ impl State {
     }
 
     pub(crate) fn end_all_leases(&mut self) -> Result {
-        while let Some((reservation, _)) = self.leases.pop_first() {
+        // The takeover may have left some on a lost page, and none may stay valid.
+        self.load_leases()?;
+        while let Some(&reservation) = self.leases.keys().next() {
+            self.leases.remove(&reservation);
             self.space.revoke(&self.db, Owner(reservation.0))?;
         }
         Ok(())
@@ -72,8 +75,9 @@ impl State {
             .collect();
 
         for reservation in expired {
+            // Rows that cannot be revoked only keep their addresses.
             self.leases.remove(&reservation);
-            self.space.revoke(&self.db, Owner(reservation.0))?;
+            self.step(|state| state.space.revoke(&state.db, Owner(reservation.0)))?;
         }
         Ok(())
     }
@@ -104,7 +108,7 @@ impl State {
         let lease_end = self.lease_end();
         let mut lost = Vec::new();
         for reservation in reservations {
-            match self.leases.get_mut(reservation) {
+            match self.leases.untracked().get_mut(reservation) {
                 Some(expires) => *expires = lease_end,
                 None => lost.push(*reservation),
             }
@@ -154,17 +158,20 @@ impl State {
         Ok(self.space.free(&self.db, leaked)?)
     }
 
-    /// Refuses if the data of a version, which a reader found at the time of `mark`, may have been discarded since.
+    /// Refuses if the data of a version, which a reader found at the time of `mark`, may have been discarded since, or is lost.
     pub(crate) fn require_intact(&self, name: &ObjectName, number: u64, mark: GarbageMark) -> Outcome {
         require(mark.generation == self.identity.generation, Error::Freed)?;
 
         // If the version has been deleted since, its garbage came after the mark.
-        if mark.hold == self.identity.hold && !self.space.may_have_discarded(mark.garbage) {
+        if self.losses.is_empty()
+            && mark.hold == self.identity.hold
+            && !self.space.may_have_discarded(mark.garbage)
+        {
             return Ok(());
         }
         for table in Table::VERSIONS {
-            if self.find_by_rank(*table, name, version_rank(number))?.is_some() {
-                return Ok(());
+            if let Some(row) = self.find_by_rank(*table, name, version_rank(number))? {
+                return require(!self.has_marked_data(&row.object)?, Error::Io);
             }
         }
 

@@ -5,19 +5,19 @@ use crate::buckets::Buckets;
 use crate::clock::Clock;
 use reactor::Mono;
 use s3_protocol::{DAY_MS, Error, ReservationId};
-use std::collections::BTreeMap;
-use volume::{Database, Limits, Now, OpError, Result, Space, VolumeIdentity};
+use volume::lost::Losses;
+use volume::{Database, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity};
 
 /// The most rows that one step of longer work touches.
 pub(crate) const STEP_ROWS: u64 = 1000;
 /// The longest that deleted data is kept.
 pub const KEEP_DELETED_MS_MAX: u64 = DAY_MS;
 const NS_PER_MS: u64 = 1_000_000;
-const NUMBERS_PER_MS: u64 = 1000;
+pub(crate) const NUMBERS_PER_MS: u64 = 1000;
 /// The numbers of one minute are reserved at once.
 const NUMBERS_AHEAD: u64 = 60_000 * NUMBERS_PER_MS;
 /// The setting with a bound above all numbers that were given out.
-const NEXT_NUMBER: &str = "next number";
+pub(crate) const NEXT_NUMBER: &str = "next number";
 
 /// The cluster's running time at a moment. See `clock`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,36 +51,59 @@ pub(crate) fn clamp_to_sql(number: u64) -> i64 {
 pub(crate) struct State {
     pub db: Database,
     pub space: Space,
+    /// The addresses that are marked as lost.
+    pub losses: Losses,
     pub identity: VolumeIdentity,
     pub config: StoreConfig,
     pub now: Now,
     pub clock: Clock,
     pub buckets: Buckets,
     /// When each reservation ends.
-    pub leases: BTreeMap<ReservationId, Mono>,
+    pub leases: UndoMap<ReservationId, Mono>,
     /// The numbers that may be given out.
     pub numbers: std::ops::Range<u64>,
+    /// The last row of `doomed` whose work has met a lost page, or 0.
+    pub stuck_deletion: u64,
+    /// The same for `removed`, until the next bucket is deleted.
+    pub stuck_bucket: u64,
+}
+
+impl Steps for State {
+    fn storage(&mut self) -> (&mut Database, &mut Space) {
+        (&mut self.db, &mut self.space)
+    }
+
+    fn settle(&mut self, settlement: Settlement) {
+        self.buckets.settle(settlement);
+        self.leases.settle(settlement);
+        if settlement == Settlement::Undo {
+            // The step may have reserved these numbers.
+            self.numbers.end = self.numbers.start;
+        }
+    }
 }
 
 impl State {
-    /// Returns an empty state, which `load` fills.
+    /// Returns an empty state, which the takeover fills.
     pub(crate) fn new(db: Database, identity: VolumeIdentity, config: StoreConfig, now: Now) -> Self {
         Self {
             db,
+            losses: Losses::default(),
             space: Space::default(),
             identity,
             config,
             now,
             clock: Clock::default(),
             buckets: Buckets::default(),
-            leases: BTreeMap::new(),
+            leases: UndoMap::default(),
             numbers: 0..0,
+            stuck_deletion: 0,
+            stuck_bucket: 0,
         }
     }
 
+    /// Loads what only changes need.
     pub(crate) fn load(&mut self) -> Result {
-        self.buckets = Buckets::load(&self.db)?;
-
         let next_number = self.db.setting(NEXT_NUMBER)?.unwrap_or(1);
         self.numbers = next_number..next_number;
 

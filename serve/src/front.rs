@@ -140,6 +140,12 @@ impl<L: Lead> Frontend<L> {
         }
     }
 
+    pub(crate) fn close_all(&mut self, env: &mut dyn Env) {
+        for conn in self.connections_where(|_| true) {
+            self.close(env, conn);
+        }
+    }
+
     fn close_after_flush(&mut self, env: &mut dyn Env, conn: ConnId) {
         if self.remove(conn) {
             env.close(conn, true);

@@ -26,6 +26,7 @@ pub(crate) struct LeaderStats {
     pub backlog: u64,
     pub clients: u64,
     pub locks: u64,
+    pub has_damaged_names: bool,
     /// These are all zero for a file system.
     pub store: StoreStats,
 }
@@ -43,6 +44,9 @@ pub(crate) struct CallOrigin {
 pub(crate) trait Lead: 'static {
     type Protocol: Protocol;
     type Kind: VolumeKind<Answer = AnswerOf<Self::Protocol>>;
+
+    /// The answer to every call while the volume cannot be read.
+    const IO_ERROR: <Self::Protocol as Protocol>::Error;
 
     /// The volume that a call is for, and whether the call needs the right to write.
     fn needs(call: &CallOf<Self>) -> (ImageId, bool);
@@ -67,6 +71,8 @@ fn mark_client(client: &mut ClientId, origin: &CallOrigin) {
 impl Lead for files::Leader {
     type Protocol = FilesProtocol;
     type Kind = FileSystemVolume;
+
+    const IO_ERROR: files_protocol::Error = files_protocol::Error::Io;
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
         (call.handle.image, call.op.is_write())
@@ -102,6 +108,8 @@ impl Lead for files::Leader {
 impl Lead for s3::Leader {
     type Protocol = StoreProtocol;
     type Kind = StoreVolume;
+
+    const IO_ERROR: s3_protocol::Error = s3_protocol::Error::Io;
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
         (call.store, call.op.is_write())

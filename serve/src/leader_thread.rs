@@ -1,8 +1,11 @@
 //! The thread that leads one file system or store: it holds the volume, publishes its address, and takes turns.
 
+mod degraded;
+
 use crate::front::{Admission, Frontend, FrontendEvent};
 use crate::lead::{CallOrigin, Lead, LeaderStats};
 use crate::locked;
+use crate::losses::LossWatch;
 use client::{AdminError, ImageHandle, OpenMode};
 use placement::{files::leader_key, key};
 use reactor::backend::{CoreError, Poster};
@@ -18,7 +21,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::Stop;
 use volume::{Now, ReplyTo, VolumeIdentity, WallTime};
-use volume_client::{AnswerOf, ClientConfig, Error, EventLoop, ImageDevice, Mailbox, Protocol};
+use volume_client::{AnswerOf, ClientConfig, Error, EventLoop, LedgerFile, Mailbox, Protocol};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, SessionId};
 
@@ -134,7 +137,7 @@ impl<L: Lead> LeaderTask<L> {
         // The name may have passed to another image since the supervisor looked it up.
         let opened_image = event_loop.borrow().client().info(handle).map(|info| info.id);
         let result = if opened_image == Some(self.plan.image) {
-            LeaderLoop::start(self, &event_loop, handle).and_then(LeaderLoop::run)
+            LeaderLoop::start(self, &event_loop, handle).and_then(LeaderLoop::lead)
         } else {
             Ok(())
         };
@@ -211,6 +214,7 @@ struct EventPump<L: Lead> {
     shared: Arc<Mutex<SharedState>>,
     stop: Stop,
     started_at: Mono,
+    losses: LossWatch,
     /// After a request to stop, the last commit has until then.
     stop_deadline: Cell<Option<Mono>>,
 }
@@ -221,8 +225,10 @@ impl<L: Lead> EventPump<L> {
         let mut event_loop = self.event_loop.borrow_mut();
         let admission = locked(&self.shared).admission.take();
         self.front.borrow_mut().handle_events(&mut event_loop, admission);
-        // Answers from the metadata are not needed: the supervisor tells when the leader's record is missing.
-        while event_loop.next_admin().is_some() {}
+        // Other answers from the metadata are not needed: the supervisor tells when the leader's record is missing.
+        while let Some(done) = event_loop.next_admin() {
+            self.losses.hear(&done);
+        }
 
         let now = event_loop.mono();
         if self.stop.is_requested() && self.stop_deadline.get().is_none() {
@@ -248,12 +254,17 @@ struct PublishedRecord {
     at: Mono,
     used_bytes: u64,
     files: u64,
+    has_damaged_names: bool,
 }
 
 struct LeaderLoop<'a, L: Lead> {
     task: &'a LeaderTask<L>,
     local_connections: Vec<LocalConnection<L::Protocol>>,
-    leader: volume::Leader<L::Kind>,
+    /// `None` while the volume cannot be read.
+    leader: Option<volume::Leader<L::Kind>>,
+    degradation: Option<degraded::Degradation>,
+    /// The calls of this turn that have found no leader.
+    refused: Vec<ReplyTo>,
     pump: Rc<EventPump<L>>,
     /// The address at which other gateways reach the leader.
     address: SocketAddr,
@@ -263,7 +274,7 @@ struct LeaderLoop<'a, L: Lead> {
 }
 
 impl<'a, L: Lead> LeaderLoop<'a, L> {
-    /// Listens, takes over the volume, and announces that to the gateways of this process.
+    /// Listens for gateways. The volume is not open yet.
     fn start(
         task: &'a LeaderTask<L>,
         event_loop: &Rc<RefCell<EventLoop>>,
@@ -284,28 +295,16 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             shared: task.shared.clone(),
             stop: task.stop.clone(),
             started_at,
+            losses: LossWatch::start(&mut event_loop.borrow_mut()),
             stop_deadline: Cell::new(None),
         });
 
-        let identity = identify(&mut event_loop.borrow_mut(), plan.image, handle);
-        let now = task.now(&mut event_loop.borrow_mut());
-        let config = L::config(locked(&task.shared).config);
-        let device_pump = pump.clone();
-        let device = ImageDevice::boxed(event_loop, handle, move || device_pump.handle_events());
-        let leader = volume::Leader::open_with(device, identity, config, now)?;
-        tracing::info!(%address, "leading {}", plan.admission.image);
-
-        let mut local_connections = Vec::new();
-        for gateway in &task.gateways {
-            let calls = Mailbox::new(event_loop.borrow().poster());
-            gateway.leaders.put(vec![(plan.image, Some(calls.clone()))]);
-            local_connections.push(LocalConnection { gateway: gateway.clone(), calls, answers: Vec::new() });
-        }
-
         Ok(Self {
             task,
-            local_connections,
-            leader,
+            local_connections: Vec::new(),
+            leader: None,
+            degradation: None,
+            refused: Vec::new(),
             pump,
             address,
             answered: 0,
@@ -314,8 +313,28 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         })
     }
 
-    fn run(mut self) -> Result<(), Error> {
+    /// Announces a new leader to the gateways of this process.
+    fn connect_local_gateways(&mut self) {
+        self.local_connections.clear();
+        for gateway in &self.task.gateways {
+            let calls = Mailbox::new(self.pump.event_loop.borrow().poster());
+            gateway.leaders.put(vec![(self.task.plan.image, Some(calls.clone()))]);
+            self.local_connections.push(LocalConnection {
+                gateway: gateway.clone(),
+                calls,
+                answers: Vec::new(),
+            });
+        }
+    }
+
+    fn run(&mut self) -> Result<(), Error> {
+        if self.leader.is_some() {
+            tracing::info!(address = %self.address, "leading {}", self.task.plan.admission.image);
+        }
+        self.connect_local_gateways();
+
         while self.pump.handle_events() && !self.task.stop.is_requested() {
+            self.follow_losses()?;
             self.submit_calls();
             let turn_time = self.take_turn()?;
             let stats = if turn_time >= self.tick_at { Some(self.stats()?) } else { None };
@@ -326,23 +345,45 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             if let Some(stats) = stats {
                 self.tick(now, stats);
             }
+            if self.has_recovered(now) {
+                break;
+            }
             self.wait(now)?;
         }
 
         tracing::info!("no longer leading {}", self.task.plan.admission.image);
-        if self.pump.handle_events() {
-            self.leader.commit()?;
+        if self.pump.handle_events()
+            && let Some(leader) = &mut self.leader
+        {
+            leader.commit()?;
         }
         Ok(())
     }
 
+    fn follow_losses(&mut self) -> Result<(), Error> {
+        let Some(leader) = self.leader.as_mut().filter(|leader| !leader.is_read_only()) else {
+            return Ok(());
+        };
+        let pump = &self.pump;
+        let file = LedgerFile {
+            event_loop: &pump.event_loop,
+            image: pump.handle,
+            while_waiting: &|| pump.handle_events(),
+        };
+        pump.losses.update(leader, self.task.plan.image, &file)
+    }
+
     fn submit_calls(&mut self) {
+        let mut deliver = |event| match (&mut self.leader, event) {
+            (Some(leader), FrontendEvent::Call(origin, call)) => leader.submit(L::request(origin, call)),
+            (Some(leader), FrontendEvent::Disconnected(connection)) => leader.forget(connection),
+            (None, FrontendEvent::Call(origin, _)) => self.refused.push(origin.reply_to),
+            (None, FrontendEvent::Disconnected(_)) => {}
+        };
+
         let events = std::mem::take(&mut self.pump.front.borrow_mut().events);
         for event in events {
-            match event {
-                FrontendEvent::Call(origin, call) => self.leader.submit(L::request(origin, call)),
-                FrontendEvent::Disconnected(connection) => self.leader.forget(connection),
-            }
+            deliver(event);
         }
 
         for (connection, local) in (FIRST_LOCAL_CONNECTION..).zip(&self.local_connections) {
@@ -352,25 +393,35 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
                     gateway: local.gateway.session.0,
                     is_reader: false,
                 };
-                self.leader.submit(L::request(origin, call));
+                deliver(FrontendEvent::Call(origin, call));
             }
         }
     }
 
     /// Returns the time at which the turn began.
     fn take_turn(&mut self) -> volume::Result<Mono> {
+        let Some(leader) = &mut self.leader else { return Ok(self.pump.event_loop.borrow_mut().mono()) };
         let SharedState { format, cache_bytes, .. } = *locked(&self.task.shared);
-        self.leader.limit_cache(cache_bytes)?;
-        self.leader.migrate(format)?;
+        leader.limit_cache(cache_bytes)?;
+        leader.migrate(format)?;
 
         let now = self.task.now(&mut self.pump.event_loop.borrow_mut());
-        self.leader.turn(now)?;
+        leader.turn(now)?;
         Ok(now.mono)
     }
 
     fn stats(&self) -> volume::Result<LeaderStats> {
-        let of_kind = L::stats(self.leader.kind())?;
-        Ok(LeaderStats { commits: self.leader.commits(), backlog: self.leader.backlog() as u64, ..of_kind })
+        let Some(leader) = &self.leader else {
+            return Ok(LeaderStats { has_damaged_names: true, ..LeaderStats::default() });
+        };
+
+        let of_kind = L::stats(leader.kind())?;
+        Ok(LeaderStats {
+            commits: leader.commits(),
+            backlog: leader.backlog() as u64,
+            has_damaged_names: leader.has_met_damage(),
+            ..of_kind
+        })
     }
 
     fn send_answers(&mut self, now: Mono) {
@@ -379,7 +430,9 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         // Without a hold no answer leaves.
         let held_until = event_loop.client().held_until(self.pump.handle).unwrap_or(Mono(0));
 
-        for (reply_to, answer) in self.leader.answers(now, held_until) {
+        let answers = self.leader.iter_mut().flat_map(|leader| leader.answers(now, held_until));
+        let refusals = self.refused.drain(..).map(|reply_to| (reply_to, Err(L::IO_ERROR)));
+        for (reply_to, answer) in answers.chain(refusals) {
             self.answered += 1;
             if let Some(index) = reply_to.connection.checked_sub(FIRST_LOCAL_CONNECTION)
                 && let Some(local) = self.local_connections.get_mut(index as usize)
@@ -401,14 +454,18 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         self.pump.event_loop.borrow_mut().with(|_, env| self.pump.front.borrow_mut().tick(env));
 
         let mut shared = locked(&self.task.shared);
-        self.leader.set_config(L::config(shared.config));
+        if let Some(leader) = &mut self.leader {
+            leader.set_config(L::config(shared.config));
+        }
         shared.stats = Some(LeaderStats { requests: self.answered, ..stats });
 
         let must_publish = match &self.published {
             None => true,
             Some(last) if shared.is_unpublished => last.at.plus_ms(PUBLISH_RETRY_MS) <= now,
             Some(last) => {
-                let has_changed = last.used_bytes != stats.used_bytes || last.files != stats.files;
+                let has_changed = last.used_bytes != stats.used_bytes
+                    || last.files != stats.files
+                    || last.has_damaged_names != stats.has_damaged_names;
                 has_changed && last.at.plus_ms(PUBLISH_MS) <= now
             }
         };
@@ -419,9 +476,14 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
     fn publish(&mut self, now: Mono, stats: &LeaderStats) {
         let plan = &self.task.plan;
-        let LeaderStats { used_bytes, files, .. } = *stats;
-        let record =
-            placement::files::Leader { host: plan.host.clone(), address: self.address, used_bytes, files };
+        let LeaderStats { used_bytes, files, has_damaged_names, .. } = *stats;
+        let record = placement::files::Leader {
+            host: plan.host.clone(),
+            address: self.address,
+            used_bytes,
+            files,
+            has_damaged_names,
+        };
         // A record of strings and numbers always has a JSON form.
         let Some(value) = serde_json::to_string(&record).ok().or_bug() else { return };
 
@@ -432,7 +494,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             plan.image,
             Write::Put { key: leader_key(plan.image), value, lease },
         );
-        self.published = Some(PublishedRecord { at: now, used_bytes, files });
+        self.published = Some(PublishedRecord { at: now, used_bytes, files, has_damaged_names });
     }
 
     fn wait(&self, now: Mono) -> Result<(), Error> {
@@ -442,7 +504,8 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         let is_idle = self.pump.front.borrow().events.is_empty()
             && self.local_connections.iter().all(|local| local.calls.is_empty())
             && !event_loop.has_events();
-        let timeout_ns = if is_idle { self.leader.due().min(self.tick_at).since(now) } else { 0 };
+        let due = self.leader.as_ref().map_or(self.tick_at, |leader| leader.due().min(self.tick_at));
+        let timeout_ns = if is_idle { due.since(now) } else { 0 };
         event_loop.poll(Duration::from_nanos(timeout_ns))?;
         Ok(())
     }

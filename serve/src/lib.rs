@@ -9,6 +9,7 @@ mod address;
 mod front;
 mod lead;
 mod leader_thread;
+mod losses;
 mod metrics;
 mod nfs;
 mod nfs_server;

@@ -1,6 +1,8 @@
 //! The database of a volume: opening, statements and transactions.
 
-use crate::disk::{Disk, OpenMode};
+use crate::disk::{Disk, LOG_BYTES_MAX, OpenMode, is_blank};
+use crate::identity::{HOLD, LOG_FILLED};
+use crate::step::OpenSteps;
 use crate::vfs::Vfs;
 use crate::{Completion, Contents, Device, Error, FIRST_FORMAT, Io, Result};
 use rusqlite::config::DbConfig;
@@ -9,6 +11,8 @@ use wire::BLOCK_BYTES;
 
 /// The length of the log at which a checkpoint is due.
 const CHECKPOINT_BYTES: usize = 8 << 20;
+/// The same in a full pool, where a longer log would take the space that deletions need.
+const TIGHT_CHECKPOINT_BYTES: usize = 512 << 10;
 /// What the caches of a volume take at most, and those of a snapshot.
 const CACHE_BYTES_MAX: u64 = 384 << 20;
 const SNAPSHOT_CACHE_BYTES: u64 = 20 << 20;
@@ -34,6 +38,15 @@ pub struct Database {
     committed_changes: u64,
     cache_bytes: u64,
     pub(crate) format: u32,
+    pub(crate) steps: OpenSteps,
+    /// The length of the log when the last checkpoint failed, or 0.
+    failed_checkpoint_at: usize,
+}
+
+/// Refuses to create a database where one may have been lost together with the header.
+fn require_unused(disk: &mut Disk) -> Result {
+    let is_suspect = disk.suspects(0).map_err(Error::Device)? == Some(true);
+    if is_suspect || disk.has_orphaned_log().map_err(Error::Device)? { Err(Error::Lost) } else { Ok(()) }
 }
 
 impl Database {
@@ -47,38 +60,62 @@ impl Database {
         Self::open_as(device, contents, OpenMode::Snapshot)
     }
 
-    fn open_as(device: Box<dyn Device>, contents: &Contents, mode: OpenMode) -> Result<Self> {
+    pub(crate) fn open_as(device: Box<dyn Device>, contents: &Contents, mode: OpenMode) -> Result<Self> {
         let mut disk = Disk::new(device, mode);
-        let header = disk.read(0, BLOCK_BYTES).map_err(Error::Device)?;
-        let is_new = header.iter().all(|byte| *byte == 0);
-        let required = if is_new { FIRST_FORMAT } else { contents.required_by(&header)? };
+        let header = disk.read_if_intact(0, BLOCK_BYTES).map_err(Error::Device)?;
+        let may_be_new = header.as_deref().is_some_and(is_blank);
+        let required =
+            header.filter(|_| !may_be_new).map(|header| contents.required_by(&header)).transpose()?;
 
-        disk.load_database_size().map_err(Error::Device)?;
-        if !is_new && disk.database_bytes == 0 {
-            return Err(Error::Lost);
+        disk.load_database_size(!may_be_new).map_err(Error::Device)?;
+        if disk.database_bytes == 0 {
+            require_unused(&mut disk)?;
         }
 
         let mut database = Self::connect(disk)?;
         database.configure()?;
-        if !database.has_schema()? {
-            if !is_new {
-                return Err(Error::Lost);
-            }
-            database.batch(&format!("BEGIN; {SCHEMA} {} COMMIT", contents.schema))?;
+        if database.has_schema()? {
+            database.verify_recovery()?;
+        } else if may_be_new {
+            require_unused(&mut database.vfs.disk.borrow_mut())?;
+            database.batch(&format!("BEGIN; {SCHEMA} {}", contents.schema))?;
+            database.set(LOG_FILLED, 0)?;
+        } else {
+            return Err(Error::Lost);
         }
-        database.committed_changes = database.connection.total_changes();
+        database.commit()?;
 
         let is_snapshot = mode == OpenMode::Snapshot;
         database.limit_cache(if is_snapshot { SNAPSHOT_CACHE_BYTES } else { CACHE_BYTES_MAX })?;
+        database.load_format()?;
 
-        // The header comes last, so that a crash during the creation leaves an image that is still new.
-        if is_new {
-            database.write_header(contents, FIRST_FORMAT)?;
+        // The header comes last, so that a crash during the creation leaves an image that is still new. This also replaces a lost one.
+        if required.is_none() {
+            database.write_header(contents, contents.required_for(database.format)?)?;
         }
 
-        database.load_format()?;
-        database.migrate(contents, if is_snapshot { contents.format() } else { required })?;
+        database.migrate(
+            contents,
+            if is_snapshot { contents.format() } else { required.unwrap_or(FIRST_FORMAT) },
+        )?;
         Ok(database)
+    }
+
+    /// Refuses a log that has lost commits, before anything is written over its remains.
+    fn verify_recovery(&self) -> Result {
+        let was_filled = self.setting(LOG_FILLED)? == Some(self.setting(HOLD)?.unwrap_or(0));
+        let pages = self.query_u64("PRAGMA page_count", [])?.unwrap_or(0);
+
+        let mut disk = self.vfs.disk.borrow_mut();
+        if disk.may_have_lost_commits(was_filled).map_err(Error::Device)? {
+            return Err(Error::LostCommits);
+        }
+        disk.database_bytes = disk.database_bytes.max(pages * BLOCK_BYTES as u64);
+
+        // After many failed checkpoints the log may have no room for the first commit.
+        let is_overdue = disk.mode == OpenMode::Live && disk.recovered_log_bytes() > LOG_BYTES_MAX / 2;
+        drop(disk);
+        if is_overdue { self.checkpoint() } else { Ok(()) }
     }
 
     fn connect(disk: Disk) -> Result<Self> {
@@ -88,7 +125,15 @@ impl Database {
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs("volume", flags, vfs.name())
             .map_err(|error| vfs.cause(error))?;
-        Ok(Self { connection, vfs, committed_changes: 0, cache_bytes: 0, format: FIRST_FORMAT })
+        Ok(Self {
+            connection,
+            vfs,
+            committed_changes: 0,
+            cache_bytes: 0,
+            format: FIRST_FORMAT,
+            steps: OpenSteps::default(),
+            failed_checkpoint_at: 0,
+        })
     }
 
     pub(crate) fn write_header(&self, contents: &Contents, required: u32) -> Result {
@@ -142,8 +187,11 @@ impl Database {
         sql: &str,
         action: impl FnOnce(&mut Statement<'_>) -> rusqlite::Result<T>,
     ) -> Result<T> {
-        let result = self.connection.prepare_cached(sql).and_then(|mut statement| action(&mut statement));
-        result.map_err(|error| self.vfs.cause(error))
+        let mut statement = self.connection.prepare_cached(sql).map_err(|error| self.vfs.cause(error))?;
+        if self.lacks_savepoint() && !statement.readonly() {
+            self.take_savepoints()?;
+        }
+        action(&mut statement).map_err(|error| self.vfs.cause(error))
     }
 
     /// Runs a statement, and returns how many rows it has changed.
@@ -229,6 +277,41 @@ impl Database {
         self.query_row("PRAGMA wal_checkpoint", [], |_| Ok(()))?;
         self.vfs.disk.borrow_mut().log_end = 0;
         Ok(())
+    }
+
+    /// Whether a leader should make a checkpoint. After a failed one it waits until the log has grown as much again.
+    pub(crate) fn is_checkpoint_due(&self, is_pool_full: bool) -> bool {
+        let interval = if is_pool_full { TIGHT_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
+        self.vfs.disk.borrow().log_end >= self.failed_checkpoint_at + interval
+    }
+
+    /// Makes a checkpoint if the database's blocks can be written. If not, the log keeps the pages.
+    pub(crate) fn try_checkpoint(&mut self) -> Result {
+        let result = self.checkpoint();
+        let mut disk = self.vfs.disk.borrow_mut();
+        self.failed_checkpoint_at = disk.log_end;
+
+        let postponed =
+            disk.fault.take_if(|fault| matches!(fault, crate::Fault::NoSpace | crate::Fault::Damaged));
+        if postponed.is_some() { Ok(()) } else { result }
+    }
+
+    /// Drops the open transaction, and begins another in its place.
+    pub(crate) fn restart_transaction(&self) -> Result {
+        if self.connection.is_autocommit() { Ok(()) } else { self.batch("ROLLBACK; BEGIN") }
+    }
+
+    /// Whether the image is live, but no change of the database reaches it.
+    pub fn is_read_only(&self) -> bool {
+        self.vfs.disk.borrow().mode == OpenMode::ReadOnly
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.vfs.disk.borrow().fault.is_some()
+    }
+
+    pub(crate) fn disk(&self) -> std::cell::RefMut<'_, Disk> {
+        self.vfs.disk.borrow_mut()
     }
 
     /// Starts an operation on data. The tag's top bit is reserved for the database's own I/O.

@@ -1,5 +1,8 @@
 //! What a volume asks of its image.
 
+use crate::Range;
+use placement::losses::Ledger;
+
 /// An operation on any bytes. One that fails may have happened, in whole or in part; a block of 4096 bytes is never torn.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Io {
@@ -21,6 +24,8 @@ pub enum Fault {
     Lost,
     #[error("its image cannot be read or written")]
     Failed,
+    #[error("a block of it has no good copy")]
+    Damaged,
 }
 
 /// A completed operation.
@@ -39,4 +44,10 @@ pub trait Device {
 
     /// The next completion. After waiting, `None` means that none will come.
     fn completed(&mut self, wait: bool) -> Option<Completion>;
+
+    /// Whether these addresses may read as zeroes because their contents were given up, or `None` if the device cannot tell.
+    /// The ledger is the one in the image.
+    fn suspects(&self, _ledger: Ledger, _addresses: &Range) -> Option<bool> {
+        None
+    }
 }

@@ -2,41 +2,42 @@
 //!
 //! No length is stored. The database has its own in its first page, and the log ends at the first frame with a wrong checksum.
 
+mod damage;
+pub(crate) mod log;
+
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::{Completion, Device, Fault, Io};
 use std::collections::{BTreeMap, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
-const LOG_AT: u64 = 1 << 20;
-const DATABASE_AT: u64 = 1 << 30;
+pub(crate) const LOG_AT: u64 = 1 << 20;
+pub(crate) const DATABASE_AT: u64 = 1 << 30;
 /// The log is kept in memory, too. A checkpoint is due long before.
 pub(crate) const LOG_BYTES_MAX: usize = 256 << 20;
-/// How much of the log is fetched at once.
-const LOG_READ_BYTES: usize = 2 << 20;
 const WRITE_BYTES_MAX: usize = 1 << 20;
 /// The tag of this module's own operations. No operation on data has this bit.
 const DATABASE_TAG: u64 = 1 << 63;
 /// Where SQLite's file format has the "in-header database size", a big-endian count of pages.
-const IN_HEADER_DATABASE_SIZE_OFFSET: u64 = 28;
+pub(crate) const IN_HEADER_DATABASE_SIZE_OFFSET: u64 = 28;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenMode {
     Live,
     /// What is written stays in memory.
     Snapshot,
+    /// The same for a live image, whose format stays as it is.
+    ReadOnly,
 }
 
 pub(crate) struct Disk {
     device: Box<dyn Device>,
-    mode: OpenMode,
+    pub mode: OpenMode,
     /// Operations on data that have completed while the database waited for its own.
     data_completions: VecDeque<Completion>,
-    /// The first fault. No I/O of the database succeeds after it.
+    /// The first fault other than a damaged read. No I/O of the database succeeds after it.
     pub fault: Option<Fault>,
-    /// The start of the log, as far as it was read or written.
-    log: Vec<u8>,
-    /// The bytes of the log that the next sync writes.
-    dirty_log: Option<std::ops::Range<usize>>,
+    pub damage: damage::KnownDamage,
+    log: log::Log,
     /// Where the last write to the log ended.
     pub log_end: usize,
     pub database_bytes: u64,
@@ -47,6 +48,11 @@ pub(crate) struct Disk {
 
 fn address_of(page: u64) -> u64 {
     DATABASE_AT + page * BLOCK_BYTES as u64
+}
+
+pub(crate) fn is_blank(bytes: &[u8]) -> bool {
+    static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    bytes.chunks(BLOCK_BYTES).all(|block| ZEROES.starts_with(block))
 }
 
 /// Fills `into` with the bytes of `source` from an offset on.
@@ -63,8 +69,8 @@ impl Disk {
             mode,
             data_completions: VecDeque::new(),
             fault: None,
-            log: Vec::new(),
-            dirty_log: None,
+            damage: damage::KnownDamage::default(),
+            log: log::Log::default(),
             log_end: 0,
             database_bytes: 0,
             dirty_pages: BTreeMap::new(),
@@ -77,7 +83,15 @@ impl Disk {
     }
 
     pub(crate) fn next_completion(&mut self) -> Option<Completion> {
-        self.data_completions.pop_front().or_else(|| self.device.completed(false))
+        self.data_completions.pop_front().or_else(|| self.poll_device(false))
+    }
+
+    fn poll_device(&mut self, wait: bool) -> Option<Completion> {
+        loop {
+            if let Some(completion) = self.damage.absorb(self.device.completed(wait)?) {
+                return Some(completion);
+            }
+        }
     }
 
     pub(crate) fn has_completed(&self) -> bool {
@@ -100,15 +114,19 @@ impl Disk {
             self.device.submit(io, DATABASE_TAG);
         }
 
-        let mut bytes = Vec::new();
+        // After a failure the others are awaited too, or their completions would be taken for those of later operations.
+        let mut result = Ok(Vec::new());
         for _ in 0..count {
-            bytes = self.wait_for_one().inspect_err(|fault| self.fault = Some(*fault))?;
+            match self.wait_for_one() {
+                Err(Fault::Lost) => return Err(*self.fault.insert(Fault::Lost)),
+                next => result = result.and(next),
+            }
         }
-        Ok(bytes)
+        result
     }
 
     fn wait_for_one(&mut self) -> Result<Vec<u8>, Fault> {
-        while let Some(completion) = self.device.completed(true) {
+        while let Some(completion) = self.poll_device(true) {
             if completion.tag == DATABASE_TAG {
                 return completion.result;
             }
@@ -117,59 +135,34 @@ impl Disk {
         Err(Fault::Lost)
     }
 
-    pub(crate) fn read(&mut self, address: u64, len: usize) -> Result<Vec<u8>, Fault> {
-        self.submit_and_wait(vec![Io::Read { address, len }])
+    /// Returns `None` if a block has no good copy.
+    pub(crate) fn read_if_intact(&mut self, address: u64, len: usize) -> Result<Option<Vec<u8>>, Fault> {
+        self.check_fault()?;
+        match self.submit_and_wait(vec![Io::Read { address, len }]) {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(Fault::Damaged) => Ok(None),
+            Err(fault) => Err(*self.fault.insert(fault)),
+        }
     }
 
     pub(crate) fn write(&mut self, writes: Vec<Io>) -> Result<(), Fault> {
         if self.mode == OpenMode::Live {
-            self.submit_and_wait(writes)?;
+            self.submit_and_wait(writes).inspect_err(|fault| self.fault = Some(*fault))?;
         }
         Ok(())
     }
 
-    pub(crate) fn load_database_size(&mut self) -> Result<(), Fault> {
+    /// Takes the size from the first page. If that is lost, the log may still have it, which SQLite opens only if the size is not 0.
+    pub(crate) fn load_database_size(&mut self, must_exist: bool) -> Result<(), Fault> {
         let mut pages = [0; 4];
-        self.read_database(IN_HEADER_DATABASE_SIZE_OFFSET, &mut pages)?;
-        self.database_bytes = u64::from(u32::from_be_bytes(pages)) * BLOCK_BYTES as u64;
-        Ok(())
-    }
-
-    pub(crate) fn read_log(&mut self, offset: usize, into: &mut [u8]) -> Result<(), Fault> {
-        while self.log.len() < offset + into.len() {
-            let more = self.read(LOG_AT + self.log.len() as u64, LOG_READ_BYTES)?;
-            self.log.extend(more);
+        let first_page = self.fetch_page(0)?;
+        if let Some(page) = &first_page {
+            copy_out(page, IN_HEADER_DATABASE_SIZE_OFFSET as usize, &mut pages)?;
         }
-        copy_out(&self.log, offset, into)
-    }
 
-    pub(crate) fn write_log(&mut self, offset: usize, bytes: &[u8]) -> Result<(), Fault> {
-        let end = offset + bytes.len();
-        if self.log.len() < end && end <= LOG_BYTES_MAX {
-            self.log.resize(end.next_multiple_of(BLOCK_BYTES), 0);
-        }
-        self.log.get_mut(offset..end).ok_or(Fault::NoSpace)?.copy_from_slice(bytes);
-
-        let dirty = self.dirty_log.get_or_insert(offset..end);
-        dirty.start = dirty.start.min(offset);
-        dirty.end = dirty.end.max(end);
-        self.log_end = end;
+        let exists = must_exist || first_page.is_none();
+        self.database_bytes = u64::from(u32::from_be_bytes(pages).max(exists.into())) * BLOCK_BYTES as u64;
         Ok(())
-    }
-
-    pub(crate) fn sync_log(&mut self) -> Result<(), Fault> {
-        let Some(dirty) = self.dirty_log.take() else { return self.check_fault() };
-        let start = dirty.start - dirty.start % BLOCK_BYTES;
-        let end = dirty.end.next_multiple_of(BLOCK_BYTES);
-        let blocks = self.log.get(start..end).ok_or(Fault::Failed)?;
-
-        let addresses = (LOG_AT + start as u64..).step_by(WRITE_BYTES_MAX);
-        let writes = blocks
-            .chunks(WRITE_BYTES_MAX)
-            .zip(addresses)
-            .map(|(bytes, address)| Io::Write { address, bytes: bytes.to_vec() })
-            .collect();
-        self.write(writes)
     }
 
     /// Reads within one page.
@@ -179,20 +172,44 @@ impl Disk {
         if let Some(bytes) = self.dirty_pages.get(&page) {
             return copy_out(bytes, offset_in_page, into);
         }
-
-        if self.chunks.page(page).is_none() {
-            let wants_chunk = self.chunks.record_miss(page);
-            if !wants_chunk {
-                let bytes = self.read(address_of(page), BLOCK_BYTES)?;
-                return copy_out(&bytes, offset_in_page, into);
-            }
-
-            let chunk = self.read(address_of(page - page % CHUNK_PAGES), OBJECT_BYTES)?;
-            self.chunks.fill(page, chunk);
+        if let Some(bytes) = self.chunks.page(page)
+            && !is_blank(bytes)
+        {
+            return copy_out(bytes, offset_in_page, into);
         }
 
-        let bytes = self.chunks.page(page).ok_or(Fault::Failed)?;
-        copy_out(bytes, offset_in_page, into)
+        self.damage.check(page)?;
+        let bytes = self.fetch_page(page)?;
+        // SQLite peeks at the first page before it opens the log, and takes zeroes for its defaults.
+        if page == 0 && into.len() < BLOCK_BYTES {
+            return copy_out(bytes.as_deref().unwrap_or(&[0; BLOCK_BYTES]), offset_in_page, into);
+        }
+
+        // SQLite would take a blank page for the end of a long value.
+        if let Some(bytes) = bytes
+            && (!is_blank(&bytes) || self.suspects(address_of(page))? == Some(false))
+        {
+            return copy_out(&bytes, offset_in_page, into);
+        }
+        self.damage.add_page(page);
+        Err(Fault::Damaged)
+    }
+
+    /// Reads a page from the device, perhaps with its chunk. Returns `None` only if the page itself has no good copy.
+    fn fetch_page(&mut self, page: u64) -> Result<Option<Vec<u8>>, Fault> {
+        let chunk = page / CHUNK_PAGES;
+        if !self.damage.has_chunk(chunk) && self.chunks.page(page).is_none() && self.chunks.record_miss(page)
+        {
+            match self.read_if_intact(address_of(chunk * CHUNK_PAGES), OBJECT_BYTES)? {
+                Some(bytes) => self.chunks.fill(page, bytes),
+                None => self.damage.add_chunk(chunk),
+            }
+        }
+
+        match self.chunks.page(page) {
+            Some(bytes) => Ok(Some(bytes.to_vec())),
+            None => self.read_if_intact(address_of(page), BLOCK_BYTES),
+        }
     }
 
     /// Writes one whole page.
@@ -207,12 +224,13 @@ impl Disk {
     }
 
     pub(crate) fn sync_database(&mut self) -> Result<(), Fault> {
-        if self.mode == OpenMode::Snapshot {
+        if self.mode != OpenMode::Live {
             return Ok(());
         }
 
         let mut writes = Vec::new();
         for (number, page) in std::mem::take(&mut self.dirty_pages) {
+            self.damage.remove_page(number);
             if let Some(cached) = self.chunks.page(number) {
                 cached.copy_from_slice(&page);
             }

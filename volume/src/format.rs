@@ -11,7 +11,7 @@ const MAGIC: &[u8; 16] = b"DRYSTONE VOLUME\n";
 /// The format of `Contents::schema`.
 pub const FIRST_FORMAT: u32 = 1;
 /// The setting that has the format, from the first migration on.
-const FORMAT_SETTING: &str = "format";
+pub(crate) const FORMAT_SETTING: &str = "format";
 
 /// The step to a next format. It is one transaction, and snapshots take it in memory each time that they are opened. So its cost
 /// must not grow with the volume: it adds tables and columns, and rows are converted when they are read.
@@ -39,10 +39,23 @@ impl Contents {
         block
     }
 
+    /// The format that the header of a volume in this format requires, if this release knows that.
+    pub(crate) fn required_for(&self, format: u32) -> Result<u32> {
+        let taken = self
+            .migrations
+            .get(..format.saturating_sub(FIRST_FORMAT) as usize)
+            .ok_or(Error::Format(format))?;
+        let last_incompatible = taken.iter().rposition(|migration| !migration.is_compatible);
+        Ok(last_incompatible.map_or(FIRST_FORMAT, |index| FIRST_FORMAT + 1 + index as u32))
+    }
+
     /// The format that a header requires, if this release knows it.
     pub(crate) fn required_by(&self, header: &[u8]) -> Result<u32> {
         let word = header.strip_prefix(self.signature().as_slice()).and_then(<[u8]>::first_chunk);
         let required = u32::from_le_bytes(*word.ok_or(Error::Foreign(self.name))?);
+        if required == crate::repair::REPAIRING {
+            return Err(Error::Repairing);
+        }
 
         let is_known = (FIRST_FORMAT..=self.format()).contains(&required) && header == self.header(required);
         if is_known { Ok(required) } else { Err(Error::Format(required)) }

@@ -3,6 +3,11 @@
 use crate::{Database, Result};
 use wire::{HoldNumber, ImageId, Layer};
 
+/// The setting with the hold of the last leader.
+pub(crate) const HOLD: &str = "hold";
+/// The setting with the hold of the last leader that wrote filler ahead of the log, which earlier releases do not.
+pub(crate) const LOG_FILLED: &str = "log filled";
+
 /// The volume that a leader opens, and the hold under which it does so.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct VolumeIdentity {
@@ -38,6 +43,7 @@ pub fn claim_volume(db: &Database, identity: &VolumeIdentity) -> Result<bool> {
     }
 
     // This makes the commit differ from any torn one whose remains lie after it in the log.
-    db.set("hold", identity.hold.0)?;
+    db.set(HOLD, identity.hold.0)?;
+    db.set(LOG_FILLED, identity.hold.0)?;
     Ok(has_changed)
 }

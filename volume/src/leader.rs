@@ -7,12 +7,17 @@
 //! - The reply to a change is stored in the transaction that makes it, so that a repetition is answered and not applied.
 //! - Data is written only to addresses whose reservation is durable.
 //! - Garbage is discarded only after its row is durable, and after readers have had their time.
+//! - Each request and each piece of background work is a [step](crate::Steps), so a lost page fails only what needs it.
 
-use crate::{Contents, Database, Device, Now, Replies, ReplyTo, Result, Space, VolumeIdentity};
+use crate::disk::OpenMode;
+use crate::{Contents, Database, Device, Error, Fault, Now, Replies, ReplyTo, Result, Space, VolumeIdentity};
+use placement::losses::Ledger;
 use reactor::Mono;
 
 /// The interval of [`VolumeKind::tick`].
 const TICK_MS: u64 = 1_000;
+/// The interval at which lost pages that are still asked for are read again.
+const RETRY_MS: u64 = 10_000;
 
 /// The state and the operations of one kind of volume. The methods from `begin_turn` on stand in the order in which a turn calls them.
 pub trait VolumeKind: Sized {
@@ -29,13 +34,22 @@ pub trait VolumeKind: Sized {
     fn new(db: Database, identity: VolumeIdentity, config: Self::Config, now: Now) -> Result<Self>;
 
     /// Recovers what the last leader has left and calls [`claim_volume`](crate::claim_volume), within the first transaction.
-    fn take_over(&mut self) -> Result;
+    /// Returns false if something is lost without which the volume can be read, but not changed.
+    fn take_over(&mut self) -> Result<bool>;
+
+    fn is_pool_full(&self) -> bool;
 
     fn storage(&self) -> (&Database, &Space);
 
     fn storage_mut(&mut self) -> (&mut Database, &mut Space);
 
     fn set_config(&mut self, config: Self::Config);
+
+    /// Ends the reservations of gateways, because the ledger has a new loss and will suspect their addresses.
+    fn prepare_for_loss(&mut self, ledger: &Ledger) -> Result;
+
+    /// Takes the addresses that must not be written any more.
+    fn set_ledger(&mut self, _ledger: Ledger) {}
 
     fn has_bug(&self, bug: DriverBug) -> bool;
 
@@ -111,12 +125,36 @@ pub enum DriverBug {
 pub struct Outbox<Answer> {
     /// The stored replies to earlier changes.
     pub replies: Replies,
+    /// Why the leader only reads, if it does. The kind refuses with this whatever would have to be durable.
+    pub write_fault: Option<Fault>,
     answers: Vec<(ReplyTo, Answer)>,
 }
 
 impl<Answer> Outbox<Answer> {
     pub fn push(&mut self, reply_to: ReplyTo, answer: Answer) {
         self.answers.push((reply_to, answer));
+    }
+
+    /// Runs `work` for each item as if in a step of its own. Until damage is known they share one step, and so one savepoint.
+    pub fn step_each<S: crate::Steps, I, T>(
+        &mut self,
+        state: &mut S,
+        items: &[I],
+        work: impl Fn(&mut S, &mut Self, &I) -> Result<T>,
+    ) -> Result<Vec<Option<T>>> {
+        if state.storage().0.disk().damage.is_empty() {
+            let first_reply = self.replies.next_number();
+            let results =
+                state.step(|state| items.iter().map(|item| work(state, self, item).map(Some)).collect())?;
+            if let Some(results) = results {
+                return Ok(results);
+            }
+
+            if self.replies.next_number() != first_reply {
+                self.replies = Replies::load(state.storage().0)?;
+            }
+        }
+        items.iter().map(|item| state.step(|state| work(state, self, item))).collect()
     }
 
     pub fn has_answers(&self) -> bool {
@@ -133,6 +171,8 @@ pub struct Leader<K: VolumeKind> {
     now: Now,
     tick_at: Mono,
     commits: u64,
+    retry_at: Mono,
+    is_takeover_complete: bool,
 }
 
 impl<K: VolumeKind> Leader<K> {
@@ -148,20 +188,45 @@ impl<K: VolumeKind> Leader<K> {
         config: K::Config,
         now: Now,
     ) -> Result<Self> {
-        let is_snapshot = identity.snapshot.is_some();
-        let db = if is_snapshot {
+        let db = if identity.snapshot.is_some() {
             Database::open_snapshot(device, &K::CONTENTS)?
         } else {
             Database::open_live(device, &K::CONTENTS)?
         };
 
+        Self::start(db, identity, config, now, None)
+    }
+
+    /// Opens a live volume whose leader has failed for lack of space or from damage. It serves reads, and refuses changes with
+    /// `write_fault`. It only discards the garbage that it finds, so it needs no new hold.
+    pub fn open_read_only(
+        device: Box<dyn Device>,
+        identity: VolumeIdentity,
+        config: K::Config,
+        now: Now,
+        write_fault: Fault,
+    ) -> Result<Self> {
+        let db = Database::open_as(device, &K::CONTENTS, OpenMode::ReadOnly)?;
+        Self::start(db, identity, config, now, Some(write_fault))
+    }
+
+    fn start(
+        db: Database,
+        identity: VolumeIdentity,
+        config: K::Config,
+        now: Now,
+        write_fault: Option<Fault>,
+    ) -> Result<Self> {
+        let is_snapshot = identity.snapshot.is_some();
         let mut leader = Self {
             kind: K::new(db, identity, config, now)?,
-            outbox: Outbox { replies: Replies::default(), answers: Vec::new() },
+            outbox: Outbox { replies: Replies::default(), write_fault, answers: Vec::new() },
             is_snapshot,
             now,
             tick_at: now.mono,
             commits: 0,
+            retry_at: now.mono,
+            is_takeover_complete: false,
         };
         if !is_snapshot {
             leader.take_over()?;
@@ -172,8 +237,12 @@ impl<K: VolumeKind> Leader<K> {
     fn take_over(&mut self) -> Result {
         let (db, space) = self.kind.storage_mut();
         db.begin()?;
-        *space = Space::take_over(db)?;
-        self.kind.take_over()?;
+        *space = Space::take_over(db, self.now.mono_ms() + K::KEEP_GARBAGE_MS_MAX)?;
+
+        self.is_takeover_complete = self.kind.take_over()?;
+        if !self.is_takeover_complete && !self.is_read_only() {
+            return Err(Error::Device(Fault::Damaged));
+        }
 
         if !self.kind.has_bug(DriverBug::ForgetReplies) {
             self.outbox.replies = Replies::load(self.db())?;
@@ -191,6 +260,31 @@ impl<K: VolumeKind> Leader<K> {
 
     pub fn kind(&self) -> &K {
         &self.kind
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.outbox.write_fault.is_some()
+    }
+
+    /// Whether this leader knows of damage that calls for a repair.
+    pub fn has_met_damage(&self) -> bool {
+        self.outbox.write_fault == Some(Fault::Damaged) || !self.db().disk().damage.is_empty()
+    }
+
+    /// Whether the takeover has found all that changes need. Only a leader that reads goes on without.
+    pub fn is_takeover_complete(&self) -> bool {
+        self.is_takeover_complete
+    }
+
+    /// Whether this leader only reads, although the log can be written. It waits for a trial write.
+    pub fn probe_writing(&self) -> bool {
+        self.is_read_only() && self.db().disk().probe_log()
+    }
+
+    /// Writes the log again from memory, between turns. After a loss that saves its commits for the next leader.
+    pub fn rewrite_log(&mut self) -> Result {
+        self.commit()?;
+        self.db().disk().rewrite_log().map_err(Error::Device)
     }
 
     pub fn set_config(&mut self, config: K::Config) {
@@ -254,9 +348,9 @@ impl<K: VolumeKind> Leader<K> {
         }
 
         // The checkpoint comes here, and not after the commit, whose answers would wait for it.
-        if self.db().wants_checkpoint() && !self.is_snapshot {
+        if self.db().is_checkpoint_due(self.kind.is_pool_full()) && !self.is_snapshot {
             self.commit()?;
-            self.db().checkpoint()?;
+            self.db_mut().try_checkpoint()?;
         }
 
         self.db().begin()?;
@@ -265,6 +359,10 @@ impl<K: VolumeKind> Leader<K> {
         if now.mono >= self.tick_at {
             self.tick_at = now.mono.plus_ms(TICK_MS);
             self.kind.tick(&self.outbox.replies)?;
+        }
+        if now.mono >= self.retry_at {
+            self.retry_at = now.mono.plus_ms(RETRY_MS);
+            self.db().disk().retry_lost_pages();
         }
         self.kind.do_background_work()?;
         self.sweep_garbage()?;
@@ -312,6 +410,25 @@ impl<K: VolumeKind> Leader<K> {
         Ok(())
     }
 
+    /// Takes the volume's ledger, between turns, and settles its new losses. The caller then stores it.
+    pub fn settle_losses(&mut self, ledger: &mut Ledger) -> Result {
+        self.kind.set_ledger(ledger.clone());
+        if ledger.is_settled() {
+            return Ok(());
+        }
+
+        self.rewrite_log()?;
+        self.db().begin()?;
+        self.kind.prepare_for_loss(ledger)?;
+        let (db, space) = self.kind.storage_mut();
+        space.revoke(db, crate::Owner::LEADER)?;
+        self.commit()?;
+
+        ledger.settle(Space::end(self.db())?);
+        self.kind.set_ledger(ledger.clone());
+        Ok(())
+    }
+
     /// Bounds the memory that the database's caches take.
     pub fn limit_cache(&mut self, bytes: u64) -> Result {
         self.db_mut().limit_cache(bytes)
@@ -319,7 +436,7 @@ impl<K: VolumeKind> Leader<K> {
 
     /// Migrates the volume, between turns. `format` is the newest that all services can lead.
     pub fn migrate(&mut self, format: u32) -> Result {
-        if self.db().format() >= format {
+        if self.db().format() >= format || self.is_read_only() {
             return Ok(());
         }
 

@@ -3,8 +3,9 @@
 //!
 //! No address is given out twice. So a late write can only leak space, and a late read can only see zeroes.
 
-use crate::{Completion, Database, Error, Fault, Io, Result};
-use placement::files::{DATA_AT, VOLUME_BYTES};
+use crate::{Completion, Database, Error, Fault, Io, Result, Settlement};
+use placement::files::DATA_AT;
+use placement::losses::LEDGER_AT;
 use std::collections::VecDeque;
 
 /// The size of a reservation, unless its owner names one.
@@ -15,8 +16,10 @@ const ROUND_BYTES_MAX: u64 = 32 << 20;
 /// Expiries are rounded up to a multiple of this, which bounds the number of batches.
 const EXPIRY_GRANULARITY_MS: u64 = 250;
 const DISCARD_TAG: u64 = 1 << 62;
+/// Where the ids of garbage go on if the highest one is on a lost page.
+const IDS_AFTER_LOSS: u64 = 1 << 61;
 /// The setting with the first address that was never reserved.
-const NEXT_ADDRESS: &str = "next address";
+pub(crate) const NEXT_ADDRESS: &str = "next address";
 
 /// A range of addresses or offsets.
 pub type Range = std::ops::Range<u64>;
@@ -28,6 +31,8 @@ pub struct Owner(pub u64);
 impl Owner {
     /// Whoever has the database open.
     pub const LEADER: Self = Self(0);
+    /// The leader's writes in flight that replace lost data.
+    pub const RELOCATION: Self = Self(i64::MAX as u64);
 }
 
 /// Sorts ranges, and joins those that touch or overlap.
@@ -73,23 +78,41 @@ pub struct Space {
     batches: VecDeque<GarbageBatch>,
     /// The rows below this id may be discarded.
     expired_below: u64,
-    /// No row is left below this id.
+    /// No row is left below this id, except around a lost page. Those wait for the repair.
     swept_below: u64,
     round: Vec<Discard>,
     discards_in_flight: usize,
     has_round_failed: bool,
     garbage_bytes: u64,
+    /// What `garbage_bytes` was before the current step. The ids of a step that is undone just stay unused.
+    settled_garbage_bytes: u64,
+    /// The leader's own reservations begin here. An earlier one's may have been written to.
+    own_from: u64,
+    /// Changes are not durable, so new garbage must never be discarded.
+    is_read_only: bool,
 }
 
 impl Space {
     /// Takes over from the last leader, whose reservations become garbage.
-    pub(crate) fn take_over(db: &Database) -> Result<Self> {
-        let next_id = db.query_u64("SELECT max(id) FROM garbage", [])?.map_or(0, |id| id + 1);
-        let garbage_bytes = db.query_u64("SELECT sum(len) FROM garbage", [])?.unwrap_or(0);
+    pub(crate) fn take_over(db: &Database, expiry_ms: u64) -> Result<Self> {
+        let last_id = db.attempt(|| db.query_u64("SELECT max(id) FROM garbage", []))?;
+        let next_id = last_id.map_or(IDS_AFTER_LOSS, |id| id.map_or(0, |id| id + 1));
+        let garbage_bytes =
+            db.attempt(|| db.query_u64("SELECT sum(len) FROM garbage", []))?.flatten().unwrap_or(0);
 
-        let mut space = Self { next_id, garbage_bytes, ..Self::default() };
-        space.revoke(db, Owner::LEADER)?;
+        let mut space = Self { next_id, garbage_bytes, own_from: Self::end(db)?, ..Self::default() };
+        space.schedule_discard(expiry_ms);
+        space.is_read_only = db.is_read_only();
+        db.attempt(|| space.revoke(db, Owner::LEADER))?;
+        db.attempt(|| space.revoke(db, Owner::RELOCATION))?;
         Ok(space)
+    }
+
+    pub(crate) fn settle(&mut self, settlement: Settlement) {
+        match settlement {
+            Settlement::Keep => self.settled_garbage_bytes = self.garbage_bytes,
+            Settlement::Undo => self.garbage_bytes = self.settled_garbage_bytes,
+        }
     }
 
     /// The end of all addresses that were ever reserved.
@@ -105,7 +128,7 @@ impl Space {
     /// Reserves `len` new addresses, which must be whole blocks. Nothing may be written there before the next commit.
     pub fn reserve_bytes(db: &Database, owner: Owner, len: u64) -> Result<Range> {
         let start = Self::end(db)?;
-        if start.saturating_add(len) > VOLUME_BYTES {
+        if start.saturating_add(len) > LEDGER_AT {
             return Err(Error::Exhausted);
         }
 
@@ -120,7 +143,8 @@ impl Space {
 
     /// Whether any garbage with this id or a later one may have been discarded.
     pub fn may_have_discarded(&self, garbage_id: u64) -> bool {
-        self.expired_below > garbage_id
+        // A leader that only reads may follow another under the same hold.
+        self.is_read_only || self.expired_below > garbage_id
     }
 
     pub fn garbage_bytes(&self) -> u64 {
@@ -129,12 +153,12 @@ impl Space {
 
     /// Takes whole blocks out of the leader's reservation, which is replaced if it is too short.
     pub fn allocate(&mut self, db: &Database, len: u64) -> Result<Allocation> {
-        let reserved =
-            db.query_u64("SELECT address FROM reserved WHERE owner = 0 AND len >= ? LIMIT 1", [len])?;
+        let sql = "SELECT address FROM reserved WHERE owner = 0 AND len >= ? AND address >= ? LIMIT 1";
+        let reserved = db.query_u64(sql, [len, self.own_from])?;
         let address = match reserved {
             Some(address) => address,
             None => {
-                self.revoke(db, Owner::LEADER)?;
+                db.attempt(|| self.revoke(db, Owner::LEADER))?;
                 Self::reserve(db, Owner::LEADER)?.start
             }
         };
@@ -184,7 +208,7 @@ impl Space {
     /// Allows all garbage so far, which must be durable, to be discarded from this time on.
     pub(crate) fn schedule_discard(&mut self, expiry_ms: u64) {
         let scheduled_below = self.batches.back().map_or(self.expired_below, |last| last.below_id);
-        if scheduled_below == self.next_id {
+        if scheduled_below == self.next_id || self.is_read_only {
             return;
         }
 
@@ -221,10 +245,10 @@ impl Space {
         Ok(())
     }
 
-    fn start_round(&mut self, db: &Database) -> Result {
+    fn load_round(&mut self, db: &Database) -> Result {
         let mut bytes_left = ROUND_BYTES_MAX;
-        let sql = "SELECT id, address, len FROM garbage WHERE id < ? ORDER BY id LIMIT ?";
-        db.for_each_row(sql, [self.expired_below, ROUND_ROWS_MAX], |row| {
+        let sql = "SELECT id, address, len FROM garbage WHERE id >= ? AND id < ? ORDER BY id LIMIT ?";
+        db.for_each_row(sql, [self.swept_below, self.expired_below, ROUND_ROWS_MAX], |row| {
             let (id, address, len): (u64, u64, u64) = row.try_into()?;
             let len = len.min(bytes_left);
             if len > 0 {
@@ -232,7 +256,12 @@ impl Space {
                 self.round.push(Discard { id, range: address..address + len });
             }
             Ok(())
-        })?;
+        })
+    }
+
+    fn start_round(&mut self, db: &Database) -> Result {
+        // A lost page ends the round early.
+        db.attempt(|| self.load_round(db))?;
         if self.round.is_empty() {
             self.swept_below = self.expired_below;
         }
@@ -257,8 +286,8 @@ impl Space {
 
             self.has_round_failed |= completion.result.is_err();
             self.discards_in_flight = self.discards_in_flight.saturating_sub(1);
-            if self.discards_in_flight == 0 {
-                self.finish_round(db)?;
+            if self.discards_in_flight == 0 && db.attempt(|| self.finish_round(db))?.is_none() {
+                self.swept_below = self.expired_below;
             }
         }
         Ok(None)

@@ -9,6 +9,13 @@ use std::ptr::NonNull;
 use std::rc::Rc;
 
 const PATHNAME_BYTES_MAX: c_int = 64;
+/// The result of reading a lost page. `SQLITE_IOERR` would roll back the whole transaction, and plain `SQLITE_CORRUPT` would forbid
+/// its commit. This code fails only the statement, and has no other source, since volumes have no virtual tables.
+const LOST_PAGE: c_int = ffi::SQLITE_CORRUPT_VTAB;
+
+pub(crate) fn is_malformed(error: &rusqlite::Error) -> bool {
+    matches!(error.sqlite_error_code(), Some(ffi::ErrorCode::DatabaseCorrupt | ffi::ErrorCode::NotADatabase))
+}
 
 /// A registered VFS. It has to outlive the connection that uses it.
 pub(crate) struct Vfs {
@@ -59,7 +66,16 @@ impl Vfs {
 
     /// Prefers the device's fault to SQLite's error, which only says that I/O has failed.
     pub(crate) fn cause(&self, error: rusqlite::Error) -> Error {
-        self.disk.borrow().fault.map_or(Error::Database(error), Error::Device)
+        let mut disk = self.disk.borrow_mut();
+        if let Some(fault) = disk.fault {
+            return Error::Device(fault);
+        }
+        if error.sqlite_error().is_some_and(|error| error.extended_code.get() == LOST_PAGE) {
+            return Error::Device(Fault::Damaged);
+        }
+
+        disk.damage.has_malformed_page |= is_malformed(&error);
+        Error::Database(error)
     }
 
     pub(crate) fn name(&self) -> &CStr {
@@ -115,6 +131,7 @@ unsafe fn with_disk(
 
     match action(&mut disk, file.kind) {
         Ok(()) => ffi::SQLITE_OK,
+        Err(Fault::Damaged) if disk.fault.is_none() => LOST_PAGE,
         Err(fault) => {
             disk.fault.get_or_insert(fault);
             ffi::SQLITE_IOERR

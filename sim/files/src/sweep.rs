@@ -85,7 +85,7 @@ fn content(seed: u64, len: u64) -> Vec<u8> {
 /// Which cases run.
 #[derive(clap::Args)]
 pub struct Selection {
-    /// With --sweep: only the cases whose names contain this.
+    /// With --sweep: only the cases whose names contain this. One that fails prints the layout of the volume.
     #[arg(long, requires = "sweep")]
     case: Option<String>,
     /// With --sweep: only this many cases of each class, drawn by --from.
@@ -128,6 +128,9 @@ pub fn run<F: Fixture>(selection: &Selection, seed: u64) -> Verdict {
         if let Err(wrong) = sweep.run_case(case, index % selection.cut_every == 0) {
             failed += 1;
             println!("{} FAILED: {:.400}", case.name, wrong.to_string());
+            if selection.case.is_some() {
+                sweep.layout.print(&case.blocks);
+            }
         }
     }
 

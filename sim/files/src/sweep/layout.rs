@@ -161,6 +161,21 @@ impl Layout {
         }
     }
 
+    pub fn print(&self, lost: &BTreeSet<u64>) {
+        println!(
+            "  the log ends in block {}; lost: {:?}",
+            self.last_log_block,
+            Vec::from_iter(lost.range(..block_of(1)))
+        );
+        for (number, Page { tree, path, .. }) in &self.pages {
+            let cells = self.cells.values().flatten().filter(|cell| cell.page == *number);
+            let subjects = Vec::from_iter(cells.map(|cell| cell.subject.as_str())).join(" ");
+            let state = if lost.contains(&block_of(*number)) { "lost" } else { "kept" };
+            let frame = self.frames.get(number).map(|address| address / BLOCK);
+            println!("  page {number} of {tree} at {path}, {state}, in the log at {frame:?}: {subjects}");
+        }
+    }
+
     pub fn impact(&self, blocks: &BTreeSet<u64>) -> Impact {
         let in_database = blocks.iter().filter_map(|block| page_in(*block));
         let mut lost = BTreeSet::from_iter(in_database.filter(|page| !self.frames.contains_key(page)));

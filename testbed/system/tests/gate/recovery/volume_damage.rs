@@ -1,0 +1,131 @@
+//! What file systems and stores still serve with a lost block of names, or in a full pool.
+
+use drystone::OpenMode;
+use files_protocol::{Body, Error, Op, XattrMode};
+use testbed_system::files::rig::Rig;
+use testbed_system::files::user::User;
+use testbed_system::s3::http_client::{small_cluster, start};
+use testbed_system::{TestCluster, damage, pattern, wait_until};
+
+const BLOCK: usize = 4096;
+const LOG_AT: u64 = 1 << 20;
+const DATABASE_AT: u64 = 1 << 30;
+/// Where the log's header counts its checkpoints.
+const CHECKPOINTS: std::ops::Range<usize> = 12..16;
+
+fn read(cluster: &TestCluster, image: &str, address: u64, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    cluster.client().open(image, OpenMode::ReadOnly).unwrap().read_at(address, &mut bytes).unwrap();
+    bytes
+}
+
+/// Makes changes until the log has begun again. Earlier rows are then only in the database.
+fn restart_log(cluster: &TestCluster, image: &str, mut change: impl FnMut(u64)) {
+    let mut seeds = 0..;
+    while read(cluster, image, LOG_AT, BLOCK)[CHECKPOINTS] == [0; 4] {
+        seeds.by_ref().take(10).for_each(&mut change);
+    }
+}
+
+fn page_with(cluster: &TestCluster, image: &str, text: &[u8]) -> Vec<u8> {
+    let pages = read(cluster, image, DATABASE_AT, 1 << 20);
+    pages.chunks(BLOCK).find(|page| page.windows(text.len()).any(|window| window == text)).unwrap().to_vec()
+}
+
+fn spoil(cluster: &mut TestCluster, blocks: &[Vec<u8>]) {
+    cluster.fleet.stop_all().unwrap();
+    blocks.iter().for_each(|block| damage::spoil(cluster, block));
+    cluster.start_node(0);
+}
+
+/// The log of the first service's start with this number.
+fn service_log(rig: &Rig, start: u32) -> String {
+    std::fs::read_to_string(rig.cluster.dir.path().join(format!("service0-{start}"))).unwrap()
+}
+
+#[test]
+fn a_file_system_fails_only_what_needs_a_lost_page_and_ignores_the_spent_log() {
+    let cluster = small_cluster();
+    cluster.wait_clean();
+    cluster.run("fs create home --pool p");
+    let mut rig = Rig::on(cluster, None, 1);
+    let user = User::keyless(&rig, "home");
+    let set = |file, value| {
+        user.call(file, Op::SetXattr { name: b"user.x".into(), value, mode: XattrMode::Any }).map(drop)
+    };
+    let get = |file| user.call(file, Op::GetXattr { name: b"user.x".into() }).map(|reply| reply.body);
+
+    let [bad, zeroes, filler] = ["bad", "zeroes", "filler"].map(|name| user.put(name, b"data").unwrap());
+    set(bad, [&[1; 30_000][..], b"ROTTEN", &[2; 30_000]].concat()).unwrap();
+    set(zeroes, vec![0; 30_000]).unwrap();
+    restart_log(&rig.cluster, "fs/home", |seed| set(filler, pattern(seed, 60_000)).unwrap());
+
+    rig.stop(0);
+    let spent = read(&rig.cluster, "fs/home", LOG_AT + (1900 << 10), BLOCK);
+    let page = page_with(&rig.cluster, "fs/home", b"ROTTEN");
+    spoil(&mut rig.cluster, &[spent, page]);
+    rig.start_service(0);
+
+    for round in 0..10 {
+        assert_eq!(get(bad), Err(Error::Io));
+        assert_eq!(set(bad, Vec::new()), Err(Error::Io));
+        user.put(&format!("after-{round}"), b"more").unwrap();
+    }
+    assert_eq!(user.get("bad").unwrap(), b"data");
+    assert!(get(zeroes) == Ok(Body::Bytes(vec![0; 30_000])), "written zeroes are no loss");
+    assert_eq!(service_log(&rig, 2).matches("leading fs/home").count(), 1);
+}
+
+#[test]
+fn a_store_serves_around_a_lost_page_and_refuses_at_once_after_lost_commits() {
+    let (mut rig, s3) = start(1);
+    let path = |index: usize| format!("/box/name-{index:03}-{}", "x".repeat(200));
+    s3.put("/other").ok();
+    (0..60)
+        .for_each(|index| drop(s3.put(&path(index)).with("x-amz-meta-mark", format!("mark-{index}.")).ok()));
+    restart_log(&rig.cluster, "s3/main", |seed| drop(s3.put("/other/key").body(seed.to_string()).ok()));
+
+    rig.stop(0);
+    rig.cluster.fleet.stop_all().unwrap();
+    damage::spoil_page_of_names(&rig.cluster.fleet.nodes[0].disk, "mark-1.");
+    rig.cluster.start_node(0);
+    rig.start_service(0);
+
+    for round in 0..10 {
+        assert_eq!(s3.get(&path(1)).send().status, 500);
+        s3.put("/other/key").body(round.to_string()).ok();
+        assert_eq!(s3.get("/other/key").ok().text(), round.to_string());
+    }
+    s3.get(&path(59)).ok();
+    assert_eq!(service_log(&rig, 2).matches("leading s3/main").count(), 1);
+
+    rig.stop(0);
+    let live = read(&rig.cluster, "s3/main", LOG_AT + 10 * BLOCK as u64, BLOCK);
+    spoil(&mut rig.cluster, &[live]);
+    rig.start_service(0);
+
+    assert_eq!(s3.get("/other/key").send().status, 500);
+    wait_until("the warning", || rig.cluster.run("status").contains("drystone s3 repair"));
+    assert_eq!(service_log(&rig, 3).matches("s3/main cannot be read").count(), 1);
+}
+
+#[test]
+fn a_full_pool_refuses_delete_markers_and_lets_versions_go() {
+    let (rig, s3) = start(1);
+    s3.put("/box?versioning")
+        .body("<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
+        .ok();
+    let stored = s3.put("/box/kept").body("data").ok();
+
+    for threshold in ["nearfull", "backfillfull", "full"] {
+        rig.cluster.run(&format!("set {threshold} 2%"));
+    }
+    let bytes = pattern(1, 256 << 10);
+    assert!((0..4000).any(|_| s3.put("/box/large").body(&bytes).send().status == 507));
+    wait_until("the leader to know", || s3.put("/box/empty").send().status == 507);
+
+    assert_eq!(s3.delete("/box/kept").send().status, 507);
+    assert_eq!(s3.get("/box/kept").ok().body, b"data");
+    s3.delete(&format!("/box/kept?versionId={}", stored.header("x-amz-version-id"))).ok();
+    assert_eq!(s3.get("/box/kept").send().status, 404);
+}
