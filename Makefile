@@ -121,7 +121,9 @@ PAGE_TOOLS := $(abspath $(TARGET))/page-tools
 PAGE_PYTHON = PROGRAMS=$(abspath $(or $(PROGRAMS),$(BUILT))) $(PAGE_TOOLS)/browser/bin/python -B
 lint-page: tools-lint-page
 	api/page/lint $(PAGE_TOOLS) $(if $(FIX),--fix)
-page-test picture page-shots: tools-page $(if $(PROGRAMS),,everything)
+page-test: tools-page $(if $(PROGRAMS),,everything)
+picture page-shots: tools-page $(if $(PROGRAMS),,release)
+picture page-shots: BUILT := $(TARGET)/release
 page-test:
 	$(PAGE_PYTHON) -m pytest api/tests/browser -m '$(if $(QUICK),not nightly,$(MARKED))' $(if $(FILTER),-k '$(FILTER)')
 picture:
