@@ -131,10 +131,10 @@ picture:
 page-shots:
 	$(PAGE_PYTHON) api/tests/browser/pictures.py all $(TARGET)/page-shots
 
-## make doc: the manual of the public crate, in target/rustdoc/doc. Warnings are errors. With its own directory it waits for no build.
+## make doc: the manual of the public crate, in target/doc. Warnings are errors.
 .PHONY: doc
-doc:
-	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --quiet --no-deps -p drystone --target-dir $(TARGET)/rustdoc
+doc: everything
+	CARGO=$(CARGO) .ci/rustdoc $(TARGET)/doc $(EVERYTHING)
 
 ## make licences: licences, bans and sources of dependencies. `deny.checked` has the sums of what was checked last.
 .PHONY: licences
