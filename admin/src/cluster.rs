@@ -22,7 +22,7 @@ use client::{AdminDone, Options};
 use drystone::{Client, Hosting, KeySource};
 use meta::txn::edit::Edit;
 use meta::txn::{self, PoolSpec};
-use placement::{Image, ImageState, PgRecord, Pool, Settings, key};
+use placement::{Image, ImagePools, ImageState, PgRecord, Pool, Settings, key};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -247,6 +247,16 @@ impl Cluster {
 
         let pgs: Vec<PgRecord> = self.list(&key::pgs_of(pool))?;
         Ok(pgs.iter().any(|pg| pg.acting.iter().any(|slice| full_slices.contains(slice))))
+    }
+
+    /// Whether one of an image's pools does.
+    pub fn is_any_full(&mut self, pools: ImagePools) -> Result<bool, Error> {
+        for pool in pools.iter() {
+            if self.is_full(pool)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Creates an image of zeroes.

@@ -174,7 +174,7 @@ impl PoolStatus {
             copies: pool.copies,
             code: pool.code,
             pgs: pool.pg_count,
-            images: state.images.iter().filter(|image| image.pool == pool.id).count(),
+            images: state.images.iter().filter(|image| image.pools().contains(pool.id)).count(),
             space,
             ..Self::default()
         };

@@ -19,6 +19,7 @@ pub mod import;
 pub mod join;
 pub mod key;
 pub mod layout;
+mod names_pool;
 pub mod node;
 pub mod pool;
 pub mod raw;

@@ -143,7 +143,7 @@ pub fn count(
     let mut usage = Vec::new();
     for pool in cluster.pools()?.iter().filter(|pool| pools.contains(&pool.id)) {
         let spaces = if rights.sees_all_of(&pool.name) {
-            scan_whole_pool(cluster, &scanner, &graph, pool.id)?
+            scan_whole_pool(cluster, &scanner, &graph, pool.id, pools)?
         } else {
             scan_each_image(cluster, &scanner, &graph, pool.id)?
         };
@@ -168,18 +168,32 @@ pub fn count_in(
     count(cluster, &pools.iter().map(|pool| pool.id).collect(), timeout)
 }
 
-/// Counts all images of a pool with a single scan.
+/// Counts all images of a pool with a single scan. A volume in two pools is counted whole under that of its data. Only where that one
+/// is not `listed` are its names counted by themselves.
 fn scan_whole_pool(
     cluster: &mut Cluster,
     scanner: &SpaceScanner,
     graph: &CloneGraph,
     pool: PoolId,
+    listed: &BTreeSet<PoolId>,
 ) -> Result<BTreeMap<ImageId, Space>, Error> {
     let mut spaces = scanner.scan(cluster, pool, ALL_IMAGES, Question::Space)?.spaces();
 
     // The scan does not find images that have no data.
     for image in graph.images.values().filter(|image| image.pool == pool) {
         spaces.entry(image.id).or_default();
+    }
+
+    let existing = graph.images.values().map(|image| (image.id, image.pools()));
+    let layered = graph.layers.values().map(|layers| (layers.image, layers.pools()));
+    for (image, pools) in
+        BTreeMap::from_iter(existing.chain(layered).filter(|(_, pools)| pools.names.is_some()))
+    {
+        if pools.data == pool {
+            spaces.insert(image, scanner.scan(cluster, pool, image, Question::Space)?.space());
+        } else if listed.contains(&pools.data) {
+            spaces.remove(&image);
+        }
     }
     Ok(spaces)
 }

@@ -3,7 +3,7 @@
 use crate::attached::retry;
 use crate::report::Report;
 use crate::rows::{Reach, Row, Value, row};
-use crate::setting::{Build, IMAGE_BYTES, POOL, Setting, Shape, cpu_of, io};
+use crate::setting::{Build, IMAGE_BYTES, POOL, Setting, Shape, cpu_of, io, make_coded_pool};
 use crate::{Args, on_cluster, progress};
 use admin::Error;
 use std::io::Write;
@@ -15,9 +15,10 @@ use support_os::process::run_to_end;
 use support_os::procfs;
 use testbed_nfs_client::procedure::{COMMIT, CREATE, LOOKUP, REMOVE};
 use testbed_nfs_client::{Call, Connection, File, Reader, rpc, v3};
+use wire::shard::Code;
 
 pub const YARDSTICKS: &str = "R of fs-…: W, a 4 KiB write to an image at depth 1; of fs-…-1m the same to an image; \
-                              of fs-many-… the same row with few files";
+                              of fs-many-… the same row with few files; of fs-names-pool-create the same on three copies";
 
 const NAME: &str = "bench";
 const MIB: u64 = 1 << 20;
@@ -55,6 +56,7 @@ const ROWS: [(&str, f64); 12] = [
 ];
 const TAKEOVER: &str = "takeover-pause";
 const MEMORY: &str = "service-rss";
+const NAMES_POOL_ROW: &str = "fs-names-pool-create";
 
 fn failed(error: impl std::fmt::Display) -> Error {
     Error::refused("measure NFS", error.to_string())
@@ -320,6 +322,30 @@ fn prepare(args: &Args, seconds: u32) -> Result<Load, Error> {
     Ok(Load { setting, service, address, started: 0, root, directory, crowd: 0, large, large_mib, length })
 }
 
+/// Creates empty files with names on three copies and data on 2+1, in turns with a file system that has three copies of both.
+fn measure_names_pool(report: &mut Report, mut load: Load, runs: usize) -> Result<(), Error> {
+    make_coded_pool(&mut load.setting.cluster, "coded", Code::new(2, 1).map_err(failed)?)?;
+    run_to_end(&mut drystone(&load.setting, &format!("fs create apart --pool coded --names-pool {POOL}"))?)?;
+    run_to_end(&mut drystone(&load.setting, "fs export apart --to 127.0.0.1 --any-port --no-root-squash")?)?;
+
+    let mut connection = Connection::to(load.address).map_err(failed)?;
+    let mount = || connection.mount("apart").map_err(|error| std::io::Error::other(error.to_string()));
+    let root = retry(mount).map_err(failed)?;
+    let mut other = connection.make(&v3::mkdir(&root, b"directory", 0o755)).map_err(failed)?;
+
+    let mut pairs = vec![[0.0; 2]; runs];
+    for figure in pairs.as_flattened_mut() {
+        std::mem::swap(&mut load.directory, &mut other);
+        let (us, count) = load.create(1, &[])?;
+        load.remove(8, count)?;
+        *figure = us;
+    }
+    report.add_pairs(NAMES_POOL_ROW, "us CPU/op", &pairs, Reach::TimesPlain(1.1));
+
+    drop(load.service);
+    load.setting.end()
+}
+
 /// The rows depend on each other's files, so all are measured if any is wanted.
 pub fn measure(
     report: &mut Report,
@@ -328,6 +354,9 @@ pub fn measure(
     runs: usize,
     seconds: u32,
 ) -> Result<(), Error> {
+    if wanted(NAMES_POOL_ROW) {
+        measure_names_pool(report, prepare(args, seconds)?, runs)?;
+    }
     if !ROWS.map(|(name, _)| name).iter().chain(&[TAKEOVER, MEMORY]).any(|name| wanted(&format!("fs-{name}")))
     {
         return Ok(());

@@ -134,6 +134,7 @@ impl Bench<'_> {
                 layer: lineage.layer,
                 name: (level + 1).to_string(),
                 pool: POOL.into(),
+                names_pool: None,
                 size_bytes: None,
             };
             self.setting.cluster.change("the images", &clones::reads_create(&new), |keys| {

@@ -8,7 +8,7 @@ use crate::op::ImageHandle;
 use crate::options::OpenMode;
 use crate::part::{IoKind, OpState, Part, Piece};
 use reactor::{Env, Mono};
-use wire::{BLOCK_BYTES, HoldNumber, ImageId, PoolId};
+use wire::{BLOCK_BYTES, HoldNumber, ImageId};
 
 impl ImageState {
     /// Whether this client is its holder.
@@ -18,11 +18,11 @@ impl ImageState {
 }
 
 impl Io {
-    /// Operations of an image go under this number from now on. Its pool, and how many placement groups that has.
-    pub(crate) fn hold(&mut self, handle: ImageHandle, held: Held) -> Option<(PoolId, u32)> {
+    /// Operations of an image go under this number from now on.
+    pub(crate) fn hold(&mut self, handle: ImageHandle, held: Held) -> Option<&ImageState> {
         let image = self.images.get_mut(self.images.index_of(handle.0)?)?;
         (image.held, image.fenced) = (held, false);
-        Some((image.pool, image.pg_count))
+        Some(image)
     }
 
     /// The number that goes with an image's operations.
@@ -40,11 +40,10 @@ impl Io {
         let Some(op) = self.ops.insert(OpState::new(IoKind::Tell, image, now)) else { return false };
         let Some(state) = self.images.get_mut(image) else { return false };
         state.outstanding += 1;
-        let whose = (state.pool, state.id, state.pg_count, None);
         let piece = |index| Piece { index, block: 0, blocks: 1, skip: 0, bytes: BLOCK_BYTES as u32 };
-        let parts = objects.iter().filter(|index| self.add(op, IoKind::Tell, whose, piece(**index))).count();
+        let parts = self.add_across_pools(op, IoKind::Tell, image, objects.iter().copied().map(piece));
         if let Some(op) = self.ops.get_mut(op) {
-            op.parts_left = parts as u32;
+            op.parts_left = parts;
         }
         true
     }

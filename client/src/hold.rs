@@ -425,11 +425,17 @@ impl ClientCore {
                 self.end_taking(env, ticket, Err(error));
                 continue;
             }
-            let Some((pool, pg_count)) = self.io.hold(taking.handle, Held { number, since }) else {
+            let Some(image) = self.io.hold(taking.handle, Held { number, since }) else {
                 continue;
             };
-            taking.step =
-                AcquireStage::Telling(one_of_each(ObjectId { pool, image: taking.id, index: 0 }, pg_count));
+
+            let mut objects = Vec::new();
+            for pool in image.pools().iter() {
+                let index = image.pools().first_object_in(pool);
+                let (_, pg_count) = image.pool_at(index);
+                objects.extend(one_of_each(ObjectId { pool, image: taking.id, index }, pg_count));
+            }
+            taking.step = AcquireStage::Telling(objects);
             self.tell_next(env, ticket);
         }
     }

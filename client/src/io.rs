@@ -20,7 +20,7 @@ use crate::throttle::Throttle;
 use crate::usage::Usage;
 use crate::volume::Volume;
 use crate::window::Window;
-use placement::pg_of;
+use placement::{FIRST_DATA_OBJECT, ImagePools, pg_of};
 use reactor::{Env, IoBuf, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, PoolId, SECTOR_BYTES, SessionId};
@@ -35,6 +35,8 @@ pub(crate) struct ImageState {
     pub snapshot: Option<Layer>,
     pub pool: PoolId,
     pub pg_count: u32,
+    /// The names pool of a volume, and how many PGs that has.
+    pub names_pool: Option<(PoolId, u32)>,
     pub size_bytes: u64,
     pub disk_bytes: u64,
     /// Its size when it was opened for removal, and the revision that said so. What is erased behind that end is a truncation,
@@ -71,6 +73,18 @@ pub(crate) struct ImageState {
     /// Changes and flushes in flight, in order of submission.
     head: u32,
     tail: u32,
+}
+
+impl ImageState {
+    pub(crate) fn pools(&self) -> ImagePools {
+        ImagePools::new(self.pool, self.names_pool.map(|(pool, _)| pool))
+    }
+
+    /// The pool of the object with this index, and how many PGs that has.
+    #[inline]
+    pub(crate) fn pool_at(&self, index: u64) -> (PoolId, u32) {
+        self.names_pool.filter(|_| index < FIRST_DATA_OBJECT).unwrap_or((self.pool, self.pg_count))
+    }
 }
 
 /// Numbers since the client was made.
@@ -213,11 +227,13 @@ impl Io {
         let image = map.image(id)?;
         let mut throttle = Throttle::default();
         throttle.set(image.limits);
+        let pg_count = |pool| map.pool(pool).map_or(0, |pool| pool.pg_count);
         let index = self.images.insert(ImageState {
             id,
             pool: image.pool,
             snapshot,
-            pg_count: map.pool(image.pool).map_or(0, |pool| pool.pg_count),
+            pg_count: pg_count(image.pool),
+            names_pool: image.pools().names.map(|pool| (pool, pg_count(pool))),
             size_bytes: frozen.map_or(image.size_bytes, |frozen| frozen.size_bytes()),
             disk_bytes: frozen.map_or(image.disk_bytes(), |frozen| frozen.disk_bytes),
             end: map
@@ -392,8 +408,12 @@ impl Io {
         image.outstanding += 1;
         let whose = (image.pool, image.id, image.pg_count, image.snapshot);
         let mut count = 0;
-        for piece in split(plan.offset, plan.len) {
-            count += u32::from(self.add(index, plan.kind, whose, piece));
+        if image.names_pool.is_none() {
+            for piece in split(plan.offset, plan.len) {
+                count += u32::from(self.add(index, plan.kind, whose, piece));
+            }
+        } else {
+            count = self.add_across_pools(index, plan.kind, plan.image, split(plan.offset, plan.len));
         }
         if let Some(op) = self.ops.get_mut(index) {
             op.parts_left = count;
@@ -404,8 +424,26 @@ impl Io {
         ticket
     }
 
+    /// Adds each piece in the pool that it lies in, and returns how many found room. It is kept off the path of disks.
+    #[inline(never)]
+    pub(crate) fn add_across_pools(
+        &mut self,
+        op: u32,
+        kind: IoKind,
+        image: u32,
+        pieces: impl Iterator<Item = Piece>,
+    ) -> u32 {
+        let mut count = 0;
+        for piece in pieces {
+            let Some(state) = self.images.get(image) else { break };
+            let (pool, pg_count) = state.pool_at(piece.index);
+            count += u32::from(self.add(op, kind, (pool, state.id, pg_count, state.snapshot), piece));
+        }
+        count
+    }
+
     /// A further part of an operation; false where there is no room, for which its caller has looked.
-    pub(crate) fn add(
+    fn add(
         &mut self,
         op: u32,
         kind: IoKind,
@@ -568,6 +606,11 @@ impl Io {
             if let Some(pool) = map.pool(image.pool) {
                 is_split |= std::mem::replace(&mut image.pg_count, pool.pg_count) != pool.pg_count;
             }
+            if let Some((id, pg_count)) = &mut image.names_pool
+                && let Some(pool) = map.pool(*id)
+            {
+                is_split |= std::mem::replace(pg_count, pool.pg_count) != pool.pg_count;
+            }
             match map.image(image.id) {
                 Some(now) => {
                     if image.throttle.set(now.limits) {
@@ -587,7 +630,10 @@ impl Io {
                     (image.size_bytes, image.disk_bytes) = (now.size_bytes, now.disk_bytes());
                     image.removed |= image.mode.admits(now).is_err();
                 }
-                None => image.removed |= image.mode != OpenMode::Removal || map.pool(image.pool).is_none(),
+                None => {
+                    let lacks_pool = image.pools().iter().any(|pool| map.pool(pool).is_none());
+                    image.removed |= image.mode != OpenMode::Removal || lacks_pool;
+                }
             }
         }
         if is_split {

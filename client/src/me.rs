@@ -4,7 +4,7 @@ use reactor::session::{Identity, Link};
 use reactor::{Env, Mono};
 use wire::access::Key;
 use wire::control::Role;
-use wire::frame::{FLAG_CODES, FLAG_SPLITS};
+use wire::frame::{FLAG_CODES, FLAG_NAMES_POOLS, FLAG_SPLITS};
 use wire::{ClusterId, SessionId};
 
 /// Least time between two looks at the key while no connection is made, in milliseconds.
@@ -27,7 +27,11 @@ pub(crate) struct ClientIdentity {
 impl ClientIdentity {
     pub(crate) fn new() -> Self {
         let plain = Identity::new(None, Role::Client, SessionId(0));
-        let identity = Identity { predecessors: Some(&[]), features: FLAG_CODES | FLAG_SPLITS, ..plain };
+        let identity = Identity {
+            predecessors: Some(&[]),
+            features: FLAG_CODES | FLAG_SPLITS | FLAG_NAMES_POOLS,
+            ..plain
+        };
         Self { identity, key_of: Box::new(|_| None), asking: None, look_at: Mono(0), incarnation: 0 }
     }
 

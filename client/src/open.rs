@@ -7,11 +7,11 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::pin::Pin;
 use placement::access::{ASK_IMAGE, MayOpen};
-use placement::{Handle, Image, key, layers};
+use placement::{Handle, Image, ImagePools, key, layers};
 use reactor::{Env, Mono};
 use wire::access::Denial;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
-use wire::{ImageId, Layer, PoolId, Revision};
+use wire::{ImageId, Layer, Revision};
 
 /// How far an opening has come.
 enum Stage {
@@ -68,16 +68,17 @@ fn used(id: ImageId, snapshot: Option<Layer>, mode: OpenMode) -> Option<Handle> 
 }
 
 /// The keys that a client follows while it has an image or a snapshot open.
-pub(crate) fn keys_of(pool: PoolId, image: ImageId, snapshot: Option<Layer>) -> Vec<String> {
+pub(crate) fn keys_of(pools: ImagePools, image: ImageId, snapshot: Option<Layer>) -> Vec<String> {
     let mut keys = vec![
         key::image(image),
         key::hold(image),
-        key::pool(pool),
-        key::pgs_of(pool),
+        key::pool(pools.data),
+        key::pgs_of(pools.data),
         key::NODES.to_owned(),
         key::LIVE.to_owned(),
         placement::layout::LAYOUT.to_owned(),
     ];
+    keys.extend(pools.names.into_iter().flat_map(|pool| [key::pool(pool), key::pgs_of(pool)]));
     keys.extend(snapshot.map(|layer| layers::snapshot_key(image, layer)));
     keys
 }
@@ -206,7 +207,7 @@ impl ClientCore {
                 let image = serde_json::from_str::<Image>(&item.value)
                     .map_err(|_| AdminError::Malformed { key: item.key.clone() })?;
                 opening.mode.admits_at(&image, opening.snapshot)?;
-                let keys = keys_of(image.pool, image.id, opening.snapshot);
+                let keys = keys_of(image.pools(), image.id, opening.snapshot);
                 opening.stage = Stage::Subscribed { id: image.id, keys, revision: item.mod_revision };
                 self.want_keys(env);
             }
@@ -291,8 +292,8 @@ impl ClientCore {
         if snapshot.is_some_and(|layer| self.map.snapshot(id, layer).is_none()) {
             return Err(AdminError::NotFound);
         }
-        if self.map.pool(image.pool).is_none() {
-            return Err(AdminError::Malformed { key: key::pool(image.pool) });
+        if let Some(missing) = image.pools().iter().find(|pool| self.map.pool(*pool).is_none()) {
+            return Err(AdminError::Malformed { key: key::pool(missing) });
         }
         let aim = match mode {
             OpenMode::Exclusive => Some(HoldPurpose::Take),

@@ -123,6 +123,8 @@ impl Io {
         let parent_read = part.parent_read.as_mut()?;
         let object = match parent_read.leg {
             Leg::Snapshot(object) => object,
+            // A scan goes on from the pool of a volume to that of its names.
+            Leg::Start if part.kind == IoKind::Scan => ObjectId { pool: part.pg.pool, ..part.object },
             Leg::Start | Leg::Return => part.object,
         };
         // The caller's watch may bring a pool's record without its PGs.

@@ -21,7 +21,7 @@ const OBJECTS_MAX: usize = 1 << 25;
 /// What to ask, and about which image: any, also one that only its clones keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ImageScan {
-    /// Its pool.
+    /// Its pool. If the names of a file system or a store lie in another, the answer includes them.
     pub pool: PoolId,
     /// The image.
     pub image: ImageId,
@@ -141,6 +141,8 @@ pub(crate) struct Scanning {
     left: Vec<(u32, u32)>,
     /// The pool's count in the map that the next question goes by.
     pub(crate) pg_count: u32,
+    /// The pool that is asked after the first, as the answers name it.
+    names_pool: Option<PoolId>,
 }
 
 #[derive(Default)]
@@ -174,7 +176,8 @@ impl Scanning {
         if lane.epoch != header.epoch {
             *lane = Lane { epoch: header.epoch, counts: (lane.counts.0, self.pg_count), ..Lane::default() };
         }
-        Header { block: lane.cursor, ..header.with_question(self.question) }
+        let object = ObjectId { pool: header.pg.pool, ..header.object };
+        Header { block: lane.cursor, object, ..header.with_question(self.question) }
     }
 }
 
@@ -209,6 +212,7 @@ impl Io {
                 lanes: BTreeMap::new(),
                 left: Vec::new(),
                 pg_count: 1,
+                names_pool: None,
             },
         );
         self.add_lane(op, ObjectId { pool, image, index: 0 }, 0);
@@ -235,6 +239,7 @@ impl Io {
             return Some(Verdict::Again);
         }
         let scan = self.scans.get_mut(&Ticket(self.ops.key(part.op)))?;
+        scan.names_pool = scan.names_pool.or(frame.header.names_pool());
         let lane = scan.lanes.get_mut(&part.pg.index)?;
         match scan.window {
             // Masks may be added twice, so nothing has to be taken back when a lane begins again.
@@ -252,8 +257,14 @@ impl Io {
         scan.result.add(scan.question, result.found);
         let children = (part.pg.index..answered).step_by(meant.max(1) as usize).skip(1);
         scan.left.extend(children.map(|child| (child, answered)).rev());
-        let (op, object) = (part.op, part.object);
-        let Some(next) = scan.next_pg() else { return Some(Verdict::Done) };
+        let (op, object) = (part.op, ObjectId { pool: part.pg.pool, ..part.object });
+        let Some(next) = scan.next_pg() else {
+            // The last lane of the first pool becomes the first of the names pool.
+            let next_pool = scan.names_pool.filter(|pool| *pool != object.pool && scan.lanes.is_empty());
+            let Some(pool) = next_pool else { return Some(Verdict::Done) };
+            part.pg = PgId { pool, index: 0 };
+            return Some(Verdict::Next);
+        };
         part.pg.index = next;
         // With the first PG the pool is known, and the other lanes begin.
         let more = if meant == 1 { self.parts.room().min(LANES.saturating_sub(scan.lanes.len())) } else { 0 };

@@ -10,7 +10,7 @@ use crate::open::keys_of;
 use crate::options::{IMAGES_MAX, OPS_MAX, OpenMode, PARTS_MAX};
 use crate::parent_read::ParentRead;
 use crate::part::{OpState, Part, object, split};
-use placement::pg_of;
+use placement::{ImagePools, pg_of};
 use reactor::{Env, IoBuf, Mono};
 
 /// Proxies of one worker. The other handles are for its own users.
@@ -26,7 +26,7 @@ pub(crate) struct Proxy {
 
 impl Target {
     fn keys(&self) -> Vec<String> {
-        keys_of(self.pool, self.image, self.snapshot)
+        keys_of(ImagePools::new(self.pool, None), self.image, self.snapshot)
     }
 }
 
@@ -71,6 +71,11 @@ impl ClientCore {
         let Target { image, snapshot, hold, .. } = job.target;
         let keys = job.target.keys();
         if !self.control.covers(&keys) || Revisions::of(&self.map, image) != job.revisions {
+            return None;
+        }
+
+        // A proxy follows one pool, which is all that a disk has.
+        if self.map.image(image)?.names_pool.is_some() {
             return None;
         }
 

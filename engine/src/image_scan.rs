@@ -53,7 +53,8 @@ impl Shared {
                 work += self.scan_stack(store, entry.object, request.question(), of_all, &mut pairs)?.max(1);
             }
         }
-        let mut reply = request.reply(FrameKind::ListReply, Status::Ok);
+        let names_pool = self.names_pool_of(request.object.image);
+        let mut reply = request.reply(FrameKind::ListReply, Status::Ok).with_names_pool(names_pool);
         (reply.block, reply.blocks) = cursor.map_or((0, 0), |cursor| (cursor.0, 1));
         Ok((reply, wire::entry::encode_pairs(pairs.into_iter().filter(|(_, value)| *value != 0))))
     }

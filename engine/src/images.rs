@@ -14,7 +14,7 @@
 use crate::hash::Table;
 use crate::op::OpKind;
 use crate::shared::Shared;
-use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, ObjectId, Revision, Status};
+use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, ObjectId, PoolId, Revision, Status};
 
 /// Where an image ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +23,8 @@ pub struct ImageEnd {
     pub size_bytes: u64,
     /// The revision of its record.
     pub revision: Revision,
+    /// See `Image::names_pool`.
+    pub names_pool: Option<PoolId>,
 }
 
 /// All images of the cluster: bounded by the metadata store.
@@ -31,6 +33,8 @@ pub(crate) struct Images {
     pub(crate) ends: Table<ImageId, ImageEnd>,
     /// Numbers are never reused: a lower one that is not listed has been removed.
     pub(crate) complete_below: ImageId,
+    /// Some image has had a names pool since this core started.
+    pub(crate) has_names_pools: bool,
 }
 
 impl Images {
@@ -82,6 +86,13 @@ impl Images {
 }
 
 impl Shared {
+    /// The names pool of an image, also of a removed one that clones need.
+    pub(crate) fn names_pool_of(&self, image: ImageId) -> Option<PoolId> {
+        let settings = &self.cluster_settings;
+        let of_layers = || settings.layers.of(image)?.record.as_ref()?.names_pool;
+        settings.images.ends.get(&image).and_then(|end| end.names_pool).or_else(of_layers)
+    }
+
     /// Whether an object's image is gone, and no clone needs it.
     pub(crate) fn is_of_removed_image(&self, object: ObjectId) -> bool {
         let settings = &self.cluster_settings;

@@ -56,7 +56,7 @@ impl Layered {
     /// Where those blocks of an object are that no layer has.
     pub(crate) fn referral(&self, object: ObjectId, blocks: u32) -> Referral {
         let there = |parent: Parent| ObjectId {
-            pool: parent.pool,
+            pool: parent.pools().at(object.index),
             image: parent.image.in_layer(parent.layer),
             ..object
         };

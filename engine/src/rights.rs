@@ -67,6 +67,7 @@ impl Shared {
         header: &Header,
         pool_name: &str,
     ) -> Result<(), Status> {
+        let names_pool = self.names_pool_of(header.object.image).filter(|pool| *pool == header.object.pool);
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return Err(Status::DENIED) };
         let (image, settings) = (header.object.image, &self.cluster_settings);
         let right = match (inbound.accepted.caller(), &mut inbound.scope) {
@@ -80,11 +81,13 @@ impl Shared {
                     (None, None) if settings.images.was_removed(image) => return Err(Status::NotFound),
                     (None, None) => (PoolId(0), Right::None),
                 };
+                // The right to a volume extends to its names.
+                let allowed_pool = names_pool.unwrap_or(pool);
                 if right > Right::None {
                     scope.known.insert(image, (pool, right));
-                    scope.last = (image, pool, right);
+                    scope.last = (image, allowed_pool, right);
                 }
-                if pool == header.object.pool { right } else { Right::None }
+                if allowed_pool == header.object.pool { right } else { Right::None }
             }
             _ => Right::None,
         };

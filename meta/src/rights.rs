@@ -75,9 +75,9 @@ pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
     if let Some(image) = image_of_key(key).or_else(|| view.image_at(key)) {
         view.right(rights, image) >= Right::See
     } else if let Some(Key::Pool(pool) | Key::Pg(wire::PgId { pool, .. })) = Key::of(key) {
-        pool_name(pool).is_some_and(|name| rights.sees_pool(name))
+        sees_pool(view, rights, pool)
     } else if let Some(pool) = key.strip_prefix(placement::layout::POOLS) {
-        pool.parse().ok().and_then(pool_name).is_some_and(|name| rights.sees_pool(name))
+        pool.parse().is_ok_and(|pool| sees_pool(view, rights, pool))
     } else if let Some(name) = key.strip_prefix(key::POOL_NAMES) {
         rights.sees_pool(name)
     } else if let Some(pg) = trouble::parse_lost_key(key) {
@@ -85,6 +85,13 @@ pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
     } else {
         COMMON_KEYS.contains(&key) || is_below(&COMMON_PREFIXES)
     }
+}
+
+/// Whether a key sees a pool: one that its rights name, or the names pool of a volume that it sees.
+fn sees_pool(view: &View, rights: &Rights, pool: PoolId) -> bool {
+    let mut volumes = view.names_pools().iter().filter(|(_, names_pool)| **names_pool == pool);
+    view.pools().get(&pool).is_some_and(|pool| rights.sees_pool(&pool.name))
+        || volumes.any(|(volume, _)| view.right(rights, *volume) >= Right::See)
 }
 
 /// Whether a key may read all that an image inherits.

@@ -25,6 +25,7 @@ pub mod join;
 mod keys;
 pub mod layout;
 pub mod moves;
+pub mod names_pools;
 pub mod nodes;
 pub mod pg_count;
 mod pools;

@@ -20,7 +20,8 @@ pub use troubles::Troubles;
 use gone::RetiredSlices;
 use placement::layout::Layout;
 use placement::{
-    Cluster, DiskRecord, Drain, Image, Live, NextId, Node, PgRecord, Pool, Scheme, ScrubRecord, Settings, key,
+    Cluster, DiskRecord, Drain, Image, ImagePools, Live, NextId, Node, PgRecord, Pool, Scheme, ScrubRecord,
+    Settings, key,
 };
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,6 +128,7 @@ pub struct View {
     named_images: BTreeSet<ImageId>,
     changed_image: Option<ImageId>,
     images_in: BTreeMap<PoolId, usize>,
+    names_pools: BTreeMap<ImageId, PoolId>,
     holds: BTreeMap<ImageId, HoldEntry>,
     pgs: BTreeMap<PgId, PgEntry>,
     scrubs: BTreeMap<PgId, (ScrubRecord, Revision)>,
@@ -311,7 +313,21 @@ impl View {
     /// Number of images in a pool, with removed ones that still have layers.
     pub fn images_in(&self, pool: PoolId) -> usize {
         let removed = self.layers.all().filter(|layers| layers.pool == pool && self.is_gone(layers.image));
-        self.images_in.get(&pool).copied().unwrap_or_default() + removed.count()
+        let with_names = self.names_pools.values().filter(|names_pool| **names_pool == pool);
+        self.images_in.get(&pool).copied().unwrap_or_default() + removed.count() + with_names.count()
+    }
+
+    /// The pools of an image, also of a removed one that still has layers.
+    pub fn pools_of(&self, image: ImageId) -> Option<ImagePools> {
+        match self.image_records.get(&image) {
+            Some(record) => Some(record.pools()),
+            None => Some(self.layers.of(image)?.pools()),
+        }
+    }
+
+    /// The names pool of each such image that has one.
+    pub fn names_pools(&self) -> &BTreeMap<ImageId, PoolId> {
+        &self.names_pools
     }
 
     /// The sum of the sizes of each pool's disks, and of the quotas of its file systems.

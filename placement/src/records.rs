@@ -8,6 +8,7 @@
 //! - `trouble`: the records of lost blocks, and of background work that stands still.
 //! - `gaps`: when the layers that a rollback has cut out can be forgotten.
 //! - `files`: the records of file systems and their services.
+//! - `image_pools`: which pool holds which objects of a volume.
 //! - `split`: the records of a pool that gets more PGs.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
@@ -18,6 +19,7 @@ pub mod access;
 pub mod files;
 pub mod gaps;
 pub mod hold;
+pub mod image_pools;
 pub mod layers;
 pub mod layout;
 pub mod map;

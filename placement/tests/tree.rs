@@ -50,6 +50,11 @@ fn a_gap_goes_only_when_each_pg_has_reported_it_once() {
     assert_eq!(left(&[both(0..1), both(1..4)]), 0);
     assert_eq!(left(&[both(0..1), report([Layer(2)].into(), 1..4)]), 1);
     assert_eq!([left(&[]), left(&[both(0..3)]), left(&[both(0..2), both(1..3)])], [2; 3]);
+
+    // A volume with a names pool needs the reports of both pools.
+    let of = |pool, report| EmptyGaps { pool: Some(wire::PoolId(pool)), ..report };
+    assert_eq!([left(&[of(1, both(0..4))]), left(&[of(1, both(0..4)), of(2, both(0..3))])], [2; 2]);
+    assert_eq!(left(&[of(1, both(0..4)), of(2, report([Layer(2)].into(), 0..4))]), 1);
 }
 
 fn run(steps: &[(u8, u32)]) {

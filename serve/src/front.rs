@@ -11,6 +11,7 @@ use volume::codec::decode;
 use volume_client::{AnswerOf, EventLoop, IN_FLIGHT_MAX, Protocol, send_message};
 use wire::access::{Caller, Keyring, Right};
 use wire::control::Role;
+use wire::frame::FLAG_NAMES_POOLS;
 use wire::{FrameKind, ImageId};
 
 /// The most gateways of one volume.
@@ -24,6 +25,8 @@ pub(crate) struct Admission {
     pub keyring: Arc<Keyring>,
     pub pool: String,
     pub image: String,
+    /// Older gateways are refused, as the nodes give them none of the data.
+    pub has_names_pool: bool,
 }
 
 impl Admission {
@@ -214,7 +217,11 @@ impl<L: Lead> Frontend<L> {
         let right = self.admission.right_of(&connection.accepted);
         let session = connection.accepted.session();
         let reply_to = ReplyTo { connection: conn.0, request: frame.header.request };
+        let is_too_old = self.admission.has_names_pool && !connection.accepted.knows(FLAG_NAMES_POOLS);
         match self.check_call(bytes, right) {
+            CallVerdict::Accept(_) if is_too_old => {
+                self.answer(env, reply_to, &Err(L::Protocol::UNSUPPORTED))
+            }
             CallVerdict::Accept(call) => {
                 let origin = CallOrigin { reply_to, gateway: session.0, is_reader: right < Right::Write };
                 self.events.push(FrontendEvent::Call(origin, call));

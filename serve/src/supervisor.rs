@@ -422,7 +422,7 @@ impl Supervisor {
             bytes: options.quota_bytes,
             files: options.quota_files,
             pool_free_bytes: self.pool_free_bytes(image.pool),
-            is_pool_full: self.is_pool_full(image.pool),
+            is_pool_full: image.pools().iter().any(|pool| self.is_pool_full(pool)),
         }
     }
 
@@ -449,7 +449,12 @@ impl Supervisor {
     fn leader_inputs(&self, volume: ImageId) -> Option<LeaderInputs> {
         let image = self.view.image_records().get(&volume)?;
         let pool = self.view.pools().get(&image.pool)?.name.clone();
-        let admission = Admission { keyring: self.keyring.clone()?, pool, image: image.name.clone() };
+        let admission = Admission {
+            keyring: self.keyring.clone()?,
+            pool,
+            image: image.name.clone(),
+            has_names_pool: image.names_pool.is_some(),
+        };
 
         let options = self.options(volume);
         let date = if Kind::of(&image.name)? == Kind::Store { Some(self.readings.date?) } else { None };

@@ -128,6 +128,16 @@ impl Header {
         }
     }
 
+    /// An answer to a `List` about a volume whose names have a pool of their own. The client asks that pool, too.
+    pub fn with_names_pool(self, pool: Option<PoolId>) -> Self {
+        Self { slice: SliceId(pool.unwrap_or_default().0.into()), ..self }
+    }
+
+    /// That pool.
+    pub fn names_pool(&self) -> Option<PoolId> {
+        (self.slice != SliceId(0)).then_some(PoolId(self.slice.0 as u32))
+    }
+
     /// An answer that refers to the parent. The lower half of `origin` stays.
     pub fn with_referral(mut self, Referral { blocks, parent }: Referral) -> Self {
         self.origin = u64::from(blocks) << 32 | u64::from(self.origin as u32);

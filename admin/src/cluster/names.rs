@@ -66,14 +66,20 @@ impl Cluster {
             return Ok(pool.to_owned());
         }
 
-        let pools = self.pools()?.into_iter().filter(|pool| !pool.removing);
-        let names: Vec<String> = pools.map(|pool| pool.name).collect();
+        let names = self.usable_pools()?;
         let why = match names.as_slice() {
             [only] => return Ok(only.clone()),
             [] => "there is no pool: see `drystone pool create --help`".to_owned(),
             several => format!("give --pool: there are {}", meta::txn::some_of(several)),
         };
         Err(Error::refused(what, why))
+    }
+
+    /// The names of the pools that a default is chosen from. A key also sees the names pools of its volumes, which do not count.
+    pub(crate) fn usable_pools(&mut self) -> Result<Vec<String>, Error> {
+        let rights = self.rights()?;
+        let pools = self.pools()?.into_iter().filter(|pool| !pool.removing && rights.sees_pool(&pool.name));
+        Ok(pools.map(|pool| pool.name).collect())
     }
 
     pub fn pool_of(&mut self, image: &Image) -> Result<Pool, Error> {

@@ -87,7 +87,12 @@ fn of_plan(refusal: &PlanError) -> Kind {
         | PlanError::Shrinking { .. }
         | PlanError::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
         PlanError::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
-        PlanError::Files(FilesRefusal::OldNode(..) | FilesRefusal::KnowsNoStores(..)) => Kind::OldNode,
+        PlanError::Files(
+            FilesRefusal::OldNode(..)
+            | FilesRefusal::KnowsNoStores(..)
+            | FilesRefusal::KnowsNoNamesPools(_)
+            | FilesRefusal::MayKnowNoNamesPools(_),
+        ) => Kind::OldNode,
         PlanError::Files(FilesRefusal::PortTaken(_)) => Kind::InUse,
         PlanError::Code(meta::txn::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
         PlanError::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,

@@ -16,10 +16,12 @@ impl Explainer<'_> {
         let state = self.state;
         let not_found = || Error::not_found("image", name);
         let image = state.images.iter().find(|image| image.name == name).ok_or_else(not_found)?;
-        let pool = state.view.pools().get(&image.pool).ok_or_else(not_found)?;
 
         let mut pgs = BTreeSet::from_iter(pgs_of_image(&state.view, image));
-        self.report_image_placement(image, pool, &pgs);
+        for pool in image.pools().iter() {
+            let own = pgs.iter().copied().filter(|pg| pg.pool == pool).collect();
+            self.report_image_placement(image, state.view.pools().get(&pool).ok_or_else(not_found)?, &own);
+        }
 
         // A clone also depends on the placement groups of its ancestors.
         for ancestor in with_ancestors(&state.view, image.clone()).skip(1) {
@@ -29,7 +31,7 @@ impl Explainer<'_> {
                 "it inherits from {}, which has {}, in {} of pool {}",
                 display_name(&name_of(&state.view, ancestor.id)),
                 pool.kept(),
-                counted(inherited.len(), "PG", "PGs"),
+                counted(inherited.iter().filter(|pg| pg.pool == pool.id).count(), "PG", "PGs"),
                 pool.name
             ));
             pgs.extend(inherited);
@@ -54,8 +56,9 @@ impl Explainer<'_> {
         let state = self.state;
         let size =
             if is_volume(&image.name) { String::new() } else { format!("{}, ", ByteSize(image.size_bytes)) };
+        let part = if image.names_pool == Some(pool.id) { " of its names" } else { "" };
         self.report(format!(
-            "{} ({size}{}) has {}, in {} of pool {}:",
+            "{} ({size}{}) has {}{part}, in {} of pool {}:",
             display_name(&image.name),
             image.state(),
             pool.kept(),

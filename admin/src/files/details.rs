@@ -53,6 +53,8 @@ pub struct VolumeStatus {
     pub id: ImageId,
     /// The name of the pool that holds the data.
     pub pool_name: String,
+    /// The name of the pool that holds the names. Null if they are with the data.
+    pub names_pool_name: Option<String>,
     /// Whether clients are being served.
     pub state: VolumeState,
     /// The host of the leading service. Null if there is no leader.
@@ -77,7 +79,9 @@ impl VolumeStatus {
             None
         };
 
-        Self { id: image.id, pool_name, state, leader, unserved_because }
+        let names_pool = image.names_pool.and_then(|pool| view.pools().get(&pool));
+        let names_pool_name = names_pool.map(|pool| pool.name.clone());
+        Self { id: image.id, pool_name, names_pool_name, state, leader, unserved_because }
     }
 }
 

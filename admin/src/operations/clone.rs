@@ -19,6 +19,7 @@ use clap::Args;
 use meta::problems::{JobBlocker, wait_of};
 use meta::txn::clones::{self, NewClone};
 use meta::txn::edit::Edit;
+use meta::txn::files::FilesRefusal;
 use meta::txn::last_word;
 use meta::txn::snapshots::{self, LayerError};
 use placement::files::is_volume;
@@ -54,6 +55,9 @@ pub struct Destination {
     /// The pool it lives in [default: that of the source].
     #[arg(short, long, alias = "dest-pool")]
     pub pool: Option<String>,
+    /// The pool for the names of a file system or a store [default: the source's names pool, if it has one].
+    #[arg(long, value_name = "POOL")]
+    pub names_pool: Option<String>,
     /// Its size, if it is to be larger than the source.
     #[arg(short, long)]
     pub size: Option<ByteSize>,
@@ -83,7 +87,14 @@ impl Destination {
     fn new_clone(&self, cluster: &mut Cluster, snapshot: &Snapshot, pool: String) -> Result<NewClone, Error> {
         let name = self.name(cluster, snapshot.image)?.to_owned();
         let size_bytes = self.size.map(|size| size.for_image().0);
-        Ok(NewClone { image: snapshot.image, layer: snapshot.lineage.layer, name, pool, size_bytes })
+        Ok(NewClone {
+            image: snapshot.image,
+            layer: snapshot.lineage.layer,
+            name,
+            pool,
+            names_pool: self.names_pool.clone(),
+            size_bytes,
+        })
     }
 }
 
@@ -172,7 +183,16 @@ impl Duplicate {
         let pool = pool.to_owned();
         let labels = Vec::new();
         let create = if is_volume(&name) {
-            Edit::CreateFileSystem { pool, name, labels, bytes: None, files: None }
+            Edit::CreateFileSystem {
+                pool,
+                names_pool: self.to.names_pool.clone(),
+                name,
+                labels,
+                bytes: None,
+                files: None,
+            }
+        } else if self.to.names_pool.is_some() {
+            return Err(Error::Plan(FilesRefusal::HasNoNames.into()));
         } else {
             Edit::Create { pool, name, size_bytes: source.size_bytes, labels }
         };
@@ -410,7 +430,9 @@ fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Im
     let Some(own) = pools.iter().find(|pool| pool.id == clone.pool) else { return Ok(()) };
 
     let survived = |pool: &Pool| meta::txn::codes::Protection::of(pool).failures_survived;
-    let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
+    let inherited = pools.iter().filter(|pool| {
+        ancestors.iter().any(|parent| parent.pools().contains(pool.id) && !clone.pools().contains(pool.id))
+    });
     let Some(weakest) = inherited.min_by_key(|pool| survived(pool)) else { return Ok(()) };
 
     if survived(weakest) < survived(own) {

@@ -1,6 +1,7 @@
 //! File systems are made, limited, stopped and exported. All else is done to their images, as to those of disks.
 
 use super::fields::{self, OrNone, QuotaChange};
+use super::names_pool::creation_plan;
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
     validate_in_dry_run,
@@ -82,11 +83,6 @@ pub(super) fn plan_start<R>(cluster: &mut Cluster, image: Image) -> Result<Plann
     Ok(Planned::Proceed(image, plan))
 }
 
-pub(super) fn creation_plan(image_name: &str, pool: &str) -> Plan {
-    let what = format!("create {} in pool {pool}", display_name(image_name));
-    Plan::with(what, ["it takes space only for what is written to it"])
-}
-
 /// The limits of a whole file system.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 pub struct FsLimits {
@@ -107,6 +103,9 @@ pub struct Create {
     /// The pool it lives in [default: the only one].
     #[arg(short, long)]
     pub pool: Option<String>,
+    /// Keep its names in this pool, best a replicated one on flash [default: with the data].
+    #[arg(long, value_name = "POOL")]
+    pub names_pool: Option<String>,
     /// Also let the hosts of these networks mount it by NFS, like 10.0.0.0/24; the flag may be repeated.
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
     #[serde(default)]
@@ -135,11 +134,18 @@ impl Operation for Create {
         let quota = QuotaChange::new(self.limits.quota, self.limits.max_files)?;
         let name = fs_image_name(&self.name);
         let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make {}", display_name(&name)))?;
-        let mut plan = creation_plan(&name, &pool);
+        let mut plan = creation_plan(cluster, context, &name, &pool, self.names_pool.as_deref())?;
         plan.extend(self.export.iter().map(|network| format!("hosts in {network} may mount it")));
 
         let labels = self.labels.clone();
-        let edit = Edit::CreateFileSystem { pool, name, labels, bytes: quota.bytes, files: quota.count };
+        let edit = Edit::CreateFileSystem {
+            pool,
+            names_pool: self.names_pool.clone(),
+            name,
+            labels,
+            bytes: quota.bytes,
+            files: quota.count,
+        };
         validate_in_dry_run(cluster, context, &edit)?;
         Ok(Planned::Proceed(edit, plan))
     }

@@ -65,6 +65,9 @@ pub struct Import {
     /// The pool of a new image [default: the only one].
     #[arg(long)]
     pub pool: Option<String>,
+    /// The pool for the names of a new file system or store [default: with the data].
+    #[arg(long, value_name = "POOL")]
+    pub names_pool: Option<String>,
     /// Refuse a source that is not a stream, like the empty pipe of an export that has failed.
     #[arg(long, conflicts_with = "raw")]
     #[serde(default)]
@@ -118,7 +121,12 @@ impl Import {
             let reader = Reader::new(&mut file, &mut || Ok(()))?;
             check_stream_flags(self)?;
 
-            let target = StreamTarget { name: &self.name, pool: self.pool.as_deref(), sent: None };
+            let target = StreamTarget {
+                name: &self.name,
+                pool: self.pool.as_deref(),
+                names_pool: self.names_pool.as_deref(),
+                sent: None,
+            };
             receive::dry_run(cluster, &reader.header, target, &context.stop()?)?;
         }
         Ok(false)
@@ -161,6 +169,7 @@ impl Operation for Import {
             new_image(&self.name, self.pool.as_deref())?
         };
 
+        receive::check_names_pool(cluster, name, self.names_pool.as_deref())?;
         let mut resolved = Self { name: name.to_owned(), pool: pool.map(str::to_owned), ..self.clone() };
 
         // Refuses an image of that name in another pool.
@@ -269,7 +278,12 @@ fn import_stream(
 
     let bar = context.image_bar("importing", reader.header.size_bytes());
     let options = TransferOptions { depth: request.depth.into(), bar: &bar, stop, timeout: None };
-    let target = StreamTarget { name: &request.name, pool: request.pool.as_deref(), sent: None };
+    let target = StreamTarget {
+        name: &request.name,
+        pool: request.pool.as_deref(),
+        names_pool: request.names_pool.as_deref(),
+        sent: None,
+    };
     let received = receive::receive(context, cluster, &mut reader, target, options);
     bar.report(ProgressEvent::End);
     let stats = received?.moved;

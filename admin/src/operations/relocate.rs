@@ -2,6 +2,7 @@
 
 use super::{
     ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, cost, done, image_outcome,
+    names_pool, require,
 };
 use crate::Error;
 use crate::cluster::Cluster;
@@ -14,8 +15,10 @@ use crate::plan::Plan;
 use clap::Args;
 use meta::txn::codes::Protection;
 use meta::txn::edit::Edit;
+use meta::txn::files::FilesRefusal;
 use meta::txn::{last_word, moves};
-use placement::{Image, Pool};
+use placement::files::is_volume;
+use placement::{Image, ImagePools, Pool};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -31,9 +34,13 @@ pub struct MoveImage {
     /// The image.
     pub name: String,
     /// Its new pool. A move there that was interrupted is resumed.
-    #[arg(short, long, alias = "dest-pool", required = false, required_unless_present = "abort")]
-    #[arg(default_value_if("abort", "true", ""))]
-    pub pool: String,
+    #[arg(short, long, alias = "dest-pool", required_unless_present_any = ["abort", "names_pool"])]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub pool: Option<String>,
+    /// The new pool for the names of a file system or a store. Its data is copied too, even if that stays in its pool.
+    #[arg(long, value_name = "POOL")]
+    pub names_pool: Option<String>,
 }
 
 /// The images of a move.
@@ -41,19 +48,31 @@ pub struct MoveImages {
     source: Image,
     /// What an earlier run has left.
     staging: Option<Image>,
+    /// Where the data is to be.
+    pool: Pool,
 }
 
 impl MoveImage {
     fn what(&self) -> String {
-        format!("move {} to pool {}", display_name(&self.name), self.pool)
+        format!("move {}{}", display_name(&self.name), self.destination())
     }
 
-    fn begin(&self, source: &Image) -> Edit {
-        Edit::BeginMove { image: source.id, pool: self.pool.clone(), name: moves::staging_name(source) }
+    fn destination(&self) -> String {
+        let data = self.pool.iter().map(|pool| format!(" to pool {pool}"));
+        data.chain(self.names_pool.iter().map(|pool| format!(" with its names in pool {pool}"))).collect()
     }
 
-    fn describe(&self, cluster: &mut Cluster, images: &MoveImages, pool: &Pool) -> Result<Plan, Error> {
-        let MoveImages { source, staging } = images;
+    fn begin(&self, source: &Image, pool: &Pool) -> Edit {
+        Edit::BeginMove {
+            image: source.id,
+            pool: pool.name.clone(),
+            names_pool: self.names_pool.clone(),
+            name: moves::staging_name(source),
+        }
+    }
+
+    fn describe(&self, cluster: &mut Cluster, images: &MoveImages) -> Result<Plan, Error> {
+        let MoveImages { source, staging, pool } = images;
         // This uses a separate client: a count that is given up stays in flight, and must not be taken for a write of the move.
         let mut plan = cost::plan(&mut cluster.contact.connect()?, self.what(), source, pool, |scan| {
             let copied = match staging {
@@ -65,6 +84,14 @@ impl MoveImage {
         })?;
 
         plan.extend(["it keeps its name, snapshots, schedule, limits and labels, and gets a new number"]);
+        if source.pool == pool.id {
+            plan.extend(["its data is copied too, although it stays in its pool"]);
+        }
+        if let Some(names) = &self.names_pool
+            && let Some(risk) = names_pool::risk(pool, &cluster.pool(names)?)
+        {
+            plan.warn(risk);
+        }
         if staging.is_some() {
             plan.extend(["the move that was interrupted is resumed"]);
         }
@@ -102,10 +129,26 @@ impl Operation for MoveImage {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let source = cluster.image_to_change(&self.name)?;
-        let pool = cluster.pool(&self.pool)?;
+        require(self.pool.is_some() || self.names_pool.is_some(), &self.what(), "give a pool")?;
+        if self.names_pool.is_some() && !is_volume(&source.name) {
+            return Err(Error::Plan(FilesRefusal::HasNoNames.into()));
+        }
+
+        // What is not given stays as it is, or as the move that was interrupted has it.
         let staging = relocate::staging_of(cluster, source.id)?;
+        let latest = staging.as_ref().unwrap_or(&source);
+        let pool = match &self.pool {
+            Some(name) => cluster.pool(name)?,
+            None => cluster.pool_of(latest)?,
+        };
+        let names = match &self.names_pool {
+            Some(name) => Some(cluster.pool(name)?.id),
+            None => latest.names_pool,
+        };
+        let wanted = ImagePools::new(pool.id, names);
+
         match &staging {
-            Some(staging) if staging.pool != pool.id => {
+            Some(staging) if staging.pools() != wanted => {
                 let other = cluster.pool_of(staging)?.name;
                 let why = format!(
                     "its move to pool {other} is unfinished: {} gives that up",
@@ -114,17 +157,18 @@ impl Operation for MoveImage {
                 return Err(Error::refused(self.what(), why));
             }
             Some(_) => {}
-            None if source.pool == pool.id => {
-                let text = format!("{} is in pool {} already", display_name(&self.name), pool.name);
+            None if source.pools() == wanted => {
+                let mut text = format!("{} is in pool {} already", display_name(&self.name), pool.name);
+                text.extend(self.names_pool.iter().map(|names| format!(", with its names in pool {names}")));
                 return image_outcome(cluster, source.id, text).map(Planned::unchanged);
             }
             None => {
-                cluster.dry_run::<Image>(self.begin(&source))?;
+                cluster.dry_run::<Image>(self.begin(&source, &pool))?;
             }
         }
 
-        let images = MoveImages { source, staging };
-        let plan = self.describe(cluster, &images, &pool)?;
+        let images = MoveImages { source, staging, pool };
+        let plan = self.describe(cluster, &images)?;
         if !context.is_dry_run()
             && let Some(why) = plan.cost.and_then(cost::shortfall)
         {
@@ -145,7 +189,7 @@ impl Operation for MoveImage {
         let source = images.source;
         let staging = match images.staging {
             Some(staging) => staging,
-            None => cluster.edit(self.begin(&source))?,
+            None => cluster.edit(self.begin(&source, &images.pool))?,
         };
 
         let bar = context.image_bar("moving", source.size_bytes);
@@ -159,7 +203,7 @@ impl Operation for MoveImage {
         }
         moved?;
 
-        let text = format!("{} moved to pool {}", display_name(&source.name), self.pool);
+        let text = format!("{} moved{}", display_name(&source.name), self.destination());
         image_outcome(cluster, staging.id, text)
     }
 }

@@ -70,6 +70,9 @@ pub struct SendImage {
     /// The pool of a new image on the target [default: the one with the name of the source's, or the only one].
     #[arg(short, long)]
     pub pool: Option<String>,
+    /// The pool for the names of a new file system or store on the target [default: with the data].
+    #[arg(long, value_name = "POOL")]
+    pub names_pool: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
     pub retention: Retention,
@@ -148,6 +151,7 @@ impl Operation for SendImage {
             route: self.route(key_file.as_ref())?,
             name: None,
             pool: self.pool.clone(),
+            names_pool: self.names_pool.clone(),
             keep: self.retention_policy()?,
             timeout: Duration::from_secs(self.timeout.unwrap_or(DEFAULT_TIMEOUT).0),
             verify: self.verify,

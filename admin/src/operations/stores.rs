@@ -1,7 +1,8 @@
 //! Stores are made, given ports and limits, and stopped. All else is done to their images, or by their leaders.
 
 use super::fields::{self, OrNone, QuotaChange};
-use super::files::{OVER_QUOTA, creation_plan, exceeds, plan_start, plan_stop, stop};
+use super::files::{OVER_QUOTA, exceeds, plan_start, plan_stop, stop};
+use super::names_pool::creation_plan;
 use super::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
     validate_in_dry_run,
@@ -157,6 +158,9 @@ pub struct Create {
     /// The pool it lives in [default: the only one].
     #[arg(short, long)]
     pub pool: Option<String>,
+    /// Keep its names in this pool, best a replicated one on flash [default: with the data].
+    #[arg(long, value_name = "POOL")]
+    pub names_pool: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
     pub settings: StoreSettings,
@@ -180,14 +184,20 @@ impl Create {
 
         let name = volume_image_name(Kind::Store, &self.name);
         let pool = cluster.pool_or_only(self.pool.as_deref(), &format!("make {}", display_name(&name)))?;
-        let plan = creation_plan(&name, &pool);
+        let plan = creation_plan(cluster, context, &name, &pool, self.names_pool.as_deref())?;
 
         let port = self.settings.port.unwrap_or(Port::FirstFree);
         let changes = Box::new([
             FsChange::Quota { bytes: quota.bytes, files: quota.count },
             self.settings.change(Some(port)),
         ]);
-        let edit = Edit::CreateStore { pool: pool.clone(), name, labels: self.labels.clone(), changes };
+        let edit = Edit::CreateStore {
+            pool: pool.clone(),
+            names_pool: self.names_pool.clone(),
+            name,
+            labels: self.labels.clone(),
+            changes,
+        };
         validate_in_dry_run(cluster, context, &edit)?;
         Ok((NewStore { edit, pool }, plan))
     }

@@ -52,7 +52,8 @@ impl ImageSpace {
             }
         }
 
-        let pools = ancestors.iter().map(|parent| parent.pool).chain([image.pool]).collect();
+        let pools =
+            ancestors.iter().flat_map(|parent| parent.pools().iter()).chain(image.pools().iter()).collect();
         let options = cluster.value::<ImageOptions>(&layers::key_of(layers::OPTIONS, image.id))?;
         let scanner = SpaceScanner::start(cluster, image, &pools, Node::knows_layers, timeout)?;
 

@@ -56,6 +56,7 @@ pub enum ImageCommand {
     /// Move an image to another pool, with its snapshots, schedule, limits and labels
     #[command(after_help = "Examples:
   drystone image move vm1 --pool cold
+  drystone image move fs/home --names-pool ssd
   drystone image move vm1 --abort
 
 Refused while somebody has the image open. After an interruption the same command resumes.
@@ -64,7 +65,7 @@ To give an image another name, use `drystone image rename`.")]
         #[command(flatten)]
         change: WithConsent<relocate::MoveImage>,
         /// Give up a move that was interrupted: the image stays in its pool
-        #[arg(long, conflicts_with = "pool")]
+        #[arg(long, conflicts_with_all = ["pool", "names_pool"])]
         abort: bool,
     },
     /// Give an image another name; `move` takes it to another pool

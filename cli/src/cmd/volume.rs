@@ -62,9 +62,14 @@ impl Volumes<'_> {
     }
 
     pub fn clone_to(self, change: WithConsent<CloneArgs>) -> Result<(), Error> {
-        let CloneArgs { snapshot, new_name, pool, labels } = change.request;
-        let to =
-            clone::Destination { name: volume_image_name(self.kind, &new_name), pool, size: None, labels };
+        let CloneArgs { snapshot, new_name, pool, names_pool, labels } = change.request;
+        let to = clone::Destination {
+            name: volume_image_name(self.kind, &new_name),
+            pool,
+            names_pool,
+            size: None,
+            labels,
+        };
         let snapshot = self.cluster.volume_spec(self.kind, &snapshot)?;
 
         let outcome =
@@ -131,6 +136,9 @@ pub struct CloneArgs {
     /// The pool it lives in [default: that of the source]
     #[arg(short, long)]
     pool: Option<String>,
+    /// The pool for its names [default: the source's names pool, if it has one]
+    #[arg(long, value_name = "POOL")]
+    names_pool: Option<String>,
     /// Give it a label; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     labels: Vec<(String, String)>,
@@ -158,10 +166,11 @@ pub(super) fn info_lines(
     settings: &[String],
     used: Option<String>,
 ) -> Vec<String> {
+    let names = status.names_pool_name.as_ref().map(|pool| format!(", names in pool {pool}"));
     let mut lines = vec![
         format!("name      {name}"),
         format!("image     {} (number {})", kind.image_name(name), status.id),
-        format!("pool      {}", status.pool_name),
+        format!("pool      {}{}", status.pool_name, names.unwrap_or_default()),
         format!("state     {}{why}", status.state),
         format!("created   {}", meta::date::date(image.created_ms)),
     ];

@@ -123,6 +123,7 @@ impl FakeCluster {
             shrinking_from: None,
             exact_bytes: None,
             damaged: None,
+            names_pool: None,
         };
         let pool = Pool {
             id: POOL,

@@ -44,7 +44,14 @@ impl Demo<'_> {
         self.fio(&job("randwrite", "new"), |_, _| Ok(()))?;
 
         let layer = self.cluster.snapshot(&format!("{IMAGE}@{SNAPSHOT}"))?.1.lineage.layer;
-        let new = NewClone { image, layer, name: CLONE.into(), pool: POOL.into(), size_bytes: None };
+        let new = NewClone {
+            image,
+            layer,
+            name: CLONE.into(),
+            pool: POOL.into(),
+            names_pool: None,
+            size_bytes: None,
+        };
         self.cluster.change("the list of images", &clones::reads_create(&new), |keys| {
             clones::create(keys, &new, wall_ms())
         })?;

@@ -172,6 +172,7 @@ impl ControlCore {
             has_layers: !self.view.layers.images.is_empty(),
             has_codes: self.view.pools().values().any(|pool| pool.code.is_some()),
             has_layout: self.view.layout_matters(),
+            has_names_pools: !self.view.names_pools().is_empty(),
         }
     }
 

@@ -240,7 +240,11 @@ impl ControlCore {
             let touched = self.view.apply(change);
             self.secrets.touched(change);
             if let Some((image, end)) = self.view.changed_image() {
-                self.feed.image(image, end.map(|(size_bytes, revision)| ImageEnd { size_bytes, revision }));
+                let names_pool = self.view.names_pools().get(&image).copied();
+                self.feed.image(
+                    image,
+                    end.map(|(size_bytes, revision)| ImageEnd { size_bytes, revision, names_pool }),
+                );
             }
             self.touched(env, touched);
         }

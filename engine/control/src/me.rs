@@ -5,7 +5,7 @@ use reactor::session::Identity;
 use std::rc::Rc;
 use wire::access::Key;
 use wire::control::Role;
-use wire::frame::{FLAG_CODES, FLAG_LAYERS, FLAG_LAYOUT, FLAG_SPLITS};
+use wire::frame::{FLAG_CODES, FLAG_LAYERS, FLAG_LAYOUT, FLAG_NAMES_POOLS, FLAG_SPLITS};
 use wire::{ClusterId, GroupId, NodeId, SessionId};
 
 /// Who this node is, in its hellos.
@@ -33,6 +33,8 @@ pub struct NodeIdentity {
     pub has_codes: bool,
     /// Racks, classes or weights decide where data lies.
     pub has_layout: bool,
+    /// A volume has its names in a pool of their own.
+    pub has_names_pools: bool,
 }
 
 impl NodeIdentity {
@@ -43,11 +45,12 @@ impl NodeIdentity {
         Identity {
             group: self.belongs,
             predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
-            features: FLAG_LAYERS | FLAG_CODES | FLAG_LAYOUT | FLAG_SPLITS,
+            features: FLAG_LAYERS | FLAG_CODES | FLAG_LAYOUT | FLAG_SPLITS | FLAG_NAMES_POOLS,
             required: flag(self.has_layers, FLAG_LAYERS)
                 | flag(self.has_codes, FLAG_CODES)
                 | flag(self.has_layout, FLAG_LAYOUT)
-                | flag(self.has_splits, FLAG_SPLITS),
+                | flag(self.has_splits, FLAG_SPLITS)
+                | flag(self.has_names_pools, FLAG_NAMES_POOLS),
             key: self.key,
             encrypts: true,
             ..Identity::new(Some(self.cluster), Role::Node(self.node), self.session)

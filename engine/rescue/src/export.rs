@@ -1,13 +1,13 @@
 //! An image from its objects: what is whole, and its bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use placement::PG_STRIPE_OBJECTS;
 use placement::tree::sources;
+use placement::{FIRST_DATA_OBJECT, PG_STRIPE_OBJECTS};
 use serde::Serialize;
 use wire::layers::{blocks, runs};
-use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, ObjectId};
+use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, ObjectId, PoolId};
 
 use crate::object::{Chosen, Reader, choose};
 use crate::scan::{DiskScan, Part};
@@ -51,6 +51,7 @@ pub struct Entry {
 /// One generation of a view, as it is gone through in order.
 struct Cursor<'a> {
     generation: &'a Generation,
+    pool: PoolId,
     /// What lies ahead.
     parts: &'a [Part],
     missing: Option<usize>,
@@ -72,7 +73,8 @@ impl<'a> Cursor<'a> {
 
     /// The first index from this one on at which it has an object or, `by_groups`, may lack one.
     fn next(&self, found: &DiskScan<'_>, from: u64, before: u64, by_groups: bool) -> Option<u64> {
-        let Generation { pool, image, ref lineage, objects } = *self.generation;
+        let Generation { image, ref lineage, objects, .. } = *self.generation;
+        let pool = self.pool;
         let part = self.parts.get(self.parts.partition_point(|part| part.object.index < from));
         let next = part.map_or(u64::MAX, |part| part.object.index).min(before).min(objects);
         let is_unknown =
@@ -113,31 +115,40 @@ fn go_through(
     view: &View,
     mut take: impl FnMut(u64, &Chosen<'_>, u32) -> Result<u32, Error>,
 ) -> Result<Outcome, Error> {
-    let cursor = |generation| {
-        let &Generation { pool, image, .. } = generation;
+    let cursor = |generation, from| {
+        let &Generation { pools, image, .. } = generation;
+        let pool = pools.at(from);
         let (missing, may_lack_groups) = (found.missing_members(pool), found.may_lack_groups(pool));
-        Cursor { generation, parts: found.of_image(pool, image), missing, may_lack_groups }
+        Cursor { generation, pool, parts: found.of_image(pool, image), missing, may_lack_groups }
     };
-    let mut cursors: Vec<Cursor<'_>> = view.generations.iter().map(cursor).collect();
+    let cursors_at = |from| Vec::from_iter(view.generations.iter().map(|it| cursor(it, from)));
+    let mut cursors = cursors_at(0);
     let mut outcome = Outcome { size_bytes: view.bytes, notes: view.notes.clone(), ..Outcome::default() };
-    let (end, mut from, mut doubtful) = (view.bytes.div_ceil(OBJECT_BYTES as u64), 0, 0);
+    let (objects, mut from, mut doubtful) = (view.bytes.div_ceil(OBJECT_BYTES as u64), 0, 0);
+    // Names and data may lie in different pools, so each has its own cursors.
+    let mut end = objects.min(FIRST_DATA_OBJECT);
     let by_groups = view.bytes <= GROUPS_TOLD_BYTES_MAX;
-    // Below this index whatever is skipped counts as lost.
-    let unsure = cursors.iter().filter(|cursor| !by_groups && cursor.is_unsure());
-    let unsure_end = unsure.map(|cursor| cursor.generation.objects).max().unwrap_or(0);
     loop {
+        // Below this index whatever is skipped counts as lost.
+        let unsure = cursors.iter().filter(|cursor| !by_groups && cursor.is_unsure());
+        let unsure_end = unsure.map(|cursor| cursor.generation.objects).max().unwrap_or(0);
         let index =
             cursors.iter().fold(end, |best, it| it.next(found, from, best, by_groups).unwrap_or(best));
         let [start, stop] = [from, index.min(unsure_end)].map(|at| at.saturating_mul(OBJECT_BYTES as u64));
         outcome.lose(start..stop);
-        if index >= end {
+        if index >= objects {
             break;
+        }
+        if index >= end {
+            (cursors, from, end) = (cursors_at(end), end, objects);
+            continue;
         }
         let left =
             (view.bytes - index * OBJECT_BYTES as u64).min(OBJECT_BYTES as u64).div_ceil(BLOCK_BYTES as u64);
         let (mut wanted, mut lost) = (((1u64 << left) - 1) as u32, 0);
         for cursor in cursors.iter_mut().take_while(|cursor| index < cursor.generation.objects) {
-            let Generation { pool, image, ref lineage, .. } = *cursor.generation;
+            let Generation { image, ref lineage, .. } = *cursor.generation;
+            let pool = cursor.pool;
             let Some(lineage) = lineage else {
                 lost |= wanted;
                 break;
@@ -166,9 +177,12 @@ fn go_through(
     if doubtful > 0 {
         outcome.notes.push(format!("{doubtful} object(s) have a newer change that too few of these disks hold; it may have been acknowledged"));
     }
-    let least =
-        found.records.pools.get(&view.pool).filter(|pool| pool.code.is_none()).map(|pool| pool.min_copies);
-    if least.zip(found.missing_members(view.pool)).is_some_and(|(least, missing)| missing >= least.into()) {
+    let may_be_stale = |pool| {
+        let least =
+            found.records.pools.get(&pool).filter(|pool| pool.code.is_none()).map(|pool| pool.min_copies);
+        least.zip(found.missing_members(pool)).is_some_and(|(least, missing)| missing >= least.into())
+    };
+    if view.pools.iter().any(may_be_stale) {
         outcome.notes.push(
             "if these copies were out of sync, the missing disks have writes that they lack".to_owned(),
         );
@@ -180,26 +194,28 @@ fn go_through(
 pub fn list(disks: &[Disk<'_>], records: &Records) -> Result<(Vec<Entry>, Vec<String>), Error> {
     let found = DiskScan::scan(disks, records, None)?;
     let live = found.parts.iter().filter(|part| part.marks.is_some()).map(|part| part.object);
-    let mut images: BTreeMap<_, _> = records.images.values().map(|image| (image.id, image.pool)).collect();
-    images.extend(live.map(|object| (object.image.base(), object.pool)));
+    let mut images: BTreeSet<ImageId> = records.images.keys().copied().collect();
+    images.extend(live.map(|object| object.image.base()));
     // Then no snapshot of it needs a look of its own.
+    let is_whole_in = |pool, image| {
+        let objects = found.of_image(pool, image).chunk_by(|a, b| a.object == b.object);
+        let mut chosen = objects.map(|parts| choose(parts, found.missing_members(pool)));
+        let lacks = chosen.any(|chosen| chosen.level().is_some_and(|level| chosen.lacking(level.data) != 0));
+        !lacks && !found.may_lack_groups(pool)
+    };
     let is_whole: BTreeMap<ImageId, bool> = images
         .iter()
-        .map(|(&image, &pool)| {
-            let objects = found.of_image(pool, image).chunk_by(|a, b| a.object == b.object);
-            let mut chosen = objects.map(|parts| choose(parts, found.missing_members(pool)));
-            let lacks =
-                chosen.any(|chosen| chosen.level().is_some_and(|level| chosen.lacking(level.data) != 0));
-            (image, !lacks && !found.may_lack_groups(pool))
+        .filter_map(|&image| {
+            Some((image, found.pools_of(image)?.iter().all(|pool| is_whole_in(pool, image))))
         })
         .collect();
     let mut entries = Vec::new();
-    for (id, pool) in images {
+    for id in images {
         let name = records.images.get(&id).map_or_else(|| id.to_string(), |image| image.name.clone());
         let snapshots =
             records.snapshots_of(id).map(|it| (format!("{name}@{}", it.name), Some(it.lineage.layer)));
         for (name, snapshot) in [(name.clone(), None)].into_iter().chain(snapshots) {
-            let Some(view) = found.view(Some(pool), id, snapshot) else { continue };
+            let Some(view) = found.view(id, snapshot) else { continue };
             let has_all = |it: &Generation| it.lineage.is_some() && is_whole.get(&it.image) == Some(&true);
             let lost_bytes = match view.generations.iter().all(has_all) {
                 true => 0,
@@ -207,6 +223,7 @@ pub fn list(disks: &[Disk<'_>], records: &Records) -> Result<(Vec<Entry>, Vec<St
                     go_through(&found, &view, |_, chosen, blocks| Ok(chosen.lacking(blocks)))?.lost_bytes
                 }
             };
+            let pool = view.pools.data;
             let pool = records.pools.get(&pool).map_or_else(|| pool.to_string(), |pool| pool.name.clone());
             entries.push(Entry { name, id, pool, size_bytes: view.bytes, lost_bytes });
         }
@@ -224,7 +241,7 @@ pub fn export(
     let not_found = || Error::NotFound(name.to_owned());
     let (image, snapshot) = records.find(name).ok_or_else(not_found)?;
     let found = DiskScan::scan(disks, records, Some(&records.family(image)))?;
-    let view = found.view(None, image, snapshot).ok_or_else(not_found)?;
+    let view = found.view(image, snapshot).ok_or_else(not_found)?;
     let (mut reader, mut bytes) = (Reader::default(), vec![[0; BLOCK_BYTES]; wire::OBJECT_BLOCKS]);
     let mut outcome = go_through(&found, &view, |index, chosen, wanted| {
         let (mut lost, mut filled) = (0, 0);

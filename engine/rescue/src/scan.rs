@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use engine_store::check::{State, check_with};
 use engine_store::page::WHITEOUT;
 use engine_store::{CheckOptions, Finding, ReadAt, Severity};
-use placement::{FailureDomain, PG_STRIPE_OBJECTS, pg_of};
+use placement::{FailureDomain, ImagePools, PG_STRIPE_OBJECTS, pg_of};
 use wire::crc::LOST_BLOCK_CRC;
 use wire::shard::{Marks, Shard};
-use wire::{BLOCK_BYTES, DiskUuid, ImageId, Layer, ObjectId, PgId, PoolId, Version, block_crc};
+use wire::{BLOCK_BYTES, DiskUuid, ImageId, Layer, OBJECT_BYTES, ObjectId, PgId, PoolId, Version, block_crc};
 
 use crate::{Error, Records};
 
@@ -211,9 +211,32 @@ impl<'a> DiskScan<'a> {
         rest.split_at(rest.partition_point(|part| key(part) == (pool, image))).0
     }
 
+    /// The pools of an image by its records, or else by its objects.
+    pub(crate) fn pools_of(&self, image: ImageId) -> Option<ImagePools> {
+        if let Some(record) = self.records.images.get(&image) {
+            return Some(record.pools());
+        }
+
+        let mut ends = Vec::new();
+        let mut rest = self.parts.as_slice();
+        while let Some(pool) = rest.first().map(|part| part.object.pool) {
+            if let Some(last) = self.of_image(pool, image).last() {
+                ends.push((pool, last.object.index.saturating_add(1).saturating_mul(OBJECT_BYTES as u64)));
+            }
+            rest = rest.split_at(rest.partition_point(|part| part.object.pool == pool)).1;
+        }
+        let inferred = ImagePools::infer(&ends)?;
+        Some(self.records.layers.get(&image).map_or(inferred, |record| record.pools()))
+    }
+
+    /// The parts of an image in all its pools.
+    pub(crate) fn in_pools(&self, pools: ImagePools, image: ImageId) -> impl Iterator<Item = &Part> {
+        pools.iter().flat_map(move |pool| self.of_image(pool, image))
+    }
+
     /// The highest layer that an image has anything in.
-    pub(crate) fn top_of(&self, pool: PoolId, image: ImageId) -> Layer {
-        self.of_image(pool, image).iter().map(|part| part.object.layer()).max().unwrap_or(Layer::BASE)
+    pub(crate) fn top_of(&self, pools: ImagePools, image: ImageId) -> Layer {
+        self.in_pools(pools, image).map(|part| part.object.layer()).max().unwrap_or(Layer::BASE)
     }
 
     /// Reads one of a part's own blocks; whether it is there and matches its checksum.

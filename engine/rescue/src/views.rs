@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use placement::layers::{ANCESTORS_MAX, Layers, Lineage, Parent, Snapshot};
-use placement::{DiskRecord, Image, Pool};
+use placement::{DiskRecord, Image, ImagePools, Pool};
 use wire::{BLOCK_BYTES, DiskUuid, ImageId, Layer, OBJECT_BYTES, PoolId};
 
 use crate::scan::DiskScan;
@@ -58,7 +58,7 @@ impl Records {
 
 /// Layers of one image that are read.
 pub(crate) struct Generation {
-    pub(crate) pool: PoolId,
+    pub(crate) pools: ImagePools,
     pub(crate) image: ImageId,
     /// `None`: no record tells.
     pub(crate) lineage: Option<Lineage>,
@@ -68,7 +68,7 @@ pub(crate) struct Generation {
 
 /// An image or a snapshot.
 pub(crate) struct View {
-    pub(crate) pool: PoolId,
+    pub(crate) pools: ImagePools,
     pub(crate) bytes: u64,
     /// Its own layers, then those of its ancestors.
     pub(crate) generations: Vec<Generation>,
@@ -77,8 +77,14 @@ pub(crate) struct View {
 
 impl DiskScan<'_> {
     /// Where the last block ends that an image has in these layers.
-    fn end_of(&self, pool: PoolId, image: ImageId, counts: impl Fn(Layer) -> bool, with_zeroes: bool) -> u64 {
-        let parts = self.of_image(pool, image).iter().filter(|part| counts(part.object.layer()));
+    fn end_of(
+        &self,
+        pools: ImagePools,
+        image: ImageId,
+        counts: impl Fn(Layer) -> bool,
+        with_zeroes: bool,
+    ) -> u64 {
+        let parts = self.in_pools(pools, image).filter(|part| counts(part.object.layer()));
         let ends = parts.filter_map(|part| {
             let blocks = part.marks.map(|marks| if with_zeroes { marks.present() } else { marks.data })?;
             let within = u64::from(blocks.checked_ilog2()? + 1) * BLOCK_BYTES as u64;
@@ -88,18 +94,16 @@ impl DiskScan<'_> {
     }
 
     /// `None` when neither records nor objects know it.
-    pub(crate) fn view(&self, pool: Option<PoolId>, image: ImageId, snapshot: Option<Layer>) -> Option<View> {
+    pub(crate) fn view(&self, image: ImageId, snapshot: Option<Layer>) -> Option<View> {
         let records = self.records;
         let (record, layers) = (records.images.get(&image), records.layers.get(&image));
-        let of_objects =
-            || self.parts.iter().find(|part| part.object.image.base() == image).map(|part| part.object.pool);
-        let pool = record.map(|record| record.pool).or(pool).or_else(of_objects)?;
+        let pools = self.pools_of(image)?;
         let mut notes = Vec::new();
         let (lineage, bytes) = match snapshot.and_then(|layer| records.snapshots.get(&(image, layer))) {
             Some(snapshot) => (snapshot.lineage.clone(), snapshot.disk_bytes),
             None => {
                 let mut head = layers.map(|layers| layers.head.clone()).unwrap_or_default();
-                let (recorded, top) = (head.layer, self.top_of(pool, image));
+                let (recorded, top) = (head.layer, self.top_of(pools, image));
                 head.layer = recorded.max(top);
                 if let Some(layer) = snapshot {
                     head.has(layer).then_some(())?;
@@ -115,7 +119,7 @@ impl DiskScan<'_> {
                 let bytes = match record {
                     Some(record) if record.shrinking_from.is_some() => record.disk_bytes(),
                     // It may have grown since.
-                    Some(record) => match self.end_of(pool, image, |layer| layer >= recorded, false) {
+                    Some(record) => match self.end_of(pools, image, |layer| layer >= recorded, false) {
                         end if end > record.size_bytes => {
                             notes.push("it has data beyond its recorded size, and ends with that".to_owned());
                             end
@@ -124,7 +128,7 @@ impl DiskScan<'_> {
                     },
                     None => {
                         notes.push("it has no record: it ends with its last written block, and if it is a clone, it may lack what it inherits".to_owned());
-                        self.end_of(pool, image, |layer| head.has(layer), true)
+                        self.end_of(pools, image, |layer| head.has(layer), true)
                     }
                 };
                 (head, bytes)
@@ -134,11 +138,12 @@ impl DiskScan<'_> {
             notes.push("it was being imported or removed, or was damaged before".to_owned());
         }
         let objects = |bytes: u64| bytes.div_ceil(OBJECT_BYTES as u64);
-        let own = Generation { pool, image, lineage: Some(lineage), objects: objects(bytes) };
-        let inherited = records.ancestors(image).map(|Parent { pool, image, layer, size_bytes }| {
-            let lineage = records.snapshots.get(&(image, layer)).map(|snapshot| snapshot.lineage.clone());
-            Generation { pool, image, lineage, objects: objects(size_bytes) }
-        });
-        Some(View { pool, bytes, generations: [own].into_iter().chain(inherited).collect(), notes })
+        let own = Generation { pools, image, lineage: Some(lineage), objects: objects(bytes) };
+        let inherited =
+            records.ancestors(image).map(|parent @ Parent { image, layer, size_bytes, .. }| {
+                let lineage = records.snapshots.get(&(image, layer)).map(|snapshot| snapshot.lineage.clone());
+                Generation { pools: parent.pools(), image, lineage, objects: objects(size_bytes) }
+            });
+        Some(View { pools, bytes, generations: [own].into_iter().chain(inherited).collect(), notes })
     }
 }

@@ -113,6 +113,7 @@ impl Cluster {
             shrinking_from: None,
             exact_bytes: None,
             damaged: None,
+            names_pool: None,
         };
         self.records.images.insert(image.id, image);
     }
@@ -426,7 +427,7 @@ fn layers_rollbacks_and_parents_are_followed_and_numbers_do_without_records() {
         }
         cluster.add_image(2, "b", 2 * OBJECT);
         cluster.records.images.get_mut(&ImageId(2)).unwrap().exact_bytes = Some(2 * OBJECT - 512);
-        let parent = Some(Parent { pool, image, layer: Layer(1), size_bytes: SIZE });
+        let parent = Some(Parent { pool, names_pool: None, image, layer: Layer(1), size_bytes: SIZE });
         let head = Lineage { layer: Layer(1), gaps: vec![] };
         cluster
             .records

@@ -8,9 +8,9 @@ use crate::share::Turn;
 use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use placement::pg_of;
-use reactor::Env;
 use reactor::invariant::OrBug;
-use wire::{Layer, ObjectId, PoolId};
+use reactor::{Env, Mono};
+use wire::{ImageId, Layer, ObjectId, PoolId};
 
 /// Stacks looked at in one turn: some tens of microseconds.
 const STACKS_PER_TURN: usize = 32;
@@ -62,6 +62,8 @@ impl DataCore {
         }
         if !is_over {
             self.shared.compactor.pass = Some(pass);
+        } else if let Some(names) = self.pass_over_names(&pass) {
+            self.shared.compactor.pass = Some(Pass { left: pass.left, ..names });
         } else if pass.left {
             let pause_ms = (env.now().since(pass.began) / 1_000_000 * RETRY.1).clamp(RETRY.0, PAUSE_MAX_MS);
             self.shared.compactor.want(pass.next.image, env.now().plus_ms(pause_ms));
@@ -77,7 +79,18 @@ impl DataCore {
         let (_, image) = first.filter(|(at, _)| *at <= now)?;
         compactor.due.remove(&image);
         self.shared.wake_in(env, 0);
-        let pool: PoolId = self.shared.cluster_settings.layers.of(image)?.record()?.pool;
+        let pools = self.shared.cluster_settings.layers.of(image)?.record()?.pools();
+        pools.iter().find_map(|pool| self.pass_over(image, pool, now))
+    }
+
+    /// What follows a pass over the data of a volume that has a names pool.
+    fn pass_over_names(&self, ended: &Pass) -> Option<Pass> {
+        let pool = self.shared.names_pool_of(ended.next.image).filter(|pool| *pool != ended.next.pool)?;
+        self.pass_over(ended.next.image, pool, ended.began)
+    }
+
+    /// `None` if this core has no PG of the pool.
+    fn pass_over(&self, image: ImageId, pool: PoolId, began: Mono) -> Option<Pass> {
         let pg_count = self
             .pgs
             .iter()
@@ -85,7 +98,7 @@ impl DataCore {
             .find(|update| update.pool.id == pool)?
             .pool
             .pg_count;
-        Some(Pass { at: 0, next: ObjectId { pool, image, index: 0 }, pg_count, began: now, left: false })
+        Some(Pass { at: 0, next: ObjectId { pool, image, index: 0 }, pg_count, began, left: false })
     }
 
     fn next_stack(&mut self, env: &mut dyn Env, pass: &mut Pass) {

@@ -10,11 +10,23 @@ impl DataCore {
     pub(crate) fn told_image(&mut self, env: &mut dyn Env, image: ImageId, end: Option<ImageEnd>) {
         if let Some(end) = end {
             self.shared.cluster_settings.images.ends.insert(image, end);
+            self.shared.cluster_settings.images.has_names_pools |= end.names_pool.is_some();
+            self.bar_older_programs(env);
         } else {
             self.shared.cluster_settings.images.ends.remove(&image);
             self.look_for_orphans(env);
         }
         self.review_layers(env, image, false);
+    }
+
+    /// Marks every slice once the cluster has a names pool: an older program would take such a volume for an empty one. A slice that
+    /// is busy is marked at a later tick.
+    pub(crate) fn bar_older_programs(&mut self, env: &mut dyn Env) {
+        if self.shared.cluster_settings.images.has_names_pools {
+            for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
+                store.enable_names_pools(env);
+            }
+        }
     }
 
     /// The core has been told of all images below this number.

@@ -9,7 +9,7 @@ use placement::layers::{Layers, Seen};
 use reactor::Env;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use wire::{ImageId, Layer, Revision};
+use wire::{ImageId, Layer, PoolId, Revision};
 
 impl DataCore {
     pub(crate) fn told_layers(
@@ -37,6 +37,7 @@ impl DataCore {
             table.removals.remove(&(*image, which));
             match change.clone() {
                 LayerChange::Head(Record::Is((record, written))) => {
+                    self.shared.cluster_settings.images.has_names_pools |= record.names_pool.is_some();
                     *garbage |= layered.replace(record, written)
                 }
                 LayerChange::Snapshot(_, Record::Is(lineage)) => layered.tree.insert(lineage),
@@ -110,13 +111,20 @@ impl DataCore {
             let unused: Vec<_> = tree.unused_gaps(&record.head).take(GAPS_KEPT).collect();
             (!unused.is_empty()).then_some((record, unused))
         });
-        with_unused.take(IMAGES_MAX).filter_map(|(record, unused)| self.find_empty(record, unused)).collect()
+
+        let mut reports = Vec::new();
+        for (record, unused) in with_unused.take(IMAGES_MAX) {
+            reports.extend(
+                record.pools().iter().filter_map(|pool| self.find_empty(record, pool, unused.clone())),
+            );
+        }
+        reports
     }
 
-    /// Those of an image's unused gaps that have no object in the whole PGs that this core leads.
-    fn find_empty(&self, record: &Layers, mut gaps: Vec<(Layer, Layer)>) -> Option<EmptyGaps> {
+    /// Those of an image's unused gaps that have no object in the whole PGs of a pool that this core leads.
+    fn find_empty(&self, record: &Layers, pool: PoolId, mut gaps: Vec<(Layer, Layer)>) -> Option<EmptyGaps> {
         let (mut found, mut slices) = (None, BTreeSet::new());
-        for (_, pg) in self.pgs.iter().filter(|(_, pg)| pg.id.pool == record.pool) {
+        for (_, pg) in self.pgs.iter().filter(|(_, pg)| pg.id.pool == pool) {
             if let Some((primary, update)) = pg.primary.as_deref().zip(pg.update.as_ref())
                 && primary.speaks_for_gaps(&self.shared, update, record)
             {
@@ -128,11 +136,14 @@ impl DataCore {
             let store = self.shared.store_ref(at).filter(|store| store.state().is_ok())?;
             gaps.retain(|(below, above)| !store.has_objects_between(record.image, *below, *above));
         }
-        Some(EmptyGaps { ends: gaps.into_iter().map(|(_, above)| above).collect(), ..found? })
+        let pool = record.pools().names.map(|_| pool);
+        Some(EmptyGaps { pool, ends: gaps.into_iter().map(|(_, above)| above).collect(), ..found? })
     }
 
     /// Tells the control core how far this one is; also once per tick.
     pub(crate) fn report_layers(&mut self, env: &mut dyn Env) {
+        self.bar_older_programs(env);
+
         let revision = self.shared.cluster_settings.layers.seen;
         if revision == Revision(0) {
             return;

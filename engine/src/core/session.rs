@@ -4,6 +4,7 @@ use super::DataCore;
 use crate::session::Conn;
 use reactor::{CloseReason, ConnId, Env, Frame};
 use wire::control::Role;
+use wire::frame::FLAG_NAMES_POOLS;
 use wire::{FrameKind, Header, Status};
 
 impl DataCore {
@@ -12,6 +13,14 @@ impl DataCore {
             None => {} // fenced or closed: whatever still arrives is refused by silence
             Some(Conn::Peer(peer)) => self.peer_frame(env, *peer, conn, frame),
             Some(Conn::Inbound(inbound)) => match inbound.accepted.role() {
+                // An older client would look for a volume's names in the pool of its data, and find zeroes.
+                Some(Role::Client)
+                    if self.shared.cluster_settings.images.has_names_pools
+                        && !inbound.accepted.knows(FLAG_NAMES_POOLS)
+                        && self.shared.names_pool_of(frame.header.object.image).is_some() =>
+                {
+                    self.shared.answer_status(env, conn, &frame.header, Status::Invalid);
+                }
                 Some(Role::Client) => {
                     if inbound.scope.as_ref().is_none_or(|scope| scope.repeats(&frame.header))
                         || self.may_send(env, conn, &frame.header)

@@ -303,7 +303,7 @@ impl Primary {
         let table = &cx.shared.cluster_settings.layers;
         if !std::mem::replace(&mut self.swept, true) {
             cx.shared.rounds.orphan_returned |= self.held(cx).is_some_and(|group| group.empty > 0);
-            for record in table.records().filter(|record| record.pool == self.id.pool) {
+            for record in table.records().filter(|record| record.pools().contains(self.id.pool)) {
                 cx.shared.compactor.want(record.image, cx.env.now());
             }
         }

@@ -14,7 +14,7 @@ fn resize(c: &mut Cluster, bytes: usize, revision: u64) {
         0,
         CoreMsg::Image {
             image: IMAGE,
-            end: Some(ImageEnd { size_bytes: bytes as u64, revision: Revision(revision) }),
+            end: Some(ImageEnd { names_pool: None, size_bytes: bytes as u64, revision: Revision(revision) }),
         },
     );
 }

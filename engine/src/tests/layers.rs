@@ -50,7 +50,7 @@ fn written() -> (Cluster, ConnId) {
 pub(super) fn register(c: &mut Cluster) {
     tell_all(c, || CoreMsg::Image {
         image: IMAGE,
-        end: Some(ImageEnd { size_bytes: 1 << 30, revision: Revision(10) }),
+        end: Some(ImageEnd { names_pool: None, size_bytes: 1 << 30, revision: Revision(10) }),
     });
     tell_all(c, || CoreMsg::AllImages { below: ImageId(2) });
 }
@@ -232,6 +232,7 @@ fn an_older_client_is_refused_a_clone_also_one_that_the_primary_has_not_heard_of
         &mut c,
         20,
         &[head(Some(Parent {
+            names_pool: None,
             pool: object(0).pool,
             image: ImageId(0),
             layer: Layer(3),
@@ -309,7 +310,7 @@ fn empty_objects_that_an_earlier_release_left_are_deleted() {
     let conn = c.dial(0, 1);
     tell_all(&mut c, || CoreMsg::Image {
         image: IMAGE,
-        end: Some(ImageEnd { size_bytes: 1 << 30, revision: Revision(10) }),
+        end: Some(ImageEnd { names_pool: None, size_bytes: 1 << 30, revision: Revision(10) }),
     });
     c.put(conn, 7, 0, 1);
     for _ in 0..10 {

@@ -24,7 +24,7 @@ use crate::page::{
 use crate::parity::{LEVELS, ParityRef};
 use crate::planted::Bug;
 use crate::store::{OpKind, SliceStore, StoreState};
-use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS, SliceSuper};
+use crate::superblock::{FEATURE_NAMES_POOLS, FEATURE_SHARDS, FEATURES_OF_LAYERS, SliceSuper};
 use crate::types::{Presence, StoreError, StoreEvent};
 use crate::unread::Unread;
 
@@ -582,6 +582,11 @@ impl SliceStore {
     /// The same for shards.
     pub fn enable_shards(&mut self, env: &mut dyn Env) -> bool {
         self.enable(env, FEATURE_SHARDS)
+    }
+
+    /// The same for images in two pools.
+    pub fn enable_names_pools(&mut self, env: &mut dyn Env) -> bool {
+        self.enable(env, FEATURE_NAMES_POOLS)
     }
 
     #[inline]

@@ -81,10 +81,12 @@ pub const FEATURE_WHITEOUTS: u64 = 2;
 pub const FEATURE_SHARDS: u64 = 4;
 /// Of a disk and its slices: their first blocks lie on an SSD. They have that from the beginning or never.
 pub const FEATURE_PAIR: u64 = 8;
+/// Of a slice: the objects of one image may lie in two pools. It gets that with the cluster's first names pool.
+pub const FEATURE_NAMES_POOLS: u64 = 16;
 /// What a slice gets with the cluster's first snapshot.
 pub const FEATURES_OF_LAYERS: u64 = FEATURE_LAYERS | FEATURE_WHITEOUTS;
 /// Feature bits this code knows and that a reader must know.
-pub const FEATURES_REQUIRED: u64 = FEATURES_OF_LAYERS | FEATURE_SHARDS | FEATURE_PAIR;
+pub const FEATURES_REQUIRED: u64 = FEATURES_OF_LAYERS | FEATURE_SHARDS | FEATURE_PAIR | FEATURE_NAMES_POOLS;
 /// Where the second copy of the disk superblock lies: past what a stray partition table overwrites.
 pub const DISK_SUPER_B_BYTES: u64 = 512 << 10;
 /// Where the first slice begins: 1 MiB, a multiple of every erase block and stripe in use.

@@ -119,10 +119,10 @@ fn superblock_errors_are_told_apart() {
     newer[8..12].copy_from_slice(&crc.to_le_bytes());
     assert_eq!(decode(&newer), SuperError::BadVersion(2));
     let mut feature = good.clone();
-    feature[24] = 16;
+    feature[24] = 32;
     let crc = block_crc(&feature[12..]);
     feature[8..12].copy_from_slice(&crc.to_le_bytes());
-    assert_eq!(decode(&feature), SuperError::BadFeatures(16));
+    assert_eq!(decode(&feature), SuperError::BadFeatures(32));
     assert_eq!(DiskSuper::decode(&good, size, Some(ClusterId(1))), Err(SuperError::WrongCluster(CLUSTER)));
     assert_eq!(DiskSuper::decode(&good, size / 2, None), Err(SuperError::Truncated));
     // A blank copy beside a good one is survived, in either order.

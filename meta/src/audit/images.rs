@@ -101,7 +101,8 @@ impl<S: Source> Classifier<'_, S> {
         let pool = self.pool_name(new.pool);
         let event = AuditEvent::new("moved", "image", &new.name)
             .with("from", self.pool_name(source.pool))
-            .with("to", &pool);
+            .with("to", &pool)
+            .with("names_pool", new.names_pool.map(|pool| self.pool_name(pool)));
         self.events.push(AuditEvent { pool: Some(pool), ..event });
 
         for image in [source, old] {
@@ -246,7 +247,7 @@ impl<S: Source> Classifier<'_, S> {
             self.claim(&key::image_name(&new.name));
         }
         let keeps_fixed_fields = old.id == new.id
-            && old.pool == new.pool
+            && old.pools() == new.pools()
             && old.created_ms == new.created_ms
             && old.damaged == new.damaged;
         if keeps_fixed_fields {
@@ -269,6 +270,7 @@ impl<S: Source> Classifier<'_, S> {
         if !files::is_volume(&image.name) {
             event = event.with("size_bytes", image.disk_bytes());
         }
+        event = event.with("names_pool", image.names_pool.map(|pool| self.pool_name(pool)));
         self.events.push(event);
 
         for key in [key::image(id), key::image_name(&image.name), key::NEXT_ID.to_owned(), layers_key] {

@@ -222,7 +222,14 @@ fn snapshots_and_clones() {
     store.logs("unprotected snapshot vm@a", |keys| txn::edit::plan_protect(keys, VM, Layer(0), false));
     store.logs("renamed snapshot vm@a to=z", |keys| Ok(snapshots::rename(keys, VM, Layer(0), "z")?.1));
 
-    let clone = NewClone { image: VM, layer: Layer(0), name: "c".into(), pool: "p".into(), size_bytes: None };
+    let clone = NewClone {
+        image: VM,
+        layer: Layer(0),
+        name: "c".into(),
+        pool: "p".into(),
+        names_pool: None,
+        size_bytes: None,
+    };
     let id = ImageId(2);
     store.logs("cloned image c from=vm@z size_bytes=1048576", |keys| Ok(clones::create(keys, &clone, 0)?.1));
     store.logs("began_flatten image c", |keys| Ok(clones::flatten(keys, id, 0)?.1));

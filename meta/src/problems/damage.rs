@@ -114,19 +114,15 @@ struct PoolDamage {
 impl PoolDamage {
     fn of(view: &View, image: ImageId) -> Self {
         let mut damage = Self::default();
-        let pool = match (view.image_records().get(&image), view.layers().of(image)) {
-            (Some(record), _) => record.pool,
-            (None, Some(layers)) => layers.pool,
-            (None, None) => return damage,
-        };
-        damage.is_coded = view.scheme(pool).code().is_some();
+        let Some(pools) = view.pools_of(image) else { return damage };
 
-        for (pg, lost) in view.troubles().lost.iter().filter(|(pg, _)| pg.pool == pool) {
+        for (pg, lost) in view.troubles().lost.iter().filter(|(pg, _)| pools.contains(pg.pool)) {
             damage.has_unlisted |= lost.more;
             if !lost.objects.iter().any(|object| object.image == image) {
                 continue;
             }
 
+            damage.is_coded |= view.scheme(pg.pool).code().is_some();
             damage.has_absent_member |= has_absent_member(view, *pg);
             if lost.undecided && damage.undecided.is_none() {
                 damage.undecided = Some(*pg);
@@ -254,7 +250,8 @@ pub(super) fn unavailable_parents(view: &View) -> Vec<ImageProblem> {
     let mut problems = Vec::new();
     for clone in view.image_records().values().filter(|image| !image.removing) {
         let ancestors = with_ancestors(view, clone.clone());
-        for ancestor in ancestors.filter(|image| image.pool != clone.pool && troubled.contains(&image.pool)) {
+        let is_awaited = |pool| !clone.pools().contains(pool) && troubled.contains(&pool);
+        for ancestor in ancestors.filter(|image| image.pools().iter().any(is_awaited)) {
             let pgs = awaited
                 .entry((ancestor.id, ancestor.size_bytes))
                 .or_insert_with(|| pgs_of_image(view, &ancestor).filter(|pg| down.contains(pg)).collect());

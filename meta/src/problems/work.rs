@@ -121,7 +121,7 @@ fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Op
     let unshrunk = Image { size_bytes: image.shrinking_from.unwrap_or(image.size_bytes), ..image.clone() };
     let mut needed = BTreeSet::new();
     for ancestor in with_ancestors(view, unshrunk) {
-        if down.iter().any(|pg| pg.pool == ancestor.pool) {
+        if down.iter().any(|pg| ancestor.pools().contains(pg.pool)) {
             needed.extend(pgs_of_image(view, &ancestor));
         }
     }

@@ -29,7 +29,10 @@ pub fn damaged_objects(keys: &Keys, image: ImageId) -> Result<Option<BTreeSet<u6
         return Ok(None);
     }
 
-    let records: Vec<LostBlocks> = keys.all(&trouble::lost_of(image_of(keys, image)?.pool))?;
+    let mut records = Vec::new();
+    for pool in image_of(keys, image)?.pools().iter() {
+        records.extend(keys.all::<LostBlocks>(&trouble::lost_of(pool))?);
+    }
     let own = records.iter().flat_map(|record| &record.objects).filter(|object| object.image == image);
     let indexes: BTreeSet<u64> = own.map(|object| object.index).collect();
 

@@ -3,8 +3,8 @@
 use super::files::{check_same_kind, kind_of};
 use super::snapshots::{self, LayerError};
 use super::{
-    AdminError, InitialState, Keys, TxnBuilder, image_of, layers_of, new_image, reads_create_image,
-    require_ready,
+    AdminError, InitialState, Keys, TxnBuilder, image_of, layers_of, names_pools, new_image,
+    reads_create_image, require_ready,
 };
 use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
 use placement::trouble::Job;
@@ -24,6 +24,9 @@ pub struct NewClone {
     pub name: String,
     /// The clone's pool.
     pub pool: String,
+    /// The pool of its names, if that is not to be the parent's names pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub names_pool: Option<String>,
     /// The clone's size, if it is to be larger than the snapshot.
     pub size_bytes: Option<u64>,
 }
@@ -74,9 +77,11 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
     }
     check_same_kind(kind_of(keys, &source)?, &new.name)?;
 
-    let (image, creation) = new_image(keys, &new.pool, &new.name, size_bytes, now_ms, InitialState::Ready)?;
+    let created = new_image(keys, &new.pool, &new.name, size_bytes, now_ms, InitialState::Ready)?;
+    let (image, creation) = names_pools::assign(keys, created, new.names_pool.as_deref(), source.names_pool)?;
     let parent = Some(Parent {
         pool: source.pool,
+        names_pool: source.names_pool,
         image: source.id,
         layer: new.layer,
         size_bytes: snapshot.size_bytes(),
@@ -87,7 +92,14 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
     txn.include(creation);
     txn.require_unchanged(key::image(source.id));
     txn.require_unchanged(snapshot.key());
-    txn.put_layers(&Layers { image: image.id, pool: image.pool, head, parent, ..Layers::default() })?;
+    txn.put_layers(&Layers {
+        image: image.id,
+        pool: image.pool,
+        names_pool: image.names_pool,
+        head,
+        parent,
+        ..Layers::default()
+    })?;
     Ok((image, txn.finish()))
 }
 

@@ -15,8 +15,8 @@ use super::generations::{self, LiveHolder};
 use super::snapshots::{self, LayerError, NewSnapshot};
 use super::{
     AdminError, InitialState, Keys, TxnBuilder, backups, clones, create_image, finish_shrink, image_of,
-    images, import, limit_image, moves, new_image, put, reads_create_image, reads_image_id, resize_image,
-    send_history, unconditional,
+    images, import, limit_image, moves, names_pools, new_image, put, reads_create_image, reads_image_id,
+    resize_image, send_history, unconditional,
 };
 use claim::{ImportStep, IncomingSnapshot};
 use placement::files::{Kind, VOLUME_BYTES};
@@ -132,11 +132,24 @@ pub enum Edit {
     /// Changes nothing: see `backups::damaged_objects`. A restricted key may not see those records, which name other images, too.
     FindDamage { image: ImageId },
     /// Creates the staging image of a move, with this name. Returns the `Image`.
-    BeginMove { image: ImageId, pool: String, name: String },
+    BeginMove {
+        image: ImageId,
+        pool: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        names_pool: Option<String>,
+        name: String,
+    },
     /// Takes the next step of `moves::finish`, and returns whether it is the last. The owners are those of the two claims.
     FinishMove { image: ImageId, name: String, owner: u64, staging: ImageId, staging_owner: u64 },
     /// Creates and claims the image of a full stream. Returns `Claimed`.
-    CreateClaimed { pool: String, name: String, owner: u64, arrival: IncomingSnapshot },
+    CreateClaimed {
+        pool: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        names_pool: Option<String>,
+        name: String,
+        owner: u64,
+        arrival: IncomingSnapshot,
+    },
     /// Claims an image that exists. Returns `Claimed`.
     Claim { image: ImageId, name: String, owner: u64 },
     /// Takes one step of an import from this stage. Returns `Claimed`.
@@ -144,11 +157,26 @@ pub enum Edit {
     /// Removes the image of a full stream, for the owner of its claim.
     RemoveClaimed { image: ImageId, name: String, owner: u64 },
     /// Creates a file system. The name is the image's. Returns the `Image`.
-    CreateFileSystem { pool: String, name: String, labels: Labels, bytes: Option<u64>, files: Option<u64> },
+    CreateFileSystem {
+        pool: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        names_pool: Option<String>,
+        name: String,
+        labels: Labels,
+        bytes: Option<u64>,
+        files: Option<u64>,
+    },
     /// Changes the options of a file system or a store. Returns the `FsOptions`.
     FileSystem { image: ImageId, change: FsChange },
     /// Creates a store with its quota and its port. The name is the image's. Returns the `Image`.
-    CreateStore { pool: String, name: String, labels: Labels, changes: Box<[FsChange; 2]> },
+    CreateStore {
+        pool: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        names_pool: Option<String>,
+        name: String,
+        labels: Labels,
+        changes: Box<[FsChange; 2]>,
+    },
 }
 
 fn unreadable(error: impl ToString) -> AdminError {
@@ -177,8 +205,30 @@ impl Edit {
         }
     }
 
+    /// The name of the image that the edit creates and that of its names pool, if it names one.
+    fn names_pool(&self) -> Option<(&str, &str)> {
+        match self {
+            Self::CreateFileSystem { name, names_pool, .. }
+            | Self::CreateStore { name, names_pool, .. }
+            | Self::CreateClaimed { name, names_pool, .. }
+            | Self::BeginMove { name, names_pool, .. }
+            | Self::Clone { new: NewClone { name, names_pool, .. }, .. } => {
+                Some((name, names_pool.as_deref()?))
+            }
+            _ => None,
+        }
+    }
+
     /// The prefixes that `plan` needs to know.
     pub fn reads(&self) -> Vec<String> {
+        let mut reads = self.own_reads();
+        if self.names_pool().is_some() {
+            reads.extend(names_pools::READS.map(str::to_owned));
+        }
+        reads
+    }
+
+    fn own_reads(&self) -> Vec<String> {
         match self {
             Self::Nothing { .. } => Vec::new(),
             Self::Create { name, .. }
@@ -341,14 +391,16 @@ impl Edit {
             }
             Self::ForgetSends { image } => no_result(send_history::forget(keys, *image)),
             Self::FindDamage { image } => with_result((backups::damaged_objects(keys, *image)?, empty_txn())),
-            Self::BeginMove { image, pool, name } => with_result(moves::begin(keys, *image, pool, name)?),
+            Self::BeginMove { image, pool, names_pool, name } => {
+                with_result(moves::begin(keys, *image, pool, names_pool.as_deref(), name)?)
+            }
             Self::FinishMove { image, name, owner, staging, staging_owner } => {
                 claim::require_owner(keys, *image, name, *owner)?;
                 claim::require_owner(keys, *staging, name, *staging_owner)?;
                 with_result(moves::finish(keys, *image, *staging)?)
             }
-            Self::CreateClaimed { pool, name, owner, arrival } => {
-                with_result(claim::create(keys, pool, name, *owner, arrival, now_ms)?)
+            Self::CreateClaimed { pool, names_pool, name, owner, arrival } => {
+                with_result(claim::create(keys, pool, names_pool.as_deref(), name, *owner, arrival, now_ms)?)
             }
             Self::Claim { image, owner, .. } => with_result(claim::take(keys, *image, *owner, now_ms)?),
             Self::Receive { image, name, owner, step, .. } => {
@@ -359,12 +411,12 @@ impl Edit {
                 claim::require_owner(keys, *image, name, *owner)?;
                 no_result(images::remove(keys, *image)?)
             }
-            Self::CreateFileSystem { pool, name, labels, bytes, files } => {
+            Self::CreateFileSystem { pool, names_pool, name, labels, bytes, files } => {
                 let quota = FsChange::Quota { bytes: *bytes, files: *files };
-                plan_create_file_system(keys, pool, name, labels, &quota, now_ms)
+                plan_create_file_system(keys, pool, names_pool.as_deref(), name, labels, &quota, now_ms)
             }
-            Self::CreateStore { pool, name, labels, changes } => {
-                plan_create_store(keys, pool, name, labels, changes.as_slice(), now_ms)
+            Self::CreateStore { pool, names_pool, name, labels, changes } => {
+                plan_create_store(keys, pool, names_pool.as_deref(), name, labels, changes.as_slice(), now_ms)
             }
             Self::FileSystem { image, change } => with_result(files::change(keys, *image, change)?),
         }
@@ -404,13 +456,15 @@ fn plan_take_turn(keys: &Keys, key: String, process: &str, lease: u64) -> PlanRe
 fn plan_create_file_system(
     keys: &Keys,
     pool: &str,
+    names_pool: Option<&str>,
     name: &str,
     labels: &Labels,
     quota: &FsChange,
     now_ms: u64,
 ) -> PlanResult {
     files::check_volume_name(name)?;
-    let (image, mut request) = new_image(keys, pool, name, VOLUME_BYTES, now_ms, InitialState::Ready)?;
+    let created = new_image(keys, pool, name, VOLUME_BYTES, now_ms, InitialState::Ready)?;
+    let (image, mut request) = names_pools::assign(keys, created, names_pool, None)?;
 
     append_options(keys, &mut request, image.id, |options| {
         options.labels.extend(labels.iter().cloned());
@@ -422,13 +476,15 @@ fn plan_create_file_system(
 fn plan_create_store(
     keys: &Keys,
     pool: &str,
+    names_pool: Option<&str>,
     name: &str,
     labels: &Labels,
     changes: &[FsChange],
     now_ms: u64,
 ) -> PlanResult {
     files::check_same_kind(Some(Kind::Store), name)?;
-    let (image, creation) = new_image(keys, pool, name, VOLUME_BYTES, now_ms, InitialState::Ready)?;
+    let created = new_image(keys, pool, name, VOLUME_BYTES, now_ms, InitialState::Ready)?;
+    let (image, creation) = names_pools::assign(keys, created, names_pool, None)?;
 
     let mut request = add_labels(keys, image.id, labels, creation)?;
     for change in changes {

@@ -83,6 +83,14 @@ pub enum FilesRefusal {
         "a store keeps the data of deleted objects for a day at most: versioning and snapshots keep it longer"
     )]
     KeptTooLong,
+    #[error("a disk has no names: --names-pool is for file systems and stores")]
+    HasNoNames,
+    #[error("node {0} runs a release that knows no names pools: upgrade and restart it first")]
+    KnowsNoNamesPools(NodeId),
+    #[error(
+        "node {0} is down, and may know no names pools: start or remove it before the cluster gets its first"
+    )]
+    MayKnowNoNamesPools(NodeId),
 }
 
 /// Refuses what is no name of a disk or of a volume.

@@ -93,6 +93,7 @@ pub(super) fn new_image(
         shrinking_from: None,
         exact_bytes,
         damaged: None,
+        names_pool: None,
     };
 
     let compares = vec![

@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
-use wire::{OBJECT_BYTES, ObjectId, PgId, Revision, Status};
+use wire::{OBJECT_BYTES, ObjectId, PgId, PoolId, Revision, Status};
 
 /// Everything that redundancy depends on. The guard comes first: it vouches only for what is read after it.
 pub fn reads_map() -> Vec<String> {
@@ -162,7 +162,8 @@ impl Keys {
 
         images.retain(|image| {
             with_ancestors(view, image.clone()).any(|image| {
-                pools.contains(&image.pool) && pgs_of_image(view, &image).any(|pg| pgs.contains(&pg))
+                image.pools().iter().any(|pool| pools.contains(&pool))
+                    && pgs_of_image(view, &image).any(|pg| pgs.contains(&pg))
             })
         });
         Ok(images.into_iter().map(|image| image.name).collect())
@@ -198,10 +199,14 @@ impl Keys {
 
 /// The PGs in which an image has a place, written or not.
 pub fn pgs_of_image(view: &View, image: &Image) -> impl Iterator<Item = PgId> {
-    let pg_count = view.pools().get(&image.pool).map_or(0, |pool| pool.pg_count);
-    let stripes = (0..image.size_bytes.div_ceil(OBJECT_BYTES as u64)).step_by(PG_STRIPE_OBJECTS as usize);
-    let pgs =
-        stripes.map(move |index| pg_of(ObjectId { pool: image.pool, image: image.id, index }, pg_count));
+    image.pools().iter().flat_map(move |pool| pgs_in_pool(view, image, pool))
+}
+
+fn pgs_in_pool(view: &View, image: &Image, pool: PoolId) -> impl Iterator<Item = PgId> {
+    let first = image.pools().first_object_in(pool);
+    let pg_count = view.pools().get(&pool).map_or(0, |pool| pool.pg_count);
+    let stripes = (first..image.size_bytes.div_ceil(OBJECT_BYTES as u64)).step_by(PG_STRIPE_OBJECTS as usize);
+    let pgs = stripes.map(move |index| pg_of(ObjectId { pool, image: image.id, index }, pg_count));
 
     // A large image reaches all PGs long before its end, and the search stops there.
     let mut seen = BTreeSet::new();
@@ -212,7 +217,13 @@ pub fn pgs_of_image(view: &View, image: &Image) -> impl Iterator<Item = PgId> {
 pub fn with_ancestors(view: &View, image: Image) -> impl Iterator<Item = Image> {
     let parent_of = |image: &Image| {
         let parent = view.layers().of(image.id)?.parent?;
-        Some(Image { id: parent.image, pool: parent.pool, size_bytes: parent.size_bytes, ..image.clone() })
+        Some(Image {
+            id: parent.image,
+            pool: parent.pool,
+            names_pool: parent.names_pool,
+            size_bytes: parent.size_bytes,
+            ..image.clone()
+        })
     };
     std::iter::successors(Some(image), parent_of).take(1 + placement::layers::ANCESTORS_MAX)
 }

@@ -4,7 +4,10 @@
 //! `importing` until one transaction gives it the name and the settings of its source, and removes the source.
 
 use super::backups::identity;
-use super::{AdminError, Keys, TxnBuilder, image_of, images, import, put, reads_create_image, require_ready};
+use super::{
+    AdminError, Keys, TxnBuilder, image_of, images, import, names_pools, put, reads_create_image,
+    require_ready,
+};
 use crate::key::{LOSSES, SEND_HISTORY};
 use placement::files::is_volume;
 use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Staging, key_of};
@@ -42,16 +45,18 @@ pub fn reads_begin(source: ImageId, name: &str) -> Vec<String> {
     [vec![key::image(source), LOSSES.to_owned()], reads_create_image(name)].concat()
 }
 
-/// Creates an empty staging image with this name.
+/// Creates an empty staging image with this name. Without `names_pool` it has the source's.
 pub fn begin(
     keys: &Keys,
     source: ImageId,
     pool: &str,
+    names_pool: Option<&str>,
     name: &str,
 ) -> Result<(Image, MetaRequest), AdminError> {
     let source = require_ready(image_of(keys, source)?)?;
     super::files::check_same_kind(placement::files::Kind::of(&source.name), name)?;
-    let (image, creation) = import::begin_import(keys, pool, name, source.disk_bytes(), source.created_ms)?;
+    let created = import::begin_import(keys, pool, name, source.disk_bytes(), source.created_ms)?;
+    let (image, creation) = names_pools::assign(keys, created, names_pool, source.names_pool)?;
 
     let mut options = ImageOptions {
         image: image.id,
@@ -199,7 +204,14 @@ fn switch_over(
     };
     txn.put(key_of(layers::OPTIONS, staging.id), &options)?;
 
-    let image = Image { id: staging.id, pool: staging.pool, removing: false, importing: false, ..source };
+    let image = Image {
+        id: staging.id,
+        pool: staging.pool,
+        names_pool: staging.names_pool,
+        removing: false,
+        importing: false,
+        ..source
+    };
     txn.put(key::image(image.id), &image)
 }
 

@@ -141,14 +141,14 @@ pub(super) fn find_pool(keys: &Keys, name: &str) -> Result<Pool, AdminError> {
 pub fn remove_pool(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     let pool = find_pool(keys, name)?;
     let images: Vec<Image> = keys.all(key::IMAGES)?;
-    let mut inside = images.iter().filter(|image| image.pool == pool.id);
+    let mut inside = images.iter().filter(|image| image.pools().contains(pool.id));
     if let Some(first) = inside.next() {
         let count = 1 + inside.count();
         return Err(AdminError::NotEmpty { name: name.to_owned(), count, first: first.name.clone() });
     }
 
     for image in &images {
-        if clones::ancestors(keys, image.id)?.iter().any(|parent| parent.pool == pool.id) {
+        if clones::ancestors(keys, image.id)?.iter().any(|parent| parent.pools().contains(pool.id)) {
             return Err(LayerError::PoolOfParent { pool: pool.name, clone: image.name.clone() }.into());
         }
     }

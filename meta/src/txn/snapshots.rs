@@ -206,8 +206,12 @@ struct NextLayer {
 impl NextLayer {
     fn prepare(keys: &Keys, id: ImageId) -> Result<Self, AdminError> {
         let image = require_ready(image_of(keys, id)?)?;
-        let record =
-            layers_of(keys, id)?.unwrap_or(Layers { image: id, pool: image.pool, ..Layers::default() });
+        let record = layers_of(keys, id)?.unwrap_or(Layers {
+            image: id,
+            pool: image.pool,
+            names_pool: image.names_pool,
+            ..Layers::default()
+        });
 
         if keys.contains(restored::RESTORED) {
             return Err(LayerError::Restored.into());

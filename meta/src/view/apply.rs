@@ -5,7 +5,7 @@ use super::{
     set, track_presence,
 };
 use placement::key::{self, Key};
-use placement::{DiskRecord, Hold, Image, Live, PgRecord, layout, restored};
+use placement::{DiskRecord, Hold, Image, Live, PgRecord, layers, layout, restored};
 use wire::control::{Change, KeyValue};
 use wire::subscription::key_and_item;
 use wire::{Epoch, ImageId, NodeId, PgId, Revision};
@@ -25,7 +25,11 @@ impl View {
                 self.splits.record_pool_revision(pool, item);
                 ViewChange::Pool(pool)
             }
-            Some(Key::Image(image)) => self.apply_image(image, item),
+            Some(Key::Image(image)) => {
+                let touched = self.apply_image(image, item);
+                self.index_names_pool(image);
+                touched
+            }
             Some(Key::Hold(image)) => {
                 let hold = parse_with_revision::<Hold>(item);
                 let entry =
@@ -88,8 +92,17 @@ impl View {
         } else if let Some(touched) = self.files.apply(name, item) {
             touched
         } else {
-            self.layers.apply(name, item)
+            let touched = self.layers.apply(name, item);
+            if let Some(image) = id_after(name, layers::LAYERS) {
+                self.index_names_pool(image);
+            }
+            touched
         }
+    }
+
+    fn index_names_pool(&mut self, image: ImageId) {
+        let pool = self.pools_of(image).and_then(|pools| pools.names);
+        set(&mut self.names_pools, image, pool);
     }
 
     fn apply_layout(&mut self, name: &str, item: Option<&KeyValue>) -> ViewChange {

@@ -237,7 +237,8 @@ pub(super) mod tests {
             backup.keys.insert(layers::snapshot_name_key(GOLDEN, &snapshot.name), text(&layer));
             backup.keys.insert(snapshot.key(), text(&snapshot));
         }
-        let parent = Parent { pool: PoolId(1), image: GOLDEN, layer: Layer(0), size_bytes: 4096 };
+        let parent =
+            Parent { pool: PoolId(1), names_pool: None, image: GOLDEN, layer: Layer(0), size_bytes: 4096 };
         for (image, parent) in [(GOLDEN, None), (ImageId(2), Some(parent))] {
             let record = Layers { image, parent, head: lineage(20_000), ..Layers::default() };
             backup.keys.insert(key_of(layers::LAYERS, image), text(&record));

@@ -6,11 +6,11 @@
 use admin::Error;
 use admin::cluster::Cluster;
 use meta::txn::forecast::NodeReports;
-use placement::{Image, Settings, key, pg_of};
+use placement::{Image, ImagePools, Settings, key, pg_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use support_os::deadline::Stopwatch;
-use wire::{ObjectId, SliceId};
+use wire::{ImageId, ObjectId, PoolId, SliceId};
 
 /// Seconds after which a write is taken to be in its slices' reports.
 const REPORT_LAG_S: u64 = 5;
@@ -71,15 +71,16 @@ pub(super) enum Answer {
     Full,
 }
 
-/// The reports for one image's pool, as a worker has read them.
+/// The reports for one image's pools, as a worker has read them.
 pub(super) struct Room {
     ledger: Ledger,
-    first: ObjectId,
+    image: ImageId,
+    pools: ImagePools,
     /// When they were read, in the ledger's seconds.
     read_at: u64,
     percent: u8,
     /// The slices of each placement group.
-    members: Vec<Vec<SliceId>>,
+    members: BTreeMap<PoolId, Vec<Vec<SliceId>>>,
     /// Used and usable bytes of those that are up.
     use_of: BTreeMap<SliceId, (u64, u64)>,
     /// Those that would be written and have not reported since they were opened. They may be full.
@@ -89,11 +90,19 @@ pub(super) struct Room {
 impl Room {
     pub(super) fn read(cluster: &mut Cluster, ledger: &Ledger, image: &Image) -> Result<Self, Error> {
         let read_at = ledger.second();
-        let (pool, prefixes) = (image.pool, [key::SETTINGS, key::STATS].map(str::to_owned));
-        let keys = cluster.keys(&[&prefixes[..], &[key::pgs_of(pool)]].concat())?;
-        let records: Vec<placement::PgRecord> = keys.all(&key::pgs_of(pool))?;
-        let members: Vec<Vec<SliceId>> =
-            records.iter().map(|record| Vec::from_iter(record.slices())).collect();
+        let mut prefixes = vec![key::SETTINGS.to_owned(), key::STATS.to_owned()];
+        prefixes.extend(image.pools().iter().map(key::pgs_of));
+        let keys = cluster.keys(&prefixes)?;
+
+        let mut records = Vec::new();
+        let mut members: BTreeMap<PoolId, Vec<Vec<SliceId>>> = BTreeMap::new();
+        for pool in image.pools().iter() {
+            for record in keys.all::<placement::PgRecord>(&key::pgs_of(pool))? {
+                members.entry(pool).or_default().push(Vec::from_iter(record.slices()));
+                records.push(record);
+            }
+        }
+
         let reports = NodeReports::of(&keys)?;
         let open = reports.slices().filter(|(_, stat)| stat.is_open() && stat.size_bytes > 0);
         let all = BTreeMap::from_iter(open.map(|(slice, stat)| (slice, (stat.used_bytes, stat.size_bytes))));
@@ -105,10 +114,16 @@ impl Room {
         ledger.lock().retain(|(_, second), bytes| *bytes > 0 && second.saturating_add(KEPT_S) > read_at);
         Ok(Self {
             ledger: ledger.clone(),
-            first: ObjectId { pool, image: image.id, index: 0 },
+            image: image.id,
+            pools: image.pools(),
             read_at,
             percent: keys.get::<Settings>(key::SETTINGS)?.unwrap_or_default().backfillfull_percent,
-            use_of: members.iter().flatten().filter_map(|slice| Some((*slice, *all.get(slice)?))).collect(),
+            use_of: members
+                .values()
+                .flatten()
+                .flatten()
+                .filter_map(|slice| Some((*slice, *all.get(slice)?)))
+                .collect(),
             silent: records.iter().flat_map(will_write).filter(|slice| !all.contains_key(slice)).collect(),
             members,
         })
@@ -132,8 +147,10 @@ impl Room {
 
     /// Asks for room in an object. A slice passes the threshold by one object at most.
     pub(super) fn ask(&self, index: u64, bytes: u64) -> Answer {
-        let pg = pg_of(ObjectId { index, ..self.first }, self.members.len() as u32);
-        let slices = self.members.get(pg.index as usize).filter(|_| bytes > 0).cloned().unwrap_or_default();
+        let pool = self.pools.at(index);
+        let members = self.members.get(&pool).map_or(&[][..], Vec::as_slice);
+        let pg = pg_of(ObjectId { pool, image: self.image, index }, members.len() as u32);
+        let slices = members.get(pg.index as usize).filter(|_| bytes > 0).cloned().unwrap_or_default();
         if slices.iter().any(|slice| self.reaches(*slice, 0)) {
             return Answer::Full;
         }

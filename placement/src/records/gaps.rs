@@ -10,7 +10,7 @@ use super::layers::Lineage;
 use super::map::mix;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::{ImageId, Layer};
+use wire::{ImageId, Layer, PoolId};
 
 /// A head with fewer gaps keeps them all. Also the most that one report names.
 pub const GAPS_KEPT: usize = 100;
@@ -22,6 +22,9 @@ pub const IMAGES_MAX: usize = 4;
 pub struct EmptyGaps {
     /// The image.
     pub image: ImageId,
+    /// Which of its pools this is about, if it has two.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<PoolId>,
     /// The upper end of each gap.
     pub ends: BTreeSet<Layer>,
     /// How many PGs its pool has.
@@ -33,7 +36,7 @@ pub struct EmptyGaps {
 impl EmptyGaps {
     /// Of no PG yet.
     pub fn new(image: ImageId, pg_count: u32) -> Self {
-        Self { image, ends: BTreeSet::new(), pg_count, pgs: 0 }
+        Self { image, pool: None, ends: BTreeSet::new(), pg_count, pgs: 0 }
     }
 
     /// It is true of this PG, too.
@@ -41,11 +44,13 @@ impl EmptyGaps {
         self.pgs = self.pgs.wrapping_add(mix(0, self.image.0, index.into()));
     }
 
-    /// What several reports say together: one for each image.
+    /// What several reports say together: one for each image and pool.
     pub fn join<'a>(reports: impl Iterator<Item = &'a Self>) -> Vec<Self> {
-        let mut joined: BTreeMap<ImageId, Self> = BTreeMap::new();
+        let mut joined: BTreeMap<(ImageId, Option<PoolId>), Self> = BTreeMap::new();
         for report in reports {
-            let sum = joined.entry(report.image).or_insert_with(|| Self { pgs: 0, ..report.clone() });
+            let sum = joined
+                .entry((report.image, report.pool))
+                .or_insert_with(|| Self { pgs: 0, ..report.clone() });
             // Reports from before and after a split do not add up.
             sum.ends.retain(|end| report.ends.contains(end) && report.pg_count == sum.pg_count);
             sum.pgs = sum.pgs.wrapping_add(report.pgs);
@@ -64,10 +69,14 @@ impl EmptyGaps {
 impl Lineage {
     /// Leaves out the gaps that are empty: by the reports of all nodes on this image, or because its `head` has left them out.
     pub fn drop_empty_gaps<'a>(&mut self, head: &Self, reports: impl Iterator<Item = &'a EmptyGaps>) {
-        let empty = EmptyGaps::join(reports).pop().filter(EmptyGaps::is_complete);
+        let by_pool = EmptyGaps::join(reports);
+        let pools = if by_pool.iter().any(|report| report.pool.is_some()) { 2 } else { 1 };
+        let is_complete = by_pool.len() == pools && by_pool.iter().all(EmptyGaps::is_complete);
+
         self.gaps.retain(|(_, end)| {
             let is_bridged = head.has(*end) && head.has(Layer(end.0.saturating_sub(1)));
-            !is_bridged && empty.as_ref().is_none_or(|empty| !empty.ends.contains(end))
+            let is_empty = is_complete && by_pool.iter().all(|report| report.ends.contains(end));
+            !is_bridged && !is_empty
         });
     }
 }

@@ -116,6 +116,9 @@ impl Lineage {
 pub struct Parent {
     /// Its pool.
     pub pool: PoolId,
+    /// The pool of its names, if that is another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub names_pool: Option<PoolId>,
     /// Its image.
     pub image: ImageId,
     /// Its top layer.
@@ -131,6 +134,9 @@ pub struct Layers {
     pub image: ImageId,
     /// Its pool.
     pub pool: PoolId,
+    /// The pool of its names, if that is another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub names_pool: Option<PoolId>,
     /// What it consists of now.
     pub head: Lineage,
     /// How many snapshots it has.

@@ -382,6 +382,9 @@ pub struct Image {
     pub name: String,
     /// Where its objects live.
     pub pool: PoolId,
+    /// The pool that holds the names of a file system or a store, if that is another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub names_pool: Option<PoolId>,
     /// Size in bytes, a multiple of 4096.
     pub size_bytes: u64,
     /// It cannot be opened: its removal has begun or, with `importing`, its import has not ended.
@@ -613,6 +616,9 @@ pub struct Live {
     /// The process tells `opening` from `failed`. Not all builds of 0.7.0 do, so its version does not say.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_opening: bool,
+    /// The process knows `Image::names_pool`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub knows_names_pools: bool,
     /// Slices of the node that may hold the only copy of something, and will soon be of no use: copies leave them first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<SliceId>,

@@ -338,7 +338,7 @@ impl Script<'_> {
                 let (image, name, pool) = (id_of(keys, GOLD), name.clone(), POOL.to_owned());
                 Ok(clones::create(
                     keys,
-                    &NewClone { image, layer: Layer::BASE, name, pool, size_bytes: None },
+                    &NewClone { image, layer: Layer::BASE, name, pool, names_pool: None, size_bytes: None },
                     0,
                 )?
                 .1)

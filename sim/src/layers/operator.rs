@@ -284,9 +284,12 @@ impl Operator {
             }
             Kind::Clone if listed.len() < IMAGES_MAX => {
                 let (layer, pool, size_bytes) = (source?, pool.to_owned(), rng.coin().then_some(bytes));
-                let (clone, request) =
-                    clones::create(keys, &NewClone { image: id, layer, name, pool, size_bytes }, wall_ms)
-                        .ok()?;
+                let (clone, request) = clones::create(
+                    keys,
+                    &NewClone { image: id, layer, name, pool, names_pool: None, size_bytes },
+                    wall_ms,
+                )
+                .ok()?;
                 let name = if model.images[&id].parent.is_some() { "nested clone" } else { "clone" };
                 Some((name, Effect::Clone(clone.id, (id, layer)), request))
             }

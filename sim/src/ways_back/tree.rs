@@ -210,7 +210,14 @@ impl Run<'_> {
         let mut head = self.tree[&image].snapshots[&layer].1.clone();
         head.size_blocks = if is_larger { window(WINDOWS - 1).end } else { head.size_blocks };
         let size_bytes = Some(head.size_blocks * BLOCK);
-        let new = NewClone { image, layer, name: self.fresh_name(), pool: POOL.to_owned(), size_bytes };
+        let new = NewClone {
+            image,
+            layer,
+            name: self.fresh_name(),
+            pool: POOL.to_owned(),
+            names_pool: None,
+            size_bytes,
+        };
         let made = self.command("clone", |keys| clones::create(keys, &new, 0))?;
         self.add(made, head)
     }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use wire::access::SessionClaim;
 use wire::control::{MetaRequest, Role};
+use wire::frame::FLAG_NAMES_POOLS;
 use wire::{SessionId, Status};
 
 /// The longest sleep while a call waits for a connection.
@@ -233,7 +234,8 @@ impl<P: Protocol> Hub<P> {
         let cluster = self.event_loop.client().cluster();
         let key = if route.is_connected() { None } else { self.setup.key.now(cluster) };
         let keyless = Identity::new(cluster, Role::Client, self.claim.session());
-        let identity = Identity { key, claim: self.claim, encrypts: true, ..keyless };
+        let identity =
+            Identity { key, claim: self.claim, encrypts: true, features: FLAG_NAMES_POOLS, ..keyless };
 
         route.on_event(&mut self.event_loop, &identity, event, now);
     }

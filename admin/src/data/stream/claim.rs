@@ -36,9 +36,16 @@ impl Claim {
     }
 
     /// Creates the image of a full stream.
-    pub fn create(cluster: &mut Cluster, name: &str, pool: &str, header: &Header) -> Result<Self, Error> {
+    pub fn create(
+        cluster: &mut Cluster,
+        name: &str,
+        pool: &str,
+        names_pool: Option<&str>,
+        header: &Header,
+    ) -> Result<Self, Error> {
         let create = Edit::CreateClaimed {
             pool: pool.to_owned(),
+            names_pool: names_pool.map(str::to_owned),
             name: name.to_owned(),
             owner: random_u128()? as u64,
             arrival: arrival(header),

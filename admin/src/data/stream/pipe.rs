@@ -15,14 +15,13 @@ use client::OpenMode;
 use meta::space::available_below;
 use meta::txn::forecast::NodeReports;
 use meta::txn::reads_map;
-use placement::Image;
 use placement::layers::Snapshot;
+use placement::{Image, ImagePools};
 use std::io::{PipeReader, PipeWriter};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::process::spawn_thread;
-use wire::PoolId;
 
 /// How often the room in the target's pool is checked.
 const ROOM_CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -50,12 +49,12 @@ impl LocalStream {
             what: format!("copy image {}", self.image.name),
             why: "the pool is full up to backfillfull".to_owned(),
         };
-        if is_backfillfull(cluster, claim.image.pool)? {
+        if is_backfillfull(cluster, claim.image.pools())? {
             return Err(no_room());
         }
 
         let stop_writer = Stop::never();
-        let _watcher = watch_room(cluster.contact.clone(), claim.image.pool, stop_writer.clone())?;
+        let _watcher = watch_room(cluster.contact.clone(), claim.image.pools(), stop_writer.clone())?;
 
         let (input, output) = std::io::pipe().map_err(doing("make a pipe"))?;
         let writer = spawn_thread("writer", {
@@ -116,7 +115,7 @@ fn read_into(
 }
 
 /// Asks for a stop when the pool has no room left.
-fn watch_room(contact: Contact, pool: PoolId, stop: Stop) -> Result<PeriodicThread, Error> {
+fn watch_room(contact: Contact, pools: ImagePools, stop: Stop) -> Result<PeriodicThread, Error> {
     // The watcher connects when it first asks: most streams are short.
     let step = move |watcher: &mut Option<Cluster>| {
         // The check is only a precaution, so one that fails is just repeated at the next step.
@@ -124,7 +123,7 @@ fn watch_room(contact: Contact, pool: PoolId, stop: Stop) -> Result<PeriodicThre
             *watcher = contact.connect().ok();
         }
         if let Some(cluster) = watcher
-            && let Ok(true) = is_backfillfull(cluster, pool)
+            && let Ok(true) = is_backfillfull(cluster, pools)
         {
             stop.request();
         }
@@ -132,12 +131,12 @@ fn watch_room(contact: Contact, pool: PoolId, stop: Stop) -> Result<PeriodicThre
     PeriodicThread::start("room", ROOM_CHECK_EVERY, || Ok(None), step)
 }
 
-fn is_backfillfull(cluster: &mut Cluster, pool: PoolId) -> Result<bool, Error> {
+fn is_backfillfull(cluster: &mut Cluster, pools: ImagePools) -> Result<bool, Error> {
     let keys = cluster.keys(&reads_map())?;
     let view = &keys.view()?;
     let reports = NodeReports::of(&keys)?;
 
     let percent = view.settings().backfillfull_percent;
-    let Some(pool) = view.pools().get(&pool) else { return Ok(false) };
-    Ok(available_below(percent, view, pool, reports.slices()) == Some(0))
+    let mut records = pools.iter().filter_map(|pool| view.pools().get(&pool));
+    Ok(records.any(|pool| available_below(percent, view, pool, reports.slices()) == Some(0)))
 }

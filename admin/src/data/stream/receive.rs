@@ -14,6 +14,7 @@ use crate::data::transfer::{TransferOptions, TransferStats};
 use crate::error::StreamError;
 use crate::words::dated_name;
 use client::OpenMode;
+use meta::txn::files::FilesRefusal;
 use meta::txn::quoted;
 use placement::layers::{CopyOf, Receiving, Snapshot, Stage};
 use placement::{Image, ImageState, Pool, key};
@@ -44,6 +45,8 @@ pub struct StreamTarget<'a> {
     pub name: &'a str,
     /// The pool in which a full stream creates the image.
     pub pool: Option<&'a str>,
+    /// The pool for that image's names.
+    pub names_pool: Option<&'a str>,
     /// Set if the stream comes from `image send`. It may then replace contents that a snapshot keeps.
     pub sent: Option<SendInfo<'a>>,
 }
@@ -143,7 +146,7 @@ fn claim_target(cluster: &mut Cluster, header: &Header, target: StreamTarget<'_>
     }
 
     let pool = pool.ok_or(StreamError::NoPool)?;
-    Claim::create(cluster, target.name, &pool, header)
+    Claim::create(cluster, target.name, &pool, target.names_pool, header)
 }
 
 /// Applies a stream to its target.
@@ -213,7 +216,7 @@ pub(super) fn apply(
     if sent.is_some_and(|sent| sent.frees_space) {
         cluster.wait_until(RECLAIM_TIMEOUT, |cluster, timed_out| {
             pace.stop.check()?;
-            Ok((timed_out || !cluster.is_full(claim.image.pool)?).then_some(()))
+            Ok((timed_out || !cluster.is_any_full(claim.image.pools())?).then_some(()))
         })?;
     }
 
@@ -272,6 +275,15 @@ pub fn dry_run(
         return Err(StreamError::Gap { from: header.from, reached }.into());
     }
     Ok(())
+}
+
+/// Refuses a names pool that does not exist, or that is meant for a disk.
+pub fn check_names_pool(cluster: &mut Cluster, image_name: &str, pool: Option<&str>) -> Result<(), Error> {
+    let Some(pool) = pool else { return Ok(()) };
+    if !placement::files::is_volume(image_name) {
+        return Err(Error::Plan(FilesRefusal::HasNoNames.into()));
+    }
+    cluster.pool(pool).map(drop)
 }
 
 fn check_kind(header: &Header, name: &str) -> Result<(), Error> {

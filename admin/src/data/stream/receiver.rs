@@ -27,6 +27,8 @@ use support_os::Stop;
 
 /// The version of the protocol between sender and receiver.
 pub(super) const VERSION: u32 = 1;
+/// The version of a sender that asks for a names pool, which an older receiver would ignore.
+pub(super) const NAMES_POOL_VERSION: u32 = 2;
 
 /// The sender's first message. The reply is the identity of the target's cluster.
 #[derive(Serialize, Deserialize)]
@@ -38,6 +40,8 @@ pub(super) struct Hello {
     pub source: String,
     /// The pool that a new image is to be in.
     pub pool: Option<String>,
+    /// The pool for its names.
+    pub names_pool: Option<String>,
     /// The name of the source's pool.
     pub source_pool: String,
     /// How often the source's cluster has given data up.
@@ -166,9 +170,9 @@ pub fn serve(contact: &Contact, input: File, output: File, stop: &Stop) -> Resul
 
 fn run_session(contact: &Contact, channel: &mut Channel, stop: &Stop) -> Result<(), Error> {
     let Some(hello) = channel.receive_message::<Hello>()? else { return Ok(()) };
-    if hello.version != VERSION {
+    if !(VERSION..=NAMES_POOL_VERSION).contains(&hello.version) {
         let why = format!(
-            "the sender speaks version {}, this program {VERSION}: update the older one",
+            "the sender speaks version {}, this program {NAMES_POOL_VERSION}: update the older one",
             hello.version
         );
         return Err(Error::refused("receive", why));
@@ -242,8 +246,7 @@ impl Receiver<'_> {
 
     /// The pool of a new image: the one that was named, else the one with the name of the source's, else the only one.
     fn pool(&mut self) -> Result<String, Error> {
-        let pools: Vec<String> =
-            self.cluster.pools()?.into_iter().filter(|pool| !pool.removing).map(|pool| pool.name).collect();
+        let pools = self.cluster.usable_pools()?;
         let wanted = self.hello.pool.as_ref().unwrap_or(&self.hello.source_pool);
         if pools.contains(wanted) {
             return Ok(wanted.clone());
@@ -274,6 +277,7 @@ impl Receiver<'_> {
         let Some(image) = receive::find_image(&mut self.cluster, &self.hello.name)? else {
             // The run fails early if no pool can take the new image.
             self.pool()?;
+            receive::check_names_pool(&mut self.cluster, &self.hello.name, self.hello.names_pool.as_deref())?;
             return Ok(TargetState { now_ms, can_repair: true, ..TargetState::default() });
         };
 
@@ -374,7 +378,12 @@ impl Receiver<'_> {
             unfinished.is_some_and(|record| record.reached_bytes > 0 && record.stream != reader.header.key());
 
         let sent = Some(SendInfo { source: &self.hello.source, undated, losses: self.losses, frees_space });
-        let target = StreamTarget { name: &self.hello.name, pool: pool.as_deref(), sent };
+        let target = StreamTarget {
+            name: &self.hello.name,
+            pool: pool.as_deref(),
+            names_pool: self.hello.names_pool.as_deref(),
+            sent,
+        };
         let pace = TransferOptions { depth: self.hello.depth, bar: &bar, stop, timeout: None };
         let received = receive::receive(&Unattended, &mut self.cluster, &mut reader, target, pace)?;
 

@@ -10,7 +10,7 @@
 use super::format::SnapshotRef;
 use super::identity;
 use super::lease::SendLease;
-use super::receiver::{Backup, Hello, Request, TargetState, VERSION, VerifyMode};
+use super::receiver::{Backup, Hello, NAMES_POOL_VERSION, Request, TargetState, VERSION, VerifyMode};
 use super::remote::{RemoteReceiver, Route};
 use super::retention::RetentionPolicy;
 use super::send::OutgoingStream;
@@ -46,6 +46,8 @@ pub struct SendJob {
     pub name: Option<String>,
     /// The pool in which the target creates the image.
     pub pool: Option<String>,
+    /// The pool for its names.
+    pub names_pool: Option<String>,
     /// Which backups the target keeps.
     pub keep: RetentionPolicy,
     /// How long the transfer may go without progress.
@@ -188,10 +190,11 @@ impl<'a> SendSession<'a> {
         let original_id = cluster.options(image.id)?.original_id.unwrap_or(image.id);
 
         let target_cluster: String = remote.call(&Hello {
-            version: VERSION,
+            version: if job.names_pool.is_some() { NAMES_POOL_VERSION } else { VERSION },
             name: name.clone(),
             source: format!("{cluster_id}:{original_id}:{}", image.created_ms),
             pool: job.pool.clone(),
+            names_pool: job.names_pool.clone(),
             source_pool: cluster.pool_of(&image)?.name,
             losses: super::receiver::loss_count(cluster)?,
             timeout_s: job.timeout.as_secs(),

@@ -277,7 +277,7 @@ impl ExportSource {
 
         let why_not = if by_choice {
             "nobody writes it, and the cluster's first snapshot rules out a downgrade below 0.3.0".to_owned()
-        } else if cluster.is_full(image.pool)? {
+        } else if cluster.is_any_full(image.pools())? {
             "its pool is full, and after a snapshot overwrites need space".to_owned()
         } else {
             match take_temporary(cluster, image.id, "export") {

@@ -226,6 +226,10 @@ impl Director {
             }
             ViewChange::Image(pool) => {
                 leading.dirty_pools.insert(pool);
+                // It may have been the last one with names in another pool.
+                leading
+                    .dirty_pools
+                    .extend(view.pools().values().filter(|pool| pool.removing).map(|pool| pool.id));
             }
             ViewChange::Disk(disk) => {
                 if let Some((record, _)) = view.disk(disk).filter(|(record, _)| record.retired.is_some()) {

@@ -167,6 +167,7 @@ impl Records {
             self.layers = self.image.as_ref().map(|image| Layers {
                 image: image.id,
                 pool: image.pool,
+                names_pool: image.names_pool,
                 ..Layers::default()
             });
         }

@@ -6,7 +6,7 @@ use super::unheard;
 use crate::view::View;
 use placement::layers::{LAYERS, Layers, key_of};
 use placement::restored::{Damage, Doubt, Held, HeldImage, RESTORED, Restored};
-use placement::{FailureDomain, Image, NextId, Pool, key};
+use placement::{FailureDomain, Image, ImagePools, NextId, Pool, key};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
@@ -53,10 +53,12 @@ pub fn settle<'m>(view: &View, read: impl Fn(&str) -> Option<&'m KeyValue>) -> O
             return None;
         }
         let mut images: BTreeMap<ImageId, HeldImage> = BTreeMap::new();
+        let mut ends: BTreeMap<ImageId, Vec<(PoolId, u64)>> = BTreeMap::new();
         for image in view.holdings().all().flat_map(|(_, held)| &held.images) {
             let known = images.entry(image.image.base()).or_insert(*image);
             known.bytes = known.bytes.max(image.bytes);
             known.image = known.image.max(image.image);
+            ends.entry(image.image.base()).or_default().push((image.pool, image.bytes));
         }
         let unexplained = |image: &&HeldImage| {
             recorded(view, image.image.base())
@@ -71,11 +73,15 @@ pub fn settle<'m>(view: &View, read: impl Fn(&str) -> Option<&'m KeyValue>) -> O
         let can_tell = |image: &&HeldImage| !more_bases || with_base.contains(&image.image.base());
         for image in images.values().filter(unexplained).filter(can_tell).take(IMAGES_PER_TXN) {
             let (end, top) = recorded(view, image.image.base()).unwrap_or_default();
+            let pools = match view.pools_of(image.image.base()) {
+                Some(pools) => pools,
+                None => ImagePools::infer(ends.get(&image.image.base())?)?,
+            };
             if end < image.bytes {
-                plan.image(image, with_base.contains(&image.image.base()))?;
+                plan.image(image, pools, with_base.contains(&image.image.base()))?;
             }
             if top < image.image.layer() {
-                plan.layers(view, image)?;
+                plan.layers(view, image, pools)?;
             }
         }
         plan.next_id(images.keys().next_back().copied())?;
@@ -159,12 +165,13 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<F> {
     }
 
     /// An image that has got layers since its records were written: it is taken to consist of all of them.
-    fn layers(&mut self, view: &View, shown: &HeldImage) -> Option<()> {
+    fn layers(&mut self, view: &View, shown: &HeldImage, pools: ImagePools) -> Option<()> {
         let image = shown.image.base();
         tracing::warn!(%image, "an image has layers of which no record is left");
         let mut record = view.layers().of(image).cloned().unwrap_or(Layers {
             image,
-            pool: shown.pool,
+            pool: pools.data,
+            names_pool: pools.names,
             ..Layers::default()
         });
         record.head.layer = shown.image.layer();
@@ -174,7 +181,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<F> {
 
     /// An image of which only objects are left, or that has grown since its record was written. A clone writes nothing
     /// in its base layer, so one without a record and without that layer would read zeroes in place of its parent.
-    fn image(&mut self, shown: &HeldImage, has_base: bool) -> Option<()> {
+    fn image(&mut self, shown: &HeldImage, pools: ImagePools, has_base: bool) -> Option<()> {
         let id = shown.image.base();
         if let Some(item) = (self.read)(&key::image(id)) {
             let known: Image = serde_json::from_str(&item.value).ok()?;
@@ -191,7 +198,8 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<F> {
         let image = Image {
             id,
             name: name.clone(),
-            pool: shown.pool,
+            pool: pools.data,
+            names_pool: pools.names,
             size_bytes: shown.bytes,
             removing: !has_base,
             importing: false,

@@ -10,13 +10,17 @@
 use super::Backup;
 use crate::date::date;
 use consensus::{GROUP_KEY, Group};
+use placement::layers::{LAYERS, Layers};
+use placement::{Image, key};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use thiserror::Error;
 use wire::{ClusterId, GroupId, Revision};
 
-const VERSION: u32 = 1;
+const FIRST_VERSION: u32 = 1;
+/// Only a backup with a names pool has this version: older programs would restore its records without that field.
+const VERSION: u32 = 2;
 const WHAT: &str = "metadata";
 
 /// Why a text is no backup.
@@ -26,7 +30,7 @@ pub enum BackupError {
     #[error("this is no backup of Drystone's metadata")]
     Foreign,
     /// A later version wrote it.
-    #[error("it has format version {0}, this program reads version {VERSION}")]
+    #[error("it has format version {0}, this program reads up to version {VERSION}")]
     Version(u32),
     /// The last line is missing.
     #[error("it is cut off: its end is missing")]
@@ -79,11 +83,16 @@ fn crc_of(text: &str) -> String {
 }
 
 impl Backup {
+    fn has_names_pools(&self) -> bool {
+        self.all::<Image>(key::IMAGES).iter().any(|image| image.names_pool.is_some())
+            || self.all::<Layers>(LAYERS).iter().any(|record| record.names_pool.is_some())
+    }
+
     /// As text.
     pub fn encode(&self) -> String {
         let head = Head {
             drystone: WHAT.into(),
-            version: VERSION,
+            version: if self.has_names_pools() { VERSION } else { FIRST_VERSION },
             cluster: self.cluster,
             group: self.group.as_ref().map(|group| group.identity),
             revision: self.revision,
@@ -111,7 +120,7 @@ impl Backup {
             return Err(BackupError::Foreign);
         }
         let version = head.get("version").and_then(Value::as_u64).unwrap_or(0) as u32;
-        if version != VERSION {
+        if !(FIRST_VERSION..=VERSION).contains(&version) {
             return Err(BackupError::Version(version));
         }
         let whole = text.strip_suffix('\n').ok_or(BackupError::CutOff)?;

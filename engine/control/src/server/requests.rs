@@ -11,7 +11,7 @@ use crate::mirror::Mirror;
 use crate::view::{View, parse};
 use meta::rates::ASK_RATES;
 use meta::txn::join::Grant;
-use meta::txn::{AdminError, edit};
+use meta::txn::{AdminError, edit, names_pools};
 use meta::{audit, pg_count, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
 use placement::{USERS, key};
@@ -19,6 +19,7 @@ use reactor::{ConnId, Mono, WallMs};
 use serde::de::IgnoredAny;
 use wire::access::{Caller, Denial, KeyRole, NodeSecrets};
 use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
+use wire::frame::FLAG_NAMES_POOLS;
 use wire::{NodeId, Revision, Status};
 
 /// The longest lease of a restricted key, in milliseconds: longer than the one that holds images.
@@ -204,6 +205,16 @@ impl Server {
         done: Option<MetaReply>,
     ) -> Next {
         let MetaRequest::Txn { compares, writes } = &bare else { return Next::Deny };
+        if !session.accepted.knows(FLAG_NAMES_POOLS) {
+            if names_pools::depends_on_later_image(compares, scene.mirror.revision()) {
+                return Next::Answer(MetaReply::failed(Status::NotActive));
+            }
+            if writes.iter().any(|write| names_pools::needs_support(write, scene.mirror)) {
+                tracing::warn!(from = %session.accepted.from(), "refused: this program is too old for a volume with a names pool");
+                return Next::Answer(MetaReply::failed(Status::WrongVersion));
+            }
+        }
+
         match audit::entry(scene.mirror, &session.actor(), writes, scene.wall.0, self.place(scene)) {
             Some(entry) => {
                 let writes = writes.iter().cloned().chain([entry.clone()]).collect();

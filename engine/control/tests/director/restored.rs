@@ -135,6 +135,7 @@ fn what_only_objects_know_gets_a_record() {
             shrinking_from: None,
             exact_bytes: None,
             damaged: None,
+            names_pool: None,
         };
         world.put(&key::image(id), &image);
     }

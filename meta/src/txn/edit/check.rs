@@ -89,6 +89,16 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         }
     }
 
+    /// A clone has its names where its parent has them. That must not open a pool to a key which only reads the parent.
+    fn require_inherited_names_pool(&self, parent: ImageId, name: &str) -> Result<(), AdminError> {
+        match self.view.names_pools().get(&parent).and_then(|pool| self.view.pools().get(pool)) {
+            Some(pool) if self.view.right(self.rights, parent) < Right::Write => {
+                self.require_name(&pool.name, name)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Checks that the key may send an image. `also_read` is not enough: what a run leaves behind is the base of the next one.
     fn require_send(&self, image: ImageId) -> Result<(), AdminError> {
         let ImageNames { pool, name } = self.names(image)?;
@@ -149,6 +159,10 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             return denied("change anything: it is a monitor's");
         }
 
+        if let Some((name, pool)) = edit.names_pool() {
+            self.require_name(pool, name)?;
+        }
+
         match edit {
             Edit::Create { pool, name, .. }
             | Edit::BeginImport { pool, name, .. }
@@ -174,6 +188,9 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 self.require(new.image, Right::Read)?;
                 self.require_ancestors(new.image)?;
                 self.require_name(&new.pool, &new.name)?;
+                if new.names_pool.is_none() {
+                    self.require_inherited_names_pool(new.image, &new.name)?;
+                }
                 if *remove_snapshot { self.require_remove_snapshot(new.image, new.layer) } else { Ok(()) }
             }
             Edit::Snapshots { group } if group.len() > GROUP_MAX => Err(LayerError::Group.into()),
@@ -200,7 +217,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 self.require_send(*image)
             }
             Edit::FindDamage { image } => self.require(*image, Right::Read),
-            Edit::BeginMove { image, pool, name } => {
+            Edit::BeginMove { image, pool, name, .. } => {
                 self.require(*image, Right::Write)?;
                 self.require_ancestors(*image)?;
                 self.require_name(pool, self.names(*image)?.name)?;

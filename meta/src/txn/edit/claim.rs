@@ -3,7 +3,8 @@
 
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::txn::{
-    AdminError, Keys, backups, generations, image_of, images, import, put, resize_image, unconditional,
+    AdminError, Keys, backups, generations, image_of, images, import, names_pools, put, resize_image,
+    unconditional,
 };
 use placement::files::is_volume;
 use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Stage};
@@ -316,12 +317,14 @@ impl TxnChain {
 pub(super) fn create(
     keys: &Keys,
     pool: &str,
+    names_pool: Option<&str>,
     name: &str,
     owner: u64,
     arrival: &IncomingSnapshot,
     now_ms: u64,
 ) -> Result<(ClaimedImage, MetaRequest), AdminError> {
-    let (image, request) = import::begin_import(keys, pool, name, arrival.disk_bytes, now_ms)?;
+    let created = import::begin_import(keys, pool, name, arrival.disk_bytes, now_ms)?;
+    let (image, request) = names_pools::assign(keys, created, names_pool, None)?;
     let mut chain = TxnChain::new(keys, image.id, now_ms);
     chain.push(request);
 

@@ -44,7 +44,8 @@ fn create(pool: &str, name: &str) -> Edit {
 }
 
 fn clone(image: ImageId, layer: Layer, name: &str) -> Edit {
-    let new = NewClone { image, layer, name: name.into(), pool: "ssd".into(), size_bytes: None };
+    let new =
+        NewClone { image, layer, name: name.into(), pool: "ssd".into(), names_pool: None, size_bytes: None };
     Edit::Clone { new, labels: Vec::new(), flatten: false, remove_snapshot: false }
 }
 
@@ -126,7 +127,7 @@ fn changes_of(image: ImageId) -> Vec<Edit> {
         Edit::Flatten { image, done_bytes: 0 },
         Edit::CancelFlatten { image },
         Edit::ForgetSends { image },
-        Edit::BeginMove { image, pool: "ssd".into(), name: "vm1-moving".into() },
+        Edit::BeginMove { image, pool: "ssd".into(), names_pool: None, name: "vm1-moving".into() },
         Edit::Claim { image, name: name(), owner: 7 },
         clone(image, layer, "vm2"),
     ]
@@ -266,7 +267,13 @@ fn of_two_stores_that_ask_for_one_port_at_once_only_one_gets_it() {
     let mut keys = cluster();
     let [one, other] = ["s3/a", "s3/b"].map(|name| {
         let changes = Box::new([FsChange::Stopped(false), port(files::Port::None)]);
-        let create = Edit::CreateStore { pool: "ssd".into(), name: name.into(), labels: Vec::new(), changes };
+        let create = Edit::CreateStore {
+            pool: "ssd".into(),
+            names_pool: None,
+            name: name.into(),
+            labels: Vec::new(),
+            changes,
+        };
         let image: Image =
             serde_json::from_value(make(&mut keys, &Rights::default(), create).unwrap()).unwrap();
         Edit::FileSystem { image: image.id, change: port(files::Port::FirstFree) }

@@ -3,5 +3,6 @@
 mod commands;
 mod failover;
 mod mount;
+mod names_pool;
 mod nfs;
 mod services;

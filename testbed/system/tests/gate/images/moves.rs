@@ -35,7 +35,7 @@ fn move_with(cluster: &Rc<TestCluster>, meanwhile: impl Fn(&TestCluster, u32) + 
             meanwhile(&shared, streams.replace(streams.get() + 1));
         }
     });
-    let request = MoveImage { name: "i".into(), pool: "cold".into() };
+    let request = MoveImage { name: "i".into(), pool: Some("cold".into()), names_pool: None };
     request.run(&mut cluster.admin(), &Watching(Cell::new(Some(bar)))).map(drop).map_err(|error| error.kind())
 }
 

@@ -49,6 +49,7 @@ fn streams_and_differences_are_the_same_in_small_windows() {
         export.run(&mut admin, &Unattended).unwrap();
         let import = Import {
             source: file.clone(),
+            names_pool: None,
             name: copy.clone(),
             pool: Some("p".into()),
             stream: true,

@@ -285,6 +285,7 @@ fn every_operation_takes_the_right_key() {
     let arrival = IncomingSnapshot { name: "s".into(), disk_bytes: 4096, ..IncomingSnapshot::default() };
     admin
         .edit::<ClaimedImage>(Edit::CreateClaimed {
+            names_pool: None,
             pool: "p".into(),
             name: "vm-cut".into(),
             owner: 1,
