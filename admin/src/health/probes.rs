@@ -148,9 +148,10 @@ impl NodeProber<'_> {
         let reason = wait_reason(&self.reader, node.http?)?;
 
         let has_coded_pool = self.status.pools.iter().any(|pool| pool.code.is_some());
-        let upgrade_hint = if has_coded_pool {
+        let may_have_names_pool = self.status.pools.len() > 1;
+        let upgrade_hint = if has_coded_pool || may_have_names_pool {
             ". If it runs an older release, upgrade it: an erasure-coded pool keeps out those before 0.4.0, \
-             and racks, classes and weights those before 0.6.0"
+             racks, classes and weights those before 0.6.0, and a names pool those up to 0.7.0"
         } else {
             ""
         };
