@@ -121,7 +121,9 @@ PAGE_TOOLS := $(abspath $(TARGET))/page-tools
 PAGE_PYTHON = PROGRAMS=$(abspath $(or $(PROGRAMS),$(BUILT))) $(PAGE_TOOLS)/browser/bin/python -B
 lint-page: tools-lint-page
 	api/page/lint $(PAGE_TOOLS) $(if $(FIX),--fix)
-page-test picture page-shots: tools-page $(if $(PROGRAMS),,everything)
+page-test: tools-page $(if $(PROGRAMS),,everything)
+picture page-shots: tools-page $(if $(PROGRAMS),,release)
+picture page-shots: BUILT := $(TARGET)/release
 page-test:
 	$(PAGE_PYTHON) -m pytest api/tests/browser -m '$(if $(QUICK),not nightly,$(MARKED))' $(if $(FILTER),-k '$(FILTER)')
 picture:
@@ -129,10 +131,10 @@ picture:
 page-shots:
 	$(PAGE_PYTHON) api/tests/browser/pictures.py all $(TARGET)/page-shots
 
-## make doc: the manual of the public crate, in target/rustdoc/doc. Warnings are errors. With its own directory it waits for no build.
+## make doc: the manual of the public crate, in target/doc. Warnings are errors.
 .PHONY: doc
-doc:
-	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --quiet --no-deps -p drystone --target-dir $(TARGET)/rustdoc
+doc: everything
+	CARGO=$(CARGO) .ci/rustdoc $(TARGET)/doc $(EVERYTHING)
 
 ## make licences: licences, bans and sources of dependencies. `deny.checked` has the sums of what was checked last.
 .PHONY: licences

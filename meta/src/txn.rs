@@ -26,6 +26,7 @@ mod keys;
 pub mod layout;
 pub mod losses;
 pub mod moves;
+pub mod names_pools;
 pub mod nodes;
 pub mod pg_count;
 mod pools;

@@ -9,6 +9,7 @@
 //! - `gaps`: when the layers that a rollback has cut out can be forgotten.
 //! - `files`: the records of file systems and their services.
 //! - `losses`: where file systems and stores may have lost data.
+//! - `image_pools`: which pool holds which objects of a volume.
 //! - `split`: the records of a pool that gets more PGs.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
@@ -19,6 +20,7 @@ pub mod access;
 pub mod files;
 pub mod gaps;
 pub mod hold;
+pub mod image_pools;
 pub mod layers;
 pub mod layout;
 pub mod losses;

@@ -4,9 +4,9 @@ use super::{AdminError, Keys, TxnBuilder, put, with_ancestors};
 use crate::view::View;
 use placement::files::VOLUME_BYTES;
 use placement::losses::{AcceptedLoss, Loss, VOLUME_LOSSES, Verdict, VolumeLosses};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaRequest, Write};
-use wire::{ImageId, PgId, PoolId};
+use wire::{ImageId, PgId};
 
 /// Beyond this length the oldest losses are left to the volumes' ledgers. The store takes values of up to 128 KiB.
 const RECORD_BYTES_MAX: usize = 120 << 10;
@@ -24,15 +24,18 @@ fn bounded(mut record: VolumeLosses) -> VolumeLosses {
     record
 }
 
-/// The volumes, also those in the trash, that read file or object data from a pool, and the images in which that lies.
-fn readers_of(view: &View, pool: PoolId) -> BTreeMap<ImageId, Vec<ImageId>> {
-    let mut readers: BTreeMap<ImageId, Vec<ImageId>> = BTreeMap::new();
+/// Finds the volumes, also those in the trash, that read from the pool of a loss.
+fn with_readers(view: &View, mut loss: Loss) -> AcceptedLoss {
+    let mut volumes: BTreeMap<ImageId, Vec<ImageId>> = BTreeMap::new();
     for volume in view.image_records().values().filter(|image| image.size_bytes == VOLUME_BYTES) {
-        for image in with_ancestors(view, volume.clone()).filter(|image| image.pool == pool) {
-            readers.entry(volume.id).or_default().push(image.id);
+        for image in with_ancestors(view, volume.clone()) {
+            if image.pools().iter().any(|pool| pool == loss.pool) {
+                volumes.entry(volume.id).or_default().push(image.id);
+                loss.names_of.extend((image.pool != loss.pool).then_some(image.id));
+            }
         }
     }
-    readers
+    AcceptedLoss { loss, volumes }
 }
 
 /// The write that tells volumes of PGs that are given up, if that concerns any. The caller compares the key.
@@ -47,12 +50,12 @@ pub(super) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Option<W
             .map(|entry| entry.record.epoch.0)
             .fold(0, u64::wrapping_add);
         let loss =
-            Loss { pool: pool.id, pg_count: pool.pg_count, pgs: own().map(|pg| pg.index).collect(), epochs };
+            Loss { pool: pool.id, pg_count: pool.pg_count, pgs: own().map(|pg| pg.index).collect(), epochs, names_of: BTreeSet::new() };
 
         if !loss.pgs.is_empty() {
-            let volumes = readers_of(view, pool.id);
-            record.verdicts.extend(volumes.keys().map(|volume| (*volume, Verdict::Unchecked)));
-            record.accepted.push(AcceptedLoss { loss, volumes });
+            let accepted = with_readers(view, loss);
+            record.verdicts.extend(accepted.volumes.keys().map(|volume| (*volume, Verdict::Unchecked)));
+            record.accepted.push(accepted);
         }
     }
 

@@ -34,6 +34,9 @@ pub struct Loss {
     pub pgs: BTreeSet<u32>,
     /// The sum of their epochs, which tells two losses of the same PGs apart.
     pub epochs: u64,
+    /// The images that had only their names in this pool.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub names_of: BTreeSet<ImageId>,
 }
 
 /// A loss, and the volumes that it may have hit.
@@ -74,7 +77,8 @@ struct LedgerEntry {
 
 impl LedgerEntry {
     fn suspects(&self, addresses: &Range<u64>) -> bool {
-        let end = addresses.end.min(self.below.unwrap_or(LEDGER_AT));
+        let pool_end = if self.loss.names_of.contains(&self.image) { DATA_AT } else { LEDGER_AT };
+        let end = addresses.end.min(pool_end).min(self.below.unwrap_or(LEDGER_AT));
         let is_given_up = |stripe: u64| {
             let object =
                 ObjectId { pool: self.loss.pool, image: self.image, index: stripe * PG_STRIPE_OBJECTS };
