@@ -19,6 +19,7 @@ const NEAR_END_BYTES: u64 = 16 << 20;
 const IN_FLIGHT_WRITES_MAX: usize = 256;
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 
+#[derive(Clone)]
 pub(crate) struct InFlightWrite {
     pub reply_to: ReplyTo,
     pub key: Option<IdempotencyKey>,

@@ -291,23 +291,31 @@ impl FileSystemVolume {
             }
         }
 
-        for tag in finished_tags {
-            if let Some(write) = self.state.writes.remove(&tag).or_bug() {
-                let answer = self.step(|volume| {
-                    let answer = OpError::into_answer(volume.state.finish_write(&write))?;
-                    if let Ok(reply) = &answer {
-                        volume.record(&mut outbox.replies, write.key, reply)?;
-                    }
-                    Ok(answer)
-                })?;
+        let answers = outbox.step_each(self, &finished_tags, |volume, outbox, tag| {
+            let Some(write) = volume.state.writes.get(tag).cloned().or_bug() else {
+                return Ok(Err(Error::Io));
+            };
+            let answer = volume.finish_write(&write, &mut outbox.replies);
+            if answer.is_err() {
+                volume.state.fail_appends(write.file.id, Fault::Damaged);
+            }
+            answer
+        })?;
 
-                if answer.is_none() {
-                    self.state.fail_appends(write.file.id, Fault::Damaged);
-                }
+        for (tag, answer) in finished_tags.iter().zip(answers) {
+            if let Some(write) = self.state.writes.remove(tag) {
                 outbox.push(write.reply_to, answer.unwrap_or(Err(Error::Io)));
             }
         }
         Ok(())
+    }
+
+    fn finish_write(&mut self, write: &InFlightWrite, replies: &mut Replies) -> Result<Answer> {
+        let answer = OpError::into_answer(self.state.finish_write(write))?;
+        if let Ok(reply) = &answer {
+            self.record(replies, write.key, reply)?;
+        }
+        Ok(answer)
     }
 
     /// Ends the step of a request that has succeeded. With a key, the reply is stored for repetitions of the change.
