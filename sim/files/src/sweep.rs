@@ -44,6 +44,8 @@ pub trait Fixture: Sized {
     const TREES: &[Tree];
     /// The tables of which the figures lose a page.
     const NAME_TABLES: &[&str];
+    /// What a wrong repair might do without the check noticing, and the words with which the sweep has to object.
+    const MISTAKES: &[(&str, &str)];
 
     fn config() -> <Self::Volume as VolumeKind>::Config;
     fn check(device: Box<dyn Device>) -> volume::Result<Findings>;
@@ -60,6 +62,8 @@ pub trait Fixture: Sized {
     fn judge_damaged(&self, driver: &mut Driver<Self>, medium: &Medium) -> Verdict<u64>;
     /// Adds a name with data, which has to get numbers and addresses that were never used. Returns false after an I/O error.
     fn add(&self, driver: &mut Driver<Self>, name: &str, first_unused_address: u64) -> Verdict<bool>;
+    /// Whether what `add` has added is there.
+    fn contains(driver: &mut Driver<Self>, name: &str) -> Verdict<bool>;
     /// Deletes names all over the volume. The leader may refuse.
     fn delete_some(&self, driver: &mut Driver<Self>) -> Verdict;
     fn judge_repaired(
@@ -121,6 +125,8 @@ pub fn run<F: Fixture>(selection: &Selection, seed: u64) -> Verdict {
     if selection.case.is_none() {
         sweep.judge_containment()?;
     }
+
+    sweep.judge_mistakes()?;
 
     let cases = sweep.select(selection, seed)?;
     let mut failed = 0;
@@ -188,6 +194,19 @@ impl<F: Fixture> Sweep<F> {
         Ok(selected)
     }
 
+    /// Shows that the judgement can fail.
+    fn judge_mistakes(&self) -> Verdict {
+        for (sql, words) in F::MISTAKES {
+            let medium = self.sound.copy();
+            Database::open_live(medium.device(), &F::Volume::CONTENTS)?.execute(sql, [])?;
+
+            let verdict = self.judge_result(&medium, &Impact::default(), &Report::default());
+            let is_seen = verdict.as_ref().is_err_and(|wrong| wrong.to_string().contains(words));
+            ensure!(is_seen, "`{sql}` is judged as {verdict:?}");
+        }
+        Ok(())
+    }
+
     fn run_case(&mut self, case: &Case, cuts_off: bool) -> Verdict {
         self.judge_undoing(case).map_err(|wrong| format!("while the page is away: {wrong}"))?;
 
@@ -196,7 +215,8 @@ impl<F: Fixture> Sweep<F> {
         damaged.lose(&case.blocks, case.loss);
 
         // As in a cluster, the repair finds what leaders have left who ran on the damage.
-        self.judge_leaders(&damaged, &impact).map_err(|wrong| format!("before the repair: {wrong}"))?;
+        let has_added =
+            self.judge_leaders(&damaged, &impact).map_err(|wrong| format!("before the repair: {wrong}"))?;
         ensure!(
             !impact.has_lost_page || !F::survey(damaged.device())?.is_empty(),
             "the survey finds no damage"
@@ -212,6 +232,13 @@ impl<F: Fixture> Sweep<F> {
         impact.may_lose_commits = report.damage.has_lost_commits;
         self.judge_result(&repaired, &impact, &report)
             .map_err(|wrong| format!("after the repair: {wrong}"))?;
+        if has_added {
+            let mut driver = Driver::<F>::open(repaired.copy().device(), LATER)?;
+            ensure!(
+                F::contains(&mut driver, "added-before")?,
+                "a change after the loss has not survived the repair"
+            );
+        }
 
         for writes in (0..repaired.writes()).filter(|_| cuts_off) {
             self.count("repairs cut off");
@@ -225,7 +252,8 @@ impl<F: Fixture> Sweep<F> {
         F::repair(source.device(), target.device(), Options::new(LATER.wall))
     }
 
-    fn judge_leaders(&mut self, damaged: &Medium, impact: &Impact) -> Verdict {
+    /// Returns whether a leader has added a name.
+    fn judge_leaders(&mut self, damaged: &Medium, impact: &Impact) -> Verdict<bool> {
         let Some(mut driver) = Driver::<F>::open_damaged(damaged)? else {
             self.count("losses that stop all requests");
             ensure!(impact.may_stop_all, "no leader starts");
@@ -233,7 +261,7 @@ impl<F: Fixture> Sweep<F> {
                 !F::survey(damaged.device())?.is_empty(),
                 "no leader starts, but the survey finds no damage"
             );
-            return Ok(());
+            return Ok(false);
         };
 
         let errors = self.fixture.judge_damaged(&mut driver, damaged)?;
@@ -253,7 +281,8 @@ impl<F: Fixture> Sweep<F> {
 
         let mut successor = Driver::<F>::open_damaged(&damaged.copy())?.ok_or("no second leader starts")?;
         self.fixture.delete_some(&mut successor)?;
-        successor.pass(SETTLE_S)
+        successor.pass(SETTLE_S)?;
+        Ok(has_added)
     }
 
     fn require_clean(medium: &Medium) -> Verdict {

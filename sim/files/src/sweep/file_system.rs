@@ -310,6 +310,12 @@ impl Fixture for FileSystem {
         Tree { name: "sqlite_autoindex_xattrs_1", subjects: "SELECT '' FROM xattrs", is_shared: false },
     ];
     const NAME_TABLES: &[&str] = &["inodes", "entries"];
+    const MISTAKES: &[(&str, &str)] = &[
+        ("UPDATE inodes SET mode = mode | 1 WHERE kind = 2", "gives the access"),
+        ("UPDATE inodes SET size = size + 1 WHERE kind = 1 AND uid", "wrong bytes"),
+        ("UPDATE entries SET name = x'61' WHERE name = CAST('link' AS BLOB)", "has lost its name"),
+        ("DELETE FROM xattrs", "lacks its attribute"),
+    ];
 
     fn config() -> FileSystemConfig {
         FileSystemConfig::default()
@@ -451,6 +457,11 @@ impl Fixture for FileSystem {
             "{pieces:?} is used again"
         );
         Ok(true)
+    }
+
+    fn contains(driver: &mut Driver<Self>, name: &str) -> Verdict<bool> {
+        let found = driver.ask(ROOT, Op::Lookup { name: name.into() })?;
+        Ok(found.is_ok_and(|reply| reply.child.is_some_and(|attr| attr.size == 1)))
     }
 
     fn delete_some(&self, driver: &mut Driver<Self>) -> Verdict {

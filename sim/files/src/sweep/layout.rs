@@ -12,6 +12,8 @@ const LOG_AT: u64 = 1 << 20;
 // These are from SQLite's file format.
 const LOG_HEADER_BYTES: u64 = 32;
 const LOG_SALT: std::ops::Range<usize> = 16..24;
+/// This is zero except in the last frame of a commit.
+const FRAME_PAGE_COUNT: std::ops::Range<usize> = 4..8;
 const FRAME_SALT: std::ops::Range<usize> = 8..16;
 const FRAME_BYTES: u64 = 24 + BLOCK;
 
@@ -40,6 +42,8 @@ struct Cell {
 pub struct Impact {
     /// The tables and the subjects of the rows that are lost, or cannot be told from deleted ones.
     touched: BTreeSet<(String, String)>,
+    /// Those of them of which bytes are lost.
+    destroyed: BTreeSet<(String, String)>,
     /// The rows in and below the lost pages.
     pub unreachable_rows: u64,
     /// The only copy of a page of some tree is lost.
@@ -54,6 +58,10 @@ impl Impact {
         self.touched.contains(&(table.to_owned(), subject.to_string()))
     }
 
+    pub fn destroys(&self, table: &str, subject: impl ToString) -> bool {
+        self.destroyed.contains(&(table.to_owned(), subject.to_string()))
+    }
+
     pub fn touches_any(&self, table: &str) -> bool {
         self.touched.iter().any(|(touched, _)| touched == table)
     }
@@ -66,6 +74,8 @@ pub struct Layout {
     cells: BTreeMap<&'static str, Vec<Cell>>,
     /// The address of the last frame of each page that is in the log.
     frames: BTreeMap<u64, u64>,
+    /// The addresses of the frames that end commits.
+    commits: BTreeSet<u64>,
     /// The last block that a reader of the log needs to find its end.
     last_log_block: u64,
 }
@@ -135,6 +145,9 @@ impl Layout {
                 return Some(());
             }
             self.frames.insert(u32::from_be_bytes(*frame.first_chunk()?).into(), address);
+            if frame[FRAME_PAGE_COUNT] != [0; 4] {
+                self.commits.insert(address);
+            }
             address += FRAME_BYTES;
         }
     }
@@ -179,8 +192,11 @@ impl Layout {
     pub fn impact(&self, blocks: &BTreeSet<u64>) -> Impact {
         let in_database = blocks.iter().filter_map(|block| page_in(*block));
         let mut lost = BTreeSet::from_iter(in_database.filter(|page| !self.frames.contains_key(page)));
+        let is_hit = |frame: &u64| blocks.range(numbers(*frame, FRAME_BYTES)).next().is_some();
         for (page, address) in &self.frames {
-            if blocks.range(numbers(*address, FRAME_BYTES)).next().is_some() {
+            // A frame that no commit follows any more does not stand in for the database's page.
+            let is_uncommitted = self.commits.range(address..).all(is_hit);
+            if is_hit(address) || (is_uncommitted && blocks.contains(&block_of(*page))) {
                 lost.insert(*page);
             }
         }
@@ -206,7 +222,11 @@ impl Layout {
                 let overflows_here = page.path.split_once('+').is_some_and(|(owner, _)| owner == cell.path);
                 let is_below = cell.path.starts_with(&page.path);
                 rows += u64::from(overflows_here || is_below);
-                if cell.page == *number || overflows_here || (is_below && may_lack_freelist) {
+                let is_destroyed = cell.page == *number || overflows_here;
+                if is_destroyed {
+                    impact.destroyed.insert((page.tree.clone(), cell.subject.clone()));
+                }
+                if is_destroyed || (is_below && may_lack_freelist) {
                     impact.touched.insert((page.tree.clone(), cell.subject.clone()));
                 }
                 // A search compares with the whole row of an interior cell, and may do so with any row of a leaf.

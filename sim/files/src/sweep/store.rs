@@ -182,6 +182,9 @@ impl Store {
 
             let Some(seen) = found.versions.get(number).filter(|seen| seen.bucket == original.bucket) else {
                 ensure!(original.is_touched(impact), "version {number} is gone");
+                let is_destroyed = impact.destroys("objects", number) || impact.destroys("history", number);
+                let is_kept = found.versions.contains_key(number) || original.object.entry.is_marker;
+                ensure!(is_kept || is_destroyed, "version {number} is not in quarantine");
                 missing += 1;
                 continue;
             };
@@ -268,6 +271,17 @@ impl Fixture for Store {
         Tree { name: "settings", subjects: "SELECT name FROM settings ORDER BY name", is_shared: true },
     ];
     const NAME_TABLES: &[&str] = &["objects", "buckets"];
+    const MISTAKES: &[(&str, &str)] = &[
+        ("INSERT INTO access_keys VALUES ('KEY000', 'secret', 'user', 0, 0)", "is back"),
+        ("DELETE FROM documents WHERE name = 'policy'", "has lost its policy"),
+        ("DELETE FROM documents WHERE name = 'publicAccessBlock'", "is public"),
+        ("UPDATE objects SET details = zeroblob(4)", "has changed"),
+        (
+            "UPDATE parts SET size = size + 3 - 2 * number, offset = offset + number - 1 WHERE number < 3",
+            "wrong bytes",
+        ),
+        ("DELETE FROM walks", "lifecycle has stopped"),
+    ];
 
     fn config() -> StoreConfig {
         StoreConfig { may_expire: true, ..StoreConfig::default() }
@@ -350,6 +364,13 @@ impl Fixture for Store {
         Ok(driver
             .ask::<StoredVersion>(put(ObjectName::new(bucket, name), extents[0], Details::default()))?
             .is_some())
+    }
+
+    fn contains(driver: &mut Driver<Self>, name: &str) -> Verdict<bool> {
+        Ok(driver
+            .bucket(name)?
+            .and_then(|reply| reply.bucket)
+            .is_some_and(|bucket| bucket.usage.objects == 1))
     }
 
     fn delete_some(&self, driver: &mut Driver<Self>) -> Verdict {
