@@ -4,12 +4,13 @@ use crate::Error;
 use crate::cluster::Cluster;
 use meta::date::date;
 use meta::restored::{ConfirmBlocker, LEFT_OUT, OmittedRecords, PendingRestore, reads_confirm};
-use meta::txn::listed;
+use meta::txn::{Keys, listed};
 use meta::view::View;
 use placement::restored::{Doubt, RESTORED, Restored};
 use std::collections::BTreeMap;
 
 pub struct UnconfirmedRestore {
+    pub keys: Keys,
     /// The map from which the other fields were derived.
     pub view: View,
     /// A description of the source of the metadata.
@@ -44,7 +45,7 @@ pub fn read_unconfirmed(cluster: &mut Cluster) -> Result<Option<UnconfirmedResto
     }
 
     let from = describe_source(restored);
-    Ok(Some(UnconfirmedRestore { view, from, obstacle: pending.obstacle, warnings }))
+    Ok(Some(UnconfirmedRestore { keys, view, from, obstacle: pending.obstacle, warnings }))
 }
 
 /// One warning for each reason to doubt the contents of images. Images that are marked as damaged are reported elsewhere.

@@ -1,8 +1,9 @@
 //! `meta confirm`: what restored metadata still waits for, what a person gives up, and the transaction that does it.
 
-use crate::txn::disks::is_retired;
-use crate::txn::{counted, some_of};
+use crate::txn::disks::{LOSSES, count_loss, is_retired};
+use crate::txn::{AdminError, Keys, counted, losses, some_of};
 use crate::view::View;
+use placement::losses::VOLUME_LOSSES;
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{FailureDomain, Node, Pool, key, layers};
 use reactor::invariant::OrBug;
@@ -45,12 +46,13 @@ impl OmittedRecords {
     }
 }
 
-/// The prefixes that `PendingRestore::of` and `confirm` read.
+/// The prefixes that `PendingRestore::of`, `confirm` and `record_loss` read.
 pub fn reads_confirm() -> Vec<String> {
     let all = [
         RESTORED,
         HELD,
         LEFT_OUT,
+        LOSSES,
         key::NODES,
         key::LIVE,
         key::DISKS,
@@ -105,6 +107,8 @@ pub struct PendingRestore {
     pub unheard: BTreeSet<SliceId>,
     /// The result of [`unheld`] for the slices that are awaited, were given up or are held back.
     pub unheld: Vec<PgId>,
+    /// The placement groups that may lose data by doing without the slices that have not been given up yet.
+    pub endangered: Vec<PgId>,
 }
 
 /// Lists nodes with their hosts; `None` if there are none.
@@ -119,9 +123,8 @@ fn pgs_of(pool: &Pool) -> impl Iterator<Item = PgId> {
     (0..pool.pg_count).map(|index| PgId { pool: pool.id, index })
 }
 
-/// The placement groups of which the slices that were heard hold nothing or too few shards, while the `missing` ones could hold
-/// what is needed.
-pub fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
+/// How many of a pool's failure domains have one of these slices.
+fn missing_domains(view: &View, pool: &Pool, missing: &BTreeSet<SliceId>) -> usize {
     let mut missing_hosts = 0;
     let mut missing_disks = 0;
     for node in view.nodes().values() {
@@ -134,18 +137,40 @@ pub fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> 
         missing_disks += disks;
     }
 
+    match pool.failure_domain {
+        FailureDomain::Host => missing_hosts,
+        FailureDomain::Disk => missing_disks,
+    }
+}
+
+/// The placement groups of which the slices that were heard hold nothing or too few shards, while the `missing` ones could hold
+/// what is needed.
+pub fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
     let mut unheld = Vec::new();
     for pool in restored_pools(view, restored) {
-        let missing_domains = match pool.failure_domain {
-            FailureDomain::Host => missing_hosts,
-            FailureDomain::Disk => missing_disks,
-        };
-        let is_at_risk = missing_domains + pool.scheme().needed() > usize::from(pool.copies);
+        let is_at_risk =
+            missing_domains(view, pool, missing) + pool.scheme().needed() > usize::from(pool.copies);
         if is_at_risk {
             unheld.extend(pgs_of(pool).filter(|pg| lacks_holders(view, *pg)));
         }
     }
     unheld
+}
+
+/// Adds to [`unheld`] the placement groups whose holders may be out of date, since the missing slices sufficed to take writes.
+fn endangered(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
+    if *missing == restored.without {
+        return Vec::new();
+    }
+
+    let holders = |pg: PgId| view.holdings().all().filter(|(_, held)| held.has(pg)).count();
+    let mut all = BTreeSet::from_iter(unheld(view, restored, missing));
+    for pool in restored_pools(view, restored) {
+        if missing_domains(view, pool, missing) >= usize::from(pool.min_copies) {
+            all.extend(pgs_of(pool).filter(|pg| holders(*pg) < usize::from(pool.copies)));
+        }
+    }
+    all.into_iter().collect()
 }
 
 fn lacks_holders(view: &View, pg: PgId) -> bool {
@@ -214,7 +239,12 @@ impl PendingRestore {
         } else {
             without_record(view).map(ConfirmBlocker::NoPool)
         };
-        Some(Self { obstacle, unheard: awaited_slices, unheld: unheld(view, restored, &missing) })
+        Some(Self {
+            obstacle,
+            unheard: awaited_slices,
+            unheld: unheld(view, restored, &missing),
+            endangered: endangered(view, restored, &missing),
+        })
     }
 }
 
@@ -243,6 +273,15 @@ pub fn confirm(view: &View, without_missing: bool) -> Result<Option<MetaRequest>
         Write::DeletePrefix { prefix: LEFT_OUT.into() },
     ];
     Ok(Some(MetaRequest::Txn { compares, writes }))
+}
+
+/// What a confirmation without missing slices adds to its transaction, so that backups and volumes learn of the loss.
+pub fn record_loss(keys: &Keys, view: &View) -> Result<(Compare, Vec<Write>), AdminError> {
+    let endangered = PendingRestore::of(view).map(|pending| pending.endangered).unwrap_or_default();
+
+    let mut writes = vec![count_loss(keys)?];
+    writes.extend(losses::give_up(keys, view, &endangered)?);
+    Ok((keys.unchanged(VOLUME_LOSSES.to_owned()), writes))
 }
 
 /// The pools that were restored: what there is of them is on the disks.

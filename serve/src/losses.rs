@@ -55,9 +55,11 @@ impl LossWatch {
         }
 
         let mut known = self.ledger.borrow_mut();
+        // The first read may wait for the very placement group that is then given up.
+        let add_losses = if known.is_some() { Ledger::with_later_losses } else { Ledger::with_losses };
         while let Some(losses) = self.news.take() {
             let before = known.take().map_or_else(|| file.read(), Ok)?;
-            let ledger = known.insert(before.with_losses(&losses, volume));
+            let ledger = known.insert(add_losses(before, &losses, volume));
 
             let was_settled = ledger.is_settled();
             leader.settle_losses(ledger)?;

@@ -9,8 +9,8 @@ use crate::retirement::{ResolvedDisk, resolve_disk};
 use crate::state::ClusterState;
 use crate::{Error, listings, salvage};
 use clap::Args;
-use meta::restored::{ConfirmBlocker, confirm};
-use meta::txn::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
+use meta::restored::{ConfirmBlocker, confirm, record_loss};
+use meta::txn::disks::{accept_disk, accept_pg, reads_accept_pg, slices_of};
 use meta::txn::{listed, reads_map, some_of};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -204,9 +204,13 @@ impl Operation for ConfirmRestore {
         let what = "confirm the restored metadata";
         let request = confirm(&restore.view, self.without_missing)
             .map_err(|why| Error::refused(what, why.to_string()))?;
-        let Some(MetaRequest::Txn { compares, mut writes }) = request else { return nothing_to_confirm() };
+        let Some(MetaRequest::Txn { mut compares, mut writes }) = request else {
+            return nothing_to_confirm();
+        };
         if self.without_missing {
-            writes.push(disks::count_loss(&cluster.keys(&[disks::LOSSES.to_owned()])?)?);
+            let (unchanged, loss) = record_loss(&restore.keys, &restore.view)?;
+            compares.push(unchanged);
+            writes.extend(loss);
         }
 
         let (prefix, effect) = match restore.obstacle {

@@ -28,6 +28,7 @@ use placement::losses::{VOLUME_LOSSES, Verdict, VolumeLosses};
 use placement::{Image, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use support_os::Stop;
 use wire::{HoldNumber, ImageId};
 
@@ -170,6 +171,8 @@ pub struct Checked {
     pub damaged_count: u64,
     /// Whether a part of the database cannot be read. The counts and the list of damage are incomplete then.
     pub damaged_names: bool,
+    /// Other files with data in a placement group that went on from an older copy, at most 100,000. They may lack changes.
+    pub possibly_stale: Vec<String>,
     /// Only stores have warnings, which `CheckedStore` shows.
     #[serde(skip)]
     pub warnings: Vec<String>,
@@ -360,7 +363,7 @@ impl VolumeCheck {
             inspection.publish(cluster, context, &losses, image.id);
         }
 
-        let Inspection { findings, warnings, .. } = inspection;
+        let Inspection { findings, warnings, possibly_stale, .. } = inspection;
         let leaked_bytes = findings.leaked.iter().map(|(_, len)| len).sum();
         let Findings {
             files, directories, used_bytes, mut problems, damaged_count, generation, leaked, ..
@@ -387,6 +390,7 @@ impl VolumeCheck {
             damaged: findings.damaged.into_iter().map(Damaged::from).collect(),
             damaged_count,
             damaged_names: findings.has_damaged_names,
+            possibly_stale,
             warnings,
             leaked_bytes,
             freed,
@@ -425,8 +429,10 @@ impl VolumeCheck {
         };
 
         let findings = match self.kind {
-            Kind::Store => s3_gateway::check(&config, spec, &mut probe, &mut check_policy, is_cancelled),
-            Kind::FileSystem => files_gateway::check(&config, spec, &mut probe, is_cancelled),
+            Kind::Store => {
+                s3_gateway::check(&config, spec, &mut probe, &mut check_policy, is_cancelled.clone())
+            }
+            Kind::FileSystem => files_gateway::check(&config, spec, &mut probe, is_cancelled.clone()),
         };
         if let Some(error) = failure {
             return Err(error);
@@ -434,7 +440,26 @@ impl VolumeCheck {
 
         let what = format!("check {}", display_name(&view.image.name));
         let findings = findings.map_err(|error| gateway_error(&what, error))?;
-        Ok(Inspection { findings, warnings, has_only_bad_blocks: finder.has_only_bad_blocks() })
+
+        // A second pass names the owners of stale data as if that were lost. Objects are never changed in place.
+        let mut possibly_stale = Vec::new();
+        if self.kind == Kind::FileSystem && !finder.stale().is_empty() {
+            let mut stale = finder.stale().to_vec();
+            let owners =
+                files_gateway::check(&config, spec, &mut |_| std::mem::take(&mut stale), is_cancelled)
+                    .map_err(|error| gateway_error(&what, error))?;
+
+            let damaged: BTreeSet<&String> = findings.damaged.iter().map(|file| &file.name).collect();
+            possibly_stale.extend(
+                owners.damaged.into_iter().map(|file| file.name).filter(|name| !damaged.contains(name)),
+            );
+        }
+        Ok(Inspection {
+            findings,
+            warnings,
+            possibly_stale,
+            has_only_bad_blocks: finder.has_only_bad_blocks(),
+        })
     }
 }
 
@@ -442,6 +467,7 @@ impl VolumeCheck {
 struct Inspection {
     findings: Findings,
     warnings: Vec<String>,
+    possibly_stale: Vec<String>,
     has_only_bad_blocks: bool,
 }
 

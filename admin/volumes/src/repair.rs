@@ -249,7 +249,7 @@ impl VolumeRepair {
         }
 
         let why = "its pool is full, and the new names need room beside the old: add a disk, or remove images or snapshots";
-        require(!cluster.is_full(repair.image.pool)?, &repair.what(), why)?;
+        require(!cluster.is_full(repair.image.pools().at(0))?, &repair.what(), why)?;
 
         let Some((_, source)) = unfinished else { return repair.plan_rebuild(cluster, context) };
         let effect =

@@ -99,6 +99,9 @@ impl Volumes<'_> {
         for damaged in &found.damaged {
             lines.push(format!("      {}", admin::audit::escape_controls(&damaged.to_string())));
         }
+        for path in &found.possibly_stale {
+            lines.push(format!("warning: {} may have earlier contents", admin::audit::escape_controls(path)));
+        }
         lines.extend(
             found
                 .warnings

@@ -32,6 +32,7 @@ fn with_readers(view: &View, mut loss: Loss) -> AcceptedLoss {
             if image.pools().iter().any(|pool| pool == loss.pool) {
                 volumes.entry(volume.id).or_default().push(image.id);
                 loss.names_of.extend((image.pool != loss.pool).then_some(image.id));
+                loss.data_of.extend((image.pools().at(0) != loss.pool).then_some(image.id));
             }
         }
     }
@@ -39,18 +40,26 @@ fn with_readers(view: &View, mut loss: Loss) -> AcceptedLoss {
 }
 
 /// The write that tells volumes of PGs that are given up, if that concerns any. The caller compares the key.
-pub(super) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Option<Write>, AdminError> {
+pub(crate) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Option<Write>, AdminError> {
     let before = read(keys)?;
     let mut record = before.clone();
+    // Restored PGs have no epochs until they begin.
+    let restored_at = view.holdings().restored.as_ref().map_or(0, |(_, revision)| revision.0);
 
     for pool in view.pools().values() {
         let own = || pgs.iter().filter(|pg| pg.pool == pool.id);
         let epochs = own()
             .filter_map(|pg| view.pgs().get(pg))
             .map(|entry| entry.record.epoch.0)
-            .fold(0, u64::wrapping_add);
-        let loss =
-            Loss { pool: pool.id, pg_count: pool.pg_count, pgs: own().map(|pg| pg.index).collect(), epochs, names_of: BTreeSet::new() };
+            .fold(restored_at, u64::wrapping_add);
+        let loss = Loss {
+            pool: pool.id,
+            pg_count: pool.pg_count,
+            pgs: own().map(|pg| pg.index).collect(),
+            epochs,
+            names_of: BTreeSet::new(),
+            data_of: BTreeSet::new(),
+        };
 
         if !loss.pgs.is_empty() {
             let accepted = with_readers(view, loss);
@@ -69,6 +78,21 @@ pub(super) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Option<W
         return Ok(None);
     }
     put(VOLUME_LOSSES.to_owned(), &bounded(record)).map(Some)
+}
+
+/// Joins the records of two states of the metadata. No restore undoes a loss, whichever of them knows it.
+pub fn merge(mut newer: VolumeLosses, older: VolumeLosses) -> VolumeLosses {
+    for AcceptedLoss { loss, mut volumes } in older.accepted.into_iter().rev() {
+        let known = newer.accepted.iter_mut().find(|known| known.loss == loss);
+        volumes.retain(|volume, _| known.as_ref().is_none_or(|known| !known.volumes.contains_key(volume)));
+        newer.verdicts.extend(volumes.keys().map(|volume| (*volume, Verdict::Unchecked)));
+
+        match known {
+            Some(known) => known.volumes.extend(volumes),
+            None => newer.accepted.insert(0, AcceptedLoss { loss, volumes }),
+        }
+    }
+    bounded(newer)
 }
 
 /// Passes a volume's losses on to a new clone, whose snapshot may be older than they are.

@@ -39,6 +39,7 @@ impl FileMap {
             self.address_holder = item.map(|item| item.value.trim_matches('"').to_owned());
         } else if name == VOLUME_LOSSES {
             self.losses = item.and_then(parse).unwrap_or_default();
+            return Some(ViewChange::Settings);
         } else {
             return None;
         }

@@ -31,7 +31,8 @@ const ELSEWHERE: [&str; 9] = [
     meta::rates::CAPACITY_HISTORY,
 ];
 /// What a rebuild cannot do without, images apart.
-const NEEDED: [&str; 8] = [
+const NEEDED: [&str; 9] = [
+    meta::txn::disks::LOSSES,
     placement::access::ACCESS,
     placement::layout::LAYOUT,
     key::CLUSTER,

@@ -5,7 +5,8 @@
 //! written to suspect ones, so later data is never taken for lost.
 //!
 //! The transaction that accepts a loss enters it in [`VolumeLosses`]. Each leader copies it into the ledger in its image, where it
-//! follows clones and streams, and outlasts the metadata. Readers go by both.
+//! follows clones and streams, and outlasts the metadata. Readers go by both. Only the ledger knows what a stream has brought, so
+//! where it may be lost itself, all earlier addresses are suspect.
 
 use super::files::{DATA_AT, VOLUME_BYTES};
 use super::map::{PG_STRIPE_OBJECTS, pg_of};
@@ -23,6 +24,8 @@ pub const LEDGER_AT: u64 = VOLUME_BYTES - LEDGER_BYTES as u64;
 
 /// Beyond this many skipped ranges, the nearest ones are joined.
 const SKIPPED_MAX: usize = 1024;
+/// `Ledger::unknown_below` until a leader has settled it.
+const UNSETTLED: u64 = VOLUME_BYTES;
 const STRIPE_BYTES: u64 = PG_STRIPE_OBJECTS * OBJECT_BYTES as u64;
 
 /// Placement groups of one pool that were given up together.
@@ -32,11 +35,28 @@ pub struct Loss {
     /// The pool's count at the time, so that a later split changes nothing.
     pub pg_count: u32,
     pub pgs: BTreeSet<u32>,
-    /// The sum of their epochs, which tells two losses of the same PGs apart.
+    /// Tells two losses of the same PGs apart: the sum of their epochs, and of the revision of a pending restore.
     pub epochs: u64,
     /// The images that had only their names in this pool.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub names_of: BTreeSet<ImageId>,
+    /// The images that had only their data in this pool.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub data_of: BTreeSet<ImageId>,
+}
+
+impl Loss {
+    /// Whether any of these addresses of an image lay in these PGs.
+    fn hits(&self, image: ImageId, addresses: &Range<u64>) -> bool {
+        let start = addresses.start.max(if self.data_of.contains(&image) { DATA_AT } else { 0 });
+        let end = addresses.end.min(if self.names_of.contains(&image) { DATA_AT } else { VOLUME_BYTES });
+
+        let is_given_up = |stripe: u64| {
+            let object = ObjectId { pool: self.pool, image, index: stripe * PG_STRIPE_OBJECTS };
+            self.pgs.contains(&pg_of(object, self.pg_count).index)
+        };
+        start < end && (start / STRIPE_BYTES..end.div_ceil(STRIPE_BYTES)).any(is_given_up)
+    }
 }
 
 /// A loss, and the volumes that it may have hit.
@@ -73,18 +93,22 @@ struct LedgerEntry {
     image: ImageId,
     /// The first address that was given out after the loss. Until a leader has settled that, all are suspect.
     below: Option<u64>,
+    /// The ledger lay in these PGs too, and nobody knows what it said.
+    #[serde(default)]
+    took_ledger: bool,
 }
 
 impl LedgerEntry {
+    fn end(&self) -> u64 {
+        self.below.unwrap_or(LEDGER_AT)
+    }
+
+    fn hits(&self, addresses: &Range<u64>) -> bool {
+        self.loss.hits(self.image, &(addresses.start..addresses.end.min(self.end())))
+    }
+
     fn suspects(&self, addresses: &Range<u64>) -> bool {
-        let pool_end = if self.loss.names_of.contains(&self.image) { DATA_AT } else { LEDGER_AT };
-        let end = addresses.end.min(pool_end).min(self.below.unwrap_or(LEDGER_AT));
-        let is_given_up = |stripe: u64| {
-            let object =
-                ObjectId { pool: self.loss.pool, image: self.image, index: stripe * PG_STRIPE_OBJECTS };
-            self.loss.pgs.contains(&pg_of(object, self.loss.pg_count).index)
-        };
-        addresses.start < end && (addresses.start / STRIPE_BYTES..end.div_ceil(STRIPE_BYTES)).any(is_given_up)
+        if self.took_ledger { addresses.start < self.end() } else { self.hits(addresses) }
     }
 }
 
@@ -95,13 +119,24 @@ pub struct Ledger {
     entries: Vec<LedgerEntry>,
     /// What the streams that made this copy could not read, in order and without overlap.
     skipped: Vec<Range<u64>>,
+    /// What was recorded of lower addresses is gone, so all of them are suspect.
+    unknown_below: u64,
 }
 
 impl Ledger {
+    /// Stands in for a ledger that cannot be read.
+    pub fn unknown() -> Self {
+        Self { unknown_below: UNSETTLED, ..Self::default() }
+    }
+
     /// Reads the object at [`LEDGER_AT`]. In an undamaged volume it was never written.
     pub fn decode(bytes: &[u8]) -> Self {
+        if bytes.chunks(BLOCK_BYTES).all(|block| [0; BLOCK_BYTES].starts_with(block)) {
+            return Self::default();
+        }
+
         let text = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
-        serde_json::from_slice(text).unwrap_or_default()
+        serde_json::from_slice(text).unwrap_or_else(|_| Self::unknown())
     }
 
     /// Returns whole blocks. A ledger that does not fit becomes one that suspects all addresses up to its last.
@@ -112,26 +147,34 @@ impl Ledger {
                 bytes
             }
             _ => {
-                let ends = self.entries.iter().map(|entry| entry.below.unwrap_or(LEDGER_AT));
-                let end = ends.chain(self.skipped.last().map(|range| range.end)).fold(DATA_AT, u64::max);
-
-                let mut coarse = Self::default();
-                coarse.add_skipped(std::iter::once(DATA_AT..end));
-                coarse.encode()
+                let ends = self.entries.iter().map(|entry| entry.below.unwrap_or(UNSETTLED));
+                let ends = ends.chain(self.skipped.last().map(|range| range.end));
+                Self { unknown_below: ends.fold(self.unknown_below, u64::max), ..Self::default() }.encode()
             }
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.skipped.is_empty()
+        *self == Self::default()
     }
 
     /// Adds the losses of a volume that so far only the metadata has.
     #[must_use]
-    pub fn with_losses(mut self, losses: &VolumeLosses, volume: ImageId) -> Self {
+    pub fn with_losses(self, losses: &VolumeLosses, volume: ImageId) -> Self {
+        let known = self.entries.len();
+        let mut ledger = self.with_later_losses(losses, volume);
+        for entry in ledger.entries.iter_mut().skip(known) {
+            entry.took_ledger = entry.loss.hits(entry.image, &(LEDGER_AT..VOLUME_BYTES));
+        }
+        ledger
+    }
+
+    /// The same for a ledger that was read before those losses, and so cannot have suffered from them.
+    #[must_use]
+    pub fn with_later_losses(mut self, losses: &VolumeLosses, volume: ImageId) -> Self {
         for AcceptedLoss { loss, volumes } in &losses.accepted {
             for &image in volumes.get(&volume).into_iter().flatten() {
-                self.add_entry(LedgerEntry { loss: loss.clone(), image, below: None });
+                self.add_entry(LedgerEntry { loss: loss.clone(), image, below: None, took_ledger: false });
             }
         }
         self
@@ -141,6 +184,7 @@ impl Ledger {
     pub fn absorb(&mut self, other: Self) {
         other.entries.into_iter().for_each(|entry| self.add_entry(entry));
         self.add_skipped(other.skipped.into_iter());
+        self.unknown_below = self.unknown_below.max(other.unknown_below);
     }
 
     fn add_entry(&mut self, new: LedgerEntry) {
@@ -151,7 +195,7 @@ impl Ledger {
 
     /// Whether a leader has taken note of every loss.
     pub fn is_settled(&self) -> bool {
-        self.entries.iter().all(|entry| entry.below.is_some())
+        self.unknown_below != UNSETTLED && self.entries.iter().all(|entry| entry.below.is_some())
     }
 
     /// Records that all data from now on goes to this address or later ones.
@@ -159,13 +203,23 @@ impl Ledger {
         for entry in &mut self.entries {
             entry.below.get_or_insert(next_address);
         }
+        if self.unknown_below == UNSETTLED {
+            self.unknown_below = next_address;
+        }
     }
 
     /// Whether any of these addresses is lost unless it is stored.
     pub fn suspects(&self, addresses: &Range<u64>) -> bool {
         let next = self.skipped.partition_point(|range| range.end <= addresses.start);
         let was_skipped = self.skipped.get(next).is_some_and(|range| range.start < addresses.end);
-        was_skipped || self.entries.iter().any(|entry| entry.suspects(addresses))
+        was_skipped
+            || addresses.start < self.unknown_below
+            || self.entries.iter().any(|entry| entry.suspects(addresses))
+    }
+
+    /// Whether any of these addresses lay in a given-up PG, so that what is stored there may come from an older copy.
+    pub fn may_be_stale(&self, addresses: &Range<u64>) -> bool {
+        self.entries.iter().any(|entry| entry.hits(addresses))
     }
 
     pub fn skipped(&self) -> impl Iterator<Item = Range<u64>> {

@@ -13,6 +13,7 @@ pub mod fio;
 pub mod hints;
 pub mod hosts;
 pub mod kept_demo;
+pub mod losing;
 pub mod moving;
 pub mod nbd;
 mod pace;

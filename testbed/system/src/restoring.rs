@@ -3,6 +3,7 @@
 use crate::{TestCluster, failure, pattern, said, wait_until};
 use drystone::OpenMode;
 use node::backup::{Backup, read_disk};
+use placement::losses::{VOLUME_LOSSES, VolumeLosses};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::process::Command;
@@ -90,11 +91,12 @@ pub fn wait_for_catalogues(cluster: &TestCluster) {
     wait_for_catalogues_of(cluster, 0..cluster.fleet.nodes.len());
 }
 
-/// Waits until the disks of these nodes know all pools, images and snapshots as they are.
+/// Waits until the disks of these nodes know all pools, images, snapshots and losses as they are.
 pub fn wait_for_catalogues_of(cluster: &TestCluster, nodes: Range<usize>) {
     wait_until("the disks to know the present state", || {
-        let now = Backup::decode(&cluster.ok(&["meta", "backup", "-"])).unwrap().age().own.digest;
-        let knows = |backup: Backup| backup.age().own.digest == now;
+        let state = |backup: Backup| (backup.age().own.digest, backup.get::<VolumeLosses>(VOLUME_LOSSES));
+        let now = state(Backup::decode(&cluster.ok(&["meta", "backup", "-"])).unwrap());
+        let knows = |backup: Backup| state(backup) == now;
         cluster.fleet.nodes[nodes.clone()]
             .iter()
             .all(|node| read_disk(&node.disk).unwrap().is_some_and(knows))

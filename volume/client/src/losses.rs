@@ -28,11 +28,10 @@ fn buffer(len: usize) -> Result<IoBuf, IoError> {
     IoBuf::heap(len).map_err(|_| IoError::Invalid)
 }
 
-/// A ledger without a good copy counts as empty, since the metadata has its losses, too.
 fn ledger_of(done: IoDone) -> Result<Ledger, IoError> {
     match done.result {
         Ok(()) => Ok(Ledger::decode(done.buf.ok_or(IoError::Invalid)?.as_slice())),
-        Err(IoError::Corrupt) => Ok(Ledger::default()),
+        Err(IoError::Corrupt | IoError::Device) => Ok(Ledger::unknown()),
         Err(error) => Err(error),
     }
 }
@@ -109,7 +108,11 @@ impl LedgerFile<'_> {
 
     /// Returns whether the ledger was written, which it is not in a full pool.
     pub fn write(&self, ledger: &Ledger) -> Result<bool, Error> {
-        let buf = IoBuf::from_vec(ledger.encode()).map_err(Error::transport)?;
+        // Writing the whole object replaces any bad block in it.
+        let mut bytes = ledger.encode();
+        bytes.resize(LEDGER_BYTES, 0);
+
+        let buf = IoBuf::from_vec(bytes).map_err(Error::transport)?;
         Ok(self.run(Op::Write { offset: LEDGER_AT, buf })?.result.is_ok())
     }
 

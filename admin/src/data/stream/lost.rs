@@ -13,6 +13,8 @@ use support_os::Stop;
 use wire::BLOCK_BYTES;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
+/// Further ranges that may be stale are not kept.
+const STALE_RANGES_MAX: usize = 1 << 20;
 
 pub fn volume_losses(cluster: &mut Cluster) -> Result<VolumeLosses, Error> {
     Ok(cluster.value(VOLUME_LOSSES)?.unwrap_or_default())
@@ -25,6 +27,7 @@ pub(super) fn stored_ledger(
     pace: TransferOptions<'_>,
 ) -> Result<Ledger, Error> {
     let mut bytes = Vec::new();
+    let mut on_lost = OnLost::Skip(Vec::new());
     Pipeline::new(
         cluster,
         open,
@@ -32,16 +35,14 @@ pub(super) fn stored_ledger(
         TransferOptions { bar: &Bar::hidden(), ..pace },
     )
     .run(|pipeline| {
-        pipeline.read_in_order(
-            std::iter::once(LEDGER_AT..VOLUME_BYTES),
-            &mut OnLost::Skip(Vec::new()),
-            |_, piece| {
-                bytes.extend_from_slice(piece);
-                Ok(())
-            },
-        )
+        pipeline.read_in_order(std::iter::once(LEDGER_AT..VOLUME_BYTES), &mut on_lost, |_, piece| {
+            bytes.extend_from_slice(piece);
+            Ok(())
+        })
     })?;
-    Ok(Ledger::decode(&bytes))
+
+    let is_whole = on_lost.skipped().is_none_or(|skipped| skipped.is_empty());
+    Ok(if is_whole { Ledger::decode(&bytes) } else { Ledger::unknown() })
 }
 
 /// The stored ledger, with the losses that only the metadata has.
@@ -79,6 +80,7 @@ pub struct LossFinder<'a> {
     unreadable: Vec<LostRange>,
     /// The window of stored blocks that was needed last.
     stored: Option<ChangedBlocks>,
+    stale: Vec<Range<u64>>,
 }
 
 impl<'a> LossFinder<'a> {
@@ -91,6 +93,7 @@ impl<'a> LossFinder<'a> {
             ledger: ledger(cluster, view, pace)?,
             unreadable: unreadable(cluster, view, pace)?,
             stored: None,
+            stale: Vec::new(),
         })
     }
 
@@ -113,14 +116,19 @@ impl<'a> LossFinder<'a> {
         }
 
         for block in (addresses.start - addresses.start % BLOCK..addresses.end).step_by(BLOCK_BYTES) {
-            if self.ledger.suspects(&(block..block + BLOCK)) && !self.is_stored(cluster, block)? {
-                match lost.last_mut() {
-                    Some(last) if last.end == block => last.end += BLOCK,
-                    _ => lost.push(block..block + BLOCK),
-                }
+            let range = block..block + BLOCK;
+            if self.ledger.suspects(&range) && !self.is_stored(cluster, block)? {
+                append(&mut lost, range);
+            } else if self.ledger.may_be_stale(&range) && self.stale.len() < STALE_RANGES_MAX {
+                append(&mut self.stale, range);
             }
         }
         Ok(lost)
+    }
+
+    /// What `lost_at` has found stored although its placement group was given up, in order. It may come from an older copy.
+    pub fn stale(&self) -> &[Range<u64>] {
+        &self.stale
     }
 
     fn is_stored(&mut self, cluster: &mut Cluster, block: u64) -> Result<bool, Error> {
@@ -129,6 +137,13 @@ impl<'a> LossFinder<'a> {
             _ => ChangedBlocks::find(cluster, self.view, None, block, self.stop)?,
         };
         Ok(self.stored.insert(window).has_data(block))
+    }
+}
+
+fn append(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
+    match ranges.last_mut() {
+        Some(last) if last.end == next.start => last.end = next.end,
+        _ => ranges.push(next),
     }
 }
 

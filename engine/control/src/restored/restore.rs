@@ -6,7 +6,10 @@ use super::merge::{MERGED, Merged, merge, record_json};
 use super::{Backup, OmittedRecords};
 use consensus::{GROUP_KEY, Group, VOTERS_KEY};
 use meta::txn::access::strictest;
+use meta::txn::disks::LOSSES;
+use meta::txn::losses;
 use placement::access::{self, ACCESS};
+use placement::losses::VOLUME_LOSSES;
 use placement::restored::{HELD, Known, RESTORED, Restored, Source};
 use placement::{Image, NextId, Node, Pool, key, trouble};
 use std::collections::BTreeSet;
@@ -91,7 +94,7 @@ pub(super) fn is_below(prefixes: &[&str], key: &str) -> bool {
 }
 
 /// All keys but `NOT_TAKEN`: pools and images as `merge` has them, hosts and clients' keys from `newer`, the strictest
-/// policy, and the rest from `settings`.
+/// policy, the losses of both, and the rest from `settings`.
 pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup, wanted: Known) -> Merged {
     let mut merged = merge(newer, older, wanted);
     let is_setting =
@@ -105,6 +108,12 @@ pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup,
     let policies = [newer].into_iter().chain(older).filter_map(|backup| backup.keys.get(ACCESS));
     let policy = policies.map(|value| policy_in(value)).reduce(strictest);
     merged.keys.extend(policy.map(|policy| (ACCESS.into(), record_json(&policy))));
+
+    let states = || [newer].into_iter().chain(older);
+    let count = states().filter_map(|backup| backup.get::<u64>(LOSSES)).max();
+    merged.keys.extend(count.map(|count| (LOSSES.into(), record_json(&count))));
+    let record = states().filter_map(|backup| backup.get(VOLUME_LOSSES)).reduce(losses::merge);
+    merged.keys.extend(record.map(|record| (VOLUME_LOSSES.into(), record_json(&record))));
     merged
 }
 

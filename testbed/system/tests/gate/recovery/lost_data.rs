@@ -1,70 +1,19 @@
 //! Files and objects that have lost data: an error for every reader and in every copy, and a name in `check`.
 
-use files_protocol::Error;
+use super::volume_rescue::Rescued;
+use files_protocol::{Error, Op, XattrMode};
 use placement::files::DATA_AT;
-use placement::losses::VOLUME_LOSSES;
-use placement::{Node, PG_STRIPE_OBJECTS, PgRecord, key, pg_of};
+use placement::losses::{LEDGER_AT, Ledger, VOLUME_LOSSES};
 use serde_json::{Value, json};
 use testbed_system::damage::{await_problems, spoil};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
+use testbed_system::losing::*;
+use testbed_system::restoring::{wait_for_catalogues_of, write};
 use testbed_system::s3::rig::{S3Rig, bucket, delete, get, put};
 use testbed_system::sending::script;
 use testbed_system::trees::{BLOCK, MIB};
 use testbed_system::{TestCluster, pattern};
-use wire::{OBJECT_BYTES, ObjectId};
-
-const PGS: u32 = 16;
-/// The node whose disk is given up.
-const VICTIM: usize = 2;
-const STRIPE_BYTES: u64 = PG_STRIPE_OBJECTS * OBJECT_BYTES as u64;
-const DATABASE_AT: u64 = 1 << 30;
-
-fn with_one_copy(nodes: u64) -> TestCluster {
-    let cluster = TestCluster::start(nodes);
-    cluster.run(&format!("pool create p --copies 1 --pgs {PGS}"));
-    cluster.wait_clean();
-    cluster
-}
-
-/// Creates a volume whose first stripe of data is on the victim, but neither its second nor its names.
-fn create_exposed(cluster: &TestCluster, kind: &str, name: &str) {
-    let mut admin = cluster.admin();
-    let node: Node = admin.value(&key::node(cluster.fleet.nodes[VICTIM].id)).unwrap().unwrap();
-    for number in 0.. {
-        // Each of these disks uses up a number, until the next one places the volume as wanted.
-        cluster.run(&format!("image create d{number} --pool p --size 1MiB"));
-        let disk = admin.image(&format!("d{number}")).unwrap();
-        let image = wire::ImageId(disk.id.0 + 1);
-
-        let on_victim = [0, DATABASE_AT, DATA_AT, DATA_AT + STRIPE_BYTES].map(|address| {
-            let pg = pg_of(ObjectId { pool: disk.pool, image, index: address / OBJECT_BYTES as u64 }, PGS);
-            let record: PgRecord = admin.value(&key::pg(pg)).unwrap().unwrap();
-            node.disks[0].slices.iter().any(|slice| record.in_sync.contains(&slice.id))
-        });
-        if on_victim == [false, false, true, false] {
-            break;
-        }
-    }
-    cluster.run(&format!("{kind} create {name} --pool p"));
-}
-
-fn give_up(cluster: &TestCluster) {
-    let disk = cluster.fleet.nodes[VICTIM].disk.display();
-    cluster.run(&format!("disk retire {disk} --force --accept-data-loss"));
-}
-
-/// The names and lost bytes that a check lists.
-#[track_caller]
-fn damaged(cluster: &TestCluster, kind: &str, name: &str) -> Value {
-    let output = cluster.command(&["--json", kind, "check", name]).output().unwrap();
-    let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    let all = found["damaged"].as_array().unwrap();
-
-    assert_eq!(output.status.success(), all.is_empty(), "{found}");
-    assert_eq!(found["problems"].as_array().unwrap().len(), all.len().min(1), "{found}");
-    all.iter().map(|one| json!([one["name"], one["lost_bytes"]])).collect()
-}
 
 fn send(cluster: &TestCluster) -> Value {
     cluster.data(&format!("image send fs/home --as fs/copy --to {}", cluster.fleet.cluster_flag()))
@@ -125,7 +74,7 @@ fn files_in_given_up_groups_fail_until_they_are_written_again() {
     assert!(user.get("b").unwrap() == zeroes);
     assert_eq!(damaged(&rig.cluster, "fs", "home"), json!([["/a", MIB - 10]]));
 
-    // Rebuilt metadata has no record of the loss.
+    // The ledger suffices without the record in the metadata.
     rig.stop(0);
     let forget = wire::control::Write::Delete { key: VOLUME_LOSSES.to_owned() };
     rig.cluster.admin().txn(Vec::new(), vec![forget]).unwrap();
@@ -186,7 +135,7 @@ fn backups_go_on_past_a_bad_block_and_get_it_when_it_is_back() {
 
     let data = pattern(1, 3 * BLOCK);
     let create = files_protocol::Create::new(b"dir", files_protocol::FileKind::Directory, 0o755);
-    let dir = user.call(user.root, files_protocol::Op::Create(create)).unwrap().child.unwrap().handle;
+    let dir = user.call(user.root, Op::Create(create)).unwrap().child.unwrap().handle;
     User { gateway: user.gateway.clone(), root: dir }.put("a", &data).unwrap();
     spoil(cluster, &data[BLOCK..]);
     assert_eq!(user.get("dir/a").err(), Some(Error::Io));
@@ -209,4 +158,112 @@ fn backups_go_on_past_a_bad_block_and_get_it_when_it_is_back() {
     // The second flip undoes the first.
     spoil(cluster, &data[BLOCK..]);
     assert!(User::keyless(&rig, &newest_backup(send(cluster))).get("dir/a").unwrap() == data);
+}
+
+/// Leaves `home` as a stream does that has skipped its file: only the ledger knows of the loss. Returns the ledger.
+fn skip_the_file(cluster: &TestCluster) -> Vec<u8> {
+    let mut ledger = Ledger::default();
+    ledger.add_skipped(std::iter::once(DATA_AT..DATA_AT + MIB as u64));
+
+    write(cluster, "fs/home", DATA_AT as usize, &vec![0; MIB]);
+    write(cluster, "fs/home", LEDGER_AT as usize, &ledger.encode());
+    ledger.encode()
+}
+
+/// The loss shows with and without a leader, and later zeroes are data.
+fn assert_only_the_file_is_lost(mut rig: Rig) {
+    assert_eq!(damaged(&rig.cluster, "fs", "home"), json!([["/a", BLOCK]]));
+
+    rig.start_service(0);
+    let user = User::keyless(&rig, "home");
+    user.put("zeroes", &[0; BLOCK]).unwrap();
+    assert!(user.get("zeroes").unwrap() == [0; BLOCK]);
+    assert_file_is_lost(&rig, "home");
+}
+
+#[test]
+fn an_unreadable_ledger_does_not_count_as_empty() {
+    for is_bad_block in [false, true] {
+        let cluster = with_one_copy(1);
+        cluster.run("fs create home --pool p");
+        let rig = with_a_file(cluster);
+
+        let ledger = skip_the_file(&rig.cluster);
+        if is_bad_block {
+            spoil(&rig.cluster, &ledger);
+        } else {
+            write(&rig.cluster, "fs/home", LEDGER_AT as usize, &[b'?'; BLOCK]);
+        }
+        assert_only_the_file_is_lost(rig);
+    }
+}
+
+#[test]
+fn a_ledger_in_a_given_up_group_does_not_count_as_empty() {
+    let cluster = with_one_copy(3);
+    expose_next(&cluster, "p", &[VICTIM], &[LEDGER_AT]);
+    cluster.run("fs create home --pool p");
+    let rig = with_a_file(cluster);
+
+    skip_the_file(&rig.cluster);
+    give_up(&rig.cluster);
+    assert_only_the_file_is_lost(rig);
+}
+
+/// Fills the log, so that earlier names reach the database.
+fn force_checkpoint(user: &User) {
+    for seed in 0..150 {
+        let op = Op::SetXattr { name: "user.filler".into(), value: pattern(seed, 60_000), mode: XattrMode::Any };
+        user.call(user.root, op).unwrap();
+    }
+}
+
+/// Gives up one stripe of a file system with a names pool, and rescues that from the other disks.
+fn lose_with_a_names_pool(stripe: u64) -> (Rig, Rescued) {
+    let cluster = with_one_copy(3);
+    cluster.run(&format!("pool create ssd --copies 1 --pgs {PGS}"));
+    cluster.wait_clean();
+    expose_next(&cluster, "ssd", &[VICTIM], &[stripe]);
+    cluster.run("fs create home --pool p --names-pool ssd");
+    let mut rig = Rig::on(cluster, None, 1);
+    let user = User::keyless(&rig, "home");
+    user.put("a", &pattern(1, BLOCK)).unwrap();
+    if stripe < DATA_AT {
+        force_checkpoint(&user);
+    }
+    rig.stop(0);
+
+    give_up(&rig.cluster);
+    rig.cluster.wait_clean();
+    wait_for_catalogues_of(&rig.cluster, 0..VICTIM);
+    rig.cluster.fleet.stop_all().unwrap();
+    let rescued = Rescued::from(&rig.cluster, &[0, 1], "fs/home");
+
+    rig.cluster.fleet.start_all().unwrap();
+    rig.start_service(0);
+    (rig, rescued)
+}
+
+#[test]
+fn a_loss_in_the_data_pool_spares_the_names() {
+    let (rig, rescued) = lose_with_a_names_pool(DATA_AT);
+    rescued.assert_damaged("a", &pattern(1, BLOCK));
+    assert_eq!(rescued.outcome["repaired"], false);
+
+    assert_file_is_lost(&rig, "home");
+    assert_eq!(rig.cluster.data("fs repair home --yes")["repaired"], false);
+}
+
+#[test]
+fn a_loss_in_the_names_pool_is_repaired() {
+    // The first stripe has the header and the start of the log.
+    let (rig, rescued) = lose_with_a_names_pool(0);
+    assert_eq!(rescued.outcome["repaired"], true);
+    assert!(rescued.read("a") == pattern(1, BLOCK));
+
+    assert!(rig.cluster.fails(&["fs", "check", "home"]).contains("drystone fs repair home"));
+    assert_eq!(rig.cluster.data("fs repair home --yes")["repaired"], true);
+    assert!(User::keyless(&rig, "home").get("a").unwrap() == pattern(1, BLOCK));
+    assert_eq!(damaged(&rig.cluster, "fs", "home"), json!([]));
+    await_problems(&rig.cluster, &[]);
 }
