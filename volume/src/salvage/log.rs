@@ -58,6 +58,8 @@ pub(super) struct Log {
     blocks: Blocks,
     /// The committed frames of each page, the oldest first.
     frames: BTreeMap<u32, Vec<Frame>>,
+    /// The whole frames after the last commit, if a gap may have taken the end of theirs.
+    pub unfinished: BTreeMap<u32, Frame>,
     pub page_count: u32,
     /// The versions that lack frames lie in this range.
     pub gap: Option<Range<Version>>,
@@ -130,7 +132,7 @@ impl Log {
             // A damaged commit counts only if a whole frame ends it or a later one. Otherwise the state before it has more rows.
             if header.page_count != 0 && is_whole {
                 for (page, frame) in uncommitted.drain(..) {
-                    log.frames.entry(page).or_default().push(frame);
+                    log.accept(page, frame);
                 }
                 log.page_count = header.page_count;
                 version += 1;
@@ -138,7 +140,15 @@ impl Log {
             previous_checksum = Some(header.checksum);
             expected_at = page_range.end;
         }
+
+        if log.gap.is_some() {
+            log.unfinished.extend(uncommitted.into_iter().filter(|(_, frame)| frame.offset.is_some()));
+        }
         Ok(log)
+    }
+
+    pub(super) fn accept(&mut self, page: u32, frame: Frame) {
+        self.frames.entry(page).or_default().push(frame);
     }
 
     fn fetch(&mut self, device: &mut dyn Device, end: usize) -> Result {

@@ -51,6 +51,13 @@ impl Pager {
         if stored_count.is_none() || pager.has_lost_commits() {
             pager.probe_end()?;
         }
+
+        // A newer state may stand in for a lost page.
+        for (number, frame) in std::mem::take(&mut pager.log.unfinished) {
+            if pager.page(number)?.is_none() {
+                pager.log.accept(number, frame);
+            }
+        }
         Ok(pager)
     }
 
