@@ -213,7 +213,8 @@ fn a_ledger_in_a_given_up_group_does_not_count_as_empty() {
 /// Fills the log, so that earlier names reach the database.
 fn force_checkpoint(user: &User) {
     for seed in 0..150 {
-        let op = Op::SetXattr { name: "user.filler".into(), value: pattern(seed, 60_000), mode: XattrMode::Any };
+        let op =
+            Op::SetXattr { name: "user.filler".into(), value: pattern(seed, 60_000), mode: XattrMode::Any };
         user.call(user.root, op).unwrap();
     }
 }
