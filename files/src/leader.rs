@@ -17,7 +17,7 @@ use crate::replay::{self, StoredReply};
 use crate::state::{FileSystemConfig, NEXT_INODE, Outcome, Progress, State};
 use crate::{Bug, CONTENTS};
 use files_protocol::{
-    Answer, Body, Call, Error, Handle, IdempotencyKey, MAP_VALID_MS, Op, Reply, SpaceUsage,
+    Answer, Body, Call, Error, Handle, IdempotencyKey, LockKind, MAP_VALID_MS, Op, Reply, SpaceUsage,
 };
 use placement::losses::Ledger;
 use reactor::Mono;
@@ -380,7 +380,15 @@ impl FileSystemVolume {
                 Ok(Progress::Writing { write, pieces }) => {
                     self.queue_write(InFlightWrite { reply_to, ..write }, pieces)
                 }
-                Ok(Progress::Done(reply) | Progress::Replayed(reply)) => outbox.push(reply_to, Ok(reply)),
+                Ok(Progress::Done(mut reply) | Progress::Replayed(mut reply)) => {
+                    let is_volatile = outbox.write_fault.is_some()
+                        && request.call.op.changes_client_state()
+                        && !must_be_durable(&request.call.op);
+                    if is_volatile && reply.body == Body::None {
+                        reply.body = Body::Applied(false);
+                    }
+                    outbox.push(reply_to, Ok(reply));
+                }
                 Err(error) => outbox.push(reply_to, Err(error)),
             }
             served += 1;
@@ -463,10 +471,10 @@ impl FileSystemVolume {
     }
 }
 
-/// Whether a leader that only reads refuses an operation. Clients may join it and open files, which the next leader will not know.
+/// Whether a leader that only reads refuses an operation. Clients may join it, open and close files, and release locks.
 fn must_be_durable(op: &Op) -> bool {
     match op {
-        Op::Lock { reclaim, .. } => !reclaim,
+        Op::Lock { lock, reclaim } => !reclaim && lock.kind != LockKind::None,
         Op::AddShare(share) => share.deny != 0,
         _ => op.is_write(),
     }

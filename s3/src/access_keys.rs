@@ -29,6 +29,14 @@ impl State {
         let count = self.db.query_u64("SELECT count(*) FROM access_keys", [])?.unwrap_or(0);
         require(count < ACCESS_KEYS_MAX, Error::TooMany)?;
 
+        // The owner of a bucket needs one key in order to delete.
+        let is_needed = self.config.limits.is_pool_full
+            && !self.buckets.list(Some(&key.user), "", "", 1).is_empty()
+            && self.access_keys(Some(&key.user), "")?.is_empty();
+        if !is_needed {
+            self.require_free_pool()?;
+        }
+
         let values = params![key.id, key.secret, key.user, key.may_create_buckets, self.now_ms()];
         self.db.execute("INSERT INTO access_keys VALUES (?, ?, ?, ?, ?)", values)?;
         Ok(())

@@ -61,6 +61,18 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
 }
 
+/// Whether a setting may be needed to regain space, so that a full pool allows it.
+fn helps_regain_space(setting: &BucketSetting) -> bool {
+    match setting {
+        BucketSetting::Document { text, .. } => text.is_none(),
+        BucketSetting::Versioning(is_enabled) => !is_enabled,
+        BucketSetting::Lifecycle { .. } | BucketSetting::Owner(_) => true,
+        // An administrator stops the bucket that fills the pool.
+        BucketSetting::Quota(_) => true,
+        BucketSetting::Lock(_) => false,
+    }
+}
+
 /// Stores the second copy of a bucket's name, unless it is there.
 pub(crate) fn store_name(db: &Database, bucket: &Bucket) -> Result {
     let setting = format!("{NAME_SETTING_PREFIX}{}", bucket.name);
@@ -228,6 +240,7 @@ impl State {
         require(is_bucket_name(name) && is_valid_name(owner), Error::Invalid)?;
         require(self.buckets.named(name)?.is_none(), Error::Exists)?;
         require(self.buckets.count() < BUCKETS_MAX, Error::TooMany)?;
+        self.require_free_pool()?;
 
         let id = BucketId(self.allocate_number()?);
         self.buckets.add(Bucket {
@@ -307,6 +320,10 @@ impl State {
 
     pub(crate) fn set_bucket(&mut self, id: BucketId, setting: &BucketSetting) -> Outcome {
         let cached = self.buckets.get(id)?;
+        if !helps_regain_space(setting) {
+            self.require_free_pool()?;
+        }
+
         match setting {
             BucketSetting::Versioning(true) => {
                 self.buckets.modify(id)?.bucket.versioning = Versioning::Enabled

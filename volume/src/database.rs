@@ -1,7 +1,7 @@
 //! The database of a volume: opening, statements and transactions.
 
 use crate::disk::{Disk, LOG_BYTES_MAX, OpenMode, is_blank};
-use crate::identity::{HOLD, LOG_FILLED};
+use crate::identity::{LOG_FILLED, was_log_filled};
 use crate::step::OpenSteps;
 use crate::vfs::Vfs;
 use crate::{Completion, Contents, Device, Error, FIRST_FORMAT, Io, Result};
@@ -103,7 +103,7 @@ impl Database {
 
     /// Refuses a log that has lost commits, before anything is written over its remains.
     fn verify_recovery(&self) -> Result {
-        let was_filled = self.setting(LOG_FILLED)? == Some(self.setting(HOLD)?.unwrap_or(0));
+        let was_filled = was_log_filled(|name| self.setting(name))?;
         let pages = self.query_u64("PRAGMA page_count", [])?.unwrap_or(0);
 
         let mut disk = self.vfs.disk.borrow_mut();

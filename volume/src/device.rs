@@ -46,8 +46,8 @@ pub trait Device {
     fn completed(&mut self, wait: bool) -> Option<Completion>;
 
     /// Whether these addresses may read as zeroes because their contents were given up, or `None` if the device cannot tell.
-    /// The ledger is the one in the image.
-    fn suspects(&self, _ledger: Ledger, _addresses: &Range) -> Option<bool> {
-        None
+    /// The ledger is the one in the image. A lookup that fails is a fault, since the next may succeed.
+    fn suspects(&self, _ledger: Ledger, _addresses: &Range) -> Result<Option<bool>, Fault> {
+        Ok(None)
     }
 }

@@ -4,9 +4,26 @@ use crate::{Database, Result};
 use wire::{HoldNumber, ImageId, Layer};
 
 /// The setting with the hold of the last leader.
-pub(crate) const HOLD: &str = "hold";
-/// The setting with the hold of the last leader that wrote filler ahead of the log, which earlier releases do not.
+const HOLD: &str = "hold";
+/// The setting with the [`fingerprint`] of the last leader that wrote filler ahead of the log, which earlier releases do not.
 pub(crate) const LOG_FILLED: &str = "log filled";
+
+/// Hashes the identity that every release stores when it takes over. The hold alone would not do, since each image counts its own.
+/// It is 0 before the first leader. The result is stored, so the function must not change.
+pub(crate) fn fingerprint(setting: impl Fn(&str) -> Result<Option<u64>>) -> Result<u64> {
+    const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+    let mut hash = 0;
+    for name in ["cluster", "image", "generation", HOLD] {
+        hash = MULTIPLIER.wrapping_mul(hash ^ setting(name)?.unwrap_or(0)).rotate_left(32);
+    }
+    Ok(hash >> 1)
+}
+
+/// Whether the last leader wrote filler ahead of the log.
+pub(crate) fn was_log_filled(setting: impl Fn(&str) -> Result<Option<u64>>) -> Result<bool> {
+    Ok(setting(LOG_FILLED)? == Some(fingerprint(setting)?))
+}
 
 /// The volume that a leader opens, and the hold under which it does so.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,6 +61,6 @@ pub fn claim_volume(db: &Database, identity: &VolumeIdentity) -> Result<bool> {
 
     // This makes the commit differ from any torn one whose remains lie after it in the log.
     db.set(HOLD, identity.hold.0)?;
-    db.set(LOG_FILLED, identity.hold.0)?;
+    db.set(LOG_FILLED, fingerprint(|name| db.setting(name))?)?;
     Ok(has_changed)
 }

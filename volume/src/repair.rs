@@ -36,12 +36,12 @@ pub struct Options<'a> {
     pub token: u64,
     pub progress: &'a dyn Fn(Progress),
     /// Returns addresses at which the source is known to store data, in order. Where data may be gone, all others have to be read.
-    pub stored: &'a dyn Fn() -> Vec<Range>,
+    pub stored: &'a dyn Fn() -> Result<Vec<Range>>,
 }
 
 impl Options<'_> {
     pub fn new(now: WallTime) -> Self {
-        Self { now, token: 0, progress: &|_| {}, stored: &Vec::new }
+        Self { now, token: 0, progress: &|_| {}, stored: &|| Ok(Vec::new()) }
     }
 }
 

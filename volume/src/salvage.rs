@@ -11,10 +11,11 @@ pub mod page;
 mod pager;
 mod shape;
 
-use crate::identity::{HOLD, LOG_FILLED};
+use crate::identity::was_log_filled;
 use crate::repair::{Damage, Progress, Rules};
 use crate::{Device, Result};
 use blocks::Blocks;
+use log::{AtGap, Log};
 use page::{Trunk, Value};
 use pager::{Node, Pager};
 use shape::{SCHEMA_TABLE, Shape};
@@ -80,8 +81,27 @@ pub(crate) struct Salvage {
 }
 
 impl Salvage {
-    pub(crate) fn open(device: Box<dyn Device>, rules: &Rules, progress: &dyn Fn(Progress)) -> Result<Self> {
-        let pager = Pager::open(device)?;
+    pub(crate) fn open(
+        mut device: Box<dyn Device>,
+        rules: &Rules,
+        progress: &dyn Fn(Progress),
+    ) -> Result<Self> {
+        let log = Log::read(device.as_mut(), AtGap::Continue)?;
+
+        // An earlier release leaves blank blocks in a torn commit. As for a leader, the state before it says who wrote it.
+        if log.may_be_torn() {
+            let before = Log::read(device.as_mut(), AtGap::Stop)?;
+            let salvage = Self::survey(Pager::open(device, before)?, rules, progress)?;
+            let has_settings = salvage.tree("settings").is_some_and(|tree| tree.gaps.is_empty());
+            if has_settings && !was_log_filled(|name| salvage.setting(name))? {
+                return Ok(salvage);
+            }
+            device = salvage.pager.into_inner().device;
+        }
+        Self::survey(Pager::open(device, log)?, rules, progress)
+    }
+
+    fn survey(pager: Pager, rules: &Rules, progress: &dyn Fn(Progress)) -> Result<Self> {
         let damage = Damage {
             pages: pager.page_count.into(),
             has_lost_commits: pager.has_lost_commits(),
@@ -111,7 +131,7 @@ impl Salvage {
 
         let ends_blank = pager.log.ends_blank;
         let mut salvage = Self { pager: RefCell::new(pager), trees, damage };
-        let was_filled = salvage.setting(LOG_FILLED)? == Some(salvage.setting(HOLD)?.unwrap_or(0));
+        let was_filled = was_log_filled(|name| salvage.setting(name))?;
         salvage.damage.has_lost_commits |= ends_blank && was_filled;
         Ok(salvage)
     }

@@ -28,6 +28,7 @@ use placement::layers::Snapshot;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use support_os::deadline::wall_ms;
+use wire::HoldNumber;
 
 pub(super) const OPERATIONS: &[Definition] =
     &[Definition::of::<RepairFileSystem>("fs/repair"), Definition::of::<RepairStore>("s3/repair")];
@@ -374,16 +375,23 @@ impl VolumeRepair {
         Ok(())
     }
 
-    /// Stops the volume, and finds or takes the source.
+    /// Stops and fences the volume, and then finds or takes the source.
     fn prepare(
         &self,
         cluster: &mut Cluster,
         context: &dyn Context,
         was_running: bool,
-    ) -> Result<(Token, Snapshot), Error> {
+    ) -> Result<(Token, Snapshot, HoldNumber), Error> {
         stop(cluster, &self.image)?;
+        let interrupt = context.stop()?;
+        let fence = self.with_repairer(
+            cluster,
+            move || interrupt.is_requested(),
+            |repairer| repairer.fence(&self.image.name),
+        )?;
+
         if let Some((token, source)) = self.unfinished(cluster, context)? {
-            return Ok((Token { was_running: was_running || token.was_running, ..token }, source));
+            return Ok((Token { was_running: was_running || token.was_running, ..token }, source, fence));
         }
 
         let others = cluster.snapshots(self.image.id)?;
@@ -393,7 +401,7 @@ impl VolumeRepair {
 
         let (_, source) = cluster.snapshot(&format!("{}@{name}", self.image.name))?;
         protect(cluster, &source, true)?;
-        Ok((Token { snapshot_ms: source.created_ms, was_running }, source))
+        Ok((Token { snapshot_ms: source.created_ms, was_running }, source, fence))
     }
 
     fn rebuild(
@@ -409,20 +417,22 @@ impl VolumeRepair {
         if prepared.is_err() && was_running {
             self.start(cluster)?;
         }
-        let (token, source) = prepared?;
+        let (token, source, fence) = prepared?;
 
         let report = with_bar(context, "repairing", |progress| {
             let repair = |repairer: Repairer| {
-                repairer.repair(&self.spec(&source), &self.image.name, token.encode(), progress)
+                repairer.repair(&self.spec(&source), &self.image.name, fence, token.encode(), progress)
             };
             self.with_repairer(cluster, move || stop.is_requested(), repair)
         });
-        let mut report = report.inspect_err(|_| {
+        let report = report.inspect_err(|_| {
             context.note(&format!(
                 "it stays stopped, and nothing more is lost: run {} again",
                 self.command("repair")
             ));
         })?;
+        let why = "another program has held it since it was stopped, so its names are left as they are: run the command again";
+        let mut report = report.ok_or_else(|| Error::refused(self.what(), why))?;
 
         // The report cannot be had again, so nothing that follows may fail the command.
         if !token.was_running || self.start(cluster).is_err() {

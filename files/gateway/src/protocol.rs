@@ -2,7 +2,7 @@
 
 use files_protocol::{Answer, Body, Call, Create, Error, Handle, Op, Reply};
 use placement::files::Kind;
-use volume_client::{Protocol, Replay, ReplayKey, VolumeRef, WaitMode};
+use volume_client::{Durability, Protocol, Replay, ReplayKey, VolumeRef, WaitMode};
 
 /// The permissions were checked when the file was first opened.
 const REOPEN: Op = Op::Open { read: false, write: false };
@@ -21,6 +21,18 @@ impl Protocol for FilesProtocol {
     const DENIED: Error = Error::Denied;
     const READ_ONLY: Error = Error::ReadOnly;
     const WAIT_MODE: WaitMode = WaitMode::Poll;
+
+    fn take_durability(call: &Call, answer: &mut Answer) -> Option<Durability> {
+        let reply = answer.as_mut().ok().filter(|_| call.op.changes_client_state())?;
+        match reply.body {
+            Body::Applied(false) => {
+                reply.body = Body::None;
+                Some(Durability::Volatile)
+            }
+            Body::None => Some(Durability::Stored),
+            _ => None,
+        }
+    }
 
     /// Opens and closes are replayed, and only a client's last one for each file: an earlier close could destroy an unlinked file
     /// that is open again.

@@ -370,4 +370,17 @@ impl Op {
             _ => false,
         }
     }
+
+    /// Whether the operation changes what a client has open or locked. A leader that only reads applies it in memory, if at all, and
+    /// answers `Body::Applied(false)` in place of `Body::None`. The gateway then repeats it to the next leader.
+    pub fn changes_client_state(&self) -> bool {
+        matches!(
+            self,
+            Self::Open { .. }
+                | Self::Close
+                | Self::AddShare(_)
+                | Self::DowngradeShare(_)
+                | Self::Lock { reclaim: false, .. }
+        )
+    }
 }

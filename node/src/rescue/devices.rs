@@ -46,8 +46,8 @@ impl Device for Synchronous {
         self.completions.pop_front()
     }
 
-    fn suspects(&self, _: Ledger, addresses: &Range) -> Option<bool> {
-        Some(matches!(&self.backing, Backing::Source(source) if source.suspects(addresses)))
+    fn suspects(&self, _: Ledger, addresses: &Range) -> Result<Option<bool>, Fault> {
+        Ok(Some(matches!(&self.backing, Backing::Source(source) if source.suspects(addresses))))
     }
 }
 

@@ -106,7 +106,7 @@ fn repair(
 
     let written = source.image.borrow().written(DATA_AT..LEDGER_AT).map_err(io::Error::other)?;
     let now = WallTime::new(clock_gettime(ClockId::Realtime).tv_sec, 0);
-    let options = Options { stored: &|| volume::merged(written.clone()), ..Options::new(now) };
+    let options = Options { stored: &|| Ok(volume::merged(written.clone())), ..Options::new(now) };
     let report = match kind {
         Kind::FileSystem => files::repair(source.device(), scratch.device(), options),
         Kind::Store => s3::repair(source.device(), scratch.device(), options),

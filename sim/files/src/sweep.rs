@@ -78,6 +78,11 @@ pub trait Fixture: Sized {
     fn populate(driver: &mut Driver<Self>, count: u64) -> Verdict;
     /// Counts those of them that are listed under their names, with their size.
     fn count_named(driver: &mut Driver<Self>) -> Verdict<u64>;
+
+    /// Checks what only this kind has to do at a leader that cannot write.
+    fn judge_read_only() -> Verdict {
+        Ok(())
+    }
 }
 
 /// The data of the file or version with this seed. No byte is zero.

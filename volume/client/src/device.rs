@@ -46,15 +46,15 @@ impl Device for ImageDevice {
         self.event_loop.borrow_mut().submit(self.image, op, user_data);
     }
 
-    fn suspects(&self, ledger: Ledger, addresses: &Range) -> Option<bool> {
+    fn suspects(&self, ledger: Ledger, addresses: &Range) -> Result<Option<bool>, Fault> {
         let mut event_loop = self.event_loop.borrow_mut();
-        let losses = match event_loop.read_key(VOLUME_LOSSES).ok()? {
-            Some(item) => serde_json::from_str(&item.value).ok()?,
+        let losses = match event_loop.read_key(VOLUME_LOSSES).map_err(|_| Fault::Failed)? {
+            Some(item) => serde_json::from_str(&item.value).map_err(|_| Fault::Failed)?,
             None => VolumeLosses::default(),
         };
 
-        let volume = event_loop.client().info(self.image)?.id;
-        Some(ledger.with_losses(&losses, volume).suspects(addresses))
+        let volume = event_loop.client().info(self.image).ok_or(Fault::Lost)?.id;
+        Ok(Some(ledger.with_losses(&losses, volume).suspects(addresses)))
     }
 
     fn completed(&mut self, wait: bool) -> Option<Completion> {

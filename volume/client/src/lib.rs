@@ -26,7 +26,7 @@ pub use hub::{Hub, METADATA_PING_MS};
 pub use losses::{LedgerFile, verify_zeroes, zero_blocks};
 pub use mailbox::{AnswerMailbox, CallMailbox, Mailbox};
 pub use promise::{Promise, promise};
-pub use protocol::{AnswerOf, Protocol, Replay, ReplayKey, send_message};
+pub use protocol::{AnswerOf, Durability, Protocol, Replay, ReplayKey, send_message};
 pub use repair::Repairer;
 pub use route::IN_FLIGHT_MAX;
 

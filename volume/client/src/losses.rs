@@ -31,7 +31,7 @@ fn buffer(len: usize) -> Result<IoBuf, IoError> {
 fn ledger_of(done: IoDone) -> Result<Ledger, IoError> {
     match done.result {
         Ok(()) => Ok(Ledger::decode(done.buf.ok_or(IoError::Invalid)?.as_slice())),
-        Err(IoError::Corrupt | IoError::Device) => Ok(Ledger::unknown()),
+        Err(IoError::Corrupt) => Ok(Ledger::unknown()),
         Err(error) => Err(error),
     }
 }
@@ -103,7 +103,12 @@ impl LedgerFile<'_> {
     pub fn read(&self) -> Result<Ledger, Error> {
         let buf = IoBuf::heap(LEDGER_BYTES).map_err(Error::transport)?;
         let done = self.run(Op::Read { offset: LEDGER_AT, buf })?;
-        ledger_of(done).map_err(|error| volume::Error::Device(crate::device::fault_of(error)).into())
+        ledger_of(done).map_err(|error| {
+            // A disk's error may pass, and the next leader reads again.
+            let fault =
+                if error == IoError::Device { volume::Fault::Failed } else { crate::device::fault_of(error) };
+            volume::Error::Device(fault).into()
+        })
     }
 
     /// Returns whether the ledger was written, which it is not in a full pool.

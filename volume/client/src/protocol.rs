@@ -25,6 +25,11 @@ pub trait Protocol: 'static {
     /// How the threads of this protocol's gateways wait for events.
     const WAIT_MODE: WaitMode;
 
+    /// Takes out of an answer what it says about the call's durability.
+    fn take_durability(_call: &Self::Call, _answer: &mut AnswerOf<Self>) -> Option<Durability> {
+        None
+    }
+
     /// A leader answers some calls before they are durable. For those, this returns the call that restores their effect at the
     /// next leader.
     fn replay_of(_call: Self::Call, _answer: &AnswerOf<Self>) -> Option<Replay<Self::Call>> {
@@ -33,6 +38,15 @@ pub trait Protocol: 'static {
 }
 
 pub type AnswerOf<P> = Result<<P as Protocol>::Reply, <P as Protocol>::Error>;
+
+/// What becomes of the effect of a call that has succeeded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Durability {
+    /// The leader has stored it, or is about to.
+    Stored,
+    /// The leader only reads, so the next one needs the call again, however late it comes.
+    Volatile,
+}
 
 /// A call to send to the next leader after a takeover. Only the latest one for each key is sent.
 pub struct Replay<C> {

@@ -9,8 +9,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 use volume::repair::{Damage, Options, Progress, Report, Rules};
-use volume::{Device, Range};
-use wire::{BLOCK_BYTES, OBJECT_BLOCKS, OBJECT_BYTES};
+use volume::{Device, Fault, Range};
+use wire::{BLOCK_BYTES, HoldNumber, OBJECT_BLOCKS, OBJECT_BYTES};
 
 /// How long the hold is tried to be given back. Otherwise it expires.
 const RELEASE_MS: u64 = 2_000;
@@ -59,16 +59,30 @@ impl Repairer {
         self.rules.survey(device, progress).map_err(|error| self.cause(error))
     }
 
-    /// Takes the hold on an image, and rebuilds its database from that of `IMAGE@SNAPSHOT`.
+    /// Takes the hold on an image and gives it back, which ends every earlier one. Returns its number.
+    pub fn fence(self, image: &str) -> Result<HoldNumber, Error> {
+        let handle = self.open(image, OpenMode::Exclusive)?;
+        let hold = self.event_loop.borrow().client().hold_of(handle);
+        self.release(handle)?;
+        Ok(hold)
+    }
+
+    /// Takes the hold on an image, and rebuilds its database from that of `IMAGE@SNAPSHOT`, which was chosen after `fence`.
+    /// Returns `None`, and changes nothing, if another holder has come between: the snapshot may lack its changes.
     pub fn repair(
         self,
         snapshot: &str,
         image: &str,
+        fence: HoldNumber,
         token: u64,
         progress: &dyn Fn(Progress),
-    ) -> Result<Report, Error> {
+    ) -> Result<Option<Report>, Error> {
         let source = self.open(snapshot, OpenMode::ReadOnly)?;
         let target = self.open(image, OpenMode::Exclusive)?;
+        if self.event_loop.borrow().client().hold_of(target).0 != fence.0 + 1 {
+            self.release(target)?;
+            return Ok(None);
+        }
 
         let progress = |step| {
             // This renews the hold while no I/O does. If the loop has failed, the next I/O says so.
@@ -80,13 +94,13 @@ impl Repairer {
         let outcome = self.rules.repair(self.device(source), self.device(target), options);
 
         self.release(target)?;
-        outcome.map_err(|error| self.cause(error))
+        outcome.map(Some).map_err(|error| self.cause(error))
     }
 
-    /// The addresses that are known to have data. A scan that fails knows of none, and the repair then reads them.
-    fn stored(&self, image: ImageHandle) -> Vec<Range> {
+    /// The addresses that have data. Without them written zeroes would count as lost, so a failed scan fails the repair.
+    fn stored(&self, image: ImageHandle) -> volume::Result<Vec<Range>> {
         let scan = scan_written_blocks(&mut self.event_loop.borrow_mut(), image, &*self.should_continue);
-        let Ok(Some(written)) = scan else { return Vec::new() };
+        let Ok(Some(written)) = scan else { return Err(volume::Error::Device(Fault::Failed)) };
 
         let mut ranges: Vec<Range> = Vec::new();
         for (object, _, data_mask) in written.blocks() {
@@ -100,7 +114,7 @@ impl Repairer {
             }
         }
         ranges.retain(|range| range.start < LEDGER_AT);
-        volume::merged(ranges)
+        Ok(volume::merged(ranges))
     }
 
     fn release(&self, image: ImageHandle) -> Result<(), Error> {

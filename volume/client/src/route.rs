@@ -1,6 +1,8 @@
 //! The connection to the leader of one volume or snapshot, and the calls that wait for its answers.
 
-use crate::{AnswerOf, CallMailbox, EventLoop, Promise, Protocol, Replay, send_message};
+use crate::{
+    AnswerOf, CallMailbox, Durability, EventLoop, Promise, Protocol, Replay, ReplayKey, send_message,
+};
 use reactor::session::{Backoff, Identity, Link, Refusal, Stage};
 use reactor::{ConnId, Event, Frame, Mono, frames};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,6 +17,8 @@ const HANDSHAKE_TIMEOUT_MS: u64 = 2_000;
 const DENIAL_GRACE_MS: u64 = 10_000;
 /// A leader that still answers has made durable all that it answered this long ago.
 const DURABLE_AFTER_MS: u64 = 1_000;
+/// The most replays that are kept for the successor of a leader that only reads, and the most releases.
+const VOLATILE_MAX: usize = 1 << 16;
 
 /// Numbers the calls of all routes of a hub, from 1. Local leaders answer into one mailbox, so ids must differ between routes.
 #[derive(Default)]
@@ -52,6 +56,10 @@ pub(crate) struct Route<P: Protocol> {
     denied_since: Option<Mono>,
     /// What the leader has answered lately, and may not have made durable. The next leader gets it again.
     replay_log: VecDeque<ReplayEntry<P>>,
+    /// The replays of what a leader that only reads has answered. They do not expire.
+    volatile_replays: BTreeMap<ReplayKey, P::Call>,
+    /// Its other volatile calls, which release locks, by id. None may be kept once a leader has granted a lock again.
+    volatile_releases: BTreeMap<u64, P::Call>,
     /// The leader or the connection has changed, so all calls have to be sent again.
     needs_resend: bool,
 }
@@ -67,6 +75,8 @@ impl<P: Protocol> Route<P> {
             link_address: None,
             denied_since: None,
             replay_log: VecDeque::new(),
+            volatile_replays: BTreeMap::new(),
+            volatile_releases: BTreeMap::new(),
             needs_resend: false,
         }
     }
@@ -117,6 +127,8 @@ impl<P: Protocol> Route<P> {
         self.send_queue.clear();
         self.in_flight = 0;
         self.replay_log.clear();
+        self.volatile_replays.clear();
+        self.volatile_releases.clear();
     }
 
     /// Drops the calls whose callers have stopped waiting. Those that were sent stay, as they count against the leader's bound.
@@ -153,7 +165,10 @@ impl<P: Protocol> Route<P> {
             self.disconnect(event_loop);
         }
 
-        let needs_link = !is_local && (self.has_pending_calls() || !self.replay_log.is_empty());
+        let has_replays = !(self.replay_log.is_empty()
+            && self.volatile_replays.is_empty()
+            && self.volatile_releases.is_empty());
+        let needs_link = !is_local && (self.has_pending_calls() || has_replays);
         match (self.link.stage(), leader) {
             (Stage::Down { retry_at }, Some(address)) if needs_link && retry_at <= now => {
                 let conn = event_loop.with(|_, env| self.link.connect(env, address));
@@ -186,6 +201,16 @@ impl<P: Protocol> Route<P> {
         self.mark_all_unsent();
         self.send_queue.clear();
         let awaited: Vec<u64> = self.pending.keys().copied().collect();
+
+        for call in std::mem::take(&mut self.volatile_releases).into_values() {
+            let id = ids.allocate();
+            self.pending.insert(id, PendingCall { call: call.clone(), promise: None, is_sent: false });
+            self.send_queue.push_back(id);
+            self.volatile_releases.insert(id, call);
+        }
+        for (key, call) in std::mem::take(&mut self.volatile_replays) {
+            self.replay_log.push_front(ReplayEntry { logged_at: now, replay: Replay { key, call } });
+        }
 
         // The newest entry comes first, and supersedes the others with its key.
         let mut seen = BTreeSet::new();
@@ -296,10 +321,31 @@ impl<P: Protocol> Route<P> {
         self.on_answer(frame.header.request, answer, now);
     }
 
-    pub(crate) fn on_answer(&mut self, id: u64, answer: AnswerOf<P>, now: Mono) {
+    fn keep_volatile(&mut self, id: u64, call: &P::Call, answer: &AnswerOf<P>) {
+        if let Some(Replay { key, call }) = P::replay_of(call.clone(), answer) {
+            if self.volatile_replays.len() < VOLATILE_MAX || self.volatile_replays.contains_key(&key) {
+                self.volatile_replays.insert(key, call);
+            }
+        } else if self.volatile_releases.len() < VOLATILE_MAX {
+            self.volatile_releases.insert(id, call.clone());
+        }
+    }
+
+    pub(crate) fn on_answer(&mut self, id: u64, mut answer: AnswerOf<P>, now: Mono) {
         let Some(PendingCall { call, promise, is_sent }) = self.pending.remove(&id) else { return };
         if is_sent {
             self.in_flight -= 1;
+        }
+
+        self.volatile_releases.remove(&id);
+        match P::take_durability(&call, &mut answer) {
+            Some(Durability::Volatile) => self.keep_volatile(id, &call, &answer),
+            // This leader writes, and has had all replays before the first awaited call.
+            Some(Durability::Stored) if promise.is_some() => {
+                self.volatile_replays.clear();
+                self.volatile_releases.clear();
+            }
+            _ => {}
         }
         let Some(promise) = promise else { return };
 

@@ -85,6 +85,6 @@ impl Disk {
     /// Whether a blank block may stand for one that was given up: see [`Device::suspects`](crate::Device::suspects).
     pub(crate) fn suspects(&mut self, address: u64) -> Result<Option<bool>, Fault> {
         let Some(ledger) = self.read_if_intact(LEDGER_AT, LEDGER_BYTES)? else { return Ok(Some(true)) };
-        Ok(self.device.suspects(Ledger::decode(&ledger), &(address..address + BLOCK_BYTES as u64)))
+        self.device.suspects(Ledger::decode(&ledger), &(address..address + BLOCK_BYTES as u64))
     }
 }

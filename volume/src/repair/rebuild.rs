@@ -4,7 +4,7 @@ use super::target::Target;
 use super::{Options, PASSES, Progress, Report, Rules, Salvaged, Value};
 use crate::disk::is_blank;
 use crate::format::FORMAT_SETTING;
-use crate::identity::{HOLD, LOG_FILLED};
+use crate::identity::{LOG_FILLED, fingerprint};
 use crate::salvage::Salvage;
 use crate::salvage::blocks::perform;
 use crate::space::NEXT_ADDRESS;
@@ -249,7 +249,7 @@ impl<'a> Rebuild<'a> {
         let mut end = DATA_AT;
         if !self.is_whole("settings") {
             for ranges in
-                [self.ranges_in("reserved", 0)?, self.ranges_in("garbage", 1)?, (self.options.stored)()]
+                [self.ranges_in("reserved", 0)?, self.ranges_in("garbage", 1)?, (self.options.stored)()?]
             {
                 end = end.max(ranges.last().map_or(0, |range| range.end));
             }
@@ -303,7 +303,7 @@ impl<'a> Rebuild<'a> {
     /// Marks the data that rows claim although it was freed, or whose mark is lost. Returns its bytes.
     fn mark_missing_data(&self) -> Result<u64> {
         let garbage = self.ranges_in("garbage", 1)?;
-        let stored = (self.options.stored)();
+        let stored = (self.options.stored)()?;
         let losses = lost::Losses::load(&self.db())?;
 
         let mut missing = Vec::new();
@@ -339,7 +339,7 @@ impl<'a> Rebuild<'a> {
         }
 
         let db = self.db.get_mut();
-        db.set(LOG_FILLED, db.setting(HOLD)?.unwrap_or(0))?;
+        db.set(LOG_FILLED, fingerprint(|name| db.setting(name))?)?;
         db.commit()?;
 
         // A loss in the log costs more than one in the database. The commit after the checkpoint begins a new log.

@@ -2,7 +2,7 @@
 
 use crate::disk::{DATABASE_AT, LOG_AT, LOG_BYTES_MAX};
 use crate::salvage::blocks::perform;
-use crate::{Completion, Contents, Device, Io, Range, Result};
+use crate::{Completion, Contents, Device, Fault, Io, Range, Result};
 use placement::losses::Ledger;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -78,8 +78,8 @@ impl Device for Target {
         shared.header_completions.push(Completion { tag, result: Ok(bytes) });
     }
 
-    fn suspects(&self, _: Ledger, _: &Range) -> Option<bool> {
-        Some(false)
+    fn suspects(&self, _: Ledger, _: &Range) -> Result<Option<bool>, Fault> {
+        Ok(Some(false))
     }
 
     fn completed(&mut self, wait: bool) -> Option<Completion> {

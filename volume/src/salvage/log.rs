@@ -53,6 +53,13 @@ pub(super) struct Frame {
     offset: Option<usize>,
 }
 
+/// Whether the log is read past its first gap, or ends with the commit before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AtGap {
+    Continue,
+    Stop,
+}
+
 #[derive(Default)]
 pub(super) struct Log {
     blocks: Blocks,
@@ -65,10 +72,12 @@ pub(super) struct Log {
     pub gap: Option<Range<Version>>,
     /// Only zeroes follow the last frame. That is a loss if the leader has written filler.
     pub ends_blank: bool,
+    /// A commit has built on one that ends in or after the gap, which therefore was once whole.
+    is_continued: bool,
 }
 
 impl Log {
-    pub(super) fn read(device: &mut dyn Device) -> Result<Self> {
+    pub(super) fn read(device: &mut dyn Device, at_gap: AtGap) -> Result<Self> {
         let mut log = Self::default();
         log.fetch(device, HEADER_BYTES)?;
 
@@ -83,6 +92,7 @@ impl Log {
         }
 
         let mut uncommitted = Vec::new();
+        let mut follows_commit = false;
         let mut expected_at = HEADER_BYTES;
         for at in (HEADER_BYTES..LOG_BYTES_MAX - FRAME_BYTES).step_by(FRAME_BYTES) {
             log.fetch(device, at + FRAME_BYTES)?;
@@ -97,6 +107,9 @@ impl Log {
                 let start = checksum(previous, log.bytes(&(at..at + FRAME_SALT_OFFSET)));
                 salt == Some(header.salt) && checksum(start, log.bytes(&page_range)) == header.checksum
             });
+
+            log.is_continued |= is_verified && follows_commit && log.gap.is_some();
+            follows_commit = header.page_count != 0;
 
             if !is_verified && log.touches_blank(&header_range) {
                 // Zeroes after a commit are the end of a young log, unless more frames follow.
@@ -128,6 +141,10 @@ impl Log {
                 log.note_gap(&mut version);
             }
 
+            if at_gap == AtGap::Stop && log.gap.is_some() {
+                break;
+            }
+
             uncommitted.push((header.page, Frame { version, offset: is_whole.then_some(page_range.start) }));
             // A damaged commit counts only if a whole frame ends it or a later one. Otherwise the state before it has more rows.
             if header.page_count != 0 && is_whole {
@@ -141,10 +158,19 @@ impl Log {
             expected_at = page_range.end;
         }
 
-        if log.gap.is_some() {
+        if at_gap == AtGap::Stop {
+            log.gap = None;
+        } else if log.gap.is_some() {
             log.unfinished.extend(uncommitted.into_iter().filter(|(_, frame)| frame.offset.is_some()));
         }
         Ok(log)
+    }
+
+    /// Whether there is a gap, and a torn last commit in a log without filler would explain it.
+    pub(super) fn may_be_torn(&self) -> bool {
+        let is_readable =
+            word_at(&self.blocks.bytes, 0) == Some(MAGIC) && !self.blocks.is_damaged.contains(&true);
+        self.gap.is_some() && is_readable && !self.is_continued
     }
 
     pub(super) fn accept(&mut self, page: u32, frame: Frame) {

@@ -5,7 +5,7 @@ use super::log::{Log, Version};
 use super::page::{BtreePage, Payload, Value, decode_record, word_at};
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::disk::{DATABASE_AT, IN_HEADER_DATABASE_SIZE_OFFSET, is_blank};
-use crate::{Device, Result};
+use crate::{Device, Error, Result};
 use placement::losses::{LEDGER_AT, LEDGER_BYTES, Ledger};
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
@@ -41,8 +41,7 @@ pub(super) struct Pager {
 }
 
 impl Pager {
-    pub(super) fn open(mut device: Box<dyn Device>) -> Result<Self> {
-        let log = Log::read(device.as_mut())?;
+    pub(super) fn open(device: Box<dyn Device>, log: Log) -> Result<Self> {
         let mut pager = Self { device, page_count: log.page_count.max(1), log, chunks: ChunkCache::new() };
         pager.chunks.limit(CACHE_BYTES);
 
@@ -175,7 +174,9 @@ impl Pager {
         if block.is_damaged.contains(&true) || ledger.is_damaged.contains(&true) {
             return Ok(Some(true));
         }
-        Ok(self.device.suspects(Ledger::decode(&ledger.bytes), &(address..address + BLOCK_BYTES as u64)))
+        self.device
+            .suspects(Ledger::decode(&ledger.bytes), &(address..address + BLOCK_BYTES as u64))
+            .map_err(Error::Device)
     }
 
     /// The versions of overflow pages that belong to a cell. One from across a gap in the log may have another row's bytes.

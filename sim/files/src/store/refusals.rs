@@ -256,12 +256,23 @@ impl Refusals {
             _ => None,
         };
         let mut all = Self::default();
-        let may_only_grow = matches!(op, Op::Change { change: VersionChange::Tags(_), .. });
+        let may_only_grow =
+            matches!(op, Op::Change { change: VersionChange::Tags(_), .. } | Op::AddAccessKey(_));
         let is_versioned = bucket
             .and_then(|id| model.held(id))
             .is_some_and(|held| held.bucket.versioning != Versioning::Off);
         let adds_marker = is_versioned && matches!(op, Op::Delete { version: None, .. });
         all.perhaps(at.config.limits.is_pool_full && (may_only_grow || adds_marker), Error::NoSpace);
+        let frees_nothing = match op {
+            Op::SetBucket { setting, .. } => matches!(
+                setting,
+                BucketSetting::Versioning(true)
+                    | BucketSetting::Lock(_)
+                    | BucketSetting::Document { text: Some(_), .. }
+            ),
+            _ => matches!(op, Op::CreateBucket { .. }),
+        };
+        all.when(at.config.limits.is_pool_full && frees_nothing, Error::NoSpace);
 
         match bucket.map(|id| model.held(id)) {
             Some(Some(held)) => all.in_bucket(model, held, op, at),

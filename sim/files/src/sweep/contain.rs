@@ -99,6 +99,9 @@ impl<F: Fixture> Sweep<F> {
             .map_err(|wrong| format!("without space for a checkpoint: {wrong}"))?;
         self.judge_full_pool().map_err(|wrong| format!("without any space: {wrong}"))?;
         self.judge_rewritten_log().map_err(|wrong| format!("after the log was written again: {wrong}"))?;
+        Self::judge_torn_clone()
+            .map_err(|wrong| format!("in a clone that an earlier release has led: {wrong}"))?;
+        F::judge_read_only().map_err(|wrong| format!("at a leader that only reads: {wrong}"))?;
         Self::judge_young_log().map_err(|wrong| format!("in a young log: {wrong}").into())
     }
 
@@ -159,6 +162,26 @@ impl<F: Fixture> Sweep<F> {
         let mut driver = Driver::<F>::open(medium.device(), LATER)?;
         ensure!(self.fixture.judge_damaged(&mut driver, medium)? == 0, "the next leader fails reads");
         Self::require_clean(medium)
+    }
+
+    /// An earlier release leads a clone under the same hold number as its parent's last leader, and its last commit is torn.
+    fn judge_torn_clone() -> Verdict {
+        let medium = Medium::default();
+        drop(Driver::<F>::open(medium.device(), LATER)?);
+        let db = Database::open_live(medium.device(), &F::Volume::CONTENTS)?;
+        db.set("image", 7)?;
+
+        let before = medium.copy();
+        db.set("torn", 1)?;
+        let is_changed = |block: &u64| medium.read(block * BLOCK, BLOCK) != before.read(block * BLOCK, BLOCK);
+        let second =
+            medium.written().into_iter().filter(is_changed).nth(1).ok_or("the commit has one block")?;
+        medium.write(second * BLOCK, &[0; BLOCK as usize]);
+
+        let db = Database::open_snapshot(medium.device(), &F::Volume::CONTENTS)?;
+        ensure!(db.setting("torn")?.is_none(), "the commit is not torn");
+        ensure!(F::survey(medium.device())?.is_empty(), "the survey finds damage");
+        Ok(())
     }
 
     /// Blanks each block of a log that has never started again, and so has nothing older behind its end.

@@ -1,6 +1,6 @@
 //! The file system of the sweep.
 
-use super::driver::{Driver, START};
+use super::driver::{Driver, START, identity};
 use super::layout::{Impact, Tree};
 use super::medium::Medium;
 use super::{Fixture, SETTLE_S, content};
@@ -10,7 +10,7 @@ use files::{FileSystemConfig, FileSystemVolume, Request};
 use files_protocol::*;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::repair::{Damage, Options, Report};
-use volume::{Device, Findings};
+use volume::{Device, Fault, Findings, Leader};
 use wire::ImageId;
 
 const ROOT: Handle = Handle { image: ImageId(0), snapshot: None, inode: Inode::ROOT, generation: 0 };
@@ -316,6 +316,32 @@ impl Fixture for FileSystem {
         ("UPDATE entries SET name = x'61' WHERE name = CAST('link' AS BLOB)", "has lost its name"),
         ("DELETE FROM xattrs", "lacks its attribute"),
     ];
+
+    fn judge_read_only() -> Verdict {
+        let range = |kind| Lock { owner: vec![1], pid: 1, kind, first: 0, last: 9 };
+        let lock = |kind| Op::Lock { lock: range(kind), reclaim: false };
+        let medium = Medium::default();
+        let mut driver = Driver::<Self>::open(medium.device(), START)?;
+        let file = driver.change([(ROOT, create(b"locked", FileKind::File, 0o644, 0))])?[0];
+        driver.change([
+            (ROOT, Op::Join { verifier: 1, label: String::new() }),
+            (file, lock(LockKind::Write)),
+        ])?;
+
+        let release = |driver: &mut Driver<Self>, expected: Body| -> Verdict {
+            let test = Op::TestLock(range(LockKind::Write));
+            ensure!(driver.ask(file, test.clone())??.body != Body::None, "the lock is not stored");
+            ensure!(driver.ask(file, lock(LockKind::None))??.body == expected, "the durability is misstated");
+            ensure!(driver.ask(file, test)??.body == Body::None, "the lock stays");
+            Ok(())
+        };
+
+        driver.leader =
+            Leader::open_read_only(medium.device(), identity(), Self::config(), START, Fault::NoSpace)?;
+        release(&mut driver, Body::Applied(false))?;
+        ensure!(driver.ask(file, lock(LockKind::Read))?.is_err(), "a lock is granted");
+        release(&mut Driver::open(medium.device(), START)?, Body::None)
+    }
 
     fn config() -> FileSystemConfig {
         FileSystemConfig::default()

@@ -125,8 +125,8 @@ impl Device for Port {
         self.completions.pop_front()
     }
 
-    fn suspects(&self, _: Ledger, addresses: &Range) -> Option<bool> {
+    fn suspects(&self, _: Ledger, addresses: &Range) -> Result<Option<bool>, Fault> {
         let blocks = numbers(addresses.start, addresses.end - addresses.start);
-        Some(self.medium.0.borrow().lost.range(blocks).next().is_some())
+        Ok(Some(self.medium.0.borrow().lost.range(blocks).next().is_some()))
     }
 }
