@@ -7,6 +7,7 @@ mod names;
 mod ports;
 mod problems;
 mod removal;
+pub mod repairs;
 mod services;
 mod stores;
 

@@ -2,7 +2,7 @@
 
 use super::{ClusterStatus, PgShortages, PoolStatus};
 use crate::disk_status::DiskStatus;
-use crate::files::ServiceFindings;
+use crate::files::{ServiceFindings, repairs};
 use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{layout, retirement};
@@ -32,6 +32,7 @@ pub(super) fn collect(state: &ClusterState, status: &ClusterStatus) -> Vec<Strin
     notes.extend(retirement::replacement_reminders(state));
     notes.extend(PgShortages::find(state, &status.pools).notes);
     notes.extend(ServiceFindings::collect(&state.keys, &state.view).notes);
+    notes.extend(repairs::stopped_volumes(&state.view));
     notes.extend(status.access.notes());
     notes
 }

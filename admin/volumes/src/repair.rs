@@ -2,13 +2,15 @@
 //!
 //! The volume is stopped, and a protected snapshot keeps it as it was. That is the source, also for a repair that is run again after
 //! it was cut off. As long as the snapshot exists, `check` frees nothing.
+//!
+//! A repair writes names as a leader does, and the nodes refuse such writes from a user's key.
 
 use crate::check::VolumeCheck;
 use crate::leader::{client_config, gateway_error};
-use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::{Context, ProgressEvent};
-use admin::data::stream::source::take_temporary;
+use admin::data::stream::source::{hold_number, take_temporary};
+use admin::files::repairs::{SNAPSHOT_PREFIX, is_repair_snapshot};
 use admin::files::{display_name, start_command, strip_volume_prefix};
 use admin::operations::files::stop;
 use admin::operations::{
@@ -17,11 +19,12 @@ use admin::operations::{
 use admin::plan::Plan;
 use admin::units::ByteSize;
 use admin::words::dated_name;
+use admin::{Error, Failure as _};
 use clap::Args;
 use files_gateway::repair::{Damage, Progress, Repairer, Report};
 use meta::txn::edit::Edit;
 use meta::txn::files::FsChange;
-use meta::txn::{counted, last_word, some_of};
+use meta::txn::{AdminError, counted, last_word, some_of};
 use placement::Image;
 use placement::files::{FsOptions, Kind};
 use placement::layers::Snapshot;
@@ -33,7 +36,6 @@ use wire::HoldNumber;
 pub(super) const OPERATIONS: &[Definition] =
     &[Definition::of::<RepairFileSystem>("fs/repair"), Definition::of::<RepairStore>("s3/repair")];
 
-const SNAPSHOT_PREFIX: &str = "repair";
 const PAGE_BYTES: u64 = wire::BLOCK_BYTES as u64;
 
 /// Rebuilds a damaged file system's names from every page that can be read.
@@ -49,7 +51,7 @@ pub struct RepairFileSystem {
 }
 
 impl Operation for RepairFileSystem {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = VolumeRepair;
     type Reply = RepairedVolume;
 
@@ -77,7 +79,7 @@ pub struct RepairStore {
 }
 
 impl Operation for RepairStore {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = VolumeRepair;
     type Reply = RepairedVolume;
 
@@ -136,11 +138,8 @@ impl Token {
 
 /// The snapshots of the repairs that nobody has accepted yet.
 fn snapshots_of_repairs(cluster: &mut Cluster, image: &Image) -> Result<Vec<Snapshot>, Error> {
-    let pattern = |name: &str| name.replace(|letter: char| letter.is_ascii_digit(), "0");
-    let dated = pattern(&dated_name(SNAPSHOT_PREFIX, wall_ms(), |_| false));
-
     let mut snapshots = cluster.snapshots(image.id)?;
-    snapshots.retain(|snapshot| !snapshot.hidden && pattern(&snapshot.name).starts_with(&dated));
+    snapshots.retain(is_repair_snapshot);
     Ok(snapshots)
 }
 
@@ -246,10 +245,10 @@ impl VolumeRepair {
         if finish {
             let why = format!("it is half done; {} completes it", repair.command("repair"));
             require(unfinished.is_none(), "accept the repair", &why)?;
-            return repair.plan_finish(cluster);
+            return repair.plan_finish(cluster, context);
         }
 
-        let why = "its pool is full, and the new names need room beside the old: add a disk, or remove images or snapshots";
+        let why = "its pool is full, and the new names need room beside the old: add a disk, remove images or snapshots, or delete files or objects";
         require(!cluster.is_full(repair.image.pools().at(0))?, &repair.what(), why)?;
 
         let Some((_, source)) = unfinished else { return repair.plan_rebuild(cluster, context) };
@@ -332,12 +331,21 @@ impl VolumeRepair {
         Ok(Planned::Confirm(self, plan))
     }
 
-    fn plan_finish(self, cluster: &mut Cluster) -> PlannedRepair {
+    fn plan_finish(self, cluster: &mut Cluster, context: &dyn Context) -> PlannedRepair {
         let name = display_name(&self.image.name);
         let snapshots = snapshots_of_repairs(cluster, &self.image)?;
         if snapshots.is_empty() {
             return self.unchanged(format!("{name} has no repair to accept"));
         }
+
+        // A repair that was cut off before its first write has left a snapshot, but no mark in the header.
+        let is_damaged = match self.survey(cluster, context) {
+            // Removing the snapshots may be the only way to make room.
+            Err(error) if error.kind() == admin::Kind::Full => false,
+            damage => !damage?.is_empty(),
+        };
+        let why = format!("the names are still damaged; {} rebuilds them", self.command("repair"));
+        require(!is_damaged, "accept the repair", &why)?;
 
         let removals = snapshots
             .iter()
@@ -375,33 +383,54 @@ impl VolumeRepair {
         Ok(())
     }
 
-    /// Stops and fences the volume, and then finds or takes the source.
+    /// Stops and fences the volume, and then finds or takes the source. `hold` becomes the number of the fence.
     fn prepare(
         &self,
         cluster: &mut Cluster,
         context: &dyn Context,
         was_running: bool,
-    ) -> Result<(Token, Snapshot, HoldNumber), Error> {
+        hold: &mut HoldNumber,
+    ) -> Result<(Token, Snapshot), Error> {
         stop(cluster, &self.image)?;
         let interrupt = context.stop()?;
-        let fence = self.with_repairer(
+        *hold = self.with_repairer(
             cluster,
             move || interrupt.is_requested(),
             |repairer| repairer.fence(&self.image.name),
         )?;
 
         if let Some((token, source)) = self.unfinished(cluster, context)? {
-            return Ok((Token { was_running: was_running || token.was_running, ..token }, source, fence));
+            return Ok((Token { was_running: was_running || token.was_running, ..token }, source));
         }
 
-        let others = cluster.snapshots(self.image.id)?;
-        let name =
-            dated_name(SNAPSHOT_PREFIX, wall_ms(), |name| others.iter().any(|other| other.name == name));
-        cluster.take_snapshots(&[(self.image.id, &name)])?;
+        let mut taken: Vec<String> =
+            cluster.snapshots(self.image.id)?.into_iter().map(|other| other.name).collect();
+        let name = loop {
+            let name = dated_name(SNAPSHOT_PREFIX, wall_ms(), |name| taken.iter().any(|other| other == name));
+            match cluster.take_snapshots(&[(self.image.id, &name)]) {
+                Ok(_) => break name,
+                // Another repair has begun in the same second.
+                Err(Error::Plan(AdminError::Exists { .. })) => taken.push(name),
+                Err(error) => return Err(error),
+            }
+        };
 
         let (_, source) = cluster.snapshot(&format!("{}@{name}", self.image.name))?;
         protect(cluster, &source, true)?;
-        Ok((Token { snapshot_ms: source.created_ms, was_running }, source, fence))
+        Ok((Token { snapshot_ms: source.created_ms, was_running }, source))
+    }
+
+    fn superseded(&self) -> Error {
+        Error::refused(self.what(), "another repair or a leader has held it since it was stopped")
+    }
+
+    fn note_failure(&self, cluster: &mut Cluster, context: &dyn Context) {
+        let is_started = cluster.options(self.image.id).is_ok_and(|options| !options.fs.stopped);
+        let state = if is_started { "another command has started it" } else { "it stays stopped" };
+        context.note(&format!(
+            "{state}, and nothing more is lost: unless another repair is running, run {} again",
+            self.command("repair")
+        ));
     }
 
     fn rebuild(
@@ -412,12 +441,19 @@ impl VolumeRepair {
         let stop = context.stop()?;
         stop.check()?;
 
+        let mut fence = hold_number(cluster, self.image.id)?;
         let was_running = !cluster.options(self.image.id)?.fs.stopped;
-        let prepared = self.prepare(cluster, context, was_running);
+        let prepared = self.prepare(cluster, context, was_running, &mut fence);
+
+        // A later holder may be another repair, which would fail if this one took the hold or started the volume.
+        if hold_number(cluster, self.image.id)? > fence {
+            self.note_failure(cluster, context);
+            return Err(prepared.err().unwrap_or_else(|| self.superseded()));
+        }
         if prepared.is_err() && was_running {
             self.start(cluster)?;
         }
-        let (token, source, fence) = prepared?;
+        let (token, source) = prepared?;
 
         let report = with_bar(context, "repairing", |progress| {
             let repair = |repairer: Repairer| {
@@ -425,14 +461,8 @@ impl VolumeRepair {
             };
             self.with_repairer(cluster, move || stop.is_requested(), repair)
         });
-        let report = report.inspect_err(|_| {
-            context.note(&format!(
-                "it stays stopped, and nothing more is lost: run {} again",
-                self.command("repair")
-            ));
-        })?;
-        let why = "another program has held it since it was stopped, so its names are left as they are: run the command again";
-        let mut report = report.ok_or_else(|| Error::refused(self.what(), why))?;
+        let report = report.and_then(|report| report.ok_or_else(|| self.superseded()));
+        let mut report = report.inspect_err(|_| self.note_failure(cluster, context))?;
 
         // The report cannot be had again, so nothing that follows may fail the command.
         if !token.was_running || self.start(cluster).is_err() {

@@ -302,8 +302,14 @@ impl Receiver<'_> {
         let needs_all = is_copy && copy.is_some_and(|copy| copy.losses != self.losses);
         let is_new = unfinished.as_ref().is_some_and(|record| record.stage == Stage::Filling);
 
+        // The snapshot of an unfinished import is no backup, and cannot be opened.
+        let mut backups = VisibleSnapshots::read(cluster, &image)?.current;
+        if let Some(Receiving { stage: Stage::Changing(layer) | Stage::Parked(layer), .. }) = &unfinished {
+            backups.retain(|snapshot| snapshot.lineage.layer != *layer);
+        }
+
         let mut snapshots = Vec::new();
-        for snapshot in VisibleSnapshots::read(cluster, &image)?.current {
+        for snapshot in backups {
             let is_protected = snapshot.protected || before_loss.as_ref() == Some(&snapshot.name);
             snapshots.push(Backup {
                 time_ms: if snapshot.undated { None } else { Some(snapshot.created_ms) },

@@ -5,7 +5,7 @@ use files_protocol::{Error, Op, XattrMode};
 use placement::files::DATA_AT;
 use placement::losses::{LEDGER_AT, Ledger, VOLUME_LOSSES};
 use serde_json::{Value, json};
-use testbed_system::damage::{await_problems, spoil};
+use testbed_system::damage::{await_problems, spoil, spoil_page_of_names};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::losing::*;
@@ -158,6 +158,36 @@ fn backups_go_on_past_a_bad_block_and_get_it_when_it_is_back() {
     // The second flip undoes the first.
     spoil(cluster, &data[BLOCK..]);
     assert!(User::keyless(&rig, &newest_backup(send(cluster))).get("dir/a").unwrap() == data);
+}
+
+#[test]
+fn backups_that_broke_off_at_lost_names_go_on_after_the_repair() {
+    let cluster = with_one_copy(1);
+    cluster.run("fs create home --pool p");
+    let mut rig = Rig::on(cluster, None, 1);
+    let user = User::keyless(&rig, "home");
+    user.put("first", b"first").unwrap();
+    send(&rig.cluster);
+
+    let name = |index: usize| format!("name-{index:03}-{}", "x".repeat(200));
+    for index in 0..100 {
+        user.put(&name(index), b"later").unwrap();
+    }
+    force_checkpoint(&user);
+    rig.stop(0);
+    rig.cluster.fleet.stop_all().unwrap();
+    spoil_page_of_names(&rig.cluster.fleet.nodes[0].disk, &name(50));
+    rig.cluster.start_node(0);
+    rig.start_service(0);
+
+    let cluster = &rig.cluster;
+    cluster.fails(&["image", "send", "fs/home", "--as", "fs/copy", "--to", &cluster.fleet.cluster_flag()]);
+    assert!(cluster.run("fs snap ls copy").contains("@import/"));
+    cluster.run("fs repair home --yes");
+
+    let backup = format!("copy@{}", send(cluster)["transfers"][0]["snapshot"].as_str().unwrap());
+    assert_eq!(User::keyless(&rig, &backup).get(&name(0)).unwrap(), b"later");
+    cluster.run(&format!("fs check {backup}"));
 }
 
 /// Leaves `home` as a stream does that has skipped its file: only the ledger knows of the loss. Returns the ledger.

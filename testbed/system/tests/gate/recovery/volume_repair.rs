@@ -90,7 +90,14 @@ fn repair(cluster: &TestCluster, kind: &str, volume: &str, damaged: &str) -> Val
     cluster.run(&format!("{kind} repair {volume} --dry-run"));
     assert_eq!(snapshots(), 0);
 
+    // This is all that a repair leaves if it is killed before its first write.
+    let leftover = format!("{volume}@repair-20200101-000000");
+    cluster.run(&format!("{kind} snap create {leftover}"));
+    assert!(cluster.fails(&[kind, "repair", volume, "--finish", "--yes"]).contains("still damaged"));
+    cluster.run(&format!("{kind} snap rm {leftover} --yes"));
+
     kill_a_repair(cluster, kind, volume);
+    assert!(cluster.run("status").contains("has an unfinished repair"));
     let report = cluster.data(&format!("{kind} repair {volume} --yes"));
     assert!(report["repaired"] == true && report["lost_commits"] == false, "{report}");
     assert_eq!(snapshots(), 1);

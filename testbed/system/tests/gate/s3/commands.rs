@@ -353,6 +353,7 @@ fn in_a_closed_cluster_a_user_administers_its_own_stores() {
     assert!(ok("reader", "s3 bucket ls").contains("anna"));
     for (key, line, kind) in [
         ("reader", "s3 key create eve", "denied"),
+        ("own", "s3 repair main", "denied"),
         ("other", "s3 key ls --store main", "not_found"),
         ("other", &format!("s3 create b --port {port}"), "in_use"),
     ] {
