@@ -14,6 +14,11 @@ pub fn start_command() -> Option<String> {
     directory.join(LOCK_FILE).exists().then(|| format!("drystone start {}", shell_word(directory)))
 }
 
+/// The line that starts `drystone attach` on this host.
+pub fn start_attach() -> String {
+    start_command().unwrap_or_else(|| "systemctl enable --now drystone-attach".to_owned())
+}
+
 /// Warns that an address which was printed for other hosts is a loopback address. `setting` is what changes it under systemd.
 pub(crate) fn loopback_warning(setting: &str) -> String {
     let remedy = match start_command() {

@@ -5,11 +5,6 @@ use std::path::Path;
 /// The line that starts `drystone serve` on a host with the package.
 pub const START_SERVE: &str = "systemctl enable --now drystone-serve";
 
-/// The line that starts `drystone attach` on this host.
-pub fn start_attach() -> String {
-    crate::standalone::start_command().unwrap_or_else(|| "systemctl enable --now drystone-attach".to_owned())
-}
-
 /// Quotes a path for a shell.
 pub fn shell_word(path: &Path) -> String {
     meta::txn::quoted(&path.to_string_lossy())

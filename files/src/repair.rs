@@ -364,10 +364,13 @@ impl Repair<'_> {
         let sql = "UPDATE inodes SET uid = 0, mode = ?, ctime = max(ctime + 1, ?) WHERE id = ?";
         self.rebuild.execute(sql, params![0o700, self.rebuild.now().0, ROOT])?;
 
+        let reopen = if self.node(ROOT).is_some_and(|node| node.origin == Origin::Intact) {
+            format!("run `chown {} . && chmod {:o} .` in the top directory", root.uid, root.mode)
+        } else {
+            "set the top directory's owner and mode, which are lost too".to_owned()
+        };
         self.note(format!(
-            "recent changes are lost, and may have taken rights away, so only root can enter: repeat such changes, \
-             then run `chown {} . && chmod {:o} .` in the top directory",
-            root.uid, root.mode
+            "recent changes are lost, and may have taken rights away, so only root can enter: repeat such changes, then {reopen}"
         ));
         Ok(())
     }

@@ -26,7 +26,7 @@ fn walk(db: &Database, sink: &mut dyn Sink) -> Result<(), ExtractError> {
     }
 
     if let Some(uploads @ 1..) = db.query_u64("SELECT sum(uploads) FROM buckets", [])? {
-        sink.note(format!("{uploads} multipart upload(s) were never completed, and are left out"));
+        sink.note(format!("incomplete multipart uploads are left out: {uploads}"));
     }
     sink.leave(&Metadata::default())
 }

@@ -26,7 +26,6 @@ mod leader;
 pub mod lost;
 pub mod repair;
 mod replies;
-mod salvage;
 mod space;
 mod step;
 mod vfs;

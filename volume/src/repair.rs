@@ -5,18 +5,19 @@
 //! Data stays where it is, and nothing becomes garbage that was none before.
 
 mod rebuild;
+mod salvage;
 mod target;
 
-pub use crate::salvage::Salvaged;
-pub use crate::salvage::page::{self, Value};
 pub use rebuild::Rebuild;
+pub use salvage::Salvaged;
+pub use salvage::page::{self, Value};
 pub(crate) use target::REPAIRING;
 
 use crate::disk::is_blank;
-use crate::salvage::Salvage;
-use crate::salvage::blocks::Blocks;
 use crate::{Contents, Device, Range, Result, WallTime};
 use placement::files::DATA_AT;
+use salvage::Salvage;
+use salvage::blocks::Blocks;
 use wire::BLOCK_BYTES;
 
 /// A repair goes through the database three times: to survey it, to copy its rows, and to reconcile them.

@@ -17,6 +17,7 @@ use admin::operations::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, fields, require,
 };
 use admin::plan::Plan;
+use admin::state::ClusterState;
 use admin::units::ByteSize;
 use admin::words::dated_name;
 use admin::{Error, Failure as _};
@@ -24,7 +25,7 @@ use clap::Args;
 use files_gateway::repair::{Damage, Progress, Repairer, Report};
 use meta::txn::edit::Edit;
 use meta::txn::files::FsChange;
-use meta::txn::{AdminError, counted, last_word, some_of};
+use meta::txn::{AdminError, counted, last_word, some_of, with_ancestors};
 use placement::Image;
 use placement::files::{FsOptions, Kind};
 use placement::layers::Snapshot;
@@ -263,18 +264,40 @@ impl VolumeRepair {
         Ok(Planned::Finished(Outcome::new(RepairedVolume::default(), text), plan))
     }
 
-    fn survey(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Damage, Error> {
-        let stop = context.stop()?;
-        let snapshot = take_temporary(cluster, self.image.id, "survey")?;
-        let spec = self.spec(&snapshot);
+    /// Whether a disk that is down or behind may have a good copy of the names.
+    fn lacks_copies(&self, cluster: &mut Cluster) -> Result<bool, Error> {
+        let state = ClusterState::read(cluster)?;
+        let pools =
+            Vec::from_iter(with_ancestors(&state.view, self.image.clone()).map(|image| image.pools().at(0)));
 
-        let damage = with_bar(context, "reading", |progress| {
+        let mut pgs = state.pg_records().filter(|(pg, _)| pools.contains(&pg.pool));
+        Ok(pgs.any(|(pg, record)| {
+            state.missing_copies(pg, record) > 0 || !state.unreachable_sources(record).is_empty()
+        }))
+    }
+
+    fn damage_in(
+        &self,
+        cluster: &Cluster,
+        context: &dyn Context,
+        snapshot: &Snapshot,
+    ) -> Result<Damage, Error> {
+        let stop = context.stop()?;
+        let spec = self.spec(snapshot);
+        with_bar(context, "reading", |progress| {
             self.with_repairer(
                 cluster,
                 move || stop.is_requested(),
                 |repairer| repairer.survey(&spec, progress),
             )
-        });
+        })
+    }
+
+    fn survey(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Damage, Error> {
+        let snapshot = take_temporary(cluster, self.image.id, "survey")?;
+        let spec = self.spec(&snapshot);
+
+        let damage = self.damage_in(cluster, context, &snapshot);
         if let Err(error) = cluster.remove_snapshot(&snapshot) {
             tracing::info!("snapshot {spec} is left to the cluster: {error}");
         }
@@ -325,6 +348,9 @@ impl VolumeRepair {
             ),
             "whatever has lost its rights is closed to its users".to_owned(),
         ]);
+        if !damage.is_empty() && self.lacks_copies(cluster)? {
+            plan.warn("its pool lacks copies: first bring back any disk that is down, which may heal the names without loss");
+        }
         if damage.has_lost_commits {
             plan.warn("recent changes are lost, and may have taken rights away: all users are shut out until you let them in again");
         }
@@ -355,6 +381,21 @@ impl VolumeRepair {
             "{} can then discard the data that belongs to nothing",
             self.command("check --free")
         )]);
+
+        if self.lacks_copies(cluster)? {
+            plan.warn("its pool lacks copies: a disk that is down may still heal the snapshots");
+        }
+        for snapshot in &snapshots {
+            match self.damage_in(cluster, context, snapshot) {
+                Ok(damage) if damage.is_empty() => plan.warn(format!(
+                    "all names in snapshot {} can be read: first copy from it what the repair has lost",
+                    snapshot.name
+                )),
+                Err(Error::Interrupted) => return Err(Error::Interrupted),
+                // An unreadable snapshot must stay removable.
+                Ok(_) | Err(_) => {}
+            }
+        }
         Ok(Planned::Confirm(Self { accepted: Some(snapshots), ..self }, plan))
     }
 

@@ -2,7 +2,7 @@
 
 use crate::service::pages_socket;
 use admin::rates::Rates;
-use admin::words::start_attach;
+use admin::standalone::start_attach;
 use admin::{Error, scrape};
 use client::ImageUsage;
 use serde::Serialize;

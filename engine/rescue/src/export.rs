@@ -180,7 +180,7 @@ pub(crate) fn go_through(
         from = index + 1;
     }
     if doubtful > 0 {
-        outcome.notes.push(format!("{doubtful} object(s) have a newer change that too few of these disks hold; it may have been acknowledged"));
+        outcome.notes.push(format!("objects with a newer change that too few of these disks hold, which may have been acknowledged: {doubtful}"));
     }
     let may_be_stale = |pool| {
         let least =

@@ -1,7 +1,7 @@
 //! The device on which a repair builds. Its header has a mark from before the first change until after the last.
 
 use crate::disk::{DATABASE_AT, LOG_AT, LOG_BYTES_MAX};
-use crate::salvage::blocks::perform;
+use crate::repair::salvage::blocks::perform;
 use crate::{Completion, Contents, Device, Fault, Io, Range, Result};
 use placement::losses::Ledger;
 use std::cell::RefCell;

@@ -2,7 +2,7 @@
 
 use crate::cmd::Global;
 use admin::Error;
-use admin::words::start_attach;
+use admin::standalone::start_attach;
 use attach_service::service::MACHINES;
 use attach_service::snippets::{self, Credentials, Server, names, version};
 use clap::{Args, ValueEnum};

@@ -206,13 +206,14 @@ fn rescue_tree(global: &Global, disks: &[PathBuf], image: &str, to: &Path) -> Re
     let outcome = rescue::extract(disks, image, to)?;
     let mut lines = noted(&outcome.notes);
     lines.extend(outcome.damaged_names.iter().map(|name| format!("damaged: {name}")));
-    lines.push(format!("{image}: {} whole file(s) are in {}", outcome.whole, to.display()));
+    let whole = meta::txn::counted(outcome.whole, "whole file is", "whole files are");
+    lines.push(format!("{image}: {whole} in {}", to.display()));
 
     let exceptions = [
         (outcome.damaged, "damaged"),
         (outcome.renamed, "renamed"),
-        (outcome.noncurrent, "noncurrent version(s)"),
-        (outcome.skipped, "device(s) or socket(s) skipped"),
+        (outcome.noncurrent, "noncurrent"),
+        (outcome.skipped, "skipped as a device or socket"),
     ];
     for (count, what) in exceptions {
         if count > 0 {

@@ -13,7 +13,7 @@ use testbed_system::restoring::{wait_for_catalogues_of, write};
 use testbed_system::s3::rig::{S3Rig, bucket, delete, get, put};
 use testbed_system::sending::script;
 use testbed_system::trees::{BLOCK, MIB};
-use testbed_system::{TestCluster, pattern};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 
 fn send(cluster: &TestCluster) -> Value {
     cluster.data(&format!("image send fs/home --as fs/copy --to {}", cluster.fleet.cluster_flag()))
@@ -188,6 +188,39 @@ fn backups_that_broke_off_at_lost_names_go_on_after_the_repair() {
     let backup = format!("copy@{}", send(cluster)["transfers"][0]["snapshot"].as_str().unwrap());
     assert_eq!(User::keyless(&rig, &backup).get(&name(0)).unwrap(), b"later");
     cluster.run(&format!("fs check {backup}"));
+}
+
+#[test]
+fn a_repair_warns_of_a_good_copy_that_is_down_or_back() {
+    let cluster = TestCluster::start(3);
+    cluster.run("pool create p --copies 3 --pgs 4");
+    cluster.wait_clean();
+    cluster.run("fs create home --pool p");
+    let mut rig = Rig::on(cluster, None, 1);
+    let user = User::keyless(&rig, "home");
+    let name = |index: usize| format!("name-{index:03}-{}", "x".repeat(200));
+    for index in 0..100 {
+        user.put(&name(index), b"data").unwrap();
+    }
+    force_checkpoint(&user);
+
+    rig.stop(0);
+    rig.cluster.fleet.kill(VICTIM).unwrap();
+    wait_until("the missing copies", || rig.cluster.run("status").contains("lack copies"));
+    for node in &rig.cluster.fleet.nodes[..VICTIM] {
+        spoil_page_of_names(&node.disk, &name(50));
+    }
+
+    let repair = |cluster: &TestCluster, flags: &[&str]| {
+        said(&cluster.command(&["fs", "repair", "home"]).args(flags).output().unwrap())
+    };
+    assert!(repair(&rig.cluster, &["--dry-run"]).contains("bring back any disk"));
+    rig.cluster.run("fs repair home --yes");
+
+    rig.cluster.start_node(VICTIM);
+    wait_until("the healed snapshot", || {
+        repair(&rig.cluster, &["--finish", "--dry-run"]).contains("first copy from it")
+    });
 }
 
 /// Leaves `home` as a stream does that has skipped its file: only the ledger knows of the loss. Returns the ledger.
