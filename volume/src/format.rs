@@ -10,6 +10,8 @@ use wire::BLOCK_BYTES;
 const MAGIC: &[u8; 16] = b"DRYSTONE VOLUME\n";
 /// The format of `Contents::schema`.
 pub const FIRST_FORMAT: u32 = 1;
+/// The mark is a required format that no release will ever know. The token is at the end of the header.
+pub(crate) const REPAIRING: u32 = u32::MAX;
 /// The setting that has the format, from the first migration on.
 pub(crate) const FORMAT_SETTING: &str = "format";
 
@@ -53,7 +55,7 @@ impl Contents {
     pub(crate) fn required_by(&self, header: &[u8]) -> Result<u32> {
         let word = header.strip_prefix(self.signature().as_slice()).and_then(<[u8]>::first_chunk);
         let required = u32::from_le_bytes(*word.ok_or(Error::Foreign(self.name))?);
-        if required == crate::repair::REPAIRING {
+        if required == REPAIRING {
             return Err(Error::Repairing);
         }
 

@@ -11,7 +11,6 @@ mod target;
 pub use rebuild::Rebuild;
 pub use salvage::Salvaged;
 pub use salvage::page::{self, Value};
-pub(crate) use target::REPAIRING;
 
 use crate::disk::is_blank;
 use crate::{Contents, Device, Range, Result, WallTime};

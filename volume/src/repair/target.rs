@@ -1,6 +1,7 @@
 //! The device on which a repair builds. Its header has a mark from before the first change until after the last.
 
 use crate::disk::{DATABASE_AT, LOG_AT, LOG_BYTES_MAX};
+use crate::format::REPAIRING;
 use crate::repair::salvage::blocks::perform;
 use crate::{Completion, Contents, Device, Fault, Io, Range, Result};
 use placement::losses::Ledger;
@@ -8,8 +9,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
 
-/// The mark is a required format that no release will ever know. The token is at the end of the header.
-pub(crate) const REPAIRING: u32 = u32::MAX;
 const DISCARD_BYTES: u64 = 32 << 20;
 
 fn marked_header(contents: &Contents, token: u64) -> Vec<u8> {

@@ -212,7 +212,8 @@ fn a_repair_warns_of_a_good_copy_that_is_down_or_back() {
     }
 
     let repair = |cluster: &TestCluster, flags: &[&str]| {
-        said(&cluster.command(&["fs", "repair", "home"]).args(flags).output().unwrap())
+        let output = cluster.command(&["fs", "repair", "home"]).args(flags).output().unwrap();
+        said(&output) + &String::from_utf8_lossy(&output.stdout)
     };
     assert!(repair(&rig.cluster, &["--dry-run"]).contains("bring back any disk"));
     rig.cluster.run("fs repair home --yes");
