@@ -107,7 +107,8 @@ fn every_metric_and_alert_is_listed() {
 
 #[test]
 fn the_examples_in_the_manual_are_those_that_are_compiled() {
-    let (page, examples) = (read("docs/use/library.md"), names_in("client/native/examples"));
+    let page = read("docs/use/library.md");
+    let examples = names_in("client/native/examples");
     assert!(!examples.is_empty());
     for example in examples {
         assert!(page.contains(&read(&example)), "docs/use/library.md differs from {example}");

@@ -257,7 +257,8 @@ impl Io {
         scan.result.add(scan.question, result.found);
         let children = (part.pg.index..answered).step_by(meant.max(1) as usize).skip(1);
         scan.left.extend(children.map(|child| (child, answered)).rev());
-        let (op, object) = (part.op, ObjectId { pool: part.pg.pool, ..part.object });
+        let op = part.op;
+        let object = ObjectId { pool: part.pg.pool, ..part.object };
         let Some(next) = scan.next_pg() else {
             // The last lane of the first pool becomes the first of the names pool.
             let next_pool = scan.names_pool.filter(|pool| *pool != object.pool && scan.lanes.is_empty());

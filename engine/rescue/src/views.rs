@@ -103,7 +103,8 @@ impl DiskScan<'_> {
             Some(snapshot) => (snapshot.lineage.clone(), snapshot.disk_bytes),
             None => {
                 let mut head = layers.map(|layers| layers.head.clone()).unwrap_or_default();
-                let (recorded, top) = (head.layer, self.top_of(pools, image));
+                let recorded = head.layer;
+                let top = self.top_of(pools, image);
                 head.layer = recorded.max(top);
                 if let Some(layer) = snapshot {
                     head.has(layer).then_some(())?;

@@ -184,7 +184,7 @@ impl<F: Fixture> Sweep<F> {
         Ok(())
     }
 
-    /// Blanks each block of a log that has never started again, and so has nothing older behind its end.
+    /// Blanks each block of a log that has never started again, and so has nothing older past its end.
     fn judge_young_log() -> Verdict {
         const COMMITS: u64 = 8;
 
