@@ -152,15 +152,21 @@ impl MountClient {
         size: u64,
     ) -> Option<Notification> {
         let last_offset = size.checked_sub(1)?;
-        let read =
-            async |credentials: &Credentials| self.gateway.read(credentials, handle, last_offset, 1).await;
-        // A damaged block must fail the reads of it, and not `stat` or a lock.
-        let (_, bytes) = self.with_lease(&Credentials::default(), handle, None, read).await.ok()?;
-        let last_byte = *bytes.as_slice().first()?;
+        let last_byte = match inode.last_byte.get() {
+            Some(written) => written,
+            // A damaged block must fail the reads of it, and not `stat` or a lock.
+            None => self.read_byte(handle, last_offset).await?,
+        };
 
         // The byte lies beyond the end that programs here know of, so storing it overwrites nothing in a mapping.
         let is_due = inode.size_floor() < size && size <= inode.attr().size;
         if is_due { Some(Notification::Extend { last_offset, last_byte }) } else { None }
+    }
+
+    async fn read_byte(self: &Rc<Self>, handle: Handle, offset: u64) -> Option<u8> {
+        let read = async |credentials: &Credentials| self.gateway.read(credentials, handle, offset, 1).await;
+        let (_, bytes) = self.with_lease(&Credentials::default(), handle, None, read).await.ok()?;
+        bytes.as_slice().first().copied()
     }
 
     /// Sends a notification after which no page is older than these attributes.

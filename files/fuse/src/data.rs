@@ -134,18 +134,17 @@ impl RequestContext {
         // An append has no offset, since only the leader knows where the file ends.
         let offset = if request.is_append { None } else { Some(kernel_offset) };
         let (reply, patch) = self.write_through_overlay(inode, request, offset, bytes).await?;
-        inode.observe(&reply.attr);
+        let start = offset.or(reply.before.map(|before| before.size));
+        let ends_file = start.is_some_and(|start| start + bytes.len() as u64 == reply.attr.size);
+        if inode.observe(&reply.attr) && ends_file {
+            inode.last_byte.set(bytes.last().copied());
+        }
 
-        // The kernel raises its size only when the system call ends, and only to `kernel_end`. That is too late for a program
-        // that maps the file after an `fstat` in between, and too little if the append has landed behind another host's.
-        let kernel_end = kernel_offset + bytes.len() as u64;
-        let is_displaced =
-            request.path == IoPath::Direct && request.is_append && reply.attr.size > kernel_end;
-        if request.bypasses_pages(inode) || is_displaced {
-            self.extend_kernel_size(reply.attr).await;
+        if request.path == IoPath::Direct {
+            self.extend_kernel_size(inode, reply.attr).await;
         }
         if request.path != IoPath::WriteBack {
-            inode.raise_size(kernel_end);
+            inode.raise_size(kernel_offset + bytes.len() as u64);
         }
 
         if request.bypasses_pages(inode) {
@@ -188,7 +187,15 @@ impl RequestContext {
         self.client.with_lease(&self.credentials, self.handle, self.fh, attempt).await.map_err(errno)
     }
 
-    async fn extend_kernel_size(&self, attr: Attr) {
+    /// Raises the kernel's size before the reply to a request that has extended the file.
+    ///
+    /// By itself the kernel does that only when the system call ends. That is too late for a program that maps the file after an
+    /// `fstat` in between, and too little if an append has landed behind another host's.
+    pub async fn extend_kernel_size(&self, inode: &KernelInode, attr: Attr) {
+        if attr.size <= inode.size_floor() {
+            return;
+        }
+
         let extension = self.client.run_detached(async move |client| client.prepare_reply(&attr).await);
         abort_on(self.client.gateway.sleep(INVALIDATION_WAIT_MS), extension).await;
     }

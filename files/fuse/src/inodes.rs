@@ -22,6 +22,8 @@ pub struct KernelInode {
     lookups: Cell<u64>,
     /// The newest attributes that the leader has sent.
     attr: Cell<Attr>,
+    /// The file's last byte as of those attributes, if this mount has written it.
+    pub last_byte: Cell<Option<u8>>,
     /// The kernel's size of the file is at least this. It discards attributes that race with others, so a reply with attributes
     /// can lower this bound, but never raises it.
     size_floor: Cell<u64>,
@@ -43,6 +45,7 @@ impl KernelInode {
         Self {
             lookups: Cell::new(0),
             attr: Cell::new(attr),
+            last_byte: Cell::new(None),
             size_floor: Cell::new(attr.size),
             has_pages: Cell::new(false),
             may_be_dirty: Cell::new(false),
@@ -60,8 +63,8 @@ impl KernelInode {
     /// Keeps these attributes unless newer ones are known, and returns whether it has.
     pub fn observe(&self, attr: &Attr) -> bool {
         let is_newest = attr.ctime >= self.attr().ctime;
-        if is_newest {
-            self.attr.set(*attr);
+        if is_newest && self.attr.replace(*attr) != *attr {
+            self.last_byte.set(None);
         }
         is_newest
     }

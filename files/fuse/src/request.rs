@@ -85,7 +85,10 @@ impl RequestContext {
         if !truncates {
             self.client.prepare_reply(&attr).await;
         } else if let Some(inode) = self.client.inodes.get(self.handle) {
-            // The kernel always takes this size. It suspends write-back until then, so a notification could wait for ever.
+            // The kernel always takes this size. It suspends write-back until then, which a notification would wait for.
+            if !inode.may_be_dirty.get() {
+                self.extend_kernel_size(&inode, attr).await;
+            }
             inode.observe(&attr);
             inode.lower_size(attr.size);
             inode.raise_size(attr.size);
@@ -205,14 +208,14 @@ impl RequestContext {
         }
     }
 
-    /// Sets attributes that depend on the present ones, by compare-and-swap on the `ctime`.
-    pub async fn update_attr(&self, changes_for: impl Fn(&Attr) -> Option<AttrChanges>) -> FuseResult<()> {
+    /// Sets attributes that depend on the present ones, by compare-and-swap on the `ctime`, and returns the result.
+    pub async fn update_attr(&self, changes_for: impl Fn(&Attr) -> Option<AttrChanges>) -> FuseResult<Attr> {
         for _ in 0..RACES_MAX {
             let attr = self.call(Op::GetAttr).await.map_err(errno)?.attr;
-            let Some(changes) = changes_for(&attr) else { return Ok(()) };
+            let Some(changes) = changes_for(&attr) else { return Ok(attr) };
 
             match self.call(Op::SetAttr { changes, ctime: Some(attr.ctime) }).await {
-                Ok(_) => return Ok(()),
+                Ok(reply) => return Ok(reply.attr),
                 Err(Error::Changed) => {}
                 Err(error) => return Err(errno(error)),
             }
@@ -237,9 +240,10 @@ impl RequestContext {
 
         let end = offset.saturating_add(len);
         let extension = AttrChanges { size: Some(end), ..AttrChanges::default() };
-        self.update_attr(|attr| if attr.size < end { Some(extension) } else { None }).await?;
+        let attr = self.update_attr(|attr| if attr.size < end { Some(extension) } else { None }).await?;
 
         if let Some(inode) = self.client.inodes.get(self.handle) {
+            self.extend_kernel_size(&inode, attr).await;
             inode.raise_size(end);
         }
         Ok(())

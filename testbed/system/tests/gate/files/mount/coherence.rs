@@ -34,6 +34,7 @@ fn two_hosts_get_the_answers_of_one() {
         followers_read_no_zeroes,
         followers_of_a_mapping_read_no_zeroes,
         a_mapping_reaches_as_far_as_fstat_says_while_its_own_host_appends,
+        a_first_mapping_reaches_as_far_as_fstat_says_before_the_writer_returns,
         a_lock_shows_what_was_stored_in_mappings,
         a_lock_shows_the_size_and_pages_of_other_open_files,
         a_lock_shows_a_truncation_while_other_locks_are_released,
@@ -189,6 +190,27 @@ fn a_mapping_reaches_as_far_as_fstat_says_while_its_own_host_appends(Hosts { a, 
         move || assert_eq!(mapping.load(file.metadata().unwrap().len() as usize - 1), b'x')
     };
     race(1, follower, || (0..APPENDS).for_each(|_| log.write_all(&vec![b'x'; LEN]).unwrap()));
+}
+
+/// The kernel takes the size from a write only when its system call ends, and from no `fstat` that races with another.
+fn a_first_mapping_reaches_as_far_as_fstat_says_before_the_writer_returns(Hosts { a, .. }: &Hosts<'_>) {
+    const FILES: usize = 8;
+    const LEN: usize = 2 * MIB;
+    for number in 0..FILES {
+        let path = a.join(number.to_string());
+        let mut log = appender(path.clone(), 0);
+        let follower = || {
+            let file = open(path.clone());
+            let mapping = Mapping::new(&file, LEN);
+            move || {
+                if let Some(last) = file.metadata().unwrap().len().checked_sub(1) {
+                    assert_eq!(mapping.load(last as usize), b'x');
+                }
+            }
+        };
+        race(6, follower, || log.write_all(&vec![b'x'; LEN]).unwrap());
+        fs::remove_file(path).unwrap();
+    }
 }
 
 fn a_lock_shows_what_was_stored_in_mappings(Hosts { a, b, .. }: &Hosts<'_>) {
