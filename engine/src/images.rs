@@ -35,6 +35,8 @@ pub(crate) struct Images {
     pub(crate) complete_below: ImageId,
     /// Some image has had a names pool since this core started.
     pub(crate) has_names_pools: bool,
+    /// The volumes that may have lost data.
+    pub(crate) with_losses: std::collections::BTreeSet<ImageId>,
 }
 
 impl Images {
@@ -91,6 +93,12 @@ impl Shared {
         let settings = &self.cluster_settings;
         let of_layers = || settings.layers.of(image)?.record.as_ref()?.names_pool;
         settings.images.ends.get(&image).and_then(|end| end.names_pool).or_else(of_layers)
+    }
+
+    /// Whether a client that knows neither names pools nor ledgers would read zeroes in place of a volume's contents.
+    pub(crate) fn misleads_older_clients(&self, image: ImageId) -> bool {
+        let images = &self.cluster_settings.images;
+        images.with_losses.contains(&image) || images.has_names_pools && self.names_pool_of(image).is_some()
     }
 
     /// Whether an object's image is gone, and no clone needs it.

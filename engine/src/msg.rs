@@ -161,6 +161,11 @@ pub enum CoreMsg {
         /// All of them; replaces what was said before.
         slices: BTreeSet<SliceId>,
     },
+    /// The volumes that may have lost data.
+    Losses {
+        /// All of them; replaces what was said before.
+        volumes: BTreeSet<ImageId>,
+    },
     /// Who may change an image.
     Hold {
         /// The image.

@@ -11,6 +11,7 @@ mod files;
 mod work;
 
 pub use cluster::{ClusterProblem, ClusterProblemKind, METADATA_WARNING_PERCENT, ProblemScope, of_cluster};
+pub use damage::{bad_data_digest, may_heal};
 pub use files::{why_leaderless, why_unanswered};
 pub use work::{JobBlocker, Jobs, jobs, wait_of};
 

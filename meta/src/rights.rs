@@ -19,12 +19,13 @@ use wire::{HoldNumber, ImageId, PoolId, SessionId};
 /// What a monitor does not see.
 const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
-const COMMON_KEYS: [&str; 8] = [
+const COMMON_KEYS: [&str; 9] = [
     key::CLUSTER,
     key::SETTINGS,
     CLOCK,
     LOSSES,
     placement::losses::VOLUME_LOSSES,
+    placement::losses::LOSS_INDEX,
     restored::RESTORED,
     access::ACCESS,
     USERS,

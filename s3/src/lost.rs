@@ -2,7 +2,7 @@
 
 use crate::rows::read_record;
 use crate::state::State;
-use s3_protocol::{Bucket, Object, UploadId, VersionId};
+use s3_protocol::{Bucket, Details, LockMode, Object, UploadId, VersionId};
 use std::collections::BTreeMap;
 use volume::lost::{Damaged, Losses, Probe};
 use volume::{Database, Findings, Result};
@@ -11,10 +11,11 @@ const WRITTEN: &str = "SELECT address, address + size FROM (SELECT address, size
     UNION ALL SELECT address, size FROM objects WHERE upload IS NULL
     UNION ALL SELECT address, size FROM history WHERE upload IS NULL) WHERE size";
 
-/// All versions and uploads with data. The last two columns are the ids of the version and of the upload, where they are shown.
-const OWNERS: &str = "SELECT bucket, key, address, size, upload, is_null, iif(is_null, NULL, -rank), NULL FROM objects WHERE size
-    UNION ALL SELECT bucket, key, address, size, upload, is_null, -rank, NULL FROM history WHERE size
-    UNION ALL SELECT bucket, key, 0, size, upload, 0, NULL, upload FROM uploads WHERE size";
+/// All versions and uploads with data. The last columns are the ids of the version and of the upload, where they are shown, and the
+/// details of a version that is no longer current.
+const OWNERS: &str = "SELECT bucket, key, address, size, upload, is_null, iif(is_null, NULL, -rank), NULL, NULL FROM objects WHERE size
+    UNION ALL SELECT bucket, key, address, size, upload, is_null, -rank, NULL, details FROM history WHERE size
+    UNION ALL SELECT bucket, key, 0, size, upload, 0, NULL, upload, NULL FROM uploads WHERE size";
 
 impl State {
     /// Whether any of a version's data is marked as lost.
@@ -30,6 +31,15 @@ impl State {
         let sql = "SELECT address, address + size FROM parts WHERE upload = ?";
         let parts = self.db.query_all(sql, [upload.0], |row| Ok(row.get(0)?..row.get(1)?))?;
         Ok(parts.iter().any(|part| self.losses.touches(part)))
+    }
+}
+
+/// The date until which a version must not be deleted. An administrator may bypass a retention in governance mode.
+fn locked_until_ms(details: &Details) -> u64 {
+    match details.retention {
+        _ if details.legal_hold == Some(true) => u64::MAX,
+        Some(retention) if retention.mode == LockMode::Compliance => retention.until_ms,
+        _ => 0,
     }
 }
 
@@ -69,12 +79,14 @@ pub(crate) fn list_damaged(db: &Database, probe: Probe<'_>, findings: &mut Findi
         let key = String::from_utf8_lossy(row.get_ref(1)?.as_bytes()?);
         let is_null: bool = row.get(5)?;
         let version_of = |number| if is_null { VersionId::NULL } else { VersionId(number) };
+        let is_replaced = row.get_ref(8)? != rusqlite::types::ValueRef::Null;
 
         findings.add_damaged(Damaged {
             name: format!("{bucket}/{key}"),
             version: row.get::<_, Option<u64>>(6)?.map(|number| version_of(number).to_string()),
             upload: row.get::<_, Option<u64>>(7)?.map(|id| UploadId(id).to_string()),
             lost_bytes,
+            retained_until_ms: if is_replaced { locked_until_ms(&read_record(row, 8)?) } else { 0 },
         });
         Ok(())
     })

@@ -15,6 +15,7 @@ mod nfs;
 mod nfs_server;
 mod parts;
 mod readings;
+mod rechecks;
 mod s3_server;
 mod s3_worker;
 mod supervisor;

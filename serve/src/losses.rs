@@ -3,27 +3,23 @@
 //! The news comes by the leader's own client, and so before the map under which the given-up placement groups serve again.
 
 use client::AdminDone;
-use placement::losses::{Ledger, VOLUME_LOSSES, VolumeLosses};
-use reactor::Mono;
+use placement::losses::{KnownLosses, Ledger, VOLUME_LOSSES};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
+use volume::lost::{LedgerHost, LedgerKeeper};
 use volume::{Leader, VolumeKind};
-use volume_client::{Error, EventLoop, LedgerFile, changed_losses};
+use volume_client::{Error, EventLoop, LedgerFile, follow_losses};
 use wire::ImageId;
 
-/// The pause before a ledger is written again that a full pool has refused.
-const STORE_RETRY_MS: u64 = 5_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(crate) struct LossWatch {
     has_heard: Cell<bool>,
-    /// A record that the leader has not been given yet.
-    news: Cell<Option<VolumeLosses>>,
-    /// `None` until it has been read.
-    ledger: RefCell<Option<Ledger>>,
-    /// When the ledger is to be written, if the image lacks a part of it.
-    store_at: Cell<Option<Mono>>,
+    losses: RefCell<KnownLosses>,
+    /// The keeper has not been given the last change of `losses`.
+    has_news: Cell<bool>,
+    keeper: RefCell<LedgerKeeper>,
 }
 
 impl LossWatch {
@@ -34,9 +30,9 @@ impl LossWatch {
 
     pub(crate) fn hear(&self, done: &AdminDone) {
         let AdminDone::Watch { changes, .. } = done else { return };
-        let is_first = !self.has_heard.replace(true);
-        if let Some(losses) = changed_losses(changes).or_else(|| is_first.then(VolumeLosses::default)) {
-            self.news.set(Some(losses));
+        self.has_heard.set(true);
+        if follow_losses(&mut self.losses.borrow_mut(), changes) {
+            self.has_news.set(true);
         }
     }
 
@@ -54,27 +50,33 @@ impl LossWatch {
             }
         }
 
-        let mut known = self.ledger.borrow_mut();
-        // The first read may wait for the very placement group that is then given up.
-        let add_losses = if known.is_some() { Ledger::with_later_losses } else { Ledger::with_losses };
-        while let Some(losses) = self.news.take() {
-            let before = known.take().map_or_else(|| file.read(), Ok)?;
-            let ledger = known.insert(add_losses(before, &losses, volume));
+        let now = file.event_loop.borrow_mut().mono();
+        self.keeper.borrow_mut().update(&mut Host { watch: self, leader, file }, volume, now)
+    }
+}
 
-            let was_settled = ledger.is_settled();
-            leader.settle_losses(ledger)?;
-            if !was_settled {
-                self.store_at.set(Some(Mono(0)));
-            }
-        }
+struct Host<'a, K: VolumeKind> {
+    watch: &'a LossWatch,
+    leader: &'a mut Leader<K>,
+    file: &'a LedgerFile<'a>,
+}
 
-        if let Some((store_at, ledger)) = self.store_at.get().zip(known.as_ref()) {
-            let now = file.event_loop.borrow_mut().mono();
-            if store_at <= now {
-                let is_stored = file.write(ledger)?;
-                self.store_at.set((!is_stored).then(|| now.plus_ms(STORE_RETRY_MS)));
-            }
-        }
-        Ok(())
+impl<K: VolumeKind> LedgerHost for Host<'_, K> {
+    type Error = Error;
+
+    fn read(&mut self) -> Result<Option<Ledger>, Error> {
+        self.file.read()
+    }
+
+    fn write(&mut self, ledger: &Ledger) -> Result<bool, Error> {
+        self.file.write(ledger)
+    }
+
+    fn news(&mut self) -> Option<KnownLosses> {
+        self.watch.has_news.take().then(|| self.watch.losses.borrow().clone())
+    }
+
+    fn settle(&mut self, ledger: &mut Ledger) -> Result<(), Error> {
+        Ok(self.leader.settle_losses(ledger)?)
     }
 }

@@ -6,6 +6,7 @@ use crate::leader_thread::{LeaderOptions, LeaderThread, SharedState};
 use crate::metrics::{MetricsSnapshot, VolumeStats};
 use crate::parts::Parts;
 use crate::readings::ClusterReadings;
+use crate::rechecks::Rechecks;
 use crate::{Settings, client_error, locked};
 use admin::Error;
 use admin::cluster::Contact;
@@ -49,7 +50,7 @@ const HTTP_NOT_FOUND: u16 = 404;
 const HTTP_INTERNAL_SERVER_ERROR: u16 = 500;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WATCHED_PREFIXES: [&str; 12] = [
+const WATCHED_PREFIXES: [&str; 14] = [
     key::IMAGES,
     key::HOLDS,
     key::POOLS,
@@ -62,6 +63,8 @@ const WATCHED_PREFIXES: [&str; 12] = [
     access::KEYS,
     records::SERVICES,
     records::ADDRESS,
+    placement::losses::VOLUME_LOSSES,
+    placement::trouble::LOST,
 ];
 
 struct LeaderInputs {
@@ -84,6 +87,7 @@ struct Supervisor {
     readings: ClusterReadings,
     parts: Parts,
     leaders: BTreeMap<ImageId, LeaderThread>,
+    rechecks: Rechecks,
     cache_budget_bytes: u64,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
@@ -120,6 +124,7 @@ pub(crate) fn run(
         readings: ClusterReadings::new(),
         parts,
         leaders: BTreeMap::new(),
+        rechecks: Rechecks::new(contact),
         cache_budget_bytes: memory_bytes / CACHE_DIVISOR,
         address: ServiceAddress::default(),
         renewals: BTreeSet::new(),
@@ -215,6 +220,12 @@ impl Supervisor {
         let record = if self.has_metadata { Some(self.record()) } else { None };
         election.step(now, record, &volumes, self);
         self.update_leaders(election);
+
+        let led = self
+            .leaders
+            .iter()
+            .filter_map(|(image, leader)| Some((*image, locked(&leader.shared).stats?.commits)));
+        self.rechecks.step(&self.view, led, now);
         Ok(())
     }
 
@@ -575,6 +586,7 @@ impl Supervisor {
     /// Gives everything to the others. Clients' connections end when the address is elsewhere, so that they find it there.
     fn leave(mut self, election: &mut Election) -> Result<(), Error> {
         self.parts.close_api();
+        self.rechecks.cancel();
         election.leave(self.event_loop.mono(), &mut self);
         while !election.has_left(self.event_loop.mono()) {
             self.poll(election)?;

@@ -23,6 +23,8 @@ pub struct Findings {
     /// The files or objects that have lost data, in order, and at most [`DAMAGED_LISTED_MAX`]. They are no inconsistency.
     pub damaged: Vec<Damaged>,
     pub damaged_count: u64,
+    /// The least [`Damaged::retained_until_ms`] of them all.
+    pub retained_until_ms: Option<u64>,
     /// The image's generation, which `Op::Free` needs.
     pub generation: u64,
     /// The address and length of data that is written and has no owner. It is empty whenever there is a problem.
@@ -34,6 +36,8 @@ pub struct Findings {
 impl Findings {
     pub fn add_damaged(&mut self, damaged: Damaged) {
         self.damaged_count += 1;
+        self.retained_until_ms =
+            Some(self.retained_until_ms.unwrap_or(u64::MAX).min(damaged.retained_until_ms));
         if self.damaged.len() < DAMAGED_LISTED_MAX {
             self.damaged.push(damaged);
         }

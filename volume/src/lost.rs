@@ -3,6 +3,10 @@
 //! A *mark* makes addresses an error for every reader, whatever the image holds there. Addresses that are only suspect are in the
 //! ledger: see `placement::losses`.
 
+mod keeper;
+
+pub use keeper::{LedgerHost, LedgerKeeper};
+
 use crate::{Database, Range, Result, merged};
 
 /// The most damaged files or objects that a check lists.
@@ -74,4 +78,6 @@ pub struct Damaged {
     /// The id of an upload that is not complete.
     pub upload: Option<String>,
     pub lost_bytes: u64,
+    /// The date until which a version that was replaced is locked against deletion. It is 0 for everything else.
+    pub retained_until_ms: u64,
 }

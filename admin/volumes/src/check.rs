@@ -6,7 +6,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
 use admin::data::stream::changes::ImageView;
-use admin::data::stream::lost::{LossFinder, volume_losses};
+use admin::data::stream::lost::LossFinder;
 use admin::data::stream::source::{hold_number, take_temporary};
 use admin::files::{display_name, strip_volume_prefix, volume_image_name};
 use admin::operations::{
@@ -19,12 +19,14 @@ use clap::Args;
 use client::OpenMode;
 use files_gateway::Findings;
 use meta::note::{Note, NoteAction};
+use meta::problems::{bad_data_digest, may_heal};
 use meta::txn::losses::record_verdict;
 use meta::txn::snapshots::LayerError;
-use meta::txn::{AdminError, counted, last_word};
+use meta::txn::{AdminError, counted, last_word, reads_map};
+use meta::view::View;
 use placement::files::Kind;
 use placement::layers::Snapshot;
-use placement::losses::{VOLUME_LOSSES, Verdict, VolumeLosses};
+use placement::losses::{VOLUME_LOSSES, Verdict};
 use placement::{Image, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -55,7 +57,7 @@ pub struct CheckFileSystem {
 
 impl CheckFileSystem {
     pub fn resolve(&self) -> VolumeCheck {
-        VolumeCheck { kind: Kind::FileSystem, name: self.name.clone(), free: self.free }
+        VolumeCheck { kind: Kind::FileSystem, name: self.name.clone(), free: self.free, is_unattended: false }
     }
 }
 
@@ -94,6 +96,7 @@ impl CheckStore {
             kind: Kind::Store,
             name: cluster.store_name(self.name.as_deref())?,
             free: self.free,
+            is_unattended: false,
         })
     }
 }
@@ -120,6 +123,23 @@ pub struct VolumeCheck {
     pub name: String,
     /// Leaked space is freed, too. That needs a leader, and is not done after any problem.
     free: bool,
+    /// Nobody reads the result, which only brings the warning of `status` up to date.
+    is_unattended: bool,
+}
+
+/// Checks a volume for the sake of its warning in `status`.
+pub fn recheck(cluster: &mut Cluster, kind: Kind, name: &str, stop: Stop) -> Result<(), Error> {
+    struct Background(Stop);
+
+    impl Context for Background {
+        fn stop(&self) -> Result<Stop, Error> {
+            Ok(self.0.clone())
+        }
+    }
+
+    VolumeCheck { is_unattended: true, ..VolumeCheck::of(kind, name) }
+        .run(cluster, &Background(stop))
+        .map(drop)
 }
 
 /// A file or an object that has lost data.
@@ -136,7 +156,9 @@ pub struct Damaged {
 }
 
 impl From<files_gateway::Damaged> for Damaged {
-    fn from(files_gateway::Damaged { name, version, upload, lost_bytes }: files_gateway::Damaged) -> Self {
+    fn from(
+        files_gateway::Damaged { name, version, upload, lost_bytes, .. }: files_gateway::Damaged,
+    ) -> Self {
         Self { name, version, upload, lost_bytes }
     }
 }
@@ -171,6 +193,8 @@ pub struct Checked {
     pub damaged_count: u64,
     /// Whether a part of the database cannot be read. The counts and the list of damage are incomplete then.
     pub damaged_names: bool,
+    /// Whether a disk that is down may bring back what cannot be read. Delete or repair nothing until it is back or retired.
+    pub may_heal: bool,
     /// Other files with data in a placement group that went on from an older copy, at most 100,000. They may lack changes.
     pub possibly_stale: Vec<String>,
     /// Only stores have warnings, which `CheckedStore` shows.
@@ -196,7 +220,9 @@ pub struct CheckedStore {
     damaged_count: u64,
     /// Whether a part of the database cannot be read. The counts and the list of damage are incomplete then.
     damaged_names: bool,
-    /// Policies that do not protect what they seem to, a sentence each. That is no damage.
+    /// Whether a disk that is down may bring back what cannot be read. Delete or repair nothing until it is back or retired.
+    may_heal: bool,
+    /// Policies that do not protect what they seem to, and damaged versions that were replaced but are locked, a sentence each.
     warnings: Vec<String>,
     /// Bytes that are stored and belong to nothing. That is no damage.
     leaked_bytes: u64,
@@ -215,6 +241,7 @@ impl From<&Checked> for CheckedStore {
             damaged: findings.damaged.clone(),
             damaged_count: findings.damaged_count,
             damaged_names: findings.damaged_names,
+            may_heal: findings.may_heal,
             warnings: findings.warnings.clone(),
             leaked_bytes,
             freed,
@@ -230,10 +257,12 @@ impl Checked {
             return Ok(());
         }
 
-        let advice = if self.damaged_names && !name.contains('@') {
+        let advice = if self.may_heal {
+            "a disk that is down may have good copies: bring back what `drystone status` names, and check again".to_owned()
+        } else if self.damaged_names && !name.contains('@') {
             format!("`drystone {} repair {}` rebuilds its names", kind.command(), last_word(name))
         } else if self.damaged_count > 0 && count == 1 && !name.contains('@') {
-            "replace or delete what has lost data, and check again".to_owned()
+            "replace or delete what has lost data".to_owned()
         } else {
             "check its snapshots, and clone the last good one".to_owned()
         };
@@ -254,7 +283,7 @@ enum Source {
 
 impl VolumeCheck {
     pub(crate) fn of(kind: Kind, name: &str) -> Self {
-        Self { kind, name: name.to_owned(), free: false }
+        Self { kind, name: name.to_owned(), free: false, is_unattended: false }
     }
 
     fn source(&self, cluster: &mut Cluster, context: &dyn Context, image: &Image) -> Result<Source, Error> {
@@ -330,7 +359,8 @@ impl VolumeCheck {
             require_leader(cluster, &image, FREE_VERB)?;
         }
 
-        let losses = volume_losses(cluster)?;
+        let before =
+            cluster.keys(&[VOLUME_LOSSES.to_owned(), placement::trouble::LOST.to_owned()])?.view()?;
         let source = self.source(cluster, context, &image)?;
         let name = strip_volume_prefix(&image.name);
         let spec = match &source {
@@ -358,9 +388,29 @@ impl VolumeCheck {
             tracing::info!("snapshot {spec} is left to the cluster: {error}");
         }
 
-        let inspection = inspection?;
-        if !self.names_snapshot() && !context.is_dry_run() {
-            inspection.publish(cluster, context, &losses, image.id);
+        let mut inspection = inspection?;
+        let has_failed_reads = inspection.has_bad_blocks || !inspection.findings.problems.is_empty();
+        let may_heal = has_failed_reads && may_heal(&cluster.keys(&reads_map())?.view()?, &image);
+        if let Some(until_ms) = inspection.findings.retained_until_ms
+            && !may_heal
+            && until_ms > cluster.clock()?.date_ms
+        {
+            inspection.excuse_retained();
+        }
+
+        // The warning stays until a person has been shown the files that may be stale.
+        let awaits_person = self.is_unattended
+            && !inspection.possibly_stale.is_empty()
+            && before.files.losses.verdict(image.id) == Some(Verdict::Unchecked);
+        if !self.names_snapshot() && !context.is_dry_run() && !awaits_person {
+            match inspection.publish(cluster, &before, image.id) {
+                Err(error) if !self.is_unattended => {
+                    context.note(&format!(
+                        "note: `drystone status` shows this result only after the leader's own check: {error}"
+                    ));
+                }
+                outcome => outcome?,
+            }
         }
 
         let Inspection { findings, warnings, possibly_stale, .. } = inspection;
@@ -390,6 +440,7 @@ impl VolumeCheck {
             damaged: findings.damaged.into_iter().map(Damaged::from).collect(),
             damaged_count,
             damaged_names: findings.has_damaged_names,
+            may_heal,
             possibly_stale,
             warnings,
             leaked_bytes,
@@ -459,6 +510,8 @@ impl VolumeCheck {
             warnings,
             possibly_stale,
             has_only_bad_blocks: finder.has_only_bad_blocks(),
+            has_bad_blocks: finder.has_bad_blocks(),
+            has_retained_damage: false,
         })
     }
 }
@@ -469,26 +522,40 @@ struct Inspection {
     warnings: Vec<String>,
     possibly_stale: Vec<String>,
     has_only_bad_blocks: bool,
+    has_bad_blocks: bool,
+    has_retained_damage: bool,
 }
 
 impl Inspection {
-    /// Brings the warning of `status` up to date. `losses` is the record from before the check.
-    fn publish(&self, cluster: &mut Cluster, context: &dyn Context, losses: &VolumeLosses, volume: ImageId) {
-        let before = losses.verdicts.get(&volume).copied();
+    /// Makes warnings of the damaged versions, all of which were replaced and must not be deleted yet.
+    fn excuse_retained(&mut self) {
+        for version in std::mem::take(&mut self.findings.damaged) {
+            self.warnings
+                .push(format!("{}; it was replaced, and stays while it is locked", Damaged::from(version)));
+        }
+        self.findings.damaged_count = 0;
+        self.has_retained_damage = true;
+    }
+
+    /// Brings the warning of `status` up to date. `view` has the records of damage from before the check.
+    fn publish(&self, cluster: &mut Cluster, view: &View, volume: ImageId) -> Result<(), Error> {
+        let losses = &view.files.losses;
+        let before = losses.verdict(volume);
         let verdict = match self.findings.damaged_count {
-            0 if self.findings.problems.is_empty() => None,
-            0 => before,
-            _ if self.has_only_bad_blocks && before.is_none() => None,
+            0 if !self.findings.problems.is_empty() => before,
+            0 if self.has_retained_damage => {
+                Some(Verdict::Retained { bad_blocks: bad_data_digest(view, volume) })
+            }
+            0 => None,
+            _ if self.has_only_bad_blocks && matches!(before, None | Some(Verdict::Retained { .. })) => None,
             count => Some(Verdict::Damaged(count)),
         };
         if verdict == before {
-            return;
+            return Ok(());
         }
 
         let plan = |keys: &_| record_verdict(keys, losses, volume, verdict);
-        if let Err(error) = cluster.apply("the record of losses", &[VOLUME_LOSSES.to_owned()], plan) {
-            context.note(&format!("note: `drystone status` will not show this result: {error}"));
-        }
+        cluster.apply("the record of losses", &[VOLUME_LOSSES.to_owned()], plan)
     }
 }
 

@@ -461,6 +461,7 @@ impl ControlCore {
             | CoreMsg::Names(_)
             | CoreMsg::Settings(_)
             | CoreMsg::Full { .. }
+            | CoreMsg::Losses { .. }
             | CoreMsg::Hold { .. }
             | CoreMsg::Image { .. }
             | CoreMsg::AllImages { .. }

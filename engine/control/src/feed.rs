@@ -31,6 +31,8 @@ pub struct Feed {
     /// What the cores were told last.
     full: BTreeSet<SliceId>,
     /// Likewise.
+    with_losses: BTreeSet<ImageId>,
+    /// Likewise.
     images_below: ImageId,
     /// Changes of images in a revision that is still being parsed.
     images: BTreeMap<ImageId, Option<ImageEnd>>,
@@ -77,6 +79,14 @@ impl Feed {
         if slices != self.full {
             self.replace(|| CoreMsg::Full { slices: slices.clone() });
             self.full = slices;
+        }
+    }
+
+    /// The volumes that may have lost data.
+    pub fn losses(&mut self, volumes: BTreeSet<ImageId>) {
+        if volumes != self.with_losses {
+            self.broadcast(|| CoreMsg::Losses { volumes: volumes.clone() });
+            self.with_losses = volumes;
         }
     }
 

@@ -163,6 +163,7 @@ impl DataCore {
             CoreMsg::Keyring(keyring) => self.shared.told_keyring(env, keyring),
             CoreMsg::Names(names) => self.shared.told_names(&names),
             CoreMsg::Settings(settings) => self.shared.cluster_settings.settings = settings,
+            CoreMsg::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
             CoreMsg::Full { slices } => self.shared.cluster_settings.full = slices,
             CoreMsg::Hold { image, hold } => self.shared.told_hold(image, hold),
             CoreMsg::Image { image, end } => self.told_image(env, image, end),

@@ -13,11 +13,10 @@ impl DataCore {
             None => {} // fenced or closed: whatever still arrives is refused by silence
             Some(Conn::Peer(peer)) => self.peer_frame(env, *peer, conn, frame),
             Some(Conn::Inbound(inbound)) => match inbound.accepted.role() {
-                // An older client would look for a volume's names in the pool of its data, and find zeroes.
+                // Ledgers came in the same release as names pools, so one flag stands for both.
                 Some(Role::Client)
-                    if self.shared.cluster_settings.images.has_names_pools
-                        && !inbound.accepted.knows(FLAG_NAMES_POOLS)
-                        && self.shared.names_pool_of(frame.header.object.image).is_some() =>
+                    if !inbound.accepted.knows(FLAG_NAMES_POOLS)
+                        && self.shared.misleads_older_clients(frame.header.object.image) =>
                 {
                     self.shared.answer_status(env, conn, &frame.header, Status::Invalid);
                 }

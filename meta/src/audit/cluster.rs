@@ -83,7 +83,6 @@ impl<'a, S: Source> Classifier<'a, S> {
         if self.events.len() > first {
             self.claim(key::GUARD);
             if self.claim(LOSSES) {
-                self.claim(placement::losses::VOLUME_LOSSES);
                 self.events[first].details.insert("loss_accepted".into(), true.into());
             }
         }
@@ -95,6 +94,14 @@ impl<'a, S: Source> Classifier<'a, S> {
             self.claim_leased(name);
         }
         self.claim_leased(files::ADDRESS_HOLDER);
+
+        // Checks, clones and streams write both records of losses. A write of just one is made by hand.
+        let loss_keys = placement::losses::KnownLosses::KEYS;
+        if loss_keys.iter().all(|key| self.new_value::<serde_json::Value>(key).is_some()) {
+            for key in loss_keys {
+                self.claim(key);
+            }
+        }
 
         // A service writes the history every hour.
         if !self.deletes(CAPACITY_HISTORY) {

@@ -7,6 +7,7 @@ use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, some_
 use crate::view::View;
 use placement::files::{DATA_AT, Kind};
 use placement::layers::Lineage;
+use placement::losses::Verdict;
 use placement::restored::Damage;
 use placement::trouble::LostObject;
 use std::collections::{BTreeMap, BTreeSet};
@@ -155,6 +156,10 @@ impl PoolDamage {
 
 fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<ImageProblem> {
     let readers = AffectedReaders::find(view, image, objects)?;
+    if readers.head && readers.clones.is_empty() && is_retained(view, image) {
+        return None;
+    }
+
     let damage = PoolDamage::of(view, image);
     let offsets = lost_offsets(objects);
     let ranges = ranges_of(&offsets);
@@ -203,6 +208,30 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
     );
     let problem = ImageProblem::new(view, ImageProblemKind::LostBlocks, image, &what, advice.join("; "));
     Some(ImageProblem { snapshots: readers.snapshots, clones: readers.clones, ranges, ..problem })
+}
+
+/// Whether a check has found that all bad blocks of a store are in locked versions that were replaced.
+fn is_retained(view: &View, image: ImageId) -> bool {
+    let Some(Verdict::Retained { bad_blocks }) = view.files.losses.verdict(image) else { return false };
+    bad_blocks.is_some() && bad_blocks == bad_data_digest(view, image)
+}
+
+/// A checksum over the offsets of a volume's blocks without a good copy, if there are some and all are in its data.
+pub fn bad_data_digest(view: &View, image: ImageId) -> Option<u32> {
+    let all = view.troubles().lost.values().flat_map(|lost| &lost.objects);
+    let objects: Vec<&LostObject> = all.filter(|object| object.image == image).collect();
+    let offsets = lost_offsets(&objects);
+
+    let bytes: Vec<u8> = offsets.iter().flat_map(|offset| offset.to_le_bytes()).collect();
+    (*offsets.first()? >= DATA_AT).then(|| wire::block_crc(&bytes))
+}
+
+/// Whether a disk that is down may come back with good copies of what an image reads.
+pub fn may_heal(view: &View, image: &placement::Image) -> bool {
+    with_ancestors(view, image.clone()).any(|image| {
+        let pools = image.pools();
+        view.pgs().keys().any(|pg| pools.contains(pg.pool) && has_absent_member(view, *pg))
+    })
 }
 
 /// The offsets of the lost blocks in their image, in order and each once.

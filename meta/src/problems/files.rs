@@ -171,15 +171,16 @@ impl VolumeCheck<'_> {
     }
 
     fn lost_data(&self) -> Option<ImageProblem> {
-        let what = match self.view.files.losses.verdicts.get(&self.image)? {
+        let what = match self.view.files.losses.verdict(self.image)? {
+            Verdict::Retained { .. } => return None,
             Verdict::Unchecked => "may have lost data in placement groups that were given up".to_owned(),
             Verdict::Damaged(count) => {
                 let (one, many) = nouns(self.kind);
-                format!("had {} with lost data at its last check", counted(*count, one, many))
+                format!("had {} with lost data at its last check", counted(count, one, many))
             }
         };
 
-        let advice = format!("{}, and check again to end this warning", check_advice(self.kind, self.name));
+        let advice = format!("{} to end this warning", check_advice(self.kind, self.name));
         Some(self.problem(ImageProblemKind::LostData, &what, advice))
     }
 

@@ -126,9 +126,10 @@ pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaReques
     let mut writes =
         vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?, count_loss(keys)?];
     let mut compares = vec![keys.unchanged(key::disk(disk))];
-    if let Some(write) = losses::give_up(keys, &view, &alone)? {
+    let of_volumes = losses::give_up(keys, &view, &alone)?;
+    if !of_volumes.is_empty() {
         compares.push(keys.unchanged(VOLUME_LOSSES.to_owned()));
-        writes.push(write);
+        writes.extend(of_volumes);
     }
     Ok((alone, MetaRequest::Txn { compares, writes }))
 }
@@ -233,9 +234,10 @@ pub(super) fn retire(
     let lost: Vec<PgId> = lost.into_iter().collect();
     if !lost.is_empty() {
         writes.push(count_loss(keys)?);
-        if let Some(write) = losses::give_up(keys, view, &lost)? {
+        let of_volumes = losses::give_up(keys, view, &lost)?;
+        if !of_volumes.is_empty() {
             risk.compares.push(keys.unchanged(VOLUME_LOSSES.to_owned()));
-            writes.push(write);
+            writes.extend(of_volumes);
         }
     }
     Ok(RetirePlan { lost, writes })

@@ -53,6 +53,8 @@ pub type Labels = Vec<(String, String)>;
 pub enum SnapshotPurpose {
     /// The command removes the snapshot when it is done: see `Snapshot::temporary`.
     Temporary,
+    /// See `Snapshot::repair`. The snapshot is protected from the start.
+    Repair,
     /// For `image send`.
     Send {
         /// See `Snapshot::sent_to`.
@@ -131,6 +133,8 @@ pub enum Edit {
     ForgetSends { image: ImageId },
     /// Changes nothing: see `backups::damaged_objects`. A restricted key may not see those records, which name other images, too.
     FindDamage { image: ImageId },
+    /// Notes that a volume records losses of its own, so that nodes refuse the programs which would overlook them.
+    MarkLosses { image: ImageId },
     /// Creates the staging image of a move, with this name. Returns the `Image`.
     BeginMove {
         image: ImageId,
@@ -266,6 +270,7 @@ impl Edit {
             Self::Flatten { image, .. } | Self::CancelFlatten { image } => clones::reads_flatten(*image),
             Self::TakeTurn { image, target, .. } => vec![sending_key(*image, target)],
             Self::RecordSend { image, .. } | Self::ForgetSends { image } => send_history::reads(*image),
+            Self::MarkLosses { .. } => vec![placement::losses::VOLUME_LOSSES.to_owned()],
             Self::FindDamage { image } => backups::reads_damaged(*image),
             Self::BeginMove { image, name, .. } => moves::reads_begin(*image, name),
             Self::FinishMove { image, staging, .. } => moves::reads_finish(*image, *staging),
@@ -390,6 +395,7 @@ impl Edit {
                 no_result(send_history::record(keys, *image, *route, description, event, now_ms)?)
             }
             Self::ForgetSends { image } => no_result(send_history::forget(keys, *image)),
+            Self::MarkLosses { image } => no_result(super::losses::mark(keys, *image)?),
             Self::FindDamage { image } => with_result((backups::damaged_objects(keys, *image)?, empty_txn())),
             Self::BeginMove { image, pool, names_pool, name } => {
                 with_result(moves::begin(keys, *image, pool, names_pool.as_deref(), name)?)
@@ -427,6 +433,10 @@ impl SnapshotPurpose {
     fn mark(&self, snapshot: &mut Snapshot) {
         match self {
             Self::Temporary => snapshot.temporary = true,
+            Self::Repair => {
+                snapshot.repair = true;
+                snapshot.protected = true;
+            }
             Self::Send { target, undated } => {
                 snapshot.sent_to = Some(target.clone());
                 snapshot.undated = *undated;

@@ -1,27 +1,117 @@
-//! The changes of `placement::losses::VolumeLosses`.
+//! The changes of the records in `placement::losses::KnownLosses`.
 
-use super::{AdminError, Keys, TxnBuilder, put, with_ancestors};
+use super::{AdminError, Keys, Source, put, with_ancestors};
 use crate::view::View;
 use placement::files::VOLUME_BYTES;
-use placement::losses::{AcceptedLoss, Loss, VOLUME_LOSSES, Verdict, VolumeLosses};
+use placement::losses::{
+    AcceptedLoss, KnownLosses, LOSS_INDEX, Loss, LossId, LossIndex, VOLUME_LOSSES, Verdict, VolumeLosses,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, PgId};
 
-/// Beyond this length the oldest losses are left to the volumes' ledgers. The store takes values of up to 128 KiB.
+/// The longest value of either key. The store takes up to 128 KiB.
 const RECORD_BYTES_MAX: usize = 120 << 10;
+/// Beyond this many marked volumes, older programs are admitted to the oldest again.
+const MARKED_MAX: usize = 4096;
 
-fn read(keys: &Keys) -> Result<VolumeLosses, AdminError> {
-    Ok(keys.get(VOLUME_LOSSES)?.unwrap_or_default())
+fn is_too_long(value: &impl serde::Serialize) -> bool {
+    serde_json::to_vec(value).is_ok_and(|json| json.len() > RECORD_BYTES_MAX)
 }
 
-fn bounded(mut record: VolumeLosses) -> VolumeLosses {
-    while !record.accepted.is_empty()
-        && serde_json::to_vec(&record).is_ok_and(|json| json.len() > RECORD_BYTES_MAX)
-    {
-        record.accepted.remove(0);
+/// The two records. They are always written together, so comparing the first key suffices.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Records {
+    pub record: VolumeLosses,
+    pub index: LossIndex,
+}
+
+impl Records {
+    pub fn of(known: &KnownLosses) -> Self {
+        Self { record: known.record(), index: known.index() }
     }
-    record
+
+    fn read(keys: &Keys) -> Result<Self, AdminError> {
+        let known = KnownLosses::read(|key| keys.items.get(key).map(|item| &item.value));
+        if known.is_undecodable() {
+            return Err(AdminError::Damaged(VOLUME_LOSSES.to_owned()));
+        }
+        Ok(Self::of(&known))
+    }
+
+    /// Drops the oldest descriptions, and joins entries of the index under new ids. Either only makes more addresses suspect.
+    fn bounded(mut self) -> Self {
+        while !self.record.accepted.is_empty() && is_too_long(&self.record) {
+            self.record.accepted.remove(0);
+        }
+
+        while self.index.marked.len() > MARKED_MAX {
+            self.index.marked.pop_first();
+        }
+        while self.index.hit.len() > 1 && is_too_long(&self.index) {
+            let pair = [self.index.hit.pop_first(), self.index.hit.pop_first()];
+            let (ids, volumes): (Vec<LossId>, Vec<_>) = pair.into_iter().flatten().unzip();
+            let joined = LossId(ids.iter().fold(1_u32, |sum, id| sum.wrapping_add(id.0)));
+            self.record.accepted.retain(|accepted| !ids.contains(&accepted.loss.id()));
+            self.index.hit.entry(joined).or_default().extend(volumes.into_iter().flatten());
+        }
+        self
+    }
+
+    /// Joins the records of two states of the metadata. No restore undoes a loss, whichever of them knows it.
+    #[must_use]
+    pub fn merge(mut self, older: Self) -> Self {
+        for (id, volumes) in older.index.hit {
+            for volume in volumes {
+                if self.index.hit.entry(id).or_default().insert(volume) {
+                    self.record.verdicts.insert(volume, Verdict::Unchecked);
+                }
+            }
+        }
+        self.index.marked.extend(older.index.marked);
+
+        for accepted in older.record.accepted.into_iter().rev() {
+            match self.record.accepted.iter_mut().find(|known| known.loss == accepted.loss) {
+                Some(known) => known.volumes.extend(accepted.volumes),
+                None => self.record.accepted.insert(0, accepted),
+            }
+        }
+        self.bounded()
+    }
+
+    fn forget_removed(&mut self, view: &View) {
+        self.record.verdicts.retain(|volume, _| !view.is_gone(*volume));
+        self.record.accepted.retain_mut(|accepted| {
+            accepted.volumes.retain(|volume, _| !view.is_gone(*volume));
+            !accepted.volumes.is_empty()
+        });
+
+        self.index.marked.retain(|volume| !view.is_gone(*volume));
+        self.index.hit.retain(|_, volumes| {
+            volumes.retain(|volume| !view.is_gone(*volume));
+            !volumes.is_empty()
+        });
+    }
+}
+
+/// The writes of a change to the records, if it makes a difference.
+fn writes_of(keys: &Keys, change: impl FnOnce(&mut Records)) -> Result<Vec<Write>, AdminError> {
+    let before = Records::read(keys)?;
+    let mut records = before.clone();
+    change(&mut records);
+    if records == before {
+        return Ok(Vec::new());
+    }
+
+    let Records { record, index } = records.bounded();
+    Ok(vec![put(VOLUME_LOSSES.to_owned(), &record)?, put(LOSS_INDEX.to_owned(), &index)?])
+}
+
+fn txn_of(keys: &Keys, change: impl FnOnce(&mut Records)) -> Result<MetaRequest, AdminError> {
+    Ok(MetaRequest::Txn {
+        compares: vec![keys.unchanged(VOLUME_LOSSES.to_owned())],
+        writes: writes_of(keys, change)?,
+    })
 }
 
 /// Finds the volumes, also those in the trash, that read from the pool of a loss.
@@ -39,10 +129,15 @@ fn with_readers(view: &View, mut loss: Loss) -> AcceptedLoss {
     AcceptedLoss { loss, volumes }
 }
 
-/// The write that tells volumes of PGs that are given up, if that concerns any. The caller compares the key.
-pub(crate) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Option<Write>, AdminError> {
-    let before = read(keys)?;
-    let mut record = before.clone();
+/// The writes that tell volumes of PGs that are given up, if that concerns any. The caller compares the key.
+pub(crate) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Vec<Write>, AdminError> {
+    writes_of(keys, |records| {
+        add_losses(records, view, pgs);
+        records.forget_removed(view);
+    })
+}
+
+fn add_losses(Records { record, index }: &mut Records, view: &View, pgs: &[PgId]) {
     // Restored PGs have no epochs until they begin.
     let restored_at = view.holdings().restored.as_ref().map_or(0, |(_, revision)| revision.0);
 
@@ -64,69 +159,58 @@ pub(crate) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Option<W
         if !loss.pgs.is_empty() {
             let accepted = with_readers(view, loss);
             record.verdicts.extend(accepted.volumes.keys().map(|volume| (*volume, Verdict::Unchecked)));
+            index.add(&accepted);
             record.accepted.push(accepted);
         }
     }
-
-    record.verdicts.retain(|volume, _| !view.is_gone(*volume));
-    record.accepted.retain_mut(|accepted| {
-        accepted.volumes.retain(|volume, _| !view.is_gone(*volume));
-        !accepted.volumes.is_empty()
-    });
-
-    if record == before {
-        return Ok(None);
-    }
-    put(VOLUME_LOSSES.to_owned(), &bounded(record)).map(Some)
-}
-
-/// Joins the records of two states of the metadata. No restore undoes a loss, whichever of them knows it.
-pub fn merge(mut newer: VolumeLosses, older: VolumeLosses) -> VolumeLosses {
-    for AcceptedLoss { loss, mut volumes } in older.accepted.into_iter().rev() {
-        let known = newer.accepted.iter_mut().find(|known| known.loss == loss);
-        volumes.retain(|volume, _| known.as_ref().is_none_or(|known| !known.volumes.contains_key(volume)));
-        newer.verdicts.extend(volumes.keys().map(|volume| (*volume, Verdict::Unchecked)));
-
-        match known {
-            Some(known) => known.volumes.extend(volumes),
-            None => newer.accepted.insert(0, AcceptedLoss { loss, volumes }),
-        }
-    }
-    bounded(newer)
 }
 
 /// Passes a volume's losses on to a new clone, whose snapshot may be older than they are.
 pub(super) fn inherit(keys: &Keys, parent: ImageId, clone: ImageId) -> Result<MetaRequest, AdminError> {
-    let mut record = read(keys)?;
-    for accepted in &mut record.accepted {
-        if let Some(images) = accepted.volumes.get(&parent).cloned() {
-            accepted.volumes.insert(clone, images);
+    txn_of(keys, |Records { record, index }| {
+        for accepted in &mut record.accepted {
+            if let Some(images) = accepted.volumes.get(&parent).cloned() {
+                accepted.volumes.insert(clone, images);
+            }
+        }
+
+        for volumes in index.hit.values_mut().filter(|volumes| volumes.contains(&parent)) {
+            volumes.insert(clone);
             record.verdicts.insert(clone, Verdict::Unchecked);
         }
-    }
-
-    let mut txn = TxnBuilder::new(keys);
-    if record.verdicts.contains_key(&clone) {
-        txn.put(VOLUME_LOSSES.to_owned(), &bounded(record))?;
-    } else {
-        txn.require_unchanged(VOLUME_LOSSES.to_owned());
-    }
-    Ok(txn.finish())
+        if index.marked.contains(&parent) {
+            index.marked.insert(clone);
+        }
+    })
 }
 
-/// Records the result of a check that began under the record `seen`, unless a further loss has outdated it.
+/// Notes that a volume records losses of its own.
+pub(super) fn mark(keys: &Keys, volume: ImageId) -> Result<MetaRequest, AdminError> {
+    txn_of(keys, |records| {
+        records.index.marked.insert(volume);
+    })
+}
+
+/// Records the result of a check that began under `seen`, unless a further loss or another check has outdated it.
 pub fn record_verdict(
     keys: &Keys,
-    seen: &VolumeLosses,
+    seen: &KnownLosses,
     volume: ImageId,
     verdict: Option<Verdict>,
 ) -> Result<MetaRequest, AdminError> {
-    let mut record = read(keys)?;
-    let newest = |record: &VolumeLosses| record.accepted.last().map(|accepted| accepted.loss.clone());
+    txn_of(keys, |Records { record, index }| {
+        let is_current = index.hit.keys().eq(seen.index().hit.keys())
+            && record.verdicts.get(&volume) == seen.record().verdicts.get(&volume);
+        if is_current {
+            record.verdicts.remove(&volume);
+            record.verdicts.extend(verdict.map(|verdict| (volume, verdict)));
+        }
+    })
+}
 
-    if newest(&record) == newest(seen) {
-        record.verdicts.remove(&volume);
-        record.verdicts.extend(verdict.map(|verdict| (volume, verdict)));
-    }
-    keys.compare_and_put(VOLUME_LOSSES.to_owned(), &bounded(record))
+/// Whether a write takes the hold on a volume with losses, which a program that knows no ledger must not lead.
+pub fn needs_support(write: &Write, mirror: &impl Source) -> bool {
+    let Write::Put { key, .. } = write else { return false };
+    let known = || KnownLosses::read(|key| mirror.item(key).map(|item| &item.value));
+    placement::key::parse_alive(key).is_some_and(|image| known().volumes().contains(&image))
 }

@@ -3,7 +3,7 @@
 use super::{View, ViewChange, parse, set};
 use placement::Image;
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
-use placement::losses::{VOLUME_LOSSES, VolumeLosses};
+use placement::losses::KnownLosses;
 use std::collections::BTreeMap;
 use wire::ImageId;
 use wire::control::KeyValue;
@@ -20,7 +20,7 @@ pub struct FileMap {
     pub address: Option<Network>,
     /// The session of the service that has it.
     pub address_holder: Option<String>,
-    pub losses: VolumeLosses,
+    pub losses: KnownLosses,
 }
 
 impl FileMap {
@@ -37,8 +37,7 @@ impl FileMap {
             self.address = item.and_then(parse);
         } else if name == files::ADDRESS_HOLDER {
             self.address_holder = item.map(|item| item.value.trim_matches('"').to_owned());
-        } else if name == VOLUME_LOSSES {
-            self.losses = item.and_then(parse).unwrap_or_default();
+        } else if self.losses.apply(name, item.map(|item| item.value.as_str())) {
             return Some(ViewChange::Settings);
         } else {
             return None;

@@ -7,7 +7,7 @@ use engine_control::restored::newest_of;
 use engine_rescue::{Disk, Records};
 use engine_store::Joined;
 use placement::layers::{self, Layers, Snapshot};
-use placement::losses::{VOLUME_LOSSES, VolumeLosses};
+use placement::losses::KnownLosses;
 use placement::{Image, Pool, key};
 use std::path::PathBuf;
 
@@ -22,7 +22,7 @@ pub struct LockedDisks {
     disks: Vec<LockedDisk>,
     pub records: Records,
     /// `None` without a catalogue.
-    pub losses: Option<VolumeLosses>,
+    pub losses: Option<KnownLosses>,
 }
 
 impl LockedDisks {
@@ -38,7 +38,7 @@ impl LockedDisks {
 
         let backups = paths.iter().filter_map(|path| read_disk(path).ok().flatten());
         let newest = newest_of(backups);
-        let losses = newest.as_ref().map(|backup| backup.get(VOLUME_LOSSES).unwrap_or_default());
+        let losses = newest.as_ref().map(|backup| KnownLosses::read(|key| backup.keys.get(key)));
         Ok(Self { disks, losses, records: newest.map(records_of).unwrap_or_default() })
     }
 

@@ -6,7 +6,11 @@
 //!
 //! The transaction that accepts a loss enters it in [`VolumeLosses`]. Each leader copies it into the ledger in its image, where it
 //! follows clones and streams, and outlasts the metadata. Readers go by both. Only the ledger knows what a stream has brought, so
-//! where it may be lost itself, all earlier addresses are suspect.
+//! where it may be lost itself, all earlier addresses are suspect. So they are after a loss that only the [`LossIndex`] still lists.
+
+mod known;
+
+pub use known::{KnownLosses, LOSS_INDEX, LossIndex};
 
 use super::files::{DATA_AT, VOLUME_BYTES};
 use super::map::{PG_STRIPE_OBJECTS, pg_of};
@@ -45,7 +49,19 @@ pub struct Loss {
     pub data_of: BTreeSet<ImageId>,
 }
 
+/// A checksum that tells losses apart.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct LossId(pub u32);
+
 impl Loss {
+    /// The result is stored, so the function must not change.
+    pub fn id(&self) -> LossId {
+        let mut bytes = self.epochs.to_le_bytes().to_vec();
+        bytes.extend(self.pool.0.to_le_bytes());
+        bytes.extend(self.pgs.iter().flat_map(|pg| pg.to_le_bytes()));
+        LossId(wire::block_crc(&bytes))
+    }
+
     /// Whether any of these addresses of an image lay in these PGs.
     fn hits(&self, image: ImageId, addresses: &Range<u64>) -> bool {
         let start = addresses.start.max(if self.data_of.contains(&image) { DATA_AT } else { 0 });
@@ -67,7 +83,7 @@ pub struct AcceptedLoss {
     pub volumes: BTreeMap<ImageId, Vec<ImageId>>,
 }
 
-/// Why `status` warns of a volume.
+/// What is known of the damage in a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
@@ -75,11 +91,15 @@ pub enum Verdict {
     Unchecked,
     /// Its last check has found this many damaged files or objects.
     Damaged(u64),
+    /// All damage is in versions that were replaced and are locked. Nobody can do more, so `status` does not warn of it.
+    Retained {
+        /// The digest of the blocks without a good copy that the check has accounted for.
+        bad_blocks: Option<u32>,
+    },
 }
 
 /// What the metadata knows about the losses of all volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct VolumeLosses {
     /// The oldest comes first. They stay for the sake of earlier snapshots, whose ledgers lack them.
     pub accepted: Vec<AcceptedLoss>,
@@ -121,6 +141,8 @@ pub struct Ledger {
     skipped: Vec<Range<u64>>,
     /// What was recorded of lower addresses is gone, so all of them are suspect.
     unknown_below: u64,
+    /// The losses without a description that `unknown_below` stands for, each with the volume that it has hit.
+    undescribed: BTreeSet<(ImageId, LossId)>,
 }
 
 impl Ledger {
@@ -160,7 +182,7 @@ impl Ledger {
 
     /// Adds the losses of a volume that so far only the metadata has.
     #[must_use]
-    pub fn with_losses(self, losses: &VolumeLosses, volume: ImageId) -> Self {
+    pub fn with_losses(self, losses: &KnownLosses, volume: ImageId) -> Self {
         let known = self.entries.len();
         let mut ledger = self.with_later_losses(losses, volume);
         for entry in ledger.entries.iter_mut().skip(known) {
@@ -171,10 +193,17 @@ impl Ledger {
 
     /// The same for a ledger that was read before those losses, and so cannot have suffered from them.
     #[must_use]
-    pub fn with_later_losses(mut self, losses: &VolumeLosses, volume: ImageId) -> Self {
-        for AcceptedLoss { loss, volumes } in &losses.accepted {
+    pub fn with_later_losses(mut self, losses: &KnownLosses, volume: ImageId) -> Self {
+        for AcceptedLoss { loss, volumes } in losses.accepted() {
             for &image in volumes.get(&volume).into_iter().flatten() {
                 self.add_entry(LedgerEntry { loss: loss.clone(), image, below: None, took_ledger: false });
+            }
+        }
+
+        for id in losses.undescribed(volume) {
+            let has_entry = self.entries.iter().any(|entry| entry.image == volume && entry.loss.id() == id);
+            if !has_entry && self.undescribed.insert((volume, id)) {
+                self.unknown_below = UNSETTLED;
             }
         }
         self
@@ -184,6 +213,7 @@ impl Ledger {
     pub fn absorb(&mut self, other: Self) {
         other.entries.into_iter().for_each(|entry| self.add_entry(entry));
         self.add_skipped(other.skipped.into_iter());
+        self.undescribed.extend(other.undescribed);
         self.unknown_below = self.unknown_below.max(other.unknown_below);
     }
 
@@ -236,6 +266,21 @@ impl Ledger {
             self.join_skipped(gap);
             gap = gap.saturating_mul(2);
         }
+    }
+
+    /// Forgets that these addresses were skipped, because a stream has brought them. Returns whether any was.
+    pub fn remove_skipped(&mut self, addresses: &Range<u64>) -> bool {
+        let first = self.skipped.partition_point(|range| range.end <= addresses.start);
+        let end = self.skipped.partition_point(|range| range.start < addresses.end);
+        if first >= end {
+            return false;
+        }
+
+        let touched = self.skipped.drain(first..end);
+        let rests = touched.flat_map(|range| [range.start..addresses.start, addresses.end..range.end]);
+        let rests: Vec<Range<u64>> = rests.filter(|rest| !rest.is_empty()).collect();
+        self.add_skipped(rests.into_iter());
+        true
     }
 
     fn join_skipped(&mut self, gap_max: u64) {

@@ -44,7 +44,7 @@ pub fn expose_next(cluster: &TestCluster, names_pool: &str, victims: &[usize], e
             let holds = |node: &Node| node.slices().any(|slice| record.in_sync.contains(&slice));
             victims.iter().all(holds) == exposed.contains(address)
         };
-        if STRIPES.iter().all(is_as_wanted) {
+        if STRIPES.iter().chain(exposed).all(is_as_wanted) {
             return;
         }
     }

@@ -3,7 +3,7 @@
 use placement::files::{self, FsOptions, Kind, Leader};
 use placement::key;
 use placement::layers::{self, ImageOptions};
-use placement::losses::{VOLUME_LOSSES, VolumeLosses};
+use placement::losses::{KnownLosses, VOLUME_LOSSES};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -40,7 +40,7 @@ pub struct Catalog {
     options_by_key: BTreeMap<String, ImageOptions>,
     leaders: BTreeMap<ImageId, SocketAddr>,
     generations: BTreeMap<ImageId, u64>,
-    losses: VolumeLosses,
+    pub(crate) losses: KnownLosses,
     volumes: Option<Rc<[VolumeInfo]>>,
 }
 
@@ -49,10 +49,13 @@ fn parse<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<T> {
     serde_json::from_str(&item?.value).ok()
 }
 
-/// The new record of losses, if these changes have one.
-pub fn changed_losses(changes: &[Change]) -> Option<VolumeLosses> {
-    let (_, item) = changes.iter().map(key_and_item).rfind(|(key, _)| *key == VOLUME_LOSSES)?;
-    Some(parse(item).unwrap_or_default())
+/// Applies changes to the records of losses, and returns whether there were any.
+pub fn follow_losses(losses: &mut KnownLosses, changes: &[Change]) -> bool {
+    let mut has_changed = false;
+    for (key, item) in changes.iter().map(key_and_item) {
+        has_changed |= losses.apply(key, item.map(|item| item.value.as_str()));
+    }
+    has_changed
 }
 
 /// Returns whether the map may have changed.
@@ -132,14 +135,6 @@ impl Catalog {
     /// The volume, if it is listed and not stopped.
     pub fn find_running(&self, image: ImageId) -> Option<&VolumeInfo> {
         self.find(image).filter(|volume| !volume.options.stopped)
-    }
-
-    pub(crate) fn losses(&self) -> &VolumeLosses {
-        &self.losses
-    }
-
-    pub(crate) fn set_losses(&mut self, losses: VolumeLosses) {
-        self.losses = losses;
     }
 
     pub fn generation(&self, image: ImageId) -> Option<u64> {

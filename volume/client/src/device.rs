@@ -3,7 +3,7 @@
 use crate::EventLoop;
 use crate::event_loop::CANCEL_CHECK_INTERVAL;
 use client::{ImageHandle, IoDone, IoError, Op};
-use placement::losses::{Ledger, VOLUME_LOSSES, VolumeLosses};
+use placement::losses::{KnownLosses, LEDGER_AT, Ledger, VOLUME_LOSSES};
 use reactor::IoBuf;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,6 +11,8 @@ use volume::{Completion, Device, Fault, Io, Range};
 
 /// Marks the tags of reads, since the client also returns the buffers of writes. No tag of a volume has this bit.
 const READ_FLAG: u64 = 1 << 61;
+/// Marks the reads of the ledger in the same way.
+const LEDGER_FLAG: u64 = 1 << 60;
 
 /// A device that polls its thread's event loop while the database waits for I/O.
 pub struct ImageDevice {
@@ -32,7 +34,11 @@ impl ImageDevice {
 
 impl Device for ImageDevice {
     fn submit(&mut self, io: Io, tag: u64) {
-        let user_data = if matches!(io, Io::Read { .. }) { tag | READ_FLAG } else { tag };
+        let user_data = match io {
+            Io::Read { address: LEDGER_AT.., .. } => tag | READ_FLAG | LEDGER_FLAG,
+            Io::Read { .. } => tag | READ_FLAG,
+            _ => tag,
+        };
         let op = match io {
             Io::Read { address, len } => IoBuf::heap(len).map(|buf| Op::Read { offset: address, buf }),
             Io::Write { address, bytes } => {
@@ -48,10 +54,9 @@ impl Device for ImageDevice {
 
     fn suspects(&self, ledger: Ledger, addresses: &Range) -> Result<Option<bool>, Fault> {
         let mut event_loop = self.event_loop.borrow_mut();
-        let losses = match event_loop.read_key(VOLUME_LOSSES).map_err(|_| Fault::Failed)? {
-            Some(item) => serde_json::from_str(&item.value).map_err(|_| Fault::Failed)?,
-            None => VolumeLosses::default(),
-        };
+        let items =
+            event_loop.read_keys(VOLUME_LOSSES, KnownLosses::KEYS.len() as u32).map_err(|_| Fault::Failed)?;
+        let losses = KnownLosses::of_items(&items);
 
         let volume = event_loop.client().info(self.image).ok_or(Fault::Lost)?.id;
         Ok(Some(ledger.with_losses(&losses, volume).suspects(addresses)))
@@ -81,9 +86,11 @@ fn to_completion(done: IoDone) -> Completion {
         },
         // Such a write has lost nothing, and the next leader tries again.
         Err(IoError::Device) if !is_read => Err(Fault::Failed),
+        // A ledger that counted as lost would make the whole volume suspect.
+        Err(IoError::Device) if done.user & LEDGER_FLAG != 0 => Err(Fault::Failed),
         Err(error) => Err(fault_of(error)),
     };
-    Completion { tag: done.user & !READ_FLAG, result }
+    Completion { tag: done.user & !(READ_FLAG | LEDGER_FLAG), result }
 }
 
 pub(crate) fn fault_of(error: IoError) -> Fault {

@@ -101,7 +101,7 @@ pub struct EventLoop {
     backlog: VecDeque<QueuedIo>,
     /// The completions of operations that the client has refused, and those that were put back.
     refused: VecDeque<IoDone>,
-    /// The results that have come while `read_key` waited for its own.
+    /// The results that have come while `read_keys` waited for its own.
     deferred_admin: VecDeque<AdminDone>,
 }
 
@@ -198,17 +198,17 @@ impl EventLoop {
         self.deferred_admin.pop_front().or_else(|| self.core.service_mut().client.poll_admin())
     }
 
-    /// Reads a key of the metadata, and blocks for at most `READ_KEY_MS`. All other events stay queued.
-    pub(crate) fn read_key(&mut self, key: &str) -> Result<Option<KeyValue>, Error> {
+    /// Reads the first keys below a prefix, and blocks for at most `READ_KEY_MS`. All other events stay queued.
+    pub(crate) fn read_keys(&mut self, prefix: &str, limit: u32) -> Result<Vec<KeyValue>, Error> {
         let own = self
-            .with(|client, env| client.meta(env, MetaRequest::Range { prefix: key.to_owned(), limit: 1 }));
+            .with(|client, env| client.meta(env, MetaRequest::Range { prefix: prefix.to_owned(), limit }));
 
         let deadline = self.mono().plus_ms(READ_KEY_MS);
         while self.mono() < deadline {
             match self.core.service_mut().client.poll_admin() {
                 Some(AdminDone::Meta { ticket, result }) if ticket == own => {
-                    let MetaReply::Range { mut items, .. } = result? else { break };
-                    return Ok(items.pop());
+                    let MetaReply::Range { items, .. } = result? else { break };
+                    return Ok(items);
                 }
                 Some(other) => self.deferred_admin.push_back(other),
                 None => self.poll(CANCEL_CHECK_INTERVAL)?,

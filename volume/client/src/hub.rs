@@ -4,7 +4,7 @@ use crate::mailbox::Wakeup;
 use crate::route::{IdCounter, Route};
 use crate::{
     AnswerMailbox, AnswerOf, CallMailbox, Catalog, ClientConfig, Error, EventLoop, Mailbox, Promise,
-    Protocol, VolumeRef, changed_losses, promise,
+    Protocol, VolumeRef, follow_losses, promise,
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError};
 use placement::losses::Ledger;
@@ -199,8 +199,7 @@ impl<P: Protocol> Hub<P> {
             match &done {
                 AdminDone::Watch { changes, .. } => {
                     self.catalog.apply(P::KIND, changes);
-                    if let Some(losses) = changed_losses(changes) {
-                        self.catalog.set_losses(losses);
+                    if follow_losses(&mut self.catalog.losses, changes) {
                         self.ledgers.clear();
                     }
                     has_metadata_changed = true;

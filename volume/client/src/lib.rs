@@ -17,8 +17,8 @@ mod protocol;
 mod repair;
 mod route;
 
-pub use catalog::{Catalog, VolumeInfo, VolumeRef, changed_losses};
-pub use check::check_volume;
+pub use catalog::{Catalog, VolumeInfo, VolumeRef, follow_losses};
+pub use check::{check_volume, stored_ranges};
 pub use device::ImageDevice;
 pub use event_loop::{ClientConfig, EventLoop, WaitMode};
 pub use executor::{Executor, TaskId};

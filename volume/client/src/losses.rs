@@ -82,7 +82,7 @@ async fn current_ledger<P: Protocol, H: DerefMut<Target = Hub<P>>>(
     let hub = &mut *borrowed;
     let client = hub.event_loop.client();
     let volume = client.info(image).ok_or(IoError::FENCED)?.id;
-    let ledger = Rc::new(stored.with_losses(hub.catalog().losses(), volume));
+    let ledger = Rc::new(stored.with_losses(&hub.catalog().losses, volume));
 
     if ledger.is_settled() || client.snapshot_of(image).is_some() {
         hub.ledgers.retain(|handle, _| client.info(*handle).is_some());
@@ -100,15 +100,15 @@ pub struct LedgerFile<'a> {
 }
 
 impl LedgerFile<'_> {
-    pub fn read(&self) -> Result<Ledger, Error> {
+    /// Returns `None` after a disk's error, which may pass.
+    pub fn read(&self) -> Result<Option<Ledger>, Error> {
         let buf = IoBuf::heap(LEDGER_BYTES).map_err(Error::transport)?;
         let done = self.run(Op::Read { offset: LEDGER_AT, buf })?;
-        ledger_of(done).map_err(|error| {
-            // A disk's error may pass, and the next leader reads again.
-            let fault =
-                if error == IoError::Device { volume::Fault::Failed } else { crate::device::fault_of(error) };
-            volume::Error::Device(fault).into()
-        })
+        match ledger_of(done) {
+            Ok(ledger) => Ok(Some(ledger)),
+            Err(IoError::Device) => Ok(None),
+            Err(error) => Err(volume::Error::Device(crate::device::fault_of(error)).into()),
+        }
     }
 
     /// Returns whether the ledger was written, which it is not in a full pool.

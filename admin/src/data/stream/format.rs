@@ -18,6 +18,8 @@ const VERSION: u64 = 1;
 const HEAD_BYTES: usize = 24;
 /// The longest record.
 pub const RECORD_BYTES_MAX: u64 = 1 << 20;
+/// In a volume's stream, a record with this data stands for a block that could not be read. Real zeroes are never sent as data.
+pub(super) const SKIPPED_BLOCK: &[u8] = &[0; BLOCK_BYTES];
 /// The longest identity of a snapshot: it goes into the metadata.
 const IDENTITY_BYTES_MAX: usize = 128;
 

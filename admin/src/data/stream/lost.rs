@@ -6,18 +6,33 @@ use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::Bar;
 use crate::data::transfer::{LostRange, OnLost, Pipeline, TransferOptions};
+use meta::txn::AdminError;
+use meta::txn::edit::Edit;
 use placement::files::VOLUME_BYTES;
-use placement::losses::{LEDGER_AT, Ledger, VOLUME_LOSSES, VolumeLosses};
+use placement::losses::{KnownLosses, LEDGER_AT, Ledger, VOLUME_LOSSES};
 use std::ops::Range;
 use support_os::Stop;
-use wire::BLOCK_BYTES;
+use wire::{BLOCK_BYTES, ImageId};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Further ranges that may be stale are not kept.
 const STALE_RANGES_MAX: usize = 1 << 20;
 
-pub fn volume_losses(cluster: &mut Cluster) -> Result<VolumeLosses, Error> {
-    Ok(cluster.value(VOLUME_LOSSES)?.unwrap_or_default())
+pub fn volume_losses(cluster: &mut Cluster) -> Result<KnownLosses, Error> {
+    Ok(KnownLosses::of_items(&cluster.range(VOLUME_LOSSES)?))
+}
+
+/// Has the nodes refuse a volume to the programs that would read zeroes for the losses which it records.
+pub fn bar_older_programs(cluster: &mut Cluster, image: ImageId) -> Result<(), Error> {
+    if volume_losses(cluster)?.volumes().contains(&image) {
+        return Ok(());
+    }
+
+    match cluster.edit(Edit::MarkLosses { image }) {
+        // An older node does not know this edit, and would refuse nobody.
+        Err(Error::Plan(AdminError::Unreadable(_))) => Ok(()),
+        outcome => outcome,
+    }
 }
 
 /// Reads the ledger in a volume's image. Nothing may be in flight.
@@ -56,7 +71,7 @@ pub(super) fn ledger(
 }
 
 /// Reads the objects that reads and scrubs have found damaged, and returns the ranges that fail, in order.
-pub(super) fn unreadable(
+fn unreadable(
     cluster: &mut Cluster,
     view: ImageView<'_>,
     pace: TransferOptions<'_>,
@@ -99,7 +114,11 @@ impl<'a> LossFinder<'a> {
 
     /// Whether all that it finds are blocks without a good copy, which `status` follows by itself.
     pub fn has_only_bad_blocks(&self) -> bool {
-        self.ledger.is_empty() && !self.unreadable.is_empty()
+        self.ledger.is_empty() && self.has_bad_blocks()
+    }
+
+    pub fn has_bad_blocks(&self) -> bool {
+        !self.unreadable.is_empty()
     }
 
     /// Returns the lost ranges that touch these addresses. The calls must come in the order of the addresses.

@@ -319,12 +319,16 @@ impl Receiver<'_> {
         }
 
         let is_unfinished_stale = unfinished.is_some() && has_loss_since_checkpoint(cluster, &image)?;
-        let skipped = match snapshots.last() {
-            Some(newest) if is_copy && placement::files::is_volume(&image.name) => {
-                self.skipped_in(&image, &newest.snapshot)?
+        let mut skipped = Vec::new();
+        if is_copy
+            && placement::files::is_volume(&image.name)
+            && let Some((newest, earlier)) = snapshots.split_last_mut()
+        {
+            skipped = self.skipped_in(&image, &newest.snapshot)?;
+            if lacks_names(&skipped) {
+                self.keep_last_with_all_names(&image, earlier)?;
             }
-            _ => Vec::new(),
-        };
+        }
         Ok(TargetState {
             now_ms,
             is_foreign: !is_copy && !is_new,
@@ -336,6 +340,17 @@ impl Receiver<'_> {
             can_repair: true,
             skipped: Some(skipped),
         })
+    }
+
+    /// Backups without some of the names must not displace the one from which those can be restored.
+    fn keep_last_with_all_names(&mut self, image: &Image, backups: &mut [Backup]) -> Result<(), Error> {
+        for backup in backups.iter_mut().rev() {
+            if !lacks_names(&self.skipped_in(image, &backup.snapshot)?) {
+                backup.is_prunable = false;
+                break;
+            }
+        }
+        Ok(())
     }
 
     fn skipped_in(&mut self, image: &Image, backup: &SnapshotRef) -> Result<Vec<Range<u64>>, Error> {
@@ -445,4 +460,8 @@ impl Receiver<'_> {
         }
         Ok(removed)
     }
+}
+
+fn lacks_names(skipped: &[Range<u64>]) -> bool {
+    skipped.iter().any(|range| range.start < placement::files::DATA_AT)
 }

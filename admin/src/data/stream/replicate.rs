@@ -530,14 +530,21 @@ impl<'a> SendSession<'a> {
         // An older receiver would forget what was skipped. A repair has to bring all that it is asked for.
         let may_skip =
             stream.header.file_system && self.target_state.skipped.is_some() && !stream.header.is_repair();
-        let mut on_lost = if may_skip { OnLost::SkipData(Vec::new()) } else { OnLost::Fail };
+        let mut on_lost = if may_skip { OnLost::Skip(Vec::new()) } else { OnLost::Fail };
 
         let request = Request::Receive { undated: self.is_undated(snapshot) };
         let (moved, kept_as) = self.remote.call_with_stream(&request, |channel| {
             stream.write(self.cluster, channel, &mut on_lost, self.pace)
         })?;
 
-        let lost_bytes: u64 = on_lost.into_ranges().iter().map(|range| range.length).sum();
+        let lost = on_lost.into_ranges();
+        if lost.iter().any(|range| range.offset < placement::files::DATA_AT) {
+            self.warn(
+                "this backup lacks a part of the names, so the last one that has them all is not pruned",
+            );
+        }
+
+        let lost_bytes: u64 = lost.iter().map(|range| range.length).sum();
         if lost_bytes > 0
             && let Some((kind, name)) = meta::txn::files::split_volume_name(&self.image.name)
         {

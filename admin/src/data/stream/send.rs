@@ -1,7 +1,7 @@
 //! Turns a snapshot into a stream. A scan says where to read, and the bytes that are read decide what is data and what is zeroes.
 
 use super::changes::{ChangedBlocks, Extent};
-use super::format::{Header, RECORD_BYTES_MAX, SnapshotRef, Writer, length_of};
+use super::format::{Header, RECORD_BYTES_MAX, SKIPPED_BLOCK, SnapshotRef, Writer, length_of};
 use super::source::{ExportSource, temporary_name};
 use super::{identity, lost};
 use crate::Error;
@@ -228,7 +228,11 @@ impl<'a> OutgoingStream<'a> {
                 TransferOptions { bar: &hidden, ..pace },
             )
             .run(|pipeline| {
-                pipeline.read_in_order(ranges, on_lost, |offset, bytes| encoder.encode(offset, bytes))
+                pipeline.read_pieces(ranges, on_lost, |offset, piece| match piece {
+                    Some(bytes) => encoder.encode(offset, bytes),
+                    None if self.header.file_system => encoder.writer.write_data(offset, SKIPPED_BLOCK),
+                    None => encoder.encode(offset, &[0; BLOCK_BYTES]),
+                })
             })
         })?;
 
@@ -250,11 +254,6 @@ impl<'a> OutgoingStream<'a> {
         let view = self.source.view();
         let mut ledger = lost::ledger(cluster, view, pace)?;
         ledger.add_skipped(on_lost.skipped().into_iter().flatten().map(lost::bytes_of));
-
-        // What an interrupted transfer has skipped is on the cluster's record, since it has tried to read that.
-        if self.header.from > 0 && on_lost.skipped().is_some() {
-            ledger.add_skipped(lost::unreadable(cluster, view, pace)?.iter().map(lost::bytes_of));
-        }
 
         if ledger.is_empty() {
             return Ok(());

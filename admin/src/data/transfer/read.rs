@@ -18,8 +18,6 @@ pub enum OnLost {
     Fail,
     /// The transfer substitutes zeroes, and adds the block to this list.
     Skip(Vec<LostRange>),
-    /// The transfer skips lost blocks of a volume's data, and fails at those of its names.
-    SkipData(Vec<LostRange>),
 }
 
 impl OnLost {
@@ -27,7 +25,7 @@ impl OnLost {
     pub fn into_ranges(self) -> Vec<LostRange> {
         match self {
             Self::Fail => Vec::new(),
-            Self::Skip(ranges) | Self::SkipData(ranges) => ranges,
+            Self::Skip(ranges) => ranges,
         }
     }
 
@@ -35,20 +33,12 @@ impl OnLost {
     pub fn skipped(&self) -> Option<&[LostRange]> {
         match self {
             Self::Fail => None,
-            Self::Skip(ranges) | Self::SkipData(ranges) => Some(ranges),
-        }
-    }
-
-    fn skips(&self, offset: u64) -> bool {
-        match self {
-            Self::Fail => false,
-            Self::Skip(_) => true,
-            Self::SkipData(_) => offset >= placement::files::DATA_AT,
+            Self::Skip(ranges) => Some(ranges),
         }
     }
 
     fn record_block(&mut self, offset: u64) -> Result<(), Error> {
-        let (Self::Skip(ranges) | Self::SkipData(ranges)) = self else { return Ok(()) };
+        let Self::Skip(ranges) = self else { return Ok(()) };
         match ranges.last_mut() {
             Some(last) if last.offset + last.length == offset => last.length += BLOCK_BYTES as u64,
             _ => ranges.push(LostRange { offset, length: BLOCK_BYTES as u64 }),
@@ -121,6 +111,16 @@ impl Pipeline<'_> {
         on_lost: &mut OnLost,
         mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
+        self.read_pieces(ranges, on_lost, |offset, piece| write(offset, piece.unwrap_or(&[0; BLOCK_BYTES])))
+    }
+
+    /// Like `read_in_order`, but passes `None` for each block that is skipped.
+    pub fn read_pieces(
+        &mut self,
+        ranges: impl Iterator<Item = Range<u64>>,
+        on_lost: &mut OnLost,
+        mut write: impl FnMut(u64, Option<&[u8]>) -> std::io::Result<()>,
+    ) -> Result<(), Error> {
         let mut ranges = ranges.fuse();
         let mut window = ReorderWindow::default();
 
@@ -142,11 +142,11 @@ impl Pipeline<'_> {
             while let Some((offset, slot)) = window.pop_finished() {
                 let Slot::Read(buf) = slot else {
                     on_lost.record_block(offset)?;
-                    write(offset, &[0; BLOCK_BYTES]).map_err(write_failed)?;
+                    write(offset, None).map_err(write_failed)?;
                     continue;
                 };
 
-                write(offset, buf.as_slice()).map_err(write_failed)?;
+                write(offset, Some(buf.as_slice())).map_err(write_failed)?;
                 self.pace.bar.report(ProgressEvent::Position(offset + buf.len() as u64));
                 if buf.len() == CHUNK_BYTES as usize {
                     self.spare.push(buf);
@@ -179,7 +179,7 @@ impl Pipeline<'_> {
                 let buf = io.buf.ok_or_else(|| self.failed(offset, "the read has returned no buffer"))?;
                 window.slots.insert(offset, Slot::Read(buf));
             }
-            Err(error) if error.is_lost_block() && on_lost.skips(offset) => window.split(offset),
+            Err(error) if error.is_lost_block() && on_lost.skipped().is_some() => window.split(offset),
             Err(error) => return Err(error),
         }
         Ok(())

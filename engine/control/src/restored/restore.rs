@@ -7,9 +7,9 @@ use super::{Backup, OmittedRecords};
 use consensus::{GROUP_KEY, Group, VOTERS_KEY};
 use meta::txn::access::strictest;
 use meta::txn::disks::LOSSES;
-use meta::txn::losses;
+use meta::txn::losses::Records;
 use placement::access::{self, ACCESS};
-use placement::losses::VOLUME_LOSSES;
+use placement::losses::{KnownLosses, LOSS_INDEX, VOLUME_LOSSES};
 use placement::restored::{HELD, Known, RESTORED, Restored, Source};
 use placement::{Image, NextId, Node, Pool, key, trouble};
 use std::collections::BTreeSet;
@@ -112,9 +112,29 @@ pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup,
     let states = || [newer].into_iter().chain(older);
     let count = states().filter_map(|backup| backup.get::<u64>(LOSSES)).max();
     merged.keys.extend(count.map(|count| (LOSSES.into(), record_json(&count))));
-    let record = states().filter_map(|backup| backup.get(VOLUME_LOSSES)).reduce(losses::merge);
-    merged.keys.extend(record.map(|record| (VOLUME_LOSSES.into(), record_json(&record))));
+    merge_losses(&mut merged, states());
     merged
+}
+
+/// The newer state comes first. Records that cannot be decoded stay as they are, so that readers go on suspecting everything.
+fn merge_losses<'a>(merged: &mut Merged, states: impl Iterator<Item = &'a Backup>) {
+    merged.keys.retain(|key, _| !key.starts_with(VOLUME_LOSSES));
+
+    let mut all = Vec::new();
+    for backup in states {
+        let known = KnownLosses::read(|key| backup.keys.get(key));
+        if known.is_undecodable() {
+            merged.keys.extend(backup.below(VOLUME_LOSSES).map(|(key, value)| (key.clone(), value.clone())));
+            return;
+        }
+        all.push(Records::of(&known));
+    }
+
+    let records = all.into_iter().reduce(Records::merge).unwrap_or_default();
+    if records != Records::default() {
+        merged.keys.insert(VOLUME_LOSSES.into(), record_json(&records.record));
+        merged.keys.insert(LOSS_INDEX.into(), record_json(&records.index));
+    }
 }
 
 /// Where new numbers begin after a state that has reached these.

@@ -11,7 +11,7 @@ use crate::mirror::Mirror;
 use crate::view::{View, parse};
 use meta::rates::ASK_RATES;
 use meta::txn::join::Grant;
-use meta::txn::{AdminError, edit, names_pools};
+use meta::txn::{AdminError, edit, losses, names_pools};
 use meta::{audit, pg_count, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
 use placement::{USERS, key};
@@ -209,8 +209,10 @@ impl Server {
             if names_pools::depends_on_later_image(compares, scene.mirror.revision()) {
                 return Next::Answer(MetaReply::failed(Status::NotActive));
             }
-            if writes.iter().any(|write| names_pools::needs_support(write, scene.mirror)) {
-                tracing::warn!(from = %session.accepted.from(), "refused: this program is too old for a volume with a names pool");
+            if writes.iter().any(|write| {
+                names_pools::needs_support(write, scene.mirror) || losses::needs_support(write, scene.mirror)
+            }) {
+                tracing::warn!(from = %session.accepted.from(), "refused: this program is too old for a volume with a names pool or with lost data");
                 return Next::Answer(MetaReply::failed(Status::WrongVersion));
             }
         }

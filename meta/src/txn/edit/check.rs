@@ -10,6 +10,7 @@ use crate::txn::{AdminError, Keys, Source};
 use crate::view::View;
 use placement::key;
 use placement::layers::{self, Snapshot, key_of};
+use placement::losses::KnownLosses;
 use std::collections::BTreeSet;
 use wire::access::{KeyRole, Right, Rights};
 use wire::control::{MetaRequest, Write};
@@ -122,6 +123,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         // A reader gets no name that a person or a schedule may want.
         let has_reserved_name = match purpose {
             SnapshotPurpose::Temporary => name.starts_with("export-") || name.starts_with("copy-"),
+            SnapshotPurpose::Repair => false,
             SnapshotPurpose::Send { .. } => {
                 self.require_send(image)?;
                 name.starts_with("send-")
@@ -245,6 +247,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             | Edit::RollBack { image, .. }
             | Edit::Prune { image, .. }
             | Edit::ForgetSends { image }
+            | Edit::MarkLosses { image }
             | Edit::CancelFlatten { image }
             | Edit::Claim { image, .. }
             | Edit::Receive { image, .. }
@@ -288,6 +291,8 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 write;
             let image = match write {
                 Write::Put { .. } if key == key::NEXT_ID => continue,
+                // Edits only add their own image to these.
+                Write::Put { .. } if KnownLosses::KEYS.contains(&key.as_str()) => continue,
                 Write::Put { value, .. } if key.starts_with(key::IMAGE_NAMES) => {
                     // Taking a name changes the image that had it, too.
                     if let Some(old) = self.view.image_at(key) {

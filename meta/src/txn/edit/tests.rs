@@ -127,6 +127,7 @@ fn changes_of(image: ImageId) -> Vec<Edit> {
         Edit::Flatten { image, done_bytes: 0 },
         Edit::CancelFlatten { image },
         Edit::ForgetSends { image },
+        Edit::MarkLosses { image },
         Edit::BeginMove { image, pool: "ssd".into(), names_pool: None, name: "vm1-moving".into() },
         Edit::Claim { image, name: name(), owner: 7 },
         clone(image, layer, "vm2"),

@@ -25,8 +25,8 @@ fn lose_all_metadata(cluster: &mut TestCluster) {
 }
 
 fn assert_loss_is_known(mut rig: Rig) {
-    rig.start_service(0);
     wait_until("the warning", || rig.cluster.run("status").contains("may have lost data"));
+    rig.start_service(0);
     assert_file_is_lost(&rig, "home");
     assert_file_is_lost(&rig, "home@before");
 }
@@ -46,6 +46,20 @@ fn a_loss_outlasts_a_rebuild_and_the_restore_of_an_older_file() {
         confirm(&rig.cluster);
         assert_eq!(damaged(&rig.cluster, "fs", "home@before"), json!([["/a", BLOCK]]), "{command:?}");
     }
+    assert_loss_is_known(rig);
+}
+
+#[test]
+fn a_loss_outlasts_a_rebuild_without_its_record() {
+    let mut rig = with_a_file(exposed());
+    give_up(&rig.cluster);
+    rig.cluster.run(&format!("meta put {} 7", placement::losses::VOLUME_LOSSES));
+    rig.cluster.run("image create marker --pool p --size 1MiB");
+
+    lose_all_metadata(&mut rig.cluster);
+    revive(&rig.cluster, 0, &["rebuild"]);
+    rig.cluster.fleet.start_all().unwrap();
+    confirm(&rig.cluster);
     assert_loss_is_known(rig);
 }
 

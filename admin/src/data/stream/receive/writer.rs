@@ -5,8 +5,8 @@ use crate::cluster::{Cluster, OpenImage};
 use crate::context::ProgressEvent;
 use crate::data::stream::changes::{ChangedBlocks, Extent, ImageView};
 use crate::data::stream::claim::Claim;
-use crate::data::stream::format::{Header, Reader, Record};
-use crate::data::stream::lost::{stored_ledger, volume_losses};
+use crate::data::stream::format::{Header, Reader, Record, SKIPPED_BLOCK};
+use crate::data::stream::lost::{bar_older_programs, stored_ledger, volume_losses};
 use crate::data::transfer::{Pipeline, TransferOptions, TransferStats};
 use client::{MAX_IO_BYTES, Op};
 use placement::losses::{LEDGER_AT, Ledger};
@@ -34,7 +34,16 @@ pub(super) fn write_records(
         ChangedBlocks::default()
     };
 
+    let mut ledger =
+        if reader.header.file_system { stored_ledger(cluster, open, pace)? } else { Ledger::default() };
+    let replaces_ledger = reader.header.base.is_none() && reached == 0 && !ledger.is_empty();
+    if replaces_ledger {
+        ledger = Ledger::default();
+    }
+
     let mut writer = RecordWriter {
+        ledger,
+        has_ledger_changed: replaces_ledger,
         pipeline: Pipeline::new(cluster, open, "write the image", pace),
         claim,
         reached,
@@ -56,6 +65,9 @@ struct RecordWriter<'a> {
     /// A window of what the image held before. From `stale_from` on, only what the stream writes may stay.
     stored: ChangedBlocks,
     stale_from: u64,
+    /// A volume's ledger as of `reached`. It is stored before each checkpoint, so a resumed stream forgets nothing that was skipped.
+    ledger: Ledger,
+    has_ledger_changed: bool,
 }
 
 impl RecordWriter<'_> {
@@ -70,9 +82,14 @@ impl RecordWriter<'_> {
 
             self.erase_until(record.offset)?;
             if reader.header.file_system && record.offset == LEDGER_AT {
-                self.write_ledger(Ledger::decode(&record.data), &reader.header)?;
+                self.finish_ledger(Ledger::decode(&record.data), &reader.header)?;
+            } else if reader.header.file_system && record.data == SKIPPED_BLOCK {
+                self.submit(&Record { data: Vec::new(), ..record })?;
+                self.ledger.add_skipped(std::iter::once(record.offset..self.reached));
+                self.has_ledger_changed = true;
             } else {
                 self.submit(&record)?;
+                self.has_ledger_changed |= self.ledger.remove_skipped(&(record.offset..self.reached));
             }
             moved.total_bytes += record.len;
             moved.data_bytes += record.data.len() as u64;
@@ -83,7 +100,7 @@ impl RecordWriter<'_> {
         }
 
         if reader.header.file_system && reader.header.base.is_none() && self.reached <= LEDGER_AT {
-            self.write_ledger(Ledger::default(), &reader.header)?;
+            self.finish_ledger(Ledger::default(), &reader.header)?;
         }
 
         self.checkpoint()?;
@@ -103,28 +120,47 @@ impl RecordWriter<'_> {
         result
     }
 
-    /// Writes a volume's ledger, with what only the copy knows: what earlier streams have skipped, and this cluster's own losses.
-    fn write_ledger(&mut self, mut ledger: Ledger, header: &Header) -> Result<(), Error> {
+    /// Takes the source's ledger, and adds what only the copy knows: what streams have skipped, and this cluster's own losses.
+    fn finish_ledger(&mut self, mut ledger: Ledger, header: &Header) -> Result<(), Error> {
         self.pipeline.drain()?;
-        if header.base.is_some() {
-            ledger.absorb(stored_ledger(self.pipeline.cluster, self.pipeline.image, self.pipeline.pace)?);
-        } else {
+        if header.base.is_none() {
             // A full stream has replaced all that those losses hit.
             let mut own =
                 Ledger::default().with_losses(&volume_losses(self.pipeline.cluster)?, self.claim.image.id);
             own.settle(0);
             ledger.absorb(own);
         }
+        ledger.absorb(std::mem::take(&mut self.ledger));
         if ledger.is_empty() {
             return Ok(());
         }
 
-        let data = ledger.encode();
         self.erase_until(LEDGER_AT)?;
-        self.submit(&Record { offset: LEDGER_AT, len: data.len() as u64, data })
+        self.reached = LEDGER_AT + ledger.encode().len() as u64;
+        self.ledger = ledger;
+        self.has_ledger_changed = true;
+        Ok(())
+    }
+
+    /// Nothing may be in flight.
+    fn store_ledger(&mut self) -> Result<(), Error> {
+        if !self.ledger.is_empty() {
+            bar_older_programs(self.pipeline.cluster, self.claim.image.id)?;
+        }
+
+        let data = self.ledger.encode();
+        self.start_write(&Record { offset: LEDGER_AT, len: data.len() as u64, data })?;
+        self.has_ledger_changed = false;
+        self.pipeline.drain()
     }
 
     fn submit(&mut self, record: &Record) -> Result<(), Error> {
+        self.start_write(record)?;
+        self.reached = record.offset + record.len;
+        Ok(())
+    }
+
+    fn start_write(&mut self, record: &Record) -> Result<(), Error> {
         let offset = record.offset;
         let op = if record.data.is_empty() {
             Op::WriteZeroes { offset, len: record.len }
@@ -134,9 +170,7 @@ impl RecordWriter<'_> {
             Op::Write { offset, buf }
         };
 
-        self.pipeline.submit(op, offset)?;
-        self.reached = offset + record.len;
-        Ok(())
+        self.pipeline.submit(op, offset)
     }
 
     /// Erases the stale data between the last record and this byte.
@@ -173,6 +207,9 @@ impl RecordWriter<'_> {
 
     fn checkpoint(&mut self) -> Result<(), Error> {
         self.pipeline.drain()?;
+        if self.has_ledger_changed {
+            self.store_ledger()?;
+        }
         self.claim.checkpoint(self.pipeline.cluster, self.reached)?;
         self.next_checkpoint = Deadline::after(CHECKPOINT_EVERY);
         Ok(())

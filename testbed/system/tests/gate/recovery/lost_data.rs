@@ -19,6 +19,13 @@ fn send(cluster: &TestCluster) -> Value {
     cluster.data(&format!("image send fs/home --as fs/copy --to {}", cluster.fleet.cluster_flag()))
 }
 
+/// Returns the name of the new backup.
+fn backup_keeping_one(cluster: &TestCluster) -> String {
+    let sent = cluster
+        .data(&format!("image send fs/home --as fs/copy --keep 1 --to {}", cluster.fleet.cluster_flag()));
+    format!("copy@{}", sent["transfers"][0]["snapshot"].as_str().unwrap())
+}
+
 #[test]
 fn files_in_given_up_groups_fail_until_they_are_written_again() {
     let cluster = with_one_copy(3);
@@ -76,7 +83,7 @@ fn files_in_given_up_groups_fail_until_they_are_written_again() {
 
     // The ledger suffices without the record in the metadata.
     rig.stop(0);
-    let forget = wire::control::Write::Delete { key: VOLUME_LOSSES.to_owned() };
+    let forget = wire::control::Write::DeletePrefix { prefix: VOLUME_LOSSES.to_owned() };
     rig.cluster.admin().txn(Vec::new(), vec![forget]).unwrap();
     rig.start_service(0);
     assert_eq!(User::keyless(&rig, "home").get("a").err(), Some(Error::Io));
@@ -120,8 +127,10 @@ fn objects_fail_although_no_leader_saw_the_loss() {
         assert!(get(&store, "all", "one").await.unwrap() == [0; 5000]);
         delete(&store, id, "dir/two").await.unwrap();
     });
-    assert_eq!(damaged(&rig.cluster, "s3", "main"), json!([]));
+
+    // Nobody has to check for the warning to end.
     await_problems(&rig.cluster, &[]);
+    assert_eq!(damaged(&rig.cluster, "s3", "main"), json!([]));
 }
 
 #[test]
@@ -161,13 +170,68 @@ fn backups_go_on_past_a_bad_block_and_get_it_when_it_is_back() {
 }
 
 #[test]
-fn backups_that_broke_off_at_lost_names_go_on_after_the_repair() {
+fn zeroes_over_a_skipped_block_reach_the_backup() {
+    let cluster = with_one_copy(1);
+    cluster.run("fs create home --pool p");
+    let rig = Rig::on(cluster, None, 1);
+    let user = User::keyless(&rig, "home");
+    let data = pattern(1, 2 * BLOCK);
+    let file = user.put("a", &data).unwrap();
+    data.chunks(BLOCK).for_each(|block| spoil(&rig.cluster, block));
+
+    for done in [0, BLOCK] {
+        let backup = backup_keeping_one(&rig.cluster);
+        assert_eq!(damaged(&rig.cluster, "fs", &backup), json!([["/a", 2 * BLOCK - done]]));
+        user.write(file, done as u64, &[0; BLOCK]).unwrap();
+    }
+    assert!(User::keyless(&rig, &backup_keeping_one(&rig.cluster)).get("a").unwrap() == [0; 2 * BLOCK]);
+}
+
+#[test]
+fn a_resumed_backup_remembers_what_was_skipped_before_the_cut() {
+    let cluster = with_one_copy(1);
+    cluster.run("fs create home --pool p");
+    let rig = Rig::on(cluster, None, 1);
+    let cluster = &rig.cluster;
+    let user = User::keyless(&rig, "home");
+    user.put("a", &pattern(1, BLOCK)).unwrap();
+    for seed in 2..10 {
+        user.put(&seed.to_string(), &pattern(seed, MIB)).unwrap();
+    }
+    spoil(cluster, &pattern(1, BLOCK));
+
+    let login = cluster.dir.path().join("login");
+    let receiver =
+        format!("DRYSTONE_CLUSTER={} {}", cluster.fleet.cluster_flag(), testbed_system::binary().display());
+    std::fs::write(&login, format!("shift; stdbuf -o0 head -c 6M | {receiver} \"$@\"")).unwrap();
+    cluster.fails(&[
+        "image",
+        "send",
+        "fs/home",
+        "--as",
+        "fs/copy",
+        "--via",
+        &format!("sh {}", login.display()),
+    ]);
+
+    // The block is good again, so the source cannot tell that it was skipped.
+    spoil(cluster, &pattern(1, BLOCK));
+    let transfers = send(cluster)["transfers"].take();
+    assert!(transfers[0]["resumed_bytes"].as_u64().unwrap() > DATA_AT, "{transfers}");
+    let [resumed, next] =
+        [0, 1].map(|index| format!("copy@{}", transfers[index]["snapshot"].as_str().unwrap()));
+    assert_file_is_lost(&rig, &resumed);
+    assert!(User::keyless(&rig, &next).get("a").unwrap() == pattern(1, BLOCK));
+}
+
+#[test]
+fn backups_go_on_past_lost_names_and_keep_the_last_whole_one() {
     let cluster = with_one_copy(1);
     cluster.run("fs create home --pool p");
     let mut rig = Rig::on(cluster, None, 1);
     let user = User::keyless(&rig, "home");
     user.put("first", b"first").unwrap();
-    send(&rig.cluster);
+    let whole = backup_keeping_one(&rig.cluster);
 
     let name = |index: usize| format!("name-{index:03}-{}", "x".repeat(200));
     for index in 0..100 {
@@ -181,11 +245,18 @@ fn backups_that_broke_off_at_lost_names_go_on_after_the_repair() {
     rig.start_service(0);
 
     let cluster = &rig.cluster;
-    cluster.fails(&["image", "send", "fs/home", "--as", "fs/copy", "--to", &cluster.fleet.cluster_flag()]);
-    assert!(cluster.run("fs snap ls copy").contains("@import/"));
+    for _ in 0..2 {
+        let backup = backup_keeping_one(cluster);
+        let reader = User::keyless(&rig, &backup);
+        assert_eq!(reader.get(&name(0)).unwrap(), b"later");
+        assert_eq!(reader.get(&name(50)).err(), Some(Error::Io));
+        cluster.fails(&["fs", "check", &backup]);
+    }
+    cluster.run(&format!("fs check {whole}"));
     cluster.run("fs repair home --yes");
 
-    let backup = format!("copy@{}", send(cluster)["transfers"][0]["snapshot"].as_str().unwrap());
+    let backup = backup_keeping_one(cluster);
+    cluster.fails(&["fs", "check", &whole]);
     assert_eq!(User::keyless(&rig, &backup).get(&name(0)).unwrap(), b"later");
     cluster.run(&format!("fs check {backup}"));
 }
@@ -283,17 +354,17 @@ fn force_checkpoint(user: &User) {
     }
 }
 
-/// Gives up one stripe of a file system with a names pool, and rescues that from the other disks.
-fn lose_with_a_names_pool(stripe: u64) -> (Rig, Rescued) {
+/// Gives up stripes of a file system with a names pool, and rescues that from the other disks.
+fn lose_with_a_names_pool(stripes: &[u64]) -> (Rig, Rescued) {
     let cluster = with_one_copy(3);
     cluster.run(&format!("pool create ssd --copies 1 --pgs {PGS}"));
     cluster.wait_clean();
-    expose_next(&cluster, "ssd", &[VICTIM], &[stripe]);
+    expose_next(&cluster, "ssd", &[VICTIM], stripes);
     cluster.run("fs create home --pool p --names-pool ssd");
     let mut rig = Rig::on(cluster, None, 1);
     let user = User::keyless(&rig, "home");
     user.put("a", &pattern(1, BLOCK)).unwrap();
-    if stripe < DATA_AT {
+    if stripes[0] < DATA_AT {
         force_checkpoint(&user);
     }
     rig.stop(0);
@@ -311,7 +382,7 @@ fn lose_with_a_names_pool(stripe: u64) -> (Rig, Rescued) {
 
 #[test]
 fn a_loss_in_the_data_pool_spares_the_names() {
-    let (rig, rescued) = lose_with_a_names_pool(DATA_AT);
+    let (rig, rescued) = lose_with_a_names_pool(&[DATA_AT]);
     rescued.assert_damaged("a", &pattern(1, BLOCK));
     assert_eq!(rescued.outcome["repaired"], false);
 
@@ -321,8 +392,10 @@ fn a_loss_in_the_data_pool_spares_the_names() {
 
 #[test]
 fn a_loss_in_the_names_pool_is_repaired() {
+    const LOG_MIRROR_AT: u64 = 296 << 20;
+
     // The first stripe has the header and the start of the log.
-    let (rig, rescued) = lose_with_a_names_pool(0);
+    let (rig, rescued) = lose_with_a_names_pool(&[0, LOG_MIRROR_AT]);
     assert_eq!(rescued.outcome["repaired"], true);
     assert!(rescued.read("a") == pattern(1, BLOCK));
 

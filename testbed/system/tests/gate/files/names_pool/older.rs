@@ -1,4 +1,4 @@
-//! Programs that know no names pools. The peers here greet as those of 0.7.0 do.
+//! Programs that know neither names pools nor ledgers. The peers here greet as those of 0.7.0 do.
 
 use super::{CREATE, refused, run, two_pools, with_home};
 use meta::txn::put;
@@ -8,7 +8,7 @@ use reactor::{Frame, frames};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use testbed_system::{LIMIT, TestCluster};
+use testbed_system::{LIMIT, TestCluster, losing, wait_until};
 use wire::control::{ControlMsg, Hello, MetaReply, MetaRequest, Role};
 use wire::frame::{FLAG_CODES, FLAG_LAYERS, FLAG_LAYOUT, FLAG_SPLITS};
 use wire::{FrameKind, HEADER_BYTES, Header, ImageId, Layer, NodeId, ObjectId, SessionId, Status};
@@ -104,6 +104,35 @@ fn older_programs_neither_read_nor_change_such_a_volume() {
         Some(Status::WrongVersion)
     );
     assert!(run(cluster, "meta backup -").starts_with(r#"{"drystone":"metadata","version":2,"#));
+}
+
+#[test]
+fn older_programs_neither_read_nor_lead_a_volume_with_lost_data() {
+    let cluster = losing::with_one_copy(3);
+    losing::create_exposed(&cluster, "fs", "home");
+    let rig = losing::with_a_file(cluster);
+    let cluster = &rig.cluster;
+    losing::give_up(cluster);
+    cluster.run(&format!("image send fs/home --as fs/copy --to {}", cluster.fleet.cluster_flag()));
+    run(cluster, "image clone fs/home@before fs/clone; fs create later --pool p");
+
+    let mut admin = cluster.admin();
+    let node = admin.list::<Node>(key::NODES).unwrap().remove(0);
+    let mut data = OlderPeer::greet(cluster, node.cores[0], Role::Client).unwrap();
+    let mut control = OlderPeer::greet(cluster, node.control, Role::Client).unwrap();
+    for (name, is_refused) in [("fs/home", true), ("fs/copy", true), ("fs/clone", true), ("fs/later", false)]
+    {
+        let image = admin.image(name).unwrap();
+        let object = ObjectId { pool: image.pool, image: image.id, index: 0 };
+        let pg = pg_of(object, losing::PGS);
+        let epoch = admin.value::<placement::PgRecord>(&key::pg(pg)).unwrap().unwrap().epoch;
+        let header =
+            Header { pg, epoch, object, blocks: 1, flags: FLAG_LAYERS, ..Header::new(FrameKind::Read, 1) };
+
+        wait_until(name, || (data.ask(frames::bare(header)).0.status == Status::Invalid) == is_refused);
+        let hold = control.put(key::holder_alive(image.id), &json!(7));
+        assert_eq!(hold == Status::WrongVersion, is_refused, "{name}");
+    }
 }
 
 #[test]
