@@ -416,6 +416,7 @@ impl FileSystemVolume {
 
     /// Takes a request as far as it can go in this turn.
     fn attempt(&mut self, request: &Request, outbox: &mut Outbox<Answer>) -> Outcome<Progress> {
+        let knows_all_replies = outbox.knows_all_replies();
         let replies = &mut outbox.replies;
         let call = &request.call;
         let gateway = request.gateway;
@@ -436,6 +437,7 @@ impl FileSystemVolume {
             if let Some(stored) = replies.get(&key.0) {
                 return state.replay(call, StoredReply(stored)).map(Progress::Replayed);
             }
+            require(knows_all_replies, Error::Io)?;
         }
 
         if let Some(fault) = outbox.write_fault {
@@ -443,7 +445,10 @@ impl FileSystemVolume {
         }
 
         match call.op {
-            Op::Cancel(key) => state.cancel(replies, call.handle, key),
+            Op::Cancel(key) => {
+                require(knows_all_replies || replies.get(&key.0).is_some(), Error::Io)?;
+                state.cancel(replies, call.handle, key)
+            }
             Op::Recall(key) => self.recall(replies, call.handle, key, gateway),
             Op::Mount => {
                 self.recalls.note_mount(gateway);

@@ -73,4 +73,5 @@ const CONTENTS: volume::Contents = volume::Contents {
         sql: "CREATE TABLE shares (inode INT, client INT, access INT, deny INT, PRIMARY KEY (inode, client)) WITHOUT ROWID;",
         is_compatible: true,
     }],
+    vital_tables: &[("inodes", volume::VitalPages::FirstRow), ("accounts", volume::VitalPages::All), ("clients", volume::VitalPages::All)],
 };

@@ -157,6 +157,9 @@ impl State {
         let replacements = split_and_merge(&touched, lock);
         let count = (lease.locks + replacements.len() as u64).saturating_sub(touched.len() as u64);
         require(count <= LOCKS_MAX, Error::TooMany)?;
+        // A release is never refused, even if it splits a lock.
+        let needs_space = lock.kind != LockKind::None && count > lease.locks;
+        require(!needs_space || !self.limits.is_pool_full, Error::NoSpace)?;
 
         for old in &touched {
             self.db.execute("DELETE FROM locks WHERE id = ?", [old.number])?;

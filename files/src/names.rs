@@ -42,6 +42,16 @@ struct Rename<'a> {
 }
 
 impl Rename<'_> {
+    /// Whether a file is replaced, or an NFS client deletes one that it has open, by a "silly rename".
+    fn deletes(&self) -> bool {
+        const SILLY_NAME_BYTES_MAX: usize = 32;
+
+        let is_silly =
+            self.target_name.starts_with(b".nfs") && self.target_name.len() <= SILLY_NAME_BYTES_MAX;
+        self.mode != RenameMode::Exchange
+            && (self.displaced.is_some() || (is_silly && self.is_within_one_dir()))
+    }
+
     fn is_within_one_dir(&self) -> bool {
         self.source_dir.id == self.target_dir.id
     }
@@ -441,6 +451,7 @@ impl State {
         let is_same_file = displaced.is_some_and(|displaced| displaced.id == file.id);
         if !is_same_file {
             self.check_rename(caller, &rename)?;
+            require(!self.limits.is_pool_full || rename.deletes(), Error::NoSpace)?;
             self.apply_rename(&mut rename)?;
         }
 

@@ -185,10 +185,16 @@ impl State {
         Ok(())
     }
 
+    /// Refuses to add the row of an account in a full pool.
+    fn check_new_account(&self, key: AccountKey) -> Outcome {
+        require(!self.limits.is_pool_full || self.load_quota(key)?.is_some(), Error::NoSpace)
+    }
+
     /// Refuses to give a file to an account that has no room for it.
     pub(crate) fn check_transfer(&self, old: &InodeRow, new: &InodeRow) -> Outcome {
         for key in accounts_of(new) {
             if !is_charged_to(old, key) {
+                self.check_new_account(key)?;
                 self.check_account(key, new.used, 1)?;
             }
         }
@@ -283,6 +289,12 @@ impl State {
         if matches!(account, Account::Tree(_)) {
             require(dir.is_dir(), Error::NotDirectory)?;
             account = Account::Tree(dir.id);
+        }
+        if bytes.is_some() || files.is_some() {
+            self.check_new_account(account.into())?;
+        }
+
+        if matches!(account, Account::Tree(_)) {
             if self.next_retagging()?.is_some() {
                 require(!self.is_retagging_stuck, Error::Io)?;
                 return Ok(Progress::Partial);

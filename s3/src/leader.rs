@@ -10,7 +10,7 @@
 
 use crate::buckets::Buckets;
 use crate::objects::Governance;
-use crate::replay::stored_reply;
+use crate::replay::{is_idempotent, stored_reply};
 use crate::state::{KEEP_DELETED_MS_MAX, Outcome, State, StoreConfig};
 use crate::uploads::Manifest;
 use crate::{Bug, CONTENTS};
@@ -257,6 +257,7 @@ fn serve_queue(state: &mut State, queue: &mut VecDeque<Request>, outbox: &mut Ou
 impl State {
     /// Executes a call, unless it is a change that has been made before.
     fn execute_once(&mut self, call: &Call, outbox: &mut Outbox<Answer>) -> Result<Answer> {
+        let knows_all_replies = outbox.knows_all_replies();
         let replies = &mut outbox.replies;
         if !call.op.is_write() {
             return OpError::into_answer(self.dispatch(&call.op));
@@ -269,6 +270,9 @@ impl State {
             && !matches!(call.op, Op::Renew(_))
         {
             return Ok(Err(if fault == Fault::NoSpace { Error::NoSpace } else { Error::Io }));
+        }
+        if !knows_all_replies && !is_idempotent(&call.op) {
+            return Ok(Err(Error::Io));
         }
 
         let answer = OpError::into_answer(self.dispatch(&call.op))?;

@@ -77,4 +77,5 @@ const CONTENTS: volume::Contents = volume::Contents {
         sql: "CREATE TABLE periods (id INTEGER PRIMARY KEY, cluster INT, first INT, last INT, lag INT);",
         is_compatible: true,
     }],
+    vital_tables: &[("access_keys", volume::VitalPages::All), ("buckets", volume::VitalPages::All), ("periods", volume::VitalPages::All)],
 };

@@ -9,9 +9,14 @@ const IS_MARKER: u64 = 1 << 62;
 const HAS_VERSION: u64 = 1 << 61;
 const VERSION_MASK: u64 = HAS_VERSION - 1;
 
-/// What is stored of the reply to a change, unless the change can be applied again without harm.
+/// Whether a change can be applied again without harm.
+pub(crate) fn is_idempotent(op: &Op) -> bool {
+    matches!(op, Op::Complete { .. } | Op::Abandon(_) | Op::Reserve { .. } | Op::Renew(_))
+}
+
+/// What is stored of the reply to a change, unless that is idempotent.
 pub(crate) fn stored_reply(op: &Op, reply: &Reply) -> Option<u64> {
-    if matches!(op, Op::Complete { .. } | Op::Abandon(_)) {
+    if is_idempotent(op) {
         return None;
     }
 

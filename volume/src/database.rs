@@ -1,6 +1,7 @@
 //! The database of a volume: opening, statements and transactions.
 
-use crate::disk::{Disk, LOG_BYTES_MAX, OpenMode, is_blank};
+use crate::disk::spares::{Renewal, VitalPages};
+use crate::disk::{Disk, LOG_BYTES_MAX, OpenMode, is_blank, writes_of_blocks};
 use crate::identity::{LOG_FILLED, was_log_filled};
 use crate::step::OpenSteps;
 use crate::vfs::Vfs;
@@ -29,6 +30,10 @@ const SCHEMA: &str = "
     CREATE TABLE replies (slot INTEGER PRIMARY KEY, number INT NOT NULL, name BLOB NOT NULL, reply INT NOT NULL);
 ";
 
+/// Those of them that have spare copies of more than their roots.
+const VITAL_TABLES: &[(&str, VitalPages)] =
+    &[("settings", VitalPages::All), ("reserved", VitalPages::All), ("replies", VitalPages::All)];
+
 /// A SQLite connection whose database and log lie in a volume's image.
 pub struct Database {
     // The connection stands first, because it has to be dropped before the VFS.
@@ -41,6 +46,8 @@ pub struct Database {
     pub(crate) steps: OpenSteps,
     /// The length of the log when the last checkpoint failed, or 0.
     failed_checkpoint_at: usize,
+    is_checkpoint_requested: bool,
+    vital_tables: &'static [(&'static str, VitalPages)],
 }
 
 /// Refuses to create a database where one may have been lost together with the header.
@@ -67,15 +74,17 @@ impl Database {
         let required =
             header.filter(|_| !may_be_new).map(|header| contents.required_by(&header)).transpose()?;
 
+        let restored = disk.restore_log().map_err(Error::Device)?;
+        disk.load_spares().map_err(Error::Device)?;
         disk.load_database_size(!may_be_new).map_err(Error::Device)?;
         if disk.database_bytes == 0 {
             require_unused(&mut disk)?;
         }
 
-        let mut database = Self::connect(disk)?;
+        let mut database = Self::connect(disk, contents)?;
         database.configure()?;
         if database.has_schema()? {
-            database.verify_recovery()?;
+            database.verify_recovery(writes_of_blocks(restored))?;
         } else if may_be_new {
             require_unused(&mut database.vfs.disk.borrow_mut())?;
             database.batch(&format!("BEGIN; {SCHEMA} {}", contents.schema))?;
@@ -101,8 +110,8 @@ impl Database {
         Ok(database)
     }
 
-    /// Refuses a log that has lost commits, before anything is written over its remains.
-    fn verify_recovery(&self) -> Result {
+    /// Refuses a log that has lost commits, before anything is written over its remains. Otherwise it gets its restored blocks back.
+    fn verify_recovery(&self, restored: Vec<Io>) -> Result {
         let was_filled = was_log_filled(|name| self.setting(name))?;
         let pages = self.query_u64("PRAGMA page_count", [])?.unwrap_or(0);
 
@@ -111,6 +120,8 @@ impl Database {
             return Err(Error::LostCommits);
         }
         disk.database_bytes = disk.database_bytes.max(pages * BLOCK_BYTES as u64);
+        disk.write(restored).map_err(Error::Device)?;
+        disk.mirror_recovered_log();
 
         // After many failed checkpoints the log may have no room for the first commit.
         let is_overdue = disk.mode == OpenMode::Live && disk.recovered_log_bytes() > LOG_BYTES_MAX / 2;
@@ -118,7 +129,7 @@ impl Database {
         if is_overdue { self.checkpoint() } else { Ok(()) }
     }
 
-    fn connect(disk: Disk) -> Result<Self> {
+    fn connect(disk: Disk, contents: &Contents) -> Result<Self> {
         let vfs = Vfs::register(disk)?;
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
             | OpenFlags::SQLITE_OPEN_CREATE
@@ -133,6 +144,8 @@ impl Database {
             format: FIRST_FORMAT,
             steps: OpenSteps::default(),
             failed_checkpoint_at: 0,
+            is_checkpoint_requested: false,
+            vital_tables: contents.vital_tables,
         })
     }
 
@@ -197,6 +210,15 @@ impl Database {
     /// Runs a statement, and returns how many rows it has changed.
     pub fn execute(&self, sql: &str, params: impl Params) -> Result<usize> {
         self.with_statement(sql, |statement| statement.execute(params))
+    }
+
+    /// Runs a statement for each row of parameters, and returns whether each has changed anything.
+    pub(crate) fn execute_each(
+        &self,
+        sql: &str,
+        rows: impl Iterator<Item = impl Params>,
+    ) -> Result<Vec<bool>> {
+        self.with_statement(sql, |statement| rows.map(|row| Ok(statement.execute(row)? > 0)).collect())
     }
 
     /// Returns the first row of a query.
@@ -276,17 +298,41 @@ impl Database {
     pub fn checkpoint(&self) -> Result {
         self.query_row("PRAGMA wal_checkpoint", [], |_| Ok(()))?;
         self.vfs.disk.borrow_mut().log_end = 0;
+        self.renew_spares(Renewal::Checkpoint)
+    }
+
+    /// Gives each vital page a spare copy, between transactions.
+    pub(crate) fn renew_spares(&self, renewal: Renewal) -> Result {
+        let mut roots = vec![(1, VitalPages::All)];
+        let listed = self.attempt(|| {
+            self.for_each_row("SELECT tbl_name, rootpage FROM sqlite_schema", [], |row| {
+                let (table, root): (String, u32) = row.try_into()?;
+                let vital = VITAL_TABLES.iter().chain(self.vital_tables).find(|(name, _)| *name == table);
+                roots.push((root, vital.map_or(VitalPages::Root, |(_, pages)| *pages)));
+                Ok(())
+            })
+        })?;
+
+        if listed.is_some() {
+            self.disk().renew_spares(&roots, renewal).map_err(Error::Device)?;
+        }
         Ok(())
+    }
+
+    /// Has the leader make a checkpoint after the next commit, so that the loss of the log does not undo it.
+    pub fn request_checkpoint(&mut self) {
+        self.is_checkpoint_requested = true;
     }
 
     /// Whether a leader should make a checkpoint. After a failed one it waits until the log has grown as much again.
     pub(crate) fn is_checkpoint_due(&self, is_pool_full: bool) -> bool {
         let interval = if is_pool_full { TIGHT_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
-        self.vfs.disk.borrow().log_end >= self.failed_checkpoint_at + interval
+        self.is_checkpoint_requested || self.vfs.disk.borrow().log_end >= self.failed_checkpoint_at + interval
     }
 
     /// Makes a checkpoint if the database's blocks can be written. If not, the log keeps the pages.
     pub(crate) fn try_checkpoint(&mut self) -> Result {
+        self.is_checkpoint_requested = false;
         let result = self.checkpoint();
         let mut disk = self.vfs.disk.borrow_mut();
         self.failed_checkpoint_at = disk.log_end;
@@ -373,7 +419,8 @@ mod tests {
         }
     }
 
-    const CONTENTS: Contents = Contents { name: "test", kind: 0, schema: "", migrations: &[] };
+    const CONTENTS: Contents =
+        Contents { name: "test", kind: 0, schema: "", migrations: &[], vital_tables: &[] };
 
     #[test]
     fn a_cold_database_is_read_by_chunks_which_follow_its_changes() {
@@ -425,7 +472,8 @@ mod tests {
 
     impl Device for Crashing {
         fn submit(&mut self, io: Io, tag: u64) {
-            if matches!(io, Io::Write { .. }) {
+            // Writes to the mirror are not counted.
+            if matches!(io, Io::Write { address, .. } if address < LOG_BYTES_MAX as u64) {
                 let Some(left) = self.writes_left.checked_sub(1) else { return };
                 self.writes_left = left;
             }

@@ -4,6 +4,11 @@
 
 mod damage;
 pub(crate) mod log;
+mod mirror;
+mod restored;
+pub(crate) mod spares;
+
+pub(crate) use restored::restored;
 
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::{Completion, Device, Fault, Io};
@@ -11,6 +16,10 @@ use std::collections::{BTreeMap, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 pub(crate) const LOG_AT: u64 = 1 << 20;
+const SPARES_AT: u64 = 260 << 20;
+const MIRROR_AT: u64 = 296 << 20;
+/// The mirror of the longest log ends before this.
+pub(crate) const COPIES_END: u64 = 560 << 20;
 pub(crate) const DATABASE_AT: u64 = 1 << 30;
 /// The log is kept in memory, too. A checkpoint is due long before.
 pub(crate) const LOG_BYTES_MAX: usize = 256 << 20;
@@ -38,6 +47,7 @@ pub(crate) struct Disk {
     pub fault: Option<Fault>,
     pub damage: damage::KnownDamage,
     log: log::Log,
+    spares: spares::Spares,
     /// Where the last write to the log ended.
     pub log_end: usize,
     pub database_bytes: u64,
@@ -62,6 +72,22 @@ fn copy_out(source: &[u8], offset: usize, into: &mut [u8]) -> Result<(), Fault> 
     Ok(())
 }
 
+/// Writes blocks at their addresses. Adjacent ones share one write.
+pub(crate) fn writes_of_blocks(blocks: impl IntoIterator<Item = (u64, Vec<u8>)>) -> Vec<Io> {
+    let mut writes = Vec::new();
+    for (next, block) in blocks {
+        if let Some(Io::Write { address, bytes }) = writes.last_mut()
+            && *address + bytes.len() as u64 == next
+            && bytes.len() < WRITE_BYTES_MAX
+        {
+            bytes.extend(block);
+        } else {
+            writes.push(Io::Write { address: next, bytes: block });
+        }
+    }
+    writes
+}
+
 impl Disk {
     pub(crate) fn new(device: Box<dyn Device>, mode: OpenMode) -> Self {
         Self {
@@ -71,6 +97,7 @@ impl Disk {
             fault: None,
             damage: damage::KnownDamage::default(),
             log: log::Log::default(),
+            spares: spares::Spares::default(),
             log_end: 0,
             database_bytes: 0,
             dirty_pages: BTreeMap::new(),
@@ -152,6 +179,12 @@ impl Disk {
         Ok(())
     }
 
+    /// Makes writes that the volume can do without, and returns whether they have succeeded.
+    fn try_write(&mut self, writes: Vec<Io>) -> Result<bool, Fault> {
+        let is_written = self.mode == OpenMode::Live && self.submit_and_wait(writes).is_ok();
+        self.check_fault().map(|()| is_written)
+    }
+
     /// Takes the size from the first page. If that is lost, the log may still have it, which SQLite opens only if the size is not 0.
     pub(crate) fn load_database_size(&mut self, must_exist: bool) -> Result<(), Fault> {
         let mut pages = [0; 4];
@@ -160,7 +193,7 @@ impl Disk {
             copy_out(page, IN_HEADER_DATABASE_SIZE_OFFSET as usize, &mut pages)?;
         }
 
-        let exists = must_exist || first_page.is_none();
+        let exists = must_exist || first_page.is_none() || !self.log.is_block_blank(0);
         self.database_bytes = u64::from(u32::from_be_bytes(pages).max(exists.into())) * BLOCK_BYTES as u64;
         Ok(())
     }
@@ -187,7 +220,7 @@ impl Disk {
 
         // SQLite would take a blank page for the end of a long value.
         if let Some(bytes) = bytes
-            && (!is_blank(&bytes) || self.suspects(address_of(page))? == Some(false))
+            && (!is_blank(&bytes) || self.is_blank_by_right(page)?)
         {
             return copy_out(&bytes, offset_in_page, into);
         }
@@ -195,8 +228,16 @@ impl Disk {
         Err(Fault::Damaged)
     }
 
-    /// Reads a page from the device, perhaps with its chunk. Returns `None` only if the page itself has no good copy.
+    /// Reads a page from the device, or its spare copy if it is lost.
     fn fetch_page(&mut self, page: u64) -> Result<Option<Vec<u8>>, Fault> {
+        match self.fetch_original(page)? {
+            Some(bytes) if !is_blank(&bytes) => Ok(Some(bytes)),
+            lost => Ok(self.restore_page(page as u32 + 1)?.or(lost)),
+        }
+    }
+
+    /// Reads a page from the device, perhaps with its chunk. Returns `None` only if the page itself has no good copy.
+    fn fetch_original(&mut self, page: u64) -> Result<Option<Vec<u8>>, Fault> {
         let chunk = page / CHUNK_PAGES;
         if !self.damage.has_chunk(chunk) && self.chunks.page(page).is_none() && self.chunks.record_miss(page)
         {
@@ -228,23 +269,15 @@ impl Disk {
             return Ok(());
         }
 
-        let mut writes = Vec::new();
+        let mut blocks = Vec::new();
         for (number, page) in std::mem::take(&mut self.dirty_pages) {
             self.damage.remove_page(number);
+            self.spares.remove(number as u32 + 1);
             if let Some(cached) = self.chunks.page(number) {
                 cached.copy_from_slice(&page);
             }
-
-            // Adjacent pages share one write.
-            if let Some(Io::Write { address, bytes }) = writes.last_mut()
-                && *address + bytes.len() as u64 == address_of(number)
-                && bytes.len() < WRITE_BYTES_MAX
-            {
-                bytes.extend(page);
-            } else {
-                writes.push(Io::Write { address: address_of(number), bytes: page });
-            }
+            blocks.push((address_of(number), page));
         }
-        self.write(writes)
+        self.write(writes_of_blocks(blocks))
     }
 }

@@ -10,6 +10,7 @@
 //! - Each request and each piece of background work is a [step](crate::Steps), so a lost page fails only what needs it.
 
 use crate::disk::OpenMode;
+use crate::disk::spares::Renewal;
 use crate::{Contents, Database, Device, Error, Fault, Now, Replies, ReplyTo, Result, Space, VolumeIdentity};
 use placement::losses::Ledger;
 use reactor::Mono;
@@ -128,6 +129,8 @@ pub struct Outbox<Answer> {
     /// Why the leader only reads, if it does. The kind refuses with this whatever would have to be durable.
     pub write_fault: Option<Fault>,
     answers: Vec<(ReplyTo, Answer)>,
+    /// The ticks for which a change may still come again whose stored reply is lost.
+    doubtful_ticks: u64,
 }
 
 impl<Answer> Outbox<Answer> {
@@ -152,9 +155,21 @@ impl<Answer> Outbox<Answer> {
 
             if self.replies.next_number() != first_reply {
                 self.replies = Replies::load(state.storage().0)?;
+                self.note_lost_replies();
             }
         }
         items.iter().map(|item| state.step(|state| work(state, self, item))).collect()
+    }
+
+    fn note_lost_replies(&mut self) {
+        if self.replies.is_damaged {
+            self.doubtful_ticks = crate::REPETITION_MS_MAX / TICK_MS;
+        }
+    }
+
+    /// Whether a change that has no stored reply is sure to be new. If not, the kind refuses it with an I/O error.
+    pub fn knows_all_replies(&self) -> bool {
+        self.doubtful_ticks == 0
     }
 
     pub fn has_answers(&self) -> bool {
@@ -220,7 +235,12 @@ impl<K: VolumeKind> Leader<K> {
         let is_snapshot = identity.snapshot.is_some();
         let mut leader = Self {
             kind: K::new(db, identity, config, now)?,
-            outbox: Outbox { replies: Replies::default(), write_fault, answers: Vec::new() },
+            outbox: Outbox {
+                replies: Replies::default(),
+                write_fault,
+                answers: Vec::new(),
+                doubtful_ticks: 0,
+            },
             is_snapshot,
             now,
             tick_at: now.mono,
@@ -247,7 +267,10 @@ impl<K: VolumeKind> Leader<K> {
         if !self.kind.has_bug(DriverBug::ForgetReplies) {
             self.outbox.replies = Replies::load(self.db())?;
         }
-        self.commit()
+        self.outbox.note_lost_replies();
+
+        self.commit()?;
+        self.db().renew_spares(Renewal::Takeover)
     }
 
     fn db(&self) -> &Database {
@@ -281,10 +304,11 @@ impl<K: VolumeKind> Leader<K> {
         self.is_read_only() && self.db().disk().probe_log()
     }
 
-    /// Writes the log again from memory, between turns. After a loss that saves its commits for the next leader.
+    /// Writes the log and all second copies again, between turns. After a loss that saves its commits for the next leader.
     pub fn rewrite_log(&mut self) -> Result {
         self.commit()?;
-        self.db().disk().rewrite_log().map_err(Error::Device)
+        self.db().disk().rewrite_log().map_err(Error::Device)?;
+        self.db().renew_spares(Renewal::Loss)
     }
 
     pub fn set_config(&mut self, config: K::Config) {
@@ -358,6 +382,7 @@ impl<K: VolumeKind> Leader<K> {
 
         if now.mono >= self.tick_at {
             self.tick_at = now.mono.plus_ms(TICK_MS);
+            self.outbox.doubtful_ticks = self.outbox.doubtful_ticks.saturating_sub(1);
             self.kind.tick(&self.outbox.replies)?;
         }
         if now.mono >= self.retry_at {

@@ -6,6 +6,8 @@
 //! | 0 | a header block: magic, kind and required format: see `format` |
 //! | 512 KiB | the counters as the last `repair` has left them |
 //! | 1 MiB | the database's write-ahead log |
+//! | 260 MiB | spare copies of vital pages: see `disk::spares` |
+//! | 296 MiB | a compact copy of the log: see `disk::mirror` |
 //! | 1 GiB | the database |
 //! | 16 TiB | data. An address is never used twice: see `space` |
 //!
@@ -33,11 +35,12 @@ mod vfs;
 pub use check::{Findings, Soundness};
 pub use database::Database;
 pub use device::{Completion, Device, Fault, Io};
+pub use disk::spares::VitalPages;
 pub use format::{FIRST_FORMAT, Migration};
 pub use identity::{VolumeIdentity, claim_volume};
 pub use inputs::{Limits, Now, ReplyTo, WallTime};
 pub use leader::{DriverBug, Leader, Outbox, TurnScope, VolumeKind};
-pub use replies::{REPLIES_MAX, Replies};
+pub use replies::{REPETITION_MS_MAX, REPLIES_MAX, Replies};
 pub use rusqlite::{Row, params};
 pub use space::{Allocation, Owner, RESERVATION_BYTES, Range, Space, merged};
 pub use step::{Settlement, Steps, UndoMap};
@@ -136,4 +139,6 @@ pub struct Contents {
     pub schema: &'static str,
     /// The steps from the first format, one for each later format.
     pub migrations: &'static [Migration],
+    /// The tables of which most requests need more than the root. Those pages get spare copies, also in their indexes.
+    pub vital_tables: &'static [(&'static str, VitalPages)],
 }

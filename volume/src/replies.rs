@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 /// The number of changes whose replies are kept.
 pub const REPLIES_MAX: u64 = 1 << 16;
+/// Gateways repeat their changes as soon as there is a leader, and NFS clients within this time.
+pub const REPETITION_MS_MAX: u64 = 120_000;
 /// A reply whose slot is on a lost page is tried this many slots further on, and so many times in all.
 const SKIPPED_SLOTS: usize = 64;
 const TRIES_MAX: usize = 64;
@@ -25,11 +27,11 @@ pub struct Replies {
     slots: BTreeMap<u64, IdempotencyKey>,
     next_number: u64,
     /// The table has a lost page, so each slot has to be tried in a step of its own.
-    is_damaged: bool,
+    pub(crate) is_damaged: bool,
 }
 
 impl Replies {
-    /// Leaves out the replies on lost pages. Those that may still be asked for are recent, and so as a rule in the log.
+    /// Leaves out the replies on pages that are lost together with their spare copies.
     pub(crate) fn load(db: &Database) -> Result<Self> {
         let mut replies = Self::default();
         let mut from = 0;

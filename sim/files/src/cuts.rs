@@ -2,7 +2,7 @@
 
 use crate::Verdict;
 use crate::group::{Group, fetch};
-use crate::image::{BLOCK, Blocks, DATABASE_AT, Image, Shared, device, numbers, overlap};
+use crate::image::{BLOCK, Blocks, DATABASE_AT, Image, SPARES_AT, Shared, device, numbers, overlap};
 use crate::model::{File, Tree, XATTR, cells};
 use crate::work::{LIST, READ};
 use crate::world::ask;
@@ -15,7 +15,8 @@ use wire::Layer;
 
 const SNAPSHOT: Option<Layer> = Some(Layer(1));
 /// As a release sees it that knows only the first format.
-pub const CONTENTS: Contents = Contents { name: "file system", kind: 1, migrations: &[], schema: "" };
+pub const CONTENTS: Contents =
+    Contents { name: "file system", kind: 1, migrations: &[], schema: "", vital_tables: &[] };
 /// More than any seed makes.
 const FILES_MAX: usize = 1000;
 
@@ -185,6 +186,7 @@ pub fn damage(blocks: &Blocks, rng: &mut Stream) -> Verdict<bool> {
             db.set("damaged", 1)?;
             let page = rng.pick(&pages).ok_or("there is no table")?;
             image.borrow_mut().blocks.0.remove(&(DATABASE_AT / BLOCK + page - 1));
+            image.borrow_mut().blocks.0.remove(&(SPARES_AT / BLOCK));
         }
     }
     let found = files::check(device(&image))?;

@@ -143,9 +143,16 @@ impl Group {
             // The world knows whether the volume is migrated.
             (Error::Unsupported, Op::AddShare(_)) => true,
             (Error::Stale, _) => self.batch.is_race && !matches!(op, Op::Remove { .. }),
-            (Error::NoSpace, Op::Write { .. } | Op::Create(_) | Op::Link { .. } | Op::SetXattr { .. }) => {
-                self.batch.met_full_pool
-            }
+            (
+                Error::NoSpace,
+                Op::Write { .. }
+                | Op::Create(_)
+                | Op::Link { .. }
+                | Op::SetXattr { .. }
+                | Op::Rename { .. }
+                | Op::SetQuota { .. }
+                | Op::Lock { .. },
+            ) => self.batch.met_full_pool,
             (Error::Quota, Op::Write { .. } | Op::Adopt { .. } | Op::Punch { .. }) => {
                 self.bytes_max.is_some_and(|most| self.spent_bytes > most)
             }

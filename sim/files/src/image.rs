@@ -12,6 +12,9 @@ use volume::{Completion, Device, Fault, Io, Range};
 pub const BLOCK: u64 = wire::BLOCK_BYTES as u64;
 /// Where a volume keeps its database.
 pub const DATABASE_AT: u64 = 1 << 30;
+/// Where it keeps the manifest of its spare pages, and the mirror of its log.
+pub const SPARES_AT: u64 = 260 << 20;
+pub const MIRROR_AT: u64 = 296 << 20;
 
 /// The written blocks, by their numbers. A copy shares them.
 #[derive(Clone, Default)]

@@ -82,9 +82,20 @@ impl Disk {
         }
     }
 
+    /// Whether a page of zeroes was written so. If an outage hides the answer, only this step fails, and no damage is remembered.
+    pub(super) fn is_blank_by_right(&mut self, page: u64) -> Result<bool, Fault> {
+        match self.suspects(address_of(page)) {
+            Err(Fault::Failed) => Err(Fault::Damaged),
+            is_suspect => Ok(is_suspect? == Some(false)),
+        }
+    }
+
     /// Whether a blank block may stand for one that was given up: see [`Device::suspects`](crate::Device::suspects).
     pub(crate) fn suspects(&mut self, address: u64) -> Result<Option<bool>, Fault> {
-        let Some(ledger) = self.read_if_intact(LEDGER_AT, LEDGER_BYTES)? else { return Ok(Some(true)) };
+        let ledger = match self.submit_and_wait(vec![Io::Read { address: LEDGER_AT, len: LEDGER_BYTES }]) {
+            Err(Fault::Damaged) => return Ok(Some(true)),
+            result => result?,
+        };
         self.device.suspects(Ledger::decode(&ledger), &(address..address + BLOCK_BYTES as u64))
     }
 }

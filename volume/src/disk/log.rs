@@ -1,9 +1,11 @@
 //! The write-ahead log. SQLite takes its first invalid frame for the end, which is right after a torn commit, and wrong after a loss.
 //!
 //! To tell the two apart, a commit goes only to blocks that already hold something other than zeroes: an earlier log, or filler.
-//! So where the log breaks off in a block that is unreadable or blank, commits may be lost. Blocks further on do not matter.
+//! So where the log breaks off in a block that is unreadable or blank, commits may be lost, unless the `mirror` restores that block.
+//! Blocks further on do not matter.
 
-use super::{Disk, LOG_AT, LOG_BYTES_MAX, WRITE_BYTES_MAX, copy_out, is_blank};
+use super::mirror::Mirror;
+use super::{Disk, LOG_AT, LOG_BYTES_MAX, OpenMode, WRITE_BYTES_MAX, copy_out, is_blank};
 use crate::{Fault, Io};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,21 +13,25 @@ use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// How much of the log is fetched at once.
 const READ_BYTES: usize = 2 << 20;
-const FILLER: u8 = 0xff;
+pub(super) const FILLER: u8 = 0xff;
+/// Every commit is followed by at least this.
+pub(super) const END_MARK: [u8; FRAME_NUMBERS.end] = [FILLER; _];
 /// Filler is written in multiples of this, and reaches at least half as far past every commit.
 const FILL_BYTES: usize = 256 << 10;
 /// How far a log without filler is searched for frames behind a blank block.
 const SEARCH_BYTES: usize = 8 << 20;
 
 // From SQLite's file format.
-const HEADER_SALT: Range<usize> = 16..24;
+pub(super) const HEADER_BYTES: usize = 32;
+pub(super) const HEADER_CHECKSUM: Range<usize> = 24..32;
+pub(super) const HEADER_SALT: Range<usize> = 16..24;
 pub(crate) const FRAME_HEADER_BYTES: usize = 24;
 pub(crate) const FRAME_BYTES: usize = FRAME_HEADER_BYTES + BLOCK_BYTES;
 /// The page's number, and the size of the database if the frame ends a commit.
-const FRAME_NUMBERS: Range<usize> = 0..8;
-const FRAME_DATABASE_SIZE: Range<usize> = 4..8;
-const FRAME_SALT: Range<usize> = 8..16;
-const FRAME_CHECKSUM: Range<usize> = 16..24;
+pub(super) const FRAME_NUMBERS: Range<usize> = 0..8;
+pub(super) const FRAME_DATABASE_SIZE: Range<usize> = 4..8;
+pub(super) const FRAME_SALT: Range<usize> = 8..16;
+pub(super) const FRAME_CHECKSUM: Range<usize> = 16..24;
 
 #[derive(Default)]
 pub(super) struct Log {
@@ -39,27 +45,53 @@ pub(super) struct Log {
     recovered_end: usize,
     /// No block that a commit may go to is blank below this offset. It is known from the first write on.
     filled_end: Option<usize>,
-    /// Where the last sync ended.
+    /// Where the frames of the last sync ended.
     synced_end: usize,
+    /// It has only what the device has, so a leader that only reads adds nothing to it.
+    mirror: Mirror,
 }
 
 pub(crate) fn blocks_of(bytes: Range<usize>) -> Range<usize> {
     bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES)
 }
 
-fn writes_of(offset: usize, bytes: &[u8]) -> Vec<Io> {
-    let addresses = (LOG_AT + offset as u64..).step_by(WRITE_BYTES_MAX);
+pub(super) fn field(bytes: &[u8], at: usize, field: Range<usize>) -> &[u8] {
+    bytes.get(at + field.start..at + field.end).unwrap_or_default()
+}
+
+pub(super) fn writes_of(address: u64, bytes: &[u8]) -> Vec<Io> {
+    let addresses = (address..).step_by(WRITE_BYTES_MAX);
     let pieces = bytes.chunks(WRITE_BYTES_MAX).zip(addresses);
     pieces.map(|(bytes, address)| Io::Write { address, bytes: bytes.to_vec() }).collect()
 }
 
 impl Log {
-    fn field(&self, at: usize, field: Range<usize>) -> &[u8] {
-        self.bytes.get(at + field.start..at + field.end).unwrap_or_default()
+    fn field(&self, at: usize, range: Range<usize>) -> &[u8] {
+        field(&self.bytes, at, range)
     }
 
-    fn is_block_blank(&self, block: usize) -> bool {
-        is_blank(self.field(block * BLOCK_BYTES, 0..BLOCK_BYTES))
+    pub(super) fn salt(&self) -> &[u8] {
+        self.field(0, HEADER_SALT)
+    }
+
+    /// The last committed state of a page, if the log has one.
+    pub(super) fn page(&self, number: u32) -> Option<&[u8]> {
+        self.mirror.frames.page(&self.bytes, number)
+    }
+
+    pub(super) fn block(&self, block: usize) -> &[u8] {
+        self.field(block * BLOCK_BYTES, 0..BLOCK_BYTES)
+    }
+
+    pub(super) fn is_block_blank(&self, block: usize) -> bool {
+        is_blank(self.block(block))
+    }
+
+    pub(super) fn restore_block(&mut self, block: usize, bytes: &[u8]) {
+        if let Some(lost) = self.bytes.chunks_mut(BLOCK_BYTES).nth(block) {
+            lost.copy_from_slice(bytes);
+            self.unreadable.remove(&block);
+        }
     }
 
     fn first_blank_after_end(&self) -> usize {
@@ -70,8 +102,8 @@ impl Log {
         block * BLOCK_BYTES
     }
 
-    fn has_current_salt(&self, frame: usize) -> bool {
-        self.field(frame, FRAME_SALT) == self.field(0, HEADER_SALT)
+    pub(super) fn has_current_salt(&self, frame: usize) -> bool {
+        self.field(frame, FRAME_SALT) == self.salt()
     }
 
     /// The blocks whose loss could have made the first invalid frame so.
@@ -111,23 +143,43 @@ pub(crate) fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8]) -> [u32;
 }
 
 impl Disk {
-    /// Loads the log up to an offset. Around damage it reads less ahead, and in the end single blocks.
-    fn load_log(&mut self, end: usize) -> Result<(), Fault> {
-        while self.log.bytes.len() < end {
-            let offset = self.log.bytes.len();
-            let mut more = None;
-            for len in [READ_BYTES, OBJECT_BYTES, BLOCK_BYTES] {
-                if more.is_none() && offset.is_multiple_of(len) {
-                    more = self.read_if_intact(LOG_AT + offset as u64, len)?;
-                }
+    /// Appends to the bytes that were read from an address on. Around damage it reads less, and in the end a single block.
+    /// Returns false if that has no good copy, and appends zeroes for it.
+    pub(super) fn read_ahead(&mut self, start: u64, bytes: &mut Vec<u8>) -> Result<bool, Fault> {
+        let offset = bytes.len();
+        for len in [READ_BYTES, OBJECT_BYTES, BLOCK_BYTES] {
+            if offset.is_multiple_of(len)
+                && let Some(more) = self.read_if_intact(start + offset as u64, len)?
+            {
+                bytes.extend(more);
+                return Ok(true);
             }
+        }
 
-            if more.is_none() {
-                self.log.unreadable.insert(offset / BLOCK_BYTES);
+        bytes.resize(offset + BLOCK_BYTES, 0);
+        Ok(false)
+    }
+
+    /// Loads the log up to an offset.
+    pub(super) fn load_log(&mut self, end: usize) -> Result<(), Fault> {
+        while self.log.bytes.len() < end {
+            let mut bytes = std::mem::take(&mut self.log.bytes);
+            let block = bytes.len() / BLOCK_BYTES;
+            let is_intact = self.read_ahead(LOG_AT, &mut bytes);
+            self.log.bytes = bytes;
+
+            if !is_intact? {
+                self.log.unreadable.insert(block);
             }
-            self.log.bytes.extend(more.unwrap_or_else(|| vec![0; BLOCK_BYTES]));
         }
         Ok(())
+    }
+
+    /// Encodes what SQLite has recovered. The first commit writes all of it, since the stored mirror may be stale or damaged.
+    pub(crate) fn mirror_recovered_log(&mut self) {
+        if self.mode != OpenMode::Snapshot {
+            self.log.mirror.extend(&self.log.bytes, self.log.recovered_end);
+        }
     }
 
     pub(crate) fn read_log(&mut self, offset: usize, into: &mut [u8]) -> Result<(), Fault> {
@@ -166,7 +218,13 @@ impl Disk {
             return Ok(ends_blank);
         }
 
-        // Earlier releases leave blank blocks in a torn commit, too. Only later commits prove a loss.
+        // Earlier releases leave blank blocks in a torn commit, too. Only the ledger or later commits prove a loss.
+        for block in self.log.decisive_blocks() {
+            let address = LOG_AT + (block * BLOCK_BYTES) as u64;
+            if self.log.is_block_blank(block) && self.suspects(address)? == Some(true) {
+                return Ok(true);
+            }
+        }
         self.load_log(end + SEARCH_BYTES + 2 * FRAME_BYTES)?;
         Ok((end..end + SEARCH_BYTES).step_by(FRAME_BYTES).any(|frame| self.log.is_continued_commit(frame)))
     }
@@ -178,8 +236,9 @@ impl Disk {
         }
 
         let end = offset + bytes.len();
-        if log.bytes.len() < end && end <= LOG_BYTES_MAX {
-            log.bytes.resize(end.next_multiple_of(BLOCK_BYTES), 0);
+        let marked_end = end + END_MARK.len();
+        if log.bytes.len() < marked_end && marked_end <= LOG_BYTES_MAX {
+            log.bytes.resize(marked_end.next_multiple_of(BLOCK_BYTES), 0);
         }
         log.bytes.get_mut(offset..end).ok_or(Fault::NoSpace)?.copy_from_slice(bytes);
 
@@ -191,23 +250,43 @@ impl Disk {
     }
 
     pub(crate) fn sync_log(&mut self) -> Result<(), Fault> {
-        let Some(dirty) = self.log.dirty.take() else { return self.check_fault() };
+        let dirty = self.log.dirty.take().filter(|_| self.mode == OpenMode::Live);
+        let Some(dirty) = dirty else { return self.check_fault() };
         let start = dirty.start - dirty.start % BLOCK_BYTES;
-        let end = dirty.end.next_multiple_of(BLOCK_BYTES);
+        let end = (dirty.end + END_MARK.len()).next_multiple_of(BLOCK_BYTES);
         self.fill_log((end + FILL_BYTES / 2).next_multiple_of(FILL_BYTES))?;
 
         // Otherwise a page that ends in zeroes would leave the last block blank.
         self.log.bytes.get_mut(dirty.end..end).ok_or(Fault::Failed)?.fill(FILLER);
         let blocks = self.log.bytes.get(start..end).ok_or(Fault::Failed)?;
-        self.log.synced_end = end;
-        self.write(writes_of(start, blocks))
+        let mut writes = writes_of(LOG_AT + start as u64, blocks);
+        self.log.synced_end = dirty.end;
+
+        if dirty.start == 0 {
+            self.restart_copies(dirty.end)?;
+        } else {
+            self.log.mirror.extend(&self.log.bytes, dirty.end);
+            writes.extend(self.log.mirror.take_writes());
+        }
+        self.write(writes)
+    }
+
+    /// Ties the mirror and the spare pages to a log's header, before that is written.
+    fn restart_copies(&mut self, end: usize) -> Result<(), Fault> {
+        self.log.mirror = Mirror::default();
+        self.log.mirror.extend(&self.log.bytes, end);
+        let writes = self.log.mirror.take_writes();
+        self.write(writes)?;
+
+        self.try_write(self.spares.manifest_writes(self.log.salt()))?;
+        Ok(())
     }
 
     /// Writes the log again from memory, between transactions.
     pub(crate) fn rewrite_log(&mut self) -> Result<(), Fault> {
         let end = self.log.synced_end;
         if end > 0 {
-            self.log.filled_end = Some(end);
+            self.log.filled_end = Some(end.next_multiple_of(BLOCK_BYTES));
             self.log.dirty = Some(0..end);
         }
         self.sync_log()
@@ -217,15 +296,17 @@ impl Disk {
         if let Some(start) = self.log.filled_end
             && start < end
         {
-            self.write(writes_of(start, &vec![FILLER; end - start]))?;
+            self.write(writes_of(LOG_AT + start as u64, &vec![FILLER; end - start]))?;
             self.log.filled_end = Some(end);
         }
         Ok(())
     }
 
-    /// Whether the device takes filler behind the stored log. This is for the image's holder, while it only reads.
+    /// Whether the device takes filler behind the stored log and its mirror. This is for the image's holder, while it only reads.
     pub(crate) fn probe_log(&mut self) -> bool {
         let start = self.log.recovered_end.next_multiple_of(BLOCK_BYTES);
-        self.submit_and_wait(writes_of(start, &vec![FILLER; 2 * FILL_BYTES])).is_ok()
+        let mut writes = writes_of(LOG_AT + start as u64, &vec![FILLER; 2 * FILL_BYTES]);
+        writes.extend(self.log.mirror.writes(FILL_BYTES));
+        self.submit_and_wait(writes).is_ok()
     }
 }

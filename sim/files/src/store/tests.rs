@@ -9,7 +9,8 @@ use s3::{Bug, Leader, RunningTime, StoreConfig};
 use s3_protocol::*;
 use volume::{Contents, Database, ReplyTo, VolumeIdentity};
 
-const CONTENTS: Contents = Contents { name: "store", kind: 2, migrations: &[], schema: "" };
+const CONTENTS: Contents =
+    Contents { name: "store", kind: 2, migrations: &[], schema: "", vital_tables: &[] };
 /// Some paths from a root to a leaf, and what is fetched ahead where two of their pages happen to be neighbours.
 const SEEK_PAGES_MAX: u64 = 128;
 

@@ -1,11 +1,16 @@
 //! What leaders do without a repair: requests that meet a lost page, a log that is lost under them, and a pool without space.
 
+mod copies;
+mod requests;
+
 use super::driver::{Driver, LATER, identity};
+use super::layout::COPIES;
 use super::medium::{Loss, Medium};
 use super::{Case, Fixture, SETTLE_S, Sweep};
 use crate::Verdict;
-use crate::image::{BLOCK, DATABASE_AT};
+use crate::image::{BLOCK, DATABASE_AT, SPARES_AT};
 use placement::files::DATA_AT;
+use placement::losses::Ledger;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -16,11 +21,22 @@ const LOG_AT: u64 = 1 << 20;
 const RETRY_S: u64 = 11;
 /// The names that fill the log at the latest.
 const CHECKPOINT_NAMES_MAX: u64 = 2000;
+/// What the mirror and the spare pages may add to the bytes of small commits.
+const COPIES_PERCENT_MAX: u64 = 30;
 
 #[derive(Default)]
 struct Faults {
     unreadable: Range,
     unwritable: Range,
+    /// Reads fail here as in an outage.
+    unreachable: Range,
+    /// Writes succeed here without an effect.
+    dropped: Range,
+    writes: Vec<Range>,
+    filler_bytes: u64,
+    round_trips: u64,
+    /// An operation was submitted since the last wait.
+    is_round_open: bool,
     /// How many operations have failed.
     failures: u64,
 }
@@ -29,17 +45,29 @@ struct Faults {
 struct FaultyDevice {
     inner: Box<dyn Device>,
     faults: Rc<RefCell<Faults>>,
-    failed: Vec<Completion>,
+    finished: Vec<Completion>,
 }
 
 fn faulty(medium: &Medium, faults: &Rc<RefCell<Faults>>) -> Box<dyn Device> {
-    Box::new(FaultyDevice { inner: medium.device(), faults: faults.clone(), failed: Vec::new() })
+    Box::new(FaultyDevice { inner: medium.device(), faults: faults.clone(), finished: Vec::new() })
 }
 
 impl Device for FaultyDevice {
     fn submit(&mut self, io: Io, tag: u64) {
         let mut faults = self.faults.borrow_mut();
+        faults.is_round_open = true;
+        if let Io::Write { address, bytes } = &io {
+            faults.writes.push(*address..address + bytes.len() as u64);
+            if *address < SPARES_AT && bytes.starts_with(&[0xff; BLOCK as usize]) {
+                faults.filler_bytes += bytes.len() as u64;
+            }
+            if faults.dropped.contains(address) {
+                return self.finished.push(Completion { tag, result: Ok(Vec::new()) });
+            }
+        }
+
         let fault = match io {
+            Io::Read { address, .. } if faults.unreachable.contains(&address) => Fault::Failed,
             Io::Read { address, len }
                 if crate::image::overlap(&faults.unreadable, &(address..address + len as u64)) =>
             {
@@ -49,11 +77,17 @@ impl Device for FaultyDevice {
             _ => return self.inner.submit(io, tag),
         };
         faults.failures += 1;
-        self.failed.push(Completion { tag, result: Err(fault) });
+        self.finished.push(Completion { tag, result: Err(fault) });
     }
 
     fn completed(&mut self, wait: bool) -> Option<Completion> {
-        self.failed.pop().or_else(|| self.inner.completed(wait))
+        let faults = &mut *self.faults.borrow_mut();
+        faults.round_trips += u64::from(wait && std::mem::take(&mut faults.is_round_open));
+        self.finished.pop().or_else(|| self.inner.completed(wait))
+    }
+
+    fn suspects(&self, ledger: Ledger, addresses: &Range) -> Result<Option<bool>, Fault> {
+        self.inner.suspects(ledger, addresses)
     }
 }
 
@@ -61,16 +95,19 @@ impl<F: Fixture> Sweep<F> {
     /// Makes changes while a page is unreadable, and again when it is back. Whatever a failed step has left behind, in the
     /// database or in memory, then shows in the check.
     pub(super) fn judge_undoing(&mut self, case: &Case) -> Verdict {
-        let address = case.blocks.first().map_or(0, |block| block * BLOCK);
-        if case.blocks.len() > 1 || address < DATABASE_AT {
+        let (copies, blocks): (BTreeSet<u64>, _) =
+            case.blocks.iter().partition(|block| COPIES.contains(block));
+        let address = blocks.first().map_or(0, |block| block * BLOCK);
+        if blocks.len() > 1 || address < DATABASE_AT {
             return Ok(());
         }
 
         let medium = self.sound.copy();
+        medium.lose(&copies, case.loss);
         let faults =
             Rc::new(RefCell::new(Faults { unreadable: address..address + BLOCK, ..Faults::default() }));
         let mut driver = match Driver::<F>::open(faulty(&medium, &faults), LATER) {
-            Err(error) if error.is_damage() => return Ok(()),
+            Err(error) if error.is_damage() && !copies.is_empty() => return Ok(()),
             opened => opened?,
         };
 
@@ -101,6 +138,12 @@ impl<F: Fixture> Sweep<F> {
         self.judge_rewritten_log().map_err(|wrong| format!("after the log was written again: {wrong}"))?;
         Self::judge_torn_clone()
             .map_err(|wrong| format!("in a clone that an earlier release has led: {wrong}"))?;
+        copies::judge_earlier_release().map_err(|wrong| format!("after an earlier release: {wrong}"))?;
+        copies::judge_every_alignment().map_err(|wrong| format!("at the end of the log: {wrong}"))?;
+        copies::judge_cost().map_err(|wrong| format!("the cost of the mirror: {wrong}"))?;
+        copies::judge_outage().map_err(|wrong| format!("in an outage: {wrong}"))?;
+        requests::judge_lost_replies().map_err(|wrong| format!("with lost replies: {wrong}"))?;
+        requests::judge_reserve().map_err(|wrong| format!("the reserve: {wrong}"))?;
         F::judge_read_only().map_err(|wrong| format!("at a leader that only reads: {wrong}"))?;
         Self::judge_young_log().map_err(|wrong| format!("in a young log: {wrong}").into())
     }
@@ -126,6 +169,18 @@ impl<F: Fixture> Sweep<F> {
         while medium.read(LOG_AT, BLOCK) == log_header {
             add()?;
         }
+
+        let Faults { writes, filler_bytes, .. } = faults.take();
+        let bytes_to = |area: Range| -> u64 {
+            writes
+                .iter()
+                .filter(|write| area.contains(&write.start))
+                .map(|write| write.end - write.start)
+                .sum()
+        };
+        let percent = 100 * bytes_to(SPARES_AT..DATABASE_AT) / (bytes_to(LOG_AT..SPARES_AT) - filler_bytes);
+        println!("{percent:>10} bytes of second copies for 100 of commits");
+        ensure!(percent <= COPIES_PERCENT_MAX, "the second copies cost too much");
         Self::require_clean(&medium)
     }
 
@@ -155,6 +210,8 @@ impl<F: Fixture> Sweep<F> {
         ensure!(Driver::<F>::open_damaged(&medium.copy())?.is_none(), "a leader starts without the log");
 
         driver.leader.rewrite_log()?;
+        // The copies are back, too.
+        medium.lose(&[LOG_AT / BLOCK, DATABASE_AT / BLOCK].into(), Loss::Error);
         self.require_whole(&medium)
     }
 
@@ -177,6 +234,7 @@ impl<F: Fixture> Sweep<F> {
         let second =
             medium.written().into_iter().filter(is_changed).nth(1).ok_or("the commit has one block")?;
         medium.write(second * BLOCK, &[0; BLOCK as usize]);
+        medium.lose(&COPIES.into(), Loss::Zeroes);
 
         let db = Database::open_snapshot(medium.device(), &F::Volume::CONTENTS)?;
         ensure!(db.setting("torn")?.is_none(), "the commit is not torn");
@@ -196,11 +254,12 @@ impl<F: Fixture> Sweep<F> {
             for commit in 1..=COMMITS {
                 db.set("commits", commit)?;
             }
+            medium.lose(&COPIES.into(), Loss::Zeroes);
 
-            for block in medium.written().range(LOG_AT / BLOCK..DATABASE_AT / BLOCK) {
+            for block in medium.written().range(LOG_AT / BLOCK..SPARES_AT / BLOCK) {
                 let is_filler = medium.read(block * BLOCK, BLOCK) == Some(vec![0xff; BLOCK as usize]);
                 let damaged = medium.copy();
-                damaged.lose(&BTreeSet::from([*block]), Loss::Zeroes);
+                damaged.write(block * BLOCK, &[0; BLOCK as usize]);
 
                 match Database::open_snapshot(damaged.device(), &F::Volume::CONTENTS) {
                     Err(Error::Lost | Error::LostCommits) if !is_filler => {}

@@ -20,8 +20,8 @@ const fn at(date_ms: u64) -> Now {
     Now { mono: Mono(1), wall: WallTime((date_ms * NS_PER_MS) as i64) }
 }
 
-type Request<F> = <<F as Fixture>::Volume as VolumeKind>::Request;
-type Answer<F> = <<F as Fixture>::Volume as VolumeKind>::Answer;
+pub type Request<F> = <<F as Fixture>::Volume as VolumeKind>::Request;
+pub type Answer<F> = <<F as Fixture>::Volume as VolumeKind>::Answer;
 
 /// A number for a hold, a reservation or an idempotency key.
 pub fn unique() -> u64 {

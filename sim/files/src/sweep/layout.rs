@@ -3,12 +3,15 @@
 use super::btree::{self, Page};
 use super::medium::Medium;
 use crate::Verdict;
-use crate::image::{BLOCK, DATABASE_AT, numbers};
+use crate::image::{BLOCK, DATABASE_AT, MIRROR_AT, SPARES_AT, numbers};
 use placement::files::DATA_AT;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::Database;
 
 const LOG_AT: u64 = 1 << 20;
+const SLOTS_AT: u64 = SPARES_AT + wire::OBJECT_BYTES as u64;
+/// Without these blocks a volume has no second copies, like one that an earlier release has led.
+pub const COPIES: [u64; 2] = [SPARES_AT / BLOCK, MIRROR_AT / BLOCK];
 // These are from SQLite's file format.
 const LOG_HEADER_BYTES: u64 = 32;
 const LOG_SALT: std::ops::Range<usize> = 16..24;
@@ -19,6 +22,9 @@ const FRAME_BYTES: u64 = 24 + BLOCK;
 
 /// No request can be answered without these.
 const VITAL_TREES: [&str; 2] = ["sqlite_schema", "settings"];
+/// All pages of these need a spare copy too, as does each root.
+const SHARED_TREES: [&str; 7] =
+    ["reserved", "replies", "clients", "accounts", "access_keys", "buckets", "periods"];
 /// A search for a row may also visit the pages of the rows before and after it.
 const NEIGHBOURS: u64 = 2;
 
@@ -50,6 +56,7 @@ pub struct Impact {
     pub has_lost_page: bool,
     pub may_lose_commits: bool,
     pub may_stop_all: bool,
+    pub may_stop_changes: bool,
     pub may_fail_changes: bool,
 }
 
@@ -78,6 +85,8 @@ pub struct Layout {
     commits: BTreeSet<u64>,
     /// The last block that a reader of the log needs to find its end.
     last_log_block: u64,
+    /// The block with the spare copy of each page that has one.
+    spares: BTreeMap<u64, u64>,
 }
 
 pub fn block_of(page: u64) -> u64 {
@@ -110,7 +119,57 @@ impl Layout {
         for tree in trees {
             layout.read_cells(db, tree)?;
         }
+        layout.read_spares(medium)?;
         Ok(layout)
+    }
+
+    fn read_spares(&mut self, medium: &Medium) -> Verdict {
+        let manifest = medium.read(SPARES_AT, BLOCK).ok_or("the manifest cannot be read")?;
+        for [page, _, place] in manifest[LOG_SALT.len()..].as_chunks().0.as_chunks().0 {
+            let slot = u32::from_be_bytes(*place) as u16;
+            self.spares.insert(u32::from_be_bytes(*page).into(), SLOTS_AT / BLOCK + u64::from(slot));
+        }
+
+        for (number, Page { tree, path, .. }) in &self.pages {
+            let is_shared = VITAL_TREES.iter().chain(&SHARED_TREES).any(|name| name == tree);
+            let leads_to_top = tree == "inodes" && path.replace("000/", "") == "/";
+            let has_copy = self.spares.contains_key(number) || self.frames.contains_key(number);
+            ensure!(has_copy || !(is_shared || leads_to_top || path == "/"), "{tree} has no copy of {path}");
+        }
+        Ok(())
+    }
+
+    /// Whether the loss of a block costs less than it would without the second copies.
+    pub fn has_copy(&self, block: u64) -> bool {
+        self.unrestorable(&[block].into()).is_empty()
+    }
+
+    /// The lost blocks that no second copy has to make up for.
+    fn unrestorable(&self, lost: &BTreeSet<u64>) -> BTreeSet<u64> {
+        let mut ends = self.commits.iter().rev().map(|frame| (frame + FRAME_BYTES) / BLOCK);
+        let last = ends.next().unwrap_or(LOG_AT / BLOCK);
+        let last_commit = ends.next().unwrap_or(LOG_AT / BLOCK);
+
+        // The remains of the log have to show that no earlier release has gone on with it.
+        let has_header = !lost.contains(&(LOG_AT / BLOCK));
+        let is_end_visible =
+            !lost.contains(&last) || (has_header && lost.range(last..=last + 2).count() == 1);
+        let restored_end = if lost.range(MIRROR_AT / BLOCK..block_of(1)).next().is_some() {
+            0
+        } else if is_end_visible && lost.range(last_commit..=last).count() <= 1 {
+            self.last_log_block + 1
+        } else if has_header {
+            last_commit
+        } else {
+            0
+        };
+
+        let has_manifest = !lost.contains(&(SPARES_AT / BLOCK)) && (has_header || restored_end > 0);
+        let is_restored = |block: &u64| match page_in(*block) {
+            Some(page) => has_manifest && self.spares.get(&page).is_some_and(|spare| !lost.contains(spare)),
+            None => (LOG_AT / BLOCK..restored_end).contains(block),
+        };
+        lost.iter().copied().filter(|block| !is_restored(block)).collect()
     }
 
     fn read_cells(&mut self, db: &Database, tree: &Tree) -> Verdict {
@@ -152,6 +211,15 @@ impl Layout {
         }
     }
 
+    /// For each page in the log: its block in the database, and the log from the end of its last commit on.
+    pub fn tails(&self) -> impl Iterator<Item = (u64, BTreeSet<u64>)> {
+        self.frames.iter().filter_map(|(page, frame)| {
+            let commit = self.commits.range(frame..).next()?;
+            let tail = (commit + FRAME_BYTES) / BLOCK..=self.last_log_block;
+            Some((*page, tail.chain([block_of(*page)]).chain(COPIES).collect()))
+        })
+    }
+
     /// The class of a block, and its place there.
     pub fn describe(&self, block: u64) -> (String, String) {
         let Some(number) = page_in(block) else {
@@ -159,6 +227,8 @@ impl Layout {
                 None => "header",
                 Some(0) => "log/header",
                 Some(_) if block <= self.last_log_block => "log/live",
+                Some(_) if block >= MIRROR_AT / BLOCK => "mirror",
+                Some(_) if block >= SPARES_AT / BLOCK => "spare",
                 Some(_) => "log/spent",
             };
             return (class.to_owned(), block.to_string());
@@ -190,21 +260,18 @@ impl Layout {
     }
 
     pub fn impact(&self, blocks: &BTreeSet<u64>) -> Impact {
+        let is_single = blocks.len() == 1;
+        let blocks = &self.unrestorable(blocks);
         let in_database = blocks.iter().filter_map(|block| page_in(*block));
         let mut lost = BTreeSet::from_iter(in_database.filter(|page| !self.frames.contains_key(page)));
         let is_hit = |frame: &u64| blocks.range(numbers(*frame, FRAME_BYTES)).next().is_some();
-        for (page, address) in &self.frames {
-            // A frame that no commit follows any more does not stand in for the database's page.
-            let is_uncommitted = self.commits.range(address..).all(is_hit);
-            if is_hit(address) || (is_uncommitted && blocks.contains(&block_of(*page))) {
-                lost.insert(*page);
-            }
-        }
+        lost.extend(self.frames.iter().filter(|(_, address)| is_hit(address)).map(|(page, _)| *page));
 
         let may_lose_commits = blocks.range(LOG_AT / BLOCK..=self.last_log_block).next().is_some();
         let mut impact = Impact {
             may_lose_commits,
-            may_stop_all: may_lose_commits || blocks.contains(&block_of(1)),
+            may_stop_all: may_lose_commits,
+            may_stop_changes: !is_single,
             may_fail_changes: may_lose_commits || !lost.is_empty(),
             ..Impact::default()
         };
@@ -241,6 +308,8 @@ impl Layout {
             impact.unreachable_rows =
                 if is_unbounded { u64::MAX } else { impact.unreachable_rows.saturating_add(rows) };
         }
+        impact.may_stop_all &= !is_single;
+        impact.may_lose_commits &= !is_single;
         impact
     }
 }

@@ -25,7 +25,7 @@ fn formats(cluster: &TestCluster, snapshot: &str) -> [u32; 2] {
             station.open(&format!("{group}/{name}@{snapshot}"), OpenMode::ReadOnly, &|| true).unwrap();
 
         let device = ImageDevice::boxed(&Rc::new(RefCell::new(station)), image, || true);
-        let contents = volume::Contents { name, kind, migrations: &[], schema: "" };
+        let contents = volume::Contents { name, kind, migrations: &[], schema: "", vital_tables: &[] };
         volume::Database::open_snapshot(device, &contents).unwrap().format()
     })
 }

@@ -162,7 +162,8 @@ fn a_check_frees_what_has_leaked_but_nothing_after_an_error() {
             EventLoop::start(&ClientConfig::new(cluster.fleet.controls(), "test")).unwrap(),
         ));
         let image = station.borrow_mut().open("fs/home", OpenMode::TakeOver, &|| true).unwrap();
-        let contents = volume::Contents { name: "file system", kind: 1, migrations: &[], schema: "" };
+        let contents =
+            volume::Contents { name: "file system", kind: 1, migrations: &[], schema: "", vital_tables: &[] };
         let mut database =
             volume::Database::open_live(ImageDevice::boxed(&station, image, || true), &contents).unwrap();
         database.begin().unwrap();

@@ -1,14 +1,19 @@
 //! What file systems and stores still serve with a lost block of names, or in a full pool.
 
 use drystone::OpenMode;
-use files_protocol::{Body, Error, Op, XattrMode};
+use files_protocol::{Body, ClientId, Credentials, Error, Files, Lock, LockKind, Op, XattrMode};
+use std::cell::RefCell;
+use std::rc::Rc;
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::s3::http_client::{small_cluster, start};
-use testbed_system::{TestCluster, damage, pattern, wait_until};
+use testbed_system::{LIMIT, TestCluster, damage, pattern, wait_until};
+use volume::{Database, Io, VolumeKind};
+use volume_client::{ClientConfig, EventLoop, ImageDevice};
 
 const BLOCK: usize = 4096;
 const LOG_AT: u64 = 1 << 20;
+const MIRROR_AT: u64 = 296 << 20;
 const DATABASE_AT: u64 = 1 << 30;
 /// Where the log's header counts its checkpoints.
 const CHECKPOINTS: std::ops::Range<usize> = 12..16;
@@ -101,12 +106,82 @@ fn a_store_serves_around_a_lost_page_and_refuses_at_once_after_lost_commits() {
 
     rig.stop(0);
     let live = read(&rig.cluster, "s3/main", LOG_AT + 10 * BLOCK as u64, BLOCK);
-    spoil(&mut rig.cluster, &[live]);
+    let header = read(&rig.cluster, "s3/main", LOG_AT, BLOCK);
+    spoil(&mut rig.cluster, &[header, live.clone()]);
+    rig.start_service(0);
+
+    assert_eq!(s3.get("/other/key").ok().text(), "9");
+    s3.put("/other/key").ok();
+    assert!(read(&rig.cluster, "s3/main", LOG_AT + 10 * BLOCK as u64, BLOCK) == live, "the log is healed");
+
+    rig.stop(0);
+    let mirror = read(&rig.cluster, "s3/main", MIRROR_AT, BLOCK);
+    spoil(&mut rig.cluster, &[live, mirror]);
     rig.start_service(0);
 
     assert_eq!(s3.get("/other/key").send().status, 500);
     wait_until("the warning", || rig.cluster.run("status").contains("drystone s3 repair"));
-    assert_eq!(service_log(&rig, 3).matches("s3/main cannot be read").count(), 1);
+    assert_eq!(service_log(&rig, 4).matches("s3/main cannot be read").count(), 1);
+}
+
+/// Replaces the root of the table `hot` while no service runs, and returns what it was.
+fn swap_page(cluster: &TestCluster, bytes: Vec<u8>) -> Vec<u8> {
+    let config = ClientConfig::new(cluster.fleet.controls(), "test");
+    let event_loop = Rc::new(RefCell::new(EventLoop::start(&config).unwrap()));
+    let image = event_loop.borrow_mut().open("fs/home", OpenMode::TakeOver, &|| true).unwrap();
+    let device = || ImageDevice::boxed(&event_loop, image, || true);
+
+    let db = Database::open_live(device(), &files::FileSystemVolume::CONTENTS).unwrap();
+    db.checkpoint().unwrap();
+    db.set("swapped", bytes[0].into()).unwrap();
+    let page = db.query_u64("SELECT rootpage FROM sqlite_schema WHERE name = 'hot'", []).unwrap().unwrap();
+
+    let address = DATABASE_AT + (page - 1) * BLOCK as u64;
+    let before = read(cluster, "fs/home", address, BLOCK);
+    device().submit(Io::Write { address, bytes }, 0);
+    device().completed(true).unwrap().result.unwrap();
+    before
+}
+
+#[test]
+fn a_lock_that_is_released_at_a_read_only_leader_is_released_once_more_at_the_next_that_writes() {
+    let cluster = small_cluster();
+    cluster.wait_clean();
+    cluster.run("fs create home --pool p");
+    let mut rig = Rig::on(cluster, None, 1);
+    let user = User::keyless(&rig, "home");
+    let [released, kept] = ["released", "kept"].map(|name| user.put(name, b"").unwrap());
+
+    let client = Credentials { client: Some(ClientId(1)), ..Credentials::default() };
+    let call = |file, op| user.gateway.block_on(LIMIT, user.gateway.call(&client, file, op)).unwrap();
+    let range = |kind| Lock { owner: vec![1], pid: 1, kind, first: 0, last: 9 };
+    let lock =
+        |file, kind| call(file, Op::Lock { lock: range(kind), reclaim: false }).map(|reply| reply.body);
+    let is_locked = |file| user.call(file, Op::TestLock(range(LockKind::Write))).unwrap().body != Body::None;
+    call(user.root, Op::Join { verifier: 1, label: String::new() }).unwrap();
+    lock(released, LockKind::Write).unwrap();
+    lock(kept, LockKind::Write).unwrap();
+
+    // A malformed page fails the takeover of a leader that writes.
+    rig.stop(0);
+    let page = swap_page(&rig.cluster, vec![0xee; BLOCK]);
+    rig.start_service(0);
+    assert_eq!(lock(released, LockKind::None), Ok(Body::None));
+    assert_eq!(lock(released, LockKind::Write), Err(Error::Io));
+
+    rig.stop(0);
+    rig.start_service(0);
+    assert_eq!([released, kept].map(is_locked), [false, true], "at a second leader that only reads");
+
+    rig.stop(0);
+    swap_page(&rig.cluster, page);
+    rig.start_service(0);
+    assert_eq!([released, kept].map(is_locked), [false, true], "at the leader that writes");
+
+    lock(released, LockKind::Write).unwrap();
+    rig.stop(0);
+    rig.start_service(0);
+    assert!(is_locked(released), "the old release has ended a new lock");
 }
 
 #[test]
